@@ -1,19 +1,23 @@
-//! The work that a shard may spend on decompression, filters, patterns and the readers of streams,
-//! while it is locked once (ADR 0034).
+//! The CPU budget: how much work a shard may spend on decompression, filters, patterns and stream
+//! readers each time its lock is held (ADR 0034).
 //!
-//! [`crate::Shard::finish`] renews it at the end of each batch of commands. Work is counted in steps
-//! of one or two nanoseconds, such as one decompressed byte, or one byte that a pattern looks at.
+//! [`crate::Shard::finish`] resets the budget at the end of each batch of commands. Its unit is the
+//! step: one or two nanoseconds of CPU time, such as decompressing one byte or matching one byte
+//! against a pattern.
 
-/// Work that can wait is postponed after this many steps, which take a millisecond or two.
+/// Work that can wait is postponed after this many steps (units of CPU time), which take a
+/// millisecond or two.
 const STEPS: u64 = 1 << 20;
 
-/// Work that a command cannot postpone ends the batch after this many steps.
+/// Once work that cannot be postponed has used this many steps (units of CPU time), the batch of
+/// commands ends.
 const OVERDRAWN_STEPS: u64 = 2 * STEPS;
 
-/// A single command cannot take the batch beyond this many steps.
+/// The hard limit on the steps (units of CPU time) in one batch of commands. No single command may
+/// exceed it.
 const STEPS_MAX: u64 = 8 * STEPS;
 
-/// The steps spent in the current batch of commands.
+/// The CPU time spent in the current batch of commands, in steps of one or two nanoseconds.
 #[derive(Debug, Default)]
 pub(crate) struct Budget {
     spent: u64,
@@ -33,7 +37,8 @@ impl Budget {
         self.spent >= STEPS / 2
     }
 
-    /// Whether the driver should end the batch before the next command.
+    /// Whether the budget is so far exceeded that the caller should end the batch before the next
+    /// command.
     #[inline]
     pub(crate) fn is_overdrawn(&self) -> bool {
         self.spent >= OVERDRAWN_STEPS

@@ -1,4 +1,5 @@
-//! For tests and the simulation: scratch space in memory.
+//! An in-memory stand-in for the scratch file that queue pages are spilled to, for tests and the
+//! simulation.
 
 #![expect(
     clippy::disallowed_types,

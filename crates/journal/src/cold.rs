@@ -1,9 +1,9 @@
-//! Cold files, which hold live records copied out of mostly dead files.
+//! Cold (compacted) files, which hold the records still in use from files that are mostly garbage.
 //!
 //! A cold file has the layout of a segment, so the same code reads and scans both. Its batches are
 //! not part of the log's order, and it never grows. Invariant: a cold file is complete and its
-//! sidecar is written before it gets its final name. Its records keep their position, class,
-//! payload and payload checksum.
+//! sidecar (index file) is written before it gets its final name. Its records keep their position,
+//! class, payload and payload checksum.
 //!
 //! ```text
 //! cold-N.tmp ── header, records by position, sync ── directory-N ── rename, sync dir ─► cold-N
@@ -25,7 +25,7 @@ use crate::index::contents::Contents;
 use crate::index::sidecar;
 use crate::layout::{put, sectors, to_u32, to_usize};
 
-/// A cold file that is being written.
+/// A cold (compacted) file that is being written.
 pub(crate) struct ColdFile<F> {
     segment: Segment<F>,
     contents: Contents,
@@ -95,7 +95,8 @@ impl<F: DiskFile> ColdFile<F> {
     }
 }
 
-/// Starts the cold file `id`, in the reclamation reserve if `reserved`, otherwise in free space.
+/// Creates the cold (compacted) file `id`. If `reserved`, it uses the space set aside for
+/// reclamation on a full disk.
 pub(crate) fn begin<D: Disk>(disk: &D, id: u64, reserved: bool) -> io::Result<ColdFile<D::File>> {
     let temporary = temporary(&FileName::Cold(id).to_string());
     let file = if reserved {
@@ -148,7 +149,7 @@ pub(crate) fn finish<D: Disk>(
     let Segment { id, salt, .. } = cold.segment;
     let encoded = sidecar::encode(id, salt, &cold.contents);
     match write_atomic(disk, &FileName::Sidecar(id).to_string(), &[&encoded]) {
-        // The sidecar is optional: without it, recovery scans the file.
+        // The sidecar (index file) is optional: without it, recovery scans the cold file.
         Err(error) if is_full(&error) => {}
         written => written?,
     }
@@ -158,7 +159,7 @@ pub(crate) fn finish<D: Disk>(
     Ok((cold.segment.clone(), std::mem::take(&mut cold.contents)))
 }
 
-/// Removes an unfinished cold file. If that fails, the next open removes it.
+/// Removes an unfinished cold (compacted) file. If that fails, the next `Journal::open` removes it.
 pub(crate) fn abandon<D: Disk>(disk: &D, cold: &ColdFile<D::File>) {
     let name = FileName::Cold(cold.segment.id);
     drop(disk.remove(&temporary(&name.to_string())));

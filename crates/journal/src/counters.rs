@@ -26,17 +26,19 @@ pub struct Counters {
     pub commit_us: u64,
     /// Segments prepared, new or recycled.
     pub segments_prepared: u64,
-    /// Dead segments that were freed.
+    /// Segments and cold (compacted) files that were freed because none of their records was
+    /// needed.
     pub segments_recycled: u64,
-    /// Bytes of zeros written ahead of batches, and into files that could not be allocated.
+    /// Bytes of zeros written to initialize disk blocks: ahead of batches, and in place of
+    /// `fallocate` where that is not supported.
     pub zero_bytes: u64,
     /// Checkpoints installed.
     pub checkpoints: u64,
     /// The total size of the checkpoint payloads.
     pub checkpoint_bytes: u64,
-    /// Files from which space reclamation moved the last live record.
+    /// Files that space reclamation has emptied of referenced records.
     pub segments_evacuated: u64,
-    /// Cold files written.
+    /// Cold (compacted) files written.
     pub cold_files: u64,
     /// Records moved by space reclamation.
     pub records_evacuated: u64,
@@ -46,8 +48,8 @@ pub struct Counters {
     pub reads: u64,
     /// Bytes read to fetch records.
     pub read_bytes: u64,
-    /// References that were released from, or added to, records that had none. This indicates a bug
-    /// in the caller.
+    /// Reference count changes that were ignored because the record was absent or had no
+    /// references. This indicates a bug in the caller.
     pub released_unknown: u64,
 }
 
@@ -114,7 +116,7 @@ impl AtomicCounters {
         add(&self.checkpoint_bytes, bytes);
     }
 
-    /// Counts a cold file written by space reclamation.
+    /// Counts a cold (compacted) file written by space reclamation.
     pub(crate) fn reclaimed(&self, records: u64, bytes: u64) {
         add(&self.cold_files, 1);
         add(&self.records_evacuated, records);

@@ -37,9 +37,10 @@ pub enum StorageError {
         /// The operating system's error.
         error: Arc<io::Error>,
     },
-    /// The disk is full and even the reserve is used up.
+    /// The disk is full, and the space reserved for that case is used up too.
     Full,
-    /// An encoder removed bytes of other records from the buffer, which is a bug in the caller.
+    /// The `encode` callback of an append truncated other records in the buffer, which is a bug in
+    /// the caller.
     Encoder,
     /// The journal was closed.
     Closed,

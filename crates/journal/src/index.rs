@@ -1,7 +1,8 @@
 //! The location index: maps a record's position to a file and a byte range, and counts references.
 //!
-//! Invariant: a shard's runs in different segments do not overlap. A record that space reclamation
-//! has copied to several files has its references counted in only one of them.
+//! A *run* is the records of one shard in one file. Invariant: a shard's runs in different segments
+//! do not overlap. A record that space reclamation has copied to several files has its references
+//! counted in only one of them.
 //!
 //! ```text
 //! shard → first index → segment, and its cold files
@@ -39,9 +40,9 @@ pub(crate) struct LocationIndex<F> {
 /// The files that have records of a shard.
 #[derive(Debug, Default)]
 struct ShardFiles {
-    /// Segments of the log, by their first index.
+    /// The numbers of the log segments, keyed by the shard's first record index in each.
     log: BTreeMap<u64, u64>,
-    /// Cold files, the newest first.
+    /// The numbers of the cold (compacted) files, newest first.
     cold: Vec<u64>,
 }
 
@@ -52,7 +53,7 @@ pub(crate) enum FileKind {
     Open,
     /// A segment to which no more batches are written.
     Sealed,
-    /// A cold file: records copied out of other files.
+    /// A cold (compacted) file: records that space reclamation copied out of other files.
     Cold,
 }
 
@@ -62,11 +63,12 @@ pub(crate) struct FileEntry<F> {
     pub(crate) segment: Segment<F>,
     pub(crate) contents: Contents,
     pub(crate) kind: FileKind,
-    /// References are still being moved to this file, so it must not be freed even if it has none.
+    /// Whether space reclamation is still transferring reference counts to this file. If so, it
+    /// must not be freed even if it has no references.
     filling: bool,
 }
 
-/// The usage of a segment or cold file.
+/// The space usage of a segment or a cold (compacted) file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentUse {
     /// Number in the file's name.
@@ -79,11 +81,11 @@ pub struct SegmentUse {
     pub records: u64,
     /// The number of records that have references.
     pub live_records: u64,
-    /// The approximate size of the live records, including headers.
+    /// The approximate size of the records that have references, including headers.
     pub live_bytes: u64,
     /// Whether the file is complete, so that no more batches are written to it.
     pub sealed: bool,
-    /// Whether the file is a cold file.
+    /// Whether this is a cold (compacted) file rather than a log segment.
     pub cold: bool,
 }
 
@@ -91,10 +93,11 @@ pub struct SegmentUse {
 #[derive(Debug)]
 pub(crate) struct Location<F> {
     pub(crate) segment: Segment<F>,
-    /// The byte range from this record, or one shortly before it, to a later record or the end of
-    /// the data.
+    /// The byte range to read. It starts at or shortly before the record, and ends at a later
+    /// record or the end of the data.
     pub(crate) extent: Range<u64>,
-    /// All indexes from the record's up to this one have records that start in the range.
+    /// The last record index known to start in `extent`. So do all indexes between the requested
+    /// record and this one.
     pub(crate) last: u64,
 }
 
@@ -110,7 +113,7 @@ impl<F> Default for LocationIndex<F> {
 }
 
 impl<F> LocationIndex<F> {
-    /// Adds a file and its contents.
+    /// Adds a segment or cold (compacted) file and its records to the index.
     pub(crate) fn add(&mut self, segment: Segment<F>, contents: Contents, kind: FileKind) {
         let id = segment.id;
         for (shard, run) in &contents.runs {
@@ -227,7 +230,8 @@ impl<F> LocationIndex<F> {
         for file in shard_files.between(first, last) {
             let entry = self.files.get_mut(&file);
             let run = entry.and_then(|entry| entry.contents.runs.get_mut(&shard));
-            // The live records of a freed run have moved to cold files.
+            // A checkpoint has freed the shard's records in this segment. Any that are still needed
+            // are in cold (compacted) files.
             let Some(run) = run.filter(|run| !run.free) else {
                 continue;
             };
@@ -235,7 +239,8 @@ impl<F> LocationIndex<F> {
                 elsewhere.push((next, run.first - 1));
             }
             let (from, to) = (first.max(run.first), last.min(run.last));
-            // A record that a repair dropped from the log may still have a copy in a cold file.
+            // A record that a repair dropped from the log may still have a copy in a cold
+            // (compacted) file.
             needed +=
                 run.add_log_references(from, to, count, &mut |hole| elsewhere.push((hole, hole)));
             next = next.max(run.last.saturating_add(1));
@@ -250,8 +255,8 @@ impl<F> LocationIndex<F> {
         needed
     }
 
-    /// Moves the references of each duplicated record to the newest cold file that has it.
-    /// Duplicates remain if the journal stopped before the source file was freed.
+    /// Moves the references of each duplicated record to the newest cold (compacted) file that has
+    /// it. Duplicates remain if the journal stopped before the source file was freed.
     pub(crate) fn resolve_duplicates(&mut self) {
         let cold: Vec<u64> = self
             .files
@@ -264,8 +269,8 @@ impl<F> LocationIndex<F> {
         }
     }
 
-    /// Moves the references of all records in a cold file to that file, unless a newer one holds
-    /// them.
+    /// Moves the references of all records in a cold (compacted) file from their other copies to
+    /// that file, except from copies in newer cold files.
     pub(crate) fn move_references_to(&mut self, file: u64) {
         let Some(entry) = self.files.get(&file) else {
             return;
@@ -300,7 +305,8 @@ impl<F> LocationIndex<F> {
         }
     }
 
-    /// Sets whether a cold file is still receiving references, which protects it from being freed.
+    /// Sets whether space reclamation is still transferring reference counts to the file, which
+    /// protects it from being freed.
     pub(crate) fn set_filling(&mut self, file: u64, filling: bool) {
         if let Some(entry) = self.files.get_mut(&file) {
             entry.filling = filling;
@@ -324,7 +330,8 @@ impl<F> LocationIndex<F> {
         }
     }
 
-    /// Returns the files in which the shard has no live records and no records after `index`.
+    /// Returns the files that a checkpoint of the shard at `index` would not need: none of the
+    /// shard's records in them is referenced or comes after `index`.
     pub(crate) fn unneeded(&self, shard: ShardId, index: u64) -> Vec<u64> {
         let unneeded = |entry: &&FileEntry<F>| {
             let run = entry.contents.runs.get(&shard);
@@ -365,14 +372,14 @@ impl<F> LocationIndex<F> {
         unneeded.map(|entry| entry.segment.length).sum()
     }
 
-    /// Aborts the backups that pin a file which could otherwise be freed.
+    /// Aborts the backups that prevent an otherwise unneeded file from being freed.
     pub(crate) fn revoke_pins(&mut self) {
         for entry in self.files.values().filter(|entry| entry.is_free()) {
             self.pins.revoke_for(entry);
         }
     }
 
-    /// Removes and returns the files that every shard has freed and no backup pins.
+    /// Removes and returns the files that no shard's checkpoint and no running backup needs.
     pub(crate) fn take_dead(&mut self) -> Vec<FileEntry<F>> {
         let is_dead = |entry: &&FileEntry<F>| entry.is_free() && !self.pins.is_pinned(entry);
         let dead = self.files.values().filter(is_dead);
@@ -472,7 +479,8 @@ impl<F> LocationIndex<F> {
         left
     }
 
-    /// Adds references to a live record in a cold file. Returns the number that could not be added.
+    /// Adds references to an already referenced record in a cold (compacted) file. Returns the
+    /// number that could not be added.
     fn retain_cold(&mut self, shard: ShardId, index: u64, count: u32) -> u32 {
         let Some(shard_files) = self.shards.get(&shard) else {
             return count;
@@ -492,8 +500,8 @@ impl<F> LocationIndex<F> {
         count
     }
 
-    /// As [`add_references`](Self::add_references), for cold files. A duplicated record is counted
-    /// in the newest file.
+    /// As [`add_references`](Self::add_references), for cold (compacted) files. A duplicated record
+    /// is counted in the newest file.
     fn add_references_in_cold_files(
         &mut self,
         shard: ShardId,
@@ -563,8 +571,8 @@ impl<F> FileEntry<F> {
         })
     }
 
-    /// Whether the file gains no more records or references from other files, so that its dead
-    /// records stay dead.
+    /// Whether the file is no longer written and receives no references from other files, so that
+    /// its unreferenced records stay unreferenced.
     fn is_complete(&self) -> bool {
         self.kind != FileKind::Open && !self.filling
     }

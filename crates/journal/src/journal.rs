@@ -51,13 +51,14 @@ pub struct Journal<D: Disk> {
     pub(crate) locations: RwLock<LocationIndex<D::File>>,
     pub(crate) preparer: Preparer<D::File>,
     pub(crate) reclamation: Reclamation,
-    /// Called when room for publishers may have become available.
+    /// Called when the journal may be able to accept publishes again, so that blocked publishers
+    /// can be checked.
     pub(crate) room_hook: OnceLock<RoomHook>,
-    /// The reclamation debt: dead bytes above the allowance.
+    /// The backlog of space reclamation: reclaimable bytes beyond the tolerated amount.
     pub(crate) debt: AtomicU64,
-    /// The newest checkpoint of each shard.
+    /// The record index of each shard's newest checkpoint.
     pub(crate) checkpoints: Mutex<Map<ShardId, u64>>,
-    /// Locked last: no other lock is taken while it is held.
+    /// The list of required files. No other lock is taken while this one is held.
     pub(crate) inventory: Mutex<Inventory>,
     /// Whether the caller has restored the reference counts after opening.
     pub(crate) needs_known: AtomicBool,
@@ -65,20 +66,23 @@ pub struct Journal<D: Disk> {
     pub(crate) room: Room,
     pub(crate) counts: AtomicCounters,
     pub(crate) offsets: sparse::Offsets,
-    /// The size of the next checkpoints for which space is reserved, or 0 if the caller has given
+    /// The checkpoint size in bytes for which disk space is reserved, or 0 if the caller has given
     /// no estimate.
     pub(crate) checkpoint_bytes: AtomicU64,
-    /// The number of records committed at the time of the latest estimate.
+    /// The number of records committed when the caller last estimated the checkpoint size.
     pub(crate) records_at_estimate: AtomicU64,
     /// The caller's latest estimate of the size of the next checkpoints.
     pub(crate) checkpoint_estimate: AtomicU64,
-    /// The checkpoint growth admitted since the latest estimate, in bytes.
+    /// The bytes that `admit_checkpoint_bytes` and `grow_checkpoint_reserve` have added to the
+    /// expected checkpoint size since the caller's last estimate.
     pub(crate) checkpoint_added: AtomicU64,
-    /// The size of the smallest checkpoint reserve when all were last complete.
+    /// The size of the smallest file that reserves space for a checkpoint, as of the last time all
+    /// of them were allocated.
     pub(crate) checkpoint_reserved: AtomicU64,
     /// The observed checkpoint growth per record, in bytes.
     pub(crate) checkpoint_record_bytes: AtomicU64,
-    /// Bytes written when the last saved resume point was taken.
+    /// The journal's total of written bytes at the last saved `ResumePoint`, from which recovery
+    /// can start reading the log.
     pub(crate) resumed_at: AtomicU64,
     pub(crate) failure: OnceLock<StorageError>,
     pub(crate) report: OpenReport,
@@ -130,7 +134,8 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Asks the writer to commit all pending records, including lazy ones, without delay.
+    /// Asks the writer to commit all pending records without delay, including those that no caller
+    /// waits for.
     pub fn request_commit(&self) {
         let mut pending = locked(&self.pending);
         pending.commit_requested |= !pending.buffer.is_empty();
@@ -178,13 +183,14 @@ impl<D: Disk> Journal<D> {
         self.disk.free_bytes()
     }
 
-    /// Whether segments can be prepared.
+    /// Whether the disk has space for new segment files.
     pub fn space(&self) -> Space {
         self.room.space()
     }
 
-    /// Whether payloads of this total size can be appended without using the reserve or exceeding
-    /// the limit on pending bytes. Publishes must check this; acknowledgements need not.
+    /// Whether payloads of this total size can be appended without using the space reserved for a
+    /// full disk or exceeding the limit on pending bytes. Publishes must check this;
+    /// acknowledgements need not.
     pub fn has_room(&self, bytes: u64) -> bool {
         self.failure.get().is_none()
             && self.room.unwritten().saturating_add(bytes) <= self.options.pending_bytes_max
@@ -197,16 +203,17 @@ impl<D: Disk> Journal<D> {
         self.room.fits(bytes)
     }
 
-    /// As [`has_room`](Self::has_room), but including the reserve. Use it for records that lead to
-    /// freeing space.
+    /// As [`has_room`](Self::has_room), but also counts the space reserved for a full disk. Use it
+    /// for records that lead to freeing space, such as acknowledgements.
     pub fn has_reserve(&self, bytes: u64) -> bool {
         self.failure.get().is_none() && self.room.has_reserve(bytes)
     }
 
-    /// Whether the reserve of a full disk is exhausted. Little more can then be committed, and a
-    /// checkpoint must wait for all earlier appends. The caller should pause appends for two rounds
-    /// of checkpoints, each followed by [`renew_reserve`](Self::renew_reserve). The first round
-    /// frees the reserve segment, and the second the short segment.
+    /// Whether the disk is full and the space reserved for that case is used up too. Little more
+    /// can then be committed, and a checkpoint must wait for all earlier appends. The caller should
+    /// pause appends and checkpoint all shards twice, calling
+    /// [`renew_reserve`](Self::renew_reserve) after each pass. The first pass frees the reserved
+    /// segment, and the second frees the short segment in which the log continued.
     pub fn is_reserve_exhausted(&self) -> bool {
         self.room.is_reserve_exhausted()
     }
@@ -216,9 +223,9 @@ impl<D: Disk> Journal<D> {
         self.room.unwritten()
     }
 
-    /// Sets a hook that is called whenever a segment is prepared or the reclamation debt falls, so
-    /// that blocked publishers can be checked again. It runs on the thread that made the change and
-    /// must return quickly.
+    /// Sets a hook that is called whenever a segment is prepared or the backlog of space
+    /// reclamation shrinks, so that blocked publishers can be checked again. It runs on the thread
+    /// that made the change and must return quickly.
     pub fn on_room(&self, hook: impl Fn() + Send + Sync + 'static) {
         // Only the first hook is kept.
         drop(self.room_hook.set(RoomHook(Box::new(hook))));
@@ -246,7 +253,7 @@ impl<D: Disk> Journal<D> {
         &self.warnings
     }
 
-    /// Returns the usage of each segment and cold file.
+    /// Returns the space usage of each segment and cold (compacted) file.
     pub fn segments(&self) -> Vec<SegmentUse> {
         read_lock(&self.locations).uses()
     }
@@ -266,8 +273,8 @@ impl<D: Disk> Journal<D> {
         self.failure.get().cloned()
     }
 
-    /// Updates the list durably. Any error must stop the journal, so none is reported as a full
-    /// disk.
+    /// Durably updates the inventory (the list of required files). Any error must stop the journal,
+    /// so none is reported as a full disk.
     pub(crate) fn update_inventory(
         &self,
         change: impl FnOnce(&mut BTreeSet<FileName>),
@@ -276,7 +283,7 @@ impl<D: Disk> Journal<D> {
         stored.map_err(|error| io::Error::other(format!("writing the inventory: {error}")))
     }
 
-    /// Adds a new file to the inventory.
+    /// Adds a new file to the inventory (the list of required files).
     pub(crate) fn add_to_inventory(&self, name: FileName) -> io::Result<()> {
         self.update_inventory(|names| {
             names.insert(name);
@@ -317,13 +324,14 @@ pub struct Batch<'a> {
     room: &'a Room,
     payload_max: u64,
     bytes: u64,
-    /// Records of [`Batch::append_deferred`] that are not counted as awaited.
+    /// The number of records from [`Batch::append_deferred`] that no caller is waiting for yet.
     deferred: u64,
     is_awaited: bool,
 }
 
 impl Batch<'_> {
-    /// Bytes appended so far. They count against the journal's room once the batch is dropped.
+    /// Returns the bytes appended so far. They are deducted from the journal's free space when the
+    /// batch is dropped.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -353,7 +361,7 @@ impl Batch<'_> {
         self.push(shard, class, 0, encode)
     }
 
-    /// As [`append`](Self::append), but committed like a lazy record unless
+    /// As [`append`](Self::append), but the record does not trigger a commit unless
     /// [`wait_for`](Self::wait_for) is called.
     pub fn append_deferred(
         &mut self,
@@ -366,7 +374,8 @@ impl Batch<'_> {
         self.push(shard, class, references, encode)
     }
 
-    /// Marks a pending record as awaited, so that it is committed without delay.
+    /// Records that a caller is waiting for a pending record, so that it is committed without
+    /// delay.
     pub fn wait_for(&mut self, position: Position) {
         if let Some(pending) = self.pending.as_mut()
             && pending.buffer.has(position)
@@ -460,7 +469,7 @@ impl Drop for Batch<'_> {
     }
 }
 
-/// The number of pending releases that triggers a commit.
+/// The number of queued reference count changes that triggers a commit.
 const RELEASES_MAX: usize = 16 << 10;
 
 // Poisoning is ignored: a panic under one of these locks leaves consistent data (see `pending`).

@@ -12,29 +12,30 @@ pub struct Options {
     /// The maximum number of uncommitted bytes, above which [`has_room`](crate::Journal::has_room)
     /// returns false.
     pub pending_bytes_max: u64,
-    /// Segments kept ready ahead of use, the last of which is the reserve. At least 1.
+    /// The number of segments allocated in advance, the last of which is reserved for a full disk.
+    /// At least 1.
     pub prepared_segments: usize,
-    /// Dead segments kept for reuse beyond those prepared; more are removed.
+    /// The maximum number of freed segments kept for reuse, in addition to the prepared ones.
     pub spare_segments_max: usize,
-    /// How long a lazily appended record may wait when nothing else is committed.
+    /// How long a record that no caller waits for may stay uncommitted.
     pub lazy_delay: Duration,
-    /// The number of lazily appended bytes that triggers a commit.
+    /// The total size of pending records that triggers a commit even if no caller waits for them.
     pub lazy_bytes_max: u64,
     /// The interval between attempts to allocate space on a full disk.
     pub full_retry: Duration,
     /// The minimum space reserved for writing a checkpoint on a full disk. The reserve grows with
     /// the checkpoints. 0 disables it.
     pub checkpoint_reserve_bytes: u64,
-    /// The space reserved for a short segment. On a full disk the log continues there while the
-    /// last prepared segment is freed for reuse, so records that free no space can be written
+    /// The space reserved for a short extra segment. On a full disk the log continues there while
+    /// the last prepared segment is freed for reuse, so records that free no space can be written
     /// indefinitely. Rounded to whole pages, and at most half a segment. 0 disables it.
     pub log_reserve_bytes: u64,
     /// The space reserved for space reclamation on a full disk. 0 disables it.
     pub evacuation_reserve_bytes: u64,
-    /// Files whose live share is below this percentage are reclaimed. 0 to 90.
+    /// A file is reclaimed if referenced records make up less than this percentage of it. 0 to 90.
     pub evacuate_below_percent: u64,
-    /// The number of newer segments that must exist before a segment is reclaimed. A recent segment
-    /// may still become dead without copying.
+    /// The number of newer segments that must exist before a segment is reclaimed. The records of a
+    /// recent segment may still be released, which avoids copying them.
     pub evacuate_age_segments: u64,
     /// The approximate number of bytes that one step of space reclamation moves.
     pub evacuate_bytes: u64,

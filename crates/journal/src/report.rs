@@ -26,7 +26,7 @@ pub struct OpenReport {
     pub bytes: u64,
     /// When the last batch was written, in seconds since 1970; 0 where that is not known.
     pub last_seconds: u32,
-    /// The torn tail that was truncated from the log, if any.
+    /// The incompletely written batch that was truncated from the end of the log, if any.
     pub torn: Option<TornTail>,
     /// Records that are damaged or lost.
     pub quarantined: Vec<Quarantined>,
@@ -112,9 +112,9 @@ impl fmt::Display for Quarantined {
 pub struct Report {
     /// Segments that hold records.
     pub segments: u64,
-    /// The number of cold files.
+    /// The number of cold (compacted) files.
     pub cold_files: u64,
-    /// The number of records in cold files.
+    /// The number of records in cold (compacted) files.
     pub cold_records: u64,
     /// Valid batches.
     pub batches: u64,
@@ -128,9 +128,9 @@ pub struct Report {
     pub checkpoints: Vec<(ShardId, u64)>,
     /// Damaged checkpoints, by file name.
     pub checkpoints_damaged: Vec<String>,
-    /// Files that are damaged or missing and do not prevent a start. A line each.
+    /// One message for each damaged or missing file that does not prevent the journal from opening.
     pub segments_damaged: Vec<String>,
-    /// The unfinished end of the log.
+    /// The incompletely written batch at the end of the log, if any.
     pub torn: Option<TornTail>,
     /// Records that are damaged or lost.
     pub quarantined: Vec<Quarantined>,
@@ -141,7 +141,7 @@ pub struct Report {
     pub held: BTreeMap<ShardId, Vec<RangeInclusive<u64>>>,
     /// The problems that prevent opening the directory.
     pub refusals: Vec<String>,
-    /// Whether any refusal is about lost data, which a repair cannot recover.
+    /// Whether any problem in `refusals` involves lost data, which a repair cannot recover.
     pub past_repair: bool,
     /// The actions that a repair took, one line each.
     pub actions: Vec<String>,
@@ -150,7 +150,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Adds the contents of a cold file to the report.
+    /// Adds a cold (compacted) file and its records to the report.
     pub(crate) fn count_cold(&mut self, contents: &Contents) {
         self.cold_files += 1;
         self.cold_records += contents.records();
@@ -170,7 +170,8 @@ impl Report {
         }
     }
 
-    /// Whether no damage was found. A torn tail is not damage, but the normal result of a crash.
+    /// Whether no damage was found. An incomplete last batch is not damage, but the normal result
+    /// of a crash.
     pub fn is_sound(&self) -> bool {
         self.checkpoints_damaged.is_empty()
             && self.segments_damaged.is_empty()
@@ -184,8 +185,9 @@ impl Report {
     pub fn missing(&self, shard: ShardId, indexes: &[u64]) -> Vec<u64> {
         let mut held = self.held.get(&shard).cloned().unwrap_or_default();
         held.sort_unstable_by_key(|run| *run.start());
-        // A cold file may duplicate part of a segment, so ranges can be nested. Extend each range
-        // to the highest end so far, or an inner range would hide the rest of the outer one.
+        // A cold (compacted) file may duplicate part of a segment, so ranges can be nested. Extend
+        // each range to the highest end so far, or an inner range would hide the rest of the outer
+        // one.
         let mut reach = 0;
         for run in &mut held {
             reach = reach.max(*run.end());

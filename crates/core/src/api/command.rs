@@ -1,4 +1,4 @@
-//! Commands: the requests that protocol sessions and the driver send to a shard.
+//! Commands: the requests that protocol sessions and the driver (the I/O layer) send to a shard.
 
 use bytes::Bytes;
 
@@ -40,7 +40,8 @@ pub enum Command {
     ChannelOpened(ChannelKey),
     /// `channel.close` by the client: answered by [`crate::Reply::ChannelClosed`].
     ChannelClosed(ChannelKey),
-    /// Deliveries were sent from the connection's outbox, which returns their flow-control credit.
+    /// Deliveries were written from the connection's send buffer to its socket, which returns their
+    /// flow-control credit.
     Drained {
         /// The connection.
         connection: ConnectionId,
@@ -70,7 +71,7 @@ pub enum Command {
     },
 }
 
-/// A method that needs the shard's state. Field names are those of the standard.
+/// An AMQP method that needs the shard's state. Field names are those of AMQP 0-9-1.
 #[derive(Clone, Debug)]
 pub enum Request {
     /// `exchange.declare`
@@ -159,9 +160,9 @@ pub enum Request {
     },
     /// `basic.recover`, and `basic.recover-async` which has no reply
     Recover {
-        /// Must be true.
+        /// Requeue the unacknowledged messages. False is not implemented, and is refused.
         requeue: bool,
-        /// True for `basic.recover`.
+        /// Whether to reply: true for `basic.recover`, false for `basic.recover-async`.
         reply: bool,
     },
     /// `confirm.select`
@@ -195,7 +196,7 @@ pub enum Rejection {
 pub struct ExchangeDeclare {
     /// Exchange name.
     pub exchange: Name,
-    /// Type name.
+    /// The exchange type, such as `direct` or `topic`.
     pub kind: Name,
     /// Only check that the exchange exists.
     pub passive: bool,
@@ -236,7 +237,7 @@ pub struct QueueDeclare {
     pub passive: bool,
     /// Survives a restart.
     pub durable: bool,
-    /// Belongs to this connection.
+    /// Only this connection may use the queue, which is deleted when the connection closes.
     pub exclusive: bool,
     /// The queue is deleted when its last consumer is cancelled.
     pub auto_delete: bool,
@@ -301,8 +302,9 @@ pub struct Publish {
     pub mandatory: bool,
     /// The property flags and list as received, already validated.
     pub properties: Bytes,
-    /// The body in parts. A body over the chunk size comes in parts of exactly that size, the
-    /// last one shorter; a smaller one in one part or more.
+    /// The body in parts. A body larger than the journal's chunk size is split into parts of
+    /// exactly that size, of which the last may be shorter. A smaller body may have any number of
+    /// parts.
     pub body: Vec<Bytes>,
 }
 
@@ -341,9 +343,9 @@ pub struct PublishRef<'a> {
 /// The body of a message.
 #[derive(Clone, Copy, Debug)]
 pub enum Body<'a> {
-    /// In one piece of at most the chunk size.
+    /// A contiguous body that is no larger than the journal's chunk size.
     Whole(&'a [u8]),
-    /// As in [`Publish::body`].
+    /// A body in parts, split as in [`Publish::body`].
     Parts(&'a [Bytes]),
 }
 
@@ -373,8 +375,8 @@ impl PublishRef<'_> {
         }
     }
 
-    /// Builds the message that queues store. A body of up to `inline_bytes_max` is stored inline
-    /// with the envelope.
+    /// Builds the message that queues store. A body of up to `inline_bytes_max` is stored in the
+    /// same allocation as the exchange, routing key and properties.
     pub fn message(&self, inline_bytes_max: usize) -> Message {
         self.message_with(self.properties, inline_bytes_max)
     }
@@ -401,7 +403,8 @@ impl PublishRef<'_> {
         self.body.bytes()
     }
 
-    /// As [`Message::total_bytes`].
+    /// Returns the size of the exchange, routing key, properties and body, like
+    /// [`Message::total_bytes`].
     pub fn total_bytes(&self) -> u64 {
         let envelope = self.exchange.len() + self.routing_key.len() + self.properties.len();
         envelope as u64 + self.body_bytes()

@@ -1,5 +1,5 @@
-//! The context of one call into a shard: the current time, the log for its facts, and the sink for
-//! its effects.
+//! The context of one call into a shard: the current time, the log for its journal records, and the
+//! sink for its effects (replies, deliveries and read requests).
 
 use menzil_model::ConnectionId;
 

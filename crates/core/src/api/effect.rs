@@ -1,4 +1,5 @@
-//! Effects: a shard's replies, deliveries and requests for I/O, which the driver carries out.
+//! Effects: a shard's replies, deliveries and read requests, which the driver (the I/O layer)
+//! carries out.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use super::mqtt::{Copy, SessionOutput};
 use super::refusal::Refusal;
 use super::stream::StreamOutput;
 
-/// An instruction to the driver. Effects are carried out in order.
+/// An instruction from a shard to the driver (the I/O layer). Effects are carried out in order.
 #[derive(Clone, Debug)]
 pub enum Effect {
     /// Output to send on a channel.
@@ -34,8 +35,8 @@ pub enum Effect {
         /// The output to send.
         output: ConnectionOutput,
     },
-    /// Output to send to an MQTT client. Here `after` also delays later output of the same kind:
-    /// either messages or replies.
+    /// Output to send to an MQTT client. While a message waits for `after`, later messages wait
+    /// too; while a reply waits, later replies do.
     Session {
         /// The recipient.
         to: ConnectionId,
@@ -53,7 +54,7 @@ pub enum Effect {
         /// The output to send.
         output: StreamOutput,
     },
-    /// Read these messages from the journal, with their chunks, and answer with one
+    /// Read these messages from the journal, including their body chunks, and answer with one
     /// [`crate::Command::Fetched`] for all of them.
     Fetch {
         /// The queue that needs the messages.
@@ -108,7 +109,7 @@ impl Effects for Vec<Effect> {
 pub struct Delivering<'a> {
     /// The recipient.
     pub to: ChannelKey,
-    /// As in [`Effect::Channel`].
+    /// The journal index that must be committed before this is sent; 0 means no wait.
     pub after: u64,
     /// The consumer.
     pub consumer_tag: &'a Name,
@@ -118,7 +119,7 @@ pub struct Delivering<'a> {
     pub redelivered: bool,
     /// The content.
     pub content: DeliveryContent<'a>,
-    /// Properties in place of the content's, where headers are added for this delivery.
+    /// Properties to send instead of the message's own, if headers are added for this delivery.
     pub properties: Option<&'a [u8]>,
 }
 
@@ -151,7 +152,8 @@ impl Delivering<'_> {
         }
     }
 
-    /// As [`credit_bytes`].
+    /// Returns the bytes that this delivery counts against the connection's flow-control credit;
+    /// see [`credit_bytes`].
     pub fn credit_bytes(&self) -> u64 {
         match self.content {
             DeliveryContent::Stored(message) => credit_bytes(message),
@@ -162,7 +164,8 @@ impl Delivering<'_> {
     }
 }
 
-/// A message that a queue wants read from the journal or the pager.
+/// A request to read one of a queue's messages from the journal, or from the pager (temporary disk
+/// storage).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FetchRequest {
     /// The entry's position in the queue.
@@ -174,16 +177,19 @@ pub struct FetchRequest {
 }
 
 impl FetchRequest {
-    /// Whether the shard's [`crate::Pager`] has the message, and not the journal.
+    /// Whether the message is in the shard's [`crate::Pager`] (temporary disk storage) rather than
+    /// in the journal.
     pub fn is_paged(&self) -> bool {
         is_paged(self.origin.index)
     }
 }
 
-/// The bit that is set in [`Origin::index`] of a paged message, and of no journal record.
+/// This bit is set in the [`Origin::index`] of a message that was paged out to temporary disk
+/// storage. It is never set in a journal index.
 pub const PAGED: u64 = 1 << 63;
 
-/// Whether an [`Origin::index`] is the pager's.
+/// Whether an [`Origin::index`] refers to a message that was paged out, rather than to a journal
+/// record.
 #[inline]
 pub(crate) fn is_paged(index: u64) -> bool {
     index >= PAGED
@@ -202,7 +208,7 @@ pub enum Output {
         delivery_tag: DeliveryTag,
         /// The message may have been delivered before.
         redelivered: bool,
-        /// As in [`Delivering::properties`].
+        /// Properties to send instead of the message's own, if headers are added for this delivery.
         properties: Option<Bytes>,
         /// The content.
         message: Arc<Message>,
@@ -215,7 +221,7 @@ pub enum Output {
         redelivered: bool,
         /// Ready messages that are left.
         message_count: u32,
-        /// As in [`Delivering::properties`].
+        /// Properties to send instead of the message's own, if headers are added for this delivery.
         properties: Option<Bytes>,
         /// The content.
         message: Arc<Message>,
@@ -230,7 +236,7 @@ pub enum Output {
     Confirm {
         /// The channel's count of publishes since `confirm.select`, from 1.
         sequence: u64,
-        /// False is a nack.
+        /// True for `basic.ack`, false for `basic.nack`.
         accepted: bool,
     },
     /// `basic.cancel` by the broker.
@@ -288,12 +294,12 @@ pub enum Reply {
     QueueUnbindOk,
     /// `queue.purge-ok`
     QueuePurgeOk {
-        /// Messages that were ready.
+        /// The number of ready messages that were removed.
         message_count: u32,
     },
     /// `queue.delete-ok`
     QueueDeleteOk {
-        /// Messages that were ready.
+        /// The number of ready messages that were removed.
         message_count: u32,
     },
     /// `basic.qos-ok`
@@ -305,7 +311,7 @@ pub enum Reply {
     },
     /// `basic.cancel-ok`
     CancelOk {
-        /// The tag.
+        /// The tag of the cancelled consumer.
         consumer_tag: Name,
     },
     /// `basic.get-empty`
@@ -322,8 +328,8 @@ pub enum Reply {
     TxRollbackOk,
 }
 
-/// Returns the bytes that a delivery or `basic.get` counts against its connection's credit: the
-/// content plus a fixed framing overhead.
+/// Returns the bytes that a delivery or `basic.get` counts against its connection's flow-control
+/// credit: the content plus a fixed framing overhead.
 pub fn credit_bytes(message: &Message) -> u64 {
     message.total_bytes() + DELIVERY_OVERHEAD_BYTES
 }

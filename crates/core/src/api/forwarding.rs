@@ -8,17 +8,19 @@
 use menzil_model::Name;
 use twox_hash::XxHash3_128;
 
-/// The capability of a broker that sends and accepts identifiers.
+/// The capability that a broker announces if it sends and accepts message identifiers.
 pub const CAPABILITY: &str = "menzil.message_ids";
-/// The consumer argument that asks for identifiers. Its value is the name under which a stream
-/// stores the link's offset. In AMQP 1.0 it is a property of `attach`, and of `flow` for [`Identify`].
+/// The consumer argument that requests message identifiers. Its value is the name under which a
+/// stream stores the offset of the shovel or federation link. In AMQP 1.0 it is a property of
+/// `attach`, and of `flow` for [`Identify`].
 pub const ARGUMENT: &str = "x-menzil-message-ids";
 /// The most identifiers in one [`Identify`]. They fit into the smallest frame.
 pub const IDS_MAX: usize = 500;
 /// Set in the identifier of a message that may have been sent before.
 pub const RESENT: u64 = 1;
 
-/// One in this many deliveries waits until the earlier acknowledgements are committed.
+/// One in this many deliveries to a shovel or federation link waits until the earlier
+/// acknowledgements are committed. This limits the redeliveries after a crash.
 pub(crate) const SYNC_PERIOD: u64 = 4096;
 /// The first byte of a tag that holds an identifier. No consumer tag starts with it, because it is
 /// not valid in UTF-8.
@@ -32,7 +34,7 @@ const TRANSIENT: u8 = 1;
 pub struct MessageId {
     /// Identifies the queue, uniquely across brokers.
     pub source: u64,
-    /// The message, without the bit [`RESENT`].
+    /// Identifies the message within its queue. The [`RESENT`] bit is always clear.
     pub number: u64,
 }
 
@@ -61,8 +63,8 @@ pub fn is_transient(tag: &[u8]) -> bool {
     MessageId::of_tag(tag).is_some() && tag.last().is_some_and(|byte| byte & TRANSIENT != 0)
 }
 
-/// Whether a link stores its offset in a stream under this name: `shovel-ID: NAME` or
-/// `federation-ID: NAME`, with eight hexadecimal digits as the ID.
+/// Whether the name has the form that shovels and federation links use to store their stream
+/// offsets: `shovel-ID: NAME` or `federation-ID: NAME`, with eight hexadecimal digits as the ID.
 #[doc(hidden)]
 pub fn is_link_name(name: &[u8]) -> bool {
     const BYTES_MAX: usize = 253;
@@ -72,15 +74,18 @@ pub fn is_link_name(name: &[u8]) -> bool {
         && name.len() <= BYTES_MAX
 }
 
-/// Whether this is the name of a queue or an exchange that a link declares on its source.
+/// Whether this is the name of a queue or exchange that a shovel or federation link declares on its
+/// source broker.
 pub(crate) fn is_link_object(name: &[u8]) -> bool {
     is_link_name(name) || name.starts_with(b"federation: ")
 }
 
-/// Gives identifiers to the channel's next publishes.
+/// `confirm.identify`: assigns message identifiers to the channel's next publishes, so that
+/// duplicates can be detected.
 #[derive(Clone, Debug, Default)]
 pub struct Identify {
-    /// Identifiers are compared only with those of the same link; see [`link_id`].
+    /// Identifies the shovel or federation link; see [`link_id`]. Message identifiers are compared
+    /// only with those of the same link.
     pub link: u64,
     /// The link's prefetch count, which determines how many identifiers are kept.
     pub prefetch: u16,
@@ -89,7 +94,7 @@ pub struct Identify {
 }
 
 impl Identify {
-    /// The form for AMQP 1.0: the fields in order, big-endian.
+    /// Encodes the request for AMQP 1.0: the fields in order, big-endian.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = [&self.link.to_be_bytes()[..], &self.prefetch.to_be_bytes()].concat();
         bytes.extend(self.ids.iter().flat_map(|id| id.to_be_bytes()));
@@ -109,14 +114,15 @@ impl Identify {
     }
 }
 
-/// The most messages that a source delivers again after a crash: those that were not acknowledged
-/// (one prefetch count), and those whose acknowledgements it had not committed (a second, and one
-/// period). The rest is a margin for deliveries that change their order.
+/// The most messages that a source broker redelivers after a crash: the unacknowledged ones (one
+/// prefetch count), and those whose acknowledgements were not committed (another prefetch count,
+/// plus [`SYNC_PERIOD`]). The rest is a margin for reordered deliveries.
 pub(crate) fn repeated_max(prefetch: u16) -> u32 {
     3 * u32::from(prefetch) + 5120
 }
 
-/// The identity of a link with that [`MessageId::source`] and these names.
+/// Computes the ID of a shovel or federation link by hashing its [`MessageId::source`] with these
+/// names.
 pub fn link_id(source: u64, names: &[&[u8]]) -> u64 {
     names.iter().fold(source, |seed, name| hash(seed, name))
 }

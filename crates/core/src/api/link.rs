@@ -35,13 +35,17 @@ pub enum LinkRequest {
         /// The headers to add. They replace existing headers of the same names.
         headers: Table,
     },
-    /// The client detaches the link, so its unsettled messages will not count as failed deliveries.
+    /// The client is detaching the link, so its unsettled messages are requeued without counting as
+    /// failed deliveries.
     Release,
-    /// Answered by [`LinkOutput::Synced`].
+    /// Waits until the link's earlier settlements are committed. Answered by
+    /// [`LinkOutput::Synced`].
     Sync,
-    /// Answered by [`LinkOutput::Queue`]. A passive one also finds other connections' exclusive queues.
+    /// Declares a queue. Answered by [`LinkOutput::Queue`]. A passive declaration also finds the
+    /// exclusive queues of other connections.
     DeclareQueue(Box<QueueDeclare>),
-    /// Answered by [`LinkOutput::Bindings`].
+    /// Lists the bindings with this source, destination and key. Answered by
+    /// [`LinkOutput::Bindings`].
     ListBindings {
         /// The source exchange.
         source: Name,
@@ -61,7 +65,7 @@ pub enum Terminus {
     Exchange(Name),
     /// The client sends to a queue.
     Queue(Name),
-    /// The client receives the messages that meet the conditions.
+    /// The client consumes from a queue, and receives the messages that match the selector.
     Source(Consume, Selector),
 }
 
@@ -81,7 +85,7 @@ pub enum LinkOutput {
         available: u64,
         /// The consumer's remaining credit has been drained.
         is_drained: bool,
-        /// Whether it is the single active consumer, if that has changed.
+        /// Whether the link is the single active consumer; `None` if that has not changed.
         is_active: Option<bool>,
     },
     /// Why the publish with that sequence is about to get a negative confirm.

@@ -3,11 +3,11 @@
 use menzil_model::Fact;
 use menzil_model::fact::PublishedRef;
 
-/// Where a shard writes its durable facts: the journal, or a stand-in in tests.
+/// Where a shard writes its facts (durable state changes): the journal, or a stand-in in tests.
 pub trait Log {
-    /// Appends a fact and returns its index in the shard's order. The fact is not durable
-    /// before the journal has committed that index. `references` is how many entries will need
-    /// the record, to read a message or a part of one from it; each is released later.
+    /// Appends a fact (a journal record) and returns its index. It is not durable until the journal
+    /// has committed that index. `references` is the number of queue entries that will read a
+    /// message, or part of one, from the record; each releases its reference later.
     fn append(&mut self, fact: &Fact, references: u32) -> u64;
 
     /// Like [`Log::append`] with a [`Fact::Published`], for a borrowed message.
@@ -15,12 +15,12 @@ pub trait Log {
         self.append(&published.to_fact(), references)
     }
 
-    /// Like [`Log::append`], for facts that no client waits for, such as settlements. They trigger
-    /// no sync, and use reserved space when the disk is full.
+    /// Like [`Log::append`], for records that no client waits for, such as acknowledgements. They
+    /// do not trigger an fsync, and use reserved space when the disk is full.
     fn append_lazy(&mut self, fact: &Fact) -> u64;
 
-    /// Whether messages of that many bytes together may be appended. False while the disk is
-    /// full: publishes that need the journal are refused.
+    /// Whether there is disk space for messages with this total size. False while the disk is full;
+    /// publishes that need the journal are then refused.
     fn has_room(&self, bytes: u64) -> bool;
 
     /// Like [`Log::has_room`], for a single record of at most `_bytes`, however large. Call it
@@ -44,8 +44,8 @@ pub trait Log {
     /// entries.
     fn retain_run(&mut self, first: u64, count: u64);
 
-    /// `count` more entries need the record. A follower calls it for each message, because it
-    /// stores records without references.
+    /// Adds `count` references to the record at `index`. A replication follower calls this for each
+    /// message, because it stores records without references.
     fn retain(&mut self, index: u64, count: u32) {
         for _ in 0..count {
             self.retain_run(index, 1);

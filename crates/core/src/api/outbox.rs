@@ -10,8 +10,8 @@ use menzil_model::wire::Writer;
 
 /// Bytes that are encoded but not yet sent.
 ///
-/// Invariant: `pending_bytes` is the length of all parts and the tail, minus `sent`, which is an
-/// offset into the first of them.
+/// Invariant: `pending_bytes` is the total length of `parts` and `tail`, minus `sent`. `sent` is
+/// the number of bytes already sent from the first part, or from `tail` if there are no parts.
 #[derive(Debug, Default)]
 pub struct Outbox {
     parts: VecDeque<Bytes>,
@@ -48,7 +48,8 @@ impl SendBuffer {
             .filter(|_| self.0.parts.is_empty())
     }
 
-    /// Records that `count` bytes were sent. Returns the credit of the fully sent deliveries.
+    /// Records that `count` bytes were sent. Returns the flow-control credit, in bytes, of the
+    /// deliveries that are now fully sent.
     pub fn advance(&mut self, count: usize) -> u64 {
         self.0.advance(count)
     }
@@ -69,7 +70,8 @@ impl SendBuffer {
     }
 }
 
-/// Deliveries whose credit is returned once the bytes up to `end` have been sent.
+/// The flow-control credit of some deliveries, which is returned once the output up to position
+/// `end` has been sent.
 #[derive(Clone, Copy, Debug)]
 struct Credit {
     start: u64,
@@ -100,7 +102,8 @@ impl Outbox {
         self.parts.push_back(part);
     }
 
-    /// Marks the bytes from stream position `start` onward as a delivery worth `bytes` of credit.
+    /// Marks the output from position `start` onward as a delivery. Sending it returns `bytes` of
+    /// flow-control credit.
     pub fn mark(&mut self, start: u64, bytes: u64) {
         let end = self.end();
         match self.credits.back_mut() {
@@ -112,7 +115,7 @@ impl Outbox {
         }
     }
 
-    /// The position of the stream at which the next byte is written.
+    /// Returns the output position of the next byte: the total number of bytes written so far.
     pub fn end(&self) -> u64 {
         self.sent_bytes_total + self.pending_bytes as u64
     }
@@ -135,7 +138,8 @@ impl Outbox {
         }
     }
 
-    /// Records that `count` bytes were sent. Returns the credit of the fully sent deliveries.
+    /// Records that `count` bytes were sent. Returns the flow-control credit, in bytes, of the
+    /// deliveries that are now fully sent.
     pub fn advance(&mut self, count: usize) -> u64 {
         let count = count.min(self.pending_bytes);
         self.pending_bytes -= count;
@@ -196,11 +200,12 @@ impl Outbox {
     }
 }
 
-/// A smaller part is copied: one more entry of a vectored write costs about as much.
+/// A body part smaller than this is copied instead of shared, because one more entry in a vectored
+/// write costs about as much as the copy.
 const SHARED_BYTES_MIN: usize = 4096;
-/// Deliveries within this many bytes return their credit together.
+/// Deliveries within this many bytes of output return their flow-control credit together.
 const CREDIT_BATCH_BYTES_MAX: u64 = 16 << 10;
-/// Capacity that is kept for the next batch.
+/// The largest buffer capacity that is kept for reuse once everything is sent.
 const KEPT_BYTES_MAX: usize = 256 << 10;
 const SLICES_MAX: usize = 64;
 

@@ -1,4 +1,4 @@
-//! The permissions that an operation needs. The driver knows which users have them.
+//! The permissions that an operation needs. The server, not the shard, knows which users have them.
 
 /// A permission on a queue, an exchange or a routing key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

@@ -19,7 +19,7 @@ pub enum Object {
 pub enum ArgumentValue {
     /// The argument is absent.
     Absent,
-    /// A flag of the method.
+    /// A boolean field of the AMQP method, such as `durable`.
     Flag(bool),
     /// An exchange type, or a field value as RabbitMQ prints it.
     Value {
@@ -39,7 +39,8 @@ pub enum Refusal {
     NoQueueDeclared,
     /// The default exchange cannot be declared, deleted, bound or unbound.
     DefaultExchange,
-    /// A new object's name starts with `amq.`, or it is a queue of MQTT sessions.
+    /// A new object's name starts with `amq.`, or a queue's name has a prefix that is reserved for
+    /// MQTT.
     ReservedPrefix(Object),
     /// A predeclared exchange cannot be deleted.
     SystemExchange(Name),
@@ -63,9 +64,9 @@ pub enum Refusal {
         /// The current value.
         current: ArgumentValue,
     },
-    /// `if-unused` does not hold.
+    /// A delete with `if-unused` was refused because the object is in use.
     InUse(Object),
-    /// `if-empty` does not hold.
+    /// A delete with `if-empty` was refused because the queue has messages.
     NotEmpty(Name),
     /// No such delivery is outstanding on the channel.
     UnknownDeliveryTag(DeliveryTag),
@@ -132,7 +133,7 @@ pub enum Refusal {
         /// The queue's type.
         kind: &'static str,
     },
-    /// A queue of that type needs a name.
+    /// A queue of this type cannot have a server-generated name.
     ServerNamed {
         /// The queue's type.
         kind: &'static str,
@@ -154,12 +155,12 @@ pub enum Refusal {
     QueueLimit {
         /// The queue that was refused.
         queue: Name,
-        /// `max-queues`.
+        /// The `max-queues` limit of the virtual host.
         limit: u64,
     },
     /// The `user_id` property differs from the authenticated user.
     UserId {
-        /// The property.
+        /// The value of the `user_id` property.
         given: Name,
         /// The authenticated user.
         user: Name,
@@ -188,13 +189,13 @@ pub enum Refusal {
         /// The largest weight.
         weight_max: u16,
     },
-    /// Both `hash-header` and `hash-property`.
+    /// A consistent hash exchange was declared with both `hash-header` and `hash-property`.
     HashTwice,
-    /// A property that cannot be hashed.
+    /// `hash-property` names a message property that cannot be hashed.
     HashProperty(Name),
     /// A binding key was given where none is allowed.
     BindingKey(Name),
-    /// An exchange that only queues can be bound to.
+    /// The binding's destination is an exchange, but its source accepts only queues.
     NoQueue,
     /// The `expiration` property is not a number of milliseconds in the valid range.
     InvalidExpiration {
@@ -220,7 +221,7 @@ pub enum Refusal {
     NotTransactional,
     /// A queue refused a message of the transaction; nothing of it was stored.
     TransactionRefused,
-    /// The transaction holds more than the setting allows.
+    /// The transaction's uncommitted messages exceed the configured size limit.
     TransactionTooLarge {
         /// The size that the transaction would reach.
         bytes: u64,
@@ -233,7 +234,7 @@ pub enum Refusal {
     PrefetchSize(u32),
     /// `basic.recover` with `requeue=false` is not implemented. Closes the connection.
     RecoverWithoutRequeue,
-    /// The channel has a consumer of direct replies.
+    /// The channel already has a direct reply-to consumer.
     ReplyConsumerExists,
     /// A direct reply-to consumer did not set `no-ack`.
     ReplyConsumerAcknowledges,
@@ -251,7 +252,7 @@ pub enum Refusal {
         /// The timeout in milliseconds.
         timeout: u64,
     },
-    /// A publish asks for direct replies, and its channel has no consumer of them.
+    /// A publish uses direct reply-to, but its channel has no direct reply-to consumer.
     NoReplyConsumer,
     /// A consumer of a stream has no prefetch limit.
     StreamPrefetch(Name),

@@ -1,13 +1,13 @@
-//! Warnings for the log. They change nothing in a shard.
+//! Warnings that a shard passes to the server log. They do not affect the shard's state.
 
 use menzil_model::Name;
 
 use super::Object;
 
-/// Something that the broker accepted and that does not work as its author may expect.
+/// A condition that the broker tolerates, but whose effect the user may not expect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Warning {
-    /// An argument belongs to another kind of object.
+    /// An argument is ignored because it applies to another kind of object.
     IgnoredArgument {
         /// The exchange or queue, or the queue of a consumer.
         object: Object,
@@ -28,7 +28,8 @@ pub enum Warning {
         /// The consumer.
         name: Name,
     },
-    /// A stream has too many named publishers or consumers, and forgot the one furthest behind.
+    /// A stream has too many named publishers or consumers, and dropped the stored position of the
+    /// one furthest behind.
     NameForgotten {
         /// The stream.
         stream: Name,
@@ -37,7 +38,7 @@ pub enum Warning {
     },
 }
 
-/// Warnings that the driver has not taken yet. Warnings over the limit are dropped.
+/// Warnings that the server has not logged yet. Warnings over the limit are dropped.
 #[derive(Debug, Default)]
 pub(crate) struct Warnings(Vec<Warning>);
 

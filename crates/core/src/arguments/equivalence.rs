@@ -94,8 +94,8 @@ pub(crate) fn compare_argument(
     Err(of.inequivalent(name, given(received), given(current)))
 }
 
-/// Integers of any width and timestamps are compared by value, as are floats of either width. Other
-/// values must have the same type and content.
+/// Whether two argument values are equivalent. Integers of any width and timestamps are compared by
+/// value, as are floats of either width. Other values must have the same type and content.
 fn same_value(a: &Value<'_>, b: &Value<'_>) -> bool {
     if let (Some(a), Some(b)) = (as_whole_number(a), as_whole_number(b)) {
         return a == b;

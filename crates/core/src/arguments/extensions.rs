@@ -122,7 +122,8 @@ const STANDARD: [(ArgumentOwner, &[&str]); 2] = [
     ),
 ];
 
-/// The arguments that belong to another kind of object, and so have no effect.
+/// Returns the names of the arguments that belong to another kind of object, such as a queue
+/// argument on an exchange, and so have no effect.
 pub(crate) fn misplaced(holder: ArgumentOwner, table: &Table) -> impl Iterator<Item = &[u8]> {
     let names = table.fields().map(|(name, _)| name);
     names.filter(move |name| owner_of(name).is_some_and(|other| other != holder))
@@ -137,8 +138,8 @@ fn owner_of(name: &[u8]) -> Option<ArgumentOwner> {
     Some(*holder)
 }
 
-/// Refuses unknown arguments that start like one of Menzil's own. Call it only for a new object:
-/// an existing one was accepted once.
+/// Refuses unknown arguments that share a prefix with one of Menzil's extensions. Call it only for
+/// a new object, so that an existing one is not refused later.
 pub(crate) fn check_extension_arguments(
     holder: ArgumentOwner,
     table: &Table,

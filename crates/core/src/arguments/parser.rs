@@ -126,7 +126,8 @@ impl<'a> Arguments<'a> {
         self.extension(argument, read, "a header name of 1 to 255 bytes")
     }
 
-    /// Reads milliseconds from an argument that RabbitMQ does not check.
+    /// Reads a duration in milliseconds, of at least `first`, from an argument that RabbitMQ does
+    /// not validate.
     pub(crate) fn extension_time(
         &self,
         argument: &'static str,

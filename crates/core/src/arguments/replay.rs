@@ -8,12 +8,12 @@ use crate::api::{Object, Refusal};
 
 const ARGUMENT: &str = "x-replay-from";
 
-/// Where a replay starts among the matching messages.
+/// Where a new binding's replay starts among the retained messages that match it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplayStart {
     /// At the oldest message.
     First,
-    /// This many messages before the end.
+    /// This many messages before the end of the retained messages.
     Last(u64),
     /// At this arrival time, in milliseconds since 1970.
     Time(u64),

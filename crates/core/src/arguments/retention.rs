@@ -9,12 +9,12 @@ use crate::api::{Object, Refusal};
 /// The default length of a recent-history exchange, as in RabbitMQ.
 const HISTORY_LENGTH: u64 = 20;
 
-/// How much an exchange keeps; without any limit it keeps all.
+/// The limits on the messages that an exchange retains. Without any limit, it retains all of them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Retention {
     /// `x-retain-messages`, or `x-recent-history-length`.
     pub(crate) length_max: Option<u64>,
-    /// `x-retain-bytes`: bytes of bodies.
+    /// `x-retain-bytes`: the maximum total size of the retained message bodies.
     pub(crate) bytes_max: Option<u64>,
     /// `x-retain-age` in milliseconds.
     pub(crate) age_max: Option<u64>,
@@ -74,7 +74,8 @@ impl Retention {
     }
 }
 
-/// RabbitMQ's check: one of the signed integers, above zero.
+/// Reads `x-recent-history-length`. As in RabbitMQ, it must be positive and of a signed integer
+/// type.
 fn history_length(table: &Table) -> Result<u64, Refusal> {
     let Some(value) = table.find(b"x-recent-history-length") else {
         return Ok(HISTORY_LENGTH);

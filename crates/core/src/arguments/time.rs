@@ -43,7 +43,8 @@ pub(crate) fn milliseconds_of(interval: &[u8]) -> Option<u64> {
 
 const DAY: u64 = 24 * 3600;
 
-/// Reads the `expiration` property: digits only, in range.
+/// Parses the `expiration` property, which must be a whole number of milliseconds from 0 to
+/// [`TTL_MAX`].
 pub(crate) fn parse_expiration(value: &[u8]) -> Result<u64, Refusal> {
     let refuse = |reason: String| Refusal::InvalidExpiration {
         value: Name::cut(value),

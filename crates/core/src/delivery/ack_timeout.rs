@@ -99,7 +99,7 @@ mod tests {
             let (mut now, mut tag) = (0, 0);
             for (is_delivery, wait, at) in steps {
                 now += wait;
-                // Deliveries that time unacked are removed.
+                // Remove the deliveries that have timed out.
                 while let Some(oldest) = unacked.first_entry().filter(|first| now - first.get() >= limit) {
                     timeout.stop(DeliveryTag(*oldest.key()));
                     oldest.remove();

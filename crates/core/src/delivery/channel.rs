@@ -28,8 +28,8 @@ pub(crate) struct Channel {
     pub(crate) prefetch_channel: u64,
     /// The number of unacknowledged deliveries to consumers, excluding `basic.get`.
     pub(crate) consumer_unacked: u64,
-    /// Queues that each reserve one unit of the channel's prefetch while a message is read from
-    /// disk.
+    /// The queues that are reading a message from disk for this channel. Each reserves one unit of
+    /// the channel's prefetch.
     pub(crate) reserved: Vec<QueueId>,
     pub(crate) mode: Mode,
     /// `Some` if the channel is an AMQP 1.0 link.
@@ -49,7 +49,7 @@ pub(crate) struct Channel {
     pub(crate) replies: Option<Box<ReplyConsumer>>,
     /// Acknowledgement timeouts for `basic.get`, for queues that have one.
     pub(crate) get_timeouts: Option<Box<GetTimeouts>>,
-    /// A request that waits for the journal.
+    /// A request that waits for a disk read or a replay, with the later requests queued behind it.
     pub(crate) blocked: Option<BlockedRequests>,
     pub(crate) publishes: Publishes,
     pub(crate) delivery_counters: DeliveryCounters,
@@ -65,9 +65,10 @@ pub(crate) struct Link {
     /// The queue that the link is attached to.
     pub(crate) queue: Option<(QueueId, Name)>,
     pub(crate) is_temporary: bool,
-    /// See [`crate::LinkRequest::Release`].
+    /// The client is detaching the link, so its unsettled messages do not count as failed
+    /// deliveries.
     pub(crate) releases: bool,
-    /// A request for credit that is not answered yet.
+    /// The client's `flow` set `drain`, or for the next field `echo`, and is not answered yet.
     pub(crate) drains: bool,
     pub(crate) echoes: bool,
     /// Whether the link was last reported as the single active consumer.
@@ -99,7 +100,7 @@ pub(crate) enum Mode {
 pub(crate) struct Transaction {
     pub(crate) publishes: Vec<HeldPublish>,
     pub(crate) settles: Vec<HeldSettle>,
-    /// Bytes of the held messages.
+    /// The total size of the uncommitted messages, in bytes.
     pub(crate) bytes: u64,
 }
 
@@ -123,7 +124,7 @@ pub(crate) struct HeldPublish {
     pub(crate) replies: Vec<Name>,
     /// Return the message to the publisher at commit.
     pub(crate) unroutable: bool,
-    /// The broker is moving the message, so it must not count as a duplicate of itself.
+    /// The broker itself is moving the message between queues, so deduplication must not drop it.
     pub(crate) is_moved: bool,
 }
 
@@ -156,9 +157,9 @@ pub(crate) enum Settlement {
 /// The operation that a blocked channel waits for.
 #[derive(Debug)]
 pub(crate) enum BlockedOn {
-    /// The message of a `basic.get`.
+    /// The disk read of the message for a `basic.get`.
     Get { queue: QueueId, no_ack: bool },
-    /// The replay with this number.
+    /// The replay of retained messages to a new binding, by its number.
     Replay(u64),
 }
 
@@ -167,7 +168,7 @@ pub(crate) enum BlockedOn {
 pub(crate) struct BlockedRequests {
     pub(crate) waiting: BlockedOn,
     pub(crate) queued: VecDeque<Request>,
-    /// The total size of the publishes in `behind`.
+    /// The total size of the publishes in `queued`.
     pub(crate) queued_bytes: u64,
 }
 

@@ -29,9 +29,9 @@ pub(crate) struct Consumer {
     pub(crate) last_served: u64,
     /// The acknowledgement timeout, if there is one.
     pub(crate) ack_timeout: Option<Box<AckTimeout>>,
-    /// `Some` if deliveries carry message identifiers.
+    /// `Some` for a shovel or federation consumer whose deliveries carry message identifiers.
     pub(crate) ids: Option<Box<IdSource>>,
-    /// Kept only for display.
+    /// The consumer's arguments, kept only for display.
     pub(crate) arguments: Table,
 }
 

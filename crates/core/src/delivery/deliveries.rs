@@ -35,7 +35,8 @@ impl Delivery {
         std::mem::replace(self, void)
     }
 
-    /// Whether this is a placeholder whose settlement has no effect.
+    /// Whether this is a placeholder that only keeps the delivery tag valid. Settling it has no
+    /// effect.
     pub(crate) fn is_void(&self) -> bool {
         self.queue == NO_QUEUE
     }
@@ -54,13 +55,15 @@ pub(crate) struct Deliveries {
     live: usize,
 }
 
-/// The queue ID of placeholders. No real queue has it.
+/// The queue ID of placeholder deliveries, which only keep a delivery tag valid. No real queue has
+/// it.
 const NO_QUEUE: QueueId = QueueId(0);
 
 /// The number of gaps that are tolerated without compacting the list.
 const GAPS_MAX: usize = 64;
 
-/// Slots that a list may keep after a mass settlement: enough for the largest prefetch count.
+/// The capacity that the list may keep after many deliveries are settled at once: enough for the
+/// largest prefetch count.
 const CAPACITY_KEPT: usize = 1 << 16;
 
 impl Deliveries {

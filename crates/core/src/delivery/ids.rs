@@ -1,4 +1,5 @@
-//! The state of message identifiers on consumers and channels; see [`crate::forwarding`].
+//! The message identifiers by which shovels and federation links detect duplicates: their state on
+//! consumers and channels. See [`crate::forwarding`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,22 +9,23 @@ use menzil_model::{Message, Name};
 use crate::api::forwarding::{MessageId, RESENT, hash};
 use crate::queue::Item;
 
-/// How much of a body goes into its identifier.
+/// The number of leading body bytes that are hashed into a message identifier.
 const HASHED_BYTES: usize = 256;
 
 /// The inputs from which the identifiers of a consumer's deliveries are derived.
 #[derive(Clone, Debug)]
 pub(crate) struct IdSource {
-    /// See [`MessageId::source`].
+    /// Identifies the queue across brokers; see [`MessageId::source`].
     pub(crate) source: u64,
-    /// Changes with each start, after which the sequences of transient entries may be used again.
+    /// A hash seed that changes at every restart, because the sequences of transient entries may
+    /// then be reused.
     pub(crate) transient_seed: u64,
-    /// The shard's epochs, oldest first.
+    /// The shard's epochs, one for each time that it was started, oldest first.
     pub(crate) epochs: Arc<[Epoch]>,
 }
 
-/// The records from one start of a shard to the next. A journal that was restored, repaired or cut
-/// short uses indexes, sequences and offsets again, but in another epoch.
+/// The journal records written between one start of a shard and the next. A journal that was
+/// restored, repaired or truncated reuses indexes, sequences and offsets, but in another epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Epoch {
     /// The last journal index before the epoch.
@@ -32,7 +34,7 @@ pub(crate) struct Epoch {
 }
 
 impl IdSource {
-    /// The consumer tag for a delivery from a queue.
+    /// Returns the message identifier of a delivery from a queue, encoded as a consumer tag.
     pub(crate) fn tag_of(&self, item: &Item, message: &Message) -> Name {
         let (stored, seed) = if item.is_journaled() {
             (item.origin.index, self.seed_at(item.origin.index))
@@ -42,13 +44,14 @@ impl IdSource {
         (self.id((item.sequence.0, stored), seed, message)).to_tag(item.durable)
     }
 
-    /// The consumer tag for a delivery from a stream. Regrouping changes the index of an entry, but
-    /// not its epoch.
+    /// Returns the message identifier of a delivery from a stream, encoded as a consumer tag.
+    /// Rewriting small entries as one record changes their journal index, but not their epoch.
     pub(crate) fn tag_at(&self, offset: u64, index: u64, message: &Message) -> Name {
         (self.id((offset, 0), self.seed_at(index), message)).to_tag(true)
     }
 
-    /// Records before the first epoch keep the identifiers that version 0.2.0 gave them.
+    /// Returns the hash seed of the epoch that contains this journal index. It is 0 before the
+    /// first epoch, so that those records keep the identifiers that version 0.2.0 gave them.
     fn seed_at(&self, index: u64) -> u64 {
         let started = self.epochs.partition_point(|epoch| epoch.after < index);
         let epoch = started.checked_sub(1).and_then(|at| self.epochs.get(at));
@@ -77,7 +80,8 @@ impl IdSource {
     }
 }
 
-/// The identifiers of a channel's next publishes.
+/// The message identifiers that a shovel or federation link announced for the channel's next
+/// publishes.
 #[derive(Debug)]
 pub(crate) struct PendingPublishIds {
     pub(crate) link: u64,
@@ -85,7 +89,7 @@ pub(crate) struct PendingPublishIds {
     pub(crate) ids: VecDeque<u64>,
 }
 
-/// The identifier of one publish.
+/// The message identifier of one publish from a shovel or federation link, for duplicate detection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PublishId {
     pub(crate) link: u64,

@@ -38,7 +38,8 @@ impl Reason {
         }
     }
 
-    /// Converts the reason stored in a fact. Returns `None` if it does not cause dead-lettering.
+    /// Converts the removal reason stored in a journal fact. Returns `None` if it does not cause
+    /// dead-lettering.
     pub(crate) fn of(why: Why) -> Option<Self> {
         Some(match why {
             Why::Expired => Self::Expired,
@@ -49,7 +50,7 @@ impl Reason {
         })
     }
 
-    /// Returns the reason as it is stored in a fact.
+    /// Returns the reason as it is stored in a journal fact.
     pub(crate) fn why(self) -> Why {
         match self {
             Self::Expired => Why::Expired,
@@ -66,7 +67,7 @@ pub(crate) struct Death<'a> {
     /// The queue that dead-letters the message.
     pub(crate) queue: &'a Name,
     pub(crate) reason: Reason,
-    /// Milliseconds since 1970.
+    /// The time of dead-lettering, in milliseconds since 1970.
     pub(crate) now: u64,
     /// The dead-letter exchange.
     pub(crate) exchange: &'a Name,
@@ -86,13 +87,15 @@ const DEATHS_BYTES_MAX: usize = 64 << 10;
 /// KiB, less 20 bytes of overhead. Larger properties cannot be delivered to any client.
 const PROPERTIES_BYTES_MAX: usize = (128 << 10) - 20;
 
-/// Flags in the first byte of a message's notes.
+/// The broker wrote the `x-death` header. This and the following flags are in the first byte of a
+/// message's notes (its internal metadata).
 const HISTORY: u8 = 1;
 const HISTORY_OMITTED: u8 = 2;
 const PENDING_QUEUES: u8 = 4;
 const TRACE: u8 = 8;
 
-/// Separates the routing keys from the queue ids that follow. No key can have this length.
+/// In a message's notes (its internal metadata), separates the `BCC` keys from the queue ids that
+/// follow. Each key has a length prefix, which can never have this value.
 const KEYS_END: [u8; 4] = [0xFF; 4];
 
 const DEATHS: &[u8] = b"x-death";
@@ -100,18 +103,19 @@ const REJECTED: &[u8] = b"rejected";
 const CC: &[u8] = b"CC";
 const BCC: &[u8] = b"BCC";
 
-/// The dead-lettering metadata in a message's notes.
+/// The dead-lettering state in a message's notes, the internal metadata that clients cannot write.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Notes<'a> {
     /// Whether the broker wrote the `x-death` history.
     has_broker_history: bool,
-    /// Whether the history was omitted because the headers were too large.
+    /// Whether the `x-death` history was omitted because the headers were too large.
     is_lost: bool,
     /// Whether the message was a firehose trace before it was dead-lettered.
     is_trace: bool,
     /// The routing keys of the removed `BCC` header.
     keys: &'a [u8],
-    /// Ids of the queues that have yet to receive a partly delivered message.
+    /// The encoded ids of the target queues that have yet to receive this dead letter, if only some
+    /// have accepted it.
     pending_queue_ids: &'a [u8],
 }
 
@@ -140,13 +144,15 @@ impl<'a> Notes<'a> {
         }
     }
 
-    /// Returns the queues that have yet to receive the message. Empty if it has to be routed.
+    /// Returns the target queues that have yet to receive this dead letter. Empty if it has not
+    /// been routed yet.
     pub(crate) fn pending_queues(&self) -> impl Iterator<Item = QueueId> + use<'a> {
         let (ids, _) = self.pending_queue_ids.as_chunks();
         ids.iter().map(|id| QueueId(u64::from_be_bytes(*id)))
     }
 
-    /// Encodes the notes with these pending queues. The caller must keep the list within 64 KiB.
+    /// Encodes this metadata with `queues` as the target queues that have yet to receive the dead
+    /// letter. The caller must keep the list within 64 KiB.
     pub(crate) fn with_pending_queues(&self, queues: &[QueueId]) -> Vec<u8> {
         let mut notes = Self::write(self.flags() | PENDING_QUEUES, self.keys);
         notes.put(&KEYS_END);
@@ -158,7 +164,8 @@ impl<'a> Notes<'a> {
         notes
     }
 
-    /// Encodes the notes without the list of pending queues.
+    /// Encodes this metadata without the list of target queues that have yet to receive the dead
+    /// letter.
     pub(crate) fn without_queues(&self) -> Vec<u8> {
         match self.flags() {
             0 if self.keys.is_empty() => Vec::new(),
@@ -184,7 +191,8 @@ impl<'a> Notes<'a> {
         self.has_broker_history
     }
 
-    /// Whether the message was dead-lettered before, but its history was omitted.
+    /// Whether the message was dead-lettered before, but its `x-death` history was omitted because
+    /// the headers were too large.
     pub(crate) fn is_lost(&self) -> bool {
         self.is_lost
     }
@@ -204,7 +212,8 @@ fn split_pending_queues(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((rest.strip_suffix(&KEYS_END)?, ids))
 }
 
-/// Returns notes that preserve the keys of a `BCC` header before it is removed.
+/// Returns message notes (internal metadata) that preserve the keys of a `BCC` header before it is
+/// removed.
 pub(crate) fn notes_of_bcc(properties: &[u8]) -> Vec<u8> {
     let properties = Properties::of_stored(properties);
     let mut keys = Vec::new();
@@ -273,7 +282,8 @@ pub(crate) fn fits_in_frame(properties: &[u8]) -> bool {
     Properties::split(properties).1.len() <= PROPERTIES_BYTES_MAX
 }
 
-/// Returns the message with a new exchange, routing key and properties, and without notes.
+/// Returns a copy of the message with a new exchange, routing key and properties, and without its
+/// notes (internal metadata).
 pub(crate) fn with_envelope(
     message: &Message,
     exchange: &[u8],
@@ -629,7 +639,8 @@ mod tests {
             &message(None, None),
             &death(&queue, Reason::Rejected, &exchange),
         );
-        // A client that republishes a message copies its headers, but not its notes.
+        // A client that republishes a message copies its headers, but not the broker's internal
+        // metadata.
         let carried = once.with_notes(b"");
         let anew = build_dead_letter(&carried, &death(&queue, Reason::Rejected, &exchange));
         assert!(headers(&anew)[0].contains("count:1l"));

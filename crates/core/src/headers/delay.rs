@@ -45,8 +45,8 @@ fn truncate_float(number: f64) -> Option<i128> {
     is_near.then_some(number as i128)
 }
 
-/// Returns the properties of a released message, with `x-delay` negated. Returns `None` if there is
-/// nothing to change.
+/// Returns the properties with `x-delay` negated, for a message whose delay has ended. Returns
+/// `None` if there is nothing to change.
 pub(crate) fn negate_delay(properties: &[u8]) -> Option<Vec<u8>> {
     let headers = Properties::of_stored(properties).headers?;
     let delay = i64::try_from(-delay_in(headers)?).ok()?;

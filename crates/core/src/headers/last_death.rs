@@ -13,26 +13,28 @@ const REPLAY_COUNT: &[u8] = b"x-replay-count";
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct LastDeath<'a> {
-    /// The queue that dead-lettered it.
+    /// The queue that dead-lettered the message.
     pub queue: &'a [u8],
     /// `rejected`, `expired`, `maxlen` or `delivery_limit`.
     pub reason: &'a [u8],
-    /// The exchange through which it had reached that queue.
+    /// The exchange to which the message was published before it was dead-lettered.
     pub exchange: &'a [u8],
-    /// Its routing key at that time.
+    /// The message's routing key before it was dead-lettered.
     pub routing_key: &'a [u8],
-    /// When it first left that queue for that reason, in seconds since 1970.
+    /// When the message was first dead-lettered from this queue for this reason, in seconds since
+    /// 1970.
     pub time: Option<u64>,
-    /// The header was published by a client, not written by the broker.
+    /// Whether the `x-death` header was published by a client rather than written by the broker.
     pub is_from_client: bool,
-    /// How often it was replayed before.
+    /// The number of times that this dead letter was replayed before.
     pub replays: u32,
-    /// The keys of its `CC` header at that time.
+    /// The keys of the message's `CC` header before it was dead-lettered.
     cc_keys: Vec<&'a [u8]>,
 }
 
 impl<'a> LastDeath<'a> {
-    /// `None` if the message has no `x-death` header that names a queue.
+    /// Reads the newest `x-death` entry. Returns `None` if the message has no such entry that names
+    /// a queue.
     pub fn of(message: &'a Message) -> Option<Self> {
         let properties = Properties::of_stored(message.properties());
         let fields = death::history(&properties).next()?;
@@ -60,8 +62,8 @@ impl<'a> LastDeath<'a> {
         })
     }
 
-    /// The dead letter with its earlier exchange and keys, and `x-replay-count` one higher.
-    /// Headers are added only if they fit in a frame.
+    /// Returns the dead letter with its earlier exchange and routing keys, and with
+    /// `x-replay-count` incremented. Headers are added only if they fit in a frame.
     pub fn restore(&self, dead_letter: &Message) -> Message {
         let written = death::with_headers(dead_letter.properties(), &self.added_headers());
         let properties = if death::fits_in_frame(&written) {
@@ -78,7 +80,8 @@ impl<'a> LastDeath<'a> {
         let mut headers = Vec::new();
         headers.put_short_string(REPLAY_COUNT);
         write_value(&mut headers, Value::I64(i64::from(self.replays) + 1));
-        // A dead-letter routing key removes the `CC` header.
+        // Restore the `CC` header, which dead-lettering removes if a dead-letter routing key is
+        // set.
         if !self.cc_keys.is_empty() {
             let mut keys = Vec::new();
             for key in &self.cc_keys {

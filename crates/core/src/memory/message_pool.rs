@@ -12,12 +12,12 @@ use crate::api::{Body, PublishRef};
 /// and a fluctuating backlog. They take 2 MiB.
 const SHORT_MAX: usize = 10_000;
 
-/// Longer messages are pooled only while the pool is smaller than this, which covers a few
-/// consumers with a typical prefetch count.
+/// Messages that need more than one allocation are pooled only while the pool holds fewer messages
+/// than this, which covers a few consumers with a typical prefetch count.
 const LONG_MAX: usize = 1024;
 
-/// Larger messages are not pooled, because copying dominates their cost. Pooled long messages take
-/// at most 1.5 MiB.
+/// Messages above this size are not pooled, because copying dominates their cost. The pooled
+/// messages that `LONG_MAX` limits thus take at most 1.5 MiB.
 const LONG_BYTES_MAX: u64 = 1300;
 
 /// Message allocations that are available for reuse.
@@ -27,7 +27,8 @@ pub(crate) struct MessagePool {
 }
 
 impl MessagePool {
-    /// Adds a message that an entry released. Other references to it may still exist.
+    /// Adds the message of a removed queue entry to the pool. Other references to it may still
+    /// exist.
     #[inline]
     pub(crate) fn recycle(&mut self, message: Option<Arc<Message>>) {
         let Some(message) = message else { return };
@@ -61,7 +62,7 @@ impl MessagePool {
         }
     }
 
-    /// Builds a message that only MQTT sessions hold.
+    /// Builds a message that only MQTT sessions hold, reusing an allocation if possible.
     #[inline]
     pub(crate) fn message_with_notes(&mut self, notes: &[u8], body: &[u8]) -> Arc<Message> {
         Message::noted_into(self.messages.pop(), notes, body)

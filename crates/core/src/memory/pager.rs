@@ -1,8 +1,8 @@
 //! The interface to disk space for messages that are not in the journal (ADR 0005).
 //!
-//! An entry whose message is paged out has an [`Origin`] that the pager chose, and from then on it
-//! is packed and fetched like any other. Invariant: such an origin never reaches the journal or a
-//! checkpoint.
+//! A queue entry whose message is paged out has an [`Origin`] (a storage location) that the pager
+//! chose. From then on the entry is packed, and its message read, as if the message were in the
+//! journal. Invariant: such an origin never reaches the journal or a checkpoint.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,7 +12,8 @@ use menzil_model::fact::{Origin, Packed};
 
 use crate::api::is_paged;
 
-/// The entries of a page whose messages are in the journal; `None` if there are none.
+/// Returns the page without the entries whose messages are paged out, or `None` if no entry
+/// remains.
 pub(crate) fn without_paged(page: Packed) -> Option<Packed> {
     let mut has_paged = false;
     page.needs(&mut |first, _| has_paged |= is_paged(first));
@@ -30,8 +31,8 @@ pub trait Pager: fmt::Debug + Send + Sync {
     /// Whether [`Pager::store`] is likely to succeed.
     fn has_room(&self) -> bool;
 
-    /// Stores a message for one entry. The index of the result has the bit [`crate::PAGED`]. `None` if
-    /// there is no room.
+    /// Stores a message for one queue entry. Returns its location, whose index has the
+    /// [`crate::PAGED`] bit set, or `None` if there is no room.
     fn store(&self, message: &Arc<Message>) -> Option<Origin>;
 
     /// Adds a reference to a stored message.

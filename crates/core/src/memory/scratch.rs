@@ -1,6 +1,6 @@
-//! Storage for packed pages: memory up to a limit, then scratch space that lasts as long as the
-//! process. Durability does not depend on it, because the journal and its checkpoints have all
-//! data.
+//! Storage for packed pages of queue entries: memory up to a limit, then temporary disk space
+//! (scratch space) that lasts as long as the process. Durability does not depend on it, because the
+//! journal and its checkpoints have all data.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,11 +10,12 @@ use menzil_model::fact::Packed;
 
 use super::pager::Pager;
 
-/// Pages smaller than this stay in memory, because moving them would save nothing.
+/// Pages smaller than this stay in memory, because moving them to disk would save nothing.
 const SPILL_BYTES_MIN: u64 = 128;
 
-/// Scratch space, which the driver provides. It is used while a shard is locked, so it should avoid
-/// waiting for the disk: the shard announces a page before it loads it.
+/// Temporary disk space for pages of queue entries, provided by the code that runs the shard. It is
+/// used while a shard is locked, so it should avoid waiting for the disk: the shard announces a
+/// page before it loads it.
 pub trait Scratch: fmt::Debug + Send + Sync {
     /// Stores a copy of a page and returns its location, or `None` if there is no room.
     fn store(&self, page: &[u8]) -> Option<u64>;
@@ -29,13 +30,15 @@ pub trait Scratch: fmt::Debug + Send + Sync {
     /// Frees a stored page.
     fn free(&self, address: u64, bytes: u64);
 
-    /// A pager for a new shard. Without one, messages that are not in the journal stay in memory.
+    /// Returns a pager, which stores messages on disk, for a new shard. Without one, messages that
+    /// are not in the journal stay in memory.
     fn pager(&self) -> Option<Box<dyn Pager>> {
         None
     }
 }
 
-/// Decides which pages of a shard stay in memory.
+/// Decides which pages of queue entries stay in memory and which go to scratch space, for one
+/// shard.
 #[derive(Debug, Default)]
 pub(crate) struct PageBudget {
     scratch: Option<Arc<dyn Scratch>>,

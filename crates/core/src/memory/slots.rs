@@ -66,7 +66,7 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
         }
     }
 
-    /// As [`Slots::at`].
+    /// Like [`Slots::at`], but returns a mutable reference.
     #[inline]
     pub(crate) fn at_mut(&mut self, index: SlotIndex, key: K) -> Option<&mut V> {
         self.record_change(index);

@@ -12,19 +12,21 @@ pub struct Glob {
     filter: Bytes,
     /// The unescaped text before the first wildcard.
     prefix: Vec<u8>,
-    /// For each byte value, the states that it advances. State `n` has matched `n` bytes or sets.
+    /// For each byte value, a bit mask of the states that the byte advances. State `n` has matched
+    /// `n` pattern elements.
     advances: Box<[u128; 256]>,
-    /// The states at a `*`, which every byte keeps.
+    /// A bit mask of the states at a `*`, which stay active on any byte.
     loops: u128,
     /// The accepting state.
     last: u128,
 }
 
 impl Glob {
-    /// Bytes and sets that a pattern may have from its first wildcard on; `*` does not count.
+    /// The most elements (bytes, `?` and `[...]` sets) that a pattern may have from its first
+    /// wildcard on; `*` does not count.
     pub const STEPS_MAX: u32 = u128::BITS - 1;
 
-    /// `None` if the pattern exceeds [`Glob::STEPS_MAX`].
+    /// Compiles a pattern; `None` if it exceeds [`Glob::STEPS_MAX`].
     pub fn new(text: &[u8]) -> Option<Self> {
         let mut glob = Self {
             text: Bytes::copy_from_slice(text),
@@ -73,12 +75,13 @@ impl Glob {
         &self.filter
     }
 
-    /// Whether it can match more than its prefix.
+    /// Whether the pattern contains `*`, `?` or a set.
     pub fn has_wildcard(&self) -> bool {
         self.last > 1 || self.loops != 0
     }
 
-    /// As with the filter `#`, a wildcard in the first level excludes topics that begin with `$`.
+    /// Whether the pattern matches the topic. As with the MQTT filter `#`, a wildcard in the first
+    /// level excludes topics that begin with `$`.
     pub fn matches(&self, topic: &[u8]) -> bool {
         let is_hidden = topic.starts_with(b"$") && self.filter.starts_with(b"#");
         let Some(rest) = topic.strip_prefix(self.prefix()).filter(|_| !is_hidden) else {

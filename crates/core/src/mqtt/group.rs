@@ -18,21 +18,24 @@ use twox_hash::XxHash3_64;
 use crate::api::mqtt::Options;
 use crate::memory::SlotIndex;
 
-/// The name prefix that is reserved for the queues of groups.
+/// The name prefix that is reserved for the queues of shared subscriptions.
 pub(crate) const GROUP_PREFIX: &[u8] = b"mqtt.share/";
 
-/// The argument of a group's queue that holds its filter, including `$share/` and the group name.
+/// The queue argument that holds a shared subscription's filter, including `$share/` and the group
+/// name.
 pub(crate) const GROUP_ARGUMENT: &[u8] = b"x-mqtt-filter";
 
 /// The length of the hash suffix of a truncated queue name.
 const HASH_BYTES: usize = 17;
 
-/// The location of a session's assigned entry in its group's queue.
+/// For an entry that a shared subscription assigned to a session, its position in the shared
+/// subscription's queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct GroupAssignment {
     pub(crate) group: QueueId,
     pub(crate) group_sequence: Sequence,
-    /// Whether the assignment is recorded, so that one fact settles both entries.
+    /// Whether the assignment is in the journal, so that one record settles the entry in both
+    /// queues.
     pub(crate) durable: bool,
 }
 
@@ -42,7 +45,7 @@ pub(crate) struct Member {
     pub(crate) slot: SlotIndex,
     pub(crate) options: Options,
     pub(crate) durable: bool,
-    /// Its client may not read the subscription.
+    /// The member's client lacks the read permission for this subscription, so it receives nothing.
     pub(crate) is_suspended: bool,
 }
 
@@ -55,24 +58,26 @@ pub(crate) struct Group {
     rotation: VecDeque<QueueId>,
     durable: usize,
     suspended: usize,
-    /// Members that subscribed with QoS 1 or 2.
+    /// The number of members that subscribed with QoS 1 or 2.
     acknowledging: usize,
-    /// Whether the backlog outlives the last member, as it does if that member was suspended.
+    /// Whether queued messages are kept after the last member leaves. They are if that member was
+    /// suspended (had lost its permission).
     keeps_backlog: bool,
 }
 
 impl Group {
-    /// Whether it has a member, suspended or not.
+    /// Whether the shared subscription has any member, including suspended ones.
     pub(crate) fn has_members(&self) -> bool {
         !self.members.is_empty()
     }
 
-    /// Whether new messages are queued for it.
+    /// Whether new messages are queued for the shared subscription: it has a member that is not
+    /// suspended.
     pub(crate) fn accepts_messages(&self) -> bool {
         self.members.len() > self.suspended
     }
 
-    /// Whether that session is a suspended member.
+    /// Whether the session is a member that lacks the permission for this subscription.
     pub(crate) fn is_suspended(&self, id: QueueId) -> bool {
         self.members.get(&id).is_some_and(|one| one.is_suspended)
     }
@@ -103,7 +108,7 @@ impl Group {
         self.members.keys().copied()
     }
 
-    /// Advances the rotation past the member at this position.
+    /// Advances the round-robin order past the member at this position.
     pub(crate) fn rotate_past(&mut self, at: usize) {
         if at < self.rotation.len() {
             self.rotation.rotate_left(at + 1);
@@ -123,7 +128,7 @@ impl Group {
     }
 }
 
-/// All groups, by their filters.
+/// All shared subscriptions of a shard, by filter.
 #[derive(Debug, Default)]
 pub(crate) struct Groups {
     by_filter: BTreeMap<Bytes, Group>,
@@ -131,52 +136,54 @@ pub(crate) struct Groups {
 }
 
 impl Groups {
-    /// The group with that filter.
+    /// Returns the shared subscription with this filter.
     pub(crate) fn get(&self, filter: &[u8]) -> Option<&Group> {
         self.by_filter.get(filter)
     }
 
-    /// The group with that filter, mutably.
+    /// Returns the shared subscription with this filter, mutably.
     pub(crate) fn get_mut(&mut self, filter: &[u8]) -> Option<&mut Group> {
         self.by_filter.get_mut(filter)
     }
 
-    /// Looks up a group's queue by name.
+    /// Looks up a shared subscription's queue by name.
     pub(crate) fn queue(&self, name: &[u8]) -> Option<QueueId> {
         self.by_name.get(name).copied()
     }
 
-    /// Returns the number of groups that have a queue.
+    /// Returns the number of shared subscriptions that have a queue.
     pub(crate) fn count(&self) -> usize {
         self.by_name.len()
     }
 
-    /// Iterates over all groups with their filters.
+    /// Iterates over all shared subscriptions with their filters.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&Bytes, &Group)> {
         self.by_filter.iter()
     }
 
-    /// The queues of groups that have no members, and whether each keeps its backlog.
+    /// Returns the queues of shared subscriptions that have no members, each with whether its
+    /// messages must be kept.
     pub(crate) fn without_members(&self) -> Vec<(QueueId, bool)> {
         let alone = self.by_filter.values().filter(|group| !group.has_members());
         let queue = |group: &Group| Some((group.queue?, group.keeps_backlog));
         alone.filter_map(queue).collect()
     }
 
-    /// After recovery it is not known why a group has no members, so each keeps its backlog.
+    /// Makes every shared subscription keep its queued messages, because after recovery it is not
+    /// known why one has no members.
     pub(crate) fn keep_backlogs(&mut self) {
         for group in self.by_filter.values_mut() {
             group.keeps_backlog = true;
         }
     }
 
-    /// Registers a group's queue.
+    /// Registers a shared subscription's queue.
     pub(crate) fn set_queue(&mut self, filter: &Bytes, name: Name, id: QueueId) {
         self.by_filter.entry(filter.clone()).or_default().queue = Some(id);
         self.by_name.insert(name, id);
     }
 
-    /// Unregisters a group's deleted queue.
+    /// Unregisters a shared subscription's deleted queue.
     pub(crate) fn remove_queue(&mut self, filter: &[u8], name: &Name) {
         self.by_name.remove(name);
         self.change(filter, |group| group.queue = None);
@@ -197,7 +204,7 @@ impl Groups {
         }
     }
 
-    /// Removes a session from a group.
+    /// Removes a session from a shared subscription.
     pub(crate) fn leave(&mut self, filter: &[u8], id: QueueId) {
         self.change(filter, |group| {
             if let Some(member) = group.remove(id) {
@@ -207,7 +214,7 @@ impl Groups {
         });
     }
 
-    /// Adds a connected member to the rotation.
+    /// Adds a connected member to the round-robin order.
     pub(crate) fn member_connected(&mut self, filter: &[u8], id: QueueId) {
         self.change(filter, |group| {
             if !group.is_suspended(id) && !group.rotation.contains(&id) {
@@ -216,7 +223,7 @@ impl Groups {
         });
     }
 
-    /// Removes a member from the rotation.
+    /// Removes a member from the round-robin order.
     pub(crate) fn member_disconnected(&mut self, filter: &[u8], id: QueueId) {
         self.change(filter, |group| group.rotation.retain(|other| *other != id));
     }
@@ -251,8 +258,8 @@ impl Groups {
     }
 }
 
-/// Returns the name of a group's queue, `mqtt.share/GROUP/FILTER`. A name that is too long is
-/// truncated and ends with a hash of the whole filter.
+/// Returns the name of a shared subscription's queue, `mqtt.share/GROUP/FILTER`. A name that is too
+/// long is truncated and ends with a hash of the whole filter.
 pub(crate) fn name_of_group(filter: &[u8]) -> Name {
     let rest = filter.strip_prefix(b"$share/").unwrap_or(filter);
     let whole = [GROUP_PREFIX, rest].concat();
@@ -269,7 +276,7 @@ pub(crate) fn name_of_group(filter: &[u8]) -> Name {
     Name::cut(format!("{kept}~{hash:016x}").as_bytes())
 }
 
-/// Returns the filter of the group that owns the queue, if any.
+/// Returns the filter of the shared subscription that owns the queue, if any.
 pub(crate) fn group_filter(queue: &QueueDefinition) -> Option<Bytes> {
     if !queue.name.as_bytes().starts_with(GROUP_PREFIX) {
         return None;

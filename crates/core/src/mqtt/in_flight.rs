@@ -1,9 +1,9 @@
 //! A session's unacknowledged deliveries and their packet identifiers.
 //!
 //! An identifier is computed from the entry's sequence, so it is the same after a restart
-//! (MQTT-4.4.0-1) and needs no record. If the next identifier is still in use (MQTT-2.2.1-4), all
-//! later ones are shifted. That takes one record per 65,535 messages for each message that the
-//! client leaves unacknowledged that long.
+//! (MQTT-4.4.0-1) and needs no journal record. If the next identifier is still in use
+//! (MQTT-2.2.1-4), an offset (a shift) is added to it and all later ones. That takes one record per
+//! 65,535 messages for each message that the client leaves unacknowledged that long.
 //!
 //! Invariant: entries are sorted by sequence, and their identifiers are unique.
 
@@ -22,7 +22,7 @@ pub(crate) struct InFlightWindow {
     /// The total size of the in-flight messages.
     bytes: u64,
     shifts: Vec<Shift>,
-    /// The journal index of the record that holds `shifts`.
+    /// The journal index of the record that stores `shifts`, the packet identifier offsets.
     shifts_index: u64,
 }
 
@@ -73,8 +73,8 @@ impl InFlightWindow {
         self.unacked.insert(at, one);
     }
 
-    /// Whether a later entry is in flight, sent out of order for a shared subscription. No shift
-    /// may begin before such an entry.
+    /// Whether a later entry is already in flight, which happens when a shared subscription's entry
+    /// is sent out of order. The packet identifier offset must not change before such an entry.
     #[inline]
     pub(crate) fn has_after(&self, sequence: Sequence) -> bool {
         self.unacked
@@ -82,7 +82,8 @@ impl InFlightWindow {
             .is_some_and(|last| last.sequence > sequence)
     }
 
-    /// Returns the journal index that deliveries wait for, so their identifiers survive a crash.
+    /// Returns the journal index that must be committed before a delivery is sent, so that its
+    /// packet identifier survives a crash.
     pub(crate) fn required_index(&self) -> u64 {
         self.shifts_index
     }
@@ -136,7 +137,8 @@ impl InFlightWindow {
         }
     }
 
-    /// Returns shifts that give the entry `from` a free identifier and keep those in flight.
+    /// Computes packet identifier offsets that give the entry `from` a free identifier and leave
+    /// those in flight unchanged.
     pub(crate) fn shifts_for(&self, from: Sequence) -> Vec<Shift> {
         let busy: BTreeSet<u16> = self.unacked.iter().map(|one| one.packet_id).collect();
         let now = self.shift_at(from);
@@ -154,7 +156,7 @@ impl InFlightWindow {
         &self.shifts
     }
 
-    /// Applies the shifts from the record with this journal index.
+    /// Replaces the packet identifier offsets with those from the journal record at `index`.
     pub(crate) fn renumber(&mut self, shifts: Vec<Shift>, index: u64) {
         (self.shifts, self.shifts_index) = (shifts, index);
     }
@@ -165,7 +167,8 @@ impl InFlightWindow {
         shift.map_or(0, |shift| shift.by)
     }
 
-    /// Asserts the invariants. `is_unacked` says whether the queue has an entry as unacknowledged.
+    /// Asserts the invariants. `is_out` says whether the session's queue has an entry as
+    /// unacknowledged.
     pub(crate) fn check_invariants(&self, is_out: impl Fn(Sequence) -> bool) {
         let bytes = self.unacked.iter().map(|one| u64::from(one.bytes));
         assert_eq!(self.bytes, bytes.sum::<u64>());
@@ -190,7 +193,7 @@ fn counter(sequence: Sequence) -> u64 {
 }
 
 fn packet_id(sequence: Sequence, shift: u16) -> u16 {
-    // The first entry of a queue has counter 1.
+    // The first entry of a queue has counter 1, and must get packet identifier 1.
     let number = counter(sequence) + u64::from(shift) + PACKET_IDS - 1;
     u16::try_from(number % PACKET_IDS).unwrap_or(0) + 1
 }

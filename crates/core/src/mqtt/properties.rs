@@ -293,8 +293,8 @@ fn text_of(value: &Value<'_>) -> Option<String> {
     }
 }
 
-/// Whether it is neither a control character nor a non-character, at which a receiver may close
-/// its connection (MQTT 5.0 §1.5.4), as mosquitto's clients do.
+/// Whether a character is neither a control character nor a Unicode non-character. A receiver may
+/// close its connection on those (MQTT 5.0 §1.5.4), as Mosquitto's clients do.
 #[inline]
 pub fn is_plain_character(character: char) -> bool {
     let code = u32::from(character);

@@ -30,12 +30,14 @@ pub(crate) struct RetainedTopics {
     bytes: u64,
 }
 
-/// The remaining budget of a search. A search always advances by at least one topic.
+/// The remaining limits of a search for retained messages. A search always advances by at least one
+/// topic.
 pub(crate) struct SearchBudget {
     pub(crate) topics: usize,
-    /// The total size of the messages found.
+    /// The total size of the messages that the search may still return.
     pub(crate) bytes: u64,
-    /// Seeks past topics that do not match. After a `+`, every topic may need one.
+    /// How often the search may still seek past topics that do not match. After a `+`, every topic
+    /// may need a seek.
     pub(crate) seeks: usize,
 }
 
@@ -70,7 +72,7 @@ impl RetainedTopics {
         self.bytes
     }
 
-    /// The topic's message.
+    /// Returns the topic's retained message.
     pub(crate) fn get(&self, topic: &[u8]) -> Option<Kept> {
         let key = key_of(topic);
         let (_, piece) = self.page_of(&key)?;
@@ -250,7 +252,7 @@ fn next_step(filter: &[&[u8]], key: &[u8]) -> Step {
             return Step::Match;
         }
         let Some(level) = levels.get(number) else {
-            // The topic has too few levels; its descendants follow it directly.
+            // The topic has too few levels. Its descendants come next in sort order.
             return seek_descendants(filter, key, number);
         };
         if *wanted == b"+" || wanted == level {
@@ -288,8 +290,8 @@ fn seek_descendants(filter: &[&[u8]], key: &[u8], number: usize) -> Step {
     Step::Seek(to)
 }
 
-/// Seeks on when level `number` sorts after the filter's level: to the next name at the nearest `+`
-/// level above it.
+/// Handles a topic whose level `number` sorts after that level of the filter: seeks to the next
+/// name at the nearest `+` level above it.
 fn seek_next_wildcard_name(filter: &[&[u8]], levels: &[&[u8]], number: usize) -> Step {
     let above = filter.get(..number).unwrap_or_default();
     let Some(any) = above.iter().rposition(|wanted| *wanted == b"+") else {

@@ -16,7 +16,8 @@ use super::topic_route::TopicRoute;
 use crate::api::mqtt::{Options, TopicRights};
 use crate::memory::SlotIndex;
 
-/// The number of [`DeliveryFlags`] bits below the counter in the sequence of a session's entry.
+/// The number of low bits of a session entry's sequence that hold its [`DeliveryFlags`]. The other
+/// bits are a counter.
 pub(crate) const SESSION_FLAG_BITS: u32 = 5;
 
 /// The QoS and flags with which an entry is delivered. They are the low bits of the entry's
@@ -81,20 +82,22 @@ pub(crate) struct Session {
     pub(crate) client_id: Bytes,
     /// An encoded [`super::SessionOwner`].
     pub(crate) user: Name,
-    /// The topic rules of its client; `None` if there are none.
+    /// The topic permissions of the session's client; `None` allows everything.
     pub(crate) rights: Option<Arc<TopicRights>>,
     /// The patterns of a Redis client, which narrow its wildcard subscriptions.
     pub(crate) patterns: Option<Arc<[Arc<Glob>]>>,
-    /// Entries before this sequence may have been queued for a subscription that is now suspended.
+    /// Entries before this sequence may have been queued for a subscription whose permission has
+    /// since been revoked.
     pub(crate) revoked_below: Sequence,
     pub(crate) state: SessionState,
-    /// Whether a will was ever recorded. If so, the end of even a transient session is recorded.
+    /// Whether a will was ever written to the journal. If so, the session's end is written too,
+    /// even if the session is transient.
     pub(crate) had_will: bool,
     pub(crate) connection: Option<SessionConnection>,
     pub(crate) subscriptions: Subscriptions,
     /// The entries that shared subscriptions have assigned to the session.
     pub(crate) assigned: BTreeMap<Sequence, GroupAssignment>,
-    /// The queue of the group that assigned an entry last.
+    /// The queue of the shared subscription that most recently assigned an entry to the session.
     pub(crate) last_group: QueueId,
     /// Retained messages still to be sent, by subscription filter.
     pub(crate) retained_cursors: BTreeMap<Bytes, RetainedCursor>,
@@ -158,7 +161,8 @@ impl Session {
             || self.in_flight.bytes() >= u64::from(link.bytes_max)
     }
 
-    /// Updates `ordered_until` for a newly queued entry.
+    /// Records a newly queued entry, so that later QoS 0 messages do not overtake it if it has QoS
+    /// 0.
     #[inline]
     pub(crate) fn record_enqueued(&mut self, sequence: Sequence) {
         if DeliveryFlags::of(sequence).qos == 0 {
@@ -177,8 +181,8 @@ impl Session {
         }
     }
 
-    /// Records the sequences of a subscription's retained messages. No entry before `head` is
-    /// ready.
+    /// Records which sequences hold the retained messages for a subscription, so that they are sent
+    /// with its identifier. `head` is a lower bound for the queue's ready entries.
     pub(crate) fn record_retained_range(
         &mut self,
         sequences: std::ops::Range<Sequence>,
@@ -204,7 +208,8 @@ impl Session {
     pub(crate) fn stop_sending_retained(&mut self, filter: &[u8]) {
         self.retained_cursors.remove(filter);
         if self.retained_cursors.is_empty() {
-            // An empty map keeps its first node, which is a third of an idle session.
+            // Free the first node that an empty map keeps, which is a third of an idle session's
+            // memory.
             self.retained_cursors.clear();
         }
     }
@@ -216,7 +221,8 @@ impl Session {
             || (self.rights.as_deref()).is_some_and(|rights| rights.refusal(filter).is_some())
     }
 
-    /// Whether its patterns admit a topic that one of its filters matches.
+    /// For a topic that matches a subscription, whether it also passes the session's Redis
+    /// patterns, if there are any.
     pub(crate) fn patterns_admit(&self, topic: &[u8]) -> bool {
         self.patterns.as_deref().is_none_or(|patterns| {
             self.subscriptions.get(topic).is_some()
@@ -224,19 +230,21 @@ impl Session {
         })
     }
 
-    /// The work of matching a topic against all of its patterns, in the steps of [`crate::budget`].
+    /// The CPU cost of matching a topic against the session's Redis patterns, in the steps of
+    /// [`crate::budget`].
     pub(crate) fn pattern_steps(&self, topic: &[u8]) -> u64 {
         let patterns = self.patterns.as_deref().unwrap_or_default().iter();
         let scanned = patterns.filter(|glob| topic.starts_with(glob.prefix()));
         (scanned.count() * topic.len()) as u64
     }
 
-    /// The filters of its subscriptions that are shared.
+    /// Returns the filters of the session's shared subscriptions.
     pub(crate) fn shared_filters(&self) -> Vec<Bytes> {
         self.subscriptions.shared().cloned().collect()
     }
 
-    /// Drops the state of removed entries. Returns those that groups had assigned.
+    /// Drops the state of entries that left the session's queue. Returns those that shared
+    /// subscriptions had assigned.
     pub(crate) fn remove_entries(&mut self, ranges: &[Range]) -> Vec<(Sequence, GroupAssignment)> {
         let mut gone = Vec::new();
         for range in ranges {

@@ -20,7 +20,8 @@ pub(crate) struct SessionSnapshot {
     released: Vec<Sequence>,
     shifts: Vec<Shift>,
     retained_cursors: Vec<(Bytes, RetainedCursor)>,
-    /// The entries assigned by shared subscriptions, by group queue.
+    /// The entries that shared subscriptions assigned to the session, by the shared subscription's
+    /// queue.
     assigned: BTreeMap<QueueId, Vec<Lent>>,
 }
 
@@ -41,7 +42,8 @@ impl SessionSnapshot {
                 .or_default()
                 .push(Lent { here, there });
         }
-        // Omit unrecorded packet identifiers, because their release is not recorded either.
+        // Omit QoS 2 packet identifiers that are not in the journal, because their PUBREL is not
+        // written to it either.
         let received = session.received.iter().filter(|(_, index)| **index > 0);
         let sending = session.retained_cursors.iter();
         let sending = sending.map(|(filter, sending)| (filter.clone(), sending.clone()));
@@ -93,7 +95,8 @@ impl SessionSnapshot {
         }
     }
 
-    /// Returns the facts of the assigned entries, which must follow those of the groups' queues.
+    /// Returns the journal records for the entries that shared subscriptions assigned to the
+    /// session. They must be written after the queues of those subscriptions.
     pub(crate) fn take_assignment_facts(&mut self, session: QueueId) -> Vec<Fact> {
         let lent = std::mem::take(&mut self.assigned).into_iter();
         let fact = |(group, entries)| Fact::Session {

@@ -75,12 +75,13 @@ impl Subscriptions {
         true
     }
 
-    /// Whether any subscription is suspended.
+    /// Whether any subscription is suspended because the client lost the permission for it.
     pub(crate) fn has_suspended(&self) -> bool {
         self.iter().any(|(_, one)| one.options.is_suspended())
     }
 
-    /// Whether the topic matches a suspended subscription and no other.
+    /// Whether the topic matches only subscriptions for which the client has lost the permission,
+    /// and at least one of them.
     pub(crate) fn is_revoked(&self, topic: &[u8]) -> bool {
         let any_matches = |is_suspended: bool| {
             self.iter().any(|(filter, one)| {

@@ -26,24 +26,26 @@ pub(crate) struct TopicRoute {
     pub(crate) generation: u64,
     /// The exchange whose counters include the publish.
     pub(crate) exchange: Option<ExchangeSlot>,
-    /// The notes of its messages, which end with topic and properties.
+    /// The encoded MQTT metadata of the route's messages, which ends with the topic and properties.
     pub(crate) notes: Vec<u8>,
     qos: u8,
     topic_at: usize,
     properties_at: usize,
     /// The receiving sessions, sorted by id, without duplicates.
     pub(crate) sessions: Vec<SessionTarget>,
-    /// Queues of AMQP and backlogs of collections, each once.
+    /// The receiving AMQP queues and collection backlogs, without duplicates.
     pub(crate) queues: Vec<QueueId>,
-    /// Whether any of `queues` is reached through the exchange.
+    /// Whether any of `queues` is reached through a binding of the AMQP exchange.
     pub(crate) is_bridged: bool,
-    /// Queues of groups, each once.
+    /// The queues of the receiving shared subscriptions, without duplicates.
     pub(crate) groups: Vec<(QueueId, SlotIndex)>,
-    /// Whether any receiving session or group member is durable.
+    /// Whether any receiving session or member of a shared subscription is durable.
     pub(crate) has_durable: bool,
-    /// The route depended on a random choice or on the work budget, so it must not be cached.
+    /// The route depended on a random choice or on the shard's remaining CPU budget, so it must not
+    /// be cached.
     pub(crate) is_single_use: bool,
-    /// The work of the Redis clients' patterns for each message.
+    /// The CPU cost of matching one message against the patterns of Redis clients, in the steps of
+    /// [`crate::budget`].
     pub(crate) pattern_steps: u64,
 }
 
@@ -58,7 +60,8 @@ impl TopicRoute {
             && is_same(properties, notes.properties)
     }
 
-    /// Whether it may serve the next publish, and is small enough for an idle client to keep.
+    /// Whether the route may be reused for the next publish, and is small enough for an idle client
+    /// to keep.
     #[inline]
     pub(crate) fn is_cacheable(&self) -> bool {
         !self.is_single_use && self.notes.len() <= CACHED_NOTES_BYTES_MAX

@@ -23,7 +23,7 @@ pub(crate) struct Subscriber {
 struct Subscribers {
     /// Sorted by session id.
     sessions: SmallVec<[Subscriber; 1]>,
-    /// The queues of the groups with this filter, sorted by id.
+    /// The queues of the shared subscriptions with this filter, sorted by id.
     groups: Vec<(QueueId, SlotIndex)>,
 }
 
@@ -32,7 +32,7 @@ struct Subscribers {
 pub(crate) enum TopicMatch {
     /// A session.
     Session(Subscriber),
-    /// The queue of a group.
+    /// The queue of a shared subscription.
     Group(QueueId, SlotIndex),
 }
 
@@ -40,7 +40,7 @@ pub(crate) enum TopicMatch {
 #[derive(Debug)]
 pub(crate) struct SubscriptionTree {
     filters: Trie<Subscribers>,
-    /// The number of subscriptions and groups.
+    /// The number of ordinary and shared subscriptions.
     count: usize,
 }
 
@@ -65,7 +65,7 @@ impl SubscriptionTree {
         self.count == 0
     }
 
-    /// Returns the number of subscriptions and groups.
+    /// Returns the number of ordinary and shared subscriptions.
     pub(crate) fn len(&self) -> usize {
         self.count
     }
@@ -104,7 +104,7 @@ impl SubscriptionTree {
         true
     }
 
-    /// Adds the queue of a group.
+    /// Adds the queue of a shared subscription.
     pub(crate) fn add_group(&mut self, filter: &[u8], group: (QueueId, SlotIndex)) {
         let Some(of_filter) = self.filters.entry(filter) else {
             return;
@@ -116,7 +116,7 @@ impl SubscriptionTree {
         }
     }
 
-    /// Removes the queue of a group.
+    /// Removes the queue of a shared subscription.
     pub(crate) fn remove_group(&mut self, filter: &[u8], group: QueueId) {
         let Some(of_filter) = self.filters.find_mut(filter) else {
             return;

@@ -116,7 +116,8 @@ fn is_typo_of(key: &[u8], name: &[u8]) -> bool {
     }
 }
 
-/// Bytes of a name that are compared. Every key is shorter.
+/// Maximum number of bytes of an unknown key that are compared to find a typo. Every valid key is
+/// shorter.
 const NAME_MAX: usize = 64;
 
 #[cfg(test)]

@@ -26,8 +26,9 @@ pub(crate) struct Key {
     argument: Merge,
 }
 
-/// Precedence between an own value and an imposed one: an argument and a policy, or a policy and an
-/// operator policy.
+/// Decides which value wins when two sources set a key. The "own" value is a queue argument and the
+/// "imposed" one a policy's, or the own value is a policy's and the imposed one an operator
+/// policy's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Merge {
     /// The lower value wins.
@@ -36,16 +37,17 @@ pub(crate) enum Merge {
     Higher,
     /// The lower value wins, but a negative value means unlimited and loses to a higher one.
     Limit,
-    /// The imposed value wins.
+    /// The policy wins over an argument, and the operator policy over a policy.
     Imposed,
-    /// The own value wins.
+    /// The argument wins over a policy, and the policy over an operator policy.
     Own,
-    /// The own value wins on a classic queue, and the imposed value on a quorum queue.
+    /// As `Own` on a classic queue, and as `Imposed` on a quorum queue.
     ByType,
 }
 
 impl Merge {
-    /// Whether the own value wins.
+    /// Whether `own` (an argument or policy value) wins over `imposed` (a policy or operator policy
+    /// value).
     pub(crate) fn keeps_own(self, own: Value<'_>, imposed: Value<'_>, subject: ObjectKind) -> bool {
         let numbers = numeric_value(own).zip(numeric_value(imposed));
         let is_lower = numbers.is_some_and(|(own, imposed)| own <= imposed);
@@ -128,7 +130,8 @@ impl Key {
         }
     }
 
-    /// Stores a value in a queue's requested settings. Keys that are only hints are ignored.
+    /// Stores this key's value in a queue's requested settings. Keys that do not affect a queue's
+    /// behaviour are ignored.
     pub(crate) fn set(&self, value: Value<'_>, requested: &mut RequestedSettings) {
         match self.name {
             "max-length" => requested.length_max = unsigned(value),
@@ -229,7 +232,8 @@ const fn key(
     }
 }
 
-/// The keys that RabbitMQ checks together after all others.
+/// The policy keys that RabbitMQ validates together after all others, which determines the error
+/// that is reported first.
 pub(super) const CHECKED_LAST: [&str; 5] = [
     "target-group-size",
     "member-placement-tag",

@@ -171,7 +171,7 @@ impl Policies {
         self.ordinary.is_empty() && self.operators.is_empty()
     }
 
-    /// How many patterns need the backtracking engine.
+    /// Returns the number of policies whose pattern needs the backtracking regex engine.
     pub(crate) fn backtracking_count(&self) -> usize {
         let all = self.ordinary.iter().chain(&self.operators);
         all.filter(|policy| policy.pattern.backtracks()).count()
@@ -192,7 +192,8 @@ impl Policies {
         self.effective_values_or_warn(subject, name, &mut Warnings::default())
     }
 
-    /// As [`Policies::effective_values`], with a warning for each pattern that exceeds its limit.
+    /// As [`Policies::effective_values`], with a warning for each pattern that exceeds the
+    /// backtracking limit.
     pub(crate) fn effective_values_or_warn(
         &self,
         subject: ObjectKind,
@@ -218,7 +219,8 @@ impl Policies {
     }
 }
 
-/// Returns the values of the first matching policy, and those that it inherits if it is layered.
+/// Returns the values of the first matching policy. If it has `layered` set, unset keys are
+/// inherited from the next matching policy.
 fn layered<'a>(
     policies: &'a [Policy],
     subject: ObjectKind,

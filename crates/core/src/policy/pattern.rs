@@ -5,8 +5,8 @@
 //! it cannot express. `engine` uses the linear engine if it can, and otherwise backtracking with
 //! a limit.
 //!
-//! Invariant: the result, an exceeded limit included, depends only on the pattern and the name,
-//! so recovery arrives at the same policies as the running broker did.
+//! Invariant: whether a name matches, or exceeds the backtracking limit, depends only on the
+//! pattern and the name, so recovery arrives at the same policies as the running broker did.
 
 mod class;
 mod engine;
@@ -39,7 +39,7 @@ pub enum Pattern {
     Ahead {
         /// The look-around part.
         ahead: Regex,
-        /// Whether that part must match or must not.
+        /// Whether `ahead` must match (true) or must not match (false).
         is_wanted: bool,
         /// The rest of the expression.
         rest: Regex,
@@ -62,7 +62,8 @@ impl Pattern {
         Self::compiled(pattern, true)
     }
 
-    /// Compiles a pattern that this or an earlier version has accepted.
+    /// Compiles a stored pattern that this or an earlier version has accepted. If it does not
+    /// compile, it matches no name.
     pub fn stored(pattern: &[u8]) -> Self {
         let compiled = Self::new(pattern).ok();
         let compiled = compiled.or_else(|| legacy::compile(pattern, false));
@@ -75,7 +76,8 @@ impl Pattern {
         }
         match Engine::new(pattern, is_caseless) {
             Ok(engine) => Ok(Self::Pcre(Arc::new(engine))),
-            // `(?R)` is recursion in PCRE, and a flag in the older syntax.
+            // `(?R)` is recursion in PCRE but a flag in the syntax of Menzil 0.1.0, so do not fall
+            // back to that syntax.
             Err(why) if latin1(pattern).contains("(?R)") => Err(why),
             Err(why) => legacy::compile(pattern, is_caseless).ok_or(why),
         }

@@ -15,7 +15,8 @@ pub struct Reach {
 }
 
 impl Reach {
-    /// Computes the reach of a policy. Keys that are only cluster hints affect nothing.
+    /// Determines which kinds of object a policy affects. Keys that are only hints for cluster
+    /// placement affect nothing.
     pub fn of(definition: &PolicyDefinition) -> Self {
         let policy = Policy::new(definition.clone());
         let fields = || {

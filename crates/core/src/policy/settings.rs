@@ -22,7 +22,7 @@ pub(crate) fn settings_of(queue: &QueueDefinition, policies: &Policies) -> Setti
     settings_or_warn(queue, policies, &mut Warnings::default())
 }
 
-/// As [`settings_of`], with a warning for each pattern that exceeds its limit.
+/// As [`settings_of`], with a warning for each policy pattern that exceeds the backtracking limit.
 pub(crate) fn settings_or_warn(
     queue: &QueueDefinition,
     policies: &Policies,

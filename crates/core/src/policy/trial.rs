@@ -1,4 +1,5 @@
-//! Which policy would apply to an object if one more policy were set.
+//! Dry run of a policy: determines which policy would apply to an object if a candidate policy were
+//! set.
 
 use menzil_model::Name;
 use menzil_model::fact::{PolicyDefinition, QueueDefinition};
@@ -36,12 +37,13 @@ impl PoliciesView {
 }
 
 impl PolicyTrial {
-    /// The effect on a queue.
+    /// Returns the candidate policy's effect on a queue.
     pub fn of_queue(&self, queue: &QueueDefinition) -> PolicyOutcome<'_> {
         self.outcome(ObjectKind::of_queue(queue), queue.name.as_bytes())
     }
 
-    /// The effect on an exchange. No policy applies to the default exchange.
+    /// Returns the candidate policy's effect on an exchange. No policy applies to the default
+    /// exchange.
     pub fn of_exchange(&self, name: &Name) -> PolicyOutcome<'_> {
         if name.is_empty() {
             return PolicyOutcome::default();

@@ -1,4 +1,5 @@
-//! Headers that consumers have added to the entries of a queue with the outcome `modified`.
+//! Headers that consumers have added to the messages of a queue with the AMQP 1.0 outcome
+//! `modified`.
 //!
 //! The headers of removed entries are cleaned up only periodically, so that settling an entry needs
 //! no lookup.
@@ -12,7 +13,7 @@ use super::Queue;
 /// The memory overhead of a map entry, apart from its headers.
 const ENTRY_BYTES: u64 = 64;
 
-/// Smaller maps are not worth a sweep.
+/// Below this size in bytes, the map is not searched for the headers of removed entries.
 const SWEEP_BYTES_MIN: u64 = 4 << 10;
 
 /// The added headers of a queue's entries, by sequence.
@@ -20,7 +21,7 @@ const SWEEP_BYTES_MIN: u64 = 4 << 10;
 pub(crate) struct Annotations {
     pub(crate) by_entry: BTreeMap<Sequence, Table>,
     pub(crate) bytes: u64,
-    /// `bytes` after the last sweep.
+    /// The value of `bytes` after the headers of removed entries were last cleaned up.
     swept_bytes: u64,
 }
 

@@ -9,7 +9,7 @@
 //!   a waiting one is higher  [ ]          until the active one has settled its deliveries
 //! ```
 //!
-//! Invariant: `open` contains only consumers that may receive an entry now.
+//! Invariant: `eligible` contains only consumers that may receive an entry now.
 
 use std::collections::VecDeque;
 
@@ -19,13 +19,13 @@ use super::{ConsumerId, ConsumerRef};
 #[derive(Debug, Default)]
 pub(crate) struct ConsumerList {
     eligible: VecDeque<ConsumerRef>,
-    /// `None` for plain round-robin.
+    /// `None` if consumers are served in plain round-robin order.
     rules: Option<Box<DispatchRules>>,
 }
 
 #[derive(Debug, Default)]
 struct DispatchRules {
-    /// The priority levels in `open`, highest first. None is empty.
+    /// The priority levels of the eligible consumers, highest first. No level is empty.
     levels: Vec<PriorityLevel>,
     single: Option<SingleActive>,
     groups: bool,
@@ -38,7 +38,7 @@ struct PriorityLevel {
     count: usize,
 }
 
-/// `x-single-active-consumer`.
+/// The consumers of a queue with `x-single-active-consumer`.
 #[derive(Debug, Default)]
 struct SingleActive {
     active: Option<Candidate>,
@@ -53,7 +53,8 @@ struct Candidate {
 }
 
 impl ConsumerList {
-    /// Creates an empty list. `single_active` is the queue's argument. With `groups`,
+    /// Creates an empty list. `single_active` is the queue's `x-single-active-consumer` argument.
+    /// `groups` says that the queue has message groups, in which case
     /// [`ConsumerList::has_dispatch_rules`] is always true.
     pub(crate) fn new(single_active: bool, groups: bool) -> Self {
         let special = (single_active || groups).then(|| {
@@ -186,7 +187,8 @@ impl ConsumerList {
         }
     }
 
-    /// Whether dispatch needs more than round-robin: priorities, [`ConsumerList::elect`] or message groups.
+    /// Whether dispatch needs more than round-robin, because of consumer priorities, a single
+    /// active consumer or message groups.
     #[inline]
     pub(crate) fn has_dispatch_rules(&self) -> bool {
         self.rules.is_some()

@@ -1,8 +1,9 @@
 //! Accounts for the memory used by a shard's queued messages, and picks the next queue to evict
 //! messages from when the total exceeds the limit. The entries own the messages.
 //!
-//! Messages that can be neither read again nor paged out are not counted. Otherwise a total that
-//! cannot be reduced would cause a useless scan of all queues for every message.
+//! Messages that cannot leave memory, because they are not on disk and cannot be paged out, are not
+//! counted. Otherwise a total that cannot be reduced would cause a useless scan of all queues for
+//! every message.
 //!
 //! Invariant: every queue that contributes to the total is in the eviction list.
 
@@ -16,7 +17,7 @@ use crate::memory::READ_BATCH_BYTES_MAX;
 /// The memory accounting of one queue.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct QueueMemory {
-    /// The queue's contribution to the total.
+    /// The bytes that this queue contributes to the shard's total message memory.
     bytes: u64,
     /// Bytes of messages that are only in memory and were not paged out at the last attempt.
     pinned: u64,
@@ -31,8 +32,9 @@ impl QueueMemory {
         self.is_recently_used = true;
     }
 
-    /// Whether the queue has grown by messages that are only in memory since it was last counted.
-    /// They are counted in steps, so that most of them cost only this comparison.
+    /// Whether the queue's share of the shard's message memory must be measured again. Growth by
+    /// messages that exist only in memory is ignored up to `UNCOUNTED_BYTES_MAX`, so that most
+    /// publishes cost only this comparison.
     #[inline]
     pub(crate) fn is_outdated(&self, index: &Index) -> bool {
         index.pageable_bytes() > self.bytes + self.pinned + UNCOUNTED_BYTES_MAX
@@ -43,7 +45,7 @@ impl QueueMemory {
         index.pageable_bytes() > self.pinned
     }
 
-    /// Returns the bytes that the queue contributes to the total.
+    /// Returns the bytes that the queue contributes to the shard's total message memory.
     #[inline]
     pub(crate) fn measure(&mut self, index: &Index) -> u64 {
         let pageable = index.pageable_bytes();
@@ -60,7 +62,8 @@ pub(crate) struct ContentMemory {
     eviction_list: VecDeque<QueueId>,
     /// The number of deleted queues that are still in the eviction list.
     deleted_count: usize,
-    /// Queues for whose messages the pager had no room, and when they try again.
+    /// Queues whose messages could not be paged out for lack of disk space. They are retried at
+    /// `retry_at`.
     refused: BTreeSet<QueueId>,
     retry_at: Option<u64>,
 }
@@ -88,15 +91,17 @@ impl ContentMemory {
         self.bytes > self.bytes_max
     }
 
-    /// Returns how many bytes of messages a queue may keep in memory behind its head. A queue
-    /// without consumers keeps none, so that idle queues do not take memory from active ones.
+    /// Returns how many bytes of messages a queue may keep in memory, apart from the next one to
+    /// deliver. A queue without consumers keeps none, so that idle queues do not take memory from
+    /// active ones.
     #[inline]
     pub(crate) fn resident_limit(&self, has_consumers: bool) -> u64 {
         if has_consumers { self.bytes_max / 2 } else { 0 }
     }
 
-    /// The [resident limit](Self::resident_limit) of a queue for a new entry. A message that would have to be
-    /// written to disk first stays in memory without a consumer too, unless the queue is lazy.
+    /// Returns the queue's [memory limit](Self::resident_limit) for a new entry. A message that is
+    /// not on disk yet may stay in memory even if the queue has no consumer. A lazy queue has a
+    /// limit of 0.
     #[inline]
     pub(crate) fn resident_limit_for(
         &self,
@@ -116,12 +121,13 @@ impl ContentMemory {
         queue.content.pinned = queue.index.pageable_bytes();
     }
 
-    /// When queues that the pager refused try again.
+    /// Returns when to retry paging out the queues for which there was no disk space.
     pub(crate) fn retry_at(&self) -> Option<u64> {
         self.retry_at
     }
 
-    /// The queues that the pager refused, if it is time to try again.
+    /// Removes and returns the queues that could not be paged out for lack of disk space, if their
+    /// retry is due.
     pub(crate) fn take_refused(&mut self, now: u64) -> BTreeSet<QueueId> {
         if self.retry_at.is_none_or(|at| at > now) {
             return BTreeSet::new();
@@ -146,8 +152,8 @@ impl ContentMemory {
         }
     }
 
-    /// Removes a deleted queue from the total; `is_there` tells whether a queue still exists.
-    /// Deleted queues stay in the eviction list until they outnumber the others.
+    /// Subtracts a deleted queue from the total message memory; `is_there` tells whether a queue
+    /// still exists. Deleted queues stay in the eviction list until they outnumber the others.
     pub(crate) fn remove_queue(
         &mut self,
         holding: QueueMemory,
@@ -190,7 +196,7 @@ impl ContentMemory {
         false
     }
 
-    /// Records that a queue evicted all it could and still holds `bytes`.
+    /// Records that a queue evicted all the messages it could and still uses `bytes` of memory.
     pub(crate) fn record_eviction(
         &mut self,
         queue: QueueId,
@@ -206,7 +212,7 @@ impl ContentMemory {
         self.eviction_list.push_back(queue);
     }
 
-    /// Checks the sum; for tests.
+    /// Checks that the total equals the sum over all queues; for tests.
     pub(crate) fn check_invariants(&self, holdings: impl Iterator<Item = QueueMemory>) {
         let mut bytes = 0;
         for holding in holdings {
@@ -217,7 +223,8 @@ impl ContentMemory {
     }
 }
 
-/// Bytes of a queue's messages that may be missing from the sum.
+/// How many bytes of one queue's messages may be missing from the shard's total before the queue is
+/// measured again.
 const UNCOUNTED_BYTES_MAX: u64 = 8 << 10;
 
 /// Time between attempts to page out while the pager has no room.

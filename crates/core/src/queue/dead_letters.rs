@@ -1,10 +1,11 @@
 //! Entries that wait to be dead-lettered. They are no longer delivered, but in the journal they
-//! still belong to this queue. They wait for their message to be read, or for a queue that refused
-//! it. An entry that waits for a queue is recorded with its reason, so that it waits again after a
-//! restart. Most are moved at once, and only the move is recorded.
+//! still belong to this queue. They wait for their message to be read from disk, or for room in a
+//! target queue that refused it. An entry that waits for a target queue is written to the journal
+//! with its reason, so that it waits again after a restart. Most entries are dead-lettered at once,
+//! and only that transfer is written.
 //!
-//! Refused entries wait in an [`Overdue`], in the order in which they were marked. A full queue
-//! blocks the later dead letters for that queue and no others.
+//! Entries that a target queue refused wait in an [`Overdue`], in the order in which they became
+//! dead letters. A full target queue blocks only the later dead letters for that queue.
 //!
 //! The number of waiting entries is limited. Entries that expire or exceed a length limit stay
 //! ready, but are not delivered, until there is room. Rejected entries are always accepted, because
@@ -20,15 +21,15 @@ use crate::headers::Reason;
 /// The pending dead letters of one queue.
 #[derive(Debug, Default)]
 pub(crate) struct PendingDeadLetters {
-    /// Entries that have not been tried.
+    /// Entries for which dead-lettering has not been attempted yet, in order.
     untried: VecDeque<(Sequence, Reason)>,
-    /// The number of entries at the end of `line` that are not yet recorded in the journal.
+    /// The number of entries at the end of `untried` that are not yet recorded in the journal.
     unrecorded: usize,
-    /// The number of the first entry in `line`. Entries are numbered in the order of insertion.
+    /// The number of the first entry in `untried`. Entries are numbered in the order of insertion.
     next_number: u64,
-    /// Entries that were refused, by number.
+    /// Entries that a target queue refused, keyed by their insertion number.
     refused: BTreeMap<Sequence, (Sequence, Reason)>,
-    /// The numbers of refused entries, by the queues that they wait for.
+    /// For each target queue, the insertion numbers of the refused entries that wait for it.
     overdue: Overdue,
 }
 
@@ -38,16 +39,17 @@ pub(crate) struct Attempt {
     pub(crate) sequence: Sequence,
     pub(crate) reason: Reason,
     number: Sequence,
-    /// If the entry was refused before, the queue whose wait list it heads.
+    /// For an entry that was refused before, the target queue for which it is being retried.
     waits_for: Option<QueueId>,
 }
 
-/// The wait list of entries that need a route or disk space. No queue has this ID.
+/// A placeholder target for dead letters that wait for a route or for disk space instead of a
+/// queue. No queue has this ID.
 const NO_QUEUE: QueueId = QueueId(0);
 
 impl PendingDeadLetters {
-    /// The maximum number of entries that wait for their first attempt. Rejected entries may exceed
-    /// it.
+    /// The maximum number of entries that wait for their first dead-lettering attempt. Entries that
+    /// a consumer rejected may exceed it.
     pub(crate) const MAX: usize = 512;
 
     /// Returns how many more entries may be added.
@@ -55,7 +57,8 @@ impl PendingDeadLetters {
         (self.overdue.room().min(Self::MAX)).saturating_sub(self.untried.len())
     }
 
-    /// Whether there is no room until a target queue accepts an entry that it refused.
+    /// Whether no dead letter can be added until a target queue accepts one that it refused
+    /// earlier.
     pub(crate) fn is_stuck(&self) -> bool {
         self.overdue.is_full()
     }
@@ -67,18 +70,19 @@ impl PendingDeadLetters {
     pub(crate) fn push(&mut self, sequence: Sequence, reason: Reason) {
         self.untried.push_back((sequence, reason));
         self.unrecorded += 1;
-        // Nothing reports a new route or free disk space, and earlier entries are to go first.
+        // Retry the dead letters that wait for a route or for disk space: no event signals either,
+        // and they must go before this one.
         self.overdue.wake(NO_QUEUE);
     }
 
-    /// Adds an entry that the journal already records as waiting.
+    /// Adds an entry that the journal already records as waiting to be dead-lettered.
     pub(crate) fn push_recorded(&mut self, sequence: Sequence, reason: Reason) {
         debug_assert_eq!(self.unrecorded, 0, "those that are written come first");
         self.untried.push_back((sequence, reason));
     }
 
-    /// If earlier entries were refused, returns the entries that are not yet in the journal. The
-    /// caller must record them.
+    /// If a target queue has refused earlier dead letters, returns the pending ones that are not
+    /// yet in the journal. The caller must write them to it.
     pub(crate) fn take_unrecorded_if_blocked(
         &mut self,
     ) -> impl Iterator<Item = (Sequence, Reason)> + '_ {
@@ -90,7 +94,8 @@ impl PendingDeadLetters {
         self.untried.range(noted..).copied()
     }
 
-    /// Returns the entries that are not yet in the journal. The caller must record them.
+    /// Returns the pending dead letters that are not yet in the journal. The caller must write them
+    /// to it.
     pub(crate) fn take_unrecorded(&mut self) -> impl Iterator<Item = (Sequence, Reason)> + '_ {
         let noted = self.mark_all_recorded();
         self.untried.range(noted..).copied()
@@ -102,19 +107,21 @@ impl PendingDeadLetters {
         noted
     }
 
-    /// Keeps only the entries that still exist. Used after recovery, when all entries are recorded.
+    /// Keeps only the untried entries that still exist in the queue. Used after recovery, when all
+    /// pending dead letters are in the journal.
     pub(crate) fn retain(&mut self, is_here: impl Fn(Sequence) -> bool) {
         self.untried.retain(|(sequence, _)| is_here(*sequence));
     }
 
-    /// Iterates in order over the entries that the journal records as waiting.
+    /// Iterates in order over the entries that the journal records as waiting to be dead-lettered.
     pub(crate) fn recorded(&self) -> impl Iterator<Item = (Sequence, Reason)> + '_ {
         let noted = self.untried.len().saturating_sub(self.unrecorded);
         let all = self.refused.values().chain(self.untried.range(..noted));
         all.copied()
     }
 
-    /// Returns the next entry to try. Previously refused entries come first.
+    /// Returns the next entry to dead-letter. Entries that a target queue refused earlier come
+    /// first.
     pub(crate) fn next(&self, now: u64) -> Option<Attempt> {
         let (line, number, entry) = match self.overdue.next(now) {
             Some((by, number)) => (Some(by), number, self.refused.get(&number)),
@@ -129,12 +136,13 @@ impl PendingDeadLetters {
         })
     }
 
-    /// Returns the targets that the entry must wait for, if an earlier entry waits for any of them.
+    /// Returns the target queues that this dead letter must wait for to stay in order. The result
+    /// is empty unless an earlier dead letter waits for one of `targets`.
     pub(crate) fn blocked_by(&self, attempt: Attempt, targets: &[QueueId]) -> Vec<QueueId> {
         self.overdue.blocking_targets(attempt.number, targets)
     }
 
-    /// Removes the entry.
+    /// Removes the entry from the pending dead letters.
     pub(crate) fn remove(&mut self, attempt: Attempt) {
         if attempt.waits_for.is_some() {
             self.refused.remove(&attempt.number);
@@ -155,8 +163,9 @@ impl PendingDeadLetters {
         attempt.waits_for.is_none() && self.unrecorded == self.untried.len()
     }
 
-    /// Makes the entry wait for these queues, or for a route or disk space if `by` is empty.
-    /// Returns the entries whose messages need not stay in memory.
+    /// Makes a dead letter wait for the target queues `by`, or for a route or disk space if `by` is
+    /// empty, with a retry at time `at`. Returns the entries whose messages need not stay in
+    /// memory.
     pub(crate) fn postpone(&mut self, attempt: Attempt, by: &[QueueId], at: u64) -> Vec<Sequence> {
         let by = if by.is_empty() { &[NO_QUEUE] } else { by };
         self.overdue.set(attempt.number, by, at);
@@ -175,7 +184,8 @@ impl PendingDeadLetters {
         vec![attempt.sequence]
     }
 
-    /// Returns the entry and the following entries whose messages should be read with it.
+    /// Returns this dead letter and the following ones whose messages should be read from disk with
+    /// it.
     pub(crate) fn read_batch(&self, attempt: Attempt) -> Vec<Sequence> {
         match attempt.waits_for {
             Some(by) => self.sequences_of(&self.overdue.read_batch(by)),
@@ -188,8 +198,8 @@ impl PendingDeadLetters {
         entries.map(|(sequence, _)| *sequence).collect()
     }
 
-    /// Records that the entry's message is being read. Returns true if another wait list may be
-    /// tried meanwhile.
+    /// Records that the dead letter's message is being read from disk. Returns true if the dead
+    /// letters for another target queue may be retried meanwhile.
     pub(crate) fn await_read(&mut self, attempt: Attempt, at: u64) -> bool {
         if let Some(by) = attempt.waits_for {
             self.overdue.await_read(by, at);
@@ -197,17 +207,18 @@ impl PendingDeadLetters {
         attempt.waits_for.is_some()
     }
 
-    /// Makes the wait lists whose messages were being read due again.
+    /// Schedules an immediate retry of the refused dead letters that waited for a disk read.
     pub(crate) fn read_completed(&mut self) {
         self.overdue.read_completed();
     }
 
-    /// When refused entries are to be tried again, in milliseconds since 1970.
+    /// Returns when refused dead letters are next retried, in milliseconds since 1970.
     pub(crate) fn retry_at(&self) -> Option<u64> {
         self.overdue.try_at()
     }
 
-    /// Makes the entries that wait for queue `by` due, because it has room again.
+    /// Schedules an immediate retry of the dead letters for target queue `by`, because it has room
+    /// again.
     pub(crate) fn wake(&mut self, by: QueueId) {
         self.overdue.wake(by);
     }

@@ -6,17 +6,19 @@
 //!          waiting: 1 3 (of a)  ▲ seen_below     2, 4 and 5 were delivered
 //! ```
 //!
-//! Entries are scanned in order. Entries that cannot be delivered are listed here by group, and
-//! keep their position in the index. The first few thousand are listed individually. Beyond that a
-//! group keeps only the ranges in which it has entries, so a long backlog of one group is one
-//! range. When the group reaches a range, each entry in it is scanned again before delivery.
+//! Entries are scanned in order to find their message group. Entries that cannot be delivered yet
+//! are listed here by group, and keep their position in the queue. The first few thousand are
+//! listed individually. Beyond that a group keeps only the sequence ranges in which it has entries,
+//! so a long backlog of one group is one range. When the group reaches a range, each entry in it is
+//! scanned again before delivery.
 //!
-//! A group without unacknowledged messages is free; otherwise it belongs to its holder until all
-//! are settled. An entry that waits for a delayed retry blocks the later entries of its group, so
-//! the fact of its requeue includes the group. No other state is durable: after a restart all
-//! entries are ready and are scanned again from the start.
+//! A group without unacknowledged messages is free; otherwise it belongs to the consumer that has
+//! them (its holder) until all are settled. An entry that waits for a delayed retry blocks the
+//! later entries of its group, so the journal record of its requeue includes the group. No other
+//! state is durable: after a restart all entries are ready and are scanned again from the start.
 //!
-//! Invariant: a ready entry below `seen_below` is waiting, unseen, or in a range of its group.
+//! Invariant: a ready entry below `seen_below` is in `waiting`, in `unseen`, or in a `skipped`
+//! range of its group.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hash::{BuildHasher, Hasher as _};
@@ -27,12 +29,13 @@ use menzil_model::{FixedHasher, Map, Message, Name, Properties, Sequence, Value}
 use super::ConsumerId;
 use crate::topology::{Side, put_canonical};
 
-/// The number of skipped entries that are listed individually before groups use ranges. Entries
-/// that are requeued or have a higher priority may double that.
+/// The number of waiting entries that are listed individually before message groups keep only
+/// sequence ranges. Entries that are requeued or have a higher priority may double that.
 const WAITING_MAX: usize = 4096;
 
-/// Ranges of all groups, 16 bytes each. Beyond this a group extends its last range over the entries
-/// of other groups, which it then has to read to find its own.
+/// The maximum number of sequence ranges of waiting entries, over all message groups; each takes 16
+/// bytes. Beyond this a group extends its last range over the entries of other groups, which it
+/// then has to read to find its own.
 const RANGES_MAX: usize = 1 << 19;
 
 /// The group of a message: a hash of the header's value, or `None` for a message in no group.
@@ -47,18 +50,20 @@ pub(crate) struct Groups {
     /// The groups that have unacknowledged or waiting entries.
     states: Map<Group, State>,
     waiting: BTreeMap<Sequence, Group>,
-    /// Entries that were inserted below `seen_below` and are not scanned yet.
+    /// Entries whose message group has not been read yet, although they were inserted before the
+    /// scan position `seen_below`.
     unseen: BTreeSet<Sequence>,
     seen_below: u64,
-    /// The total number of ranges in all groups.
+    /// The total number of `skipped` ranges in all message groups.
     range_count: usize,
-    /// The entry that was put in a range last. No range ends after it.
+    /// The entry most recently added to the `skipped` ranges of any group. No such range ends after
+    /// it.
     last_skipped: Option<(Sequence, Group)>,
     /// Unacknowledged entries that belong to a group.
     unacked: BTreeMap<Sequence, Group>,
     /// Entries that belong to a group and wait for a delayed retry.
     delayed: BTreeMap<Sequence, Group>,
-    /// The first waiting entry of each free group.
+    /// The first waiting entry of each message group that no consumer holds.
     free: BTreeSet<(Sequence, Group)>,
     /// The first waiting entry of each group that a consumer holds.
     assigned: BTreeMap<ConsumerId, BTreeSet<(Sequence, Group)>>,
@@ -70,31 +75,34 @@ struct State {
     /// The consumer that has the unacknowledged entries; `None` for `basic.get`.
     holder: Option<ConsumerId>,
     waiting: BTreeSet<Sequence>,
-    /// Ascending ranges with further entries of the group, and perhaps of others.
+    /// Ascending sequence ranges that contain the group's waiting entries that are not listed
+    /// individually. They may also contain entries of other groups.
     skipped: VecDeque<Range>,
     /// Entries that wait for a delayed retry. They block the group's later entries.
     delayed: BTreeSet<Sequence>,
-    /// Where the group's first entry is listed: in `free` or in `assigned`.
+    /// The group's next deliverable entry, as listed in `Groups::free` or `Groups::assigned`.
     listed: Option<Listed>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Listed {
     first: Sequence,
-    /// `None` if the group is free.
+    /// The consumer that holds the message group; `None` if any consumer may take it.
     holder: Option<ConsumerId>,
 }
 
 /// The next step in dispatching from a queue with message groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum GroupStep {
-    /// Deliver this entry to its group's holder, or to any consumer if there is none.
+    /// Deliver this entry to the consumer that holds its message group, or to any consumer if none
+    /// does.
     Deliver {
         sequence: Sequence,
         group: Group,
         holder: Option<ConsumerId>,
     },
-    /// Scan the first ready entry in this range, which has not been scanned yet.
+    /// Read the message group of the first ready entry in this range, which has not been scanned
+    /// yet.
     Scan(Range),
     /// The group is unblocked: search this range for its next entry.
     Resume {
@@ -137,7 +145,7 @@ impl Groups {
         Some(hasher.finish())
     }
 
-    /// Returns the next step. `can_take` tells whether a consumer has capacity.
+    /// Returns the next dispatch step. `can_take` tells whether a consumer has capacity.
     pub(crate) fn next(&self, can_take: impl Fn(ConsumerId) -> bool) -> GroupStep {
         let free = self
             .free
@@ -154,14 +162,14 @@ impl Groups {
         self.step_for(assigned.chain(free).min())
     }
 
-    /// Like [`Groups::next`], but considers only free groups.
+    /// Like [`Groups::next`], but considers only message groups that no consumer holds.
     pub(crate) fn next_free(&self) -> GroupStep {
         let free = self.free.first();
         self.step_for(free.map(|(sequence, group)| (*sequence, *group, None)))
     }
 
-    /// Picks the step for a candidate entry. An earlier unscanned entry may belong to the same
-    /// group, so it is scanned first.
+    /// Returns the dispatch step for a candidate entry. An earlier entry whose message group is not
+    /// known yet may belong to the same group, so it is scanned first.
     fn step_for(&self, ready: Option<(Sequence, Group, Option<ConsumerId>)>) -> GroupStep {
         let unseen = self.unseen.first().copied();
         let ready = ready.filter(|(sequence, ..)| unseen.is_none_or(|unseen| *sequence <= unseen));
@@ -201,7 +209,8 @@ impl Groups {
         run.take(most).copied().collect()
     }
 
-    /// Records a new entry. In a priority queue it may be inserted before scanned entries.
+    /// Records a new entry. In a priority queue it may precede entries whose message groups were
+    /// already read.
     pub(crate) fn record_insert(&mut self, sequence: Sequence) {
         if sequence.0 < self.seen_below {
             self.unseen.insert(sequence);
@@ -209,7 +218,8 @@ impl Groups {
         }
     }
 
-    /// Records that an entry was scanned. Returns true if it must wait for others of its group.
+    /// Records the message group that was read from an entry. Returns true if the entry must wait
+    /// for others of its group.
     pub(crate) fn record_scan(&mut self, sequence: Sequence, group: Group) -> bool {
         self.unseen.remove(&sequence);
         if sequence.0 >= self.seen_below {
@@ -221,12 +231,14 @@ impl Groups {
         self.wait(sequence, group)
     }
 
-    /// Puts the entry in a range if its group is busy and too many entries are listed individually.
+    /// Adds the entry to its group's `skipped` ranges instead of listing it individually, if the
+    /// group already has such ranges or too many entries are listed. Returns whether it did.
     fn skip(&mut self, sequence: Sequence, group: Group) -> bool {
         let Some(state) = self.states.get_mut(&group) else {
             return false;
         };
-        // A group's first entry may go to its holder at once, so it gets some more room.
+        // A group's first waiting entry may be deliverable at once, so the limit on individually
+        // listed entries is higher for it.
         let is_first = state.waiting.is_empty();
         let waiting_max = WAITING_MAX + usize::from(is_first) * WAITING_MAX / 2;
         if state.skipped.is_empty() && self.waiting.len() < waiting_max {
@@ -248,14 +260,16 @@ impl Groups {
         true
     }
 
-    /// The first ranges of a group.
+    /// Returns up to `most` of the sequence ranges that contain the group's further waiting
+    /// entries, in order.
     pub(crate) fn ranges_of(&self, group: Group, most: usize) -> Vec<Range> {
         let state = self.states.get(&group).into_iter();
         let ranges = state.flat_map(|state| state.skipped.iter().copied());
         ranges.take(most).collect()
     }
 
-    /// Records the result of scanning the group's first range: its first ready entry, if any.
+    /// Records the result of searching the group's first `skipped` range. `found` is the first
+    /// ready entry in that range, if any, with the group that it belongs to.
     pub(crate) fn record_resume(&mut self, group: Group, found: Option<(Sequence, Group)>) {
         let Some(state) = self.states.get_mut(&group) else {
             return;
@@ -292,7 +306,8 @@ impl Groups {
         group.is_some() && is_behind
     }
 
-    /// Records the delivery of a waiting entry to `holder`, which is `None` for `basic.get`.
+    /// Records the delivery of a waiting entry to the consumer `holder`, which is `None` for
+    /// `basic.get`.
     pub(crate) fn record_delivery(
         &mut self,
         sequence: Sequence,
@@ -420,7 +435,8 @@ impl Groups {
         self.update_listing(group);
     }
 
-    /// Updates `free` and `assigned` with the group's first waiting entry.
+    /// Lists the group's next deliverable entry in `assigned` if a consumer holds the group, and
+    /// otherwise in `free`.
     fn update_listing(&mut self, group: Group) {
         let Some(state) = self.states.get_mut(&group) else {
             return;
@@ -476,7 +492,8 @@ impl Groups {
         }
     }
 
-    /// Drops the last scanned entries if too many are listed. They will be scanned again.
+    /// Forgets the highest scanned entries if too many are listed, to bound memory. They will be
+    /// scanned again.
     fn trim(&mut self) {
         while self.waiting.len() + self.unseen.len() > 2 * WAITING_MAX {
             let waiting = self.waiting.last_key_value().map(|(last, _)| *last);

@@ -3,7 +3,8 @@
 
 use super::item::Item;
 
-/// Run-length encoded delivery history. Invariant: the runs cover the page's entries, in order.
+/// The run-length encoded redelivered flags and delivery counts of a page of entries. Invariant:
+/// the runs cover the page's entries, in order.
 #[derive(Debug)]
 pub(crate) struct History(Vec<(u32, Deliveries)>);
 
@@ -25,7 +26,7 @@ impl Deliveries {
 }
 
 impl History {
-    /// `None` if no entry was delivered before.
+    /// Encodes the delivery history of these entries. Returns `None` if none was delivered before.
     pub(crate) fn of<'a>(items: impl Iterator<Item = &'a Item>) -> Option<Self> {
         let mut runs: Vec<(u32, Deliveries)> = Vec::new();
         for deliveries in items.map(Deliveries::of) {
@@ -53,7 +54,7 @@ impl History {
         }
     }
 
-    /// Entries that have a delivery count.
+    /// Returns the number of entries with a nonzero delivery count.
     pub(crate) fn counted(&self) -> u64 {
         let counted = self.0.iter().filter(|(_, run)| run.acquired > 0);
         counted.map(|(count, _)| u64::from(*count)).sum()

@@ -5,12 +5,12 @@
 //!              ▲ delivered next: the lower of the first requeued entry and the first of the head
 //! ```
 //!
-//! A sequence is a position in this order, usually at the end. An entry never changes its sequence,
-//! so a requeued entry returns to its original position. The `insertion` module handles insertions in
-//! the middle. The head and the tail almost always hold at most one page each, and the pages
-//! between them are not unpacked until they become the head. The head is a plain list. So is the
-//! tail, unless it only grows and all its messages are only on disk: then entries are packed as
-//! they arrive.
+//! A sequence is a position in this order; a new entry usually goes at the end. An entry never
+//! changes its sequence, so a requeued entry returns to its original position. The `insertion`
+//! module handles insertions in the middle. The head and the tail almost always hold at most one
+//! page of entries each. The pages between them are packed (compactly encoded) where possible, and
+//! are not unpacked until they become the head. The head is a plain list. So is the tail, unless it
+//! only grows and all its messages are only on disk: then entries are packed as they arrive.
 //!
 //! Invariants: an entry is in exactly one of these parts; the head precedes all pages, which
 //! precede the tail; the head is empty only if the pages and the tail are; at least one form of the
@@ -51,7 +51,7 @@ pub(crate) use scan::Scanned;
 pub use slice::EntryState;
 pub(crate) use slice::Slice;
 
-/// How many pages ahead of the head a page is prefetched.
+/// How many pages ahead of the head of the queue a page is prefetched from disk.
 const PAGES_AHEAD: usize = 3;
 
 /// The capacity, in entries, that an empty head or tail may keep.
@@ -70,16 +70,17 @@ pub(crate) struct Index {
     /// Memory used by messages that can be read again from disk, in all parts of the index.
     content_bytes: u64,
     page_entries: u32,
-    /// The queue is durable: the journal has the entries of its stored messages.
+    /// The queue is durable: an entry whose message is in the journal is itself recorded there.
     durable: bool,
     /// Delivered entries stay until they are settled, regardless of expiry and length limits.
     retains_delivered: bool,
-    /// The tail in packed form.
+    /// The newest entries of the queue, in the compact encoding of a page. If it has any, `tail` is
+    /// empty.
     packed_tail: Packing,
     expiry: expiry::Bound,
     /// Memory used by messages that exist only in memory.
     transient_bytes: u64,
-    /// All ones if the shard has a pager, else 0.
+    /// A mask for `transient_bytes`: all ones if the shard can page messages out to disk, else 0.
     pageable_mask: u64,
     head: VecDeque<LoadedItem>,
     pages: VecDeque<Page>,
@@ -98,13 +99,15 @@ pub(crate) struct Index {
 /// Entries that may have been delivered before a crash.
 #[derive(Clone, Debug, Default)]
 struct Recovered {
-    /// Entries at or above this sequence were not delivered, except as `sent_bits` says.
+    /// Entries at or above this sequence were not delivered before the crash, unless `sent_bits`
+    /// marks them.
     below: u64,
-    /// An entry below `end` was delivered if its sequence has one of these bits.
+    /// The flag bits in a sequence that mark an MQTT entry as sent on arrival. An entry below `end`
+    /// with one of them was delivered.
     sent_bits: u64,
     /// One past the last sequence at the time of recovery.
     end: u64,
-    /// For a priority queue, the value of `below` for each priority class that had deliveries.
+    /// For a priority queue, the value of `below` for each priority that had deliveries.
     classes: Option<Box<[u64]>>,
 }
 
@@ -153,7 +156,8 @@ impl Index {
         }
     }
 
-    /// Whether the journal has the entries of its stored messages.
+    /// Whether the queue is durable, so that its entries are recorded in the journal with their
+    /// messages.
     pub(crate) fn is_durable_queue(&self) -> bool {
         self.durable
     }
@@ -174,7 +178,7 @@ impl Index {
             .filter(|_| !self.is_exempt_from_expiry(item))
     }
 
-    /// See [`super::Queue::prefetch`].
+    /// Loads the fields that an insertion needs into the CPU cache; see [`super::Queue::prefetch`].
     #[inline]
     pub(crate) fn prefetch(&self) -> u64 {
         let last = self.packed_tail.last().map_or(0, |last| last.0);
@@ -235,7 +239,7 @@ impl Index {
         } else {
             self.packed_tail.bytes() + TAIL_OVERHEAD_BYTES
         };
-        // Requeued entries need a second item for their delivery counts.
+        // In a checkpoint, each requeued entry takes a second item for its delivery counts.
         let returned = self.requeued.len() as u64;
         pages.sum::<u64>() + tail + (plain + returned) * ENTRY_PACKED_BYTES
     }
@@ -247,7 +251,8 @@ impl Index {
         self.insert_with(item, reach, || content);
     }
 
-    /// Like [`Index::insert`], but builds the message only if it is kept.
+    /// Like [`Index::insert`], but calls `content` to build the message only if it stays in memory
+    /// or is paged out.
     ///
     /// The common case is fully inlined, so that the entry is written once, at its final address.
     /// Copying an entry just after writing it field by field stalls the processor on each store.
@@ -301,7 +306,7 @@ impl Index {
         self.ready_total_bytes += loaded.item.extent.total_bytes;
     }
 
-    /// The last sequence of head, pages and tail.
+    /// Returns the highest sequence among the ready entries, ignoring those in `requeued`.
     #[inline]
     fn last_in_order(&self) -> Option<Sequence> {
         let last = (self.packed_tail.last()).or_else(|| self.tail.back().map(LoadedItem::sequence));
@@ -401,7 +406,8 @@ impl Index {
         }
     }
 
-    /// Appends the packed tail to the head. There must be no pages between them.
+    /// Unpacks the entries of the packed tail and appends them to the head. There must be no pages
+    /// between the two.
     fn open_tail(&mut self) {
         let entries = self.packed_tail.entries();
         let entries =
@@ -599,7 +605,8 @@ impl Index {
         Some(item.redelivered || self.recovered.was_delivered(sequence))
     }
 
-    /// Attaches an already available message to a ready entry in the head.
+    /// Stores an already available message in its ready entry, to save a disk read, if the entry is
+    /// in the head list.
     pub(crate) fn attach_content(&mut self, sequence: Sequence, content: Option<Arc<Message>>) {
         let found = fetch::find(&mut self.head, sequence);
         if let Some(loaded) = found.filter(|loaded| loaded.content.is_none()) {
@@ -640,9 +647,9 @@ impl Index {
         ranges
     }
 
-    /// Records which entries may have been delivered before a crash. `below` has one ascending
-    /// bound for each priority class. Entries before `end` also count if their sequence has one of
-    /// `sent_bits`.
+    /// Records which entries may have been delivered before a crash. `below` has an exclusive upper
+    /// bound for each priority, in ascending order. Entries before `end` also count if their
+    /// sequence has one of the flags in `sent_bits`.
     pub(crate) fn recovered(&mut self, below: Vec<u64>, sent_bits: u64, end: u64) {
         let last = below.last().copied().unwrap_or_default();
         let is_one_class = class_start(Sequence(last)) == 0;
@@ -704,7 +711,7 @@ impl Index {
         (pages, plain, self.packed_tail.clone())
     }
 
-    /// Entries that are in no page and not packed.
+    /// Iterates over the entries, in any state, that are outside the pages and the packed tail.
     fn unpacked_entries(&self) -> impl Iterator<Item = &LoadedItem> {
         (self.head.iter())
             .chain(&self.tail)
@@ -713,8 +720,8 @@ impl Index {
             .chain(self.delayed.iter().flat_map(|delayed| delayed.iter()))
     }
 
-    /// Calls `each` with the runs of consecutive records that entries reference, once for each
-    /// reference.
+    /// Calls `each` with the first index and the count of each run of consecutive journal records
+    /// that entries reference, once for each reference.
     pub(crate) fn referenced_records(&self, each: &mut dyn FnMut(u64, u64)) {
         for page in &self.pages {
             match &page.form {
@@ -736,7 +743,7 @@ impl Index {
         }
     }
 
-    /// Checks the sums; for tests.
+    /// Checks the cached totals and the order against the entries; for tests.
     pub(crate) fn check_invariants(&self) {
         let ready: Vec<Item> = self.ready().collect();
         assert_eq!(self.ready_count, ready.len() as u64);
@@ -780,7 +787,7 @@ impl Index {
     }
 }
 
-/// The most bytes that sealing a packed tail into a page adds.
+/// The maximum number of bytes by which a packed tail grows when it becomes a page.
 const TAIL_OVERHEAD_BYTES: u64 = 80;
 
 /// Calls `each` with the journal records that one entry references.

@@ -19,14 +19,15 @@ pub(crate) struct Item {
     pub(crate) origin: Origin,
     pub(crate) extent: Extent,
     pub(crate) expires_at: Option<u64>,
-    /// The journal has the entry, not only the message.
+    /// The journal records that the message is in this queue, so the entry survives a restart.
     pub(crate) durable: bool,
-    /// The entry is transient in a durable queue, and must not be packed, which would make it
-    /// durable.
+    /// The entry is transient in a durable queue. It must not be put in a packed page, which has no
+    /// per-entry flag and would restore it as durable.
     pub(crate) stays_unpacked: bool,
     /// The entry was delivered before, or may have been before a crash.
     pub(crate) redelivered: bool,
-    /// The number of failed deliveries, if the queue counts them. `acquired` counts all requeues.
+    /// The number of failed deliveries, if the queue counts them. `acquired` also counts requeues
+    /// that were not failures.
     pub(crate) failed: u16,
     pub(crate) acquired: u16,
 }
@@ -48,7 +49,7 @@ impl Item {
         }
     }
 
-    /// Restores a packed entry. `durable` is the queue's flag.
+    /// Restores an entry from a packed page. `durable` says whether the queue is durable.
     #[inline]
     pub(crate) fn unpacked(entry: StoredEntry, durable: bool) -> Self {
         Self {
@@ -90,7 +91,7 @@ impl Item {
         }
     }
 
-    /// Returns the request with which the driver reads the message.
+    /// Returns the request to read the entry's message from disk.
     pub(crate) fn fetch_request(&self) -> FetchRequest {
         FetchRequest {
             sequence: self.sequence,
@@ -104,13 +105,15 @@ impl Item {
         self.origin.index != 0
     }
 
-    /// Whether the entry may be packed once its message has left memory.
+    /// Whether the entry may be put in a packed (compactly encoded) page once its message has left
+    /// memory.
     #[inline]
     pub(crate) fn is_packable(&self) -> bool {
         self.is_stored() && !self.stays_unpacked
     }
 
-    /// Whether the pager has the message.
+    /// Whether the message was paged out to temporary disk space, as opposed to written to the
+    /// journal.
     #[inline]
     pub(crate) fn is_paged(&self) -> bool {
         is_paged(self.origin.index)
@@ -191,7 +194,7 @@ impl LoadedItem {
         self.evict()
     }
 
-    /// Removes and returns the message if it can be read again.
+    /// Removes and returns the in-memory message, if it can be read again from disk.
     #[inline]
     pub(crate) fn take_content(&mut self) -> Option<Arc<Message>> {
         self.content.take_if(|_| self.item.is_stored())

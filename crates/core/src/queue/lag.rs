@@ -3,7 +3,8 @@
 
 use super::{ContentState, Queue};
 
-/// An exponential moving average of the time spent waiting for consumers.
+/// An exponential moving average of the fraction of time during which ready messages waited for
+/// consumers.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Lag {
     is_waiting: bool,
@@ -13,7 +14,8 @@ pub(crate) struct Lag {
 }
 
 impl Lag {
-    /// Returns the average, from 0 to 1. Recent time has more weight.
+    /// Returns the fraction of time during which messages waited for consumers, from 0 to 1. Recent
+    /// time has more weight.
     pub(crate) fn share_at(&self, now: u64) -> f64 {
         let elapsed = u32::try_from(now.saturating_sub(self.since)).unwrap_or(u32::MAX);
         if elapsed == 0 {
@@ -33,7 +35,8 @@ impl Lag {
 }
 
 impl Queue {
-    /// Updates the average after a dispatch. Waiting for the disk does not count as consumer lag.
+    /// Updates the queue's consumer lag after a dispatch. Waiting for the disk does not count as
+    /// consumer lag.
     #[inline]
     pub(crate) fn record_lag(&mut self, now: u64) {
         let is_waiting = !self.consumers.is_unused()

@@ -1,7 +1,8 @@
 //! Which entries of a queue may have been delivered, as far as the journal knows.
 //!
-//! A `Delivering` fact marks all sequences below a bound as possibly delivered, and runs ahead of
-//! the actual deliveries. In a priority queue it covers only its own priority class. Otherwise one
+//! A `Delivering` journal fact marks all sequences below a bound as possibly delivered, so that
+//! they are flagged as redelivered after a crash. The bound runs ahead of the actual deliveries, so
+//! that one fact serves many. In a priority queue it covers only one priority. Otherwise one
 //! delivery could mark the whole backlog of other priorities as redelivered after a crash.
 
 use std::collections::BTreeMap;
@@ -10,11 +11,13 @@ use menzil_model::Sequence;
 
 use super::order::{Order, class_start};
 
-/// The most entries that a `Delivering` fact reserves. The first reserves one entry and each
-/// further one twice as many, so a crash flags little of a backlog that was hardly touched.
+/// The maximum number of entries that a `Delivering` journal fact marks as possibly delivered in
+/// advance. The first fact covers one entry and each further one twice as many, so a crash flags
+/// few entries of a barely consumed backlog as redelivered.
 const DELIVERING_AHEAD: u64 = 4096;
 
-/// The last two `Delivering` facts, and how far deliveries really went.
+/// The bound below which entries may have been delivered, and its journal index, for each of the
+/// last two `Delivering` facts; also the bound of the actual deliveries.
 #[derive(Clone, Copy, Debug, Default)]
 struct Mark {
     below: u64,
@@ -23,7 +26,8 @@ struct Mark {
     earlier_index: u64,
     /// One past the highest durable sequence that was delivered.
     delivered_below: u64,
-    /// How many entries the last fact reserved; 0 if the mark is exact.
+    /// How many entries the last `Delivering` journal fact covered in advance of their delivery; 0
+    /// if its bound is exact.
     ahead: u64,
 }
 
@@ -50,7 +54,7 @@ impl Mark {
         (2 * self.ahead).clamp(1, DELIVERING_AHEAD)
     }
 
-    /// Like [`Mark::due`], without reserving sequences ahead.
+    /// Like [`Mark::due`], but the returned bound covers only `sequence` and no later entries.
     #[inline]
     fn due_exactly(&self, sequence: Sequence) -> Option<Sequence> {
         (sequence.0 >= self.below).then_some(Sequence(sequence.0 + 1))
@@ -79,17 +83,17 @@ impl Mark {
     }
 }
 
-/// The delivery marks of a queue: a single mark, or one for each priority class that had
-/// deliveries.
+/// The bounds below which a queue's entries may have been delivered: a single one, or one for each
+/// priority that had deliveries.
 #[derive(Debug, Default)]
 pub(crate) struct Marks {
     one: Mark,
     classes: Option<Box<Classes>>,
-    /// Deliveries are recorded exactly, without reserving sequences ahead.
+    /// The journal records only actual deliveries, and marks no entries as delivered in advance.
     is_exact: bool,
 }
 
-/// The marks by the first sequence of their priority class.
+/// The delivery mark of each priority, keyed by the lowest sequence of that priority.
 #[derive(Debug, Default)]
 struct Classes(BTreeMap<u64, Mark>);
 
@@ -105,13 +109,14 @@ impl Marks {
         }
     }
 
-    /// Applies a `Delivering` fact.
+    /// Applies the `Delivering` fact at journal index `index`: entries before `below` may have been
+    /// delivered.
     pub(crate) fn advance(&mut self, below: Sequence, index: u64) {
         self.mark_of(below).advance(below.0, index);
     }
 
-    /// Returns the bound for a new `Delivering` fact, if the reserved range ends before or soon
-    /// after `sequence`.
+    /// Returns the bound for a new `Delivering` journal fact if delivering `sequence` needs one,
+    /// because the last fact's bound is before or only shortly after it.
     #[inline]
     pub(crate) fn due(&self, sequence: Sequence) -> Option<Sequence> {
         match &self.classes {
@@ -124,13 +129,15 @@ impl Marks {
         }
     }
 
-    /// Makes the next fact for that entry's class reserve the most.
+    /// Makes the next `Delivering` journal fact for this entry's priority cover the maximum number
+    /// of entries in advance.
     pub(crate) fn reserve_max(&mut self, sequence: Sequence) {
         self.mark_of(sequence).ahead = DELIVERING_AHEAD;
     }
 
-    /// Marks an entry as delivered while the fact at `index` is applied. The result does not
-    /// depend on `ahead`, which recovery does not restore.
+    /// Marks an entry as possibly delivered by the journal fact at `index`, without a separate
+    /// `Delivering` fact. The result does not depend on `Mark::ahead`, which recovery does not
+    /// restore.
     pub(crate) fn cover(&mut self, sequence: Sequence, index: u64) {
         let mark = self.mark_of(sequence);
         if sequence.0 + DELIVERING_AHEAD / 2 >= mark.below {
@@ -138,7 +145,8 @@ impl Marks {
         }
     }
 
-    /// Records the delivery of a durable entry. Returns the journal index that it must wait for.
+    /// Records the delivery of a durable entry. Returns the journal index that must be committed
+    /// before the delivery is sent.
     #[inline]
     pub(crate) fn deliver(&mut self, sequence: Sequence) -> u64 {
         self.mark_of(sequence).deliver(sequence)
@@ -159,12 +167,13 @@ impl Marks {
         }
     }
 
-    /// Returns, for each class, the first sequence that was certainly not delivered.
+    /// Returns, for each priority, the first sequence that was certainly not delivered.
     pub(crate) fn below(&self) -> impl Iterator<Item = Sequence> + '_ {
         self.all().map(|mark| Sequence(mark.below))
     }
 
-    /// Returns the exact bounds of the marks that reserve more than was delivered.
+    /// Returns the bound of the actual deliveries for each priority whose `Delivering` journal fact
+    /// covers more entries than were delivered.
     pub(crate) fn exact(&self) -> impl Iterator<Item = Sequence> + '_ {
         self.all().filter_map(Mark::exact)
     }
@@ -175,8 +184,9 @@ impl Marks {
             .chain(self.classes.iter().flat_map(|classes| classes.0.values()))
     }
 
-    /// After recovery, counts every entry below a mark as delivered, except new entries from `next`
-    /// onward. Returns the bound of each class, in ascending order.
+    /// After recovery, counts every entry that a `Delivering` journal fact covers as delivered,
+    /// except new entries from `next` onward. Returns the exclusive upper bound for each priority,
+    /// in ascending order.
     pub(crate) fn recovered(&mut self, next: u64) -> Vec<u64> {
         match &mut self.classes {
             None => self.one.recovered(next),

@@ -78,7 +78,8 @@ pub(crate) use window::{FrozenWindow, WindowEntry, Windows};
 #[derive(Debug)]
 #[repr(C, align(64))]
 pub(crate) struct Queue {
-    /// The arrival counter. In a FIFO queue it is the next sequence to assign.
+    /// The counter from which the sequences of new entries are built. In a FIFO queue it is the
+    /// next sequence to assign.
     pub(crate) next_sequence: u64,
     pub(crate) consumers: ConsumerList,
     /// The queue's share of the shard's message memory.
@@ -90,7 +91,8 @@ pub(crate) struct Queue {
     pub(crate) order: Order,
     pub(crate) index: Index,
     pub(crate) delivery_counters: DeliveryCounters,
-    /// The number of entries at process start, which `counters` does not count as entered.
+    /// The number of entries that were recovered at process start. `counters.entered` does not
+    /// include them.
     pub(crate) entries_at_start: u64,
     /// The deadline registered in the shard's timers.
     pub(crate) timer: Option<u64>,
@@ -99,24 +101,25 @@ pub(crate) struct Queue {
     pub(crate) settings: Arc<Settings>,
     /// Owner of an exclusive queue.
     pub(crate) owner: Option<ConnectionId>,
-    /// When the queue was last used, for `x-expires` while it has no consumer. For a store of
-    /// delayed messages: the time before which nothing is forwarded.
+    /// When the queue was last used, for `x-expires` while it has no consumer. For the hidden queue
+    /// of a delayed-message exchange: the time before which nothing is forwarded.
     pub(crate) unused_since: u64,
     /// The queue has an exclusive consumer.
     pub(crate) exclusive_consumer: bool,
     /// Entries that wait to be dead-lettered.
     pub(crate) pending_dead_letters: Option<Box<PendingDeadLetters>>,
-    /// Requeued deliveries that are not yet back in the index, in order.
+    /// Deliveries whose requeue was requested but is not carried out yet, in order.
     pub(crate) requeuing: Option<Box<Requeuing>>,
-    /// For a store of delayed messages: due messages that a queue refused. They are held as
-    /// unacknowledged, without a consumer.
+    /// For the hidden queue of a delayed-message exchange: due messages that a target queue
+    /// refused. They are held as unacknowledged, without a consumer.
     pub(crate) overdue: Option<Box<Overdue>>,
     /// The deduplication keys, once the queue has stored any.
     pub(crate) windows: Option<Box<Windows>>,
     pub(crate) role: Role,
-    /// The records of moves into this queue that may not be committed yet.
+    /// The journal indexes that deliveries must wait for if their messages were moved here from
+    /// another queue, as by dead-lettering.
     pub(crate) moved: Moved,
-    /// `Some` once entries have had to wait for the queue's consumers.
+    /// How much of the time messages wait for consumers. `None` until one has had to wait.
     pub(crate) lag: Option<Box<Lag>>,
     pub(crate) annotations: Option<Box<annotations::Annotations>>,
 }
@@ -128,7 +131,8 @@ pub(crate) struct SettleContext<'a> {
     pub(crate) settle_batch: &'a mut SettleBatch,
 }
 
-/// What happened in a queue since the process started. Recovery is not counted.
+/// Event counts of a queue since the process started. Entries replayed during recovery are not
+/// counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct QueueCounters {
     /// Entries enqueued.
@@ -152,14 +156,14 @@ pub struct QueueCounters {
     pub dead_lettered: u64,
     /// Entries purged.
     pub purged: u64,
-    /// Entries whose record cannot be read any more.
+    /// Entries removed because their journal record can no longer be read.
     pub damaged: u64,
     /// Publishes that the queue refused.
     pub refused: u64,
     /// The part of `refused` that was due to a full disk.
     pub refused_for_disk: u64,
-    /// Other refused publishes that had an identifier from a shovel or federation link. They
-    /// entered no queue.
+    /// The number of refused publishes, apart from `refused_for_disk`, that had an identifier from
+    /// a shovel or federation link. They entered no queue.
     pub refused_of_links: u64,
     /// Publishes dropped as duplicates.
     pub deduplicated: u64,
@@ -329,14 +333,15 @@ impl Queue {
             + keys * size_of::<WindowEntry>() as u64
     }
 
-    /// Prefetches the cache lines that an insertion needs, by reading from each.
+    /// Prefetches the CPU cache lines that inserting an entry needs, by reading a field from each.
+    /// The result has no meaning.
     #[inline]
     pub(crate) fn prefetch(&self) -> u64 {
         self.next_sequence ^ self.index.prefetch()
     }
 
-    /// Returns the sequence for a new message with this priority, after `pending` others that
-    /// already have theirs.
+    /// Returns the sequence for a new message with this priority. `pending` is the number of
+    /// messages that were assigned a sequence but are not enqueued yet.
     pub(crate) fn sequence_for(&self, priority: u8, now: u64, pending: u64) -> Sequence {
         match self.order {
             Order::Arrival => Sequence(self.next_sequence + pending),
@@ -349,8 +354,8 @@ impl Queue {
         }
     }
 
-    /// Returns a free sequence for a message due at `due_at`. Collisions are possible only after
-    /// the counter has wrapped.
+    /// Returns an unused sequence for a delayed message due at `due_at`. Collisions are possible
+    /// only after the counter in the sequence's low bits has wrapped.
     fn sequence_for_due_time(&self, due_at: u64, counter: u64) -> Sequence {
         let may_be_taken = counter > order::TIME_COUNTER_MASK;
         let mut candidates = order::due_sequences(due_at, counter);
@@ -376,7 +381,7 @@ impl Queue {
         head.unwrap_or_else(|| self.sequence_for(0, 0, 0))
     }
 
-    /// Advances the counter past an assigned sequence.
+    /// Advances `next_sequence` past a sequence that was assigned to an entry.
     pub(crate) fn record_sequence(&mut self, sequence: Sequence) {
         self.next_sequence = self.order.next_counter(sequence, self.next_sequence);
     }
@@ -392,17 +397,20 @@ impl Queue {
         self.entries_at_start = self.index.len();
     }
 
-    /// Uncounts entries that return to their source, as if they had never been enqueued.
+    /// Subtracts from the enqueue count the entries that an MQTT session returns to a shared
+    /// subscription, as if they had never been enqueued here.
     pub(crate) fn uncount_entered(&mut self, count: u64) {
         let entered = count.min(self.counters.entered);
         self.counters.entered -= entered;
         self.entries_at_start = self.entries_at_start.saturating_sub(count - entered);
     }
 
-    /// Completes recovery. Entries covered by a delivery mark count as possibly delivered.
+    /// Completes recovery. Entries that the journal marks as possibly delivered will be flagged as
+    /// redelivered.
     pub(crate) fn recovered(&mut self, now: u64) {
         self.unused_since = now;
-        // A truncation may have outlived the records of the last messages.
+        // If a stream was truncated completely, the journal records of its messages may be gone, so
+        // continue numbering from its first offset.
         if let Some(first) = self.role.stream().map(|stream| stream.first) {
             self.record_sequence(Sequence(first));
         }
@@ -414,7 +422,8 @@ impl Queue {
             stream.forwarded_below = end;
         }
         if let Some(dying) = &mut self.pending_dead_letters {
-            // Later facts may have settled entries that were recorded as pending dead letters.
+            // Later journal facts may have settled entries that were recorded as pending dead
+            // letters.
             dying.retain(|sequence| self.index.is_unacked(sequence));
         }
         self.pending_dead_letters.take_if(|dying| dying.len() == 0);
@@ -456,8 +465,9 @@ impl Queue {
         self.consumers.is_single_active() && self.settings.is_quorum
     }
 
-    /// Keeps a transient entry of a replicated shard transient. If it became durable on the leader
-    /// alone, checkpoints and later facts would name a record that followers have freed.
+    /// Prevents a transient entry of a replicated shard from being packed, which would make it
+    /// durable. If it became durable on the leader alone, checkpoints and later journal facts would
+    /// refer to a record that followers have freed.
     pub(crate) fn keep_transient(&self, item: &mut Item) {
         item.stays_unpacked = !item.durable && item.is_journaled() && self.is_durable();
     }
@@ -483,7 +493,8 @@ impl Queue {
         }
     }
 
-    /// The index that the delivery of an entry waits for.
+    /// Records the delivery of an entry. Returns the journal index that must be committed before
+    /// the delivery is sent, or 0 if there is none.
     #[inline]
     pub(crate) fn delivered(&mut self, item: &Item) -> u64 {
         let marked = if item.durable {
@@ -509,8 +520,9 @@ impl Queue {
         durable.is_some()
     }
 
-    /// Like [`Queue::acknowledge`], for an MQTT session. Entries with consecutive counters are
-    /// recorded as one range.
+    /// Like [`Queue::acknowledge`], for an MQTT session. Consecutive entries are written to the
+    /// journal as one range, although the delivery flags in their sequences leave gaps between
+    /// them.
     pub(crate) fn acknowledge_in_session(
         &mut self,
         sequence: Sequence,
@@ -622,17 +634,20 @@ impl Queue {
         }
     }
 
-    /// The [weight](Queue::weight) of a message.
+    /// Returns the size of a message that counts against the queue's byte limit; see
+    /// [`Queue::weight`].
     pub(crate) fn weight_of(&self, message: &Message) -> u64 {
         self.weight(message.body_bytes(), message.total_bytes())
     }
 
-    /// The [weight](Queue::weight) of an entry.
+    /// Returns the size of an entry that counts against the queue's byte limit; see
+    /// [`Queue::weight`].
     pub(crate) fn weight_of_item(&self, item: &Item) -> u64 {
         self.weight(item.extent.body_bytes, item.extent.total_bytes)
     }
 
-    /// The total [weight](Queue::weight) of the ready entries.
+    /// Returns the total size of the ready entries that counts against the queue's byte limit; see
+    /// [`Queue::weight`].
     #[inline]
     pub(crate) fn ready_weight(&self) -> u64 {
         self.weight(self.index.ready_bytes(), self.index.ready_total_bytes())
@@ -687,20 +702,23 @@ impl Queue {
         if store.is_some_and(|store| store.retention.is_history || store.readers > 0) {
             return None;
         }
-        // A backlog's entries keep their receipt in that field, and a stream's their time.
+        // `expires_at` holds the arrival time, not an expiry, in a stream and (as an encoded
+        // `Receipt`) in a collection's backlog.
         let is_expiry = || !self.role.is_backlog() && !self.role.is_stream();
         self.index.next_expiry().filter(|_| is_expiry())
     }
 
-    /// Whether a replay is reading from the queue.
+    /// Whether retained messages are being replayed from this hidden queue of an exchange.
     pub(crate) fn has_replay_readers(&self) -> bool {
         self.role.store().is_some_and(|store| store.readers > 0)
     }
 
-    /// When the first entry of a store or a stream is too old to be kept.
+    /// Returns when the oldest entry of a stream, or of an exchange's retained messages, exceeds
+    /// the maximum age.
     fn retention_deadline(&self) -> Option<u64> {
         if let Some(stream) = self.settings.stream {
-            // On a whole second, so that a busy stream does not write a fact every millisecond.
+            // Round up to a whole second, so that a busy stream does not write a truncation to the
+            // journal every millisecond.
             let at = self
                 .index
                 .head()?
@@ -772,18 +790,18 @@ impl Queue {
             self.index.delayed_until(),
             self.role.session().and_then(|session| session.due_at),
         ];
-        // By reference: moving the array makes the processor wait for each of its stores.
+        // Iterate by reference: copying the array just after it was written stalls the processor.
         times.iter().filter_map(|time| *time).min()
     }
 
-    /// Checks sums and order; for tests.
+    /// Checks the counters and the order of the entries; for tests.
     pub(crate) fn check_invariants(&self) {
         self.index.check_invariants();
         if let Some(windows) = &self.windows {
             windows.durable.check_invariants();
             windows.transient.check_invariants();
         }
-        // A stream counts messages, of which an entry may have many.
+        // Streams are exempt: their counters count messages, and one entry may hold many.
         assert!(
             self.role.is_stream()
                 || self.entries_at_start + self.counters.entered
@@ -804,8 +822,8 @@ impl Queue {
     }
 }
 
-/// Returns all sequences that share the counter of this MQTT session entry. Only one of them is in
-/// use.
+/// Returns the range of sequences that differ from this MQTT session entry's only in the delivery
+/// flag bits. Only one of them is in use.
 pub(crate) fn counter_range(sequence: Sequence) -> Range {
     let flags = (1 << SESSION_FLAG_BITS) - 1;
     Range {

@@ -1,4 +1,5 @@
-//! Tracks entries that were moved into a queue by a record that may not be committed yet.
+//! Tracks entries that were moved here from another queue, as by dead-lettering, while the journal
+//! record of that move may not be committed yet.
 //!
 //! Before the commit, a crash leaves the message in its source queue. It would be moved again and
 //! delivered again without the redelivered flag, so the delivery waits for that record. A publish
@@ -7,30 +8,33 @@
 
 use super::item::Item;
 
-/// The indexes of the latest moves into a queue. Entries from earlier records may also wait, each
-/// for its own record.
+/// The journal indexes of the latest moves of messages from other queues into this one, which
+/// deliveries must wait for. Entries from earlier records may also wait, each for its own record.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Moved {
-    /// The last move that added durable entries, which have it as their origin. `u64::MAX` in a
-    /// replicated shard.
+    /// The journal index of the last move from another queue that added durable entries; it is
+    /// their `origin`. `u64::MAX` in a replicated shard, where all entries wait.
     durable: u64,
-    /// The last move of durable messages to transient entries. In a replicated shard this also
-    /// covers entries added by reference, and every entry waits for it.
+    /// The journal index of the last move of durable messages from another queue to transient
+    /// entries here. In a replicated shard this also covers entries that refer to existing journal
+    /// records, and every delivery waits for it.
     transient: u64,
 }
 
 impl Moved {
-    /// From now on every entry waits for the record of its message.
+    /// Makes every later delivery wait until the journal record of its message is committed.
     pub(crate) fn wait_for_all(&mut self) {
         self.durable = u64::MAX;
     }
 
-    /// Records the index at which a replicated shard added entries by reference.
+    /// Makes deliveries wait for the journal record at `index`, with which a replicated shard added
+    /// entries that refer to already stored messages.
     pub(crate) fn record_copy(&mut self, index: u64) {
         self.record(false, index);
     }
 
-    /// Records the index of a move. `durable` says whether the new entry is in the journal.
+    /// Notes the journal index of the record that moved a message here from another queue, so that
+    /// its delivery waits for the commit. `durable` says whether the new entry is in the journal.
     pub(crate) fn record(&mut self, durable: bool, index: u64) {
         let last = if durable {
             &mut self.durable

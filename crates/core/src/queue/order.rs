@@ -7,8 +7,8 @@
 //! session    counter | how it is delivered : 5 bits
 //! ```
 //!
-//! The lowest sequence is delivered first. Sequences with the same upper bits form a class, within
-//! which entries are in arrival order.
+//! The lowest sequence is delivered first. Entries with the same priority or time in the upper bits
+//! are in arrival order.
 
 use menzil_model::Sequence;
 
@@ -30,22 +30,25 @@ pub(crate) enum Order {
     Session,
 }
 
-/// The width of the counter below a priority, which no queue can exhaust.
+/// The number of low bits that hold the arrival counter in the sequence of a priority queue. No
+/// queue can exhaust them.
 const COUNTER_BITS: u32 = 56;
 const COUNTER_MASK: u64 = (1 << COUNTER_BITS) - 1;
 
-/// The session flag for an entry that was sent immediately on arrival.
+/// The flag bit in the sequence of an MQTT session entry that was sent immediately on arrival.
 const SENT: u64 = 8;
 
-/// The width of the counter below a time, which distinguishes sequences within a millisecond.
+/// The number of low bits that hold the counter in a time-based sequence. The counter distinguishes
+/// sequences within a millisecond.
 const TIME_COUNTER_BITS: u32 = 22;
 pub(crate) const TIME_COUNTER_MASK: u64 = (1 << TIME_COUNTER_BITS) - 1;
 
-/// The number of sequences tried within one millisecond.
+/// The number of candidates tried within one millisecond to find an unused sequence for a delayed
+/// message.
 const TRIES: u64 = 64;
 
-/// The distance between tried sequences. It is large because the messages of a transaction get
-/// adjacent ones.
+/// The distance between the candidate sequences for a delayed message. It is large because the
+/// messages of a transaction get adjacent ones.
 const TRY_STEP: u64 = 65_521;
 
 impl Order {
@@ -57,7 +60,7 @@ impl Order {
         }
     }
 
-    /// Returns the counter part of a sequence.
+    /// Returns the arrival counter that a sequence contains.
     pub(crate) fn counter(self, sequence: Sequence) -> u64 {
         match self {
             Self::Arrival | Self::Time => sequence.0,
@@ -74,8 +77,9 @@ impl Order {
             Self::Arrival | Self::Time | Self::Priority(_) | Self::Session => {
                 next.max(counter.saturating_add(1))
             }
-            // A sequence has only the lower bits of its counter. One that seems far ahead is an old
-            // sequence, which a message reuses when only some of its queues accepted it.
+            // A sequence holds only the low bits of the counter. One that seems far ahead is an old
+            // sequence, which a delayed message reuses when only some of its target queues accepted
+            // it.
             Self::Due => match (counter + 1).wrapping_sub(next) & TIME_COUNTER_MASK {
                 ahead if ahead > TIME_COUNTER_MASK / 2 => next,
                 ahead => next + ahead,
@@ -83,7 +87,8 @@ impl Order {
         }
     }
 
-    /// Returns the first sequence with this counter, in the class whose upper bits are zero.
+    /// Returns the lowest sequence with this arrival counter, with the priority or time bits set to
+    /// zero.
     pub(crate) fn start_of(self, counter: u64) -> u64 {
         match self {
             Self::Arrival | Self::Time | Self::Priority(_) | Self::Due => counter,
@@ -133,7 +138,7 @@ pub(crate) fn time_of(sequence: Sequence) -> u64 {
     sequence.0 >> TIME_COUNTER_BITS
 }
 
-/// Returns the first sequence of the same priority class.
+/// Returns the lowest sequence that has the same priority as this one.
 pub(crate) fn class_start(sequence: Sequence) -> u64 {
     sequence.0 & !COUNTER_MASK
 }

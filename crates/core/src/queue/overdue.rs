@@ -7,19 +7,21 @@
 //! order until one is refused. They are read from disk in batches that start at one message and
 //! double while messages are accepted.
 //!
-//! Invariants: no list is empty; each list is in `times`; `waits` has the entries of all lists.
+//! Invariants: no wait list is empty; `times` has the retry time of each list; `waits` has the
+//! entries of all lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use menzil_model::{QueueId, Sequence};
 
-/// The wait lists of refused messages, one for each target queue.
+/// Dead letters or delayed messages that target queues refused, in one ordered wait list for each
+/// target queue.
 #[derive(Debug, Default)]
 pub(crate) struct Overdue {
     lists: BTreeMap<QueueId, WaitList>,
     times: BTreeSet<(u64, QueueId)>,
     waits: BTreeSet<(Sequence, QueueId)>,
-    /// Wait lists whose messages are being read.
+    /// The target queues whose waiting messages are being read from disk.
     read: Vec<QueueId>,
 }
 
@@ -27,18 +29,19 @@ pub(crate) struct Overdue {
 struct WaitList {
     entries: BTreeSet<Sequence>,
     try_at: u64,
-    /// The number of messages to read at once.
+    /// The number of waiting messages to read from disk at once.
     read_batch_size: usize,
 }
 
-/// The total size of all wait lists at which no more messages are forwarded.
+/// The number of refused messages, summed over all target queues, at which no more messages are
+/// forwarded.
 const COUNT_MAX: usize = 65_536;
 
-/// The maximum number of messages of a wait list that are read at once.
+/// The maximum number of refused messages for one target queue that are read from disk at once.
 const READ_BATCH_MAX: usize = 256;
 
 impl Overdue {
-    /// Returns how many more entries the wait lists may take.
+    /// Returns how many more refused messages may be held, over all target queues.
     pub(crate) fn room(&self) -> usize {
         COUNT_MAX.saturating_sub(self.waits.len())
     }
@@ -47,8 +50,9 @@ impl Overdue {
         self.room() == 0
     }
 
-    /// For a message that must reach all targets or none: if an earlier message waits for any
-    /// target, returns the targets that have a wait list.
+    /// Returns the target queues that a message must wait for if it has to reach all of `targets`
+    /// or none. If an earlier message waits for any target, these are all targets with waiting
+    /// messages; otherwise there are none.
     pub(crate) fn blocking_targets(&self, sequence: Sequence, targets: &[QueueId]) -> Vec<QueueId> {
         if !targets
             .iter()
@@ -60,14 +64,14 @@ impl Overdue {
         with_line.copied().collect()
     }
 
-    /// Whether an earlier message waits for this queue.
+    /// Whether a message before `sequence` is waiting for room in target queue `by`.
     pub(crate) fn has_earlier_message(&self, by: QueueId, sequence: Sequence) -> bool {
         let first = self.lists.get(&by).and_then(|line| line.entries.first());
         first.is_some_and(|first| *first < sequence)
     }
 
-    /// Makes the message wait for exactly these queues; an empty slice removes it. A new wait list
-    /// is tried at `try_at`.
+    /// Makes the message wait for exactly these target queues; an empty slice removes it. A queue
+    /// that had no waiting messages is retried at `try_at`.
     pub(crate) fn set(&mut self, sequence: Sequence, queues: &[QueueId], try_at: u64) {
         let all = (sequence, QueueId(0))..=(sequence, QueueId(u64::MAX));
         let before = self.waits.range(all).map(|(_, by)| *by);
@@ -100,12 +104,13 @@ impl Overdue {
             self.times.remove(&(line.try_at, by));
             self.lists.remove(&by);
         } else {
-            // The next one may have waited only for this one.
+            // Retry this target queue now: its next message may have waited only for the removed
+            // one.
             self.wake(by);
         }
     }
 
-    /// Returns the first message of a wait list that is due, with the queue that refused it.
+    /// Returns a target queue whose retry is due, with the first message that waits for it.
     pub(crate) fn next(&self, now: u64) -> Option<(QueueId, Sequence)> {
         let (at, by) = self.times.first().filter(|(at, _)| *at <= now)?;
         let line = self.lists.get(by)?;
@@ -118,8 +123,8 @@ impl Overdue {
         self.times.first().map(|(at, _)| *at)
     }
 
-    /// Postpones a wait list whose first message was refused again. Returns the entries whose
-    /// messages may be in memory.
+    /// Postpones the retry for target queue `by`, which refused its first waiting message again.
+    /// Returns the entries whose messages may have been read into memory.
     pub(crate) fn postpone(&mut self, by: QueueId, try_at: u64) -> Vec<Sequence> {
         let read = self.read_batch(by);
         self.set_time(by, try_at);
@@ -129,14 +134,15 @@ impl Overdue {
         read
     }
 
-    /// Returns the next entries of a wait list to read from disk.
+    /// Returns the next batch of entries that wait for target queue `by`, to be read from disk.
     pub(crate) fn read_batch(&self, by: QueueId) -> Vec<Sequence> {
         let line = self.lists.get(&by);
         let run = line.map(|line| line.entries.iter().copied().take(line.read_batch_size));
         run.into_iter().flatten().collect()
     }
 
-    /// Records that the first message of a wait list is being read.
+    /// Records that the first message waiting for target queue `by` is being read from disk. It is
+    /// retried when the read completes, or at `try_at`.
     pub(crate) fn await_read(&mut self, by: QueueId, try_at: u64) {
         self.set_time(by, try_at);
         if !self.read.contains(&by) {
@@ -144,19 +150,21 @@ impl Overdue {
         }
     }
 
-    /// Whether the first message of any wait list is being read.
+    /// Whether a refused message is being read from disk to be offered to its target queue again.
     pub(crate) fn is_reading(&self) -> bool {
         !self.read.is_empty()
     }
 
-    /// Makes the wait lists whose messages were being read due again.
+    /// Schedules an immediate retry for the target queues whose waiting messages were being read
+    /// from disk.
     pub(crate) fn read_completed(&mut self) {
         for by in std::mem::take(&mut self.read) {
             self.wake(by);
         }
     }
 
-    /// Makes the wait list of queue `by` due, because the queue has room again.
+    /// Schedules an immediate retry of the messages that wait for target queue `by`, because it has
+    /// room again.
     pub(crate) fn wake(&mut self, by: QueueId) {
         self.set_time(by, 0);
     }

@@ -1,5 +1,6 @@
-//! A packed page plus the entries inserted into its range since it was packed. Repacking a page
-//! costs as much for one entry as for several, so the first few are buffered separately.
+//! A packed (compactly encoded) page of queue entries, plus the entries inserted into its range
+//! since it was packed. Repacking a page costs as much for one entry as for several, so the first
+//! few are buffered separately.
 //!
 //! Invariants: sequences are unique, and a page with a delivery history has no buffered entries.
 
@@ -16,14 +17,15 @@ use crate::memory::{PageBudget, StoredPage};
 /// The usual upper bound on the size of an entry in a packed page.
 pub(crate) const ENTRY_PACKED_BYTES: u64 = 24;
 
-/// The size of a packed page apart from its columns.
+/// The fixed size of a packed page in bytes, apart from the data of its entries.
 const PAGE_OVERHEAD_BYTES: u64 = 16;
 
 /// A packed page with its buffered insertions and delivery history. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct PackedPage {
     page: StoredPage,
-    /// Buffered entries in insertion order. Shared with checkpoint snapshots.
+    /// Entries inserted since the page was packed, in insertion order. Shared with checkpoint
+    /// snapshots.
     added: Option<Arc<Packing>>,
     history: Option<Arc<History>>,
 }
@@ -41,12 +43,13 @@ impl PackedPage {
         }
     }
 
-    /// Whether some of its entries were requeued.
+    /// Whether the page stores redelivered flags or delivery counts, because some of its entries
+    /// were requeued.
     pub(crate) fn has_history(&self) -> bool {
         self.history.is_some()
     }
 
-    /// Entries that have a delivery count.
+    /// Returns the number of entries with a nonzero delivery count.
     pub(crate) fn counted(&self) -> u64 {
         self.history.as_deref().map_or(0, History::counted)
     }
@@ -56,7 +59,7 @@ impl PackedPage {
         Arc::make_mut(self.added.get_or_insert_default()).add(entry);
     }
 
-    /// Returns the number of buffered entries.
+    /// Returns the number of entries inserted since the page was packed.
     pub(crate) fn added_count(&self) -> usize {
         self.added.as_ref().map_or(0, |added| added.len())
     }
@@ -79,8 +82,8 @@ impl PackedPage {
         added.for_each(each);
     }
 
-    /// Like [`PackedPage::for_each`], with each entry's delivery history. `durable` is the queue's
-    /// flag.
+    /// Like [`PackedPage::for_each`], with each entry's redelivered flag and delivery counts.
+    /// `durable` says whether the queue is durable.
     pub(crate) fn for_each_item(&self, durable: bool, mut each: impl FnMut(Item)) {
         let Some(history) = &self.history else {
             return self.for_each(|entry| each(Item::unpacked(entry, durable)));
@@ -89,7 +92,7 @@ impl PackedPage {
         self.for_each(|entry| each(restore(Item::unpacked(entry, durable))));
     }
 
-    /// All entries as one page.
+    /// Returns all entries, including those inserted since packing, as one packed page.
     pub(crate) fn packed(&self) -> Option<Packed> {
         if self.added.is_none() {
             return Some(self.page.packed());
@@ -99,7 +102,8 @@ impl PackedPage {
         Packed::pack(entries.into_iter())
     }
 
-    /// As [`Packed::referenced_records`], in no order. Returns whether some entries need the pager instead.
+    /// Calls `each` with the first index and the count of the journal records that the entries
+    /// reference, in no particular order. Returns whether any entry's message is paged out instead.
     pub(crate) fn referenced_records(&self, each: &mut dyn FnMut(u64, u64)) -> bool {
         let mut has_paged = false;
         self.page.packed().needs(&mut |first, count| {
@@ -116,7 +120,8 @@ impl PackedPage {
         has_paged
     }
 
-    /// Returns the approximate size as one page, whether in memory or in scratch space.
+    /// Returns the approximate size in bytes, including the entries inserted since packing, whether
+    /// in memory or in scratch space.
     pub(crate) fn bytes(&self) -> u64 {
         let added = self.added_count() as u64;
         self.page.bytes() + PAGE_OVERHEAD_BYTES + added * ENTRY_PACKED_BYTES

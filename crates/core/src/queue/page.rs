@@ -1,7 +1,7 @@
 //! A page of entries in the middle of a queue, which are not needed soon. Pages are shared with
 //! checkpoint snapshots and never changed in place.
 //!
-//! Invariant: there is at least one entry, sequences ascend, and the sums are those of the
+//! Invariants: a page has at least one entry, its sequences ascend, and its totals match its
 //! entries.
 
 use std::collections::VecDeque;
@@ -31,10 +31,10 @@ pub(crate) struct Page {
     pub(crate) form: PageForm,
 }
 
-/// How the entries are kept.
+/// How a page stores its entries.
 #[derive(Clone, Debug)]
 pub(crate) enum PageForm {
-    /// All messages are on disk and none is in memory.
+    /// A compact encoding, used when all messages are on disk and none is in memory.
     Packed(PackedPage),
     /// A plain list, in which entries may have their message in memory.
     Plain(Arc<Vec<LoadedItem>>),
@@ -89,7 +89,7 @@ impl Page {
         loaded.content.is_none() && loaded.item.is_packable()
     }
 
-    /// A page of a checkpoint.
+    /// Builds a page from entries that are already packed, such as those of a checkpoint.
     pub(crate) fn packed(
         packed: Packed,
         summary: PackedSummary,

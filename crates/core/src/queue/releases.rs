@@ -1,6 +1,6 @@
-//! References of removed entries that are not yet released in the journal or the pager. A late
-//! release only costs disk space for a while, so large removals (a purge or a queue deletion) are
-//! released in slices between other work.
+//! The references to journal records and paged-out messages that removed entries held, until they
+//! are released. A late release only costs disk space for a while, so the references of a large
+//! removal (a purge or a queue deletion) are released in batches between other work.
 
 use std::collections::VecDeque;
 
@@ -10,31 +10,37 @@ use super::{Item, PackedPage, Page, PageForm, RemovalSink, records_of};
 use crate::api::{Log, is_paged};
 use crate::memory::PageBudget;
 
-/// The maximum number of pages released in one call.
+/// The maximum number of pages of removed entries whose references one call of `Releases::write`
+/// releases.
 const PAGES_AT_ONCE: usize = 512;
 
-/// Paged messages after which no further page is opened in one call.
+/// The number of paged-out messages to release at which `Releases::write` leaves the remaining
+/// pages for a later call.
 const PAGED_AT_ONCE: usize = 16_384;
 
-/// Pending releases of journal records and paged messages.
+/// References to journal records and paged-out messages that removed entries held and that are
+/// still to be released, so that the disk space can be reclaimed.
 #[derive(Debug, Default)]
 pub(crate) struct Releases {
-    /// The shard is in service. Before that, journal records are not released.
+    /// The shard has finished recovery and is in service. Before that, references to journal
+    /// records are not released.
     active: bool,
-    /// Runs of consecutive records that each lose one reference: the first index and the count.
+    /// Ranges of journal records whose reference counts are each to be decremented by one: the
+    /// first index and the count.
     runs: Vec<(u64, u64)>,
     pages: VecDeque<PackedPage>,
-    /// Paged messages that each lose one reference.
+    /// Paged-out messages whose reference counts are each to be decremented by one.
     paged: Vec<Origin>,
 }
 
 impl Releases {
-    /// Starts releasing journal records.
+    /// Starts releasing the references that removed entries hold to journal records.
     pub(crate) fn start(&mut self) {
         self.active = true;
     }
 
-    /// Schedules the release of one reference to each of these records.
+    /// Schedules the release of one reference to each of the `count` journal records starting at
+    /// index `first`.
     fn add(&mut self, first: u64, count: u64) {
         match self.runs.last_mut() {
             Some(last) if last.0 + last.1 == first => last.1 += count,
@@ -42,7 +48,8 @@ impl Releases {
         }
     }
 
-    /// Schedules the release of a removed entry's references.
+    /// Schedules the release of a removed entry's references to its message in the journal or the
+    /// pager.
     #[inline]
     pub(crate) fn entry(&mut self, item: &Item) {
         if !item.is_stored() {
@@ -63,12 +70,13 @@ impl Releases {
         }
     }
 
-    /// Whether releases remain for a later call.
+    /// Whether pages of removed entries remain whose references a later [`Releases::write`] must
+    /// release.
     pub(crate) fn has_pending(&self) -> bool {
         !self.pages.is_empty()
     }
 
-    /// Passes the next slice of releases to the journal and the pager.
+    /// Releases the next batch of references to journal records and paged-out messages.
     pub(crate) fn write(&mut self, log: &mut dyn Log, page_budget: &PageBudget) {
         let mut release = |first, count| match count {
             1 => log.release(first, 1),
@@ -101,7 +109,8 @@ impl Releases {
     }
 }
 
-/// Counts the entries removed from one queue and schedules their release.
+/// Counts the entries removed from one queue and schedules the release of their references to
+/// stored messages.
 pub(crate) struct RemovalCounter<'a> {
     pub(crate) count: u64,
     pub(crate) releases: &'a mut Releases,

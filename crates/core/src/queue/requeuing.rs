@@ -1,6 +1,6 @@
-//! Deliveries whose requeue is deferred, so that a large requeue runs in slices. Their entries are
-//! still unacknowledged in the index. The queue delivers nothing until all are requeued, so that
-//! none is overtaken.
+//! Deliveries whose requeue is deferred, so that a large requeue runs in batches between other
+//! work. Their entries are still unacknowledged in the index. The queue delivers nothing until all
+//! are requeued, so that none is overtaken.
 
 use std::collections::VecDeque;
 

@@ -6,7 +6,7 @@ use super::stream::Stream;
 use crate::arguments::Retention;
 use crate::mqtt::Session;
 
-/// A queue's role is set when it is created, and never changes.
+/// What a queue is used for. The role is set when the queue is created, and never changes.
 #[derive(Debug)]
 pub(crate) enum Role {
     /// A classic or quorum queue.
@@ -20,15 +20,17 @@ pub(crate) enum Role {
     RetentionStore(Box<Store>),
     /// The messages that an exchange delays.
     DelayStore,
-    /// The messages that are not in a collection's sink yet.
+    /// The messages that a collection has accepted but not yet written to its destination (its
+    /// sink).
     CollectionBacklog,
 }
 
-/// The additional state of an exchange's hidden queue.
+/// The state of the hidden queue in which an exchange retains messages for later bindings.
 #[derive(Debug)]
 pub(crate) struct Store {
     pub(crate) retention: Retention,
-    /// The number of replays in progress. While there are any, the limits remove nothing.
+    /// The number of replays of retained messages in progress. While there are any, the retention
+    /// limits remove nothing.
     pub(crate) readers: usize,
 }
 

@@ -45,7 +45,7 @@ pub(crate) struct DeadLetters {
     pub(crate) at_least_once: bool,
 }
 
-/// Which returned messages wait before they are delivered again: `x-delayed-retry-type`.
+/// Which requeued messages wait before they are delivered again: `x-delayed-retry-type`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(crate) enum RetryKind {
     /// No message is delayed.
@@ -71,7 +71,7 @@ impl RetryKind {
     }
 }
 
-/// Delayed retry: a returned message waits `min` times its delivery count, at most `max`.
+/// Delayed retry: a requeued message waits `min` times its delivery count, at most `max`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(crate) struct DelayedRetry {
     pub(crate) kind: RetryKind,

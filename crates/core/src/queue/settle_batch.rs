@@ -1,10 +1,11 @@
-//! Settlements of durable entries that are applied but not yet in the journal. They need no sync
-//! of their own, so they are batched. The batch is written before any other fact, so a settlement
-//! never follows a later publish.
+//! Settlements of durable entries that are applied but not yet in the journal. They need no sync of
+//! their own, so they are batched. The batch is written before any other journal fact, so a
+//! settlement never follows a later publish.
 //!
-//! The exception is a batch that holds only automatic acknowledgements: if no confirm reveals the
-//! journal's position, a message may be written first. Otherwise every message that goes straight
-//! to a consumer would need a separate record for its settlement.
+//! The exception is a batch that holds only automatic acknowledgements: a later publish may be
+//! written before it, unless a publisher confirm would show that the journal has passed that point.
+//! Otherwise every message that goes straight to a consumer would need a separate record for its
+//! settlement.
 
 use menzil_model::fact::{Range, Ranges, Returned, Why};
 use menzil_model::{Fact, QueueId, Sequence};
@@ -14,22 +15,24 @@ use crate::api::Log;
 /// Settlements and requeues that are not written to the journal yet.
 #[derive(Debug, Default)]
 pub(crate) struct SettleBatch {
-    /// The index of the last record that this batch wrote.
+    /// The journal index of the last record that this batch wrote.
     pub(crate) written: u64,
     runs: Vec<(QueueId, Why, Ranges)>,
-    /// Requeued entries, which are written first.
+    /// Requeued entries, which are written to the journal before the settlements.
     requeued: Vec<(QueueId, Vec<Returned>)>,
     /// Entries that wait to be dead-lettered, in order.
     dead_letters: Vec<((QueueId, Why), Ranges)>,
-    /// The batch contains a change that a client requested.
+    /// The batch contains more than automatic acknowledgements: a settlement or requeue that a
+    /// client requested.
     has_client_request: bool,
 }
 
-/// The number of recent runs that are searched for one to extend. A consumer that alternates
-/// between acknowledging and rejecting, on several queues, thus still produces few facts.
+/// How many of the latest items of `SettleBatch::runs` are searched for one with the same queue and
+/// outcome to extend. A consumer that alternates between acknowledging and rejecting, on several
+/// queues, thus still produces few journal records.
 const RUNS_SEARCHED_MAX: usize = 8;
 
-/// Ranges in one fact: keeps a record small.
+/// The maximum number of sequence ranges in one journal record, which keeps the record small.
 const RANGES_MAX: usize = 1024;
 
 impl SettleBatch {
@@ -107,8 +110,8 @@ impl SettleBatch {
     }
 }
 
-/// Appends `sequence` to the last run if that has the same key, or else starts a new run. This
-/// preserves insertion order.
+/// Adds `sequence` to the ranges of the last item of `runs` if that item has the key `of`, or else
+/// starts a new item. This preserves insertion order.
 pub(crate) fn add_in_order<T: PartialEq>(runs: &mut Vec<(T, Ranges)>, of: T, sequence: Sequence) {
     if let Some((last_of, ranges)) = runs.last_mut()
         && *last_of == of

@@ -7,33 +7,40 @@ use menzil_model::fact::{LastPublish, StreamChange};
 
 use crate::api::forwarding::{hash, is_link_name};
 
-/// The most named publishers, named consumers or links that one stream remembers.
+/// The maximum number of named publishers, named consumers, or shovel and federation links that one
+/// stream remembers.
 pub(crate) const NAMES_MAX: usize = 10_000;
 
 /// The stored offset of a consumer that resumes at offset 0. It is not shown to clients.
 pub(crate) const BEFORE_FIRST: u64 = u64::MAX;
 
-/// The owner of a link's offset is recorded as the offset of a consumer whose name is this prefix
-/// and the link's name. So a cluster member of version 0.2.0 keeps it too.
+/// The user who owns the stream offset of a shovel or federation link is stored as the offset of a
+/// pseudo-consumer, named with this prefix and the link's name. This way a cluster member of
+/// version 0.2.0 preserves it too.
 const OWNER_PREFIX: &[u8] = b"\xff\xff";
 
 /// A stream's offsets, named publishers and named consumers.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Stream {
-    /// The first retained offset. It is inside the oldest entry if a truncation ended there.
+    /// The first retained offset. After a truncation it may point into the middle of the oldest
+    /// entry, which can hold several messages.
     pub(crate) first: u64,
-    /// The first offset of the newest entry.
+    /// The offset of the first message in the newest entry, which can hold several messages.
     pub(crate) last_entry: u64,
     pub(crate) publishers: BTreeMap<Name, LastPublish>,
     /// The last offset that each named consumer has processed.
     pub(crate) consumers: BTreeMap<Name, u64>,
-    /// For the offset of each link, the [owner](owner_of) that last read under its name.
+    /// For each shovel or federation link with a stored offset, the [hash of the user](owner_of)
+    /// who last read under the link's name.
     pub(crate) owners: BTreeMap<Name, u64>,
-    /// The journal index of the last change, for which replies about the stream wait.
+    /// The journal index of the last change to this state. Replies about the stream wait until it
+    /// is committed.
     pub(crate) index: u64,
-    /// The journal index of the last entries copied from earlier records; deliveries wait for it.
+    /// The index of the last journal record that added entries referring to already stored
+    /// messages. Deliveries wait until it is committed.
     pub(crate) copied_index: u64,
-    /// No link has had a message from this offset on. Recovery sets it to the end.
+    /// No message at or above this offset has been delivered to a shovel or federation link.
+    /// Recovery sets it to the end of the stream.
     pub(crate) forwarded_below: u64,
 }
 
@@ -53,7 +60,8 @@ impl Stream {
         }
     }
 
-    /// The changes that restore it from a checkpoint, after its entries.
+    /// Returns the changes that restore this state from a checkpoint. They are applied after the
+    /// stream's entries.
     pub(crate) fn into_changes(self) -> impl Iterator<Item = StreamChange> {
         let (first, last_entry) = (self.first, self.last_entry);
         let publishers =
@@ -74,7 +82,7 @@ impl Stream {
             .chain(owners)
     }
 
-    /// An upper bound of its size in a checkpoint.
+    /// Returns an upper bound on the size of this state in a checkpoint.
     pub(crate) fn checkpoint_bytes(&self) -> u64 {
         let names = self.publishers.keys().chain(self.consumers.keys());
         let names = names.chain(self.owners.keys());
@@ -82,12 +90,13 @@ impl Stream {
     }
 }
 
-/// Returns the hash that identifies a user as the owner of an offset.
+/// Returns the hash that identifies a user as the owner of a stored stream offset.
 pub(crate) fn owner_of(user: &Name) -> u64 {
     hash(0, user.as_bytes())
 }
 
-/// Sets or removes the owner of a link's offset.
+/// Returns the change that sets or removes the user who owns the stored offset of a shovel or
+/// federation link.
 pub(crate) fn owner_change(link: &Name, owner: Option<u64>) -> StreamChange {
     StreamChange::Consumer {
         name: Name::cut(&[OWNER_PREFIX, link.as_bytes()].concat()),
@@ -95,7 +104,8 @@ pub(crate) fn owner_change(link: &Name, owner: Option<u64>) -> StreamChange {
     }
 }
 
-/// The link whose owner is recorded under this name, if any.
+/// If this consumer name is one under which the owner of a shovel or federation link's offset is
+/// stored, returns the link's name.
 pub(crate) fn owned_link(name: &Name) -> Option<Name> {
     let link = name.as_bytes().strip_prefix(OWNER_PREFIX)?;
     is_link_name(link).then(|| Name::cut(link))

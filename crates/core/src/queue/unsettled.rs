@@ -12,7 +12,8 @@ use menzil_model::fact::Range;
 
 use super::item::LoadedItem;
 
-/// The number of gaps tolerated without compaction, and the capacity that an empty list may keep.
+/// The number of gaps that settled entries may leave in the list before it is compacted, and the
+/// capacity that an empty list may keep.
 const SLACK: usize = 32;
 
 /// Unacknowledged entries, by sequence.
@@ -165,7 +166,7 @@ impl Unsettled {
         }
     }
 
-    /// Frees the memory of a list that was much longer.
+    /// Frees spare capacity if the list is now much shorter than it was.
     pub(crate) fn shrink(&mut self) {
         if self.slots.capacity() > 16 * (self.slots.len() + SLACK) {
             self.slots.shrink_to(2 * self.slots.len());
@@ -186,7 +187,8 @@ impl Unsettled {
         slots.chain(self.late.values_mut()).rev()
     }
 
-    /// The entries from a position on, as two lists that are each in order.
+    /// Returns the entries from sequence `first` onward as two ordered iterators: those delivered
+    /// in order, and those redelivered after later ones.
     pub(crate) fn starting_at(
         &self,
         first: Sequence,

@@ -1,8 +1,8 @@
 //! The deduplication window: the keys of the last messages that a queue stored, in arrival order.
 //!
 //! A lookup decides whether a key is still in the window from the number of later keys and the
-//! key's age. Outdated keys are removed only when a key is added, which only facts do, so the
-//! window depends on facts alone.
+//! key's age. Outdated keys are removed only when a key is added, which happens only when a journal
+//! fact is applied, so replaying the journal gives the same window.
 //!
 //! A key takes 32 bytes, plus five for each hash table slot. The table is partitioned, so that no
 //! resize takes long.
@@ -15,14 +15,14 @@ use menzil_model::fact::{MessageKey, SeenKey};
 
 use super::settings::Deduplication;
 
-/// A key that is remembered.
+/// A deduplication key in the window, with the details of the message that had it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WindowEntry {
     pub(crate) key: MessageKey,
     /// The arrival time of the message, in milliseconds since 1970.
     pub(crate) at: u64,
-    /// The record that holds the message, which the confirm of a duplicate waits for; 0 if the
-    /// message is not in the journal.
+    /// The index of the journal record that holds the message; 0 if the message is not in the
+    /// journal. The publisher confirm of a duplicate waits for that record.
     pub(crate) index: u64,
 }
 
@@ -60,11 +60,12 @@ pub(crate) struct Window {
     blocks: VecDeque<Arc<Vec<WindowEntry>>>,
     /// The keys after the last full block.
     tail: Vec<WindowEntry>,
-    /// The number of the first key in the first block.
+    /// The arrival number of the first key in the first block.
     start: u64,
-    /// The number of the first key that is still in the window; at least `start`.
+    /// The arrival number of the first key that is still in the window; at least `start`.
     first: u64,
-    /// For each key, the low bits of the number of its latest occurrence.
+    /// The partitions of the hash table. For each key it holds the low 32 bits of the arrival
+    /// number of its latest occurrence.
     numbers: Box<[HashTable<u32>]>,
 }
 
@@ -170,7 +171,8 @@ impl Window {
         numbers.find(hash, is_it).map(|low| self.full_number(*low))
     }
 
-    /// Returns the first number at or after `first` that has these low bits.
+    /// Expands the low 32 bits from the hash table to a key's full arrival number: the first at or
+    /// after `first` that has these bits.
     fn full_number(&self, low: u32) -> u64 {
         self.first + u64::from(low.wrapping_sub(low_bits(self.first)))
     }

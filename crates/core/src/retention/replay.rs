@@ -1,11 +1,11 @@
 //! Replay of an exchange's retained messages to a new binding.
 //!
-//! A replay scans the exchange's store and collects references to the matching records, packed like
-//! a queue's pages. The binding does not exist yet, and messages that reach the store meanwhile are
-//! matched on arrival. When the scan reaches the point at which the replay began, the binding and
-//! the entries take effect together, in one call and one record. There are thus no gaps or
-//! duplicates, and a crash leaves all or nothing. Nothing is removed from the store during a
-//! replay.
+//! A replay scans the exchange's store (the hidden queue with its retained messages) and collects
+//! references to the matching journal records, packed like a queue's pages. The binding does not
+//! exist yet, and messages that reach the store meanwhile are matched on arrival. When the scan
+//! reaches the point at which the replay began, the binding and the entries take effect together,
+//! in one call and one record. There are thus no gaps or duplicates, and a crash leaves all or
+//! nothing. Nothing is removed from the store during a replay.
 
 mod matches;
 mod probe;
@@ -32,7 +32,7 @@ pub(crate) struct Requester {
     pub(crate) channel: Option<ChannelKey>,
     pub(crate) nowait: bool,
     pub(crate) reply: Reply,
-    /// Class and method number, for a refusal.
+    /// The AMQP class and method number of the request, for an error reply.
     pub(crate) method: (u16, u16),
 }
 
@@ -47,7 +47,8 @@ pub(crate) struct Replay {
     pub(crate) store: QueueId,
     /// Selects the matching messages; `None` if all match.
     pub(crate) probe: Option<Probe>,
-    /// The initial backward scan: the sequence to scan below, and the number of messages to find.
+    /// For a replay of the last N messages, the initial backward scan: the sequence to scan below,
+    /// and the number of messages to find.
     pub(crate) backward_scan: Option<(Sequence, u64)>,
     /// The sequence at which the forward scan continues.
     pub(crate) next: Sequence,
@@ -56,13 +57,13 @@ pub(crate) struct Replay {
     /// Messages that arrived after the replay began have at least this sequence, and are matched on
     /// arrival.
     pub(crate) end: Sequence,
-    /// Matching needs the messages themselves, not only their entries.
+    /// Matching needs each message's routing key or headers, so the messages must be loaded.
     pub(crate) needs_content: bool,
     /// The matches found by the scan.
     pub(crate) found: MatchesByQueue,
     /// The matches among messages that arrived after the replay began.
     pub(crate) live: MatchesByQueue,
-    /// Entries whose messages are being read.
+    /// The scanned entries whose messages are being read from disk.
     pub(crate) waits_for: Option<Vec<Scanned>>,
 }
 

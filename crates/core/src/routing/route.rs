@@ -14,27 +14,27 @@ use crate::topology::ExchangeSlot;
 /// The result of routing one publish.
 #[derive(Debug, Default)]
 pub(crate) struct Route {
-    /// properties ++ exchange ++ routing key
+    /// The publish's properties, exchange and routing key, concatenated.
     envelope: Vec<u8>,
     properties_bytes: usize,
     exchange_bytes: usize,
     generation: u64,
-    /// A unique number that identifies the envelope.
+    /// A unique number for this combination of properties, exchange and routing key.
     pub(crate) number: u64,
     /// The exchange whose counters are updated.
     pub(crate) exchange: ExchangeSlot,
     /// The distinct target queues with their slot indexes, in the order first reached, followed by
-    /// the stores of exchanges that retain the message.
+    /// the hidden queues of exchanges that retain the message.
     pub(crate) targets: Vec<(QueueId, SlotIndex)>,
     /// The MQTT sessions that receive the message.
     pub(crate) sessions: Vec<SessionTarget>,
     /// The queues of MQTT shared subscriptions that receive the message.
     pub(crate) groups: Vec<(QueueId, SlotIndex)>,
-    /// The message's MQTT metadata, encoded as notes; empty if the routing key maps to no topic.
+    /// The message's encoded MQTT metadata; empty if the routing key maps to no topic.
     pub(crate) notes: Vec<u8>,
     /// The message becomes the retained message of its topic.
     pub(crate) retains: bool,
-    /// The number of `targets` that are stores.
+    /// The number of `targets` that are hidden queues of exchanges that retain messages.
     pub(crate) stores: usize,
     /// The direct reply-to addresses that receive the message.
     pub(crate) replies: Vec<Name>,
@@ -53,7 +53,8 @@ pub(crate) struct Route {
     pub(crate) is_unlimited: bool,
     /// At least one target writes the message to the journal.
     pub(crate) is_durable: bool,
-    /// The message or a target has a TTL, or a target is not in arrival order.
+    /// The message or a target queue has a TTL, or a target queue does not deliver in arrival
+    /// order.
     pub(crate) has_ttl_or_order: bool,
     /// The message has no headers, so the exchange and routing key alone determine the route.
     pub(crate) is_plain: bool,
@@ -73,7 +74,7 @@ impl Route {
             && exchange == publish.exchange
     }
 
-    /// Properties, exchange, routing key.
+    /// Splits `envelope` into properties, exchange and routing key.
     #[inline]
     fn parts(&self) -> (&[u8], &[u8], &[u8]) {
         let properties_end = self.properties_bytes.min(self.envelope.len());
@@ -182,9 +183,10 @@ impl Route {
     }
 }
 
-/// No topology has that generation.
+/// A generation that the topology never reaches, so a route with it is never valid.
 const NEVER: u64 = u64::MAX;
 
-/// The size limit of a kept route. It is small because every publishing channel keeps one.
+/// The largest `envelope` of a route that is kept for reuse. It is small because every publishing
+/// channel keeps a route.
 const ENVELOPE_BYTES_MAX: usize = 1024;
 const TARGETS_MAX: usize = 64;

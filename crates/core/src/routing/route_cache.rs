@@ -1,10 +1,10 @@
 //! A cache of the routes that lead to exactly one queue, by exchange and routing key. It serves
 //! publishers that alternate between many queues.
 //!
-//! A lookup reads one or two cache lines, where the topology and the queue table need about eight
-//! cold ones. The table is set-associative: a key belongs to one group of slots, and evicts another
-//! key if the group is full. Frequent evictions grow the table, up to a limit. A separate small
-//! table of tags identifies the slot within its group.
+//! A lookup reads one or two CPU cache lines, whereas routing through the topology and the queue
+//! table misses about eight. The table is set-associative: a key belongs to one group of slots, and
+//! evicts another key if the group is full. Frequent evictions grow the table, up to a limit. A
+//! separate small table of tags identifies the slot within its group.
 //!
 //! Invariant: a hit was stored for the same exchange and key, byte for byte, in the same
 //! generation of the topology.
@@ -22,7 +22,7 @@ use crate::topology::ExchangeSlot;
 pub(crate) struct CachedRoute {
     /// The exchange whose counters are updated.
     pub(crate) exchange: ExchangeSlot,
-    /// The only queue.
+    /// The route's only target queue.
     pub(crate) queue: QueueId,
     /// The queue's slot index.
     pub(crate) slot: SlotIndex,
@@ -32,7 +32,7 @@ pub(crate) struct CachedRoute {
     pub(crate) is_durable: bool,
     /// The queue is a quorum queue, which persists transient messages too.
     pub(crate) is_quorum: bool,
-    /// The queue has a message TTL, or is not in arrival order.
+    /// The queue has a message TTL, or does not deliver in arrival order.
     pub(crate) has_ttl_or_order: bool,
     /// The exchange requires a message to enter all target queues or none.
     pub(crate) atomic: bool,
@@ -172,7 +172,8 @@ impl RouteCache {
         self.evictions = 0;
     }
 
-    /// The group of a key, and its tag.
+    /// Returns the index of the key's group of slots, and the hash tag that identifies the key
+    /// within it.
     #[inline]
     fn group_and_tag(&self, (exchange, routing_key): Key<'_>) -> Option<(usize, u16)> {
         let mut hasher = self.hasher.build_hasher();
@@ -185,13 +186,13 @@ impl RouteCache {
     }
 }
 
-/// Bytes of exchange and routing key together; longer ones are not kept.
+/// The maximum combined length of exchange and routing key. Longer ones are not cached.
 const TEXT_BYTES_MAX: usize = 94;
 
 const KEYS_AT_ONCE: usize = 16;
 const GROUP_SLOTS: usize = 8;
 const GROUPS_MIN: usize = 4;
-/// The number of groups that take 512 KiB.
+/// The table counts as large from this many groups of slots, which take 512 KiB.
 const GROUPS_LARGE: usize = 512;
 /// The maximum number of groups: 4 MiB, for 32,768 keys.
 const GROUPS_MAX: usize = 4096;

@@ -10,7 +10,8 @@ use super::{Clients, Queues, Shard};
 use crate::api::{ChannelKey, Context, Output, Refusal};
 use crate::delivery::{Consumer, ConsumerId, Delivery, Mode, Settlement};
 
-/// The maximum number of timed-out deliveries that a channel may still settle, without effect.
+/// The maximum number of timed-out deliveries per channel whose late acknowledgement is accepted
+/// and ignored. Beyond it, the channel is closed.
 const SETTLED_LATE_MAX: usize = 65_536;
 
 impl Shard {

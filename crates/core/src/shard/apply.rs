@@ -1,5 +1,6 @@
-//! Applies facts to the shard's state. This code makes no decisions and allocates no numbers: each
-//! fact carries them. The same code runs when a fact is created and during recovery.
+//! Applies journal facts to the shard's state. This code makes no decisions and allocates no ids or
+//! sequences: each fact carries them. The same code runs when a fact is created and during
+//! recovery.
 
 use std::sync::Arc;
 
@@ -263,8 +264,8 @@ impl Queues {
         }
     }
 
-    /// Settles one unacknowledged entry at a client's request. The change is applied immediately
-    /// and written in a batch before the next fact.
+    /// Removes one unacknowledged entry that a client has settled. The change is applied
+    /// immediately, and written to the journal in a batch before the next fact.
     pub(super) fn settle(&mut self, at: (QueueId, SlotIndex), sequence: Sequence, why: Why) {
         if self.settle_entry(at, sequence, why) {
             self.settle_batch.add(at.0, sequence, why);
@@ -470,8 +471,8 @@ impl Queues {
             Why::Purged => (&mut queue.purged, &mut 0),
         };
         *of_queue += count;
-        // Entries that an exchange or a stream stops retaining do not count as lost, and entries
-        // that a sink stores do not count as delivered.
+        // The shard's totals exclude entries that an exchange or a stream stops retaining, which
+        // are not lost, and entries that a database sink has stored, which are not delivered.
         *of_shard += if is_store { 0 } else { count };
         if is_session_limit {
             watch.record_session_limit(self, sessions, &settings.sessions, id, 0, count);

@@ -43,7 +43,8 @@ pub(super) fn fact(exchange: ExchangeId) -> Fact {
     }
 }
 
-/// Returns the exchange that a catalog entry written by [`fact`] marks, if it exists.
+/// If the catalog entry was written by [`fact`], returns the auto-delete exchange that it names,
+/// provided the exchange still exists.
 pub(super) fn marked_exchange(
     topology: &Topology,
     section: &Name,

@@ -48,7 +48,8 @@ pub struct Draft {
 struct FrozenQueue {
     definition: QueueDefinition,
     next: Sequence,
-    /// The delivery mark of each class of sequences, such as a priority.
+    /// For each class of entries, such as a priority, the sequence below which entries may have
+    /// been delivered.
     below: Vec<Sequence>,
     pages: Vec<PageForm>,
     plain: Vec<Item>,
@@ -62,7 +63,7 @@ struct FrozenQueue {
 }
 
 impl Frozen {
-    /// Passes every fact to `sink`, in an order that [`Shard::apply`] accepts.
+    /// Passes the snapshot to `sink` as journal facts, in an order that [`Shard::apply`] accepts.
     pub fn write(mut self, sink: &mut dyn FnMut(&Fact)) {
         sink(&Fact::VirtualHostCreated { name: self.name });
         sink(&Fact::Numbering {
@@ -143,10 +144,11 @@ impl FrozenQueue {
         })
     }
 
-    /// Writes the queue's declaration, unless it is an exchange's store, and then its contents.
+    /// Writes the queue's declaration, unless it is the hidden queue of an exchange, and then its
+    /// contents.
     fn write(self, page_entries: usize, sink: &mut dyn FnMut(&Fact)) {
         let queue = self.definition.id;
-        // A store is created by the declaration of its exchange.
+        // The hidden queue of an exchange is created by the exchange's declaration.
         match self.session {
             Some(session) => {
                 session.write(queue, sink);
@@ -211,8 +213,8 @@ impl FrozenQueue {
     }
 }
 
-/// Writes the delivery counts of packed and plain entries in sequence order, so that recovery
-/// finds each entry at the head of the queue.
+/// Writes the delivery counts of requeued entries, packed or not, in sequence order, so that
+/// recovery finds each entry at the head of the queue.
 fn write_counts(
     queue: QueueId,
     plain: Vec<Returned>,
@@ -272,7 +274,7 @@ impl Shard {
             }
         }
         draft.batches += 1;
-        // Queues may change as fast as they are copied.
+        // Limit the number of batches, because queues may change as fast as they are copied.
         let turns_max = 2 * self.queues.by_id.slot_count() / QUEUES_PER_COPY;
         self.queues.by_id.uncopied_count() > QUEUES_PER_COPY && draft.batches <= turns_max
     }
@@ -302,10 +304,11 @@ impl Shard {
         }
     }
 
-    /// Reports the journal records that entries refer to. `each` receives the first index of a run
-    /// of records, the run's length, and the references per record. Calls for the same record add
-    /// up. This initializes the journal's reference counts after recovery, before [`Shard::start`];
-    /// from then on, releases keep them current.
+    /// Reports the journal records that queue entries and retained messages refer to. `each`
+    /// receives the first index of a range of records, the range's length, and the references per
+    /// record. Calls for the same record add up. This initializes the journal's reference counts
+    /// after recovery, before [`Shard::start`]; from then on, the shard updates them as entries
+    /// come and go.
     pub fn needs(&self, each: &mut dyn FnMut(u64, u64, u32)) {
         for queue in self.queues.by_id.values() {
             queue
@@ -360,8 +363,8 @@ impl Shard {
         4096 + kept + 320 * objects + self.topology.arguments_bytes() + policies as u64
     }
 
-    /// Prepares a clean shutdown: writes the exact delivery marks, so that messages that were never
-    /// delivered are not flagged as redelivered after the restart.
+    /// Prepares a clean shutdown: records exactly how far each queue has delivered, so that
+    /// messages that were never delivered are not flagged as redelivered after the restart.
     pub fn stop(&mut self, log: &mut dyn Log) {
         // Deferred requeues are completed first, so that their delivery counts are written.
         for id in self.queues.over_limit.suspended() {
@@ -374,7 +377,8 @@ impl Shard {
         }
     }
 
-    /// Lowers a queue's delivery marks to exclude entries that were reserved but not delivered.
+    /// Records exactly how far a queue has delivered. Normally the journal's delivery marks run
+    /// ahead of the deliveries, and a restart flags every entry below them as redelivered.
     pub(super) fn write_exact_marks(&mut self, id: QueueId, log: &mut dyn Log) {
         let queue = self
             .queues

@@ -27,7 +27,7 @@ pub(super) struct Clients {
     pub(super) consumer_timers: BTreeSet<(u64, ConsumerId)>,
     /// The acknowledgement deadlines of channels, for messages fetched with `basic.get`.
     pub(super) channel_timers: BTreeSet<(u64, ChannelKey)>,
-    /// Consumers to add to `consumer_timers` at the end of the call.
+    /// Consumers whose acknowledgement timer starts at the end of the current call into the shard.
     pub(super) pending_ack_timers: Vec<ConsumerId>,
 }
 
@@ -53,14 +53,15 @@ impl Clients {
 #[derive(Debug)]
 pub(super) struct Connection {
     pub(super) user: Name,
-    /// Whether the `user_id` property of its publishes may name any user.
+    /// Whether the `user_id` property of the connection's publishes may name any user.
     pub(super) is_impersonator: bool,
     pub(super) cancel_notify: bool,
-    /// Whether a node, not the client, is closing the connection; see `Shard::interrupt`.
+    /// Whether the broker, not the client, is closing the connection; see `Shard::interrupt`.
     pub(super) is_interrupted: bool,
     /// The cluster node that the client is connected to.
     pub(super) node: u64,
-    /// Bytes that deliveries may still add to its outbox; deliveries stop at zero or below.
+    /// Bytes that deliveries may still add to the connection's outbox; deliveries stop at zero or
+    /// below.
     pub(super) credit: i64,
     /// Advances each time one of the connection's consumers is served; used for fairness.
     pub(super) dispatch_count: u64,

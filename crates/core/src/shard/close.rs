@@ -9,9 +9,9 @@ use crate::api::{ChannelKey, ConnectionOutput, Context, Log, Reply, Request};
 use crate::delivery::{Channel, Mode, Settlement};
 
 impl Shard {
-    /// Marks a connection as about to close because of a node, not because of its client. Closing
-    /// it then destroys nothing that a crash would keep: no delivery counts as failed, no durable
-    /// auto-delete queue is deleted, and its will is stored in durable queues.
+    /// Marks a connection as about to be closed by the broker, not by its client. Closing it then
+    /// destroys nothing that a crash would keep: no delivery counts as failed, no durable
+    /// auto-delete queue is deleted, and its MQTT will is stored in durable queues.
     #[doc(hidden)]
     pub fn interrupt(&mut self, connection: ConnectionId) {
         if let Some(connection) = self.clients.connections.get_mut(&connection) {
@@ -19,8 +19,8 @@ impl Shard {
         }
     }
 
-    /// Before a planned stop: interrupts all connections, and records which entries were not
-    /// delivered.
+    /// Calls [`Shard::interrupt`] for all connections before a planned shutdown, and records which
+    /// entries were not delivered.
     #[doc(hidden)]
     pub fn interrupt_all(&mut self, log: &mut dyn Log) {
         for connection in self.clients.connections.keys().copied().collect::<Vec<_>>() {
@@ -54,8 +54,8 @@ impl Shard {
         cx.send_connection(connection, self.topology_index, ConnectionOutput::Closed);
     }
 
-    /// Unparks a channel that is being closed and executes its queued requests. Pending gets are
-    /// dropped, but a replay continues.
+    /// Executes the requests that are queued on a parked (waiting) channel that is being closed.
+    /// Pending `basic.get` requests are dropped, but a replay of retained messages continues.
     pub(super) fn flush_parked_requests(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
         let Some(parked) = self
             .clients

@@ -265,7 +265,8 @@ impl Clients {
         } else {
             let prefetch = u64::from(prefetch_count);
             let previous = std::mem::replace(&mut channel.prefetch_next, prefetch);
-            // No running consumer has a lower limit than `previous`.
+            // Only an increase matters: no running consumer has a lower prefetch limit than
+            // `previous`.
             if is_higher(prefetch, previous) {
                 self.raise_prefetch(queues, key, prefetch);
             }
@@ -274,8 +275,8 @@ impl Clients {
         Ok(())
     }
 
-    /// Raises the limits of a channel's running consumers. Celery relies on this to receive more
-    /// tasks while it holds some for later.
+    /// Raises the prefetch limits of a channel's running consumers. Celery relies on this to
+    /// receive more tasks while it holds some for later.
     fn raise_prefetch(&mut self, queues: &mut Queues, key: ChannelKey, prefetch: u64) {
         let channel = self.channels.get(&key).into_iter();
         for id in channel.flat_map(|channel| channel.consumers.values()) {

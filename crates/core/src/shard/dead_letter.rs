@@ -47,13 +47,13 @@ const REFUSED_BYTES_MAX: u64 = 64 << 20;
 /// queues rely on their retry timer.
 const WAITING_MAX: usize = 1024;
 
-/// Pending dead-lettering work, and the remaining budget of the current call.
+/// Pending dead-lettering work, and how much of it the current call into the shard may still do.
 #[derive(Debug, Default)]
 pub(super) struct DeadLetterState {
-    /// The moves that the current call may still make.
+    /// The number of messages that the current call may still dead-letter.
     moves: u32,
     bytes: u64,
-    /// Queues with work left for the next call.
+    /// Queues whose remaining work continues in the next call into the shard.
     unfinished: Vec<QueueId>,
     refused: VecDeque<Refused>,
     refused_bytes: u64,
@@ -89,9 +89,9 @@ struct HeldNack {
     channel: ChannelKey,
     /// The publish sequence number.
     sequence: u64,
-    /// The highest journal index of the copies.
+    /// The highest journal index of the dead-letter copies.
     after: u64,
-    /// The number of copies not yet written.
+    /// The number of dead-letter copies not yet written.
     copies_left: usize,
 }
 
@@ -101,7 +101,7 @@ impl DeadLetterState {
         self.held_nacks.retain(|_, held| held.channel != channel);
     }
 
-    /// Whether work is left for the next call.
+    /// Whether any queue or refused publish has work left for the next call into the shard.
     pub(super) fn has_pending_work(&self) -> bool {
         !self.unfinished.is_empty() || !self.refused.is_empty()
     }
@@ -226,7 +226,8 @@ impl DeadLetterState {
                 "a nack is held for a closed channel"
             );
         }
-        // These two lists may name deleted queues, which are skipped when they are reached.
+        // `waiting` and `unfinished` may name deleted queues, which are skipped when they are
+        // reached.
         let blocked: Set<_> = self
             .waiting
             .iter()
@@ -248,7 +249,7 @@ impl DeadLetterState {
             let Some(pending_letters) = queue.pending_dead_letters.as_deref() else {
                 continue;
             };
-            // The entry may be gone: its record was damaged, or a later fact settled it.
+            // The entry may be gone: its journal record was damaged, or a later record settled it.
             for (sequence, _) in pending_letters.recorded() {
                 assert!(
                     queue.index.is_unacked(sequence) || !queue.index.has(sequence),
@@ -259,7 +260,7 @@ impl DeadLetterState {
         }
     }
 
-    /// Like `schedule_refused_copies`, for a message that the broker moves.
+    /// Like `schedule_refused_copies`, for a refused dead letter or delayed message.
     pub(super) fn schedule_refused_move(
         &mut self,
         queues: &mut Queues,
@@ -355,8 +356,8 @@ enum MoveResult {
 }
 
 impl Shard {
-    /// Moves the dead letters that can be moved now. Returns true if the queue must be processed
-    /// again.
+    /// Moves the queue's pending dead letters to their target queues, as far as possible now.
+    /// Returns true if the queue must be processed again.
     pub(super) fn move_dead_letters(
         &mut self,
         cx: &mut Context<'_>,
@@ -513,8 +514,9 @@ impl Shard {
         MoveResult::Done
     }
 
-    /// Makes room in the target queues before a move: delivers entries that were enqueued or
-    /// requeued in this call, and removes those that have expired or exceed the limit.
+    /// Makes room in the target queues of a dead letter or delayed message: delivers entries that
+    /// were enqueued or requeued in this call, and removes those that have expired or exceed the
+    /// limit.
     pub(super) fn make_room(&mut self, cx: &mut Context<'_>, targets: &[QueueId]) {
         for id in targets {
             let Some(slot) = self.queues.by_id.slot_of(id) else {
@@ -666,8 +668,8 @@ impl Router<'_> {
                 return DeadLetterRoute::Cycle;
             }
         }
-        // Stores are added last: an unroutable dead letter may be retried, and must not be retained
-        // on each attempt.
+        // The hidden queues in which exchanges retain messages are added last: an unroutable dead
+        // letter may be retried, and must not be retained on each attempt.
         held.targets.extend_from_slice(targets.stores());
         let atomic = is_atomic(&definition.arguments);
         DeadLetterRoute::Queues { held, atomic }
@@ -716,7 +718,7 @@ impl Queues {
         }
     }
 
-    /// Applies a `PendingDeadLetters` fact, which marks entries for dead-lettering.
+    /// Applies the journal fact `Dying`, which marks entries for dead-lettering.
     pub(super) fn apply_pending_dead_letters(&mut self, id: QueueId, why: Why, ranges: &[Range]) {
         let (Some(queue), Some(reason)) = (self.by_id.get_mut(&id), Reason::of(why)) else {
             return;
@@ -731,7 +733,7 @@ impl Queues {
         }
     }
 
-    /// Records, once per entry, which dead letters could not be moved immediately.
+    /// Records in the journal, once per entry, which dead letters could not be moved immediately.
     pub(super) fn record_waiting_dead_letters(&mut self, id: QueueId, slot: SlotIndex) {
         let queue = self.by_id.at_mut(slot, id);
         if let Some(queue) = queue

@@ -28,14 +28,14 @@ impl Duplicates {
     }
 }
 
-/// Deduplication keys of messages that are accepted but not yet applied, by queue and durability.
+/// Deduplication keys of messages that are accepted but not yet enqueued, by queue and durability.
 #[derive(Debug, Default)]
 pub(super) struct PendingKeys(Map<(QueueId, bool), KeyPositions>);
 
 #[derive(Debug, Default)]
 struct KeyPositions {
     count: u64,
-    /// The position of each key's last occurrence, counted from 0.
+    /// The position of each key's last occurrence among the pending messages, counted from 0.
     last: Map<MessageKey, u64>,
 }
 

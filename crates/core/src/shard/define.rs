@@ -106,7 +106,7 @@ fn check_replay_arguments(
 }
 
 impl Shard {
-    /// Validates all definitions. On failure, returns the number of the first invalid one and the
+    /// Validates all definitions. On failure, returns the position of the first invalid one and the
     /// reason. Existing objects must be equivalent, as in a client's redeclaration. Disk space is
     /// not checked.
     pub fn check_definitions(

@@ -1,7 +1,7 @@
 //! Delayed messages, which wait in an exchange until they are due.
 //!
-//! They are entries of the exchange's delay store, whose sequences encode the due time. The `due`
-//! module routes them when that time comes.
+//! They are entries of the exchange's delay store, a hidden queue whose sequence numbers encode the
+//! due time. The `due` module routes them when that time comes.
 
 use std::sync::Arc;
 
@@ -70,7 +70,7 @@ impl Queue {
     }
 }
 
-/// The state of delayed delivery. The messages themselves are in the exchanges' delay stores.
+/// The state of delayed delivery. The messages themselves are in hidden queues of their exchanges.
 #[derive(Debug, Default)]
 pub(super) struct Delays {
     /// Unroutable or refused delayed messages, kept for reporting.
@@ -127,12 +127,13 @@ impl Delays {
                 queue.consumers.is_unused() && queue.pending_dead_letters.is_none(),
                 "the delay store of {name} has consumers or dead letters"
             );
-            // The only unacknowledged entries of a delay store are its overdue messages.
+            // The only unacknowledged entries of a delay store are due messages that a queue has
+            // refused.
             assert!(
                 queue.index.unsettled_count() == 0 || queue.overdue_at().is_some(),
                 "the overdue messages of {name} have no retry time"
             );
-            // A cancelled message stays in its wait list until it is retried.
+            // A cancelled message stays listed as overdue until its next retry.
             if let Some((_, next)) = queue
                 .overdue
                 .as_deref()
@@ -154,7 +155,7 @@ impl Shard {
         std::mem::take(&mut self.delays.unroutable)
     }
 
-    /// Returns the statistics of each delay store, sorted by exchange name.
+    /// Returns the statistics of each exchange that delays messages, sorted by exchange name.
     pub fn delays(&self) -> Vec<DelaySummary> {
         let stores = self.queues.by_id.values().filter(|queue| queue.delays());
         let mut all: Vec<_> = stores

@@ -1,7 +1,9 @@
-//! The last deletion of a user that a cluster's virtual host has applied to its MQTT sessions.
+//! Tracks the last user deletion for which a cluster's virtual host has ended the user's MQTT
+//! sessions.
 //!
-//! Invariant: the number follows the ended sessions in the log, and precedes every session of a later
-//! user with the same name. A new leader therefore applies each deletion exactly once.
+//! Invariant: the deletion's number is written to the log after the records that end the user's
+//! sessions, and before any session of a later user with the same name. A new leader therefore
+//! applies each deletion exactly once.
 
 use menzil_model::{Fact, Name};
 
@@ -12,7 +14,8 @@ use crate::{Effects, Log};
 const SECTION: &str = "users-deleted-through";
 
 impl Shard {
-    /// The catalog's number of the last deletion whose sessions were ended; 0 on a single node.
+    /// The number, in the cluster catalog, of the last user deletion whose MQTT sessions were
+    /// ended; 0 on a single node.
     pub fn users_deleted_through(&self) -> u64 {
         self.users_deleted_through
     }

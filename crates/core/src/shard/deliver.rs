@@ -58,7 +58,7 @@ enum DispatchStop {
     Grouped,
     /// The head entry has expired.
     Expired,
-    /// The delivery mark must first be advanced past this sequence.
+    /// The journal must first record that entries up to this sequence may have been delivered.
     AdvanceMark(Sequence),
     /// The next messages must be read from disk. `waits` is true if the head is among them.
     Fetch { waits: bool },
@@ -86,7 +86,7 @@ impl Queue {
     }
 }
 
-/// A consumer with its connection and channel, borrowed for a run of deliveries.
+/// A consumer with its connection and channel, borrowed for consecutive deliveries.
 struct DeliveryTarget<'a> {
     recipient: ConsumerRef,
     consumer: &'a mut Consumer,
@@ -169,8 +169,8 @@ impl<'a> DeliveryTarget<'a> {
             let consumer_tag = match &self.consumer.ids {
                 None => &self.consumer.tag,
                 Some(ids) => {
-                    // Wait for the commit, so that a crash cannot give this identifier to another
-                    // message.
+                    // Wait for the commit, so that a crash cannot give this forwarding identifier
+                    // to another message.
                     if item.is_journaled() {
                         after = after.max(item.origin.index);
                     }
@@ -216,7 +216,8 @@ impl<'a> DeliveryTarget<'a> {
     }
 }
 
-/// The parts of a shard that deliver messages to consumers. Its methods record no facts.
+/// The parts of a shard that deliver messages to consumers. Unlike `Shard`, it cannot call
+/// `Shard::record`.
 pub(super) struct Dispatcher<'a> {
     pub(super) queues: &'a mut Queues,
     pub(super) clients: &'a mut Clients,
@@ -250,9 +251,9 @@ impl Shard {
         }
     }
 
-    /// Takes the entry `which`, or else the head, from the queue, after advancing the delivery mark
-    /// in the journal. Returns the entry, the journal index that its delivery must wait for, and
-    /// its message if the entry no longer holds it.
+    /// Takes the entry `which`, or else the head, from the queue, after recording in the journal
+    /// that it may have been delivered. Returns the entry, the journal index that its delivery must
+    /// wait for, and its message if the entry no longer holds it.
     pub(super) fn take_for_delivery(
         &mut self,
         cx: &mut Context<'_>,
@@ -280,7 +281,8 @@ impl Shard {
         Some((item, queue.delivered(&item), content))
     }
 
-    /// Advances the queue's delivery mark in the journal when the reserved range runs low.
+    /// Advances the queue's delivery mark when `sequence` comes close to it. The mark tells
+    /// recovery which entries may have been delivered.
     pub(super) fn advance_delivery_mark(
         &mut self,
         cx: &mut Context<'_>,
@@ -290,7 +292,8 @@ impl Shard {
         let Some(queue) = self.queues.by_id.get_mut(&id) else {
             return;
         };
-        // Consumers that keep up must not wait for a sync before each of their first messages.
+        // Advance the mark as far as possible, so that consumers that keep up do not wait for a
+        // disk sync before each of their first messages.
         if !queue.consumers.is_unused() && queue.index.ready_count() <= 1 {
             queue.mark.reserve_max(sequence);
         }
@@ -450,7 +453,8 @@ impl Clients {
         }
     }
 
-    /// Reserves capacity for the next consumer while the head's message is read from disk.
+    /// Reserves connection credit and prefetch for the next consumer while the head's message is
+    /// read from disk.
     fn reserve_for_head(&mut self, queues: &Queues, id: QueueId, slot: SlotIndex) {
         if let Some(queue) = queues.by_id.at(slot, id)
             && let Some((head, ContentState::Loading)) = queue.index.next()

@@ -1,8 +1,8 @@
 //! Routes delayed messages when they become due.
 //!
 //! A message is read from the journal shortly before it is due. It is then routed like a new
-//! publish and removed from the store, in one record. Work per call is bounded; [`Shard::deadline`]
-//! reports when more is due.
+//! publish and removed from the exchange's delay store (a hidden queue), in one record. Work per
+//! call is bounded; [`Shard::deadline`] reports when more is due.
 //!
 //! A message that a queue refuses stays in the store as unacknowledged and is retried: see
 //! [`Overdue`]. Later messages for that queue wait behind it. If other queues accepted it, the
@@ -43,7 +43,7 @@ pub(crate) const READ_AHEAD: u64 = 1000;
 /// the queue gets room.
 const RETRY_AFTER: u64 = 1000;
 
-/// The maximum size of a message's notes.
+/// The maximum size of a message's notes, the internal metadata that the broker stores with it.
 const NOTES_BYTES_MAX: usize = u16::MAX as usize;
 
 /// The remaining budget for routing due messages in one call.
@@ -68,9 +68,9 @@ impl SendBudget {
 
 /// The result of routing a due message.
 enum SendResult {
-    /// The message left the store.
+    /// The message left the exchange's delay store.
     Removed,
-    /// The message stays in the store for these queues.
+    /// The message stays in the exchange's delay store until these queues accept it.
     Refused(Vec<QueueId>),
     /// The disk is full.
     DiskFull,
@@ -114,7 +114,8 @@ impl Queue {
 }
 
 impl Shard {
-    /// Routes a store's due messages, and requests a read of those that are due soon.
+    /// Routes the due messages of an exchange's delay store, and requests a disk read of those that
+    /// are due soon.
     pub(super) fn send_due(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let mut budget = SendBudget {
             messages: SENT_PER_CALL,
@@ -352,7 +353,8 @@ impl Shard {
 }
 
 impl Router<'_> {
-    /// Rewrites and routes a due message. Returns `None` if no queue or store matches.
+    /// Negates a due message's `x-delay` header and routes it. Returns `None` if it has no
+    /// destination.
     fn find_due_route(
         &self,
         id: QueueId,
@@ -363,7 +365,7 @@ impl Router<'_> {
         let (exchange, _) = id.store()?;
         let notes = Notes::of(message);
         let is_rest = notes.pending_queues().next().is_some();
-        // The header was already rewritten if some queues have the message.
+        // On a retry for the remaining queues, the `x-delay` header is already negated.
         let rewritten = negate_delay(message.properties()).filter(|_| !is_rest);
         let properties = rewritten.as_deref();
         let properties = properties.unwrap_or_else(|| message.properties());
@@ -415,7 +417,8 @@ impl Router<'_> {
                 retain: found.retains,
                 unroutable: false,
                 delay: 0,
-                // A delayed publish reaches its queues for the first time; a dead letter does not.
+                // A dead letter counts as moved, and so is not deduplicated. A delayed publish
+                // reaches its queues for the first time.
                 is_moved: notes.is_dead_letter(),
                 replies: Vec::new(),
             },
@@ -430,7 +433,8 @@ impl Queues {
         self.by_id.get_mut(&id)?.overdue.as_deref_mut()
     }
 
-    /// Postpones the messages that wait for the queue `by`, which refused the first one again.
+    /// Postpones the due messages that wait for room in the queue `by`, which refused the first one
+    /// again.
     fn postpone_overdue(&mut self, cx: &Context<'_>, id: QueueId, by: QueueId) {
         if let Some(queue) = self.by_id.get_mut(&id)
             && let Some(overdue) = queue.overdue.as_deref_mut()
@@ -447,7 +451,7 @@ impl Queues {
         }
     }
 
-    /// Requests a disk read of the next messages that wait for the queue `by`.
+    /// Requests a disk read of the next due messages that wait for room in the queue `by`.
     fn fetch_overdue(&mut self, cx: &mut Context<'_>, id: QueueId, by: QueueId) {
         let max = ReadLimits {
             messages: SENT_PER_CALL,
@@ -466,7 +470,8 @@ impl Queues {
         self.fetch(cx, id, wanted);
     }
 
-    /// Removes and returns the target queues for which an earlier message is still waiting.
+    /// Removes from the route, and returns, the target queues that have yet to accept an earlier
+    /// due message.
     fn take_blocked(&self, id: QueueId, sequence: Sequence, route: &mut DueRoute) -> Vec<QueueId> {
         let queue = self.by_id.get(&id);
         let Some(overdue) = queue.and_then(|queue| queue.overdue.as_deref()) else {
@@ -492,8 +497,8 @@ impl Queues {
         refused.filter(is_left).collect()
     }
 
-    /// Builds the fact that keeps the message at its sequence in the store for the remaining
-    /// queues. Also returns whether the fact is durable.
+    /// Builds the journal fact that keeps the message at its position in the delay store, for the
+    /// queues that have not accepted it. Also returns whether the fact is durable.
     fn remainder_fact(
         &self,
         cx: &mut Context<'_>,
@@ -557,7 +562,7 @@ pub(super) fn settled(queue: QueueId, sequence: Sequence, why: Why) -> Fact {
     }
 }
 
-/// Returns the first sequence beyond the read-ahead window.
+/// Returns the first sequence of a delay store that is due too late to be read from disk now.
 pub(super) fn read_ahead_limit(now: u64) -> Sequence {
     sequence_at(now.saturating_add(READ_AHEAD + 1))
 }

@@ -35,7 +35,7 @@ impl Shard {
     /// missing, and starts its timers. Call it once, after the last [`Shard::apply`] and after
     /// [`Shard::needs`].
     pub fn start(&mut self, now: u64, name: &Name, log: &mut dyn Log) {
-        // Facts applied during recovery were already counted when they first happened.
+        // Reset the counters: what recovery replayed was already counted when it first happened.
         self.queues.counters = Counters::default();
         self.watch.deleted.clear();
         self.take_discards();
@@ -249,7 +249,8 @@ impl Shard {
         self.watch.routing_changes.1 += 1;
     }
 
-    /// Writes a deletion and the exchange deletions that it causes as one record.
+    /// Writes the deletion of a queue or binding, and the exchange deletions that it causes, as one
+    /// journal record.
     pub(super) fn record_deleted(
         &mut self,
         cx: &mut Context<'_>,
@@ -325,8 +326,8 @@ pub(super) fn binding_between(
     (binding, source.durable && destination.durable)
 }
 
-/// Refuses a durable addition when the disk is full. The remaining space is reserved for settles,
-/// deletions and a checkpoint.
+/// Refuses a durable addition when the disk is full. The remaining space is reserved for
+/// acknowledgements, deletions and a checkpoint.
 pub(super) fn ensure_disk_space(
     cx: &mut Context<'_>,
     durable: bool,

@@ -9,7 +9,7 @@ use crate::delivery::ranges_of;
 use crate::headers::Reason;
 use crate::queue::{Item, Queue};
 
-/// The maximum number of entries or consumers that expire in one call.
+/// The maximum number of entries or consumers that expire in one call into the shard.
 pub(super) const EXPIRED_PER_CALL: usize = 1000;
 
 impl Item {
@@ -150,7 +150,8 @@ impl Shard {
         true
     }
 
-    /// Like [`Shard::record`], for settles, whose commit no reply waits for.
+    /// Like [`Shard::record`], but does not request a disk sync. For facts that no reply waits for,
+    /// such as the removal of entries.
     pub(super) fn record_lazy(&mut self, log: &mut dyn Log, fact: Fact, durable: bool) {
         if durable {
             self.queues.settle_batch.write(log);

@@ -15,11 +15,12 @@ use super::{Clients, Queues, Shard};
 use crate::api::{ChannelKey, Context, DELIVERY_OVERHEAD_BYTES};
 use crate::delivery::{BlockedOn, Consumer, ConsumerRef};
 
-/// Capacity reserved for a queue while its next messages are read from disk.
+/// Connection credit and channel prefetch reserved for a queue while its next messages are read
+/// from disk.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reservation {
     channel: ChannelKey,
-    /// Taken from the connection's credit.
+    /// The bytes reserved from the connection's credit.
     credit_bytes: u64,
 }
 
@@ -46,7 +47,8 @@ impl Shard {
         });
     }
 
-    /// After a disk read, lets the queue use its reservation and releases the rest to other queues.
+    /// After a disk read, lets the queue deliver with the connection credit that it reserved, and
+    /// returns the unused part to other queues.
     pub(super) fn use_reservation(&mut self, cx: &mut Context<'_>, id: QueueId) {
         if !self.queues.by_id.contains_key(&id) {
             // The queue was deleted during the read, and a `basic.get` may still wait for it.
@@ -83,8 +85,8 @@ impl Shard {
 }
 
 impl Queues {
-    /// Schedules the queues ahead of those already scheduled, which would otherwise use the
-    /// capacity.
+    /// Schedules the queues ahead of those already scheduled, which would otherwise use up the
+    /// freed credit or prefetch.
     fn schedule_in_order(&mut self, turns: ServiceOrder) {
         for (id, _) in turns.into_iter().rev() {
             if let Some(slot) = self.by_id.slot_of(&id) {
@@ -117,8 +119,8 @@ impl Clients {
         queues.schedule_in_order(service_order(self.consumers_of_channel(key)));
     }
 
-    /// Reserves capacity for a consumer whose next message, of `next_bytes`, is being read from
-    /// disk.
+    /// Reserves connection credit and channel prefetch for a consumer whose next message, of
+    /// `next_bytes`, is being read from disk.
     pub(super) fn reserve_for_consumer(
         &mut self,
         queues: &Queues,
@@ -137,8 +139,8 @@ impl Clients {
         }
     }
 
-    /// Reserves credit for one read of the queue. Returns false if the queue already has a
-    /// reservation, or no other queue competes for the connection.
+    /// Reserves connection credit for the messages of one disk read. Returns false if the queue
+    /// already has a reservation, or no other queue competes for the connection.
     pub(super) fn reserve_credit(
         &mut self,
         queues: &Queues,

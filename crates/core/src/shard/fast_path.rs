@@ -201,8 +201,8 @@ impl Dispatcher<'_> {
             Sequence(queue.next_sequence)
         };
         let durable = rules::is_entry_durable(queue, fast.origin.index != 0);
-        // If the delivery mark must be advanced first, enqueue the message and dispatch it
-        // normally.
+        // If the journal must first record that the entry may be delivered, enqueue the message and
+        // dispatch it normally.
         if durable && queue.mark.due(sequence).is_some() {
             return false;
         }

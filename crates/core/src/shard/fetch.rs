@@ -19,7 +19,7 @@ pub(super) const RUN_MESSAGES_MAX: usize = 512;
 const RUN_BYTES_PER_MESSAGE: u64 = 512;
 const RUN_MESSAGES_MIN: usize = 32;
 
-/// A queue does not page out its own messages while they take no more than this.
+/// A queue does not page out its own messages while they take no more than this many bytes.
 const PAGE_OUT_BYTES_MIN: u64 = 64 << 10;
 
 impl Shard {

@@ -1,8 +1,8 @@
 //! Follower mode: a shard that applies the committed facts of a leader and decides nothing.
 //!
-//! A follower stores every record without references, and derives them from the facts.
-//! Invariant: after [`Shard::finish_following`] has returned false, the references that the log
-//! was told of equal [`Shard::needs`].
+//! A follower stores every journal record with a reference count of zero, and derives the counts by
+//! applying the facts. Invariant: after [`Shard::finish_following`] has returned false, the counts
+//! reported to the log equal those of [`Shard::needs`].
 
 use menzil_model::fact::{Chunks, Origin};
 use menzil_model::{Fact, QueueId};
@@ -65,11 +65,12 @@ impl Shard {
         self.apply_part(origin, fact);
     }
 
-    /// Reports a bounded number of released references to `log`, and does a follower's
-    /// housekeeping. Call it after each run of [`Shard::follow`], and again while it returns true.
+    /// Tells `log` about a bounded number of records that are no longer needed, and does a
+    /// follower's housekeeping. Call it after each batch of [`Shard::follow`] calls, and again
+    /// while it returns true.
     pub fn finish_following(&mut self, log: &mut dyn Log) -> bool {
         self.topology.run_cleanup();
-        // The time is 0 because `start` sets the time since which each queue is unused.
+        // The time does not matter here: `start` resets each queue's `unused_since` on promotion.
         let count = objects_per_call(&self.policies);
         self.refresher().refresh_objects(0, count);
         // `start` processes every queue, so a follower need not track which ones changed.
@@ -90,8 +91,8 @@ impl Shard {
 }
 
 impl Queues {
-    /// Frees the memory that earlier `Returned` and `PendingDeadLetters` facts left behind in a queue. A leader
-    /// does that when it delivers from the queue.
+    /// Frees the memory that earlier requeues and dead letters left behind in a follower's queue. A
+    /// leader does that when it delivers from the queue.
     fn compact(&mut self, id: QueueId) {
         let Some(queue) = self.by_id.get_mut(&id) else {
             return;

@@ -1,5 +1,6 @@
-//! The identifiers of the messages that each shovel and federation link has stored here, and the
-//! identity that this virtual host has as a source. See [`crate::forwarding`].
+//! Duplicate detection for shovels and federation links: the identifiers of the messages that each
+//! link has stored here, and this virtual host's identity as a message source. See
+//! [`crate::forwarding`].
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,18 +13,19 @@ use crate::api::forwarding::{IDS_MAX, Identify, RESENT, hash, repeated_max};
 use crate::api::{ChannelKey, Context, Refusal};
 use crate::delivery::{Epoch, IdSource, PendingPublishIds, PublishId};
 
-/// Beyond either limit, the least recently used link is evicted.
+/// Limits on the links and message identifiers that are remembered. Beyond either, the least
+/// recently used link is forgotten.
 const LINKS_MAX: usize = 8192;
 const TOTAL_IDS_MAX: usize = 8 << 20;
-/// The maximum number of identifiers in one fact of a checkpoint.
+/// The maximum number of message identifiers in one record of a checkpoint.
 const IDS_PER_FACT: usize = 2048;
 /// A bit that is set in a stored identifier if its message is not in the journal.
 const TRANSIENT: u64 = RESENT;
-/// A reserved link whose identifiers encode the shard's epochs, as two even numbers each. A cluster
-/// member of version 0.2.0 stores them like any other window.
+/// A reserved link id under which the shard's epochs (one per start) are stored, as two even
+/// identifiers each. A cluster member of version 0.2.0 stores them like those of any other link.
 const EPOCHS_LINK: u64 = u64::from_be_bytes(*b"\xffepochs\xff");
-/// The number of epochs kept. A message older than all of them gets a different identifier, and may
-/// then arrive twice.
+/// The number of epochs (starts of the shard) that are remembered. A message older than all of them
+/// gets a different identifier, and may then be forwarded twice.
 const EPOCHS_MAX: u32 = 1024;
 
 #[derive(Debug, Default)]
@@ -43,8 +45,8 @@ struct Window {
     /// The identifiers, oldest first. Shared with checkpoints.
     ids: Arc<VecDeque<u64>>,
     keep: u32,
-    /// The identifiers that were stored by a resend. The first attempt may still arrive, on a
-    /// connection that the link has abandoned.
+    /// The identifiers of messages that were stored when the link resent them. The first attempt
+    /// may still arrive, on a connection that the link has abandoned.
     resent: Set<u64>,
     /// The index of the last record that stored one of the identifiers.
     index: u64,
@@ -55,7 +57,8 @@ struct Window {
 pub(super) struct FrozenForwarded {
     identity: Option<u64>,
     epochs: Vec<Epoch>,
-    /// The time of last use, the link, and the fields of its window.
+    /// For each link: the time of last use, the link's id, how many identifiers it keeps, and the
+    /// identifiers.
     windows: Vec<(u64, u64, u32, Arc<VecDeque<u64>>)>,
 }
 
@@ -84,8 +87,8 @@ impl Forwarded {
         self.identity = Some(identity);
     }
 
-    /// If the message is already stored, returns the journal index that its confirm must wait for.
-    /// Only a resend searches the window, so a linear search is enough.
+    /// If a forwarded message is already stored, returns the journal index that its confirm must
+    /// wait for. Only a resend searches the link's identifiers, so a linear search is enough.
     pub(super) fn find_original(&self, id: PublishId) -> Option<u64> {
         let window = self.windows.get(&id.link)?;
         let mut newest_first = window.ids.iter().rev();
@@ -94,8 +97,9 @@ impl Forwarded {
         is_known.then_some(window.index)
     }
 
-    /// Remembers the identifier of an accepted publish whose confirm waits for `index`. If
-    /// `is_written`, call this after the publish's fact is applied.
+    /// Remembers the identifier of an accepted forwarded message whose confirm waits for the
+    /// journal index `index`. If the message `is_written` to the journal, call this after it is
+    /// enqueued.
     pub(super) fn remember(&mut self, id: PublishId, is_written: bool, index: u64) {
         if !is_written {
             self.add(index, id.link, id.keep, &[id.number | TRANSIENT]);
@@ -183,8 +187,9 @@ impl FrozenForwarded {
 }
 
 impl Shard {
-    /// Begins an epoch, unless no link has ever read from this shard. Call it at each start, before
-    /// anything is published. The identity is recorded again to obtain a current journal index.
+    /// Begins a new epoch of message identifiers, unless no shovel or federation link has ever read
+    /// from this shard. Call it at each start, before anything is published. The identity is
+    /// recorded again to obtain a current journal index.
     pub(super) fn begin_epoch(&mut self, cx: &mut Context<'_>) {
         if let Some(identity) = self.forwarded.identity {
             let after = self.record(cx, Fact::Identity(identity), true);
@@ -193,9 +198,10 @@ impl Shard {
         }
     }
 
-    /// Creates the source of message identifiers for a link's new consumer. The consumer's reply
-    /// must wait for the last topology fact. Each named reader of a stream is a separate source, so
-    /// that a new reader can read the stream again.
+    /// Creates the generator of message identifiers for a new consumer of a shovel or federation
+    /// link. The consumer's reply must wait for the commit of the last topology change. Each named
+    /// reader of a stream gets different identifiers, so that a new reader can read the stream
+    /// again.
     pub(super) fn id_source(
         &mut self,
         cx: &mut Context<'_>,
@@ -226,7 +232,7 @@ impl Clients {
         }
         if let Some(channel) = self.channel(key) {
             channel.publish_ids = Some(Box::new(PendingPublishIds {
-                // No client can add an epoch.
+                // Remap the reserved link id, so that no client can write to the shard's epochs.
                 link: identify.link ^ u64::from(identify.link == EPOCHS_LINK),
                 keep: repeated_max(identify.prefetch),
                 ids: identify.ids.into(),

@@ -1,6 +1,6 @@
 //! `basic.get`. If the message is not in memory, or the client has not read earlier output, the
-//! channel is parked: its later requests wait too, so that replies keep their order. Replays park
-//! their channels in the same way.
+//! channel is parked: its later requests wait too, so that replies keep their order. A bind that
+//! replays retained messages parks its channel in the same way.
 
 use bytes::Bytes;
 use menzil_model::{ConnectionId, Name, QueueId};
@@ -162,8 +162,9 @@ impl Shard {
         }
     }
 
-    /// If the connection has parked channels, returns the bytes of the publishes queued on them.
-    /// The driver stops reading from the connection meanwhile.
+    /// If any channel of the connection is parked (waiting for a `basic.get` or a replay), returns
+    /// the bytes of the publishes queued on those channels. The driver stops reading from the
+    /// connection meanwhile.
     pub fn parked_bytes(&self, connection: ConnectionId) -> Option<u64> {
         self.clients
             .parked
@@ -221,8 +222,9 @@ impl Shard {
 }
 
 impl Queues {
-    /// Returns `Some` if the head has expired but the pending dead letters are at their limit. The
-    /// value is true if they are blocked, so that the wait may be long.
+    /// Returns `Some` if the head has expired but cannot be dead-lettered yet, because too many
+    /// dead letters are pending. The value is true if those are blocked, so that the wait may be
+    /// long.
     fn expiry_blocked(&self, now: u64, id: QueueId) -> Option<bool> {
         let queue = self.by_id.get(&id)?;
         let is_over = |at: u64| at <= now;

@@ -57,7 +57,7 @@ impl Shard {
         }
     }
 
-    /// Finds the first entry whose group no consumer holds, for `basic.get`.
+    /// Finds, for `basic.get`, the first entry whose message group is not assigned to a consumer.
     pub(super) fn find_unheld_entry(
         &mut self,
         cx: &mut Context<'_>,
@@ -143,7 +143,8 @@ impl Queues {
         self.fetch(cx, id, wanted.unwrap_or_default());
     }
 
-    /// Searches for a deliverable entry. Returns it with the consumer that holds its group.
+    /// Searches for a deliverable entry. Returns it with the consumer that its message group is
+    /// assigned to, if any.
     fn find_entry(
         &mut self,
         cx: &mut Context<'_>,
@@ -197,7 +198,8 @@ impl Queues {
         }))
     }
 
-    /// Chooses the consumer for an entry: the holder of its group, or else the next with capacity.
+    /// Chooses the consumer for an entry: the one that its message group is assigned to, or else
+    /// the next with capacity.
     fn recipient_for(
         &mut self,
         clients: &Clients,
@@ -216,7 +218,8 @@ impl Queues {
         Some(recipient)
     }
 
-    /// Reserves capacity for the entry's consumer while the message is read from disk.
+    /// Reserves connection credit and prefetch for the entry's consumer while the message is read
+    /// from disk.
     fn reserve_for_grouped_entry(
         &mut self,
         clients: &mut Clients,
@@ -240,8 +243,8 @@ impl Queues {
         }
     }
 
-    /// Determines the group of the first ready entry in the range. Returns a result if the search
-    /// must stop.
+    /// Determines the message group of the first ready entry in the range. Returns a result if the
+    /// search for a deliverable entry must stop.
     fn classify_next_entry(
         &mut self,
         cx: &mut Context<'_>,
@@ -273,7 +276,8 @@ impl Queues {
         Some(GroupSearch::Pending)
     }
 
-    /// Like `classify_next_entry`, for a range that contains the next skipped entries of a group.
+    /// Like `classify_next_entry`, for a range with entries of `group` that an earlier search
+    /// skipped.
     fn resume_group(
         &mut self,
         cx: &mut Context<'_>,

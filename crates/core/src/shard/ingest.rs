@@ -1,8 +1,9 @@
-//! The backlogs of collections: hidden durable queues of the messages that are not in a sink yet
-//! (ADR 0027).
+//! Ingestion into database collections. Each collection has a backlog: a hidden durable queue of
+//! the messages that are not yet written to the database, or sink (ADR 0027).
 //!
-//! Rules are not facts: the driver sets them before each start, and only their outcome is recorded.
-//! An entry has all that a document needs besides its message, so every replica derives the same one:
+//! Ingest rules are not stored in the journal: the driver sets them before each start, and only
+//! their outcome is recorded. A backlog entry holds everything that the database document needs
+//! besides the message, so every replica derives the same document:
 //!
 //! ```text
 //! sequence     microseconds since 1970, or the next free number
@@ -24,7 +25,7 @@ use crate::mqtt::{SubscriptionTree, TopicMatch, TopicNotes, matches};
 use crate::publish_rules;
 use crate::topology::{RoutingKeys, Taps, Targets, TrieScratch, add_missing};
 
-/// All rules of one collection.
+/// All ingest rules of one database collection: which messages it stores, and its backlog limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CollectionRules {
     /// The collection.
@@ -39,7 +40,8 @@ pub struct CollectionRules {
     pub drops: bool,
 }
 
-/// A collection's backlog. Counters start at zero with the process.
+/// A snapshot of a collection's backlog, the messages waiting to be written to its database.
+/// Counters start at zero with the process.
 #[derive(Clone, Debug)]
 pub struct BacklogView {
     /// The backlog's queue, which [`Shard::peek`] can read.
@@ -48,7 +50,7 @@ pub struct BacklogView {
     pub collection: CollectionName,
     /// The backlog's length limit; `None` if no rule names the collection.
     pub messages_max: Option<u64>,
-    /// The number of messages not yet in the sink.
+    /// The number of messages not yet written to the database.
     pub messages: u64,
     /// The sequence of the oldest message.
     pub head: Option<Sequence>,
@@ -56,7 +58,7 @@ pub struct BacklogView {
     pub last: Sequence,
     /// The value of `last` when the shard started.
     pub recovered: Sequence,
-    /// The number of messages stored in the sink.
+    /// The number of messages written to the database.
     pub stored: u64,
     /// The number of publishes that the backlog refused.
     pub refused: u64,
@@ -64,7 +66,7 @@ pub struct BacklogView {
     pub dropped: u64,
 }
 
-/// When and how a message entered a backlog.
+/// When a message entered a collection's backlog, and by which kind of ingest rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Receipt {
     /// The arrival time, in milliseconds since 1970.
@@ -78,7 +80,7 @@ impl Receipt {
         self.received_at << 1 | u64::from(self.is_by_topic)
     }
 
-    /// Reads the `expires_at` of a backlog's entry.
+    /// Decodes a receipt from the `expires_at` field of a backlog entry, where it is stored.
     pub fn decode(bits: u64) -> Self {
         Self {
             received_at: bits >> 1,
@@ -109,7 +111,8 @@ impl Ingest {
         !self.topics.is_empty()
     }
 
-    /// Adds the backlogs whose topic rules match to `queues`, each once. True if there is one.
+    /// Adds to `queues`, once each, the backlogs of the collections whose topic rules match
+    /// `topic`. Returns true if any matches.
     #[inline]
     pub(super) fn find(
         &self,
@@ -156,7 +159,8 @@ impl Ingest {
 
 impl Shard {
     /// Replaces all ingest rules, and declares the backlogs that are missing. The backlog of a
-    /// collection without rules stays. Call it before [`Shard::start`] too, which publishes wills.
+    /// collection without rules stays. Call it before [`Shard::start`] too, because that publishes
+    /// MQTT wills.
     pub fn set_ingest_rules(&mut self, now: u64, rules: Vec<CollectionRules>, log: &mut dyn Log) {
         self.ingest.rules = rules;
         if self.ingest.is_started {
@@ -165,8 +169,8 @@ impl Shard {
         }
     }
 
-    /// Adds one rule to those of a started shard, without rebuilding them. `backlog_max` is the
-    /// limit that the rule itself sets.
+    /// Adds one ingest rule to a started shard, without rebuilding the others. `backlog_max` is the
+    /// backlog limit that this rule sets, if any.
     #[doc(hidden)]
     pub fn add_ingest_rule(
         &mut self,
@@ -308,8 +312,8 @@ impl Shard {
         (self.ingest.backlogs.values()).map(|backlog| &backlog.collection)
     }
 
-    /// Removes the entries up to `last` from a backlog, once its sink has them. Those in `damaged`
-    /// could not be read, and count as dropped.
+    /// Removes the entries up to `last` from a backlog, once they are written to the database.
+    /// Those in `damaged` could not be read, and count as dropped.
     pub fn settle_backlog(
         &mut self,
         now: u64,

@@ -22,11 +22,12 @@ const REQUEUES_PER_CALL: usize = 2048;
 enum LimitState {
     /// Deliveries are suspended: the queue is over its limit, or requeueing is still in progress.
     Suspended,
-    /// The queue is within its limit again. Parked gets resume when it is next processed.
+    /// The queue is within its limit again. Waiting `basic.get` requests resume when it is next
+    /// processed.
     Trimmed,
 }
 
-/// Queues that are over their limit, or were earlier in this call.
+/// Queues that are over their length limit, or were earlier in the current call into the shard.
 #[derive(Debug, Default)]
 pub(super) struct OverLimit {
     queues: BTreeMap<QueueId, LimitState>,
@@ -37,7 +38,7 @@ pub(super) struct OverLimit {
 }
 
 impl OverLimit {
-    /// Resets the budgets for a new call into the shard.
+    /// Resets the number of drops and requeues allowed, for a new call into the shard.
     pub(super) fn reset_budget(&mut self) {
         self.drops = DROPPED_PER_CALL;
         self.requeues = REQUEUES_PER_CALL;
@@ -65,7 +66,8 @@ impl OverLimit {
         !self.queues.is_empty() && self.queues.get(&id) == Some(&LimitState::Suspended)
     }
 
-    /// Whether the queue is suspended, or was trimmed for an incoming message and not yet resumed.
+    /// Whether the queue's deliveries are suspended, or have not yet resumed after its excess
+    /// entries were removed.
     pub(super) fn is_tracked(&self, id: QueueId) -> bool {
         !self.queues.is_empty() && self.queues.contains_key(&id)
     }

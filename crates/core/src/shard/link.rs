@@ -35,8 +35,8 @@ impl Links {
         !self.waiting.is_empty()
     }
 
-    /// Schedules a notification for the links of a queue that is being deleted. Returns whether
-    /// there are any.
+    /// Schedules a notification for the AMQP 1.0 links of a queue that is being deleted. Returns
+    /// whether there are any.
     pub(super) fn on_queue_deleted(&mut self, id: QueueId) -> bool {
         self.attached
             .remove(&id)
@@ -412,7 +412,8 @@ impl Clients {
         } else {
             queue.message_count()
         };
-        // Ready messages of groups that other consumers hold are not for this one.
+        // Ready messages in message groups that are assigned to other consumers are not available
+        // to this one.
         let is_held = queue.groups.is_some()
             && self.can_take(consumer)
             && !(queue.index.is_reading()

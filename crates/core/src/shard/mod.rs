@@ -1,8 +1,9 @@
 //! The state of one virtual host, and the commands that change it.
 //!
-//! `apply` applies facts; the other modules make decisions. A deciding function reads the state,
-//! creates facts, and passes them to [`Shard::record`], which writes and applies them. It changes
-//! volatile state, such as consumers and unacknowledged deliveries, directly.
+//! A fact is one change of state, as the journal records it. The `apply` module applies facts; the
+//! other modules make decisions. A deciding function reads the state, creates facts, and passes
+//! them to [`Shard::record`], which writes and applies them. It changes volatile state, such as
+//! consumers and unacknowledged deliveries, directly.
 //!
 //! Invariant: between commands no queue has both a ready entry and a consumer with capacity, unless
 //! the entry's message is being read from disk.
@@ -117,14 +118,14 @@ pub struct ShardSettings {
     pub index_page_entries: usize,
     /// The maximum bytes of packed index pages in memory. The excess moves to scratch space.
     pub index_bytes_max: u64,
-    /// Scratch space for index pages. With `None`, all pages stay in memory.
+    /// Temporary disk space for the index pages of queues. With `None`, all pages stay in memory.
     pub scratch: Option<Arc<dyn Scratch>>,
     /// Bytes of deliveries that may wait in one connection's outbox.
     pub credit_bytes: u64,
     /// Bytes of messages that one transaction may hold.
     pub transaction_bytes_max: u64,
-    /// Bodies up to this size are copied beside their envelope and journaled with it; larger
-    /// ones go in chunks of this size.
+    /// Bodies up to this size share a buffer and a journal record with their properties. Larger
+    /// bodies are split into chunks of this size.
     pub chunk_bytes: usize,
     /// Bytes of direct replies that may wait in one connection's outbox in addition to deliveries.
     /// Further replies are dropped.
@@ -184,7 +185,8 @@ pub struct Shard {
     sweep: policy::Sweep,
     watch: watch::Watch,
     dead_letter_state: dead_letter::DeadLetterState,
-    /// The index of the last topology fact. Replies that reveal topology wait for its commit.
+    /// The journal index of the last topology change. Replies that reveal topology wait for its
+    /// commit.
     topology_index: u64,
     targets: Targets,
     sessions: session::Sessions,
@@ -234,12 +236,14 @@ impl Shard {
         }
     }
 
-    /// The virtual host's name; empty before the first fact.
+    /// The virtual host's name; empty until the journal fact that creates the virtual host is
+    /// applied.
     pub fn name(&self) -> &Name {
         &self.name
     }
 
-    /// Executes one command. Settles may be buffered until [`Shard::finish`].
+    /// Executes one command. Acknowledgements may not be written to the journal until
+    /// [`Shard::finish`].
     pub fn execute(
         &mut self,
         now: u64,
@@ -374,8 +378,8 @@ impl Shard {
         self.process_pending(&mut cx);
     }
 
-    /// Writes buffered settles and releases. The driver calls it at the end of each batch of
-    /// commands.
+    /// Writes buffered acknowledgements, and tells the journal which records are no longer needed.
+    /// The driver calls it at the end of each batch of commands.
     pub fn finish(&mut self, log: &mut dyn Log) {
         self.drop_over_limits(log);
         self.limit_qos0(log);
@@ -489,8 +493,8 @@ impl Shard {
         }
     }
 
-    /// Writes a fact, if it is durable, and applies it. Returns its index, or 0 if it was not
-    /// written.
+    /// Applies a fact, after writing it to the journal if `durable`. Returns its journal index, or
+    /// 0 if it was not written.
     fn record(&mut self, cx: &mut Context<'_>, fact: Fact, durable: bool) -> u64 {
         retain(cx.log, &fact);
         let index = if durable {
@@ -556,8 +560,8 @@ impl Shard {
         if queue.role.is_stream() {
             return self.process_stream(cx, id);
         }
-        // A queue with groups stores the entries that it is reading together with the requeued
-        // ones.
+        // A queue with message groups keeps entries that are being read from disk among its
+        // requeued entries, so those are not packed.
         if queue.groups.is_none() {
             queue.index.pack_requeued();
         }
@@ -622,7 +626,7 @@ impl Shard {
 }
 
 impl Queues {
-    /// Schedules a queue for processing at the end of the call.
+    /// Schedules a queue for processing at the end of the current call into the shard.
     fn schedule_queue(&mut self, queue: QueueId) {
         if let Some(slot) = self.by_id.slot_of(&queue) {
             self.schedule_queue_at(queue, slot);
@@ -678,7 +682,8 @@ impl Clients {
     }
 }
 
-/// Counts the entries and retained messages that will refer to the fact's record.
+/// Counts the queue entries and retained MQTT messages that will refer to the fact's journal
+/// record.
 fn references(fact: &Fact) -> u32 {
     let mut entries = 0;
     for part in fact.parts() {
@@ -694,7 +699,8 @@ fn references(fact: &Fact) -> u32 {
     u32::try_from(entries).unwrap_or(u32::MAX)
 }
 
-/// Adds the fact's references to existing journal records.
+/// Increments the reference counts of the existing journal records that the fact's entries refer
+/// to.
 fn retain(log: &mut dyn Log, fact: &Fact) {
     for part in fact.parts() {
         if let Fact::Copied { entries, .. } = part {

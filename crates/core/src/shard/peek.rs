@@ -21,7 +21,7 @@ const DELIVERIES_PER_SCAN: usize = 100_000;
 /// The maximum number of a dead-letter exchange's bindings searched for target queues.
 const BINDINGS_MAX: usize = 1000;
 
-/// Consecutive entries of a queue, still packed.
+/// A copy of consecutive entries of a queue, still in their compact encoding.
 #[derive(Debug)]
 pub struct QueueSlice {
     slice: Slice,
@@ -149,7 +149,7 @@ impl PeekedEntry {
         self.held.content.as_ref()
     }
 
-    /// The message's location on disk, if it is stored there.
+    /// The message's location on disk, or `None` if it is only in memory.
     pub fn stored(&self) -> Option<FetchRequest> {
         let item = &self.held.item;
         item.is_stored().then(|| item.fetch_request())
@@ -187,9 +187,9 @@ impl Shard {
         Some(self.queues.by_id.get(&queue)?.next_sequence)
     }
 
-    /// Finds the holders of the entries in the ascending list `sequences`, in a batch of channels
-    /// starting at slot `from`. Also returns the slot to continue at. Returns `None` past the last
-    /// slot.
+    /// Finds the channels that hold the unacknowledged entries `sequences` (ascending), in a batch
+    /// of channels starting at slot `from`. Also returns the slot to continue at. Returns `None`
+    /// past the last slot.
     pub fn holders(
         &self,
         queue: QueueId,

@@ -2,8 +2,8 @@
 //!
 //! The driver checks before it executes a request, and skips the check for a user with all
 //! permissions. A request that would fail before RabbitMQ's check needs no permission. A request
-//! queued on a parked channel may run against a different topology, so it needs every permission
-//! that it could need.
+//! queued behind a waiting request on its channel may run against a different topology, so it needs
+//! every permission that it could need.
 
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{ConnectionId, Name, Properties, Table, Value};
@@ -294,7 +294,9 @@ impl PermissionChecker<'_> {
         Ok(())
     }
 
-    /// A client that reads a stream under the name of another user's link moves that link's offset.
+    /// Checks the permissions to consume from a queue. Reading a stream under the name of another
+    /// user's shovel or federation link moves that link's offset, so it also requires the configure
+    /// permission.
     fn consume(&mut self, queue: &Name, arguments: &Table) -> Result<(), Refusal> {
         self.queue_contents(queue, Read)?;
         if let Some(Value::LongString(link)) = arguments.find(ARGUMENT.as_bytes())

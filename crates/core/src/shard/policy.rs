@@ -17,10 +17,11 @@ use crate::queue::Overflow;
 use crate::retention::Retention;
 use crate::topology::Topology;
 
-/// The maximum number of objects refreshed in one call.
+/// The maximum number of queues and exchanges whose settings are recomputed in one call.
 const OBJECTS_PER_CALL: usize = 500;
 
-/// A backtracking pattern can be much slower than a linear one, so each reduces the batch size.
+/// The cost of a policy pattern that needs backtracking. It can be much slower to match than
+/// others, so each one reduces the number of objects refreshed per call.
 const BACKTRACKING_COST: usize = 8;
 const OBJECTS_PER_CALL_MIN: usize = 10;
 
@@ -28,11 +29,11 @@ const OBJECTS_PER_CALL_MIN: usize = 10;
 /// addition to the entries that it displaces.
 pub(super) const DROPPED_PER_CALL: usize = 10_000;
 
-/// The objects that have not been refreshed since policies changed.
+/// The queues and exchanges whose settings have not been recomputed since policies changed.
 #[derive(Debug, Default)]
 pub(super) struct Sweep {
     remaining: Vec<Destination>,
-    /// Policies changed, and objects have not been listed yet.
+    /// Whether policies have changed and `remaining` must be rebuilt.
     is_due: bool,
 }
 
@@ -46,7 +47,7 @@ impl Sweep {
         self.is_due = true;
     }
 
-    /// Whether every object is up to date.
+    /// Whether the current policies have been applied to every queue and exchange.
     pub(super) fn is_up_to_date(&self) -> bool {
         self.remaining.is_empty() && !self.is_due
     }
@@ -148,7 +149,8 @@ impl Shard {
         self.policies.all()
     }
 
-    /// Refreshes the next batch of objects and enforces their new limits.
+    /// Applies the current policies to the next batch of queues and exchanges, and enforces their
+    /// new limits.
     pub(super) fn apply_policies(&mut self, cx: &mut Context<'_>) {
         let mut any = false;
         if self.sweep.is_done() {
@@ -181,7 +183,8 @@ impl Shard {
 }
 
 impl Refresher<'_> {
-    /// Brings at most `count` objects up to date, and enforces no limits.
+    /// Applies the current policies to at most `count` queues and exchanges, without enforcing
+    /// their limits.
     pub(super) fn refresh_objects(&mut self, now: u64, count: usize) {
         if self.sweep.is_due {
             self.sweep.list_objects(self.topology, self.queues);
@@ -198,11 +201,12 @@ impl Refresher<'_> {
         }
     }
 
-    /// Refreshes all objects after recovery, before any client is served.
+    /// Applies the policies to all queues and exchanges after recovery, before any client is
+    /// served.
     pub(super) fn recover_policies(&mut self, now: u64) {
         self.refresh_objects(now, usize::MAX);
-        // Unacknowledged entries are ready again, and a crash may have preceded the enforcement of
-        // a limit.
+        // Queues may be over their length limits: unacknowledged entries are ready again, and a
+        // crash may have interrupted the enforcement of a limit.
         let over = self.queues.by_id.iter().filter(|(_, queue)| {
             !queue.role.is_exchange_store()
                 && queue.settings.overflow == Overflow::DropHead
@@ -268,7 +272,7 @@ impl Queues {
     }
 }
 
-/// Returns how many objects one call refreshes.
+/// Returns how many queues and exchanges one call applies the policies to.
 pub(super) fn objects_per_call(policies: &Policies) -> usize {
     let cost = 1 + BACKTRACKING_COST * policies.backtracking_count();
     (OBJECTS_PER_CALL / cost).max(OBJECTS_PER_CALL_MIN)

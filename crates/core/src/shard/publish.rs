@@ -21,11 +21,12 @@ use crate::publish_rules as rules;
 use crate::queue::Overflow;
 use crate::routing::Route;
 
-/// Entries of a publish or a transaction that are accepted but not yet applied.
+/// Queue entries of a publish or a transaction that are accepted but not yet enqueued.
 #[derive(Debug, Default)]
 pub(super) struct Pending {
-    /// A transaction accepts several messages before applying any, so all its entries are tracked.
-    /// A single publish tracks only the entries for queues with a length limit.
+    /// A transaction accepts several messages before enqueueing any, so `by_queue` lists all its
+    /// entries, to give later ones the right sequences. For a single publish it lists only the
+    /// entries for queues with a length limit.
     is_transaction: bool,
     /// The bytes of the messages that must be written to the journal.
     pub(super) durable_bytes: u64,
@@ -79,7 +80,7 @@ impl Pending {
 pub(super) struct Admission {
     /// The entries to create in the queues that accept the message.
     pub(super) entries: Entries,
-    /// The message's keys in the accepting queues that deduplicate.
+    /// The message's deduplication keys in the queues that accept it.
     pub(super) keys: Option<Box<Keys>>,
     /// The queues that refused the message.
     pub(super) refused_by: Vec<QueueId>,
@@ -89,9 +90,10 @@ pub(super) struct Admission {
     pub(super) is_disk_full: bool,
     /// The queues in which the message is a duplicate.
     pub(super) duplicates: Duplicates,
-    /// Facts recorded atomically with the message, such as its retention or its packet identifier.
+    /// Facts written in the same journal record as the message, such as its MQTT retained state or
+    /// packet identifier.
     pub(super) companions: Vec<Fact>,
-    /// Whether the message should have been retained but there was no room.
+    /// Whether the message should have become an MQTT retained message but there was no room.
     pub(super) is_not_retained: bool,
 }
 
@@ -101,7 +103,7 @@ impl Admission {
         !self.refused_by.is_empty() || self.is_not_retained
     }
 
-    /// Whether the message or a companion fact must be written to the journal.
+    /// Whether the message, or a fact in `companions`, must be written to the journal.
     pub(super) fn is_written(&self) -> bool {
         self.is_stored() || !self.companions.is_empty()
     }
@@ -111,14 +113,15 @@ impl Admission {
         rules::is_stored(&self.entries)
     }
 
-    /// Whether there is any entry or companion fact to apply.
+    /// Whether the publish changes anything: it creates a queue entry or has a fact in
+    /// `companions`.
     pub(super) fn is_accepted(&self) -> bool {
         !self.entries.is_empty() || !self.companions.is_empty()
     }
 
-    /// Builds the message's fact, which will be part `part` of its record, and returns it with the
-    /// companion facts. `chunks` are the existing records of a large body; if empty, they are
-    /// written now.
+    /// Builds the message's `Published` fact, which will be at position `part` in its journal
+    /// record, and returns it with `companions`. `chunks` are the existing records of a large body;
+    /// if empty, they are written now.
     pub(super) fn into_facts(
         mut self,
         cx: &mut Context<'_>,
@@ -151,7 +154,8 @@ impl Admission {
         (published, self.companions)
     }
 
-    /// Whether a queue other than an exchange's store accepts the message or already has it.
+    /// Whether a queue other than the hidden queue of an exchange accepts the message or already
+    /// has it.
     pub(super) fn reaches_a_queue(&self) -> bool {
         let mut entries = self.entries.iter();
         !self.duplicates.is_empty() || entries.any(|entry| !entry.queue.is_store())
@@ -208,7 +212,8 @@ impl Shard {
         let Some(channel) = self.clients.channels.at_mut(slot, key) else {
             return Ok(());
         };
-        // A retained message does not count as dropped, but a mandatory one is still returned.
+        // An MQTT retained message without subscribers does not count as dropped, but a mandatory
+        // one is still returned.
         let is_kept = route.retains && !publish.mandatory;
         let copies = route.copies().max(is_kept.into());
         channel.publishes.count(copies, publish.mandatory);
@@ -270,8 +275,8 @@ impl Shard {
             self.queues.counters.unroutable_returned += 1;
             let message = Arc::new(publish.message(self.settings.chunk_bytes));
             cx.send(key, 0, Output::Return { message });
-            // A return does not identify its publish, so the link needs a nack to know which to
-            // resend.
+            // A `basic.return` does not identify its publish, so a shovel or federation link needs
+            // a nack to know which one to resend.
             if id.is_some() {
                 self.queues.confirm(cx, key, confirm, 0, false);
                 return Ok(());
@@ -324,8 +329,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Enqueues a message and confirms it. A message with a forwarding identifier enters all queues
-    /// or none, because it is resent after a refusal.
+    /// Enqueues a message and confirms it. A message from a shovel or federation link (one with an
+    /// `id`) enters all queues or none, because it is resent after a refusal.
     fn store(
         &mut self,
         cx: &mut Context<'_>,
@@ -408,7 +413,8 @@ impl Shard {
         }
         if !durable {
             self.record(cx, published, false);
-            // Deliveries of the moved message wait for these records.
+            // Deliveries from the target queue wait until the removal from the source queue is
+            // committed.
             let mut last =
                 group_facts(also).map_or(0, |fact| self.record(cx, fact, is_also_durable));
             for (fact, is_durable) in dropped {
@@ -427,7 +433,8 @@ impl Shard {
         rules::confirm_waits_for(index, after)
     }
 
-    /// Records facts atomically. A single fact is a settle, whose commit no reply waits for.
+    /// Writes the facts as one journal record and applies them. A single fact only removes entries,
+    /// so no reply waits for its commit and 0 is returned.
     fn record_together(
         &mut self,
         cx: &mut Context<'_>,
@@ -585,8 +592,8 @@ impl Queues {
         })
     }
 
-    /// Returns the journal index that the transient entries settled by `facts` wait for, since they
-    /// may themselves have arrived by an earlier move.
+    /// Returns the journal index that transient entries in the source queues of `facts` wait for,
+    /// since they may themselves have been moved there, for example by dead-lettering.
     fn prior_move_index(&self, facts: &[Fact]) -> u64 {
         let earlier = facts.iter().filter_map(|fact| {
             let Fact::Settled { queue, .. } = fact else {
@@ -597,7 +604,8 @@ impl Queues {
         earlier.max().unwrap_or_default()
     }
 
-    /// Makes deliveries of moved entries wait for the move's record at `index`, which may be 0.
+    /// Makes deliveries of entries that were moved from another queue wait until the journal record
+    /// of the move, at `index`, is committed. `index` is 0 if the move was not written.
     fn record_move_index(&mut self, moved: Option<(Entries, u64)>, index: u64) {
         let Some((entries, earlier)) = moved else {
             return;
@@ -727,8 +735,8 @@ fn group_facts(mut facts: Vec<Fact>) -> Option<Fact> {
     }
 }
 
-/// Writes the chunks of a large body with `references` references each, and returns the message's
-/// extent. Writes nothing if there are no references.
+/// Writes the chunks of a large body as journal records with a reference count of `references`, and
+/// returns the message's sizes and chunk locations. Writes nothing if `references` is 0.
 fn write_chunks(cx: &mut Context<'_>, message: &Message, references: usize) -> Extent {
     let references = u32::try_from(references).unwrap_or(u32::MAX);
     let chunks: &[Bytes] = if references > 0 {
@@ -751,8 +759,8 @@ fn write_chunks(cx: &mut Context<'_>, message: &Message, references: usize) -> E
     }
 }
 
-/// Returns the extent for a message's record. Reuses the existing `chunks` of a large body, if any,
-/// and otherwise writes them.
+/// Returns the sizes and chunk locations for a message's journal record. Reuses the existing
+/// `chunks` of a large body, if any, and otherwise writes them.
 pub(super) fn extent_of(
     cx: &mut Context<'_>,
     message: &Message,
@@ -783,7 +791,8 @@ fn share_chunks(
     }
 }
 
-/// Builds the message as queues store it, with the `BCC` header moved to its notes.
+/// Builds the message as queues store it, with the `BCC` header moved to its notes (internal
+/// metadata).
 pub(super) fn message_of(
     settings: &ShardSettings,
     publish: &PublishRef<'_>,

@@ -22,9 +22,11 @@ pub(super) struct Queues {
     pub(super) settle_batch: SettleBatch,
     /// Queues to process because their entries, consumers or deadlines changed in this call.
     pub(super) scheduled_queues: VecDeque<(QueueId, SlotIndex)>,
-    /// Stores and streams that received messages since the last `Shard::finish`.
+    /// Streams and hidden queues of exchanges that received messages since the last
+    /// `Shard::finish`, which enforces their limits.
     pub(super) grown: Vec<QueueId>,
-    /// Messages added in this call to stores that replays are reading.
+    /// Messages that exchanges retained in this call while a replay was reading their retained
+    /// messages.
     pub(super) arrived: Vec<(QueueId, Item, Arc<Message>)>,
     pub(super) timers: BTreeSet<(u64, QueueId)>,
     pub(super) over_limit: OverLimit,

@@ -21,7 +21,7 @@ use crate::topology::{RoutingKeys, Targets, Topology};
 /// The number of entries that are scanned, and read from disk, together.
 const ENTRIES_PER_READ: usize = 512;
 
-/// The maximum number of entries that a replay scans in one call.
+/// The maximum number of retained messages that a replay scans in one call into the shard.
 const ENTRIES_PER_CALL: usize = 2048;
 
 /// The replays of retained messages that are in progress.
@@ -62,7 +62,8 @@ impl Replays {
         }
     }
 
-    /// Checks that each store's reader count equals its number of replays; for tests.
+    /// Checks that the reader count of each exchange's retention queue equals its number of
+    /// replays; for tests.
     pub(super) fn check_invariants(&self, queues: &Queues) {
         for (id, queue) in queues.by_id.iter() {
             let readers = self.running.values().filter(|replay| replay.store == *id);
@@ -331,8 +332,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Applies a fact about a transient object or message. A transient message that enters a quorum
-    /// queue gets its own record, and the reply to the bind waits for it.
+    /// Applies a replay's fact about a transient binding or message. A transient message that
+    /// enters a quorum queue gets its own journal record, and the reply to the bind waits for it.
     fn record_transient(&mut self, cx: &mut Context<'_>, mut fact: Fact) {
         let mut durable = false;
         if let Fact::Published(published) = &mut fact
@@ -368,7 +369,8 @@ impl Matcher<'_> {
             self.match_entries(cx, replay, entries);
             return;
         }
-        // The replay keeps copied messages in memory, so shorter runs would save none.
+        // The replay keeps copied messages in memory until it completes, so smaller reads would
+        // save no memory.
         let run_bytes = if has_copies {
             READ_BATCH_BYTES_MAX
         } else {
@@ -496,7 +498,7 @@ impl Matcher<'_> {
         }
     }
 
-    /// Matches newly retained messages against the running replays of their stores.
+    /// Matches newly retained messages against the replays that are running on their exchanges.
     pub(super) fn match_arrivals(&mut self, cx: &Context<'_>) {
         if self.queues.arrived.is_empty() {
             return;
@@ -537,7 +539,8 @@ impl Queues {
         (at > now).then_some(Some(at))
     }
 
-    /// Builds the facts that enqueue one queue's replayed entries. Returns the bytes to be written.
+    /// Builds the journal facts that enqueue one queue's replayed entries. Returns the bytes to be
+    /// written.
     fn replay_facts(
         &mut self,
         now: u64,

@@ -11,8 +11,8 @@ use crate::topology::{IsLocal, Routed, RoutingKeys, Targets};
 impl Shard {
     /// Makes the shard the leader of a replicated group. Call it before [`Shard::start`].
     ///
-    /// Deliveries then wait for the records of their messages, because a new leader may discard
-    /// records that are not committed. Facts name only records that followers keep too, and
+    /// Deliveries then wait until their messages' records are committed, because a new leader may
+    /// discard records that are not. New records refer only to records that followers keep too, and
     /// `x-local-random` prefers queues with a consumer on the publisher's node.
     pub fn set_replicated(&mut self) {
         self.queues.is_replicated = true;
@@ -73,13 +73,15 @@ impl Clients {
 }
 
 impl Queues {
-    /// Whether a fact must carry the entry's message instead of referring to its record: the
-    /// message is paged, or the entry is transient and so keeps no record on a follower.
+    /// Whether a new journal record must contain the entry's message instead of referring to its
+    /// existing record: the message is paged out, or the entry is transient and so keeps no record
+    /// on a follower.
     pub(super) fn must_copy(&self, item: &Item) -> bool {
         item.is_paged() || self.is_replicated && item.is_stored() && !item.durable
     }
 
-    /// Returns the chunks that a new record may refer to when the entry's message is moved.
+    /// Returns the body chunks that a new journal record may refer to when the entry's message
+    /// moves to another queue.
     pub(super) fn chunks_to_share(&self, item: &Item) -> Chunks {
         if self.must_copy(item) {
             Chunks::default()

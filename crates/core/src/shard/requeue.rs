@@ -107,15 +107,16 @@ impl Queues {
         {
             let before = queue.index.ready_count();
             queue.end_delays(now, READY_PER_CALL);
-            // Check only if a delay ended: other new entries are dispatched before the limit
-            // applies.
+            // Check the length limit only if a retry delay ended: other new entries are dispatched
+            // before the limit applies.
             if queue.index.ready_count() > before {
                 self.suspend_if_over_limit(id, slot);
             }
         }
     }
 
-    /// Requeues a delivery, or defers that if this call's requeue budget is used up.
+    /// Requeues a delivery, or defers that if the current call into the shard has reached its limit
+    /// of requeues.
     pub(super) fn requeue(
         &mut self,
         watch: &mut Watch,

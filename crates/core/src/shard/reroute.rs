@@ -179,7 +179,8 @@ impl Router<'_> {
         Ok(self.route_moved(exchange, (message, &properties), 0, targets))
     }
 
-    /// Routes a message that the broker moves. Retention stores are not included in the targets.
+    /// Routes a message that the broker itself republishes, such as a dead letter. The hidden
+    /// queues in which exchanges retain messages are not included in the targets.
     pub(super) fn route_moved(
         &self,
         exchange: ExchangeId,

@@ -138,7 +138,8 @@ impl Shard {
 }
 
 impl Router<'_> {
-    /// Finds the target queues in the topology, and returns what the result depends on.
+    /// Finds the target queues in the topology. Returns which parts of the publish the result
+    /// depends on, which decides whether the route can be cached.
     fn find_targets(
         &self,
         (exchange, keys, properties): (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),

@@ -1,4 +1,5 @@
-//! Stores, the hidden queues of exchanges: their creation, deletion and retention limits.
+//! Stores, the hidden queues in which exchanges retain or delay messages: their creation and
+//! retention limits.
 
 use std::sync::Arc;
 
@@ -12,12 +13,12 @@ use crate::queue::{Queue, sequence_at};
 use crate::retention::Retention;
 use crate::topology::Topology;
 
-/// The maximum number of entries dropped from a store in one call.
+/// The maximum number of entries dropped from an exchange's retention store in one call.
 const DROPPED_PER_CALL: usize = 4096;
 
 impl Shard {
-    /// Enforces the limits of the stores and streams that grew. No reply waits for this, so it runs
-    /// once per batch of commands.
+    /// Enforces the limits of the streams and hidden queues of exchanges that received messages. No
+    /// reply waits for this, so it runs once per batch of commands.
     pub(super) fn drop_over_limits(&mut self, log: &mut dyn Log) {
         let mut left = Vec::new();
         for id in std::mem::take(&mut self.queues.grown) {
@@ -28,7 +29,8 @@ impl Shard {
         self.queues.grown = left;
     }
 
-    /// Drops a batch of entries that exceed a store's limits. Returns true if more remain.
+    /// Drops a batch of the messages that exceed an exchange's retention limits. Returns true if
+    /// more remain.
     fn drop_over_limit(&mut self, log: &mut dyn Log, id: QueueId) -> bool {
         let Some(queue) = self
             .queues
@@ -46,7 +48,8 @@ impl Shard {
         queue.is_some_and(|queue| last_over_limit(queue, 1).is_some())
     }
 
-    /// Drops the entries that exceed the store's maximum age. Returns true if there were any.
+    /// Drops the messages that an exchange has retained for longer than its maximum age. Returns
+    /// true if there were any.
     pub(super) fn drop_aged(&mut self, log: &mut dyn Log, id: QueueId, now: u64) -> bool {
         let Some(queue) = self
             .queues
@@ -82,7 +85,7 @@ impl Shard {
 }
 
 impl Queues {
-    /// Returns the first sequence that is within the store's retention limits.
+    /// Returns the sequence of the oldest message that is within the exchange's retention limits.
     pub(super) fn first_retained(&self, id: QueueId, now: u64) -> Sequence {
         let Some(queue) = self.by_id.get(&id) else {
             return Sequence(0);
@@ -92,7 +95,8 @@ impl Queues {
         over.max(young).unwrap_or(Sequence(0))
     }
 
-    /// Creates the delay and retention stores that an exchange's declaration requires.
+    /// Creates the hidden queues for delayed and retained messages that an exchange's declaration
+    /// requires.
     pub(super) fn apply_stores_declared(
         &mut self,
         settings: &ShardSettings,
@@ -119,8 +123,9 @@ impl Queues {
         self.add_queue(queue);
     }
 
-    /// Creates a missing retention store that a fact refers to. A policy created it and may have
-    /// been cleared since, so its limits are computed after recovery.
+    /// Creates the hidden retention queue of an exchange if a journal fact refers to it and it is
+    /// missing. A policy created it and may have been cleared since, so its limits are computed
+    /// after recovery.
     pub(super) fn ensure_store_exists(
         &mut self,
         settings: &ShardSettings,
@@ -140,8 +145,8 @@ impl Queues {
         }
     }
 
-    /// Sets an exchange's retention limits; excess entries are then dropped. With `None`, an
-    /// existing store is emptied but not deleted.
+    /// Sets an exchange's retention limits; excess messages are then dropped. With `None`, its
+    /// hidden retention queue is emptied but not deleted.
     pub(super) fn refresh_store(
         &mut self,
         settings: &ShardSettings,
@@ -167,8 +172,8 @@ impl Queues {
     }
 }
 
-/// Returns the last of the oldest entries that exceed a store's limits, examining at most
-/// `at_once`.
+/// Returns the sequence up to which retained messages must be dropped to meet the exchange's length
+/// and size limits, examining at most `at_once`.
 fn last_over_limit(queue: &Queue, at_once: usize) -> Option<Sequence> {
     let retention = queue.role.store()?.retention;
     let mut count = queue.index.ready_count();
@@ -192,8 +197,8 @@ fn last_over_limit(queue: &Queue, at_once: usize) -> Option<Sequence> {
     last
 }
 
-/// Returns the first sequence within the store's maximum age. An entry of exactly that age has
-/// expired.
+/// Returns the first sequence within the exchange's maximum retention age. An entry of exactly that
+/// age has expired.
 fn first_within_age(queue: &Queue, now: u64) -> Option<Sequence> {
     let age_max = queue.role.store()?.retention.age_max?;
     Some(sequence_at(now.saturating_sub(age_max) + 1))

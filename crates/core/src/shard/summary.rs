@@ -41,9 +41,9 @@ pub struct Summary {
     pub consumers: u64,
     /// Bytes of message content in memory that is also in the journal.
     pub content_bytes: u64,
-    /// Bytes of packed index pages in memory.
+    /// Bytes of the queues' packed index pages that are in memory.
     pub index_bytes: u64,
-    /// Bytes of packed index pages in scratch space.
+    /// Bytes of the queues' packed index pages that are in temporary disk space.
     pub index_scratch_bytes: u64,
 }
 
@@ -103,8 +103,8 @@ impl Shard {
         }
     }
 
-    /// Adds [`QUEUES_COUNTED`] queue slots, starting at `from`, to `summary` and `queues`. Returns
-    /// false past the last slot. The order is unspecified, and a queue that is deleted and
+    /// Adds the queues in [`QUEUES_COUNTED`] slots, starting at `from`, to `summary` and `queues`.
+    /// Returns false past the last slot. The order is unspecified, and a queue that is deleted and
     /// redeclared between two calls may appear twice.
     pub fn summarize_queues(
         &self,
@@ -151,7 +151,8 @@ impl Shard {
         &self.topology
     }
 
-    /// Returns the statistics of every queue, sorted by name. The stores of exchanges are excluded.
+    /// Returns the statistics of every queue, sorted by name. The hidden queues of exchanges are
+    /// excluded.
     pub fn queues(&self) -> Vec<QueueSummary> {
         let mut queues = Vec::new();
         let mut from = 0;

@@ -1,5 +1,6 @@
-//! `tx`: publishes and settles that take effect together. Unlike RabbitMQ's, a transaction is
-//! atomic: it is one record, and one refusal means that nothing of it happened.
+//! AMQP transactions: publishes and acknowledgements that take effect together. Unlike RabbitMQ's,
+//! a transaction is atomic: it is one journal record, and if any queue refuses a message, none of
+//! it takes effect.
 
 use std::sync::Arc;
 
@@ -11,11 +12,11 @@ use super::{Clients, Queues, Shard, ShardSettings};
 use crate::api::{ChannelKey, Context, DeliveryContent, Output, Refusal, Reply};
 use crate::delivery::{HeldPublish, HeldSettle, Mode, Settlement, Transaction, ranges_of};
 
-/// The estimated size of each entry or settle in a transaction.
+/// The estimated size of each queue entry or acknowledgement in a transaction.
 const HELD_ENTRY_BYTES: u64 = 64;
 
-/// An upper bound for the record of a transaction; `None` if it stores no message, because
-/// settles are never refused.
+/// An upper bound for the size of a transaction's journal record; `None` if it stores no message,
+/// because acknowledgements are never refused.
 fn record_bytes_max(transaction: &Transaction, admissions: &[Admission]) -> Option<u64> {
     let publishes = transaction.publishes.iter().zip(admissions);
     let written = publishes.filter(|(_, admission)| admission.is_written());
@@ -132,8 +133,8 @@ impl Shard {
                 dropped.push(fact);
             }
         }
-        // Apply only now: an entry that is both applied and pending would count twice against a
-        // limit.
+        // Apply the transient facts only now: an entry that is both enqueued and in `pending` would
+        // count twice against a length limit.
         for fact in volatile {
             self.record(cx, fact, false);
         }
@@ -166,7 +167,8 @@ impl Shard {
 }
 
 impl Queues {
-    /// Builds the transaction's settle facts, one for each queue and reason.
+    /// Builds the journal facts for the transaction's acknowledgements and rejections, one for each
+    /// queue and reason.
     fn build_settle_facts(
         &mut self,
         transaction: &Transaction,
@@ -211,8 +213,9 @@ impl Queues {
         }
     }
 
-    /// Whether the settle is part of the transaction's record. Dead-lettering happens later, once
-    /// the message is in memory; requeues and stream settles produce no fact here.
+    /// Whether the acknowledgement or rejection is part of the transaction's journal record.
+    /// Dead-lettering happens later, once the message is in memory; requeues and stream deliveries
+    /// produce no fact here.
     fn is_recorded(&self, held: &HeldSettle) -> bool {
         let delivery = &held.delivery;
         let queue = self.by_id.at(delivery.queue_slot, delivery.queue);
@@ -243,7 +246,8 @@ impl Clients {
         Ok(())
     }
 
-    /// Takes the publishes and settles that the channel's transaction has buffered.
+    /// Takes the publishes, acknowledgements and rejections that the channel's transaction has
+    /// buffered.
     fn take_transaction(&mut self, key: ChannelKey) -> Result<Transaction, Refusal> {
         match self.channel(key).map(|channel| &mut channel.mode) {
             Some(Mode::Transaction(transaction)) => Ok(std::mem::take(transaction)),

@@ -14,7 +14,7 @@ use crate::statistics::{Consumed, Publishes};
 use crate::stream::{StreamSummary, Streams};
 use crate::topology::VIEW_PAGE_SLOTS;
 
-/// A snapshot of a named queue. Sessions and the stores of exchanges have none.
+/// A snapshot of a named queue. MQTT sessions and the hidden queues of exchanges have none.
 #[derive(Clone, Debug)]
 pub struct QueueView {
     /// The queue's declaration.
@@ -79,7 +79,8 @@ pub struct ChannelView {
     pub key: ChannelKey,
     /// The number of publishes since `confirm.select`; `None` outside confirm mode.
     pub confirms: Option<u64>,
-    /// Publishes and settles that wait for `tx.commit`, if it is transactional.
+    /// The numbers of publishes and of acknowledgements or rejections that wait for `tx.commit`;
+    /// `None` unless the channel is transactional.
     pub uncommitted: Option<(u64, u64)>,
     /// Consumers.
     pub consumers: u64,

@@ -1,5 +1,5 @@
-//! Data for monitoring a shard: growth, routing costs, traces, events, and discarded and unroutable
-//! messages.
+//! Data for monitoring a shard: backlog growth, routing costs, traces, events, and discarded and
+//! unroutable messages.
 //!
 //! Nothing here is durable or affects what happens to a message. When monitoring is off, a publish
 //! and a delivery each cost one branch.
@@ -51,11 +51,12 @@ pub(super) struct Watch {
     /// The lowest backlog of each queue at the time of a publish, since `is_near_watermark` was set.
     floors: Map<QueueId, u64>,
     retained_floor: u64,
-    /// Growth measured since the last call of [`Shard::take_growth_bytes`].
+    /// The bytes by which backlogs have grown since the last call of [`Shard::take_growth_bytes`].
     growth_bytes: u64,
     costs: Map<ExchangeId, RoutingCost>,
     cost_of_all: RoutingCost,
-    /// Counters of deleted objects, by slice; see [`Shard::traffic`].
+    /// The traffic counters of deleted objects, by the range of slots that they occupied; see
+    /// [`Shard::traffic`].
     pub(super) deleted: Map<usize, Traffic>,
     /// The connection whose command is being executed.
     pub(super) actor: Option<ConnectionId>,
@@ -69,7 +70,7 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// Whether every publish must be observed, for tracing or to measure growth.
+    /// Whether every publish must be observed, for tracing or to measure the growth of backlogs.
     #[inline]
     pub(super) fn observes_publishes(&self) -> bool {
         self.is_tracing | self.is_near_watermark

@@ -13,13 +13,13 @@ pub struct Counters {
     pub unroutable_dropped: u64,
     /// Publishes returned to their publisher.
     pub unroutable_returned: u64,
-    /// The part of `published` that is wills.
+    /// The number of MQTT will messages included in `published`.
     pub wills: u64,
-    /// The part of `routed` that is wills.
+    /// The number of MQTT will messages included in `routed`.
     pub wills_routed: u64,
-    /// The part of `unroutable_dropped` that is wills.
+    /// The number of MQTT will messages included in `unroutable_dropped`.
     pub wills_dropped: u64,
-    /// Publishes that an exchange keeps until they are due.
+    /// Publishes that a delayed-message exchange held for later delivery.
     pub delayed: u64,
     /// Delayed messages that were forwarded when due.
     pub undelayed: u64,
@@ -31,7 +31,7 @@ pub struct Counters {
     pub delays_cancelled: u64,
     /// Publishes that a queue refused.
     pub refused: u64,
-    /// Entries that were not stored because their queue had the message already.
+    /// Messages that a queue dropped as duplicates.
     pub deduplicated: u64,
     /// MQTT messages that reached no AMQP queue because their topic is too long for a routing key.
     pub topics_without_key: u64,
@@ -62,7 +62,7 @@ pub struct Counters {
     pub dead_letters_dropped: u64,
     /// Dead letters that a queue refused and that were not retried.
     pub dead_letters_refused: u64,
-    /// Entries whose record cannot be read.
+    /// Messages whose journal record could not be read.
     pub damaged: u64,
     /// Messages read back from the journal.
     pub fetched: u64,
@@ -86,7 +86,7 @@ pub struct Counters {
     pub queues_created: u64,
     /// Queues that were deleted.
     pub queues_deleted: u64,
-    /// See [`Counters::consumed`].
+    /// Counts of `no-ack`, redelivered and `basic.get` deliveries; see [`Counters::consumed`].
     pub manners: DeliveryCounters,
     /// Requests refused.
     pub refusals: u64,

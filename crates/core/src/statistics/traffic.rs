@@ -63,7 +63,7 @@ pub struct Consumed {
     pub deliver: u64,
     /// Deliveries to `no-ack` consumers.
     pub deliver_no_ack: u64,
-    /// Messages of `basic.get` that are to be acknowledged.
+    /// Messages fetched by `basic.get` without `no-ack`.
     pub get: u64,
     /// Messages fetched by `basic.get` with `no-ack`.
     pub get_no_ack: u64,

@@ -1,4 +1,4 @@
-//! The arguments of a consumer of a stream, and those of a stream from the stream protocol.
+//! Parses the arguments of stream consumers, and those of the stream protocol's `Create` command.
 
 use menzil_model::table::write_value;
 use menzil_model::wire::Writer as _;
@@ -105,7 +105,8 @@ fn texts(value: Value<'_>) -> Option<Vec<&[u8]>> {
     }
 }
 
-/// The queue arguments for those of a `Create` command. Unknown ones are ignored, as in RabbitMQ.
+/// Converts the arguments of a `Create` command to queue arguments. Unknown ones are ignored, as in
+/// RabbitMQ.
 pub(crate) fn queue_arguments(arguments: &Pairs<'_>) -> Result<Table, StreamError> {
     let mut table = TableBuilder::new().field("x-queue-type", Value::LongString(b"stream"));
     for (argument, is_number) in CREATE_ARGUMENTS {
@@ -135,7 +136,8 @@ const CREATE_ARGUMENTS: [(&str, bool); 6] = [
     ("x-queue-leader-locator", false),
 ];
 
-/// Properties as a table of strings. Keys are cut to 255 bytes.
+/// Converts stream protocol properties to an AMQP table of strings. Keys are truncated to 255
+/// bytes.
 pub fn table_of(properties: &Pairs<'_>) -> Table {
     let mut content = Vec::new();
     for (key, value) in properties {

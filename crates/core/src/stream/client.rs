@@ -13,10 +13,10 @@ pub(crate) struct Client {
     pub(crate) subscriptions: BTreeMap<u8, (QueueId, ConsumerId)>,
     /// The names of the streams in use, kept so that a deletion can be reported.
     pub(crate) streams: BTreeMap<QueueId, Name>,
-    /// The size at which a chunk ends.
+    /// The size limit of the chunks that are delivered on this connection.
     pub(crate) chunk_bytes: u64,
     pub(crate) last_correlation: u32,
-    /// Rotates the order in which subscriptions use the connection's credit.
+    /// Rotates the order in which subscriptions use the connection's flow-control credit.
     pub(crate) rotation: usize,
 }
 
@@ -25,15 +25,16 @@ pub(crate) struct Publisher {
     pub(crate) stream: QueueId,
     /// The publisher's name; empty without deduplication.
     pub(crate) name: Name,
-    /// The identifier of a named publisher's message that a full disk refused. Later ones are
-    /// refused until it is sent again, or it would then count as a duplicate.
+    /// The publishing identifier of a named publisher's message that was refused because the disk
+    /// was full. Later messages are refused until it is resent; otherwise it would be dropped as a
+    /// duplicate.
     pub(crate) gap: Option<u64>,
     pub(crate) confirmed: u64,
     pub(crate) errored: u64,
 }
 
 impl Client {
-    /// Forgets the name of a stream that it no longer uses.
+    /// Forgets a stream's name if no publisher or subscription of the connection uses the stream.
     pub(crate) fn release(&mut self, stream: QueueId) {
         let is_used = self.publishers.values().any(|one| one.stream == stream)
             || self

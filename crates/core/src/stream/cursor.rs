@@ -1,7 +1,7 @@
 //! A reader's position in a stream, and the entries ahead of it that are in memory or being read.
 //!
-//! Invariant: the window holds every retained entry from the position up to `loaded`, and less
-//! than two runs plus one entry.
+//! Invariant: the read-ahead window holds every retained entry from the position up to `loaded`,
+//! and its size is less than two disk reads (`run_bytes` each) plus one entry.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,9 +20,10 @@ pub(crate) struct Cursor {
     loaded: u64,
     window: VecDeque<Slot>,
     window_bytes: u64,
-    /// Slots whose message is being read.
+    /// The number of entries in `window` whose message is being read from disk.
     pending_reads: usize,
-    /// Messages that were removed before they were delivered, and are not reported yet.
+    /// The number of messages that retention removed before they were delivered, and that are not
+    /// reported yet.
     pub(crate) missed: u64,
 }
 
@@ -33,24 +34,25 @@ struct Slot {
     index: u64,
     bytes: u64,
     is_requested: bool,
-    /// `None` while it is being read, and if it could not be.
+    /// `None` while the message is being read from disk, or if the read failed.
     message: Option<Arc<Message>>,
 }
 
 /// The entry at a cursor.
 pub(crate) struct Loaded<'a> {
     pub(crate) message: &'a Arc<Message>,
-    /// Its first offset, and the one after its last.
+    /// The entry's first offset; `end` is the offset after its last message.
     pub(crate) start: u64,
     pub(crate) end: u64,
-    /// When it was appended.
+    /// When the entry was appended, in milliseconds since 1970.
     pub(crate) time: u64,
-    /// The journal index of its message.
+    /// The journal index of the entry's record.
     pub(crate) index: u64,
 }
 
 impl Cursor {
-    /// Creates a cursor at `next` in a stream that ends before `end`. A later offset is waited for.
+    /// Creates a cursor at the offset `next`. `end` is the stream's end offset; a cursor beyond it
+    /// waits until the stream gets there.
     pub(crate) fn new(next: u64, end: u64) -> Self {
         Self {
             next,
@@ -59,7 +61,8 @@ impl Cursor {
         }
     }
 
-    /// Takes an entry as it is appended at `start`, so that a reader at the end needs no disk.
+    /// Adds a newly appended entry, whose first offset is `start`, to the read-ahead window, so
+    /// that a reader that has caught up needs no disk read.
     pub(crate) fn offer(
         &mut self,
         start: u64,
@@ -72,7 +75,8 @@ impl Cursor {
         }
     }
 
-    /// Returns the entries to read next: none during a read, or while a whole run is in memory.
+    /// Returns the entries to read from disk next: none while a read is in progress, or while
+    /// `run_bytes` are already in memory.
     pub(crate) fn request_next_run(
         &mut self,
         index: &Index,
@@ -108,7 +112,8 @@ impl Cursor {
         });
     }
 
-    /// Fills waiting slots from the result of any reader's read, which is sorted by sequence.
+    /// Stores the messages that this cursor waits for from the result of any reader's disk read,
+    /// which is sorted by sequence.
     pub(crate) fn fill(&mut self, messages: &[(Sequence, Option<Arc<Message>>)]) {
         let Some((first, _)) = messages.first().filter(|_| self.pending_reads > 0) else {
             return;

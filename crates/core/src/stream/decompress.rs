@@ -10,27 +10,29 @@ use bytes::{Buf as _, Bytes};
 use flate2::bufread::GzDecoder;
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
-/// The most that one step yields, except from Zstandard.
+/// The most bytes that one decompression step produces. This does not apply to Zstandard.
 const STEP_BYTES: u64 = 64 << 10;
 
-/// What it costs to set a decoder up, in the steps of [`crate::budget`].
+/// The CPU cost of creating a decoder, in the steps of [`crate::budget`].
 const START_STEPS: u64 = 16 << 10;
 
-/// A few bytes of gzip can make the decoder rebuild its tables without yielding anything.
+/// The most gzip input for one step. It is limited because a few bytes can make the decoder rebuild
+/// its tables without producing output.
 const GZIP_STEP_INPUT_BYTES: usize = 2 << 10;
 const GZIP_STEPS_PER_INPUT_BYTE: u64 = 64;
 
-/// The largest block of Zstandard is 128 KiB.
+/// The base-2 logarithm of Zstandard's largest block size, 128 KiB.
 const ZSTD_BLOCK_LOG: u32 = 17;
 const ZSTD_WINDOW_LOG_MIN: u32 = 10;
 
 /// A compressed sub-entry batch.
 #[derive(Clone, Debug)]
 pub(crate) struct Compressed {
-    /// The offset of its first message.
+    /// The stream offset of the batch's first message.
     pub(crate) offset: u64,
     pub(crate) kind: u8,
-    /// The declared size of its records, which was checked when it was published.
+    /// The declared uncompressed size, which was checked against the limit when the batch was
+    /// published.
     pub(crate) size: u32,
     pub(crate) data: Bytes,
 }
@@ -41,7 +43,7 @@ pub(crate) struct Decompression {
     decoder: Option<Decoder>,
     records: Vec<u8>,
     size: usize,
-    /// Work that is not reported yet.
+    /// The CPU cost that `step` has not returned yet, in the steps of [`crate::budget`].
     steps: u64,
 }
 
@@ -52,14 +54,15 @@ enum Decoder {
     Zstd(Box<FrameDecoder>, io::Cursor<Vec<u8>>),
 }
 
-/// Input that blocks once the allowed part of it is used.
+/// Compressed input that returns `WouldBlock` once `allowed` bytes are consumed, which pauses the
+/// decoder.
 struct LimitedInput {
     data: Bytes,
     allowed: usize,
 }
 
 impl Compressed {
-    /// All of its records at once; none if it is corrupt.
+    /// Decompresses the whole batch at once. The result is empty if the batch is corrupt.
     pub(crate) fn decompress(&self) -> Bytes {
         let mut decompression = Decompression::new(self);
         loop {
@@ -100,7 +103,8 @@ impl Decompression {
         }
     }
 
-    /// Returns the work done, and after the last step the records; none if they are corrupt.
+    /// Decompresses the next part. Returns its CPU cost and, after the last part, the whole output,
+    /// which is empty if the data is corrupt.
     pub(crate) fn step(&mut self) -> (u64, Option<Bytes>) {
         let has_ended = self.decode();
         let mut finished = || {
@@ -111,7 +115,7 @@ impl Decompression {
         (std::mem::take(&mut self.steps), records)
     }
 
-    /// Whether that was the last step; `None` for corrupt data.
+    /// Decodes the next part. Returns whether it was the last, or `None` if the data is corrupt.
     fn decode(&mut self) -> Option<bool> {
         let (records, missing) = (&mut self.records, self.size);
         let wanted = STEP_BYTES.min(missing.saturating_sub(records.len()) as u64);
@@ -141,8 +145,9 @@ impl Decompression {
     }
 }
 
-/// The decoder yields nothing until its window is full. Records of `size` bytes need no larger
-/// window than that, so a larger one in the header is reduced (RFC 8878 §3.1.1.1).
+/// Creates a Zstandard decoder. It produces nothing until its window is full, and `size` bytes of
+/// output need no larger window than that, so a larger window in the header is reduced (RFC 8878
+/// §3.1.1.1).
 fn zstd(data: &[u8], size: u32) -> Option<Decoder> {
     const SINGLE_SEGMENT: u8 = 0x20;
     let log = (size.checked_next_power_of_two()?.ilog2()).max(ZSTD_BLOCK_LOG);

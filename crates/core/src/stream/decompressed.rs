@@ -1,7 +1,8 @@
 //! The decompressed sub-entry batches of a shard, which all of its readers share.
 //!
-//! One batch is decompressed at a time, over as many turns as it takes. A batch stays while a reader
-//! is inside it, unless its memory is needed for another; it is then decompressed again on demand.
+//! One batch is decompressed at a time, over as many calls into the shard as it takes. A batch
+//! stays cached while a reader is partway through it, unless its memory is needed for another; it
+//! is then decompressed again on demand.
 //!
 //! Invariant: a batch is not evicted before the readers that wait for it have had a turn, so every
 //! reader makes progress.
@@ -15,7 +16,7 @@ use menzil_model::QueueId;
 use super::decompress::{Compressed, Decompression};
 use crate::budget::Budget;
 
-/// The cache limit, by declared sizes. It holds four of the largest batches.
+/// The cache limit, measured in declared uncompressed sizes. It holds four of the largest batches.
 const BYTES_MAX: u64 = 64 << 20;
 const BATCHES_MAX: usize = 256;
 
@@ -24,7 +25,7 @@ type Records = Arc<OnceLock<Bytes>>;
 /// A cache of decompressed sub-entry batches.
 #[derive(Debug, Default)]
 pub(crate) struct Decompressed {
-    /// The least recently used first.
+    /// The cached batches, least recently used first.
     batches: VecDeque<Cached>,
     running: Option<(Records, Decompression)>,
 }
@@ -35,11 +36,11 @@ struct Cached {
     key: (QueueId, u64),
     bytes: u64,
     records: Records,
-    /// Shared with the readers that are inside the batch.
+    /// A reference count of the readers that are partway through the batch.
     interest: Arc<()>,
 }
 
-/// A reader's use of a batch.
+/// A reader's references to a cached sub-entry batch, which keep it in the cache.
 #[derive(Debug, Default)]
 pub(crate) struct Claim {
     interest: Option<Arc<()>>,
@@ -54,7 +55,8 @@ impl Claim {
 }
 
 impl Decompressed {
-    /// Returns the records of a batch, or `None` if the reader must retry in a later call.
+    /// Returns the decompressed content of a batch, or `None` if the reader must retry in a later
+    /// call.
     pub(crate) fn get(
         &mut self,
         (stream, batch): (QueueId, &Compressed),
@@ -77,7 +79,7 @@ impl Decompressed {
         records
     }
 
-    /// Continues an unfinished decompression, and leaves half of the budget to the readers.
+    /// Continues an unfinished decompression, and leaves half of the CPU budget for the readers.
     #[inline]
     pub(crate) fn resume(&mut self, budget: &mut Budget) {
         if self.running.is_some() {

@@ -1,4 +1,4 @@
-//! The messages of an entry one at a time, in the form of AMQP 0-9-1.
+//! Unpacks a stored stream entry into individual AMQP 0-9-1 messages.
 
 use std::sync::Arc;
 
@@ -12,33 +12,35 @@ use super::decompressed::{Claim, Decompressed};
 use crate::api::stream::{Batch, StreamEntry, body_of};
 use crate::budget::Budget;
 
-/// What it costs to skip an entry or a record, in the steps of [`crate::budget`].
+/// The CPU cost of skipping an entry or a message, in the steps of [`crate::budget`].
 const SKIP_STEPS: u64 = 16;
 
-/// Yields each offset with its message. If a sub-entry batch cannot be decoded, its last offset comes
-/// with `None`, and stands for all that are left of it.
+/// Iterates over the messages of a stored stream entry, with their offsets. If a sub-entry batch
+/// cannot be decoded, its remaining messages yield a single `None`, at the batch's last offset.
 #[derive(Debug)]
 pub struct StreamMessages {
-    /// The routing key of the messages of a batch.
+    /// The stream's name, which becomes the routing key of unpacked messages.
     stream: Name,
-    /// An entry that is not a batch.
+    /// The entry's only message, if the entry is not a stream protocol batch.
     single: Option<Arc<Message>>,
     entries: Bytes,
     /// The current sub-entry batch, if it is compressed.
     compressed: Option<(Compressed, Claim)>,
-    /// Its records; `None` while they are not decompressed.
+    /// The encoded messages of the current sub-entry batch; `None` until they are decompressed.
     records: Option<Bytes>,
-    /// Where its next record begins, and how many are left.
+    /// The position of the next message in `records`, and the number of messages left.
     record_at: usize,
     records_left: u16,
     offset: u64,
     from: u64,
-    /// Work since this was last reset, without decompression.
+    /// The CPU cost of skipping messages since the caller last reset this, in the steps of
+    /// [`crate::budget`]. Decompression is not included.
     pub(crate) steps: u64,
 }
 
 impl StreamMessages {
-    /// The messages from the offset `from` on, of an entry that ends before the offset `end`.
+    /// Iterates over the messages of `entry` from the offset `from` on. `end` is the offset after
+    /// the entry's last message.
     pub fn new(stream: &Name, entry: &Arc<Message>, from: u64, end: u64) -> Self {
         let batch = Batch::of(entry);
         Self {
@@ -55,8 +57,8 @@ impl StreamMessages {
         }
     }
 
-    /// Takes the records for the next message from those that the shard's readers share, so that
-    /// `next` need not decompress them. Returns false if they are not there yet.
+    /// Gets the sub-entry batch with the next message from the shard's decompression cache, so that
+    /// `next` need not decompress it. Returns false if it is not decompressed yet.
     #[inline]
     pub(crate) fn prepare(
         &mut self,
@@ -73,7 +75,8 @@ impl StreamMessages {
         true
     }
 
-    /// Releases the shared records until the next [`StreamMessages::prepare`].
+    /// Lets the decompression cache evict the current sub-entry batch, until the next
+    /// [`StreamMessages::prepare`].
     pub(crate) fn pause(&mut self) {
         if let Some((_, claim)) = &mut self.compressed {
             claim.unpin();
@@ -142,7 +145,7 @@ impl Iterator for StreamMessages {
     }
 }
 
-/// The properties of a message with the header `x-stream-offset`.
+/// Returns the message's encoded properties with the `x-stream-offset` header set.
 pub(crate) fn with_offset(message: &Message, offset: u64) -> Vec<u8> {
     const NAME: &[u8] = b"x-stream-offset";
     let properties = Properties::of_stored(message.properties());

@@ -9,10 +9,11 @@ use super::{BEFORE_FIRST, Batch, Client, Cursor, StartOffset, StreamMessages, Ta
 use crate::memory::READ_BATCH_BYTES_MAX;
 use crate::queue::{ConsumerId, ConsumerRef};
 
-/// The minimum size of one read, however many readers there are.
+/// The minimum size of one disk read, however many readers share the memory budget.
 const RUN_BYTES_MIN: u64 = 4 << 10;
 
-/// The entries that readers without room for a message may keep in memory, all together.
+/// The total size of the read-ahead entries that may be kept for readers that cannot accept a
+/// message.
 const IDLE_BYTES_MAX: u64 = 256 << 20;
 
 /// The readers and stream protocol clients of a shard.
@@ -21,11 +22,13 @@ pub(crate) struct Streams {
     /// The readers of each stream, in order of arrival. No inner map is empty.
     pub(crate) readers: Map<QueueId, BTreeMap<ConsumerId, Reader>>,
     reader_count: u64,
-    /// The waiting readers of each stream in `readers`.
+    /// For each stream in `readers`, the readers that wait to be served.
     pub(crate) rotations: Map<QueueId, ReaderRotation>,
-    /// Streams whose readers can accept more in the next call.
+    /// Streams whose readers can accept more messages, and are served again in the next call into
+    /// the shard.
     pub(crate) unfinished: BTreeSet<QueueId>,
-    /// The stream that last used up the budget of a call. It is served last in the next.
+    /// The stream that most recently used up the shard's CPU budget. It is served last the next
+    /// time.
     pub(crate) last_busy: Option<QueueId>,
     pub(crate) decompressed: Decompressed,
     /// The connections of the stream protocol.
@@ -38,9 +41,10 @@ pub(crate) struct Streams {
 #[derive(Debug, Default)]
 pub(crate) struct ReaderRotation {
     pub(crate) waiting: VecDeque<ConsumerId>,
-    /// Named consumers whose offset may have to be stored. That does not wait for their turn.
+    /// Named consumers whose offset may have to be stored. This is done without waiting for their
+    /// round-robin turn.
     pub(crate) changed: Vec<ConsumerId>,
-    /// The end of the stream when all readers last joined.
+    /// The stream's end offset when all of its readers were last added to `waiting`.
     pub(crate) end: u64,
 }
 
@@ -74,7 +78,7 @@ impl Streams {
         Some(reader)
     }
 
-    /// The unfinished streams in the order of their turns.
+    /// Takes the streams whose readers can accept more messages, in round-robin order.
     pub(crate) fn take_unfinished(&mut self) -> Vec<QueueId> {
         let mut all = Vec::from_iter(std::mem::take(&mut self.unfinished));
         let served = all.partition_point(|stream| Some(*stream) <= self.last_busy);
@@ -109,13 +113,14 @@ impl Streams {
         self.reader_count -= readers.len() as u64;
     }
 
-    /// The size of one read. Each reader holds up to two, and all share `budget_bytes`.
+    /// Returns the size of one disk read. Each reader holds up to two reads in memory, and all
+    /// readers share `budget_bytes`.
     pub(crate) fn run_bytes(&self, budget_bytes: u64) -> u64 {
         (budget_bytes / 2 / self.reader_count.max(1)).clamp(RUN_BYTES_MIN, 2 * READ_BATCH_BYTES_MAX)
     }
 }
 
-/// A consumer or a subscription.
+/// An AMQP consumer or stream protocol subscription that reads a stream.
 #[derive(Debug)]
 pub(crate) struct Reader {
     pub(crate) cursor: Cursor,
@@ -132,22 +137,23 @@ pub(crate) struct Reader {
     reason = "a box would cost an allocation for each entry"
 )]
 pub(crate) enum Role {
-    /// One at a time, on a channel.
+    /// An AMQP consumer, which receives one message at a time on a channel.
     Consumer {
-        /// `None` once it is cancelled, while its acknowledgements still count.
+        /// `None` once the consumer is cancelled. Its later acknowledgements still advance the
+        /// stored offset.
         consumer: Option<ConsumerRef>,
-        /// The rest of the entry at the cursor.
+        /// The undelivered messages of the entry at the cursor.
         messages: Option<StreamMessages>,
-        /// The filter expression, which only the consumer of a link can have.
+        /// The filter expression, which only an AMQP 1.0 consumer can have.
         selector: menzil_amqp1_codec::Selector,
         progress: Option<Progress>,
     },
-    /// In chunks, through the stream protocol.
+    /// A stream protocol subscription, which receives chunks of messages.
     Subscription(Subscription),
 }
 
 impl Reader {
-    /// Omits the messages before an offset, also those that it has read ahead.
+    /// Skips the messages before `offset`, including any that were already read ahead.
     pub(crate) fn skip_to(&mut self, offset: u64) {
         if self.cursor.next < offset {
             self.cursor.next = offset;
@@ -157,7 +163,7 @@ impl Reader {
         }
     }
 
-    /// Frees the entries that it has read ahead. It reads them again when it needs them.
+    /// Frees the entries that were read ahead. They are read from disk again when needed.
     pub(crate) fn drop_read_ahead(&mut self, end: u64) {
         self.cursor = Cursor::new(self.cursor.next, end);
         if let Role::Consumer { messages, .. } = &mut self.role {
@@ -187,26 +193,29 @@ impl Reader {
     }
 }
 
-/// What a named consumer has acknowledged.
+/// The acknowledgement state of a named stream consumer, from which its stored offset is computed.
 #[derive(Debug)]
 pub(crate) struct Progress {
     pub(crate) name: Name,
     pub(crate) unacked: BTreeSet<u64>,
-    /// The lowest offset that it has requeued. A consumer that resumes must get it again.
+    /// The lowest offset that the consumer has requeued. It must be delivered again when the
+    /// consumer resumes.
     pub(crate) requeued: Option<u64>,
-    /// The offset at which it would resume, as far as that is stored.
+    /// The offset at which the consumer would resume after reconnecting, according to its stored
+    /// offset.
     pub(crate) resumes_at: u64,
-    /// Whether it has settled deliveries since the offset was last stored.
+    /// Whether the consumer has settled deliveries since its offset was last stored.
     pub(crate) has_changed: bool,
-    /// Its name has no stored offset yet. Its start is stored, or a consumer that starts at `next`
-    /// would miss messages when it reconnects.
+    /// No offset is stored under the consumer's name yet. Its starting offset must be stored, or a
+    /// consumer that starts at `next` would miss messages when it reconnects.
     pub(crate) is_new: bool,
-    /// It started after a stored offset.
+    /// The consumer resumed from a stored offset.
     pub(crate) is_resumed: bool,
 }
 
 impl Progress {
-    /// The offset to store, if all messages up to a later one are now processed.
+    /// Returns the offset to store for the consumer, if it has advanced. All messages up to that
+    /// offset are processed.
     pub(crate) fn advance(&mut self, next: u64) -> Option<u64> {
         if std::mem::take(&mut self.is_new) {
             return Some(self.resumes_at.checked_sub(1).unwrap_or(BEFORE_FIRST));
@@ -231,20 +240,22 @@ impl Progress {
 pub(crate) struct Subscription {
     pub(crate) connection: ConnectionId,
     pub(crate) number: u8,
-    /// Chunks that it may be sent.
+    /// The number of chunks that may still be sent to the subscription.
     pub(crate) credit: u32,
-    /// Where it starts when it becomes active, unless its client names another offset then.
+    /// Where the subscription starts when it becomes active, unless the client then names another
+    /// offset.
     pub(crate) start: StartOffset,
     pub(crate) activity: Activity,
-    /// The name that it shares with others, of which only one is active.
+    /// The name of the subscription's single active consumer group.
     pub(crate) group: Option<Name>,
-    /// The position of its stream in its super stream.
+    /// The index of the subscribed stream among the partitions of its super stream.
     pub(crate) partition: usize,
     /// The client's properties, kept only for display.
     pub(crate) properties: Table,
 }
 
-/// Whether a subscription gets chunks. A change waits for the client's answer with that number.
+/// Whether a subscription is the active consumer. `Activating` and `Deactivating` wait for the
+/// client's response with that correlation ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Activity {
     Inactive,
@@ -261,7 +272,7 @@ pub(crate) struct Filter {
 }
 
 impl Filter {
-    /// `None` without values.
+    /// Creates a filter; `None` if `values` is empty.
     pub(crate) fn new(values: Vec<&[u8]>, matches_unfiltered: bool) -> Option<Self> {
         let values: BTreeSet<_> = values.into_iter().map(Box::from).collect();
         (!values.is_empty()).then_some(Self {
@@ -270,7 +281,7 @@ impl Filter {
         })
     }
 
-    /// A batch matches if any of its messages does.
+    /// Whether a stream entry passes the filter. A batch passes if any of its messages does.
     pub(crate) fn matches(&self, entry: &Message) -> bool {
         if let Some(batch) = Batch::of(entry) {
             return batch.has_unfiltered && self.matches_unfiltered

@@ -1,7 +1,8 @@
-//! The newest small entries of each stream, kept until they can be written again as one record.
+//! The tail of each stream: its newest small entries, kept in memory until they can be rewritten as
+//! one journal record, which is faster to read.
 //!
-//! Invariant: the entries of a tail are consecutive, and no read from disk has asked for one, so
-//! none can be under way when its old record is released.
+//! Invariant: the entries of a tail are consecutive, and no disk read has been requested for any of
+//! them. So no read is in progress when their old records are released.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,26 +12,32 @@ use menzil_model::{Message, QueueId};
 use super::BatchBuilder;
 use crate::queue::Item;
 
-/// A larger message is cheap enough to read on its own.
+/// The largest message that is rewritten with others. A larger one is cheap enough to read on its
+/// own.
 const MESSAGE_BYTES_MAX: u64 = 1 << 10;
 
-/// A tail is complete with this many entries, or this many bytes in memory.
+/// A stream's buffered entries are ready to be rewritten once there are this many, or they take
+/// `BYTES` of memory.
 const ENTRIES: usize = 64;
 const BYTES: u64 = 24 << 10;
 
-/// The memory of all tails of a shard.
+/// The memory limit for the buffered entries of all streams of a shard.
 const TOTAL_BYTES_MAX: u64 = 8 << 20;
 
-/// Entries are scattered if this many records, or more, separate them on average.
+/// Entries are worth rewriting together if they are on average at least this many journal records
+/// apart.
 const RECORDS_APART: u64 = 4;
 
-/// At a lower rate, each entry has a commit and its padding to itself.
+/// Entries that arrive at this rate or less are worth rewriting together, because each has its own
+/// journal commit and padding.
 const ENTRIES_PER_MS: u64 = 8;
 
-/// Batches are merged within this time, so a seek by time can start that much too early.
+/// Only batches appended within this many milliseconds are merged, so a seek by time can start at
+/// most that much too early.
 const MERGED_MS: u64 = 1000;
 
-/// The tails of all streams. Only the leader's shard has any.
+/// The newest small entries of each stream, buffered to be rewritten as one journal record. A
+/// replication follower has none.
 #[derive(Debug, Default)]
 pub(crate) struct Tails {
     all: BTreeMap<QueueId, Tail>,
@@ -46,7 +53,8 @@ pub(crate) struct Tail {
 }
 
 impl Tails {
-    /// Adds an entry that starts at the offset `start`. One without a message ends the tail.
+    /// Buffers an entry whose first offset is `start`. An entry without a message in memory
+    /// discards the stream's buffered entries.
     pub(crate) fn add(
         &mut self,
         id: QueueId,
@@ -78,7 +86,8 @@ impl Tails {
         }
     }
 
-    /// Drops the next stream's tail, in rotation, so that idle streams cannot keep the memory.
+    /// Drops the buffered entries of the stream after `id`, wrapping around, so that idle streams
+    /// cannot keep the memory.
     fn evict_after(&mut self, id: QueueId) {
         let mut circle = self.all.range(id..).skip(1).chain(&self.all);
         if let Some(other) = circle.next().map(|(other, _)| *other) {
@@ -86,14 +95,16 @@ impl Tails {
         }
     }
 
-    /// Starts collecting for a stream, and returns its tail if that is complete and scattered.
+    /// Starts buffering for a stream. Takes its buffered entries once there are enough, and returns
+    /// them if they are scattered over the journal.
     pub(crate) fn take_scattered(&mut self, id: QueueId) -> Option<Tail> {
         let tail = self.all.entry(id).or_default();
         (tail.entries.len() >= ENTRIES || tail.bytes >= BYTES).then_some(())?;
         self.take(id).filter(Tail::is_scattered)
     }
 
-    /// Drops the tail if it overlaps a disk read of the entries up to the sequence `last`.
+    /// Drops the stream's buffered entries if they overlap a disk read of the entries up to the
+    /// sequence `last`.
     pub(crate) fn record_read(&mut self, id: QueueId, last: u64) {
         if self.all.get(&id).is_some_and(|tail| last > tail.start) {
             self.take(id);
@@ -113,12 +124,13 @@ impl Tails {
 }
 
 impl Tail {
-    /// The offset after its last message.
+    /// Returns the offset after the last buffered message.
     pub(crate) fn end(&self) -> u64 {
         self.entries.last().map_or(0, |(item, _)| item.sequence.0)
     }
 
-    /// Its entries, with adjacent batches merged up to `bytes_max`. Each has its last part's time.
+    /// Returns the buffered entries, with adjacent batches merged up to `bytes_max`. A merged batch
+    /// has the timestamp of its last part.
     pub(crate) fn merged(&self, bytes_max: usize) -> Vec<(Item, Arc<Message>)> {
         let (mut all, mut rest) = (Vec::new(), self.entries.as_slice());
         while let Some((first, _)) = rest.first() {

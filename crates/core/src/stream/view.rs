@@ -12,11 +12,11 @@ pub struct StreamSummary {
     pub first_offset: u64,
     /// The offset of the next message.
     pub next_offset: u64,
-    /// The size that retention limits.
+    /// The stream's size in bytes, to which the retention limit applies.
     pub bytes: u64,
     /// When the oldest entry was appended, in milliseconds since 1970.
     pub first_time_ms: Option<u64>,
-    /// Messages that the slowest active reader has yet to get.
+    /// The number of messages that the slowest active reader has not received yet.
     pub lag_max: u64,
 }
 
@@ -26,7 +26,7 @@ pub struct StreamSummary {
 pub struct StreamView {
     /// The stream's offsets, size and lag.
     pub summary: StreamSummary,
-    /// Its consumers and subscriptions.
+    /// The stream's AMQP consumers and stream protocol subscriptions.
     pub readers: Vec<ReaderView>,
     /// The stored offset of each named consumer.
     pub offsets: Vec<(Name, u64)>,
@@ -34,23 +34,24 @@ pub struct StreamView {
     pub sequences: Vec<(Name, u64)>,
 }
 
-/// A consumer or subscription.
+/// An AMQP consumer or stream protocol subscription of a stream.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ReaderView {
-    /// Its stream.
+    /// The name of the stream.
     pub stream: Name,
-    /// Its connection, and what identifies it there.
+    /// The reader's protocol, connection, and consumer tag or subscription ID.
     pub kind: ReaderKind,
-    /// The name under which it stores offsets, or that of its group.
+    /// The name under which the reader stores offsets, or the name of its single active consumer
+    /// group.
     pub name: Option<Name>,
-    /// The next offset that it gets.
+    /// The next offset that the reader will receive.
     pub next_offset: u64,
-    /// Messages that it has yet to get; 0 while it is inactive.
+    /// The number of messages that the reader has not received yet; 0 while it is inactive.
     pub lag: u64,
-    /// Messages that it has been sent.
+    /// The number of messages delivered to the reader.
     pub delivered: u64,
-    /// False while another member of its group is the active one.
+    /// False while another reader is the single active consumer of the group.
     pub is_active: bool,
 }
 
@@ -59,22 +60,22 @@ pub struct ReaderView {
 pub enum ReaderKind {
     /// AMQP 0-9-1.
     Consumer {
-        /// Its channel.
+        /// The consumer's channel.
         channel: ChannelKey,
-        /// Its consumer tag.
+        /// The consumer tag.
         tag: Name,
     },
     /// The stream protocol.
     Subscription {
-        /// Its connection.
+        /// The subscription's connection.
         connection: ConnectionId,
-        /// Its number on that connection.
+        /// The subscription ID on that connection.
         number: u8,
-        /// Chunks that it may be sent.
+        /// The number of chunks that may still be sent to the subscription.
         credit: u32,
-        /// Whether it is in a group with a single active consumer.
+        /// Whether the subscription is in a single active consumer group.
         is_grouped: bool,
-        /// The properties that its client sent.
+        /// The properties that the client sent when subscribing.
         properties: Table,
     },
 }
@@ -83,19 +84,20 @@ pub enum ReaderKind {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct PublisherView {
-    /// Its number on its connection.
+    /// The publisher ID on its connection.
     pub number: u8,
-    /// Its stream.
+    /// The name of the stream.
     pub stream: Name,
-    /// Its name; empty without deduplication.
+    /// The publisher's name; empty without deduplication.
     pub name: Name,
-    /// Entries that were stored, or were duplicates.
+    /// The number of published entries that were confirmed: stored, or recognized as duplicates.
     pub confirmed: u64,
     /// Entries that were refused.
     pub errored: u64,
 }
 
-/// Consecutive entries, for a reader outside the shard. See [`crate::StreamMessages`].
+/// The locations of consecutive stream entries, for code that reads them outside the shard. See
+/// [`crate::StreamMessages`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct StreamRun {

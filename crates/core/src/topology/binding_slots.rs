@@ -1,4 +1,5 @@
-//! Finds the slot of a binding from its content.
+//! Finds a binding's slot (its index in the topology's slab of bindings) from the binding's
+//! content.
 //!
 //! The table stores each binding's hash, so resizing it reads no bindings and does not stall the
 //! shard.

@@ -75,13 +75,13 @@ impl<T: Clone> CowSlab<T> {
         self.numbers.len()
     }
 
-    /// Takes a snapshot of the items.
+    /// Returns a snapshot that shares the blocks and does not see later changes.
     pub(crate) fn snapshot(&self) -> SlabSnapshot<T> {
         SlabSnapshot(self.blocks.clone())
     }
 }
 
-/// A snapshot of the items.
+/// A read-only view of a [`CowSlab`]'s items at one moment.
 #[derive(Clone, Debug)]
 pub(crate) struct SlabSnapshot<T>(Vec<Block<T>>);
 

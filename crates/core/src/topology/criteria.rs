@@ -151,7 +151,7 @@ fn check_match(arguments: &Table) -> Result<(), Refusal> {
 
 const MATCH: &[u8] = b"x-match";
 
-/// Requests a replay for a new binding. It is never a match condition.
+/// The binding argument that requests a replay of retained messages. It is never a match condition.
 const REPLAY: &[u8] = b"x-replay-from";
 
 #[cfg(test)]

@@ -3,11 +3,12 @@
 use menzil_model::table::Fields;
 use menzil_model::{Properties, Table, Value};
 
-/// The header that lists the upstreams of a message, the latest first.
+/// The header that lists the upstream brokers that a message has passed through, most recent first.
 pub const RECEIVED_FROM: &str = "x-received-from";
 pub(super) const MAX_HOPS: &str = "x-max-hops";
 
-/// Whether a message may make another hop, to that cluster and virtual host.
+/// Whether a message may be forwarded to `to` (cluster name and virtual host): it has made fewer
+/// than `hops_max` hops and has not been there before.
 pub fn may_hop(properties: &Properties<'_>, hops_max: i128, to: [&[u8]; 2]) -> bool {
     let mut headers = properties.header_fields();
     let Some((_, Value::Array(hops))) = headers.find(|(name, _)| *name == RECEIVED_FROM.as_bytes())
@@ -17,7 +18,8 @@ pub fn may_hop(properties: &Properties<'_>, hops_max: i128, to: [&[u8]; 2]) -> b
     (hops.count() as i128) < hops_max && !has_visited(hops, to)
 }
 
-/// Whether an entry of `x-received-from` or `x-bound-from` names that cluster and virtual host.
+/// Whether an entry of `x-received-from` or `x-bound-from` names `broker`, given as cluster name
+/// and virtual host.
 pub fn has_visited<'a>(mut hops: impl Iterator<Item = Value<'a>>, broker: [&[u8]; 2]) -> bool {
     let [cluster, vhost] = broker;
     hops.any(|hop| {

@@ -30,7 +30,7 @@ pub(crate) struct Headers {
 /// The conditions on one header name.
 #[derive(Clone, Debug, Default)]
 struct Header {
-    /// Identifies the header, to detect duplicates in a message.
+    /// An id for the header name, used to detect a header that is repeated in a message.
     number: u64,
     present: Option<usize>,
     values: Map<Box<[u8]>, usize>,
@@ -51,7 +51,7 @@ pub(crate) struct Scratch {
     fields: Vec<Field>,
     satisfied: Vec<usize>,
     subsets: subset::Scratch,
-    /// The total number of bindings and nodes examined.
+    /// The total number of bindings and trie nodes examined, for measuring the cost of routing.
     pub(crate) visits: u64,
 }
 
@@ -72,7 +72,7 @@ impl Headers {
         }
     }
 
-    /// Adds a binding and returns its position.
+    /// Adds a binding and returns its position in the index, which is needed to remove it.
     pub(crate) fn insert(&mut self, arguments: &Table, end: IndexEntry) -> usize {
         let criteria = Criteria::of(arguments, self.empty_matches_any);
         let mut set = Vec::new();
@@ -202,8 +202,9 @@ impl Headers {
             .find_subsets(&scratch.satisfied, &mut scratch.subsets, found);
     }
 
-    /// Fills `given` with the numbers of the satisfied conditions, in ascending order. If a header
-    /// is repeated, the last one counts. `BCC` is private to the publisher and never matches.
+    /// Fills `scratch.satisfied` with the numbers of the conditions that the headers satisfy, in
+    /// ascending order. If a header is repeated, the last one counts. `BCC` is private to the
+    /// publisher and never matches.
     fn read(&self, headers: Fields<'_>, scratch: &mut Scratch) {
         let Scratch {
             value: canonical,
@@ -255,7 +256,8 @@ impl Headers {
         }
     }
 
-    /// Panics if the conditions are not exactly those of the `bindings` arguments.
+    /// Panics unless the index holds exactly the conditions of `bindings`, the argument tables of
+    /// the exchange's bindings.
     pub(crate) fn check_invariants<'a>(&self, bindings: impl Iterator<Item = &'a Table>) {
         self.all.check_invariants();
         let mut uses: Map<usize, usize> = Map::default();

@@ -22,10 +22,11 @@ pub(crate) struct IndexEntry {
     pub(crate) destination: Destination,
 }
 
-/// The active bindings of an exchange, indexed for routing.
+/// An exchange's active bindings (those whose source and destination are declared), indexed for
+/// routing.
 #[derive(Clone, Debug)]
 pub(crate) enum Index {
-    /// The default exchange: queues by name, no bindings.
+    /// The default exchange, which has no bindings and routes to queues by name.
     Default,
     /// Indexed by binding key.
     Direct(Map<Name, Dense<IndexEntry>>),
@@ -76,7 +77,8 @@ pub(crate) struct Scratch {
     pub(crate) single: single::Scratch,
 }
 
-/// Whether the order of bindings to the same destination matters, because only the first counts.
+/// Whether the exchange type uses only the oldest binding to each destination, so that the creation
+/// order of bindings matters.
 pub(crate) fn is_ordered(definition: &ExchangeDefinition) -> bool {
     match definition.routes_as() {
         ExchangeKind::ConsistentHash
@@ -116,7 +118,8 @@ impl Index {
         }
     }
 
-    /// Adds a binding, given its destination's name and its creation order. Returns its position.
+    /// Adds a binding, given its destination's name and its creation order. Returns its position in
+    /// the index, which is needed to remove it.
     pub(crate) fn insert(
         &mut self,
         binding: &Binding,

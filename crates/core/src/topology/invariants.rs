@@ -8,7 +8,7 @@ use super::node::{Role, TopologyNode};
 use super::{BindingRecord, Topology};
 
 impl Topology {
-    /// For tests and simulation.
+    /// Checks the topology's internal consistency, for tests and simulation.
     ///
     /// # Panics
     /// If lists, names, indexes and bindings disagree.

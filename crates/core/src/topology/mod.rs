@@ -87,8 +87,8 @@ pub struct Topology {
 pub(crate) struct BindingsSnapshot(SlabSnapshot<BindingRecord>);
 
 impl BindingsSnapshot {
-    /// Returns the bindings from `sources` to destinations accepted by `is_wanted`, ranked as in
-    /// [`Topology::ranked_bindings_from`].
+    /// Returns the bindings from `sources` to destinations accepted by `is_wanted`, each with its
+    /// rank for restoring (see [`Topology::ranked_bindings_from`]).
     pub(crate) fn between<'a>(
         &'a self,
         sources: &'a Map<ExchangeId, &ExchangeDefinition>,
@@ -118,7 +118,8 @@ struct BindingRecord {
     outgoing: usize,
     /// The position in the destination's incoming list.
     incoming: usize,
-    /// The position in the source's index, while the binding is active.
+    /// The position in the source exchange's routing index. `None` until both source and
+    /// destination are declared.
     index: Option<usize>,
     /// The creation order. Older bindings have lower values.
     creation_order: u64,
@@ -148,7 +149,7 @@ impl Topology {
     }
 }
 
-/// Exchanges.
+/// Declaration, deletion and lookup of exchanges.
 impl Topology {
     /// Adds an exchange, unless it already exists. The exchange with the empty name is the default
     /// exchange, which routes to queues by name and has no bindings.
@@ -225,7 +226,7 @@ impl Topology {
     }
 }
 
-/// Queues.
+/// Declaration, deletion and lookup of queues.
 impl Topology {
     /// Returns the number of named queues.
     pub fn queue_count(&self) -> usize {
@@ -265,7 +266,7 @@ impl Topology {
     }
 }
 
-/// Bindings.
+/// Creation, removal and lookup of bindings.
 impl Topology {
     /// Adds a binding. Returns false if it already exists, ignoring the order of its arguments. Use
     /// [`check_binding`] to validate it first.
@@ -315,7 +316,8 @@ impl Topology {
         })
     }
 
-    /// Returns the slot of a binding, if it exists and neither end is deleted.
+    /// Returns the slot of a binding, if it exists and neither its source nor its destination is
+    /// deleted.
     fn binding_slot(&self, binding: &Binding) -> Option<usize> {
         let binding = sort_arguments(binding.clone());
         let number = self.binding_slots.find(&self.bindings, &binding)?;
@@ -354,8 +356,8 @@ impl Topology {
         self.count_from(id) > 0
     }
 
-    /// Returns the bindings from the exchange, each with a rank. If the order of bindings to the
-    /// same destination matters, they must be restored in rank order.
+    /// Returns the bindings from the exchange, each with a rank. For hash and random exchanges, the
+    /// rank is the creation order, in which the bindings must be restored. Otherwise it is 0.
     pub fn ranked_bindings_from(&self, id: ExchangeId) -> impl Iterator<Item = (u64, &Binding)> {
         let point = self.node(Destination::Exchange(id));
         let exchange = point.and_then(TopologyNode::exchange);
@@ -376,7 +378,8 @@ impl Topology {
         BindingsSnapshot(self.bindings.snapshot())
     }
 
-    /// Returns the number of bindings, including those with an end that is not declared yet.
+    /// Returns the number of bindings, including those whose source or destination is not declared
+    /// yet.
     pub fn binding_count(&self) -> usize {
         self.bindings.len() - self.removal.dead_bindings
     }
@@ -388,13 +391,14 @@ impl Topology {
         numbers.filter_map(|number| self.binding(number))
     }
 
-    /// Returns the binding in a slot, unless one of its ends is deleted.
+    /// Returns the binding in a slot, unless its source or destination is deleted.
     fn binding(&self, number: usize) -> Option<&Binding> {
         let record = self.bindings.get(number)?;
         (!self.is_dead(number)).then_some(&record.binding)
     }
 
-    /// Adds a binding to its exchange's index if both ends are declared.
+    /// Adds a binding to its exchange's routing index if both its source and its destination are
+    /// declared.
     fn activate(&mut self, number: usize) {
         let Some(record) = self.bindings.get_mut(number) else {
             return;
@@ -420,13 +424,14 @@ impl Topology {
     }
 }
 
-/// Nodes.
+/// Nodes of the routing graph, which are queues and exchanges.
 impl Topology {
     fn node(&self, destination: Destination) -> Option<&TopologyNode> {
         self.nodes.get(*self.node_slots.get(&destination)?)
     }
 
-    /// Returns the slot of a node, creating an undeclared node if needed.
+    /// Returns the slot of a queue's or exchange's node, creating an undeclared node if there is
+    /// none.
     fn slot_or_insert(&mut self, destination: Destination) -> usize {
         let points = &mut self.nodes;
         *self
@@ -435,7 +440,8 @@ impl Topology {
             .or_insert_with(|| points.insert(TopologyNode::new(destination)))
     }
 
-    /// Declares a node and activates its bindings. Returns false if it was already declared.
+    /// Declares a node as a queue or exchange, and indexes the bindings that were waiting for it.
+    /// Returns false if it was already declared.
     fn declare(&mut self, number: usize, role: Role) -> bool {
         let Some(point) = self.nodes.get_mut(number) else {
             return false;

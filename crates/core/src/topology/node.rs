@@ -46,11 +46,11 @@ pub(crate) struct Exchange {
     /// The hidden queue for delayed messages.
     pub(crate) delays: Option<QueueId>,
     pub(crate) publishes: Publishes,
-    /// See [`is_broker_only`].
+    /// Whether only the broker publishes to this exchange. See [`is_broker_only`].
     pub(crate) is_broker_only: bool,
 }
 
-/// Whether only the broker publishes to the exchange of that name: events and traces.
+/// Whether only the broker publishes to the named exchange, as for the event and trace exchanges.
 pub(crate) fn is_broker_only(exchange: &Name) -> bool {
     exchange.as_bytes().starts_with(b"amq.rabbitmq.")
 }

@@ -1,9 +1,9 @@
 //! Destination selection for consistent hash exchanges: weighted rendezvous hashing (ADR 0008).
 //!
-//! Each member gets a pseudo-random draw from the key and the member's name and kind, and the best
-//! weighted draw wins. The winner therefore depends only on the set of members, not on binding
-//! order, ids or the process. A new member takes exactly its share of keys, evenly from the others,
-//! and removing a member moves only its own keys.
+//! Each member (a bound queue or exchange) gets a pseudo-random number, its draw, from the key and
+//! the member's name and kind. The best weighted draw wins. The winner therefore depends only on
+//! the set of members, not on binding order, ids or the process. A new member takes exactly its
+//! share of keys, evenly from the others, and removing a member moves only its own keys.
 //!
 //! Among members of equal weight the highest draw wins, so logarithms are needed only to compare
 //! the winners of different weights. All arithmetic uses integers, so that every machine gets the
@@ -37,7 +37,7 @@ pub(crate) enum MemberKind {
     Exchange,
 }
 
-/// The hash of a member.
+/// Hashes the kind and name of a bound queue or exchange.
 pub(crate) fn hash_of_member(kind: MemberKind, name: &[u8]) -> u64 {
     let seed = match kind {
         MemberKind::Queue => QUEUE_SEED,
@@ -46,22 +46,22 @@ pub(crate) fn hash_of_member(kind: MemberKind, name: &[u8]) -> u64 {
     XxHash3_64::oneshot_with_seed(seed, name)
 }
 
-/// A member's entry in the list for its weight.
+/// A bound queue or exchange, in the list of destinations with the same weight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PlacedMember {
     pub(crate) hash: u64,
-    /// The slot of the member.
+    /// The destination's slot in `SingleDestination::members`.
     pub(crate) member: usize,
 }
 
-/// The members of a consistent hash exchange, grouped by weight.
+/// The destinations (members) of a consistent hash exchange, grouped by weight.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Placement {
     by_weight: BTreeMap<u16, Dense<PlacedMember>>,
 }
 
 impl Placement {
-    /// Adds a member and returns its position.
+    /// Adds a destination and returns its position among those with the same weight.
     pub(crate) fn insert(&mut self, weight: u16, spot: PlacedMember) -> usize {
         self.by_weight.entry(weight).or_default().push(spot)
     }
@@ -84,7 +84,8 @@ impl Placement {
         self.by_weight.values().map(Dense::len).sum()
     }
 
-    /// Selects the member for a key among those accepted by `there`. `names` breaks ties.
+    /// Selects the destination for a key's hash among those that the filter `there` accepts.
+    /// `names` compares two destinations to break a tie.
     pub(crate) fn find(
         &self,
         key: u64,
@@ -120,13 +121,14 @@ impl Placement {
     }
 }
 
-/// The best draw among the members of one weight.
+/// The destination with the highest pseudo-random number (draw) for a key, among those of one
+/// weight.
 #[derive(Clone, Copy, Debug)]
 struct Draw {
     number: u64,
     member: usize,
     weight: u16,
-    /// Whether there are other weights to compare with.
+    /// Whether the exchange also has destinations with other weights.
     has_other_weights: bool,
 }
 
@@ -146,7 +148,8 @@ impl Draw {
     }
 }
 
-/// Returns a member's draw for a key. Every input bit affects every output bit.
+/// Mixes the hashes of a key and a destination into a pseudo-random number. Every input bit affects
+/// every output bit.
 fn member_draw(key: u64, member: u64) -> u64 {
     let mixed = key ^ member;
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

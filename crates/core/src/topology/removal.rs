@@ -13,7 +13,7 @@ use super::Topology;
 use super::index::DestinationFilter;
 use super::node::{Role, TopologyNode};
 
-/// The budget of one cleanup step, in units of [`cost_of`]. It is small in tests, so that they
+/// How much one cleanup step may free, in units of [`cost_of`]. It is small in tests, so that they
 /// exercise partly finished cleanups.
 const CLEANUP_STEP_BUDGET: usize = if cfg!(test) { 3 } else { 500 };
 
@@ -24,7 +24,7 @@ fn cost_of(binding: &Binding) -> usize {
     1 + (key.len() + arguments.len()) / BYTES_PER_COST_UNIT
 }
 
-/// The cleanup budget that is spent immediately when a node is deleted.
+/// How much is freed immediately when a queue or exchange is deleted, in units of [`cost_of`].
 const DELETE_BUDGET: usize = if cfg!(test) { 2 } else { 16 };
 
 /// The bytes of key or arguments that cost about as much to free as an empty binding.
@@ -35,7 +35,7 @@ const BYTES_PER_COST_UNIT: usize = 16;
 pub(super) struct Removal {
     /// The slots of the deleted nodes.
     pub(super) deleted_nodes: VecDeque<usize>,
-    /// The number of bindings with a deleted end.
+    /// The number of bindings whose source or destination is deleted.
     pub(super) dead_bindings: usize,
 }
 
@@ -80,7 +80,7 @@ impl Topology {
         }
     }
 
-    /// Whether either end of the binding is deleted.
+    /// Whether the binding's source or destination is deleted.
     pub(super) fn is_dead(&self, number: usize) -> bool {
         let is_gone = |point| self.nodes.get(point).is_some_and(|point| point.is_deleted);
         self.removal.dead_bindings > 0
@@ -114,12 +114,13 @@ impl Topology {
         }
         self.count_dead_incoming(number);
         self.removal.deleted_nodes.push_back(number);
-        // Keep this small, because one command may delete any number of nodes. A node with few
-        // bindings is still freed at once.
+        // The budget is small, because one command may delete any number of queues and exchanges.
+        // One with few bindings is still freed at once.
         self.cleanup_with_budget(DELETE_BUDGET);
     }
 
-    /// Counts the incoming bindings of a deleted node as dead.
+    /// Adds the incoming bindings of a deleted node to the counts of dead bindings, which await
+    /// cleanup.
     fn count_dead_incoming(&mut self, number: usize) {
         let Some(point) = self.nodes.get(number) else {
             return;

@@ -40,16 +40,17 @@ enum Rule {
 pub(crate) struct SingleDestination {
     rule: Rule,
     members: Slab<Member>,
-    /// Maps node slots to member slots. A name may appear twice while a deleted queue with that
-    /// name awaits cleanup.
+    /// Maps a destination's slot in the topology to its slot in `members`. A name may appear twice
+    /// while a deleted queue with that name awaits cleanup.
     member_slots: Map<usize, usize>,
-    /// Member slots, sorted by kind and name. Not used for consistent hashing.
+    /// The slots in `members`, sorted by destination kind and name. Not used for consistent
+    /// hashing.
     order: Vec<usize>,
-    /// The weighted members. Used only for consistent hashing.
+    /// The destinations, grouped by weight. Used only for consistent hashing.
     placement: Placement,
 }
 
-/// A destination.
+/// A queue or exchange that is bound to the hash or random exchange.
 #[derive(Clone, Debug)]
 struct Member {
     end: IndexEntry,
@@ -57,7 +58,7 @@ struct Member {
     name: Name,
     /// The bindings to this destination, oldest first.
     bindings: SmallVec<[MemberBinding; 1]>,
-    /// The member's weight and position in the placement.
+    /// The destination's weight and its position in `placement`. Set only for consistent hashing.
     placed_at: Option<(u16, usize)>,
 }
 
@@ -168,13 +169,13 @@ impl SingleDestination {
         number
     }
 
-    /// Returns a member's position in `order`, or where it would be inserted.
+    /// Returns a destination's position in `order`, or where it would be inserted.
     fn position_of(&self, number: usize) -> usize {
         self.order
             .partition_point(|other| self.compare_by_name(*other, number) == Ordering::Less)
     }
 
-    /// Compares two members by kind and name.
+    /// Compares two destinations by kind (queue or exchange) and name.
     fn compare_by_name(&self, left: usize, right: usize) -> Ordering {
         let key = |number| {
             let member = self.members.get(number)?;
@@ -183,7 +184,7 @@ impl SingleDestination {
                 node: point,
                 ..
             } = member.end;
-            // Two members can have the same name while a deleted one awaits cleanup.
+            // Two destinations can have the same name while a deleted one awaits cleanup.
             Some((member.kind, member.name.as_bytes(), destination, point))
         };
         key(left).cmp(&key(right))
@@ -216,7 +217,7 @@ impl SingleDestination {
         }
     }
 
-    /// Updates a member's placement to the weight of its oldest binding.
+    /// Sets a destination's weight in `placement` to that of its oldest binding.
     fn update_weight(&mut self, number: usize) {
         if !matches!(self.rule, Rule::Consistent { .. }) {
             return;
@@ -244,7 +245,7 @@ impl SingleDestination {
         }
     }
 
-    /// Selects the destination of a message among those accepted by `living`.
+    /// Selects the destination of a message. The filter `living` excludes deleted destinations.
     pub(crate) fn choose(
         &self,
         keys: &RoutingKeys<'_>,
@@ -282,7 +283,8 @@ impl SingleDestination {
         })
     }
 
-    /// A random one of the `living` queues that are local; `None` if there is none.
+    /// Selects a random queue among those that `is_local` accepts and that are not deleted. Returns
+    /// `None` if there is none.
     pub(crate) fn choose_local(
         &self,
         is_local: IsLocal<'_>,
@@ -333,7 +335,7 @@ impl SingleDestination {
         }
     }
 
-    /// Returns every destination accepted by `living`, each with its oldest binding.
+    /// Returns every destination that is not deleted, each with its oldest binding.
     pub(crate) fn entries<'a>(
         &'a self,
         living: DestinationFilter<'a>,
@@ -348,8 +350,8 @@ impl SingleDestination {
         })
     }
 
-    /// Calls `choose` with the number of existing members, and returns the member at the position
-    /// that it picks.
+    /// Calls `choose` with the number of destinations that are not deleted, and returns the slot of
+    /// the one at the position that it picks.
     fn select_member(
         &self,
         living: DestinationFilter<'_>,
@@ -383,7 +385,7 @@ impl SingleDestination {
         is_listed == self.weight_of(binding).is_some()
     }
 
-    /// Panics where members, order and placement disagree.
+    /// Panics if `members`, `order` and `placement` disagree.
     pub(crate) fn check_invariants(&self) {
         assert_eq!(
             self.members.len(),

@@ -33,7 +33,7 @@ impl<T: Copy> Default for Node<T> {
 /// Buffers for matching, reused between calls.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Scratch {
-    /// Nodes to visit, each with the position in the given set at which to continue.
+    /// Trie nodes to visit, each with the position in the searched set at which to continue.
     stack: Vec<(usize, usize)>,
 }
 
@@ -46,7 +46,8 @@ impl<T: Copy> Default for Subsets<T> {
 }
 
 impl<T: Copy> Subsets<T> {
-    /// Adds a value under a set, which must be sorted. Returns the value's position.
+    /// Adds a value under a set, which must be sorted. Returns the value's position among that
+    /// set's values.
     pub(crate) fn insert(&mut self, set: &[usize], value: T) -> usize {
         let mut here = self.root;
         for number in set {
@@ -111,8 +112,8 @@ impl<T: Copy> Subsets<T> {
             };
             node.values.iter().for_each(&mut found);
             let rest = given.get(from..).unwrap_or_default();
-            // Iterate over the shorter of the two, so that neither many headers nor many children
-            // require a full scan.
+            // Iterate over the node's children or the remaining numbers, whichever are fewer, so
+            // that neither many headers nor many children require a full scan.
             if node.children.len() <= rest.len() {
                 for (number, child) in &node.children {
                     if let Ok(position) = rest.binary_search(number) {

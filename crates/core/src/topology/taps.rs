@@ -1,7 +1,9 @@
-//! Ingest rules on exchanges: each copies matching messages to a collection's backlog.
+//! Ingest rules on exchanges (taps). Each rule copies matching messages to a collection's backlog,
+//! the hidden queue of messages that await ingestion.
 //!
-//! A rule names its exchange, so it acts whenever an exchange of that name exists. It is no
-//! binding: it does not keep a message from an alternate exchange, or an exchange from being deleted.
+//! A rule refers to its exchange by name, so it applies whenever an exchange of that name exists.
+//! It is not a binding: it does not keep a message from an alternate exchange, or an exchange from
+//! being deleted.
 
 use menzil_model::{Map, Name, QueueId};
 
@@ -10,7 +12,7 @@ use super::index::Index;
 use super::node::Exchange;
 use super::{Syntax, Topology, Trie, TrieScratch};
 
-/// The backlogs of each exchange, by binding key.
+/// The ingest rules: maps an exchange name and a binding key to the backlog queues of collections.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Taps(Map<Name, Trie<Vec<QueueId>>>);
 
@@ -32,7 +34,8 @@ impl Taps {
         self.0.contains_key(&exchange.definition.name)
     }
 
-    /// Adds the backlogs that get a message at an exchange to `queues`, each once.
+    /// Adds to `queues` the backlog queue of every ingest rule on `exchange` that matches `keys`,
+    /// without duplicates.
     pub(super) fn find(
         &self,
         exchange: &Exchange,
@@ -57,7 +60,9 @@ impl Taps {
 }
 
 impl Topology {
-    /// Adds rules on exchanges. Cached routes are dropped even without any, for a rule on topics.
+    /// Adds ingest rules, given as pairs of exchange name and binding key. Cached routes are
+    /// invalidated even if `bindings` is empty, because the collection may have a rule on MQTT
+    /// topics.
     pub(crate) fn add_taps(&mut self, bindings: &[(Name, Name)], backlog: QueueId) {
         for (exchange, binding_key) in bindings {
             self.taps.add(exchange, binding_key, backlog);
@@ -65,14 +70,14 @@ impl Topology {
         self.invalidate_routes();
     }
 
-    /// Replaces all rules on exchanges.
+    /// Replaces all ingest rules on exchanges.
     pub(crate) fn set_taps(&mut self, taps: Taps) {
         self.taps = taps;
         self.invalidate_routes();
     }
 }
 
-/// Adds those of `backlogs` that `queues` does not have yet.
+/// Appends each backlog queue to `queues`, unless it is already there.
 pub(crate) fn add_missing(queues: &mut Vec<QueueId>, backlogs: &[QueueId]) {
     for backlog in backlogs {
         if !queues.contains(backlog) {

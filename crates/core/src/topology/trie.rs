@@ -12,7 +12,7 @@ use menzil_model::Map;
 use super::slab::Slab;
 use super::visited::VisitedSet;
 
-/// How keys and patterns are written.
+/// The word separator and wildcards of a topic syntax.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Syntax {
     /// The byte that separates words.
@@ -79,10 +79,10 @@ impl<V> Node<V> {
 pub(crate) struct Scratch {
     here: Vec<usize>,
     next: Vec<usize>,
-    /// The multi-word wildcard nodes in `next`. Other nodes have one incoming edge and cannot be
-    /// added twice.
+    /// The multi-word wildcard nodes that are already in `next`, to avoid duplicates. Other nodes
+    /// have one incoming edge and cannot be added twice.
     marks: VisitedSet,
-    /// The total number of nodes visited.
+    /// The total number of trie nodes visited, for measuring the cost of routing.
     pub(crate) visits: u64,
 }
 
@@ -261,7 +261,8 @@ impl<V: Default> Trie<V> {
         }
     }
 
-    /// Adds a node to the set, with the multi-word wildcards that directly follow it.
+    /// Adds a node to the reachable set, together with the multi-word wildcards that directly
+    /// follow it, which can match zero words.
     fn step_to(&self, node: usize, scratch: &mut Scratch) {
         let mut next = Some(node);
         while let Some(here) = next
@@ -346,7 +347,7 @@ mod tests {
         trie
     }
 
-    /// All texts of at most `count` words.
+    /// Returns every key of at most `count` words from `alphabet`.
     fn texts(alphabet: &[&str], count: usize) -> Vec<Vec<u8>> {
         let mut all = vec![Vec::new()];
         let mut last: Vec<String> = alphabet.iter().map(|&word| word.to_owned()).collect();

@@ -8,7 +8,8 @@ use super::node::{Role, TopologyNode};
 use crate::api::Object;
 use crate::statistics::Publishes;
 
-/// Slots that one call of a `view_*` method reads, so that it holds the shard only briefly.
+/// The number of slab slots that one `view_*` call scans for a page, so that it blocks the shard
+/// only briefly.
 pub const VIEW_PAGE_SLOTS: usize = 1000;
 
 /// An exchange.
@@ -64,7 +65,7 @@ impl Topology {
         ))
     }
 
-    /// See [`Publishes::count`].
+    /// Counts a client publish in the exchange's statistics. See [`Publishes::count`].
     #[inline]
     pub(crate) fn count_publish(&mut self, slot: ExchangeSlot, copies: usize, mandatory: bool) {
         if let Some(exchange) = self
@@ -76,13 +77,14 @@ impl Topology {
         }
     }
 
-    /// The counters of the exchanges that [`Topology::view_exchanges`] returns.
+    /// Returns the publish counters for the page of exchanges that [`Topology::view_exchanges`]
+    /// returns.
     pub(crate) fn publishes(&self, from: usize) -> Option<impl Iterator<Item = Publishes>> {
         let some = (from..from + VIEW_PAGE_SLOTS).filter_map(|at| self.nodes.get(at)?.exchange());
         (from < self.nodes.end()).then(|| some.map(|exchange| exchange.publishes))
     }
 
-    /// The slot of an exchange, and its counters.
+    /// Returns an exchange's slot and its publish counters.
     pub(crate) fn publishes_of(&self, id: ExchangeId) -> Option<(usize, Publishes)> {
         let number = *self.node_slots.get(&Destination::Exchange(id))?;
         Some((number, self.nodes.get(number)?.exchange()?.publishes))

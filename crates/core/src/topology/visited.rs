@@ -1,7 +1,8 @@
 //! A set of small integers with constant-time clearing. It never shrinks, so routing stops
 //! allocating once it has seen the largest number.
 
-/// A number is in the set if its element of `seen` equals `round`.
+/// A set of visited slots. A number is in the set if its element of `seen` equals `round`, so
+/// incrementing `round` clears the set.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VisitedSet {
     round: u64,

@@ -30,15 +30,15 @@ pub enum Routed {
 /// What a route depends on, besides the topology.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RouteDependency {
-    /// The message's exchange, routing keys and headers.
+    /// The route depends only on the message's exchange, routing keys and headers.
     Keys,
-    /// The message's other properties as well.
+    /// The route also depends on a header or property that a consistent hash exchange hashes.
     Properties,
     /// A random choice: an identical message may be routed differently.
     Chance,
 }
 
-/// Tells whether a queue has a consumer on the publisher's node.
+/// A predicate for whether a queue has a consumer on the publisher's cluster node.
 pub(crate) type IsLocal<'a> = &'a dyn Fn(QueueId) -> bool;
 
 /// The result of routing a message, with working buffers. The caller reuses it between publishes,
@@ -59,15 +59,15 @@ enum RouteMode {
     Notice,
 }
 
-/// The nodes that routing has reached so far.
+/// The queues and exchanges that the message has reached so far.
 #[derive(Clone, Debug, Default)]
 struct Reached {
     /// The slots of the reached nodes.
     visited: VisitedSet,
     queues: Vec<QueueId>,
-    /// The retention stores of the visited exchanges, without duplicates.
+    /// The hidden queues of the visited exchanges that retain messages, without duplicates.
     stores: Vec<QueueId>,
-    /// The delay stores that must hold the message, without duplicates.
+    /// The hidden queues of the delayed exchanges that must hold the message, without duplicates.
     delays: Vec<QueueId>,
     /// The slots of the exchanges, in the order first reached.
     exchanges: Vec<usize>,
@@ -79,8 +79,8 @@ impl Targets {
         Self::default()
     }
 
-    /// The queues of the last message, each once, in the order first reached. They include the
-    /// backlogs of collections, which the topology has no name for.
+    /// Returns the queues that the last routed message reached, each once, in the order first
+    /// reached. They include the unnamed backlog queues of collections.
     pub fn queues(&self) -> &[QueueId] {
         &self.reached.queues
     }
@@ -128,7 +128,8 @@ impl Targets {
         }
     }
 
-    /// Returns the total number of bindings and nodes examined in topic and headers exchanges.
+    /// Returns the total number of bindings and index nodes examined in topic and headers
+    /// exchanges, for measuring the cost of routing.
     pub fn visits(&self) -> u64 {
         self.scratch.trie.visits + self.scratch.headers.visits
     }
@@ -242,7 +243,8 @@ impl Topology {
         }
     }
 
-    /// Adds the destinations of one exchange, or else its alternate.
+    /// Adds an exchange's matching destinations to `reached`, or its alternate exchange if none
+    /// matches.
     fn route_exchange(
         &self,
         exchange: &Exchange,

@@ -141,7 +141,7 @@ pub(crate) fn weight_of(key: &[u8]) -> Result<u16, Refusal> {
     }
 }
 
-/// The highest weight.
+/// The highest binding weight in a consistent hash exchange.
 const WEIGHT_MAX: u16 = 10_000;
 
 const HEADER: &[u8] = b"hash-header";

@@ -13,7 +13,7 @@ use crate::format::record;
 use crate::index::contents::Run;
 use crate::layout::{PAGE, to_u32, to_usize};
 
-/// The position of the first record in the buffer that is not in a batch yet.
+/// The position in the record buffer of the first record that is not in a batch yet.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Cursor {
     chunk: usize,
@@ -33,14 +33,14 @@ pub(crate) struct Target {
 /// The records of one batch.
 #[derive(Debug, Default)]
 pub(crate) struct BatchBuilder {
-    /// Chunk, start and end of consecutive records.
+    /// The batch's records, as byte ranges of the record buffer: chunk number, start and end.
     slices: Vec<(usize, usize, usize)>,
-    /// The records of each shard. The first `used` runs are in use; the rest are kept for their
-    /// allocations.
+    /// The offsets and reference counts of each shard's records. Only the first `used` elements are
+    /// valid; the rest are kept for their allocations.
     runs: Vec<(ShardId, Run)>,
     used: usize,
     shards: Map<ShardId, usize>,
-    /// The slot in `runs` of the most recent record's shard.
+    /// The position in `runs` of the shard of the most recently added record.
     recent: usize,
     pub(crate) records: u32,
     pub(crate) length: u64,
@@ -109,13 +109,13 @@ impl BatchBuilder {
         }
     }
 
-    /// The records of each shard.
+    /// Returns each shard in the batch, with the offsets and reference counts of its records.
     pub(crate) fn runs(&self) -> impl Iterator<Item = (ShardId, &Run)> {
         let used = self.runs.iter().take(self.used);
         used.map(|(shard, run)| (*shard, run))
     }
 
-    /// Returns the slot of the shard's run, adding one if necessary.
+    /// Returns the shard's position in `runs`, adding an element if necessary.
     fn run(&mut self, shard: ShardId) -> usize {
         let used = self.runs.get(..self.used);
         let recent = used.and_then(|runs| runs.get(self.recent));
@@ -184,10 +184,10 @@ impl BatchBuilder {
     }
 }
 
-/// A batch takes no more records from this length on, so that the first messages of a long backlog
-/// are confirmed while the rest is written.
+/// The length at which a batch is closed, so that the first messages of a long backlog are
+/// confirmed while the rest is written.
 const BATCH_BYTES_MAX: u64 = 2 << 20;
 const ZEROS: [u8; 4096] = [0; 4096];
 const _: () = assert!(PAGE == 4096, "the zeros fill a page");
-/// The maximum number of runs whose allocations are kept between batches.
+/// The maximum number of elements of `BatchBuilder::runs` kept for reuse between batches.
 const RUNS_KEPT: usize = 64;

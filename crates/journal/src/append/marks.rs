@@ -16,12 +16,12 @@ pub struct Marks {
 }
 
 impl Marks {
-    /// The last index assigned, 0 before the first.
+    /// The index of the shard's last appended record, or 0 if there is none.
     pub fn appended(&self) -> u64 {
         self.appended.load(Ordering::Acquire)
     }
 
-    /// The last durable index, 0 before the first.
+    /// The index of the shard's last durable record, or 0 if there is none.
     pub fn committed(&self) -> u64 {
         self.committed.load(Ordering::Acquire)
     }
@@ -43,7 +43,7 @@ pub(crate) struct ShardMarks {
 }
 
 impl ShardMarks {
-    /// Returns the shard's marks, creating them if necessary.
+    /// Returns the shard's appended and committed indexes, creating them if necessary.
     pub(crate) fn of(&self, shard: ShardId) -> Arc<Marks> {
         if let Some(marks) = self.find(shard) {
             return marks;
@@ -63,7 +63,7 @@ impl ShardMarks {
         shards.values().filter(|marks| marks.appended() > 0).count()
     }
 
-    /// Sets both marks to the last index that recovery found.
+    /// Sets the shard's appended and committed indexes to the last index that recovery found.
     pub(crate) fn recovered(&self, shard: ShardId, index: u64) {
         let marks = self.of(shard);
         marks.append(index);

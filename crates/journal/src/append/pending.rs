@@ -23,13 +23,14 @@ pub(crate) struct Pending {
     pub(crate) buffer: RecordBuffer,
     shards: Vec<ShardCounter>,
     slots: Map<ShardId, usize>,
-    /// The slot of the most recently used shard, which the next append probably uses too.
+    /// The position in `shards` of the most recently used shard, which the next append probably
+    /// uses too.
     recent: usize,
-    /// Reference changes to apply with the next commit.
+    /// Changes to the reference counts of records, to apply with the next commit.
     pub(crate) releases: Releases,
-    /// The number of buffered records that a caller waits for.
+    /// The number of buffered records whose commit a caller is waiting for.
     pub(crate) awaited: u64,
-    /// Whether to commit at once, even if no record is awaited.
+    /// Whether to commit at once, even if no caller is waiting for a record.
     pub(crate) commit_requested: bool,
     pub(crate) waiting: WriterWait,
     pub(crate) closed: bool,
@@ -43,10 +44,10 @@ pub(crate) enum WriterWait {
     No,
     /// The writer waits for any record.
     Idle,
-    /// Only lazy records are pending. The writer waits for an awaited record, for `bytes` bytes, or
-    /// for the lazy delay to end.
+    /// No caller is waiting for the pending records. The writer sleeps until one does, `bytes`
+    /// bytes are pending, or `Options::lazy_delay` has passed.
     Lazy { bytes: u64 },
-    /// The writer delays a group commit briefly, until `awaited` records are awaited.
+    /// The writer delays a group commit briefly, until callers are waiting for `awaited` records.
     GroupCommit { awaited: u64 },
 }
 
@@ -138,11 +139,12 @@ pub(crate) struct RecordBuffer {
     /// The end offset of the last complete record in the last used chunk.
     tail: usize,
     runs: Vec<Run>,
-    /// The slot in `runs` of each shard.
+    /// The position of each shard in `runs`.
     shards: Map<ShardId, usize>,
     recent: usize,
     bytes: u64,
-    /// Whether an encoder removed bytes of earlier records.
+    /// Whether an `encode` callback truncated earlier records in the buffer. This fails the
+    /// journal.
     broken: bool,
 }
 
@@ -151,7 +153,7 @@ struct Run {
     shard: ShardId,
     first: u64,
     records: u64,
-    /// A sparse index: the number, chunk and offset of some of the records.
+    /// A sparse index: the ordinal, chunk number and offset of some of the shard's records.
     points: Vec<(u32, u32, u32)>,
 }
 

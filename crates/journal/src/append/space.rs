@@ -1,12 +1,12 @@
 //! Tracks how many bytes can still be appended to the prepared segments.
 //!
-//! The counters are read without locks and may be a few records out of date, which the reserve
-//! absorbs. Invariant: while `has_room` returns true, appends fit without using the reserve, which
-//! is the last prepared segment.
+//! The counters are read without locks and may be a few records out of date. The *reserve*, which
+//! is the last prepared segment, absorbs that error. Invariant: while `has_room` returns true,
+//! appends fit without using the reserve.
 //!
-//! Once the reserve is used up, the log continues in a short segment, whose space is also reserved.
-//! A checkpoint then frees the reserve segment if it has no live records, and the log returns to
-//! it.
+//! Once the reserve is used up, the log continues in the *short segment*, a small file that is also
+//! allocated in advance. A checkpoint then frees the reserve segment if it has no live records, and
+//! the log returns to it.
 //!
 //! ```text
 //! active: │ written │ left │   prepared: │ segment │ … │   last prepared: │ reserve │
@@ -19,7 +19,7 @@ use crate::format::batch;
 use crate::format::record;
 use crate::layout::{SECTOR, align};
 
-/// Whether segments can be prepared.
+/// Whether the disk has space for new segment files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Space {
     /// The last attempt to prepare a segment succeeded.
@@ -55,27 +55,28 @@ impl Room {
         self.full.store(space == Space::Full, Ordering::Release);
     }
 
-    /// Sets the bytes left in the active segment. A short segment counts as having none, so that it
-    /// gets no messages: a live message would prevent its reuse.
+    /// Sets the bytes left in the active segment. The short segment (the last resort on a full
+    /// disk) counts as having none, so that it gets no messages: a live message would prevent its
+    /// reuse.
     pub(crate) fn set_active(&self, bytes: u64, is_short: bool) {
         self.short.store(is_short, Ordering::Release);
         let bytes = if is_short { 0 } else { bytes };
         self.active.store(bytes, Ordering::Release);
     }
 
-    /// Whether the active segment is the short segment.
+    /// Whether the log is being written to the short segment, the last resort on a full disk.
     pub(crate) fn is_short(&self) -> bool {
         self.short.load(Ordering::Acquire)
     }
 
-    /// Records whether the reserve for the short segment is missing, because it is in use or could
-    /// not be allocated.
+    /// Records whether the `log-reserve` file, which becomes the short segment on a full disk, is
+    /// missing because it is in use or could not be allocated.
     pub(crate) fn set_short_reserve_missing(&self, is_missing: bool) {
         self.short_reserve_missing
             .store(is_missing, Ordering::Release);
     }
 
-    /// Whether the reserve of a full disk is exhausted.
+    /// Whether the disk is full and the space reserved for that case is used up too.
     pub(crate) fn is_reserve_exhausted(&self) -> bool {
         self.space() == Space::Full
             && (self.short_reserve_missing.load(Ordering::Acquire)
@@ -87,7 +88,8 @@ impl Room {
         self.active.load(Ordering::Acquire)
     }
 
-    /// Sets the lengths of the prepared segments, in order. The last one is the reserve.
+    /// Sets the lengths of the prepared segments, in order. The last one is reserved for a full
+    /// disk.
     pub(crate) fn set_prepared(&self, lengths: impl Iterator<Item = u64>) {
         let (mut sum, mut last) = (0, 0);
         for length in lengths {
@@ -110,8 +112,8 @@ impl Room {
         self.unwritten.load(Ordering::Acquire)
     }
 
-    /// Whether payloads of this total size fit outside the reserve. If no segment is prepared, the
-    /// rest of the active segment is the reserve.
+    /// Whether payloads of this total size fit without the segment reserved for a full disk. If no
+    /// segment is prepared, the rest of the active segment is reserved instead.
     pub(crate) fn has_room(&self, bytes: u64, segment_bytes: u64) -> bool {
         if self.reserve.load(Ordering::Acquire) == 0 {
             return false;
@@ -132,7 +134,8 @@ impl Room {
         self.unwritten() + promised + space_needed <= left
     }
 
-    /// Whether records of this total size, none longer than a segment, fit outside the reserve.
+    /// Whether records of this total size, none longer than a segment, fit without the segment
+    /// reserved for a full disk.
     pub(crate) fn fits(&self, bytes: u64) -> bool {
         // Add a quarter for the space wasted at the end of each segment when a record does not fit.
         let space_needed = space_needed(bytes.saturating_add(bytes / 4));
@@ -160,7 +163,7 @@ impl Room {
             + self.reserve.load(Ordering::Acquire)
     }
 
-    /// As [`has_room`](Self::has_room), but including the reserve.
+    /// As [`has_room`](Self::has_room), but also counts the segment reserved for a full disk.
     pub(crate) fn has_reserve(&self, bytes: u64) -> bool {
         self.unwritten() + space_needed(bytes) <= self.free()
     }

@@ -7,8 +7,8 @@
 //! "mBk1" │ name bytes 4 │ data bytes 4 │ length of the file 8 │ offset 8 │ name │ data
 //! ```
 //!
-//! A chunk without a name ends a round: its offset field holds the number of the last complete
-//! batch. If its length field is [`FINISHED`], no more rounds follow.
+//! A chunk without a name ends a round (one incremental transfer): its offset field holds the
+//! number of the last complete batch. If its length field is [`FINISHED`], no more rounds follow.
 
 use std::io::Read;
 

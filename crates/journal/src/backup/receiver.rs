@@ -1,7 +1,7 @@
 //! The receiving side of a backup, which writes the backup directory.
 //!
 //! Invariant: after any interruption, the backup can be restored to the end of the last complete
-//! round.
+//! round (incremental transfer).
 
 use std::io::{self, Read};
 
@@ -33,7 +33,8 @@ impl<'a, D: Disk> Receiver<'a, D> {
         })
     }
 
-    /// Receives one round and makes it durable. Returns the number of file bytes received.
+    /// Receives one round (incremental transfer) of the backup and makes it durable. Returns the
+    /// number of file bytes received.
     pub fn round(&mut self, source: &mut dyn Read) -> Result<u64, BackupError> {
         let mut bytes = 0;
         let batch = loop {
@@ -57,7 +58,7 @@ impl<'a, D: Disk> Receiver<'a, D> {
         Ok(bytes)
     }
 
-    /// Whether the sender has announced that no more rounds follow.
+    /// Whether the sender has announced the end of the backup.
     pub fn is_finished(&self) -> bool {
         self.is_finished
     }

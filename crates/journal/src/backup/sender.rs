@@ -27,14 +27,14 @@ pub struct Sender<'a, D: Disk> {
     extents: VecDeque<Extent<D::File>>,
     has_sent_format: bool,
     is_in_round: bool,
-    /// The end of the current or most recent round.
+    /// The end of the log when the current or most recent round (incremental transfer) began.
     end: End,
 }
 
 /// Bytes for a [`Receiver`](super::Receiver).
 #[derive(Debug)]
 pub enum Next {
-    /// A part of a round; more bytes follow.
+    /// A chunk of the current round (incremental transfer); more chunks follow.
     Part(Vec<u8>),
     /// The last bytes of a round, which complete the backup. Reading again starts a new round with
     /// the data committed since.
@@ -48,7 +48,7 @@ struct Extent<F> {
     file: Arc<F>,
     length: u64,
     range: Range<u64>,
-    /// The position of the backup's pin while this range is sent.
+    /// The first batch number of the oldest segment that must be kept while this range is sent.
     floor: u64,
 }
 
@@ -63,7 +63,7 @@ struct End {
 impl<D: Disk> Journal<D> {
     /// Starts a backup that includes at least everything committed so far.
     pub fn backup(&self) -> Result<Sender<'_, D>, BackupError> {
-        // The lock blocks new checkpoints, so no file that the current ones need is removed.
+        // The lock blocks new checkpoints, so no file that the current checkpoints need is removed.
         let checkpoints = locked(&self.checkpoints);
         let mut extents = VecDeque::new();
         for (shard, index) in checkpoints.iter() {
@@ -129,7 +129,8 @@ impl<D: Disk> Sender<'_, D> {
             return Ok(Next::Last(last.encode()));
         };
         let chunk = extent.take()?;
-        // Checked after the read: if the pin is still valid, the segment was not reused meanwhile.
+        // Check after the read: if the segment is still pinned for this backup, it was not reused
+        // meanwhile.
         self.advance(extent.floor)?;
         if !extent.range.is_empty() {
             self.extents.push_front(extent);
@@ -137,7 +138,7 @@ impl<D: Disk> Sender<'_, D> {
         Ok(Next::Part(chunk.encode()))
     }
 
-    /// Returns an empty round that tells the receiver that the backup has ended. Call it after a
+    /// Returns the chunk that tells the receiver that the backup has ended. Call it after a
     /// [`Next::Last`].
     pub fn finish(self) -> Vec<u8> {
         let last = Chunk {

@@ -43,19 +43,19 @@ pub fn span<D: Disk>(backup: &D) -> Result<Span, BackupError> {
     Ok(search(backup, Until::End)?.1.span)
 }
 
-/// The search for a restore point. Each point is represented by the header that its batch would
-/// have if the log ended there.
+/// The search for a restore point. A restore point is represented by the header that its batch
+/// would have if the log ended there.
 pub(super) struct RestorePointSearch {
     until: Until,
     checkpoints: Map<ShardId, u64>,
-    /// The point after the last record seen.
+    /// The restore point after the last record scanned.
     current: Option<BatchHeader>,
-    /// The point after the last batch seen.
+    /// The restore point after the last batch scanned.
     last: Option<BatchHeader>,
-    /// The point after the last record at which the log may end.
+    /// The latest valid restore point, which [`Until::Before`] selects for the next record.
     latest: Option<BatchHeader>,
     found: Option<BatchHeader>,
-    /// The maximum time seen so far; the clock may have been set back.
+    /// The latest batch timestamp so far. It is a maximum because the clock may have been set back.
     seconds: u32,
     span: Span,
 }

@@ -107,7 +107,7 @@ impl AlignedBuffer {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Version {
     pub(crate) file: u64,
-    /// Incremented by every write that is not an append.
+    /// The file's modification count, incremented by every write that is not an append.
     pub(crate) changes: u64,
 }
 
@@ -116,7 +116,7 @@ pub(crate) struct Version {
 pub(crate) struct Source<'a> {
     pub(crate) direct: &'a File,
     pub(crate) version: Version,
-    /// Bytes before this offset change only together with the version.
+    /// The offset at which appends start. Earlier bytes cannot change unless `version` does.
     pub(crate) stable: u64,
     pub(crate) history: &'a ReadHistory,
 }
@@ -280,7 +280,8 @@ impl Block {
     }
 }
 
-/// A read costs about 80 µs of CPU time regardless of its length (ADR 0007).
+/// The size of a cached block. It is large because a direct read costs about 80 µs of CPU time
+/// regardless of its length (ADR 0007).
 const BLOCK_BYTES: usize = 1 << 20;
 const BLOCKS_MAX: usize = 4;
 const REGION_BYTES: u64 = 16 << 10;

@@ -23,7 +23,7 @@ pub struct MemoryDisk {
 }
 
 impl MemoryDisk {
-    /// An empty disk; the seed feeds [`Disk::entropy`].
+    /// Creates an empty disk. `seed` determines the values that [`Disk::entropy`] returns.
     pub fn new(seed: u64) -> Self {
         let state = State {
             entropy: seed,
@@ -498,7 +498,7 @@ impl Inode {
         self.current.clone_from(&self.durable);
     }
 
-    /// The current bytes of the sector become durable.
+    /// Makes the current bytes of the sector durable.
     fn keep(&mut self, sector: u64) {
         let start = to_usize(sector * SECTOR);
         let end = start

@@ -166,7 +166,8 @@ pub struct OsFile {
     file: File,
     /// A number that is unique among the disk's file handles.
     number: u64,
-    /// Incremented before and after each write that is not an append.
+    /// A modification count that invalidates cached blocks. It is incremented before and after each
+    /// write that is not an append.
     changes: AtomicU64,
     /// The offset at which the next append starts.
     end: AtomicU64,
@@ -214,8 +215,8 @@ impl OsFile {
         write: impl FnOnce() -> io::Result<()>,
     ) -> io::Result<()> {
         if offset < self.end.load(Ordering::SeqCst) {
-            // This write may change cached bytes. The first write also takes this branch, and sets
-            // `end`.
+            // This write may change cached bytes, so invalidate them. The first write to a file
+            // also takes this branch, because `end` starts at `u64::MAX`.
             self.track_overwrite(|| {
                 self.end.store(offset, Ordering::SeqCst);
                 write()
@@ -240,7 +241,8 @@ impl OsFile {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         let stage = stage.get_or_insert_with(|| AlignedBuffer::new(STAGE_BYTES));
-        // Each write ends on a page: ending inside a new block makes the file system zero the rest.
+        // End each write on a page boundary: ending inside a new block makes the file system zero
+        // the rest of it.
         let (mut filled, mut piece) = (0, STAGE_BYTES - to_usize(offset % PAGE));
         for slice in slices {
             let mut rest: &[u8] = slice;
@@ -426,11 +428,11 @@ impl DiskFile for OsFile {
     }
 }
 
-/// Linux refuses more slices in one call.
+/// The maximum number of buffers that Linux accepts in one `pwritev` call.
 const SLICES_MAX: usize = 1024;
 const ZEROS_BYTES: u64 = 1 << 20;
 const STAGE_BYTES: usize = 512 << 10;
-/// Shorter reads go through the page cache.
+/// The minimum length of a read with direct I/O. Shorter reads go through the page cache.
 const DIRECT_READ_BYTES: usize = 8 << 10;
 const OWNER_DIRECTORY: u32 = 0o700;
 const OWNER_FILE: u32 = 0o600;

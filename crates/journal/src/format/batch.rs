@@ -23,8 +23,8 @@ use crate::layout::{PAGE, checksum, put, range, sectors, u16_at, u32_at, u64_at}
 /// The size of a batch header.
 pub(crate) const HEADER_BYTES: u64 = 64;
 const HEADER: usize = 64;
-/// A batch of this length or more is padded to a page. A write that starts inside a page and
-/// continues in new blocks takes up to twice as long.
+/// The length from which a batch is padded to a page boundary, because a write that starts inside a
+/// page and continues in new blocks takes up to twice as long.
 pub(crate) const LONG_BYTES: u64 = 32 << 10;
 
 /// The fields of a batch header, without the checksum.
@@ -40,7 +40,7 @@ pub(crate) struct BatchHeader {
     pub(crate) count: u32,
     pub(crate) offset: u64,
     pub(crate) seconds: u32,
-    /// The next batch starts on a page instead of a sector.
+    /// Whether the batch is padded to a page boundary instead of a sector boundary.
     pub(crate) fills_page: bool,
 }
 
@@ -151,7 +151,7 @@ pub(crate) fn is_magic(bytes: &[u8]) -> bool {
 pub(crate) struct Classes(u16);
 
 impl Classes {
-    /// All classes, assumed for records about which nothing is known.
+    /// All record classes. This is assumed for lost records whose classes are unknown.
     pub(crate) const ALL: Self = Self(0b1110);
 
     pub(crate) fn insert(&mut self, class: Class) {

@@ -39,7 +39,8 @@ pub(crate) fn decode(bytes: &[u8], shard: ShardId, index: u64) -> Option<&[u8]> 
     let header = bytes.get(..HEADER)?;
     let length = usize::try_from(payload_bytes(header)?).ok()?;
     (u32_at(header, 8)? == shard.0 && u64_at(header, 16)? == index).then_some(())?;
-    // A checkpoint that was written into a reserve file may be followed by unused bytes.
+    // On a full disk a checkpoint is written into a preallocated file, so unused bytes may follow
+    // it.
     let payload = bytes.get(HEADER..HEADER.checked_add(length)?)?;
     (crate::layout::checksum(payload) == u32_at(header, PAYLOAD_CRC)?).then_some(payload)
 }
@@ -49,14 +50,14 @@ pub(crate) fn unchecked_payload(bytes: &[u8]) -> &[u8] {
     bytes.get(HEADER..).unwrap_or_default()
 }
 
-/// Reads either file of a checkpoint; `None` if it is damaged.
+/// Reads the payload from one of the two copies of a checkpoint. Returns `None` if it is damaged.
 pub(crate) fn read<D: Disk>(disk: &D, name: FileName) -> io::Result<Option<Vec<u8>>> {
     let (shard, index) = name.checkpoint().ok_or(io::ErrorKind::InvalidInput)?;
     let bytes = read_all(&disk.open(&name.to_string())?)?;
     Ok(decode(&bytes, shard, index).map(<[u8]>::to_vec))
 }
 
-/// Writes either file of a checkpoint, in free space.
+/// Writes one of the two copies of a checkpoint as a new file, without using reserved space.
 pub(crate) fn write<D: Disk>(disk: &D, name: FileName, payload: &[&[u8]]) -> io::Result<()> {
     let (shard, index) = name.checkpoint().ok_or(io::ErrorKind::InvalidInput)?;
     let header = encode_header(shard, index, payload);

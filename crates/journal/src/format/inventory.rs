@@ -24,10 +24,10 @@ use crate::format::names::{FORMAT, FileName, INVENTORIES, write_atomic};
 use crate::format::version::{FORMAT_VERSION, format_text};
 use crate::layout::{PAGE, SECTOR, checksum, put, to_u32, to_usize, u32_at, u64_at};
 
-/// The list and the state of its two files.
+/// The list of required files, and the state of its two copies on disk.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Inventory {
-    /// `None` if neither file can be read.
+    /// The names of the required files, or `None` if neither copy of the inventory can be read.
     listed: Option<BTreeSet<FileName>>,
     generation: u64,
     files: [State; 2],
@@ -35,7 +35,7 @@ pub(crate) struct Inventory {
     is_required: bool,
 }
 
-/// The state of one of the two files, from worst to best.
+/// The state of one copy of the inventory, ordered from worst to best.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum State {
     #[default]
@@ -43,12 +43,12 @@ enum State {
     Damaged,
     /// A crash interrupted an update.
     Torn,
-    /// The file holds the list of this generation.
+    /// The file is intact and holds this generation (version number) of the inventory.
     Intact(u64),
 }
 
 impl Inventory {
-    /// Reads both files and takes the newer list.
+    /// Reads both copies of the inventory and uses the newer one.
     pub(crate) fn read<D: Disk>(disk: &D, is_required: bool) -> io::Result<Self> {
         let mut inventory = Self {
             is_required,
@@ -93,7 +93,7 @@ impl Inventory {
         self.listed.is_none() && (self.is_required || self.files != [State::Absent; 2])
     }
 
-    /// One line for each of the two files that is missing or damaged.
+    /// Returns an error message for each copy of the inventory that is missing or damaged.
     pub(crate) fn problems(&self) -> Vec<String> {
         let problem = |(name, state): (&str, State)| match state {
             State::Absent if self.is_required => Some(format!("{name} is missing")),
@@ -105,9 +105,11 @@ impl Inventory {
         files.filter_map(problem).collect()
     }
 
-    /// Writes the first list after [`read`](Self::read).
+    /// Replaces the list of required files with `names`. Use it for the first write after
+    /// [`read`](Self::read).
     pub(crate) fn start<D: Disk>(&mut self, disk: &D, names: BTreeSet<FileName>) -> io::Result<()> {
-        // A killed process may have left one file unsynced, and a crash would then tear both.
+        // Sync both copies first: a killed process may have left one unsynced, and a crash during
+        // the update could then corrupt both.
         for (name, state) in INVENTORIES.into_iter().zip(self.files) {
             if matches!(state, State::Intact(_)) {
                 disk.open(name)?.sync_data()?;
@@ -116,7 +118,8 @@ impl Inventory {
         self.store(disk, names)
     }
 
-    /// Applies `change` to the list, and stores the list unless both files already hold it.
+    /// Applies `change` to the list of required files, and writes the list unless both copies are
+    /// up to date.
     pub(crate) fn update<D: Disk>(
         &mut self,
         disk: &D,
@@ -131,8 +134,8 @@ impl Inventory {
         self.store(disk, names)
     }
 
-    /// Writes both files, starting with the one in the worse state. If there is no space to create
-    /// a file, the next update tries again.
+    /// Writes both copies of the inventory, starting with a missing, damaged or older one. If there
+    /// is no space to create a file, the next update tries again.
     fn store<D: Disk>(&mut self, disk: &D, names: BTreeSet<FileName>) -> io::Result<()> {
         self.generation += 1;
         let bytes = encode(self.generation, &names);
@@ -153,7 +156,8 @@ impl Inventory {
             *state = State::Intact(self.generation);
         }
         if !self.is_required && self.files == [State::Intact(self.generation); 2] {
-            // One byte changes, so this is atomic and needs no space.
+            // Raise the format version. Only one byte changes, so the write is atomic and needs no
+            // space.
             let format = disk.open(FORMAT)?;
             format.write_at(format_text(FORMAT_VERSION).as_bytes(), 0)?;
             format.sync_data()?;
@@ -163,7 +167,8 @@ impl Inventory {
     }
 }
 
-/// Overwrites a file, and extends it ahead of need while the disk has space.
+/// Overwrites an inventory file. While the disk has space, it also extends the file for future
+/// growth.
 fn overwrite(file: &impl DiskFile, bytes: &[u8]) -> io::Result<()> {
     let (length, wanted) = (file.len()?, capacity(bytes));
     if length < wanted {
@@ -176,7 +181,8 @@ fn overwrite(file: &impl DiskFile, bytes: &[u8]) -> io::Result<()> {
     file.sync_data()
 }
 
-/// The length of a file for these bytes, with room for about 200 more names.
+/// Returns the file length to allocate for an encoded inventory, with room for about 200 more
+/// names.
 fn capacity(bytes: &[u8]) -> u64 {
     (bytes.len() as u64).next_multiple_of(PAGE) + PAGE
 }
@@ -221,7 +227,7 @@ fn decode(bytes: &[u8]) -> Result<(u64, BTreeSet<FileName>), State> {
     Ok((generation, names.lines().map(FileName::parse).collect()))
 }
 
-/// Returns the part of the list that a sector holds, if the sector's checksum is valid.
+/// Returns the inventory data in a sector, if the sector's checksum is valid.
 fn list_part(sector: &[u8]) -> Option<&[u8]> {
     (u32_at(sector, CRC)? == checksum(sector.get(..CRC)?)).then_some(sector.get(LIST..CRC)?)
 }

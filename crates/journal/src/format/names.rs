@@ -52,7 +52,7 @@ impl FileName {
             .unwrap_or(Self::Other)
     }
 
-    /// The two files of a checkpoint.
+    /// Returns the names of the two copies of a checkpoint.
     pub(crate) fn checkpoint_files(shard: ShardId, index: u64) -> [Self; 2] {
         [
             Self::Checkpoint(shard, index),
@@ -60,7 +60,7 @@ impl FileName {
         ]
     }
 
-    /// Shard and index, if this is either file of a checkpoint.
+    /// Returns the shard and record index, if this names a checkpoint or its copy.
     pub(crate) fn checkpoint(self) -> Option<(ShardId, u64)> {
         if let Self::Checkpoint(shard, index) | Self::CheckpointCopy(shard, index) = self {
             return Some((shard, index));
@@ -94,8 +94,8 @@ pub fn is_own_name(name: &str) -> bool {
         || name.strip_prefix(QUARANTINE).is_some_and(is_quarantined)
 }
 
-/// Whether the rest of a quarantine file's name is one that a repair gives: two numbers, or the
-/// name of a journal file with or without a number after it.
+/// Whether `rest`, the part of a file name after `quarantine-`, has a form that a repair generates:
+/// two numbers, or the name of a journal file with an optional number after it.
 fn is_quarantined(rest: &str) -> bool {
     let is_number = |text: &str| text.parse::<u64>().is_ok();
     let is_file =
@@ -153,12 +153,12 @@ pub(crate) const RESUME: &str = "resume";
 /// The name of a backup's manifest. A directory that contains it is a backup or an unfinished
 /// restore, and cannot be opened as a data directory.
 pub const MANIFEST: &str = "backup-manifest";
-/// The two files of the inventory.
+/// The names of the two copies of the inventory, which lists the required files.
 pub(crate) const INVENTORIES: [&str; 2] = ["inventory", "inventory.copy"];
 /// The file that reserves space for one step of space reclamation on a full disk.
 pub(crate) const RECLAMATION_RESERVE: &str = "evacuation-reserve";
-/// The file that reserves space for a short segment on a full disk. The log continues there while a
-/// checkpoint frees the previous segment.
+/// The file that reserves space for the short segment: on a full disk, the log continues there
+/// while a checkpoint frees the previous segment.
 pub(crate) const LOG_RESERVE: &str = "log-reserve";
 /// The files that reserve space for checkpoints on a full disk. The journal keeps one more than it
 /// has shards, up to three: a checkpoint may free nothing, and the next one still needs space.

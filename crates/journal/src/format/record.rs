@@ -50,7 +50,8 @@ impl RecordHeader {
         align(HEADER_BYTES + u64::from(self.length))
     }
 
-    /// Encodes the header without its checksums, which `seal` adds once the offset is known.
+    /// Encodes the header without its checksums, which `seal` adds once the record's file offset is
+    /// known.
     pub(crate) fn encode(&self, references: u32) -> [u8; HEADER] {
         let mut bytes = [0; HEADER];
         put(&mut bytes, 0, &self.length.to_le_bytes());
@@ -123,7 +124,7 @@ pub(crate) fn correct_header(record: &[u8], offset: u64, salt: u64) -> Option<Re
     None
 }
 
-/// The payload of a record whose header was accepted.
+/// Returns the payload of `record`, whose header is already decoded, or `None` if it is incomplete.
 pub(crate) fn payload<'a>(record: &'a [u8], header: &RecordHeader) -> Option<&'a [u8]> {
     record.get(HEADER..HEADER.checked_add(to_usize(u64::from(header.length)))?)
 }
@@ -139,14 +140,15 @@ pub(crate) fn seal(record: &mut [u8], offset: u64, salt: u64) -> Option<u32> {
     Some(references)
 }
 
-/// Recomputes only the header checksum, for a sealed record that is copied to another location.
+/// Recomputes only the header checksum, for a record that is copied to another file or offset.
 pub(crate) fn seal_header(record: &mut [u8], offset: u64, salt: u64) -> Option<()> {
     let crc = header_crc(record.first_chunk()?, offset, salt);
     put(record, HEADER_CRC, &crc.to_le_bytes());
     Some(())
 }
 
-/// Returns the number of indexes that the record covers: one, except for a repair's placeholder.
+/// Returns the number of record indexes that the record stands for: one, unless it is a placeholder
+/// that a repair wrote for several lost records.
 pub(crate) fn span(header: &RecordHeader, payload: &[u8]) -> u64 {
     if header.flags & DROPPED == 0 {
         1

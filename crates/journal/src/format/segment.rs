@@ -48,7 +48,7 @@ pub(crate) struct SegmentHeader {
     pub(crate) length: u64,
     /// Whether the file was newly allocated, and so contains no stale data.
     pub(crate) fresh: bool,
-    /// Whether the file is a cold file.
+    /// Whether this is a cold (compacted) file rather than a log segment.
     pub(crate) cold: bool,
 }
 
@@ -67,7 +67,8 @@ impl SegmentHeader {
         bytes
     }
 
-    /// Whether at least two of the magic number, id and length have the expected values.
+    /// Whether `bytes` look like a slightly damaged segment header: at least two of the magic
+    /// number, id and length have the expected values.
     pub(crate) fn resembles(bytes: &[u8], id: u64, length: u64) -> bool {
         let fields = [
             bytes.starts_with(&MAGIC),

@@ -7,5 +7,5 @@ pub(crate) fn format_text(version: u64) -> String {
 
 pub(crate) const FORMAT_NAME: &str = "menzil journal ";
 pub(crate) const FORMAT_VERSION: u64 = 3;
-/// The format of 0.1.0 and of backups: the same files, without an inventory.
+/// The format version of release 0.1.0 and of backups, which have no `inventory` file.
 pub(crate) const FORMAT_WITHOUT_INVENTORY: u64 = 2;

@@ -1,8 +1,10 @@
-//! The sparse index of one segment or cold file: each shard's record locations and reference
-//! counts.
+//! The sparse index of one segment or cold (compacted) file: each shard's record locations and
+//! reference counts.
 //!
-//! Invariant: the index points of a run ascend in index, offset and rank. Every record either has
-//! an index point or starts less than [`POINT_DISTANCE_MAX`] bytes after the previous one.
+//! A *run* is the records of one shard in the file, a record's *rank* is its ordinal in the run,
+//! and an *index point* is an entry of the sparse index. Invariant: the index points of a run
+//! ascend in index, offset and rank. Every record either has an index point or starts less than
+//! [`POINT_DISTANCE_MAX`] bytes after the previous one.
 //!
 //! ```text
 //! run:   first ── 64 records ── point ── 64 records ── point …    (offset, index, rank, bytes)
@@ -18,7 +20,8 @@ use menzil_model::{Position, ShardId};
 use crate::index::references::References;
 use crate::layout::to_u32;
 
-/// The index of one file. A sidecar file stores all of it except the reference counts.
+/// The index of the records in one file. All of it except the reference counts is saved in a
+/// sidecar (index file).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Contents {
     /// The offset at which the last batch ends.
@@ -30,22 +33,22 @@ pub(crate) struct Contents {
     pub(crate) runs: BTreeMap<ShardId, Run>,
 }
 
-/// The records of one shard in one file.
+/// The locations and reference counts of one shard's records in one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Run {
     pub(crate) first: u64,
-    /// The last index of the run. A repair may have dropped its record.
+    /// The shard's last record index in this file. A repair may have dropped that record.
     pub(crate) last: u64,
     pub(crate) records: u32,
     pub(crate) points: Vec<IndexPoint>,
-    /// Only in a cold file: each record's index minus the previous record's, or 0 at an index
-    /// point.
+    /// Only in a cold (compacted) file: each record's index minus the previous record's, or 0 for a
+    /// record that is in `points`.
     pub(crate) deltas: Vec<u8>,
     pub(crate) references: References,
-    /// The approximate size of the live records, once the run is sealed. It is maintained
-    /// incrementally, because recounting is slow.
+    /// The approximate size of the referenced records, or `None` while the file is being written.
+    /// It is maintained incrementally, because recounting is slow.
     pub(crate) sealed_live_bytes: Option<u64>,
-    /// Whether a checkpoint was installed at whose freeze the run had no live records.
+    /// Whether an installed checkpoint of the shard needs none of these records.
     pub(crate) free: bool,
 }
 
@@ -55,7 +58,8 @@ pub(crate) struct IndexPoint {
     pub(crate) index: u64,
     pub(crate) offset: u32,
     pub(crate) rank: u32,
-    /// The total size of this record and the following ones up to the next index point.
+    /// The total size of this record and the following ones, up to the next entry of the sparse
+    /// index.
     pub(crate) bytes: u32,
 }
 
@@ -89,26 +93,27 @@ impl Contents {
         points.map(|point| u64::from(point.bytes)).sum()
     }
 
-    /// Returns the approximate size of the live records. Records between two index points are
-    /// assumed to be of equal size.
+    /// Returns the approximate size of the referenced records. Records between two entries of the
+    /// sparse index are assumed to be of equal size.
     pub(crate) fn live_bytes(&self) -> u64 {
         self.runs.values().map(Run::live_bytes).sum()
     }
 }
 
 impl Run {
-    /// Whether the run covers no index, not even a dropped one.
+    /// Whether there are no records, not even placeholders for records that a repair dropped.
     pub(crate) fn is_empty(&self) -> bool {
         self.last == 0
     }
 
-    /// Whether this run of a segment has indexes whose records a repair dropped.
+    /// Whether a repair dropped any of the shard's records from this segment. Always false for a
+    /// cold (compacted) file.
     pub(crate) fn has_holes(&self) -> bool {
         let indexes = self.last.saturating_sub(self.first).saturating_add(1);
         self.deltas.is_empty() && !self.is_empty() && u64::from(self.records) != indexes
     }
 
-    /// Adds the next record of the log.
+    /// Adds the shard's next record in a log segment.
     #[inline]
     pub(crate) fn push(&mut self, index: u64, offset: u32, size: u64, references: u32) {
         if self.is_empty() {
@@ -131,7 +136,8 @@ impl Run {
         self.references.push(references);
     }
 
-    /// Adds a record to a cold file. Its index must be higher than the previous one.
+    /// Adds the shard's next record in a cold (compacted) file. Its index must be higher than the
+    /// previous one, but need not be consecutive.
     pub(crate) fn push_cold(&mut self, index: u64, offset: u32, size: u64, references: u32) {
         if self.is_empty() {
             self.first = index;
@@ -205,7 +211,7 @@ impl Run {
         self.sealed_live_bytes = self.sealed_live_bytes.map(|_| 0);
     }
 
-    /// Marks the run as complete, and releases unused memory.
+    /// Records that no more records will be added, and releases unused memory.
     pub(crate) fn seal(&mut self) {
         self.sealed_live_bytes = Some(self.count_live_bytes());
         self.points.shrink_to_fit();
@@ -213,7 +219,8 @@ impl Run {
         self.references.seal();
     }
 
-    /// Returns the record's rank, which is its ordinal within the run, or `None` if it is absent.
+    /// Returns the record's rank (its ordinal among the shard's records in this file), or `None` if
+    /// it is absent.
     pub(crate) fn rank(&self, index: u64) -> Option<u32> {
         let at = self.point_before(index)?;
         let point = self.points.get(at)?;
@@ -249,7 +256,8 @@ impl Run {
         Some((u64::from(self.points.get(at)?.offset)..end, last))
     }
 
-    /// Iterates over the index and rank of each record from `first` to `last`.
+    /// Iterates over the index and rank (ordinal in this file) of each record from `first` to
+    /// `last`.
     pub(crate) fn ranks(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, u32)> + '_ {
         let from = self.point_before(first).unwrap_or(0);
         let points = self.points.get(from..).unwrap_or_default();
@@ -271,7 +279,8 @@ impl Run {
             .filter(move |(index, _)| (first..=last).contains(index))
     }
 
-    /// Removes `count` references from each record, and calls `missed` with any shortfall.
+    /// Removes `count` references from each record from `first` to `last`. If a record has fewer,
+    /// calls `missed` with its index and the number not removed.
     pub(crate) fn release(
         &mut self,
         first: u64,
@@ -294,7 +303,8 @@ impl Run {
         }
     }
 
-    /// Adds `count` references to each live record, and calls `missed` for the other indexes.
+    /// Adds `count` references to each record from `first` to `last` that already has some, and
+    /// calls `missed` for the other indexes.
     pub(crate) fn retain(
         &mut self,
         first: u64,
@@ -311,7 +321,7 @@ impl Run {
         });
     }
 
-    /// Removes up to `count` references from a record of this run. Returns the number removed.
+    /// Removes up to `count` references from one record. Returns the number removed.
     pub(crate) fn take(&mut self, index: u64, rank: u32, count: u32) -> u32 {
         let taken = self.references.take(rank, count);
         if taken > 0 && self.references.of(rank) == 0 {
@@ -323,7 +333,7 @@ impl Run {
         taken
     }
 
-    /// Adds references to a record of this run.
+    /// Adds `count` references to one record.
     pub(crate) fn add(&mut self, index: u64, rank: u32, count: u32) {
         if self.references.of(rank) == 0 {
             let average_bytes = self.average_bytes(self.point_before(index).unwrap_or(0));
@@ -360,8 +370,8 @@ impl Run {
         needed
     }
 
-    /// As [`add_log_references`](Self::add_log_references), for a cold file, which may hold few
-    /// records of a wide range.
+    /// As [`add_log_references`](Self::add_log_references), for a cold (compacted) file, which may
+    /// hold only a few of the records in the range.
     pub(crate) fn add_cold_references(
         &mut self,
         first: u64,
@@ -378,8 +388,8 @@ impl Run {
         needed
     }
 
-    /// Calls `each` for every index from `first` to `last`, with the rank and approximate size of
-    /// its record, if there is one.
+    /// Calls `each` for every index from `first` to `last`, with the rank (ordinal in this file)
+    /// and approximate size of its record, if there is one.
     fn visit(
         &mut self,
         first: u64,
@@ -394,7 +404,8 @@ impl Run {
                 continue;
             };
             let at = self.point_before(index).unwrap_or(0);
-            // In a segment, ranks are consecutive like indexes, up to the next index point.
+            // In a log segment, the records up to the next entry of the sparse index have
+            // consecutive indexes, so one lookup serves them all.
             let end = if self.deltas.is_empty() {
                 self.end_rank(at)
             } else {
@@ -411,7 +422,7 @@ impl Run {
         }
     }
 
-    /// Returns the approximate size of the live records.
+    /// Returns the approximate size of the records that have references.
     pub(crate) fn live_bytes(&self) -> u64 {
         self.sealed_live_bytes
             .unwrap_or_else(|| self.count_live_bytes())
@@ -429,7 +440,7 @@ impl Run {
         groups.map(live).sum()
     }
 
-    /// Returns the average size of the records that an index point covers.
+    /// Returns the average size of the records that one entry of the sparse index covers.
     fn average_bytes(&self, point: usize) -> u64 {
         let Some(first) = self.points.get(point) else {
             return 0;
@@ -462,14 +473,14 @@ impl Run {
 }
 
 impl IndexPoint {
-    /// Whether this index point can cover a record of a segment: it is near enough, and no index in
-    /// between is missing.
+    /// Whether this entry of the sparse index can also cover the given record: it is near enough,
+    /// and no record index in between is missing.
     #[inline]
     fn can_cover_consecutive(&self, index: u64, rank: u32, offset: u32, bytes: u32) -> bool {
         self.index + u64::from(rank - self.rank) == index && self.can_cover(rank, offset, bytes)
     }
 
-    /// Whether a record is near and small enough for this index point to cover it.
+    /// Whether a record is near and small enough to share this entry of the sparse index.
     #[inline]
     fn can_cover(&self, rank: u32, offset: u32, bytes: u32) -> bool {
         let records = rank - self.rank;
@@ -478,17 +489,18 @@ impl IndexPoint {
     }
 }
 
-/// The maximum number of records that one index point covers.
+/// The maximum number of records that one entry of the sparse index covers.
 const POINT_RECORDS_MAX: u32 = 64;
-/// The maximum distance of a record from its index point within one batch. A batch may also share
-/// the last index point of the previous batch.
+/// The maximum distance in bytes of a record from its sparse index entry, within one batch. A batch
+/// may also share the last entry of the previous batch.
 const BATCH_DISTANCE_MAX: u32 = 16 << 10;
-/// The maximum distance of any record from its index point.
+/// The maximum distance in bytes of any record from the sparse index entry that covers it.
 pub(crate) const POINT_DISTANCE_MAX: u64 = 2 * BATCH_DISTANCE_MAX as u64;
-/// A record of at least this size gets its own index point, so that its size is counted exactly.
+/// A record of at least this size gets its own entry in the sparse index, so that its size is
+/// counted exactly.
 const OWN_POINT_BYTES: u32 = 4 << 10;
 
-/// Returns the maximum number of index points that a run in a file of this size can have.
+/// Returns the maximum number of sparse index entries that a shard can have in a file of this size.
 pub(crate) fn points_max(file_bytes: u64) -> u32 {
     to_u32(usize::try_from(file_bytes / crate::format::record::HEADER_BYTES).unwrap_or(usize::MAX))
 }

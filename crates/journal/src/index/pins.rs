@@ -1,7 +1,7 @@
 //! Pins that prevent the reuse of segments which a backup has not copied yet.
 //!
-//! A cold file needs no pin: it is only ever removed, never overwritten, so an open handle stays
-//! valid.
+//! A cold (compacted) file needs no pin: it is only ever removed, never overwritten, so an open
+//! handle stays valid.
 
 use std::collections::BTreeMap;
 
@@ -15,14 +15,15 @@ pub(crate) struct Pins {
 }
 
 impl Pins {
-    /// Adds a pin on all segments, and returns its id.
+    /// Protects all segments from reuse for a new backup, and returns the id of that pin.
     pub(crate) fn add(&mut self) -> u64 {
         self.last_id += 1;
         self.floors.insert(self.last_id, 0);
         self.last_id
     }
 
-    /// Moves a pin forward to `floor`. Returns false if the pin was revoked.
+    /// Limits a backup's pin to the segments from batch number `floor` on. Returns false if the pin
+    /// was revoked because the disk was full.
     pub(crate) fn advance(&mut self, pin: u64, floor: u64) -> bool {
         self.floors.get_mut(&pin).map(|own| *own = floor).is_some()
     }

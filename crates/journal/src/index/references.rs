@@ -1,17 +1,18 @@
-//! Reference counts for the records of a run, in one byte per record.
+//! Reference counts for one shard's records in one file, in one byte per record.
 //!
-//! Records are identified by their rank in the run. Invariant: `live` is the number of records with
-//! a count above zero. A run that is sealed with no live records allocates no counts.
+//! Records are identified by their *rank*: their ordinal among the shard's records in the file.
+//! Invariant: `live` is the number of records with a count above zero. If it is zero when the file
+//! is complete, no memory is allocated for the counts.
 
 use std::collections::BTreeMap;
 
 use crate::layout::to_u32;
 
-/// The reference count of each record of a run.
+/// The reference count of each of a shard's records in one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct References {
     bytes: Vec<u8>,
-    /// The counts that do not fit in a byte, by rank.
+    /// The counts that do not fit in a byte, keyed by the record's position in `bytes`.
     large: BTreeMap<u32, u32>,
     live: u32,
 }
@@ -50,7 +51,8 @@ impl References {
         }
     }
 
-    /// Adds `count` references to one record. `records` is the length of the run.
+    /// Adds `count` references to one record. `records` is the number of the shard's records in the
+    /// file.
     pub(crate) fn add(&mut self, rank: u32, count: u32, records: u32) {
         if self.bytes.len() < records as usize {
             self.resize(records);
@@ -69,7 +71,7 @@ impl References {
         taken
     }
 
-    /// Releases unused memory once the run is complete.
+    /// Releases unused memory once no more records will be added.
     pub(crate) fn seal(&mut self) {
         if self.live == 0 {
             self.bytes = Vec::new();
@@ -92,7 +94,7 @@ impl References {
         self.live = 0;
     }
 
-    /// Returns the number of live records among these ranks.
+    /// Returns how many records in this range of ranks (ordinals in the file) have references.
     pub(crate) fn live_in(&self, ranks: std::ops::Range<u32>) -> u64 {
         if self.live == 0 {
             return 0;

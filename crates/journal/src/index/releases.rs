@@ -30,7 +30,7 @@ impl Release {
         (self.first + self.records).saturating_sub(1)
     }
 
-    /// Splits the change into the part up to `committed` and the part after it.
+    /// Splits the change in two: for the records up to index `committed`, and for those after it.
     pub(crate) fn split(self, committed: u64) -> (Option<Self>, Option<Self>) {
         let within = (committed + 1).saturating_sub(self.first).min(self.records);
         let before = Self {

@@ -14,7 +14,7 @@ impl<F> LocationIndex<F> {
         }
     }
 
-    /// Whether the run has records that `keep_log` protects.
+    /// Whether `keep_log` protects any of these records of the shard from being freed.
     pub(crate) fn keeps(&self, shard: ShardId, run: &Run) -> bool {
         (self.kept_from.get(&shard)).is_some_and(|first| run.last >= *first)
     }
@@ -26,7 +26,8 @@ impl<F> LocationIndex<F> {
             .is_some_and(|shard_files| !shard_files.log.is_empty() || !shard_files.cold.is_empty())
     }
 
-    /// Returns the size of the shard's records in complete files, and the size of its live records.
+    /// Returns the size of the shard's records in files that are no longer written, and the size of
+    /// its referenced records in all files.
     pub(crate) fn bytes_of(&self, shard: ShardId) -> (u64, u64) {
         let (mut held, mut needed) = (0, 0);
         for entry in self.files.values() {
@@ -46,7 +47,7 @@ impl<F> LocationIndex<F> {
         }
     }
 
-    /// As [`LocationIndex::resolve_duplicates`], for the cold files of one shard.
+    /// As [`LocationIndex::resolve_duplicates`], for the cold (compacted) files of one shard.
     pub(crate) fn resolve_duplicates_of(&mut self, shard: ShardId) {
         let shard_files = self.shards.get(&shard);
         for file in shard_files

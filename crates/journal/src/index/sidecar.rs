@@ -1,5 +1,5 @@
-//! Sidecar files (`directory-N`), which store the index of a sealed segment or a cold file so that
-//! a start need not read that file.
+//! Sidecar files (`directory-N`), which store the record index of a completed segment or a cold
+//! (compacted) file, so that recovery need not read that file.
 //!
 //! A missing or damaged sidecar is rebuilt by scanning. Invariant: a sidecar is accepted only if
 //! its salt matches the segment's. If a repair left holes in the segment, the sidecar must also
@@ -52,7 +52,8 @@ pub(crate) fn encode(segment: u64, salt: u64, contents: &Contents) -> Vec<u8> {
     bytes
 }
 
-/// Decodes a sidecar. Returns `None` if it is damaged or belongs to another segment or salt.
+/// Decodes a sidecar (index file). Returns `None` if it is damaged, or belongs to another segment
+/// or an earlier use of the same file.
 pub(crate) fn decode(
     bytes: &[u8],
     segment: u64,
@@ -82,7 +83,8 @@ pub(crate) fn decode(
     (at == body as u64 && version == self::version(&contents)).then_some(contents)
 }
 
-/// Returns the name and contents of a missing file, from its sidecar.
+/// Decodes the sidecar (index file) of a missing segment or cold file. Returns that file's name and
+/// record index.
 pub(crate) fn decode_orphan(bytes: &[u8], id: u64) -> Option<(FileName, Contents)> {
     let contents = decode(bytes, id, u64_at(bytes, 16)?, u32::MAX.into())?;
     let is_cold = contents.runs.values().any(|run| !run.deltas.is_empty());

@@ -35,7 +35,7 @@ pub enum CheckpointError {
         /// The index of the newer checkpoint.
         current: u64,
     },
-    /// There is no space for the checkpoint, even in the reserve.
+    /// There is no space for the checkpoint, even in the files reserved for a full disk.
     Full,
     /// Writing the checkpoint failed.
     Io(io::Error),
@@ -62,8 +62,8 @@ impl fmt::Display for CheckpointError {
 
 impl std::error::Error for CheckpointError {}
 
-/// The point at which a checkpoint is taken: the shard's last record, and the files in which the
-/// shard has no live records.
+/// The point at which a checkpoint is taken: the shard's last record, and the files in which none
+/// of the shard's records is referenced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "a freeze without its checkpoint sets nothing free"]
 pub struct Freeze {
@@ -84,7 +84,7 @@ impl Freeze {
     }
 }
 
-/// Returns a freeze with a wrong index. The simulation uses it to plant a bug.
+/// Returns `freeze` with its record index replaced. The simulation uses this to inject a bug.
 pub fn freeze_at(freeze: Freeze, index: u64) -> Freeze {
     Freeze { index, ..freeze }
 }
@@ -108,8 +108,9 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Stores `payload` as the shard's state at the freeze, and frees the files that had no live
-    /// records then. Neither this state nor a later one refers to a record in those files.
+    /// Stores `payload` as the shard's state at the time of `freeze`, and frees the files that had
+    /// no referenced records then. Neither this state nor a later one refers to a record in those
+    /// files.
     pub fn install_checkpoint(
         &self,
         freeze: Freeze,
@@ -133,8 +134,8 @@ impl<D: Disk> Journal<D> {
         if let Some(current) = current.filter(|current| index < *current) {
             return Err(CheckpointError::Older { current });
         }
-        // On a full disk, rewriting a checkpoint would use up a reserve and free no file to replace
-        // it.
+        // Do not rewrite an identical checkpoint: on a full disk, that would use up reserved space
+        // without freeing any.
         let is_new = current != Some(index) || !self.is_written(shard, index, payload);
         if is_new {
             self.write_checkpoint(shard, index, payload)?;
@@ -178,8 +179,8 @@ impl<D: Disk> Journal<D> {
         read_lock(&self.locations).unneeded_bytes(|shard| self.committed(shard))
     }
 
-    /// Applies the pending releases of records that are already on disk, so that a freeze sees
-    /// them.
+    /// Applies the queued reference count changes of committed records, so that the next checkpoint
+    /// can free their files.
     fn count_committed_releases(&self) {
         let mut pending = locked(&self.pending);
         let releases = pending.releases.take();
@@ -236,8 +237,8 @@ impl<D: Disk> Journal<D> {
         })
     }
 
-    /// Writes one file of a checkpoint whose other file is intact. False if that would take space
-    /// that the next checkpoints need; a later checkpoint tries again.
+    /// Writes the second copy of a checkpoint. Returns false if that would take space that the next
+    /// checkpoints need; a later checkpoint tries again.
     pub(crate) fn write_second_copy(&self, name: FileName, payload: &[&[u8]]) -> io::Result<bool> {
         let bytes: u64 = payload.iter().map(|part| part.len() as u64).sum();
         let wanted = bytes + self.checkpoint_reserved.load(Ordering::Relaxed);

@@ -1,8 +1,8 @@
 //! The main loop of the writer thread, and the timing of group commits.
 //!
-//! With few awaited records, a commit starts at once, and a batch is whatever arrived during the
-//! previous sync. With many, the writer waits briefly so that they share one sync (ADR 0007).
-//! Invariant: this delay is at most half the duration of the previous commit.
+//! If callers are waiting for only a few records, a commit starts at once, and a batch is whatever
+//! arrived during the previous sync. With many, the writer waits briefly so that they share one
+//! sync (ADR 0007). Invariant: this delay is at most half the duration of the previous commit.
 
 use std::sync::PoisonError;
 use std::thread;
@@ -78,8 +78,8 @@ impl<D: Disk> Journal<D> {
         })
     }
 
-    /// Waits up to `timeout` for records to commit. Lazy records count once their delay has passed.
-    /// Also returns when the journal is closed or has failed.
+    /// Waits up to `timeout` for records to commit. Records that no caller waits for count only
+    /// after `Options::lazy_delay`. Also returns when the journal is closed or has failed.
     pub fn wait_pending(&self, timeout: Duration) -> bool {
         self.wait_until(Instant::now().checked_add(timeout), None) == WakeReason::Work
     }
@@ -135,12 +135,14 @@ impl<D: Disk> Journal<D> {
     }
 }
 
-/// The minimum number of awaited records for delaying a commit. With fewer, the saving is small and
-/// the added latency is noticeable.
+/// A commit is delayed only if callers are expected to wait for at least this many records. With
+/// fewer, the saving is small and the added latency is noticeable.
 const GROUP_RECORDS_MIN: u64 = 64;
-/// The target size is the expected number of records, less one in this many.
+/// A delayed commit starts once all but `1 / GROUP_SLACK_DIVISOR` of the expected records have
+/// arrived.
 const GROUP_SLACK_DIVISOR: u64 = 8;
-/// No delay follows a batch larger than this, where the sync is a small part of the cost.
+/// After a batch larger than this, the next commit is not delayed, because the sync is only a small
+/// part of its cost.
 const GROUP_BYTES_MAX: u64 = 1 << 20;
 const GROUP_DELAY_MAX: Duration = Duration::from_millis(1);
 

@@ -160,8 +160,9 @@ impl<D: Disk> Journal<D> {
             .map_err(OpenError::io("restoring checkpoints"))
     }
 
-    /// Ensures an active segment and the reserves, and writes an end marker after the recovered
-    /// data, so that later damage to that data is not mistaken for a torn tail.
+    /// Allocates an active segment and the space reserved for a full disk. Also writes an empty
+    /// batch after the recovered data, so that later damage to that data is not mistaken for an
+    /// interrupted write.
     fn prepare_for_writing(&self, older_checkpoints: &[FileName]) -> Result<(), OpenError> {
         for name in older_checkpoints {
             self.retire_checkpoint(&name.to_string())
@@ -186,7 +187,7 @@ impl<D: Disk> Journal<D> {
     }
 }
 
-/// Zeroes a torn tail, and syncs the last segment.
+/// Zeroes an incompletely written batch at the end of the log, and syncs the last segment.
 fn truncate_torn_tail<F: DiskFile>(
     last: &SegmentFile<F>,
     torn: Option<TornTail>,
@@ -221,12 +222,14 @@ fn open_report<F: DiskFile>(listing: &Listing<F>, walk: &Walk) -> OpenReport {
 
 type Ready<F> = (VecDeque<Segment<F>>, Vec<u64>);
 
-/// Whether an unused segment can be kept as a prepared segment.
+/// Whether an empty segment is intact and of the configured size, so that it can be kept for
+/// writing.
 fn is_ready<F>(unused: &SegmentFile<F>, options: &Options) -> bool {
     !unused.has_damaged_header && unused.segment.length == options.segment_bytes
 }
 
-/// Removes obsolete files. Returns the usable prepared segments and spares.
+/// Removes obsolete files. Returns the empty segments that are ready for writing, and the numbers
+/// of the spare files kept for reuse.
 fn clean_up<D: Disk>(
     disk: &D,
     listing: &Listing<D::File>,
@@ -237,7 +240,7 @@ fn clean_up<D: Disk>(
         let name = name.to_string();
         disk.rename(&name, &quarantine_name(disk, &name)?)?;
     }
-    // The last segment will be written again, so its sidecar would become stale.
+    // The last segment will be written again, so its sidecar (index file) would become stale.
     let sealed = listing
         .used
         .split_last()
@@ -248,8 +251,9 @@ fn clean_up<D: Disk>(
             disk.remove(&FileName::Sidecar(*id).to_string())?;
         }
     }
-    // The removal of the last segment's sidecar must be durable before unused segments are removed.
-    // Otherwise `segment_without_successor` would report a missing segment after a crash.
+    // The removal of the last segment's sidecar (index file) must be durable before unused segments
+    // are removed. Otherwise `segment_without_successor` would report a missing segment after a
+    // crash.
     disk.sync_folder()?;
     let mut ready = VecDeque::new();
     for segment_file in &listing.unused {
@@ -282,7 +286,8 @@ fn clean_up<D: Disk>(
     Ok((ready, spares))
 }
 
-/// Returns the segment of the last batch, or 0 if none. A torn first batch leaves a segment empty.
+/// Returns the number of the last segment that has a batch, or 0 if none. A segment is empty if a
+/// crash interrupted its first batch.
 fn last_with_batches<F>(listing: &Listing<F>, walk: &Walk) -> u64 {
     let used = listing.used.iter().zip(&walk.contents).rev();
     let mut with_batches = used.filter(|(_, contents)| contents.end > segment::HEADER_BYTES);
@@ -291,7 +296,8 @@ fn last_with_batches<F>(listing: &Listing<F>, walk: &Walk) -> u64 {
         .map_or(0, |(segment_file, _)| segment_file.segment.id)
 }
 
-/// Builds the location index of the used segments, and lists those that still need a sidecar.
+/// Builds the index of record locations from the segments, and lists those that still need a
+/// sidecar (index file).
 fn location_index<F>(listing: Listing<F>, walk: Walk) -> (LocationIndex<F>, Vec<u64>) {
     let mut locations = LocationIndex::default();
     let mut sealed = Vec::new();

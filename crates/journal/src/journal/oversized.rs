@@ -1,7 +1,7 @@
 //! Segments for single records that are longer than a regular segment, such as a large transaction.
 //!
-//! Invariant: the segment exists before its record is appended, and no shorter record starts it,
-//! so the writer never waits for its space.
+//! Invariant: such a segment is allocated before its record is appended, and is never taken for a
+//! shorter record, so the writer never waits for its space.
 
 use std::io;
 
@@ -21,7 +21,8 @@ use crate::layout::PAGE;
 pub(crate) struct OversizedSegment<F> {
     segment: Segment<F>,
     shard: ShardId,
-    /// The last index of the shard before the record.
+    /// The shard's last record index when the segment was prepared. The oversized record comes
+    /// after it.
     after: u64,
 }
 

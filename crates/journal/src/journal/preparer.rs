@@ -29,12 +29,12 @@ use crate::journal::writer::Active;
 use crate::journal::{Journal, locked, read_lock};
 use crate::layout::PAGE;
 
-/// The prepared segments, and the preparer's outstanding work.
+/// The segments allocated in advance, and the outstanding work of the thread that allocates them.
 #[derive(Debug)]
 pub(crate) struct Preparer<F> {
     state: Mutex<State<F>>,
     wake: Condvar,
-    /// Locked while a segment or a reserve is being created.
+    /// Locked while a segment, or a file that reserves space for a full disk, is being created.
     pub(crate) busy: Mutex<()>,
     /// Segments prepared for records longer than a regular segment.
     pub(crate) oversized: Mutex<Vec<OversizedSegment<F>>>,
@@ -47,14 +47,14 @@ pub(crate) struct Preparer<F> {
 #[derive(Debug)]
 struct State<F> {
     ready: VecDeque<Segment<F>>,
-    /// The file numbers of the dead segments kept for reuse.
+    /// The file numbers of the freed segments kept for reuse.
     spares: Vec<u64>,
-    /// Segments taken into use since spares were last trimmed.
+    /// The number of segments that the writer has taken since the last `trim_spares`.
     taken: usize,
-    /// Sealed segments that have no sidecar yet.
+    /// The numbers of the completed segments whose sidecar (index file) is not written yet.
     sealed: Vec<u64>,
     next_id: u64,
-    /// Whether the reserve files need to be checked.
+    /// Whether the files that reserve space for a full disk may need to be created or enlarged.
     reserve_due: bool,
     stop: bool,
 }
@@ -98,13 +98,14 @@ impl<D: Disk> Journal<D> {
         self.check()?;
         self.write_sidecars();
         if locked(&self.preparer.state).reserve_due {
-            // The log reserve is small, so it goes before the segments. A failure is handled below.
+            // Allocate the `log-reserve` file before the segments, because it is small. A failure
+            // is handled below.
             drop(reserve::ensure_log_reserve(self));
         }
         while locked(&self.preparer.state).ready.len() < count {
             // First reserve the checkpoint space that the new segment's records will need, because
-            // a small disk may fill before the caller's next estimate. The reserve segment is
-            // exempt: it holds no messages.
+            // a small disk may fill before the caller next estimates the checkpoint size. The
+            // segment reserved for a full disk is exempt: it holds no messages.
             let is_reserve = self.room.is_short() && !self.has_prepared();
             if !is_reserve && self.grow_reserves() == Space::Full {
                 self.room.set_space(Space::Full);
@@ -118,7 +119,8 @@ impl<D: Disk> Journal<D> {
                     drop(state);
                     self.notify_room();
                     if self.room.is_short() {
-                        // Wake the writer, so that it leaves the short segment for this one.
+                        // Wake the writer, so that it moves from the short segment (the last resort
+                        // on a full disk) to the new one.
                         locked(&self.pending).commit_requested = true;
                         self.wake.notify_all();
                     }
@@ -160,8 +162,8 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Returns the number of segments that the preparer thread should have ready. The last one is
-    /// deferred until half of the active segment is used: by then a dead segment may be available,
-    /// whose blocks are cheaper to write.
+    /// deferred until half of the active segment is used: by then a freed segment may be available
+    /// for reuse, whose blocks are cheaper to write.
     fn prepared_target(&self) -> usize {
         let count = self.options.prepared_segments;
         if self.room.active() > self.options.segment_bytes / 2 {
@@ -184,7 +186,8 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Removes one spare file to free disk space. Returns false if there is none.
+    /// Removes one spare file (a freed segment kept for reuse) to free disk space. Returns false if
+    /// there is none.
     pub(crate) fn drop_spare(&self) -> bool {
         let Some(id) = locked(&self.preparer.state).spares.pop() else {
             return false;
@@ -194,16 +197,19 @@ impl<D: Disk> Journal<D> {
         true
     }
 
-    /// Removes the spare files that exceed the number of segments taken into use since the last
-    /// call, so that their number follows the traffic. Also shrinks oversized checkpoint reserves.
+    /// Removes spare files (freed segments kept for reuse) beyond the number of segments used since
+    /// the last call, so that their number follows the traffic. Also shrinks the space reserved for
+    /// checkpoints if it is too large.
     pub fn trim_spares(&self) -> Result<(), StorageError> {
         let used = {
             let mut state = locked(&self.preparer.state);
-            // If no segment is prepared, keep one spare to become the reserve segment again.
+            // If no segment is prepared, keep one spare file to replace the segment reserved for a
+            // full disk.
             std::mem::take(&mut state.taken).max(state.ready.is_empty().into())
         };
         let busy = locked(&self.preparer.busy);
-        // If there is no space to create a smaller reserve, the existing one stays.
+        // Ignore a failure: if there is no space to create a smaller reserve file, the existing one
+        // stays.
         drop(reserve::ensure_checkpoint_reserves(self, true));
         drop(busy);
         self.remove_unused_oversized()
@@ -282,7 +288,8 @@ impl<D: Disk> Journal<D> {
         })
     }
 
-    /// Returns a segment that was taken but not written to the front of the queue.
+    /// Puts a segment that the writer took but did not use back at the front of the prepared
+    /// segments.
     pub(crate) fn return_unused(&self, segment: Segment<D::File>) {
         let mut state = locked(&self.preparer.state);
         state.ready.push_front(segment);
@@ -293,8 +300,8 @@ impl<D: Disk> Journal<D> {
     /// false if the disk has no room for them. The caller must not hold a [`Batch`](crate::Batch).
     pub fn make_room(&self, bytes: u64) -> bool {
         loop {
-            // The lock excludes the moment in which a segment counts as neither prepared nor
-            // active.
+            // Hold the lock, or a segment that the writer is just taking could count as neither
+            // prepared nor active.
             let state = locked(&self.preparer.state);
             if self.room.fits(bytes) {
                 return true;
@@ -310,13 +317,14 @@ impl<D: Disk> Journal<D> {
     /// As [`make_room`](Self::make_room), and reserves the room for the caller. Returns `None` if
     /// the disk has no room.
     pub fn reserve_room(&self, bytes: u64) -> Option<Reservation<'_>> {
-        // Make the room before reserving it, so that a failed attempt takes no room from others.
+        // Allocate the space before reserving it, so that a failed attempt does not block other
+        // callers.
         let reservation = self.make_room(bytes).then(|| self.room.promise(bytes))?;
         self.make_room(0).then_some(reservation)
     }
 
-    /// Grows the checkpoint reserves as needed. Without room for a checkpoint, a full disk could
-    /// never be drained.
+    /// Enlarges the files that reserve space for checkpoints, if necessary. Without space for a
+    /// checkpoint, a full disk could never be freed.
     fn grow_reserves(&self) -> Space {
         match reserve::ensure_checkpoint_reserves(self, false) {
             Err(error) if is_full(&error) && self.expected_checkpoint_bytes() > 0 => Space::Full,
@@ -337,13 +345,15 @@ impl<D: Disk> Journal<D> {
         if since >= SAMPLE_RECORDS_MIN {
             let each = bytes.saturating_sub(estimate).div_ceil(since);
             let known = self.checkpoint_record_bytes.load(Ordering::Relaxed);
-            // Draining queues can hide the growth, so the learned value decays only slowly.
+            // Queues that are being drained can hide the checkpoint growth per record, so lower its
+            // estimate only slowly.
             let kept = known - known / 64;
             self.checkpoint_record_bytes
                 .store(each.max(kept), Ordering::Relaxed);
         }
         let before = self.checkpoint_bytes.load(Ordering::Relaxed);
-        // Ignore a decrease that is small, either in proportion or compared with a segment.
+        // Ignore a decrease of the estimate that is small, either in proportion or compared with a
+        // segment.
         let negligible = (self.options.segment_bytes / 16).min(1 << 20);
         if bytes <= before && before <= bytes.saturating_mul(4).max(negligible) {
             return;
@@ -369,13 +379,14 @@ impl<D: Disk> Journal<D> {
         known.saturating_add(records.saturating_mul(each.max(CHECKPOINT_RECORD_BYTES_MIN)))
     }
 
-    /// Asks the preparer to check the reserve files, because one was used or must grow.
+    /// Asks the preparer thread to check the files that reserve space for a full disk, because one
+    /// was used or must grow.
     pub(crate) fn schedule_reserve_check(&self) {
         locked(&self.preparer.state).reserve_due = true;
         self.preparer.wake.notify_one();
     }
 
-    /// Asks the preparer to write the sidecar of a segment.
+    /// Asks the preparer thread to write the sidecar (index file) of a segment.
     pub(crate) fn schedule_sidecar(&self, segment: u64) {
         locked(&self.preparer.state).sealed.push(segment);
         self.preparer.wake.notify_one();
@@ -407,7 +418,7 @@ impl<D: Disk> Journal<D> {
             } else {
                 self.disk.remove(&name)?;
             }
-            // Ignore a failure: the next open removes sidecars that have no segment.
+            // Ignore a failure: the next `Journal::open` removes index files that have no segment.
             drop(self.disk.remove(&FileName::Sidecar(id).to_string()));
             locked(&self.preparer.state)
                 .sealed
@@ -494,7 +505,8 @@ impl<D: Disk> Journal<D> {
             .set_prepared(state.ready.iter().map(|segment| segment.length));
     }
 
-    /// Writes the outstanding sidecars. If a write fails, the next open rebuilds that sidecar.
+    /// Writes the outstanding sidecars (index files). If a write fails, the next `Journal::open`
+    /// rebuilds that sidecar.
     fn write_sidecars(&self) {
         for id in std::mem::take(&mut locked(&self.preparer.state).sealed) {
             let encoded = read_lock(&self.locations)
@@ -510,7 +522,7 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Creates a segment of this length, from a spare file or in free space.
+    /// Creates a segment of this length, by reusing a freed segment file or allocating a new one.
     pub(crate) fn make_segment(&self, length: u64) -> io::Result<Segment<D::File>> {
         let (id, spare) = {
             let mut state = locked(&self.preparer.state);
@@ -546,8 +558,8 @@ impl<D: Disk> Journal<D> {
         })
     }
 
-    /// Turns the log reserve into a short segment. Returns `None` if the reserve is missing or too
-    /// small.
+    /// Turns the `log-reserve` file into a short segment, the last resort on a full disk. Returns
+    /// `None` if the file is missing or too small.
     fn make_short_segment(&self, length: u64) -> io::Result<Option<Segment<D::File>>> {
         let kept = match self.disk.open(LOG_RESERVE).and_then(|file| file.len()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -599,7 +611,8 @@ impl<D: Disk> Journal<D> {
         let copies = if header.fresh { 1 } else { 2 };
         file.write_at(&header.encode().repeat(copies), 0)?;
         file.sync_data()?;
-        // The first batch shares its page with the header.
+        // Evict the file from the page cache, except for the header's page, which the first batch
+        // also uses.
         file.forget(PAGE);
         self.disk
             .rename(source, &FileName::Segment(header.id).to_string())?;
@@ -609,7 +622,7 @@ impl<D: Disk> Journal<D> {
     }
 }
 
-/// Returns the name of a segment or cold file.
+/// Returns the name of a segment or cold (compacted) file.
 pub(crate) fn file_name(id: u64, kind: FileKind) -> FileName {
     match kind {
         FileKind::Open | FileKind::Sealed => FileName::Segment(id),
@@ -617,11 +630,11 @@ pub(crate) fn file_name(id: u64, kind: FileKind) -> FileName {
     }
 }
 
-/// The minimum checkpoint growth assumed per record. Similar queue entries take one or two bytes
-/// each in a packed page.
+/// The minimum checkpoint growth assumed per appended record, in bytes. Similar queue entries take
+/// one or two bytes each in their compact encoding.
 const CHECKPOINT_RECORD_BYTES_MIN: u64 = 4;
-/// The minimum sample for learning the growth per record. Fewer records may all be in pages that
-/// are not packed yet.
+/// The minimum number of records over which to measure the checkpoint growth per record. With
+/// fewer, their queue entries may not be in the compact encoding yet.
 const SAMPLE_RECORDS_MIN: u64 = 16 << 10;
 /// The minimum average record size assumed. Few records are shorter.
 const AVERAGE_RECORD_BYTES_MIN: u64 = 128;

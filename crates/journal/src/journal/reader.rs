@@ -1,8 +1,8 @@
 //! Reads records by position, combining adjacent records into one read.
 //!
-//! Scattered records are tried in `sparse` first. Invariant: a returned record has the requested
-//! position and valid checksums. If a segment is recycled during a read, the salted checksum fails
-//! and the record is looked up again.
+//! Records that are far apart are first requested from the `sparse` module. Invariant: a returned
+//! record has the requested position and valid checksums. If a segment is recycled during a read,
+//! the salted checksum fails and the record is looked up again.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -270,7 +270,7 @@ fn gone_errors<T>(shard: ShardId, indexes: &[u64]) -> impl Iterator<Item = Resul
 struct ReadGroup<F> {
     segment: Segment<F>,
     extent: Range<u64>,
-    /// The records after the last requested one, up to this index, are also in the range.
+    /// The last record index known to start in `extent`. Records up to it need no further lookup.
     last_index_in_range: u64,
     wanted: Vec<(usize, Position)>,
 }
@@ -449,7 +449,7 @@ fn span(record: &[u8], header: &RecordHeader) -> u64 {
     record::span(header, record::payload(record, header).unwrap_or_default())
 }
 
-/// Limits a long range to the part in which the record can start.
+/// Limits a long byte range to the part in which the requested record can start.
 pub(crate) fn bounded(extent: &Range<u64>) -> Range<u64> {
     let Range { start, end } = *extent;
     if end - start <= GROUP_BYTES_MAX {
@@ -458,7 +458,8 @@ pub(crate) fn bounded(extent: &Range<u64>) -> Range<u64> {
     start..(start + POINT_DISTANCE_MAX + record::HEADER_BYTES).min(end)
 }
 
-/// Returns the last index known to start in the range to be read, or 0 if the range was shortened.
+/// Returns the last record index known to start in the byte range to be read, or 0 if `bounded`
+/// shortens that range.
 fn last_index_in_range<F>(location: &Location<F>) -> u64 {
     if bounded(&location.extent) == location.extent {
         location.last
@@ -471,8 +472,8 @@ fn clone_error(error: &std::io::Error) -> std::io::Error {
     std::io::Error::new(error.kind(), error.to_string())
 }
 
-/// The minimum number of records for a dense read. With fewer, the unwanted records at both ends of
-/// the range would outweigh the requested ones.
+/// The minimum number of requested records for reading their whole byte range at once. With fewer,
+/// the unwanted records at both ends of the range would outweigh the requested ones.
 const DENSE_RECORDS_MIN: usize = 128;
 const GROUP_BYTES_MAX: u64 = 256 << 10;
 /// The maximum number of attempts when files are freed between the lookup and the read.

@@ -1,4 +1,5 @@
-//! Space reclamation: copies the few live records of mostly dead files to a cold file.
+//! Space reclamation: copies the few live (still referenced) records of otherwise unneeded files to
+//! a cold (compacted) file.
 //!
 //! A later checkpoint frees the source files. Invariant: a file is reclaimed only if checkpoints
 //! cover all of its records. An unreadable record is not moved, and its file is kept.
@@ -26,14 +27,14 @@ use crate::options::Options;
 /// The state that space reclamation keeps between steps.
 #[derive(Debug, Default)]
 pub(crate) struct Reclamation {
-    /// Locked for the duration of a step.
+    /// Locked while `reclaim_step` runs.
     state: Mutex<State>,
     signal: Mutex<Signal>,
     wake: Condvar,
 }
 
 impl Reclamation {
-    /// Waits for the current step. No other begins until the result is dropped.
+    /// Waits for a running `reclaim_step`, and blocks further ones until the result is dropped.
     pub(crate) fn suspend(&self) -> impl Sized {
         locked(&self.state)
     }
@@ -43,12 +44,12 @@ impl Reclamation {
 struct State {
     /// Files that are skipped because they have an unreadable record.
     unreadable: BTreeSet<u64>,
-    /// The number of live records in each file at the previous step.
+    /// The number of referenced records in each file at the previous `reclaim_step`.
     needed: BTreeMap<u64, u64>,
 }
 
 impl State {
-    /// Returns the files that have fewer live records than at the previous step.
+    /// Returns the files that have fewer referenced records than at the previous `reclaim_step`.
     fn find_draining<F>(&mut self, locations: &LocationIndex<F>) -> BTreeSet<u64> {
         let live = |entry: &FileEntry<F>| (entry.segment.id, entry.contents.live());
         let now: BTreeMap<u64, u64> = locations.entries().map(live).collect();
@@ -74,7 +75,7 @@ pub struct Reclaimed {
     pub records: u64,
     /// The number of bytes written.
     pub bytes: u64,
-    /// The number of files left without live records. The next checkpoints free them.
+    /// The number of files left without referenced records. The next checkpoints free them.
     pub files: u64,
 }
 
@@ -86,14 +87,14 @@ struct Victim {
     length: u64,
 }
 
-/// The files and records selected for one step.
+/// The files and records selected for one step of space reclamation.
 #[derive(Default)]
 struct Plan {
     record_sets: Vec<RecordSet>,
     victims: Vec<u64>,
 }
 
-/// The records of one shard in one file.
+/// The records to copy from one file, for one shard.
 struct RecordSet {
     shard: ShardId,
     file: u64,
@@ -101,8 +102,8 @@ struct RecordSet {
 }
 
 impl<D: Disk> Journal<D> {
-    /// Runs one step of space reclamation, starting with the files that have the smallest live
-    /// share. Returns `None` if no file qualifies or there is no space for the copy.
+    /// Runs one step of space reclamation, starting with the files that have the smallest share of
+    /// referenced records. Returns `None` if no file qualifies or there is no space for the copy.
     pub fn reclaim_step(&self) -> Result<Option<Reclaimed>, StorageError> {
         if !self.needs_known.load(Ordering::Acquire) {
             return Ok(None);
@@ -121,7 +122,8 @@ impl<D: Disk> Journal<D> {
                 done => return self.outcome(done),
             }
         }
-        // Use the reserve only for files whose live records all fit in it.
+        // The disk is full, so use the space reserved for reclamation, but only for files whose
+        // referenced records all fit in it.
         let room = self.options.evacuation_reserve_bytes / 8 * 7;
         let room = room.saturating_sub(ROOM_FOR_HEADERS);
         let plan = self.plan_step(&state, &draining, room, true);
@@ -133,7 +135,8 @@ impl<D: Disk> Journal<D> {
         self.schedule_reserve_check();
         match done {
             Err(error) if is_full(&error) || error.kind() == io::ErrorKind::NotFound => {
-                // Clear a debt that cannot be reduced, so that publishers do not wait for it.
+                // Reclamation cannot proceed, so reset its backlog to zero. Otherwise publishers
+                // would stay throttled.
                 self.debt.store(0, Ordering::Relaxed);
                 self.notify_room();
                 Ok(None)
@@ -142,9 +145,9 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Returns the backlog of space reclamation: the dead bytes above the allowance, as of the last
-    /// step. Only reclaimable bytes count, so publishers that are throttled on this value always
-    /// resume.
+    /// Returns the backlog of space reclamation: the unreferenced bytes beyond the tolerated
+    /// amount, as of the last step. Only reclaimable bytes count, so publishers that are throttled
+    /// on this value always resume.
     pub fn reclamation_debt_bytes(&self) -> u64 {
         self.debt.load(Ordering::Relaxed)
     }
@@ -198,8 +201,9 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Updates the debt and selects up to `room` bytes of live records, from the files with the
-    /// smallest live share. If `whole`, only files that fit completely are selected.
+    /// Updates the reclamation backlog, and selects up to `room` bytes of referenced records to
+    /// copy, from the files with the smallest share of them. If `whole`, only files that fit
+    /// completely are selected.
     fn plan_step(&self, state: &State, draining: &BTreeSet<u64>, room: u64, whole: bool) -> Plan {
         let checkpoints = locked(&self.checkpoints).clone();
         let locations = read_lock(&self.locations);
@@ -235,7 +239,8 @@ impl<D: Disk> Journal<D> {
         plan
     }
 
-    /// Writes the cold file and moves the records' references to it.
+    /// Copies the planned records to a new cold (compacted) file, and transfers their reference
+    /// counts to it.
     fn reclaim(&self, state: &mut State, plan: &Plan, reserved: bool) -> io::Result<Reclaimed> {
         let mut cold = cold::begin(&self.disk, self.next_file_id(), reserved)?;
         let finished = self
@@ -259,7 +264,7 @@ impl<D: Disk> Journal<D> {
         locations.add(segment, contents, FileKind::Cold);
         locations.set_filling(file, true);
         drop(locations);
-        // Work in chunks, because commits wait for the lock.
+        // Release the lock between chunks, because commits wait for it.
         for part in moved.chunks(MOVES_PER_LOCK) {
             let mut locations = write_lock(&self.locations);
             for (shard, index, source) in part {
@@ -327,7 +332,7 @@ fn in_order(record_sets: &[RecordSet]) -> Vec<(ShardId, Vec<(u64, u64)>)> {
     shards
 }
 
-/// Selects the live records of a file, up to `room` bytes.
+/// Selects the referenced records of a file for copying, up to `room` bytes.
 fn select_records<F>(entry: &FileEntry<F>, room: &mut u64, record_sets: &mut Vec<RecordSet>) {
     for (shard, run) in &entry.contents.runs {
         let live = run.references.live();
@@ -354,8 +359,8 @@ fn live_bytes<F>(locations: &LocationIndex<F>) -> u64 {
     files.map(|entry| entry.contents.live_bytes()).sum()
 }
 
-/// Returns the files to reclaim. They must be covered by checkpoints, and be either mostly dead and
-/// old enough, or one of many small cold files.
+/// Returns the files to reclaim. They must be covered by checkpoints, and be either mostly
+/// unreferenced and old enough, or one of many small cold (compacted) files.
 fn victims<F>(
     locations: &LocationIndex<F>,
     checkpoints: &Map<ShardId, u64>,
@@ -384,7 +389,8 @@ fn victims<F>(
         .filter(|entry| is_small(entry) && entry.contents.live() > 0)
         .count();
     let victim = |entry: &FileEntry<F>| {
-        // Count only a cold file's records, so that its headers do not count as dead space.
+        // For a cold (compacted) file, use the size of its records rather than the file length, so
+        // that its headers do not count as reclaimable space.
         let length = match entry.kind {
             FileKind::Cold => entry.contents.record_bytes(),
             FileKind::Open | FileKind::Sealed => entry.segment.length,
@@ -407,7 +413,7 @@ fn victims<F>(
         .collect()
 }
 
-/// The number of segments of dead space that do not count as debt.
+/// The unreferenced space, in segments, that is tolerated before it counts as reclamation backlog.
 const TOLERATED_SEGMENTS: u64 = 2;
 const VICTIMS_MAX: usize = 64;
 const SMALL_FILES_MAX: usize = 8;

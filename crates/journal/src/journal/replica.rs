@@ -25,9 +25,9 @@ use crate::layout::{checksum, to_u32};
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ShardBytes {
-    /// The size of its records in files that are no longer written.
+    /// The size of the shard's records in files that are no longer written.
     pub held: u64,
-    /// The approximate size of its records that have references.
+    /// The approximate size of the shard's records that have references.
     pub needed: u64,
 }
 
@@ -39,8 +39,8 @@ impl<D: Disk> Journal<D> {
         ShardBytes { held, needed }
     }
 
-    /// Adds references to consecutive live records, or removes references if `change` is negative.
-    /// Use [`Journal::need`] for a record that has none.
+    /// Adds references to consecutive records that already have some, or removes references if
+    /// `change` is negative. Use [`Journal::need`] for a record that has none.
     pub fn adjust(&self, shard: ShardId, first: u64, records: u64, change: i64) {
         self.count_releases(&[Release {
             shard,
@@ -56,7 +56,8 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Replaces all references of a shard with those that `count` adds through [`Journal::need`].
-    /// Space reclamation is suspended meanwhile, and the caller must not freeze the shard.
+    /// Space reclamation is suspended meanwhile, and the caller must not start a checkpoint of the
+    /// shard.
     pub fn recount<T>(&self, shard: ShardId, count: impl FnOnce() -> T) -> T {
         let _evacuation = self.reclamation.suspend();
         write_lock(&self.locations).clear_references(shard);
@@ -65,8 +66,8 @@ impl<D: Disk> Journal<D> {
         counted
     }
 
-    /// Returns the index and reference count of each live record of the shard, in ascending order.
-    /// This reads every count, so use it only for consistency checks.
+    /// Returns the index and reference count of each referenced record of the shard, in ascending
+    /// order. This reads every count, so use it only for consistency checks.
     pub fn references(&self, shard: ShardId) -> Vec<(u64, u32)> {
         let mut counts = Vec::new();
         for entry in read_lock(&self.locations).entries() {
@@ -86,8 +87,8 @@ impl<D: Disk> Journal<D> {
         write_lock(&self.locations).keep_log(shard, first);
     }
 
-    /// As [`Journal::freeze`], for the state after an earlier record. The references must be those
-    /// of that state.
+    /// As [`Journal::freeze`], for a checkpoint of the state after record `index` rather than the
+    /// last record. The reference counts must be those of that state.
     pub fn freeze_after(&self, shard: ShardId, index: u64) -> Freeze {
         Freeze {
             shard,
@@ -114,15 +115,15 @@ impl<D: Disk> Journal<D> {
         Ok(Some((index, payload.ok_or_else(damaged)?)))
     }
 
-    /// Makes the log of an unused shard begin after that index. Install a checkpoint there before
+    /// Makes the log of an unused shard begin after `index`. Install a checkpoint at `index` before
     /// anything is appended or imported.
     pub fn begin_after(&self, shard: ShardId, index: u64) {
         debug_assert_eq!(self.appended(shard), 0, "the shard is unused");
         self.marks.recovered(shard, index);
     }
 
-    /// Stores records that the shard's checkpoint refers to in a new cold file, without references.
-    /// Their indexes ascend.
+    /// Stores records that the shard's checkpoint refers to in a new cold (compacted) file, with
+    /// reference counts of zero. Their indexes must be ascending.
     pub fn import(&self, shard: ShardId, records: Vec<(u64, Vec<u8>)>) -> io::Result<()> {
         let mut file = cold::begin(&self.disk, self.next_file_id(), false)?;
         let pushed = records.into_iter().try_for_each(|(index, payload)| {

@@ -1,7 +1,9 @@
-//! Reserve files, which hold the space needed to drain a full disk (ADR 0003).
+//! Reserve files: space allocated in advance, so that the journal can still free space when the
+//! disk is full (ADR 0003).
 //!
-//! The reserve segment is handled in `space`. Invariant: reserved space stays allocated to a file
-//! whenever possible, because another process may take any space that is freed.
+//! The segment reserved for a full disk is handled in `append::space`. Invariant: reserved space
+//! stays allocated to a file whenever possible, because another process may take any space that is
+//! freed.
 //!
 //! ```text
 //! checkpoint-reserve ── overwritten ──► checkpoint ── replaced ──► checkpoint-reserve
@@ -21,15 +23,16 @@ use crate::format::names::{
 use crate::journal::{Journal, locked};
 use crate::layout::PAGE;
 
-/// With at least this much free space, and `AMPLE_FACTOR` times the checkpoints' size, growth is
-/// admitted before the reserves have grown. A disk is unlikely to lose that much meanwhile.
+/// If the disk has this much free space, and `AMPLE_FACTOR` times the size of the checkpoints, the
+/// checkpoints may grow before space is reserved for them. A disk is unlikely to lose that much
+/// meanwhile.
 const AMPLE_BYTES: u64 = 1 << 30;
 const AMPLE_FACTOR: u64 = 8;
 
 impl<D: Disk> Journal<D> {
-    /// Admits growth of the next checkpoints by `bytes`, if there will be space for it. If this
-    /// returns false, [`grow_checkpoint_reserve`](Self::grow_checkpoint_reserve) may create the
-    /// space.
+    /// Adds `bytes` to the expected size of the next checkpoints, if there will be disk space for
+    /// them. If this returns false, [`grow_checkpoint_reserve`](Self::grow_checkpoint_reserve) may
+    /// create the space.
     pub fn admit_checkpoint_bytes(&self, bytes: u64) -> bool {
         let all = self.checkpoint_estimate.load(Ordering::Relaxed)
             + self.checkpoint_added.load(Ordering::Relaxed)
@@ -46,8 +49,8 @@ impl<D: Disk> Journal<D> {
         true
     }
 
-    /// Grows the checkpoint reserves by `bytes`, on the calling thread. Returns false if there is
-    /// no space. The caller must not hold a [`Batch`](crate::Batch).
+    /// Reserves `bytes` more disk space for the next checkpoints, on the calling thread. Returns
+    /// false if there is no space. The caller must not hold a [`Batch`](crate::Batch).
     pub fn grow_checkpoint_reserve(&self, bytes: u64) -> bool {
         if self.space() == Space::Full {
             return false;
@@ -69,9 +72,10 @@ impl<D: Disk> Journal<D> {
             || self.free_bytes().is_none_or(|free| bytes <= free / 2)
     }
 
-    /// Writes a checkpoint using the reserves, when the disk has no free space.
+    /// Writes a checkpoint into space that was reserved for it, when the disk is full.
     pub(crate) fn write_in_reserve(&self, name: &str, parts: &[&[u8]]) -> io::Result<()> {
-        // Exclude the preparer, whose attempt to allocate a segment briefly takes all free space.
+        // Block the preparer thread, whose attempt to allocate a segment briefly takes all free
+        // space.
         let _busy = locked(&self.preparer.busy);
         let bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
         let lacks_space = |written: &io::Result<()>| written.as_ref().is_err_and(is_full);
@@ -97,8 +101,8 @@ impl<D: Disk> Journal<D> {
         written
     }
 
-    /// Frees up to `bytes` by truncating the unused ends of checkpoints that were written into
-    /// reserves.
+    /// Frees up to `bytes` by truncating checkpoint files that are longer than their contents
+    /// because they were preallocated.
     fn shorten_checkpoints(&self, bytes: u64) -> io::Result<()> {
         let mut missing = bytes.next_multiple_of(PAGE);
         for name in self.disk.list()? {
@@ -118,15 +122,15 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    /// Turns an obsolete checkpoint file into a reserve if one is missing or smaller, and otherwise
-    /// removes it.
+    /// Keeps an obsolete checkpoint file as reserved space for a later checkpoint, if a reserve
+    /// file is missing or smaller. Otherwise removes it.
     pub(crate) fn retire_checkpoint(&self, name: &str) -> io::Result<()> {
         let smaller = || {
             let (length, reserve) = *self.checkpoint_reserves().first()?;
             (length < self.length_of(name)).then_some(reserve)
         };
-        // Check again under the lock, because the reserve may be growing. The first check avoids
-        // waiting for the preparer in the common case.
+        // Check again under the lock, because the preparer thread may be enlarging the reserve
+        // file. The first check avoids waiting for that thread in the common case.
         if smaller().is_some() {
             let _busy = locked(&self.preparer.busy);
             if let Some(reserve) = smaller() {
@@ -136,13 +140,14 @@ impl<D: Disk> Journal<D> {
         self.disk.remove(name)
     }
 
-    /// Whether all checkpoint reserves have been used.
+    /// Whether all files that reserve space for checkpoints have been used up.
     pub(crate) fn lacks_checkpoint_reserve(&self) -> bool {
         let longest = self.checkpoint_reserves().pop();
         longest.is_some_and(|(length, _)| length < self.options.checkpoint_reserve_bytes)
     }
 
-    /// Returns the lengths and names of the required checkpoint reserves, shortest first.
+    /// Returns the lengths and names of the files that should reserve space for checkpoints,
+    /// shortest first.
     fn checkpoint_reserves(&self) -> Vec<(u64, &'static str)> {
         if self.options.checkpoint_reserve_bytes == 0 {
             return Vec::new();
@@ -161,7 +166,8 @@ impl<D: Disk> Journal<D> {
     }
 }
 
-/// Ensures that the reserve for the short segment exists.
+/// Ensures that the `log-reserve` file exists, in which the log continues as a last resort on a
+/// full disk.
 pub(crate) fn ensure_log_reserve<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
     let wanted = journal.options.log_reserve_bytes;
     let kept = ensure_reserve_file(journal, LOG_RESERVE, wanted..=wanted, wanted);
@@ -169,7 +175,8 @@ pub(crate) fn ensure_log_reserve<D: Disk>(journal: &Journal<D>) -> io::Result<()
     kept
 }
 
-/// Ensures that the reserve for one step of space reclamation exists.
+/// Ensures that the file exists that reserves space for one step of space reclamation on a full
+/// disk.
 pub(crate) fn ensure_reclamation_reserve<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
     let wanted = journal.options.evacuation_reserve_bytes;
     let made = wanted.next_multiple_of(PAGE);
@@ -195,7 +202,8 @@ pub(crate) fn ensure_checkpoint_reserves<D: Disk>(
             wanted = wanted.max(journal.disk.open(&name)?.len()?.saturating_mul(2));
         }
     }
-    // Add headroom, so that a growing backlog does not recreate the reserves for each segment.
+    // Add headroom, so that the reserve files are not recreated for each new segment while a
+    // backlog grows.
     let made = wanted.saturating_add(expected / 2);
     let made = (made.checked_next_multiple_of(PAGE)).unwrap_or(made);
     let most = if trim { made } else { u64::MAX };

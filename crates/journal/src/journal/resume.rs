@@ -1,5 +1,5 @@
-//! Takes and saves resume points, which let a start skip the part of the last segment that
-//! checkpoints cover.
+//! Resume points: saved positions in the last segment from which recovery can start reading,
+//! because checkpoints cover the earlier records.
 
 use std::sync::atomic::Ordering;
 
@@ -10,22 +10,24 @@ use crate::format::names::RESUME;
 use crate::index::sidecar;
 use crate::journal::{Journal, read_lock};
 
-/// Below this size, reading the log is faster than writing the resume file.
+/// The minimum number of log bytes that a resume point must let recovery skip. Below this, reading
+/// them is faster than writing the resume file.
 const SKIPPED_BYTES_MIN: u64 = 1 << 20;
 
-/// The committed end of the log at one moment.
+/// A position in the log from which recovery can start reading, once checkpoints cover all earlier
+/// records.
 #[derive(Debug)]
 pub struct ResumePoint {
     segment: u64,
     end: u64,
     sidecar: Vec<u8>,
-    /// The journal's count of written bytes when the point was taken.
+    /// The journal's total of written bytes at this position.
     bytes: u64,
 }
 
 impl<D: Disk> Journal<D> {
-    /// Takes a resume point. Call it before a round of checkpoints. Returns `None` if it would save
-    /// a start too little reading.
+    /// Returns the committed end of the log as a position from which recovery could start reading.
+    /// Call it before checkpointing all shards. Returns `None` if recovery would skip too little.
     pub fn resume_point(&self) -> Option<ResumePoint> {
         let bytes = self.counts.read().bytes;
         if bytes < self.resumed_at.load(Ordering::Relaxed) + SKIPPED_BYTES_MIN {
@@ -42,10 +44,10 @@ impl<D: Disk> Journal<D> {
         })
     }
 
-    /// Saves a resume point after the round of checkpoints. A later start reads the log from this
-    /// point on, if the checkpoints of all shards cover it.
+    /// Saves the position after all shards have been checkpointed. Recovery then reads the log from
+    /// there on, if the checkpoints of all shards cover it.
     pub fn save_resume_point(&self, point: &ResumePoint) -> Result<(), StorageError> {
-        // A writer that waits for space holds its lock.
+        // Skip this on a full disk, where the writer may hold its lock while it waits for space.
         if self.space() == Space::Full {
             return Ok(());
         }
@@ -60,7 +62,7 @@ impl<D: Disk> Journal<D> {
         }
         self.resumed_at.store(point.bytes, Ordering::Relaxed);
         let file = self.disk.create(RESUME);
-        // Ignore a failure: without the file, a start only reads more.
+        // Ignore a failure: without the file, recovery only reads more of the log.
         drop(file.and_then(|file| file.write_at(&point.sidecar, 0)));
         Ok(())
     }

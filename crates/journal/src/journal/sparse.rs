@@ -19,24 +19,26 @@ use crate::journal::reader::{RecordCallback, RecordCursor, bounded};
 use crate::journal::{Journal, locked, read_lock};
 use crate::layout::{checksum, range, to_usize};
 
-/// The maximum number of extents with cached offsets: about 20 MiB, for 3 to 4 million records.
+/// The maximum number of extents (ranges of up to 64 records) whose record offsets are cached:
+/// about 20 MiB, for 3 to 4 million records.
 const EXTENTS_MAX: usize = 1 << 16;
 
 /// The maximum size of one read of adjacent records.
 const READ_BYTES_MAX: u64 = 256 << 10;
 
-/// An extent is read in pieces of this size. They go through the page cache, so later reads of its
-/// other records are served from there.
+/// The size of each read when a range of records is scanned. Such reads go through the page cache,
+/// which then serves later reads of the neighbouring records.
 const PIECE_BYTES: usize = 4 << 10;
 
-/// Records are aligned to this.
+/// The alignment of records in bytes, and the unit of the cached offsets and sizes.
 const UNIT_BYTES: u64 = 8;
 
-/// A cache of the record offsets within extents, by segment and extent start.
+/// A cache of record offsets, keyed by segment number and the start of the extent (a range of up to
+/// 64 records).
 #[derive(Debug, Default)]
 pub(crate) struct Offsets {
     layouts: Mutex<Map<(u64, u64), Layout>>,
-    /// The newest segment from which an extent was read.
+    /// The highest file number for which offsets have been cached.
     newest: AtomicU64,
 }
 
@@ -44,11 +46,12 @@ pub(crate) struct Offsets {
 struct Layout {
     /// The offset within the extent and the size of each of the shard's records, in `UNIT_BYTES`.
     records: Box<[(u16, u16)]>,
-    /// The number of reads until the layout is evicted, when every record has probably been read.
+    /// The number of reads until these offsets are evicted. By then every record has probably been
+    /// read.
     reads_left: usize,
 }
 
-/// The extent that contains a record: the byte range from one index point to the next.
+/// The byte range that contains a record, from one entry of the file's sparse index to the next.
 struct Extent<F> {
     segment: Segment<F>,
     bytes: Range<u64>,
@@ -75,8 +78,8 @@ pub(crate) fn is_dense(indexes: &[u64]) -> bool {
 }
 
 impl<D: Disk> Journal<D> {
-    /// Reads as many of the records as it can. Returns the others, each with its offset in
-    /// `indexes`.
+    /// Reads scattered records and passes them to `each`. Returns those that it could not read,
+    /// each with its offset in `indexes`.
     pub(crate) fn read_sparse(
         &self,
         shard: ShardId,
@@ -166,7 +169,8 @@ impl<D: Disk> Journal<D> {
         missed
     }
 
-    /// Evicts the layouts of freed files. This runs once for each new segment that is read.
+    /// Evicts the cached record offsets of freed files. This runs once for each new segment that is
+    /// read.
     fn forget_freed(&self, segment: u64) {
         if self.offsets.newest.fetch_max(segment, Ordering::Relaxed) < segment {
             let mut all = locked(&self.offsets.layouts);
@@ -175,7 +179,8 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Reads a whole extent for the requested records, and caches the offsets of the others.
+    /// Scans the byte range that contains the requested records, and caches the offsets of the
+    /// other records in it.
     fn read_extent(
         &self,
         wanted: &[Request<D::File>],
@@ -296,7 +301,8 @@ fn bytes_of<F>(records: &[(u16, u16)], extent: &Extent<F>) -> Option<Range<u64>>
 }
 
 impl Offsets {
-    /// Returns a record's cached byte range, and counts one read of its extent.
+    /// Returns a record's cached byte range. Evicts the extent's offsets after the expected number
+    /// of reads.
     fn take<F: DiskFile>(&self, extent: &Extent<F>) -> Option<Range<u64>> {
         let mut all = locked(&self.layouts);
         let layout = all.get_mut(&extent.key())?;
@@ -311,7 +317,8 @@ impl Offsets {
         Some(bytes)
     }
 
-    /// Caches a layout. If the cache is full, an arbitrary eighth is evicted.
+    /// Caches the record offsets of an extent. If the cache is full, an arbitrary eighth of it is
+    /// evicted.
     fn insert(&self, key: (u64, u64), layout: Layout) {
         let mut all = locked(&self.layouts);
         if all.len() >= EXTENTS_MAX {

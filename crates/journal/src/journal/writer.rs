@@ -51,11 +51,11 @@ pub(crate) struct Writer<F> {
     pub(crate) builder: BatchBuilder,
     /// A moving average of the length of batches.
     pub(crate) typical_bytes: u64,
-    /// `Some` while part of the in-flight buffer is unwritten.
+    /// `Some` while the records taken for the current commit need further batches.
     pub(crate) progress: Option<FlushProgress>,
 }
 
-/// The segment that takes the next batch.
+/// The segment to which the next batch is written.
 #[derive(Debug)]
 pub(crate) struct Active<F> {
     pub(crate) segment: Segment<F>,
@@ -110,13 +110,14 @@ impl<F> Active<F> {
         self.segment.length.saturating_sub(self.offset)
     }
 
-    /// Whether this is the short segment, or one created with a smaller configured segment size.
+    /// Whether the segment is smaller than configured: it is the last resort on a full disk, or was
+    /// created with a smaller segment size.
     pub(crate) fn is_short(&self, options: &Options) -> bool {
         self.segment.length < options.segment_bytes
     }
 }
 
-/// The progress of writing the in-flight buffer.
+/// The progress of a commit, whose records may need several batches.
 #[derive(Debug)]
 pub(crate) struct FlushProgress {
     /// The number of records that a caller waits for.
@@ -127,8 +128,9 @@ pub(crate) struct FlushProgress {
 }
 
 impl<D: Disk> Journal<D> {
-    /// Commits everything appended so far, including lazy records, on the calling thread. Returns
-    /// `None` if nothing was pending. Also prepares segments if the preparer thread is not running.
+    /// Commits everything appended so far on the calling thread, including records that no caller
+    /// waits for. Returns `None` if nothing was pending. Also prepares segments if the preparer
+    /// thread is not running.
     pub fn step(&self) -> Result<Option<Commit>, StorageError> {
         let mut writer = locked(&self.writer);
         self.check()?;
@@ -140,7 +142,8 @@ impl<D: Disk> Journal<D> {
         Ok(commit)
     }
 
-    /// As [`step`](Self::step), but writes one batch. Also returns whether more is in flight.
+    /// As [`step`](Self::step), but writes only one batch. Also returns whether records remain for
+    /// a further batch.
     pub(crate) fn step_batch(&self) -> Result<(Commit, bool), StorageError> {
         let mut writer = locked(&self.writer);
         self.check()?;
@@ -179,15 +182,16 @@ impl<D: Disk> Journal<D> {
         self.write_batch(writer, target).map(drop)
     }
 
-    /// Restores the reserve from the space that checkpoints have freed, without waiting for the
-    /// journal's threads. See [`is_reserve_exhausted`](Self::is_reserve_exhausted).
+    /// Reserves space for a full disk again, from what checkpoints have freed, without waiting for
+    /// the journal's threads. See [`is_reserve_exhausted`](Self::is_reserve_exhausted).
     pub fn renew_reserve(&self) -> Result<(), StorageError> {
         self.prepare()?;
         let left = self.leave_short(&mut locked(&self.writer));
         left.map_err(|error| self.fail(error))
     }
 
-    /// Leaves the short segment as soon as a regular one is prepared, so that it can be reused.
+    /// Switches from the short segment (the last resort on a full disk) to a regular one as soon as
+    /// that is prepared, so that the short one can be reused.
     fn leave_short(&self, writer: &mut Writer<D::File>) -> Result<(), StorageError> {
         if self.room.is_short() && self.has_prepared() {
             self.roll(writer, 0)?;
@@ -252,7 +256,7 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    /// Applies reference changes. Their records must be in the location index.
+    /// Applies reference count changes. Their records must already be committed.
     pub(crate) fn count_releases(&self, releases: &[Release]) {
         if !releases.is_empty() {
             let unknown = write_lock(&self.locations).release(releases);
@@ -260,8 +264,8 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Moves the pending records to the in-flight buffer. If there are none, applies the pending
-    /// releases at once.
+    /// Moves the pending records to the buffer from which they are written. If there are none,
+    /// applies the queued reference count changes at once.
     fn take_pending(&self) -> Result<Option<FlushProgress>, StorageError> {
         let mut in_flight = write_lock(&self.in_flight);
         let mut pending = locked(&self.pending);
@@ -283,7 +287,7 @@ impl<D: Disk> Journal<D> {
         Ok(Some(progress))
     }
 
-    /// Returns the length of the batch with its padding.
+    /// Writes and syncs one batch. Returns its length, including padding.
     fn write_batch(
         &self,
         writer: &mut Writer<D::File>,
@@ -350,7 +354,7 @@ impl<D: Disk> Journal<D> {
         Ok(next - target.offset)
     }
 
-    /// Advances the committed marks over the records of a batch whose sync returned.
+    /// Advances each shard's committed index past the records of a synced batch.
     fn publish(&self, builder: &BatchBuilder, commit: &mut Commit) {
         commit.records += u64::from(builder.records);
         for (shard, run) in builder.runs() {

@@ -1,4 +1,5 @@
-//! Reads the contents of cold files at a start, from their sidecars or by scanning them.
+//! Indexes the cold (compacted) files during recovery, from their sidecars (index files) or by
+//! scanning them.
 
 use crate::damage::{Damage, DamageKind};
 use crate::disk::DiskFile;
@@ -12,11 +13,11 @@ use crate::recovery::scan::Event;
 use crate::recovery::walk::Visitor;
 use crate::report::{Quarantined, Report};
 
-/// A cold file and its contents, as loaded by recovery.
+/// A cold (compacted) file and the index of its records, as loaded by recovery.
 pub(crate) struct FoundCold<F> {
     pub(crate) segment: Segment<F>,
     pub(crate) contents: Contents,
-    /// Whether the file was scanned, so that its sidecar must be rewritten.
+    /// Whether the file was scanned, so that its sidecar (index file) must be rewritten.
     pub(crate) is_rebuilt: bool,
 }
 
@@ -34,8 +35,8 @@ pub(crate) fn is_truncated<F>(segment_file: &SegmentFile<F>) -> bool {
     length < known.map_or_else(|| sectors(length), |known| known.end)
 }
 
-/// Returns all cold files with their contents. A file is scanned only if its sidecar is damaged or
-/// missing; damage found by the scan is reported.
+/// Returns all cold (compacted) files with the index of their records. A file is scanned only if
+/// its sidecar (index file) is damaged or missing; damage found by the scan is reported.
 pub(crate) fn read_all<F: DiskFile>(
     listing: &Listing<F>,
     visitor: &mut dyn Visitor,
@@ -60,7 +61,7 @@ pub(crate) fn read_all<F: DiskFile>(
     Ok(found)
 }
 
-/// Rebuilds the contents of a cold file by scanning it.
+/// Rebuilds the record index of a cold (compacted) file by scanning it.
 pub(crate) fn rebuild<F: DiskFile>(
     segment_file: &SegmentFile<F>,
     visitor: &mut dyn Visitor,
@@ -92,7 +93,7 @@ pub(crate) fn rebuild<F: DiskFile>(
                 visitor.quarantined(position, class, damage);
                 found
             }
-            // The lost records are identified later, when the state refers to them.
+            // Which records were lost is determined later, when the recovered state refers to them.
             Event::Missing(missing) => {
                 let line = format!("{name} has lost records: {}", missing.damage);
                 return report.segments_damaged.push(line);

@@ -12,10 +12,11 @@ use crate::recovery::scan::{Hint, Missing, ScannedRecord, assumed_class};
 #[derive(Debug, Default)]
 pub(crate) struct Continuity {
     checkpoints: Map<ShardId, u64>,
-    /// The last index seen of each shard.
+    /// The last record index seen for each shard.
     last: Map<ShardId, u64>,
     missing: Vec<Missing>,
-    /// Damage that destroyed an unknown number of records, with the value of `last` at that point.
+    /// Damage that destroyed an unknown number of records, with each shard's last record index
+    /// before it.
     uncounted: Vec<(Damage, Map<ShardId, u64>)>,
 }
 
@@ -103,7 +104,8 @@ impl Continuity {
                 }));
             }
         }
-        // Such damage may have destroyed records of every shard, not only the first to show a gap.
+        // Damage with an unknown record count may have destroyed records of every shard, not only
+        // of the first shard that shows a gap.
         let mut uncounted = self.uncounted.iter().rev();
         let since = uncounted.find(|(_, last)| last.get(&position.shard).copied() == seen);
         if let Some((damage, _)) = since.filter(|_| base > 0) {
@@ -124,7 +126,8 @@ impl Continuity {
         })
     }
 
-    /// Ends the log. Records lost at its end must be identified from their damaged headers.
+    /// Finishes the check at the end of the log, and returns the records lost there. They can only
+    /// be identified from their damaged headers.
     pub(crate) fn finish(&mut self) -> Result<Vec<LostRecords>, Discontinuity> {
         let mut lost = Vec::new();
         for missing in std::mem::take(&mut self.missing) {
@@ -154,7 +157,7 @@ impl Continuity {
         Ok(lost)
     }
 
-    /// The last index of every shard, checkpoints included.
+    /// Returns the last record index of each shard, from the log or its checkpoint.
     pub(crate) fn last_indexes(&self) -> Map<ShardId, u64> {
         let mut last = self.last.clone();
         for (shard, index) in &self.checkpoints {
@@ -180,7 +183,8 @@ impl Continuity {
     /// then to the earliest damage that is not known to affect other records. If several damaged
     /// places are involved, the topology class takes precedence.
     fn explain(&mut self, first: Position, count: u64) -> Option<(Class, Damage)> {
-        // A damaged batch header gives no count, so it can explain any number of records, once.
+        // If a batch header is damaged, its record count is unknown, so it can account for one gap
+        // of any size.
         let known = self
             .missing
             .iter()

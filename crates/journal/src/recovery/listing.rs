@@ -1,5 +1,5 @@
-//! Lists the files of a data directory, reads their headers and sidecars, and takes the directory's
-//! lock.
+//! Lists the files of a data directory, reads their headers and sidecars (index files), and takes
+//! the directory's lock.
 //!
 //! Listing changes nothing and leaves all decisions to the caller. Invariant: segments are ordered
 //! by the number of their first batch, because file numbers only identify them.
@@ -30,17 +30,19 @@ pub(crate) struct Listing<F> {
     /// All file names in the directory.
     pub(crate) names: BTreeSet<String>,
     pub(crate) inventory: Inventory,
-    /// The contents of missing segments and cold files whose sidecars still exist.
+    /// The record indexes of missing data files, read from the sidecars (index files) that they
+    /// left behind.
     pub(crate) orphans: BTreeMap<FileName, Contents>,
     /// Segments with batches, in log order.
     pub(crate) used: Vec<SegmentFile<F>>,
     /// Segments without batches, by number.
     pub(crate) unused: Vec<SegmentFile<F>>,
-    /// Cold files, by number.
+    /// Cold (compacted) files, ordered by file number.
     pub(crate) cold: Vec<SegmentFile<F>>,
     pub(crate) spares: Vec<u64>,
     pub(crate) sidecars: Vec<u64>,
-    /// The content of the resume file.
+    /// The content of the `resume` file, which tells recovery how much of the last segment it can
+    /// skip.
     pub(crate) resume: Vec<u8>,
     pub(crate) temporaries: Vec<String>,
     pub(crate) checkpoints: Checkpoints,
@@ -48,7 +50,8 @@ pub(crate) struct Listing<F> {
     pub(crate) next_id: u64,
 }
 
-/// An open segment or cold file, with the information from its header and sidecar.
+/// An open segment or cold (compacted) file, with the information from its header and its sidecar
+/// (index file).
 #[derive(Debug)]
 pub(crate) struct SegmentFile<F> {
     pub(crate) segment: Segment<F>,
@@ -58,7 +61,7 @@ pub(crate) struct SegmentFile<F> {
     pub(crate) first: Option<BatchHeader>,
     /// Number of the first batch.
     pub(crate) number: u64,
-    /// The contents from the sidecar, if it is valid.
+    /// The index of the file's records, if it has a valid sidecar (index file).
     pub(crate) contents: Option<Contents>,
 }
 
@@ -85,7 +88,8 @@ impl<F> Listing<F> {
         listed.is_some_and(|listed| listed.contains(&name))
     }
 
-    /// Returns the files to list in the inventory. `is_kept` selects the unused segments.
+    /// Returns the names of the files that the directory must keep, for the inventory. `is_kept`
+    /// selects which empty segments to include.
     pub(crate) fn required(&self, is_kept: impl Fn(&SegmentFile<F>) -> bool) -> BTreeSet<FileName> {
         let unused = self
             .unused
@@ -110,7 +114,7 @@ impl<F> Listing<F> {
             .filter(|name| self.has(*name))
     }
 
-    /// The absent file that had this record, if its sidecar is left.
+    /// Returns the missing file that held this record, if its sidecar (index file) still exists.
     pub(crate) fn orphan_with(&self, shard: ShardId, index: u64) -> Option<FileName> {
         self.orphans.iter().rev().find_map(|(name, contents)| {
             contents.runs.get(&shard)?.rank(index)?;
@@ -118,13 +122,15 @@ impl<F> Listing<F> {
         })
     }
 
-    /// Returns the last segment if its successor is missing. A segment gets its sidecar only once
-    /// the log has moved to another segment, which must then exist, even if it is empty.
+    /// Returns the last segment if its successor is missing. A segment gets its sidecar (index
+    /// file) only once the log has moved to another segment, which must then exist, even if it is
+    /// empty.
     pub(crate) fn segment_without_successor(&self) -> Option<u64> {
         let last = self.used.last()?;
         let is_gone = |id| !self.has(FileName::Segment(id)) && !self.has(FileName::Cold(id));
         let is_next_gone = self.unused.first().is_none_or(|unused| {
-            // Without an inventory, a skipped file number is the only sign.
+            // Without an inventory (the list of required files), a gap in the file numbers is the
+            // only sign of a missing segment.
             self.inventory.listed().is_none()
                 && (last.segment.id + 1..unused.segment.id).any(is_gone)
         });
@@ -202,7 +208,7 @@ pub(crate) fn ensure_locked<D: Disk>(
 ) -> Result<D::Lock, OpenError> {
     match lock {
         Some(lock) => Ok(lock),
-        // Another process created it meanwhile, so what was read may be out of date.
+        // Another process created the lock file meanwhile, so what was read may be out of date.
         None if disk.open(LOCK).is_ok() => Err(OpenError::Locked),
         None => disk.lock(LOCK).map_err(lock_error),
     }
@@ -255,7 +261,7 @@ pub(crate) fn check_format<D: Disk>(disk: &D) -> Result<Option<u64>, OpenError> 
     }
 }
 
-/// Lists all files, and reads their headers, sidecars and checkpoints.
+/// Lists all files, and reads their headers, their sidecars (index files) and the checkpoints.
 pub(crate) fn list_files<D: Disk>(disk: &D) -> Result<Listing<D::File>, OpenError> {
     let mut names = disk
         .list()
@@ -323,7 +329,7 @@ pub(crate) fn list_files<D: Disk>(disk: &D) -> Result<Listing<D::File>, OpenErro
             listing.orphans.extend(sidecar::decode_orphan(&bytes, *id));
         }
     }
-    // The number of a missing file is not given to another one.
+    // Do not reuse the number of a required file that is missing.
     for name in listing.inventory.listed().into_iter().flatten() {
         if let FileName::Segment(id) | FileName::Cold(id) = name {
             listing.next_id = listing.next_id.max(id.saturating_add(1));
@@ -332,7 +338,7 @@ pub(crate) fn list_files<D: Disk>(disk: &D) -> Result<Listing<D::File>, OpenErro
     Ok(listing)
 }
 
-/// Reads both files of a checkpoint. The checkpoints of a shard come newest first.
+/// Reads both copies of a checkpoint. Call it for a shard's checkpoints from newest to oldest.
 fn load_checkpoint<D: Disk>(
     disk: &D,
     listing: &mut Listing<D::File>,
@@ -396,8 +402,8 @@ fn open_segment_file<D: Disk>(
         .open(&FileName::Sidecar(id).to_string())
         .and_then(|file| read_all(&file))
         .ok()
-        // Do not limit a cold file's sidecar by the file length: only the sidecar reveals a
-        // truncation.
+        // Do not validate the index of a cold (compacted) file against the file's length: only that
+        // index reveals a truncation.
         .and_then(|bytes| {
             let length = if is_cold { u32::MAX.into() } else { length };
             sidecar::decode(&bytes, id, salt, length)

@@ -17,7 +17,8 @@ use crate::recovery::replay::Replay;
 use crate::recovery::segment_checks::{file_problem, has_minor_header_damage};
 use crate::recovery::walk::Walk;
 
-/// One line for each file that prevents a start.
+/// Returns an error message for each missing or unreadable file that prevents the journal from
+/// opening.
 pub(crate) fn required<F: DiskFile>(listing: &Listing<F>) -> Result<Vec<String>, OpenError> {
     let mut lines = Vec::new();
     if listing.inventory.is_lost() {
@@ -52,7 +53,7 @@ pub(crate) fn required<F: DiskFile>(listing: &Listing<F>) -> Result<Vec<String>,
     Ok(lines)
 }
 
-/// One line for each file that is missing or damaged while its second copy is intact.
+/// Returns a message for each file that is missing or damaged while its second copy is intact.
 pub(crate) fn replaceable<F>(listing: &Listing<F>) -> Vec<String> {
     let mut lines = Vec::new();
     if !listing.inventory.is_lost() {
@@ -85,7 +86,7 @@ pub(crate) fn warnings<F>(listing: &Listing<F>, walk: &Walk) -> Vec<String> {
 }
 
 /// Replaces an error about a gap in the log with one that names the missing file, if its sidecar
-/// still exists.
+/// (index file) still exists.
 pub(crate) fn identify_missing_file<F>(listing: &Listing<F>, error: OpenError) -> OpenError {
     if let OpenError::Incomplete { shard, first, .. } = error
         && let Some(name) = listing.orphan_with(shard, first)
@@ -111,7 +112,7 @@ pub(crate) fn absent<F>(listing: &Listing<F>) -> Vec<FileName> {
     absent.copied().collect()
 }
 
-/// Says that the file is missing, and what it held if that is known.
+/// Returns a message that names the missing file and, if known, what it held.
 pub(crate) fn describe<F>(listing: &Listing<F>, name: FileName) -> String {
     if let Some((shard, _)) = name.checkpoint() {
         return format!("{name} is missing ({})", state_of(shard));
@@ -126,7 +127,8 @@ pub(crate) fn describe<F>(listing: &Listing<F>, name: FileName) -> String {
     format!("{name} is missing (records {})", runs.join(", "))
 }
 
-/// As [`required`], for a directory without an inventory, after all of it was replayed.
+/// As [`required`], for a directory without an inventory: infers the missing files from the
+/// replayed state.
 pub(crate) fn inferred<F>(
     listing: &Listing<F>,
     walk: &Walk,
@@ -154,8 +156,9 @@ pub(crate) fn inferred<F>(
     lines
 }
 
-/// The shards with records in cold files beyond their checkpoint and their log, with the last
-/// such record. A record only moves to a cold file once a checkpoint covers it.
+/// Returns the shards whose checkpoint must be missing, each with its last record index. These have
+/// records in cold (compacted) files beyond their checkpoint and log, although a record is only
+/// copied there once a checkpoint covers it.
 pub(crate) fn shards_without_checkpoint(walk: &Walk, cold: &[&Contents]) -> BTreeMap<ShardId, u64> {
     let known = walk.last_indexes();
     let mut shards: BTreeMap<ShardId, u64> = BTreeMap::new();
@@ -168,8 +171,9 @@ pub(crate) fn shards_without_checkpoint(walk: &Walk, cold: &[&Contents]) -> BTre
     shards
 }
 
-/// The third checkpoint reserve is only created once there are two shards. If one shard is left,
-/// the other is taken to be the catalog, whose loss would enable `guest` again.
+/// Infers that the checkpoint of the catalog (users and permissions) is lost, which would enable
+/// `guest` again. The file `checkpoint-reserve-3` is only created once there are two shards, so if
+/// only one is left, the other is assumed to be the catalog.
 pub(crate) fn inferred_missing_catalog<F>(listing: &Listing<F>, walk: &Walk) -> Option<ShardId> {
     let [.., third] = CHECKPOINT_RESERVES;
     let mut shards = walk.last_indexes();
@@ -178,8 +182,8 @@ pub(crate) fn inferred_missing_catalog<F>(listing: &Listing<F>, walk: &Walk) -> 
     (is_short && !shards.contains_key(&ShardId::CATALOG)).then_some(ShardId::CATALOG)
 }
 
-/// One line for each file that had needed records which no other file has. Records that a repair
-/// dropped from a segment do not count.
+/// Returns a message for each missing file that held the only copy of records that the state needs.
+/// Records that a repair dropped from a segment do not count.
 fn absent_records<F>(
     listing: &Listing<F>,
     walk: &Walk,

@@ -13,11 +13,12 @@ pub trait Replay {
     /// Reports a damaged or lost record. It may precede the checkpoint, which may still refer to
     /// it.
     fn quarantined(&mut self, position: Position, class: Class, what: &Damage);
-    /// After the replay of a directory without an inventory: calls `each` with the shard, the first
-    /// index and the length of each run of records that the state refers to.
+    /// Calls `each` with the shard, first index and length of each range of records that the
+    /// replayed state refers to. Used to detect missing files in a directory that has no
+    /// `inventory` file.
     fn needed_records(&self, _each: &mut dyn FnMut(ShardId, u64, u64)) {}
-    /// After the replay of a directory without an inventory: the shards that must have existed,
-    /// judging by the others.
+    /// Returns the shards that the replayed state refers to but that were not found. Used to detect
+    /// missing files in a directory that has no `inventory` file.
     fn missing_shards(&self) -> Vec<ShardId> {
         Vec::new()
     }

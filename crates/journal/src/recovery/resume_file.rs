@@ -1,8 +1,8 @@
-//! The resume file, which lets a start skip the part of a segment that checkpoints cover.
+//! The resume file, which lets recovery skip the part of a segment that checkpoints cover.
 //!
-//! It is the sidecar of a segment that was still growing. It is only a hint and is not synced.
-//! Invariant: it is used only if its checksum and salt are valid, and the next batch is at the
-//! recorded offset.
+//! It has the format of a sidecar (index file), for a segment that was still being written. It is
+//! only a hint and is not synced. Invariant: it is used only if its checksum and salt are valid,
+//! and the next batch is at the recorded offset.
 
 use std::io;
 
@@ -18,7 +18,8 @@ pub(crate) fn read<D: Disk>(disk: &D) -> Vec<u8> {
     file.and_then(|file| read_all(&file)).unwrap_or_default()
 }
 
-/// Returns the segment's contents up to the resume point, if the point is valid for this segment.
+/// Decodes the resume file: the index of the records that recovery can skip. Returns `None` if it
+/// does not match this segment.
 pub(crate) fn decode<F: DiskFile>(
     bytes: &[u8],
     of: &SegmentFile<F>,

@@ -26,12 +26,12 @@ pub(crate) struct Scan {
     pub(crate) end: u64,
     pub(crate) first: Option<BatchHeader>,
     pub(crate) last_number: u64,
-    /// Bytes past the end that look like an unfinished batch.
+    /// The number of bytes after `end` that look like an incompletely written batch.
     pub(crate) torn_bytes: u64,
 }
 
 impl Scan {
-    /// Returns the state before the first batch.
+    /// Returns the summary of a scan that has not read a batch yet.
     pub(crate) fn new() -> Self {
         Self {
             end: segment::HEADER_BYTES,
@@ -77,7 +77,8 @@ impl Event {
 pub(crate) struct ScannedRecord {
     pub(crate) header: RecordHeader,
     pub(crate) offset: u64,
-    /// The number of indexes that the record covers.
+    /// The number of record indexes that this stands for: one, unless it is a placeholder for
+    /// several lost records.
     pub(crate) span: u64,
 }
 
@@ -129,7 +130,8 @@ pub(crate) struct Scanner<'a> {
     pub(crate) salt: u64,
     /// Whether the file was newly allocated, and so contains no stale data.
     pub(crate) fresh: bool,
-    /// The end offset and number of the last batch, if known from a sidecar.
+    /// The end offset and number of the last batch, if known from the segment's sidecar (index
+    /// file).
     pub(crate) known_end: Option<(u64, u64)>,
 }
 

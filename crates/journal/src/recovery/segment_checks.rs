@@ -1,7 +1,7 @@
 //! Detects and handles segment files that are truncated, unreadable or wrongly named.
 //!
-//! The log walk reports their records as missing. Invariant: a file's bytes are preserved, and no
-//! file replaces another.
+//! The scan of the log (`walk`) reports their records as missing. Invariant: a file's bytes are
+//! preserved, and no file replaces another.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,8 +14,8 @@ use crate::format::segment::{self, SegmentHeader};
 use crate::layout::{to_usize, u64_at};
 use crate::recovery::listing::{Listing, SegmentFile, list_files};
 
-/// Describes a problem with the file as a whole, if there is one. The log walk, not this function,
-/// reports the damaged header of a used segment.
+/// Describes a problem with the file as a whole, if there is one. The damaged header of a segment
+/// that has records is reported by `Walk` instead.
 pub(crate) fn file_problem<F: DiskFile>(
     segment_file: &SegmentFile<F>,
     used: bool,
@@ -74,9 +74,9 @@ fn id_of(head: &[u8]) -> Option<u64> {
 
 const INTERMEDIATE: &str = "-by-its-header";
 
-/// Renames segment files to the names stored in their headers, unless another file rightly has that
-/// name. Two files may have been swapped, so the renames go through intermediate names that a start
-/// ignores.
+/// Renames segment files to the names stored in their headers, unless a correctly named file has
+/// that name. Two files may have been swapped, so the renames go through intermediate names that
+/// recovery ignores.
 pub(crate) fn restore_names<D: Disk>(disk: &D) -> Result<Vec<String>, OpenError> {
     let listing = list_files(disk)?;
     let mut renames: BTreeMap<u64, u64> = BTreeMap::new();
@@ -92,7 +92,8 @@ pub(crate) fn restore_names<D: Disk>(disk: &D) -> Result<Vec<String>, OpenError>
     }
     let files = listing.used.iter().chain(&listing.unused);
     let ids: Vec<u64> = files.map(|segment_file| segment_file.segment.id).collect();
-    // Cancel each rename whose target is held by a file that stays. That may block further renames.
+    // Cancel each rename whose target name belongs to a file that is not being renamed. That may
+    // block further renames.
     while let Some(original) = renames.keys().copied().find(|original| {
         let leaves = renames.values().any(|id| id == original);
         ids.contains(original) && !leaves
@@ -104,7 +105,8 @@ pub(crate) fn restore_names<D: Disk>(disk: &D) -> Result<Vec<String>, OpenError>
             let name = format!("{}{INTERMEDIATE}", FileName::Segment(*original));
             disk.rename(&FileName::Segment(*id).to_string(), &name)?;
         }
-        // These include the files of an earlier repair that was interrupted.
+        // List the directory again, to include files that an interrupted repair left under
+        // intermediate names.
         let names = disk.list()?;
         for intermediate in &names {
             if let Some(name) = intermediate.strip_suffix(INTERMEDIATE)

@@ -1,4 +1,4 @@
-//! Reads the intact batches of a segment through a small buffer, for a quick start.
+//! Reads the intact batches of a segment through a small buffer, which makes recovery faster.
 //!
 //! It stops at anything but an intact batch, and leaves damage and torn writes to `scan`.
 //! Invariant: no record is passed on before every checksum of its batch has been verified.
@@ -23,7 +23,7 @@ struct Window {
     memory: AlignedBuffer,
     start: u64,
     end: u64,
-    /// The verified batches in it.
+    /// The batches in the buffer whose checksums have been verified.
     batches: Vec<BatchHeader>,
 }
 
@@ -145,8 +145,8 @@ impl<F: DiskFile> SegmentFile<F> {
         Ok(window.batch(self, offset))
     }
 
-    /// Hands windows of verified batches to `exchange`, which returns one to fill next. The file
-    /// has only zeros from `written` on.
+    /// Reads and verifies batches from `offset` on, and passes each filled buffer to `exchange`,
+    /// which returns the next one to fill. The file has only zeros from `written` on.
     fn verify(
         &self,
         mut offset: u64,

@@ -20,17 +20,17 @@ use crate::recovery::resume_file;
 use crate::recovery::scan::{Event, Missing, Scan, ScannedRecord};
 use crate::report::{Quarantined, Report, TornTail};
 
-/// Receives the findings of a log walk.
+/// Receives the records and the damage found by a pass over the log.
 pub(crate) trait Visitor {
     /// Receives an intact record that follows the checkpoint of its shard.
     fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> Result<(), String>;
-    /// A record that is damaged or lost.
+    /// Reports a record that is damaged or lost.
     fn quarantined(&mut self, position: Position, class: Class, what: &Damage);
     /// Receives each scan event of a segment, in file order.
     fn found(&mut self, _segment: u64, _event: &Event) {}
-    /// A segment was read.
+    /// Called after a segment has been scanned.
     fn segment(&mut self, _segment: u64, _scan: &Scan) {}
-    /// Batches are missing at the end of a segment.
+    /// Reports that batches are missing at the end of a segment.
     fn end_missing(&mut self, _missing: &Missing) {}
     /// Receives a range of records that damage has destroyed.
     fn lost(&mut self, _lost: &LostRecords) {}
@@ -46,7 +46,7 @@ impl Visitor for &mut dyn Replay {
     }
 }
 
-/// Records that no file has and no damage explains.
+/// A range of records that are in no file, although no damage explains their loss.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Gap {
     pub(crate) shard: ShardId,
@@ -56,7 +56,7 @@ pub(crate) struct Gap {
     pub(crate) segment: u64,
 }
 
-/// The state and results of a log walk.
+/// The state and results of one pass over the whole log.
 #[derive(Debug)]
 pub(crate) struct Walk {
     continuity: Continuity,
@@ -72,7 +72,7 @@ pub(crate) struct Walk {
     pub(crate) replayed_bytes: u64,
     pub(crate) last_number: u64,
     pub(crate) last_seconds: u32,
-    /// The contents of each used segment, in log order.
+    /// The record index of each non-empty segment, in log order.
     pub(crate) contents: Vec<Contents>,
     pub(crate) gaps: Vec<Gap>,
 }
@@ -106,7 +106,7 @@ impl Walk {
         }
     }
 
-    /// Walks over all used segments.
+    /// Reads all non-empty segments in log order, and passes their records to `visitor`.
     pub(crate) fn run<F: DiskFile>(
         &mut self,
         listing: &Listing<F>,
@@ -136,7 +136,8 @@ impl Walk {
         self.check_damaged_checkpoints()
     }
 
-    /// Refuses a log whose end is known to be missing, which no gap between records shows.
+    /// Fails if segments are missing at the end of the log. Such a loss leaves no gap between
+    /// record indexes, so it needs its own check.
     pub(crate) fn check_last<F>(&mut self, listing: &Listing<F>) -> Result<(), OpenError> {
         match listing.segment_without_successor() {
             Some(segment) => self.refuse(OpenError::EndMissing { segment }),
@@ -144,7 +145,7 @@ impl Walk {
         }
     }
 
-    /// Returns the report, completed with the indexes that each shard has.
+    /// Returns the report, completed with the record indexes found for each shard.
     pub(crate) fn into_report(mut self) -> Report {
         for contents in &self.contents {
             self.report.add_held(contents);
@@ -152,7 +153,7 @@ impl Walk {
         self.report
     }
 
-    /// The last index of every shard, checkpoints included.
+    /// Returns the last record index of each shard, from the log or its checkpoint.
     pub(crate) fn last_indexes(&self) -> menzil_model::Map<ShardId, u64> {
         self.continuity.last_indexes()
     }
@@ -507,7 +508,8 @@ impl Walk {
         Ok(())
     }
 
-    /// Refuses the start if there are problems with files. In lenient mode, only reports them.
+    /// Fails if `problems` lists missing or unreadable files. In lenient mode (verify and repair),
+    /// only reports them.
     pub(crate) fn refuse_files(&mut self, problems: Vec<String>) -> Result<(), OpenError> {
         if self.lenient {
             self.report.past_repair |= !problems.is_empty();
@@ -518,8 +520,8 @@ impl Walk {
         Ok(())
     }
 
-    /// Ends the walk with the error. In lenient mode, adds it to the report instead, without its
-    /// advice, which depends on the command.
+    /// Fails with the error. In lenient mode (verify and repair), adds it to the report instead,
+    /// without its advice to the operator, which depends on the command.
     pub(crate) fn refuse(&mut self, error: OpenError) -> Result<(), OpenError> {
         if self.lenient {
             self.report.past_repair |= matches!(

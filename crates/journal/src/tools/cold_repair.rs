@@ -1,4 +1,4 @@
-//! Repairs a damaged cold file by copying its intact records.
+//! Repairs a damaged cold (compacted) file by copying its intact records.
 
 use std::io;
 
@@ -11,8 +11,8 @@ use crate::recovery::cold_scan::{is_truncated, is_unreadable};
 use crate::recovery::listing::SegmentFile;
 use crate::recovery::scan::Event;
 
-/// Copies the intact records of a damaged cold file to a new one, and quarantines the old file.
-/// Returns one line for each action.
+/// Copies the intact records of a damaged cold (compacted) file to a new one, and quarantines the
+/// old file. Returns a message for each action.
 pub(crate) fn repair_cold_file<D: Disk>(
     disk: &D,
     segment_file: &SegmentFile<D::File>,

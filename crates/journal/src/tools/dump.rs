@@ -31,7 +31,7 @@ pub enum Dumped<'a> {
         /// Length of the file.
         length: u64,
     },
-    /// The start of a cold file, which holds records moved by space reclamation.
+    /// The start of a cold (compacted) file, which holds records moved by space reclamation.
     Cold {
         /// The number in the file name.
         file: u64,
@@ -57,8 +57,8 @@ pub enum Dumped<'a> {
         class: Class,
         /// The offset of the record in its file.
         offset: u64,
-        /// The number of dropped records that this placeholder from a repair replaces; 0 for a
-        /// normal record.
+        /// If this is a placeholder written by a repair, the number of lost records that it
+        /// replaces; otherwise 0.
         dropped: u64,
         /// The payload of the record.
         payload: &'a [u8],

@@ -1,4 +1,5 @@
-//! Usage statistics of a data directory: files, record classes, and live and dead space.
+//! Usage statistics of a data directory: files, record classes, and referenced and reclaimable
+//! space.
 //!
 //! The caller supplies the reference counts. Use `verify` to report damage.
 
@@ -27,7 +28,7 @@ pub struct Inspection<D: Disk> {
     pub checkpoints: BTreeMap<ShardId, (u64, u64)>,
     /// Segments that are ready to be written to.
     pub prepared: u64,
-    /// The number of dead segments kept for reuse.
+    /// The number of freed segments kept for reuse.
     pub spares: u64,
     /// Bytes of all files.
     pub folder_bytes: u64,

@@ -40,7 +40,8 @@ pub fn repair<D: Disk>(disk: &D) -> Result<Report, OpenError> {
     repair_all(disk, None)
 }
 
-/// As [`repair`], and a shard whose state is lost continues with the state that `salvage` returns.
+/// As [`repair`], but a shard whose state is lost is given the replacement state that `salvage`
+/// returns.
 pub fn repair_with<D: Disk>(disk: &D, salvage: &mut Salvage<'_>) -> Result<Report, OpenError> {
     repair_all(disk, Some(salvage))
 }
@@ -82,7 +83,7 @@ fn repair_all<D: Disk>(disk: &D, salvage: Option<&mut Salvage<'_>>) -> Result<Re
     Ok(report)
 }
 
-/// The damage that the log walk found.
+/// The damage to repair, as found by a pass over the log.
 #[derive(Debug, Default)]
 struct Plan {
     segments: Map<u64, SegmentDamage>,
@@ -244,8 +245,8 @@ fn repair_segment<D: Disk>(
     }
     if new != bytes {
         if segment_file.contents.is_some() && unrepaired.is_empty() {
-            // The sidecar still lists the dropped records. Without it, the next start scans the
-            // segment.
+            // Remove the sidecar (index file), which still lists the dropped records. Recovery then
+            // scans the segment instead.
             disk.remove(&FileName::Sidecar(segment_file.segment.id).to_string())?;
             disk.sync_folder()?;
         }
@@ -413,7 +414,8 @@ impl<F> SegmentPatch<'_, F> {
         Some(())
     }
 
-    /// Writes a placeholder of `size` bytes for a lost range, or a filler record if there is none.
+    /// Writes a placeholder of `size` bytes for a range of lost records or, if `run` is `None`, a
+    /// record that only fills the space.
     fn write_placeholder(&mut self, offset: u64, size: u64, run: Option<LostRange>) {
         let bytes = encode_placeholder(run, size, offset, self.segment_file.segment.salt);
         self.write(offset, &bytes);
@@ -461,8 +463,8 @@ impl<F> SegmentPatch<'_, F> {
     }
 }
 
-/// Encodes a sealed placeholder of `size` bytes for a lost range, or a filler record if there is
-/// none.
+/// Encodes a placeholder of `size` bytes, with checksums, for a range of lost records. If `run` is
+/// `None`, the record only fills the space.
 pub(crate) fn encode_placeholder(
     run: Option<LostRange>,
     size: u64,
@@ -518,7 +520,7 @@ impl LostRange {
         }
     }
 
-    /// Returns the minimum size of the placeholder.
+    /// Returns the minimum size of the placeholder record that stands for these lost records.
     pub(crate) fn bytes(&self) -> u64 {
         if self.count == 1 {
             record::HEADER_BYTES

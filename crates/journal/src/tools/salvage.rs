@@ -1,7 +1,8 @@
 //! The last step of a repair: makes a directory usable without the files that are lost.
 //!
-//! Invariant: a shard's state is replaced only after its owner was given every record that can
-//! still be read, and the inventory is written last, so an interrupted repair can be run again.
+//! Invariant: a shard's state is replaced only after the `Salvage` callback was given every record
+//! that can still be read. The inventory is written last, so an interrupted repair can be run
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -33,14 +34,14 @@ use crate::tools::repair::{LostRange, encode_placeholder};
 pub struct LostShard<'a> {
     /// The shard.
     pub shard: ShardId,
-    /// Its last known record. The replacement checkpoint gets this index.
+    /// The shard's last known record index. The replacement checkpoint gets this index.
     pub index: u64,
     /// The payload of a damaged checkpoint, or empty if there is none. At least one byte of it is
     /// wrong.
     pub damaged_checkpoint: &'a [u8],
-    /// The indexes of its intact records, ascending.
+    /// The indexes of the shard's intact records, ascending.
     pub records: &'a [u64],
-    /// Reads the payload of one of these records.
+    /// Reads the payload of a record in `records`.
     pub read: &'a dyn Fn(u64) -> io::Result<Vec<u8>>,
 }
 
@@ -110,7 +111,7 @@ pub(crate) fn write_inventory<D: Disk>(disk: &D) -> Result<Option<String>, OpenE
     Ok(is_damaged.then(|| "the inventory was rebuilt from the existing files".to_owned()))
 }
 
-/// The lost shards, each with its last known index.
+/// Returns the shards whose state cannot be recovered, each with its last known record index.
 fn lost_shards<F>(listing: &Listing<F>, walk: &Walk, cold: &[&Contents]) -> BTreeMap<ShardId, u64> {
     let known = walk.last_indexes();
     let last = |shard: ShardId| known.get(&shard).copied().unwrap_or(0);
@@ -182,7 +183,8 @@ fn replace_state<D: Disk>(
         let name = name.to_string();
         let bytes = disk.open(&name).and_then(|file| read_all(&file));
         let bytes = bytes.unwrap_or_default();
-        // A copy, not a rename: until it is replaced, the file keeps a server from starting.
+        // Copy the damaged checkpoint instead of renaming it: until it is replaced, it must keep a
+        // server from starting.
         let target = quarantine_name(disk, &name)?;
         write_atomic(disk, &target, &[&bytes])?;
         actions.push(format!("{name} is damaged and was copied to {target}"));
@@ -292,7 +294,8 @@ fn encode_gap_segment(id: u64, salt: u64, number: u64, gaps: &[&Gap]) -> Vec<u8>
     bytes
 }
 
-/// Rewrites checkpoint files from their intact copies, and quarantines those that the log replaces.
+/// Rewrites bad checkpoint files from their intact copies, and quarantines damaged checkpoints
+/// whose state can be rebuilt from the log.
 fn restore_checkpoints<D: Disk>(disk: &D, listing: &Listing<D::File>) -> io::Result<Vec<String>> {
     let mut actions = Vec::new();
     let bad_copies: BTreeSet<&FileName> = listing.checkpoints.bad_copies.iter().collect();

@@ -41,7 +41,8 @@ pub fn verify_with<D: Disk>(disk: &D, replay: &mut dyn Replay) -> Result<Report,
             &mut walk.report,
         )?);
     }
-    // As in `open`, a record counts as present if the sidecar lists it, even if it is damaged.
+    // As in `Journal::open`, a record counts as present if its file's index lists it, even if it is
+    // damaged.
     let mut no_replay: &mut dyn Replay = &mut NoReplay;
     let known = cold_scan::read_all(&listing, &mut no_replay, &mut Report::default())?;
     let known: Vec<_> = known.iter().map(|file| &file.contents).collect();

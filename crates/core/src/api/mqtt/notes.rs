@@ -1,4 +1,4 @@
-//! The MQTT metadata of a message, stored in its notes.
+//! The MQTT metadata of a message, stored in its notes (the broker's own per-message metadata).
 //!
 //! ```text
 //! notes := 0x80 | 0x40 if others | qos   topic length:varint topic   others length:varint others
@@ -11,14 +11,14 @@
 
 use menzil_model::wire::{Reader, Writer};
 
-/// The MQTT metadata in a message's notes.
+/// The MQTT QoS, topic and properties, as stored in a message's notes (broker metadata).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TopicNotes<'a> {
     /// The QoS that the message was published with.
     pub qos: u8,
     /// The topic name.
     pub topic: &'a [u8],
-    /// The message's notes for AMQP.
+    /// The rest of the message's notes: metadata for AMQP, such as dead-letter history.
     pub others: &'a [u8],
     /// The MQTT properties as on the wire, without their length.
     pub properties: &'a [u8],
@@ -29,7 +29,7 @@ const HAS_OTHERS: u8 = 0x40;
 const QOS: u8 = 0x03;
 
 impl<'a> TopicNotes<'a> {
-    /// Appends the notes.
+    /// Appends the encoded metadata to `out`.
     pub fn write(&self, out: &mut Vec<u8>) {
         let others = if self.others.is_empty() {
             0

@@ -1,7 +1,7 @@
 //! Subscription options.
 
-/// The options of a subscription as on the wire (MQTT 5.0 §3.8.3.1). In a stored subscription the
-/// two reserved bits say whether it is suspended.
+/// The options of a subscription as on the wire (MQTT 5.0 §3.8.3.1). In a stored subscription, the
+/// two reserved bits say whether it is suspended because the client lost the permission for it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Options(pub u8);
 
@@ -12,7 +12,8 @@ impl Options {
     /// No Local and Retain As Published, which the subscriptions of a bridge have.
     pub const BRIDGE: Self = Self(4 | 8);
 
-    /// A suspended subscription that its client has ended. It never resumes.
+    /// Marks a subscription that was suspended (its permission was lost) and that the client then
+    /// ended. It never resumes.
     pub(crate) const WITHDRAWN: Self = Self(0xC0);
 
     const SUSPENDED: u8 = 0x80;

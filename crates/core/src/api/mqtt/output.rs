@@ -52,7 +52,7 @@ pub enum SessionOutput {
     Unsubscribed {
         /// The packet identifier of the UNSUBSCRIBE.
         packet_id: u16,
-        /// For each filter whether there was such a subscription.
+        /// For each filter of the UNSUBSCRIBE, whether the subscription existed.
         were_there: Vec<bool>,
     },
     /// The connection must be closed; further requests from it are ignored.
@@ -85,7 +85,8 @@ pub enum EndReason {
     Administrative,
     /// The session's user was deleted.
     UserDeleted,
-    /// Instead of [`SessionOutput::Opened`]: the disk has no room for its session or its will.
+    /// Sent instead of [`SessionOutput::Opened`]: the disk is too full to store the session or its
+    /// will.
     NoRoom,
 }
 
@@ -94,7 +95,7 @@ pub enum EndReason {
 pub struct Copy<'a> {
     /// The receiving connection.
     pub to: ConnectionId,
-    /// As in [`crate::Effect::Channel`].
+    /// The journal index that must be committed before this is sent; 0 means no wait.
     pub after: u64,
     /// The packet identifier; 0 for QoS 0.
     pub packet_id: u16,
@@ -143,7 +144,7 @@ impl Copy<'_> {
         }
     }
 
-    /// Returns the topic and properties.
+    /// Returns the message's MQTT metadata: its QoS, topic and properties.
     pub fn notes(&self) -> TopicNotes<'_> {
         match self.content {
             CopyContent::Stored(message) => TopicNotes::read(message.notes()).unwrap_or_default(),
@@ -151,7 +152,7 @@ impl Copy<'_> {
         }
     }
 
-    /// Bytes that it counts against its connection's credit.
+    /// Returns the bytes that this PUBLISH counts against the connection's flow-control credit.
     pub fn credit_bytes(&self) -> u64 {
         DELIVERY_OVERHEAD_BYTES
             + match self.content {
@@ -161,7 +162,7 @@ impl Copy<'_> {
     }
 }
 
-/// A [`Copy`] that owns its message.
+/// An outgoing PUBLISH that owns its message, unlike a [`Copy`].
 #[derive(Clone, Debug)]
 pub struct OwnedCopy {
     /// As in [`Copy`].

@@ -1,7 +1,8 @@
 //! The owner of a session.
 //!
-//! A session record holds one name. A first byte that cannot occur in UTF-8 distinguishes
-//! anonymous clients from a user who has the name under which they are listed.
+//! A session's journal record stores its owner as one name. A first byte that cannot occur in UTF-8
+//! distinguishes anonymous clients from a real user who has the name under which anonymous clients
+//! are listed.
 
 use menzil_model::Name;
 
@@ -10,16 +11,16 @@ use menzil_model::Name;
 pub enum SessionOwner {
     /// Clients without a user name, which are listed under this name.
     Anonymous(Name),
-    /// Anonymous clients that gave a user name, by which topic rules apply.
+    /// Anonymous clients that sent an unauthenticated user name, which selects their topic rules.
     Unverified {
         /// The name under which anonymous clients are listed.
         listed: Name,
-        /// The name that they gave.
+        /// The user name that the client sent in CONNECT.
         given: Name,
     },
     /// An authenticated user whose name is also used for anonymous clients.
     User(Name),
-    /// A client whose certificate has this name, which is not a user.
+    /// A client identified by this name in its TLS certificate, without a user account.
     Certificate(Name),
     /// Any other user. Version 0.1.0 stored every owner in this form.
     Unmarked(Name),
@@ -28,7 +29,7 @@ pub enum SessionOwner {
 const ANONYMOUS: u8 = 0xFF;
 const USER: u8 = 0xFE;
 const CERTIFICATE: u8 = 0xFD;
-/// Precedes each of the two names.
+/// In an encoded [`SessionOwner::Unverified`], this byte precedes each of the two names.
 const UNVERIFIED: u8 = 0xFC;
 
 impl SessionOwner {
@@ -38,7 +39,7 @@ impl SessionOwner {
         Self::User(Name::empty())
     }
 
-    /// Reads the `user` of a session.
+    /// Decodes the owner from the `user` field of a session.
     pub fn decode(stored: &Name) -> Self {
         match stored.as_bytes().split_first() {
             Some((&ANONYMOUS, name)) => Self::Anonymous(Name::cut(name)),
@@ -54,7 +55,7 @@ impl SessionOwner {
         }
     }
 
-    /// The value for [`crate::SessionOpen::user`].
+    /// Encodes the owner as the value for [`crate::SessionOpen::user`].
     pub fn encode(&self) -> Name {
         let marked = |mark: u8, name: &Name| Name::cut(&[&[mark], name.as_bytes()].concat());
         match self {
@@ -84,7 +85,8 @@ impl SessionOwner {
         matches!(self, Self::Anonymous(_) | Self::Unverified { .. })
     }
 
-    /// The user name that anonymous clients gave, if topic rules apply by it.
+    /// Returns the unauthenticated user name that an anonymous client sent, if it selects topic
+    /// rules.
     pub fn unverified_name(&self) -> Option<&Name> {
         match self {
             Self::Unverified { given, .. } => Some(given),

@@ -124,7 +124,7 @@ impl TopicPublish<'_> {
         self.payload.bytes()
     }
 
-    /// Returns the QoS, topic and properties as message notes.
+    /// Returns the QoS, topic and properties, as they are stored with the message.
     pub fn notes(&self) -> TopicNotes<'_> {
         TopicNotes {
             qos: self.qos,
@@ -134,7 +134,8 @@ impl TopicPublish<'_> {
         }
     }
 
-    /// Builds the message for sessions only, without AMQP fields.
+    /// Builds a message that only MQTT sessions receive, with an empty exchange, routing key and
+    /// AMQP properties.
     pub fn message(&self, inline_bytes_max: usize) -> Message {
         self.message_as((b"", b"", b""), inline_bytes_max)
     }
@@ -171,7 +172,8 @@ impl TopicPublish<'_> {
         }
     }
 
-    /// The size of the stored message, so that a delivery uses the same credit on either path.
+    /// Returns the size that the message would have if stored, so that a delivery uses the same
+    /// flow-control credit whether it is queued or forwarded directly.
     pub fn total_bytes(&self) -> u64 {
         let length_bytes =
             1 + usize::from(self.topic.len() >= 1 << 7) + usize::from(self.topic.len() >= 1 << 14);

@@ -24,7 +24,7 @@ impl TopicRights {
         self.allows(&self.read, topic)
     }
 
-    /// Whether it may publish to that topic.
+    /// Whether the client may publish to the topic.
     pub fn may_write(&self, topic: &[u8]) -> bool {
         self.allows(&self.write, topic)
     }
@@ -41,8 +41,9 @@ impl TopicRights {
 
     /// Returns the reason code if a subscription is refused (MQTT 5.0 §3.9.3).
     ///
-    /// An ordinary subscription may be wider than the permissions; other messages are withheld. A
-    /// shared one may not, because a message withheld from one member would be lost to the others.
+    /// An ordinary subscription may be wider than the permissions; messages that the client may not
+    /// read are then withheld. A shared subscription may not be wider, because a message withheld
+    /// from one member would be lost to the others.
     pub fn refusal(&self, filter: &[u8]) -> Option<u8> {
         let (is_shared, wanted) = (shared_filter(filter).is_some(), plain_filter(filter));
         let denies = if is_shared { overlaps } else { covers };
@@ -85,7 +86,8 @@ pub fn overlaps(left: &[u8], right: &[u8]) -> bool {
     }
 }
 
-/// Whether `filter` begins with `$` and `from` with a wildcard, which never match (MQTT-4.7.2-1).
+/// Whether `filter` begins with `$` and `from` with a wildcard. No topic matches both
+/// (MQTT-4.7.2-1).
 fn is_hidden(filter: &[u8], from: &[u8]) -> bool {
     filter.starts_with(b"$") && matches!(from.first(), Some(b'+' | b'#'))
 }

@@ -1,4 +1,5 @@
-//! Messages from the stream protocol, stored together as one message without an envelope.
+//! Messages from the stream protocol, stored together as one message without an exchange, routing
+//! key or properties.
 //!
 //! ```text
 //! notes := 0x7F  messages:varint  entries:varint  has_unfiltered:u8  (filter value:long string)*
@@ -16,13 +17,13 @@ use menzil_model::{Message, Name};
 
 const MARKER: u8 = 0x7F;
 
-/// A batch ends with the entry that reaches this size. Seeking reads a whole batch.
+/// A stored batch is closed once it reaches this size, because seeking has to read a whole batch.
 const BATCH_BYTES_MAX: usize = 128 << 10;
 
 /// The limit of a sub-entry batch once it is decompressed.
 const UNCOMPRESSED_BYTES_MAX: u32 = 16 << 20;
 
-/// None, gzip, Snappy, LZ4 and Zstandard are 0 to 4.
+/// The highest compression code. None, gzip, Snappy, LZ4 and Zstandard are 0 to 4.
 const COMPRESSION_MAX: u8 = 4;
 
 /// One message, or a sub-entry batch of several, in the encoding of the stream protocol.
@@ -76,7 +77,7 @@ impl<'a> StreamEntry<'a> {
     }
 }
 
-/// An entry as it is published.
+/// A message or sub-entry batch that a stream client publishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StreamPublish<'a> {
     /// The publishing identifier, which the confirm repeats.
@@ -87,7 +88,7 @@ pub struct StreamPublish<'a> {
     pub entry: StreamEntry<'a>,
 }
 
-/// The metadata of a batch, parsed from its notes.
+/// The metadata of stream protocol messages that are stored together as one message.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Batch<'a> {
     pub(crate) messages: u64,
@@ -98,7 +99,8 @@ pub(crate) struct Batch<'a> {
 }
 
 impl<'a> Batch<'a> {
-    /// `None` for a message of another protocol.
+    /// Parses the batch metadata of a stored message; `None` if it was published with another
+    /// protocol.
     #[inline]
     pub(crate) fn of(message: &'a Message) -> Option<Self> {
         let [MARKER, notes @ ..] = message.notes() else {
@@ -128,7 +130,7 @@ pub(crate) fn body_of(message: &Message) -> Bytes {
     }
 }
 
-/// Collects published entries.
+/// Collects published stream entries into a batch that is stored as one message.
 #[derive(Default)]
 pub(crate) struct BatchBuilder<'a> {
     pub(crate) messages: u64,
@@ -169,7 +171,8 @@ impl<'a> BatchBuilder<'a> {
         self.bytes >= BATCH_BYTES_MAX
     }
 
-    /// A body above `chunk_bytes` is split into parts of that size.
+    /// Builds the message that stores the batch. A body larger than `chunk_bytes` is split into
+    /// parts of that size.
     pub(crate) fn build(&self, chunk_bytes: usize) -> Arc<Message> {
         let mut notes = vec![MARKER];
         notes.put_varint(self.messages);

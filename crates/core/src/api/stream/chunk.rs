@@ -1,5 +1,5 @@
-//! Consecutive entries for a subscription. Chunks are built when reading, so their size does not
-//! depend on how the stream was written.
+//! Chunks: consecutive stream entries that are delivered to a subscription in one frame. They are
+//! built when reading, so their size does not depend on how the stream was written.
 
 use std::sync::Arc;
 
@@ -15,14 +15,15 @@ pub struct Chunk {
     pub subscription: u8,
     /// When its first message was appended, in milliseconds since 1970.
     pub time_ms: u64,
-    /// The first offset of the stream's newest entry, and the journal index that commits it.
+    /// The first offset of the stream's newest entry, and the journal index at which that entry is
+    /// committed.
     pub last_entry: (u64, u64),
-    /// What it counts against its connection's credit.
+    /// The bytes that the chunk counts against its connection's flow-control credit.
     pub credit_bytes: u64,
     pub(crate) entries: Vec<Arc<Message>>,
     /// The first offset of the first entry.
     pub(crate) start: u64,
-    /// The first offset that is wanted, which may be inside that entry.
+    /// The first offset that the subscriber wants, which may be inside the first entry.
     pub(crate) from: u64,
 }
 
@@ -31,9 +32,9 @@ pub struct Chunk {
 pub struct ChunkContent {
     /// The offset of the first message.
     pub first_offset: u64,
-    /// Entries in the protocol's sense: a sub-entry batch is one.
+    /// The number of stream protocol entries; a sub-entry batch counts as one.
     pub entries: u64,
-    /// Messages.
+    /// The number of messages, including those inside sub-entry batches.
     pub messages: u64,
 }
 

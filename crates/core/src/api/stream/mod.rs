@@ -12,7 +12,7 @@ pub(crate) use batch::{Batch, BatchBuilder, body_of};
 pub use batch::{StreamEntry, StreamPublish};
 pub use chunk::{Chunk, ChunkContent};
 
-/// Where a reader starts.
+/// Where a stream consumer starts reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StartOffset {
     /// At the oldest retained message.
@@ -155,7 +155,8 @@ pub enum StreamReply {
     Streams(Vec<Name>),
     /// Each stream that was asked for, and why it cannot be used, if so.
     Metadata(Vec<(Bytes, Option<StreamError>)>),
-    /// The first offset, that of the newest entry and the last; `None` without messages.
+    /// The stream's first offset, the first offset of its newest entry, and its last offset; `None`
+    /// if it has no messages.
     Stats(Option<[u64; 3]>),
 }
 
@@ -164,18 +165,18 @@ pub enum StreamReply {
 pub enum StreamOutput {
     /// The answer to a request.
     Reply {
-        /// What the driver passed with the request.
+        /// The value that the caller passed with the request, to match it with this reply.
         tag: u64,
-        /// Its outcome.
+        /// The result of the request.
         result: Result<StreamReply, StreamError>,
     },
     /// The outcome of publishes.
     Confirm {
-        /// Their publisher.
+        /// The publisher's ID on its connection.
         publisher: u8,
-        /// Their publishing identifiers.
+        /// The publishing identifiers of the messages.
         ids: Vec<u64>,
-        /// `None` if they are stored.
+        /// Why the messages were refused; `None` if they were stored.
         error: Option<StreamError>,
     },
     /// Messages for a subscription.
@@ -184,9 +185,9 @@ pub enum StreamOutput {
     Update {
         /// The subscription's number.
         subscription: u8,
-        /// The number that the client's answer must have.
+        /// The correlation ID that the client's response must carry.
         correlation: u32,
-        /// Its new state.
+        /// Whether the subscription is now the active consumer.
         is_active: bool,
     },
     /// The connection's publishers and subscriptions on this stream have ended.

@@ -12,7 +12,7 @@ pub(super) enum Member {
 }
 
 impl Translator<'_> {
-    /// Reads a class after its `[`.
+    /// Parses a character class after its `[`.
     pub(super) fn class(&mut self) -> Parsed<Set> {
         if posix_name(self.rest).is_some() {
             return Err("a POSIX class must be inside a class, as in [[:alpha:]]".into());
@@ -30,7 +30,7 @@ impl Translator<'_> {
         }
     }
 
-    /// Reads a member, or a range of two.
+    /// Parses one member of a character class, or a range such as `a-z`.
     fn range(&mut self) -> Parsed<Set> {
         let is_caseless = self.flags.is_caseless;
         let low = match self.member()? {
@@ -77,7 +77,7 @@ impl Translator<'_> {
         Ok(Member::Set(set.negated_if(bare != name).into()))
     }
 
-    /// Reads an escape after its backslash.
+    /// Parses an escape for a byte or a set of bytes, such as `\n` or `\d`, after its backslash.
     pub(super) fn escaped_member(&mut self) -> Parsed<Member> {
         if matches!(self.rest, [b'0'..=b'7', ..]) {
             return self.code(8, 3);
@@ -109,7 +109,7 @@ impl Translator<'_> {
         }))
     }
 
-    /// Reads the number of a byte. No digits mean 0.
+    /// Parses the digits of an octal or hexadecimal character code. Without digits, the code is 0.
     fn code(&mut self, radix: u32, digits_max: usize) -> Parsed<Member> {
         let number = self.number(radix, digits_max).unwrap_or(0);
         let byte = u8::try_from(number).map_err(|_| "a character code must be at most 255")?;
@@ -137,7 +137,7 @@ impl Translator<'_> {
     }
 }
 
-/// The name in `:name:]`, `.name.]` or `=name=]`.
+/// Returns the name of a POSIX class if `text` starts with `:name:]`, `.name.]` or `=name=]`.
 fn posix_name(text: &[u8]) -> Option<&[u8]> {
     let (mark, inner) = text
         .split_first()

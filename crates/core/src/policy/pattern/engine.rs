@@ -1,4 +1,5 @@
-//! The two matching engines, and the form in which they see a name.
+//! The linear-time and the backtracking regex engines, and how a name is converted to text for
+//! them.
 //!
 //! Each byte becomes the character with that number. PCRE's `$` also matches before a final
 //! newline, which the linear engine cannot express. So every other newline becomes
@@ -11,7 +12,7 @@ use fancy_regex::{CompileError, Error};
 
 use super::translate::{TOO_LARGE, translate};
 
-/// Stands for a newline that is not the last byte of a name.
+/// The character that replaces each newline in a name before matching, except a final one.
 pub(super) const INNER_NEWLINE: char = '\u{100}';
 
 /// Maximum backtracking steps for one name. Each look-around, atomic group and backreference that
@@ -72,7 +73,7 @@ impl Engine {
     }
 }
 
-/// Compiles an expression for the linear engine.
+/// Compiles an expression for the linear-time regex engine.
 pub(super) fn linear(text: &str, is_caseless: bool) -> Option<regex_lite::Regex> {
     let mut builder = regex_lite::RegexBuilder::new(text);
     builder.case_insensitive(is_caseless);
@@ -87,13 +88,15 @@ fn backtracking(text: &str) -> Result<fancy_regex::Regex, &'static str> {
         .backref_fold(Some(|letter| {
             letter.to_lowercase().next().unwrap_or(letter)
         }))
-        // The optimiser may remove the branches that count steps.
+        // Disable the optimiser, which may remove the branches that are inserted to count
+        // backtracking steps.
         .optimize(false)
         .build()
         .map_err(|error| reason(&error))
 }
 
-/// The engine's own messages describe the translated text, which the user has not written.
+/// Returns the message for a compile error. The engine's own messages describe the translated
+/// pattern, which the user did not write.
 fn reason(error: &Error) -> &'static str {
     if let Error::CompileError(error) = error
         && matches!(
@@ -106,7 +109,7 @@ fn reason(error: &Error) -> &'static str {
     "the pattern is too large or too complex"
 }
 
-/// Each byte as the character with that number, so that `.` matches one byte.
+/// Decodes bytes as Latin-1, so that `.` matches exactly one byte.
 pub(super) fn latin1(bytes: &[u8]) -> Cow<'_, str> {
     match std::str::from_utf8(bytes) {
         Ok(text) if text.is_ascii() => Cow::Borrowed(text),

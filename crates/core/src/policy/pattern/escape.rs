@@ -64,14 +64,16 @@ impl Translator<'_> {
         }
     }
 
-    /// The engines' own `\b` does not use the Latin-1 word characters.
+    /// Translates `\b` or `\B` into look-around, because the regex engines' own `\b` does not use
+    /// the Latin-1 word characters.
     fn boundary(&mut self, after_word: &str, otherwise: &str) -> Piece {
         let word = Set::word().text();
         let text = format!("(?:(?<={word})(?{after_word}{word})|(?<!{word})(?{otherwise}{word}))");
         Piece::anchor(self.counted(&text))
     }
 
-    /// `\1` to `\7` are backreferences. A larger number is one only if there are that many groups.
+    /// Parses a backreference such as `\1`, and returns its group number. `\1` to `\7` are always
+    /// backreferences. A larger number is one only if there are that many groups.
     fn decimal_reference(&mut self) -> Option<usize> {
         let before = self.rest;
         if !matches!(before, [b'1'..=b'9', ..]) {
@@ -102,7 +104,7 @@ impl Translator<'_> {
         }
     }
 
-    /// Reads the name of a group, up to `end`.
+    /// Parses a group name up to `end`, and translates the backreference to that group.
     pub(super) fn named_reference(&mut self, end: u8) -> Parsed<Piece> {
         let name = self.until(end)?;
         let found = self.groups.iter().position(|one| one.name == Some(name));

@@ -24,7 +24,8 @@ impl<'a> Translator<'a> {
             if self.eat(kind.as_bytes()) {
                 let mut piece = self.body(&format!("(?{kind}"), self.flags)?;
                 if self.captures {
-                    // PCRE does not go back into an assertion to capture something else.
+                    // Make the group atomic, because PCRE does not backtrack into an assertion to
+                    // capture something else.
                     piece.text = format!("(?>{})", piece.text);
                 }
                 piece.text = self.counted(&piece.text);

@@ -1,7 +1,8 @@
 //! Decides whether one pattern matches every name that another matches.
 //!
-//! Both become deterministic automata, and a breadth-first search visits their pairs of states.
-//! Names that are empty or contain a newline are left out: with them, `^a.*$` would not include `^a`.
+//! Both patterns become deterministic automata, and a breadth-first search visits their pairs of
+//! states. Names that are empty or contain a newline are left out: with them, `^a.*$` would not
+//! include `^a`.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -19,7 +20,7 @@ const PAIRS_MAX: usize = 4096;
 /// Maximum size of each automaton.
 const AUTOMATON_BYTES_MAX: usize = 4 << 20;
 
-/// The result of [`Inclusion::of`].
+/// Whether an outer pattern matches every name that an inner pattern matches.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Inclusion {
     /// The outer pattern matches every name that the inner one matches.
@@ -31,7 +32,7 @@ pub enum Inclusion {
 }
 
 impl Inclusion {
-    /// Compares two patterns.
+    /// Checks whether `outer` matches every name that `inner` matches.
     pub fn of(inner: &[u8], outer: &[u8]) -> Self {
         if inner == outer {
             return Self::Complete;
@@ -48,7 +49,7 @@ fn search(inner: &[u8], outer: &[u8]) -> Option<Inclusion> {
     let is_exact = !inner.backtracks;
     let mut inner = Automaton::new(&without_assertions(&inner.text))?;
     let mut outer = Automaton::new(&outer.text)?;
-    // Letters come first, so that the name is readable.
+    // Try letters first, so that the reported counterexample is readable.
     let others = (0..=u8::MAX).filter(|byte| *byte != b'\n' && !byte.is_ascii_lowercase());
     let bytes: Vec<u8> = (b'a'..=b'z').chain(others).collect();
     let mut seen = BTreeSet::new();
@@ -72,8 +73,8 @@ fn search(inner: &[u8], outer: &[u8]) -> Option<Inclusion> {
     Some(Inclusion::Complete)
 }
 
-/// A translated pattern without look-around and atomic grouping, which only rule matches out. In
-/// such a text, every parenthesis belongs to a group.
+/// Removes look-around and atomic grouping from a translated pattern, so that the result matches at
+/// least the same names. In a translated pattern, every parenthesis belongs to a group.
 fn without_assertions(text: &str) -> String {
     let text = text.replace("(?>", "(?:");
     let (mut kept, mut depth) = (String::new(), 0_usize);
@@ -89,8 +90,8 @@ fn without_assertions(text: &str) -> String {
     kept
 }
 
-/// Accepts the names in which a pattern is found. Its methods return `None` once its cache is full,
-/// because clearing the cache would invalidate the states.
+/// A lazy DFA that accepts the names that a pattern matches. Its methods return `None` once its
+/// cache is full, because clearing the cache would invalidate the states.
 struct Automaton {
     dfa: DFA,
     cache: Cache,
@@ -116,7 +117,8 @@ impl Automaton {
         self.dfa.start_state(&mut self.cache, &config).ok()
     }
 
-    /// A byte of a name is the character with that number, as in the matching engines.
+    /// Returns the state after one byte of a name. The byte is read as a Latin-1 character, as in
+    /// the regex engines.
     fn next(&mut self, state: LazyStateID, byte: u8) -> Option<LazyStateID> {
         let mut encoded = [0; 4];
         let mut bytes = char::from(byte).encode_utf8(&mut encoded).bytes();

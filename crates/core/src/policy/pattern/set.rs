@@ -1,4 +1,5 @@
-//! Sets of bytes, and the named ones. As in Erlang's `re`, bytes above 127 count as Latin-1.
+//! Sets of bytes, including those of POSIX classes, escapes and Unicode properties. As in Erlang's
+//! `re`, bytes above 127 count as Latin-1.
 
 use super::engine::INNER_NEWLINE;
 
@@ -6,7 +7,7 @@ use super::engine::INNER_NEWLINE;
 #[derive(Clone, Copy)]
 pub(super) struct Set([bool; 256]);
 
-/// The tables give each set as the first and last byte of each of its ranges.
+/// The Latin-1 letters. This and the following tables list the first and last byte of each range.
 const LETTERS: &[u8] = b"AZaz\xaa\xaa\xb5\xb5\xba\xba\xc0\xd6\xd8\xf6\xf8\xff";
 const UPPER: &[u8] = b"AZ\xc0\xd6\xd8\xde";
 const CONTROL: &[u8] = b"\x00\x1f\x7f\x9f";
@@ -34,7 +35,7 @@ const CATEGORIES: [(&[u8], &[u8]); 19] = [
     (b"Zs", b"  \xa0\xa0"),
 ];
 
-/// The other general categories.
+/// The Unicode general categories that have no members in Latin-1.
 const EMPTY_CATEGORIES: [&[u8]; 12] = [
     b"Cn", b"Co", b"Cs", b"Lm", b"Lt", b"M", b"Mc", b"Me", b"Mn", b"Nl", b"Zl", b"Zp",
 ];
@@ -47,7 +48,7 @@ impl Set {
         Self(std::array::from_fn(|at| u8::try_from(at).is_ok_and(&has)))
     }
 
-    /// From the first and last byte of each range.
+    /// Creates a set from pairs of bytes, each the first and last byte of a range.
     pub(super) fn of(ranges: &[u8]) -> Self {
         let (ranges, _) = ranges.as_chunks();
         Self::from_fn(|byte| {
@@ -132,7 +133,7 @@ impl Set {
         Self::from_fn(|byte| has(byte) || is_caseless && has_case(byte) && has(byte ^ 0x20))
     }
 
-    /// The set in the engines' syntax.
+    /// Formats the set in the syntax of the regex engines.
     pub(super) fn text(&self) -> String {
         let bytes: Vec<u8> = (0..=u8::MAX).filter(|byte| self.has(*byte)).collect();
         let runs = bytes.chunk_by(|a, b| a + 1 == *b);
@@ -144,7 +145,7 @@ impl Set {
             ranges.push(INNER_NEWLINE.to_string());
         }
         match bytes.as_slice() {
-            // No name contains this character.
+            // An empty set becomes a character that no name contains, so it never matches.
             [] => r"\x{101}".to_owned(),
             [byte] if *byte != b'\n' => format!(r"\x{byte:02x}"),
             _ => format!("[{}]", ranges.concat()),

@@ -30,7 +30,7 @@ fn leading_look_ahead_is_supported() {
     assert!(matches(pattern, "tmp.work"));
     let pattern = "^(?=eu)(eu\\.a|us\\.a)";
     assert!(matches(pattern, "eu.a") && !matches(pattern, "us.a"));
-    // The second alternative does not look ahead.
+    // The look-ahead does not apply to the second alternative.
     assert!(matches("^(?!a)b|c", "ac") && !matches("^(?!a)b|c", "ab"));
 }
 

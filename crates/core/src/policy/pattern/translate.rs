@@ -1,4 +1,5 @@
-//! Translation of PCRE syntax into the engines' syntax.
+//! Translation of PCRE syntax into the syntax of the two regex engines, `regex-lite` and
+//! `fancy-regex`.
 //!
 //! Every literal, class and flag is resolved into explicit sets of bytes, so the result does not
 //! depend on how an engine reads escapes or folds case. `class`, `escape` and `group` have the
@@ -15,12 +16,12 @@ pub(super) const RECURSION: &str = "recursion is not supported";
 /// The largest number in `{n,m}`, as in PCRE.
 const COUNT_MAX: usize = 65_535;
 
-/// A pattern in the engines' syntax.
+/// A pattern translated into the syntax of the regex engines.
 pub(super) struct Translated {
     pub(super) text: String,
-    /// Its size, with counted repetitions written out.
+    /// The number of elements in the pattern, with `{n,m}` repetitions expanded.
     pub(super) elements: usize,
-    /// Whether it needs the backtracking engine.
+    /// Whether the pattern needs the backtracking regex engine.
     pub(super) backtracks: bool,
     pub(super) has_backreference: bool,
 }
@@ -80,7 +81,7 @@ pub(super) struct Flags {
 pub(super) struct Translator<'a> {
     pub(super) rest: &'a [u8],
     pub(super) flags: Flags,
-    /// Between `\Q` and `\E`.
+    /// Whether the parser is between `\Q` and `\E`, where every byte is a literal.
     pub(super) is_quoting: bool,
     pub(super) depth: usize,
     pub(super) groups: Vec<Group<'a>>,
@@ -110,7 +111,7 @@ impl<'a> Translator<'a> {
         })
     }
 
-    /// Reads up to a `)` or the end.
+    /// Translates alternatives separated by `|`, up to a `)` or the end of the pattern.
     pub(super) fn alternatives(&mut self) -> Parsed<Piece> {
         let mut all = Piece::anchor("");
         let mut is_first = true;
@@ -169,7 +170,8 @@ impl<'a> Translator<'a> {
         let is_possessive = self.eat_syntax(b"+");
         let is_lazy = !is_possessive && self.eat_syntax(b"?") != self.flags.is_lazy;
         if is_leading_set && !is_possessive {
-            // The search tries every start anyway. A leading `.*` would make it quadratic.
+            // Repeat a leading set only `min` times: the search tries every start position anyway,
+            // and a leading `.*` would make it quadratic.
             max = Some(min);
         }
         let max = max.map(|max| max.to_string()).unwrap_or_default();
@@ -228,8 +230,9 @@ impl<'a> Translator<'a> {
         has_bounds
     }
 
-    /// Wraps a construct that needs the backtracking engine. The engine counts only failed
-    /// branches, so one is put first: otherwise nested look-aheads would run without a limit.
+    /// Wraps a construct that needs the backtracking engine, so that it counts toward the step
+    /// limit. The engine counts only failed branches, so a branch that always fails is put first.
+    /// Otherwise nested look-aheads would run without a limit.
     pub(super) fn counted(&mut self, text: &str) -> String {
         self.backtracks = true;
         format!("(?:(?:(?!)|){text})")
@@ -278,7 +281,7 @@ impl<'a> Translator<'a> {
         rest.is_some()
     }
 
-    /// As [`Self::eat`], except between `\Q` and `\E`.
+    /// Consumes `prefix` if it comes next, unless the parser is between `\Q` and `\E`.
     pub(super) fn eat_syntax(&mut self, prefix: &[u8]) -> bool {
         !self.is_quoting && self.eat(prefix)
     }
@@ -291,7 +294,7 @@ impl<'a> Translator<'a> {
         Ok(text)
     }
 
-    /// Reads a number, which saturates. `None` if no digit follows.
+    /// Parses a number, saturating on overflow. Returns `None` if no digit follows.
     pub(super) fn number(&mut self, radix: u32, digits_max: usize) -> Option<usize> {
         let digit = |byte: &u8| char::from(*byte).to_digit(radix);
         let count = self.rest.iter().take(digits_max).map_while(digit).count();

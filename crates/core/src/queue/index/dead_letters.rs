@@ -1,4 +1,5 @@
-//! Entries that are held as unacknowledged, without a consumer, until they move to another queue.
+//! Entries that are held as unacknowledged, without a consumer, until they are dead-lettered or
+//! otherwise transferred to another queue.
 
 use std::sync::Arc;
 
@@ -31,7 +32,8 @@ impl RemovalSink for Taken {
     }
 }
 
-/// The load state of the message of an entry that waits to be moved.
+/// Where the message of an entry is while the entry waits to be dead-lettered or forwarded to
+/// another queue.
 pub(crate) enum DeadLetterContent {
     /// In memory.
     InMemory(Arc<Message>),
@@ -62,7 +64,7 @@ impl Index {
         sequences
     }
 
-    /// Returns the load state of the message of an entry that waits to be moved.
+    /// Returns where the message of a pending dead letter is: in memory, on disk or being read.
     pub(crate) fn dead_letter_content(&self, sequence: Sequence) -> DeadLetterContent {
         match self.unsettled.get(sequence) {
             None => DeadLetterContent::Removed,
@@ -74,7 +76,8 @@ impl Index {
         }
     }
 
-    /// Like [`Index::ask`], for entries that wait to be moved.
+    /// Like [`Index::request_reads`], for entries that wait to be dead-lettered or forwarded to
+    /// another queue.
     pub(crate) fn request_dead_letter_reads(
         &mut self,
         dying: impl Iterator<Item = Sequence>,
@@ -93,7 +96,8 @@ impl Index {
         request.wanted
     }
 
-    /// Attaches a fetched message to an entry that waits to be moved.
+    /// Attaches a message that was read from disk to its pending dead letter. Returns false if no
+    /// entry waits for it.
     pub(super) fn provide_dead_letter(
         &mut self,
         sequence: Sequence,
@@ -111,7 +115,7 @@ impl Index {
         true
     }
 
-    /// Evicts the message of an entry that waits to be moved, if it can be read again.
+    /// Drops the message of a pending dead letter from memory, if it can be read again from disk.
     pub(crate) fn evict_dead_letter(&mut self, sequence: Sequence) {
         if let Some(loaded) = self.unsettled.get_mut(sequence) {
             self.content_bytes -= loaded.evict();

@@ -42,7 +42,8 @@ impl Delayed {
         self.entries.values().map(|(_, loaded)| loaded)
     }
 
-    /// The entries from a position on, each with the end of its delay.
+    /// Iterates over the delayed entries from sequence `first` onward, each with the time at which
+    /// its retry delay ends.
     pub(super) fn starting_at(&self, first: Sequence) -> impl Iterator<Item = &(u64, LoadedItem)> {
         self.entries.range(first..).map(|(_, entry)| entry)
     }
@@ -130,7 +131,7 @@ impl Index {
         }
     }
 
-    /// When the first entry becomes ready again.
+    /// Returns when the earliest retry delay ends.
     pub(crate) fn delayed_until(&self) -> Option<u64> {
         let delayed = self.delayed.as_deref()?;
         delayed.times.first().map(|(at, _)| *at)

@@ -29,7 +29,7 @@ impl Default for Bound {
 }
 
 impl Bound {
-    /// Records an inserted entry.
+    /// Updates the bound with the expiry time of an inserted entry.
     pub(super) fn record(&mut self, expires_at: Option<u64>) {
         let Some(at) = expires_at else { return };
         self.in_order &= at >= self.last;
@@ -44,7 +44,8 @@ impl Bound {
         self.in_order &= expires_at.is_none();
     }
 
-    /// Records a requeued entry. It is kept separately, so it does not affect `in_order`.
+    /// Updates the bound for a requeued entry. Requeued entries are kept in a separate map, so
+    /// `in_order` is not affected.
     pub(super) fn record_requeue(&mut self, expires_at: Option<u64>) {
         self.first = self.first.min(expires_at.unwrap_or(NEVER));
     }
@@ -55,7 +56,7 @@ struct ExpiryScan {
     now: u64,
     count: usize,
     due: Vec<Sequence>,
-    /// The earliest expiry time of the entries that are not in `due`.
+    /// The earliest expiry time among the entries that this scan has not selected for removal.
     next: u64,
 }
 

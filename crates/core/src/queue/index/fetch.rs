@@ -1,6 +1,6 @@
 //! Read-ahead for entries near the head whose messages are not in memory.
 //!
-//! A backlog is read in batches, called runs. The next run is requested when half of the last one
+//! A backlog is read from disk in batches. The next batch is requested when half of the last one
 //! has been delivered, so that a steady consumer never waits for the disk.
 
 use std::sync::Arc;
@@ -120,7 +120,8 @@ impl Index {
         self.fetching.batch_size > 0 && self.fetching.in_progress == 0 && self.is_half_used()
     }
 
-    /// Records a read that is separate from the head's read-ahead.
+    /// Counts a disk read as in progress, for messages that are requested outside the normal
+    /// read-ahead.
     pub(super) fn record_read(&mut self, wanted: &[FetchRequest]) {
         self.fetching.in_progress += u32::from(!wanted.is_empty());
     }

@@ -17,14 +17,15 @@ use super::Index;
 use crate::queue::item::LoadedItem;
 use crate::queue::page::{Page, PageForm};
 
-/// The maximum total number of entries in open pages, excluding the latest page.
+/// The maximum total number of entries in pages that are kept unpacked for insertions, excluding
+/// the most recent such page.
 const OPEN_ENTRIES_MAX: u64 = 2048;
 
-/// The maximum number of open pages.
+/// The maximum number of pages that are kept unpacked for insertions.
 const OPEN_PAGES_MAX: usize = 32;
 
-/// A page buffers at most its size divided by this number. The buffer stays in memory even if no
-/// more entries arrive.
+/// A packed page buffers inserted entries up to the page size divided by this number. The buffer
+/// stays in memory even if no more entries arrive.
 const BUFFER_DIVISOR: usize = 8;
 
 /// The minimum capacity of a page's insertion buffer.
@@ -34,7 +35,7 @@ const BUFFER_ENTRIES_MIN: usize = 2;
 /// read batches.
 pub(super) const HEAD_ENTRIES: usize = 512;
 
-/// A page that was opened. It may since have been removed or packed.
+/// A page that was unpacked for insertions. It may since have been removed or packed again.
 #[derive(Clone, Copy, Debug)]
 struct OpenPage {
     /// The last entry of the page.
@@ -43,7 +44,7 @@ struct OpenPage {
     newest: Sequence,
 }
 
-/// The open pages, least recently used first.
+/// The pages that are kept unpacked for insertions, least recently used first.
 #[derive(Debug, Default)]
 pub(super) struct OpenPages(Vec<OpenPage>);
 
@@ -85,7 +86,7 @@ impl Index {
         while self.head.len() > keep {
             let at = keep.max(self.head.len() - self.page_entries());
             let mut entries: Vec<LoadedItem> = self.head.split_off(at).into();
-            // A read in progress will not find these entries in a page.
+            // Cancel pending disk reads: their results cannot be attached to entries inside a page.
             for loaded in &mut entries {
                 loaded.is_loading = false;
             }
@@ -97,7 +98,7 @@ impl Index {
     }
 
     /// Inserts an entry into page `at`. If the entry precedes that page, and the previous page is
-    /// open and has room, appends it to the previous page instead.
+    /// unpacked and has room, appends it to the previous page instead.
     fn insert_into_page(&mut self, at: usize, loaded: LoadedItem) {
         let (entries_max, sequence) = (2 * self.page_entries(), loaded.sequence());
         let beside_max = (self.page_entries() / BUFFER_DIVISOR).max(BUFFER_ENTRIES_MIN);
@@ -142,8 +143,8 @@ impl Index {
         self.opened = Some(opened);
     }
 
-    /// Splits a page after `cut` entries and leaves one half open. Returns the last sequence of the
-    /// open half.
+    /// Splits a page after `cut` entries, packs one part and leaves the other unpacked. Returns the
+    /// last sequence of the unpacked part.
     fn split_page(&mut self, at: usize, cut: usize, closes_front: bool) -> Option<Sequence> {
         let page = self.pages.get_mut(at)?;
         let mut front = page.take_entries(self.durable);
@@ -159,8 +160,8 @@ impl Index {
         Some(open)
     }
 
-    /// Packs the least recently used open pages until another can be opened. Page positions do not
-    /// change.
+    /// Packs the least recently used of the unpacked pages until the limits allow unpacking
+    /// another. Page positions do not change.
     fn close_oldest_pages(&mut self, opened: &mut Vec<OpenPage>) {
         let count_of = |spot: &OpenPage| {
             let page = open_page(&self.pages, spot.last).and_then(|at| self.pages.get(at));
@@ -180,7 +181,7 @@ impl Index {
         }
     }
 
-    /// Checks the limits on open pages, page sizes and insertion buffers; for tests.
+    /// Checks the limits on unpacked pages, page sizes and insertion buffers; for tests.
     pub(super) fn check_pages(&self) {
         let is_open = |page: &&Page| match &page.form {
             PageForm::Packed(_) => false,
@@ -202,7 +203,7 @@ impl Index {
     }
 }
 
-/// Returns the position of the open page that ends with `last`.
+/// Returns the position of the unpacked page that ends with `last`.
 fn open_page(pages: &VecDeque<Page>, last: Sequence) -> Option<usize> {
     let at = pages.partition_point(|page| page.last < last);
     let page = pages.get(at).filter(|page| page.last == last)?;
@@ -220,7 +221,7 @@ impl Page {
         matches!(self.form, PageForm::Plain(_))
     }
 
-    /// Returns the number of entries of an open page up to and including `sequence`.
+    /// Returns the number of entries of an unpacked page up to and including `sequence`.
     fn count_up_to(&self, sequence: Sequence) -> usize {
         match &self.form {
             PageForm::Packed(_) => 0,

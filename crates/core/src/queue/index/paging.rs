@@ -15,8 +15,8 @@ impl Index {
         self.transient_bytes & self.pageable_mask
     }
 
-    /// Inserts an entry that is too far from the head to keep its message in memory. If the pager
-    /// has no room, the message stays.
+    /// Inserts an entry that is too far from the head to keep its message in memory, and pages the
+    /// message out to disk. If the pager has no room, the message stays in memory.
     #[cold]
     pub(super) fn insert_paged(&mut self, item: Item, content: Option<Arc<Message>>) {
         let mut loaded = LoadedItem::new(item, content);
@@ -58,7 +58,8 @@ impl Index {
             }
         }
         self.transient_bytes -= self.tail.iter_mut().map(page_out).sum::<u64>();
-        // The oldest were paged out before, so the walk can end early.
+        // The oldest unacknowledged messages were paged out earlier, so the loop can usually end
+        // early.
         let delayed = self.delayed.iter_mut().flat_map(|all| all.iter_mut());
         for loaded in self.unsettled.newest_first().chain(delayed) {
             if self.transient_bytes == kept_bytes {

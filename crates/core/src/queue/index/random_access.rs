@@ -16,11 +16,13 @@ use crate::queue::item::Item;
 /// The size of the head, in pages, at which no more pages are unpacked into it.
 const HEAD_PAGES_MAX: usize = 8;
 
-/// Entries that may be outside of their pages before they are packed again.
+/// The number of entries that may be held outside their pages, for random access, before they are
+/// packed again.
 const UNPACKED_MAX: usize = 4096;
 
 impl Index {
-    /// Returns the first ready entry in the range, and moves it out of its page if necessary.
+    /// Returns the first ready entry in the range. If the entry is in a page, it is taken out so
+    /// that it can be accessed directly.
     pub(crate) fn ready_in(&mut self, Range { first, last }: Range) -> Option<Sequence> {
         if first > last {
             return None;
@@ -38,8 +40,8 @@ impl Index {
         found.min().filter(|found| *found <= last)
     }
 
-    /// Moves the entries of the range out of the first page that has any, unless an earlier entry
-    /// of the range is outside of the pages already.
+    /// Moves the entries in `first..=last` from the first page that has any into the `requeued`
+    /// map, unless that map already has an earlier entry of the range.
     fn unpack_range(&mut self, first: Sequence, last: Sequence) {
         let at = self.pages.partition_point(|page| page.last < first);
         if at == self.pages.len() && self.last_in_order() >= Some(first) {
@@ -59,7 +61,7 @@ impl Index {
         self.requeued.extend(taken);
     }
 
-    /// Packs entries again that were moved out of their pages, if there are many.
+    /// Returns the entries that were taken out for random access to their pages, if there are many.
     pub(crate) fn limit_unpacked(&mut self) {
         if self.requeued.len() > UNPACKED_MAX.max(4 * self.page_entries()) {
             self.pack_requeued();
@@ -104,7 +106,7 @@ impl Index {
         Some(self.mark_unacked(loaded))
     }
 
-    /// Like [`Index::ask`], for the given entries.
+    /// Like [`Index::request_reads`], for the given entries.
     pub(crate) fn request_reads_for(
         &mut self,
         sequences: &[Sequence],

@@ -161,8 +161,8 @@ impl Index {
         self.remove_ranges(&[all], gone);
     }
 
-    /// Prepares a packed tail for removal: seals it into a page if the ranges cover all of it, or
-    /// unpacks it if they may cover a part.
+    /// Prepares the packed tail of the queue for a removal: turns it into a page if the ranges
+    /// cover all of it, or unpacks it if they may cover a part.
     fn prepare_tail_for_removal(&mut self, ranges: &[Range]) {
         let first = self.packed_tail.entries().next();
         let (Some(first), Some(last)) = (first, self.packed_tail.last()) else {

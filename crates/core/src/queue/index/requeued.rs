@@ -1,7 +1,8 @@
-//! Packing requeued entries.
+//! Merging requeued entries back into the pages of the queue.
 //!
-//! A few of them wait in a map beside the order, because they are usually delivered again at
-//! once. Many are merged into the pages, where they take as little memory as any backlog.
+//! A few requeued entries wait in a separate map, because they are usually delivered again at once.
+//! If there are many, they are merged into the pages, where they take as little memory as any
+//! backlog.
 
 use menzil_model::Sequence;
 
@@ -9,11 +10,11 @@ use super::Index;
 use crate::queue::item::LoadedItem;
 use crate::queue::page::Page;
 
-/// Requeued entries that are merged with one page in one step.
+/// The maximum number of requeued entries that are merged with a page at once.
 const MERGED_AT_ONCE: usize = 8192;
 
 impl Index {
-    /// Merges the requeued entries into the order if they fill a page.
+    /// Merges the requeued entries back into the queue's pages if there are enough to fill one.
     #[inline]
     pub(crate) fn pack_requeued(&mut self) {
         if self.requeued.len() >= self.page_entries() {
@@ -55,7 +56,7 @@ impl Index {
 
     /// Inserts sorted entries as pages of equal size before the page `at`.
     fn insert_pages(&mut self, at: usize, mut entries: Vec<LoadedItem>) {
-        // A read in progress will not find these entries in a page.
+        // Cancel pending disk reads: their results cannot be attached to entries inside a page.
         for loaded in &mut entries {
             loaded.is_loading = false;
         }

@@ -20,8 +20,8 @@ impl Index {
         index + self.content_bytes + self.transient_bytes
     }
 
-    /// Estimates the memory of packed pages from a sample. The entries of plain pages are counted
-    /// with their messages.
+    /// Estimates the memory of packed pages from a sample. Unpacked pages count as 0 here, because
+    /// their entries are included in the memory of their messages.
     fn page_bytes(&self) -> u64 {
         let step = self.pages.len().div_ceil(PAGES_SAMPLED).max(1);
         let some = self.pages.iter().step_by(step);
@@ -33,7 +33,7 @@ impl Index {
         bytes.sum::<u64>() * self.pages.len() as u64 / count
     }
 
-    /// Checks the sums; for tests.
+    /// Checks the cached byte totals against the entries; for tests.
     pub(super) fn check_sizes(&self) {
         let (mut bodies, mut transient) = (0, 0);
         for item in self.items() {

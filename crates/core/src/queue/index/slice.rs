@@ -1,4 +1,4 @@
-//! Copies of consecutive entries, for a reader that changes nothing.
+//! Snapshots of consecutive entries, for browsing a queue without changing it.
 //!
 //! A packed page may be in scratch space. A [`Slice`] therefore only shares the pages that it
 //! needs, and they are unpacked after the shard is unlocked.
@@ -20,23 +20,26 @@ pub enum EntryState {
     Retrying,
 }
 
-/// The first `count` entries from `first` on are among `entries` and `pages`.
+/// A snapshot of up to `count` entries of a queue, starting at sequence `first`. They are spread
+/// over `entries` and `pages` until [`Slice::open`] collects them.
 #[derive(Debug)]
 pub(crate) struct Slice {
     first: Sequence,
     count: usize,
-    /// Each with the end of its retry delay, if it has one.
+    /// The entries that are not in `pages`, each with the time at which its retry delay ends, if it
+    /// has one.
     entries: Vec<(LoadedItem, Option<u64>)>,
     pages: Vec<Page>,
-    /// Entries from `first` on, plus those of the first page that precede it.
+    /// The number of entries from `first` to the end of the queue, plus those that precede `first`
+    /// in the first of `pages`.
     remaining: u64,
     durable: bool,
     recovered: Recovered,
 }
 
 impl Slice {
-    /// The entries in order, and how many the queue had from the first of them on. It may read
-    /// from scratch space.
+    /// Returns the entries of the snapshot in order, and the number of entries that the queue had
+    /// from the first of them onward. It may read pages from disk.
     pub(crate) fn open(self) -> (Vec<(LoadedItem, Option<u64>)>, u64) {
         let (mut entries, mut remaining) = (self.entries, self.remaining);
         let paged = self.pages.into_iter();
@@ -57,7 +60,8 @@ impl Slice {
 }
 
 impl Index {
-    /// Up to `count` entries in that state, from a position on. It reads no page.
+    /// Returns a snapshot of up to `count` entries in the given state, starting at sequence
+    /// `first`. It reads nothing from disk.
     pub(crate) fn slice(&self, state: EntryState, first: Sequence, count: usize) -> Slice {
         let mut slice = Slice {
             first,
@@ -127,8 +131,8 @@ impl Index {
 }
 
 impl Slice {
-    /// Adds the first of some entries, which are in order. One more than fits is counted, so that
-    /// the reader can tell whether any follow.
+    /// Adds up to `count` of these ordered entries to the snapshot. If there are more, `remaining`
+    /// counts one extra, so that the reader can tell that some follow.
     fn add(&mut self, mut entries: impl Iterator<Item = (LoadedItem, Option<u64>)>) {
         let before = self.entries.len();
         self.entries.extend(entries.by_ref().take(self.count));

@@ -49,7 +49,7 @@ enum Step {
         size: u64,
     },
     InsertBetween(u64, Option<u64>),
-    /// Inserts entries unacked of order: the first sequence, the count and the spacing.
+    /// Inserts entries out of order: the first sequence, the count and the spacing.
     InsertMany(u64, u64, u64),
     TakeHead,
     Requeue(u64),
@@ -382,7 +382,7 @@ proptest! {
     }
 }
 
-/// Models due times: distinct sequences in random order.
+/// Simulates delayed messages, whose due times give distinct sequences in random order.
 #[test]
 fn entries_inserted_out_of_order_are_packed() {
     let count = 30_000_u64;
@@ -438,7 +438,7 @@ fn first_insertions_into_a_page_do_not_unpack_it() {
     );
 }
 
-/// Models priorities: insertions at the end of each of a few classes.
+/// Simulates a priority queue: entries are inserted at the end of each of a few priorities.
 #[test]
 fn insertions_at_a_few_positions_leave_full_pages() {
     let mut index = Index::new(64, true, PageBudget::new(None, u64::MAX));

@@ -58,7 +58,7 @@ const NON_STREAM_ARGUMENTS: [&str; 14] = [
     "x-group-header",
 ];
 
-/// RabbitMQ's limit.
+/// The maximum of `x-stream-max-segment-size-bytes`, as in RabbitMQ.
 const SEGMENT_BYTES_MAX: u64 = 3_000_000_000;
 
 /// Reads and checks the arguments of a queue of that name.
@@ -107,8 +107,8 @@ impl Arguments<'_> {
         }
     }
 
-    /// Reads the arguments that RabbitMQ checks, in its order. Hints are validated and then
-    /// ignored, because they make no difference on one node.
+    /// Reads the arguments that RabbitMQ validates, in the same order. Tuning and placement hints
+    /// are validated and then ignored, because they make no difference on one node.
     fn read_common(&self, requested: &mut RequestedSettings) -> Result<(), Refusal> {
         requested.expires = self.time("x-expires", 1)?;
         requested.message_ttl = self.time("x-message-ttl", 0)?;
@@ -149,7 +149,8 @@ impl Arguments<'_> {
         Ok(())
     }
 
-    /// The sizes of segments, filters and clusters are checked and have no effect.
+    /// Reads the arguments of a stream. The segment, filter and cluster sizes are validated but
+    /// have no effect.
     fn read_stream(&self, requested: &mut RequestedSettings) -> Result<(), Refusal> {
         let age = |text: &[u8]| milliseconds_of(text).filter(|age| *age > 0);
         let why = "invalid_max_age (use an interval such as 7D; units s m h D M Y)";

@@ -145,7 +145,8 @@ fn values_are_refused_with_rabbitmqs_terms() {
         ),
         ("x-quorum-initial-group-size", n(0), "{value_zero,0}"),
         ("x-quorum-initial-group-size", n(-1), "{value_negative,-1}"),
-        // The next two in RabbitMQ's sources only: 4.3.6 does not know the argument.
+        // The next two cases come from RabbitMQ's source code only: 4.3.6 does not know the
+        // argument.
         (
             "x-member-placement-tag",
             text(""),
@@ -181,7 +182,8 @@ fn the_first_error_in_rabbitmqs_order_is_reported() {
         "x-max-length",
         "{value_negative,-1}",
     );
-    // The arguments of other types come after all values, in the client's order.
+    // Arguments of other queue types are checked after all values, in the order the client sent
+    // them.
     invalid(
         &[("x-max-age", text("odd")), ("x-max-length", minus)],
         "x-max-length",

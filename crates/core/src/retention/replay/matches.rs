@@ -1,5 +1,5 @@
-//! The matches of a replay for one queue, in order: pages of references to records, and messages
-//! that exist only in memory.
+//! The retained messages that a replay will add to one queue, in order: pages of references to
+//! journal records, and messages that exist only in memory.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use menzil_model::{Message, Sequence};
 use crate::memory::{PageBudget, StoredPage};
 use crate::queue::Item;
 
-/// A message that the journal does not have.
+/// A retained message that exists only in memory, not in the journal.
 #[derive(Clone, Debug)]
 pub(crate) struct Volatile {
     pub(crate) message: Arc<Message>,
@@ -18,21 +18,21 @@ pub(crate) struct Volatile {
     pub(crate) expires_at: Option<u64>,
 }
 
-/// Consecutive matches of one kind.
+/// Consecutive matching messages that are either all in the journal or all in memory only.
 #[derive(Debug)]
 pub(crate) enum MatchRun {
-    /// A page of references with sequences from 1, and their count.
+    /// A page of references to journal records, with sequences from 1, and their count.
     Stored(StoredPage, u64),
     /// Messages that exist only in memory.
     Volatile(Vec<Volatile>),
 }
 
-/// The ordered matches of a replay for one queue.
+/// The retained messages that a replay has matched for one queue, in order.
 #[derive(Debug, Default)]
 pub(crate) struct ReplayMatches {
-    /// The sealed matches.
+    /// The matching messages that are already sealed (packed into pages).
     runs: VecDeque<MatchRun>,
-    /// The latest matches, which are not sealed yet.
+    /// The latest matching messages, which are not packed into pages yet.
     open: VecDeque<(Item, Option<Arc<Message>>)>,
     count: u64,
 }
@@ -54,7 +54,7 @@ impl ReplayMatches {
         }
     }
 
-    /// Seals the latest matches if they fill a page.
+    /// Packs the latest matching messages if there are enough to fill a page.
     pub(crate) fn seal_pages(
         &mut self,
         page_entries: usize,
@@ -66,7 +66,7 @@ impl ReplayMatches {
         }
     }
 
-    /// Seals all remaining matches.
+    /// Packs all remaining matching messages into pages.
     pub(crate) fn seal(
         &mut self,
         page_entries: usize,
@@ -108,14 +108,14 @@ impl ReplayMatches {
         }
     }
 
-    /// Appends the matches of `other`. Both must be sealed.
+    /// Appends the matches of `other`. [`Self::seal`] must have been called on both.
     pub(crate) fn append(&mut self, other: Self) {
         self.count += other.count;
         self.runs.extend(other.runs);
     }
 
     /// Keeps the first matches, up to `count` messages and `bytes` of bodies. Returns the number
-    /// dropped. All matches must be sealed.
+    /// dropped. [`Self::seal`] must have been called.
     pub(crate) fn truncate(
         &mut self,
         count: u64,
@@ -157,7 +157,7 @@ impl ReplayMatches {
         gone
     }
 
-    /// Returns the sealed matches, in order.
+    /// Returns the matches that [`Self::seal`] has packed, in order.
     pub(crate) fn into_runs(self) -> impl Iterator<Item = MatchRun> {
         self.runs.into_iter()
     }

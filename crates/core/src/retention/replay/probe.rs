@@ -6,7 +6,8 @@ use menzil_model::{Name, Properties, QueueId, Table};
 
 use crate::topology::{RoutingKeys, Targets, Topology};
 
-/// A placeholder queue bound to a destination that is an exchange.
+/// If the binding's destination is an exchange, this placeholder queue is bound to it to detect a
+/// match.
 const PLACEHOLDER_QUEUE: QueueId = QueueId(u64::MAX);
 
 /// A private topology for matching messages against one new binding.
@@ -53,7 +54,8 @@ fn depends_on_other_bindings(kind: ExchangeKind) -> bool {
 }
 
 impl Probe {
-    /// Returns `None` if every message matches. `name_of` returns the name of a destination.
+    /// Builds a matcher for `binding`, or returns `None` if every message matches it. `name_of`
+    /// returns the name of a destination.
     pub(crate) fn new(
         topology: &Topology,
         source: &ExchangeDefinition,
@@ -69,7 +71,8 @@ impl Probe {
         };
         let mut probe = Self {
             topology: Topology::default(),
-            // An alternate exchange is not declared here, so nothing leads there.
+            // The source's alternate exchange is not declared in this topology, so no message is
+            // routed to it.
             source: source.clone(),
             target,
             targets: Targets::new(),

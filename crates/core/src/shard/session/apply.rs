@@ -1,4 +1,4 @@
-//! Applies facts to MQTT sessions and retained messages.
+//! Applies journal facts to MQTT sessions and retained messages.
 
 use std::sync::Arc;
 
@@ -79,8 +79,9 @@ impl Shard {
             }
             SessionChange::PacketReceived { packet_id } => {
                 if let Some(session) = self.queues.session_by_id(id) {
-                    // A fact from a checkpoint has index 0 but is committed; here 0 means "not
-                    // recorded".
+                    // The map holds the record's journal index, where 0 means "not in the journal".
+                    // A fact restored from a checkpoint has index 0 but is committed, so store at
+                    // least 1.
                     session.received.insert(packet_id, origin.index.max(1));
                 }
             }
@@ -287,7 +288,7 @@ impl Sessions {
     }
 }
 
-/// Represents a retained message as an entry that references its journal record.
+/// Represents a retained message as a queue entry that references the message's journal record.
 pub(super) fn retained_item(kept: &Kept) -> Item {
     Item {
         sequence: Sequence(0),

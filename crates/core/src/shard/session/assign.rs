@@ -26,16 +26,17 @@ use crate::shard::publish::Admitter;
 
 pub use menzil_model::mqtt::SharedStrategy;
 
-/// A member is assigned no more entries while this many are ready in its queue.
+/// A shared subscription assigns nothing to a member whose queue has this many ready entries.
 pub(super) const ASSIGNED_READY_MAX: u64 = 32;
 
-/// The most entries that one record assigns.
+/// The most entries that are assigned to members in one journal record.
 const ASSIGN_BATCH_MAX: usize = 256;
 
-/// The most members whose loads are compared for one message, in round-robin order.
+/// The most members whose queue lengths are compared to choose the least loaded one for a message.
+/// Members are taken in round-robin order.
 const COMPARED_MAX: usize = 32;
 
-/// An entry that is being assigned to a member.
+/// An entry of a shared subscription that is being assigned to a member's session.
 #[derive(Debug)]
 pub(super) struct Assignment {
     entry: StoredEntry,
@@ -43,11 +44,12 @@ pub(super) struct Assignment {
     content: Option<Arc<Message>>,
 }
 
-/// The assignments to record, by session.
+/// The assignments that are yet to be written to the journal, by receiving session.
 type Assignments = BTreeMap<QueueId, Vec<Assignment>>;
 
 impl Shard {
-    /// Assigns entries until the group's queue is empty or no member can accept more.
+    /// Assigns a shared subscription's entries to its members, until its queue is empty or no
+    /// member can accept more.
     pub(in super::super) fn dispatch_group(
         &mut self,
         cx: &mut Context<'_>,
@@ -67,7 +69,8 @@ impl Shard {
         {}
     }
 
-    /// Assigns one record's worth of entries. Returns true if there may be more to assign.
+    /// Assigns up to `ASSIGN_BATCH_MAX` entries to members, with one journal record. Returns true
+    /// if there may be more to assign.
     fn assign_batch(
         &mut self,
         cx: &mut Context<'_>,
@@ -113,9 +116,9 @@ impl Shard {
         count == ASSIGN_BATCH_MAX
     }
 
-    /// Assigns the group's head to a member and returns its sequence in the member's queue. A
-    /// durable assignment is added to `assignments`. Without `assignments`, the caller must send
-    /// the entry at once, out of order.
+    /// Assigns the first entry of a shared subscription to a member, and returns its sequence in
+    /// the member's queue. A durable assignment is added to `loans` for the caller to record. If
+    /// `loans` is `None`, the caller must send the entry at once, out of order.
     pub(super) fn assign_head(
         &mut self,
         cx: &mut Context<'_>,
@@ -162,8 +165,8 @@ impl Shard {
         Some(here)
     }
 
-    /// Assigns an entry without recording the assignment. After a crash, a durable entry is ready
-    /// in the group's queue again.
+    /// Assigns an entry to a member without writing the assignment to the journal. After a crash, a
+    /// durable entry is ready in the shared subscription's queue again.
     fn assign_unrecorded(
         &mut self,
         cx: &mut Context<'_>,
@@ -174,7 +177,8 @@ impl Shard {
         let there = loan.group_sequence;
         let queue = self.queues.by_id.get(&group);
         let due = queue.and_then(|queue| queue.mark.due(there));
-        // With QoS 0 or 2, the entry leaves the group's queue before it is sent.
+        // Only QoS 1 can be redelivered: with QoS 0 or 2, the entry leaves the shared
+        // subscription's queue before it is sent.
         let may_come_again = is_durable && DeliveryFlags::of(loan.entry.sequence).qos == 1;
         let marked = match due.filter(|_| may_come_again) {
             Some(below) => self.record(
@@ -217,7 +221,7 @@ impl Shard {
         self.queues.schedule_queue_at(session, place);
     }
 
-    /// Writes all durable assignments as one record.
+    /// Writes all durable assignments to the journal as one record.
     fn record_assignments(
         &mut self,
         cx: &mut Context<'_>,
@@ -260,7 +264,7 @@ impl Shard {
 }
 
 impl Sessions {
-    /// Whether the head of the group's queue could be assigned to a member now.
+    /// Whether the first entry of a shared subscription could be assigned to a member now.
     pub(super) fn can_assign(
         &self,
         queues: &Queues,
@@ -280,7 +284,8 @@ impl Sessions {
             })
     }
 
-    /// Chooses the member that receives the entry. Also returns its position in the rotation.
+    /// Chooses the member of a shared subscription that receives the entry. Also returns the
+    /// member's position in the round-robin order.
     fn next_member(
         &self,
         queues: &Queues,
@@ -310,8 +315,8 @@ impl Sessions {
         found.map(|(at, (id, member))| (at, id, member))
     }
 
-    /// Schedules delivery from a session's groups when its client can accept more. The groups
-    /// rotate, starting after the one that assigned last.
+    /// Schedules delivery from a session's shared subscriptions when its client can accept more.
+    /// They take turns, starting after the one that last assigned the session an entry.
     pub(super) fn schedule_member_groups(
         &self,
         queues: &mut Queues,
@@ -377,7 +382,8 @@ impl Queues {
             && (passes || fits && out + waiting < u64::from(client.receive_max))
     }
 
-    /// Returns a delivery mark for the same record, if the entry is sure to be sent in this call.
+    /// Returns the fact that marks the only assigned entry as delivered, if that entry is sure to
+    /// be sent in this call. It shares the assignment's journal record.
     fn assignment_delivery_mark(
         &self,
         session: QueueId,
@@ -399,8 +405,8 @@ impl Queues {
 }
 
 impl Admitter<'_> {
-    /// Decides whether a group's queue accepts a message. Returns `None` if the queue is full, or
-    /// for QoS 0 if no consumer is connected and such messages are not queued.
+    /// Decides whether a shared subscription's queue accepts a message. Returns `None` if the queue
+    /// is full, or for QoS 0 if no consumer is connected and `queue_qos0` is off.
     pub(super) fn admit_to_group(
         &mut self,
         now: u64,

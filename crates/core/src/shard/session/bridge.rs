@@ -29,7 +29,7 @@ pub(super) struct Bridge {
 }
 
 impl Bridge {
-    /// Whether the last routing involved a random choice, so its route must not be cached.
+    /// Whether an exchange chose at random for the last PUBLISH, so its route must not be cached.
     pub(super) fn was_random(&self) -> bool {
         matches!(self.targets.route_dependency(), RouteDependency::Chance)
     }
@@ -40,12 +40,13 @@ impl Bridge {
 pub(in super::super) struct Subscribers {
     pub(in super::super) sessions: Vec<SessionTarget>,
     pub(in super::super) groups: Vec<(QueueId, SlotIndex)>,
-    /// The backlogs of the collections whose topic rules match.
+    /// The backlog queues of the collections whose topic rules match the message's topic.
     pub(in super::super) backlogs: Vec<QueueId>,
-    /// The message's encoded topic notes; empty if its key is no valid topic or has no recipient.
+    /// The message's MQTT metadata, as encoded `TopicNotes`; empty if its routing key is not a
+    /// valid topic or has no recipient.
     pub(in super::super) notes: Vec<u8>,
     pub(in super::super) retains: bool,
-    /// The budget steps spent on matching Redis clients' patterns.
+    /// The work spent on matching Redis clients' patterns, in steps of [`crate::budget`].
     pattern_steps: u64,
 }
 
@@ -109,7 +110,7 @@ impl Shard {
         self.budget.spend(found.pattern_steps);
         for backlog in found.backlogs {
             if !route.queues().any(|queue| queue == backlog) {
-                // Stores come last.
+                // Insert at the front, because the hidden queues of exchanges must stay last.
                 route.targets.insert(0, (backlog, SlotIndex::default()));
             }
         }
@@ -190,7 +191,8 @@ impl Router<'_> {
                 &mut found.groups,
             );
             if self.sessions.has_patterns {
-                // A routing key is too short for one session to exceed the budget.
+                // A routing key is so short that matching it against one session's patterns cannot
+                // exceed the shard's work budget.
                 found.pattern_steps = self.queues.match_patterns(topic, &mut route);
             }
         }
@@ -255,7 +257,7 @@ impl Sessions {
     }
 }
 
-/// Converts a PUBLISH's properties to AMQP. Routing passes no publisher, because one cached
+/// Converts a PUBLISH's properties to AMQP. For routing, `publisher` is `None`, because one cached
 /// route serves all messages with the same topic and properties.
 pub(super) fn amqp_properties(
     queues: &Queues,
@@ -276,7 +278,7 @@ pub(super) fn amqp_properties(
     to_amqp(terms, publish.properties, translation, sender)
 }
 
-/// Adds the topic notes to a message and keeps its other notes.
+/// Sets the MQTT metadata (encoded `TopicNotes`) of a message, and keeps its other metadata.
 pub(in super::super) fn with_topic_notes(message: Message, notes: &[u8]) -> Message {
     let Some(of_topic) = TopicNotes::read(notes) else {
         return message;

@@ -18,24 +18,27 @@ use crate::mqtt::{
 };
 use crate::queue::{ContentState, Item, Queue, SettleContext};
 
-/// Why the head of a session's queue cannot be delivered right away.
+/// Why the first entry (the head) of a session's queue cannot be delivered right away.
 pub(super) enum DispatchStop {
     /// No message is available, or the client cannot accept more.
     End,
-    /// The head has expired.
+    /// The first entry of the queue has expired.
     Expired,
-    /// The head was queued for a subscription that is now suspended.
+    /// The first entry was queued for a subscription that the client may no longer read.
     Revoked,
     /// The journal must first record that entries below this sequence are being delivered.
     Mark(Sequence),
-    /// The packet identifier of the head, which has this sequence, is in use and must be skipped.
+    /// The first entry, which has this sequence, would get a packet identifier that is still in
+    /// use. That identifier must be skipped.
     Renumber(Sequence),
-    /// The next messages must be read from disk; `waits` means that the head is one of them.
+    /// The next messages must be read from disk. With `waits`, the first entry's message is among
+    /// them, so delivery waits for the read.
     Fetch { waits: bool },
 }
 
 impl Shard {
-    /// Delivers until the queue is empty, the client is full, or the head is not in memory.
+    /// Delivers from a session's queue until it is empty, the client cannot accept more, or the
+    /// next message is not in memory.
     pub(in super::super) fn dispatch_session(
         &mut self,
         cx: &mut Context<'_>,
@@ -110,7 +113,8 @@ impl Shard {
         self.record(cx, fact, self.queues.is_session_recorded(at));
     }
 
-    /// Delivers the head, or else the entry `ahead` out of order. The message must be in memory.
+    /// Delivers the first entry of a session's queue or, if `ahead` is set, that entry out of
+    /// order. The message must be in memory.
     pub(super) fn deliver_entry(
         &mut self,
         cx: &mut Context<'_>,
@@ -146,8 +150,9 @@ impl Shard {
         } else {
             queue.moved.waits_for(&item)
         };
-        // Wait for the commit: if a crash lost the record, another message would get the same
-        // packet identifier and the client would treat it as a duplicate.
+        // A durable QoS 2 delivery waits for the commit of its message: if a crash lost the record,
+        // another message would get the same packet identifier and the client would treat it as a
+        // duplicate.
         let recorded = Some(item.origin.index).filter(|_| flags.qos == 2 && item.durable);
         let after = after.max(owned).max(recorded.unwrap_or_default());
         let (packet_id, after) = match queue.role.session_mut() {
@@ -282,8 +287,9 @@ impl Sessions {
     }
 }
 
-/// Whether the head of a session's queue must not be delivered. Entries of shared subscriptions
-/// are returned to their groups instead.
+/// Whether the first entry of a session's queue must not be delivered, because the client may no
+/// longer read its subscription. False for entries of shared subscriptions, which are returned to
+/// the shared queue instead.
 #[cold]
 fn is_head_revoked(queue: &Queue) -> bool {
     let head = queue.index.head();
@@ -352,11 +358,12 @@ fn delivery_mark_end(queue: &Queue, link: &SessionConnection, mut credit: i64) -
         }
         let bytes = item.extent.total_bytes + DELIVERY_OVERHEAD_BYTES;
         credit = credit.saturating_sub(i64::try_from(bytes).unwrap_or(i64::MAX));
-        // After a crash, a new entry can reuse the sequence of one that was not recorded.
+        // Only durable entries extend the range: after a crash, a new entry can reuse the sequence
+        // of one that was not in the journal.
         last = last.max(item.durable.then_some(item.sequence));
     }
     last.map_or(Sequence(0), |last| Sequence(last.0 + 1))
 }
 
-/// The most entries that one delivery mark covers.
+/// The most entries that one journal record marks as being delivered.
 const MARK_ENTRIES_MAX: usize = 256;

@@ -26,13 +26,13 @@ use crate::queue::{Item, Queue};
 /// What the fast path does with a PUBLISH for one session.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum FastAction {
-    /// Deliver it with QoS 0 and keep nothing.
+    /// Deliver the message with QoS 0 and keep nothing.
     Deliver(SessionConnection),
-    /// Deliver it and keep it as unacknowledged.
+    /// Deliver the message and keep its entry as unacknowledged.
     DeliverUnacked(SessionConnection, Entry),
-    /// Enqueue it.
+    /// Add the message to the session's queue.
     Enqueue(Entry),
-    /// Drop it, because it has QoS 0 and the client is offline.
+    /// Drop the message, because it has QoS 0 and the client is offline.
     Dropped,
 }
 
@@ -40,9 +40,9 @@ pub(super) enum FastAction {
 struct FastPublish<'a> {
     notes: &'a [u8],
     body: &'a [u8],
-    /// Its journal location; the index is 0 if it is not written.
+    /// The message's journal location; the index is 0 if the message is not written to the journal.
     origin: Origin,
-    /// An owned copy, created when the first session needs one.
+    /// A copy of the message outside the input buffer, made when the first session must keep it.
     message: Option<Arc<Message>>,
 }
 
@@ -160,8 +160,8 @@ impl Sessions {
 }
 
 impl Queues {
-    /// The sessions in which a PUBLISH on the general path overtakes waiting entries, and the
-    /// others.
+    /// Splits the sessions of a route in two: those to which a QoS 0 PUBLISH is sent at once, ahead
+    /// of their queued entries, and the others.
     pub(super) fn split_overtaking_targets(
         &self,
         clients: &Clients,
@@ -245,7 +245,8 @@ impl Queues {
         true
     }
 
-    /// Adds an entry that is delivered at once as unacknowledged. Returns its packet identifier.
+    /// Adds an unacknowledged entry to a session's queue, for a message that is delivered at once.
+    /// Returns its packet identifier.
     #[inline]
     fn add_session_unacked(
         &mut self,

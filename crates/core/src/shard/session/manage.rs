@@ -171,8 +171,8 @@ impl Shard {
         Some(PeekedEntry::of_stored(retained_item(&kept)))
     }
 
-    /// Deletes the page that [`Shard::view_retained`] returns, with one record. Subscribers are not
-    /// notified.
+    /// Deletes the retained messages on the page that [`Shard::view_retained`] returns, with one
+    /// journal record. Subscribers are not notified.
     pub fn delete_retained(
         &mut self,
         now: u64,

@@ -110,7 +110,7 @@ pub(super) struct Sessions {
     queue_settings: Option<std::sync::Arc<crate::queue::Settings>>,
     tree: SubscriptionTree,
     scratch: TrieScratch,
-    /// A buffer that the fast path reuses between publishes.
+    /// A buffer for the fast path's action for each session, reused between publishes.
     steps: Vec<fast_path::FastAction>,
     retained: RetainedTopics,
     searches: retain::Searches,
@@ -122,8 +122,8 @@ pub(super) struct Sessions {
     system: BTreeMap<Box<str>, Box<str>>,
     /// Connections to close because their sessions exceeded a limit.
     pending_disconnects: Vec<ConnectionId>,
-    /// The index of the last record that ended a session. A CONNACK waits for its commit, because
-    /// it may report that the session is not present.
+    /// The journal index of the last record that ended a session. Every CONNACK waits for its
+    /// commit, because a CONNACK may report that the session is not present.
     ended_index: u64,
     groups: Groups,
     /// State for routing MQTT publishes through the AMQP exchange.
@@ -220,7 +220,7 @@ impl Queues {
 
 impl Sessions {
     /// Asserts that in-flight entries are unacknowledged in their queue, that packet identifiers
-    /// are unique, and that the tree holds all subscriptions.
+    /// are unique, and that the subscription tree holds all subscriptions.
     pub(super) fn check_invariants(
         &self,
         queues: &Queues,

@@ -108,7 +108,8 @@ impl Shard {
     ) -> ((QueueId, SlotIndex), u64) {
         let state = self.settings.sessions.initial_state(open);
         if let Some(queue) = self.queues.by_id.at_mut(at.1, at.0) {
-            // A checkpoint does not record `revoked_below`.
+            // Checkpoints omit `revoked_below`, so treat every queued entry as possibly belonging
+            // to a suspended subscription.
             let end = queue.sequence_for(0, 0, 0);
             let session = queue.role.session_mut();
             if let Some(session) = session.filter(|one| one.subscriptions.has_suspended()) {
@@ -299,7 +300,8 @@ impl Shard {
                     .as_ref()
                     .map_or(0, |will| will.message.total_bytes());
                 let change = SessionChange::State(SessionState { left_at, ..state });
-                // On a full disk the next checkpoint records it, or the next start repeats this.
+                // On a full disk the disconnect time is not written now: the next checkpoint
+                // records it, or the next start sets it again.
                 let is_written = cx.log.has_room(will_bytes);
                 self.record(
                     cx,
@@ -319,7 +321,8 @@ impl Shard {
 }
 
 impl Sessions {
-    /// The driver refuses such a client with a reason, unless the bridge started in between.
+    /// Whether this CONNECT would take over the session of an MQTT bridge. The driver normally
+    /// refuses such a client first, with a reason; this check covers a bridge that started since.
     fn would_replace_bridge(&self, queues: &Queues, open: &SessionOpen) -> bool {
         let queue = self.queue_of_client(queues, &open.client_id);
         let session = queue.and_then(|queue| queue.role.session());

@@ -1,4 +1,5 @@
-//! Interleaves a member's shared subscriptions with a long backlog in its own session.
+//! Interleaves messages of a session's shared subscriptions (groups) with a long backlog in its own
+//! queue.
 //!
 //! An entry that a group assigns goes to the end of the member's queue, where it would wait for the
 //! whole backlog. So on a group's turn its messages are sent at once, out of order. The journal
@@ -19,7 +20,8 @@ use crate::mqtt::{DeliveryFlags, Member, SessionConnection};
 use crate::queue::session_sequence;
 
 impl Shard {
-    /// Sends messages from the session's next group, unless it is its own backlog's turn.
+    /// Sends messages from the session's next shared subscription, ahead of the session's own
+    /// backlog. The backlog gets a turn after the last shared subscription.
     pub(super) fn serve_next_group(
         &mut self,
         cx: &mut Context<'_>,
@@ -33,7 +35,8 @@ impl Shard {
         let Some(session) = session.filter(|session| session.subscriptions.has_shared()) else {
             return;
         };
-        // With a short backlog the groups assign in order, and assigned entries go first.
+        // Send nothing out of order if the session's backlog is short, its client is full, or
+        // entries that were assigned to it earlier are still unsent.
         if queue.index.ready_count() < ASSIGNED_READY_MAX
             || session.is_window_full(client)
             || !self.clients.session_has_credit(client)
@@ -63,7 +66,8 @@ impl Shard {
         }
     }
 
-    /// Sends the head of the group's queue to the member. Returns false if it could not.
+    /// Sends the first entry of a shared subscription to a member, ahead of the member's own
+    /// backlog. Returns false if it could not.
     fn send_ahead(
         &mut self,
         cx: &mut Context<'_>,
@@ -91,7 +95,8 @@ impl Shard {
 }
 
 impl Sessions {
-    /// Returns the group's queue, if its head may be sent ahead to this member.
+    /// Returns a shared subscription's queue, if its first entry may be sent to this session ahead
+    /// of the session's own backlog.
     fn group_to_send_ahead(
         &self,
         queues: &Queues,
@@ -107,7 +112,7 @@ impl Sessions {
             .take(if is_sticky { 1 } else { usize::MAX });
         let id = group.queue?;
         let queue = (id, queues.by_id.slot_of(&id)?);
-        // An empty group is not worth a search for the member.
+        // Skip the search for the member if the shared subscription's queue is empty.
         queues.by_id.at(queue.1, id)?.index.head()?;
         let (_, member) = rotation.find(|(id, _)| *id == session)?;
         (queues.may_send_ahead(now, queue, member)).then_some((queue, member))
@@ -115,7 +120,8 @@ impl Sessions {
 }
 
 impl Queues {
-    /// Whether the group's head may be sent ahead to this member.
+    /// Whether the first entry of a shared subscription may be sent to this member ahead of the
+    /// member's own backlog.
     fn may_send_ahead(&self, now: u64, (id, slot): (QueueId, SlotIndex), member: Member) -> bool {
         let queue = self
             .by_id

@@ -13,15 +13,17 @@ use super::super::{DiscardReason, Shard};
 use crate::budget::Budget;
 use crate::mqtt::{Glob, SessionTarget, TopicPublish, TopicRoute};
 
-/// A session may always use this much work, which is about that of a delivery.
+/// The work, in steps of [`crate::budget`], that one session's patterns may always use for a
+/// message. It is about the cost of a delivery.
 const GUARANTEED_STEPS: u64 = 1024;
 
-/// What it costs to compare a topic with the prefix of a pattern.
+/// The cost of comparing a topic with the prefix of a pattern, in steps of [`crate::budget`].
 const PREFIX_STEPS: u64 = 8;
 
 impl Shard {
     /// Limits the wildcard subscriptions of that connection's session to topics that match one of
-    /// the patterns. They are not recorded, so the session must end with its connection.
+    /// the patterns. Patterns are not written to the journal, so the session must end with its
+    /// connection.
     pub fn set_session_patterns(&mut self, connection: ConnectionId, patterns: Arc<[Arc<Glob>]>) {
         let at = self.clients.session_of(connection);
         if let Some(session) = at.and_then(|at| self.queues.session_mut(at)) {
@@ -31,8 +33,8 @@ impl Shard {
         }
     }
 
-    /// The sessions and shared subscriptions that a publish will be routed to. The route is kept
-    /// for [`Shard::publish_topic`], which must follow.
+    /// Counts the sessions and shared subscriptions that a publish will be routed to. The route is
+    /// cached for [`Shard::publish_topic`], which must follow.
     pub fn count_subscribers(
         &mut self,
         connection: ConnectionId,
@@ -51,8 +53,8 @@ impl Shard {
 }
 
 impl Queues {
-    /// [`Self::match_patterns`] within the budget. If that is too small for all sessions, those
-    /// that need more than an equal share of it miss the message.
+    /// Like [`Self::match_patterns`], but within the shard's work budget. If the budget is too
+    /// small for all sessions, those that need more than an equal share of it miss the message.
     #[inline(never)]
     pub(super) fn match_patterns_in_budget(
         &mut self,
@@ -83,7 +85,8 @@ impl Queues {
         budget.spend(steps);
     }
 
-    /// Removes from a route the sessions whose patterns exclude the topic. Returns the work done.
+    /// Removes from a route the sessions whose patterns exclude the topic. Returns the work done,
+    /// in steps of [`crate::budget`].
     pub(super) fn match_patterns(&self, topic: &[u8], route: &mut TopicRoute) -> u64 {
         let mut all_steps = 0;
         route.sessions.retain(|target| {
@@ -94,7 +97,8 @@ impl Queues {
             let steps = session.pattern_steps(topic) + patterns * PREFIX_STEPS;
             let is_admitted = session.patterns_admit(topic);
             all_steps += steps;
-            // Its connection matches every message again, to name the patterns.
+            // Charge this work again for each message: the Redis connection repeats the matching to
+            // tell its client which patterns matched.
             route.pattern_steps += if is_admitted { steps } else { 0 };
             is_admitted
         });

@@ -1,4 +1,4 @@
-//! The general path of a PUBLISH: one record for all sessions and queues that it reaches.
+//! The general path of a PUBLISH: one journal record for all sessions and queues that it reaches.
 
 use std::sync::Arc;
 
@@ -68,7 +68,8 @@ impl Shard {
                 );
                 return;
             }
-            // A bridge is exempt: the other broker may send up to 65,535 messages at once.
+            // An MQTT bridge is exempt from Receive Maximum: the other broker may send up to 65,535
+            // messages at once.
             if session.received.len() >= receive_max
                 && SessionOwner::decode(&session.user) != SessionOwner::bridge()
             {
@@ -228,7 +229,8 @@ impl Shard {
             self.queues.counters.wills_dropped += u64::from(is_will);
             return (Verdict::NoMatch, 0);
         }
-        // If the client resends refused messages, exactly-once needs all recipients or none.
+        // If the client resends refused messages, QoS 2 must enqueue for all recipients or for
+        // none, or some would get the message twice.
         let connection_of = |(slot, _)| self.queues.session((publisher.session, slot))?.connection;
         let is_atomic = publish.qos == 2
             && publisher
@@ -313,9 +315,9 @@ impl Shard {
 }
 
 impl Admitter<'_> {
-    /// Decides which sessions and groups accept a message; call it after deciding for the queues.
-    /// The message is written to the journal if a queue stores it, or if it is persistent and a
-    /// session or group is durable.
+    /// Decides which sessions and shared subscriptions accept a message; call it after deciding for
+    /// the AMQP queues. The message is written to the journal if a queue stores it, or if it is
+    /// persistent and a session or shared subscription is durable.
     pub(in super::super) fn admit_to_sessions(
         &mut self,
         cx: &Context<'_>,
@@ -489,7 +491,7 @@ pub(in super::super) fn bridged_message(
 }
 
 impl Sessions {
-    /// Whether any of these sessions or groups is durable.
+    /// Whether any of these sessions or shared subscriptions is durable.
     fn has_durable_recipient(
         &self,
         queues: &Queues,
@@ -503,14 +505,15 @@ impl Sessions {
                 .any(|group| self.is_group_durable(queues, *group))
     }
 
-    /// Whether a group's messages are written to the journal.
+    /// Whether a shared subscription's messages are written to the journal.
     fn is_group_durable(&self, queues: &Queues, (id, _): (QueueId, SlotIndex)) -> bool {
         self.group_of(queues, id).is_some_and(Group::is_durable)
     }
 }
 
 impl HeldPublish {
-    /// A PUBLISH for these sessions, and for the queues and groups of its route.
+    /// Builds the pending form of a PUBLISH, addressed to these sessions and to the queues and
+    /// shared subscriptions of its route.
     pub(super) fn of_topic(
         message: Arc<Message>,
         publish: &TopicPublish<'_>,

@@ -21,45 +21,53 @@ use crate::{Effects, Log};
 /// Memory that a queued message takes in addition to its own bytes, approximately.
 const ENTRY_BYTES: u64 = 256;
 
-/// Bytes that one pass drops at most, in addition to those queued since the previous pass.
+/// The most bytes of QoS 0 messages that one enforcement of the limit drops, in addition to the
+/// bytes queued since the previous enforcement.
 const PASS_BYTES_MAX: u64 = 4 << 20;
 
-/// Batches after which a backlog without a delivery counts as stalled.
+/// A backlog counts as stalled after this many batches of commands queue QoS 0 messages while it
+/// delivers nothing.
 const STALLED_AFTER_BATCHES: u64 = 3;
 
-/// A backlog up to this size is left alone until it could count as stalled. All such backlogs
-/// together hold only the messages of a few batches, however many sessions share them.
+/// A new backlog up to this size loses no messages until it is old enough to count as stalled. All
+/// such backlogs together hold only the messages of a few batches of commands, however many
+/// sessions share them.
 const NEW_BACKLOG_BYTES_MAX: u64 = 512 << 10;
 
 /// The queued QoS 0 messages of a shard.
 #[derive(Debug, Default)]
 pub(in super::super) struct Qos0Backlogs {
     by_queue: BTreeMap<QueueId, Backlog>,
-    /// The sum of all backlogs.
+    /// The total size of the QoS 0 backlogs of all queues.
     bytes: u64,
     bytes_max: Option<u64>,
-    /// Bytes queued since the previous pass.
+    /// Bytes of QoS 0 messages queued since messages were last dropped to enforce the limit.
     added_bytes: u64,
-    /// Counts the batches that queued something.
+    /// The number of batches of commands that queued a QoS 0 message; the clock for detecting
+    /// stalls.
     batch: u64,
     has_batch_added: bool,
-    /// Bytes of the new backlogs that the last pass left alone, until the next batch adds some.
+    /// Bytes in small, new backlogs that the last enforcement of the limit spared. They do not
+    /// count against the limit until another QoS 0 message is queued.
     spared_bytes: u64,
-    /// The overflow that is being applied is caused by this limit.
+    /// True while messages are dropped for the QoS 0 memory limit, so that the discard is reported
+    /// with that reason.
     pub(in super::super) is_dropping: bool,
-    /// The part of its delivery credit that no session's connection may use.
+    /// Bytes withheld from the delivery credit of every MQTT connection, to keep its outbox
+    /// smaller.
     reserved_credit: u64,
 }
 
 #[derive(Debug)]
 struct Backlog {
-    /// An upper bound: expiry and the limits of the queue remove entries without notice.
+    /// The size of the queued QoS 0 messages. An upper bound, because expiry and the queue's own
+    /// limits remove entries without updating it.
     bytes: u64,
-    /// Entries up to this one are not part of the backlog.
+    /// Entries up to and including this sequence are not counted in the backlog.
     after: Sequence,
-    /// The queue's [`progress_of`], and the batch that first saw this value.
+    /// The queue's last [`progress_of`] value, and the number of the batch in which it changed.
     progress: (u64, u64),
-    /// The batch in which it was last empty.
+    /// The number of the batch of commands in which the backlog was last empty.
     began: u64,
 }
 
@@ -72,7 +80,7 @@ impl Backlog {
 }
 
 impl Qos0Backlogs {
-    /// Accounts for a message of `total_bytes` that is queued with this sequence.
+    /// Adds a queued QoS 0 message of `total_bytes` to its queue's backlog size.
     pub(super) fn add(&mut self, queue: &Queue, sequence: Sequence, total_bytes: u64) {
         let after = Sequence(counter_range(sequence).first.0.saturating_sub(1));
         let empty = Backlog {
@@ -93,7 +101,7 @@ impl Qos0Backlogs {
         self.added_bytes += bytes;
     }
 
-    /// Accounts for an entry that left its queue.
+    /// Subtracts a QoS 0 entry that left its queue from the queue's backlog size.
     pub(super) fn remove(&mut self, queue: QueueId, item: &Item) {
         if let Some(backlog) = self.by_queue.get_mut(&queue)
             && item.sequence > backlog.after
@@ -195,17 +203,18 @@ impl Shard {
         let bytes = sum(&moving) + stalled_bytes;
         (backlogs.bytes, backlogs.spared_bytes) = (bytes + spared_bytes, spared_bytes);
         let dropped_max = std::mem::take(&mut backlogs.added_bytes) + PASS_BYTES_MAX;
-        // Leave some room, so that the next message does not cause another pass.
+        // Aim below the limit, so that the next message does not trigger dropping again.
         let wanted = bytes_max - (bytes_max / 16).min(PASS_BYTES_MAX);
         let room = wanted.max(bytes.saturating_sub(dropped_max));
-        // A client that only pauses does not lose everything to one that reads slowly.
+        // Reserve up to a quarter of the room for stalled backlogs, so that a client that only
+        // pauses does not lose everything to one that reads slowly.
         let reserved = stalled_bytes.min(room / 4);
         let unused = self.divide_qos0_budget(log, moving, room - reserved);
         self.divide_qos0_budget(log, stalled, reserved + unused);
     }
 
-    /// From the shortest backlog up, each keeps at most an equal share of the remaining room.
-    /// Returns the room that is left.
+    /// Shortens QoS 0 backlogs to fit in `room` bytes. From the shortest backlog up, each keeps at
+    /// most an equal share of the remaining room. Returns the bytes left unused.
     fn divide_qos0_budget(
         &mut self,
         log: &mut dyn Log,
@@ -273,7 +282,8 @@ impl Shard {
 }
 
 impl Queues {
-    /// False for a session without credit: nothing can be sent to it, whatever its head is.
+    /// Whether the queue may be able to deliver now. False only for a session whose client is
+    /// offline or has no delivery credit.
     fn can_deliver_head(&self, clients: &Clients, id: QueueId) -> bool {
         let session = self.by_id.get(&id).and_then(|queue| queue.role.session());
         session.is_none_or(|session| {
@@ -284,15 +294,15 @@ impl Queues {
     }
 }
 
-/// Whether the entry can only be delivered with QoS 0. Retained messages are left alone: they are
-/// on disk, and are queued a few at a time.
+/// Whether the QoS 0 memory limit may drop the entry, because it can only be delivered with QoS 0.
+/// Retained messages are exempt: they are on disk, and are queued a few at a time.
 pub(super) fn is_droppable(item: &Item, is_qos0_group: bool) -> bool {
     let grant = DeliveryFlags::of(item.sequence);
     let is_retained = grant.retain && item.is_journaled();
     !is_retained && (grant.qos == 0 || is_qos0_group && !item.durable)
 }
 
-/// A number that changes whenever a session or group delivers a message.
+/// A number that changes whenever a session or shared subscription delivers a message.
 fn progress_of(queue: &Queue) -> u64 {
     queue.counters.delivered + queue.counters.acknowledged
 }

@@ -97,7 +97,7 @@ impl Shard {
             user,
             durable,
         };
-        // On a full disk the next checkpoint records it.
+        // On a full disk the new owner is not written now; the next checkpoint records it.
         let is_written = durable && log.has_room(session.client_id.len() as u64);
         let fact = Fact::Session {
             session: id,
@@ -159,7 +159,8 @@ impl Shard {
         }
     }
 
-    /// [`Shard::review_permissions`] for the shared subscriptions of that client of that user.
+    /// Like [`Shard::review_permissions`], but only for the shared subscriptions of the session
+    /// with this client identifier, if `user` owns it.
     pub fn review_groups(
         &mut self,
         now: u64,
@@ -228,8 +229,9 @@ impl Shard {
         self.process_pending(&mut cx);
     }
 
-    /// Sets the topic rules of a session. Shared subscriptions resume only if `may_resume`: while
-    /// the connection still has its old rules, it would withhold what they deliver.
+    /// Sets the topic rules of a session. Its suspended shared subscriptions resume only if
+    /// `may_resume`, because a connection that still has the old rules would withhold their
+    /// messages.
     pub(super) fn restrict_session(
         &mut self,
         cx: &mut Context<'_>,
@@ -319,8 +321,8 @@ impl Shard {
 }
 
 impl Sessions {
-    /// Removes from a route the sessions whose rules exclude the topic, and the groups
-    /// without a permitted member.
+    /// Removes from a route the sessions whose topic rules exclude the topic, and the shared
+    /// subscriptions without a permitted member.
     #[inline]
     pub(super) fn retain_permitted(
         &self,
@@ -346,8 +348,9 @@ impl Sessions {
 }
 
 impl Queues {
-    /// The change that ends a subscription. A suspended one is kept as withdrawn while messages
-    /// are queued, so that unsubscribing does not release them.
+    /// Returns the session change that ends a subscription. While the session has queued messages,
+    /// a suspended subscription is only marked as withdrawn, so that the client cannot get messages
+    /// that it may not read by unsubscribing.
     pub(super) fn unsubscribe_change(
         &self,
         at: (QueueId, SlotIndex),

@@ -1,7 +1,7 @@
 //! Stores retained messages and delivers them to new subscriptions.
 //!
-//! They enter the session's queue by reference, in batches, as the client consumes them. A
-//! subscription to a million topics therefore needs memory for only a few hundred entries.
+//! Retained messages enter the session's queue by reference, in batches, as the client consumes
+//! them. A subscription to a million topics therefore needs memory for only a few hundred entries.
 
 use std::collections::BTreeSet;
 
@@ -30,17 +30,20 @@ const RETAINED_OVERHEAD_BYTES: u64 = 40;
 /// A session's queue is filled with retained messages up to this many ready entries.
 const RETAINED_READY_MAX: u64 = 256;
 
-/// The most seeks that all searches may make in one millisecond or one timer call.
+/// The most lookups (seeks) in the index of retained topics that all searches together may make in
+/// one millisecond or one timer call.
 const SEEKS_PER_MS_MAX: usize = 2048;
-/// Seeks allowed for a quick check that a filter matches nothing, which avoids journal records.
+/// Index lookups allowed for a quick check that a filter matches no retained topic. If it matches
+/// none, no search is recorded in the journal.
 const QUICK_CHECK_SEEKS: usize = 8;
 
 /// Rate-limits searches among the retained topics, so that they do not starve other work.
 #[derive(Debug, Default)]
 pub(super) struct Searches {
-    /// A time, and the number of seeks made at that time.
+    /// The time of the last search in milliseconds, and the index lookups made in that millisecond.
     spent: (u64, usize),
-    /// Sessions whose search the timer resumes; `last` is the one that it resumed last.
+    /// Sessions whose search for retained messages was paused by the rate limit. The timer resumes
+    /// them in turn, starting after `last`.
     waiting: BTreeSet<QueueId>,
     last: Option<QueueId>,
 }
@@ -87,8 +90,9 @@ impl Shard {
         }
     }
 
-    /// Enqueues the next batch of retained messages, with one record for the entries and the search
-    /// position. Returns `None` if enough are ready or the search must wait.
+    /// Enqueues the next batch of retained messages, with one journal record for the entries and
+    /// the search position. Returns `None` if the session has enough ready entries or the search is
+    /// rate-limited.
     fn enqueue_retained_batch(
         &mut self,
         cx: &mut Context<'_>,
@@ -170,7 +174,7 @@ impl Shard {
         Some(())
     }
 
-    /// Resumes, in rotation, the searches that ran out of seeks.
+    /// Resumes, in turn, the searches for retained messages that the rate limit paused.
     pub(in super::super) fn resume_retained_searches(&mut self, cx: &mut Context<'_>) {
         self.sessions.searches.spent = (cx.now, 0);
         while self.sessions.searches.seeks_left(cx.now) > 0
@@ -227,7 +231,7 @@ impl Sessions {
             let topic = Bytes::copy_from_slice(notes.topic);
             watch.record_discard_from(DiscardSource::Topic(topic), reason, 1);
         }
-        // A deletion frees space, so it may use the reserve of a full disk.
+        // Deleting a retained message frees space, so it is allowed even when the disk is full.
         let is_taken = kept.is_none()
             || limit.is_none()
                 && rules::fits_on_disk(cx.log, true, bytes)
@@ -272,7 +276,8 @@ impl Sessions {
 }
 
 impl Sessions {
-    /// The limit that forbids retaining a message of that size in place of one of `before` bytes.
+    /// Returns the limit, if any, that forbids retaining a message of `total_bytes`. `before` is
+    /// the size of the retained message that it would replace.
     fn retained_limit(
         &self,
         settings: &SessionSettings,
@@ -288,8 +293,8 @@ impl Sessions {
         is_over.then_some(DiscardReason::RetainedBytes)
     }
 
-    /// Returns the fact that starts sending retained messages to a new subscription, unless none
-    /// can match. It must be recorded with the subscription.
+    /// Returns the journal fact that starts sending retained messages to a new subscription, unless
+    /// none can match. It must be in the same record as the subscription.
     pub(super) fn start_retained_fact(
         &self,
         session: QueueId,

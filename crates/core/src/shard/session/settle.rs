@@ -42,8 +42,8 @@ impl Shard {
         self.disconnect_session(cx, connection, (true, None));
     }
 
-    /// Handles PUBREC, which accepts or refuses a QoS 2 message. PUBREL waits for the commit, after
-    /// which the message is never sent again.
+    /// Handles PUBREC, which accepts or refuses a QoS 2 message. PUBREL is sent once the receipt is
+    /// committed to the journal; after that, the message is never sent again.
     pub(super) fn handle_pubrec(
         &mut self,
         cx: &mut Context<'_>,
@@ -76,7 +76,8 @@ impl Shard {
             self.queues.settle_in_session(at, sequence);
             return;
         }
-        // For a transient session, the in-flight state is sufficient.
+        // A transient session needs no journal record: the flag on its in-flight entry is
+        // sufficient.
         let after = if was_released || !self.queues.is_session_recorded(at) {
             0
         } else {
@@ -94,8 +95,9 @@ impl Shard {
         cx.send_session(connection, after, output);
     }
 
-    /// Handles PUBREL, after which the packet identifier denotes a new message. PUBCOMP waits for
-    /// the commit, or after a crash the new message would be treated as a duplicate.
+    /// Handles PUBREL, after which the packet identifier denotes a new message. PUBCOMP is sent
+    /// once this is committed to the journal, or after a crash the new message would be treated as
+    /// a duplicate.
     pub(super) fn handle_pubrel(
         &mut self,
         cx: &mut Context<'_>,
@@ -107,7 +109,7 @@ impl Shard {
         };
         let received = session.received.remove(&packet_id);
         let after = match received {
-            // The packet identifier was never recorded.
+            // The packet identifier was never written to the journal, so its release need not be.
             None | Some(0) => 0,
             Some(_) => {
                 let fact = Fact::Session {

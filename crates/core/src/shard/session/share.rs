@@ -18,7 +18,8 @@ use crate::queue::{Queue, RemovalCounter, counter_range};
 use crate::topology::Topology;
 
 impl Shard {
-    /// Creates the missing groups of these subscriptions. Returns the journal index to wait for.
+    /// Creates the missing queues of the shared subscriptions in `facts`. Returns the journal index
+    /// that the SUBACK waits for, or 0 if none was created.
     pub(super) fn create_missing_groups(&mut self, cx: &mut Context<'_>, facts: &[Fact]) -> u64 {
         let mut made: Vec<Fact> = Vec::new();
         let mut filters: Vec<&Bytes> = facts.iter().filter_map(shared_filter_of).collect();
@@ -39,9 +40,9 @@ impl Shard {
         }
     }
 
-    /// Before a QoS 0 or 2 message with an unrecorded assignment is sent, removes it from the
-    /// group's queue, so that no other member gets it after a crash (MQTT-4.8.2-5). Returns the
-    /// journal index that the delivery waits for.
+    /// Removes a QoS 0 or 2 message from its shared subscription's queue before it is sent, if its
+    /// assignment to the member is not in the journal. Otherwise another member could get it after
+    /// a crash (MQTT-4.8.2-5). Returns the journal index that the delivery waits for.
     pub(super) fn detach_from_group(
         &mut self,
         cx: &mut Context<'_>,
@@ -74,8 +75,9 @@ impl Shard {
         self.record(cx, fact, true)
     }
 
-    /// Returns to their groups the assigned entries that `which` selects. Its arguments are the
-    /// entry's QoS and flags, whether it was sent, and its group.
+    /// Returns to their shared subscriptions the session's assigned entries that `which` selects.
+    /// `which` gets the entry's QoS and flags, whether it was sent, and the shared subscription's
+    /// queue.
     pub(super) fn return_to_groups(
         &mut self,
         cx: &mut Context<'_>,
@@ -115,7 +117,7 @@ impl Shard {
         }
     }
 
-    /// After an unsubscribe, returns the session's unsent entries to the group.
+    /// After an unsubscribe, returns the session's unsent entries to the shared subscription.
     pub(super) fn leave_group(
         &mut self,
         cx: &mut Context<'_>,
@@ -132,7 +134,7 @@ impl Shard {
         self.sessions.schedule_group(&mut self.queues, filter);
     }
 
-    /// Handles the suspension or resumption of a session's membership of a group.
+    /// Handles the suspension or resumption of a session's membership of a shared subscription.
     pub(super) fn membership_changed(
         &mut self,
         cx: &mut Context<'_>,
@@ -154,7 +156,8 @@ impl Shard {
         self.sessions.schedule_group(&mut self.queues, filter);
     }
 
-    /// Deletes the groups that have no members, except those that keep a backlog.
+    /// Deletes the shared subscriptions that have no members, except those that must keep their
+    /// queued messages for future members.
     pub(super) fn delete_unused_groups(&mut self, cx: &mut Context<'_>) {
         for (id, keeps_backlog) in self.sessions.groups.without_members() {
             let is_empty = self
@@ -180,7 +183,7 @@ impl Shard {
     }
 
     /// Handles a member's disconnect: returns its unsent entries, and those sent out of order, to
-    /// their groups.
+    /// their shared subscriptions.
     pub(super) fn member_disconnected(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let Some(slot) = self.queues.by_id.slot_of(&id) else {
             return;
@@ -225,24 +228,24 @@ impl Sessions {
         topology.invalidate_routes();
     }
 
-    /// Whether the queue belongs to a group that has members.
+    /// Whether the queue belongs to a shared subscription that has members.
     pub(in super::super) fn group_has_members(&self, queues: &Queues, queue: QueueId) -> bool {
         self.group_of(queues, queue).is_some_and(Group::has_members)
     }
 
-    /// Returns the number of groups whose queues are in the subscription tree.
+    /// Returns the number of shared subscriptions whose queues are in the subscription tree.
     pub(in super::super) fn group_count(&self) -> usize {
         self.groups.count()
     }
 
-    /// Looks up a group's queue by name.
+    /// Looks up a shared subscription's queue by name.
     pub(in super::super) fn queue_of_group(&self, name: &[u8]) -> Option<QueueId> {
         self.groups.queue(name)
     }
 }
 
 impl Queues {
-    /// Returns the number of entries that groups have assigned to sessions.
+    /// Returns the number of entries that shared subscriptions have assigned to sessions.
     pub(in super::super) fn assigned_count(&self) -> u64 {
         let sessions = self.by_id.values();
         let sessions = sessions.filter_map(|queue| queue.role.session());
@@ -254,8 +257,8 @@ impl Queues {
 }
 
 impl SessionSettings {
-    /// Returns the arguments of a group's queue. It always has the current session limits, not
-    /// those from when it was created.
+    /// Returns the arguments of a shared subscription's queue. They always hold the current session
+    /// limits, not those from when the queue was created.
     pub(in super::super) fn arguments_of_group(&self, filter: &[u8]) -> Table {
         let rules = self;
         let number = |number: u64| Value::I64(i64::try_from(number).unwrap_or(i64::MAX));
@@ -282,7 +285,7 @@ impl SessionSettings {
     ) -> QueueDefinition {
         let mut name = name_of_group(filter);
         if is_taken(name.as_bytes()) {
-            // Another filter has the same hash.
+            // The queue name contains a hash of the filter, and another filter has the same hash.
             let other = [filter.as_ref(), &id.0.to_be_bytes()].concat();
             name = name_of_group(&other);
         }
@@ -298,7 +301,7 @@ impl SessionSettings {
 }
 
 impl Sessions {
-    /// Adds a session to a group, or updates its membership.
+    /// Adds a session to a shared subscription, or updates its membership.
     pub(super) fn apply_joined(
         &mut self,
         queues: &Queues,
@@ -322,13 +325,13 @@ impl Sessions {
         self.groups.join(filter, id, member, has_client);
     }
 
-    /// Returns the group that owns the queue.
+    /// Returns the shared subscription that owns the queue.
     pub(super) fn group_of(&self, queues: &Queues, queue: QueueId) -> Option<&Group> {
         let filter = queues.by_id.get(&queue)?.role.shared_filter()?;
         self.groups.get(filter)
     }
 
-    /// Adds a connected session to the rotation of each of its groups.
+    /// Adds a connected session to the round-robin order of each of its shared subscriptions.
     pub(super) fn member_connected(&mut self, queues: &mut Queues, id: QueueId) {
         for filter in queues.shared_filters(id) {
             self.groups.member_connected(&filter, id);
@@ -336,7 +339,7 @@ impl Sessions {
         }
     }
 
-    /// Schedules delivery from a group whose connected members changed.
+    /// Schedules delivery from a shared subscription whose connected members changed.
     fn schedule_group(&self, queues: &mut Queues, filter: &[u8]) {
         let group = self.groups.get(filter);
         if let Some(queue) = group.and_then(|group| group.queue) {
@@ -344,8 +347,8 @@ impl Sessions {
         }
     }
 
-    /// Asserts that assigned entries are unacknowledged in their group's queue, and that no group
-    /// has an entry that a member could accept.
+    /// Asserts that assigned entries are unacknowledged in their shared subscription's queue, and
+    /// that no such queue has a ready entry that a member could accept.
     pub(super) fn check_groups(
         &self,
         queues: &Queues,
@@ -379,7 +382,8 @@ impl Sessions {
 }
 
 impl Queues {
-    /// Applies an assignment from a group: the entries become unacknowledged in the group's queue.
+    /// Applies the assignment of a shared subscription's entries to a session. They become
+    /// unacknowledged in the shared subscription's queue.
     pub(super) fn apply_assigned(&mut self, id: QueueId, group: QueueId, entries: &[Lent]) {
         let Some(session) = self.session_by_id(id) else {
             return;
@@ -397,14 +401,15 @@ impl Queues {
         };
         for lent in entries {
             if !queue.index.is_unacked(lent.there) {
-                // The end of a delay is not recorded, so after a restart the entry may be delayed.
+                // The journal does not record that a redelivery delay ended, so after a restart the
+                // entry may be delayed again.
                 queue.index.end_delay(lent.there);
                 queue.index.take_for_delivery(lent.there);
             }
         }
     }
 
-    /// Returns assigned entries to their groups' queues.
+    /// Moves entries that were assigned to a session back to their shared subscriptions' queues.
     pub(super) fn apply_unassigned(&mut self, origin: Origin, id: QueueId, entries: &[GivenBack]) {
         for given in entries {
             let Some(queue) = self.by_id.get_mut(&id) else {
@@ -434,7 +439,7 @@ impl Queues {
         }
     }
 
-    /// Removes a session's settled entry from its group's queue too.
+    /// Removes an entry that a session has settled from its shared subscription's queue too.
     pub(in super::super) fn settle_assigned(&mut self, id: QueueId, sequence: Sequence, why: Why) {
         let assignment = (self.by_id.get_mut(&id))
             .and_then(|queue| queue.role.session_mut()?.assigned.remove(&sequence));
@@ -443,8 +448,8 @@ impl Queues {
         }
     }
 
-    /// Settles an assigned entry in its group's queue. This is recorded separately only if the
-    /// assignment was not durable; otherwise the session's record implies it.
+    /// Settles an assigned entry in its shared subscription's queue. This needs its own journal
+    /// record only if the assignment was not durable; otherwise the session's record implies it.
     pub(in super::super) fn settle_in_group(&mut self, assignment: GroupAssignment, why: Why) {
         let Some(queue) = self.by_id.get_mut(&assignment.group) else {
             return;
@@ -469,7 +474,7 @@ impl Queues {
         }
     }
 
-    /// Returns the subscription identifier for an entry that a group assigned.
+    /// Returns the MQTT subscription identifier for an entry that a shared subscription assigned.
     pub(super) fn shared_subscription_id(
         &self,
         at: (QueueId, SlotIndex),

@@ -14,21 +14,22 @@ use crate::mqtt::{Filter, Groups, Options, SessionOutput, shared_filter};
 /// Quota exceeded (MQTT 5.0 §3.9.3).
 const QUOTA_EXCEEDED: u8 = 0x97;
 
-/// The most groups per session. Each is checked whenever the client can accept more.
+/// The most shared subscriptions per session. Each is checked whenever the client can accept more.
 const GROUPS_MAX: usize = 256;
 
 /// The shared subscriptions counted so far while a SUBSCRIBE is processed.
 struct PendingGroups {
-    /// The session's groups.
+    /// The filters of the session's shared subscriptions, including those accepted so far.
     joined: BTreeSet<Bytes>,
-    /// Groups whose queues must be created.
+    /// The filters of the shared subscriptions whose queues must be created.
     to_create: BTreeSet<Bytes>,
     /// The number of queues that the virtual host's limit still allows.
     to_create_max: Option<u64>,
 }
 
 impl PendingGroups {
-    /// Counts a shared filter. Returns false if it would exceed the limit on groups or queues.
+    /// Counts a shared subscription's filter. Returns false if it would exceed the session's limit
+    /// on shared subscriptions or the virtual host's limit on queues.
     fn admit(&mut self, filter: &Bytes, groups: &Groups) -> bool {
         if self.joined.len() >= GROUPS_MAX && !self.joined.contains(filter) {
             return false;
@@ -81,7 +82,8 @@ impl Shard {
                 codes.push(code);
                 continue;
             }
-            // The reserve of a full disk must not be used to enlarge checkpoints.
+            // A new durable subscription enlarges checkpoints, so it must not use the space that is
+            // reserved for a full disk.
             bytes += filter.len() as u64;
             let is_kept = self.queues.is_session_recorded(at);
             let fits = || cx.log.has_room(bytes) && cx.log.may_grow(filter.len() as u64);

@@ -133,7 +133,8 @@ impl Shard {
         );
     }
 
-    /// Counts the sessions in [`QUEUES_COUNTED`] queue slots from `from`. Returns false at the end.
+    /// Adds the sessions in [`QUEUES_COUNTED`] slots of the queue table, starting at `from`, to
+    /// `census`. Returns false if there are no more to count.
     pub fn count_sessions(&self, from: usize, census: &mut SessionStats) -> bool {
         let some = self.queues.by_id.range(from, QUEUES_COUNTED);
         let Some(some) = some.filter(|_| !self.sessions.clients.is_empty()) else {

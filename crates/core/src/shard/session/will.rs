@@ -9,8 +9,8 @@ use crate::api::{Body, Context};
 use crate::mqtt::{TopicNotes, TopicPublish};
 
 impl Shard {
-    /// Publishes a session's will. With `force_persistent`, durable queues store it whatever its QoS,
-    /// because the node is about to stop.
+    /// Publishes a session's will. With `must_last`, which is set when the node is about to stop,
+    /// durable queues store it whatever its QoS.
     pub(super) fn publish_will(
         &mut self,
         cx: &mut Context<'_>,
@@ -42,8 +42,8 @@ impl Shard {
 }
 
 impl Queues {
-    /// Returns the fact that removes a session's will. It shares a record with the will message,
-    /// whose deliveries wait for the commit, so a crash neither loses nor repeats a will.
+    /// Returns the journal fact that removes a session's will. It shares a record with the will
+    /// message, whose deliveries wait for the commit, so a crash neither loses nor repeats a will.
     pub(super) fn will_removed_fact(&self, session: QueueId) -> Option<Fact> {
         let mut state = self.by_id.get(&session)?.role.session()?.state.clone();
         state.will = None;

@@ -1,4 +1,4 @@
-//! Consumers of streams on channels, and the stored offsets of those with a name.
+//! AMQP consumers of streams, and the stored offsets of named consumers.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +15,8 @@ use crate::stream::{Cursor, Progress, ReadArguments, Reader, Role, Streams};
 use crate::topology::Topology;
 
 impl Shard {
-    /// Stores what a named consumer has acknowledged. Returns whether its reader has ended.
+    /// Stores the offset up to which a named consumer has acknowledged. Returns true if its reader
+    /// can be removed, because the consumer is cancelled and all its deliveries are settled.
     pub(super) fn store_progress(
         &mut self,
         log: &mut dyn Log,
@@ -112,7 +113,8 @@ impl Streams {
         self.add(id, consumer_ref.consumer, reader);
     }
 
-    /// A named consumer stays until its deliveries are settled, so that they still count.
+    /// Cancels a stream consumer. A named consumer keeps its reader until its deliveries are
+    /// settled, so that late acknowledgements still advance its stored offset.
     pub(in crate::shard) fn cancel_stream_consumer(&mut self, stream: QueueId, id: ConsumerId) {
         let Some(reader) = self.get_mut(stream, id) else {
             return;
@@ -131,7 +133,8 @@ impl Streams {
         }
     }
 
-    /// If the channel is a shovel's that reads this stream, returns its undelivered message count.
+    /// If the channel belongs to a shovel that reads this stream, returns the number of messages
+    /// not yet delivered to the shovel.
     pub(in crate::shard) fn link_backlog(
         &self,
         queues: &Queues,

@@ -16,7 +16,8 @@ use crate::topology::{RoutingKeys, Targets, Topology};
 /// The most partitions of a super stream, as in RabbitMQ.
 const PARTITIONS_MAX: usize = 1000;
 
-/// An upper bound of the facts of one partition, without its arguments.
+/// An upper bound on the journal bytes for declaring and binding one partition, without its
+/// arguments.
 const PARTITION_BYTES: u64 = 640;
 
 const SUPER_STREAM: &str = "x-super-stream";
@@ -103,7 +104,8 @@ impl Shard {
         Ok(())
     }
 
-    /// The exchange goes last, so that a deletion which a crash interrupts can be repeated.
+    /// Deletes a super stream. The exchange is deleted after the partitions, so that a deletion
+    /// which a crash interrupts can be repeated.
     pub(super) fn delete_super_stream(
         &mut self,
         cx: &mut Context<'_>,

@@ -1,5 +1,6 @@
-//! Delivery to the readers of a stream. Each has its own cursor, so none waits for another to
-//! read. They take turns at the shard's budget: a reader that uses it up goes to the end of the line.
+//! Delivery to the readers of a stream. Each has its own cursor, so none waits for another to read.
+//! They share the shard's work budget in turn: a reader that uses it up goes to the end of the
+//! line.
 //!
 //! Invariant: a delivery waits for the commit of its entry, so no reader sees an offset that a
 //! crash could give to another message.
@@ -29,7 +30,8 @@ const CHUNK_ENTRIES_MAX: u64 = 65_535;
 /// The cost of visiting a reader or an entry without a delivery, in steps of [`crate::budget`].
 const VISIT_STEPS: u64 = 32;
 
-/// What it costs to convert a message that a filter expression then rejects, besides its bytes.
+/// The cost of converting a message that is then not delivered, in steps of [`crate::budget`]. A
+/// cost for its bytes is added if a filter expression rejects it.
 const CONVERSION_STEPS: u64 = 256;
 
 /// Why delivery to a reader stopped.
@@ -39,7 +41,7 @@ enum StopReason {
     Starved,
     /// The reader has no credit or prefetch capacity left.
     Full,
-    /// The budget is used up; delivery continues in a later call.
+    /// The shard's work budget is used up; delivery continues in a later call.
     Postponed,
 }
 
@@ -53,15 +55,16 @@ struct StreamSnapshot {
     last_entry: (u64, u64),
 }
 
-/// Where a consumer's next message is.
+/// The position of a consumer's next message in the stream and in the journal.
 #[derive(Clone, Copy)]
 struct Position {
     offset: u64,
-    /// The journal index of its record.
+    /// The journal index of the message's record.
     index: u64,
-    /// The journal index that commits it.
+    /// The journal index that must be committed before the message is delivered.
     after: u64,
-    /// The earlier deliveries of a consumer that started after a stored offset.
+    /// The number of messages delivered since the consumer resumed from its stored offset; `None`
+    /// if it did not resume from one.
     since_resume: Option<u64>,
 }
 
@@ -102,7 +105,7 @@ impl Shard {
         }
     }
 
-    /// Serves each waiting reader once, as long as the budget lasts.
+    /// Serves each waiting reader once, as long as the shard's work budget lasts.
     fn serve_waiting_readers(
         &mut self,
         cx: &mut Context<'_>,
@@ -147,14 +150,16 @@ impl Shard {
                 break;
             }
         }
-        // Counted last, because a long line of readers without room would otherwise never finish.
+        // Visits without a delivery are charged after the loop. Otherwise a long line of readers
+        // without credit would use up the budget in every call.
         self.budget.spend(idle_visits * VISIT_STEPS);
         if self.budget.is_spent() {
             self.streams.last_busy = Some(source.id);
         }
     }
 
-    /// Passes the result of a read to the readers, and drops entries that are damaged.
+    /// Passes messages that were read from disk to a stream's readers, and drops the entries whose
+    /// records are damaged.
     pub(in crate::shard) fn fetched_for_stream(
         &mut self,
         cx: &mut Context<'_>,
@@ -213,7 +218,8 @@ impl StreamDispatcher<'_> {
         if stop == StopReason::Full && reader.cursor.window_bytes() > idle_bytes_max {
             reader.drop_read_ahead(source.end);
         }
-        // A reader that has just been served will soon want more, so its next run is read ahead.
+        // A reader that has just been served will soon want more, so its next entries are read
+        // ahead.
         let may_read_ahead = reader.delivered > 0 && reader.cursor.window_bytes() > 0;
         if (stop == StopReason::Starved || may_read_ahead)
             && let Some(queue) = self.queues.by_id.get(&source.id)
@@ -369,7 +375,8 @@ impl StreamDispatcher<'_> {
         if let (Some(ids), Some(stream)) = (&consumer.ids, queue.role.stream_mut()) {
             message_id = ids.tag_at(offset, position.index, message);
             delivering.consumer_tag = &message_id;
-            // The credit of an AMQP 1.0 link is not known in advance.
+            // The credit of an AMQP 1.0 link is not known in advance, so assume the largest
+            // prefetch.
             let prefetch = u16::try_from(consumer.prefetch)
                 .ok()
                 .filter(|count| *count > 0);
@@ -468,7 +475,7 @@ impl Queues {
         })
     }
 
-    /// Chunks count as deliveries with automatic acknowledgement.
+    /// Counts `count` messages of a stream as delivered with automatic acknowledgement.
     fn count_chunk(&mut self, id: QueueId, count: u64) {
         if let Some(queue) = self.by_id.get_mut(&id) {
             queue.counters.delivered += count;
@@ -482,7 +489,8 @@ impl Queues {
 }
 
 impl Streams {
-    /// Takes consecutive entries from the cursor. Also returns the index that commits them.
+    /// Builds a chunk of consecutive entries from the cursor. Also returns the journal index that
+    /// must be committed before the chunk is sent.
     fn next_chunk(
         &self,
         settings: &ShardSettings,

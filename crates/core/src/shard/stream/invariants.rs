@@ -30,8 +30,8 @@ impl Streams {
         self.check_clients(queues, clients);
     }
 
-    /// Asserts that a reader is in the rotation once if it is marked so, and otherwise not at all.
-    /// The rotation may also list removed readers, which it skips when their turn comes.
+    /// Asserts that a reader is in the stream's waiting line once if `is_in_rotation` is set, and
+    /// otherwise not at all. The line may also list removed readers, which are skipped.
     fn check_rotation(&self, stream: QueueId) {
         let rotation = self.rotations.get(&stream);
         assert!(rotation.is_some(), "a stream has readers but no rotation");

@@ -1,4 +1,4 @@
-//! Streams in a shard: applying facts, seeking, retention and truncation.
+//! Streams in a shard: applying journal facts, seeking, retention and truncation.
 
 mod consume;
 mod declare;
@@ -25,7 +25,7 @@ use crate::topology::Topology;
 
 pub use request::StreamOutcome;
 
-/// The most entries over the size limit that one call drops.
+/// The most entries that one call drops from a stream that exceeds its size limit.
 const DROP_BATCH_MAX: usize = 4096;
 
 impl Shard {
@@ -34,7 +34,8 @@ impl Shard {
         self.queues.stream_id(&self.topology, name)
     }
 
-    /// Writes the newest entries again as one record, if a replay would read each on its own.
+    /// Writes a stream's newest entries again as one journal record, if they are so scattered that
+    /// a reader would need a disk read for each.
     fn regroup(&mut self, cx: &mut Context<'_>, id: QueueId) -> Option<u64> {
         let tail = self.streams.tails.take_scattered(id)?;
         let (queue, stream) = self.queues.stream(id)?;
@@ -86,7 +87,8 @@ impl Shard {
         self.clients.start_ack_timers();
     }
 
-    /// Enforces the size limit. Returns whether more is to be dropped.
+    /// Drops a batch of a stream's oldest entries if it exceeds its size limit. Returns whether it
+    /// still does.
     pub(super) fn drop_over_size(&mut self, log: &mut dyn Log, id: QueueId) -> bool {
         let over = |this: &Self, count| last_over_size(this.queues.by_id.get(&id)?, count);
         if let Some(last) = over(self, DROP_BATCH_MAX) {
@@ -95,7 +97,7 @@ impl Shard {
         over(self, 1).is_some()
     }
 
-    /// Enforces the age limit.
+    /// Drops the entries of a stream that are older than its age limit.
     pub(super) fn drop_over_age(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let last = self.queues.by_id.get(&id).and_then(|queue| {
             let oldest = cx.now.checked_sub(queue.settings.stream?.age_max?)?;
@@ -135,7 +137,8 @@ impl Shard {
 }
 
 impl Streams {
-    /// Appends an entry. Its message stays in memory only for the readers that are at the end.
+    /// Appends an entry to a stream. Its message stays in memory only for the readers that have
+    /// caught up with the end of the stream.
     pub(super) fn apply_appended(
         &mut self,
         queues: &mut Queues,
@@ -151,7 +154,7 @@ impl Streams {
         };
         let start = queue.end_offset();
         if item.sequence.0 <= start {
-            // The entry was rewritten by a regrouping, so it is not new.
+            // The entry is not new: it was rewritten to lie next to its neighbours in the journal.
             return queue.index.insert(item, None, 0);
         }
         if let Some(stream) = queue.role.stream_mut() {
@@ -178,7 +181,7 @@ impl Queues {
         if let StreamChange::Regrouped { from } = change
             && from >= queue.end_offset()
         {
-            // It is beyond the end if the records of the last messages were damaged.
+            // `from` is beyond the stream's end if the records of the last messages were damaged.
             queue.record_sequence(Sequence(from));
         } else if let StreamChange::Regrouped { from } = change {
             let (first, last) = (Sequence(from.saturating_add(1)), Sequence(u64::MAX));
@@ -242,7 +245,8 @@ fn truncation_fact(queue: QueueId, end: Sequence, why: Why) -> Fact {
     Fact::Settled { queue, ranges, why }
 }
 
-/// The last of at most `count` entries that exceed the size limit. The newest entry always stays.
+/// Returns the sequence of the last entry to drop, among the oldest `count`, to bring a stream
+/// within its size limit. The newest entry always stays.
 fn last_over_size(queue: &Queue, count: usize) -> Option<Sequence> {
     let bytes_max = queue.settings.stream?.bytes_max?;
     let mut bytes = queue.index.ready_total_bytes();

@@ -1,7 +1,8 @@
-//! The stored offsets of named consumers and of links.
+//! The stored stream offsets of named consumers and of links (shovels and federation links).
 //!
-//! Invariant: the end of a stream is recorded with each offset, so it never falls behind an offset
-//! that a reader has processed. The offset of a link is never forgotten to make room.
+//! Invariant: the end of a stream is recorded with each stored offset, so after a crash the stream
+//! never ends before an offset that a reader has processed. The offset of a link is never evicted
+//! to make room for another.
 
 use menzil_model::fact::StreamChange;
 use menzil_model::{Fact, Name, QueueId};
@@ -43,7 +44,8 @@ impl Shard {
                 .add(Warning::OffsetNotStored { stream, name });
             return false;
         }
-        // A regrouping of no entries states the end, in a form that version 0.2.0 ignores.
+        // `Regrouped` at the end of the stream rewrites no entries. It only records where the
+        // stream ends, in a form that version 0.2.0 ignores.
         let from = queue.end_offset();
         let mut changes = vec![StreamChange::Regrouped { from }];
         if offset.is_none() && stream.owners.contains_key(&name) {
@@ -61,7 +63,7 @@ impl Shard {
         true
     }
 
-    /// Makes the user of a link's consumer the owner of its offset.
+    /// Makes the consumer's user the owner of the stored offset of a shovel or federation link.
     pub(super) fn claim_offset(
         &mut self,
         log: &mut dyn Log,
@@ -82,7 +84,8 @@ impl Shard {
         Some(())
     }
 
-    /// Writes one record, which needs no sync of its own.
+    /// Writes changes to a stream as one journal record, which does not trigger a disk sync, and
+    /// applies them.
     fn record_changes(&mut self, log: &mut dyn Log, queue: QueueId, changes: Vec<StreamChange>) {
         let facts = changes.into_iter();
         let fact = Fact::Group(facts.map(|change| Fact::Stream { queue, change }).collect());
@@ -93,7 +96,8 @@ impl Shard {
 }
 
 impl Queues {
-    /// Whether the stream has an offset for the link, and it is not that of the channel's user.
+    /// Whether the stream's stored offset for a shovel or federation link belongs to a user other
+    /// than the channel's.
     pub(in crate::shard) fn is_foreign_offset(
         &self,
         clients: &Clients,
@@ -109,7 +113,8 @@ impl Queues {
 }
 
 impl Queues {
-    /// Refuses the offset of one more link, because none can be forgotten.
+    /// Refuses a new shovel or federation link if the stream already stores the maximum number of
+    /// link offsets, because those are never evicted.
     pub(super) fn check_room_for_link(
         &self,
         topology: &Topology,
@@ -147,7 +152,8 @@ impl Watch {
     }
 }
 
-/// The named consumer that is furthest behind, if there is no room for another.
+/// If a stream is at its limit of stored offsets, returns the named consumer that is furthest
+/// behind.
 fn consumer_to_evict(stream: &Stream) -> Option<Name> {
     (stream.consumers.len() >= NAMES_MAX).then_some(())?;
     let mut count = 0;

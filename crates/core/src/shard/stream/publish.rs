@@ -1,7 +1,7 @@
 //! Publishers of the stream protocol.
 //!
-//! Invariant: a named publisher's last identifier is in the same record as its messages, so a
-//! message that is sent again after a crash is stored exactly once.
+//! Invariant: a named publisher's last publishing ID is in the same journal record as its messages,
+//! so a message that is sent again after a crash is stored exactly once.
 
 use menzil_model::fact::{Chunks, Entry, LastPublish, Published, StreamChange};
 use menzil_model::{ConnectionId, Fact, Name, QueueId, Sequence};
@@ -17,7 +17,8 @@ use crate::stream::{
 };
 
 impl Shard {
-    /// Appends entries of one publisher, and answers each. Returns the last error, for the log.
+    /// Appends a publisher's entries to its stream, and confirms or refuses each. Returns the last
+    /// error, for logging.
     pub fn publish_to_stream(
         &mut self,
         now: u64,
@@ -47,8 +48,8 @@ impl Shard {
             self.queues
                 .count_stream_publishes(publisher.as_mut(), answered, result.is_ok());
             let mut ids: Vec<_> = answered.iter().map(|publish| publish.id).collect();
-            // The Rust client stops at an identifier that was confirmed before, so each comes
-            // once, and those of duplicates last, as in RabbitMQ.
+            // The Rust stream client stops reading a confirm at a publishing ID that was already
+            // confirmed. So each ID is listed once, and those of duplicates last, as in RabbitMQ.
             if publisher.as_ref().is_some_and(|one| !one.name.is_empty()) {
                 ids.sort_unstable_by_key(|id| (Some(*id) <= last_id, *id));
                 ids.dedup();
@@ -73,7 +74,8 @@ impl Shard {
         last_error
     }
 
-    /// Stores or refuses the first entries. Returns how many, and the index that commits them.
+    /// Stores or refuses one batch from the start of `publishes`. Returns how many it handled, and
+    /// either the journal index that their confirm waits for or the error.
     fn append_batch(
         &mut self,
         cx: &mut Context<'_>,
@@ -223,8 +225,8 @@ impl Queues {
         stream.publishers.get(&publisher.name).map(|last| last.id)
     }
 
-    /// Returns the changes to record for a named publisher. At the limit on names, the publisher
-    /// that has been idle longest is forgotten.
+    /// Returns the changes that record a named publisher's last publishing ID. If the stream is at
+    /// its limit of publisher names, the publisher that has been idle longest is forgotten.
     fn publisher_changes(
         &self,
         watch: &mut Watch,

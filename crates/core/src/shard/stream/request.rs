@@ -1,4 +1,4 @@
-//! Connections of the stream protocol: their requests, their permissions and their end.
+//! Connections of the stream protocol: handling requests, checking permissions and closing.
 
 use bytes::Bytes;
 use menzil_model::{ConnectionId, Name, QueueId};
@@ -19,16 +19,18 @@ type PermissionCheck<'a> = &'a mut dyn FnMut(Subject<'_>) -> Option<bool>;
 /// The outcome of a stream protocol request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamOutcome {
-    /// It was carried out.
+    /// The request was carried out.
     Done,
-    /// It failed, and the client is told if the request has an answer.
+    /// The request failed. The client is told if this type of request has a reply.
     Failed(StreamError),
-    /// Nothing has happened, because a permission is not known yet. The driver repeats it.
+    /// The request was not carried out, because a permission is still being looked up. The caller
+    /// must submit the request again.
     Deferred,
 }
 
 impl Shard {
-    /// Opens a connection whose chunks end at `chunk_bytes`. It is closed like any other.
+    /// Opens a stream protocol connection, whose delivered chunks are limited to `chunk_bytes`. It
+    /// is closed like any other connection.
     pub fn open_stream_client(&mut self, connection: ConnectionId, user: Name, chunk_bytes: u64) {
         self.clients
             .open_connection(&self.settings, connection, user, false);
@@ -39,7 +41,7 @@ impl Shard {
         self.streams.clients.insert(connection, client);
     }
 
-    /// Carries out a request. Its reply, if it has one, repeats `tag`.
+    /// Carries out a stream protocol request. Its reply, if it has one, carries the same `tag`.
     pub fn stream_request(
         &mut self,
         now: u64,
@@ -241,7 +243,8 @@ impl Shard {
 }
 
 impl Streams {
-    /// Ends the use of streams for which a connection has lost a permission that it needs.
+    /// Ends a connection's publishers and subscriptions on the streams for which it has lost a
+    /// permission that it needs.
     pub(in crate::shard) fn review_stream_client(
         &mut self,
         topology_index: u64,
@@ -297,7 +300,8 @@ impl Streams {
 }
 
 impl Queues {
-    /// The journal index of the offsets that the reply to a request reveals.
+    /// Returns the journal index that must be committed before the reply to a request is sent, so
+    /// that the reply reveals no offset that a crash could undo; 0 if it reveals none.
     fn index_revealed_by(&self, topology: &Topology, action: &StreamAction<'_>) -> u64 {
         let (StreamAction::QuerySequence { stream, .. }
         | StreamAction::QueryOffset { stream, .. }
@@ -346,7 +350,8 @@ impl Queues {
             StreamAction::Create { stream, .. } | StreamAction::Delete { stream } => {
                 may(Subject::Queue(stream, Configure))
             }
-            // The reply has a result for each stream, so all answers must be known.
+            // The reply has a result for each stream, so wait until every permission is known. A
+            // denied stream does not fail the request.
             StreamAction::Metadata { ref streams } => {
                 all_permitted(streams.iter().map(|name| may_use(name, may))).map(|_| true)
             }
@@ -384,7 +389,7 @@ impl Queues {
 }
 
 impl Streams {
-    /// The state of a connection that is about to use a stream.
+    /// Records that a connection uses a stream, and returns the connection's stream protocol state.
     pub(super) fn client_of(
         &mut self,
         queues: &Queues,
@@ -425,14 +430,15 @@ impl Streams {
     }
 }
 
-/// The name of a publisher or consumer.
+/// Parses the name of a publisher or consumer, which the stream protocol calls a reference.
 pub(super) fn parse_reference(name: &[u8]) -> Result<Name, StreamError> {
     Name::new(name).ok_or(StreamError::Invalid(
         "the name of a publisher or consumer exceeds 255 bytes",
     ))
 }
 
-/// Asks for every permission, so that the unknown ones are looked up together.
+/// Whether all permissions are granted; `None` if any is not yet known. Evaluates every check, so
+/// that the unknown ones are looked up together.
 fn all_permitted(answers: impl Iterator<Item = Option<bool>>) -> Option<bool> {
     let answers: Vec<_> = answers.collect();
     answers

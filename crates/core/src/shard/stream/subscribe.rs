@@ -1,7 +1,8 @@
 //! Subscriptions of the stream protocol, and their groups with a single active consumer.
 //!
-//! Invariant: at most one member of a group is not inactive. Its successor is activated only after
-//! its client has answered, so that it can store its offset first.
+//! Invariant: at most one member of a group is active, being activated or being deactivated. The
+//! next member is activated only after the previous one's client has answered its deactivation, so
+//! that it can store its offset first.
 
 use menzil_model::{ConnectionId, Name, QueueId};
 
@@ -18,7 +19,8 @@ use crate::stream::{
 use crate::topology::Topology;
 
 impl Streams {
-    /// The connection has credit again. Its subscriptions take turns to use it first.
+    /// Schedules delivery to a connection's subscriptions when the connection has credit again. A
+    /// different subscription goes first each time.
     pub(in crate::shard) fn touch_subscriptions(
         &mut self,
         queues: &mut Queues,
@@ -158,7 +160,8 @@ impl Streams {
         Some(())
     }
 
-    /// Lets the group of a new subscription choose its active member.
+    /// If a new subscription joined a single active consumer group, chooses the group's active
+    /// member.
     pub(super) fn elect_for(
         &mut self,
         cx: &mut Context<'_>,
@@ -170,8 +173,9 @@ impl Streams {
         self.elect(cx, stream, &group)
     }
 
-    /// Takes the next step towards the member that should be active: the oldest, or for the n-th
-    /// partition of a super stream the n-th, so that the members share the partitions.
+    /// Sends the next activation or deactivation needed to make the right member of a single active
+    /// consumer group active. That is the oldest member, or the n-th oldest for the n-th partition
+    /// of a super stream, so that the members share the partitions.
     fn elect(&mut self, cx: &mut Context<'_>, stream: QueueId, group: &Name) -> Option<()> {
         let members = self
             .of(stream)

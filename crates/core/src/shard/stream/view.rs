@@ -63,7 +63,8 @@ impl Shard {
         Some((publishers.collect(), readers.collect()))
     }
 
-    /// The entries of a stream from a position on: enough for `count` messages, or one run.
+    /// Returns a stream's entries from `start` on: enough for `count` messages, but no more than
+    /// one batch of disk reads.
     pub fn browse_stream(&self, name: &[u8], start: StartOffset, count: u64) -> Option<StreamRun> {
         let id = self.queues.stream_id(&self.topology, name)?;
         let from = self.queues.resolve_start_offset(&self.settings, id, start);

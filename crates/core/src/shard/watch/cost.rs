@@ -10,7 +10,7 @@ use crate::topology::Targets;
 /// Counters of the work spent on routing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RoutingCost {
-    /// Traversals of the topology.
+    /// How many times a route was computed by traversing exchanges and bindings.
     pub walks: u64,
     /// Bindings, and nodes of topic and headers exchanges, that the traversals visited.
     pub visits: u64,
@@ -31,7 +31,7 @@ impl Shard {
         self.watch.cost_of_all
     }
 
-    /// Runs a traversal that starts at the exchange, and counts its cost.
+    /// Calls `walk`, which routes a message from the exchange, and counts the cost.
     #[inline]
     pub(in super::super) fn measure_routing<T>(
         &mut self,
@@ -55,6 +55,6 @@ impl Shard {
     }
 }
 
-/// One traversal in this many is timed. A prime, so that exchanges used in rotation are all
+/// One route computation in this many is timed. A prime, so that exchanges used in rotation are all
 /// sampled.
 const TIMED_EVERY: u64 = 61;

@@ -16,7 +16,7 @@ use crate::shard::watch::Watch;
 pub struct Discard {
     /// The session or queue.
     pub source: DiscardSource,
-    /// Why they were discarded.
+    /// Why the messages were discarded.
     pub reason: DiscardReason,
     /// The number of messages.
     pub count: u64,
@@ -35,7 +35,7 @@ pub enum DiscardSource {
     Topic(Bytes),
     /// A collection, by name.
     Collection(Name),
-    /// More sources than are reported individually.
+    /// The remaining sources, combined because there are too many to report individually.
     Others,
 }
 
@@ -81,11 +81,12 @@ pub enum DiscardReason {
     ReplyBacklog,
     /// Too many messages wait to be stored in a collection.
     IngestBacklog,
-    /// A reader of a stream had not got them yet when they were removed.
+    /// Messages were removed from a stream before a reader had received them.
     StreamRetention,
     /// A consumer of a stream skipped a sub-entry batch that cannot be decoded.
     StreamUndecodable,
-    /// A Redis client's patterns needed more than their share of the work for one message.
+    /// Matching a message against a Redis client's patterns would have exceeded the client's share
+    /// of the work budget.
     PatternWork,
 }
 
@@ -169,7 +170,8 @@ impl DiscardReason {
     }
 }
 
-/// Pairs of source and reason that are kept apart between two calls of [`Shard::take_discards`].
+/// The most pairs of source and reason that are counted separately between two calls of
+/// [`Shard::take_discards`]. Further sources count as `DiscardSource::Others`.
 const DISCARDS_MAX: usize = 1024;
 
 impl Shard {

@@ -19,7 +19,8 @@ impl ShardSettings {
 }
 
 impl Watch {
-    /// Emits a fact's events. Call it before applying the fact, while deleted objects have names.
+    /// Emits the events for a journal fact. Call it before applying the fact, while the names of
+    /// deleted objects can still be looked up.
     pub(in super::super) fn emit_fact_events(
         &mut self,
         queues: &Queues,

@@ -1,4 +1,4 @@
-//! A compact view of queues for drawing the topology, cheap enough to take of every queue.
+//! A compact view of queues for drawing the topology, cheap enough to build for every queue.
 
 use menzil_model::{Name, QueueId};
 
@@ -24,7 +24,8 @@ pub struct QueueFlow {
 }
 
 impl Shard {
-    /// As [`Shard::view_queues`].
+    /// Returns one page of queues with their load and dead-letter target. Paged like
+    /// [`Shard::view_queues`].
     pub fn view_queue_flows(&self, from: usize) -> Option<Vec<QueueFlow>> {
         let some = self.queues.by_id.range(from, VIEW_PAGE_SLOTS)?;
         let flows = some

@@ -14,10 +14,10 @@ use super::unroutable::{UnroutableCounts, UnroutableFate};
 
 /// Routing keys that are tracked for one exchange.
 pub const UNROUTABLE_KEYS_MAX: usize = 50;
-/// The keys with the highest counts are not replaced, so that a flood of distinct keys cannot
-/// erase a large loss.
+/// This many keys with the highest counts are never replaced, so that a flood of distinct keys
+/// cannot hide a key that lost many messages.
 const PROTECTED: usize = 10;
-/// Messages between two halvings of the weights.
+/// The weights of all keys are halved each time this many messages have been counted.
 const DECAY_MESSAGES: u32 = 1024;
 
 /// A routing key that matched no binding.
@@ -26,7 +26,7 @@ const DECAY_MESSAGES: u32 = 1024;
 pub struct UnroutableKey {
     /// The routing key.
     pub key: Name,
-    /// Its messages since `first_at`.
+    /// The unroutable messages with this key since `first_at`.
     pub counts: UnroutableCounts,
     /// When the key entered the table, in milliseconds since 1970.
     pub first_at: u64,
@@ -76,7 +76,8 @@ impl FrequentKeys {
         }
     }
 
-    /// The index of the entry that a new key takes.
+    /// Returns the index of the entry for a new key: a new entry, or the unprotected one with the
+    /// lowest weight if the table is full.
     fn make_room(&mut self) -> usize {
         if self.entries.len() < UNROUTABLE_KEYS_MAX {
             self.rank();

@@ -54,7 +54,8 @@ impl Watch {
     }
 }
 
-/// Lowers `floor` to `held` if that is less. Returns whether `held` is well above `floor`.
+/// Returns whether the size `held` is more than `SLACK_BYTES` above `floor`, the smallest size seen
+/// so far. Updates `floor` first.
 fn is_growing(held: u64, floor: &mut u64) -> bool {
     *floor = held.min(*floor);
     held - *floor > SLACK_BYTES

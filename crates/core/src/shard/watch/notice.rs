@@ -51,8 +51,9 @@ impl Notice {
         }
     }
 
-    /// Adds a header. In an event, a value that could break a consumer is replaced by the header
-    /// `NAME_omitted`, because clients of every virtual host control these values.
+    /// Adds a header. In an event, a value that a consumer might fail to decode is left out, and
+    /// the header `NAME_omitted` gives the reason. Clients of any virtual host control these
+    /// values.
     #[must_use]
     pub fn with(mut self, name: &str, value: Value<'_>) -> Self {
         let flaw = match self.kind {
@@ -123,7 +124,8 @@ impl Shard {
         }
         let mut bytes = Vec::new();
         properties.write(&mut bytes);
-        // A client's tables are nested deeper here, and combined, so they may exceed the limits.
+        // Tables from clients are combined and nested deeper in these headers, so the result may
+        // exceed the size or nesting limit.
         if bytes.len() > PROPERTIES_BYTES_MAX || Properties::parse(&bytes).is_err() {
             return false;
         }
@@ -188,7 +190,8 @@ fn omission_reason(value: Value<'_>, depth: usize) -> Option<&'static str> {
 /// The maximum size of one header of an event.
 const HEADER_BYTES_MAX: usize = 4 << 10;
 const HEADER_NESTING_MAX: usize = 8;
-/// In seconds since 1970: the dates of Python and .NET end there.
+/// The start of the year 10000 in seconds since 1970. Python and .NET cannot represent later dates.
 const YEAR_10000: u64 = 253_402_300_800;
-/// Fits in a frame of the default size, so a large table cannot end a consumer's connection.
+/// The maximum size of the properties of an event or trace. It fits in a frame of the default size,
+/// so a large table cannot end a consumer's connection.
 const PROPERTIES_BYTES_MAX: usize = 127 << 10;

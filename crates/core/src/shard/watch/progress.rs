@@ -1,21 +1,22 @@
-//! Counters from which a sampler can tell whether a consumer makes progress.
+//! Counters that, read periodically, show whether a consumer makes progress.
 
 use super::Shard;
 use crate::shard::ConsumerView;
 
-/// A consumer's counters. The shard keeps all of them for other purposes.
+/// Counters that show whether a consumer makes progress. The shard keeps them anyway, so they add
+/// no cost to deliveries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ConsumerProgress {
-    /// Unique in the shard, and never reused.
+    /// The consumer's identifier, which is unique in the shard and never reused.
     pub id: u64,
     /// Its unacknowledged deliveries.
     pub unsettled: u64,
-    /// Changes when it receives messages; 0 before the first.
+    /// A number that changes whenever the consumer receives messages; 0 before its first delivery.
     pub last_turn: u64,
     /// Deliveries on its channel that were acknowledged, rejected or requeued.
     pub channel_settled: u64,
-    /// Of these, the acknowledged ones.
+    /// Deliveries on the consumer's channel that were acknowledged.
     pub channel_acks: u64,
     /// Ready messages in its queue, or its lag in a stream.
     pub queue_ready: u64,

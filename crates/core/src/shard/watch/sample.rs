@@ -6,7 +6,7 @@ use menzil_model::{ConnectionId, Name};
 
 use super::unroutable::{UnroutableFate, UnroutableMessage};
 
-/// Samples that are kept for one exchange.
+/// The most unroutable messages that are kept as samples for one exchange.
 const SAMPLES_MAX: usize = 10;
 /// A sample is not replaced before this age, which limits the copying during a flood.
 const SAMPLE_AGE_MS_MIN: u64 = 1000;
@@ -33,7 +33,7 @@ pub struct UnroutableSample {
     pub publisher: Option<(ConnectionId, Name)>,
 }
 
-/// The newest sample is first.
+/// The samples of one exchange's unroutable messages, newest first.
 #[derive(Debug, Default)]
 pub(super) struct Samples(VecDeque<UnroutableSample>);
 

@@ -11,7 +11,8 @@ use crate::statistics::Traffic;
 use crate::topology::VIEW_PAGE_SLOTS;
 
 impl Shard {
-    /// The totals of one slice, which never decrease; `None` past the last slice.
+    /// Returns the traffic totals of one slice of the queues, exchanges and channels; `None` past
+    /// the last slice. The totals never decrease.
     pub fn traffic(&self, slice: usize) -> Option<Traffic> {
         let from = slice * VIEW_PAGE_SLOTS;
         let queues = self.queues.by_id.range(from, VIEW_PAGE_SLOTS);
@@ -35,7 +36,8 @@ impl Shard {
 }
 
 impl Watch {
-    /// The totals to which an object's counters are added when it is deleted from that slot.
+    /// Returns the totals that keep the counters of a queue, exchange or channel when it is deleted
+    /// from this slot of its table.
     pub(in super::super) fn deleted_at(&mut self, slot: usize) -> &mut Traffic {
         self.deleted.entry(slot / VIEW_PAGE_SLOTS).or_default()
     }

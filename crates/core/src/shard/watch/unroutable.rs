@@ -18,9 +18,11 @@ use crate::topology::Topology;
 
 /// A message that reaches only a queue whose name has this prefix is counted as captured.
 pub const CAPTURE_PREFIX: &str = "menzil.unroutable.";
-/// Exchanges that are tracked in one virtual host. A new one replaces the least recently used.
+/// The most exchanges whose unroutable messages are tracked in one virtual host. A new one replaces
+/// the least recently used.
 const EXCHANGES_MAX: usize = 256;
-/// The shortest time between two replacements, which limits their cost during a flood.
+/// The shortest time between two replacements of a tracked exchange, which limits their cost during
+/// a flood.
 const REPLACEMENT_INTERVAL_MS: u64 = 100;
 /// The period that [`UnroutableExchange::recent`] covers.
 pub const UNROUTABLE_WINDOW_MS: u64 = 5000;
@@ -40,7 +42,7 @@ pub enum UnroutableFate {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UnroutableCounts {
-    /// Discarded.
+    /// Unroutable messages that were discarded.
     pub dropped: u64,
     /// Returned to the publisher.
     pub returned: u64,
@@ -49,7 +51,7 @@ pub struct UnroutableCounts {
 }
 
 impl UnroutableCounts {
-    /// The sum of all three.
+    /// The number of unroutable messages, whether dropped, returned or captured.
     pub fn total(&self) -> u64 {
         self.dropped + self.returned + self.captured
     }
@@ -67,15 +69,16 @@ impl UnroutableCounts {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UnroutableExchange {
-    /// The exchange that they were published to.
+    /// The exchange that the messages were published to.
     pub exchange: Name,
-    /// All of them since `first_at`, including those whose keys are no longer listed.
+    /// All unroutable messages since `first_at`, including those whose keys are no longer in
+    /// `keys`.
     pub counts: UnroutableCounts,
-    /// An estimate of those in the last [`UNROUTABLE_WINDOW_MS`].
+    /// An estimate of the unroutable messages in the last [`UNROUTABLE_WINDOW_MS`].
     pub recent: UnroutableCounts,
-    /// When the first one was routed, in milliseconds since 1970.
+    /// When the first unroutable message was routed, in milliseconds since 1970.
     pub first_at: u64,
-    /// When the last one was routed, in milliseconds since 1970.
+    /// When the last unroutable message was routed, in milliseconds since 1970.
     pub last_at: u64,
     /// The most frequent routing keys, the highest count first.
     pub keys: Vec<UnroutableKey>,
@@ -115,7 +118,8 @@ pub(super) struct Unroutable {
 struct Table {
     id: ExchangeId,
     counts: UnroutableCounts,
-    /// Counts of the window that contains `last_at`, and of the window before it.
+    /// The counts in the period of `UNROUTABLE_WINDOW_MS` that contains `last_at`, and in the
+    /// period before it.
     windows: [UnroutableCounts; 2],
     first_at: u64,
     last_at: u64,
@@ -128,7 +132,8 @@ impl Unroutable {
         self.tables.retain(|_, table| table.id != id);
     }
 
-    /// Starts a table for an exchange, if there is room.
+    /// Starts tracking an exchange's unroutable messages. At the limit it replaces the least
+    /// recently used exchange, or returns `None` if the last replacement was too recent.
     fn admit(&mut self, name: &Name, id: ExchangeId, at: u64) -> Option<&mut Table> {
         if self.tables.len() >= EXCHANGES_MAX {
             if at < self.replaced_at + REPLACEMENT_INTERVAL_MS {
@@ -151,7 +156,8 @@ impl Unroutable {
 }
 
 impl Table {
-    /// Counts of the window that contains `at`, and of the window before it.
+    /// Returns the counts in the period of `UNROUTABLE_WINDOW_MS` that contains the time `at`, and
+    /// in the period before it.
     fn windows_at(&self, at: u64) -> [UnroutableCounts; 2] {
         let [last, _] = self.windows;
         match (at / UNROUTABLE_WINDOW_MS).saturating_sub(self.last_at / UNROUTABLE_WINDOW_MS) {
@@ -211,8 +217,9 @@ impl Shard {
         table.map_or_else(Vec::new, |table| table.samples.view())
     }
 
-    /// Records the message if it reaches only a capture queue. A capture queue has a length limit,
-    /// so its messages never take a fast path.
+    /// Records a message as unroutable if it reaches only a capture queue (see `CAPTURE_PREFIX`). A
+    /// capture queue has a length limit, so its messages never take a fast path that skips this
+    /// call.
     #[inline]
     pub(in super::super) fn record_if_captured(
         &mut self,

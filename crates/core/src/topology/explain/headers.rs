@@ -1,4 +1,4 @@
-//! Near-miss detection for the bindings of a headers exchange.
+//! Finds near misses in a headers exchange: bindings that almost match a message.
 
 use menzil_model::table::Fields;
 use menzil_model::{Name, Value};
@@ -10,7 +10,8 @@ use super::Miss;
 use super::words::{Budget, typo_distance};
 use crate::arguments::display_value;
 
-/// Returns the cost of a near miss and the unmet conditions, or `None` if it is not a near miss.
+/// Returns a binding's unmet conditions and their cost (lower is closer to a match), or `None` if
+/// the binding is not a near miss.
 pub(super) fn near_miss(
     criteria: Criteria<'_>,
     headers: Fields<'_>,
@@ -30,7 +31,8 @@ pub(super) fn near_miss(
     missed.sort_by_key(|(cost, _)| *cost);
     let alone = if met == 0 { COST_NOTHING_MATCHED } else { 0 };
     match criteria.mode {
-        // With `any`, meeting the cheapest condition would be enough.
+        // With `x-match=any`, one condition is enough, so report the one that is closest to being
+        // met.
         Mode::Any => {
             let (cost, miss) = missed.into_iter().next()?;
             (cost < COST_ABSENT).then(|| (cost + alone, vec![miss]))
@@ -44,7 +46,8 @@ pub(super) fn near_miss(
     }
 }
 
-/// Returns the cost and reason of an unmet condition, or `None` if the condition holds.
+/// Returns why a binding's condition is not met and its cost (lower is closer to a match), or
+/// `None` if the condition holds.
 fn unmet_condition(
     name: &[u8],
     wanted: Value<'_>,
@@ -84,7 +87,7 @@ fn unmet_condition(
         (Value::LongString(wanted), Value::LongString(given)) => {
             typo_distance(wanted, given, budget).is_some()
         }
-        // For example, the number 5 and the string "5".
+        // The values are close if only their types differ, such as the number 5 and the string "5".
         _ => wanted_text.trim_matches('"') == given_text.trim_matches('"'),
     };
     let cost = if is_close { 1 } else { COST_VALUE };
@@ -106,6 +109,6 @@ fn canonical(value: Value<'_>, side: Side) -> Vec<u8> {
 
 const COST_VALUE: u32 = 2;
 const COST_ABSENT: u32 = 3;
-/// Extra cost if none of the binding's conditions holds.
+/// Added to a near miss's cost, so that it ranks lower, if none of the binding's conditions holds.
 const COST_NOTHING_MATCHED: u32 = 2;
 const COST_SUM_MAX: u32 = 3;

@@ -104,7 +104,8 @@ pub struct Taken {
     pub key: Name,
     /// The binding arguments.
     pub arguments: Table,
-    /// Whether its exchange has `x-empty-matches-any`.
+    /// Whether the source exchange has `x-empty-matches-any`, so that an empty string in the
+    /// binding matches any header value.
     pub empty_matches_any: bool,
     /// The destination queue or exchange.
     pub to: Object,
@@ -217,7 +218,8 @@ struct Walk<'a, 'k, 'p> {
     properties: &'a Properties<'p>,
     scratch: Scratch,
     budget: Budget,
-    /// Nodes to visit: slot, how it was reached, and whether the message was already delayed.
+    /// The nodes to visit, each with its slot, how it was reached, and whether the message was
+    /// already delayed.
     to_visit: Vec<(usize, Arrival, bool)>,
     /// The message's `x-delay`, in milliseconds.
     delay: Option<u64>,
@@ -599,5 +601,5 @@ const QUEUES_MAX: usize = 10_000;
 const NEAR_MAX: usize = 5;
 /// Maximum number of suggested exchange names.
 const SIMILAR_MAX: usize = 3;
-/// Maximum total number of word or letter comparisons.
+/// Maximum number of word or letter comparisons in one search for near misses or similar names.
 const BUDGET: u64 = 20_000_000;

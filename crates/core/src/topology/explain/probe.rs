@@ -1,4 +1,4 @@
-//! Inexpensive routing queries, for views that are refreshed often.
+//! Inexpensive routing dry runs, for management views that are refreshed often.
 
 use menzil_model::{Name, Properties};
 
@@ -8,7 +8,7 @@ use super::super::{BindingView, RoutingKeys, Targets, Topology};
 use super::Miss;
 use super::words::{self, Budget};
 
-/// Where a message without headers goes.
+/// The result of a routing dry run for a message without headers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Probe {
@@ -21,7 +21,8 @@ pub struct Probe {
 }
 
 impl Topology {
-    /// Routes a key, ignoring the queues and exchanges whose names start with `ignored`.
+    /// Simulates routing a message with this routing key. The result leaves out queues and
+    /// exchanges whose names start with `ignored`.
     pub fn probe(&self, exchange: &Name, key: &Name, ignored: Option<&str>) -> Option<Probe> {
         let mut targets = Targets::new();
         let (from, keys) = (
@@ -56,7 +57,8 @@ impl Topology {
         Some(probe)
     }
 
-    /// The first `count` bindings that match a key, in every direct and topic exchange on its path.
+    /// Returns the first `count` bindings that match a routing key, from all direct and topic
+    /// exchanges on its route.
     #[doc(hidden)]
     pub fn matching_bindings(&self, exchange: &Name, key: &Name, count: usize) -> Vec<BindingView> {
         let (keys, properties) = (RoutingKeys::one(key.as_bytes()), Properties::default());
@@ -83,8 +85,8 @@ impl Topology {
     }
 }
 
-/// Finds the binding keys that are nearest to routing keys. All searches share one limit on their
-/// work, after which they find nothing.
+/// Finds the binding key that comes closest to matching a routing key. All searches share one
+/// budget of comparisons, and find nothing once it is exhausted.
 #[derive(Debug)]
 pub struct NearestSearch(Budget);
 

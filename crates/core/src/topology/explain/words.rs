@@ -20,12 +20,14 @@ impl Budget {
     }
 }
 
-/// A single edit and its cost. A lower cost means a closer match.
+/// A one-word edit that would make the routing key match, and its cost. A lower cost means a closer
+/// match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Change {
     cost: u32,
     kind: Kind,
-    /// Zero-based positions in the pattern and the key. Ties go to the last position.
+    /// The edit's zero-based word positions in the pattern and the key. Of otherwise equal edits,
+    /// the last one wins.
     place: Reverse<(usize, usize)>,
 }
 
@@ -69,8 +71,8 @@ pub(super) fn near_miss(
     if !budget.spend((pattern.len() + 1) * (key.len() + 1)) {
         return None;
     }
-    // For each count of key words consumed: whether it is reachable without an edit, and the
-    // cheapest edit that reaches it.
+    // One row of the edit table. Element `n` holds whether the pattern so far matches the key's
+    // first `n` words without an edit, and the cheapest single edit with which it does.
     let mut row: Vec<(bool, Option<Change>)> = vec![(false, None); key.len() + 1];
     if let Some(start) = row.first_mut() {
         start.0 = true;
@@ -133,8 +135,9 @@ pub(super) fn near_miss(
     Some((change.cost, miss))
 }
 
-/// A test without allocation that rules out most keys. One change cannot repair both the first and
-/// the last word, nor two words of keys that correspond word by word.
+/// Whether the key needs more than one edit to match. This rules out most keys without allocating:
+/// one edit cannot repair both the first and the last word, nor two words of keys that correspond
+/// word by word.
 fn is_clearly_different(pattern: &[u8], key: &[u8]) -> bool {
     let differs =
         |(wanted, given): (&[u8], &[u8])| wanted != given && !matches!(wanted, b"*" | b"#");
@@ -148,7 +151,7 @@ fn is_clearly_different(pattern: &[u8], key: &[u8]) -> bool {
     first.is_some_and(differs) && last.is_some_and(differs)
 }
 
-/// Updates a row with the edits that skip one extra word in the key.
+/// Updates a row of the edit table with the edits that skip one extra word in the key.
 fn skip_extra_word(row: &mut [(bool, Option<Change>)], at: usize, key: &[&[u8]], literals: usize) {
     if literals == 0 {
         return;

@@ -61,7 +61,8 @@ fn key_array(keys: &[&str]) -> Vec<u8> {
     bytes
 }
 
-/// Queues reached with `CC` and `BCC` keys beside the routing key.
+/// Returns the queues that a message reaches with `CC` and `BCC` keys in addition to its routing
+/// key.
 fn reached_with_cc(
     topology: &Topology,
     from: u64,
@@ -159,7 +160,7 @@ fn a_deleted_name_may_be_taken_by_another_id() {
     assert_eq!(topology.binding_count(), 0);
     topology.declare_queue_name(Name::from("q"), QueueId(2));
     topology.declare_exchange(exchange(3, "x", ExchangeKind::Direct));
-    // The deletion of the first queue is replayed.
+    // The deletion of the first queue is applied again, as in a journal replay.
     topology.delete_queue(QueueId(1));
     assert_eq!(topology.queue(b"q"), Some(QueueId(2)));
     assert_eq!(reached(&topology, 0, "q", None), [2]);

@@ -1,4 +1,5 @@
-//! Tests that routing and removal cost depends only on what matches. They count steps, not time.
+//! Tests that the cost of routing and of removing a binding does not grow with unrelated bindings.
+//! They count index visits and cleanup steps, not time.
 
 use menzil_model::{TableBuilder, Value};
 
@@ -42,7 +43,8 @@ fn match_all_bindings_that_share_a_condition_are_not_scanned() {
         let bindings = (0..size).map(|n| pairs("all", &[("kind", 1), ("tenant", n)]));
         headers_visits(bindings, &message)
     });
-    // The root, the shared `kind` condition and the `tenant` condition.
+    // Three index nodes are visited: the root, the shared `kind` condition and the `tenant`
+    // condition.
     assert_eq!(visits, [3, 3, 3, 3]);
 }
 

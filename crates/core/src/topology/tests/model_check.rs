@@ -192,8 +192,9 @@ fn apply_step(topology: &mut Topology, naive: &mut ReferenceModel, step: &Step) 
 
 fn rebuilt(naive: &ReferenceModel) -> Topology {
     let mut topology = Topology::default();
-    // Bind first: the order of facts about different objects does not matter. The order of bindings
-    // to the same destination matters for a consistent hash exchange.
+    // Create the bindings first, because journal facts about different objects may come in any
+    // order. Only for a consistent hash exchange does the order of bindings to the same destination
+    // matter.
     let ordered = |binding: &&Binding| {
         let source = naive.exchanges.get(&binding.source);
         source.is_some_and(|source| source.kind == ExchangeKind::ConsistentHash)
@@ -212,7 +213,7 @@ fn rebuilt(naive: &ReferenceModel) -> Topology {
     topology
 }
 
-/// The queues that an explanation names.
+/// Returns the queues that `Topology::explain` reports for a publish.
 fn explained(topology: &Topology, publish: &Publish) -> BTreeSet<QueueId> {
     let keys = publish.keys.iter().map(|key| key.as_bytes());
     let keys = RoutingKeys::of(keys.collect());

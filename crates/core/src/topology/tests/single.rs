@@ -238,7 +238,8 @@ fn a_queue_and_an_exchange_of_one_name_are_two_destinations() {
     }
 }
 
-/// Case A04: removing one of two bindings of a queue leaves it where it is.
+/// Removing one of a queue's two bindings keeps the queue bound, with the weight of the other
+/// binding (case A04).
 #[test]
 fn a04_of_two_bindings_of_a_queue_the_first_counts_and_then_the_second() {
     let mut hashing = hash_exchange(ExchangeKind::ConsistentHash, &[("q", 1), ("other", 1)]);
