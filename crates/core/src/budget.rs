@@ -19,11 +19,11 @@ const STEPS_MAX: u64 = 8 * STEPS;
 
 /// The CPU time spent in the current batch of commands, in steps of one or two nanoseconds.
 #[derive(Debug, Default)]
-pub(crate) struct Budget {
+pub(crate) struct CpuBudget {
     spent: u64,
 }
 
-impl Budget {
+impl CpuBudget {
     pub(crate) fn spend(&mut self, steps: u64) {
         self.spent = self.spent.saturating_add(steps);
     }
@@ -40,7 +40,7 @@ impl Budget {
     /// Whether the budget is so far exceeded that the caller should end the batch before the next
     /// command.
     #[inline]
-    pub(crate) fn is_overdrawn(&self) -> bool {
+    pub(crate) fn should_end_command_batch(&self) -> bool {
         self.spent >= OVERDRAWN_STEPS
     }
 

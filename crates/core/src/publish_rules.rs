@@ -20,7 +20,7 @@ use crate::queue::{Queue, SettleBatch};
 /// admission checks except [`fits_on_disk`].
 #[inline]
 pub(crate) fn accepts_all(id: QueueId, queue: &Queue) -> bool {
-    !queue.is_limited()
+    !queue.has_length_limit()
         && queue.settings.deduplication.is_none()
         && queue.groups.is_none()
         && !id.is_backlog()
@@ -38,7 +38,7 @@ pub(crate) fn exceeds_limit(queue: &Queue, pending: (u64, u64), weight: u64) -> 
 /// Whether an MQTT session or group is at its limit and cannot drop older entries for a message.
 #[inline]
 pub(crate) fn is_session_full(queue: &Queue, pending: (u64, u64), bytes: u64) -> bool {
-    exceeds_limit(queue, pending, bytes) && !queue.drops_head_for(bytes)
+    exceeds_limit(queue, pending, bytes) && !queue.drops_oldest_to_fit(bytes)
 }
 
 /// Whether an MQTT session or group drops a message because no client is connected.
@@ -86,7 +86,7 @@ pub(crate) fn write_settles(settles: &mut SettleBatch, log: &mut dyn Log, is_con
     if is_confirmed {
         settles.write(log);
     } else {
-        settles.write_if_requested(log);
+        settles.write_unless_only_auto_acks(log);
     }
 }
 

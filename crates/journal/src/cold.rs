@@ -16,36 +16,36 @@
 use std::io;
 use std::sync::Arc;
 
-use crate::disk::{Disk, DiskFile, is_full};
-use crate::format::batch::{self, BatchHeader, Classes};
-use crate::format::names::{FileName, RECLAMATION_RESERVE, temporary, write_atomic};
+use crate::disk::{Disk, DiskFile, is_disk_full};
+use crate::format::batch::{self, BatchHeader, RecordClassSet};
+use crate::format::names::{FileName, RECLAMATION_RESERVE, temporary_name, write_atomic};
 use crate::format::record::{self, Record};
 use crate::format::segment::{self, Segment, SegmentHeader};
-use crate::index::contents::Contents;
+use crate::index::contents::FileIndex;
 use crate::index::sidecar;
-use crate::layout::{put, sectors, to_u32, to_usize};
+use crate::layout::{round_up_to_sector, to_u32, to_usize, write_field};
 
 /// A cold (compacted) file that is being written.
 pub(crate) struct ColdFile<F> {
     segment: Segment<F>,
-    contents: Contents,
+    contents: FileIndex,
     /// The batch being assembled.
     batch: Vec<u8>,
     records: u32,
-    classes: Classes,
+    classes: RecordClassSet,
     batches: u64,
 }
 
 impl<F: DiskFile> ColdFile<F> {
-    pub(crate) fn records(&self) -> u64 {
-        self.contents.records()
+    pub(crate) fn record_count(&self) -> u64 {
+        self.contents.record_count()
     }
 
     /// Adds a record. Records must be added in ascending order.
     pub(crate) fn push(&mut self, (header, payload): &Record) -> io::Result<()> {
         let size = header.size();
         if self.records > 0 && self.batch.len() as u64 + size > BATCH_BYTES {
-            self.write()?;
+            self.write_batch()?;
         }
         if self.records == 0 {
             self.batch.resize(to_usize(batch::HEADER_BYTES), 0);
@@ -56,15 +56,15 @@ impl<F: DiskFile> ColdFile<F> {
         self.batch.extend_from_slice(payload);
         self.batch.resize(start + to_usize(size), 0);
         let record = self.batch.get_mut(start..).unwrap_or_default();
-        record::seal_header(record, offset, self.segment.salt);
+        record::write_header_checksum(record, offset, self.segment.salt);
         self.classes.insert(header.class);
         self.records += 1;
         let run = self.contents.runs.entry(header.position.shard).or_default();
-        run.push_cold(header.position.index, to_u32(to_usize(offset)), size, 0);
+        run.push_nonconsecutive(header.position.index, to_u32(to_usize(offset)), size, 0);
         Ok(())
     }
 
-    fn write(&mut self) -> io::Result<()> {
+    fn write_batch(&mut self) -> io::Result<()> {
         if self.records == 0 {
             return Ok(());
         }
@@ -81,8 +81,8 @@ impl<F: DiskFile> ColdFile<F> {
             seconds: 0,
             fills_page: false,
         };
-        put(&mut self.batch, 0, &header.encode());
-        let length = sectors(self.batch.len() as u64);
+        write_field(&mut self.batch, 0, &header.encode());
+        let length = round_up_to_sector(self.batch.len() as u64);
         self.batch.resize(to_usize(length), 0);
         self.segment.file.write_at(&self.batch, self.contents.end)?;
         self.contents.end += length;
@@ -90,15 +90,19 @@ impl<F: DiskFile> ColdFile<F> {
         self.contents.last_number = self.batches;
         self.batch.clear();
         self.records = 0;
-        self.classes = Classes::default();
+        self.classes = RecordClassSet::default();
         Ok(())
     }
 }
 
 /// Creates the cold (compacted) file `id`. If `reserved`, it uses the space set aside for
 /// reclamation on a full disk.
-pub(crate) fn begin<D: Disk>(disk: &D, id: u64, reserved: bool) -> io::Result<ColdFile<D::File>> {
-    let temporary = temporary(&FileName::Cold(id).to_string());
+pub(crate) fn create_cold_file<D: Disk>(
+    disk: &D,
+    id: u64,
+    reserved: bool,
+) -> io::Result<ColdFile<D::File>> {
+    let temporary = temporary_name(&FileName::Cold(id).to_string());
     let file = if reserved {
         disk.rename(RECLAMATION_RESERVE, &temporary)?;
         disk.open(&temporary)?
@@ -120,49 +124,49 @@ pub(crate) fn begin<D: Disk>(disk: &D, id: u64, reserved: bool) -> io::Result<Co
     };
     let cold = ColdFile {
         segment,
-        contents: Contents {
+        contents: FileIndex {
             end: segment::HEADER_BYTES,
-            ..Contents::default()
+            ..FileIndex::default()
         },
         batch: Vec::new(),
         records: 0,
-        classes: Classes::default(),
+        classes: RecordClassSet::default(),
         batches: 0,
     };
     match cold.segment.file.write_at(&header.encode(), 0) {
         Ok(()) => Ok(cold),
         Err(error) => {
-            abandon(disk, &cold);
+            discard_cold_file(disk, &cold);
             Err(error)
         }
     }
 }
 
 /// Makes the file durable under its final name.
-pub(crate) fn finish<D: Disk>(
+pub(crate) fn finish_cold_file<D: Disk>(
     disk: &D,
     cold: &mut ColdFile<D::File>,
-) -> io::Result<(Segment<D::File>, Contents)> {
-    cold.write()?;
+) -> io::Result<(Segment<D::File>, FileIndex)> {
+    cold.write_batch()?;
     cold.segment.file.sync_data()?;
     cold.segment.length = cold.segment.file.len()?;
     let Segment { id, salt, .. } = cold.segment;
     let encoded = sidecar::encode(id, salt, &cold.contents);
     match write_atomic(disk, &FileName::Sidecar(id).to_string(), &[&encoded]) {
         // The sidecar (index file) is optional: without it, recovery scans the cold file.
-        Err(error) if is_full(&error) => {}
+        Err(error) if is_disk_full(&error) => {}
         written => written?,
     }
     let name = FileName::Cold(id).to_string();
-    disk.rename(&temporary(&name), &name)?;
+    disk.rename(&temporary_name(&name), &name)?;
     disk.sync_folder()?;
     Ok((cold.segment.clone(), std::mem::take(&mut cold.contents)))
 }
 
 /// Removes an unfinished cold (compacted) file. If that fails, the next `Journal::open` removes it.
-pub(crate) fn abandon<D: Disk>(disk: &D, cold: &ColdFile<D::File>) {
+pub(crate) fn discard_cold_file<D: Disk>(disk: &D, cold: &ColdFile<D::File>) {
     let name = FileName::Cold(cold.segment.id);
-    drop(disk.remove(&temporary(&name.to_string())));
+    drop(disk.remove(&temporary_name(&name.to_string())));
     let sidecar = FileName::Sidecar(cold.segment.id);
     drop(disk.remove(&sidecar.to_string()));
 }

@@ -86,57 +86,57 @@ pub(crate) struct AtomicCounters {
 }
 
 impl AtomicCounters {
-    pub(crate) fn batch(&self, records: u64, bytes: u64, took: Duration) {
+    pub(crate) fn count_batch(&self, records: u64, bytes: u64, took: Duration) {
         let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         add(&self.syncs, 1);
         add(&self.batches, 1);
         add(&self.records, records);
         add(&self.bytes, bytes);
         add(&self.commit_us, took_us);
-        count_in(&self.batch_records, &BATCH_RECORDS_BOUNDS, records);
-        count_in(&self.commit_time, &COMMIT_BOUNDS_US, took_us);
+        add_to_histogram(&self.batch_records, &BATCH_RECORDS_BOUNDS, records);
+        add_to_histogram(&self.commit_time, &COMMIT_BOUNDS_US, took_us);
         self.batch_records_max.fetch_max(records, Ordering::Relaxed);
         self.batch_bytes_max.fetch_max(bytes, Ordering::Relaxed);
     }
 
-    pub(crate) fn prepared(&self) {
+    pub(crate) fn count_prepared_segment(&self) {
         add(&self.segments_prepared, 1);
     }
 
-    pub(crate) fn recycled(&self) {
+    pub(crate) fn count_recycled_segment(&self) {
         add(&self.segments_recycled, 1);
     }
 
-    pub(crate) fn zeroed(&self, bytes: u64) {
+    pub(crate) fn count_zeroed_bytes(&self, bytes: u64) {
         add(&self.zero_bytes, bytes);
     }
 
-    pub(crate) fn checkpoint(&self, bytes: u64) {
+    pub(crate) fn count_checkpoint(&self, bytes: u64) {
         add(&self.checkpoints, 1);
         add(&self.checkpoint_bytes, bytes);
     }
 
     /// Counts a cold (compacted) file written by space reclamation.
-    pub(crate) fn reclaimed(&self, records: u64, bytes: u64) {
+    pub(crate) fn count_reclaimed_records(&self, records: u64, bytes: u64) {
         add(&self.cold_files, 1);
         add(&self.records_evacuated, records);
         add(&self.evacuation_bytes, bytes);
     }
 
-    pub(crate) fn files_reclaimed(&self, files: u64) {
+    pub(crate) fn count_reclaimed_files(&self, files: u64) {
         add(&self.segments_evacuated, files);
     }
 
-    pub(crate) fn read_group(&self, records: u64, bytes: u64) {
+    pub(crate) fn count_read(&self, records: u64, bytes: u64) {
         add(&self.reads, records);
         add(&self.read_bytes, bytes);
     }
 
-    pub(crate) fn released_unknown(&self, references: u64) {
+    pub(crate) fn count_unknown_references(&self, references: u64) {
         add(&self.released_unknown, references);
     }
 
-    pub(crate) fn read(&self) -> Counters {
+    pub(crate) fn snapshot(&self) -> Counters {
         let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
         Counters {
             syncs: load(&self.syncs),
@@ -168,7 +168,7 @@ fn add(count: &AtomicU64, more: u64) {
     count.fetch_add(more, Ordering::Relaxed);
 }
 
-fn count_in(counts: &[AtomicU64; 8], bounds: &[u64; 7], value: u64) {
+fn add_to_histogram(counts: &[AtomicU64; 8], bounds: &[u64; 7], value: u64) {
     let bucket = bounds.partition_point(|bound| *bound < value);
     if let Some(count) = counts.get(bucket) {
         add(count, 1);

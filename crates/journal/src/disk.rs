@@ -100,7 +100,7 @@ pub trait DiskFile: Send + Sync {
 }
 
 /// Whether the error means that the disk is full, which the journal can recover from.
-pub(crate) fn is_full(error: &io::Error) -> bool {
+pub(crate) fn is_disk_full(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded

@@ -170,7 +170,7 @@ impl OpenError {
     }
 
     /// Returns the error message without the advice at its end.
-    pub(crate) fn what(&self) -> String {
+    pub(crate) fn message_without_advice(&self) -> String {
         let text = self.to_string();
         let advised = |advice: &&str| text.ends_with(*advice);
         let advice = [REPAIR, SALVAGE, RESTORE_FILES].into_iter().find(advised);

@@ -22,16 +22,16 @@ use std::ops::Range;
 use menzil_model::{Map, Position, ShardId};
 
 use crate::format::segment::Segment;
-use crate::index::contents::{Contents, Run};
-use crate::index::pins::Pins;
-use crate::index::releases::{Direction, Release};
+use crate::index::contents::{FileIndex, ShardRecords};
+use crate::index::pins::BackupPins;
+use crate::index::releases::{Direction, ReferenceChange};
 
 /// The locations and reference counts of all readable records.
 #[derive(Debug)]
 pub(crate) struct LocationIndex<F> {
     files: BTreeMap<u64, FileEntry<F>>,
     shards: Map<ShardId, ShardFiles>,
-    pub(crate) pins: Pins,
+    pub(crate) pins: BackupPins,
     /// For each shard, the first index that [`Journal::keep_log`](crate::Journal::keep_log)
     /// protects.
     kept_from: Map<ShardId, u64>,
@@ -61,7 +61,7 @@ pub(crate) enum FileKind {
 #[derive(Debug)]
 pub(crate) struct FileEntry<F> {
     pub(crate) segment: Segment<F>,
-    pub(crate) contents: Contents,
+    pub(crate) contents: FileIndex,
     pub(crate) kind: FileKind,
     /// Whether space reclamation is still transferring reference counts to this file. If so, it
     /// must not be freed even if it has no references.
@@ -106,7 +106,7 @@ impl<F> Default for LocationIndex<F> {
         Self {
             files: BTreeMap::new(),
             shards: Map::default(),
-            pins: Pins::default(),
+            pins: BackupPins::default(),
             kept_from: Map::default(),
         }
     }
@@ -114,7 +114,7 @@ impl<F> Default for LocationIndex<F> {
 
 impl<F> LocationIndex<F> {
     /// Adds a segment or cold (compacted) file and its records to the index.
-    pub(crate) fn add(&mut self, segment: Segment<F>, contents: Contents, kind: FileKind) {
+    pub(crate) fn add_file(&mut self, segment: Segment<F>, contents: FileIndex, kind: FileKind) {
         let id = segment.id;
         for (shard, run) in &contents.runs {
             self.shards
@@ -129,26 +129,30 @@ impl<F> LocationIndex<F> {
             filling: false,
         };
         if kind != FileKind::Open {
-            entry.contents.runs.values_mut().for_each(Run::seal);
+            entry
+                .contents
+                .runs
+                .values_mut()
+                .for_each(ShardRecords::finish_and_shrink);
         }
         self.files.insert(id, entry);
     }
 
     /// Adds the records of a batch that was committed to a segment.
-    pub(crate) fn commit<'a>(
+    pub(crate) fn add_committed_batch<'a>(
         &mut self,
         segment: &Segment<F>,
-        runs: impl Iterator<Item = (ShardId, &'a Run)>,
+        runs: impl Iterator<Item = (ShardId, &'a ShardRecords)>,
         number: u64,
         previous: u64,
         end: u64,
     ) {
         let entry = self.files.entry(segment.id).or_insert_with(|| FileEntry {
             segment: segment.clone(),
-            contents: Contents {
+            contents: FileIndex {
                 first_number: number,
                 previous,
-                ..Contents::default()
+                ..FileIndex::default()
             },
             kind: FileKind::Open,
             filling: false,
@@ -165,10 +169,14 @@ impl<F> LocationIndex<F> {
         }
     }
 
-    pub(crate) fn seal(&mut self, segment: u64) {
+    pub(crate) fn seal_segment(&mut self, segment: u64) {
         if let Some(entry) = self.files.get_mut(&segment) {
             entry.kind = FileKind::Sealed;
-            entry.contents.runs.values_mut().for_each(Run::seal);
+            entry
+                .contents
+                .runs
+                .values_mut()
+                .for_each(ShardRecords::finish_and_shrink);
         }
     }
 
@@ -177,7 +185,7 @@ impl<F> LocationIndex<F> {
     }
 
     /// The segment that is being written, unless it has no batch yet.
-    pub(crate) fn open_entry(&self) -> Option<&FileEntry<F>> {
+    pub(crate) fn active_segment_entry(&self) -> Option<&FileEntry<F>> {
         self.files
             .values()
             .rfind(|entry| entry.kind == FileKind::Open)
@@ -192,21 +200,21 @@ impl<F> LocationIndex<F> {
     pub(crate) fn find(&self, position: Position) -> Option<Location<F>> {
         let shard_files = self.shards.get(&position.shard)?;
         shard_files
-            .candidates(position.index)
+            .candidate_files(position.index)
             .find_map(|file| self.files.get(&file)?.location(position))
     }
 
     /// Applies reference changes in order. Returns the number of references that could not be
     /// applied, because the record is absent or has none.
-    pub(crate) fn release(&mut self, releases: &[Release]) -> u64 {
+    pub(crate) fn apply_reference_changes(&mut self, releases: &[ReferenceChange]) -> u64 {
         let mut unknown = 0;
         let mut missed = Vec::new();
         for release in releases {
-            self.release_in_log(release, &mut missed);
+            self.change_references_in_log(release, &mut missed);
             for (index, count) in missed.drain(..) {
                 unknown += u64::from(match release.direction {
-                    Direction::Down => self.release_cold(release.shard, index, count),
-                    Direction::Up => self.retain_cold(release.shard, index, count),
+                    Direction::Down => self.release_in_cold_files(release.shard, index, count),
+                    Direction::Up => self.retain_in_cold_files(release.shard, index, count),
                 });
             }
         }
@@ -227,7 +235,7 @@ impl<F> LocationIndex<F> {
         let mut needed = 0;
         let mut elsewhere = Vec::new();
         let mut next = first;
-        for file in shard_files.between(first, last) {
+        for file in shard_files.segments_in_range(first, last) {
             let entry = self.files.get_mut(&file);
             let run = entry.and_then(|entry| entry.contents.runs.get_mut(&shard));
             // A checkpoint has freed the shard's records in this segment. Any that are still needed
@@ -280,34 +288,42 @@ impl<F> LocationIndex<F> {
             let Some(shard_files) = self.shards.get(shard) else {
                 continue;
             };
-            for (index, rank) in run.ranks(0, u64::MAX) {
-                let is_newer = |other: u64| other > file && self.is_cold(other);
-                let others = shard_files.candidates(index);
+            for (index, rank) in run.indexes_and_ordinals(0, u64::MAX) {
+                let is_newer = |other: u64| other > file && self.is_cold_file(other);
+                let others = shard_files.candidate_files(index);
                 let others = others.filter(|other| *other != file && !is_newer(*other));
                 for other in others {
                     let run = self.files.get(&other);
                     let run = run.and_then(|entry| entry.contents.runs.get(shard));
-                    let found = run.and_then(|run| Some((run, run.rank(index)?)));
-                    if let Some((run, old)) = found.filter(|(run, old)| run.references.of(*old) > 0)
+                    let found = run.and_then(|run| Some((run, run.ordinal_of(index)?)));
+                    if let Some((run, old)) =
+                        found.filter(|(run, old)| run.references.count_of(*old) > 0)
                     {
-                        moved.push((*shard, index, rank, other, old, run.references.of(old)));
+                        moved.push((
+                            *shard,
+                            index,
+                            rank,
+                            other,
+                            old,
+                            run.references.count_of(old),
+                        ));
                     }
                 }
             }
         }
         for (shard, index, rank, other, old, count) in moved {
-            if let Some(run) = self.run_mut(other, shard) {
-                run.take(index, old, count);
+            if let Some(run) = self.shard_records_mut(other, shard) {
+                run.take_record_references(index, old, count);
             }
-            if let Some(run) = self.run_mut(file, shard) {
-                run.add(index, rank, count);
+            if let Some(run) = self.shard_records_mut(file, shard) {
+                run.add_record_references(index, rank, count);
             }
         }
     }
 
     /// Sets whether space reclamation is still transferring reference counts to the file, which
     /// protects it from being freed.
-    pub(crate) fn set_filling(&mut self, file: u64, filling: bool) {
+    pub(crate) fn set_receiving_references(&mut self, file: u64, filling: bool) {
         if let Some(entry) = self.files.get_mut(&file) {
             entry.filling = filling;
         }
@@ -315,46 +331,50 @@ impl<F> LocationIndex<F> {
 
     /// Moves the references of a record from one file to another.
     pub(crate) fn move_references(&mut self, shard: ShardId, index: u64, source: u64, target: u64) {
-        let Some(run) = self.run_mut(source, shard) else {
+        let Some(run) = self.shard_records_mut(source, shard) else {
             return;
         };
-        let Some(rank) = run.rank(index) else { return };
-        let count = run.take(index, rank, u32::MAX);
+        let Some(rank) = run.ordinal_of(index) else {
+            return;
+        };
+        let count = run.take_record_references(index, rank, u32::MAX);
         if count == 0 {
             return;
         }
-        if let Some(run) = self.run_mut(target, shard)
-            && let Some(rank) = run.rank(index)
+        if let Some(run) = self.shard_records_mut(target, shard)
+            && let Some(rank) = run.ordinal_of(index)
         {
-            run.add(index, rank, count);
+            run.add_record_references(index, rank, count);
         }
     }
 
     /// Returns the files that a checkpoint of the shard at `index` would not need: none of the
     /// shard's records in them is referenced or comes after `index`.
-    pub(crate) fn unneeded(&self, shard: ShardId, index: u64) -> Vec<u64> {
+    pub(crate) fn unneeded_files(&self, shard: ShardId, index: u64) -> Vec<u64> {
         let unneeded = |entry: &&FileEntry<F>| {
             let run = entry.contents.runs.get(&shard);
-            entry.is_complete()
+            entry.is_final()
                 && run.is_some_and(|run| !run.free && self.is_unneeded(shard, run, index))
         };
         let files = self.files.values().filter(unneeded);
         files.map(|entry| entry.segment.id).collect()
     }
 
-    fn is_unneeded(&self, shard: ShardId, run: &Run, index: u64) -> bool {
-        run.references.live() == 0 && run.last <= index && !self.keeps(shard, run)
+    fn is_unneeded(&self, shard: ShardId, run: &ShardRecords, index: u64) -> bool {
+        run.references.live_record_count() == 0
+            && run.last <= index
+            && !self.is_log_protected(shard, run)
     }
 
     /// Records that the shard's checkpoint no longer needs these files.
-    pub(crate) fn set_free(&mut self, shard: ShardId, files: &[u64]) {
+    pub(crate) fn mark_files_unneeded(&mut self, shard: ShardId, files: &[u64]) {
         for file in files {
-            if let Some(run) = self.run_mut(*file, shard) {
+            if let Some(run) = self.shard_records_mut(*file, shard) {
                 debug_assert!(
-                    run.references.live() == 0,
+                    run.references.live_record_count() == 0,
                     "a freed run has no live records"
                 );
-                run.references.seal();
+                run.references.shrink_to_fit();
                 run.free = true;
             }
         }
@@ -363,44 +383,50 @@ impl<F> LocationIndex<F> {
     /// Returns the total size of the files that checkpoints at these indexes would free.
     pub(crate) fn unneeded_bytes(&self, index: impl Fn(ShardId) -> u64) -> u64 {
         let is_unneeded = |entry: &&FileEntry<F>| {
-            let gone = |(shard, run): (&ShardId, &Run)| {
+            let gone = |(shard, run): (&ShardId, &ShardRecords)| {
                 run.free || self.is_unneeded(*shard, run, index(*shard))
             };
-            entry.is_complete() && entry.contents.runs.iter().all(gone)
+            entry.is_final() && entry.contents.runs.iter().all(gone)
         };
         let unneeded = self.files.values().filter(is_unneeded);
         unneeded.map(|entry| entry.segment.length).sum()
     }
 
     /// Aborts the backups that prevent an otherwise unneeded file from being freed.
-    pub(crate) fn revoke_pins(&mut self) {
-        for entry in self.files.values().filter(|entry| entry.is_free()) {
-            self.pins.revoke_for(entry);
+    pub(crate) fn abort_blocking_backups(&mut self) {
+        for entry in self
+            .files
+            .values()
+            .filter(|entry| entry.is_unneeded_by_all_shards())
+        {
+            self.pins.revoke_pins_on(entry);
         }
     }
 
     /// Removes and returns the files that no shard's checkpoint and no running backup needs.
-    pub(crate) fn take_dead(&mut self) -> Vec<FileEntry<F>> {
-        let is_dead = |entry: &&FileEntry<F>| entry.is_free() && !self.pins.is_pinned(entry);
+    pub(crate) fn take_unneeded_files(&mut self) -> Vec<FileEntry<F>> {
+        let is_dead = |entry: &&FileEntry<F>| {
+            entry.is_unneeded_by_all_shards() && !self.pins.is_pinned(entry)
+        };
         let dead = self.files.values().filter(is_dead);
         let dead: Vec<u64> = dead.map(|entry| entry.segment.id).collect();
         dead.into_iter().filter_map(|id| self.remove(id)).collect()
     }
 
     /// Returns the usage of each file.
-    pub(crate) fn uses(&self) -> Vec<SegmentUse> {
+    pub(crate) fn file_usage(&self) -> Vec<SegmentUse> {
         self.files.values().map(FileEntry::usage).collect()
     }
 
     /// Returns the memory use of the index in bytes.
-    pub(crate) fn memory(&self) -> u64 {
+    pub(crate) fn memory_bytes(&self) -> u64 {
         let runs = self
             .files
             .values()
             .flat_map(|entry| entry.contents.runs.values());
         runs.map(|run| {
-            let points = run.points.capacity() * size_of::<contents::IndexPoint>();
-            (points + run.deltas.capacity()) as u64 + run.references.memory()
+            let points = run.points.capacity() * size_of::<contents::SparseIndexEntry>();
+            (points + run.deltas.capacity()) as u64 + run.references.memory_bytes()
         })
         .sum()
     }
@@ -419,30 +445,34 @@ impl<F> LocationIndex<F> {
         Some(entry)
     }
 
-    fn is_cold(&self, file: u64) -> bool {
+    fn is_cold_file(&self, file: u64) -> bool {
         let entry = self.files.get(&file);
         entry.is_some_and(|entry| entry.kind == FileKind::Cold)
     }
 
-    fn run_mut(&mut self, file: u64, shard: ShardId) -> Option<&mut Run> {
+    fn shard_records_mut(&mut self, file: u64, shard: ShardId) -> Option<&mut ShardRecords> {
         self.files.get_mut(&file)?.contents.runs.get_mut(&shard)
     }
 
-    fn release_in_log(&mut self, release: &Release, missed: &mut Vec<(u64, u32)>) {
-        let Release {
+    fn change_references_in_log(
+        &mut self,
+        release: &ReferenceChange,
+        missed: &mut Vec<(u64, u32)>,
+    ) {
+        let ReferenceChange {
             shard,
             first,
             count,
             direction,
             ..
         } = *release;
-        let last = release.last();
+        let last = release.last_index();
         let Some(shard_files) = self.shards.get(&shard) else {
             missed.extend((first..=last).map(|index| (index, count)));
             return;
         };
         let mut next = first;
-        for file in shard_files.between(first, last) {
+        for file in shard_files.segments_in_range(first, last) {
             let entry = self.files.get_mut(&file);
             let Some(run) = entry.and_then(|entry| entry.contents.runs.get_mut(&shard)) else {
                 continue;
@@ -452,15 +482,15 @@ impl<F> LocationIndex<F> {
             let end = last.min(run.last);
             let mut missed = |index, count| missed.push((index, count));
             match direction {
-                Direction::Down => run.release(next, end, count, &mut missed),
-                Direction::Up => run.retain(next, end, count, &mut missed),
+                Direction::Down => run.release_references(next, end, count, &mut missed),
+                Direction::Up => run.retain_references(next, end, count, &mut missed),
             }
             next = next.max(end.saturating_add(1));
         }
         missed.extend((next..=last).map(|index| (index, count)));
     }
 
-    fn release_cold(&mut self, shard: ShardId, index: u64, count: u32) -> u32 {
+    fn release_in_cold_files(&mut self, shard: ShardId, index: u64, count: u32) -> u32 {
         let mut left = count;
         let Some(shard_files) = self.shards.get(&shard) else {
             return left;
@@ -471,9 +501,9 @@ impl<F> LocationIndex<F> {
                 continue;
             };
             if left > 0
-                && let Some(rank) = run.rank(index)
+                && let Some(rank) = run.ordinal_of(index)
             {
-                left -= run.take(index, rank, left);
+                left -= run.take_record_references(index, rank, left);
             }
         }
         left
@@ -481,7 +511,7 @@ impl<F> LocationIndex<F> {
 
     /// Adds references to an already referenced record in a cold (compacted) file. Returns the
     /// number that could not be added.
-    fn retain_cold(&mut self, shard: ShardId, index: u64, count: u32) -> u32 {
+    fn retain_in_cold_files(&mut self, shard: ShardId, index: u64, count: u32) -> u32 {
         let Some(shard_files) = self.shards.get(&shard) else {
             return count;
         };
@@ -490,10 +520,10 @@ impl<F> LocationIndex<F> {
             let Some(run) = entry.and_then(|entry| entry.contents.runs.get_mut(&shard)) else {
                 continue;
             };
-            if let Some(rank) = run.rank(index)
-                && run.references.of(rank) > 0
+            if let Some(rank) = run.ordinal_of(index)
+                && run.references.count_of(rank) > 0
             {
-                run.add(index, rank, count);
+                run.add_record_references(index, rank, count);
                 return 0;
             }
         }
@@ -520,7 +550,7 @@ impl<F> LocationIndex<F> {
                     cold.iter().take(n).any(|newer| {
                         let run = self.files.get(newer);
                         let run = run.and_then(|entry| entry.contents.runs.get(&shard));
-                        run.is_some_and(|run| run.rank(index).is_some())
+                        run.is_some_and(|run| run.ordinal_of(index).is_some())
                     })
                 };
                 needed += run.add_cold_references(first, last, count, &is_newer);
@@ -542,14 +572,14 @@ impl ShardFiles {
     }
 
     /// Returns the files that may contain the record.
-    fn candidates(&self, index: u64) -> impl Iterator<Item = u64> + '_ {
+    fn candidate_files(&self, index: u64) -> impl Iterator<Item = u64> + '_ {
         let in_log = self.log.range(..=index).next_back();
         let in_log = in_log.map(|(_, file)| *file);
         in_log.into_iter().chain(self.cold.iter().copied())
     }
 
     /// Returns the segments that may contain records from `first` to `last`, in log order.
-    fn between(&self, first: u64, last: u64) -> Vec<u64> {
+    fn segments_in_range(&self, first: u64, last: u64) -> Vec<u64> {
         let before = self.log.range(..first).next_back();
         let within = self.log.range(first..=last);
         before
@@ -563,7 +593,7 @@ impl ShardFiles {
 impl<F> FileEntry<F> {
     fn location(&self, position: Position) -> Option<Location<F>> {
         let run = self.contents.runs.get(&position.shard)?;
-        let (extent, last) = run.extent(position.index, self.contents.end)?;
+        let (extent, last) = run.byte_range_of(position.index, self.contents.end)?;
         Some(Location {
             segment: self.segment.clone(),
             extent,
@@ -573,12 +603,12 @@ impl<F> FileEntry<F> {
 
     /// Whether the file is no longer written and receives no references from other files, so that
     /// its unreferenced records stay unreferenced.
-    fn is_complete(&self) -> bool {
+    fn is_final(&self) -> bool {
         self.kind != FileKind::Open && !self.filling
     }
 
-    fn is_free(&self) -> bool {
-        self.is_complete() && self.contents.runs.values().all(|run| run.free)
+    fn is_unneeded_by_all_shards(&self) -> bool {
+        self.is_final() && self.contents.runs.values().all(|run| run.free)
     }
 
     pub(crate) fn usage(&self) -> SegmentUse {
@@ -586,8 +616,8 @@ impl<F> FileEntry<F> {
             segment: self.segment.id,
             length: self.segment.length,
             used_bytes: self.contents.end,
-            records: self.contents.records(),
-            live_records: self.contents.live(),
+            records: self.contents.record_count(),
+            live_records: self.contents.live_record_count(),
             live_bytes: self.contents.live_bytes(),
             sealed: self.kind != FileKind::Open,
             cold: self.kind == FileKind::Cold,

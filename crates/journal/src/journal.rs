@@ -23,17 +23,17 @@ use std::sync::{RwLockReadGuard, RwLockWriteGuard};
 
 use menzil_model::{Class, Map, Position, ShardId};
 
-use crate::append::marks::{Marks, ShardMarks};
-use crate::append::pending::{Pending, RecordBuffer, RecordSpec};
-use crate::append::space::{Room, Space};
+use crate::append::marks::{CommitProgress, Marks};
+use crate::append::pending::{PendingAppends, RecordBuffer, RecordSpec};
+use crate::append::space::{SegmentSpace, Space};
 use crate::counters::{AtomicCounters, Counters};
 use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::format::inventory::Inventory;
 use crate::format::names::FileName;
-use crate::index::releases::{Direction, Release};
+use crate::index::releases::{Direction, ReferenceChange};
 use crate::index::{LocationIndex, SegmentUse};
-use crate::journal::preparer::Preparer;
+use crate::journal::preparer::SegmentPreparer;
 use crate::journal::reclamation::Reclamation;
 use crate::journal::writer::Writer;
 use crate::options::Options;
@@ -44,16 +44,16 @@ use crate::report::OpenReport;
 pub struct Journal<D: Disk> {
     pub(crate) disk: D,
     pub(crate) options: Options,
-    pub(crate) pending: Mutex<Pending>,
+    pub(crate) pending: Mutex<PendingAppends>,
     pub(crate) wake: Condvar,
     pub(crate) in_flight: RwLock<RecordBuffer>,
     pub(crate) writer: Mutex<Writer<D::File>>,
     pub(crate) locations: RwLock<LocationIndex<D::File>>,
-    pub(crate) preparer: Preparer<D::File>,
+    pub(crate) preparer: SegmentPreparer<D::File>,
     pub(crate) reclamation: Reclamation,
     /// Called when the journal may be able to accept publishes again, so that blocked publishers
     /// can be checked.
-    pub(crate) room_hook: OnceLock<RoomHook>,
+    pub(crate) room_hook: OnceLock<SpaceAvailableHook>,
     /// The backlog of space reclamation: reclaimable bytes beyond the tolerated amount.
     pub(crate) debt: AtomicU64,
     /// The record index of each shard's newest checkpoint.
@@ -62,10 +62,10 @@ pub struct Journal<D: Disk> {
     pub(crate) inventory: Mutex<Inventory>,
     /// Whether the caller has restored the reference counts after opening.
     pub(crate) needs_known: AtomicBool,
-    pub(crate) marks: ShardMarks,
-    pub(crate) room: Room,
+    pub(crate) marks: CommitProgress,
+    pub(crate) room: SegmentSpace,
     pub(crate) counts: AtomicCounters,
-    pub(crate) offsets: sparse::Offsets,
+    pub(crate) offsets: sparse::RecordOffsetCache,
     /// The checkpoint size in bytes for which disk space is reserved, or 0 if the caller has given
     /// no estimate.
     pub(crate) checkpoint_bytes: AtomicU64,
@@ -139,7 +139,7 @@ impl<D: Disk> Journal<D> {
     pub fn request_commit(&self) {
         let mut pending = locked(&self.pending);
         pending.commit_requested |= !pending.buffer.is_empty();
-        if pending.commit_requested && pending.wake() {
+        if pending.commit_requested && pending.should_wake_writer() {
             drop(pending);
             self.wake.notify_all();
         }
@@ -175,7 +175,7 @@ impl<D: Disk> Journal<D> {
     /// Returns a handle to the shard's appended and committed indexes, for callers that read them
     /// often.
     pub fn marks(&self, shard: ShardId) -> Arc<Marks> {
-        self.marks.of(shard)
+        self.marks.get_or_create(shard)
     }
 
     /// Returns the disk space available to an unprivileged user, if known.
@@ -193,20 +193,20 @@ impl<D: Disk> Journal<D> {
     /// acknowledgements need not.
     pub fn has_room(&self, bytes: u64) -> bool {
         self.failure.get().is_none()
-            && self.room.unwritten().saturating_add(bytes) <= self.options.pending_bytes_max
+            && self.room.unwritten_bytes().saturating_add(bytes) <= self.options.pending_bytes_max
             && self.room.has_room(bytes, self.options.segment_bytes)
     }
 
     /// Whether this many bytes fit in the prepared segments, without
     /// [`make_room`](Self::make_room).
     pub fn fits(&self, bytes: u64) -> bool {
-        self.room.fits(bytes)
+        self.room.fits_in_prepared(bytes)
     }
 
     /// As [`has_room`](Self::has_room), but also counts the space reserved for a full disk. Use it
     /// for records that lead to freeing space, such as acknowledgements.
     pub fn has_reserve(&self, bytes: u64) -> bool {
-        self.failure.get().is_none() && self.room.has_reserve(bytes)
+        self.failure.get().is_none() && self.room.has_room_with_reserve(bytes)
     }
 
     /// Whether the disk is full and the space reserved for that case is used up too. Little more
@@ -220,7 +220,7 @@ impl<D: Disk> Journal<D> {
 
     /// Bytes appended and not yet committed.
     pub fn pending_bytes(&self) -> u64 {
-        self.room.unwritten()
+        self.room.unwritten_bytes()
     }
 
     /// Sets a hook that is called whenever a segment is prepared or the backlog of space
@@ -228,11 +228,11 @@ impl<D: Disk> Journal<D> {
     /// that made the change and must return quickly.
     pub fn on_room(&self, hook: impl Fn() + Send + Sync + 'static) {
         // Only the first hook is kept.
-        drop(self.room_hook.set(RoomHook(Box::new(hook))));
+        drop(self.room_hook.set(SpaceAvailableHook(Box::new(hook))));
     }
 
-    pub(crate) fn notify_room(&self) {
-        if let Some(RoomHook(hook)) = self.room_hook.get() {
+    pub(crate) fn notify_space_available(&self) {
+        if let Some(SpaceAvailableHook(hook)) = self.room_hook.get() {
             hook();
         }
     }
@@ -255,17 +255,17 @@ impl<D: Disk> Journal<D> {
 
     /// Returns the space usage of each segment and cold (compacted) file.
     pub fn segments(&self) -> Vec<SegmentUse> {
-        read_lock(&self.locations).uses()
+        read_lock(&self.locations).file_usage()
     }
 
     /// Returns the memory that the index of record locations and reference counts uses, in bytes.
     pub fn directory_bytes(&self) -> u64 {
-        read_lock(&self.locations).memory()
+        read_lock(&self.locations).memory_bytes()
     }
 
     /// Returns a snapshot of the journal's counters.
     pub fn counters(&self) -> Counters {
-        self.counts.read()
+        self.counts.snapshot()
     }
 
     /// Returns the error that stopped the journal, if any.
@@ -290,7 +290,7 @@ impl<D: Disk> Journal<D> {
         })
     }
 
-    pub(crate) fn check(&self) -> Result<(), StorageError> {
+    pub(crate) fn check_not_failed(&self) -> Result<(), StorageError> {
         self.failure
             .get()
             .map_or(Ok(()), |failure| Err(failure.clone()))
@@ -307,9 +307,9 @@ impl<D: Disk> Journal<D> {
 }
 
 /// The callback set by [`Journal::on_room`].
-pub(crate) struct RoomHook(Box<dyn Fn() + Send + Sync>);
+pub(crate) struct SpaceAvailableHook(Box<dyn Fn() + Send + Sync>);
 
-impl std::fmt::Debug for RoomHook {
+impl std::fmt::Debug for SpaceAvailableHook {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("RoomHook")
     }
@@ -318,10 +318,10 @@ impl std::fmt::Debug for RoomHook {
 /// The pending buffer, locked for several appends.
 #[derive(Debug)]
 pub struct Batch<'a> {
-    pending: Option<MutexGuard<'a, Pending>>,
+    pending: Option<MutexGuard<'a, PendingAppends>>,
     wake: &'a Condvar,
-    marks: &'a ShardMarks,
-    room: &'a Room,
+    marks: &'a CommitProgress,
+    room: &'a SegmentSpace,
     payload_max: u64,
     bytes: u64,
     /// The number of records from [`Batch::append_deferred`] that no caller is waiting for yet.
@@ -378,7 +378,7 @@ impl Batch<'_> {
     /// delay.
     pub fn wait_for(&mut self, position: Position) {
         if let Some(pending) = self.pending.as_mut()
-            && pending.buffer.has(position)
+            && pending.buffer.contains(position)
         {
             pending.awaited = (pending.awaited + std::mem::take(&mut self.deferred)).max(1);
             self.is_awaited = true;
@@ -388,7 +388,7 @@ impl Batch<'_> {
     /// Removes `count` references from a record. Append the record that causes the release earlier
     /// or in this batch, so that the released record is freed only after the cause is durable.
     pub fn release(&mut self, shard: ShardId, index: u64, count: u32) {
-        self.push_release(Release {
+        self.push_reference_change(ReferenceChange {
             shard,
             first: index,
             records: 1,
@@ -399,7 +399,7 @@ impl Batch<'_> {
 
     /// As [`release`](Self::release), for one reference to each of `records` consecutive records.
     pub fn release_run(&mut self, shard: ShardId, first: u64, records: u64) {
-        self.push_release(Release {
+        self.push_reference_change(ReferenceChange {
             shard,
             first,
             records,
@@ -412,7 +412,7 @@ impl Batch<'_> {
     /// references. This is the inverse of [`release_run`](Self::release_run). It is not stored:
     /// after a restart, only the counts passed to [`Journal::need`] apply.
     pub fn retain_run(&mut self, shard: ShardId, first: u64, records: u64) {
-        self.push_release(Release {
+        self.push_reference_change(ReferenceChange {
             shard,
             first,
             records,
@@ -421,7 +421,7 @@ impl Batch<'_> {
         });
     }
 
-    fn push_release(&mut self, release: Release) {
+    fn push_reference_change(&mut self, release: ReferenceChange) {
         if let Some(pending) = self.pending.as_mut() {
             pending.releases.push(release);
         }
@@ -455,13 +455,13 @@ impl Drop for Batch<'_> {
             return;
         };
         if self.bytes > 0 || self.is_awaited {
-            self.room.appended(self.bytes);
-        } else if pending.releases.len() < RELEASES_MAX {
+            self.room.add_unwritten(self.bytes);
+        } else if pending.releases.len() < REFERENCE_CHANGES_MAX {
             return;
         } else {
             pending.commit_requested = true;
         }
-        let wake = pending.wake();
+        let wake = pending.should_wake_writer();
         drop(pending);
         if wake {
             self.wake.notify_all();
@@ -470,7 +470,7 @@ impl Drop for Batch<'_> {
 }
 
 /// The number of queued reference count changes that triggers a commit.
-const RELEASES_MAX: usize = 16 << 10;
+const REFERENCE_CHANGES_MAX: usize = 16 << 10;
 
 // Poisoning is ignored: a panic under one of these locks leaves consistent data (see `pending`).
 

@@ -10,19 +10,19 @@ pub(crate) const SECTOR: u64 = 512;
 pub(crate) const PAGE: u64 = 4096;
 
 pub(crate) fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
-    field(bytes, at).map(u16::from_le_bytes)
+    read_field(bytes, at).map(u16::from_le_bytes)
 }
 
 pub(crate) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
-    field(bytes, at).map(u32::from_le_bytes)
+    read_field(bytes, at).map(u32::from_le_bytes)
 }
 
 pub(crate) fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
-    field(bytes, at).map(u64::from_le_bytes)
+    read_field(bytes, at).map(u64::from_le_bytes)
 }
 
 /// Writes a field at an offset. The buffer must be long enough.
-pub(crate) fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
+pub(crate) fn write_field(bytes: &mut [u8], at: usize, value: &[u8]) {
     let target = at
         .checked_add(value.len())
         .and_then(|end| bytes.get_mut(at..end));
@@ -33,7 +33,7 @@ pub(crate) fn put(bytes: &mut [u8], at: usize, value: &[u8]) {
 }
 
 /// The bytes from `start` to `end`, `None` if they are not all there.
-pub(crate) fn range(bytes: &[u8], start: u64, end: u64) -> Option<&[u8]> {
+pub(crate) fn byte_range(bytes: &[u8], start: u64, end: u64) -> Option<&[u8]> {
     bytes.get(usize::try_from(start).ok()?..usize::try_from(end).ok()?)
 }
 
@@ -43,12 +43,12 @@ pub(crate) fn checksum(bytes: &[u8]) -> u32 {
 }
 
 /// Rounds up to a multiple of eight.
-pub(crate) fn align(length: u64) -> u64 {
+pub(crate) fn align_to_8(length: u64) -> u64 {
     length.next_multiple_of(8)
 }
 
 /// Rounds up to a multiple of the sector size.
-pub(crate) fn sectors(length: u64) -> u64 {
+pub(crate) fn round_up_to_sector(length: u64) -> u64 {
     length.next_multiple_of(SECTOR)
 }
 
@@ -62,6 +62,6 @@ pub(crate) fn to_u32(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
 
-fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
+fn read_field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..at.checked_add(N)?)?.try_into().ok()
 }

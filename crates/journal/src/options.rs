@@ -71,7 +71,7 @@ impl Default for Options {
 
 impl Options {
     /// Clamps every value to the range that the on-disk format supports.
-    pub(crate) fn checked(mut self) -> Self {
+    pub(crate) fn clamp_to_valid_ranges(mut self) -> Self {
         self.segment_bytes = self
             .segment_bytes
             .clamp(4096, SEGMENT_BYTES_MAX)

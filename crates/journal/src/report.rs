@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use menzil_model::{Class, Position, ShardId};
 
 use crate::damage::Damage;
-use crate::index::contents::Contents;
+use crate::index::contents::FileIndex;
 
 /// The findings and actions of [`Journal::open`](crate::Journal::open).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -151,17 +151,17 @@ pub struct Report {
 
 impl Report {
     /// Adds a cold (compacted) file and its records to the report.
-    pub(crate) fn count_cold(&mut self, contents: &Contents) {
+    pub(crate) fn add_cold_file(&mut self, contents: &FileIndex) {
         self.cold_files += 1;
-        self.cold_records += contents.records();
-        self.add_held(contents);
+        self.cold_records += contents.record_count();
+        self.add_record_indexes(contents);
     }
 
     /// Adds the indexes of a file's records to `held`.
-    pub(crate) fn add_held(&mut self, contents: &Contents) {
+    pub(crate) fn add_record_indexes(&mut self, contents: &FileIndex) {
         for (shard, run) in &contents.runs {
             let held = self.held.entry(*shard).or_default();
-            for (index, _) in run.ranks(0, u64::MAX) {
+            for (index, _) in run.indexes_and_ordinals(0, u64::MAX) {
                 match held.last_mut() {
                     Some(last) if *last.end() + 1 == index => *last = *last.start()..=index,
                     _ => held.push(index..=index),

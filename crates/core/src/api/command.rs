@@ -378,11 +378,15 @@ impl PublishRef<'_> {
     /// Builds the message that queues store. A body of up to `inline_bytes_max` is stored in the
     /// same allocation as the exchange, routing key and properties.
     pub fn message(&self, inline_bytes_max: usize) -> Message {
-        self.message_with(self.properties, inline_bytes_max)
+        self.message_with_properties(self.properties, inline_bytes_max)
     }
 
     /// As [`PublishRef::message`], with other properties.
-    pub(crate) fn message_with(&self, properties: &[u8], inline_bytes_max: usize) -> Message {
+    pub(crate) fn message_with_properties(
+        &self,
+        properties: &[u8],
+        inline_bytes_max: usize,
+    ) -> Message {
         let (exchange, routing_key) = (self.exchange, self.routing_key);
         let parts = match self.body {
             Body::Whole(body) if body.len() <= inline_bytes_max => {

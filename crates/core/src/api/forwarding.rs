@@ -24,7 +24,7 @@ pub const RESENT: u64 = 1;
 pub(crate) const SYNC_PERIOD: u64 = 4096;
 /// The first byte of a tag that holds an identifier. No consumer tag starts with it, because it is
 /// not valid in UTF-8.
-const MARK: u8 = 0xff;
+const ID_TAG_MARKER: u8 = 0xff;
 /// Set in the last byte of a tag if the source has the message only in memory. Version 0.2.0
 /// neither sets nor reads it.
 const TRANSIENT: u8 = 1;
@@ -41,15 +41,15 @@ pub struct MessageId {
 impl MessageId {
     /// The identifier in the consumer tag of a delivery, if it has one.
     pub fn of_tag(tag: &[u8]) -> Option<Self> {
-        let (source, number) = tag.strip_prefix(&[MARK])?.split_first_chunk()?;
+        let (source, number) = tag.strip_prefix(&[ID_TAG_MARKER])?.split_first_chunk()?;
         Some(Self {
             source: u64::from_be_bytes(*source),
             number: u64::from_be_bytes(number.try_into().ok()?) & !RESENT,
         })
     }
 
-    pub(crate) fn to_tag(self, is_durable: bool) -> Name {
-        let mut tag = [MARK; 17];
+    pub(crate) fn to_consumer_tag(self, is_durable: bool) -> Name {
+        let mut tag = [ID_TAG_MARKER; 17];
         let [_, rest @ ..] = &mut tag;
         let number = self.number | if is_durable { 0 } else { TRANSIENT.into() };
         *rest = (u128::from(self.source) << 64 | u128::from(number)).to_be_bytes();
@@ -76,7 +76,7 @@ pub fn is_link_name(name: &[u8]) -> bool {
 
 /// Whether this is the name of a queue or exchange that a shovel or federation link declares on its
 /// source broker.
-pub(crate) fn is_link_object(name: &[u8]) -> bool {
+pub(crate) fn is_forwarding_object_name(name: &[u8]) -> bool {
     is_link_name(name) || name.starts_with(b"federation: ")
 }
 
@@ -117,7 +117,7 @@ impl Identify {
 /// The most messages that a source broker redelivers after a crash: the unacknowledged ones (one
 /// prefetch count), and those whose acknowledgements were not committed (another prefetch count,
 /// plus [`SYNC_PERIOD`]). The rest is a margin for reordered deliveries.
-pub(crate) fn repeated_max(prefetch: u16) -> u32 {
+pub(crate) fn redeliveries_after_crash_max(prefetch: u16) -> u32 {
     3 * u32::from(prefetch) + 5120
 }
 

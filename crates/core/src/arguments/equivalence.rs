@@ -6,12 +6,12 @@ use crate::api::{ArgumentValue, Object, Refusal};
 
 /// The queue or exchange that is being compared.
 #[derive(Clone, Copy)]
-pub(crate) struct Compared<'a> {
+pub(crate) struct RedeclaredObject<'a> {
     pub(crate) object: &'a Object,
 }
 
-impl Compared<'_> {
-    fn inequivalent(
+impl RedeclaredObject<'_> {
+    fn inequivalence_error(
         self,
         argument: &'static str,
         received: ArgumentValue,
@@ -29,7 +29,7 @@ impl Compared<'_> {
 
 /// Compares a flag of the declaration, such as `durable`.
 pub(crate) fn compare_flag(
-    of: Compared<'_>,
+    of: RedeclaredObject<'_>,
     name: &'static str,
     received: bool,
     current: bool,
@@ -37,7 +37,7 @@ pub(crate) fn compare_flag(
     if received == current {
         return Ok(());
     }
-    Err(of.inequivalent(
+    Err(of.inequivalence_error(
         name,
         ArgumentValue::Flag(received),
         ArgumentValue::Flag(current),
@@ -46,7 +46,7 @@ pub(crate) fn compare_flag(
 
 /// Compares a string field of the declaration, such as the exchange type.
 pub(crate) fn compare_text(
-    of: Compared<'_>,
+    of: RedeclaredObject<'_>,
     name: &'static str,
     received: &str,
     current: &str,
@@ -63,12 +63,12 @@ pub(crate) fn compare_text(
         },
         kind: "",
     };
-    Err(of.inequivalent(name, given(received), given(current)))
+    Err(of.inequivalence_error(name, given(received), given(current)))
 }
 
 /// Compares the argument `name`. An absent argument counts as `default`.
 pub(crate) fn compare_argument(
-    of: Compared<'_>,
+    of: RedeclaredObject<'_>,
     name: &'static str,
     default: Option<Value<'_>>,
     received: &Table,
@@ -91,7 +91,7 @@ pub(crate) fn compare_argument(
             kind: value.type_name(),
         },
     };
-    Err(of.inequivalent(name, given(received), given(current)))
+    Err(of.inequivalence_error(name, given(received), given(current)))
 }
 
 /// Whether two argument values are equivalent. Integers of any width and timestamps are compared by
@@ -166,13 +166,13 @@ mod tests {
     #[test]
     fn types_with_a_hyphen_are_quoted_twice_as_rabbitmq_does() {
         let object = Object::Exchange(Name::from("x"));
-        let of = Compared { object: &object };
+        let of = RedeclaredObject { object: &object };
         let refused = compare_text(of, "type", "x-random", "direct");
         let given = |text: &str| ArgumentValue::Value {
             text: text.to_owned(),
             kind: "",
         };
-        let expected = of.inequivalent("type", given("'x-random'"), given("direct"));
+        let expected = of.inequivalence_error("type", given("'x-random'"), given("direct"));
         assert_eq!(refused, Err(expected));
     }
 }

@@ -19,7 +19,7 @@ pub(crate) enum ArgumentOwner {
 }
 
 /// A group of arguments with a common prefix.
-struct Family {
+struct ArgumentFamily {
     prefix: &'static [u8],
     /// The argument names for each kind of object.
     known: &'static [(ArgumentOwner, &'static [&'static str])],
@@ -27,8 +27,8 @@ struct Family {
     accepted_text: &'static str,
 }
 
-const FAMILIES: [Family; 8] = [
-    Family {
+const FAMILIES: [ArgumentFamily; 8] = [
+    ArgumentFamily {
         prefix: b"x-deduplication",
         known: &[(
             ArgumentOwner::Queue,
@@ -42,27 +42,27 @@ const FAMILIES: [Family; 8] = [
         accepted_text: "queues accept x-deduplication, x-deduplication-header, x-deduplication-size and \
                x-deduplication-age",
     },
-    Family {
+    ArgumentFamily {
         prefix: b"x-group",
         known: &[(ArgumentOwner::Queue, &["x-group-header"])],
         accepted_text: "queues accept x-group-header",
     },
-    Family {
+    ArgumentFamily {
         prefix: b"atomic",
         known: &[(ArgumentOwner::Exchange, &["atomic-routing"])],
         accepted_text: "exchanges accept atomic-routing",
     },
-    Family {
+    ArgumentFamily {
         prefix: b"x-empty-match",
         known: &[(ArgumentOwner::Exchange, &["x-empty-matches-any"])],
         accepted_text: "exchanges accept x-empty-matches-any",
     },
-    Family {
+    ArgumentFamily {
         prefix: b"x-max-w",
         known: &[(ArgumentOwner::Exchange, &["x-max-weight"])],
         accepted_text: "exchanges accept x-max-weight",
     },
-    Family {
+    ArgumentFamily {
         prefix: b"x-retain",
         known: &[(
             ArgumentOwner::Exchange,
@@ -70,12 +70,12 @@ const FAMILIES: [Family; 8] = [
         )],
         accepted_text: "exchanges accept x-retain-messages, x-retain-bytes and x-retain-age",
     },
-    Family {
+    ArgumentFamily {
         prefix: b"x-replay",
         known: &[(ArgumentOwner::Binding, &["x-replay-from"])],
         accepted_text: "bindings accept x-replay-from",
     },
-    Family {
+    ArgumentFamily {
         prefix: b"x-delayed",
         known: &[
             (
@@ -96,7 +96,7 @@ const FAMILIES: [Family; 8] = [
 const DEDUPLICATION: &str = "x-deduplication";
 
 /// RabbitMQ's arguments that are often passed to the wrong kind of object.
-const STANDARD: [(ArgumentOwner, &[&str]); 2] = [
+const STANDARD_ARGUMENTS: [(ArgumentOwner, &[&str]); 2] = [
     (
         ArgumentOwner::Exchange,
         &[
@@ -124,16 +124,19 @@ const STANDARD: [(ArgumentOwner, &[&str]); 2] = [
 
 /// Returns the names of the arguments that belong to another kind of object, such as a queue
 /// argument on an exchange, and so have no effect.
-pub(crate) fn misplaced(holder: ArgumentOwner, table: &Table) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn misplaced_arguments(
+    holder: ArgumentOwner,
+    table: &Table,
+) -> impl Iterator<Item = &[u8]> {
     let names = table.fields().map(|(name, _)| name);
-    names.filter(move |name| owner_of(name).is_some_and(|other| other != holder))
+    names.filter(move |name| argument_owner(name).is_some_and(|other| other != holder))
 }
 
-fn owner_of(name: &[u8]) -> Option<ArgumentOwner> {
+fn argument_owner(name: &[u8]) -> Option<ArgumentOwner> {
     let mut all = FAMILIES
         .iter()
         .flat_map(|family| family.known)
-        .chain(&STANDARD);
+        .chain(&STANDARD_ARGUMENTS);
     let (holder, _) = all.find(|(_, names)| names.iter().any(|known| known.as_bytes() == name))?;
     Some(*holder)
 }
@@ -149,7 +152,7 @@ pub(crate) fn check_extension_arguments(
         let Some(family) = FAMILIES.iter().find(|one| name.starts_with(one.prefix)) else {
             continue;
         };
-        if owner_of(name).is_none() {
+        if argument_owner(name).is_none() {
             return Err(Refusal::UnknownArgument {
                 object: object.clone(),
                 argument: Name::cut(name),
@@ -221,10 +224,14 @@ mod tests {
                         &[*name]
                     };
                     assert_eq!(check(*holder, names), Ok(()), "{name}");
-                    assert_eq!(misplaced(*holder, &table(names)).count(), 0, "{name}");
+                    assert_eq!(
+                        misplaced_arguments(*holder, &table(names)).count(),
+                        0,
+                        "{name}"
+                    );
                     assert_eq!(check(ArgumentOwner::Consumer, &[name]), Ok(()), "{name}");
                     assert_eq!(
-                        misplaced(ArgumentOwner::Consumer, &table(&[name])).count(),
+                        misplaced_arguments(ArgumentOwner::Consumer, &table(&[name])).count(),
                         1,
                         "{name}"
                     );

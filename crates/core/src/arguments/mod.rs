@@ -9,12 +9,14 @@ mod retention;
 mod term;
 mod time;
 
-pub(crate) use equivalence::{Compared, compare_argument, compare_flag, compare_text};
+pub(crate) use equivalence::{RedeclaredObject, compare_argument, compare_flag, compare_text};
 pub(crate) use extensions::{
-    ArgumentOwner, check_extension_arguments, invalid_argument, misplaced,
+    ArgumentOwner, check_extension_arguments, invalid_argument, misplaced_arguments,
 };
-pub(crate) use parser::Arguments;
+pub(crate) use parser::ArgumentParser;
 pub(crate) use replay::ReplayStart;
 pub(crate) use retention::Retention;
-pub(crate) use term::{Term, display_value};
-pub(crate) use time::{TTL_MAX, integer_in_range, interval_of, milliseconds_of, parse_expiration};
+pub(crate) use term::{ErlangTerm, display_value};
+pub(crate) use time::{
+    TTL_MAX, integer_in_range, interval_to_milliseconds, parse_duration_value, parse_expiration,
+};

@@ -2,16 +2,16 @@
 
 use menzil_model::{Name, Table, Value};
 
-use super::{TTL_MAX, integer_in_range, interval_of, invalid_argument};
+use super::{TTL_MAX, integer_in_range, invalid_argument, parse_duration_value};
 use crate::api::{Object, Refusal};
 
 /// A parser for the arguments of one object.
-pub(crate) struct Arguments<'a> {
+pub(crate) struct ArgumentParser<'a> {
     object: Object,
     pub(crate) table: &'a Table,
 }
 
-impl<'a> Arguments<'a> {
+impl<'a> ArgumentParser<'a> {
     pub(crate) fn new(object: Object, table: &'a Table) -> Self {
         Self { object, table }
     }
@@ -20,7 +20,11 @@ impl<'a> Arguments<'a> {
         self.object.clone()
     }
 
-    pub(crate) fn invalid(&self, argument: &'static str, reason: impl Into<String>) -> Refusal {
+    pub(crate) fn invalid_argument_error(
+        &self,
+        argument: &'static str,
+        reason: impl Into<String>,
+    ) -> Refusal {
         Refusal::InvalidArgument {
             object: self.object(),
             argument: Name::from(argument),
@@ -33,24 +37,24 @@ impl<'a> Arguments<'a> {
     }
 
     /// Reads a signed integer.
-    pub(crate) fn integer(&self, argument: &'static str) -> Result<Option<i128>, Refusal> {
+    pub(crate) fn read_integer(&self, argument: &'static str) -> Result<Option<i128>, Refusal> {
         let Some(value) = self.find(argument) else {
             return Ok(None);
         };
         let number = value.as_integer();
         let expected = || format!("\"expected integer, got {}\"", value.type_name());
-        Ok(Some(
-            number.ok_or_else(|| self.invalid(argument, expected()))?,
-        ))
+        Ok(Some(number.ok_or_else(|| {
+            self.invalid_argument_error(argument, expected())
+        })?))
     }
 
     /// Reads an integer of at least `first`, which is 0 or 1.
-    pub(crate) fn number(
+    pub(crate) fn read_unsigned(
         &self,
         argument: &'static str,
         first: i128,
     ) -> Result<Option<u64>, Refusal> {
-        let Some(number) = self.integer(argument)? else {
+        let Some(number) = self.read_integer(argument)? else {
             return Ok(None);
         };
         let term = match u64::try_from(number) {
@@ -58,32 +62,36 @@ impl<'a> Arguments<'a> {
             Ok(_) if number < first => "value_zero",
             Ok(number) => return Ok(Some(number)),
         };
-        Err(self.invalid(argument, format!("{{{term},{number}}}")))
+        Err(self.invalid_argument_error(argument, format!("{{{term},{number}}}")))
     }
 
-    pub(crate) fn bounded(
+    pub(crate) fn read_bounded_unsigned(
         &self,
         argument: &'static str,
         first: i128,
         max: u64,
         term: &str,
     ) -> Result<Option<u64>, Refusal> {
-        match self.number(argument, first)? {
+        match self.read_unsigned(argument, first)? {
             Some(number) if number > max => {
-                Err(self.invalid(argument, format!("{{{term},{number}}}")))
+                Err(self.invalid_argument_error(argument, format!("{{{term},{number}}}")))
             }
             number => Ok(number),
         }
     }
 
     /// Reads a duration in milliseconds.
-    pub(crate) fn time(&self, argument: &'static str, first: i128) -> Result<Option<u64>, Refusal> {
-        self.bounded(argument, first, TTL_MAX, "value_too_large")
+    pub(crate) fn read_milliseconds(
+        &self,
+        argument: &'static str,
+        first: i128,
+    ) -> Result<Option<u64>, Refusal> {
+        self.read_bounded_unsigned(argument, first, TTL_MAX, "value_too_large")
     }
 
     /// Reads a Menzil-specific argument with `read`. If that fails, the error quotes `wanted`, a
     /// description of the valid values.
-    pub(crate) fn extension<T>(
+    pub(crate) fn read_extension<T>(
         &self,
         argument: &'static str,
         read: impl FnOnce(Value<'a>) -> Option<T>,
@@ -97,12 +105,15 @@ impl<'a> Arguments<'a> {
     }
 
     /// Reads a Menzil-specific argument that is a positive integer.
-    pub(crate) fn extension_count(&self, argument: &'static str) -> Result<Option<u64>, Refusal> {
+    pub(crate) fn read_extension_count(
+        &self,
+        argument: &'static str,
+    ) -> Result<Option<u64>, Refusal> {
         let read = |value: Value<'_>| integer_in_range(value, 1, u64::MAX);
-        self.extension(argument, read, "a positive integer")
+        self.read_extension(argument, read, "a positive integer")
     }
 
-    pub(crate) fn extension_flag(&self, argument: &'static str) -> Result<bool, Refusal> {
+    pub(crate) fn read_extension_flag(&self, argument: &'static str) -> Result<bool, Refusal> {
         let read = |value: Value<'_>| {
             if let Value::Bool(flag) = value {
                 Some(flag)
@@ -111,11 +122,14 @@ impl<'a> Arguments<'a> {
             }
         };
         Ok(self
-            .extension(argument, read, "true or false")?
+            .read_extension(argument, read, "true or false")?
             .unwrap_or_default())
     }
 
-    pub(crate) fn extension_header(&self, argument: &'static str) -> Result<Option<Name>, Refusal> {
+    pub(crate) fn read_extension_header_name(
+        &self,
+        argument: &'static str,
+    ) -> Result<Option<Name>, Refusal> {
         let read = |value: Value<'a>| {
             if let Value::LongString(text) = value {
                 Name::new(text).filter(|name| !name.is_empty())
@@ -123,18 +137,18 @@ impl<'a> Arguments<'a> {
                 None
             }
         };
-        self.extension(argument, read, "a header name of 1 to 255 bytes")
+        self.read_extension(argument, read, "a header name of 1 to 255 bytes")
     }
 
     /// Reads a duration in milliseconds, of at least `first`, from an argument that RabbitMQ does
     /// not validate.
-    pub(crate) fn extension_time(
+    pub(crate) fn read_extension_milliseconds(
         &self,
         argument: &'static str,
         first: u64,
     ) -> Result<Option<u64>, Refusal> {
         let wanted = format!("milliseconds from {first} to {TTL_MAX}");
-        self.extension(
+        self.read_extension(
             argument,
             |value| integer_in_range(value, first, TTL_MAX),
             &wanted,
@@ -142,7 +156,7 @@ impl<'a> Arguments<'a> {
     }
 
     /// Reads a non-zero duration: milliseconds, or a string such as `7D`.
-    pub(crate) fn extension_interval(
+    pub(crate) fn read_extension_interval(
         &self,
         argument: &'static str,
     ) -> Result<Option<u64>, Refusal> {
@@ -150,50 +164,52 @@ impl<'a> Arguments<'a> {
             "milliseconds from 1 to {TTL_MAX}, or an interval such as 30s, 12h or 7D \
              (units s m h D M Y)"
         );
-        self.extension(argument, interval_of, &wanted)
+        self.read_extension(argument, parse_duration_value, &wanted)
     }
 
-    fn unacceptable(&self, argument: &'static str, value: &Value<'_>) -> Refusal {
-        self.invalid(
+    fn unacceptable_type_error(&self, argument: &'static str, value: &Value<'_>) -> Refusal {
+        self.invalid_argument_error(
             argument,
             format!("{{unacceptable_type,{}}}", value.type_name()),
         )
     }
 
-    pub(crate) fn text(&self, argument: &'static str) -> Result<Option<&'a [u8]>, Refusal> {
+    pub(crate) fn read_string(&self, argument: &'static str) -> Result<Option<&'a [u8]>, Refusal> {
         match self.find(argument) {
             None => Ok(None),
             Some(Value::LongString(text)) => Ok(Some(text)),
-            Some(other) => Err(self.unacceptable(argument, &other)),
+            Some(other) => Err(self.unacceptable_type_error(argument, &other)),
         }
     }
 
     /// Reads a string that must be one of a known set.
-    pub(crate) fn one_of<T>(
+    pub(crate) fn read_one_of<T>(
         &self,
         argument: &'static str,
         known: impl Fn(&[u8]) -> Option<T>,
         term: &str,
     ) -> Result<Option<T>, Refusal> {
-        let Some(text) = self.text(argument)? else {
+        let Some(text) = self.read_string(argument)? else {
             return Ok(None);
         };
-        let value = known(text).ok_or_else(|| self.invalid(argument, term))?;
+        let value = known(text).ok_or_else(|| self.invalid_argument_error(argument, term))?;
         Ok(Some(value))
     }
 
     /// Reads a string that must be a valid name.
-    pub(crate) fn name(&self, argument: &'static str) -> Result<Option<Name>, Refusal> {
-        let text = self.text(argument)?;
+    pub(crate) fn read_name(&self, argument: &'static str) -> Result<Option<Name>, Refusal> {
+        let text = self.read_string(argument)?;
         let name = text.map(|text| Name::new(text).ok_or(text)).transpose();
-        name.map_err(|text| self.invalid(argument, format!("{{value_too_long,{}}}", text.len())))
+        name.map_err(|text| {
+            self.invalid_argument_error(argument, format!("{{value_too_long,{}}}", text.len()))
+        })
     }
 
-    pub(crate) fn flag(&self, argument: &'static str) -> Result<bool, Refusal> {
+    pub(crate) fn read_flag(&self, argument: &'static str) -> Result<bool, Refusal> {
         match self.find(argument) {
             None => Ok(false),
             Some(Value::Bool(flag)) => Ok(flag),
-            Some(other) => Err(self.unacceptable(argument, &other)),
+            Some(other) => Err(self.unacceptable_type_error(argument, &other)),
         }
     }
 }

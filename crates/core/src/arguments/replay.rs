@@ -3,7 +3,7 @@
 use menzil_model::fact::ExchangeDefinition;
 use menzil_model::{Name, Table, Value};
 
-use super::{invalid_argument, milliseconds_of};
+use super::{interval_to_milliseconds, invalid_argument};
 use crate::api::{Object, Refusal};
 
 const ARGUMENT: &str = "x-replay-from";
@@ -22,7 +22,7 @@ pub(crate) enum ReplayStart {
 impl ReplayStart {
     /// Parses and validates the arguments of a new binding. `keeps` says whether the exchange
     /// retains messages.
-    pub(crate) fn read(
+    pub(crate) fn from_arguments(
         arguments: &Table,
         exchange: &ExchangeDefinition,
         keeps: bool,
@@ -43,7 +43,7 @@ impl ReplayStart {
             (Value::LongString(b"first"), _) => Some(Self::First),
             (Value::LongString(b"last"), _) => Some(Self::Last(1)),
             (Value::LongString(text), _) => {
-                milliseconds_of(text).map(|ago| Self::Time(now.saturating_sub(ago)))
+                interval_to_milliseconds(text).map(|ago| Self::Time(now.saturating_sub(ago)))
             }
             (Value::Timestamp(seconds), _) => Some(Self::Time(seconds.saturating_mul(1000))),
             (_, Some(number)) => u64::try_from(number).ok().map(Self::Last),
@@ -78,7 +78,7 @@ mod tests {
             arguments: Table::empty(),
         };
         let table = TableBuilder::new().field(ARGUMENT, value).build();
-        ReplayStart::read(&table, &exchange, keeps, NOW).map_err(|refusal| {
+        ReplayStart::from_arguments(&table, &exchange, keeps, NOW).map_err(|refusal| {
             let Refusal::InvalidArgument {
                 argument, reason, ..
             } = refusal

@@ -3,7 +3,7 @@
 use menzil_model::fact::{ExchangeDefinition, ExchangeKind};
 use menzil_model::{Table, Value};
 
-use super::{Arguments, Term};
+use super::{ArgumentParser, ErlangTerm};
 use crate::api::{Object, Refusal};
 
 /// The default length of a recent-history exchange, as in RabbitMQ.
@@ -39,16 +39,16 @@ impl Retention {
     };
 
     /// Returns a declared exchange's retention from its arguments; `None` if it retains nothing.
-    pub(crate) fn of(exchange: &ExchangeDefinition) -> Option<Self> {
+    pub(crate) fn of_exchange(exchange: &ExchangeDefinition) -> Option<Self> {
         // The arguments were validated when the exchange was declared.
-        Self::read(exchange.kind, &exchange.arguments, || {
+        Self::from_arguments(exchange.kind, &exchange.arguments, || {
             Object::Exchange(exchange.name.clone())
         })
         .unwrap_or_default()
     }
 
     /// Reads and checks the arguments of a new exchange.
-    pub(crate) fn read(
+    pub(crate) fn from_arguments(
         kind: ExchangeKind,
         table: &Table,
         object: impl FnOnce() -> Object,
@@ -57,11 +57,11 @@ impl Retention {
         if !is_history && table.as_bytes().is_empty() {
             return Ok(None);
         }
-        let arguments = Arguments::new(object(), table);
+        let arguments = ArgumentParser::new(object(), table);
         let mut retention = Self {
-            length_max: arguments.extension_count("x-retain-messages")?,
-            bytes_max: arguments.extension_count("x-retain-bytes")?,
-            age_max: arguments.extension_interval("x-retain-age")?,
+            length_max: arguments.read_extension_count("x-retain-messages")?,
+            bytes_max: arguments.read_extension_count("x-retain-bytes")?,
+            age_max: arguments.read_extension_interval("x-retain-age")?,
             is_history,
         };
         if is_history {
@@ -89,7 +89,7 @@ fn history_length(table: &Table) -> Result<u64, Refusal> {
         .ok()
         .filter(|length| *length > 0)
         .ok_or_else(|| Refusal::InvalidHistoryLength {
-            value: Term(value).to_string(),
+            value: ErlangTerm(value).to_string(),
         })
 }
 
@@ -104,7 +104,7 @@ mod tests {
         value: Value<'_>,
     ) -> Result<Option<Retention>, Refusal> {
         let table = TableBuilder::new().field(name, value).build();
-        Retention::read(kind, &table, || Object::Exchange(Name::from("x")))
+        Retention::from_arguments(kind, &table, || Object::Exchange(Name::from("x")))
     }
 
     #[test]

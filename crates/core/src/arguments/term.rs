@@ -7,9 +7,9 @@ use menzil_model::table::NESTING_MAX;
 
 /// Displays a value as RabbitMQ does with Erlang's `~tp` format, except that long lists stay on one
 /// line and large floats have no exponent.
-pub(crate) struct Term<'a>(pub(crate) Value<'a>);
+pub(crate) struct ErlangTerm<'a>(pub(crate) Value<'a>);
 
-impl fmt::Display for Term<'_> {
+impl fmt::Display for ErlangTerm<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write_term(f, self.0, 0)
     }
@@ -22,7 +22,7 @@ pub(crate) fn display_value(value: Value<'_>) -> String {
     } else if matches!(value, Value::Void) {
         "void".to_owned()
     } else {
-        Term(value).to_string()
+        ErlangTerm(value).to_string()
     };
     match text.char_indices().nth(DISPLAY_CHARS_MAX) {
         Some((end, _)) => format!("{}…", text.get(..end).unwrap_or_default()),
@@ -153,7 +153,7 @@ mod tests {
                 "[{<<\"n\">>,byte,1},{<<\"s\">>,longstr,<<\"a\\\"b\">>}]",
             ),
         ] {
-            assert_eq!(Term(value).to_string(), text);
+            assert_eq!(ErlangTerm(value).to_string(), text);
         }
     }
 }

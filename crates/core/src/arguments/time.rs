@@ -14,16 +14,16 @@ pub(crate) fn integer_in_range(value: Value<'_>, first: u64, last: u64) -> Optio
 }
 
 /// Parses a positive duration, given in milliseconds or as an interval such as `7D`.
-pub(crate) fn interval_of(value: Value<'_>) -> Option<u64> {
+pub(crate) fn parse_duration_value(value: Value<'_>) -> Option<u64> {
     if let Value::LongString(text) = value {
-        return milliseconds_of(text).filter(|time| (1..=TTL_MAX).contains(time));
+        return interval_to_milliseconds(text).filter(|time| (1..=TTL_MAX).contains(time));
     }
     integer_in_range(value, 1, TTL_MAX)
 }
 
 /// Converts an interval such as `1h` to milliseconds. The units are those of RabbitMQ's
 /// `x-max-age`.
-pub(crate) fn milliseconds_of(interval: &[u8]) -> Option<u64> {
+pub(crate) fn interval_to_milliseconds(interval: &[u8]) -> Option<u64> {
     let (unit, digits) = interval.split_last()?;
     let seconds: u64 = match unit {
         b's' => 1,
@@ -101,7 +101,7 @@ mod tests {
             (b"18446744073709551615Y", None),
         ];
         for (text, expected) in table {
-            assert_eq!(milliseconds_of(text), expected, "{text:?}");
+            assert_eq!(interval_to_milliseconds(text), expected, "{text:?}");
         }
     }
 

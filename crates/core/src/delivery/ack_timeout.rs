@@ -13,7 +13,7 @@ use menzil_model::DeliveryTag;
 pub(crate) struct AckTimeout {
     /// The timeout in milliseconds.
     limit: u64,
-    slices: VecDeque<Slice>,
+    slices: VecDeque<DeliveryTimeSlice>,
     /// The timeout is registered in the shard's timers, or is about to be.
     pub(crate) is_armed: bool,
     /// The deadline under which the timeout is registered.
@@ -22,7 +22,7 @@ pub(crate) struct AckTimeout {
 
 /// Deliveries that were sent at about the same time.
 #[derive(Clone, Copy, Debug)]
-struct Slice {
+struct DeliveryTimeSlice {
     first: DeliveryTag,
     since: u64,
     until: u64,
@@ -45,13 +45,13 @@ impl AckTimeout {
     }
 
     /// Records a delivery. Tags must ascend.
-    pub(crate) fn start(&mut self, tag: DeliveryTag, now: u64) {
+    pub(crate) fn record_delivery(&mut self, tag: DeliveryTag, now: u64) {
         match self.slices.back_mut() {
             Some(last) if now.saturating_sub(last.since) <= self.limit / SLICES => {
                 last.until = now;
                 last.unacked += 1;
             }
-            _ => self.slices.push_back(Slice {
+            _ => self.slices.push_back(DeliveryTimeSlice {
                 first: tag,
                 since: now,
                 until: now,
@@ -61,7 +61,7 @@ impl AckTimeout {
     }
 
     /// Records that a delivery was settled.
-    pub(crate) fn stop(&mut self, tag: DeliveryTag) {
+    pub(crate) fn record_settlement(&mut self, tag: DeliveryTag) {
         let after = self.slices.partition_point(|slice| slice.first <= tag);
         let slice = after.checked_sub(1).and_then(|at| self.slices.get_mut(at));
         if let Some(slice) = slice {
@@ -101,15 +101,15 @@ mod tests {
                 now += wait;
                 // Remove the deliveries that have timed out.
                 while let Some(oldest) = unacked.first_entry().filter(|first| now - first.get() >= limit) {
-                    timeout.stop(DeliveryTag(*oldest.key()));
+                    timeout.record_settlement(DeliveryTag(*oldest.key()));
                     oldest.remove();
                 }
                 if is_delivery {
                     tag += 1;
-                    timeout.start(DeliveryTag(tag), now);
+                    timeout.record_delivery(DeliveryTag(tag), now);
                     unacked.insert(tag, now);
                 } else if let Some(settled) = unacked.keys().nth(at).copied() {
-                    timeout.stop(DeliveryTag(settled));
+                    timeout.record_settlement(DeliveryTag(settled));
                     unacked.remove(&settled);
                 }
                 let exact = unacked.values().min().map(|oldest| oldest + limit);

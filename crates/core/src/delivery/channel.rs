@@ -31,7 +31,7 @@ pub(crate) struct Channel {
     /// The queues that are reading a message from disk for this channel. Each reserves one unit of
     /// the channel's prefetch.
     pub(crate) reserved: Vec<QueueId>,
-    pub(crate) mode: Mode,
+    pub(crate) mode: ChannelMode,
     /// `Some` if the channel is an AMQP 1.0 link.
     pub(crate) link: Option<Box<Link>>,
     /// `Some` once the client has sent [`Request::Identify`].
@@ -85,7 +85,7 @@ pub(crate) struct ReplyConsumer {
 
 /// How publishes and acknowledgements are answered.
 #[derive(Debug, Default)]
-pub(crate) enum Mode {
+pub(crate) enum ChannelMode {
     /// No confirms and no transactions.
     #[default]
     Plain,
@@ -99,7 +99,7 @@ pub(crate) enum Mode {
 #[derive(Debug, Default)]
 pub(crate) struct Transaction {
     pub(crate) publishes: Vec<HeldPublish>,
-    pub(crate) settles: Vec<HeldSettle>,
+    pub(crate) settles: Vec<UncommittedSettlement>,
     /// The total size of the uncommitted messages, in bytes.
     pub(crate) bytes: u64,
 }
@@ -136,7 +136,7 @@ impl HeldPublish {
 
 /// An acknowledgement or rejection of a transaction.
 #[derive(Debug)]
-pub(crate) struct HeldSettle {
+pub(crate) struct UncommittedSettlement {
     pub(crate) delivery: Delivery,
     pub(crate) verdict: Settlement,
 }
@@ -174,10 +174,10 @@ pub(crate) struct BlockedRequests {
 
 impl Channel {
     /// Deliveries and acknowledgements by kind.
-    pub(crate) fn consumed(&self) -> Consumed {
+    pub(crate) fn delivery_counts(&self) -> Consumed {
         Consumed {
             ack: self.acknowledged,
-            ..self.delivery_counters.consumed(self.last_tag, 0)
+            ..self.delivery_counters.counts_by_kind(self.last_tag, 0)
         }
     }
 
@@ -188,13 +188,13 @@ impl Channel {
     }
 
     /// Whether the channel-wide prefetch has room for one more.
-    pub(crate) fn has_room(&self) -> bool {
-        self.room() > 0
+    pub(crate) fn has_prefetch_room(&self) -> bool {
+        self.remaining_prefetch() > 0
     }
 
     /// How many more deliveries the channel-wide prefetch, or the credit of a link, allows.
     #[inline]
-    pub(crate) fn room(&self) -> u64 {
+    pub(crate) fn remaining_prefetch(&self) -> u64 {
         match self.prefetch_channel {
             0 => (self.link.as_ref())
                 .map_or(u64::MAX, |link| link.tag_max.saturating_sub(self.last_tag)),

@@ -3,7 +3,7 @@
 use menzil_model::{DeliveryTag, Name, QueueId, Table};
 
 use super::ack_timeout::AckTimeout;
-use super::ids::IdSource;
+use super::ids::MessageIdGenerator;
 use crate::api::ChannelKey;
 use crate::memory::SlotIndex;
 
@@ -30,14 +30,14 @@ pub(crate) struct Consumer {
     /// The acknowledgement timeout, if there is one.
     pub(crate) ack_timeout: Option<Box<AckTimeout>>,
     /// `Some` for a shovel or federation consumer whose deliveries carry message identifiers.
-    pub(crate) ids: Option<Box<IdSource>>,
+    pub(crate) ids: Option<Box<MessageIdGenerator>>,
     /// The consumer's arguments, kept only for display.
     pub(crate) arguments: Table,
 }
 
 impl Consumer {
     /// Whether the consumer's own prefetch limit allows another delivery.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_prefetch_room(&self) -> bool {
         self.prefetch == 0 || self.unsettled < self.prefetch
     }
 
@@ -49,7 +49,7 @@ impl Consumer {
         match &mut self.ack_timeout {
             None => false,
             Some(timeout) => {
-                timeout.start(tag, now);
+                timeout.record_delivery(tag, now);
                 !std::mem::replace(&mut timeout.is_armed, true)
             }
         }
@@ -60,7 +60,7 @@ impl Consumer {
     pub(crate) fn record_settlement(&mut self, tag: DeliveryTag) {
         self.unsettled -= 1;
         if let Some(timeout) = &mut self.ack_timeout {
-            timeout.stop(tag);
+            timeout.record_settlement(tag);
         }
     }
 }

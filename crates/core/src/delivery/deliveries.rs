@@ -24,7 +24,7 @@ pub(crate) struct Delivery {
 impl Delivery {
     /// Replaces the delivery with a placeholder whose settlement has no effect. Returns the
     /// original.
-    pub(crate) fn make_void(&mut self) -> Self {
+    pub(crate) fn replace_with_placeholder(&mut self) -> Self {
         let void = Self {
             tag: self.tag,
             queue: NO_QUEUE,
@@ -37,7 +37,7 @@ impl Delivery {
 
     /// Whether this is a placeholder that only keeps the delivery tag valid. Settling it has no
     /// effect.
-    pub(crate) fn is_void(&self) -> bool {
+    pub(crate) fn is_placeholder(&self) -> bool {
         self.queue == NO_QUEUE
     }
 
@@ -77,13 +77,13 @@ impl Deliveries {
     pub(crate) fn insert(&mut self, delivery: Delivery) {
         self.live += 1;
         match self.slots.back() {
-            Some((last, _)) if *last >= delivery.tag => self.insert_between(delivery),
+            Some((last, _)) if *last >= delivery.tag => self.insert_out_of_order(delivery),
             _ => self.slots.push_back((delivery.tag, Some(delivery))),
         }
     }
 
     #[cold]
-    fn insert_between(&mut self, delivery: Delivery) {
+    fn insert_out_of_order(&mut self, delivery: Delivery) {
         let slot = (delivery.tag, Some(delivery));
         let at = self.slots.partition_point(|(tag, _)| *tag < delivery.tag);
         match self.slots.get_mut(at) {
@@ -100,7 +100,7 @@ impl Deliveries {
             self.live -= 1;
             let is_live = matches!(self.slots.front(), Some((_, Some(_))));
             if !is_live || self.slots.len() > 2 * self.live + GAPS_MAX {
-                self.sweep();
+                self.remove_settled_slots();
             }
             return delivery;
         }
@@ -112,7 +112,7 @@ impl Deliveries {
         let slot = self.slots.get_mut(at).filter(|(other, _)| *other == tag)?;
         let delivery = slot.1.take()?;
         self.live -= 1;
-        self.sweep();
+        self.remove_settled_slots();
         Some(delivery)
     }
 
@@ -125,7 +125,7 @@ impl Deliveries {
             .filter_map(|(_, delivery)| delivery)
             .collect();
         self.live -= taken.len();
-        self.sweep();
+        self.remove_settled_slots();
         if self.slots.capacity() > CAPACITY_KEPT.max(16 * self.slots.len()) {
             self.slots.shrink_to(2 * self.slots.len());
         }
@@ -133,10 +133,13 @@ impl Deliveries {
     }
 
     /// Replaces the matching deliveries with placeholders, and returns the originals in order.
-    pub(crate) fn void_matching(&mut self, is_wanted: impl Fn(&Delivery) -> bool) -> Vec<Delivery> {
+    pub(crate) fn replace_with_placeholders(
+        &mut self,
+        is_wanted: impl Fn(&Delivery) -> bool,
+    ) -> Vec<Delivery> {
         let live = self.slots.iter_mut().filter_map(|(_, slot)| slot.as_mut());
         let wanted = live.filter(|delivery| is_wanted(delivery));
-        wanted.map(Delivery::make_void).collect()
+        wanted.map(Delivery::replace_with_placeholder).collect()
     }
 
     /// Removes and returns all deliveries, in order.
@@ -168,7 +171,7 @@ impl Deliveries {
             .filter_map(|(_, delivery)| delivery.as_ref())
     }
 
-    fn sweep(&mut self) {
+    fn remove_settled_slots(&mut self) {
         while matches!(self.slots.front(), Some((_, None))) {
             self.slots.pop_front();
         }

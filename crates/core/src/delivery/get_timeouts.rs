@@ -25,13 +25,13 @@ impl GetTimeouts {
     ) {
         let timeout = self.timeouts.entry(queue);
         let timeout = timeout.or_insert_with(|| AckTimeout::new(limit));
-        timeout.start(tag, now);
+        timeout.record_delivery(tag, now);
     }
 
     /// Records that a delivery was settled.
     pub(crate) fn record_settlement(&mut self, queue: QueueId, tag: DeliveryTag) {
         if let Some(timeout) = self.timeouts.get_mut(&queue) {
-            timeout.stop(tag);
+            timeout.record_settlement(tag);
             if timeout.deadline().is_none() {
                 self.timeouts.remove(&queue);
             }

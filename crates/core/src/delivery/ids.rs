@@ -14,51 +14,66 @@ const HASHED_BYTES: usize = 256;
 
 /// The inputs from which the identifiers of a consumer's deliveries are derived.
 #[derive(Clone, Debug)]
-pub(crate) struct IdSource {
+pub(crate) struct MessageIdGenerator {
     /// Identifies the queue across brokers; see [`MessageId::source`].
     pub(crate) source: u64,
     /// A hash seed that changes at every restart, because the sequences of transient entries may
     /// then be reused.
     pub(crate) transient_seed: u64,
     /// The shard's epochs, one for each time that it was started, oldest first.
-    pub(crate) epochs: Arc<[Epoch]>,
+    pub(crate) epochs: Arc<[MessageIdEpoch]>,
 }
 
 /// The journal records written between one start of a shard and the next. A journal that was
 /// restored, repaired or truncated reuses indexes, sequences and offsets, but in another epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Epoch {
+pub(crate) struct MessageIdEpoch {
     /// The last journal index before the epoch.
     pub(crate) after: u64,
     pub(crate) seed: u64,
 }
 
-impl IdSource {
+impl MessageIdGenerator {
     /// Returns the message identifier of a delivery from a queue, encoded as a consumer tag.
-    pub(crate) fn tag_of(&self, item: &Item, message: &Message) -> Name {
+    pub(crate) fn id_tag_for_queue_entry(&self, item: &Item, message: &Message) -> Name {
         let (stored, seed) = if item.is_journaled() {
-            (item.origin.index, self.seed_at(item.origin.index))
+            (
+                item.origin.index,
+                self.hash_seed_at_index(item.origin.index),
+            )
         } else {
             (self.transient_seed, 0)
         };
-        (self.id((item.sequence.0, stored), seed, message)).to_tag(item.durable)
+        (self.compute_message_id((item.sequence.0, stored), seed, message))
+            .to_consumer_tag(item.durable)
     }
 
     /// Returns the message identifier of a delivery from a stream, encoded as a consumer tag.
     /// Rewriting small entries as one record changes their journal index, but not their epoch.
-    pub(crate) fn tag_at(&self, offset: u64, index: u64, message: &Message) -> Name {
-        (self.id((offset, 0), self.seed_at(index), message)).to_tag(true)
+    pub(crate) fn id_tag_for_stream_offset(
+        &self,
+        offset: u64,
+        index: u64,
+        message: &Message,
+    ) -> Name {
+        (self.compute_message_id((offset, 0), self.hash_seed_at_index(index), message))
+            .to_consumer_tag(true)
     }
 
     /// Returns the hash seed of the epoch that contains this journal index. It is 0 before the
     /// first epoch, so that those records keep the identifiers that version 0.2.0 gave them.
-    fn seed_at(&self, index: u64) -> u64 {
+    fn hash_seed_at_index(&self, index: u64) -> u64 {
         let started = self.epochs.partition_point(|epoch| epoch.after < index);
         let epoch = started.checked_sub(1).and_then(|at| self.epochs.get(at));
         epoch.map_or(0, |epoch| epoch.seed)
     }
 
-    fn id(&self, (sequence, stored): (u64, u64), seed: u64, message: &Message) -> MessageId {
+    fn compute_message_id(
+        &self,
+        (sequence, stored): (u64, u64),
+        seed: u64,
+        message: &Message,
+    ) -> MessageId {
         let mut input = [0; 16 + HASHED_BYTES];
         let (mut free, mut length) = (input.as_mut_slice(), 0);
         let position = (u128::from(sequence) << 64 | u128::from(stored)).to_be_bytes();

@@ -7,12 +7,12 @@ mod deliveries;
 mod get_timeouts;
 mod ids;
 
-pub(crate) use crate::queue::{ConsumerId, ConsumerRef, SettleBatch, ranges_of};
+pub(crate) use crate::queue::{ConsumerId, ConsumerRef, SettleBatch, sequences_to_ranges};
 pub(crate) use ack_timeout::AckTimeout;
 pub(crate) use channel::{
-    BlockedOn, BlockedRequests, Channel, HeldPublish, HeldSettle, Link, Mode, ReplyConsumer,
-    Settlement, Transaction,
+    BlockedOn, BlockedRequests, Channel, ChannelMode, HeldPublish, Link, ReplyConsumer, Settlement,
+    Transaction, UncommittedSettlement,
 };
 pub(crate) use consumer::Consumer;
 pub(crate) use deliveries::Delivery;
-pub(crate) use ids::{Epoch, IdSource, PendingPublishIds, PublishId};
+pub(crate) use ids::{MessageIdEpoch, MessageIdGenerator, PendingPublishIds, PublishId};

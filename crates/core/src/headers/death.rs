@@ -17,7 +17,7 @@ pub(crate) const TRACE_EXCHANGE: &str = "amq.rabbitmq.trace";
 
 /// Why a message is dead-lettered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Reason {
+pub(crate) enum DeadLetterReason {
     /// The message's TTL expired.
     Expired,
     /// A consumer rejected the message.
@@ -28,8 +28,8 @@ pub(crate) enum Reason {
     DeliveryLimit,
 }
 
-impl Reason {
-    fn text(self) -> &'static [u8] {
+impl DeadLetterReason {
+    fn header_value(self) -> &'static [u8] {
         match self {
             Self::Expired => b"expired",
             Self::Rejected => REJECTED,
@@ -40,7 +40,7 @@ impl Reason {
 
     /// Converts the removal reason stored in a journal fact. Returns `None` if it does not cause
     /// dead-lettering.
-    pub(crate) fn of(why: Why) -> Option<Self> {
+    pub(crate) fn from_removal_reason(why: Why) -> Option<Self> {
         Some(match why {
             Why::Expired => Self::Expired,
             Why::Rejected => Self::Rejected,
@@ -51,7 +51,7 @@ impl Reason {
     }
 
     /// Returns the reason as it is stored in a journal fact.
-    pub(crate) fn why(self) -> Why {
+    pub(crate) fn to_removal_reason(self) -> Why {
         match self {
             Self::Expired => Why::Expired,
             Self::Rejected => Why::Rejected,
@@ -63,10 +63,10 @@ impl Reason {
 
 /// One dead-lettering event, and where the message is sent.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Death<'a> {
+pub(crate) struct DeadLetterEvent<'a> {
     /// The queue that dead-letters the message.
     pub(crate) queue: &'a Name,
-    pub(crate) reason: Reason,
+    pub(crate) reason: DeadLetterReason,
     /// The time of dead-lettering, in milliseconds since 1970.
     pub(crate) now: u64,
     /// The dead-letter exchange.
@@ -89,7 +89,7 @@ const PROPERTIES_BYTES_MAX: usize = (128 << 10) - 20;
 
 /// The broker wrote the `x-death` header. This and the following flags are in the first byte of a
 /// message's notes (its internal metadata).
-const HISTORY: u8 = 1;
+const BROKER_HISTORY: u8 = 1;
 const HISTORY_OMITTED: u8 = 2;
 const PENDING_QUEUES: u8 = 4;
 const TRACE: u8 = 8;
@@ -98,14 +98,14 @@ const TRACE: u8 = 8;
 /// follow. Each key has a length prefix, which can never have this value.
 const KEYS_END: [u8; 4] = [0xFF; 4];
 
-const DEATHS: &[u8] = b"x-death";
+const X_DEATH: &[u8] = b"x-death";
 const REJECTED: &[u8] = b"rejected";
 const CC: &[u8] = b"CC";
 const BCC: &[u8] = b"BCC";
 
 /// The dead-lettering state in a message's notes, the internal metadata that clients cannot write.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Notes<'a> {
+pub(crate) struct DeadLetterMetadata<'a> {
     /// Whether the broker wrote the `x-death` history.
     has_broker_history: bool,
     /// Whether the `x-death` history was omitted because the headers were too large.
@@ -119,7 +119,7 @@ pub(crate) struct Notes<'a> {
     pending_queue_ids: &'a [u8],
 }
 
-impl<'a> Notes<'a> {
+impl<'a> DeadLetterMetadata<'a> {
     pub(crate) fn of(message: &'a Message) -> Self {
         let notes = match TopicNotes::read(message.notes()) {
             Some(of_topic) => of_topic.others,
@@ -133,7 +133,7 @@ impl<'a> Notes<'a> {
                     split_pending_queues(rest).unwrap_or_default()
                 };
                 Self {
-                    has_broker_history: *flags & HISTORY != 0,
+                    has_broker_history: *flags & BROKER_HISTORY != 0,
                     is_lost: *flags & HISTORY_OMITTED != 0,
                     is_trace: *flags & TRACE != 0,
                     keys,
@@ -153,8 +153,8 @@ impl<'a> Notes<'a> {
 
     /// Encodes this metadata with `queues` as the target queues that have yet to receive the dead
     /// letter. The caller must keep the list within 64 KiB.
-    pub(crate) fn with_pending_queues(&self, queues: &[QueueId]) -> Vec<u8> {
-        let mut notes = Self::write(self.flags() | PENDING_QUEUES, self.keys);
+    pub(crate) fn encode_with_pending_queues(&self, queues: &[QueueId]) -> Vec<u8> {
+        let mut notes = Self::encode(self.flags() | PENDING_QUEUES, self.keys);
         notes.put(&KEYS_END);
         for queue in queues {
             notes.put(&queue.0.to_be_bytes());
@@ -166,22 +166,26 @@ impl<'a> Notes<'a> {
 
     /// Encodes this metadata without the list of target queues that have yet to receive the dead
     /// letter.
-    pub(crate) fn without_queues(&self) -> Vec<u8> {
+    pub(crate) fn encode_without_pending_queues(&self) -> Vec<u8> {
         match self.flags() {
             0 if self.keys.is_empty() => Vec::new(),
-            flags => Self::write(flags, self.keys),
+            flags => Self::encode(flags, self.keys),
         }
     }
 
     fn flags(&self) -> u8 {
-        let history = if self.has_broker_history { HISTORY } else { 0 };
+        let history = if self.has_broker_history {
+            BROKER_HISTORY
+        } else {
+            0
+        };
         let lost = if self.is_lost { HISTORY_OMITTED } else { 0 };
         let trace = if self.is_trace { TRACE } else { 0 };
         history | lost | trace
     }
 
     /// Returns the routing keys of the removed `BCC` header.
-    pub(crate) fn keys(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+    pub(crate) fn bcc_keys(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         let mut reader = Reader::new(self.keys);
         std::iter::from_fn(move || reader.long_string().ok())
     }
@@ -193,11 +197,11 @@ impl<'a> Notes<'a> {
 
     /// Whether the message was dead-lettered before, but its `x-death` history was omitted because
     /// the headers were too large.
-    pub(crate) fn is_lost(&self) -> bool {
+    pub(crate) fn is_history_omitted(&self) -> bool {
         self.is_lost
     }
 
-    fn write(flags: u8, keys: &[u8]) -> Vec<u8> {
+    fn encode(flags: u8, keys: &[u8]) -> Vec<u8> {
         let mut notes = vec![flags];
         notes.put(keys);
         notes
@@ -214,25 +218,28 @@ fn split_pending_queues(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// Returns message notes (internal metadata) that preserve the keys of a `BCC` header before it is
 /// removed.
-pub(crate) fn notes_of_bcc(properties: &[u8]) -> Vec<u8> {
+pub(crate) fn encode_bcc_metadata(properties: &[u8]) -> Vec<u8> {
     let properties = Properties::of_stored(properties);
     let mut keys = Vec::new();
-    for key in keys_of(&properties, BCC) {
+    for key in routing_keys_in_header(&properties, BCC) {
         keys.put_long_string(key);
     }
-    Notes::write(0, &keys)
+    DeadLetterMetadata::encode(0, &keys)
 }
 
 /// Returns the routing keys in a `CC` or `BCC` header.
-fn keys_of<'a>(properties: &Properties<'a>, header: &[u8]) -> SmallVec<[&'a [u8]; 4]> {
+fn routing_keys_in_header<'a>(
+    properties: &Properties<'a>,
+    header: &[u8],
+) -> SmallVec<[&'a [u8]; 4]> {
     let found = properties.header_fields().find(|(name, _)| *name == header);
     let Some((_, Value::Array(items))) = found else {
         return SmallVec::new();
     };
-    items.filter_map(text).collect()
+    items.filter_map(as_long_string).collect()
 }
 
-pub(super) fn text(value: Value<'_>) -> Option<&[u8]> {
+pub(super) fn as_long_string(value: Value<'_>) -> Option<&[u8]> {
     let Value::LongString(text) = value else {
         return None;
     };
@@ -241,21 +248,21 @@ pub(super) fn text(value: Value<'_>) -> Option<&[u8]> {
 
 /// Whether the message is a firehose trace, even if it has been dead-lettered since.
 pub(crate) fn is_trace(message: &Message) -> bool {
-    message.exchange() == TRACE_EXCHANGE.as_bytes() || Notes::of(message).is_trace
+    message.exchange() == TRACE_EXCHANGE.as_bytes() || DeadLetterMetadata::of(message).is_trace
 }
 
 /// Builds the dead-lettered copy of a message.
-pub(crate) fn build_dead_letter(message: &Message, death: &Death<'_>) -> Message {
+pub(crate) fn build_dead_letter(message: &Message, death: &DeadLetterEvent<'_>) -> Message {
     let mut properties = Properties::of_stored(message.properties());
-    let notes = Notes::of(message);
+    let notes = DeadLetterMetadata::of(message);
     let counts = notes.has_broker_history || death.trusts_client_headers;
     properties.expiration = None;
-    let (mut flags, mut written) = (HISTORY, Vec::new());
+    let (mut flags, mut written) = (BROKER_HISTORY, Vec::new());
     if is_trace(message) {
         flags |= TRACE;
     }
     for remembered in [DEATHS_MAX, 1, 0] {
-        let headers = headers_of(message, death, counts, remembered);
+        let headers = build_dead_letter_headers(message, death, counts, remembered);
         if remembered == 0 {
             flags |= HISTORY_OMITTED;
         }
@@ -274,7 +281,7 @@ pub(crate) fn build_dead_letter(message: &Message, death: &Death<'_>) -> Message
         None => (message.routing_key(), notes.keys),
     };
     with_envelope(message, death.exchange.as_bytes(), key, &written)
-        .with_notes(&Notes::write(flags, keys))
+        .with_notes(&DeadLetterMetadata::encode(flags, keys))
 }
 
 /// Whether stored properties fit into a content header.
@@ -304,18 +311,23 @@ pub(crate) fn with_envelope(
 
 /// Builds the headers of a dead letter with at most `remembered` `x-death` entries. With 0, no
 /// header is added.
-fn headers_of(message: &Message, death: &Death<'_>, counts: bool, remembered: usize) -> Vec<u8> {
+fn build_dead_letter_headers(
+    message: &Message,
+    death: &DeadLetterEvent<'_>,
+    counts: bool,
+    remembered: usize,
+) -> Vec<u8> {
     let properties = Properties::of_stored(message.properties());
     let mut ours = Vec::new();
     if remembered > 0 {
-        let past = history(&properties).filter(|_| counts);
-        write_deaths(message, &properties, death, past, remembered, &mut ours);
+        let past = x_death_entries(&properties).filter(|_| counts);
+        write_x_death_header(message, &properties, death, past, remembered, &mut ours);
     }
     let mut put = |name: &str, value: &[u8]| {
         ours.put_short_string(name.as_bytes());
         write_value(&mut ours, Value::LongString(value));
     };
-    let reason = death.reason.text();
+    let reason = death.reason.header_value();
     if remembered > 0 && !(counts && has_first_death(&properties)) {
         put("x-first-death-reason", reason);
         put("x-first-death-queue", death.queue.as_bytes());
@@ -336,10 +348,12 @@ fn has_first_death(properties: &Properties<'_>) -> bool {
 }
 
 /// Returns the `x-death` entries, newest first.
-pub(super) fn history<'a>(
+pub(super) fn x_death_entries<'a>(
     properties: &Properties<'a>,
 ) -> impl Iterator<Item = Fields<'a>> + Clone + use<'a> {
-    let found = properties.header_fields().find(|(name, _)| *name == DEATHS);
+    let found = properties
+        .header_fields()
+        .find(|(name, _)| *name == X_DEATH);
     let items = found.and_then(|(_, value)| {
         let Value::Array(items) = value else {
             return None;
@@ -354,28 +368,28 @@ pub(super) fn history<'a>(
     })
 }
 
-pub(super) fn text_of<'a>(mut fields: Fields<'a>, name: &[u8]) -> Option<&'a [u8]> {
+pub(super) fn find_string_field<'a>(mut fields: Fields<'a>, name: &[u8]) -> Option<&'a [u8]> {
     let (_, value) = fields.find(|(field, _)| *field == name)?;
-    text(value)
+    as_long_string(value)
 }
 
 /// Writes the updated `x-death` header. The entry for this queue and reason comes first, with its
 /// count incremented. The others follow unchanged.
-fn write_deaths<'a>(
+fn write_x_death_header<'a>(
     message: &Message,
     properties: &Properties<'_>,
-    death: &Death<'_>,
+    death: &DeadLetterEvent<'_>,
     past: impl Iterator<Item = Fields<'a>> + Clone,
     remembered: usize,
     out: &mut Vec<u8>,
 ) {
     let is_this = |fields: &Fields<'_>| {
-        text_of(*fields, b"queue") == Some(death.queue.as_bytes())
-            && text_of(*fields, b"reason") == Some(death.reason.text())
+        find_string_field(*fields, b"queue") == Some(death.queue.as_bytes())
+            && find_string_field(*fields, b"reason") == Some(death.reason.header_value())
     };
     let mut deaths = Vec::new();
     match past.clone().find(is_this) {
-        Some(again) => put_table(&mut deaths, &increment_count(again)),
+        Some(again) => put_table(&mut deaths, &increment_death_count(again)),
         None => put_table(&mut deaths, &new_death_entry(message, properties, death)),
     }
     for other in past.filter(|fields| !is_this(fields)).take(remembered - 1) {
@@ -384,7 +398,7 @@ fn write_deaths<'a>(
         }
         put_table(&mut deaths, other.rest());
     }
-    out.put_short_string(DEATHS);
+    out.put_short_string(X_DEATH);
     out.put_u8(b'A');
     out.put_long_string(&deaths);
 }
@@ -395,7 +409,11 @@ fn put_table(out: &mut Vec<u8>, content: &[u8]) {
 }
 
 /// Builds a new `x-death` entry for this queue and reason.
-fn new_death_entry(message: &Message, properties: &Properties<'_>, death: &Death<'_>) -> Vec<u8> {
+fn new_death_entry(
+    message: &Message,
+    properties: &Properties<'_>,
+    death: &DeadLetterEvent<'_>,
+) -> Vec<u8> {
     let mut table = Vec::new();
     let mut put = |name: &str, value: Value<'_>| {
         table.put_short_string(name.as_bytes());
@@ -407,14 +425,14 @@ fn new_death_entry(message: &Message, properties: &Properties<'_>, death: &Death
         put("original-expiration", Value::LongString(text.as_bytes()));
     }
     put("count", Value::I64(1));
-    put("reason", Value::LongString(death.reason.text()));
+    put("reason", Value::LongString(death.reason.header_value()));
     put("queue", Value::LongString(death.queue.as_bytes()));
     put("time", Value::Timestamp(death.now / 1000));
     put("exchange", Value::LongString(message.exchange()));
     let mut keys = Vec::new();
     for key in [message.routing_key()]
         .into_iter()
-        .chain(keys_of(properties, CC))
+        .chain(routing_keys_in_header(properties, CC))
     {
         write_value(&mut keys, Value::LongString(key));
     }
@@ -425,7 +443,7 @@ fn new_death_entry(message: &Message, properties: &Properties<'_>, death: &Death
 }
 
 /// Copies an `x-death` entry and increments its count.
-fn increment_count(fields: Fields<'_>) -> Vec<u8> {
+fn increment_death_count(fields: Fields<'_>) -> Vec<u8> {
     let mut table = Vec::new();
     for (name, value) in fields {
         table.put_short_string(name);
@@ -466,12 +484,12 @@ pub(crate) fn merge_tables(ours: &[u8], theirs: &[u8], without: Option<&[u8]>) -
 
 /// Whether routing a dead letter to `target` would form a cycle: that queue dead-lettered it
 /// before, and no consumer has rejected it since.
-pub(crate) fn is_cycle(properties: &Properties<'_>, target: &Name) -> bool {
-    for fields in history(properties) {
-        if text_of(fields, b"reason") == Some(REJECTED) {
+pub(crate) fn is_dead_letter_cycle(properties: &Properties<'_>, target: &Name) -> bool {
+    for fields in x_death_entries(properties) {
+        if find_string_field(fields, b"reason") == Some(REJECTED) {
             return false;
         }
-        if text_of(fields, b"queue") == Some(target.as_bytes()) {
+        if find_string_field(fields, b"queue") == Some(target.as_bytes()) {
             return true;
         }
     }
@@ -483,7 +501,7 @@ mod tests {
     use super::*;
     use menzil_model::{Table, TableBuilder};
 
-    fn array(items: &[Value<'_>]) -> Vec<u8> {
+    fn encode_array(items: &[Value<'_>]) -> Vec<u8> {
         let mut content = Vec::new();
         for item in items {
             write_value(&mut content, *item);
@@ -505,8 +523,12 @@ mod tests {
         Message::copied(b"orders", b"key", &bytes, b"body")
     }
 
-    fn death<'a>(queue: &'a Name, reason: Reason, exchange: &'a Name) -> Death<'a> {
-        Death {
+    fn death<'a>(
+        queue: &'a Name,
+        reason: DeadLetterReason,
+        exchange: &'a Name,
+    ) -> DeadLetterEvent<'a> {
+        DeadLetterEvent {
             queue,
             reason,
             now: 7_500,
@@ -517,9 +539,10 @@ mod tests {
     }
 
     /// Names and values of the headers, as text.
-    fn headers(message: &Message) -> Vec<String> {
+    fn headers_as_text(message: &Message) -> Vec<String> {
         let properties = Properties::parse(message.properties()).unwrap();
-        let text = |(name, value)| format!("{} {}", menzil_model::Escaped(name), show(value));
+        let text =
+            |(name, value)| format!("{} {}", menzil_model::Escaped(name), format_value(value));
         properties.header_fields().map(text).collect()
     }
 
@@ -527,15 +550,19 @@ mod tests {
         clippy::wildcard_enum_match_arm,
         reason = "the other types are shown alike"
     )]
-    fn show(value: Value<'_>) -> String {
+    fn format_value(value: Value<'_>) -> String {
         match value {
             Value::LongString(text) => menzil_model::Escaped(text).to_string(),
             Value::I64(number) => format!("{number}l"),
             Value::Timestamp(at) => format!("{at}T"),
-            Value::Array(items) => format!("[{}]", items.map(show).collect::<Vec<_>>().join(" ")),
+            Value::Array(items) => format!(
+                "[{}]",
+                items.map(format_value).collect::<Vec<_>>().join(" ")
+            ),
             Value::Table(fields) => {
-                let text =
-                    |(name, value)| format!("{}:{}", menzil_model::Escaped(name), show(value));
+                let text = |(name, value)| {
+                    format!("{}:{}", menzil_model::Escaped(name), format_value(value))
+                };
                 format!("{{{}}}", fields.map(text).collect::<Vec<_>>().join(" "))
             }
             other => format!("{other:?}"),
@@ -544,7 +571,7 @@ mod tests {
 
     #[test]
     fn dead_letter_headers_match_rabbitmq_in_content_and_order() {
-        let cc = array(&[Value::LongString(b"copy")]);
+        let cc = encode_array(&[Value::LongString(b"copy")]);
         let Ok(Value::Array(items)) = menzil_model::table::read_value(&mut Reader::new(&cc)) else {
             panic!("an array")
         };
@@ -557,9 +584,12 @@ mod tests {
             .build();
         let message = message(Some(&table), Some(b"0100"));
         let (queue, exchange) = (Name::from("work"), Name::from("dlx"));
-        let letter = build_dead_letter(&message, &death(&queue, Reason::Rejected, &exchange));
+        let letter = build_dead_letter(
+            &message,
+            &death(&queue, DeadLetterReason::Rejected, &exchange),
+        );
         assert_eq!(
-            headers(&letter),
+            headers_as_text(&letter),
             [
                 "CC [copy]",
                 "b 2",
@@ -589,17 +619,17 @@ mod tests {
         let (work, retry, exchange) = (Name::from("work"), Name::from("retry"), Name::from("dlx"));
         let mut dead = message(None, None);
         for (queue, reason, now) in [
-            (&work, Reason::Rejected, 1_000),
-            (&retry, Reason::Expired, 2_000),
-            (&work, Reason::Rejected, 3_000),
+            (&work, DeadLetterReason::Rejected, 1_000),
+            (&retry, DeadLetterReason::Expired, 2_000),
+            (&work, DeadLetterReason::Rejected, 3_000),
         ] {
-            let death = Death {
+            let death = DeadLetterEvent {
                 now,
                 ..death(queue, reason, &exchange)
             };
             dead = build_dead_letter(&dead, &death);
         }
-        let found = headers(&dead);
+        let found = headers_as_text(&dead);
         assert_eq!(
             found[0],
             "x-death [{count:2l reason:rejected queue:work time:1T exchange:orders \
@@ -609,10 +639,13 @@ mod tests {
         assert!(found.contains(&"x-first-death-exchange orders".to_owned()));
         assert!(found.contains(&"x-last-death-exchange dlx".to_owned()));
         let properties = Properties::parse(dead.properties()).unwrap();
-        assert!(!is_cycle(&properties, &retry), "it was rejected since");
-        assert!(!is_cycle(&properties, &work));
         assert!(
-            !is_cycle(&properties, &exchange),
+            !is_dead_letter_cycle(&properties, &retry),
+            "it was rejected since"
+        );
+        assert!(!is_dead_letter_cycle(&properties, &work));
+        assert!(
+            !is_dead_letter_cycle(&properties, &exchange),
             "that queue never dead-lettered it"
         );
     }
@@ -622,14 +655,14 @@ mod tests {
         let (one, two, exchange) = (Name::from("one"), Name::from("two"), Name::from("dlx"));
         let mut message = message(None, None);
         for (queue, reason) in [
-            (&one, Reason::Rejected),
-            (&two, Reason::MaxLength),
-            (&one, Reason::Expired),
+            (&one, DeadLetterReason::Rejected),
+            (&two, DeadLetterReason::MaxLength),
+            (&one, DeadLetterReason::Expired),
         ] {
             message = build_dead_letter(&message, &death(queue, reason, &exchange));
         }
         let properties = Properties::parse(message.properties()).unwrap();
-        assert!(is_cycle(&properties, &one) && is_cycle(&properties, &two));
+        assert!(is_dead_letter_cycle(&properties, &one) && is_dead_letter_cycle(&properties, &two));
     }
 
     #[test]
@@ -637,18 +670,21 @@ mod tests {
         let (queue, exchange) = (Name::from("work"), Name::from("dlx"));
         let once = build_dead_letter(
             &message(None, None),
-            &death(&queue, Reason::Rejected, &exchange),
+            &death(&queue, DeadLetterReason::Rejected, &exchange),
         );
         // A client that republishes a message copies its headers, but not the broker's internal
         // metadata.
         let carried = once.with_notes(b"");
-        let anew = build_dead_letter(&carried, &death(&queue, Reason::Rejected, &exchange));
-        assert!(headers(&anew)[0].contains("count:1l"));
-        let death = Death {
+        let anew = build_dead_letter(
+            &carried,
+            &death(&queue, DeadLetterReason::Rejected, &exchange),
+        );
+        assert!(headers_as_text(&anew)[0].contains("count:1l"));
+        let death = DeadLetterEvent {
             trusts_client_headers: true,
-            ..death(&queue, Reason::Rejected, &exchange)
+            ..death(&queue, DeadLetterReason::Rejected, &exchange)
         };
-        assert!(headers(&build_dead_letter(&carried, &death))[0].contains("count:2l"));
+        assert!(headers_as_text(&build_dead_letter(&carried, &death))[0].contains("count:2l"));
     }
 
     #[test]
@@ -656,16 +692,22 @@ mod tests {
         let (queue, exchange, key) = (Name::from("q"), Name::from("dlx"), Name::from("new"));
         let mut notes = Vec::new();
         notes.put_long_string(b"hidden");
-        let message = message(None, None).with_notes(&Notes::write(0, &notes));
-        let kept = build_dead_letter(&message, &death(&queue, Reason::Expired, &exchange));
-        assert_eq!(Notes::of(&kept).keys().collect::<Vec<_>>(), [b"hidden"]);
-        let death = Death {
+        let message = message(None, None).with_notes(&DeadLetterMetadata::encode(0, &notes));
+        let kept = build_dead_letter(
+            &message,
+            &death(&queue, DeadLetterReason::Expired, &exchange),
+        );
+        assert_eq!(
+            DeadLetterMetadata::of(&kept).bcc_keys().collect::<Vec<_>>(),
+            [b"hidden"]
+        );
+        let death = DeadLetterEvent {
             routing_key: Some(&key),
-            ..death(&queue, Reason::Expired, &exchange)
+            ..death(&queue, DeadLetterReason::Expired, &exchange)
         };
         let renamed = build_dead_letter(&message, &death);
         assert_eq!(renamed.routing_key(), b"new");
-        assert_eq!(Notes::of(&renamed).keys().count(), 0);
+        assert_eq!(DeadLetterMetadata::of(&renamed).bcc_keys().count(), 0);
     }
 
     #[test]
@@ -676,10 +718,16 @@ mod tests {
             .field("k", Value::LongString(&huge))
             .build();
         let message = message(Some(&table), None);
-        let letter = build_dead_letter(&message, &death(&queue, Reason::Expired, &exchange));
-        assert_eq!(headers(&letter).len(), 1);
+        let letter = build_dead_letter(
+            &message,
+            &death(&queue, DeadLetterReason::Expired, &exchange),
+        );
+        assert_eq!(headers_as_text(&letter).len(), 1);
         assert!(letter.properties().len() <= PROPERTIES_BYTES_MAX);
-        assert!(Notes::of(&letter).is_lost() && !Notes::of(&message).is_lost());
+        assert!(
+            DeadLetterMetadata::of(&letter).is_history_omitted()
+                && !DeadLetterMetadata::of(&message).is_history_omitted()
+        );
     }
 
     #[test]
@@ -688,12 +736,15 @@ mod tests {
         let mut message = message(None, None);
         for number in 0..1_100 {
             let queue = Name::cut(format!("a queue, number {number}").as_bytes());
-            message = build_dead_letter(&message, &death(&queue, Reason::Expired, &exchange));
+            message = build_dead_letter(
+                &message,
+                &death(&queue, DeadLetterReason::Expired, &exchange),
+            );
         }
         let properties = Properties::parse(message.properties()).unwrap();
-        let deaths: Vec<_> = history(&properties).collect();
+        let deaths: Vec<_> = x_death_entries(&properties).collect();
         assert!(deaths.len() <= DEATHS_MAX && message.properties().len() < 2 * DEATHS_BYTES_MAX);
-        let newest = text_of(deaths[0], b"queue").unwrap();
+        let newest = find_string_field(deaths[0], b"queue").unwrap();
         assert_eq!(newest, b"a queue, number 1099");
     }
 }

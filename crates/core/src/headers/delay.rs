@@ -19,12 +19,12 @@ const DELAY_MAX: i128 = 4_294_967_295;
 
 /// Returns the delay, or `None` if the message has no valid positive `x-delay`.
 pub(crate) fn delay_of(properties: &Properties<'_>) -> Option<u64> {
-    let delay = delay_in(properties.headers?)?;
+    let delay = parse_delay_header(properties.headers?)?;
     (1..=DELAY_MAX).contains(&delay).then_some(())?;
     u64::try_from(delay).ok()
 }
 
-fn delay_in(headers: &[u8]) -> Option<i128> {
+fn parse_delay_header(headers: &[u8]) -> Option<i128> {
     let (_, value) = Fields::of(headers).find(|(name, _)| *name == HEADER)?;
     if let Value::LongString(text) = value {
         return std::str::from_utf8(text).ok()?.parse().ok();
@@ -49,7 +49,7 @@ fn truncate_float(number: f64) -> Option<i128> {
 /// `None` if there is nothing to change.
 pub(crate) fn negate_delay(properties: &[u8]) -> Option<Vec<u8>> {
     let headers = Properties::of_stored(properties).headers?;
-    let delay = i64::try_from(-delay_in(headers)?).ok()?;
+    let delay = i64::try_from(-parse_delay_header(headers)?).ok()?;
     rewrite_headers(properties, |name, field, out| {
         if name == HEADER {
             out.put_short_string(name);
@@ -62,7 +62,7 @@ pub(crate) fn negate_delay(properties: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Validates the delay arguments of a new exchange. Returns the exchange type that it routes as.
-pub(crate) fn check_delayed(
+pub(crate) fn check_delayed_exchange(
     kind: ExchangeKind,
     arguments: &Table,
     object: &Object,

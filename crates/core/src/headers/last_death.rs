@@ -4,7 +4,7 @@ use menzil_model::table::write_value;
 use menzil_model::wire::Writer;
 use menzil_model::{Message, Name, Properties, Value};
 
-use super::death::{self, Notes};
+use super::death::{self, DeadLetterMetadata};
 
 /// The header that counts how often a dead letter was replayed.
 const REPLAY_COUNT: &[u8] = b"x-replay-count";
@@ -37,14 +37,17 @@ impl<'a> LastDeath<'a> {
     /// a queue.
     pub fn of(message: &'a Message) -> Option<Self> {
         let properties = Properties::of_stored(message.properties());
-        let fields = death::history(&properties).next()?;
-        let name = |field| death::text_of(fields, field).filter(is_name);
+        let fields = death::x_death_entries(&properties).next()?;
+        let name = |field| death::find_string_field(fields, field).filter(fits_in_name);
         let (mut time, mut keys) = (None, Vec::new());
         for field in fields {
             match field {
                 (b"time", Value::Timestamp(seconds)) => time = Some(seconds),
                 (b"routing-keys", Value::Array(items)) => {
-                    keys = items.filter_map(death::text).filter(is_name).collect();
+                    keys = items
+                        .filter_map(death::as_long_string)
+                        .filter(fits_in_name)
+                        .collect();
                 }
                 _ => {}
             }
@@ -56,8 +59,8 @@ impl<'a> LastDeath<'a> {
             exchange: name(b"exchange")?,
             routing_key,
             time,
-            is_from_client: !Notes::of(message).is_dead_letter(),
-            replays: replays_of(&properties).unwrap_or(0),
+            is_from_client: !DeadLetterMetadata::of(message).is_dead_letter(),
+            replays: replay_count_of(&properties).unwrap_or(0),
             cc_keys: copies.to_vec(),
         })
     }
@@ -65,7 +68,7 @@ impl<'a> LastDeath<'a> {
     /// Returns the dead letter with its earlier exchange and routing keys, and with
     /// `x-replay-count` incremented. Headers are added only if they fit in a frame.
     pub fn restore(&self, dead_letter: &Message) -> Message {
-        let written = death::with_headers(dead_letter.properties(), &self.added_headers());
+        let written = death::with_headers(dead_letter.properties(), &self.replay_headers());
         let properties = if death::fits_in_frame(&written) {
             &written
         } else {
@@ -73,10 +76,10 @@ impl<'a> LastDeath<'a> {
         };
         let message =
             death::with_envelope(dead_letter, self.exchange, self.routing_key, properties);
-        message.with_notes(&Notes::of(dead_letter).without_queues())
+        message.with_notes(&DeadLetterMetadata::of(dead_letter).encode_without_pending_queues())
     }
 
-    fn added_headers(&self) -> Vec<u8> {
+    fn replay_headers(&self) -> Vec<u8> {
         let mut headers = Vec::new();
         headers.put_short_string(REPLAY_COUNT);
         write_value(&mut headers, Value::I64(i64::from(self.replays) + 1));
@@ -95,12 +98,12 @@ impl<'a> LastDeath<'a> {
     }
 }
 
-fn replays_of(properties: &Properties<'_>) -> Option<u32> {
+fn replay_count_of(properties: &Properties<'_>) -> Option<u32> {
     let mut fields = properties.header_fields();
     let (_, count) = fields.find(|(name, _)| *name == REPLAY_COUNT)?;
     u32::try_from(count.as_integer()?).ok()
 }
 
-fn is_name(bytes: &&[u8]) -> bool {
+fn fits_in_name(bytes: &&[u8]) -> bool {
     bytes.len() <= Name::BYTES_MAX
 }

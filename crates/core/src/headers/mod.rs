@@ -5,7 +5,10 @@ mod delay;
 mod last_death;
 mod rewrite;
 
-pub(crate) use death::{Death, Notes, Reason, TRACE_EXCHANGE, is_trace, notes_of_bcc};
-pub(crate) use delay::{check_delayed, delay_of, negate_delay};
+pub(crate) use death::{
+    DeadLetterEvent, DeadLetterMetadata, DeadLetterReason, TRACE_EXCHANGE, encode_bcc_metadata,
+    is_trace,
+};
+pub(crate) use delay::{check_delayed_exchange, delay_of, negate_delay};
 pub use last_death::LastDeath;
 pub(crate) use rewrite::rewrite_headers;

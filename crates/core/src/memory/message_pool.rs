@@ -10,14 +10,14 @@ use crate::api::{Body, PublishRef};
 
 /// The maximum number of pooled single-allocation messages: enough for unacknowledged deliveries
 /// and a fluctuating backlog. They take 2 MiB.
-const SHORT_MAX: usize = 10_000;
+const SHORT_MESSAGES_MAX: usize = 10_000;
 
 /// Messages that need more than one allocation are pooled only while the pool holds fewer messages
 /// than this, which covers a few consumers with a typical prefetch count.
-const LONG_MAX: usize = 1024;
+const LONG_MESSAGES_MAX: usize = 1024;
 
 /// Messages above this size are not pooled, because copying dominates their cost. The pooled
-/// messages that `LONG_MAX` limits thus take at most 1.5 MiB.
+/// messages that `LONG_MESSAGES_MAX` limits thus take at most 1.5 MiB.
 const LONG_BYTES_MAX: u64 = 1300;
 
 /// Message allocations that are available for reuse.
@@ -33,9 +33,9 @@ impl MessagePool {
     pub(crate) fn recycle(&mut self, message: Option<Arc<Message>>) {
         let Some(message) = message else { return };
         let is_kept = if message.is_one_piece() {
-            self.messages.len() < SHORT_MAX
+            self.messages.len() < SHORT_MESSAGES_MAX
         } else {
-            self.messages.len() < LONG_MAX
+            self.messages.len() < LONG_MESSAGES_MAX
                 && message.chunks().is_empty()
                 && message.total_bytes() <= LONG_BYTES_MAX
         };
@@ -46,7 +46,7 @@ impl MessagePool {
 
     /// Builds the message for a publish, reusing an allocation if possible.
     #[inline]
-    pub(crate) fn message(&mut self, publish: &PublishRef<'_>) -> Arc<Message> {
+    pub(crate) fn build_message(&mut self, publish: &PublishRef<'_>) -> Arc<Message> {
         match publish.body {
             Body::Whole(body) => {
                 let spare = self.messages.pop();
@@ -64,7 +64,7 @@ impl MessagePool {
 
     /// Builds a message that only MQTT sessions hold, reusing an allocation if possible.
     #[inline]
-    pub(crate) fn message_with_notes(&mut self, notes: &[u8], body: &[u8]) -> Arc<Message> {
+    pub(crate) fn build_mqtt_message(&mut self, notes: &[u8], body: &[u8]) -> Arc<Message> {
         Message::noted_into(self.messages.pop(), notes, body)
     }
 
@@ -92,13 +92,13 @@ mod tests {
     #[test]
     fn reuses_an_allocation_only_when_unshared() {
         let mut pool = MessagePool::default();
-        let first = pool.message(&publish(b"one"));
+        let first = pool.build_message(&publish(b"one"));
         let at = Arc::as_ptr(&first);
         pool.recycle(Some(Arc::clone(&first)));
-        let second = pool.message(&publish(b"two"));
+        let second = pool.build_message(&publish(b"two"));
         assert_eq!(first.inline_body(), b"one", "it is held here still");
         pool.recycle(Some(first));
-        let third = pool.message(&publish(b"three"));
+        let third = pool.build_message(&publish(b"three"));
         assert_eq!(
             (Arc::as_ptr(&third), third.inline_body()),
             (at, &b"three"[..])
@@ -110,17 +110,17 @@ mod tests {
     fn pool_size_is_limited() {
         let mut pool = MessagePool::default();
         let long = |length| Some(Arc::new(publish(&vec![7; length]).message(9999)));
-        for _ in 0..2 * LONG_MAX {
+        for _ in 0..2 * LONG_MESSAGES_MAX {
             pool.recycle(long(5000));
             pool.recycle(long(1000));
         }
-        assert_eq!(pool.messages.len(), LONG_MAX);
-        for _ in 0..2 * SHORT_MAX {
+        assert_eq!(pool.messages.len(), LONG_MESSAGES_MAX);
+        for _ in 0..2 * SHORT_MESSAGES_MAX {
             pool.recycle(long(1));
         }
-        assert_eq!(pool.messages.len(), SHORT_MAX);
+        assert_eq!(pool.messages.len(), SHORT_MESSAGES_MAX);
         assert_eq!(pool.take(7).len(), 7);
-        drop(pool.message(&publish(b"x")));
-        assert_eq!(pool.take(usize::MAX).len(), SHORT_MAX - 8);
+        drop(pool.build_message(&publish(b"x")));
+        assert_eq!(pool.take(usize::MAX).len(), SHORT_MESSAGES_MAX - 8);
     }
 }

@@ -7,7 +7,7 @@ mod slots;
 
 pub(crate) use message_pool::MessagePool;
 pub use pager::Pager;
-pub(crate) use pager::without_paged;
+pub(crate) use pager::without_paged_out_entries;
 pub use scratch::Scratch;
 pub(crate) use scratch::{PageBudget, StoredPage};
 pub(crate) use slots::{SlotIndex, Slots};

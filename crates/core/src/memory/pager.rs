@@ -14,7 +14,7 @@ use crate::api::is_paged;
 
 /// Returns the page without the entries whose messages are paged out, or `None` if no entry
 /// remains.
-pub(crate) fn without_paged(page: Packed) -> Option<Packed> {
+pub(crate) fn without_paged_out_entries(page: Packed) -> Option<Packed> {
     let mut has_paged = false;
     page.needs(&mut |first, _| has_paged |= is_paged(first));
     if !has_paged {

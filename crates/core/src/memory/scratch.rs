@@ -66,13 +66,13 @@ impl PageBudget {
     }
 
     /// Whether there is a pager and it has room.
-    pub(crate) fn can_page(&self) -> bool {
+    pub(crate) fn can_page_out(&self) -> bool {
         self.pager().is_some_and(Pager::has_room)
     }
 
     /// Stores a page. Once the memory budget is used up, new pages go to scratch space, because
     /// they are at the end of their queue and are needed last.
-    pub(crate) fn put(self: &Arc<Self>, packed: Packed) -> StoredPage {
+    pub(crate) fn store_page(self: &Arc<Self>, packed: Packed) -> StoredPage {
         let bytes = packed.as_bytes().len() as u64;
         let is_over = self.memory_bytes.load(Ordering::Relaxed) + bytes > self.bytes_max;
         let is_worth_it = bytes >= SPILL_BYTES_MIN || self.bytes_max == 0;
@@ -92,14 +92,14 @@ impl PageBudget {
             None => (&self.memory_bytes, PageLocation::Memory(packed)),
         };
         sum.fetch_add(bytes, Ordering::Relaxed);
-        StoredPage(Arc::new(Slot {
+        StoredPage(Arc::new(PageAllocation {
             budget: Arc::clone(self),
             location: at,
         }))
     }
 
     /// Returns the number of pages written to and read from scratch space.
-    pub(crate) fn pages_moved(&self) -> (u64, u64) {
+    pub(crate) fn scratch_writes_and_reads(&self) -> (u64, u64) {
         (
             self.stored.load(Ordering::Relaxed),
             self.loaded.load(Ordering::Relaxed),
@@ -119,10 +119,10 @@ impl PageBudget {
 
 /// A page in memory or in scratch space. Cheap to clone; dropping the last clone frees it.
 #[derive(Clone, Debug)]
-pub(crate) struct StoredPage(Arc<Slot>);
+pub(crate) struct StoredPage(Arc<PageAllocation>);
 
 #[derive(Debug)]
-struct Slot {
+struct PageAllocation {
     budget: Arc<PageBudget>,
     location: PageLocation,
 }
@@ -139,7 +139,7 @@ enum PageLocation {
 
 impl StoredPage {
     /// Returns the page, loading it from scratch space if necessary.
-    pub(crate) fn packed(&self) -> Packed {
+    pub(crate) fn load_packed(&self) -> Packed {
         match &self.0.location {
             PageLocation::Memory(packed) => packed.clone(),
             PageLocation::Spilled {
@@ -179,7 +179,7 @@ impl StoredPage {
     }
 }
 
-impl Drop for Slot {
+impl Drop for PageAllocation {
     fn drop(&mut self) {
         match &self.location {
             PageLocation::Memory(packed) => {

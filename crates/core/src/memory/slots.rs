@@ -59,16 +59,16 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
 
     /// Returns the item in this slot if it has this key.
     #[inline]
-    pub(crate) fn at(&self, index: SlotIndex, key: K) -> Option<&V> {
+    pub(crate) fn get_by_slot(&self, index: SlotIndex, key: K) -> Option<&V> {
         match self.items.get(index.0 as usize) {
             Some(Some((found, item))) if *found == key => Some(item),
             _ => None,
         }
     }
 
-    /// Like [`Slots::at`], but returns a mutable reference.
+    /// Like [`Slots::get_by_slot`], but returns a mutable reference.
     #[inline]
-    pub(crate) fn at_mut(&mut self, index: SlotIndex, key: K) -> Option<&mut V> {
+    pub(crate) fn get_by_slot_mut(&mut self, index: SlotIndex, key: K) -> Option<&mut V> {
         self.record_change(index);
         match self.items.get_mut(index.0 as usize) {
             Some(Some((found, item))) if *found == key => Some(item),
@@ -84,17 +84,17 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
     }
 
     pub(crate) fn get(&self, key: &K) -> Option<&V> {
-        self.at(*self.indexes.get(key)?, *key)
+        self.get_by_slot(*self.indexes.get(key)?, *key)
     }
 
     /// Returns the item with this key, and its slot index.
     pub(crate) fn get_indexed(&self, key: &K) -> Option<(usize, &V)> {
         let index = self.slot_of(key)?;
-        Some((index.0 as usize, self.at(index, *key)?))
+        Some((index.0 as usize, self.get_by_slot(index, *key)?))
     }
 
     pub(crate) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
-        self.at_mut(*self.indexes.get(key)?, *key)
+        self.get_by_slot_mut(*self.indexes.get(key)?, *key)
     }
 
     pub(crate) fn contains_key(&self, key: &K) -> bool {
@@ -135,12 +135,16 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
     }
 
     /// Iterates over the items in `count` slots starting at `from`; `None` past the last slot.
-    pub(crate) fn range(&self, from: usize, count: usize) -> Option<impl Iterator<Item = &V>> {
-        Some(self.range_with_keys(from, count)?.map(|(_, item)| item))
+    pub(crate) fn values_in_slots(
+        &self,
+        from: usize,
+        count: usize,
+    ) -> Option<impl Iterator<Item = &V>> {
+        Some(self.entries_in_slots(from, count)?.map(|(_, item)| item))
     }
 
-    /// Like [`Slots::range`], with the keys.
-    pub(crate) fn range_with_keys(
+    /// Like [`Slots::values_in_slots`], with the keys.
+    pub(crate) fn entries_in_slots(
         &self,
         from: usize,
         count: usize,
@@ -204,10 +208,13 @@ mod tests {
     fn stale_index_does_not_match_a_reused_slot() {
         let mut slots = Slots::default();
         let index = slots.insert(7_u64, 'a');
-        assert_eq!(slots.at(index, 7), Some(&'a'));
+        assert_eq!(slots.get_by_slot(index, 7), Some(&'a'));
         assert_eq!(slots.remove(&7), Some('a'));
         assert_eq!(slots.insert(8, 'b'), index);
-        assert_eq!((slots.at(index, 7), slots.at(index, 8)), (None, Some(&'b')));
+        assert_eq!(
+            (slots.get_by_slot(index, 7), slots.get_by_slot(index, 8)),
+            (None, Some(&'b'))
+        );
     }
 
     proptest! {
@@ -248,7 +255,7 @@ mod tests {
                     prop_assert_eq!(slots.remove(&key), map.remove(&key));
                 } else {
                     let index = slots.insert(key, value);
-                    prop_assert_eq!(slots.at_mut(index, key), Some(&mut value.clone()));
+                    prop_assert_eq!(slots.get_by_slot_mut(index, key), Some(&mut value.clone()));
                     map.insert(key, value);
                 }
                 prop_assert_eq!(slots.len(), map.len());
@@ -256,7 +263,7 @@ mod tests {
                 for (key, value) in slots.iter() {
                     prop_assert_eq!(map.get(key), Some(value));
                     prop_assert_eq!(slots.get(key), Some(value));
-                    prop_assert_eq!(slots.slot_of(key).and_then(|index| slots.at(index, *key)), Some(value));
+                    prop_assert_eq!(slots.slot_of(key).and_then(|index| slots.get_by_slot(index, *key)), Some(value));
                 }
             }
         }

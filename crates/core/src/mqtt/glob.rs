@@ -44,11 +44,11 @@ impl Glob {
                     glob.loops |= glob.last;
                     tail
                 }
-                [b'?', tail @ ..] => glob.push(|_| true).map(|()| tail)?,
-                [b'[', tail @ ..] => glob.push_set(tail)?,
+                [b'?', tail @ ..] => glob.push_byte_matcher(|_| true).map(|()| tail)?,
+                [b'[', tail @ ..] => glob.push_character_class(tail)?,
                 [b'\\', byte, tail @ ..] | [byte, tail @ ..] => {
                     if glob.has_wildcard() {
-                        glob.push(|other| other == *byte)?;
+                        glob.push_byte_matcher(|other| other == *byte)?;
                     } else {
                         glob.prefix.push(*byte);
                     }
@@ -104,7 +104,7 @@ impl Glob {
     }
 
     /// Appends a step that matches one byte.
-    fn push(&mut self, accepts: impl Fn(u8) -> bool) -> Option<()> {
+    fn push_byte_matcher(&mut self, accepts: impl Fn(u8) -> bool) -> Option<()> {
         for (byte, states) in (0..=u8::MAX).zip(self.advances.iter_mut()) {
             if accepts(byte) {
                 *states |= self.last;
@@ -116,7 +116,7 @@ impl Glob {
 
     /// Appends the set that follows a `[`, and returns the rest. As in Redis, the end of the
     /// pattern also closes a set, and a range may be written backwards.
-    fn push_set<'a>(&mut self, text: &'a [u8]) -> Option<&'a [u8]> {
+    fn push_character_class<'a>(&mut self, text: &'a [u8]) -> Option<&'a [u8]> {
         let negated = text.strip_prefix(b"^");
         let (mut rest, mut ranges) = (negated.unwrap_or(text), Vec::new());
         let rest = loop {
@@ -130,7 +130,9 @@ impl Glob {
             ranges.push(*from..=*to);
             rest = tail;
         };
-        self.push(|byte| ranges.iter().any(|range| range.contains(&byte)) != negated.is_some())?;
+        self.push_byte_matcher(|byte| {
+            ranges.iter().any(|range| range.contains(&byte)) != negated.is_some()
+        })?;
         Some(rest)
     }
 }
@@ -140,11 +142,13 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn backtracks(pattern: &[u8], topic: &[u8]) -> bool {
+    fn matches_by_backtracking(pattern: &[u8], topic: &[u8]) -> bool {
         match (pattern, topic) {
-            ([b'*', rest @ ..], _) => (0..=topic.len()).any(|at| backtracks(rest, &topic[at..])),
+            ([b'*', rest @ ..], _) => {
+                (0..=topic.len()).any(|at| matches_by_backtracking(rest, &topic[at..]))
+            }
             ([one, rest @ ..], [byte, tail @ ..]) => {
-                (*one == b'?' || one == byte) && backtracks(rest, tail)
+                (*one == b'?' || one == byte) && matches_by_backtracking(rest, tail)
             }
             _ => pattern.is_empty() && topic.is_empty(),
         }
@@ -158,7 +162,7 @@ mod tests {
         ) {
             let (pattern, topic) = (pattern.as_bytes(), topic.as_bytes());
             let glob = Glob::new(pattern).unwrap();
-            prop_assert_eq!(glob.matches(topic), backtracks(pattern, topic));
+            prop_assert_eq!(glob.matches(topic), matches_by_backtracking(pattern, topic));
             prop_assert!(!glob.matches(topic) || crate::matches(glob.filter(), topic));
         }
     }

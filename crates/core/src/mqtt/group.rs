@@ -31,7 +31,7 @@ const HASH_BYTES: usize = 17;
 /// For an entry that a shared subscription assigned to a session, its position in the shared
 /// subscription's queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct GroupAssignment {
+pub(crate) struct SharedEntryAssignment {
     pub(crate) group: QueueId,
     pub(crate) group_sequence: Sequence,
     /// Whether the assignment is in the journal, so that one record settles the entry in both
@@ -51,7 +51,7 @@ pub(crate) struct Member {
 
 /// A shared subscription and its members.
 #[derive(Debug, Default)]
-pub(crate) struct Group {
+pub(crate) struct SharedSubscriptionGroup {
     pub(crate) queue: Option<QueueId>,
     members: BTreeMap<QueueId, Member>,
     /// The connected members, in round-robin order.
@@ -65,7 +65,7 @@ pub(crate) struct Group {
     keeps_backlog: bool,
 }
 
-impl Group {
+impl SharedSubscriptionGroup {
     /// Whether the shared subscription has any member, including suspended ones.
     pub(crate) fn has_members(&self) -> bool {
         !self.members.is_empty()
@@ -83,7 +83,7 @@ impl Group {
     }
 
     /// Whether a member is connected and all members subscribed with QoS 0.
-    pub(crate) fn is_qos0(&self) -> bool {
+    pub(crate) fn is_connected_and_all_qos0(&self) -> bool {
         self.acknowledging == 0 && self.has_connected_member()
     }
 
@@ -98,7 +98,7 @@ impl Group {
     }
 
     /// Returns the connected members, in round-robin order.
-    pub(crate) fn rotation(&self) -> impl Iterator<Item = (QueueId, Member)> + '_ {
+    pub(crate) fn connected_members(&self) -> impl Iterator<Item = (QueueId, Member)> + '_ {
         let members = self.rotation.iter();
         members.filter_map(|id| Some((*id, *self.members.get(id)?)))
     }
@@ -109,7 +109,7 @@ impl Group {
     }
 
     /// Advances the round-robin order past the member at this position.
-    pub(crate) fn rotate_past(&mut self, at: usize) {
+    pub(crate) fn advance_round_robin_past(&mut self, at: usize) {
         if at < self.rotation.len() {
             self.rotation.rotate_left(at + 1);
         }
@@ -130,19 +130,19 @@ impl Group {
 
 /// All shared subscriptions of a shard, by filter.
 #[derive(Debug, Default)]
-pub(crate) struct Groups {
-    by_filter: BTreeMap<Bytes, Group>,
+pub(crate) struct SharedSubscriptions {
+    by_filter: BTreeMap<Bytes, SharedSubscriptionGroup>,
     by_name: Map<Name, QueueId>,
 }
 
-impl Groups {
+impl SharedSubscriptions {
     /// Returns the shared subscription with this filter.
-    pub(crate) fn get(&self, filter: &[u8]) -> Option<&Group> {
+    pub(crate) fn get(&self, filter: &[u8]) -> Option<&SharedSubscriptionGroup> {
         self.by_filter.get(filter)
     }
 
     /// Returns the shared subscription with this filter, mutably.
-    pub(crate) fn get_mut(&mut self, filter: &[u8]) -> Option<&mut Group> {
+    pub(crate) fn get_mut(&mut self, filter: &[u8]) -> Option<&mut SharedSubscriptionGroup> {
         self.by_filter.get_mut(filter)
     }
 
@@ -157,15 +157,15 @@ impl Groups {
     }
 
     /// Iterates over all shared subscriptions with their filters.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Bytes, &Group)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&Bytes, &SharedSubscriptionGroup)> {
         self.by_filter.iter()
     }
 
     /// Returns the queues of shared subscriptions that have no members, each with whether its
     /// messages must be kept.
-    pub(crate) fn without_members(&self) -> Vec<(QueueId, bool)> {
+    pub(crate) fn queues_without_members(&self) -> Vec<(QueueId, bool)> {
         let alone = self.by_filter.values().filter(|group| !group.has_members());
-        let queue = |group: &Group| Some((group.queue?, group.keeps_backlog));
+        let queue = |group: &SharedSubscriptionGroup| Some((group.queue?, group.keeps_backlog));
         alone.filter_map(queue).collect()
     }
 
@@ -186,7 +186,7 @@ impl Groups {
     /// Unregisters a shared subscription's deleted queue.
     pub(crate) fn remove_queue(&mut self, filter: &[u8], name: &Name) {
         self.by_name.remove(name);
-        self.change(filter, |group| group.queue = None);
+        self.update_and_remove_if_unused(filter, |group| group.queue = None);
     }
 
     /// Adds a session as a member, replacing its previous membership.
@@ -206,7 +206,7 @@ impl Groups {
 
     /// Removes a session from a shared subscription.
     pub(crate) fn leave(&mut self, filter: &[u8], id: QueueId) {
-        self.change(filter, |group| {
+        self.update_and_remove_if_unused(filter, |group| {
             if let Some(member) = group.remove(id) {
                 group.keeps_backlog = member.is_suspended;
             }
@@ -216,7 +216,7 @@ impl Groups {
 
     /// Adds a connected member to the round-robin order.
     pub(crate) fn member_connected(&mut self, filter: &[u8], id: QueueId) {
-        self.change(filter, |group| {
+        self.update_and_remove_if_unused(filter, |group| {
             if !group.is_suspended(id) && !group.rotation.contains(&id) {
                 group.rotation.push_back(id);
             }
@@ -225,10 +225,16 @@ impl Groups {
 
     /// Removes a member from the round-robin order.
     pub(crate) fn member_disconnected(&mut self, filter: &[u8], id: QueueId) {
-        self.change(filter, |group| group.rotation.retain(|other| *other != id));
+        self.update_and_remove_if_unused(filter, |group| {
+            group.rotation.retain(|other| *other != id);
+        });
     }
 
-    fn change(&mut self, filter: &[u8], change: impl FnOnce(&mut Group)) {
+    fn update_and_remove_if_unused(
+        &mut self,
+        filter: &[u8],
+        change: impl FnOnce(&mut SharedSubscriptionGroup),
+    ) {
         let Some(group) = self.by_filter.get_mut(filter) else {
             return;
         };
@@ -260,7 +266,7 @@ impl Groups {
 
 /// Returns the name of a shared subscription's queue, `mqtt.share/GROUP/FILTER`. A name that is too
 /// long is truncated and ends with a hash of the whole filter.
-pub(crate) fn name_of_group(filter: &[u8]) -> Name {
+pub(crate) fn shared_queue_name(filter: &[u8]) -> Name {
     let rest = filter.strip_prefix(b"$share/").unwrap_or(filter);
     let whole = [GROUP_PREFIX, rest].concat();
     if let Some(name) = Name::new(&whole) {
@@ -277,7 +283,7 @@ pub(crate) fn name_of_group(filter: &[u8]) -> Name {
 }
 
 /// Returns the filter of the shared subscription that owns the queue, if any.
-pub(crate) fn group_filter(queue: &QueueDefinition) -> Option<Bytes> {
+pub(crate) fn shared_filter_of_queue(queue: &QueueDefinition) -> Option<Bytes> {
     if !queue.name.as_bytes().starts_with(GROUP_PREFIX) {
         return None;
     }
@@ -294,12 +300,12 @@ mod tests {
     #[test]
     fn queue_name_has_group_and_filter_and_is_truncated() {
         assert_eq!(
-            name_of_group(b"$share/g/a/+/#").as_bytes(),
+            shared_queue_name(b"$share/g/a/+/#").as_bytes(),
             b"mqtt.share/g/a/+/#"
         );
         let long = |last: &str| {
             let filter = format!("$share/g/{}{last}", "\u{e4}/".repeat(200));
-            name_of_group(filter.as_bytes())
+            shared_queue_name(filter.as_bytes())
         };
         assert!(long("a").as_bytes().len() > 250);
         assert!(std::str::from_utf8(long("a").as_bytes()).is_ok());

@@ -47,17 +47,17 @@ impl InFlightWindow {
 
     /// Adds a delivered entry of `bytes` bytes. Returns its packet identifier.
     #[inline]
-    pub(crate) fn send(&mut self, sequence: Sequence, bytes: u64, is_released: bool) -> u16 {
+    pub(crate) fn record_sent(&mut self, sequence: Sequence, bytes: u64, is_released: bool) -> u16 {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         self.bytes += u64::from(bytes);
-        let packet_id = packet_id(sequence, self.shift_at(sequence));
+        let packet_id = packet_id(sequence, self.packet_id_offset_at(sequence));
         let one = InFlight {
             sequence,
             bytes,
             packet_id,
             is_released,
         };
-        if self.has_after(sequence) {
+        if self.has_entry_after(sequence) {
             self.insert(one);
         } else {
             self.unacked.push_back(one);
@@ -76,7 +76,7 @@ impl InFlightWindow {
     /// Whether a later entry is already in flight, which happens when a shared subscription's entry
     /// is sent out of order. The packet identifier offset must not change before such an entry.
     #[inline]
-    pub(crate) fn has_after(&self, sequence: Sequence) -> bool {
+    pub(crate) fn has_entry_after(&self, sequence: Sequence) -> bool {
         self.unacked
             .back()
             .is_some_and(|last| last.sequence > sequence)
@@ -84,7 +84,7 @@ impl InFlightWindow {
 
     /// Returns the journal index that must be committed before a delivery is sent, so that its
     /// packet identifier survives a crash.
-    pub(crate) fn required_index(&self) -> u64 {
+    pub(crate) fn required_journal_index(&self) -> u64 {
         self.shifts_index
     }
 
@@ -113,7 +113,7 @@ impl InFlightWindow {
     }
 
     /// Whether any entry in this range of sequences is in flight.
-    pub(crate) fn has_any(&self, sequences: &Range<Sequence>) -> bool {
+    pub(crate) fn has_entry_in_range(&self, sequences: &Range<Sequence>) -> bool {
         let at = self
             .unacked
             .partition_point(|one| one.sequence < sequences.start);
@@ -128,41 +128,42 @@ impl InFlightWindow {
         let Some(first) = self.unacked.front().map(|first| first.sequence) else {
             return false;
         };
-        let is_one_round = counter(sequence).abs_diff(counter(first)) < PACKET_IDS
+        let is_one_round = sequence_without_flags(sequence).abs_diff(sequence_without_flags(first))
+            < PACKET_IDS
             && self.shifts.last().is_none_or(|last| last.from <= first)
-            && !self.has_after(sequence);
+            && !self.has_entry_after(sequence);
         !is_one_round && {
-            let wanted = packet_id(sequence, self.shift_at(sequence));
+            let wanted = packet_id(sequence, self.packet_id_offset_at(sequence));
             self.unacked.iter().any(|one| one.packet_id == wanted)
         }
     }
 
     /// Computes packet identifier offsets that give the entry `from` a free identifier and leave
     /// those in flight unchanged.
-    pub(crate) fn shifts_for(&self, from: Sequence) -> Vec<Shift> {
+    pub(crate) fn offsets_for_free_packet_id(&self, from: Sequence) -> Vec<Shift> {
         let busy: BTreeSet<u16> = self.unacked.iter().map(|one| one.packet_id).collect();
-        let now = self.shift_at(from);
+        let now = self.packet_id_offset_at(from);
         let mut round = (now..u16::MAX).chain(0..now);
         let by = round.find(|by| !busy.contains(&packet_id(from, *by)));
         let ends = self.shifts.iter().skip(1).map(|next| next.from);
         (self.shifts.iter().zip(ends.chain([from])))
-            .filter(|(shift, end)| self.has_any(&(shift.from..*end)))
+            .filter(|(shift, end)| self.has_entry_in_range(&(shift.from..*end)))
             .map(|(shift, _)| *shift)
             .chain(by.map(|by| Shift { from, by }))
             .collect()
     }
 
-    pub(crate) fn shifts(&self) -> &[Shift] {
+    pub(crate) fn packet_id_offsets(&self) -> &[Shift] {
         &self.shifts
     }
 
     /// Replaces the packet identifier offsets with those from the journal record at `index`.
-    pub(crate) fn renumber(&mut self, shifts: Vec<Shift>, index: u64) {
+    pub(crate) fn set_packet_id_offsets(&mut self, shifts: Vec<Shift>, index: u64) {
         (self.shifts, self.shifts_index) = (shifts, index);
     }
 
     #[inline]
-    fn shift_at(&self, sequence: Sequence) -> u16 {
+    fn packet_id_offset_at(&self, sequence: Sequence) -> u16 {
         let shift = self.shifts.iter().rfind(|shift| shift.from <= sequence);
         shift.map_or(0, |shift| shift.by)
     }
@@ -177,7 +178,7 @@ impl InFlightWindow {
             assert!(is_out(one.sequence));
             assert_eq!(
                 one.packet_id,
-                packet_id(one.sequence, self.shift_at(one.sequence))
+                packet_id(one.sequence, self.packet_id_offset_at(one.sequence))
             );
             assert!(
                 packets.insert(one.packet_id),
@@ -188,13 +189,13 @@ impl InFlightWindow {
     }
 }
 
-fn counter(sequence: Sequence) -> u64 {
+fn sequence_without_flags(sequence: Sequence) -> u64 {
     sequence.0 >> SESSION_FLAG_BITS
 }
 
 fn packet_id(sequence: Sequence, shift: u16) -> u16 {
     // The first entry of a queue has counter 1, and must get packet identifier 1.
-    let number = counter(sequence) + u64::from(shift) + PACKET_IDS - 1;
+    let number = sequence_without_flags(sequence) + u64::from(shift) + PACKET_IDS - 1;
     u16::try_from(number % PACKET_IDS).unwrap_or(0) + 1
 }
 
@@ -221,10 +222,10 @@ mod tests {
                 counter += gap;
                 let sequence = session_sequence(counter, 1);
                 if flight.is_packet_id_in_use(sequence) {
-                    flight.renumber(flight.shifts_for(sequence), 0);
-                    prop_assert!(flight.shifts().len() <= flight.len() + 1);
+                    flight.set_packet_id_offsets(flight.offsets_for_free_packet_id(sequence), 0);
+                    prop_assert!(flight.packet_id_offsets().len() <= flight.len() + 1);
                 }
-                flight.send(sequence, 1, false);
+                flight.record_sent(sequence, 1, false);
                 flight.check_invariants(|_| true);
                 if let Some(at) = answered {
                     flight.remove_at(at);

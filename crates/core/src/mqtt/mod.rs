@@ -22,19 +22,21 @@ pub use properties::is_plain_character;
 pub(crate) use crate::api::mqtt::{
     Copy, CopyContent, EndReason, Filter, Options, SessionOpen, SessionOutput, SessionOwner,
     SessionRequest, TopicNotes, TopicPublish, TopicRights, Verdict, matches, plain_filter,
-    shared_filter,
+    split_shared_filter,
 };
 pub(crate) use group::{
-    GROUP_ARGUMENT, GROUP_PREFIX, Group, GroupAssignment, Groups, Member, group_filter,
-    name_of_group,
+    GROUP_ARGUMENT, GROUP_PREFIX, Member, SharedEntryAssignment, SharedSubscriptionGroup,
+    SharedSubscriptions, shared_filter_of_queue, shared_queue_name,
 };
 pub(crate) use in_flight::InFlight;
-pub(crate) use properties::{RETAIN_HEADER, Sender, from_amqp, plain_text, to_amqp};
+pub(crate) use properties::{
+    PublisherIdentity, RETAIN_HEADER, as_valid_mqtt_string, from_amqp, to_amqp,
+};
 pub(crate) use retained::{RetainedPage, RetainedTopics, SearchBudget, SearchResult};
 pub(crate) use session::{
     DeliveryFlags, RetainedCursor, SESSION_FLAG_BITS, Session, SessionConnection,
 };
-pub(crate) use snapshot::{SessionSnapshot, session_bytes};
-pub(crate) use subscriptions::{Subscribed, SubscriptionIds};
+pub(crate) use snapshot::{SessionSnapshot, session_checkpoint_bytes};
+pub(crate) use subscriptions::{SubscriptionIds, SubscriptionSettings};
 pub(crate) use topic_route::{SessionTarget, TopicRoute};
 pub(crate) use tree::{Subscriber, SubscriptionTree, TopicMatch};

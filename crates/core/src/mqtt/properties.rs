@@ -57,21 +57,21 @@ impl<'a> MqttProperties<'a> {
     fn read(properties: &'a [u8]) -> Self {
         let mut read = Self::default();
         let mut reader = Reader::new(properties);
-        while read.read_one(&mut reader).is_some() {}
+        while read.read_property(&mut reader).is_some() {}
         read
     }
 
-    fn read_one(&mut self, reader: &mut Reader<'a>) -> Option<()> {
+    fn read_property(&mut self, reader: &mut Reader<'a>) -> Option<()> {
         match reader.u8().ok()? {
             PAYLOAD_FORMAT => {
                 reader.u8().ok()?;
             }
-            CONTENT_TYPE => self.content_type = Some(text(reader)?),
-            RESPONSE_TOPIC => self.response_topic = Some(text(reader)?),
-            CORRELATION_DATA => self.correlation_data = Some(text(reader)?),
+            CONTENT_TYPE => self.content_type = Some(read_mqtt_string(reader)?),
+            RESPONSE_TOPIC => self.response_topic = Some(read_mqtt_string(reader)?),
+            CORRELATION_DATA => self.correlation_data = Some(read_mqtt_string(reader)?),
             USER_PROPERTY => {
-                let name = text(reader)?;
-                self.user.push((name, text(reader)?));
+                let name = read_mqtt_string(reader)?;
+                self.user.push((name, read_mqtt_string(reader)?));
             }
             _ => return None,
         }
@@ -80,20 +80,20 @@ impl<'a> MqttProperties<'a> {
 }
 
 /// Reads a string with a two-byte length prefix.
-fn text<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
+fn read_mqtt_string<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
     let length = reader.u16().ok()?;
     reader.bytes(usize::from(length)).ok()
 }
 
 /// The publisher and topic of a message, for the `x-mqtt-` headers.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Sender<'a> {
+pub(crate) struct PublisherIdentity<'a> {
     pub(crate) client_id: &'a [u8],
     pub(crate) user: &'a [u8],
     pub(crate) topic: &'a [u8],
 }
 
-impl Sender<'_> {
+impl PublisherIdentity<'_> {
     fn put_headers(self, qos: u8, out: &mut Vec<u8>) {
         put_header(b"x-mqtt-client-id", Value::LongString(self.client_id), out);
         put_header(b"x-mqtt-user", Value::LongString(self.user), out);
@@ -107,7 +107,7 @@ pub(crate) fn to_amqp(
     (qos, expiry): (u8, Option<u32>),
     properties: &[u8],
     translation: Translation,
-    sender: Option<Sender<'_>>,
+    sender: Option<PublisherIdentity<'_>>,
 ) -> Vec<u8> {
     let forwarded = MqttProperties::read(properties);
     let is_short = |value: &[u8]| value.len() <= Name::BYTES_MAX;
@@ -167,7 +167,7 @@ fn put_header(name: &[u8], value: Value<'_>, out: &mut Vec<u8>) {
 }
 
 /// Whether a header identifies the publisher or affects routing, bypassing topic permissions.
-fn is_reserved(name: &[u8]) -> bool {
+fn is_reserved_header(name: &[u8]) -> bool {
     name.starts_with(OWN_PREFIX) || matches!(name, b"CC" | b"BCC" | b"x-death")
 }
 
@@ -176,7 +176,7 @@ fn put_user_properties(user: &[(&[u8], &[u8])], out: &mut Vec<u8>) {
     let mut seen: Vec<&[u8]> = Vec::new();
     for (name, value) in user {
         let is_name = (1..=Name::BYTES_MAX).contains(&name.len());
-        if !is_name || is_reserved(name) || seen.contains(name) {
+        if !is_name || is_reserved_header(name) || seen.contains(name) {
             continue;
         }
         seen.push(name);
@@ -204,8 +204,10 @@ pub(crate) fn from_amqp(
 ) -> Vec<u8> {
     let mut out = Vec::new();
     let encoded = (properties.kind == Some(ENCODED_BODY_TYPE)).then_some(ENCODED_CONTENT_TYPE);
-    if let Some(content_type) = encoded.or_else(|| properties.content_type.and_then(plain_text)) {
-        put(CONTENT_TYPE, content_type, &mut out);
+    if let Some(content_type) =
+        encoded.or_else(|| properties.content_type.and_then(as_valid_mqtt_string))
+    {
+        put_string_property(CONTENT_TYPE, content_type, &mut out);
     }
     let header = |wanted: &[u8]| {
         let mut fields = properties.header_fields();
@@ -218,20 +220,20 @@ pub(crate) fn from_amqp(
         .filter(|to| *to.exchange == *exchange);
     if let Some(key) = header(RESPONSE_HEADER).or_else(|| address.as_ref().map(|to| &*to.key))
         && let Some(topic) = translation.topic_of(key)
-        && plain_text(&topic).is_some()
+        && as_valid_mqtt_string(&topic).is_some()
     {
-        put(RESPONSE_TOPIC, &topic, &mut out);
+        put_string_property(RESPONSE_TOPIC, &topic, &mut out);
     }
     if let Some(data) = properties
         .correlation_id
         .or_else(|| header(CORRELATION_HEADER))
     {
-        put(CORRELATION_DATA, data, &mut out);
+        put_string_property(CORRELATION_DATA, data, &mut out);
     }
     for (name, value) in properties.header_fields().take(HEADERS_MAX) {
         let is_own =
             [CORRELATION_HEADER, RESPONSE_HEADER].contains(&name) || name.starts_with(OWN_PREFIX);
-        if !is_own && let Some(name) = plain_text(name) {
+        if !is_own && let Some(name) = as_valid_mqtt_string(name) {
             put_user_property(name, &value, &mut out);
         }
     }
@@ -257,18 +259,18 @@ fn put_user_property(name: &[u8], value: &Value<'_>, out: &mut Vec<u8>) {
         }
         return;
     }
-    if let Some(text) = text_of(value)
-        && plain_text(text.as_bytes()).is_some()
+    if let Some(text) = value_to_text(value)
+        && as_valid_mqtt_string(text.as_bytes()).is_some()
         && out.len() < PROPERTY_BYTES_MAX
     {
         out.put_u8(USER_PROPERTY);
-        put_text(name, out);
-        put_text(text.as_bytes(), out);
+        put_mqtt_string(name, out);
+        put_mqtt_string(text.as_bytes(), out);
     }
 }
 
 /// Formats a string, number, boolean or timestamp as text.
-fn text_of(value: &Value<'_>) -> Option<String> {
+fn value_to_text(value: &Value<'_>) -> Option<String> {
     if let Some(number) = value.as_integer() {
         return Some(number.to_string());
     }
@@ -302,19 +304,19 @@ pub fn is_plain_character(character: char) -> bool {
 }
 
 /// Returns the bytes if they are a string that every MQTT client accepts.
-pub(crate) fn plain_text(bytes: &[u8]) -> Option<&[u8]> {
+pub(crate) fn as_valid_mqtt_string(bytes: &[u8]) -> Option<&[u8]> {
     let text = std::str::from_utf8(bytes).ok()?;
     (text.chars().all(is_plain_character) && u16::try_from(bytes.len()).is_ok()).then_some(bytes)
 }
 
-fn put(id: u8, value: &[u8], out: &mut Vec<u8>) {
+fn put_string_property(id: u8, value: &[u8], out: &mut Vec<u8>) {
     if u16::try_from(value.len()).is_ok() {
         out.put_u8(id);
-        put_text(value, out);
+        put_mqtt_string(value, out);
     }
 }
 
-fn put_text(text: &[u8], out: &mut Vec<u8>) {
+fn put_mqtt_string(text: &[u8], out: &mut Vec<u8>) {
     out.put_u16(u16::try_from(text.len()).unwrap_or(0));
     out.put(text);
 }
@@ -333,10 +335,10 @@ mod tests {
     use menzil_model::table::check_table;
     use proptest::prelude::*;
 
-    fn of_mqtt(parts: &[(u8, &[u8])]) -> Vec<u8> {
+    fn encode_mqtt_properties(parts: &[(u8, &[u8])]) -> Vec<u8> {
         let mut out = Vec::new();
         for (id, value) in parts {
-            put(*id, value, &mut out);
+            put_string_property(*id, value, &mut out);
         }
         out
     }
@@ -344,15 +346,15 @@ mod tests {
     #[test]
     fn properties_convert_to_amqp_and_back() {
         let mut mqtt = vec![PAYLOAD_FORMAT, 1];
-        mqtt.extend(of_mqtt(&[
+        mqtt.extend(encode_mqtt_properties(&[
             (CONTENT_TYPE, b"text/plain"),
             (RESPONSE_TOPIC, b"a/b.c"),
             (CORRELATION_DATA, b"id-7"),
         ]));
         for (name, value) in [("k", "1"), ("l", "2"), ("k", "3")] {
             mqtt.put_u8(USER_PROPERTY);
-            put_text(name.as_bytes(), &mut mqtt);
-            put_text(value.as_bytes(), &mut mqtt);
+            put_mqtt_string(name.as_bytes(), &mut mqtt);
+            put_mqtt_string(value.as_bytes(), &mut mqtt);
         }
         let amqp = to_amqp((1, Some(60)), &mqtt, Translation::Reversible, None);
         let read = Properties::parse(&amqp).unwrap();
@@ -372,7 +374,7 @@ mod tests {
 
     #[test]
     fn non_text_values_become_headers_or_are_dropped() {
-        let mqtt = of_mqtt(&[
+        let mqtt = encode_mqtt_properties(&[
             (CORRELATION_DATA, &[0xff, 0]),
             (CONTENT_TYPE, "\u{fc}".as_bytes()),
         ]);

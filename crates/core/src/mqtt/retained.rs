@@ -48,14 +48,14 @@ pub(crate) struct SearchResult {
     pub(crate) resume_after: Option<Vec<u8>>,
 }
 
-fn key_of(topic: &[u8]) -> Key {
+fn topic_to_sort_key(topic: &[u8]) -> Key {
     topic
         .iter()
         .map(|byte| if *byte == b'/' { 0 } else { *byte })
         .collect()
 }
 
-fn topic_of(key: &[u8]) -> Vec<u8> {
+fn sort_key_to_topic(key: &[u8]) -> Vec<u8> {
     key.iter()
         .map(|byte| if *byte == 0 { b'/' } else { *byte })
         .collect()
@@ -74,24 +74,26 @@ impl RetainedTopics {
 
     /// Returns the topic's retained message.
     pub(crate) fn get(&self, topic: &[u8]) -> Option<Kept> {
-        let key = key_of(topic);
-        let (_, piece) = self.page_of(&key)?;
+        let key = topic_to_sort_key(topic);
+        let (_, piece) = self.page_containing(&key)?;
         let at = piece.binary_search_by(|(other, _)| other.cmp(&key)).ok()?;
         piece.get(at).map(|(_, kept)| *kept)
     }
 
     /// Returns the page that would contain a key.
-    fn page_of(&self, key: &[u8]) -> Option<(&Key, &RetainedPage)> {
+    fn page_containing(&self, key: &[u8]) -> Option<(&Key, &RetainedPage)> {
         let until = (Bound::Unbounded, Bound::Included(key));
         self.pages.range::<[u8], _>(until).next_back()
     }
 
     /// Sets a topic's retained message. Returns the previous one.
     pub(crate) fn set(&mut self, topic: &[u8], kept: Kept) -> Option<Kept> {
-        let key = key_of(topic);
-        let first = self.page_of(&key).or_else(|| self.pages.first_key_value());
+        let key = topic_to_sort_key(topic);
+        let first = self
+            .page_containing(&key)
+            .or_else(|| self.pages.first_key_value());
         let Some(first) = first.map(|(first, _)| first.clone()) else {
-            self.count_inserted(&key);
+            self.count_inserted_topic(&key);
             self.pages.insert(key.clone(), Arc::new(vec![(key, kept)]));
             return None;
         };
@@ -103,7 +105,7 @@ impl RetainedTopics {
                 existing.map(|existing| std::mem::replace(existing, kept))
             }
             Err(at) => {
-                self.count_inserted(&key);
+                self.count_inserted_topic(&key);
                 topics.insert(at, (key, kept));
                 None
             }
@@ -118,15 +120,15 @@ impl RetainedTopics {
         before
     }
 
-    fn count_inserted(&mut self, key: &[u8]) {
+    fn count_inserted_topic(&mut self, key: &[u8]) {
         self.count += 1;
         self.bytes += key.len() as u64;
     }
 
     /// Removes and returns a topic's retained message.
     pub(crate) fn clear(&mut self, topic: &[u8]) -> Option<Kept> {
-        let key = key_of(topic);
-        let first = self.page_of(&key)?.0.clone();
+        let key = topic_to_sort_key(topic);
+        let first = self.page_containing(&key)?.0.clone();
         let piece = self.pages.get(&first)?;
         let at = piece.binary_search_by(|(other, _)| other.cmp(&key)).ok()?;
         let mut piece = self.pages.remove(&first)?;
@@ -148,33 +150,33 @@ impl RetainedTopics {
         left: &mut SearchBudget,
     ) -> SearchResult {
         let levels: Vec<&[u8]> = filter.split(|byte| *byte == b'/').collect();
-        let behind = behind.map(key_of);
+        let behind = behind.map(topic_to_sort_key);
         let mut from = match &behind {
             Some(behind) => Bound::Excluded(behind.to_vec()),
             None => Bound::Included(Vec::new()),
         };
         let mut found: Vec<(Vec<u8>, Kept)> = Vec::new();
         let behind = loop {
-            let Some((key, kept)) = self.first_from(&from) else {
+            let Some((key, kept)) = self.first_topic_from(&from) else {
                 break None;
             };
-            match next_step(&levels, key) {
-                Step::Match => {
+            match next_search_step(&levels, key) {
+                SearchStep::Match => {
                     let fits = left.topics > 0 && kept.extent.total_bytes <= left.bytes;
                     if !fits && let Some((last, _)) = found.last() {
                         break Some(last.clone());
                     }
                     left.topics = left.topics.saturating_sub(1);
                     left.bytes = left.bytes.saturating_sub(kept.extent.total_bytes);
-                    found.push((topic_of(key), kept));
+                    found.push((sort_key_to_topic(key), kept));
                     from = Bound::Excluded(key.to_vec());
                 }
-                Step::Seek(_) if left.seeks == 0 => break Some(topic_of(key)),
-                Step::Seek(to) => {
+                SearchStep::Seek(_) if left.seeks == 0 => break Some(sort_key_to_topic(key)),
+                SearchStep::Seek(to) => {
                     left.seeks -= 1;
                     from = Bound::Included(to);
                 }
-                Step::End => break None,
+                SearchStep::End => break None,
             }
         };
         SearchResult {
@@ -184,14 +186,14 @@ impl RetainedTopics {
     }
 
     /// Returns the first topic within a lower bound.
-    fn first_from(&self, from: &Bound<Vec<u8>>) -> Option<(&[u8], Kept)> {
+    fn first_topic_from(&self, from: &Bound<Vec<u8>>) -> Option<(&[u8], Kept)> {
         let (key, is_in) = match from {
             Bound::Included(key) => (key.as_slice(), true),
             Bound::Excluded(key) => (key.as_slice(), false),
             Bound::Unbounded => (&[][..], true),
         };
         let is_before = |other: &[u8]| if is_in { other < key } else { other <= key };
-        let in_piece = self.page_of(key).and_then(|(_, piece)| {
+        let in_piece = self.page_containing(key).and_then(|(_, piece)| {
             let at = piece.partition_point(|(other, _)| is_before(other));
             piece.get(at)
         });
@@ -209,8 +211,12 @@ impl RetainedTopics {
     }
 
     /// Iterates over the topics of a page.
-    pub(crate) fn topics_of(piece: &RetainedPage) -> impl Iterator<Item = (Vec<u8>, Kept)> + '_ {
-        piece.iter().map(|(key, kept)| (topic_of(key), *kept))
+    pub(crate) fn topics_in_page(
+        piece: &RetainedPage,
+    ) -> impl Iterator<Item = (Vec<u8>, Kept)> + '_ {
+        piece
+            .iter()
+            .map(|(key, kept)| (sort_key_to_topic(key), *kept))
     }
 
     pub(crate) fn check_invariants(&self) {
@@ -229,7 +235,7 @@ impl RetainedTopics {
 }
 
 /// The next action of a search at a topic.
-enum Step {
+enum SearchStep {
     /// The topic matches.
     Match,
     /// Seek to this key; no topic before it matches.
@@ -239,17 +245,17 @@ enum Step {
 }
 
 /// Compares a topic with a filter, and says where the next match can be.
-fn next_step(filter: &[&[u8]], key: &[u8]) -> Step {
+fn next_search_step(filter: &[&[u8]], key: &[u8]) -> SearchStep {
     let is_hidden = key.first() == Some(&b'$') && matches!(filter.first(), Some(&b"+" | &b"#"));
     if is_hidden {
         // Skip all topics that begin with `$`.
-        return Step::Seek(vec![b'$' + 1]);
+        return SearchStep::Seek(vec![b'$' + 1]);
     }
     let levels: Vec<&[u8]> = key.split(|byte| *byte == 0).collect();
     let path = |count: usize| levels.get(..count).unwrap_or_default().join(&0);
     for (number, wanted) in filter.iter().enumerate() {
         if *wanted == b"#" {
-            return Step::Match;
+            return SearchStep::Match;
         }
         let Some(level) = levels.get(number) else {
             // The topic has too few levels. Its descendants come next in sort order.
@@ -264,21 +270,21 @@ fn next_step(filter: &[&[u8]], key: &[u8]) -> Step {
         }
         if *level < *wanted {
             to.extend_from_slice(wanted);
-            return Step::Seek(to);
+            return SearchStep::Seek(to);
         }
         return seek_next_wildcard_name(filter, &levels, number);
     }
     if levels.len() == filter.len() {
-        return Step::Match;
+        return SearchStep::Match;
     }
     // The topic has too many levels, as do all others below the matched prefix.
     let mut to = path(filter.len());
     to.push(1);
-    Step::Seek(to)
+    SearchStep::Seek(to)
 }
 
 /// Seeks to the descendants of a topic that has fewer levels than the filter.
-fn seek_descendants(filter: &[&[u8]], key: &[u8], number: usize) -> Step {
+fn seek_descendants(filter: &[&[u8]], key: &[u8], number: usize) -> SearchStep {
     let mut to = key.to_vec();
     to.push(0);
     if let Some(wanted) = filter
@@ -287,20 +293,20 @@ fn seek_descendants(filter: &[&[u8]], key: &[u8], number: usize) -> Step {
     {
         to.extend_from_slice(wanted);
     }
-    Step::Seek(to)
+    SearchStep::Seek(to)
 }
 
 /// Handles a topic whose level `number` sorts after that level of the filter: seeks to the next
 /// name at the nearest `+` level above it.
-fn seek_next_wildcard_name(filter: &[&[u8]], levels: &[&[u8]], number: usize) -> Step {
+fn seek_next_wildcard_name(filter: &[&[u8]], levels: &[&[u8]], number: usize) -> SearchStep {
     let above = filter.get(..number).unwrap_or_default();
     let Some(any) = above.iter().rposition(|wanted| *wanted == b"+") else {
-        return Step::End;
+        return SearchStep::End;
     };
     let mut to = levels.get(..=any).unwrap_or_default().join(&0);
     // This key sorts after the name's whole subtree and before the next name.
     to.push(1);
-    Step::Seek(to)
+    SearchStep::Seek(to)
 }
 
 #[cfg(test)]
@@ -310,7 +316,7 @@ mod tests {
     use menzil_model::fact::Origin;
     use proptest::prelude::*;
 
-    fn kept(index: u64) -> Kept {
+    fn retained_at_index(index: u64) -> Kept {
         Kept {
             origin: Origin { index, part: 0 },
             ..Kept::default()
@@ -348,8 +354,8 @@ mod tests {
                 let topic = topic.as_bytes();
                 let before = model.remove(topic);
                 if *is_set {
-                    prop_assert_eq!(retained.set(topic, kept(number)), before);
-                    model.insert(topic.to_vec(), kept(number));
+                    prop_assert_eq!(retained.set(topic, retained_at_index(number)), before);
+                    model.insert(topic.to_vec(), retained_at_index(number));
                 } else {
                     prop_assert_eq!(retained.clear(topic), before);
                 }
@@ -368,7 +374,7 @@ mod tests {
                     break;
                 }
             }
-            prop_assert!(all.is_sorted_by(|a, b| key_of(&a.0) < key_of(&b.0)));
+            prop_assert!(all.is_sorted_by(|a, b| topic_to_sort_key(&a.0) < topic_to_sort_key(&b.0)));
             all.sort_by(|a, b| a.0.cmp(&b.0));
             let wanted = model.into_iter().filter(|(topic, _)| matches(filter.as_bytes(), topic));
             prop_assert_eq!(all, wanted.collect::<Vec<_>>(), "{}", filter);
@@ -381,7 +387,7 @@ mod tests {
         for number in 0..5000_u64 {
             retained.set(
                 format!("t/{}", number * 7919 % 5000).as_bytes(),
-                kept(number + 1),
+                retained_at_index(number + 1),
             );
         }
         let shared = retained.snapshot();
@@ -392,7 +398,7 @@ mod tests {
         retained.check_invariants();
         let count: usize = shared
             .iter()
-            .map(|piece| RetainedTopics::topics_of(piece).count())
+            .map(|piece| RetainedTopics::topics_in_page(piece).count())
             .sum();
         assert_eq!(count, 5000);
     }

@@ -9,7 +9,7 @@ use menzil_model::fact::SessionState;
 use menzil_model::{ConnectionId, Name, QueueId, Sequence};
 
 use super::glob::Glob;
-use super::group::GroupAssignment;
+use super::group::SharedEntryAssignment;
 use super::in_flight::InFlightWindow;
 use super::subscriptions::{SubscriptionIds, Subscriptions};
 use super::topic_route::TopicRoute;
@@ -44,7 +44,7 @@ impl DeliveryFlags {
     }
 
     /// Decodes the flags from an entry's sequence.
-    pub(crate) fn of(sequence: Sequence) -> Self {
+    pub(crate) fn from_sequence(sequence: Sequence) -> Self {
         let bits = sequence.0;
         Self {
             qos: u8::try_from(bits & 3).unwrap_or(0).min(2),
@@ -96,7 +96,7 @@ pub(crate) struct Session {
     pub(crate) connection: Option<SessionConnection>,
     pub(crate) subscriptions: Subscriptions,
     /// The entries that shared subscriptions have assigned to the session.
-    pub(crate) assigned: BTreeMap<Sequence, GroupAssignment>,
+    pub(crate) assigned: BTreeMap<Sequence, SharedEntryAssignment>,
     /// The queue of the shared subscription that most recently assigned an entry to the session.
     pub(crate) last_group: QueueId,
     /// Retained messages still to be sent, by subscription filter.
@@ -150,7 +150,7 @@ impl Session {
 
     /// Whether the QoS 1 or 2 entry with this sequence can be sent now.
     #[inline]
-    pub(crate) fn has_room_for(&self, link: &SessionConnection, sequence: Sequence) -> bool {
+    pub(crate) fn can_send_entry(&self, link: &SessionConnection, sequence: Sequence) -> bool {
         !self.is_window_full(link) && !self.in_flight.is_packet_id_in_use(sequence)
     }
 
@@ -165,19 +165,19 @@ impl Session {
     /// 0.
     #[inline]
     pub(crate) fn record_enqueued(&mut self, sequence: Sequence) {
-        if DeliveryFlags::of(sequence).qos == 0 {
+        if DeliveryFlags::from_sequence(sequence).qos == 0 {
             self.ordered_until = sequence;
         }
     }
 
     /// Returns an entry's subscription identifiers: for a retained message that of the subscription
     /// that requested it, otherwise those of all matching subscriptions (MQTT-3.3.4-3).
-    pub(crate) fn ids_of(&self, sequence: Sequence, topic: &[u8]) -> SubscriptionIds {
+    pub(crate) fn subscription_ids_for(&self, sequence: Sequence, topic: &[u8]) -> SubscriptionIds {
         let mut retained = self.retained_ids.iter();
         match retained.find(|(sequences, _)| sequences.contains(&sequence)) {
             Some((_, 0)) => SubscriptionIds::new(),
             Some((_, id)) => SubscriptionIds::from_slice(&[*id]),
-            None => self.subscriptions.ids_of(topic),
+            None => self.subscriptions.ids_matching_topic(topic),
         }
     }
 
@@ -191,7 +191,7 @@ impl Session {
     ) {
         let flight = &self.in_flight;
         self.retained_ids
-            .retain(|(sequences, _)| sequences.end > head || flight.has_any(sequences));
+            .retain(|(sequences, _)| sequences.end > head || flight.has_entry_in_range(sequences));
         if self.subscriptions.has_ids() && !sequences.is_empty() {
             let id = self.subscriptions.get(filter).map_or(0, |one| one.id);
             self.retained_ids.push((sequences, id));
@@ -215,7 +215,7 @@ impl Session {
     }
 
     /// Whether permissions or topic rules deny the shared subscription with that filter.
-    pub(crate) fn is_suspended(&self, filter: &[u8]) -> bool {
+    pub(crate) fn is_subscription_denied(&self, filter: &[u8]) -> bool {
         let subscribed = self.subscriptions.get(filter);
         subscribed.is_some_and(|one| one.options.is_suspended())
             || (self.rights.as_deref()).is_some_and(|rights| rights.refusal(filter).is_some())
@@ -223,7 +223,7 @@ impl Session {
 
     /// For a topic that matches a subscription, whether it also passes the session's Redis
     /// patterns, if there are any.
-    pub(crate) fn patterns_admit(&self, topic: &[u8]) -> bool {
+    pub(crate) fn redis_patterns_match(&self, topic: &[u8]) -> bool {
         self.patterns.as_deref().is_none_or(|patterns| {
             self.subscriptions.get(topic).is_some()
                 || patterns.iter().any(|glob| glob.matches(topic))
@@ -232,7 +232,7 @@ impl Session {
 
     /// The CPU cost of matching a topic against the session's Redis patterns, in the steps of
     /// [`crate::budget`].
-    pub(crate) fn pattern_steps(&self, topic: &[u8]) -> u64 {
+    pub(crate) fn pattern_matching_cost(&self, topic: &[u8]) -> u64 {
         let patterns = self.patterns.as_deref().unwrap_or_default().iter();
         let scanned = patterns.filter(|glob| topic.starts_with(glob.prefix()));
         (scanned.count() * topic.len()) as u64
@@ -240,12 +240,15 @@ impl Session {
 
     /// Returns the filters of the session's shared subscriptions.
     pub(crate) fn shared_filters(&self) -> Vec<Bytes> {
-        self.subscriptions.shared().cloned().collect()
+        self.subscriptions.shared_filters().cloned().collect()
     }
 
     /// Drops the state of entries that left the session's queue. Returns those that shared
     /// subscriptions had assigned.
-    pub(crate) fn remove_entries(&mut self, ranges: &[Range]) -> Vec<(Sequence, GroupAssignment)> {
+    pub(crate) fn remove_entries(
+        &mut self,
+        ranges: &[Range],
+    ) -> Vec<(Sequence, SharedEntryAssignment)> {
         let mut gone = Vec::new();
         for range in ranges {
             let range = range.first..=range.last;

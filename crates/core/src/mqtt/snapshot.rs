@@ -58,7 +58,7 @@ impl SessionSnapshot {
                 .take(all)
                 .collect(),
             released: session.released.iter().copied().take(all).collect(),
-            shifts: session.in_flight.shifts().to_vec(),
+            shifts: session.in_flight.packet_id_offsets().to_vec(),
             retained_cursors: sending.take(all).collect(),
             assigned: lent,
         }
@@ -97,7 +97,7 @@ impl SessionSnapshot {
 
     /// Returns the journal records for the entries that shared subscriptions assigned to the
     /// session. They must be written after the queues of those subscriptions.
-    pub(crate) fn take_assignment_facts(&mut self, session: QueueId) -> Vec<Fact> {
+    pub(crate) fn take_shared_entry_records(&mut self, session: QueueId) -> Vec<Fact> {
         let lent = std::mem::take(&mut self.assigned).into_iter();
         let fact = |(group, entries)| Fact::Session {
             session,
@@ -108,7 +108,7 @@ impl SessionSnapshot {
 }
 
 /// Estimates the size of a session in a checkpoint.
-pub(crate) fn session_bytes(session: &Session) -> u64 {
+pub(crate) fn session_checkpoint_bytes(session: &Session) -> u64 {
     let filters: usize = session
         .subscriptions
         .filters()
@@ -119,7 +119,7 @@ pub(crate) fn session_bytes(session: &Session) -> u64 {
     let sending: usize = sending
         .map(|(filter, sending)| filter.len() + sending.resume_after.len() + 32)
         .sum();
-    let noted = 16 * (noted + session.in_flight.shifts().len()) + sending;
+    let noted = 16 * (noted + session.in_flight.packet_id_offsets().len()) + sending;
     let will = session.state.will.as_ref();
     let will = will.map_or(0, |will| will.message.total_bytes() + 64);
     (session.client_id.len() + filters + noted) as u64 + will + 64

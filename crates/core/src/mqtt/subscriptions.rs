@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use smallvec::{SmallVec, smallvec};
 
-use crate::api::mqtt::{Options, SHARE, matches, plain_filter, shared_filter};
+use crate::api::mqtt::{Options, SHARE_PREFIX, matches, plain_filter, split_shared_filter};
 
 /// A session's subscriptions, sorted by filter.
 #[derive(Debug, Default)]
 pub(crate) struct Subscriptions {
-    by_filter: Vec<(Bytes, Subscribed)>,
+    by_filter: Vec<(Bytes, SubscriptionSettings)>,
     /// The number of subscriptions that have an identifier.
     id_count: usize,
     /// The number of shared subscriptions.
@@ -17,7 +17,7 @@ pub(crate) struct Subscriptions {
 
 /// The options and identifier of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Subscribed {
+pub(crate) struct SubscriptionSettings {
     pub(crate) options: Options,
     /// The subscription identifier; 0 is none.
     pub(crate) id: u32,
@@ -31,7 +31,7 @@ impl Subscriptions {
         self.by_filter.len()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &(Bytes, Subscribed)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &(Bytes, SubscriptionSettings)> {
         self.by_filter.iter()
     }
 
@@ -40,26 +40,26 @@ impl Subscriptions {
     }
 
     /// Returns the filters of the shared subscriptions.
-    pub(crate) fn shared(&self) -> impl Iterator<Item = &Bytes> {
-        let filters = narrow_by_prefix(&self.by_filter, 0, SHARE)
+    pub(crate) fn shared_filters(&self) -> impl Iterator<Item = &Bytes> {
+        let filters = narrow_by_prefix(&self.by_filter, 0, SHARE_PREFIX)
             .iter()
             .map(|(filter, _)| filter);
-        filters.filter(|filter| shared_filter(filter).is_some())
+        filters.filter(|filter| split_shared_filter(filter).is_some())
     }
 
-    pub(crate) fn get(&self, filter: &[u8]) -> Option<Subscribed> {
+    pub(crate) fn get(&self, filter: &[u8]) -> Option<SubscriptionSettings> {
         let (_, subscribed) = self.by_filter.get(self.find(filter).ok()?)?;
         Some(*subscribed)
     }
 
     /// Adds a subscription, replacing any with the same filter.
-    pub(crate) fn insert(&mut self, filter: Bytes, subscribed: Subscribed) {
+    pub(crate) fn insert(&mut self, filter: Bytes, subscribed: SubscriptionSettings) {
         self.remove(&filter);
         if self.by_filter.is_empty() {
             self.by_filter.reserve_exact(1);
         }
         let (Ok(at) | Err(at)) = self.find(&filter);
-        self.shared_count += usize::from(shared_filter(&filter).is_some());
+        self.shared_count += usize::from(split_shared_filter(&filter).is_some());
         self.by_filter.insert(at, (filter, subscribed));
         self.id_count += usize::from(subscribed.id != 0);
     }
@@ -70,7 +70,7 @@ impl Subscriptions {
             return false;
         };
         let (_, subscribed) = self.by_filter.remove(at);
-        self.shared_count -= usize::from(shared_filter(filter).is_some());
+        self.shared_count -= usize::from(split_shared_filter(filter).is_some());
         self.id_count -= usize::from(subscribed.id != 0);
         true
     }
@@ -82,7 +82,7 @@ impl Subscriptions {
 
     /// Whether the topic matches only subscriptions for which the client has lost the permission,
     /// and at least one of them.
-    pub(crate) fn is_revoked(&self, topic: &[u8]) -> bool {
+    pub(crate) fn matches_only_suspended(&self, topic: &[u8]) -> bool {
         let any_matches = |is_suspended: bool| {
             self.iter().any(|(filter, one)| {
                 one.options.is_suspended() == is_suspended && matches(plain_filter(filter), topic)
@@ -105,14 +105,14 @@ impl Subscriptions {
 
     /// Returns the identifiers of the non-shared subscriptions that match a topic (§3.3.4). The
     /// list is narrowed level by level, so filters that do not match cost almost nothing.
-    pub(crate) fn ids_of(&self, topic: &[u8]) -> SubscriptionIds {
+    pub(crate) fn ids_matching_topic(&self, topic: &[u8]) -> SubscriptionIds {
         let mut ids = SubscriptionIds::new();
-        let mut note = |some: &[(Bytes, Subscribed)], length: usize| {
+        let mut note = |some: &[(Bytes, SubscriptionSettings)], length: usize| {
             if let Some((filter, subscribed)) = some.first()
                 && filter.len() == length
                 && subscribed.id != 0
                 && !subscribed.options.is_suspended()
-                && shared_filter(filter).is_none()
+                && split_shared_filter(filter).is_none()
             {
                 ids.push(subscribed.id);
             }
@@ -175,9 +175,9 @@ mod tests {
             let mut expected = SubscriptionIds::new();
             for (id, filter) in (1..).zip(filters) {
                 expected.extend(matches(filter.as_bytes(), topic.as_bytes()).then_some(id));
-                subscriptions.insert(filter.into(), Subscribed { options: Options(0), id });
+                subscriptions.insert(filter.into(), SubscriptionSettings { options: Options(0), id });
             }
-            prop_assert_eq!(subscriptions.ids_of(topic.as_bytes()), expected);
+            prop_assert_eq!(subscriptions.ids_matching_topic(topic.as_bytes()), expected);
         }
     }
 }

@@ -100,7 +100,7 @@ impl TopicRoute {
     }
 
     /// Merges the matching subscriptions of each session into one target.
-    pub(crate) fn merge(&mut self) {
+    pub(crate) fn merge_duplicate_sessions(&mut self) {
         if self.sessions.is_sorted_by(|a, b| a.session < b.session) {
             return;
         }

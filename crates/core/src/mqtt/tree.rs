@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 
 use crate::api::mqtt::Options;
 use crate::memory::SlotIndex;
-use crate::topology::{Syntax, Trie, TrieScratch};
+use crate::topology::{TopicSyntax, Trie, TrieScratch};
 
 /// A session's subscription, as stored under its filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub(crate) struct SubscriptionTree {
     count: usize,
 }
 
-const MQTT: Syntax = Syntax {
+const MQTT: TopicSyntax = TopicSyntax {
     separator: b'/',
     one: b"+",
     many: b"#",
@@ -105,7 +105,7 @@ impl SubscriptionTree {
     }
 
     /// Adds the queue of a shared subscription.
-    pub(crate) fn add_group(&mut self, filter: &[u8], group: (QueueId, SlotIndex)) {
+    pub(crate) fn add_shared_subscription(&mut self, filter: &[u8], group: (QueueId, SlotIndex)) {
         let Some(of_filter) = self.filters.entry(filter) else {
             return;
         };
@@ -117,7 +117,7 @@ impl SubscriptionTree {
     }
 
     /// Removes the queue of a shared subscription.
-    pub(crate) fn remove_group(&mut self, filter: &[u8], group: QueueId) {
+    pub(crate) fn remove_shared_subscription(&mut self, filter: &[u8], group: QueueId) {
         let Some(of_filter) = self.filters.find_mut(filter) else {
             return;
         };

@@ -4,9 +4,9 @@ use menzil_model::fact::{ApplyTo, PolicyDefinition};
 use menzil_model::{Escaped, Name, Table, TableBuilder, Value};
 
 use super::error::{PolicyError, describe_value};
-use super::keys::{CHECKED_LAST, Key, is_federation};
+use super::keys::{CHECKED_LAST, PolicyKey, is_federation_key};
 use super::pattern::{PATTERN_BYTES_MAX, Pattern};
-use crate::arguments::Term;
+use crate::arguments::ErlangTerm;
 
 /// An unvalidated request to set a policy. Omitted fields are `None`.
 #[derive(Clone, Copy, Debug)]
@@ -39,10 +39,10 @@ impl PolicyRequest<'_> {
             )
         };
         let name = Name::new(self.name).ok_or_else(long);
-        let priority = self.priority();
-        let pattern = self.pattern();
-        let apply_to = self.apply_to();
-        let definition = self.definition();
+        let priority = self.check_priority();
+        let pattern = self.check_pattern();
+        let apply_to = self.check_apply_to();
+        let definition = self.check_definition();
         match (name, priority, pattern, apply_to, definition) {
             (Ok(name), Ok(priority), Ok(pattern), Ok(apply_to), Ok(definition)) => {
                 Ok(PolicyDefinition {
@@ -67,7 +67,7 @@ impl PolicyRequest<'_> {
         }
     }
 
-    fn priority(&self) -> Result<i64, PolicyError> {
+    fn check_priority(&self) -> Result<i64, PolicyError> {
         let Some(value) = self.priority else {
             return Ok(0);
         };
@@ -76,7 +76,10 @@ impl PolicyRequest<'_> {
             .and_then(|number| i64::try_from(number).ok())
             .ok_or_else(|| {
                 PolicyError::new(
-                    format!("priority should be a number, actually was {}", Term(value)),
+                    format!(
+                        "priority should be a number, actually was {}",
+                        ErlangTerm(value)
+                    ),
                     format!(
                         "the priority must be an integer, got {}",
                         describe_value(value)
@@ -85,11 +88,11 @@ impl PolicyRequest<'_> {
             })
     }
 
-    fn pattern(&self) -> Result<Vec<u8>, PolicyError> {
+    fn check_pattern(&self) -> Result<Vec<u8>, PolicyError> {
         let value = self.pattern.unwrap_or(Value::Void);
         let Value::LongString(pattern) = value else {
             return Err(PolicyError::new(
-                format!("pattern should be a binary but was {}", Term(value)),
+                format!("pattern should be a binary but was {}", ErlangTerm(value)),
                 format!(
                     "the pattern must be a string, got {}",
                     describe_value(value)
@@ -114,7 +117,7 @@ impl PolicyRequest<'_> {
         }
     }
 
-    fn apply_to(&self) -> Result<ApplyTo, PolicyError> {
+    fn check_apply_to(&self) -> Result<ApplyTo, PolicyError> {
         let Some(value) = self.apply_to else {
             return Ok(ApplyTo::All);
         };
@@ -124,7 +127,7 @@ impl PolicyRequest<'_> {
             }
             Escaped(text).to_string()
         } else {
-            Term(value).to_string()
+            ErlangTerm(value).to_string()
         };
         Err(PolicyError::new(
             format!(
@@ -139,7 +142,7 @@ impl PolicyRequest<'_> {
         ))
     }
 
-    fn definition(&self) -> Result<Table, PolicyError> {
+    fn check_definition(&self) -> Result<Table, PolicyError> {
         let value = self.definition.unwrap_or(Value::Void);
         let Value::Table(fields) = value else {
             let validator = if self.is_operator {
@@ -150,7 +153,7 @@ impl PolicyRequest<'_> {
             return Err(PolicyError::new(
                 format!(
                     "parse error while reading policy definition: {}. Validator: {validator}.",
-                    Term(value)
+                    ErlangTerm(value)
                 ),
                 format!(
                     "the definition must be a JSON object such as {{\"max-length\": 1000}}, got {}",
@@ -166,11 +169,11 @@ impl PolicyRequest<'_> {
                 "the definition is empty: set at least one key, such as {\"max-length\": 1000}",
             ));
         }
-        self.check_fields(&fields)?;
+        self.check_definition_keys(&fields)?;
         let table = fields
             .iter()
             .fold(TableBuilder::new(), |table, (name, value)| {
-                let known = Key::find(name).map_or("", |key| key.name);
+                let known = PolicyKey::find(name).map_or("", |key| key.name);
                 table.field(known, *value)
             });
         let table = table.build();
@@ -183,23 +186,23 @@ impl PolicyRequest<'_> {
         Ok(table)
     }
 
-    fn check_fields(&self, fields: &[(&[u8], Value<'_>)]) -> Result<(), PolicyError> {
-        let is_known = |key: &Key| !self.is_operator || key.operator.is_some();
-        let find = |name: &[u8]| Key::find(name).filter(|key| is_known(key));
+    fn check_definition_keys(&self, fields: &[(&[u8], Value<'_>)]) -> Result<(), PolicyError> {
+        let is_known = |key: &PolicyKey| !self.is_operator || key.operator.is_some();
+        let find = |name: &[u8]| PolicyKey::find(name).filter(|key| is_known(key));
         let known = || {
             fields
                 .iter()
                 .filter_map(|(name, value)| Some((find(name)?, *value)))
         };
-        let is_last = |key: &Key| CHECKED_LAST.contains(&key.name);
+        let is_last = |key: &PolicyKey| CHECKED_LAST.contains(&key.name);
         let first = known().filter(|(key, _)| !is_last(key));
         for (key, value) in first.chain(known().filter(|(key, _)| is_last(key))) {
             if !(key.accepts)(value) {
-                return Err(PolicyError::value(key, value));
+                return Err(PolicyError::invalid_value(key, value));
             }
         }
         if known()
-            .filter(|(key, _)| is_federation(key.name.as_bytes()))
+            .filter(|(key, _)| is_federation_key(key.name.as_bytes()))
             .count()
             > 1
         {
@@ -215,7 +218,7 @@ impl PolicyRequest<'_> {
         if unknown.is_empty() {
             return Ok(());
         }
-        Err(PolicyError::keys(&unknown, self.is_operator))
+        Err(PolicyError::unknown_keys(&unknown, self.is_operator))
     }
 }
 

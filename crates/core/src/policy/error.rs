@@ -2,8 +2,8 @@
 
 use menzil_model::{Escaped, Value};
 
-use super::keys::{KEYS, Key};
-use crate::arguments::{Term, display_value};
+use super::keys::{KEYS, PolicyKey};
+use crate::arguments::{ErlangTerm, display_value};
 
 /// An error in one field of a policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,9 +23,9 @@ impl PolicyError {
     }
 
     /// Returns the error for an invalid value of `key`.
-    pub(super) fn value(key: &Key, value: Value<'_>) -> Self {
+    pub(super) fn invalid_value(key: &PolicyKey, value: Value<'_>) -> Self {
         Self::new(
-            format!("{} {}", Term(value), key.rabbitmq_error),
+            format!("{} {}", ErlangTerm(value), key.rabbitmq_error),
             format!(
                 "{} must be {}, got {}",
                 key.name,
@@ -36,10 +36,10 @@ impl PolicyError {
     }
 
     /// Returns the error for keys that this kind of policy does not accept.
-    pub(super) fn keys(fields: &[&(&[u8], Value<'_>)], is_operator: bool) -> Self {
+    pub(super) fn unknown_keys(fields: &[&(&[u8], Value<'_>)], is_operator: bool) -> Self {
         let terms = fields.iter().map(|(name, value)| {
             let name = Value::LongString(name);
-            format!("{{{},{}}}", Term(name), Term(*value))
+            format!("{{{},{}}}", ErlangTerm(name), ErlangTerm(*value))
         });
         let terms: Vec<String> = terms.collect();
         let plain = fields
@@ -69,14 +69,14 @@ pub(super) fn describe_value(value: Value<'_>) -> String {
 
 fn unknown_key_message(name: &[u8], is_operator: bool) -> String {
     let shown = Escaped(name);
-    if is_operator && Key::find(name).is_some() {
+    if is_operator && PolicyKey::find(name).is_some() {
         return format!(
             "{shown} is not allowed in an operator policy: set it in a policy without --operator"
         );
     }
     // The user may have written the queue argument instead of the policy key.
     let bare = name.strip_prefix(b"x-").unwrap_or(name);
-    let of_argument = Key::find(bare).filter(|_| bare.len() < name.len());
+    let of_argument = PolicyKey::find(bare).filter(|_| bare.len() < name.len());
     let meant = of_argument.or_else(|| {
         KEYS.iter()
             .find(|key| is_typo_of(key.name.as_bytes(), name))

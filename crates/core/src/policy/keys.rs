@@ -6,12 +6,12 @@
 use menzil_model::{Name, Value};
 
 use super::ObjectKind;
-use crate::arguments::{interval_of, milliseconds_of};
+use crate::arguments::{interval_to_milliseconds, parse_duration_value};
 use crate::queue::{Overflow, RequestedSettings, RetryKind};
 
 /// A policy key and its rules.
 #[derive(Debug)]
-pub(crate) struct Key {
+pub(crate) struct PolicyKey {
     /// The name in a policy. The corresponding queue argument has an `x-` prefix.
     pub(crate) name: &'static str,
     pub(super) accepts: fn(Value<'_>) -> bool,
@@ -21,16 +21,16 @@ pub(crate) struct Key {
     pub(super) expected: &'static str,
     /// Precedence between a policy and an operator policy. `None` if operator policies cannot set
     /// the key.
-    pub(super) operator: Option<Merge>,
+    pub(super) operator: Option<MergeRule>,
     /// Precedence between a queue argument and a policy.
-    argument: Merge,
+    argument: MergeRule,
 }
 
 /// Decides which value wins when two sources set a key. The "own" value is a queue argument and the
 /// "imposed" one a policy's, or the own value is a policy's and the imposed one an operator
 /// policy's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Merge {
+pub(crate) enum MergeRule {
     /// The lower value wins.
     Lower,
     /// The higher value wins.
@@ -45,10 +45,15 @@ pub(crate) enum Merge {
     ByType,
 }
 
-impl Merge {
+impl MergeRule {
     /// Whether `own` (an argument or policy value) wins over `imposed` (a policy or operator policy
     /// value).
-    pub(crate) fn keeps_own(self, own: Value<'_>, imposed: Value<'_>, subject: ObjectKind) -> bool {
+    pub(crate) fn own_value_wins(
+        self,
+        own: Value<'_>,
+        imposed: Value<'_>,
+        subject: ObjectKind,
+    ) -> bool {
         let numbers = numeric_value(own).zip(numeric_value(imposed));
         let is_lower = numbers.is_some_and(|(own, imposed)| own <= imposed);
         let is_higher = numbers.is_some_and(|(own, imposed)| own >= imposed);
@@ -64,20 +69,20 @@ impl Merge {
     }
 }
 
-impl Key {
+impl PolicyKey {
     /// Looks up a key by name.
     pub(crate) fn find(name: &[u8]) -> Option<&'static Self> {
         KEYS.iter().find(|key| key.name.as_bytes() == name)
     }
 
     /// Whether a queue's argument takes precedence over a policy. Never true for a stream.
-    pub(crate) fn keeps_argument(
+    pub(crate) fn argument_wins_over_policy(
         &self,
         argument: Value<'_>,
         policy: Value<'_>,
         subject: ObjectKind,
     ) -> bool {
-        subject != ObjectKind::Stream && self.argument.keeps_own(argument, policy, subject)
+        subject != ObjectKind::Stream && self.argument.own_value_wins(argument, policy, subject)
     }
 
     /// Whether this kind of queue or exchange supports the key. As in RabbitMQ, a policy with an
@@ -132,44 +137,45 @@ impl Key {
 
     /// Stores this key's value in a queue's requested settings. Keys that do not affect a queue's
     /// behaviour are ignored.
-    pub(crate) fn set(&self, value: Value<'_>, requested: &mut RequestedSettings) {
+    pub(crate) fn apply_to_settings(&self, value: Value<'_>, requested: &mut RequestedSettings) {
         match self.name {
-            "max-length" => requested.length_max = unsigned(value),
-            "max-length-bytes" => requested.bytes_max = unsigned(value),
-            "max-age" => requested.age_max = text(value).and_then(milliseconds_of),
-            "message-ttl" => requested.message_ttl = unsigned(value),
-            "expires" => requested.expires = unsigned(value),
-            "consumer-timeout" => requested.consumer_timeout = unsigned(value),
-            "delayed-retry-min" => requested.retry_min = unsigned(value),
-            "delayed-retry-max" => requested.retry_max = unsigned(value),
+            "max-length" => requested.length_max = as_unsigned(value),
+            "max-length-bytes" => requested.bytes_max = as_unsigned(value),
+            "max-age" => requested.age_max = as_string(value).and_then(interval_to_milliseconds),
+            "message-ttl" => requested.message_ttl = as_unsigned(value),
+            "expires" => requested.expires = as_unsigned(value),
+            "consumer-timeout" => requested.consumer_timeout = as_unsigned(value),
+            "delayed-retry-min" => requested.retry_min = as_unsigned(value),
+            "delayed-retry-max" => requested.retry_max = as_unsigned(value),
             "delivery-limit" => {
                 let limit = value.as_integer();
                 requested.delivery_limit = limit.and_then(|limit| i64::try_from(limit).ok());
             }
-            "queue-mode" => requested.is_lazy = text(value) == Some(b"lazy"),
-            "overflow" => requested.overflow = text(value).and_then(Overflow::from_name),
+            "queue-mode" => requested.is_lazy = as_string(value) == Some(b"lazy"),
+            "overflow" => requested.overflow = as_string(value).and_then(Overflow::from_name),
             "delayed-retry-type" => {
-                requested.retry_kind = text(value).and_then(RetryKind::from_name);
+                requested.retry_kind = as_string(value).and_then(RetryKind::from_name);
             }
             "dead-letter-strategy" => {
-                requested.at_least_once = text(value).and_then(RequestedSettings::strategy);
+                requested.at_least_once =
+                    as_string(value).and_then(RequestedSettings::parse_dead_letter_strategy);
             }
             "dead-letter-exchange" => {
-                requested.dead_letter_exchange = text(value).and_then(Name::new);
+                requested.dead_letter_exchange = as_string(value).and_then(Name::new);
             }
             "dead-letter-routing-key" => {
-                requested.dead_letter_routing_key = text(value).and_then(Name::new);
+                requested.dead_letter_routing_key = as_string(value).and_then(Name::new);
             }
             _ => {}
         }
     }
 }
 
-pub(super) fn is_federation(key: &[u8]) -> bool {
+pub(super) fn is_federation_key(key: &[u8]) -> bool {
     key.starts_with(b"federation-upstream")
 }
 
-fn text(value: Value<'_>) -> Option<&[u8]> {
+fn as_string(value: Value<'_>) -> Option<&[u8]> {
     if let Value::LongString(text) = value {
         Some(text)
     } else {
@@ -177,35 +183,35 @@ fn text(value: Value<'_>) -> Option<&[u8]> {
     }
 }
 
-fn unsigned(value: Value<'_>) -> Option<u64> {
+fn as_unsigned(value: Value<'_>) -> Option<u64> {
     u64::try_from(value.as_integer()?).ok()
 }
 
 /// Returns an integer value, or an interval such as `7D` in milliseconds.
 fn numeric_value(value: Value<'_>) -> Option<i128> {
-    let interval = || interval_of(value).map(i128::from);
+    let interval = || parse_duration_value(value).map(i128::from);
     value.as_integer().or_else(interval)
 }
 
-fn is_name(value: Value<'_>) -> bool {
-    text(value).is_some_and(|text| text.len() <= Name::BYTES_MAX)
+fn is_valid_name(value: Value<'_>) -> bool {
+    as_string(value).is_some_and(|text| text.len() <= Name::BYTES_MAX)
 }
 
-fn is_count(value: Value<'_>) -> bool {
-    unsigned(value).is_some()
+fn is_non_negative(value: Value<'_>) -> bool {
+    as_unsigned(value).is_some()
 }
 
 fn is_positive(value: Value<'_>) -> bool {
-    unsigned(value).is_some_and(|number| number > 0)
+    as_unsigned(value).is_some_and(|number| number > 0)
 }
 
 fn is_one_of(value: Value<'_>, known: &[&str]) -> bool {
-    text(value).is_some_and(|text| known.iter().any(|known| known.as_bytes() == text))
+    as_string(value).is_some_and(|text| known.iter().any(|known| known.as_bytes() == text))
 }
 
 /// Whether the value is a positive integer followed by a time unit.
-fn is_age(value: Value<'_>) -> bool {
-    let Some(text) = text(value) else {
+fn is_valid_max_age(value: Value<'_>) -> bool {
+    let Some(text) = as_string(value) else {
         return false;
     };
     let digits = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
@@ -214,15 +220,15 @@ fn is_age(value: Value<'_>) -> bool {
         && matches!(unit, b"Y" | b"M" | b"D" | b"h" | b"m" | b"s")
 }
 
-const fn key(
+const fn policy_key(
     name: &'static str,
     accepts: fn(Value<'_>) -> bool,
     wrong: &'static str,
     wanted: &'static str,
-    operator: Option<Merge>,
-    argument: Merge,
-) -> Key {
-    Key {
+    operator: Option<MergeRule>,
+    argument: MergeRule,
+) -> PolicyKey {
+    PolicyKey {
         name,
         accepts,
         rabbitmq_error: wrong,
@@ -251,8 +257,8 @@ pub(crate) const RETAIN_AGE: &str = "retain-age";
 pub(super) const LAYERED: &str = "layered";
 
 /// All policy keys.
-pub(super) static KEYS: [Key; 34] = {
-    use Merge::{ByType, Higher, Imposed, Limit, Lower, Own};
+pub(super) static KEYS: [PolicyKey; 34] = {
+    use MergeRule::{ByType, Higher, Imposed, Limit, Lower, Own};
     const BYTES: &str = "is not a valid maximum memory in bytes";
     const NAME: &str = "a string of at most 255 bytes";
     const COUNT: &str = "a non-negative integer";
@@ -260,7 +266,7 @@ pub(super) static KEYS: [Key; 34] = {
     const MILLISECONDS: &str = "a non-negative integer (milliseconds)";
     const SOME_MILLISECONDS: &str = "a positive integer (milliseconds)";
     [
-        key(
+        policy_key(
             LAYERED,
             |value| matches!(value, Value::Bool(_)),
             "is not a valid layered value",
@@ -268,55 +274,59 @@ pub(super) static KEYS: [Key; 34] = {
             Some(Imposed),
             Imposed,
         ),
-        key(
+        policy_key(
             "alternate-exchange",
-            is_name,
+            is_valid_name,
             "is not a valid alternate exchange name",
             NAME,
             None,
             Own,
         ),
-        key(
+        policy_key(
             "consumer-disconnected-timeout",
-            is_count,
+            is_non_negative,
             "is not a valid consumer disconnected timeout",
             MILLISECONDS,
             None,
             Lower,
         ),
-        key(
+        policy_key(
             "consumer-timeout",
-            is_count,
+            is_non_negative,
             "is not a valid consumer timeout",
             MILLISECONDS,
             None,
             Lower,
         ),
-        key(
+        policy_key(
             "dead-letter-exchange",
-            is_name,
+            is_valid_name,
             "is not a valid dead letter exchange name",
             NAME,
             None,
             Own,
         ),
-        key(
+        policy_key(
             "dead-letter-routing-key",
-            is_name,
+            is_valid_name,
             "is not a valid dead letter routing key",
             NAME,
             None,
             Own,
         ),
-        key(
+        policy_key(
             "dead-letter-strategy",
-            |value| text(value).and_then(RequestedSettings::strategy).is_some(),
+            |value| {
+                as_string(value)
+                    .and_then(RequestedSettings::parse_dead_letter_strategy)
+                    .is_some()
+            },
             "is not a valid dead letter strategy",
             "\"at-most-once\" or \"at-least-once\"",
             None,
             Own,
         ),
-        key(
+        policy_key(
             RETAIN_MESSAGES,
             is_positive,
             "is not a valid number of messages to retain: must be a positive integer",
@@ -324,7 +334,7 @@ pub(super) static KEYS: [Key; 34] = {
             Some(Lower),
             Lower,
         ),
-        key(
+        policy_key(
             RETAIN_BYTES,
             is_positive,
             "is not a valid number of bytes to retain: must be a positive integer",
@@ -332,23 +342,23 @@ pub(super) static KEYS: [Key; 34] = {
             Some(Lower),
             Lower,
         ),
-        key(
+        policy_key(
             RETAIN_AGE,
-            |value| interval_of(value).is_some(),
+            |value| parse_duration_value(value).is_some(),
             "is not a valid age to retain: must be milliseconds or an interval such as 12h or 7D",
             "milliseconds or an interval such as \"12h\" or \"7D\"",
             Some(Lower),
             Lower,
         ),
-        key(
+        policy_key(
             "message-ttl",
-            is_count,
+            is_non_negative,
             "is not a valid message TTL",
             MILLISECONDS,
             Some(Lower),
             Lower,
         ),
-        key(
+        policy_key(
             "expires",
             is_positive,
             "is not a valid queue expiry",
@@ -356,39 +366,39 @@ pub(super) static KEYS: [Key; 34] = {
             Some(Lower),
             Lower,
         ),
-        key(
+        policy_key(
             "max-length",
-            is_count,
+            is_non_negative,
             "is not a valid maximum length",
             COUNT,
             Some(Lower),
             Lower,
         ),
-        key(
+        policy_key(
             "max-length-bytes",
-            is_count,
+            is_non_negative,
             "is not a valid maximum length in bytes",
             COUNT,
             Some(Lower),
             Lower,
         ),
-        key(
+        policy_key(
             "max-in-memory-length",
-            is_count,
+            is_non_negative,
             BYTES,
             COUNT,
             Some(Lower),
             Lower,
         ),
-        key(
+        policy_key(
             "max-in-memory-bytes",
-            is_count,
+            is_non_negative,
             BYTES,
             COUNT,
             Some(Lower),
             Lower,
         ),
-        key(
+        policy_key(
             "queue-mode",
             |value| is_one_of(value, &["default", "lazy"]),
             "is not a valid queue-mode value",
@@ -396,7 +406,7 @@ pub(super) static KEYS: [Key; 34] = {
             None,
             Own,
         ),
-        key(
+        policy_key(
             "queue-version",
             |value| matches!(value.as_integer(), Some(1 | 2)),
             "is not a valid queue-version value",
@@ -404,15 +414,15 @@ pub(super) static KEYS: [Key; 34] = {
             Some(Imposed),
             Own,
         ),
-        key(
+        policy_key(
             "overflow",
-            |value| text(value).and_then(Overflow::from_name).is_some(),
+            |value| as_string(value).and_then(Overflow::from_name).is_some(),
             "is not a valid overflow value",
             "\"drop-head\", \"reject-publish\" or \"reject-publish-dlx\"",
             Some(Imposed),
             ByType,
         ),
-        key(
+        policy_key(
             "delivery-limit",
             |value| value.as_integer().is_some(),
             "is not a valid delivery limit",
@@ -420,15 +430,15 @@ pub(super) static KEYS: [Key; 34] = {
             Some(Limit),
             Limit,
         ),
-        key(
+        policy_key(
             "max-age",
-            is_age,
+            is_valid_max_age,
             "is not a valid max age",
             "a positive integer with a unit (Y, M, D, h, m or s), such as \"7D\"",
             None,
             Imposed,
         ),
-        key(
+        policy_key(
             "queue-leader-locator",
             |value| {
                 is_one_of(
@@ -441,7 +451,7 @@ pub(super) static KEYS: [Key; 34] = {
             None,
             Own,
         ),
-        key(
+        policy_key(
             "queue-master-locator",
             |value| {
                 is_one_of(
@@ -460,55 +470,55 @@ pub(super) static KEYS: [Key; 34] = {
             None,
             Own,
         ),
-        key(
+        policy_key(
             "federation-upstream",
-            |value| text(value).is_some(),
+            |value| as_string(value).is_some(),
             "is not a valid federation upstream name",
             "a string",
             None,
             Imposed,
         ),
-        key(
+        policy_key(
             "federation-upstream-set",
-            |value| text(value).is_some(),
+            |value| as_string(value).is_some(),
             "is not a valid federation upstream set name",
             "a string",
             None,
             Imposed,
         ),
-        key(
+        policy_key(
             "federation-upstream-pattern",
-            |value| text(value).is_some(),
+            |value| as_string(value).is_some(),
             "is not a valid federation upstream pattern name",
             "a string",
             None,
             Imposed,
         ),
-        key(
+        policy_key(
             "initial-cluster-size",
-            is_count,
+            is_non_negative,
             "is not a valid cluster size",
             COUNT,
             None,
             Imposed,
         ),
-        key(
+        policy_key(
             "stream-max-segment-size-bytes",
-            |value| unsigned(value).is_some_and(|bytes| bytes <= 3_000_000_000),
+            |value| as_unsigned(value).is_some_and(|bytes| bytes <= 3_000_000_000),
             "is not a valid segment size",
             "an integer from 0 to 3000000000",
             None,
             Imposed,
         ),
-        key(
+        policy_key(
             "stream-filter-size-bytes",
-            |value| unsigned(value).is_some_and(|bytes| (16..=255).contains(&bytes)),
+            |value| as_unsigned(value).is_some_and(|bytes| (16..=255).contains(&bytes)),
             "is not a valid filter size. Valid range is 16-255",
             "an integer from 16 to 255",
             None,
             Imposed,
         ),
-        key(
+        policy_key(
             "target-group-size",
             is_positive,
             "is not a valid qq target count value",
@@ -516,23 +526,23 @@ pub(super) static KEYS: [Key; 34] = {
             Some(Higher),
             Imposed,
         ),
-        key(
+        policy_key(
             "member-placement-tag",
-            |value| text(value).is_some_and(|tag| !tag.is_empty()),
+            |value| as_string(value).is_some_and(|tag| !tag.is_empty()),
             "is not a valid member-placement-tag value. Must be a non-empty string",
             "a non-empty string",
             Some(Imposed),
             Own,
         ),
-        key(
+        policy_key(
             "delayed-retry-type",
-            |value| text(value).and_then(RetryKind::from_name).is_some(),
+            |value| as_string(value).and_then(RetryKind::from_name).is_some(),
             "is not a valid delayed retry type. Must be one of: all, failed, returned, disabled",
             "\"all\", \"failed\", \"returned\" or \"disabled\"",
             Some(Imposed),
             Imposed,
         ),
-        key(
+        policy_key(
             "delayed-retry-min",
             is_positive,
             "is not a valid delayed retry minimum delay. Must be a positive integer",
@@ -540,7 +550,7 @@ pub(super) static KEYS: [Key; 34] = {
             Some(Higher),
             Lower,
         ),
-        key(
+        policy_key(
             "delayed-retry-max",
             is_positive,
             "is not a valid delayed retry maximum delay. Must be a positive integer",

@@ -29,9 +29,11 @@ use crate::api::{Warning, Warnings};
 
 pub use check::PolicyRequest;
 pub use error::PolicyError;
-pub(crate) use keys::Key;
+pub(crate) use keys::PolicyKey;
 pub use reach::Reach;
-pub(crate) use settings::{argument_of, settings_of, settings_or_warn};
+pub(crate) use settings::{
+    argument_name_for_key, effective_queue_settings, queue_settings_with_warnings,
+};
 pub use trial::{PolicyOutcome, PolicyTrial};
 pub use view::{Applied, PoliciesView};
 
@@ -68,7 +70,7 @@ pub(crate) const POLICIES_MAX: usize = 1000;
 /// The effective value of a key, and the policy that set it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EffectiveValue<'a> {
-    pub(crate) key: &'static Key,
+    pub(crate) key: &'static PolicyKey,
     pub(crate) value: Value<'a>,
     pub(crate) set_by: &'a PolicyDefinition,
 }
@@ -77,7 +79,7 @@ impl Policy {
     fn new(definition: PolicyDefinition) -> Self {
         let keys = || {
             let fields = definition.definition.fields();
-            fields.filter_map(|(name, _)| Key::find(name))
+            fields.filter_map(|(name, _)| PolicyKey::find(name))
         };
         let suits = [
             ObjectKind::Exchange,
@@ -97,7 +99,7 @@ impl Policy {
     }
 
     /// Returns the sort key: highest priority first, then by name.
-    fn order(&self) -> (std::cmp::Reverse<i64>, &Name) {
+    fn precedence_key(&self) -> (std::cmp::Reverse<i64>, &Name) {
         let definition = &self.definition;
         (std::cmp::Reverse(definition.priority), &definition.name)
     }
@@ -122,7 +124,7 @@ impl Policy {
 }
 
 impl Policies {
-    fn list(&self, is_operator: bool) -> &Vec<Policy> {
+    fn policies_of_kind(&self, is_operator: bool) -> &Vec<Policy> {
         if is_operator {
             &self.operators
         } else {
@@ -130,7 +132,7 @@ impl Policies {
         }
     }
 
-    fn list_mut(&mut self, is_operator: bool) -> &mut Vec<Policy> {
+    fn policies_of_kind_mut(&mut self, is_operator: bool) -> &mut Vec<Policy> {
         if is_operator {
             &mut self.operators
         } else {
@@ -140,23 +142,24 @@ impl Policies {
 
     /// Adds a policy, or replaces the one with the same name.
     pub(crate) fn set(&mut self, definition: PolicyDefinition) {
-        self.clear(&definition.name, definition.is_operator);
-        let list = self.list_mut(definition.is_operator);
+        self.remove(&definition.name, definition.is_operator);
+        let list = self.policies_of_kind_mut(definition.is_operator);
         let policy = Policy::new(definition);
-        let position = list.partition_point(|other| other.order() < policy.order());
+        let position =
+            list.partition_point(|other| other.precedence_key() < policy.precedence_key());
         list.insert(position, policy);
     }
 
     /// Removes a policy.
-    pub(crate) fn clear(&mut self, name: &Name, is_operator: bool) {
-        self.list_mut(is_operator)
+    pub(crate) fn remove(&mut self, name: &Name, is_operator: bool) {
+        self.policies_of_kind_mut(is_operator)
             .retain(|policy| policy.definition.name != *name);
     }
 
     /// Looks up a policy by name.
     pub(crate) fn find(&self, name: &Name, is_operator: bool) -> Option<&PolicyDefinition> {
         let mut all = self
-            .list(is_operator)
+            .policies_of_kind(is_operator)
             .iter()
             .map(|policy| &policy.definition);
         all.find(|policy| policy.name == *name)
@@ -164,7 +167,7 @@ impl Policies {
 
     /// Returns the number of operator policies or of ordinary policies.
     pub(crate) fn count(&self, is_operator: bool) -> usize {
-        self.list(is_operator).len()
+        self.policies_of_kind(is_operator).len()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -172,9 +175,10 @@ impl Policies {
     }
 
     /// Returns the number of policies whose pattern needs the backtracking regex engine.
-    pub(crate) fn backtracking_count(&self) -> usize {
+    pub(crate) fn backtracking_pattern_count(&self) -> usize {
         let all = self.ordinary.iter().chain(&self.operators);
-        all.filter(|policy| policy.pattern.backtracks()).count()
+        all.filter(|policy| policy.pattern.needs_backtracking())
+            .count()
     }
 
     /// Returns ordinary policies and then operator policies, each in order of precedence.
@@ -200,16 +204,16 @@ impl Policies {
         name: &[u8],
         warnings: &mut Warnings,
     ) -> Vec<EffectiveValue<'_>> {
-        let mut given = layered(&self.ordinary, subject, name, warnings);
-        for imposed in layered(&self.operators, subject, name, warnings) {
+        let mut given = layered_policy_values(&self.ordinary, subject, name, warnings);
+        for imposed in layered_policy_values(&self.operators, subject, name, warnings) {
             let own = given
                 .iter_mut()
                 .find(|own| std::ptr::eq(own.key, imposed.key));
             match own {
                 None => given.push(imposed),
                 Some(own) => {
-                    let merge = own.key.operator.unwrap_or(keys::Merge::Imposed);
-                    if !merge.keeps_own(own.value, imposed.value, subject) {
+                    let merge = own.key.operator.unwrap_or(keys::MergeRule::Imposed);
+                    if !merge.own_value_wins(own.value, imposed.value, subject) {
                         *own = imposed;
                     }
                 }
@@ -221,7 +225,7 @@ impl Policies {
 
 /// Returns the values of the first matching policy. If it has `layered` set, unset keys are
 /// inherited from the next matching policy.
-fn layered<'a>(
+fn layered_policy_values<'a>(
     policies: &'a [Policy],
     subject: ObjectKind,
     name: &[u8],
@@ -241,7 +245,7 @@ fn layered<'a>(
             continue;
         }
         for (name, value) in policy.definition.definition.fields() {
-            let Some(key) = Key::find(name).filter(|key| key.name != LAYERED) else {
+            let Some(key) = PolicyKey::find(name).filter(|key| key.name != LAYERED) else {
                 continue;
             };
             if !given.iter().any(|other| std::ptr::eq(other.key, key)) {

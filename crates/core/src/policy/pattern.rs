@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use regex_lite::Regex;
 
-use self::engine::{Engine, latin1};
+use self::engine::{Engine, decode_latin1};
 pub use self::inclusion::Inclusion;
 
 /// A compiled pattern.
@@ -54,12 +54,12 @@ pub(crate) const PATTERN_BYTES_MAX: usize = 1024;
 impl Pattern {
     /// Compiles a pattern, or returns an error message.
     pub fn new(pattern: &[u8]) -> Result<Self, String> {
-        Self::compiled(pattern, false)
+        Self::compile(pattern, false)
     }
 
     /// As [`Pattern::new`], ignoring the case of letters.
     pub fn caseless(pattern: &[u8]) -> Result<Self, String> {
-        Self::compiled(pattern, true)
+        Self::compile(pattern, true)
     }
 
     /// Compiles a stored pattern that this or an earlier version has accepted. If it does not
@@ -70,7 +70,7 @@ impl Pattern {
         compiled.unwrap_or(Self::Never)
     }
 
-    fn compiled(pattern: &[u8], is_caseless: bool) -> Result<Self, String> {
+    fn compile(pattern: &[u8], is_caseless: bool) -> Result<Self, String> {
         if matches!(pattern, b"" | b".*" | b"^" | b"^.*") {
             return Ok(Self::Always);
         }
@@ -78,7 +78,7 @@ impl Pattern {
             Ok(engine) => Ok(Self::Pcre(Arc::new(engine))),
             // `(?R)` is recursion in PCRE but a flag in the syntax of Menzil 0.1.0, so do not fall
             // back to that syntax.
-            Err(why) if latin1(pattern).contains("(?R)") => Err(why),
+            Err(why) if decode_latin1(pattern).contains("(?R)") => Err(why),
             Err(why) => legacy::compile(pattern, is_caseless).ok_or(why),
         }
     }
@@ -93,13 +93,13 @@ impl Pattern {
         Some(match self {
             Self::Always => true,
             Self::Never => false,
-            Self::Found(found) => found.is_match(&latin1(name)),
+            Self::Found(found) => found.is_match(&decode_latin1(name)),
             Self::Ahead {
                 ahead,
                 is_wanted,
                 rest,
             } => {
-                let name = latin1(name);
+                let name = decode_latin1(name);
                 ahead.is_match(&name) == *is_wanted && rest.is_match(&name)
             }
             Self::Pcre(engine) => engine.try_match(name)?,
@@ -107,7 +107,7 @@ impl Pattern {
     }
 
     /// Whether the pattern needs the backtracking engine.
-    pub(crate) fn backtracks(&self) -> bool {
-        matches!(self, Self::Pcre(engine) if engine.backtracks())
+    pub(crate) fn needs_backtracking(&self) -> bool {
+        matches!(self, Self::Pcre(engine) if engine.needs_backtracking())
     }
 }

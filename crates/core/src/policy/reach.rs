@@ -2,7 +2,7 @@
 
 use menzil_model::fact::PolicyDefinition;
 
-use super::{Key, ObjectKind, Policy};
+use super::{ObjectKind, Policy, PolicyKey};
 use crate::queue::RequestedSettings;
 
 /// The kinds of object that a policy affects if their name matches.
@@ -21,11 +21,11 @@ impl Reach {
         let policy = Policy::new(definition.clone());
         let fields = || {
             let fields = definition.definition.fields();
-            fields.filter_map(|(name, value)| Some((Key::find(name)?, value)))
+            fields.filter_map(|(name, value)| Some((PolicyKey::find(name)?, value)))
         };
         let of_queues = fields().any(|(key, value)| {
             let mut requested = RequestedSettings::default();
-            key.set(value, &mut requested);
+            key.apply_to_settings(value, &mut requested);
             requested != RequestedSettings::default()
         });
         let of_exchanges = fields().any(|(key, _)| key.exchange_argument().is_some());

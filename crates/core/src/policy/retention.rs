@@ -4,7 +4,7 @@ use menzil_model::fact::ExchangeDefinition;
 
 use super::EffectiveValue;
 use super::keys::{RETAIN_AGE, RETAIN_BYTES, RETAIN_MESSAGES};
-use crate::arguments::{Retention, interval_of};
+use crate::arguments::{Retention, parse_duration_value};
 
 impl Retention {
     /// Returns an exchange's retention from its arguments and policies. The lower of each limit
@@ -13,12 +13,12 @@ impl Retention {
         exchange: &ExchangeDefinition,
         given: &[EffectiveValue<'_>],
     ) -> Option<Self> {
-        let mut retention = Self::of(exchange);
+        let mut retention = Self::of_exchange(exchange);
         for given in given {
             let number = u64::try_from(given.value.as_integer().unwrap_or_default());
             let limit = match given.key.name {
                 RETAIN_MESSAGES | RETAIN_BYTES => number.ok(),
-                RETAIN_AGE => interval_of(given.value),
+                RETAIN_AGE => parse_duration_value(given.value),
                 _ => continue,
             };
             let Some(limit) = limit else {

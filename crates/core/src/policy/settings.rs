@@ -18,35 +18,39 @@ impl ObjectKind {
 }
 
 /// Returns a queue's effective settings: its arguments merged with policies, key by key.
-pub(crate) fn settings_of(queue: &QueueDefinition, policies: &Policies) -> Settings {
-    settings_or_warn(queue, policies, &mut Warnings::default())
+pub(crate) fn effective_queue_settings(queue: &QueueDefinition, policies: &Policies) -> Settings {
+    queue_settings_with_warnings(queue, policies, &mut Warnings::default())
 }
 
-/// As [`settings_of`], with a warning for each policy pattern that exceeds the backtracking limit.
-pub(crate) fn settings_or_warn(
+/// As [`effective_queue_settings`], with a warning for each policy pattern that exceeds the backtracking limit.
+pub(crate) fn queue_settings_with_warnings(
     queue: &QueueDefinition,
     policies: &Policies,
     warnings: &mut Warnings,
 ) -> Settings {
     let subject = ObjectKind::of_queue(queue);
     // The arguments were validated when the queue was declared.
-    let requested = RequestedSettings::of(&queue.name, &queue.arguments);
+    let requested = RequestedSettings::from_arguments(&queue.name, &queue.arguments);
     let mut requested = requested.unwrap_or_else(|_| RequestedSettings {
         is_quorum: subject == ObjectKind::QuorumQueue,
         is_stream: subject == ObjectKind::Stream,
         ..RequestedSettings::default()
     });
     for given in policies.effective_values_or_warn(subject, queue.name.as_bytes(), warnings) {
-        let argument = queue.arguments.find(&argument_of(given.key.name));
-        let keeps = |own| given.key.keeps_argument(own, given.value, subject);
+        let argument = queue.arguments.find(&argument_name_for_key(given.key.name));
+        let keeps = |own| {
+            given
+                .key
+                .argument_wins_over_policy(own, given.value, subject)
+        };
         if !argument.is_some_and(keeps) {
-            given.key.set(given.value, &mut requested);
+            given.key.apply_to_settings(given.value, &mut requested);
         }
     }
-    requested.resolve()
+    requested.resolve_defaults()
 }
 
 /// Returns the name of the queue argument that corresponds to a policy key.
-pub(crate) fn argument_of(key: &str) -> Vec<u8> {
+pub(crate) fn argument_name_for_key(key: &str) -> Vec<u8> {
     [b"x-", key.as_bytes()].concat()
 }

@@ -4,7 +4,7 @@ use menzil_model::fact::{ApplyTo, PolicyDefinition, QueueDefinition};
 use menzil_model::{Name, QueueId, Table, TableBuilder, Value};
 use proptest::prelude::*;
 
-use super::{ObjectKind, Policies, PolicyRequest, Reach, settings_of};
+use super::{ObjectKind, Policies, PolicyRequest, Reach, effective_queue_settings};
 use crate::queue::{Overflow, RetryKind, Settings};
 
 fn table(fields: &[(&str, Value<'_>)]) -> Table {
@@ -42,7 +42,7 @@ fn queue(name: &'static str, arguments: Table) -> QueueDefinition {
     }
 }
 
-fn errors(is_operator: bool, definition: &[(&str, Value<'_>)]) -> Vec<String> {
+fn validation_errors(is_operator: bool, definition: &[(&str, Value<'_>)]) -> Vec<String> {
     let content = table(definition);
     PolicyRequest {
         name: b"p",
@@ -54,10 +54,10 @@ fn errors(is_operator: bool, definition: &[(&str, Value<'_>)]) -> Vec<String> {
     }
     .check()
     .err()
-    .map_or_else(Vec::new, texts)
+    .map_or_else(Vec::new, error_texts)
 }
 
-fn texts(mistakes: Vec<super::PolicyError>) -> Vec<String> {
+fn error_texts(mistakes: Vec<super::PolicyError>) -> Vec<String> {
     mistakes.into_iter().map(|mistake| mistake.text).collect()
 }
 
@@ -175,15 +175,15 @@ fn values_are_refused_with_rabbitmqs_texts() {
         ),
     ];
     for (key, value, text) in cases {
-        assert_eq!(errors(false, &[(key, value)]), [text], "{key}");
+        assert_eq!(validation_errors(false, &[(key, value)]), [text], "{key}");
     }
 }
 
 #[test]
 fn an_invalid_policy_is_refused_entirely() {
-    assert_eq!(errors(false, &[]), ["no policy provided"]);
+    assert_eq!(validation_errors(false, &[]), ["no policy provided"]);
     assert_eq!(
-        errors(
+        validation_errors(
             false,
             &[
                 ("max-priority", Value::I64(5)),
@@ -195,16 +195,19 @@ fn an_invalid_policy_is_refused_entirely() {
     );
     // Operator policies do not accept this key.
     assert_eq!(
-        errors(true, &[("dead-letter-exchange", text("x"))]),
+        validation_errors(true, &[("dead-letter-exchange", text("x"))]),
         ["[{<<\"dead-letter-exchange\">>,<<\"x\">>}] are not recognised policy settings"]
     );
-    assert_eq!(errors(true, &[("max-length", Value::I64(5))]), [""; 0]);
     assert_eq!(
-        errors(false, &[("delayed-retry-type", text("all"))]),
+        validation_errors(true, &[("max-length", Value::I64(5))]),
+        [""; 0]
+    );
+    assert_eq!(
+        validation_errors(false, &[("delayed-retry-type", text("all"))]),
         ["delayed-retry-min is required when delayed-retry-type is all"]
     );
     assert_eq!(
-        errors(
+        validation_errors(
             false,
             &[
                 ("delayed-retry-min", Value::I64(9)),
@@ -222,7 +225,7 @@ fn an_invalid_policy_is_refused_entirely() {
         definition: None,
     };
     assert_eq!(
-        texts(nothing.check().unwrap_err()),
+        error_texts(nothing.check().unwrap_err()),
         [
             "parse error while reading policy definition: undefined. Validator: operator_policy_validator.",
             "apply-to 'dogs' unrecognised; should be one of: 'queues', 'classic_queues',  'quorum_queues', 'streams', 'exchanges', or 'all'",
@@ -240,7 +243,7 @@ fn an_invalid_policy_is_refused_entirely() {
         ..nothing
     };
     assert_eq!(
-        texts(patterns.check().unwrap_err()),
+        error_texts(patterns.check().unwrap_err()),
         ["pattern must not exceed 1024 bytes"]
     );
 }
@@ -256,15 +259,16 @@ fn one_policy_applies_the_highest_and_then_the_first_by_name() {
     policies.set(at(policy("b", "", length(1)), 0));
     policies.set(at(policy("a", "", length(2)), 0));
     policies.set(at(policy("c", "", length(3)), -5));
-    let length_max =
-        |policies: &Policies| settings_of(&queue("q", Table::empty()), policies).length_max;
+    let length_max = |policies: &Policies| {
+        effective_queue_settings(&queue("q", Table::empty()), policies).length_max
+    };
     assert_eq!(length_max(&policies), Some(2));
     policies.set(at(policy("c", "", length(3)), 1));
     assert_eq!(length_max(&policies), Some(3));
     policies.set(at(policy("d", "^z", length(4)), 9));
     assert_eq!(length_max(&policies), Some(3));
-    policies.clear(&Name::from("c"), false);
-    policies.clear(&Name::from("a"), true);
+    policies.remove(&Name::from("c"), false);
+    policies.remove(&Name::from("a"), true);
     assert_eq!(length_max(&policies), Some(2));
 }
 
@@ -278,8 +282,14 @@ fn a_policy_with_keys_of_another_type_does_not_apply() {
     ));
     let classic = queue("q", Table::empty());
     let quorum = queue("q", table(&[("x-queue-type", text("quorum"))]));
-    assert_eq!(settings_of(&classic, &policies).length_max, Some(1));
-    assert_eq!(settings_of(&quorum, &policies).length_max, None);
+    assert_eq!(
+        effective_queue_settings(&classic, &policies).length_max,
+        Some(1)
+    );
+    assert_eq!(
+        effective_queue_settings(&quorum, &policies).length_max,
+        None
+    );
     policies.set(policy(
         "p",
         "",
@@ -288,8 +298,14 @@ fn a_policy_with_keys_of_another_type_does_not_apply() {
             ("max-length", Value::I64(1)),
         ]),
     ));
-    assert_eq!(settings_of(&classic, &policies).length_max, None);
-    assert_eq!(settings_of(&quorum, &policies).length_max, Some(1));
+    assert_eq!(
+        effective_queue_settings(&classic, &policies).length_max,
+        None
+    );
+    assert_eq!(
+        effective_queue_settings(&quorum, &policies).length_max,
+        Some(1)
+    );
     // Menzil supports `delivery-limit` on classic queues, so the policy applies.
     policies.set(policy(
         "p",
@@ -299,7 +315,7 @@ fn a_policy_with_keys_of_another_type_does_not_apply() {
             ("max-length", Value::I64(1)),
         ]),
     ));
-    let settings = settings_of(&classic, &policies);
+    let settings = effective_queue_settings(&classic, &policies);
     assert_eq!(
         (settings.length_max, settings.delivery_limit),
         (Some(1), Some(3))
@@ -315,12 +331,12 @@ struct ModelPolicy {
     apply_to: ApplyTo,
     priority: i64,
     layered: bool,
-    values: Values,
+    values: ModelValues,
 }
 
 /// The values set by arguments or by a policy.
 #[derive(Clone, Copy, Debug, Default)]
-struct Values {
+struct ModelValues {
     max_length: Option<i64>,
     message_ttl: Option<i64>,
     expires: Option<i64>,
@@ -330,7 +346,7 @@ struct Values {
     retry_min: Option<i64>,
 }
 
-impl Values {
+impl ModelValues {
     fn fields(&self) -> Vec<(&'static str, Value<'static>)> {
         let n = |value: Option<i64>| value.map(Value::I64);
         let t = |value: Option<&'static str>| value.map(|text| Value::LongString(text.as_bytes()));
@@ -367,19 +383,24 @@ impl Values {
     }
 }
 
-fn either<T: Copy>(a: Option<T>, b: Option<T>, both: impl Fn(T, T) -> T) -> Option<T> {
+fn combine_options<T: Copy>(a: Option<T>, b: Option<T>, both: impl Fn(T, T) -> T) -> Option<T> {
     match (a, b) {
         (Some(a), Some(b)) => Some(both(a, b)),
         (a, b) => a.or(b),
     }
 }
 
-fn limit(a: i64, b: i64) -> i64 {
+fn stricter_limit(a: i64, b: i64) -> i64 {
     if a < 0 || b < 0 { a.max(b) } else { a.min(b) }
 }
 
 /// Returns the values of the winning policy, including inherited layers.
-fn winning_values(said: &[ModelPolicy], is_operator: bool, queue: &str, is_quorum: bool) -> Values {
+fn winning_values(
+    said: &[ModelPolicy],
+    is_operator: bool,
+    queue: &str,
+    is_quorum: bool,
+) -> ModelValues {
     let mut matching: Vec<&ModelPolicy> = said
         .iter()
         .filter(|one| one.is_operator == is_operator && queue.starts_with(one.prefix))
@@ -391,7 +412,7 @@ fn winning_values(said: &[ModelPolicy], is_operator: bool, queue: &str, is_quoru
         })
         .collect();
     matching.sort_by_key(|one| (-one.priority, one.name));
-    let mut values = Values::default();
+    let mut values = ModelValues::default();
     for one in matching {
         values = values.or(one.values);
         if !one.layered {
@@ -404,24 +425,32 @@ fn winning_values(said: &[ModelPolicy], is_operator: bool, queue: &str, is_quoru
 /// The reference model: the documented precedence rules, one line per key.
 fn reference_settings(
     said: &[ModelPolicy],
-    arguments: &Values,
+    arguments: &ModelValues,
     name: &str,
     is_quorum: bool,
 ) -> Settings {
     let own = winning_values(said, false, name, is_quorum);
     let operator = winning_values(said, true, name, is_quorum);
-    let policy = Values {
-        max_length: either(own.max_length, operator.max_length, i64::min),
-        message_ttl: either(own.message_ttl, operator.message_ttl, i64::min),
-        expires: either(own.expires, operator.expires, i64::min),
-        delivery_limit: either(own.delivery_limit, operator.delivery_limit, limit),
+    let policy = ModelValues {
+        max_length: combine_options(own.max_length, operator.max_length, i64::min),
+        message_ttl: combine_options(own.message_ttl, operator.message_ttl, i64::min),
+        expires: combine_options(own.expires, operator.expires, i64::min),
+        delivery_limit: combine_options(
+            own.delivery_limit,
+            operator.delivery_limit,
+            stricter_limit,
+        ),
         overflow: operator.overflow.or(own.overflow),
         dead_letter_exchange: own.dead_letter_exchange,
-        retry_min: either(own.retry_min, operator.retry_min, i64::max),
+        retry_min: combine_options(own.retry_min, operator.retry_min, i64::max),
     };
     let unsigned = |value: Option<i64>| value.and_then(|value| u64::try_from(value).ok());
-    let min = |a: Option<i64>, b: Option<i64>| unsigned(either(a, b, i64::min));
-    let delivery_limit = either(arguments.delivery_limit, policy.delivery_limit, limit);
+    let min = |a: Option<i64>, b: Option<i64>| unsigned(combine_options(a, b, i64::min));
+    let delivery_limit = combine_options(
+        arguments.delivery_limit,
+        policy.delivery_limit,
+        stricter_limit,
+    );
     let overflow = if is_quorum {
         policy.overflow.or(arguments.overflow)
     } else {
@@ -443,7 +472,7 @@ fn reference_settings(
         },
         overflow: overflow.unwrap_or_default(),
         dead_letters: exchange.map(|exchange| {
-            Box::new(crate::queue::DeadLetters {
+            Box::new(crate::queue::DeadLetterSettings {
                 exchange: Name::from(exchange),
                 routing_key: None,
                 at_least_once: false,
@@ -453,7 +482,7 @@ fn reference_settings(
     }
 }
 
-fn values() -> impl Strategy<Value = Values> {
+fn values_strategy() -> impl Strategy<Value = ModelValues> {
     let number = || prop::option::weighted(0.4, 1..5_i64);
     (
         number(),
@@ -469,7 +498,7 @@ fn values() -> impl Strategy<Value = Values> {
     )
         .prop_map(
             |(max_length, message_ttl, expires, delivery_limit, overflow, exchange, retry_min)| {
-                Values {
+                ModelValues {
                     max_length,
                     message_ttl,
                     expires,
@@ -497,7 +526,7 @@ fn model_policy() -> impl Strategy<Value = ModelPolicy> {
         ]),
         -1..3_i64,
         any::<bool>(),
-        values(),
+        values_strategy(),
     )
         .prop_map(
             |(name, is_operator, prefix, apply_to, priority, layered, mut values)| {
@@ -521,7 +550,7 @@ proptest! {
     #[test]
     fn settings_match_the_reference_model(
         said in prop::collection::vec(model_policy(), 0..8),
-        arguments in values(),
+        arguments in values_strategy(),
         is_quorum: bool,
     ) {
         let mut policies = Policies::default();
@@ -551,7 +580,7 @@ proptest! {
             fields.push(("x-queue-type", text("quorum")));
         }
         let queue = queue("q12", table(&fields));
-        let settings = settings_of(&queue, &policies);
+        let settings = effective_queue_settings(&queue, &policies);
         prop_assert_eq!(settings, reference_settings(&living, &arguments, "q12", is_quorum));
         let subject = ObjectKind::of_queue(&queue);
         let given = policies.effective_values(subject, b"q12");
@@ -586,7 +615,7 @@ fn retries_follow_the_policys_type_and_the_lower_times() {
         ("x-delayed-retry-min", Value::I32(10)),
         ("x-delayed-retry-max", Value::I32(90)),
     ];
-    let retry = settings_of(&queue("q", table(&arguments)), &policies).delayed_retry;
+    let retry = effective_queue_settings(&queue("q", table(&arguments)), &policies).delayed_retry;
     assert_eq!(
         (retry.kind, retry.min, retry.max),
         (RetryKind::Failed, 10, Some(70))

@@ -30,7 +30,7 @@ impl PoliciesView {
     /// Compares these policies with those that would result from setting `candidate`.
     pub fn trial(&self, candidate: PolicyDefinition) -> PolicyTrial {
         PolicyTrial {
-            existing: self.0.list(candidate.is_operator).clone(),
+            existing: self.0.policies_of_kind(candidate.is_operator).clone(),
             candidate: Policy::new(candidate),
         }
     }
@@ -39,7 +39,7 @@ impl PoliciesView {
 impl PolicyTrial {
     /// Returns the candidate policy's effect on a queue.
     pub fn of_queue(&self, queue: &QueueDefinition) -> PolicyOutcome<'_> {
-        self.outcome(ObjectKind::of_queue(queue), queue.name.as_bytes())
+        self.outcome_for_object(ObjectKind::of_queue(queue), queue.name.as_bytes())
     }
 
     /// Returns the candidate policy's effect on an exchange. No policy applies to the default
@@ -48,10 +48,10 @@ impl PolicyTrial {
         if name.is_empty() {
             return PolicyOutcome::default();
         }
-        self.outcome(ObjectKind::Exchange, name.as_bytes())
+        self.outcome_for_object(ObjectKind::Exchange, name.as_bytes())
     }
 
-    fn outcome(&self, subject: ObjectKind, name: &[u8]) -> PolicyOutcome<'_> {
+    fn outcome_for_object(&self, subject: ObjectKind, name: &[u8]) -> PolicyOutcome<'_> {
         let is_replaced = |one: &Policy| one.definition.name == self.candidate.definition.name;
         let is_for = |one: &&Policy| one.applies_to(subject, name);
         let candidate = Some(&self.candidate).filter(is_for);
@@ -68,7 +68,7 @@ impl PolicyTrial {
         let after = other
             .into_iter()
             .chain(candidate)
-            .min_by_key(|one| one.order());
+            .min_by_key(|one| one.precedence_key());
         PolicyOutcome {
             matches: candidate.is_some(),
             before: before.map(|one| &one.definition.name),

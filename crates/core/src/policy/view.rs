@@ -23,7 +23,7 @@ pub struct Applied {
 impl PoliciesView {
     /// Returns the policies that apply to a queue.
     pub fn of_queue(&self, queue: &QueueDefinition) -> Applied {
-        self.applied(ObjectKind::of_queue(queue), queue.name.as_bytes())
+        self.applied_policies(ObjectKind::of_queue(queue), queue.name.as_bytes())
     }
 
     /// Returns the policies that apply to an exchange. None applies to the default exchange.
@@ -31,10 +31,10 @@ impl PoliciesView {
         if name.is_empty() {
             return Applied::default();
         }
-        self.applied(ObjectKind::Exchange, name.as_bytes())
+        self.applied_policies(ObjectKind::Exchange, name.as_bytes())
     }
 
-    fn applied(&self, subject: ObjectKind, name: &[u8]) -> Applied {
+    fn applied_policies(&self, subject: ObjectKind, name: &[u8]) -> Applied {
         let first = |list: &[Policy]| {
             let found = list.iter().find(|policy| policy.applies_to(subject, name));
             found.map(|policy| policy.definition.name.clone())

@@ -41,29 +41,29 @@ impl Queue {
             .as_ref()
             .is_some_and(|all| all.bytes > SWEEP_BYTES_MIN.max(2 * all.swept_bytes))
         {
-            self.sweep_annotations();
+            self.remove_stale_annotations();
         }
         let all = self.annotations.get_or_insert_default();
-        all.bytes += size_of(&headers);
+        all.bytes += annotation_memory_bytes(&headers);
         all.bytes -= all
             .by_entry
             .insert(sequence, headers)
             .as_ref()
-            .map_or(0, size_of);
+            .map_or(0, annotation_memory_bytes);
     }
 
     /// Removes the headers of entries that are no longer in the queue.
-    pub(crate) fn sweep_annotations(&mut self) {
+    pub(crate) fn remove_stale_annotations(&mut self) {
         if let Some(all) = &mut self.annotations {
             all.by_entry.retain(|sequence, _| {
-                self.index.has(*sequence) || self.index.is_delayed(*sequence)
+                self.index.has_ready_or_unacked(*sequence) || self.index.is_delayed(*sequence)
             });
-            all.bytes = all.by_entry.values().map(size_of).sum();
+            all.bytes = all.by_entry.values().map(annotation_memory_bytes).sum();
             all.swept_bytes = all.bytes;
         }
     }
 }
 
-fn size_of(headers: &Table) -> u64 {
+fn annotation_memory_bytes(headers: &Table) -> u64 {
     headers.as_bytes().len() as u64 + ENTRY_BYTES
 }

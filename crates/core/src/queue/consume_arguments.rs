@@ -3,7 +3,7 @@
 use menzil_model::{Name, Table};
 
 use crate::api::{Object, Refusal};
-use crate::arguments::{ArgumentOwner, Arguments, check_extension_arguments};
+use crate::arguments::{ArgumentOwner, ArgumentParser, check_extension_arguments};
 
 /// The parsed arguments of a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -29,10 +29,10 @@ impl ConsumeArguments {
         table: &Table,
         queue_type: &'static str,
     ) -> Result<Self, Refusal> {
-        let arguments = Arguments::new(Object::Queue(queue.clone()), table);
-        let priority = arguments.integer("x-priority")?.unwrap_or_default();
+        let arguments = ArgumentParser::new(Object::Queue(queue.clone()), table);
+        let priority = arguments.read_integer("x-priority")?.unwrap_or_default();
         let most = if priority < 0 { i64::MIN } else { i64::MAX };
-        let timeout = arguments.number("x-consumer-timeout", 0)?;
+        let timeout = arguments.read_unsigned("x-consumer-timeout", 0)?;
         let of_streams = |name: &[u8]| {
             STREAM_ARGUMENTS
                 .iter()

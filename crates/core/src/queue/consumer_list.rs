@@ -27,7 +27,7 @@ pub(crate) struct ConsumerList {
 struct DispatchRules {
     /// The priority levels of the eligible consumers, highest first. No level is empty.
     levels: Vec<PriorityLevel>,
-    single: Option<SingleActive>,
+    single: Option<SingleActiveConsumers>,
     groups: bool,
 }
 
@@ -40,14 +40,14 @@ struct PriorityLevel {
 
 /// The consumers of a queue with `x-single-active-consumer`.
 #[derive(Debug, Default)]
-struct SingleActive {
-    active: Option<Candidate>,
+struct SingleActiveConsumers {
+    active: Option<RankedConsumer>,
     /// The inactive consumers, in the order in which they become active.
-    waiting: Vec<Candidate>,
+    waiting: Vec<RankedConsumer>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Candidate {
+struct RankedConsumer {
     priority: i64,
     recipient: ConsumerRef,
 }
@@ -60,7 +60,7 @@ impl ConsumerList {
         let special = (single_active || groups).then(|| {
             Box::new(DispatchRules {
                 levels: Vec::new(),
-                single: single_active.then(SingleActive::default),
+                single: single_active.then(SingleActiveConsumers::default),
                 groups,
             })
         });
@@ -72,13 +72,13 @@ impl ConsumerList {
 
     /// Returns the consumers that may receive entries, in dispatch order.
     #[inline]
-    pub(crate) fn eligible(&self) -> &VecDeque<ConsumerRef> {
+    pub(crate) fn eligible_consumers(&self) -> &VecDeque<ConsumerRef> {
         &self.eligible
     }
 
     /// Returns the number of consumers, including inactive ones.
     pub(crate) fn count(&self) -> usize {
-        match self.single() {
+        match self.single_active_state() {
             Some(single) => single.waiting.len() + usize::from(single.active.is_some()),
             None => self.eligible.len(),
         }
@@ -86,16 +86,16 @@ impl ConsumerList {
 
     /// Whether there is no consumer.
     #[inline]
-    pub(crate) fn is_unused(&self) -> bool {
+    pub(crate) fn has_no_consumers(&self) -> bool {
         self.eligible.is_empty() && self.count() == 0
     }
 
     /// Whether only one consumer may take entries at a time.
     pub(crate) fn is_single_active(&self) -> bool {
-        self.single().is_some()
+        self.single_active_state().is_some()
     }
 
-    fn single(&self) -> Option<&SingleActive> {
+    fn single_active_state(&self) -> Option<&SingleActiveConsumers> {
         self.rules.as_ref()?.single.as_ref()
     }
 
@@ -111,13 +111,13 @@ impl ConsumerList {
         match &mut self.rules {
             None => self.eligible.push_back(added),
             Some(special) => match &mut special.single {
-                Some(single) => single.wait(Candidate {
+                Some(single) => single.add_waiting_consumer(RankedConsumer {
                     priority,
                     recipient: added,
                 }),
                 None => self
                     .eligible
-                    .insert(special.insert_position(priority), added),
+                    .insert(special.add_to_priority_level(priority), added),
             },
         }
     }
@@ -151,7 +151,7 @@ impl ConsumerList {
 
     /// Iterates over all consumers, active ones first.
     pub(crate) fn iter_all(&self) -> impl Iterator<Item = ConsumerRef> + '_ {
-        let single = self.single();
+        let single = self.single_active_state();
         let open = self
             .eligible
             .iter()
@@ -197,11 +197,13 @@ impl ConsumerList {
     /// Selects the single active consumer, if the queue has one. `holds` tells whether a consumer
     /// has unacknowledged deliveries.
     #[cold]
-    pub(crate) fn elect(&mut self, holds: impl Fn(ConsumerRef) -> bool) {
+    pub(crate) fn elect_active_consumer(&mut self, holds: impl Fn(ConsumerRef) -> bool) {
         let Some(single) = self.rules.as_mut().and_then(|s| s.single.as_mut()) else {
             return;
         };
-        let active = single.elect(holds).map(|candidate| candidate.recipient);
+        let active = single
+            .elect_active_consumer(holds)
+            .map(|candidate| candidate.recipient);
         if self.eligible.front().copied() != active {
             self.eligible.clear();
             self.eligible.extend(active);
@@ -219,7 +221,7 @@ impl ConsumerList {
             return;
         };
         if let Some(single) = &special.single {
-            let key = |one: &Candidate| (-i128::from(one.priority), one.recipient.consumer);
+            let key = |one: &RankedConsumer| (-i128::from(one.priority), one.recipient.consumer);
             assert!(single.waiting.is_sorted_by_key(key));
             assert!(self.eligible.len() <= 1);
             let active = single.active.map(|active| active.recipient);
@@ -249,7 +251,7 @@ impl PriorityLevel {
 impl DispatchRules {
     /// Counts a new consumer at the end of its priority level, and returns its position in the
     /// list.
-    fn insert_position(&mut self, priority: i64) -> usize {
+    fn add_to_priority_level(&mut self, priority: i64) -> usize {
         let at = (self.levels).partition_point(|rank| rank.priority > priority);
         let before: usize = self.levels.iter().take(at).map(|rank| rank.count).sum();
         match self.levels.get_mut(at) {
@@ -298,8 +300,8 @@ impl DispatchRules {
     }
 }
 
-impl SingleActive {
-    fn wait(&mut self, candidate: Candidate) {
+impl SingleActiveConsumers {
+    fn add_waiting_consumer(&mut self, candidate: RankedConsumer) {
         let position = (self.waiting).partition_point(|other| {
             let (theirs, own) = (other.recipient.consumer, candidate.recipient.consumer);
             other.priority > candidate.priority
@@ -314,7 +316,10 @@ impl SingleActive {
     }
 
     /// Returns the consumer that may receive entries now, if any.
-    fn elect(&mut self, holds: impl Fn(ConsumerRef) -> bool) -> Option<Candidate> {
+    fn elect_active_consumer(
+        &mut self,
+        holds: impl Fn(ConsumerRef) -> bool,
+    ) -> Option<RankedConsumer> {
         let next = self.waiting.first().copied();
         match (self.active, next) {
             (Some(active), Some(next)) if next.priority > active.priority => {
@@ -322,7 +327,7 @@ impl SingleActive {
                     return None;
                 }
                 self.waiting.remove(0);
-                self.wait(active);
+                self.add_waiting_consumer(active);
                 self.active = Some(next);
             }
             (None, Some(next)) => {
@@ -341,30 +346,33 @@ mod tests {
     use crate::memory::SlotIndex;
     use proptest::prelude::*;
 
-    fn recipient(number: u64) -> ConsumerRef {
+    fn consumer_ref(number: u64) -> ConsumerRef {
         ConsumerRef {
             consumer: ConsumerId(number),
             slot: SlotIndex::default(),
         }
     }
 
-    fn numbers(line: &ConsumerList) -> Vec<u64> {
-        line.eligible().iter().map(|t| t.consumer.0).collect()
+    fn eligible_consumer_ids(line: &ConsumerList) -> Vec<u64> {
+        line.eligible_consumers()
+            .iter()
+            .map(|t| t.consumer.0)
+            .collect()
     }
 
     #[test]
     fn higher_priorities_come_first_and_equal_ones_rotate() {
         let mut line = ConsumerList::default();
         for (number, priority) in [(1, 0), (2, 0), (3, 5), (4, -1), (5, 5)] {
-            line.add(recipient(number), priority);
+            line.add(consumer_ref(number), priority);
         }
-        assert_eq!(numbers(&line), [3, 5, 1, 2, 4]);
+        assert_eq!(eligible_consumer_ids(&line), [3, 5, 1, 2, 4]);
         line.rotate_past(0);
-        assert_eq!(numbers(&line), [5, 3, 1, 2, 4]);
+        assert_eq!(eligible_consumer_ids(&line), [5, 3, 1, 2, 4]);
         line.rotate_past(2);
-        assert_eq!(numbers(&line), [5, 3, 2, 1, 4]);
+        assert_eq!(eligible_consumer_ids(&line), [5, 3, 2, 1, 4]);
         line.rotate_to(3);
-        assert_eq!(numbers(&line), [5, 3, 1, 2, 4]);
+        assert_eq!(eligible_consumer_ids(&line), [5, 3, 1, 2, 4]);
         for number in [3, 5, 4] {
             line.remove(ConsumerId(number));
         }
@@ -374,32 +382,36 @@ mod tests {
     #[test]
     fn higher_priority_takes_over_once_deliveries_are_settled() {
         let mut line = ConsumerList::new(true, false);
-        line.add(recipient(1), 0);
-        line.add(recipient(2), 0);
-        line.elect(|_| false);
-        assert_eq!(numbers(&line), [1]);
-        line.add(recipient(3), 9);
-        line.elect(|_| true);
-        assert_eq!(numbers(&line), [0; 0], "nobody gets more meanwhile");
-        line.elect(|_| false);
-        assert_eq!(numbers(&line), [3]);
+        line.add(consumer_ref(1), 0);
+        line.add(consumer_ref(2), 0);
+        line.elect_active_consumer(|_| false);
+        assert_eq!(eligible_consumer_ids(&line), [1]);
+        line.add(consumer_ref(3), 9);
+        line.elect_active_consumer(|_| true);
+        assert_eq!(
+            eligible_consumer_ids(&line),
+            [0; 0],
+            "nobody gets more meanwhile"
+        );
+        line.elect_active_consumer(|_| false);
+        assert_eq!(eligible_consumer_ids(&line), [3]);
         line.remove(ConsumerId(3));
-        line.elect(|_| false);
-        assert_eq!(numbers(&line), [1], "then by age");
+        line.elect_active_consumer(|_| false);
+        assert_eq!(eligible_consumer_ids(&line), [1], "then by age");
         assert_eq!(line.count(), 2);
     }
 
     #[test]
     fn active_consumer_resumes_if_the_higher_priority_one_cancels() {
         let mut line = ConsumerList::new(true, false);
-        line.add(recipient(1), 0);
-        line.elect(|_| false);
-        line.add(recipient(2), 1);
-        line.elect(|_| true);
-        assert_eq!(numbers(&line), [0; 0]);
+        line.add(consumer_ref(1), 0);
+        line.elect_active_consumer(|_| false);
+        line.add(consumer_ref(2), 1);
+        line.elect_active_consumer(|_| true);
+        assert_eq!(eligible_consumer_ids(&line), [0; 0]);
         line.remove(ConsumerId(2));
-        line.elect(|_| true);
-        assert_eq!(numbers(&line), [1]);
+        line.elect_active_consumer(|_| true);
+        assert_eq!(eligible_consumer_ids(&line), [1]);
     }
 
     proptest! {
@@ -417,7 +429,7 @@ mod tests {
                 match step {
                     0 => {
                         next += 1;
-                        line.add(recipient(next), priority);
+                        line.add(consumer_ref(next), priority);
                         model.push((-priority, turns * 100, next));
                     }
                     1 if !model.is_empty() => {
@@ -435,7 +447,7 @@ mod tests {
                 }
                 model.sort_unstable();
                 let expected: Vec<u64> = model.iter().map(|one| one.2).collect();
-                prop_assert_eq!(numbers(&line), expected);
+                prop_assert_eq!(eligible_consumer_ids(&line), expected);
                 line.check_invariants(|recipient| {
                     model.iter().find(|one| one.2 == recipient.consumer.0).map_or(0, |one| -one.0)
                 });

@@ -36,21 +36,21 @@ impl QueueMemory {
     /// messages that exist only in memory is ignored up to `UNCOUNTED_BYTES_MAX`, so that most
     /// publishes cost only this comparison.
     #[inline]
-    pub(crate) fn is_outdated(&self, index: &Index) -> bool {
+    pub(crate) fn needs_remeasuring(&self, index: &Index) -> bool {
         index.pageable_bytes() > self.bytes + self.pinned + UNCOUNTED_BYTES_MAX
     }
 
     /// Whether paging out the queue's messages would free some memory.
-    pub(crate) fn has_pageable(&self, index: &Index) -> bool {
+    pub(crate) fn has_pageable_messages(&self, index: &Index) -> bool {
         index.pageable_bytes() > self.pinned
     }
 
     /// Returns the bytes that the queue contributes to the shard's total message memory.
     #[inline]
-    pub(crate) fn measure(&mut self, index: &Index) -> u64 {
+    pub(crate) fn measure_bytes(&mut self, index: &Index) -> u64 {
         let pageable = index.pageable_bytes();
         self.pinned = self.pinned.min(pageable);
-        index.content_bytes() + pageable - self.pinned
+        index.evictable_bytes() + pageable - self.pinned
     }
 }
 
@@ -63,7 +63,7 @@ pub(crate) struct ContentMemory {
     /// The number of deleted queues that are still in the eviction list.
     deleted_count: usize,
     /// Queues whose messages could not be paged out for lack of disk space. They are retried at
-    /// `retry_at`.
+    /// `page_out_retry_at`.
     refused: BTreeSet<QueueId>,
     retry_at: Option<u64>,
 }
@@ -95,7 +95,7 @@ impl ContentMemory {
     /// deliver. A queue without consumers keeps none, so that idle queues do not take memory from
     /// active ones.
     #[inline]
-    pub(crate) fn resident_limit(&self, has_consumers: bool) -> u64 {
+    pub(crate) fn queue_memory_limit(&self, has_consumers: bool) -> u64 {
         if has_consumers { self.bytes_max / 2 } else { 0 }
     }
 
@@ -103,13 +103,13 @@ impl ContentMemory {
     /// not on disk yet may stay in memory even if the queue has no consumer. A lazy queue has a
     /// limit of 0.
     #[inline]
-    pub(crate) fn resident_limit_for(
+    pub(crate) fn memory_limit_for_entry(
         &self,
         queue: &Queue,
         item: &Item,
         has_consumers: bool,
     ) -> u64 {
-        self.resident_limit((!item.is_stored() || has_consumers) && !queue.settings.is_lazy)
+        self.queue_memory_limit((!item.is_on_disk() || has_consumers) && !queue.settings.is_lazy)
     }
 
     /// Pages out the messages of a queue; see [`Index::page_out`].
@@ -122,17 +122,17 @@ impl ContentMemory {
     }
 
     /// Returns when to retry paging out the queues for which there was no disk space.
-    pub(crate) fn retry_at(&self) -> Option<u64> {
+    pub(crate) fn page_out_retry_at(&self) -> Option<u64> {
         self.retry_at
     }
 
     /// Removes and returns the queues that could not be paged out for lack of disk space, if their
     /// retry is due.
-    pub(crate) fn take_refused(&mut self, now: u64) -> BTreeSet<QueueId> {
+    pub(crate) fn take_page_out_retries(&mut self, now: u64) -> BTreeSet<QueueId> {
         if self.retry_at.is_none_or(|at| at > now) {
             return BTreeSet::new();
         }
-        self.retry_at = (!self.refused.is_empty()).then_some(now + RETRY_MS);
+        self.retry_at = (!self.refused.is_empty()).then_some(now + PAGE_OUT_RETRY_MS);
         std::mem::take(&mut self.refused)
     }
 
@@ -161,14 +161,16 @@ impl ContentMemory {
     ) {
         self.bytes -= holding.bytes;
         self.deleted_count += usize::from(holding.is_listed);
-        if self.deleted_count > DELETED_MAX && 2 * self.deleted_count > self.eviction_list.len() {
+        if self.deleted_count > DELETED_QUEUES_MAX
+            && 2 * self.deleted_count > self.eviction_list.len()
+        {
             self.eviction_list.retain(is_there);
             self.deleted_count = 0;
         }
     }
 
     /// Records that the queue taken from the eviction list no longer exists.
-    pub(crate) fn record_deleted_popped(&mut self) {
+    pub(crate) fn record_deleted_queue_unlisted(&mut self) {
         self.deleted_count = self.deleted_count.saturating_sub(1);
     }
 
@@ -178,7 +180,7 @@ impl ContentMemory {
     }
 
     /// Removes and returns the next queue to evict messages from.
-    pub(crate) fn next(&mut self) -> Option<QueueId> {
+    pub(crate) fn next_queue_to_evict(&mut self) -> Option<QueueId> {
         self.eviction_list.pop_front()
     }
 
@@ -208,7 +210,7 @@ impl ContentMemory {
     }
 
     /// Moves a queue to the end of the eviction list without evicting from it.
-    pub(crate) fn postpone(&mut self, queue: QueueId) {
+    pub(crate) fn postpone_eviction(&mut self, queue: QueueId) {
         self.eviction_list.push_back(queue);
     }
 
@@ -228,13 +230,13 @@ impl ContentMemory {
 const UNCOUNTED_BYTES_MAX: u64 = 8 << 10;
 
 /// Time between attempts to page out while the pager has no room.
-const RETRY_MS: u64 = 1000;
+const PAGE_OUT_RETRY_MS: u64 = 1000;
 
 /// The smallest read from disk for one queue, if the memory limit allows it.
 const READ_BATCH_BYTES_MIN: u64 = 16 << 10;
 
 /// The number of deleted queues that are tolerated in the eviction list.
-const DELETED_MAX: usize = 64;
+const DELETED_QUEUES_MAX: usize = 64;
 
 #[cfg(test)]
 mod tests {
@@ -249,6 +251,6 @@ mod tests {
             memory.remove_queue(holding, |_| false);
         }
         assert_eq!(memory.bytes(), 0);
-        assert!(memory.eviction_list_len() <= 2 * DELETED_MAX);
+        assert!(memory.eviction_list_len() <= 2 * DELETED_QUEUES_MAX);
     }
 }

@@ -4,7 +4,7 @@
 //! with its reason, so that it waits again after a restart. Most entries are dead-lettered at once,
 //! and only that transfer is written.
 //!
-//! Entries that a target queue refused wait in an [`Overdue`], in the order in which they became
+//! Entries that a target queue refused wait in an [`TargetWaitLists`], in the order in which they became
 //! dead letters. A full target queue blocks only the later dead letters for that queue.
 //!
 //! The number of waiting entries is limited. Entries that expire or exceed a length limit stay
@@ -15,29 +15,29 @@ use std::collections::{BTreeMap, VecDeque};
 
 use menzil_model::{QueueId, Sequence};
 
-use super::Overdue;
-use crate::headers::Reason;
+use super::TargetWaitLists;
+use crate::headers::DeadLetterReason;
 
 /// The pending dead letters of one queue.
 #[derive(Debug, Default)]
 pub(crate) struct PendingDeadLetters {
     /// Entries for which dead-lettering has not been attempted yet, in order.
-    untried: VecDeque<(Sequence, Reason)>,
+    untried: VecDeque<(Sequence, DeadLetterReason)>,
     /// The number of entries at the end of `untried` that are not yet recorded in the journal.
     unrecorded: usize,
     /// The number of the first entry in `untried`. Entries are numbered in the order of insertion.
     next_number: u64,
     /// Entries that a target queue refused, keyed by their insertion number.
-    refused: BTreeMap<Sequence, (Sequence, Reason)>,
+    refused: BTreeMap<Sequence, (Sequence, DeadLetterReason)>,
     /// For each target queue, the insertion numbers of the refused entries that wait for it.
-    overdue: Overdue,
+    overdue: TargetWaitLists,
 }
 
 /// The next entry to dead-letter.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Attempt {
+pub(crate) struct DeadLetterAttempt {
     pub(crate) sequence: Sequence,
-    pub(crate) reason: Reason,
+    pub(crate) reason: DeadLetterReason,
     number: Sequence,
     /// For an entry that was refused before, the target queue for which it is being retried.
     waits_for: Option<QueueId>,
@@ -53,13 +53,13 @@ impl PendingDeadLetters {
     pub(crate) const MAX: usize = 512;
 
     /// Returns how many more entries may be added.
-    pub(crate) fn room(&self) -> usize {
-        (self.overdue.room().min(Self::MAX)).saturating_sub(self.untried.len())
+    pub(crate) fn remaining_capacity(&self) -> usize {
+        (self.overdue.remaining_capacity().min(Self::MAX)).saturating_sub(self.untried.len())
     }
 
     /// Whether no dead letter can be added until a target queue accepts one that it refused
     /// earlier.
-    pub(crate) fn is_stuck(&self) -> bool {
+    pub(crate) fn is_blocked_by_targets(&self) -> bool {
         self.overdue.is_full()
     }
 
@@ -67,41 +67,43 @@ impl PendingDeadLetters {
         self.untried.len() + self.refused.len()
     }
 
-    pub(crate) fn push(&mut self, sequence: Sequence, reason: Reason) {
+    pub(crate) fn push(&mut self, sequence: Sequence, reason: DeadLetterReason) {
         self.untried.push_back((sequence, reason));
         self.unrecorded += 1;
         // Retry the dead letters that wait for a route or for disk space: no event signals either,
         // and they must go before this one.
-        self.overdue.wake(NO_QUEUE);
+        self.overdue.retry_target_now(NO_QUEUE);
     }
 
     /// Adds an entry that the journal already records as waiting to be dead-lettered.
-    pub(crate) fn push_recorded(&mut self, sequence: Sequence, reason: Reason) {
+    pub(crate) fn push_journaled(&mut self, sequence: Sequence, reason: DeadLetterReason) {
         debug_assert_eq!(self.unrecorded, 0, "those that are written come first");
         self.untried.push_back((sequence, reason));
     }
 
     /// If a target queue has refused earlier dead letters, returns the pending ones that are not
     /// yet in the journal. The caller must write them to it.
-    pub(crate) fn take_unrecorded_if_blocked(
+    pub(crate) fn take_unjournaled_if_blocked(
         &mut self,
-    ) -> impl Iterator<Item = (Sequence, Reason)> + '_ {
+    ) -> impl Iterator<Item = (Sequence, DeadLetterReason)> + '_ {
         let noted = if self.refused.is_empty() {
             self.untried.len()
         } else {
-            self.mark_all_recorded()
+            self.mark_all_journaled()
         };
         self.untried.range(noted..).copied()
     }
 
     /// Returns the pending dead letters that are not yet in the journal. The caller must write them
     /// to it.
-    pub(crate) fn take_unrecorded(&mut self) -> impl Iterator<Item = (Sequence, Reason)> + '_ {
-        let noted = self.mark_all_recorded();
+    pub(crate) fn take_unjournaled(
+        &mut self,
+    ) -> impl Iterator<Item = (Sequence, DeadLetterReason)> + '_ {
+        let noted = self.mark_all_journaled();
         self.untried.range(noted..).copied()
     }
 
-    fn mark_all_recorded(&mut self) -> usize {
+    fn mark_all_journaled(&mut self) -> usize {
         let noted = self.untried.len().saturating_sub(self.unrecorded);
         self.unrecorded = 0;
         noted
@@ -114,7 +116,9 @@ impl PendingDeadLetters {
     }
 
     /// Iterates in order over the entries that the journal records as waiting to be dead-lettered.
-    pub(crate) fn recorded(&self) -> impl Iterator<Item = (Sequence, Reason)> + '_ {
+    pub(crate) fn journaled_entries(
+        &self,
+    ) -> impl Iterator<Item = (Sequence, DeadLetterReason)> + '_ {
         let noted = self.untried.len().saturating_sub(self.unrecorded);
         let all = self.refused.values().chain(self.untried.range(..noted));
         all.copied()
@@ -122,13 +126,13 @@ impl PendingDeadLetters {
 
     /// Returns the next entry to dead-letter. Entries that a target queue refused earlier come
     /// first.
-    pub(crate) fn next(&self, now: u64) -> Option<Attempt> {
-        let (line, number, entry) = match self.overdue.next(now) {
+    pub(crate) fn next_attempt(&self, now: u64) -> Option<DeadLetterAttempt> {
+        let (line, number, entry) = match self.overdue.next_due_retry(now) {
             Some((by, number)) => (Some(by), number, self.refused.get(&number)),
             None if self.overdue.is_reading() => return None,
             None => (None, Sequence(self.next_number), self.untried.front()),
         };
-        entry.map(|&(sequence, reason)| Attempt {
+        entry.map(|&(sequence, reason)| DeadLetterAttempt {
             sequence,
             reason,
             number,
@@ -138,47 +142,56 @@ impl PendingDeadLetters {
 
     /// Returns the target queues that this dead letter must wait for to stay in order. The result
     /// is empty unless an earlier dead letter waits for one of `targets`.
-    pub(crate) fn blocked_by(&self, attempt: Attempt, targets: &[QueueId]) -> Vec<QueueId> {
+    pub(crate) fn blocking_targets(
+        &self,
+        attempt: DeadLetterAttempt,
+        targets: &[QueueId],
+    ) -> Vec<QueueId> {
         self.overdue.blocking_targets(attempt.number, targets)
     }
 
     /// Removes the entry from the pending dead letters.
-    pub(crate) fn remove(&mut self, attempt: Attempt) {
+    pub(crate) fn remove(&mut self, attempt: DeadLetterAttempt) {
         if attempt.waits_for.is_some() {
             self.refused.remove(&attempt.number);
-            self.overdue.set(attempt.number, &[], 0);
+            self.overdue.set_awaited_queues(attempt.number, &[], 0);
         } else {
-            self.pop();
+            self.pop_untried();
         }
     }
 
-    fn pop(&mut self) {
+    fn pop_untried(&mut self) {
         self.untried.pop_front();
         self.unrecorded = self.unrecorded.min(self.untried.len());
         self.next_number += 1;
     }
 
     /// Whether the entry is not yet recorded in the journal.
-    pub(crate) fn is_unrecorded(&self, attempt: Attempt) -> bool {
+    pub(crate) fn is_unjournaled(&self, attempt: DeadLetterAttempt) -> bool {
         attempt.waits_for.is_none() && self.unrecorded == self.untried.len()
     }
 
     /// Makes a dead letter wait for the target queues `by`, or for a route or disk space if `by` is
     /// empty, with a retry at time `at`. Returns the entries whose messages need not stay in
     /// memory.
-    pub(crate) fn postpone(&mut self, attempt: Attempt, by: &[QueueId], at: u64) -> Vec<Sequence> {
+    pub(crate) fn postpone(
+        &mut self,
+        attempt: DeadLetterAttempt,
+        by: &[QueueId],
+        at: u64,
+    ) -> Vec<Sequence> {
         let by = if by.is_empty() { &[NO_QUEUE] } else { by };
-        self.overdue.set(attempt.number, by, at);
+        self.overdue.set_awaited_queues(attempt.number, by, at);
         match attempt.waits_for {
             Some(line) if by.contains(&line) => {
-                let numbers = self.overdue.postpone(line, at);
+                let numbers = self.overdue.postpone_retry(line, at);
                 return self.sequences_of(&numbers);
             }
             Some(_) => {}
             None => {
                 let entry = (attempt.sequence, attempt.reason);
                 self.refused.insert(attempt.number, entry);
-                self.pop();
+                self.pop_untried();
             }
         }
         vec![attempt.sequence]
@@ -186,9 +199,9 @@ impl PendingDeadLetters {
 
     /// Returns this dead letter and the following ones whose messages should be read from disk with
     /// it.
-    pub(crate) fn read_batch(&self, attempt: Attempt) -> Vec<Sequence> {
+    pub(crate) fn entries_to_read(&self, attempt: DeadLetterAttempt) -> Vec<Sequence> {
         match attempt.waits_for {
-            Some(by) => self.sequences_of(&self.overdue.read_batch(by)),
+            Some(by) => self.sequences_of(&self.overdue.entries_to_read(by)),
             None => (self.untried.iter().take(Self::MAX).map(|entry| entry.0)).collect(),
         }
     }
@@ -200,9 +213,9 @@ impl PendingDeadLetters {
 
     /// Records that the dead letter's message is being read from disk. Returns true if the dead
     /// letters for another target queue may be retried meanwhile.
-    pub(crate) fn await_read(&mut self, attempt: Attempt, at: u64) -> bool {
+    pub(crate) fn record_read_started(&mut self, attempt: DeadLetterAttempt, at: u64) -> bool {
         if let Some(by) = attempt.waits_for {
-            self.overdue.await_read(by, at);
+            self.overdue.record_read_started(by, at);
         }
         attempt.waits_for.is_some()
     }
@@ -214,13 +227,13 @@ impl PendingDeadLetters {
 
     /// Returns when refused dead letters are next retried, in milliseconds since 1970.
     pub(crate) fn retry_at(&self) -> Option<u64> {
-        self.overdue.try_at()
+        self.overdue.next_retry_at()
     }
 
     /// Schedules an immediate retry of the dead letters for target queue `by`, because it has room
     /// again.
-    pub(crate) fn wake(&mut self, by: QueueId) {
-        self.overdue.wake(by);
+    pub(crate) fn retry_target_now(&mut self, by: QueueId) {
+        self.overdue.retry_target_now(by);
     }
 }
 
@@ -236,9 +249,10 @@ mod tests {
         has_room: impl Fn(u64) -> bool,
     ) -> Vec<u64> {
         let mut taken = Vec::new();
-        while let Some(attempt) = pending.next(now) {
+        while let Some(attempt) = pending.next_attempt(now) {
             let target = [QueueId(1 + attempt.sequence.0 / 50)];
-            if pending.blocked_by(attempt, &target).is_empty() && has_room(attempt.sequence.0) {
+            if pending.blocking_targets(attempt, &target).is_empty() && has_room(attempt.sequence.0)
+            {
                 taken.push(attempt.sequence.0);
                 pending.remove(attempt);
             } else {
@@ -248,10 +262,10 @@ mod tests {
         taken
     }
 
-    fn with(count: u64) -> PendingDeadLetters {
+    fn with_expired_entries(count: u64) -> PendingDeadLetters {
         let mut pending = PendingDeadLetters::default();
         for sequence in 0..count {
-            pending.push(Sequence(sequence), Reason::Expired);
+            pending.push(Sequence(sequence), DeadLetterReason::Expired);
         }
         pending
     }
@@ -259,7 +273,7 @@ mod tests {
     #[test]
     fn refused_entries_are_retried_first() {
         for rounds in 0..8 {
-            let mut pending = with(100);
+            let mut pending = with_expired_entries(100);
             for round in 0..rounds {
                 assert!(try_all(&mut pending, round * 10, |_| false).is_empty());
             }
@@ -271,7 +285,7 @@ mod tests {
 
     #[test]
     fn a_full_queue_does_not_block_other_targets() {
-        let mut pending = with(100);
+        let mut pending = with_expired_entries(100);
         let taken = try_all(&mut pending, 0, |sequence| sequence > 0);
         assert_eq!(taken, (50..100).collect::<Vec<u64>>());
         assert_eq!(pending.len(), 50);

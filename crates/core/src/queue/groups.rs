@@ -27,7 +27,7 @@ use menzil_model::fact::Range;
 use menzil_model::{FixedHasher, Map, Message, Name, Properties, Sequence, Value};
 
 use super::ConsumerId;
-use crate::topology::{Side, put_canonical};
+use crate::topology::{ValueSource, put_canonical};
 
 /// The number of waiting entries that are listed individually before message groups keep only
 /// sequence ranges. Entries that are requeued or have a higher priority may double that.
@@ -40,16 +40,16 @@ const RANGES_MAX: usize = 1 << 19;
 
 /// The group of a message: a hash of the header's value, or `None` for a message in no group.
 /// Values with the same hash form one group, which still preserves the ordering guarantee.
-pub(crate) type Group = Option<u64>;
+pub(crate) type MessageGroupKey = Option<u64>;
 
 /// The message group state of one queue.
 #[derive(Debug)]
-pub(crate) struct Groups {
+pub(crate) struct MessageGroups {
     header: Name,
     hasher: FixedHasher,
     /// The groups that have unacknowledged or waiting entries.
-    states: Map<Group, State>,
-    waiting: BTreeMap<Sequence, Group>,
+    states: Map<MessageGroupKey, MessageGroupState>,
+    waiting: BTreeMap<Sequence, MessageGroupKey>,
     /// Entries whose message group has not been read yet, although they were inserted before the
     /// scan position `seen_below`.
     unseen: BTreeSet<Sequence>,
@@ -58,19 +58,19 @@ pub(crate) struct Groups {
     range_count: usize,
     /// The entry most recently added to the `skipped` ranges of any group. No such range ends after
     /// it.
-    last_skipped: Option<(Sequence, Group)>,
+    last_skipped: Option<(Sequence, MessageGroupKey)>,
     /// Unacknowledged entries that belong to a group.
-    unacked: BTreeMap<Sequence, Group>,
+    unacked: BTreeMap<Sequence, MessageGroupKey>,
     /// Entries that belong to a group and wait for a delayed retry.
-    delayed: BTreeMap<Sequence, Group>,
+    delayed: BTreeMap<Sequence, MessageGroupKey>,
     /// The first waiting entry of each message group that no consumer holds.
-    free: BTreeSet<(Sequence, Group)>,
+    free: BTreeSet<(Sequence, MessageGroupKey)>,
     /// The first waiting entry of each group that a consumer holds.
-    assigned: BTreeMap<ConsumerId, BTreeSet<(Sequence, Group)>>,
+    assigned: BTreeMap<ConsumerId, BTreeSet<(Sequence, MessageGroupKey)>>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct MessageGroupState {
     unacked: u64,
     /// The consumer that has the unacknowledged entries; `None` for `basic.get`.
     holder: Option<ConsumerId>,
@@ -80,12 +80,12 @@ struct State {
     skipped: VecDeque<Range>,
     /// Entries that wait for a delayed retry. They block the group's later entries.
     delayed: BTreeSet<Sequence>,
-    /// The group's next deliverable entry, as listed in `Groups::free` or `Groups::assigned`.
-    listed: Option<Listed>,
+    /// The group's next deliverable entry, as listed in `MessageGroups::free` or `MessageGroups::assigned`.
+    listed: Option<GroupHead>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Listed {
+struct GroupHead {
     first: Sequence,
     /// The consumer that holds the message group; `None` if any consumer may take it.
     holder: Option<ConsumerId>,
@@ -93,12 +93,12 @@ struct Listed {
 
 /// The next step in dispatching from a queue with message groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum GroupStep {
+pub(crate) enum GroupDispatchStep {
     /// Deliver this entry to the consumer that holds its message group, or to any consumer if none
     /// does.
     Deliver {
         sequence: Sequence,
-        group: Group,
+        group: MessageGroupKey,
         holder: Option<ConsumerId>,
     },
     /// Read the message group of the first ready entry in this range, which has not been scanned
@@ -107,12 +107,12 @@ pub(crate) enum GroupStep {
     /// The group is unblocked: search this range for its next entry.
     Resume {
         range: Range,
-        group: Group,
+        group: MessageGroupKey,
         holder: Option<ConsumerId>,
     },
 }
 
-impl Groups {
+impl MessageGroups {
     pub(crate) fn new(header: Name) -> Self {
         Self {
             header,
@@ -131,7 +131,7 @@ impl Groups {
     }
 
     /// The group of a message.
-    pub(crate) fn group_of(&self, message: &Message) -> Group {
+    pub(crate) fn group_of(&self, message: &Message) -> MessageGroupKey {
         let properties = Properties::of_stored(message.properties());
         let mut fields = properties.header_fields();
         let (_, value) = fields.find(|(name, _)| *name == self.header.as_bytes())?;
@@ -139,14 +139,17 @@ impl Groups {
             return None;
         }
         let mut bytes = Vec::new();
-        put_canonical(&mut bytes, value, Side::Message);
+        put_canonical(&mut bytes, value, ValueSource::Message);
         let mut hasher = self.hasher.build_hasher();
         hasher.write(&bytes);
         Some(hasher.finish())
     }
 
     /// Returns the next dispatch step. `can_take` tells whether a consumer has capacity.
-    pub(crate) fn next(&self, can_take: impl Fn(ConsumerId) -> bool) -> GroupStep {
+    pub(crate) fn next_dispatch_step(
+        &self,
+        can_take: impl Fn(ConsumerId) -> bool,
+    ) -> GroupDispatchStep {
         let free = self
             .free
             .first()
@@ -159,22 +162,25 @@ impl Groups {
             let (sequence, group) = firsts.first()?;
             Some((*sequence, *group, Some(*consumer)))
         });
-        self.step_for(assigned.chain(free).min())
+        self.dispatch_step_for(assigned.chain(free).min())
     }
 
-    /// Like [`Groups::next`], but considers only message groups that no consumer holds.
-    pub(crate) fn next_free(&self) -> GroupStep {
+    /// Like [`MessageGroups::next_dispatch_step`], but considers only message groups that no consumer holds.
+    pub(crate) fn next_step_for_unassigned(&self) -> GroupDispatchStep {
         let free = self.free.first();
-        self.step_for(free.map(|(sequence, group)| (*sequence, *group, None)))
+        self.dispatch_step_for(free.map(|(sequence, group)| (*sequence, *group, None)))
     }
 
     /// Returns the dispatch step for a candidate entry. An earlier entry whose message group is not
     /// known yet may belong to the same group, so it is scanned first.
-    fn step_for(&self, ready: Option<(Sequence, Group, Option<ConsumerId>)>) -> GroupStep {
+    fn dispatch_step_for(
+        &self,
+        ready: Option<(Sequence, MessageGroupKey, Option<ConsumerId>)>,
+    ) -> GroupDispatchStep {
         let unseen = self.unseen.first().copied();
         let ready = ready.filter(|(sequence, ..)| unseen.is_none_or(|unseen| *sequence <= unseen));
         let Some((sequence, group, holder)) = ready else {
-            return GroupStep::Scan(Range {
+            return GroupDispatchStep::Scan(Range {
                 first: unseen.unwrap_or(Sequence(self.seen_below)),
                 last: Sequence(u64::MAX),
             });
@@ -182,12 +188,12 @@ impl Groups {
         let state = self.states.get(&group);
         let state = state.filter(|state| state.waiting.first() != Some(&sequence));
         match state.and_then(|state| state.skipped.front().copied()) {
-            Some(range) => GroupStep::Resume {
+            Some(range) => GroupDispatchStep::Resume {
                 range,
                 group,
                 holder,
             },
-            None => GroupStep::Deliver {
+            None => GroupDispatchStep::Deliver {
                 sequence,
                 group,
                 holder,
@@ -196,10 +202,10 @@ impl Groups {
     }
 
     /// Returns up to `most` waiting entries of the group, starting at `sequence`.
-    pub(crate) fn waiting_from(
+    pub(crate) fn waiting_entries_from(
         &self,
         sequence: Sequence,
-        group: Group,
+        group: MessageGroupKey,
         most: usize,
     ) -> Vec<Sequence> {
         let waiting = self.states.get(&group).map(|state| &state.waiting);
@@ -214,26 +220,30 @@ impl Groups {
     pub(crate) fn record_insert(&mut self, sequence: Sequence) {
         if sequence.0 < self.seen_below {
             self.unseen.insert(sequence);
-            self.trim();
+            self.limit_tracked_entries();
         }
     }
 
     /// Records the message group that was read from an entry. Returns true if the entry must wait
     /// for others of its group.
-    pub(crate) fn record_scan(&mut self, sequence: Sequence, group: Group) -> bool {
+    pub(crate) fn record_entry_group(
+        &mut self,
+        sequence: Sequence,
+        group: MessageGroupKey,
+    ) -> bool {
         self.unseen.remove(&sequence);
         if sequence.0 >= self.seen_below {
             self.seen_below = sequence.0 + 1;
-            if self.skip(sequence, group) {
+            if self.try_add_to_skipped_range(sequence, group) {
                 return true;
             }
         }
-        self.wait(sequence, group)
+        self.add_waiting_entry(sequence, group)
     }
 
     /// Adds the entry to its group's `skipped` ranges instead of listing it individually, if the
     /// group already has such ranges or too many entries are listed. Returns whether it did.
-    fn skip(&mut self, sequence: Sequence, group: Group) -> bool {
+    fn try_add_to_skipped_range(&mut self, sequence: Sequence, group: MessageGroupKey) -> bool {
         let Some(state) = self.states.get_mut(&group) else {
             return false;
         };
@@ -256,13 +266,13 @@ impl Groups {
                 self.range_count += 1;
             }
         }
-        self.update_listing(group);
+        self.update_group_head(group);
         true
     }
 
     /// Returns up to `most` of the sequence ranges that contain the group's further waiting
     /// entries, in order.
-    pub(crate) fn ranges_of(&self, group: Group, most: usize) -> Vec<Range> {
+    pub(crate) fn skipped_ranges_of(&self, group: MessageGroupKey, most: usize) -> Vec<Range> {
         let state = self.states.get(&group).into_iter();
         let ranges = state.flat_map(|state| state.skipped.iter().copied());
         ranges.take(most).collect()
@@ -270,7 +280,11 @@ impl Groups {
 
     /// Records the result of searching the group's first `skipped` range. `found` is the first
     /// ready entry in that range, if any, with the group that it belongs to.
-    pub(crate) fn record_resume(&mut self, group: Group, found: Option<(Sequence, Group)>) {
+    pub(crate) fn record_skipped_range_scan(
+        &mut self,
+        group: MessageGroupKey,
+        found: Option<(Sequence, MessageGroupKey)>,
+    ) {
         let Some(state) = self.states.get_mut(&group) else {
             return;
         };
@@ -290,19 +304,19 @@ impl Groups {
         match found.filter(|(_, own)| *own == group) {
             Some((sequence, _)) => {
                 self.unseen.remove(&sequence);
-                self.wait(sequence, group);
+                self.add_waiting_entry(sequence, group);
             }
-            None => self.update_listing(group),
+            None => self.update_group_head(group),
         }
     }
 
-    fn wait(&mut self, sequence: Sequence, group: Group) -> bool {
+    fn add_waiting_entry(&mut self, sequence: Sequence, group: MessageGroupKey) -> bool {
         self.waiting.insert(sequence, group);
         let state = self.states.entry(group).or_default();
         let is_free = state.unacked == 0 && state.delayed.is_empty();
         let is_behind = !is_free || !state.waiting.is_empty();
         state.waiting.insert(sequence);
-        self.update_listing(group);
+        self.update_group_head(group);
         group.is_some() && is_behind
     }
 
@@ -311,10 +325,10 @@ impl Groups {
     pub(crate) fn record_delivery(
         &mut self,
         sequence: Sequence,
-        group: Group,
+        group: MessageGroupKey,
         holder: Option<ConsumerId>,
     ) {
-        self.forget_waiting(sequence);
+        self.remove_waiting_entry(sequence);
         if group.is_none() {
             return;
         }
@@ -322,7 +336,7 @@ impl Groups {
         let state = self.states.entry(group).or_default();
         state.unacked += 1;
         state.holder = holder;
-        self.update_listing(group);
+        self.update_group_head(group);
     }
 
     /// Records that an unacknowledged entry was settled.
@@ -332,51 +346,51 @@ impl Groups {
         }
     }
 
-    fn decrement_unacked(&mut self, group: Group) {
+    fn decrement_unacked(&mut self, group: MessageGroupKey) {
         if let Some(state) = self.states.get_mut(&group) {
             state.unacked = state.unacked.saturating_sub(1);
         }
-        self.update_listing(group);
+        self.update_group_head(group);
     }
 
     /// Returns the group of an unacknowledged entry.
-    pub(crate) fn group_of_unacked(&self, sequence: Sequence) -> Group {
+    pub(crate) fn group_of_unacked(&self, sequence: Sequence) -> MessageGroupKey {
         self.unacked.get(&sequence).copied().flatten()
     }
 
     /// Returns the group of an entry that waits for a delayed retry.
-    pub(crate) fn group_of_delayed(&self, sequence: Sequence) -> Group {
+    pub(crate) fn group_of_delayed(&self, sequence: Sequence) -> MessageGroupKey {
         self.delayed.get(&sequence).copied().flatten()
     }
 
     /// Records that an entry waits for a delayed retry, after a requeue or during recovery. The
     /// later entries of its group wait for it.
-    pub(crate) fn record_delay(&mut self, sequence: Sequence, group: Group) {
+    pub(crate) fn record_retry_delay(&mut self, sequence: Sequence, group: MessageGroupKey) {
         if group.is_some() {
             self.delayed.insert(sequence, group);
             let state = self.states.entry(group).or_default();
             state.delayed.insert(sequence);
-            self.update_listing(group);
+            self.update_group_head(group);
         }
         self.record_settlement(sequence);
     }
 
     /// Ends an entry's retry delay. Returns its group if it was delayed.
-    fn end_delay(&mut self, sequence: Sequence) -> Option<Group> {
+    fn end_retry_delay(&mut self, sequence: Sequence) -> Option<MessageGroupKey> {
         let group = self.delayed.remove(&sequence)?;
         if let Some(state) = self.states.get_mut(&group) {
             state.delayed.remove(&sequence);
         }
-        self.update_listing(group);
+        self.update_group_head(group);
         Some(group)
     }
 
     /// Records that a requeued entry is ready again.
     pub(crate) fn record_requeue(&mut self, sequence: Sequence) {
-        if let Some(group) = self.end_delay(sequence) {
+        if let Some(group) = self.end_retry_delay(sequence) {
             if sequence.0 < self.seen_below {
-                self.wait(sequence, group);
-                self.trim();
+                self.add_waiting_entry(sequence, group);
+                self.limit_tracked_entries();
             }
             return;
         }
@@ -385,8 +399,8 @@ impl Groups {
             Some(group) => {
                 self.decrement_unacked(group);
                 if sequence.0 < self.seen_below {
-                    self.wait(sequence, group);
-                    self.trim();
+                    self.add_waiting_entry(sequence, group);
+                    self.limit_tracked_entries();
                 }
             }
         }
@@ -397,7 +411,7 @@ impl Groups {
         for Range { first, last } in ranges {
             let waiting = self.waiting.range(*first..=*last);
             for sequence in waiting.map(|(sequence, _)| *sequence).collect::<Vec<_>>() {
-                self.forget_waiting(sequence);
+                self.remove_waiting_entry(sequence);
             }
             let unseen = self.unseen.range(*first..=*last);
             for sequence in unseen.copied().collect::<Vec<_>>() {
@@ -409,7 +423,7 @@ impl Groups {
             }
             let delayed = self.delayed.range(*first..=*last);
             for sequence in delayed.map(|(sequence, _)| *sequence).collect::<Vec<_>>() {
-                self.end_delay(sequence);
+                self.end_retry_delay(sequence);
             }
         }
     }
@@ -425,19 +439,19 @@ impl Groups {
         }
     }
 
-    fn forget_waiting(&mut self, sequence: Sequence) {
+    fn remove_waiting_entry(&mut self, sequence: Sequence) {
         let Some(group) = self.waiting.remove(&sequence) else {
             return;
         };
         if let Some(state) = self.states.get_mut(&group) {
             state.waiting.remove(&sequence);
         }
-        self.update_listing(group);
+        self.update_group_head(group);
     }
 
     /// Lists the group's next deliverable entry in `assigned` if a consumer holds the group, and
     /// otherwise in `free`.
-    fn update_listing(&mut self, group: Group) {
+    fn update_group_head(&mut self, group: MessageGroupKey) {
         let Some(state) = self.states.get_mut(&group) else {
             return;
         };
@@ -448,11 +462,11 @@ impl Groups {
         let first = first.filter(|first| delayed.is_none_or(|delayed| **first < delayed));
         let listed = match (first, state.unacked, state.holder) {
             (None, ..) | (Some(_), 1.., None) => None,
-            (Some(first), 0, _) => Some(Listed {
+            (Some(first), 0, _) => Some(GroupHead {
                 first: *first,
                 holder: None,
             }),
-            (Some(first), 1.., holder) => Some(Listed {
+            (Some(first), 1.., holder) => Some(GroupHead {
                 first: *first,
                 holder,
             }),
@@ -494,20 +508,20 @@ impl Groups {
 
     /// Forgets the highest scanned entries if too many are listed, to bound memory. They will be
     /// scanned again.
-    fn trim(&mut self) {
+    fn limit_tracked_entries(&mut self) {
         while self.waiting.len() + self.unseen.len() > 2 * WAITING_MAX {
             let waiting = self.waiting.last_key_value().map(|(last, _)| *last);
             let Some(last) = waiting.max(self.unseen.last().copied()) else {
                 return;
             };
             self.unseen.remove(&last);
-            self.forget_waiting(last);
+            self.remove_waiting_entry(last);
             self.seen_below = last.0;
-            self.forget_ranges_from(last);
+            self.truncate_skipped_ranges(last);
         }
     }
 
-    fn forget_ranges_from(&mut self, from: Sequence) {
+    fn truncate_skipped_ranges(&mut self, from: Sequence) {
         if self.last_skipped.is_none_or(|(last, _)| last < from) {
             return;
         }
@@ -527,7 +541,7 @@ impl Groups {
         }
         self.last_skipped = last;
         for group in changed {
-            self.update_listing(group);
+            self.update_group_head(group);
         }
     }
 

@@ -6,17 +6,17 @@ use super::item::Item;
 /// The run-length encoded redelivered flags and delivery counts of a page of entries. Invariant:
 /// the runs cover the page's entries, in order.
 #[derive(Debug)]
-pub(crate) struct History(Vec<(u32, Deliveries)>);
+pub(crate) struct DeliveryHistory(Vec<(u32, EntryDeliveryCounts)>);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Deliveries {
+struct EntryDeliveryCounts {
     redelivered: bool,
     failed: u16,
     acquired: u16,
 }
 
-impl Deliveries {
-    fn of(item: &Item) -> Self {
+impl EntryDeliveryCounts {
+    fn from_item(item: &Item) -> Self {
         Self {
             redelivered: item.redelivered,
             failed: item.failed,
@@ -25,22 +25,24 @@ impl Deliveries {
     }
 }
 
-impl History {
+impl DeliveryHistory {
     /// Encodes the delivery history of these entries. Returns `None` if none was delivered before.
-    pub(crate) fn of<'a>(items: impl Iterator<Item = &'a Item>) -> Option<Self> {
-        let mut runs: Vec<(u32, Deliveries)> = Vec::new();
-        for deliveries in items.map(Deliveries::of) {
+    pub(crate) fn from_items<'a>(items: impl Iterator<Item = &'a Item>) -> Option<Self> {
+        let mut runs: Vec<(u32, EntryDeliveryCounts)> = Vec::new();
+        for deliveries in items.map(EntryDeliveryCounts::from_item) {
             match runs.last_mut() {
                 Some((count, last)) if *last == deliveries => *count += 1,
                 Some(_) | None => runs.push((1, deliveries)),
             }
         }
-        let is_empty = runs.iter().all(|(_, run)| *run == Deliveries::default());
+        let is_empty = runs
+            .iter()
+            .all(|(_, run)| *run == EntryDeliveryCounts::default());
         (!is_empty).then_some(Self(runs))
     }
 
     /// Returns a function that restores the history of each entry of the page, in order.
-    pub(crate) fn restorer(&self) -> impl FnMut(Item) -> Item {
+    pub(crate) fn item_restorer(&self) -> impl FnMut(Item) -> Item {
         let runs = self.0.iter();
         let mut each = runs.flat_map(|(count, run)| (0..*count).map(move |_| *run));
         move |item| {
@@ -55,7 +57,7 @@ impl History {
     }
 
     /// Returns the number of entries with a nonzero delivery count.
-    pub(crate) fn counted(&self) -> u64 {
+    pub(crate) fn entries_with_delivery_count(&self) -> u64 {
         let counted = self.0.iter().filter(|(_, run)| run.acquired > 0);
         counted.map(|(count, _)| u64::from(*count)).sum()
     }

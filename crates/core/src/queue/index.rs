@@ -38,7 +38,7 @@ use menzil_model::fact::{Packed, PackedSummary, Packing, Range, Ranges};
 use menzil_model::{Message, Sequence};
 
 use super::item::{ENTRY_OVERHEAD_BYTES, Item, LoadedItem};
-use super::order::class_start;
+use super::order::first_sequence_of_priority;
 use super::packed_page::ENTRY_PACKED_BYTES;
 use super::page::{Page, PageForm};
 use super::unsettled::Unsettled;
@@ -47,9 +47,9 @@ use crate::memory::PageBudget;
 pub(crate) use dead_letters::DeadLetterContent;
 pub(crate) use fetch::{ContentState, ReadLimits};
 pub(crate) use removal::RemovalSink;
-pub(crate) use scan::Scanned;
+pub(crate) use scan::ScannedEntry;
+pub(crate) use slice::EntriesSnapshot;
 pub use slice::EntryState;
-pub(crate) use slice::Slice;
 
 /// How many pages ahead of the head of the queue a page is prefetched from disk.
 const PAGES_AHEAD: usize = 3;
@@ -77,10 +77,10 @@ pub(crate) struct Index {
     /// The newest entries of the queue, in the compact encoding of a page. If it has any, `tail` is
     /// empty.
     packed_tail: Packing,
-    expiry: expiry::Bound,
+    expiry: expiry::ExpiryBound,
     /// Memory used by messages that exist only in memory.
     transient_bytes: u64,
-    /// A mask for `transient_bytes`: all ones if the shard can page messages out to disk, else 0.
+    /// A mask for `memory_only_bytes`: all ones if the shard can page messages out to disk, else 0.
     pageable_mask: u64,
     head: VecDeque<LoadedItem>,
     pages: VecDeque<Page>,
@@ -88,18 +88,18 @@ pub(crate) struct Index {
     requeued: BTreeMap<Sequence, LoadedItem>,
     unsettled: Unsettled,
     /// The entries that may have been delivered before a crash.
-    recovered: Recovered,
+    recovered: DeliveredBeforeCrash,
     fetching: fetch::ReadAhead,
     page_budget: Arc<PageBudget>,
-    opened: Option<Box<insertion::OpenPages>>,
+    opened: Option<Box<insertion::UnpackedPages>>,
     /// Requeued entries that wait for a delayed retry.
-    delayed: Option<Box<delayed::Delayed>>,
+    delayed: Option<Box<delayed::DelayedRetries>>,
 }
 
 /// Entries that may have been delivered before a crash.
 #[derive(Clone, Debug, Default)]
-struct Recovered {
-    /// Entries at or above this sequence were not delivered before the crash, unless `sent_bits`
+struct DeliveredBeforeCrash {
+    /// Entries at or above this sequence were not delivered before the crash, unless `sent_on_arrival_mask`
     /// marks them.
     below: u64,
     /// The flag bits in a sequence that mark an MQTT entry as sent on arrival. An entry below `end`
@@ -111,21 +111,23 @@ struct Recovered {
     classes: Option<Box<[u64]>>,
 }
 
-impl Recovered {
+impl DeliveredBeforeCrash {
     #[inline]
     fn was_delivered(&self, sequence: Sequence) -> bool {
-        sequence.0 < self.below && self.is_in_class(sequence)
+        sequence.0 < self.below && self.is_below_priority_bound(sequence)
             || sequence.0 & self.sent_bits != 0 && sequence.0 < self.end
     }
 
     #[cold]
-    fn is_in_class(&self, sequence: Sequence) -> bool {
+    fn is_below_priority_bound(&self, sequence: Sequence) -> bool {
         let Some(classes) = &self.classes else {
             return true;
         };
         let at = classes.partition_point(|below| *below <= sequence.0);
         let below = classes.get(at).copied();
-        below.is_some_and(|below| class_start(Sequence(below)) == class_start(sequence))
+        below.is_some_and(|below| {
+            first_sequence_of_priority(Sequence(below)) == first_sequence_of_priority(sequence)
+        })
     }
 }
 
@@ -148,8 +150,8 @@ impl Index {
             ready_total_bytes: 0,
             content_bytes: 0,
             transient_bytes: 0,
-            recovered: Recovered::default(),
-            expiry: expiry::Bound::default(),
+            recovered: DeliveredBeforeCrash::default(),
+            expiry: expiry::ExpiryBound::default(),
             fetching: fetch::ReadAhead::default(),
             opened: None,
             delayed: None,
@@ -163,7 +165,7 @@ impl Index {
     }
 
     /// Makes delivered entries stay until they are settled, regardless of expiry and limits.
-    pub(crate) fn retain_delivered(&mut self) {
+    pub(crate) fn exempt_delivered_from_expiry(&mut self) {
         self.retains_delivered = true;
     }
 
@@ -178,9 +180,9 @@ impl Index {
             .filter(|_| !self.is_exempt_from_expiry(item))
     }
 
-    /// Loads the fields that an insertion needs into the CPU cache; see [`super::Queue::prefetch`].
+    /// Loads the fields that an insertion needs into the CPU cache; see [`super::Queue::prefetch_cache_lines`].
     #[inline]
-    pub(crate) fn prefetch(&self) -> u64 {
+    pub(crate) fn prefetch_cache_lines(&self) -> u64 {
         let last = self.packed_tail.last().map_or(0, |last| last.0);
         self.ready_count ^ last
     }
@@ -201,7 +203,7 @@ impl Index {
     }
 
     #[inline]
-    fn page_entries(&self) -> usize {
+    fn entries_per_page(&self) -> usize {
         self.page_entries as usize
     }
 
@@ -222,14 +224,16 @@ impl Index {
     }
 
     /// Returns the memory used by messages that can be read again from disk.
-    pub(crate) fn content_bytes(&self) -> u64 {
+    pub(crate) fn evictable_bytes(&self) -> u64 {
         self.content_bytes
     }
 
     /// Returns the approximate size of the index in a checkpoint.
-    pub(crate) fn packed_bytes(&self) -> u64 {
+    pub(crate) fn checkpoint_bytes(&self) -> u64 {
         let pages = self.pages.iter().map(|page| match &page.form {
-            PageForm::Packed(page) => page.bytes() + page.counted() * ENTRY_PACKED_BYTES,
+            PageForm::Packed(page) => {
+                page.bytes() + page.entries_with_delivery_count() * ENTRY_PACKED_BYTES
+            }
             PageForm::Plain(entries) => entries.len() as u64 * ENTRY_PACKED_BYTES,
         });
         let plain = self.head.len() + self.tail.len() + self.requeued.len();
@@ -263,12 +267,12 @@ impl Index {
         reach: u64,
         content: impl FnOnce() -> Option<Arc<Message>>,
     ) {
-        let content = if self.ready_count == 0 || self.resident_bytes_with(&item) <= reach {
+        let content = if self.ready_count == 0 || self.memory_bytes_with_entry(&item) <= reach {
             content()
-        } else if item.is_stored() {
+        } else if item.is_on_disk() {
             None
         } else {
-            return self.insert_paged(item, content());
+            return self.insert_and_page_out(item, content());
         };
         self.insert_entry(item, content);
     }
@@ -279,16 +283,16 @@ impl Index {
         self.ready_count += 1;
         self.ready_bytes += item.extent.body_bytes;
         self.ready_total_bytes += item.extent.total_bytes;
-        self.expiry.record(item.expires_at);
-        if !item.is_stored() {
-            self.transient_bytes += item.content_cost();
+        self.expiry.record_insert(item.expires_at);
+        if !item.is_on_disk() {
+            self.transient_bytes += item.message_memory_bytes();
         } else if content.is_some() {
-            self.content_bytes += item.content_cost();
+            self.content_bytes += item.message_memory_bytes();
         }
-        match self.last_in_order() {
+        match self.last_ordered_sequence() {
             Some(last) if last >= item.sequence => {
                 self.expiry.record_out_of_order(item.expires_at);
-                self.insert_between(LoadedItem::new(item, content));
+                self.insert_out_of_order(LoadedItem::new(item, content));
             }
             _ => self.push_back(item, content),
         }
@@ -296,8 +300,10 @@ impl Index {
 
     /// Returns the memory that the messages of all ready entries and of `item` would use.
     #[inline]
-    fn resident_bytes_with(&self, item: &Item) -> u64 {
-        self.ready_count * ENTRY_OVERHEAD_BYTES + self.ready_total_bytes + item.content_cost()
+    fn memory_bytes_with_entry(&self, item: &Item) -> u64 {
+        self.ready_count * ENTRY_OVERHEAD_BYTES
+            + self.ready_total_bytes
+            + item.message_memory_bytes()
     }
 
     fn add_to_totals(&mut self, loaded: &LoadedItem) {
@@ -308,7 +314,7 @@ impl Index {
 
     /// Returns the highest sequence among the ready entries, ignoring those in `requeued`.
     #[inline]
-    fn last_in_order(&self) -> Option<Sequence> {
+    fn last_ordered_sequence(&self) -> Option<Sequence> {
         let last = (self.packed_tail.last()).or_else(|| self.tail.back().map(LoadedItem::sequence));
         last.or_else(|| self.pages.back().map(|page| page.last))
             .or_else(|| self.head.back().map(LoadedItem::sequence))
@@ -318,26 +324,30 @@ impl Index {
     fn push_back(&mut self, item: Item, content: Option<Arc<Message>>) {
         let is_packable = content.is_none() && item.is_packable();
         if is_packable && !self.packed_tail.is_empty() {
-            self.packed_tail.add(&item.to_stored());
-            if self.packed_tail.len() >= self.page_entries() {
-                self.seal_tail();
+            self.packed_tail.add(&item.to_stored_entry());
+            if self.packed_tail.len() >= self.entries_per_page() {
+                self.move_tail_to_pages();
             }
             return;
         }
-        let room = if is_packable { 1 } else { self.page_entries() };
+        let room = if is_packable {
+            1
+        } else {
+            self.entries_per_page()
+        };
         if self.pages.is_empty() && self.tail_len() == 0 && self.head.len() < room {
             self.head.push_back(LoadedItem::new(item, content));
         } else if is_packable && self.tail.is_empty() {
-            self.packed_tail.add(&item.to_stored());
+            self.packed_tail.add(&item.to_stored_entry());
         } else {
             self.unpack_tail();
             self.tail.push_back(LoadedItem::new(item, content));
         }
-        if self.tail_len() >= self.page_entries() {
-            self.seal_tail();
+        if self.tail_len() >= self.entries_per_page() {
+            self.move_tail_to_pages();
         }
         if self.head.is_empty() {
-            self.refill();
+            self.refill_head();
         }
     }
 
@@ -346,23 +356,23 @@ impl Index {
     }
 
     #[cold]
-    fn seal_tail(&mut self) {
+    fn move_tail_to_pages(&mut self) {
         if let Some(packed) = self.packed_tail.pack() {
             let summary = packed.summary();
             self.pages
-                .push_back(Page::packed(packed, summary, &self.page_budget));
+                .push_back(Page::from_packed(packed, summary, &self.page_budget));
             self.packed_tail.clear();
         }
         let entries = std::mem::take(&mut self.tail);
         self.pages
-            .extend(Page::seal(entries.into(), &self.page_budget));
+            .extend(Page::from_entries(entries.into(), &self.page_budget));
     }
 
     /// Converts the tail to a plain list, for operations that a packed tail does not support.
     fn unpack_tail(&mut self) {
         let entries = self.packed_tail.entries();
-        let entries =
-            entries.map(|entry| LoadedItem::new(Item::unpacked(entry, self.durable), None));
+        let entries = entries
+            .map(|entry| LoadedItem::new(Item::from_stored_entry(entry, self.durable), None));
         self.tail.extend(entries);
         self.packed_tail.clear();
     }
@@ -374,7 +384,7 @@ impl Index {
         };
         let mut entries = page.take_entries(self.durable);
         edit(&mut entries);
-        match Page::seal(entries, &self.page_budget) {
+        match Page::from_entries(entries, &self.page_budget) {
             Some(sealed) => *page = sealed,
             None => {
                 self.pages.remove(at);
@@ -383,15 +393,15 @@ impl Index {
     }
 
     /// Refills an empty head from the next page or the tail.
-    fn refill(&mut self) {
+    fn refill_head(&mut self) {
         while self.head.is_empty() {
             if let Some(page) = self.pages.pop_front() {
-                self.head = page.open(self.durable).into();
+                self.head = page.into_entries(self.durable).into();
                 if let Some(later) = self.pages.get(PAGES_AHEAD) {
                     later.prefetch();
                 }
             } else if !self.packed_tail.is_empty() {
-                self.open_tail();
+                self.unpack_tail_into_head();
             } else if self.tail.is_empty() {
                 break;
             } else {
@@ -399,7 +409,7 @@ impl Index {
             }
         }
         if self.ready_count == 0 {
-            self.expiry = expiry::Bound::default();
+            self.expiry = expiry::ExpiryBound::default();
             if self.unsettled.len() == 0 {
                 self.release_buffers();
             }
@@ -408,10 +418,10 @@ impl Index {
 
     /// Unpacks the entries of the packed tail and appends them to the head. There must be no pages
     /// between the two.
-    fn open_tail(&mut self) {
+    fn unpack_tail_into_head(&mut self) {
         let entries = self.packed_tail.entries();
-        let entries =
-            entries.map(|entry| LoadedItem::new(Item::unpacked(entry, self.durable), None));
+        let entries = entries
+            .map(|entry| LoadedItem::new(Item::from_stored_entry(entry, self.durable), None));
         self.head.extend(entries);
         self.packed_tail.clear();
     }
@@ -450,19 +460,19 @@ impl Index {
     }
 
     /// Returns the message of the next entry to deliver, if it is in memory.
-    pub(crate) fn content(&self) -> Option<&Arc<Message>> {
+    pub(crate) fn head_message(&self) -> Option<&Arc<Message>> {
         self.next_entry()?.content.as_ref()
     }
 
     /// Whether the entry exists and is ready.
     pub(crate) fn has_ready(&self, sequence: Sequence) -> bool {
         let before = Sequence(sequence.0.saturating_sub(1));
-        let next = self.ready_after(before).next();
+        let next = self.ready_items_after(before).next();
         next.is_some_and(|item| item.sequence == sequence)
     }
 
     /// Whether the entry is ready or unacknowledged.
-    pub(crate) fn has(&self, sequence: Sequence) -> bool {
+    pub(crate) fn has_ready_or_unacked(&self, sequence: Sequence) -> bool {
         self.is_unacked(sequence) || self.has_ready(sequence)
     }
 
@@ -472,7 +482,7 @@ impl Index {
     }
 
     /// Iterates in order over the ready entries after a sequence, except those in the requeued map.
-    pub(crate) fn ready_after(&self, after: Sequence) -> impl Iterator<Item = Item> {
+    pub(crate) fn ready_items_after(&self, after: Sequence) -> impl Iterator<Item = Item> {
         let first = self.pages.partition_point(|page| page.last <= after);
         let pages = self.pages.iter().skip(first);
         let head = self
@@ -486,7 +496,7 @@ impl Index {
     }
 
     /// Ready entries in order.
-    pub(crate) fn ready(&self) -> impl Iterator<Item = Item> {
+    pub(crate) fn ready_items(&self) -> impl Iterator<Item = Item> {
         let pages = self.pages.iter();
         let mut front = (self.head.iter().map(|loaded| loaded.item))
             .chain(pages.flat_map(|page| page.items(self.durable)))
@@ -503,12 +513,12 @@ impl Index {
 
     fn packed_tail_items(&self) -> impl Iterator<Item = Item> {
         let entries = self.packed_tail.entries();
-        entries.map(|entry| Item::unpacked(entry, self.durable))
+        entries.map(|entry| Item::from_stored_entry(entry, self.durable))
     }
 
     /// All entries, in no order.
     pub(crate) fn items(&self) -> impl Iterator<Item = Item> {
-        self.ready()
+        self.ready_items()
             .chain(self.unsettled.iter().map(|loaded| loaded.item))
             .chain(
                 (self.delayed.iter())
@@ -519,7 +529,7 @@ impl Index {
 
     /// Marks the next entry as unacknowledged and returns it with its message. A message that
     /// cannot be read again from disk stays in the index for a possible requeue; see
-    /// [`Index::unacked_content`].
+    /// [`Index::unacked_message`].
     pub(crate) fn take_head(&mut self) -> Option<(Item, Option<Arc<Message>>)> {
         let is_returned = match (self.head.front(), self.requeued.first_key_value()) {
             (Some(front), Some((returned, _))) => *returned < front.sequence(),
@@ -537,11 +547,11 @@ impl Index {
     fn mark_unacked(&mut self, mut loaded: LoadedItem) -> (Item, Option<Arc<Message>>) {
         self.subtract_from_totals(&loaded);
         if self.head.is_empty() {
-            self.refill();
+            self.refill_head();
         }
-        let content = loaded.take_content();
+        let content = loaded.take_evictable_message();
         if content.is_some() {
-            self.content_bytes -= loaded.item.content_cost();
+            self.content_bytes -= loaded.item.message_memory_bytes();
         }
         loaded.item.redelivered |= self.recovered.was_delivered(loaded.item.sequence);
         let item = loaded.item;
@@ -552,7 +562,7 @@ impl Index {
 
     /// Returns the message of an unacknowledged entry, if it is in memory.
     #[inline]
-    pub(crate) fn unacked_content(&self, sequence: Sequence) -> Option<&Arc<Message>> {
+    pub(crate) fn unacked_message(&self, sequence: Sequence) -> Option<&Arc<Message>> {
         self.unsettled.get(sequence)?.content.as_ref()
     }
 
@@ -560,10 +570,10 @@ impl Index {
     /// disk.
     #[inline]
     pub(crate) fn insert_unacked(&mut self, item: Item, content: Option<Arc<Message>>) {
-        if !item.is_stored() {
-            self.transient_bytes += item.content_cost();
+        if !item.is_on_disk() {
+            self.transient_bytes += item.message_memory_bytes();
         } else if content.is_some() {
-            self.content_bytes += item.content_cost();
+            self.content_bytes += item.message_memory_bytes();
         }
         self.unsettled.insert(LoadedItem::new(item, content));
     }
@@ -601,14 +611,14 @@ impl Index {
         if self.is_unacked(sequence) {
             return Some(true);
         }
-        let (item, ..) = self.entry(sequence)?;
+        let (item, ..) = self.ready_entry_with_message(sequence)?;
         Some(item.redelivered || self.recovered.was_delivered(sequence))
     }
 
     /// Stores an already available message in its ready entry, to save a disk read, if the entry is
     /// in the head list.
-    pub(crate) fn attach_content(&mut self, sequence: Sequence, content: Option<Arc<Message>>) {
-        let found = fetch::find(&mut self.head, sequence);
+    pub(crate) fn attach_message(&mut self, sequence: Sequence, content: Option<Arc<Message>>) {
+        let found = fetch::find_entry_mut(&mut self.head, sequence);
         if let Some(loaded) = found.filter(|loaded| loaded.content.is_none()) {
             loaded.content = content;
             self.content_bytes += loaded.evictable_bytes();
@@ -622,7 +632,7 @@ impl Index {
             return ranges;
         };
         let returned = self.requeued.last_key_value().map(|(last, _)| *last);
-        let Some(last) = self.last_in_order().max(returned) else {
+        let Some(last) = self.last_ordered_sequence().max(returned) else {
             return ranges;
         };
         let delayed = self.delayed.iter().flat_map(|delayed| delayed.iter());
@@ -649,11 +659,11 @@ impl Index {
 
     /// Records which entries may have been delivered before a crash. `below` has an exclusive upper
     /// bound for each priority, in ascending order. Entries before `end` also count if their
-    /// sequence has one of the flags in `sent_bits`.
-    pub(crate) fn recovered(&mut self, below: Vec<u64>, sent_bits: u64, end: u64) {
+    /// sequence has one of the flags in `sent_on_arrival_mask`.
+    pub(crate) fn set_delivered_before_crash(&mut self, below: Vec<u64>, sent_bits: u64, end: u64) {
         let last = below.last().copied().unwrap_or_default();
-        let is_one_class = class_start(Sequence(last)) == 0;
-        self.recovered = Recovered {
+        let is_one_class = first_sequence_of_priority(Sequence(last)) == 0;
+        self.recovered = DeliveredBeforeCrash {
             below: last,
             sent_bits,
             end,
@@ -668,39 +678,39 @@ impl Index {
     }
 
     /// Whether the entry is unacknowledged and durable.
-    pub(crate) fn is_durable(&self, unsettled: Sequence) -> bool {
+    pub(crate) fn is_unacked_and_durable(&self, unsettled: Sequence) -> bool {
         self.unsettled
             .get(unsettled)
             .is_some_and(|loaded| loaded.item.durable)
     }
 
     /// Loads a page of entries from a checkpoint.
-    pub(crate) fn load(&mut self, packed: Packed, summary: PackedSummary) {
+    pub(crate) fn load_checkpoint_page(&mut self, packed: Packed, summary: PackedSummary) {
         let is_last = self
-            .last_in_order()
+            .last_ordered_sequence()
             .is_some_and(|last| last < summary.first);
         if !is_last {
             for entry in packed.entries() {
-                self.insert(Item::unpacked(entry, self.durable), None, 0);
+                self.insert(Item::from_stored_entry(entry, self.durable), None, 0);
             }
             return;
         }
-        let page = Page::packed(packed, summary, &self.page_budget);
+        let page = Page::from_packed(packed, summary, &self.page_budget);
         self.ready_count += page.count;
         self.ready_bytes += page.body_bytes;
         self.ready_total_bytes += page.total_bytes;
         if page.expires_first.is_some() {
             for item in page.items(self.durable) {
-                self.expiry.record(item.expires_at);
+                self.expiry.record_insert(item.expires_at);
             }
         }
-        self.seal_tail();
+        self.move_tail_to_pages();
         self.pages.push_back(page);
     }
 
     /// Returns the durable entries for a checkpoint: the shared pages, the other entries in order,
     /// and the packed tail.
-    pub(crate) fn freeze(&self) -> (Vec<PageForm>, Vec<Item>, Packing) {
+    pub(crate) fn snapshot_for_checkpoint(&self) -> (Vec<PageForm>, Vec<Item>, Packing) {
         if !self.durable {
             return (Vec::new(), Vec::new(), Packing::default());
         }
@@ -722,30 +732,30 @@ impl Index {
 
     /// Calls `each` with the first index and the count of each run of consecutive journal records
     /// that entries reference, once for each reference.
-    pub(crate) fn referenced_records(&self, each: &mut dyn FnMut(u64, u64)) {
+    pub(crate) fn for_each_referenced_record(&self, each: &mut dyn FnMut(u64, u64)) {
         for page in &self.pages {
             match &page.form {
                 PageForm::Packed(page) => {
-                    page.referenced_records(each);
+                    page.for_each_referenced_record(each);
                 }
                 PageForm::Plain(entries) => {
                     entries
                         .iter()
-                        .for_each(|loaded| records_of(&loaded.item, each));
+                        .for_each(|loaded| for_each_record_of_entry(&loaded.item, each));
                 }
             }
         }
         for item in self.packed_tail_items() {
-            records_of(&item, each);
+            for_each_record_of_entry(&item, each);
         }
         for loaded in self.unpacked_entries() {
-            records_of(&loaded.item, each);
+            for_each_record_of_entry(&loaded.item, each);
         }
     }
 
     /// Checks the cached totals and the order against the entries; for tests.
     pub(crate) fn check_invariants(&self) {
-        let ready: Vec<Item> = self.ready().collect();
+        let ready: Vec<Item> = self.ready_items().collect();
         assert_eq!(self.ready_count, ready.len() as u64);
         let bytes: u64 = ready.iter().map(|item| item.extent.body_bytes).sum();
         assert_eq!(self.ready_bytes, bytes);
@@ -791,7 +801,7 @@ impl Index {
 const TAIL_OVERHEAD_BYTES: u64 = 80;
 
 /// Calls `each` with the journal records that one entry references.
-pub(crate) fn records_of(item: &Item, each: &mut dyn FnMut(u64, u64)) {
+pub(crate) fn for_each_record_of_entry(item: &Item, each: &mut dyn FnMut(u64, u64)) {
     if !item.is_journaled() {
         return;
     }

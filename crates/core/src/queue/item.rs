@@ -35,7 +35,7 @@ pub(crate) struct Item {
 impl Item {
     /// Creates an entry for the message stored at `origin`.
     #[inline]
-    pub(crate) fn of(entry: &Entry, origin: Origin, extent: Extent) -> Self {
+    pub(crate) fn from_entry(entry: &Entry, origin: Origin, extent: Extent) -> Self {
         Self {
             sequence: entry.sequence,
             origin,
@@ -51,7 +51,7 @@ impl Item {
 
     /// Restores an entry from a packed page. `durable` says whether the queue is durable.
     #[inline]
-    pub(crate) fn unpacked(entry: StoredEntry, durable: bool) -> Self {
+    pub(crate) fn from_stored_entry(entry: StoredEntry, durable: bool) -> Self {
         Self {
             sequence: entry.sequence,
             origin: entry.origin,
@@ -66,7 +66,7 @@ impl Item {
     }
 
     /// Returns the fields that a packed page stores.
-    pub(crate) fn to_stored(self) -> StoredEntry {
+    pub(crate) fn to_stored_entry(self) -> StoredEntry {
         StoredEntry {
             sequence: self.sequence,
             origin: self.origin,
@@ -81,7 +81,7 @@ impl Item {
     }
 
     /// Returns the delivery counts in checkpoint form.
-    pub(crate) fn to_returned(self, ready_at: Option<u64>) -> Returned {
+    pub(crate) fn to_requeue_record(self, ready_at: Option<u64>) -> Returned {
         Returned {
             sequence: self.sequence,
             failed: self.failed,
@@ -101,7 +101,7 @@ impl Item {
     }
 
     /// Whether the message can be read from disk: from the journal or the pager.
-    pub(crate) fn is_stored(&self) -> bool {
+    pub(crate) fn is_on_disk(&self) -> bool {
         self.origin.index != 0
     }
 
@@ -109,34 +109,34 @@ impl Item {
     /// memory.
     #[inline]
     pub(crate) fn is_packable(&self) -> bool {
-        self.is_stored() && !self.stays_unpacked
+        self.is_on_disk() && !self.stays_unpacked
     }
 
     /// Whether the message was paged out to temporary disk space, as opposed to written to the
     /// journal.
     #[inline]
-    pub(crate) fn is_paged(&self) -> bool {
+    pub(crate) fn is_paged_out(&self) -> bool {
         is_paged(self.origin.index)
     }
 
     /// Whether the journal has the message.
     #[inline]
     pub(crate) fn is_journaled(&self) -> bool {
-        self.is_stored() && !self.is_paged()
+        self.is_on_disk() && !self.is_paged_out()
     }
 
     /// Returns the message's memory use if it exists only in memory, and otherwise 0.
     #[inline]
-    pub(crate) fn transient_bytes(&self) -> u64 {
-        if self.is_stored() {
+    pub(crate) fn memory_only_bytes(&self) -> u64 {
+        if self.is_on_disk() {
             0
         } else {
-            self.content_cost()
+            self.message_memory_bytes()
         }
     }
 
     /// Returns the memory that the message uses when loaded.
-    pub(crate) fn content_cost(&self) -> u64 {
+    pub(crate) fn message_memory_bytes(&self) -> u64 {
         self.extent.total_bytes.saturating_add(ENTRY_OVERHEAD_BYTES)
     }
 }
@@ -170,22 +170,22 @@ impl LoadedItem {
     #[inline]
     pub(crate) fn evictable_bytes(&self) -> u64 {
         match self.content {
-            Some(_) if self.item.is_stored() => self.item.content_cost(),
+            Some(_) if self.item.is_on_disk() => self.item.message_memory_bytes(),
             Some(_) | None => 0,
         }
     }
 
     /// Evicts the message if it can be read again. Returns the memory freed.
     pub(crate) fn evict(&mut self) -> u64 {
-        match self.take_content() {
-            Some(_) => self.item.content_cost(),
+        match self.take_evictable_message() {
+            Some(_) => self.item.message_memory_bytes(),
             None => 0,
         }
     }
 
     /// Hands a message that is only in memory to the pager. Returns the memory that this frees.
     pub(crate) fn page_out(&mut self, page_budget: &PageBudget) -> u64 {
-        let message = self.content.as_ref().filter(|_| !self.item.is_stored());
+        let message = self.content.as_ref().filter(|_| !self.item.is_on_disk());
         let Some(origin) = message.and_then(|message| page_budget.pager()?.store(message)) else {
             return 0;
         };
@@ -196,7 +196,7 @@ impl LoadedItem {
 
     /// Removes and returns the in-memory message, if it can be read again from disk.
     #[inline]
-    pub(crate) fn take_content(&mut self) -> Option<Arc<Message>> {
-        self.content.take_if(|_| self.item.is_stored())
+    pub(crate) fn take_evictable_message(&mut self) -> Option<Arc<Message>> {
+        self.content.take_if(|_| self.item.is_on_disk())
     }
 }

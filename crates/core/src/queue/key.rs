@@ -7,10 +7,10 @@ use twox_hash::XxHash3_128;
 
 /// Returns the key of a message with these properties: a hash of the header's value and type, or of
 /// the `message_id` if no header is configured. A message without a key is never a duplicate.
-pub(crate) fn key_of(header: Option<&Name>, properties: &[u8]) -> Option<MessageKey> {
+pub(crate) fn deduplication_key_of(header: Option<&Name>, properties: &[u8]) -> Option<MessageKey> {
     let properties = Properties::of_stored(properties);
     match header {
-        None => properties.message_id.map(|id| hashed(b'S', id)),
+        None => properties.message_id.map(|id| hash_typed_value(b'S', id)),
         Some(header) => {
             let mut fields = Fields::of(properties.headers?);
             let (_, value) = fields.find(|(name, _)| *name == header.as_bytes())?;
@@ -22,30 +22,30 @@ pub(crate) fn key_of(header: Option<&Name>, properties: &[u8]) -> Option<Message
 fn key_of_value(value: Value<'_>) -> Option<MessageKey> {
     Some(match value {
         Value::Void => return None,
-        Value::Bool(flag) => hashed(b't', &[u8::from(flag)]),
-        Value::I8(number) => hashed(b'b', &number.to_be_bytes()),
-        Value::U8(number) => hashed(b'B', &number.to_be_bytes()),
-        Value::I16(number) => hashed(b's', &number.to_be_bytes()),
-        Value::U16(number) => hashed(b'u', &number.to_be_bytes()),
-        Value::I32(number) => hashed(b'I', &number.to_be_bytes()),
-        Value::U32(number) => hashed(b'i', &number.to_be_bytes()),
-        Value::I64(number) => hashed(b'l', &number.to_be_bytes()),
-        Value::F32(number) => hashed(b'f', &number.to_be_bytes()),
-        Value::F64(number) => hashed(b'd', &number.to_be_bytes()),
+        Value::Bool(flag) => hash_typed_value(b't', &[u8::from(flag)]),
+        Value::I8(number) => hash_typed_value(b'b', &number.to_be_bytes()),
+        Value::U8(number) => hash_typed_value(b'B', &number.to_be_bytes()),
+        Value::I16(number) => hash_typed_value(b's', &number.to_be_bytes()),
+        Value::U16(number) => hash_typed_value(b'u', &number.to_be_bytes()),
+        Value::I32(number) => hash_typed_value(b'I', &number.to_be_bytes()),
+        Value::U32(number) => hash_typed_value(b'i', &number.to_be_bytes()),
+        Value::I64(number) => hash_typed_value(b'l', &number.to_be_bytes()),
+        Value::F32(number) => hash_typed_value(b'f', &number.to_be_bytes()),
+        Value::F64(number) => hash_typed_value(b'd', &number.to_be_bytes()),
         Value::Decimal(scale, number) => {
             let unscaled = u64::from(number).to_be_bytes();
-            hashed(b'D', &[&[scale][..], &unscaled].concat())
+            hash_typed_value(b'D', &[&[scale][..], &unscaled].concat())
         }
-        Value::LongString(text) => hashed(b'S', text),
-        Value::Array(items) => hashed(b'A', items.as_bytes()),
-        Value::Timestamp(seconds) => hashed(b'T', &seconds.to_be_bytes()),
-        Value::Table(fields) => hashed(b'F', fields.rest()),
-        Value::Binary(bytes) => hashed(b'x', bytes),
+        Value::LongString(text) => hash_typed_value(b'S', text),
+        Value::Array(items) => hash_typed_value(b'A', items.as_bytes()),
+        Value::Timestamp(seconds) => hash_typed_value(b'T', &seconds.to_be_bytes()),
+        Value::Table(fields) => hash_typed_value(b'F', fields.rest()),
+        Value::Binary(bytes) => hash_typed_value(b'x', bytes),
     })
 }
 
 /// Hashes a value, with its field type as the seed.
-fn hashed(kind: u8, bytes: &[u8]) -> MessageKey {
+fn hash_typed_value(kind: u8, bytes: &[u8]) -> MessageKey {
     MessageKey(XxHash3_128::oneshot_with_seed(kind.into(), bytes))
 }
 
@@ -69,7 +69,7 @@ mod tests {
         };
         let mut bytes = Vec::new();
         properties.write(&mut bytes);
-        key_of(header.map(Name::from).as_ref(), &bytes)
+        deduplication_key_of(header.map(Name::from).as_ref(), &bytes)
     }
 
     #[test]
@@ -116,9 +116,9 @@ mod tests {
     fn a_missing_value_gives_no_key() {
         assert_eq!(key(Some("id"), None), None);
         assert_eq!(key(Some("id"), Some(Value::Void)), None);
-        assert_eq!(key_of(None, &[0, 0]), None);
-        assert_eq!(key_of(Some(&Name::from("id")), &[0, 0]), None);
-        assert_eq!(key_of(None, b"bad"), None);
+        assert_eq!(deduplication_key_of(None, &[0, 0]), None);
+        assert_eq!(deduplication_key_of(Some(&Name::from("id")), &[0, 0]), None);
+        assert_eq!(deduplication_key_of(None, b"bad"), None);
     }
 
     /// Keys are stored in the journal, so their values must never change.

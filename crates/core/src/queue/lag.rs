@@ -6,17 +6,17 @@ use super::{ContentState, Queue};
 /// An exponential moving average of the fraction of time during which ready messages waited for
 /// consumers.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Lag {
+pub(crate) struct ConsumerLag {
     is_waiting: bool,
     since: u64,
     /// The average at the time `since`.
     share: f64,
 }
 
-impl Lag {
+impl ConsumerLag {
     /// Returns the fraction of time during which messages waited for consumers, from 0 to 1. Recent
     /// time has more weight.
-    pub(crate) fn share_at(&self, now: u64) -> f64 {
+    pub(crate) fn waiting_fraction_at(&self, now: u64) -> f64 {
         let elapsed = u32::try_from(now.saturating_sub(self.since)).unwrap_or(u32::MAX);
         if elapsed == 0 {
             return self.share;
@@ -25,11 +25,11 @@ impl Lag {
         present + (self.share - present) * (-f64::from(elapsed) / HALF_LIFE_MS).exp2()
     }
 
-    fn toggle(&mut self, now: u64) {
+    fn toggle_waiting(&mut self, now: u64) {
         *self = Self {
             is_waiting: !self.is_waiting,
             since: now,
-            share: self.share_at(now),
+            share: self.waiting_fraction_at(now),
         };
     }
 }
@@ -38,14 +38,14 @@ impl Queue {
     /// Updates the queue's consumer lag after a dispatch. Waiting for the disk does not count as
     /// consumer lag.
     #[inline]
-    pub(crate) fn record_lag(&mut self, now: u64) {
-        let is_waiting = !self.consumers.is_unused()
+    pub(crate) fn update_consumer_lag(&mut self, now: u64) {
+        let is_waiting = !self.consumers.has_no_consumers()
             && matches!(
-                self.index.next(),
+                self.index.head_with_load_state(),
                 Some((_, ContentState::InMemory | ContentState::OnDisk))
             );
         if is_waiting != self.lag.as_deref().is_some_and(|lag| lag.is_waiting) {
-            self.lag.get_or_insert_default().toggle(now);
+            self.lag.get_or_insert_default().toggle_waiting(now);
         }
     }
 }
@@ -58,12 +58,12 @@ mod tests {
 
     #[test]
     fn lag_is_the_fraction_of_recent_time_spent_waiting() {
-        let mut lag = Lag::default();
+        let mut lag = ConsumerLag::default();
         for now in (0..60_000).step_by(40) {
-            lag.toggle(now);
-            lag.toggle(now + 10);
+            lag.toggle_waiting(now);
+            lag.toggle_waiting(now + 10);
         }
-        assert!((lag.share_at(60_000) - 0.25).abs() < 0.01);
-        assert!((lag.share_at(65_000) - 0.125).abs() < 0.01);
+        assert!((lag.waiting_fraction_at(60_000) - 0.25).abs() < 0.01);
+        assert!((lag.waiting_fraction_at(65_000) - 0.125).abs() < 0.01);
     }
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use menzil_model::Sequence;
 
-use super::order::{Order, class_start};
+use super::order::{Order, first_sequence_of_priority};
 
 /// The maximum number of entries that a `Delivering` journal fact marks as possibly delivered in
 /// advance. The first fact covers one entry and each further one twice as many, so a crash flags
@@ -19,7 +19,7 @@ const DELIVERING_AHEAD: u64 = 4096;
 /// The bound below which entries may have been delivered, and its journal index, for each of the
 /// last two `Delivering` facts; also the bound of the actual deliveries.
 #[derive(Clone, Copy, Debug, Default)]
-struct Mark {
+struct DeliveredBound {
     below: u64,
     index: u64,
     earlier_below: u64,
@@ -31,10 +31,10 @@ struct Mark {
     ahead: u64,
 }
 
-impl Mark {
-    fn advance(&mut self, below: u64, index: u64) {
+impl DeliveredBound {
+    fn set_journaled_bound(&mut self, below: u64, index: u64) {
         self.ahead = if below > self.below {
-            self.next_ahead()
+            self.next_lookahead()
         } else {
             0
         };
@@ -45,23 +45,23 @@ impl Mark {
     }
 
     #[inline]
-    fn due(&self, sequence: Sequence) -> Option<Sequence> {
+    fn next_bound_to_journal(&self, sequence: Sequence) -> Option<Sequence> {
         (sequence.0 + self.ahead / 2 >= self.below)
-            .then(|| Sequence(sequence.0 + self.next_ahead()))
+            .then(|| Sequence(sequence.0 + self.next_lookahead()))
     }
 
-    fn next_ahead(&self) -> u64 {
+    fn next_lookahead(&self) -> u64 {
         (2 * self.ahead).clamp(1, DELIVERING_AHEAD)
     }
 
-    /// Like [`Mark::due`], but the returned bound covers only `sequence` and no later entries.
+    /// Like [`DeliveredBound::next_bound_to_journal`], but the returned bound covers only `sequence` and no later entries.
     #[inline]
-    fn due_exactly(&self, sequence: Sequence) -> Option<Sequence> {
+    fn exact_bound_to_journal(&self, sequence: Sequence) -> Option<Sequence> {
         (sequence.0 >= self.below).then_some(Sequence(sequence.0 + 1))
     }
 
     #[inline]
-    fn deliver(&mut self, sequence: Sequence) -> u64 {
+    fn record_delivery(&mut self, sequence: Sequence) -> u64 {
         self.delivered_below = self.delivered_below.max(sequence.0 + 1);
         if sequence.0 < self.earlier_below {
             self.earlier_index
@@ -70,11 +70,11 @@ impl Mark {
         }
     }
 
-    fn exact(&self) -> Option<Sequence> {
+    fn exact_bound_if_lower(&self) -> Option<Sequence> {
         (self.delivered_below < self.below).then_some(Sequence(self.delivered_below))
     }
 
-    fn recovered(&mut self, next: u64) {
+    fn finish_recovery(&mut self, next: u64) {
         self.delivered_below = self.below.min(next);
         self.earlier_below = self.below;
         self.index = 0;
@@ -86,21 +86,21 @@ impl Mark {
 /// The bounds below which a queue's entries may have been delivered: a single one, or one for each
 /// priority that had deliveries.
 #[derive(Debug, Default)]
-pub(crate) struct Marks {
-    one: Mark,
-    classes: Option<Box<Classes>>,
+pub(crate) struct DeliveredBounds {
+    one: DeliveredBound,
+    classes: Option<Box<BoundsByPriority>>,
     /// The journal records only actual deliveries, and marks no entries as delivered in advance.
     is_exact: bool,
 }
 
 /// The delivery mark of each priority, keyed by the lowest sequence of that priority.
 #[derive(Debug, Default)]
-struct Classes(BTreeMap<u64, Mark>);
+struct BoundsByPriority(BTreeMap<u64, DeliveredBound>);
 
-impl Marks {
+impl DeliveredBounds {
     pub(crate) fn new(order: Order) -> Self {
         Self {
-            one: Mark::default(),
+            one: DeliveredBound::default(),
             classes: match order {
                 Order::Arrival | Order::Time | Order::Due | Order::Session => None,
                 Order::Priority(_) => Some(Box::default()),
@@ -111,74 +111,77 @@ impl Marks {
 
     /// Applies the `Delivering` fact at journal index `index`: entries before `below` may have been
     /// delivered.
-    pub(crate) fn advance(&mut self, below: Sequence, index: u64) {
-        self.mark_of(below).advance(below.0, index);
+    pub(crate) fn set_journaled_bound(&mut self, below: Sequence, index: u64) {
+        self.bound_for_sequence_mut(below)
+            .set_journaled_bound(below.0, index);
     }
 
     /// Returns the bound for a new `Delivering` journal fact if delivering `sequence` needs one,
     /// because the last fact's bound is before or only shortly after it.
     #[inline]
-    pub(crate) fn due(&self, sequence: Sequence) -> Option<Sequence> {
+    pub(crate) fn next_bound_to_journal(&self, sequence: Sequence) -> Option<Sequence> {
         match &self.classes {
-            None if self.is_exact => self.one.due_exactly(sequence),
-            None => self.one.due(sequence),
-            Some(classes) => match classes.0.get(&class_start(sequence)) {
-                None => Mark::default().due(sequence),
-                Some(mark) => mark.due(sequence),
+            None if self.is_exact => self.one.exact_bound_to_journal(sequence),
+            None => self.one.next_bound_to_journal(sequence),
+            Some(classes) => match classes.0.get(&first_sequence_of_priority(sequence)) {
+                None => DeliveredBound::default().next_bound_to_journal(sequence),
+                Some(mark) => mark.next_bound_to_journal(sequence),
             },
         }
     }
 
     /// Makes the next `Delivering` journal fact for this entry's priority cover the maximum number
     /// of entries in advance.
-    pub(crate) fn reserve_max(&mut self, sequence: Sequence) {
-        self.mark_of(sequence).ahead = DELIVERING_AHEAD;
+    pub(crate) fn use_max_lookahead(&mut self, sequence: Sequence) {
+        self.bound_for_sequence_mut(sequence).ahead = DELIVERING_AHEAD;
     }
 
     /// Marks an entry as possibly delivered by the journal fact at `index`, without a separate
-    /// `Delivering` fact. The result does not depend on `Mark::ahead`, which recovery does not
+    /// `Delivering` fact. The result does not depend on `DeliveredBound::ahead`, which recovery does not
     /// restore.
-    pub(crate) fn cover(&mut self, sequence: Sequence, index: u64) {
-        let mark = self.mark_of(sequence);
+    pub(crate) fn mark_possibly_delivered(&mut self, sequence: Sequence, index: u64) {
+        let mark = self.bound_for_sequence_mut(sequence);
         if sequence.0 + DELIVERING_AHEAD / 2 >= mark.below {
-            mark.advance(sequence.0 + DELIVERING_AHEAD, index);
+            mark.set_journaled_bound(sequence.0 + DELIVERING_AHEAD, index);
         }
     }
 
     /// Records the delivery of a durable entry. Returns the journal index that must be committed
     /// before the delivery is sent.
     #[inline]
-    pub(crate) fn deliver(&mut self, sequence: Sequence) -> u64 {
-        self.mark_of(sequence).deliver(sequence)
+    pub(crate) fn record_delivery(&mut self, sequence: Sequence) -> u64 {
+        self.bound_for_sequence_mut(sequence)
+            .record_delivery(sequence)
     }
 
     #[inline]
-    fn mark_of(&mut self, sequence: Sequence) -> &mut Mark {
+    fn bound_for_sequence_mut(&mut self, sequence: Sequence) -> &mut DeliveredBound {
         match &mut self.classes {
             None => &mut self.one,
             Some(classes) => {
-                let start = class_start(sequence);
-                classes.0.entry(start).or_insert_with(|| Mark {
+                let start = first_sequence_of_priority(sequence);
+                classes.0.entry(start).or_insert_with(|| DeliveredBound {
                     below: start,
                     delivered_below: start,
-                    ..Mark::default()
+                    ..DeliveredBound::default()
                 })
             }
         }
     }
 
     /// Returns, for each priority, the first sequence that was certainly not delivered.
-    pub(crate) fn below(&self) -> impl Iterator<Item = Sequence> + '_ {
-        self.all().map(|mark| Sequence(mark.below))
+    pub(crate) fn journaled_bounds(&self) -> impl Iterator<Item = Sequence> + '_ {
+        self.iter_bounds().map(|mark| Sequence(mark.below))
     }
 
     /// Returns the bound of the actual deliveries for each priority whose `Delivering` journal fact
     /// covers more entries than were delivered.
-    pub(crate) fn exact(&self) -> impl Iterator<Item = Sequence> + '_ {
-        self.all().filter_map(Mark::exact)
+    pub(crate) fn exact_bounds_if_lower(&self) -> impl Iterator<Item = Sequence> + '_ {
+        self.iter_bounds()
+            .filter_map(DeliveredBound::exact_bound_if_lower)
     }
 
-    fn all(&self) -> impl Iterator<Item = &Mark> {
+    fn iter_bounds(&self) -> impl Iterator<Item = &DeliveredBound> {
         let one = self.classes.is_none().then_some(&self.one);
         one.into_iter()
             .chain(self.classes.iter().flat_map(|classes| classes.0.values()))
@@ -187,15 +190,17 @@ impl Marks {
     /// After recovery, counts every entry that a `Delivering` journal fact covers as delivered,
     /// except new entries from `next` onward. Returns the exclusive upper bound for each priority,
     /// in ascending order.
-    pub(crate) fn recovered(&mut self, next: u64) -> Vec<u64> {
+    pub(crate) fn finish_recovery(&mut self, next: u64) -> Vec<u64> {
         match &mut self.classes {
-            None => self.one.recovered(next),
+            None => self.one.finish_recovery(next),
             Some(classes) => {
                 for (start, mark) in &mut classes.0 {
-                    mark.recovered(start + next);
+                    mark.finish_recovery(start + next);
                 }
             }
         }
-        self.all().map(|mark| mark.delivered_below).collect()
+        self.iter_bounds()
+            .map(|mark| mark.delivered_below)
+            .collect()
     }
 }

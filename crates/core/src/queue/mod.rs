@@ -38,38 +38,39 @@ use crate::memory::{MessagePool, PageBudget};
 use crate::mqtt::{SESSION_FLAG_BITS, Session};
 use crate::statistics::{Consumed, Counters, DeliveryCounters};
 use content_memory::QueueMemory;
-use mark::Marks;
-use moved::Moved;
-use role::Store;
-use settle_batch::add_in_order;
+use mark::DeliveredBounds;
+use moved::DeliveryCommitBarrier;
+use role::RetentionState;
+use settle_batch::append_to_keyed_ranges;
 use stream::Stream;
 
 pub(crate) use consume_arguments::ConsumeArguments;
 pub(crate) use consumer_id::{ConsumerId, ConsumerRef};
 pub(crate) use consumer_list::ConsumerList;
 pub(crate) use content_memory::ContentMemory;
-pub(crate) use dead_letters::{Attempt, PendingDeadLetters};
-pub(crate) use groups::{Group, GroupStep, Groups};
+pub(crate) use dead_letters::{DeadLetterAttempt, PendingDeadLetters};
+pub(crate) use groups::{GroupDispatchStep, MessageGroupKey, MessageGroups};
 pub use index::EntryState;
 pub(crate) use index::{
-    ContentState, DeadLetterContent, Index, ReadLimits, RemovalSink, Scanned, Slice, records_of,
+    ContentState, DeadLetterContent, EntriesSnapshot, Index, ReadLimits, RemovalSink, ScannedEntry,
+    for_each_record_of_entry,
 };
 pub(crate) use item::{Item, LoadedItem};
-pub(crate) use key::key_of;
-pub(crate) use lag::Lag;
-pub(crate) use order::{Order, sequence_at, session_sequence, time_of};
-pub(crate) use overdue::Overdue;
+pub(crate) use key::deduplication_key_of;
+pub(crate) use lag::ConsumerLag;
+pub(crate) use order::{Order, first_sequence_at_time, session_sequence, time_of_sequence};
+pub(crate) use overdue::TargetWaitLists;
 pub(crate) use packed_page::PackedPage;
 pub(crate) use page::{Page, PageForm};
-pub(crate) use releases::{Releases, RemovalCounter};
-pub(crate) use requeuing::{DeferredRequeue, Requeuing};
+pub(crate) use releases::{ReferencesToRelease, RemovalCounter};
+pub(crate) use requeuing::{DeferredRequeue, DeferredRequeues};
 pub(crate) use role::Role;
 pub(crate) use settings::{
-    DeadLetters, DelayedRetry, Overflow, RequestedSettings, RetryKind, Settings,
+    DeadLetterSettings, DelayedRetry, Overflow, RequestedSettings, RetryKind, Settings,
     equivalence_arguments, queue_type,
 };
-pub(crate) use settle_batch::{SettleBatch, ranges_of};
-pub(crate) use window::{FrozenWindow, WindowEntry, Windows};
+pub(crate) use settle_batch::{SettleBatch, sequences_to_ranges};
+pub(crate) use window::{DeduplicationEntry, DeduplicationSnapshot, DeduplicationWindows};
 
 /// A queue with its entries, consumers and settings.
 ///
@@ -85,9 +86,9 @@ pub(crate) struct Queue {
     /// The queue's share of the shard's message memory.
     pub(crate) content: QueueMemory,
     /// `Some` if the queue has message groups.
-    pub(crate) groups: Option<Box<Groups>>,
+    pub(crate) groups: Option<Box<MessageGroups>>,
     pub(crate) counters: QueueCounters,
-    pub(crate) mark: Marks,
+    pub(crate) mark: DeliveredBounds,
     pub(crate) order: Order,
     pub(crate) index: Index,
     pub(crate) delivery_counters: DeliveryCounters,
@@ -109,24 +110,24 @@ pub(crate) struct Queue {
     /// Entries that wait to be dead-lettered.
     pub(crate) pending_dead_letters: Option<Box<PendingDeadLetters>>,
     /// Deliveries whose requeue was requested but is not carried out yet, in order.
-    pub(crate) requeuing: Option<Box<Requeuing>>,
+    pub(crate) requeuing: Option<Box<DeferredRequeues>>,
     /// For the hidden queue of a delayed-message exchange: due messages that a target queue
     /// refused. They are held as unacknowledged, without a consumer.
-    pub(crate) overdue: Option<Box<Overdue>>,
+    pub(crate) overdue: Option<Box<TargetWaitLists>>,
     /// The deduplication keys, once the queue has stored any.
-    pub(crate) windows: Option<Box<Windows>>,
+    pub(crate) windows: Option<Box<DeduplicationWindows>>,
     pub(crate) role: Role,
     /// The journal indexes that deliveries must wait for if their messages were moved here from
     /// another queue, as by dead-lettering.
-    pub(crate) moved: Moved,
+    pub(crate) moved: DeliveryCommitBarrier,
     /// How much of the time messages wait for consumers. `None` until one has had to wait.
-    pub(crate) lag: Option<Box<Lag>>,
+    pub(crate) lag: Option<Box<ConsumerLag>>,
     pub(crate) annotations: Option<Box<annotations::Annotations>>,
 }
 
 /// The parts of the shard that must be updated when an entry is settled.
 pub(crate) struct SettleContext<'a> {
-    pub(crate) releases: &'a mut Releases,
+    pub(crate) releases: &'a mut ReferencesToRelease,
     pub(crate) pool: &'a mut MessagePool,
     pub(crate) settle_batch: &'a mut SettleBatch,
 }
@@ -189,7 +190,7 @@ impl Queue {
         page_entries: usize,
         page_budget: Arc<PageBudget>,
     ) -> Self {
-        let order = Order::of_priorities(settings.priority_max);
+        let order = Order::for_max_priority(settings.priority_max);
         let role = if definition.id.is_backlog() {
             Role::CollectionBacklog
         } else if settings.stream.is_some() {
@@ -202,7 +203,7 @@ impl Queue {
             definition,
             content: QueueMemory::default(),
             next_sequence: 1,
-            mark: Marks::new(order),
+            mark: DeliveredBounds::new(order),
             order,
             owner: None,
             consumers: ConsumerList::new(
@@ -212,7 +213,7 @@ impl Queue {
             groups: settings
                 .group_header
                 .clone()
-                .map(|header| Box::new(Groups::new(header))),
+                .map(|header| Box::new(MessageGroups::new(header))),
             exclusive_consumer: false,
             pending_dead_letters: None,
             annotations: None,
@@ -226,13 +227,13 @@ impl Queue {
             role,
             settings,
             windows: None,
-            moved: Moved::default(),
+            moved: DeliveryCommitBarrier::default(),
             lag: None,
         }
     }
 
     /// Creates the queue of an MQTT shared subscription.
-    pub(crate) fn of_group(
+    pub(crate) fn for_shared_subscription(
         definition: QueueDefinition,
         settings: Arc<Settings>,
         filter: Bytes,
@@ -241,14 +242,14 @@ impl Queue {
     ) -> Self {
         Self {
             order: Order::Session,
-            mark: Marks::new(Order::Session),
+            mark: DeliveredBounds::new(Order::Session),
             role: Role::SharedSubscription(Box::new(filter)),
             ..Self::new(definition, settings, page_entries, page_budget)
         }
     }
 
     /// The queue of an MQTT session.
-    pub(crate) fn of_session(
+    pub(crate) fn for_mqtt_session(
         definition: QueueDefinition,
         settings: Arc<Settings>,
         session: Session,
@@ -257,23 +258,23 @@ impl Queue {
     ) -> Self {
         let mut queue = Self {
             order: Order::Session,
-            mark: Marks::new(Order::Session),
+            mark: DeliveredBounds::new(Order::Session),
             role: Role::Session(Box::new(session)),
             ..Self::new(definition, settings, page_entries, page_budget)
         };
-        queue.index.retain_delivered();
+        queue.index.exempt_delivered_from_expiry();
         queue
     }
 
     /// Creates the hidden queue in which an exchange retains messages.
-    pub(crate) fn store(
+    pub(crate) fn for_retained_messages(
         exchange: &ExchangeDefinition,
         retention: Retention,
         page_entries: usize,
         page_budget: Arc<PageBudget>,
     ) -> Self {
-        let definition = store_definition(exchange, StorePurpose::Retention);
-        let store = Store {
+        let definition = hidden_queue_definition(exchange, StorePurpose::Retention);
+        let store = RetentionState {
             retention,
             readers: 0,
         };
@@ -285,12 +286,12 @@ impl Queue {
     }
 
     /// Creates the hidden queue in which an exchange keeps delayed messages.
-    pub(crate) fn delay_store(
+    pub(crate) fn for_delayed_messages(
         exchange: &ExchangeDefinition,
         page_entries: usize,
         page_budget: Arc<PageBudget>,
     ) -> Self {
-        let definition = store_definition(exchange, StorePurpose::Delay);
+        let definition = hidden_queue_definition(exchange, StorePurpose::Delay);
         Self {
             order: Order::Due,
             role: Role::DelayStore,
@@ -299,11 +300,13 @@ impl Queue {
     }
 
     /// Records the deduplication key of a stored message.
-    pub(crate) fn record_key(&mut self, seen: WindowEntry, durable: bool) {
+    pub(crate) fn record_deduplication_key(&mut self, seen: DeduplicationEntry, durable: bool) {
         let Some(rule) = self.settings.deduplication.as_deref() else {
             return;
         };
-        let windows = self.windows.get_or_insert_with(|| Windows::new(rule));
+        let windows = self
+            .windows
+            .get_or_insert_with(|| DeduplicationWindows::new(rule));
         let window = if durable {
             &mut windows.durable
         } else {
@@ -313,13 +316,13 @@ impl Queue {
     }
 
     /// Returns the durable deduplication keys, for a checkpoint.
-    pub(crate) fn freeze_window(&self) -> Option<FrozenWindow> {
+    pub(crate) fn snapshot_deduplication_keys(&self) -> Option<DeduplicationSnapshot> {
         let rule = self.settings.deduplication.as_deref()?;
-        Some(self.windows.as_ref()?.durable.freeze(rule))
+        Some(self.windows.as_ref()?.durable.snapshot(rule))
     }
 
     /// Returns the number of durable deduplication keys.
-    pub(crate) fn keys_remembered(&self) -> u64 {
+    pub(crate) fn durable_dedup_key_count(&self) -> u64 {
         let windows = self.windows.as_ref();
         windows.map_or(0, |windows| windows.durable.len())
     }
@@ -330,25 +333,32 @@ impl Queue {
         let keys = windows.map_or(0, |both| both.durable.len() + both.transient.len());
         size_of::<Self>() as u64
             + self.index.memory_bytes()
-            + keys * size_of::<WindowEntry>() as u64
+            + keys * size_of::<DeduplicationEntry>() as u64
     }
 
     /// Prefetches the CPU cache lines that inserting an entry needs, by reading a field from each.
     /// The result has no meaning.
     #[inline]
-    pub(crate) fn prefetch(&self) -> u64 {
-        self.next_sequence ^ self.index.prefetch()
+    pub(crate) fn prefetch_cache_lines(&self) -> u64 {
+        self.next_sequence ^ self.index.prefetch_cache_lines()
     }
 
     /// Returns the sequence for a new message with this priority. `pending` is the number of
     /// messages that were assigned a sequence but are not enqueued yet.
-    pub(crate) fn sequence_for(&self, priority: u8, now: u64, pending: u64) -> Sequence {
+    pub(crate) fn sequence_for_new_message(
+        &self,
+        priority: u8,
+        now: u64,
+        pending: u64,
+    ) -> Sequence {
         match self.order {
             Order::Arrival => Sequence(self.next_sequence + pending),
             Order::Priority(max) => {
                 order::priority_sequence(priority.min(max), self.next_sequence + pending)
             }
-            Order::Time => Sequence(self.next_sequence.max(sequence_at(now).0) + pending),
+            Order::Time => {
+                Sequence(self.next_sequence.max(first_sequence_at_time(now).0) + pending)
+            }
             Order::Due => self.sequence_for_due_time(now, self.next_sequence + pending),
             Order::Session => session_sequence(self.next_sequence + pending, priority),
         }
@@ -358,14 +368,15 @@ impl Queue {
     /// only after the counter in the sequence's low bits has wrapped.
     fn sequence_for_due_time(&self, due_at: u64, counter: u64) -> Sequence {
         let may_be_taken = counter > order::TIME_COUNTER_MASK;
-        let mut candidates = order::due_sequences(due_at, counter);
-        let free = candidates.find(|sequence| !may_be_taken || !self.index.has(*sequence));
-        free.unwrap_or_else(|| sequence_at(due_at))
+        let mut candidates = order::due_time_sequence_candidates(due_at, counter);
+        let free = candidates
+            .find(|sequence| !may_be_taken || !self.index.has_ready_or_unacked(*sequence));
+        free.unwrap_or_else(|| first_sequence_at_time(due_at))
     }
 
     /// Returns the memory allowance for a delayed message. Only the message that is due next stays
     /// in memory; the others can be read again in time.
-    pub(crate) fn resident_limit_for_delayed(&self, sequence: Sequence) -> u64 {
+    pub(crate) fn memory_limit_for_delayed(&self, sequence: Sequence) -> u64 {
         let head = self.index.head();
         if head.is_some_and(|head| sequence < head.sequence) {
             u64::MAX
@@ -378,17 +389,19 @@ impl Queue {
     /// arrive.
     pub(crate) fn next_delivery_sequence(&self) -> Sequence {
         let head = self.index.head().map(|head| head.sequence);
-        head.unwrap_or_else(|| self.sequence_for(0, 0, 0))
+        head.unwrap_or_else(|| self.sequence_for_new_message(0, 0, 0))
     }
 
     /// Advances `next_sequence` past a sequence that was assigned to an entry.
-    pub(crate) fn record_sequence(&mut self, sequence: Sequence) {
-        self.next_sequence = self.order.next_counter(sequence, self.next_sequence);
+    pub(crate) fn advance_sequence_past(&mut self, sequence: Sequence) {
+        self.next_sequence = self
+            .order
+            .next_arrival_counter(sequence, self.next_sequence);
     }
 
     /// Deliveries and acknowledgements by kind.
-    pub(crate) fn consumed(&self) -> Consumed {
-        (self.delivery_counters).consumed(self.counters.delivered, self.counters.acknowledged)
+    pub(crate) fn consumption_counts(&self) -> Consumed {
+        (self.delivery_counters).counts_by_kind(self.counters.delivered, self.counters.acknowledged)
     }
 
     /// Resets the counters after recovery, because an earlier process counted the replayed entries.
@@ -399,7 +412,7 @@ impl Queue {
 
     /// Subtracts from the enqueue count the entries that an MQTT session returns to a shared
     /// subscription, as if they had never been enqueued here.
-    pub(crate) fn uncount_entered(&mut self, count: u64) {
+    pub(crate) fn subtract_from_enqueue_count(&mut self, count: u64) {
         let entered = count.min(self.counters.entered);
         self.counters.entered -= entered;
         self.entries_at_start = self.entries_at_start.saturating_sub(count - entered);
@@ -407,16 +420,17 @@ impl Queue {
 
     /// Completes recovery. Entries that the journal marks as possibly delivered will be flagged as
     /// redelivered.
-    pub(crate) fn recovered(&mut self, now: u64) {
+    pub(crate) fn finish_recovery(&mut self, now: u64) {
         self.unused_since = now;
         // If a stream was truncated completely, the journal records of its messages may be gone, so
         // continue numbering from its first offset.
         if let Some(first) = self.role.stream().map(|stream| stream.first) {
-            self.record_sequence(Sequence(first));
+            self.advance_sequence_past(Sequence(first));
         }
-        let next = self.order.start_of(self.next_sequence);
-        let below = self.mark.recovered(next);
-        self.index.recovered(below, self.order.sent_bits(), next);
+        let next = self.order.first_sequence_for_counter(self.next_sequence);
+        let below = self.mark.finish_recovery(next);
+        self.index
+            .set_delivered_before_crash(below, self.order.sent_on_arrival_mask(), next);
         let end = self.end_offset();
         if let Some(stream) = self.role.stream_mut() {
             stream.forwarded_below = end;
@@ -431,9 +445,10 @@ impl Queue {
 
     /// Whether the queue has a consumer, or is an MQTT session whose client is connected.
     #[inline]
-    pub(crate) fn has_recipient(&self) -> bool {
+    pub(crate) fn has_consumer_or_mqtt_client(&self) -> bool {
         let session = self.role.session();
-        !self.consumers.is_unused() || session.is_some_and(|session| session.connection.is_some())
+        !self.consumers.has_no_consumers()
+            || session.is_some_and(|session| session.connection.is_some())
     }
 
     /// Whether the queue survives a restart.
@@ -468,7 +483,7 @@ impl Queue {
     /// Prevents a transient entry of a replicated shard from being packed, which would make it
     /// durable. If it became durable on the leader alone, checkpoints and later journal facts would
     /// refer to a record that followers have freed.
-    pub(crate) fn keep_transient(&self, item: &mut Item) {
+    pub(crate) fn keep_entry_transient(&self, item: &mut Item) {
         item.stays_unpacked = !item.durable && item.is_journaled() && self.is_durable();
     }
 
@@ -496,13 +511,13 @@ impl Queue {
     /// Records the delivery of an entry. Returns the journal index that must be committed before
     /// the delivery is sent, or 0 if there is none.
     #[inline]
-    pub(crate) fn delivered(&mut self, item: &Item) -> u64 {
+    pub(crate) fn record_delivery(&mut self, item: &Item) -> u64 {
         let marked = if item.durable {
-            self.mark.deliver(item.sequence)
+            self.mark.record_delivery(item.sequence)
         } else {
             0
         };
-        marked.max(self.moved.waits_for(item))
+        marked.max(self.moved.required_commit_index(item))
     }
 
     /// Acknowledges a delivered entry. Returns false if it does not exist.
@@ -531,9 +546,11 @@ impl Queue {
         let durable = self.settle(sequence, settled);
         if durable == Some(true) {
             let id = self.definition.id;
-            settled
-                .settle_batch
-                .add_range(id, counter_range(sequence), Why::Acknowledged);
+            settled.settle_batch.add_range(
+                id,
+                sequences_with_any_mqtt_flags(sequence),
+                Why::Acknowledged,
+            );
         }
         durable.is_some()
     }
@@ -560,14 +577,14 @@ impl Queue {
     fn settle(&mut self, sequence: Sequence, settled: &mut SettleContext<'_>) -> Option<bool> {
         let (releases, pool) = (&mut *settled.releases, &mut *settled.pool);
         let durable = self.index.settle(sequence, releases, pool)?;
-        self.settled(sequence);
+        self.record_group_settlement(sequence);
         self.counters.acknowledged += 1;
         Some(durable)
     }
 
     /// Updates the message groups after an unacknowledged entry was settled.
     #[inline]
-    pub(crate) fn settled(&mut self, sequence: Sequence) {
+    pub(crate) fn record_group_settlement(&mut self, sequence: Sequence) {
         if let Some(groups) = &mut self.groups {
             groups.record_settlement(sequence);
         }
@@ -587,7 +604,7 @@ impl Queue {
         let is_back = self.index.apply_requeue(returned);
         if is_back && let Some(groups) = &mut self.groups {
             match returned.ready_at {
-                Some(_) => groups.record_delay(returned.sequence, returned.group),
+                Some(_) => groups.record_retry_delay(returned.sequence, returned.group),
                 None => groups.record_requeue(returned.sequence),
             }
         }
@@ -595,9 +612,9 @@ impl Queue {
     }
 
     /// Makes up to `most` entries ready whose retry delay has ended.
-    pub(crate) fn end_delays(&mut self, now: u64, most: usize) {
+    pub(crate) fn end_due_retry_delays(&mut self, now: u64, most: usize) {
         let groups = &mut self.groups;
-        self.index.end_delays(now, most, |sequence| {
+        self.index.end_due_retry_delays(now, most, |sequence| {
             if let Some(groups) = groups {
                 groups.record_requeue(sequence);
             }
@@ -605,8 +622,8 @@ impl Queue {
     }
 
     /// Returns the delivery counts and retry delays of requeued entries, for a checkpoint.
-    pub(crate) fn freeze_requeued(&self) -> Vec<Returned> {
-        let mut all = self.index.freeze_requeued();
+    pub(crate) fn snapshot_delivery_counts(&self) -> Vec<Returned> {
+        let mut all = self.index.snapshot_delivery_counts();
         if let Some(groups) = &self.groups {
             let delayed = all
                 .iter_mut()
@@ -618,7 +635,7 @@ impl Queue {
     }
 
     /// Whether the queue has a length limit.
-    pub(crate) fn is_limited(&self) -> bool {
+    pub(crate) fn has_length_limit(&self) -> bool {
         self.settings.length_max.is_some() || self.settings.bytes_max.is_some()
     }
 
@@ -626,7 +643,7 @@ impl Queue {
     /// RabbitMQ. For MQTT it is the whole message, whose topic and properties may be far larger
     /// than its payload.
     #[inline]
-    fn weight(&self, body_bytes: u64, total_bytes: u64) -> u64 {
+    fn size_for_byte_limit(&self, body_bytes: u64, total_bytes: u64) -> u64 {
         if matches!(self.order, Order::Session) {
             total_bytes
         } else {
@@ -635,40 +652,40 @@ impl Queue {
     }
 
     /// Returns the size of a message that counts against the queue's byte limit; see
-    /// [`Queue::weight`].
-    pub(crate) fn weight_of(&self, message: &Message) -> u64 {
-        self.weight(message.body_bytes(), message.total_bytes())
+    /// [`Queue::size_for_byte_limit`].
+    pub(crate) fn message_size_for_limit(&self, message: &Message) -> u64 {
+        self.size_for_byte_limit(message.body_bytes(), message.total_bytes())
     }
 
     /// Returns the size of an entry that counts against the queue's byte limit; see
-    /// [`Queue::weight`].
-    pub(crate) fn weight_of_item(&self, item: &Item) -> u64 {
-        self.weight(item.extent.body_bytes, item.extent.total_bytes)
+    /// [`Queue::size_for_byte_limit`].
+    pub(crate) fn entry_size_for_limit(&self, item: &Item) -> u64 {
+        self.size_for_byte_limit(item.extent.body_bytes, item.extent.total_bytes)
     }
 
     /// Returns the total size of the ready entries that counts against the queue's byte limit; see
-    /// [`Queue::weight`].
+    /// [`Queue::size_for_byte_limit`].
     #[inline]
-    pub(crate) fn ready_weight(&self) -> u64 {
-        self.weight(self.index.ready_bytes(), self.index.ready_total_bytes())
+    pub(crate) fn ready_size_for_limit(&self) -> u64 {
+        self.size_for_byte_limit(self.index.ready_bytes(), self.index.ready_total_bytes())
     }
 
     /// Whether `pending` more entries with a total of `pending_bytes` would exceed a length limit.
     pub(crate) fn would_exceed_limit(&self, pending: u64, pending_bytes: u64) -> bool {
         let count = self.index.ready_count() + pending;
-        let bytes = self.ready_weight() + pending_bytes;
+        let bytes = self.ready_size_for_limit() + pending_bytes;
         self.settings.exceeds_limit(count, bytes)
     }
 
     /// Whether an MQTT session or shared subscription drops older entries for a message of this
     /// size. It does not if the message alone exceeds the limit.
-    pub(crate) fn drops_head_for(&self, bytes: u64) -> bool {
+    pub(crate) fn drops_oldest_to_fit(&self, bytes: u64) -> bool {
         self.settings.overflow == Overflow::DropHead && !self.settings.exceeds_limit(1, bytes)
     }
 
     /// Whether the queue drops its oldest entries when it exceeds a length limit.
-    pub(crate) fn drops_head(&self) -> bool {
-        self.settings.overflow == Overflow::DropHead && self.is_limited()
+    pub(crate) fn drops_head_on_overflow(&self) -> bool {
+        self.settings.overflow == Overflow::DropHead && self.has_length_limit()
     }
 
     /// Returns when an entry that arrives now expires, given the message's own `ttl`. The entries
@@ -689,28 +706,30 @@ impl Queue {
         self.timer.is_some()
             || self.settings.expires.is_some()
             || self.next_expiry().is_some()
-            || self.role.store().is_some()
+            || self.role.retention_state().is_some()
             || self.delays()
             || self.pending_dead_letters.is_some()
-            || self.index.has_delayed()
+            || self.index.has_delayed_retries()
             || (self.role.session()).is_some_and(|session| session.due_at.is_some())
     }
 
     /// Returns a lower bound on when the first ready entry expires.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
-        let store = self.role.store();
+        let store = self.role.retention_state();
         if store.is_some_and(|store| store.retention.is_history || store.readers > 0) {
             return None;
         }
         // `expires_at` holds the arrival time, not an expiry, in a stream and (as an encoded
         // `Receipt`) in a collection's backlog.
-        let is_expiry = || !self.role.is_backlog() && !self.role.is_stream();
+        let is_expiry = || !self.role.is_collection_backlog() && !self.role.is_stream();
         self.index.next_expiry().filter(|_| is_expiry())
     }
 
     /// Whether retained messages are being replayed from this hidden queue of an exchange.
     pub(crate) fn has_replay_readers(&self) -> bool {
-        self.role.store().is_some_and(|store| store.readers > 0)
+        self.role
+            .retention_state()
+            .is_some_and(|store| store.readers > 0)
     }
 
     /// Returns when the oldest entry of a stream, or of an exchange's retained messages, exceeds
@@ -726,8 +745,11 @@ impl Queue {
                 .checked_add(stream.age_max?)?;
             return at.checked_next_multiple_of(1000);
         }
-        let store = self.role.store().filter(|store| store.readers == 0)?;
-        let came_at = time_of(self.index.head()?.sequence);
+        let store = self
+            .role
+            .retention_state()
+            .filter(|store| store.readers == 0)?;
+        let came_at = time_of_sequence(self.index.head()?.sequence);
         Some(came_at.saturating_add(store.retention.age_max?))
     }
 
@@ -744,16 +766,16 @@ impl Queue {
     }
 
     /// Returns the pending dead letters in order, for a checkpoint.
-    pub(crate) fn freeze_dead_letters(&self) -> Vec<(Why, Ranges)> {
+    pub(crate) fn snapshot_pending_dead_letters(&self) -> Vec<(Why, Ranges)> {
         let mut runs = Vec::new();
         let noted = self
             .pending_dead_letters
             .as_deref()
             .into_iter()
-            .flat_map(PendingDeadLetters::recorded);
+            .flat_map(PendingDeadLetters::journaled_entries);
         for (sequence, reason) in noted {
-            if self.index.is_durable(sequence) {
-                add_in_order(&mut runs, reason.why(), sequence);
+            if self.index.is_unacked_and_durable(sequence) {
+                append_to_keyed_ranges(&mut runs, reason.to_removal_reason(), sequence);
             }
         }
         runs
@@ -761,22 +783,26 @@ impl Queue {
 
     /// Returns how many more entries may be marked for dead-lettering.
     pub(crate) fn dead_letter_capacity(&self) -> usize {
-        self.pending_dead_letters
-            .as_deref()
-            .map_or(PendingDeadLetters::MAX, PendingDeadLetters::room)
+        self.pending_dead_letters.as_deref().map_or(
+            PendingDeadLetters::MAX,
+            PendingDeadLetters::remaining_capacity,
+        )
     }
 
     /// Returns when the queue's next timer is due.
     pub(crate) fn deadline(&self) -> Option<u64> {
         let lease = match self.settings.expires {
-            Some(time) if self.consumers.is_unused() && self.role.shared_filter().is_none() => {
+            Some(time)
+                if self.consumers.has_no_consumers()
+                    && self.role.shared_subscription_filter().is_none() =>
+            {
                 Some(self.unused_since + time)
             }
             _ => None,
         };
         let (expiry, retry) = match self.pending_dead_letters.as_deref() {
             // Nothing expires until there is room for more pending dead letters.
-            Some(dying) if dying.room() == 0 => (None, dying.retry_at()),
+            Some(dying) if dying.remaining_capacity() == 0 => (None, dying.retry_at()),
             Some(dying) => (self.next_expiry(), dying.retry_at()),
             None => (self.next_expiry(), None),
         };
@@ -786,8 +812,8 @@ impl Queue {
             retry,
             self.retention_deadline(),
             self.due_at(),
-            self.overdue_at(),
-            self.index.delayed_until(),
+            self.overdue_retry_at(),
+            self.index.next_retry_at(),
             self.role.session().and_then(|session| session.due_at),
         ];
         // Iterate by reference: copying the array just after it was written stalls the processor.
@@ -810,12 +836,12 @@ impl Queue {
             self.definition.name
         );
         if let Some(groups) = &self.groups {
-            let ready = self.index.ready().map(|item| item.sequence);
+            let ready = self.index.ready_items().map(|item| item.sequence);
             let index = &self.index;
             groups.check_invariants(ready, |at| index.is_unacked(at), |at| index.is_delayed(at));
         }
         for item in self.index.items() {
-            let counter = self.order.counter(item.sequence);
+            let counter = self.order.arrival_counter_of(item.sequence);
             assert!(counter < self.next_sequence || self.delays());
             assert!(self.definition.durable || !item.durable);
         }
@@ -824,7 +850,7 @@ impl Queue {
 
 /// Returns the range of sequences that differ from this MQTT session entry's only in the delivery
 /// flag bits. Only one of them is in use.
-pub(crate) fn counter_range(sequence: Sequence) -> Range {
+pub(crate) fn sequences_with_any_mqtt_flags(sequence: Sequence) -> Range {
     let flags = (1 << SESSION_FLAG_BITS) - 1;
     Range {
         first: Sequence(sequence.0 & !flags),
@@ -833,7 +859,10 @@ pub(crate) fn counter_range(sequence: Sequence) -> Range {
 }
 
 /// Returns the definition of an exchange's hidden queue.
-fn store_definition(exchange: &ExchangeDefinition, purpose: StorePurpose) -> QueueDefinition {
+fn hidden_queue_definition(
+    exchange: &ExchangeDefinition,
+    purpose: StorePurpose,
+) -> QueueDefinition {
     QueueDefinition {
         id: QueueId::store_of(exchange.id, purpose),
         name: exchange.name.clone(),

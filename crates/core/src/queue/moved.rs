@@ -11,7 +11,7 @@ use super::item::Item;
 /// The journal indexes of the latest moves of messages from other queues into this one, which
 /// deliveries must wait for. Entries from earlier records may also wait, each for its own record.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Moved {
+pub(crate) struct DeliveryCommitBarrier {
     /// The journal index of the last move from another queue that added durable entries; it is
     /// their `origin`. `u64::MAX` in a replicated shard, where all entries wait.
     durable: u64,
@@ -21,21 +21,21 @@ pub(crate) struct Moved {
     transient: u64,
 }
 
-impl Moved {
+impl DeliveryCommitBarrier {
     /// Makes every later delivery wait until the journal record of its message is committed.
-    pub(crate) fn wait_for_all(&mut self) {
+    pub(crate) fn require_commit_for_all_entries(&mut self) {
         self.durable = u64::MAX;
     }
 
     /// Makes deliveries wait for the journal record at `index`, with which a replicated shard added
     /// entries that refer to already stored messages.
-    pub(crate) fn record_copy(&mut self, index: u64) {
-        self.record(false, index);
+    pub(crate) fn require_commit_of_added_entries(&mut self, index: u64) {
+        self.require_commit_of_transfer(false, index);
     }
 
     /// Notes the journal index of the record that moved a message here from another queue, so that
     /// its delivery waits for the commit. `durable` says whether the new entry is in the journal.
-    pub(crate) fn record(&mut self, durable: bool, index: u64) {
+    pub(crate) fn require_commit_of_transfer(&mut self, durable: bool, index: u64) {
         let last = if durable {
             &mut self.durable
         } else {
@@ -45,13 +45,13 @@ impl Moved {
     }
 
     /// Returns the journal index that deliveries of transient entries wait for.
-    pub(crate) fn transient(&self) -> u64 {
+    pub(crate) fn index_for_transient_entries(&self) -> u64 {
         self.transient
     }
 
     /// Returns the journal index that must be committed before this entry is delivered.
     #[inline]
-    pub(crate) fn waits_for(&self, item: &Item) -> u64 {
+    pub(crate) fn required_commit_index(&self, item: &Item) -> u64 {
         if self.durable == u64::MAX && item.is_journaled() {
             item.origin.index.max(self.transient)
         } else if !item.durable {

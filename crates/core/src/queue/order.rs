@@ -36,7 +36,7 @@ const COUNTER_BITS: u32 = 56;
 const COUNTER_MASK: u64 = (1 << COUNTER_BITS) - 1;
 
 /// The flag bit in the sequence of an MQTT session entry that was sent immediately on arrival.
-const SENT: u64 = 8;
+const SENT_ON_ARRIVAL: u64 = 8;
 
 /// The number of low bits that hold the counter in a time-based sequence. The counter distinguishes
 /// sequences within a millisecond.
@@ -45,15 +45,15 @@ pub(crate) const TIME_COUNTER_MASK: u64 = (1 << TIME_COUNTER_BITS) - 1;
 
 /// The number of candidates tried within one millisecond to find an unused sequence for a delayed
 /// message.
-const TRIES: u64 = 64;
+const CANDIDATES_PER_MILLISECOND: u64 = 64;
 
 /// The distance between the candidate sequences for a delayed message. It is large because the
 /// messages of a transaction get adjacent ones.
-const TRY_STEP: u64 = 65_521;
+const CANDIDATE_STEP: u64 = 65_521;
 
 impl Order {
     /// Returns the order of a queue with this maximum priority.
-    pub(crate) fn of_priorities(max: u8) -> Self {
+    pub(crate) fn for_max_priority(max: u8) -> Self {
         match max {
             0 => Self::Arrival,
             max => Self::Priority(max),
@@ -61,7 +61,7 @@ impl Order {
     }
 
     /// Returns the arrival counter that a sequence contains.
-    pub(crate) fn counter(self, sequence: Sequence) -> u64 {
+    pub(crate) fn arrival_counter_of(self, sequence: Sequence) -> u64 {
         match self {
             Self::Arrival | Self::Time => sequence.0,
             Self::Priority(_) => sequence.0 & COUNTER_MASK,
@@ -71,8 +71,8 @@ impl Order {
     }
 
     /// Returns the counter value after a sequence was assigned, given the current value `next`.
-    pub(crate) fn next_counter(self, sequence: Sequence, next: u64) -> u64 {
-        let counter = self.counter(sequence);
+    pub(crate) fn next_arrival_counter(self, sequence: Sequence, next: u64) -> u64 {
+        let counter = self.arrival_counter_of(sequence);
         match self {
             Self::Arrival | Self::Time | Self::Priority(_) | Self::Session => {
                 next.max(counter.saturating_add(1))
@@ -89,7 +89,7 @@ impl Order {
 
     /// Returns the lowest sequence with this arrival counter, with the priority or time bits set to
     /// zero.
-    pub(crate) fn start_of(self, counter: u64) -> u64 {
+    pub(crate) fn first_sequence_for_counter(self, counter: u64) -> u64 {
         match self {
             Self::Arrival | Self::Time | Self::Priority(_) | Self::Due => counter,
             Self::Session => counter << SESSION_FLAG_BITS,
@@ -97,10 +97,10 @@ impl Order {
     }
 
     /// Returns the sequence bits that mark an entry as sent immediately on arrival.
-    pub(crate) fn sent_bits(self) -> u64 {
+    pub(crate) fn sent_on_arrival_mask(self) -> u64 {
         match self {
             Self::Arrival | Self::Time | Self::Priority(_) | Self::Due => 0,
-            Self::Session => SENT,
+            Self::Session => SENT_ON_ARRIVAL,
         }
     }
 }
@@ -112,11 +112,14 @@ pub(crate) fn session_sequence(counter: u64, flags: u8) -> Sequence {
 
 /// Returns candidate sequences for a message due at `time`. The first is almost always free, but
 /// the 22-bit counter wraps around.
-pub(crate) fn due_sequences(time: u64, counter: u64) -> impl Iterator<Item = Sequence> {
+pub(crate) fn due_time_sequence_candidates(
+    time: u64,
+    counter: u64,
+) -> impl Iterator<Item = Sequence> {
     (0..).flat_map(move |later: u64| {
-        let first = sequence_at(time.saturating_add(later)).0;
-        (0..TRIES).map(move |nth| {
-            Sequence(first | counter.wrapping_add(nth * TRY_STEP) & TIME_COUNTER_MASK)
+        let first = first_sequence_at_time(time.saturating_add(later)).0;
+        (0..CANDIDATES_PER_MILLISECOND).map(move |nth| {
+            Sequence(first | counter.wrapping_add(nth * CANDIDATE_STEP) & TIME_COUNTER_MASK)
         })
     })
 }
@@ -128,18 +131,18 @@ pub(crate) fn priority_sequence(priority: u8, counter: u64) -> Sequence {
 }
 
 /// Returns the first sequence of a millisecond.
-pub(crate) fn sequence_at(time: u64) -> Sequence {
+pub(crate) fn first_sequence_at_time(time: u64) -> Sequence {
     let time = time.min(u64::MAX >> (TIME_COUNTER_BITS + 1));
     Sequence(time << TIME_COUNTER_BITS)
 }
 
 /// Returns the time in a sequence, in milliseconds since 1970.
-pub(crate) fn time_of(sequence: Sequence) -> u64 {
+pub(crate) fn time_of_sequence(sequence: Sequence) -> u64 {
     sequence.0 >> TIME_COUNTER_BITS
 }
 
 /// Returns the lowest sequence that has the same priority as this one.
-pub(crate) fn class_start(sequence: Sequence) -> u64 {
+pub(crate) fn first_sequence_of_priority(sequence: Sequence) -> u64 {
     sequence.0 & !COUNTER_MASK
 }
 
@@ -157,23 +160,26 @@ mod tests {
             let key = |(priority, counter): (u8, u64)| (u8::MAX - priority, counter);
             let sequence = |(priority, counter)| priority_sequence(priority, counter);
             prop_assert_eq!(sequence(a).cmp(&sequence(b)), key(a).cmp(&key(b)));
-            prop_assert_eq!(Order::of_priorities(9).counter(sequence(a)), a.1);
-            prop_assert_eq!(class_start(sequence(a)), sequence((a.0, 0)).0);
+            prop_assert_eq!(Order::for_max_priority(9).arrival_counter_of(sequence(a)), a.1);
+            prop_assert_eq!(first_sequence_of_priority(sequence(a)), sequence((a.0, 0)).0);
         }
     }
 
     #[test]
     fn without_priorities_the_counter_is_the_sequence() {
-        assert_eq!(Order::of_priorities(0).counter(Sequence(77)), 77);
+        assert_eq!(
+            Order::for_max_priority(0).arrival_counter_of(Sequence(77)),
+            77
+        );
     }
 
     #[test]
     fn a_sequence_encodes_its_time() {
         for now in [0, 1, 1_764_000_000_000, (1 << 41) - 1] {
-            let sequence = sequence_at(now);
-            assert_eq!(time_of(sequence), now);
-            assert_eq!(time_of(Sequence(sequence.0 + 4_000_000)), now);
+            let sequence = first_sequence_at_time(now);
+            assert_eq!(time_of_sequence(sequence), now);
+            assert_eq!(time_of_sequence(Sequence(sequence.0 + 4_000_000)), now);
         }
-        assert!(sequence_at(u64::MAX).0 < 1 << 63);
+        assert!(first_sequence_at_time(u64::MAX).0 < 1 << 63);
     }
 }

@@ -17,7 +17,7 @@ use menzil_model::{QueueId, Sequence};
 /// Dead letters or delayed messages that target queues refused, in one ordered wait list for each
 /// target queue.
 #[derive(Debug, Default)]
-pub(crate) struct Overdue {
+pub(crate) struct TargetWaitLists {
     lists: BTreeMap<QueueId, WaitList>,
     times: BTreeSet<(u64, QueueId)>,
     waits: BTreeSet<(Sequence, QueueId)>,
@@ -40,14 +40,14 @@ const COUNT_MAX: usize = 65_536;
 /// The maximum number of refused messages for one target queue that are read from disk at once.
 const READ_BATCH_MAX: usize = 256;
 
-impl Overdue {
+impl TargetWaitLists {
     /// Returns how many more refused messages may be held, over all target queues.
-    pub(crate) fn room(&self) -> usize {
+    pub(crate) fn remaining_capacity(&self) -> usize {
         COUNT_MAX.saturating_sub(self.waits.len())
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.room() == 0
+        self.remaining_capacity() == 0
     }
 
     /// Returns the target queues that a message must wait for if it has to reach all of `targets`
@@ -71,8 +71,13 @@ impl Overdue {
     }
 
     /// Makes the message wait for exactly these target queues; an empty slice removes it. A queue
-    /// that had no waiting messages is retried at `try_at`.
-    pub(crate) fn set(&mut self, sequence: Sequence, queues: &[QueueId], try_at: u64) {
+    /// that had no waiting messages is retried at `next_retry_at`.
+    pub(crate) fn set_awaited_queues(
+        &mut self,
+        sequence: Sequence,
+        queues: &[QueueId],
+        try_at: u64,
+    ) {
         let all = (sequence, QueueId(0))..=(sequence, QueueId(u64::MAX));
         let before = self.waits.range(all).map(|(_, by)| *by);
         let left: Vec<QueueId> = before.filter(|by| !queues.contains(by)).collect();
@@ -106,12 +111,12 @@ impl Overdue {
         } else {
             // Retry this target queue now: its next message may have waited only for the removed
             // one.
-            self.wake(by);
+            self.retry_target_now(by);
         }
     }
 
     /// Returns a target queue whose retry is due, with the first message that waits for it.
-    pub(crate) fn next(&self, now: u64) -> Option<(QueueId, Sequence)> {
+    pub(crate) fn next_due_retry(&self, now: u64) -> Option<(QueueId, Sequence)> {
         let (at, by) = self.times.first().filter(|(at, _)| *at <= now)?;
         let line = self.lists.get(by)?;
         debug_assert_eq!(line.try_at, *at, "a line has another time");
@@ -119,15 +124,15 @@ impl Overdue {
     }
 
     /// Returns the earliest retry time.
-    pub(crate) fn try_at(&self) -> Option<u64> {
+    pub(crate) fn next_retry_at(&self) -> Option<u64> {
         self.times.first().map(|(at, _)| *at)
     }
 
     /// Postpones the retry for target queue `by`, which refused its first waiting message again.
     /// Returns the entries whose messages may have been read into memory.
-    pub(crate) fn postpone(&mut self, by: QueueId, try_at: u64) -> Vec<Sequence> {
-        let read = self.read_batch(by);
-        self.set_time(by, try_at);
+    pub(crate) fn postpone_retry(&mut self, by: QueueId, try_at: u64) -> Vec<Sequence> {
+        let read = self.entries_to_read(by);
+        self.set_retry_time(by, try_at);
         if let Some(line) = self.lists.get_mut(&by) {
             line.read_batch_size = 1;
         }
@@ -135,16 +140,16 @@ impl Overdue {
     }
 
     /// Returns the next batch of entries that wait for target queue `by`, to be read from disk.
-    pub(crate) fn read_batch(&self, by: QueueId) -> Vec<Sequence> {
+    pub(crate) fn entries_to_read(&self, by: QueueId) -> Vec<Sequence> {
         let line = self.lists.get(&by);
         let run = line.map(|line| line.entries.iter().copied().take(line.read_batch_size));
         run.into_iter().flatten().collect()
     }
 
     /// Records that the first message waiting for target queue `by` is being read from disk. It is
-    /// retried when the read completes, or at `try_at`.
-    pub(crate) fn await_read(&mut self, by: QueueId, try_at: u64) {
-        self.set_time(by, try_at);
+    /// retried when the read completes, or at `next_retry_at`.
+    pub(crate) fn record_read_started(&mut self, by: QueueId, try_at: u64) {
+        self.set_retry_time(by, try_at);
         if !self.read.contains(&by) {
             self.read.push(by);
         }
@@ -159,17 +164,17 @@ impl Overdue {
     /// from disk.
     pub(crate) fn read_completed(&mut self) {
         for by in std::mem::take(&mut self.read) {
-            self.wake(by);
+            self.retry_target_now(by);
         }
     }
 
     /// Schedules an immediate retry of the messages that wait for target queue `by`, because it has
     /// room again.
-    pub(crate) fn wake(&mut self, by: QueueId) {
-        self.set_time(by, 0);
+    pub(crate) fn retry_target_now(&mut self, by: QueueId) {
+        self.set_retry_time(by, 0);
     }
 
-    fn set_time(&mut self, by: QueueId, try_at: u64) {
+    fn set_retry_time(&mut self, by: QueueId, try_at: u64) {
         if let Some(line) = self.lists.get_mut(&by) {
             self.times.remove(&(line.try_at, by));
             self.times.insert((try_at, by));
@@ -186,14 +191,18 @@ mod tests {
     const B: QueueId = QueueId(2);
 
     /// Tries every due message and returns the accepted ones.
-    fn try_all(overdue: &mut Overdue, now: u64, takes: impl Fn(QueueId, u64) -> bool) -> Vec<u64> {
+    fn try_all(
+        overdue: &mut TargetWaitLists,
+        now: u64,
+        takes: impl Fn(QueueId, u64) -> bool,
+    ) -> Vec<u64> {
         let mut taken = Vec::new();
-        while let Some((by, sequence)) = overdue.next(now) {
+        while let Some((by, sequence)) = overdue.next_due_retry(now) {
             if takes(by, sequence.0) {
                 taken.push(sequence.0);
-                overdue.set(sequence, &[], 0);
+                overdue.set_awaited_queues(sequence, &[], 0);
             } else {
-                overdue.postpone(by, now + 10);
+                overdue.postpone_retry(by, now + 10);
             }
         }
         taken
@@ -201,43 +210,46 @@ mod tests {
 
     #[test]
     fn each_queue_has_its_own_ordered_wait_list() {
-        let mut overdue = Overdue::default();
+        let mut overdue = TargetWaitLists::default();
         for sequence in [5, 1, 3] {
-            overdue.set(Sequence(sequence), &[A], 10);
-            overdue.set(Sequence(sequence + 1), &[B], 10);
+            overdue.set_awaited_queues(Sequence(sequence), &[A], 10);
+            overdue.set_awaited_queues(Sequence(sequence + 1), &[B], 10);
         }
-        assert_eq!(overdue.try_at(), Some(10));
+        assert_eq!(overdue.next_retry_at(), Some(10));
         assert!(try_all(&mut overdue, 9, |_, _| true).is_empty());
         assert_eq!(try_all(&mut overdue, 10, |by, _| by == B), [2, 4, 6]);
-        assert_eq!(overdue.try_at(), Some(20));
-        overdue.wake(B);
-        overdue.wake(A);
+        assert_eq!(overdue.next_retry_at(), Some(20));
+        overdue.retry_target_now(B);
+        overdue.retry_target_now(A);
         assert_eq!(
             try_all(&mut overdue, 11, |_, sequence| sequence < 4),
             [1, 3]
         );
-        assert_eq!(overdue.room(), COUNT_MAX - 1);
-        overdue.set(Sequence(5), &[], 0);
-        assert_eq!((overdue.try_at(), overdue.room()), (None, COUNT_MAX));
+        assert_eq!(overdue.remaining_capacity(), COUNT_MAX - 1);
+        overdue.set_awaited_queues(Sequence(5), &[], 0);
+        assert_eq!(
+            (overdue.next_retry_at(), overdue.remaining_capacity()),
+            (None, COUNT_MAX)
+        );
     }
 
     #[test]
     fn read_batches_grow_while_messages_are_accepted() {
-        let mut overdue = Overdue::default();
+        let mut overdue = TargetWaitLists::default();
         for sequence in 0..100 {
-            overdue.set(Sequence(sequence), &[A], 10);
+            overdue.set_awaited_queues(Sequence(sequence), &[A], 10);
         }
         let mut runs = Vec::new();
         for sequence in 0..4 {
-            runs.push(overdue.read_batch(A).len());
-            overdue.set(Sequence(sequence), &[], 0);
+            runs.push(overdue.entries_to_read(A).len());
+            overdue.set_awaited_queues(Sequence(sequence), &[], 0);
         }
         assert_eq!(runs, [1, 2, 4, 8]);
-        assert_eq!(overdue.postpone(A, 20).len(), 16);
-        assert_eq!(overdue.read_batch(A), [Sequence(4)]);
-        overdue.await_read(A, 30);
-        assert_eq!(overdue.next(29), None);
+        assert_eq!(overdue.postpone_retry(A, 20).len(), 16);
+        assert_eq!(overdue.entries_to_read(A), [Sequence(4)]);
+        overdue.record_read_started(A, 30);
+        assert_eq!(overdue.next_due_retry(29), None);
         overdue.read_completed();
-        assert_eq!(overdue.next(0), Some((A, Sequence(4))));
+        assert_eq!(overdue.next_due_retry(0), Some((A, Sequence(4))));
     }
 }

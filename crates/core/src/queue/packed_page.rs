@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use menzil_model::fact::{Packed, Packing, StoredEntry};
 
-use super::history::History;
-use super::index::records_of;
+use super::history::DeliveryHistory;
+use super::index::for_each_record_of_entry;
 use super::item::Item;
 use crate::api::is_paged;
 use crate::memory::{PageBudget, StoredPage};
@@ -27,17 +27,17 @@ pub(crate) struct PackedPage {
     /// Entries inserted since the page was packed, in insertion order. Shared with checkpoint
     /// snapshots.
     added: Option<Arc<Packing>>,
-    history: Option<Arc<History>>,
+    history: Option<Arc<DeliveryHistory>>,
 }
 
 impl PackedPage {
     pub(crate) fn new(
         packed: Packed,
-        history: Option<History>,
+        history: Option<DeliveryHistory>,
         page_budget: &Arc<PageBudget>,
     ) -> Self {
         Self {
-            page: page_budget.put(packed),
+            page: page_budget.store_page(packed),
             added: None,
             history: history.map(Arc::new),
         }
@@ -45,13 +45,15 @@ impl PackedPage {
 
     /// Whether the page stores redelivered flags or delivery counts, because some of its entries
     /// were requeued.
-    pub(crate) fn has_history(&self) -> bool {
+    pub(crate) fn has_delivery_history(&self) -> bool {
         self.history.is_some()
     }
 
     /// Returns the number of entries with a nonzero delivery count.
-    pub(crate) fn counted(&self) -> u64 {
-        self.history.as_deref().map_or(0, History::counted)
+    pub(crate) fn entries_with_delivery_count(&self) -> u64 {
+        self.history
+            .as_deref()
+            .map_or(0, DeliveryHistory::entries_with_delivery_count)
     }
 
     /// Buffers an entry without repacking the page.
@@ -60,20 +62,20 @@ impl PackedPage {
     }
 
     /// Returns the number of entries inserted since the page was packed.
-    pub(crate) fn added_count(&self) -> usize {
+    pub(crate) fn buffered_entry_count(&self) -> usize {
         self.added.as_ref().map_or(0, |added| added.len())
     }
 
-    fn added(&self) -> impl Iterator<Item = StoredEntry> {
+    fn buffered_entries(&self) -> impl Iterator<Item = StoredEntry> {
         self.added.iter().flat_map(|added| added.entries())
     }
 
     /// Calls `each` with all entries, in order.
     pub(crate) fn for_each(&self, mut each: impl FnMut(StoredEntry)) {
-        let mut added: Vec<StoredEntry> = self.added().collect();
+        let mut added: Vec<StoredEntry> = self.buffered_entries().collect();
         added.sort_unstable_by_key(|entry| entry.sequence);
         let mut added = added.into_iter().peekable();
-        for entry in self.page.packed().entries() {
+        for entry in self.page.load_packed().entries() {
             while let Some(before) = added.next_if(|added| added.sequence < entry.sequence) {
                 each(before);
             }
@@ -86,16 +88,16 @@ impl PackedPage {
     /// `durable` says whether the queue is durable.
     pub(crate) fn for_each_item(&self, durable: bool, mut each: impl FnMut(Item)) {
         let Some(history) = &self.history else {
-            return self.for_each(|entry| each(Item::unpacked(entry, durable)));
+            return self.for_each(|entry| each(Item::from_stored_entry(entry, durable)));
         };
-        let mut restore = history.restorer();
-        self.for_each(|entry| each(restore(Item::unpacked(entry, durable))));
+        let mut restore = history.item_restorer();
+        self.for_each(|entry| each(restore(Item::from_stored_entry(entry, durable))));
     }
 
     /// Returns all entries, including those inserted since packing, as one packed page.
-    pub(crate) fn packed(&self) -> Option<Packed> {
+    pub(crate) fn to_packed(&self) -> Option<Packed> {
         if self.added.is_none() {
-            return Some(self.page.packed());
+            return Some(self.page.load_packed());
         }
         let mut entries = Vec::new();
         self.for_each(|entry| entries.push(entry));
@@ -104,18 +106,18 @@ impl PackedPage {
 
     /// Calls `each` with the first index and the count of the journal records that the entries
     /// reference, in no particular order. Returns whether any entry's message is paged out instead.
-    pub(crate) fn referenced_records(&self, each: &mut dyn FnMut(u64, u64)) -> bool {
+    pub(crate) fn for_each_referenced_record(&self, each: &mut dyn FnMut(u64, u64)) -> bool {
         let mut has_paged = false;
-        self.page.packed().needs(&mut |first, count| {
+        self.page.load_packed().needs(&mut |first, count| {
             if is_paged(first) {
                 has_paged = true;
             } else {
                 each(first, count);
             }
         });
-        for entry in self.added() {
+        for entry in self.buffered_entries() {
             has_paged |= is_paged(entry.origin.index);
-            records_of(&Item::unpacked(entry, true), each);
+            for_each_record_of_entry(&Item::from_stored_entry(entry, true), each);
         }
         has_paged
     }
@@ -123,7 +125,7 @@ impl PackedPage {
     /// Returns the approximate size in bytes, including the entries inserted since packing, whether
     /// in memory or in scratch space.
     pub(crate) fn bytes(&self) -> u64 {
-        let added = self.added_count() as u64;
+        let added = self.buffered_entry_count() as u64;
         self.page.bytes() + PAGE_OVERHEAD_BYTES + added * ENTRY_PACKED_BYTES
     }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use menzil_model::Sequence;
 use menzil_model::fact::{Packed, PackedSummary};
 
-use super::history::History;
+use super::history::DeliveryHistory;
 use super::item::{Item, LoadedItem};
 use super::packed_page::PackedPage;
 use crate::memory::PageBudget;
@@ -42,11 +42,11 @@ pub(crate) enum PageForm {
 
 impl PageForm {
     /// The durable entries that have a delivery count, in order.
-    pub(crate) fn counted(&self) -> Vec<Item> {
+    pub(crate) fn items_with_delivery_count(&self) -> Vec<Item> {
         let mut items = Vec::new();
         let mut add = |item: Item| items.extend(item.has_delivery_counts().then_some(item));
         match self {
-            Self::Packed(page) if page.counted() == 0 => {}
+            Self::Packed(page) if page.entries_with_delivery_count() == 0 => {}
             Self::Packed(page) => page.for_each_item(true, add),
             Self::Plain(entries) => entries.iter().for_each(|loaded| add(loaded.item)),
         }
@@ -56,21 +56,24 @@ impl PageForm {
 
 impl Page {
     /// Builds a page, packed if possible. Returns `None` if there are no entries.
-    pub(crate) fn seal(entries: Vec<LoadedItem>, page_budget: &Arc<PageBudget>) -> Option<Self> {
+    pub(crate) fn from_entries(
+        entries: Vec<LoadedItem>,
+        page_budget: &Arc<PageBudget>,
+    ) -> Option<Self> {
         if entries.iter().all(Self::is_packable) {
-            let packed = Packed::pack(entries.iter().map(|loaded| loaded.item.to_stored()))?;
+            let packed = Packed::pack(entries.iter().map(|loaded| loaded.item.to_stored_entry()))?;
             let summary = packed.summary();
-            let history = History::of(entries.iter().map(|loaded| &loaded.item));
-            return Some(Self::of(
+            let history = DeliveryHistory::from_items(entries.iter().map(|loaded| &loaded.item));
+            return Some(Self::from_packed_page(
                 PackedPage::new(packed, history, page_budget),
                 summary,
             ));
         }
-        Self::plain(entries)
+        Self::new_unpacked(entries)
     }
 
     /// Builds an unpacked page. Returns `None` if there are no entries.
-    pub(crate) fn plain(entries: Vec<LoadedItem>) -> Option<Self> {
+    pub(crate) fn new_unpacked(entries: Vec<LoadedItem>) -> Option<Self> {
         Some(Self {
             first: entries.first()?.sequence(),
             last: entries.last()?.sequence(),
@@ -79,7 +82,7 @@ impl Page {
             total_bytes: entries.iter().map(|e| e.item.extent.total_bytes).sum(),
             expires_first: entries.iter().filter_map(|e| e.item.expires_at).min(),
             content_bytes: entries.iter().map(LoadedItem::evictable_bytes).sum(),
-            transient_bytes: entries.iter().map(|e| e.item.transient_bytes()).sum(),
+            transient_bytes: entries.iter().map(|e| e.item.memory_only_bytes()).sum(),
             form: PageForm::Plain(Arc::new(entries)),
         })
     }
@@ -90,15 +93,15 @@ impl Page {
     }
 
     /// Builds a page from entries that are already packed, such as those of a checkpoint.
-    pub(crate) fn packed(
+    pub(crate) fn from_packed(
         packed: Packed,
         summary: PackedSummary,
         page_budget: &Arc<PageBudget>,
     ) -> Self {
-        Self::of(PackedPage::new(packed, None, page_budget), summary)
+        Self::from_packed_page(PackedPage::new(packed, None, page_budget), summary)
     }
 
-    fn of(page: PackedPage, summary: PackedSummary) -> Self {
+    fn from_packed_page(page: PackedPage, summary: PackedSummary) -> Self {
         Self {
             first: summary.first,
             last: summary.last,
@@ -113,7 +116,7 @@ impl Page {
     }
 
     /// Unpacks the entries. Those of a packed page are durable if their queue is (`durable`).
-    pub(crate) fn open(mut self, durable: bool) -> Vec<LoadedItem> {
+    pub(crate) fn into_entries(mut self, durable: bool) -> Vec<LoadedItem> {
         self.take_entries(durable)
     }
 

@@ -6,22 +6,22 @@ use std::collections::VecDeque;
 
 use menzil_model::fact::{Origin, StoredEntry};
 
-use super::{Item, PackedPage, Page, PageForm, RemovalSink, records_of};
+use super::{Item, PackedPage, Page, PageForm, RemovalSink, for_each_record_of_entry};
 use crate::api::{Log, is_paged};
 use crate::memory::PageBudget;
 
-/// The maximum number of pages of removed entries whose references one call of `Releases::write`
+/// The maximum number of pages of removed entries whose references one call of `ReferencesToRelease::release_next_batch`
 /// releases.
 const PAGES_AT_ONCE: usize = 512;
 
-/// The number of paged-out messages to release at which `Releases::write` leaves the remaining
+/// The number of paged-out messages to release at which `ReferencesToRelease::release_next_batch` leaves the remaining
 /// pages for a later call.
 const PAGED_AT_ONCE: usize = 16_384;
 
 /// References to journal records and paged-out messages that removed entries held and that are
 /// still to be released, so that the disk space can be reclaimed.
 #[derive(Debug, Default)]
-pub(crate) struct Releases {
+pub(crate) struct ReferencesToRelease {
     /// The shard has finished recovery and is in service. Before that, references to journal
     /// records are not released.
     active: bool,
@@ -33,15 +33,15 @@ pub(crate) struct Releases {
     paged: Vec<Origin>,
 }
 
-impl Releases {
+impl ReferencesToRelease {
     /// Starts releasing the references that removed entries hold to journal records.
-    pub(crate) fn start(&mut self) {
+    pub(crate) fn start_releasing_records(&mut self) {
         self.active = true;
     }
 
     /// Schedules the release of one reference to each of the `count` journal records starting at
     /// index `first`.
-    fn add(&mut self, first: u64, count: u64) {
+    fn add_record_range(&mut self, first: u64, count: u64) {
         match self.runs.last_mut() {
             Some(last) if last.0 + last.1 == first => last.1 += count,
             _ => self.runs.push((first, count)),
@@ -51,33 +51,37 @@ impl Releases {
     /// Schedules the release of a removed entry's references to its message in the journal or the
     /// pager.
     #[inline]
-    pub(crate) fn entry(&mut self, item: &Item) {
-        if !item.is_stored() {
+    pub(crate) fn add_removed_entry(&mut self, item: &Item) {
+        if !item.is_on_disk() {
             return;
         }
-        if item.is_paged() {
+        if item.is_paged_out() {
             self.paged.push(item.origin);
         } else if self.active {
-            records_of(item, &mut |first, count| self.add(first, count));
+            for_each_record_of_entry(item, &mut |first, count| {
+                self.add_record_range(first, count);
+            });
         }
     }
 
-    fn page(&mut self, page: Page) {
+    fn add_removed_page(&mut self, page: Page) {
         match page.form {
             PageForm::Packed(page) if self.active => self.pages.push_back(page),
             PageForm::Packed(_) => {}
-            PageForm::Plain(entries) => entries.iter().for_each(|loaded| self.entry(&loaded.item)),
+            PageForm::Plain(entries) => entries
+                .iter()
+                .for_each(|loaded| self.add_removed_entry(&loaded.item)),
         }
     }
 
-    /// Whether pages of removed entries remain whose references a later [`Releases::write`] must
+    /// Whether pages of removed entries remain whose references a later [`ReferencesToRelease::release_next_batch`] must
     /// release.
     pub(crate) fn has_pending(&self) -> bool {
         !self.pages.is_empty()
     }
 
     /// Releases the next batch of references to journal records and paged-out messages.
-    pub(crate) fn write(&mut self, log: &mut dyn Log, page_budget: &PageBudget) {
+    pub(crate) fn release_next_batch(&mut self, log: &mut dyn Log, page_budget: &PageBudget) {
         let mut release = |first, count| match count {
             1 => log.release(first, 1),
             _ => log.release_run(first, count),
@@ -89,7 +93,7 @@ impl Releases {
             let Some(page) = self.pages.pop_front() else {
                 break;
             };
-            if page.referenced_records(&mut release) {
+            if page.for_each_referenced_record(&mut release) {
                 page.for_each(|StoredEntry { origin, .. }| {
                     self.paged.extend(is_paged(origin.index).then_some(origin));
                 });
@@ -113,17 +117,17 @@ impl Releases {
 /// stored messages.
 pub(crate) struct RemovalCounter<'a> {
     pub(crate) count: u64,
-    pub(crate) releases: &'a mut Releases,
+    pub(crate) releases: &'a mut ReferencesToRelease,
 }
 
 impl RemovalSink for RemovalCounter<'_> {
     fn entry(&mut self, item: &Item) {
         self.count += 1;
-        self.releases.entry(item);
+        self.releases.add_removed_entry(item);
     }
 
     fn page(&mut self, page: Page) {
         self.count += page.count;
-        self.releases.page(page);
+        self.releases.add_removed_page(page);
     }
 }

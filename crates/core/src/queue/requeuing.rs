@@ -18,7 +18,7 @@ pub(crate) struct DeferredRequeue {
 
 /// The deferred requeues of a queue. Invariant: it is not empty.
 #[derive(Debug, Default)]
-pub(crate) struct Requeuing {
+pub(crate) struct DeferredRequeues {
     requeues: VecDeque<DeferredRequeue>,
     /// When the last requeue was requested.
     at: u64,
@@ -46,13 +46,13 @@ impl Queue {
     }
 
     /// Returns the number of deferred requeues.
-    pub(crate) fn requeuing_count(&self) -> u64 {
+    pub(crate) fn deferred_requeue_count(&self) -> u64 {
         let returning = self.requeuing.as_deref();
         returning.map_or(0, |all| all.requeues.len() as u64)
     }
 
     /// The message count that clients see: ready entries, and requeued ones that soon will be.
     pub(crate) fn message_count(&self) -> u64 {
-        self.ready_count() + self.requeuing_count()
+        self.ready_count() + self.deferred_requeue_count()
     }
 }

@@ -17,7 +17,7 @@ pub(crate) enum Role {
     SharedSubscription(Box<Bytes>),
     Stream(Box<Stream>),
     /// The messages that an exchange retains for later bindings.
-    RetentionStore(Box<Store>),
+    RetentionStore(Box<RetentionState>),
     /// The messages that an exchange delays.
     DelayStore,
     /// The messages that a collection has accepted but not yet written to its destination (its
@@ -27,7 +27,7 @@ pub(crate) enum Role {
 
 /// The state of the hidden queue in which an exchange retains messages for later bindings.
 #[derive(Debug)]
-pub(crate) struct Store {
+pub(crate) struct RetentionState {
     pub(crate) retention: Retention,
     /// The number of replays of retained messages in progress. While there are any, the retention
     /// limits remove nothing.
@@ -36,7 +36,7 @@ pub(crate) struct Store {
 
 impl Role {
     /// Whether AMQP clients, policies and lists see the queue.
-    pub(crate) fn is_named(&self) -> bool {
+    pub(crate) fn is_visible_to_clients(&self) -> bool {
         matches!(
             self,
             Self::Classic | Self::SharedSubscription(_) | Self::Stream(_)
@@ -48,11 +48,11 @@ impl Role {
         matches!(self, Self::Stream(_))
     }
 
-    pub(crate) fn is_exchange_store(&self) -> bool {
+    pub(crate) fn is_hidden_exchange_queue(&self) -> bool {
         matches!(self, Self::RetentionStore(_) | Self::DelayStore)
     }
 
-    pub(crate) fn is_backlog(&self) -> bool {
+    pub(crate) fn is_collection_backlog(&self) -> bool {
         matches!(self, Self::CollectionBacklog)
     }
 
@@ -73,7 +73,7 @@ impl Role {
     }
 
     #[inline]
-    pub(crate) fn shared_filter(&self) -> Option<&Bytes> {
+    pub(crate) fn shared_subscription_filter(&self) -> Option<&Bytes> {
         let Self::SharedSubscription(state) = self else {
             return None;
         };
@@ -97,7 +97,7 @@ impl Role {
     }
 
     #[inline]
-    pub(crate) fn store(&self) -> Option<&Store> {
+    pub(crate) fn retention_state(&self) -> Option<&RetentionState> {
         let Self::RetentionStore(state) = self else {
             return None;
         };
@@ -105,7 +105,7 @@ impl Role {
     }
 
     #[inline]
-    pub(crate) fn store_mut(&mut self) -> Option<&mut Store> {
+    pub(crate) fn retention_state_mut(&mut self) -> Option<&mut RetentionState> {
         let Self::RetentionStore(state) = self else {
             return None;
         };

@@ -36,7 +36,7 @@ impl Overflow {
 
 /// The dead-letter settings of a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct DeadLetters {
+pub(crate) struct DeadLetterSettings {
     /// `x-dead-letter-exchange`.
     pub(crate) exchange: Name,
     /// `x-dead-letter-routing-key`; without one the message's own keys stay.
@@ -133,7 +133,7 @@ pub(crate) struct Settings {
     /// `x-delayed-retry-*`.
     pub(crate) delayed_retry: DelayedRetry,
     /// `x-dead-letter-*`.
-    pub(crate) dead_letters: Option<Box<DeadLetters>>,
+    pub(crate) dead_letters: Option<Box<DeadLetterSettings>>,
     /// `x-deduplication*`.
     pub(crate) deduplication: Option<Box<Deduplication>>,
     /// `x-group-header`: messages with the same value go to one consumer at a time, in order.
@@ -142,7 +142,7 @@ pub(crate) struct Settings {
 
 impl Settings {
     /// Whether every message is written to the journal, whatever its delivery mode.
-    pub(crate) fn persists_all(&self) -> bool {
+    pub(crate) fn persists_all_messages(&self) -> bool {
         self.is_quorum || self.stream.is_some()
     }
 
@@ -234,8 +234,8 @@ pub(crate) fn equivalence_arguments(queue_type: &str) -> &'static [&'static str]
 impl Settings {
     /// Reads and checks the arguments of a queue of that name.
     pub(crate) fn parse(queue: &Name, table: &Table) -> Result<Self, Refusal> {
-        let requested = RequestedSettings::of(queue, table)?;
-        Ok(requested.resolve())
+        let requested = RequestedSettings::from_arguments(queue, table)?;
+        Ok(requested.resolve_defaults())
     }
 }
 

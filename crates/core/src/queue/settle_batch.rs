@@ -27,7 +27,7 @@ pub(crate) struct SettleBatch {
     has_client_request: bool,
 }
 
-/// How many of the latest items of `SettleBatch::runs` are searched for one with the same queue and
+/// How many of the latest items of `SettleBatch::records_by_shard` are searched for one with the same queue and
 /// outcome to extend. A consumer that alternates between acknowledging and rejecting, on several
 /// queues, thus still produces few journal records.
 const RUNS_SEARCHED_MAX: usize = 8;
@@ -39,7 +39,7 @@ impl SettleBatch {
     /// Records that a client settled an entry.
     pub(crate) fn add(&mut self, queue: QueueId, sequence: Sequence, why: Why) {
         self.has_client_request = true;
-        self.record(queue, sequence, why);
+        self.add_settlement(queue, sequence, why);
     }
 
     /// Records that a client settled all entries in a range.
@@ -56,7 +56,7 @@ impl SettleBatch {
 
     /// Records the automatic acknowledgement of a delivery to a `no-ack` consumer.
     pub(crate) fn add_auto_ack(&mut self, queue: QueueId, sequence: Sequence) {
-        self.record(queue, sequence, Why::Acknowledged);
+        self.add_settlement(queue, sequence, Why::Acknowledged);
     }
 
     /// Records that an entry was requeued.
@@ -73,10 +73,10 @@ impl SettleBatch {
     /// Records that an entry waits to be dead-lettered, after those recorded earlier.
     pub(crate) fn add_dead_letter(&mut self, queue: QueueId, sequence: Sequence, why: Why) {
         self.has_client_request = true;
-        add_in_order(&mut self.dead_letters, (queue, why), sequence);
+        append_to_keyed_ranges(&mut self.dead_letters, (queue, why), sequence);
     }
 
-    fn record(&mut self, queue: QueueId, sequence: Sequence, why: Why) {
+    fn add_settlement(&mut self, queue: QueueId, sequence: Sequence, why: Why) {
         let recent = self.runs.len().saturating_sub(RUNS_SEARCHED_MAX);
         let mut runs = self.runs.iter_mut().skip(recent);
         if let Some((_, _, ranges)) = runs.find(|(q, w, _)| *q == queue && *w == why)
@@ -89,7 +89,7 @@ impl SettleBatch {
     }
 
     /// Writes the batch if it contains a change that a client requested.
-    pub(crate) fn write_if_requested(&mut self, log: &mut dyn Log) {
+    pub(crate) fn write_unless_only_auto_acks(&mut self, log: &mut dyn Log) {
         if self.has_client_request {
             self.write(log);
         }
@@ -112,7 +112,11 @@ impl SettleBatch {
 
 /// Adds `sequence` to the ranges of the last item of `runs` if that item has the key `of`, or else
 /// starts a new item. This preserves insertion order.
-pub(crate) fn add_in_order<T: PartialEq>(runs: &mut Vec<(T, Ranges)>, of: T, sequence: Sequence) {
+pub(crate) fn append_to_keyed_ranges<T: PartialEq>(
+    runs: &mut Vec<(T, Ranges)>,
+    of: T,
+    sequence: Sequence,
+) {
     if let Some((last_of, ranges)) = runs.last_mut()
         && *last_of == of
         && try_append(ranges, sequence)
@@ -153,7 +157,7 @@ fn single_range(sequence: Sequence) -> Range {
 }
 
 /// Sequences as ascending ranges.
-pub(crate) fn ranges_of(mut sequences: Vec<Sequence>) -> Ranges {
+pub(crate) fn sequences_to_ranges(mut sequences: Vec<Sequence>) -> Ranges {
     sequences.sort_unstable();
     let mut ranges = Ranges::new();
     for sequence in sequences {

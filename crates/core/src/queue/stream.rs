@@ -51,10 +51,12 @@ impl Stream {
             StreamChange::Offsets { first, last_entry } => {
                 (self.first, self.last_entry) = (first, last_entry);
             }
-            StreamChange::Publisher { name, last } => set(&mut self.publishers, name, last),
-            StreamChange::Consumer { name, offset } => match owned_link(&name) {
-                Some(link) => set(&mut self.owners, link, offset),
-                None => set(&mut self.consumers, name, offset),
+            StreamChange::Publisher { name, last } => {
+                insert_or_remove(&mut self.publishers, name, last);
+            }
+            StreamChange::Consumer { name, offset } => match link_name_from_owner_key(&name) {
+                Some(link) => insert_or_remove(&mut self.owners, link, offset),
+                None => insert_or_remove(&mut self.consumers, name, offset),
             },
             StreamChange::Regrouped { .. } => {}
         }
@@ -74,7 +76,7 @@ impl Stream {
             offset: Some(offset),
         });
         let owners =
-            (self.owners.into_iter()).map(|(link, owner)| owner_change(&link, Some(owner)));
+            (self.owners.into_iter()).map(|(link, owner)| offset_owner_change(&link, Some(owner)));
         [StreamChange::Offsets { first, last_entry }]
             .into_iter()
             .chain(publishers)
@@ -91,13 +93,13 @@ impl Stream {
 }
 
 /// Returns the hash that identifies a user as the owner of a stored stream offset.
-pub(crate) fn owner_of(user: &Name) -> u64 {
+pub(crate) fn offset_owner_hash(user: &Name) -> u64 {
     hash(0, user.as_bytes())
 }
 
 /// Returns the change that sets or removes the user who owns the stored offset of a shovel or
 /// federation link.
-pub(crate) fn owner_change(link: &Name, owner: Option<u64>) -> StreamChange {
+pub(crate) fn offset_owner_change(link: &Name, owner: Option<u64>) -> StreamChange {
     StreamChange::Consumer {
         name: Name::cut(&[OWNER_PREFIX, link.as_bytes()].concat()),
         offset: owner,
@@ -106,12 +108,12 @@ pub(crate) fn owner_change(link: &Name, owner: Option<u64>) -> StreamChange {
 
 /// If this consumer name is one under which the owner of a shovel or federation link's offset is
 /// stored, returns the link's name.
-pub(crate) fn owned_link(name: &Name) -> Option<Name> {
+pub(crate) fn link_name_from_owner_key(name: &Name) -> Option<Name> {
     let link = name.as_bytes().strip_prefix(OWNER_PREFIX)?;
     is_link_name(link).then(|| Name::cut(link))
 }
 
-fn set<T>(map: &mut BTreeMap<Name, T>, name: Name, value: Option<T>) {
+fn insert_or_remove<T>(map: &mut BTreeMap<Name, T>, name: Name, value: Option<T>) {
     match value {
         Some(value) => map.insert(name, value),
         None => map.remove(&name),

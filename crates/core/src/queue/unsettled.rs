@@ -39,7 +39,7 @@ impl Unsettled {
         let sequence = loaded.sequence();
         self.body_bytes += loaded.item.extent.body_bytes;
         match self.slots.back() {
-            Some((last, _)) if *last >= sequence => self.insert_late(loaded),
+            Some((last, _)) if *last >= sequence => self.insert_out_of_order(loaded),
             _ => {
                 self.slots.push_back((sequence, Some(loaded)));
                 self.live += 1;
@@ -48,7 +48,7 @@ impl Unsettled {
     }
 
     #[cold]
-    fn insert_late(&mut self, loaded: LoadedItem) {
+    fn insert_out_of_order(&mut self, loaded: LoadedItem) {
         self.late.insert(loaded.sequence(), loaded);
     }
 
@@ -95,7 +95,7 @@ impl Unsettled {
             self.live -= 1;
             let is_live = matches!(self.slots.front(), Some((_, Some(_))));
             if !is_live || self.slots.len() > 2 * self.live + SLACK {
-                self.sweep();
+                self.remove_gaps();
             }
             return Some(seen);
         }
@@ -111,13 +111,13 @@ impl Unsettled {
         if let Some(loaded) = slot.and_then(|(_, loaded)| loaded.take()) {
             self.live -= 1;
             self.body_bytes -= loaded.item.extent.body_bytes;
-            self.sweep();
+            self.remove_gaps();
             return Some(loaded);
         }
-        self.remove_late(sequence)
+        self.remove_out_of_order_entry(sequence)
     }
 
-    fn remove_late(&mut self, sequence: Sequence) -> Option<LoadedItem> {
+    fn remove_out_of_order_entry(&mut self, sequence: Sequence) -> Option<LoadedItem> {
         let loaded = self.late.remove(&sequence)?;
         self.body_bytes -= loaded.item.extent.body_bytes;
         Some(loaded)
@@ -138,15 +138,15 @@ impl Unsettled {
             let late = self.late.range(range.first..=range.last);
             let late: Vec<Sequence> = late.map(|(sequence, _)| *sequence).collect();
             for sequence in late {
-                self.remove_late(sequence)
+                self.remove_out_of_order_entry(sequence)
                     .into_iter()
                     .for_each(&mut removed);
             }
         }
-        self.sweep();
+        self.remove_gaps();
     }
 
-    fn sweep(&mut self) {
+    fn remove_gaps(&mut self) {
         while matches!(self.slots.front(), Some((_, None))) {
             self.slots.pop_front();
         }

@@ -17,7 +17,7 @@ use super::settings::Deduplication;
 
 /// A deduplication key in the window, with the details of the message that had it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct WindowEntry {
+pub(crate) struct DeduplicationEntry {
     pub(crate) key: MessageKey,
     /// The arrival time of the message, in milliseconds since 1970.
     pub(crate) at: u64,
@@ -29,22 +29,22 @@ pub(crate) struct WindowEntry {
 /// The deduplication windows of a queue. Transient messages have their own, because they are lost
 /// in a crash and the durable window must not depend on them.
 #[derive(Debug)]
-pub(crate) struct Windows {
-    pub(crate) durable: Window,
-    pub(crate) transient: Window,
+pub(crate) struct DeduplicationWindows {
+    pub(crate) durable: DeduplicationWindow,
+    pub(crate) transient: DeduplicationWindow,
 }
 
-impl Windows {
+impl DeduplicationWindows {
     /// Creates empty windows.
     pub(crate) fn new(rule: &Deduplication) -> Box<Self> {
         Box::new(Self {
-            durable: Window::new(rule.size),
-            transient: Window::new(rule.size),
+            durable: DeduplicationWindow::new(rule.size),
+            transient: DeduplicationWindow::new(rule.size),
         })
     }
 
     /// Returns the window for durable or for transient messages.
-    pub(crate) fn of(&self, durable: bool) -> &Window {
+    pub(crate) fn for_durability(&self, durable: bool) -> &DeduplicationWindow {
         if durable {
             &self.durable
         } else {
@@ -55,11 +55,11 @@ impl Windows {
 
 /// The most recent deduplication keys, in arrival order and indexed by a hash table.
 #[derive(Debug)]
-pub(crate) struct Window {
+pub(crate) struct DeduplicationWindow {
     /// Full blocks of keys in arrival order. Keys are numbered consecutively from `start`.
-    blocks: VecDeque<Arc<Vec<WindowEntry>>>,
+    blocks: VecDeque<Arc<Vec<DeduplicationEntry>>>,
     /// The keys after the last full block.
-    tail: Vec<WindowEntry>,
+    tail: Vec<DeduplicationEntry>,
     /// The arrival number of the first key in the first block.
     start: u64,
     /// The arrival number of the first key that is still in the window; at least `start`.
@@ -78,7 +78,7 @@ const PART_KEYS: u64 = 4096;
 /// The maximum number of expired keys that are removed for each added key.
 const EXPIRED_PER_ADD_MAX: usize = 4;
 
-impl Window {
+impl DeduplicationWindow {
     /// Creates an empty window for at most `size` keys.
     pub(crate) fn new(size: u64) -> Self {
         let parts = (size / PART_KEYS).clamp(1, 1 << 14).next_power_of_two();
@@ -98,17 +98,17 @@ impl Window {
         pending: u64,
         now: u64,
         rule: &Deduplication,
-    ) -> Option<&WindowEntry> {
-        let number = self.number_of(key)?;
-        let seen = self.at(number)?;
-        let is_among_last = self.next() - number + pending <= rule.size;
+    ) -> Option<&DeduplicationEntry> {
+        let number = self.latest_key_number(key)?;
+        let seen = self.entry_by_number(number)?;
+        let is_among_last = self.next_key_number() - number + pending <= rule.size;
         let is_young = now < seen.at.saturating_add(rule.age);
         (is_among_last && is_young).then_some(seen)
     }
 
     /// Adds a key, and removes keys that can no longer match.
-    pub(crate) fn add(&mut self, seen: WindowEntry, rule: &Deduplication) {
-        let number = self.next();
+    pub(crate) fn add(&mut self, seen: DeduplicationEntry, rule: &Deduplication) {
+        let number = self.next_key_number();
         if self.tail.len() == BLOCK_KEYS {
             let piece = std::mem::take(&mut self.tail);
             self.blocks.push_back(Arc::new(piece));
@@ -118,12 +118,12 @@ impl Window {
             self.tail.reserve_exact(BLOCK_KEYS);
         }
         self.tail.push(seen);
-        self.index_key(seen.key, number);
+        self.add_to_hash_table(seen.key, number);
         while self.len() > rule.size {
             self.remove_first();
         }
         for _ in 0..EXPIRED_PER_ADD_MAX {
-            let first = self.at(self.first).map(|first| first.at);
+            let first = self.entry_by_number(self.first).map(|first| first.at);
             if first.is_none_or(|at| seen.at < at.saturating_add(rule.age)) {
                 break;
             }
@@ -133,12 +133,12 @@ impl Window {
 
     /// Returns the number of keys in the window.
     pub(crate) fn len(&self) -> u64 {
-        self.next() - self.first
+        self.next_key_number() - self.first
     }
 
     /// Returns a snapshot of the window, for a checkpoint.
-    pub(crate) fn freeze(&self, rule: &Deduplication) -> FrozenWindow {
-        FrozenWindow {
+    pub(crate) fn snapshot(&self, rule: &Deduplication) -> DeduplicationSnapshot {
+        DeduplicationSnapshot {
             age: rule.age,
             blocks: self.blocks.iter().map(Arc::clone).collect(),
             skipped: usize::try_from(self.first - self.start).unwrap_or(usize::MAX),
@@ -146,12 +146,12 @@ impl Window {
         }
     }
 
-    fn next(&self) -> u64 {
+    fn next_key_number(&self) -> u64 {
         let full = self.blocks.len() * BLOCK_KEYS;
         self.start + (full + self.tail.len()) as u64
     }
 
-    fn at(&self, number: u64) -> Option<&WindowEntry> {
+    fn entry_by_number(&self, number: u64) -> Option<&DeduplicationEntry> {
         let position = usize::try_from(number.checked_sub(self.start)?).ok()?;
         let (piece, within) = (position / BLOCK_KEYS, position % BLOCK_KEYS);
         match self.blocks.get(piece) {
@@ -161,28 +161,33 @@ impl Window {
         }
     }
 
-    fn number_of(&self, key: MessageKey) -> Option<u64> {
+    fn latest_key_number(&self, key: MessageKey) -> Option<u64> {
         let (part, hash) = partition_and_hash(key, self.numbers.len());
         let numbers = self.numbers.get(part)?;
         let is_it = |low: &u32| {
-            self.at(self.full_number(*low))
+            self.entry_by_number(self.expand_key_number(*low))
                 .is_some_and(|seen| seen.key == key)
         };
-        numbers.find(hash, is_it).map(|low| self.full_number(*low))
+        numbers
+            .find(hash, is_it)
+            .map(|low| self.expand_key_number(*low))
     }
 
     /// Expands the low 32 bits from the hash table to a key's full arrival number: the first at or
     /// after `first` that has these bits.
-    fn full_number(&self, low: u32) -> u64 {
+    fn expand_key_number(&self, low: u32) -> u64 {
         self.first + u64::from(low.wrapping_sub(low_bits(self.first)))
     }
 
-    fn index_key(&mut self, key: MessageKey, number: u64) {
+    fn add_to_hash_table(&mut self, key: MessageKey, number: u64) {
         let (part, hash) = partition_and_hash(key, self.numbers.len());
         let Some(mut numbers) = self.numbers.get_mut(part).map(std::mem::take) else {
             return;
         };
-        let key_at = |low: &u32| self.at(self.full_number(*low)).map(|seen| seen.key);
+        let key_at = |low: &u32| {
+            self.entry_by_number(self.expand_key_number(*low))
+                .map(|seen| seen.key)
+        };
         if let Some(low) = numbers.find_mut(hash, |low| key_at(low) == Some(key)) {
             *low = low_bits(number);
         } else {
@@ -196,7 +201,7 @@ impl Window {
 
     fn remove_first(&mut self) {
         let number = self.first;
-        let Some(key) = self.at(number).map(|seen| seen.key) else {
+        let Some(key) = self.entry_by_number(number).map(|seen| seen.key) else {
             return;
         };
         let (part, hash) = partition_and_hash(key, self.numbers.len());
@@ -219,13 +224,16 @@ impl Window {
     pub(crate) fn check_invariants(&self) {
         let noted: usize = self.numbers.iter().map(HashTable::len).sum();
         assert!(noted as u64 <= self.len(), "keys are noted twice");
-        assert!(self.first >= self.start && self.first <= self.next());
+        assert!(self.first >= self.start && self.first <= self.next_key_number());
         for low in self.numbers.iter().flatten() {
-            let number = self.full_number(*low);
-            let seen = self.at(number);
+            let number = self.expand_key_number(*low);
+            let seen = self.entry_by_number(number);
             assert!(seen.is_some(), "key {number} is not there");
             let key = seen.map(|seen| seen.key);
-            assert_eq!(key.and_then(|key| self.number_of(key)), Some(number));
+            assert_eq!(
+                key.and_then(|key| self.latest_key_number(key)),
+                Some(number)
+            );
         }
     }
 }
@@ -247,20 +255,20 @@ fn low_bits(number: u64) -> u32 {
 
 /// A snapshot of a deduplication window.
 #[derive(Debug)]
-pub(crate) struct FrozenWindow {
+pub(crate) struct DeduplicationSnapshot {
     age: u64,
-    blocks: Vec<Arc<Vec<WindowEntry>>>,
+    blocks: Vec<Arc<Vec<DeduplicationEntry>>>,
     skipped: usize,
-    tail: Vec<WindowEntry>,
+    tail: Vec<DeduplicationEntry>,
 }
 
-impl FrozenWindow {
+impl DeduplicationSnapshot {
     /// Passes the keys to `each` in batches, omitting those that had expired when the last key
     /// arrived.
-    pub(crate) fn write(self, mut each: impl FnMut(Vec<SeenKey>)) {
+    pub(crate) fn for_each_key_batch(self, mut each: impl FnMut(Vec<SeenKey>)) {
         let mut skipped = self.skipped;
         let last = self.tail.last().map_or(0, |seen| seen.at);
-        let is_young = |seen: &&WindowEntry| last < seen.at.saturating_add(self.age);
+        let is_young = |seen: &&DeduplicationEntry| last < seen.at.saturating_add(self.age);
         let tail = Arc::new(self.tail);
         for piece in self.blocks.into_iter().chain([tail]) {
             let young = piece.iter().skip(skipped).filter(is_young);
@@ -295,8 +303,8 @@ mod tests {
         MessageKey(u128::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835))
     }
 
-    fn seen(number: u64, at: u64) -> WindowEntry {
-        WindowEntry {
+    fn seen(number: u64, at: u64) -> DeduplicationEntry {
+        DeduplicationEntry {
             key: spread(number),
             at,
             index: at,
@@ -313,13 +321,13 @@ mod tests {
             steps in prop::collection::vec((any::<u64>(), 0_u64..3, 0_u64..3), 1..2500),
         ) {
             let rule = rule(size, age);
-            let (mut window, mut list, mut now) = (Window::new(size), Vec::new(), 1000);
+            let (mut window, mut list, mut now) = (DeduplicationWindow::new(size), Vec::new(), 1000);
             for (at, (number, later, pending)) in steps.into_iter().enumerate() {
                 now += later;
                 let number = number % keys;
                 let found = window.find(spread(number), pending, now, &rule).copied();
                 let among = list.iter().rev().take(usize::try_from(size - pending.min(size)).unwrap());
-                let last = among.copied().find(|one: &WindowEntry| one.key == spread(number));
+                let last = among.copied().find(|one: &DeduplicationEntry| one.key == spread(number));
                 prop_assert_eq!(found, last.filter(|one| now < one.at + age), "step {}", at);
                 window.add(seen(number, now), &rule);
                 list.push(seen(number, now));
@@ -330,7 +338,7 @@ mod tests {
             }
             window.check_invariants();
             let mut frozen = Vec::new();
-            window.freeze(&rule).write(|keys| frozen.extend(keys));
+            window.snapshot(&rule).for_each_key_batch(|keys| frozen.extend(keys));
             let kept = list.iter().rev().take(usize::try_from(size).unwrap()).rev();
             let kept: Vec<_> = kept.filter(|one| now < one.at + age).map(|one| (one.key, one.at)).collect();
             let frozen: Vec<_> = frozen.iter().map(|one| (one.key, one.at)).collect();
@@ -342,7 +350,7 @@ mod tests {
     fn a_key_takes_at_most_48_bytes() {
         for size in [10_000, 123_456, 1 << 18] {
             let rule = rule(size, u64::MAX);
-            let mut window = Window::new(size);
+            let mut window = DeduplicationWindow::new(size);
             for number in 0..2 * size + 1000 {
                 window.add(seen(number, number), &rule);
             }
@@ -350,8 +358,9 @@ mod tests {
             let pieces = window.blocks.iter().map(|piece| piece.capacity());
             let keys = pieces.sum::<usize>() + window.tail.capacity();
             let table_bytes = window.numbers.iter().map(HashTable::allocation_size);
-            let bytes = keys * size_of::<WindowEntry>() + table_bytes.sum::<usize>();
-            let fixed = size_of_val(&*window.numbers) + BLOCK_KEYS * size_of::<WindowEntry>();
+            let bytes = keys * size_of::<DeduplicationEntry>() + table_bytes.sum::<usize>();
+            let fixed =
+                size_of_val(&*window.numbers) + BLOCK_KEYS * size_of::<DeduplicationEntry>();
             assert!(
                 bytes as u64 <= 48 * size + fixed as u64,
                 "{bytes} of {size}"
@@ -362,7 +371,7 @@ mod tests {
     #[test]
     fn expired_keys_free_their_memory() {
         let rule = rule(100_000, 10);
-        let mut window = Window::new(rule.size);
+        let mut window = DeduplicationWindow::new(rule.size);
         for number in 0..50_000 {
             window.add(seen(number, 0), &rule);
         }

@@ -17,17 +17,17 @@ use menzil_model::{QueueId, Sequence};
 
 use crate::api::{ChannelKey, Object, Reply};
 use crate::arguments::ReplayStart;
-use crate::queue::{Scanned, sequence_at};
+use crate::queue::{ScannedEntry, first_sequence_at_time};
 
-pub(crate) use matches::{MatchRun, ReplayMatches};
-pub(crate) use probe::Probe;
+pub(crate) use matches::{MatchedMessages, ReplayMatches};
+pub(crate) use probe::BindingMatcher;
 
 /// The matches of a replay, by target queue and priority.
 pub(crate) type MatchesByQueue = BTreeMap<(QueueId, u8), ReplayMatches>;
 
 /// The client request that waits for a replay.
 #[derive(Debug)]
-pub(crate) struct Requester {
+pub(crate) struct ReplayRequester {
     /// `None` if the channel has closed. The replay still completes.
     pub(crate) channel: Option<ChannelKey>,
     pub(crate) nowait: bool,
@@ -39,14 +39,14 @@ pub(crate) struct Requester {
 /// A replay in progress.
 #[derive(Debug)]
 pub(crate) struct Replay {
-    pub(crate) requester: Requester,
+    pub(crate) requester: ReplayRequester,
     pub(crate) binding: Binding,
     pub(crate) durable: bool,
     /// The binding's source and destination, for the error if one is deleted.
     pub(crate) ends: [Object; 2],
     pub(crate) store: QueueId,
     /// Selects the matching messages; `None` if all match.
-    pub(crate) probe: Option<Probe>,
+    pub(crate) probe: Option<BindingMatcher>,
     /// For a replay of the last N messages, the initial backward scan: the sequence to scan below,
     /// and the number of messages to find.
     pub(crate) backward_scan: Option<(Sequence, u64)>,
@@ -64,10 +64,10 @@ pub(crate) struct Replay {
     /// The matches among messages that arrived after the replay began.
     pub(crate) live: MatchesByQueue,
     /// The scanned entries whose messages are being read from disk.
-    pub(crate) waits_for: Option<Vec<Scanned>>,
+    pub(crate) waits_for: Option<Vec<ScannedEntry>>,
 }
 
-impl Requester {
+impl ReplayRequester {
     /// Returns the requester for a binding from a definitions file, which needs no reply.
     pub(crate) fn without_client() -> Self {
         Self {
@@ -81,16 +81,16 @@ impl Requester {
 
 impl Replay {
     /// Sets the starting position of the scan.
-    pub(crate) fn begin(&mut self, from: ReplayStart) {
+    pub(crate) fn set_scan_start(&mut self, from: ReplayStart) {
         (self.backward_scan, self.next) = match from {
             ReplayStart::First => (None, self.first),
-            ReplayStart::Time(time) => (None, sequence_at(time).max(self.first)),
+            ReplayStart::Time(time) => (None, first_sequence_at_time(time).max(self.first)),
             ReplayStart::Last(count) => (Some((self.end, count)), self.end),
         };
     }
 
     /// Advances the scan past these entries, forward or backward.
-    pub(crate) fn advance(&mut self, entries: &[Scanned]) {
+    pub(crate) fn advance_scan(&mut self, entries: &[ScannedEntry]) {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return;
         };

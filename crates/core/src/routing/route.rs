@@ -66,8 +66,8 @@ pub(crate) struct Route {
 impl Route {
     /// Whether this route is valid for the publish.
     #[inline]
-    pub(crate) fn is_for(&self, generation: u64, publish: &PublishRef<'_>) -> bool {
-        let (properties, exchange, routing_key) = self.parts();
+    pub(crate) fn is_valid_for(&self, generation: u64, publish: &PublishRef<'_>) -> bool {
+        let (properties, exchange, routing_key) = self.envelope_parts();
         self.generation == generation
             && routing_key == publish.routing_key
             && properties == publish.properties
@@ -76,7 +76,7 @@ impl Route {
 
     /// Splits `envelope` into properties, exchange and routing key.
     #[inline]
-    fn parts(&self) -> (&[u8], &[u8], &[u8]) {
+    fn envelope_parts(&self) -> (&[u8], &[u8], &[u8]) {
         let properties_end = self.properties_bytes.min(self.envelope.len());
         let (properties, rest) = self.envelope.split_at(properties_end);
         let (exchange, routing_key) = rest.split_at(self.exchange_bytes.min(rest.len()));
@@ -86,14 +86,14 @@ impl Route {
     /// Whether the publish has the same properties as the last one, so that they need no parsing.
     #[inline]
     pub(crate) fn has_properties_of(&self, publish: &PublishRef<'_>) -> bool {
-        let (properties, ..) = self.parts();
+        let (properties, ..) = self.envelope_parts();
         self.number != 0 && properties == publish.properties
     }
 
     /// Resets the route for another publish by the same user, reusing its buffers. Returns true if
     /// the properties are unchanged, so that their parsed values remain valid.
     #[inline]
-    pub(crate) fn restart(
+    pub(crate) fn reset_for_publish(
         &mut self,
         number: u64,
         generation: u64,
@@ -110,7 +110,7 @@ impl Route {
         self.notes.clear();
         self.retains = false;
         self.is_fast_path = false;
-        let (_, exchange, _) = self.parts();
+        let (_, exchange, _) = self.envelope_parts();
         if same_properties && exchange == publish.exchange {
             let prefix = self.properties_bytes + self.exchange_bytes;
             self.envelope.truncate(prefix);
@@ -133,7 +133,7 @@ impl Route {
 
     /// Returns the number of recipients.
     #[inline]
-    pub(crate) fn copies(&self) -> usize {
+    pub(crate) fn recipient_count(&self) -> usize {
         self.targets.len() - self.stores
             + self.sessions.len()
             + self.groups.len()
@@ -147,7 +147,7 @@ impl Route {
 
     /// Finishes the route by deciding whether the fast path applies.
     #[inline]
-    pub(crate) fn complete(&mut self) {
+    pub(crate) fn decide_fast_path(&mut self) {
         self.is_fast_path = self.is_unlimited
             && self.reply_to_properties.is_none()
             && self.stored_properties.is_none()
@@ -163,7 +163,7 @@ impl Route {
         self.exchange = cached.exchange;
         self.atomic = cached.atomic;
         self.is_unlimited = cached.is_unlimited;
-        self.is_durable = cached.persists(self.persistent);
+        self.is_durable = cached.journals_message(self.persistent);
         self.has_ttl_or_order = self.ttl.is_some() || cached.has_ttl_or_order;
     }
 
@@ -173,7 +173,7 @@ impl Route {
     }
 
     /// Whether the route is small and simple enough to keep until the next publish.
-    pub(crate) fn is_worth_keeping(&self) -> bool {
+    pub(crate) fn is_cacheable(&self) -> bool {
         self.envelope.capacity() <= ENVELOPE_BYTES_MAX
             && self.targets.capacity() <= TARGETS_MAX
             && self.sessions.capacity() <= TARGETS_MAX

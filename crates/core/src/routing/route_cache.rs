@@ -41,7 +41,7 @@ pub(crate) struct CachedRoute {
 impl CachedRoute {
     /// Whether a message with this delivery mode is written to the journal.
     #[inline]
-    pub(crate) fn persists(&self, is_persistent: bool) -> bool {
+    pub(crate) fn journals_message(&self, is_persistent: bool) -> bool {
         publish_rules::is_persistent(is_persistent && self.is_durable, || self.is_quorum)
     }
 }
@@ -110,7 +110,7 @@ impl RouteCache {
     /// The cached route, if it is still valid.
     #[inline]
     pub(crate) fn find(&self, generation: u64, key: Key<'_>) -> Option<CachedRoute> {
-        let (at, tag) = self.group_and_tag(key)?;
+        let (at, tag) = self.set_index_and_hash_tag(key)?;
         let (group, tags) = (self.groups.get(at)?, self.tags.get(at)?);
         let mut slots = group.iter().zip(tags);
         let (slot, _) = slots.find(|(slot, other)| **other == tag && slot.has_key(key))?;
@@ -119,7 +119,7 @@ impl RouteCache {
 
     /// Whether the table is probably too large for the processor's cache.
     #[inline]
-    pub(crate) fn is_large(&self) -> bool {
+    pub(crate) fn exceeds_cpu_cache(&self) -> bool {
         self.groups.len() >= GROUPS_LARGE
     }
 
@@ -129,7 +129,7 @@ impl RouteCache {
     pub(crate) fn prefetch(&self, keys: &[Key<'_>], each: impl FnMut(CachedRoute)) {
         let mut slots = [None; KEYS_AT_ONCE];
         for (found, key) in slots.iter_mut().zip(keys) {
-            *found = self.group_and_tag(*key).and_then(|(at, tag)| {
+            *found = self.set_index_and_hash_tag(*key).and_then(|(at, tag)| {
                 let (group, tags) = (self.groups.get(at)?, self.tags.get(at)?);
                 group.get(tags.iter().position(|other| *other == tag)?)
             });
@@ -147,7 +147,7 @@ impl RouteCache {
         if self.groups.is_empty() || may_grow && self.evictions > self.groups.len() {
             self.grow();
         }
-        let Some((at, tag)) = self.group_and_tag(key) else {
+        let Some((at, tag)) = self.set_index_and_hash_tag(key) else {
             return;
         };
         let (Some(group), Some(tags)) = (self.groups.get_mut(at), self.tags.get_mut(at)) else {
@@ -175,7 +175,7 @@ impl RouteCache {
     /// Returns the index of the key's group of slots, and the hash tag that identifies the key
     /// within it.
     #[inline]
-    fn group_and_tag(&self, (exchange, routing_key): Key<'_>) -> Option<(usize, u16)> {
+    fn set_index_and_hash_tag(&self, (exchange, routing_key): Key<'_>) -> Option<(usize, u16)> {
         let mut hasher = self.hasher.build_hasher();
         hasher.write(exchange);
         hasher.write(routing_key);
@@ -202,7 +202,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn cached(number: u64) -> CachedRoute {
+    fn route_to_queue(number: u64) -> CachedRoute {
         CachedRoute {
             queue: QueueId(number),
             slot: SlotIndex::default(),
@@ -224,8 +224,8 @@ mod tests {
     fn boundary_between_exchange_and_key_matters() {
         let mut cache = RouteCache::default();
         assert_eq!(cache.find(0, (b"", b"")), None);
-        cache.insert(7, (b"ab", b"c"), cached(1));
-        assert_eq!(cache.find(7, (b"ab", b"c")), Some(cached(1)));
+        cache.insert(7, (b"ab", b"c"), route_to_queue(1));
+        assert_eq!(cache.find(7, (b"ab", b"c")), Some(route_to_queue(1)));
         for other in [
             (&b"a"[..], &b"bc"[..]),
             (b"abc", b""),
@@ -235,8 +235,8 @@ mod tests {
             assert_eq!(cache.find(7, other), None);
         }
         assert_eq!(cache.find(8, (b"ab", b"c")), None);
-        cache.insert(8, (b"ab", b"c"), cached(2));
-        assert_eq!(cache.find(8, (b"ab", b"c")), Some(cached(2)));
+        cache.insert(8, (b"ab", b"c"), route_to_queue(2));
+        assert_eq!(cache.find(8, (b"ab", b"c")), Some(route_to_queue(2)));
     }
 
     #[test]
@@ -247,7 +247,7 @@ mod tests {
             .collect();
         for _ in 0..20 {
             for (number, key) in (0..).zip(&keys) {
-                cache.insert(1, (b"", key.as_bytes()), cached(number));
+                cache.insert(1, (b"", key.as_bytes()), route_to_queue(number));
             }
         }
         let hits = keys
@@ -255,7 +255,7 @@ mod tests {
             .filter(|key| cache.find(1, (b"", key.as_bytes())).is_some());
         assert!(hits.count() > 9_500);
         for number in 0..150_000_u32 {
-            cache.insert(1, (b"", &number.to_be_bytes()), cached(1));
+            cache.insert(1, (b"", &number.to_be_bytes()), route_to_queue(1));
         }
         assert_eq!(cache.groups.len(), GROUPS_MAX);
     }
@@ -271,9 +271,9 @@ mod tests {
                 if let Some(found) = cache.find(generation, key) {
                     prop_assert_eq!(kept.get(&(key.0.to_vec(), key.1.to_vec())), Some(&(generation, found)));
                 }
-                cache.insert(generation, key, cached(number));
-                kept.insert((key.0.to_vec(), key.1.to_vec()), (generation, cached(number)));
-                prop_assert_eq!(cache.find(generation, key), Some(cached(number)));
+                cache.insert(generation, key, route_to_queue(number));
+                kept.insert((key.0.to_vec(), key.1.to_vec()), (generation, route_to_queue(number)));
+                prop_assert_eq!(cache.find(generation, key), Some(route_to_queue(number)));
             }
         }
 
@@ -281,7 +281,7 @@ mod tests {
         fn a_long_key_is_not_cached(exchange in 0..256_usize, key in 0..256_usize) {
             let mut cache = RouteCache::default();
             let (exchange, key) = (vec![b'x'; exchange], vec![b'k'; key]);
-            cache.insert(1, (&exchange, &key), cached(1));
+            cache.insert(1, (&exchange, &key), route_to_queue(1));
             let fits = exchange.len() + key.len() <= TEXT_BYTES_MAX;
             prop_assert_eq!(cache.find(1, (&exchange, &key)).is_some(), fits);
         }

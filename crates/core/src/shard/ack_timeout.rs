@@ -8,11 +8,11 @@ use super::method::NO_METHOD;
 use super::settle::Settler;
 use super::{Clients, Queues, Shard};
 use crate::api::{ChannelKey, Context, Output, Refusal};
-use crate::delivery::{Consumer, ConsumerId, Delivery, Mode, Settlement};
+use crate::delivery::{ChannelMode, Consumer, ConsumerId, Delivery, Settlement};
 
 /// The maximum number of timed-out deliveries per channel whose late acknowledgement is accepted
 /// and ignored. Beyond it, the channel is closed.
-const SETTLED_LATE_MAX: usize = 65_536;
+const TIMED_OUT_DELIVERIES_MAX: usize = 65_536;
 
 impl Shard {
     /// Cancels a bounded number of consumers whose acknowledgement timeout has passed.
@@ -36,14 +36,18 @@ impl Shard {
         }
         late.sort_unstable();
         for of_channel in late.chunk_by(|a, b| a.0 == b.0) {
-            self.time_out(cx, of_channel);
+            self.time_out_channel_consumers(cx, of_channel);
         }
     }
 
     /// Cancels timed-out consumers of one channel and requeues their deliveries. Settling those
     /// later has no effect. If the client lacks cancel notifications, the channel is closed
     /// instead.
-    fn time_out(&mut self, cx: &mut Context<'_>, late: &[(ChannelKey, ConsumerId)]) {
+    fn time_out_channel_consumers(
+        &mut self,
+        cx: &mut Context<'_>,
+        late: &[(ChannelKey, ConsumerId)],
+    ) {
         let Some((key, first)) = late.first().copied() else {
             return;
         };
@@ -58,19 +62,21 @@ impl Shard {
             return;
         };
         let held = channel.deliveries.iter();
-        let void = held.filter(|held| is_late(held) || held.is_void()).count();
-        if !can_notify || void > SETTLED_LATE_MAX {
+        let void = held
+            .filter(|held| is_late(held) || held.is_placeholder())
+            .count();
+        if !can_notify || void > TIMED_OUT_DELIVERIES_MAX {
             let watch =
                 (self.clients.consumers.get(&first)).and_then(|late| late.ack_timeout.as_ref());
             let refusal = Refusal::ConsumerTimeout {
                 channel: key.channel,
                 timeout: watch.map_or(0, |watch| watch.limit()),
             };
-            self.refuse(cx, key, refusal, NO_METHOD);
+            self.refuse_request(cx, key, refusal, NO_METHOD);
             return;
         }
-        let mut back = channel.deliveries.void_matching(is_late);
-        if let Mode::Transaction(transaction) = &mut channel.mode {
+        let mut back = channel.deliveries.replace_with_placeholders(is_late);
+        if let ChannelMode::Transaction(transaction) = &mut channel.mode {
             let settles = transaction
                 .settles
                 .iter_mut()
@@ -78,7 +84,7 @@ impl Shard {
             back.extend(
                 settles
                     .filter(|held| is_late(held))
-                    .map(Delivery::make_void),
+                    .map(Delivery::replace_with_placeholder),
             );
         }
         channel.consumer_unacked -= back.len() as u64;
@@ -92,7 +98,7 @@ impl Shard {
         }
         for delivery in back {
             self.settler()
-                .apply_verdict(cx, &delivery, Settlement::Requeue);
+                .apply_settlement(cx, &delivery, Settlement::Requeue);
         }
         self.clients.schedule_channel_queues(&mut self.queues, key);
     }
@@ -116,7 +122,7 @@ impl Shard {
                     self.queues.counters.consumers_timed_out += 1;
                     let channel = key.channel;
                     let refusal = Refusal::ConsumerTimeout { channel, timeout };
-                    self.refuse(cx, key, refusal, NO_METHOD);
+                    self.refuse_request(cx, key, refusal, NO_METHOD);
                 }
                 // The delivery that the timer was set for has been settled.
                 Some((at, _)) => {

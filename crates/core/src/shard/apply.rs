@@ -7,15 +7,15 @@ use std::sync::Arc;
 use menzil_model::fact::{Origin, Packed, Published, QueueDefinition, Range, SeenKey, Why};
 use menzil_model::{Fact, Name, QueueId, Sequence, StorePurpose};
 
-use super::policy::Sweep;
+use super::policy::PolicyRefresh;
 use super::session::Sessions;
-use super::watch::Watch;
+use super::watch::MonitoringState;
 use super::{Queues, Shard, ShardSettings, auto_delete, deleted_users};
 use crate::memory::SlotIndex;
-use crate::mqtt::group_filter;
-use crate::policy::settings_or_warn;
+use crate::mqtt::shared_filter_of_queue;
+use crate::policy::queue_settings_with_warnings;
 use crate::publish_rules as rules;
-use crate::queue::{Item, Queue, RemovalCounter, WindowEntry};
+use crate::queue::{DeduplicationEntry, Item, Queue, RemovalCounter};
 use crate::stream::Streams;
 use crate::topology::Topology;
 
@@ -25,11 +25,11 @@ impl Shard {
     /// in order.
     pub fn apply(&mut self, index: u64, fact: Fact) {
         let Fact::Group(facts) = fact else {
-            self.apply_part(Origin { index, part: 0 }, fact);
+            self.apply_single_fact(Origin { index, part: 0 }, fact);
             return;
         };
         for (part, fact) in (0..).zip(facts) {
-            self.apply_part(Origin { index, part }, fact);
+            self.apply_single_fact(Origin { index, part }, fact);
         }
     }
 
@@ -39,10 +39,10 @@ impl Shard {
         self.queues.is_replicated = is_replicated;
     }
 
-    pub(super) fn apply_part(&mut self, origin: Origin, fact: Fact) {
+    pub(super) fn apply_single_fact(&mut self, origin: Origin, fact: Fact) {
         match fact {
             Fact::VirtualHostCreated { ref name } => {
-                if is_reset_by(&self.name, &fact) {
+                if is_shard_reset_by(&self.name, &fact) {
                     self.reset();
                 }
                 self.name = name.clone();
@@ -51,15 +51,16 @@ impl Shard {
             Fact::ExchangeDeclared(exchange) => {
                 self.next_exchange = self.next_exchange.max(exchange.id.0 + 1);
                 let id = exchange.id;
-                self.queues.apply_stores_declared(&self.settings, &exchange);
+                self.queues
+                    .create_exchange_stores(&self.settings, &exchange);
                 self.topology.declare_exchange(exchange);
                 if !self.policies.is_empty() {
-                    self.refresher().refresh_exchange(id);
+                    self.refresher().apply_policies_to_exchange(id);
                 }
             }
             Fact::ExchangeDeleted { id } => {
-                if let Some((slot, publishes)) = self.topology.publishes_of(id) {
-                    self.watch.deleted_at(slot).exchange_publishes += publishes;
+                if let Some((slot, publishes)) = self.topology.publish_counters_of(id) {
+                    self.watch.deleted_totals_for_slot(slot).exchange_publishes += publishes;
                 }
                 self.topology.delete_exchange(id);
                 self.transiently_bound.remove(&id);
@@ -81,7 +82,7 @@ impl Shard {
                 self.sweep.start();
             }
             Fact::PolicyCleared { name, is_operator } => {
-                self.policies.clear(&name, is_operator);
+                self.policies.remove(&name, is_operator);
                 self.sweep.start();
             }
             Fact::Chunk(_) => {}
@@ -90,9 +91,12 @@ impl Shard {
                 key,
                 value,
             } => {
-                let marked = auto_delete::marked_exchange(&self.topology, &section, &key);
+                let marked =
+                    auto_delete::transiently_bound_exchange(&self.topology, &section, &key);
                 self.transiently_bound.extend(marked);
-                if let Some(number) = deleted_users::number_in(&section, value.as_deref()) {
+                if let Some(number) =
+                    deleted_users::parse_deletion_number(&section, value.as_deref())
+                {
                     self.users_deleted_through = number;
                 }
             }
@@ -105,15 +109,15 @@ impl Shard {
                 published,
             ),
             Fact::Page { queue, entries } | Fact::Copied { queue, entries } => {
-                self.queues.ensure_store_exists(
+                self.queues.ensure_retention_store(
                     &self.settings,
                     &self.topology,
                     &mut self.sweep,
                     queue,
                 );
-                self.queues.apply_page(origin.index, queue, entries);
+                self.queues.apply_index_page(origin.index, queue, entries);
             }
-            Fact::Seen { queue, keys } => self.queues.apply_seen(queue, &keys),
+            Fact::Seen { queue, keys } => self.queues.apply_deduplication_keys(queue, &keys),
             Fact::Identity(identity) => self.forwarded.set_identity(identity),
             Fact::Forwarded { link, keep, ids } => {
                 self.forwarded.add(origin.index, link, keep, &ids);
@@ -127,7 +131,7 @@ impl Shard {
                 why,
             ),
             Fact::Delivering { queue, below } => {
-                self.queues.apply_delivering(origin.index, queue, below);
+                self.queues.apply_delivery_mark(origin.index, queue, below);
             }
             Fact::Returned { queue, entries } => {
                 if let Some(queue) = self.queues.by_id.get_mut(&queue) {
@@ -148,10 +152,10 @@ impl Shard {
                     queue.annotate(sequence, headers);
                 }
             }
-            Fact::Session { session, change } => self.apply_session(origin, session, change),
+            Fact::Session { session, change } => self.apply_session_change(origin, session, change),
             Fact::Retained { topic, kept } => {
                 self.sessions
-                    .apply_retained(&mut self.queues, origin, &topic, kept);
+                    .apply_retained_message(&mut self.queues, origin, &topic, kept);
             }
             Fact::Stream { queue, change } => {
                 self.queues.apply_stream_change(origin.index, queue, change);
@@ -162,7 +166,7 @@ impl Shard {
                 self.next_queue = self.next_queue.max(queue);
             }
             Fact::QueueState { queue, next, below } => {
-                self.queues.ensure_store_exists(
+                self.queues.ensure_retention_store(
                     &self.settings,
                     &self.topology,
                     &mut self.sweep,
@@ -170,7 +174,7 @@ impl Shard {
                 );
                 if let Some(queue) = self.queues.by_id.get_mut(&queue) {
                     queue.next_sequence = next.0;
-                    queue.mark.advance(below, 0);
+                    queue.mark.set_journaled_bound(below, 0);
                 }
             }
         }
@@ -183,7 +187,7 @@ impl Shard {
         }
         self.next_queue = self.next_queue.max(id.number() + 1);
         if id.is_backlog() {
-            self.ingest.declared(&definition);
+            self.ingest.register_backlog(&definition);
             let (entries, page_budget) = (
                 self.settings.index_page_entries,
                 Arc::clone(&self.queues.page_budget),
@@ -192,11 +196,11 @@ impl Shard {
             self.queues.add_queue(queue);
             return;
         }
-        let group = group_filter(&definition);
+        let group = shared_filter_of_queue(&definition);
         if let Some(filter) = &group {
-            definition.arguments = self.settings.sessions.arguments_of_group(filter);
+            definition.arguments = self.settings.sessions.shared_queue_arguments(filter);
         }
-        let settings = Arc::new(settings_or_warn(
+        let settings = Arc::new(queue_settings_with_warnings(
             &definition,
             &self.policies,
             &mut self.watch.warnings,
@@ -206,8 +210,14 @@ impl Shard {
             Arc::clone(&self.queues.page_budget),
         );
         if let Some(filter) = group {
-            let queue = Queue::of_group(definition, settings, filter.clone(), entries, page_budget);
-            self.sessions.apply_group_declared(
+            let queue = Queue::for_shared_subscription(
+                definition,
+                settings,
+                filter.clone(),
+                entries,
+                page_budget,
+            );
+            self.sessions.apply_shared_queue_declared(
                 &mut self.queues,
                 &mut self.topology,
                 queue,
@@ -223,20 +233,20 @@ impl Shard {
 
     pub(super) fn apply_queue_deleted(&mut self, id: QueueId) {
         if let Some((slot, queue)) = self.queues.by_id.get_indexed(&id) {
-            self.watch.deleted_at(slot).add_queue(queue);
+            self.watch.deleted_totals_for_slot(slot).add_queue(queue);
         }
         let Some(mut queue) = self.queues.by_id.remove(&id) else {
             return;
         };
         self.topology.delete_queue(id);
-        self.ingest.deleted(id);
-        if let Some(filter) = queue.role.shared_filter() {
+        self.ingest.unregister_backlog(id);
+        if let Some(filter) = queue.role.shared_subscription_filter() {
             self.sessions
-                .apply_group_deleted(&mut self.topology, &queue.definition, filter);
+                .apply_shared_queue_deleted(&mut self.topology, &queue.definition, filter);
         }
         if let Some(session) = queue.role.session_mut() {
             for (_, link) in std::mem::take(&mut session.assigned) {
-                self.queues.settle_in_group(link, Why::Purged);
+                self.queues.settle_in_shared_queue(link, Why::Purged);
             }
         }
         self.queues.over_limit.forget(id);
@@ -255,12 +265,12 @@ impl Shard {
 }
 
 impl Queues {
-    fn apply_seen(&mut self, queue: QueueId, keys: &[SeenKey]) {
+    fn apply_deduplication_keys(&mut self, queue: QueueId, keys: &[SeenKey]) {
         let Some(queue) = self.by_id.get_mut(&queue) else {
             return;
         };
         for &SeenKey { key, at } in keys {
-            queue.record_key(WindowEntry { key, at, index: 0 }, true);
+            queue.record_deduplication_key(DeduplicationEntry { key, at, index: 0 }, true);
         }
     }
 
@@ -281,7 +291,7 @@ impl Queues {
 
     /// Removes an unacknowledged entry. Returns whether the removal must be written to the journal.
     fn settle_entry(&mut self, at: (QueueId, SlotIndex), sequence: Sequence, why: Why) -> bool {
-        let Some(queue) = self.by_id.at_mut(at.1, at.0) else {
+        let Some(queue) = self.by_id.get_by_slot_mut(at.1, at.0) else {
             return false;
         };
         let Some(durable) = queue
@@ -290,7 +300,7 @@ impl Queues {
         else {
             return false;
         };
-        queue.settled(sequence);
+        queue.record_group_settlement(sequence);
         let frees_group = queue.groups.is_some();
         match why {
             Why::Acknowledged => {
@@ -312,23 +322,23 @@ impl Queues {
         durable
     }
 
-    fn apply_delivering(&mut self, index: u64, queue: QueueId, below: Sequence) {
+    fn apply_delivery_mark(&mut self, index: u64, queue: QueueId, below: Sequence) {
         let Some(queue) = self.by_id.get_mut(&queue) else {
             return;
         };
-        queue.mark.advance(below, index);
+        queue.mark.set_journaled_bound(below, index);
     }
 
-    fn apply_page(&mut self, index: u64, queue: QueueId, entries: Packed) {
+    fn apply_index_page(&mut self, index: u64, queue: QueueId, entries: Packed) {
         let Some(queue) = self.by_id.get_mut(&queue) else {
             return;
         };
         if self.is_replicated {
-            queue.moved.record_copy(index);
+            queue.moved.require_commit_of_added_entries(index);
         }
         let summary = entries.summary();
         if !queue.delays() {
-            queue.record_sequence(summary.last);
+            queue.advance_sequence_past(summary.last);
         }
         if let Some(session) = queue.role.session_mut() {
             session.ordered_until = session.ordered_until.max(summary.last);
@@ -342,14 +352,14 @@ impl Queues {
             let entries = entries.entries();
             entries.for_each(|entry| groups.record_insert(entry.sequence));
         }
-        queue.index.load(entries, summary);
+        queue.index.load_checkpoint_page(entries, summary);
     }
 
     fn apply_published(
         &mut self,
         settings: &ShardSettings,
         topology: &Topology,
-        sweep: &mut Sweep,
+        sweep: &mut PolicyRefresh,
         streams: &mut Streams,
         origin: Origin,
         published: Published,
@@ -364,24 +374,25 @@ impl Queues {
         let origin = if stored { origin } else { Origin::default() };
         let last = entries.len().saturating_sub(1);
         for (at, entry) in entries.iter().enumerate() {
-            let mut item = Item::of(entry, origin, extent);
+            let mut item = Item::from_entry(entry, origin, extent);
             if entry.queue.is_store() {
-                self.ensure_store_exists(settings, topology, sweep, entry.queue);
+                self.ensure_retention_store(settings, topology, sweep, entry.queue);
             }
             let Some(queue) = self.by_id.get_mut(&entry.queue) else {
-                self.releases.entry(&item);
+                self.releases.add_removed_entry(&item);
                 continue;
             };
             if self.is_replicated {
-                queue.keep_transient(&mut item);
+                queue.keep_entry_transient(&mut item);
             }
             let key = keys.as_deref().and_then(|keys| keys.in_queue(entry.queue));
             if let (Some(keys), Some(key)) = (keys.as_deref(), key) {
                 let (at, index) = (keys.at, if entry.durable { origin.index } else { 0 });
-                queue.record_key(WindowEntry { key, at, index }, entry.durable);
+                queue
+                    .record_deduplication_key(DeduplicationEntry { key, at, index }, entry.durable);
             }
             if queue.role.is_stream() {
-                streams.apply_appended(
+                streams.apply_stream_append(
                     self,
                     settings,
                     entry.queue,
@@ -391,18 +402,21 @@ impl Queues {
                 );
                 continue;
             }
-            queue.record_sequence(entry.sequence);
+            queue.advance_sequence_past(entry.sequence);
             queue.counters.entered += 1;
             let content = if at == last {
                 message.take()
             } else {
                 message.clone()
             };
-            let reach = if queue.delays() && item.is_stored() {
-                queue.resident_limit_for_delayed(item.sequence)
+            let reach = if queue.delays() && item.is_on_disk() {
+                queue.memory_limit_for_delayed(item.sequence)
             } else {
-                self.content
-                    .resident_limit_for(queue, &item, queue.has_recipient())
+                self.content.memory_limit_for_entry(
+                    queue,
+                    &item,
+                    queue.has_consumer_or_mqtt_client(),
+                )
             };
             if let Some(session) = queue.role.session_mut() {
                 session.record_enqueued(item.sequence);
@@ -421,7 +435,7 @@ impl Queues {
 
     fn apply_settled(
         &mut self,
-        watch: &mut Watch,
+        watch: &mut MonitoringState,
         sessions: &Sessions,
         settings: &ShardSettings,
         queue: QueueId,
@@ -438,8 +452,8 @@ impl Queues {
         queue.index.remove_ranges(ranges, &mut gone);
         let mut count = gone.count;
         let id = queue.definition.id;
-        let mut is_store =
-            queue.role.is_exchange_store() || queue.role.is_backlog() && why == Why::Acknowledged;
+        let mut is_store = queue.role.is_hidden_exchange_queue()
+            || queue.role.is_collection_backlog() && why == Why::Acknowledged;
         if let (
             Some(stream),
             [
@@ -458,8 +472,8 @@ impl Queues {
         if let Some(groups) = &mut queue.groups {
             groups.remove_ranges(ranges);
         }
-        let is_session_limit =
-            why == Why::Overflow && (lent.is_some() || queue.role.shared_filter().is_some());
+        let is_session_limit = why == Why::Overflow
+            && (lent.is_some() || queue.role.shared_subscription_filter().is_some());
         let (queue, shard) = (&mut queue.counters, &mut self.counters);
         let (of_queue, of_shard) = match why {
             Why::Acknowledged => (&mut queue.acknowledged, &mut shard.acknowledged),
@@ -475,16 +489,16 @@ impl Queues {
         // are not lost, and entries that a database sink has stored, which are not delivered.
         *of_shard += if is_store { 0 } else { count };
         if is_session_limit {
-            watch.record_session_limit(self, sessions, &settings.sessions, id, 0, count);
+            watch.record_session_limit_discard(self, sessions, &settings.sessions, id, 0, count);
         }
         for (sequence, _) in lent.unwrap_or_default() {
-            self.settle_assigned(id, sequence, why);
+            self.settle_shared_entry(id, sequence, why);
         }
     }
 }
 
 /// Whether the fact clears the entire state of the shard whose virtual host is named `current`.
-pub(super) fn is_reset_by(current: &Name, fact: &Fact) -> bool {
+pub(super) fn is_shard_reset_by(current: &Name, fact: &Fact) -> bool {
     // A journal repair may have lost the deletion record. A virtual host with another name must
     // not inherit the old state.
     let is_other = |name: &Name| !current.is_empty() && current != name;

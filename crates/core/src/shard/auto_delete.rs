@@ -20,7 +20,7 @@ impl Shard {
             && !self.transiently_bound.contains(&source)
             && cx.log.has_room(0)
         {
-            self.record(cx, fact(source), true);
+            self.record(cx, transient_binding_fact(source), true);
         }
     }
 
@@ -29,13 +29,13 @@ impl Shard {
         for id in self.transiently_bound.clone() {
             if self.transiently_bound.contains(&id) && !self.topology.has_bindings_from(id) {
                 let gone = cascade_deleted_exchanges(&self.topology, DeletedObject::Exchange(id));
-                self.record_deleted(cx, None, &gone);
+                self.record_cascading_deletion(cx, None, &gone);
             }
         }
     }
 }
 
-pub(super) fn fact(exchange: ExchangeId) -> Fact {
+pub(super) fn transient_binding_fact(exchange: ExchangeId) -> Fact {
     Fact::Catalogued {
         section: Name::from(SECTION),
         key: vec![Name::cut(exchange.to_string().as_bytes())],
@@ -43,9 +43,9 @@ pub(super) fn fact(exchange: ExchangeId) -> Fact {
     }
 }
 
-/// If the catalog entry was written by [`fact`], returns the auto-delete exchange that it names,
+/// If the catalog entry was written by [`transient_binding_fact`], returns the auto-delete exchange that it names,
 /// provided the exchange still exists.
-pub(super) fn marked_exchange(
+pub(super) fn transiently_bound_exchange(
     topology: &Topology,
     section: &Name,
     key: &[Name],

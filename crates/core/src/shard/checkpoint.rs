@@ -10,12 +10,12 @@ use menzil_model::fact::{
 };
 use menzil_model::{ExchangeId, Fact, Map, Name, QueueId, Sequence, Set};
 
-use super::forwarded::FrozenForwarded;
+use super::forwarded::ForwardedIdsSnapshot;
 use super::{Queues, Shard};
 use crate::api::Log;
-use crate::memory::without_paged;
-use crate::mqtt::{RetainedPage, RetainedTopics, SessionSnapshot, session_bytes};
-use crate::queue::{FrozenWindow, Item, PageForm, Queue};
+use crate::memory::without_paged_out_entries;
+use crate::mqtt::{RetainedPage, RetainedTopics, SessionSnapshot, session_checkpoint_bytes};
+use crate::queue::{DeduplicationSnapshot, Item, PageForm, Queue};
 use crate::stream::Stream;
 use crate::topology::BindingsSnapshot;
 
@@ -29,10 +29,10 @@ pub struct Frozen {
     transiently_bound: Vec<ExchangeId>,
     policies: Vec<PolicyDefinition>,
     exchanges: Vec<ExchangeDefinition>,
-    queues: Vec<Option<FrozenQueue>>,
+    queues: Vec<Option<QueueSnapshot>>,
     bindings: BindingsSnapshot,
     retained: Vec<RetainedPage>,
-    forwarded: FrozenForwarded,
+    forwarded: ForwardedIdsSnapshot,
     page_entries: usize,
 }
 
@@ -40,12 +40,12 @@ pub struct Frozen {
 #[derive(Debug, Default)]
 pub struct Draft {
     /// Indexed by slot; `None` for a slot without a durable queue.
-    queues: Vec<Option<FrozenQueue>>,
+    queues: Vec<Option<QueueSnapshot>>,
     batches: usize,
 }
 
 #[derive(Debug)]
-struct FrozenQueue {
+struct QueueSnapshot {
     definition: QueueDefinition,
     next: Sequence,
     /// For each class of entries, such as a priority, the sequence below which entries may have
@@ -56,7 +56,7 @@ struct FrozenQueue {
     packed_tail: Packing,
     requeued: Vec<Returned>,
     pending_dead_letters: Vec<(Why, Ranges)>,
-    window: Option<FrozenWindow>,
+    window: Option<DeduplicationSnapshot>,
     session: Option<SessionSnapshot>,
     annotations: std::collections::BTreeMap<Sequence, menzil_model::Table>,
     stream: Option<Box<Stream>>,
@@ -71,7 +71,9 @@ impl Frozen {
             queue: self.next_queue,
         });
         if self.users_deleted_through > 0 {
-            sink(&super::deleted_users::fact(self.users_deleted_through));
+            sink(&super::deleted_users::user_deletion_fact(
+                self.users_deleted_through,
+            ));
         }
         self.forwarded.write(sink);
         // Policies come first, because exchanges and queues need them when they are declared.
@@ -83,7 +85,7 @@ impl Frozen {
             sink(&Fact::ExchangeDeclared(exchange.clone()));
         }
         for exchange in self.transiently_bound {
-            sink(&super::auto_delete::fact(exchange));
+            sink(&super::auto_delete::transient_binding_fact(exchange));
         }
         let mut queues: Vec<_> = self.queues.into_iter().flatten().collect();
         queues.sort_unstable_by_key(|queue| queue.definition.id);
@@ -93,12 +95,16 @@ impl Frozen {
         let mut lent = Vec::new();
         for mut queue in queues {
             if let Some(session) = &mut queue.session {
-                lent.extend(session.take_assignment_facts(queue.definition.id));
+                lent.extend(session.take_shared_entry_records(queue.definition.id));
             }
             queue.write(self.page_entries, sink);
         }
         lent.iter().for_each(&mut *sink);
-        for (topic, kept) in self.retained.iter().flat_map(RetainedTopics::topics_of) {
+        for (topic, kept) in self
+            .retained
+            .iter()
+            .flat_map(RetainedTopics::topics_in_page)
+        {
             let (topic, kept) = (topic.into(), Some(kept));
             sink(&Fact::Retained { topic, kept });
         }
@@ -106,7 +112,10 @@ impl Frozen {
             Destination::Queue(id) => ids.contains(id),
             Destination::Exchange(id) => exchanges.contains_key(id),
         };
-        let mut bindings: Vec<_> = self.bindings.between(&exchanges, is_durable).collect();
+        let mut bindings: Vec<_> = self
+            .bindings
+            .bindings_between(&exchanges, is_durable)
+            .collect();
         bindings.sort_unstable_by(|a, b| binding_sort_key(a).cmp(&binding_sort_key(b)));
         for (_, binding) in bindings {
             sink(&Fact::Bound(binding.clone()));
@@ -114,26 +123,26 @@ impl Frozen {
     }
 }
 
-impl FrozenQueue {
+impl QueueSnapshot {
     /// Copies a queue. Returns `None` if the queue does not survive a restart.
     fn of(queue: &Queue) -> Option<Self> {
         let session = queue.role.session();
         let outlives_it = session.is_some_and(|session| session.state.will.is_some());
         let (pages, plain, packed_tail) = if queue.definition.durable {
-            queue.index.freeze()
+            queue.index.snapshot_for_checkpoint()
         } else {
             (Vec::new(), Vec::new(), Packing::default())
         };
         (queue.definition.durable || outlives_it).then(|| Self {
             definition: queue.definition.clone(),
             next: Sequence(queue.next_sequence),
-            below: queue.mark.below().collect(),
+            below: queue.mark.journaled_bounds().collect(),
             pages,
             plain,
             packed_tail,
-            requeued: queue.freeze_requeued(),
-            pending_dead_letters: queue.freeze_dead_letters(),
-            window: queue.freeze_window(),
+            requeued: queue.snapshot_delivery_counts(),
+            pending_dead_letters: queue.snapshot_pending_dead_letters(),
+            window: queue.snapshot_deduplication_keys(),
             annotations: queue
                 .annotations
                 .as_ref()
@@ -173,23 +182,31 @@ impl FrozenQueue {
                 sink(&Fact::Page { queue, entries });
             }
         };
-        let mut pages = self.pages.iter().filter_map(pack).peekable();
+        let mut pages = self
+            .pages
+            .iter()
+            .filter_map(pack_durable_entries)
+            .peekable();
         let first = pages.peek().map(|page| page.summary().first);
         let split = first.map_or(self.plain.len(), |first| {
             self.plain.partition_point(|item| item.sequence < first)
         });
         let (before, after) = self.plain.split_at_checked(split).unwrap_or_default();
         for plain in before.chunks(page_entries) {
-            put(Packed::pack(plain.iter().map(|item| item.to_stored())));
+            put(Packed::pack(
+                plain.iter().map(|item| item.to_stored_entry()),
+            ));
         }
         for page in pages {
             put(Some(page));
         }
         for plain in after.chunks(page_entries) {
-            put(Packed::pack(plain.iter().map(|item| item.to_stored())));
+            put(Packed::pack(
+                plain.iter().map(|item| item.to_stored_entry()),
+            ));
         }
-        put(self.packed_tail.pack().and_then(without_paged));
-        write_counts(queue, self.requeued, &self.pages, sink);
+        put(self.packed_tail.pack().and_then(without_paged_out_entries));
+        write_delivery_counts(queue, self.requeued, &self.pages, sink);
         for (why, ranges) in self.pending_dead_letters {
             sink(&Fact::Dying { queue, why, ranges });
         }
@@ -208,22 +225,22 @@ impl FrozenQueue {
             sink(&Fact::Stream { queue, change });
         }
         if let Some(window) = self.window {
-            window.write(|keys| sink(&Fact::Seen { queue, keys }));
+            window.for_each_key_batch(|keys| sink(&Fact::Seen { queue, keys }));
         }
     }
 }
 
 /// Writes the delivery counts of requeued entries, packed or not, in sequence order, so that
 /// recovery finds each entry at the head of the queue.
-fn write_counts(
+fn write_delivery_counts(
     queue: QueueId,
     plain: Vec<Returned>,
     pages: &[PageForm],
     sink: &mut dyn FnMut(&Fact),
 ) {
     let mut plain = plain.into_iter().peekable();
-    let packed = pages.iter().flat_map(PageForm::counted);
-    let mut packed = packed.map(|item| item.to_returned(None)).peekable();
+    let packed = pages.iter().flat_map(PageForm::items_with_delivery_count);
+    let mut packed = packed.map(|item| item.to_requeue_record(None)).peekable();
     let mut all = std::iter::from_fn(|| {
         let next = packed.peek().map(|next| next.sequence);
         let first = plain.next_if(|plain| next.is_none_or(|next| plain.sequence < next));
@@ -238,12 +255,13 @@ fn write_counts(
     }
 }
 
-fn pack(page: &PageForm) -> Option<Packed> {
+fn pack_durable_entries(page: &PageForm) -> Option<Packed> {
     match page {
-        PageForm::Packed(page) => page.packed().and_then(without_paged),
+        PageForm::Packed(page) => page.to_packed().and_then(without_paged_out_entries),
         PageForm::Plain(entries) => {
             let durable = entries.iter().filter(|held| held.item.durable);
-            let stored: Vec<StoredEntry> = durable.map(|held| held.item.to_stored()).collect();
+            let stored: Vec<StoredEntry> =
+                durable.map(|held| held.item.to_stored_entry()).collect();
             Packed::pack(stored.into_iter())
         }
     }
@@ -255,7 +273,7 @@ const REQUEUED_PER_FACT: usize = 1000;
 impl Shard {
     /// Takes a snapshot of the durable state at the log's last index. Call [`Shard::finish`] first.
     pub fn freeze(&self) -> Frozen {
-        self.build_snapshot(self.queues.by_id.values().map(FrozenQueue::of).collect())
+        self.build_snapshot(self.queues.by_id.values().map(QueueSnapshot::of).collect())
     }
 
     /// Begins an incremental checkpoint. Call [`Shard::copy_queues`] while it returns true, with
@@ -269,7 +287,7 @@ impl Shard {
     /// snapshot.
     pub fn copy_queues(&mut self, draft: &mut Draft) -> bool {
         for _ in 0..QUEUES_PER_COPY {
-            if !self.queues.copy_queue(draft) {
+            if !self.queues.copy_next_queue_to_draft(draft) {
                 return false;
             }
         }
@@ -281,12 +299,12 @@ impl Shard {
 
     /// Like [`Shard::freeze`], but copies only the queues that `draft` lacks or that have changed.
     pub fn freeze_draft(&mut self, mut draft: Draft) -> Frozen {
-        while self.queues.copy_queue(&mut draft) {}
+        while self.queues.copy_next_queue_to_draft(&mut draft) {}
         self.queues.by_id.stop_tracking();
         self.build_snapshot(draft.queues)
     }
 
-    fn build_snapshot(&self, queues: Vec<Option<FrozenQueue>>) -> Frozen {
+    fn build_snapshot(&self, queues: Vec<Option<QueueSnapshot>>) -> Frozen {
         let exchanges = self.topology.exchanges();
         Frozen {
             name: self.name.clone(),
@@ -313,7 +331,7 @@ impl Shard {
         for queue in self.queues.by_id.values() {
             queue
                 .index
-                .referenced_records(&mut |first, count| each(first, count, 1));
+                .for_each_referenced_record(&mut |first, count| each(first, count, 1));
         }
         self.sessions
             .for_each_retained_record(&mut |first, count| each(first, count, 1));
@@ -333,15 +351,15 @@ impl Shard {
     /// The part of [`Shard::checkpoint_bytes`] for [`QUEUES_PER_SCAN`] queue slots starting at
     /// `from`. Returns `None` past the last slot.
     pub fn checkpoint_bytes_of_queues(&self, from: usize) -> Option<u64> {
-        let some = self.queues.by_id.range(from, QUEUES_PER_SCAN)?;
+        let some = self.queues.by_id.values_in_slots(from, QUEUES_PER_SCAN)?;
         let bytes = some.map(|queue| {
             let arguments = queue.definition.arguments.as_bytes().len() as u64;
-            let noted = DEDUPLICATION_KEY_BYTES * queue.keys_remembered()
+            let noted = DEDUPLICATION_KEY_BYTES * queue.durable_dedup_key_count()
                 + PENDING_DEAD_LETTER_BYTES * queue.pending_dead_letter_count();
-            let session = queue.role.session().map_or(0, session_bytes);
+            let session = queue.role.session().map_or(0, session_checkpoint_bytes);
             let stream = queue.role.stream().map_or(0, Stream::checkpoint_bytes);
             arguments
-                + queue.index.packed_bytes()
+                + queue.index.checkpoint_bytes()
                 + noted
                 + session
                 + stream
@@ -359,7 +377,7 @@ impl Shard {
             .all()
             .map(|policy| 320 + policy.pattern.len() + policy.definition.as_bytes().len())
             .sum();
-        let kept = self.sessions.retained_bytes_of_checkpoint() + self.forwarded.checkpoint_bytes();
+        let kept = self.sessions.retained_checkpoint_bytes() + self.forwarded.checkpoint_bytes();
         4096 + kept + 320 * objects + self.topology.arguments_bytes() + policies as u64
     }
 
@@ -367,25 +385,25 @@ impl Shard {
     /// messages that were never delivered are not flagged as redelivered after the restart.
     pub fn stop(&mut self, log: &mut dyn Log) {
         // Deferred requeues are completed first, so that their delivery counts are written.
-        for id in self.queues.over_limit.suspended() {
+        for id in self.queues.over_limit.suspended_queues() {
             self.queues.finish_requeues(&mut self.watch, id);
         }
         self.queues.record_pending_dead_letters();
         self.finish(log);
         for id in self.queues.durable_queues() {
-            self.write_exact_marks(id, log);
+            self.write_exact_delivery_marks(id, log);
         }
     }
 
     /// Records exactly how far a queue has delivered. Normally the journal's delivery marks run
     /// ahead of the deliveries, and a restart flags every entry below them as redelivered.
-    pub(super) fn write_exact_marks(&mut self, id: QueueId, log: &mut dyn Log) {
+    pub(super) fn write_exact_delivery_marks(&mut self, id: QueueId, log: &mut dyn Log) {
         let queue = self
             .queues
             .by_id
             .get(&id)
             .filter(|one| one.definition.durable);
-        let exact = queue.map(|queue| queue.mark.exact().collect::<Vec<_>>());
+        let exact = queue.map(|queue| queue.mark.exact_bounds_if_lower().collect::<Vec<_>>());
         for below in exact.unwrap_or_default() {
             let fact = Fact::Delivering { queue: id, below };
             let index = log.append_lazy(&fact);
@@ -395,11 +413,11 @@ impl Shard {
 }
 
 impl Queues {
-    fn copy_queue(&mut self, draft: &mut Draft) -> bool {
+    fn copy_next_queue_to_draft(&mut self, draft: &mut Draft) -> bool {
         let Some((at, queue)) = self.by_id.next_uncopied() else {
             return false;
         };
-        let copy = queue.and_then(FrozenQueue::of);
+        let copy = queue.and_then(QueueSnapshot::of);
         match draft.queues.get_mut(at) {
             Some(frozen) => *frozen = copy,
             None => draft.queues.push(copy),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use menzil_model::{ChannelId, ConnectionId, Map, Name, QueueId};
 
-use super::fairness::Reservation;
+use super::fairness::CreditReservation;
 use crate::api::ChannelKey;
 use crate::delivery::{Channel, Consumer, ConsumerId};
 use crate::memory::{SlotIndex, Slots};
@@ -22,7 +22,7 @@ pub(super) struct Clients {
     /// Channels that wait for a `basic.get` or a replay to complete.
     pub(super) parked: Vec<ChannelKey>,
     /// Connection credit that queues have reserved while their messages are read from disk.
-    pub(super) reservations: Map<QueueId, Reservation>,
+    pub(super) reservations: Map<QueueId, CreditReservation>,
     /// The deadlines of consumers that have an acknowledgement timeout.
     pub(super) consumer_timers: BTreeSet<(u64, ConsumerId)>,
     /// The acknowledgement deadlines of channels, for messages fetched with `basic.get`.
@@ -74,7 +74,7 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Charges outgoing bytes against the connection's credit.
-    pub(super) fn spend(&mut self, bytes: u64) {
+    pub(super) fn spend_credit(&mut self, bytes: u64) {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         self.credit = self.credit.saturating_sub(bytes);
     }

@@ -6,7 +6,7 @@ use menzil_model::{ConnectionId, Name};
 
 use super::{Clients, Connection, Shard, ShardSettings};
 use crate::api::{ChannelKey, ConnectionOutput, Context, Log, Reply, Request};
-use crate::delivery::{Channel, Mode, Settlement};
+use crate::delivery::{Channel, ChannelMode, Settlement};
 
 impl Shard {
     /// Marks a connection as about to be closed by the broker, not by its client. Closing it then
@@ -35,7 +35,7 @@ impl Shard {
     pub fn record_undelivered(&mut self, log: &mut dyn Log) {
         for queue in self.queues.durable_queues() {
             if log.has_room(0) {
-                self.write_exact_marks(queue, log);
+                self.write_exact_delivery_marks(queue, log);
             }
         }
     }
@@ -69,7 +69,7 @@ impl Shard {
         self.replays.detach(&parked);
         for request in parked.queued {
             if !matches!(request, Request::Get { .. }) {
-                self.request(cx, key, request);
+                self.execute_or_queue_request(cx, key, request);
             }
         }
     }
@@ -121,7 +121,9 @@ impl Shard {
             self.remove_consumer(cx, consumer);
         }
         if let Some((slot, channel)) = self.clients.channels.get_indexed(&key) {
-            self.watch.deleted_at(slot).add_channel(channel);
+            self.watch
+                .deleted_totals_for_slot(slot)
+                .add_channel(channel);
         }
         let Some(channel) = self.clients.channels.remove(&key) else {
             return;
@@ -131,7 +133,7 @@ impl Shard {
         }
         self.clients.parked.retain(|parked| *parked != key);
         self.queues.counters.channels_closed += 1;
-        self.dead_letter_state.forget(key);
+        self.dead_letter_state.drop_held_nacks(key);
         self.watch
             .emit_channel_event(&self.settings, "channel.closed", key);
         if let Some(at) = channel.get_timeouts.as_ref().and_then(|gets| gets.timer) {
@@ -152,7 +154,7 @@ impl Shard {
             Settlement::Fail
         };
         for delivery in channel.deliveries.iter() {
-            self.settler().apply_verdict(cx, delivery, verdict);
+            self.settler().apply_settlement(cx, delivery, verdict);
         }
         if let Some(link) = &channel.link
             && let Some((id, _)) = link.queue
@@ -162,9 +164,9 @@ impl Shard {
                 self.delete_queue(cx, id);
             }
         }
-        if let Mode::Transaction(transaction) = channel.mode {
+        if let ChannelMode::Transaction(transaction) = channel.mode {
             for held in transaction.settles {
-                self.settler().apply_verdict(cx, &held.delivery, verdict);
+                self.settler().apply_settlement(cx, &held.delivery, verdict);
             }
         }
     }

@@ -64,7 +64,7 @@ impl Shard {
         let Some(channel) = self.clients.channels.get(&key) else {
             return Ok(());
         };
-        let (id, name) = self.queue_for(key, queue)?;
+        let (id, name) = self.find_accessible_queue(key, queue)?;
         let tag = if consumer_tag.is_empty() {
             generated_name("amq.ctag-", consume.entropy)
         } else {
@@ -88,7 +88,7 @@ impl Shard {
             })
             .transpose()?;
         let exclusive = exclusive && !queue.is_single_active_quorum() && reading.is_none();
-        let is_refused = queue.consumers.is_single_active() || !queue.consumers.is_unused();
+        let is_refused = queue.consumers.is_single_active() || !queue.consumers.has_no_consumers();
         if queue.exclusive_consumer || (exclusive && is_refused) {
             return Err(Refusal::ExclusiveUse(name));
         }
@@ -104,11 +104,15 @@ impl Shard {
         ) else {
             return Ok(());
         };
-        self.watch
-            .warn_of_arguments(ArgumentOwner::Consumer, &arguments, &Object::Queue(name));
+        self.watch.warn_of_misplaced_arguments(
+            ArgumentOwner::Consumer,
+            &arguments,
+            &Object::Queue(name),
+        );
         let has_ids = arguments.find(forwarding::ARGUMENT.as_bytes()).is_some();
         let reader = reading.as_ref().and_then(|one| one.name.as_ref());
-        let ids = has_ids.then(|| Box::new(self.id_source(cx, (id, reader), consume.entropy)));
+        let ids =
+            has_ids.then(|| Box::new(self.create_id_source(cx, (id, reader), consume.entropy)));
         let consumer = Consumer {
             channel: key,
             channel_slot,
@@ -171,7 +175,7 @@ impl Shard {
     ) {
         let channel = self.clients.channels.get(&key);
         let consumer = channel.and_then(|c| c.consumers.get(&consumer_tag).copied());
-        if !self.clients.cancel_replies(key, &consumer_tag)
+        if !self.clients.cancel_reply_consumer(key, &consumer_tag)
             && let Some(consumer) = consumer
         {
             self.remove_consumer(cx, consumer);
@@ -203,14 +207,14 @@ impl Shard {
         if consumer.exclusive {
             queue.exclusive_consumer = false;
         }
-        if queue.consumers.is_unused() {
+        if queue.consumers.has_no_consumers() {
             queue.unused_since = cx.now;
             if queue.definition.auto_delete && !(is_interrupted && queue.is_durable()) {
                 self.delete_queue(cx, consumer.queue);
                 return;
             }
-            if queue.mark.exact().next().is_some() && cx.log.has_room(0) {
-                self.write_exact_marks(consumer.queue, cx.log);
+            if queue.mark.exact_bounds_if_lower().next().is_some() && cx.log.has_room(0) {
+                self.write_exact_delivery_marks(consumer.queue, cx.log);
             }
         }
         self.queues.schedule_queue(consumer.queue);
@@ -244,7 +248,7 @@ impl Settler<'_> {
 }
 
 impl Clients {
-    pub(super) fn qos(
+    pub(super) fn set_qos(
         &mut self,
         cx: &mut Context<'_>,
         queues: &mut Queues,
@@ -267,7 +271,7 @@ impl Clients {
             let previous = std::mem::replace(&mut channel.prefetch_next, prefetch);
             // Only an increase matters: no running consumer has a lower prefetch limit than
             // `previous`.
-            if is_higher(prefetch, previous) {
+            if is_higher_prefetch(prefetch, previous) {
                 self.raise_prefetch(queues, key, prefetch);
             }
         }
@@ -281,7 +285,7 @@ impl Clients {
         let channel = self.channels.get(&key).into_iter();
         for id in channel.flat_map(|channel| channel.consumers.values()) {
             if let Some(consumer) = self.consumers.get_mut(id)
-                && is_higher(prefetch, consumer.prefetch)
+                && is_higher_prefetch(prefetch, consumer.prefetch)
             {
                 consumer.prefetch = prefetch;
             }
@@ -291,7 +295,7 @@ impl Clients {
 }
 
 /// Compares two prefetch limits, of which 0 means no limit.
-fn is_higher(limit: u64, other: u64) -> bool {
+fn is_higher_prefetch(limit: u64, other: u64) -> bool {
     other != 0 && (limit == 0 || limit > other)
 }
 

@@ -12,40 +12,41 @@ use std::sync::Arc;
 use menzil_model::fact::{Range, Ranges, Why};
 use menzil_model::{Fact, Message, QueueId, Sequence, Set};
 
-use super::publish::{Admission, Pending};
-use super::reroute::moved_properties;
+use super::publish::{Admission, PendingEntries};
+use super::reroute::republished_properties;
 use super::route::{Router, is_atomic};
-use super::watch::Watch;
+use super::watch::MonitoringState;
 use super::{Clients, DiscardReason, Queues, Shard};
 use crate::api::{ChannelKey, Context};
-use crate::delivery::{HeldPublish, ranges_of};
-use crate::headers::{Death, Notes, Reason, death, delay_of};
+use crate::delivery::{HeldPublish, sequences_to_ranges};
+use crate::headers::{DeadLetterEvent, DeadLetterMetadata, DeadLetterReason, death, delay_of};
 use crate::memory::SlotIndex;
 use crate::queue::{
-    Attempt, DeadLetterContent, DeadLetters, Overflow, PendingDeadLetters, ReadLimits,
+    DeadLetterAttempt, DeadLetterContent, DeadLetterSettings, Overflow, PendingDeadLetters,
+    ReadLimits,
 };
 use crate::topology::Targets;
 
 /// The maximum number of dead letters moved in one call into the shard.
-const MOVES_PER_CALL: u32 = 256;
+const DEAD_LETTERS_PER_CALL: u32 = 256;
 
 /// The maximum number of message bytes dead-lettered in one call into the shard.
-const MOVED_BYTES_PER_CALL: u64 = 4 << 20;
+const DEAD_LETTER_BYTES_PER_CALL: u64 = 4 << 20;
 
 /// The maximum number of messages in one disk read.
-const RUN_MESSAGES_MAX: usize = 512;
+const READ_MESSAGES_MAX: usize = 512;
 
 /// The delay in milliseconds before a refused dead letter is retried. The retry happens earlier if
 /// the refusing queue gets room.
-const RETRY_AFTER: u64 = 1000;
+const RETRY_DELAY_MS: u64 = 1000;
 
 /// Limits on the refused publishes that wait to be dead-lettered. Further ones are dropped.
-const REFUSED_MAX: usize = 4096;
+const REFUSED_PUBLISHES_MAX: usize = 4096;
 const REFUSED_BYTES_MAX: u64 = 64 << 20;
 
 /// The maximum number of source queues waiting to be woken when a target has room. Further source
 /// queues rely on their retry timer.
-const WAITING_MAX: usize = 1024;
+const BLOCKED_SOURCES_MAX: usize = 1024;
 
 /// Pending dead-lettering work, and how much of it the current call into the shard may still do.
 #[derive(Debug, Default)]
@@ -55,7 +56,7 @@ pub(super) struct DeadLetterState {
     bytes: u64,
     /// Queues whose remaining work continues in the next call into the shard.
     unfinished: Vec<QueueId>,
-    refused: VecDeque<Refused>,
+    refused: VecDeque<RefusedPublish>,
     refused_bytes: u64,
     /// Publisher nacks that are held until the dead-letter copies are written.
     held_nacks: BTreeMap<u64, HeldNack>,
@@ -75,7 +76,7 @@ struct BlockedSource {
 
 /// A refused publish that waits to be dead-lettered.
 #[derive(Debug)]
-struct Refused {
+struct RefusedPublish {
     by: QueueId,
     message: Arc<Message>,
     /// Whether the message was stored on disk before it was refused.
@@ -97,7 +98,7 @@ struct HeldNack {
 
 impl DeadLetterState {
     /// Drops the held nacks of a closed channel.
-    pub(super) fn forget(&mut self, channel: ChannelKey) {
+    pub(super) fn drop_held_nacks(&mut self, channel: ChannelKey) {
         self.held_nacks.retain(|_, held| held.channel != channel);
     }
 
@@ -107,7 +108,7 @@ impl DeadLetterState {
     }
 
     /// Whether the queue has work left for the next call.
-    pub(super) fn is_scheduled(&self, id: QueueId) -> bool {
+    pub(super) fn has_unfinished_work(&self, id: QueueId) -> bool {
         self.unfinished.contains(&id)
     }
 
@@ -115,15 +116,15 @@ impl DeadLetterState {
         self.moves > 0 && self.bytes > 0
     }
 
-    fn spend(&mut self, message: &Message) {
+    fn charge_budget(&mut self, message: &Message) {
         self.moves = self.moves.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(message.total_bytes());
     }
 
     /// Resets the budget for a new call into the shard.
     pub(super) fn reset_budget(&mut self) {
-        self.moves = MOVES_PER_CALL;
-        self.bytes = MOVED_BYTES_PER_CALL;
+        self.moves = DEAD_LETTERS_PER_CALL;
+        self.bytes = DEAD_LETTER_BYTES_PER_CALL;
     }
 
     /// Schedules the queue's remaining work for the next call.
@@ -139,7 +140,7 @@ impl DeadLetterState {
         let is_known = waiting
             .iter()
             .any(|one| (one.by, one.source) == (by, source));
-        if waiting.len() < WAITING_MAX && !is_known {
+        if waiting.len() < BLOCKED_SOURCES_MAX && !is_known {
             waiting.push(BlockedSource { by, source, weight });
         }
     }
@@ -155,10 +156,10 @@ impl DeadLetterState {
                 continue;
             };
             if let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut() {
-                pending_letters.wake(id);
+                pending_letters.retry_target_now(id);
             }
             if let Some(overdue) = queue.overdue.as_deref_mut() {
-                overdue.wake(id);
+                overdue.retry_target_now(id);
             }
             queues.schedule_queue(source);
         }
@@ -188,7 +189,7 @@ impl DeadLetterState {
         if held.copies_left == 0
             && let Some(held) = self.held_nacks.remove(&id)
         {
-            queues.confirm(cx, held.channel, Some(held.sequence), held.after, false);
+            queues.send_confirm(cx, held.channel, Some(held.sequence), held.after, false);
         }
     }
 
@@ -204,7 +205,7 @@ impl DeadLetterState {
             "the size of the refused publishes is wrong"
         );
         assert!(
-            self.refused.len() <= REFUSED_MAX && bytes <= REFUSED_BYTES_MAX,
+            self.refused.len() <= REFUSED_PUBLISHES_MAX && bytes <= REFUSED_BYTES_MAX,
             "the refused publishes exceed their limit"
         );
         let mut copies: BTreeMap<u64, usize> = BTreeMap::new();
@@ -238,7 +239,10 @@ impl DeadLetterState {
             self.waiting.len(),
             "a source queue waits twice for the same queue"
         );
-        assert!(blocked.len() <= WAITING_MAX, "too many source queues wait");
+        assert!(
+            blocked.len() <= BLOCKED_SOURCES_MAX,
+            "too many source queues wait"
+        );
         let unfinished: Set<_> = self.unfinished.iter().collect();
         assert_eq!(
             unfinished.len(),
@@ -250,9 +254,9 @@ impl DeadLetterState {
                 continue;
             };
             // The entry may be gone: its journal record was damaged, or a later record settled it.
-            for (sequence, _) in pending_letters.recorded() {
+            for (sequence, _) in pending_letters.journaled_entries() {
                 assert!(
-                    queue.index.is_unacked(sequence) || !queue.index.has(sequence),
+                    queue.index.is_unacked(sequence) || !queue.index.has_ready_or_unacked(sequence),
                     "a pending dead letter of queue {} is ready for delivery",
                     queue.definition.name
                 );
@@ -261,10 +265,10 @@ impl DeadLetterState {
     }
 
     /// Like `schedule_refused_copies`, for a refused dead letter or delayed message.
-    pub(super) fn schedule_refused_move(
+    pub(super) fn schedule_refused_republish(
         &mut self,
         queues: &mut Queues,
-        watch: &mut Watch,
+        watch: &mut MonitoringState,
         admission: &Admission,
         held: &HeldPublish,
         nack_id: Option<u64>,
@@ -278,20 +282,20 @@ impl DeadLetterState {
     fn schedule_refused_copies(
         &mut self,
         queues: &mut Queues,
-        watch: &mut Watch,
+        watch: &mut MonitoringState,
         by: &[QueueId],
         (message, was_durable): (&Arc<Message>, bool),
         nack_id: Option<u64>,
     ) {
         for by in by {
             let bytes = self.refused_bytes + message.total_bytes();
-            if self.refused.len() >= REFUSED_MAX || bytes > REFUSED_BYTES_MAX {
+            if self.refused.len() >= REFUSED_PUBLISHES_MAX || bytes > REFUSED_BYTES_MAX {
                 queues.counters.dead_letters_dropped += 1;
                 watch.record_discard(queues, *by, DiscardReason::DeadLetterBacklog, 1);
                 continue;
             }
             self.refused_bytes = bytes;
-            self.refused.push_back(Refused {
+            self.refused.push_back(RefusedPublish {
                 by: *by,
                 message: Arc::clone(message),
                 was_durable,
@@ -309,7 +313,7 @@ impl DeadLetterState {
         &mut self,
         cx: &mut Context<'_>,
         queues: &mut Queues,
-        watch: &mut Watch,
+        watch: &mut MonitoringState,
         (channel, sequence): (ChannelKey, Option<u64>),
         after: u64,
         (by, message): (&[QueueId], &Arc<Message>),
@@ -348,7 +352,7 @@ enum DeadLetterRoute {
 }
 
 /// The result of moving a dead letter.
-enum MoveResult {
+enum DeadLetterResult {
     Done,
     /// The entry waits for room in these queues or, if the list is empty, for a route or disk
     /// space.
@@ -369,7 +373,7 @@ impl Shard {
             pending_letters.read_completed();
         }
         loop {
-            let Some(queue) = self.queues.by_id.at_mut(slot, id) else {
+            let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) else {
                 return false;
             };
             queue
@@ -378,7 +382,7 @@ impl Shard {
             let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut() else {
                 return moved;
             };
-            let Some(attempt) = pending_letters.next(cx.now) else {
+            let Some(attempt) = pending_letters.next_attempt(cx.now) else {
                 return moved;
             };
             if !self.dead_letter_state.has_budget() {
@@ -388,7 +392,8 @@ impl Shard {
             match queue.index.dead_letter_content(attempt.sequence) {
                 DeadLetterContent::Removed => pending_letters.remove(attempt),
                 remains @ (DeadLetterContent::Loading | DeadLetterContent::OnDisk) => {
-                    let continues = pending_letters.await_read(attempt, cx.now + RETRY_AFTER);
+                    let continues =
+                        pending_letters.record_read_started(attempt, cx.now + RETRY_DELAY_MS);
                     if matches!(remains, DeadLetterContent::OnDisk) {
                         self.queues
                             .fetch_pending_dead_letters(cx, (id, slot), attempt);
@@ -398,17 +403,20 @@ impl Shard {
                     }
                 }
                 DeadLetterContent::InMemory(message) => {
-                    self.dead_letter_state.spend(&message);
+                    self.dead_letter_state.charge_budget(&message);
                     match self.dead_letter_entry(cx, (id, slot), attempt, &message) {
-                        MoveResult::Done => {
+                        DeadLetterResult::Done => {
                             self.queues.remove_pending_dead_letter((id, slot), attempt);
                         }
-                        MoveResult::Refused(by) => {
+                        DeadLetterResult::Refused(by) => {
                             self.queues
                                 .postpone_dead_letter(cx, (id, slot), attempt, &by);
                             for by in by {
-                                let weight =
-                                    self.queues.by_id.get(&by).map(|by| by.weight_of(&message));
+                                let weight = self
+                                    .queues
+                                    .by_id
+                                    .get(&by)
+                                    .map(|by| by.message_size_for_limit(&message));
                                 self.dead_letter_state.wait_for_capacity(
                                     by,
                                     id,
@@ -428,27 +436,27 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         (id, slot): (QueueId, SlotIndex),
-        attempt: Attempt,
+        attempt: DeadLetterAttempt,
         message: &Message,
-    ) -> MoveResult {
+    ) -> DeadLetterResult {
         let (sequence, reason) = (attempt.sequence, attempt.reason);
-        let Some(queue) = self.queues.by_id.at(slot, id) else {
-            return MoveResult::Done;
+        let Some(queue) = self.queues.by_id.get_by_slot(slot, id) else {
+            return DeadLetterResult::Done;
         };
-        let annotated = super::requeue::annotated(queue, sequence, message);
+        let annotated = super::requeue::with_annotations(queue, sequence, message);
         let message = annotated.as_ref().unwrap_or(message);
-        let is_durable = queue.index.is_durable(sequence);
+        let is_durable = queue.index.is_unacked_and_durable(sequence);
         // A large body is not copied: the dead letter refers to the same chunk records.
         let item = queue
             .index
             .unacked_item(sequence)
-            .filter(|item| item.is_stored());
+            .filter(|item| item.is_on_disk());
         let chunks = item
             .map(|item| self.queues.chunks_to_share(item))
             .unwrap_or_default();
         let letters = queue.settings.dead_letters.as_deref();
         // An entry dropped by a length limit cannot wait in its queue.
-        let may_wait = reason != Reason::MaxLength;
+        let may_wait = reason != DeadLetterReason::MaxLength;
         let is_strict = letters.is_some_and(|letters| letters.at_least_once) && may_wait;
         let waits = may_wait && (is_strict || queue.settings.overflow == Overflow::RejectPublish);
         let range = Range {
@@ -458,7 +466,7 @@ impl Shard {
         let settled = Fact::Settled {
             queue: id,
             ranges: Ranges::from_slice(&[range]),
-            why: reason.why(),
+            why: reason.to_removal_reason(),
         };
         let (held, admission, pending) = match self.with_router(|router, targets| {
             router.route_dead_letter(cx, id, reason, (message, is_durable), targets)
@@ -468,41 +476,42 @@ impl Shard {
                     .queues
                     .pending_dead_letters_mut(id, slot)
                     .filter(|_| waits);
-                let by = pending_letters
-                    .map(|pending_letters| pending_letters.blocked_by(attempt, &held.targets));
+                let by = pending_letters.map(|pending_letters| {
+                    pending_letters.blocking_targets(attempt, &held.targets)
+                });
                 if let Some(by) = by.filter(|by| !by.is_empty()) {
-                    return MoveResult::Refused(by);
+                    return DeadLetterResult::Refused(by);
                 }
-                let mut pending = Pending::default();
+                let mut pending = PendingEntries::default();
                 pending.chunks = chunks;
-                self.make_room(cx, &held.targets);
+                self.make_room_in_targets(cx, &held.targets);
                 let admission = self
                     .admitter()
                     .check_admission(cx, &held, atomic, &mut pending);
                 (held, admission, pending)
             }
             DeadLetterRoute::Unroutable | DeadLetterRoute::Cycle if is_strict => {
-                return MoveResult::Refused(Vec::new());
+                return DeadLetterResult::Refused(Vec::new());
             }
             route @ (DeadLetterRoute::Unroutable | DeadLetterRoute::Cycle) => {
                 self.queues.drop_dead_letter(&mut self.watch, id, &route);
-                self.record_lazy(cx.log, settled, is_durable);
-                return MoveResult::Done;
+                self.record_without_sync(cx.log, settled, is_durable);
+                return DeadLetterResult::Done;
             }
         };
         if admission.is_disk_full {
             // The disk is full. The entry keeps its existing record until the move can be written.
-            return MoveResult::Refused(Vec::new());
+            return DeadLetterResult::Refused(Vec::new());
         }
         if !admission.refused_by.is_empty() {
             if waits {
-                return MoveResult::Refused(admission.refused_by.clone());
+                return DeadLetterResult::Refused(admission.refused_by.clone());
             }
             self.queues.counters.dead_letters_refused += 1;
             self.watch
                 .record_discard(&self.queues, id, DiscardReason::DeadLetterRefused, 1);
         }
-        self.dead_letter_state.schedule_refused_move(
+        self.dead_letter_state.schedule_refused_republish(
             &mut self.queues,
             &mut self.watch,
             &admission,
@@ -511,28 +520,28 @@ impl Shard {
         );
         let settled = (vec![settled], is_durable);
         self.enqueue_dead_letter(cx, id, held.message, admission, &pending, settled);
-        MoveResult::Done
+        DeadLetterResult::Done
     }
 
     /// Makes room in the target queues of a dead letter or delayed message: delivers entries that
     /// were enqueued or requeued in this call, and removes those that have expired or exceed the
     /// limit.
-    pub(super) fn make_room(&mut self, cx: &mut Context<'_>, targets: &[QueueId]) {
+    pub(super) fn make_room_in_targets(&mut self, cx: &mut Context<'_>, targets: &[QueueId]) {
         for id in targets {
             let Some(slot) = self.queues.by_id.slot_of(id) else {
                 continue;
             };
-            let queue = self.queues.by_id.at(slot, *id);
-            let waits =
-                queue.is_some_and(|queue| queue.is_limited() && queue.index.ready_count() > 0);
+            let queue = self.queues.by_id.get_by_slot(slot, *id);
+            let waits = queue
+                .is_some_and(|queue| queue.has_length_limit() && queue.index.ready_count() > 0);
             if waits {
                 if self.queues.over_limit.is_suspended(*id) {
-                    self.trim(cx, *id, slot);
+                    self.trim_to_length_limit(cx, *id, slot);
                     // Any resulting dead letters are moved when the queue is next processed.
                     self.queues.schedule_queue_at(*id, slot);
                 }
                 self.dispatch(cx, *id, slot);
-                self.expire_now(cx, *id);
+                self.expire_due_entries(cx, *id);
                 if self.queues.dead_letter_overflow(*id, slot) {
                     self.queues.schedule_queue_at(*id, slot);
                 }
@@ -549,7 +558,7 @@ impl Shard {
             return false;
         };
         self.dead_letter_state.refused_bytes -= refused.message.total_bytes();
-        self.dead_letter_state.spend(&refused.message);
+        self.dead_letter_state.charge_budget(&refused.message);
         let index = self.dead_letter_refused_copy(cx, &refused);
         self.dead_letter_state
             .complete_refused_copy(cx, &mut self.queues, refused.nack_id, index);
@@ -558,17 +567,17 @@ impl Shard {
 
     /// Writes the dead-letter copy of a refused publish. Returns its record's index, or 0 if it has
     /// none.
-    fn dead_letter_refused_copy(&mut self, cx: &mut Context<'_>, refused: &Refused) -> u64 {
+    fn dead_letter_refused_copy(&mut self, cx: &mut Context<'_>, refused: &RefusedPublish) -> u64 {
         let (id, message) = (refused.by, (&*refused.message, refused.was_durable));
         let route = self.with_router(|router, targets| {
-            router.route_dead_letter(cx, id, Reason::MaxLength, message, targets)
+            router.route_dead_letter(cx, id, DeadLetterReason::MaxLength, message, targets)
         });
         let DeadLetterRoute::Queues { held, atomic } = route else {
             self.queues.drop_dead_letter(&mut self.watch, id, &route);
             return 0;
         };
-        let mut pending = Pending::default();
-        self.make_room(cx, &held.targets);
+        let mut pending = PendingEntries::default();
+        self.make_room_in_targets(cx, &held.targets);
         let admission = self
             .admitter()
             .check_admission(cx, &held, atomic, &mut pending);
@@ -577,7 +586,7 @@ impl Shard {
             self.watch
                 .record_discard(&self.queues, id, DiscardReason::DeadLetterRefused, 1);
         }
-        self.dead_letter_state.schedule_refused_move(
+        self.dead_letter_state.schedule_refused_republish(
             &mut self.queues,
             &mut self.watch,
             &admission,
@@ -595,7 +604,7 @@ impl Shard {
         source: QueueId,
         dead_letter: Arc<Message>,
         admission: Admission,
-        pending: &Pending,
+        pending: &PendingEntries,
         also: (Vec<Fact>, bool),
     ) -> u64 {
         if !admission.entries.is_empty() {
@@ -614,14 +623,14 @@ impl Router<'_> {
         &self,
         cx: &Context<'_>,
         id: QueueId,
-        reason: Reason,
+        reason: DeadLetterReason,
         (message, was_durable): (&Message, bool),
         targets: &mut Targets,
     ) -> DeadLetterRoute {
         let Some(queue) = self.queues.by_id.get(&id) else {
             return DeadLetterRoute::Unroutable;
         };
-        let Some(DeadLetters {
+        let Some(DeadLetterSettings {
             exchange,
             routing_key,
             ..
@@ -632,7 +641,7 @@ impl Router<'_> {
         let Some(definition) = self.topology.exchange(exchange.as_bytes()) else {
             return DeadLetterRoute::Unroutable;
         };
-        let death = Death {
+        let death = DeadLetterEvent {
             queue: &queue.definition.name,
             reason,
             now: self.settings.to_wall_clock(cx.now),
@@ -641,15 +650,16 @@ impl Router<'_> {
             trusts_client_headers: self.settings.dead_letter_counts_client_headers,
         };
         let dead_letter = Arc::new(death::build_dead_letter(message, &death));
-        let properties = moved_properties(dead_letter.properties(), was_durable);
+        let properties = republished_properties(dead_letter.properties(), was_durable);
         let delay = delay_of(&properties).unwrap_or_default();
-        let mut held = self.route_moved(definition.id, (&dead_letter, &properties), delay, targets);
+        let mut held =
+            self.route_republished(definition.id, (&dead_letter, &properties), delay, targets);
         if held.has_no_recipients() {
             return DeadLetterRoute::Unroutable;
         }
-        if reason != Reason::Rejected {
+        if reason != DeadLetterReason::Rejected {
             // A message that has lost its dead-letter history could cycle forever.
-            if Notes::of(message).is_lost() {
+            if DeadLetterMetadata::of(message).is_history_omitted() {
                 return DeadLetterRoute::Cycle;
             }
             let is_onward = |id: &QueueId| {
@@ -660,7 +670,7 @@ impl Router<'_> {
                     .map(|queue| &queue.definition.name);
                 id.is_store()
                     || id.is_backlog()
-                    || name.is_some_and(|name| !death::is_cycle(&properties, name))
+                    || name.is_some_and(|name| !death::is_dead_letter_cycle(&properties, name))
             };
             held.targets.retain(is_onward);
             held.groups.retain(|(id, _)| is_onward(id));
@@ -682,16 +692,16 @@ impl Queues {
         &mut self,
         (id, slot): (QueueId, SlotIndex),
         sequence: Sequence,
-        why: Reason,
+        why: DeadLetterReason,
     ) {
-        let Some(queue) = self.by_id.at_mut(slot, id) else {
+        let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
             return;
         };
         queue
             .pending_dead_letters
             .get_or_insert_default()
             .push(sequence, why);
-        queue.settled(sequence);
+        queue.record_group_settlement(sequence);
         self.schedule_queue_at(id, slot);
     }
 
@@ -701,7 +711,7 @@ impl Queues {
         &mut self,
         id: QueueId,
         mut sequences: Vec<Sequence>,
-        why: Reason,
+        why: DeadLetterReason,
     ) {
         let Some(queue) = self.by_id.get_mut(&id) else {
             return;
@@ -711,7 +721,7 @@ impl Queues {
         for sequence in &sequences {
             pending_letters.push(*sequence, why);
         }
-        let ranges = ranges_of(sequences);
+        let ranges = sequences_to_ranges(sequences);
         queue.index.take_for_dead_letter(&ranges);
         if let Some(groups) = &mut queue.groups {
             groups.remove_ranges(&ranges);
@@ -720,7 +730,10 @@ impl Queues {
 
     /// Applies the journal fact `Dying`, which marks entries for dead-lettering.
     pub(super) fn apply_pending_dead_letters(&mut self, id: QueueId, why: Why, ranges: &[Range]) {
-        let (Some(queue), Some(reason)) = (self.by_id.get_mut(&id), Reason::of(why)) else {
+        let (Some(queue), Some(reason)) = (
+            self.by_id.get_mut(&id),
+            DeadLetterReason::from_removal_reason(why),
+        ) else {
             return;
         };
         let sequences = queue.index.take_for_dead_letter(ranges);
@@ -729,20 +742,20 @@ impl Queues {
         }
         let pending_letters = queue.pending_dead_letters.get_or_insert_default();
         for sequence in sequences {
-            pending_letters.push_recorded(sequence, reason);
+            pending_letters.push_journaled(sequence, reason);
         }
     }
 
     /// Records in the journal, once per entry, which dead letters could not be moved immediately.
     pub(super) fn record_waiting_dead_letters(&mut self, id: QueueId, slot: SlotIndex) {
-        let queue = self.by_id.at_mut(slot, id);
+        let queue = self.by_id.get_by_slot_mut(slot, id);
         if let Some(queue) = queue
             && let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut()
         {
-            for (sequence, reason) in pending_letters.take_unrecorded_if_blocked() {
-                if queue.index.is_durable(sequence) {
+            for (sequence, reason) in pending_letters.take_unjournaled_if_blocked() {
+                if queue.index.is_unacked_and_durable(sequence) {
                     self.settle_batch
-                        .add_dead_letter(id, sequence, reason.why());
+                        .add_dead_letter(id, sequence, reason.to_removal_reason());
                 }
             }
         }
@@ -754,10 +767,10 @@ impl Queues {
             if let Some(queue) = self.by_id.get_mut(&id)
                 && let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut()
             {
-                for (sequence, reason) in pending_letters.take_unrecorded() {
-                    if queue.index.is_durable(sequence) {
+                for (sequence, reason) in pending_letters.take_unjournaled() {
+                    if queue.index.is_unacked_and_durable(sequence) {
                         self.settle_batch
-                            .add_dead_letter(id, sequence, reason.why());
+                            .add_dead_letter(id, sequence, reason.to_removal_reason());
                     }
                 }
             }
@@ -767,33 +780,37 @@ impl Queues {
     /// Marks entries at the head of a queue for dead-lettering while the queue exceeds its length
     /// limit. Returns true if any were marked, so that the head has changed.
     pub(super) fn dead_letter_overflow(&mut self, id: QueueId, slot: SlotIndex) -> bool {
-        let Some(queue) = self.by_id.at(slot, id) else {
+        let Some(queue) = self.by_id.get_by_slot(slot, id) else {
             return false;
         };
         let room = queue.dead_letter_capacity();
         if room == 0
             || !queue.has_dead_letter_exchange()
-            || !queue.drops_head()
+            || !queue.drops_head_on_overflow()
             || !queue.would_exceed_limit(0, 0)
         {
             return false;
         }
-        let (mut count, mut bytes) = (queue.index.ready_count(), queue.ready_weight());
+        let (mut count, mut bytes) = (queue.index.ready_count(), queue.ready_size_for_limit());
         let mut gone = Vec::new();
-        for item in queue.index.ready().take(room) {
+        for item in queue.index.ready_items().take(room) {
             if !queue.settings.exceeds_limit(count, bytes) {
                 break;
             }
             gone.push(item.sequence);
             count -= 1;
-            bytes -= queue.weight_of_item(&item);
+            bytes -= queue.entry_size_for_limit(&item);
         }
         let sheds = !gone.is_empty();
-        self.mark_ready_for_dead_letter(id, gone, Reason::MaxLength);
+        self.mark_ready_for_dead_letter(id, gone, DeadLetterReason::MaxLength);
         sheds
     }
 
-    fn remove_pending_dead_letter(&mut self, (id, slot): (QueueId, SlotIndex), attempt: Attempt) {
+    fn remove_pending_dead_letter(
+        &mut self,
+        (id, slot): (QueueId, SlotIndex),
+        attempt: DeadLetterAttempt,
+    ) {
         if let Some(pending_letters) = self.pending_dead_letters_mut(id, slot) {
             pending_letters.remove(attempt);
         }
@@ -805,7 +822,7 @@ impl Queues {
         slot: SlotIndex,
     ) -> Option<&mut PendingDeadLetters> {
         self.by_id
-            .at_mut(slot, id)?
+            .get_by_slot_mut(slot, id)?
             .pending_dead_letters
             .as_deref_mut()
     }
@@ -815,20 +832,26 @@ impl Queues {
         &mut self,
         cx: &Context<'_>,
         (id, slot): (QueueId, SlotIndex),
-        attempt: Attempt,
+        attempt: DeadLetterAttempt,
         by: &[QueueId],
     ) {
-        let Some(queue) = self.by_id.at_mut(slot, id) else {
+        let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
             return;
         };
         let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut() else {
             return;
         };
-        if pending_letters.is_unrecorded(attempt) && queue.index.is_durable(attempt.sequence) {
-            (self.settle_batch).add_dead_letter(id, attempt.sequence, attempt.reason.why());
+        if pending_letters.is_unjournaled(attempt)
+            && queue.index.is_unacked_and_durable(attempt.sequence)
+        {
+            (self.settle_batch).add_dead_letter(
+                id,
+                attempt.sequence,
+                attempt.reason.to_removal_reason(),
+            );
         }
-        for sequence in pending_letters.postpone(attempt, by, cx.now + RETRY_AFTER) {
-            queue.index.evict_dead_letter(sequence);
+        for sequence in pending_letters.postpone(attempt, by, cx.now + RETRY_DELAY_MS) {
+            queue.index.evict_dead_letter_message(sequence);
         }
     }
 
@@ -837,14 +860,14 @@ impl Queues {
         &mut self,
         cx: &mut Context<'_>,
         (id, slot): (QueueId, SlotIndex),
-        attempt: Attempt,
+        attempt: DeadLetterAttempt,
     ) {
         let max = ReadLimits {
-            messages: RUN_MESSAGES_MAX,
+            messages: READ_MESSAGES_MAX,
             bytes: self.content.read_batch_bytes(),
             below: Sequence(u64::MAX),
         };
-        let Some(queue) = self.by_id.at_mut(slot, id) else {
+        let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
             return;
         };
         let Some(pending_letters) = queue.pending_dead_letters.as_deref() else {
@@ -852,12 +875,17 @@ impl Queues {
         };
         let wanted = queue
             .index
-            .request_dead_letter_reads(pending_letters.read_batch(attempt).into_iter(), max);
-        self.fetch(cx, id, wanted);
+            .request_dead_letter_reads(pending_letters.entries_to_read(attempt).into_iter(), max);
+        self.request_disk_read(cx, id, wanted);
     }
 
     /// Counts and reports a dead letter that has no queue to go to.
-    fn drop_dead_letter(&mut self, watch: &mut Watch, source: QueueId, route: &DeadLetterRoute) {
+    fn drop_dead_letter(
+        &mut self,
+        watch: &mut MonitoringState,
+        source: QueueId,
+        route: &DeadLetterRoute,
+    ) {
         self.counters.dead_letters_dropped += 1;
         let reason = match route {
             DeadLetterRoute::Cycle => DiscardReason::DeadLetterCycle,

@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 
 use super::Queues;
 use crate::delivery::HeldPublish;
-use crate::queue::key_of;
+use crate::queue::deduplication_key_of;
 
 /// The queues in which a message is a duplicate.
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ impl Duplicates {
 
 /// Deduplication keys of messages that are accepted but not yet enqueued, by queue and durability.
 #[derive(Debug, Default)]
-pub(super) struct PendingKeys(Map<(QueueId, bool), KeyPositions>);
+pub(super) struct PendingDeduplicationKeys(Map<(QueueId, bool), KeyPositions>);
 
 #[derive(Debug, Default)]
 struct KeyPositions {
@@ -39,7 +39,7 @@ struct KeyPositions {
     last: Map<MessageKey, u64>,
 }
 
-impl PendingKeys {
+impl PendingDeduplicationKeys {
     pub(super) fn add(&mut self, queue: QueueId, key: MessageKey, durable: bool) {
         let keyed = self.0.entry((queue, durable)).or_default();
         keyed.last.insert(key, keyed.count);
@@ -58,7 +58,7 @@ impl Queues {
         if held.is_moved {
             return None;
         }
-        key_of(rule.header.as_ref(), held.message.properties())
+        deduplication_key_of(rule.header.as_ref(), held.message.properties())
     }
 
     /// Returns the journal index of the original if the queue has stored this key before. A durable
@@ -69,7 +69,7 @@ impl Queues {
         now: u64,
         (id, key): (QueueId, MessageKey),
         durable: bool,
-        pending: &PendingKeys,
+        pending: &PendingDeduplicationKeys,
     ) -> Option<u64> {
         let queue = self.by_id.get(&id)?;
         let rule = queue.settings.deduplication.as_deref()?;
@@ -81,7 +81,7 @@ impl Queues {
                 // The original is in the same transaction, whose commit is awaited anyway.
                 return Some(0);
             }
-            let window = queue.windows.as_ref()?.of(is_durable);
+            let window = queue.windows.as_ref()?.for_durability(is_durable);
             window.find(key, count, now, rule).map(|seen| seen.index)
         };
         among(true).or_else(|| if durable { None } else { among(false) })
@@ -99,6 +99,9 @@ impl Queues {
 }
 
 /// Builds the deduplication keys for the record of a message that is enqueued now.
-pub(super) fn keys_of(now: u64, of: SmallVec<[(QueueId, MessageKey); 1]>) -> Option<Box<Keys>> {
+pub(super) fn deduplication_keys_of(
+    now: u64,
+    of: SmallVec<[(QueueId, MessageKey); 1]>,
+) -> Option<Box<Keys>> {
     (!of.is_empty()).then(|| Box::new(Keys { at: now, of }))
 }

@@ -8,7 +8,7 @@ use menzil_model::fact::{Destination, ExchangeDefinition, PolicyDefinition};
 use menzil_model::{ExchangeId, Map, Name, QueueId, Set, Table};
 
 use super::exchange::{
-    binding_between, check_new_exchange, check_same_exchange, definition_of, exchange_pair,
+    binding_between, check_new_exchange, check_same_exchange, definition_of, source_and_destination,
 };
 use super::queue::{check_new_queue, check_same_queue, new_definition};
 use super::{Queues, Shard, VirtualHostOptions};
@@ -16,7 +16,7 @@ use crate::api::{
     Context, Effects, ExchangeBind, ExchangeDeclare, Log, Object, QueueBind, QueueDeclare, Refusal,
 };
 use crate::policy::{ObjectKind, POLICIES_MAX, Policies};
-use crate::retention::{ReplayStart, Requester, Retention};
+use crate::retention::{ReplayRequester, ReplayStart, Retention};
 use crate::topology::{Topology, check_binding};
 
 /// The definitions of one virtual host. They are applied and numbered in field order, so that each
@@ -102,7 +102,7 @@ fn check_replay_arguments(
     }
     let given = policies.effective_values(ObjectKind::Exchange, source.name.as_bytes());
     let keeps = Retention::with_policies(source, &given).is_some();
-    ReplayStart::read(arguments, source, keeps, 0).map(drop)
+    ReplayStart::from_arguments(arguments, source, keeps, 0).map(drop)
 }
 
 impl Shard {
@@ -131,14 +131,14 @@ impl Shard {
                     {
                         *count += 1;
                     }
-                    check_policy_room(&self.policies, new_policies)
+                    check_policy_count(&self.policies, new_policies)
                 }
                 Definition::Exchange(declare) => {
-                    plan_exchange(&self.topology, &mut planned, number, declare)
+                    check_imported_exchange(&self.topology, &mut planned, number, declare)
                 }
                 Definition::Queue(declare) => {
                     let before = planned_queues.insert(&declare.queue, declare);
-                    plan_queue(
+                    check_imported_queue(
                         &self.topology,
                         &self.queues,
                         &mut planned,
@@ -147,10 +147,12 @@ impl Shard {
                     )
                 }
                 Definition::ExchangeBinding(bind) => {
-                    let target = find_planned(&self.topology, &planned, &bind.destination);
+                    let target =
+                        find_existing_or_planned(&self.topology, &planned, &bind.destination);
                     target.and_then(|target| {
                         let to = Destination::Exchange(target.id);
-                        let source = find_planned(&self.topology, &planned, &bind.source)?;
+                        let source =
+                            find_existing_or_planned(&self.topology, &planned, &bind.source)?;
                         check_replay_arguments(&policies, source, &bind.arguments)?;
                         check_binding(source, to, bind.routing_key.as_bytes(), &bind.arguments)
                     })
@@ -161,7 +163,8 @@ impl Shard {
                     match queue {
                         None => Err(Refusal::NotFound(Object::Queue(bind.queue.clone()))),
                         Some(id) => {
-                            let source = find_planned(&self.topology, &planned, &bind.exchange);
+                            let source =
+                                find_existing_or_planned(&self.topology, &planned, &bind.exchange);
                             let (to, key) = (Destination::Queue(id), bind.routing_key.as_bytes());
                             source.and_then(|source| {
                                 check_replay_arguments(&policies, source, &bind.arguments)?;
@@ -188,7 +191,7 @@ impl Shard {
         }
         let mut new = Set::default();
         for (number, definition) in definitions.iter().enumerate() {
-            let count = self.counted_queues() + new.len();
+            let count = self.queue_count_for_limit() + new.len();
             if let Some(QueueDeclare { queue, .. }) = definition.queue()
                 && self.topology.queue(queue.as_bytes()).is_none()
                 && new.insert(queue)
@@ -234,16 +237,15 @@ impl Shard {
                 topology.exchange(declare.exchange.as_bytes()).is_some()
             }
             Definition::Queue(declare) => topology.queue(declare.queue.as_bytes()).is_some(),
-            Definition::ExchangeBinding(bind) => {
-                exchange_pair(&self.topology, bind).is_ok_and(|[source, destination]| {
+            Definition::ExchangeBinding(bind) => source_and_destination(&self.topology, bind)
+                .is_ok_and(|[source, destination]| {
                     topology.has_binding(&binding_between(source, destination, bind).0)
-                })
-            }
+                }),
             Definition::QueueBinding(bind) => topology
                 .queue(bind.queue.as_bytes())
                 .and_then(|id| {
                     self.queues
-                        .binding_of(&self.topology, bind, (id, bind.queue.clone()))
+                        .build_queue_binding(&self.topology, bind, (id, bind.queue.clone()))
                         .ok()
                 })
                 .is_some_and(|(binding, ..)| topology.has_binding(&binding)),
@@ -285,9 +287,9 @@ impl Shard {
                 is_new
             }
             Definition::ExchangeBinding(bind) => {
-                let [source, destination] = exchange_pair(&self.topology, bind)?;
+                let [source, destination] = source_and_destination(&self.topology, bind)?;
                 let bound = binding_between(source, destination, bind);
-                self.record_bound(&mut cx, bound, Requester::without_client())?;
+                self.add_binding_and_replay(&mut cx, bound, ReplayRequester::without_client())?;
                 self.replays.binding_count(&self.topology) > bindings
             }
             Definition::QueueBinding(bind) => {
@@ -296,8 +298,13 @@ impl Shard {
                     return Err(Refusal::NotFound(Object::Queue(name)));
                 };
                 let (binding, _, durable) =
-                    self.queues.binding_of(&self.topology, bind, (id, name))?;
-                self.record_bound(&mut cx, (binding, durable), Requester::without_client())?;
+                    self.queues
+                        .build_queue_binding(&self.topology, bind, (id, name))?;
+                self.add_binding_and_replay(
+                    &mut cx,
+                    (binding, durable),
+                    ReplayRequester::without_client(),
+                )?;
                 self.replays.binding_count(&self.topology) > bindings
             }
         };
@@ -306,7 +313,7 @@ impl Shard {
     }
 }
 
-fn plan_exchange(
+fn check_imported_exchange(
     topology: &Topology,
     planned: &mut Topology,
     number: usize,
@@ -323,7 +330,7 @@ fn plan_exchange(
     Ok(())
 }
 
-fn plan_queue(
+fn check_imported_queue(
     topology: &Topology,
     queues: &Queues,
     planned: &mut Topology,
@@ -346,7 +353,7 @@ fn plan_queue(
     Ok(())
 }
 
-fn find_planned<'a>(
+fn find_existing_or_planned<'a>(
     topology: &'a Topology,
     planned: &'a Topology,
     name: &Name,
@@ -360,7 +367,7 @@ fn find_planned<'a>(
         .ok_or_else(|| Refusal::NotFound(Object::Exchange(name.clone())))
 }
 
-fn check_policy_room(policies: &Policies, added: [usize; 2]) -> Result<(), Refusal> {
+fn check_policy_count(policies: &Policies, added: [usize; 2]) -> Result<(), Refusal> {
     let counts = [policies.count(false), policies.count(true)];
     if counts
         .iter()

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use menzil_model::fact::{Entries, ExchangeDefinition, Origin, Why};
 use menzil_model::{Message, Name, QueueId, Sequence, StorePurpose};
 
-use super::due::settled;
+use super::due::entry_settled_fact;
 use super::{Queues, Shard, ShardSettings};
 use crate::api::{Context, Effects, Log};
-use crate::queue::{Item, Queue, Role, time_of};
+use crate::queue::{Item, Queue, Role, time_of_sequence};
 use crate::topology::Topology;
 
 /// The maximum number of refused or unroutable delayed messages kept for reporting.
@@ -79,7 +79,7 @@ pub(super) struct Delays {
 
 impl Delays {
     /// Keeps a due message that was unroutable or refused for reporting, unless the sample is full.
-    pub(super) fn sample(
+    pub(super) fn sample_undelivered(
         &mut self,
         queues: &Queues,
         store: QueueId,
@@ -91,7 +91,7 @@ impl Delays {
             self.unroutable.push(UnroutableDelayed {
                 exchange: queues.exchange_of_store(store),
                 routing_key: Name::cut(message.routing_key()),
-                due_at: time_of(item.sequence),
+                due_at: time_of_sequence(item.sequence),
                 body_bytes: item.extent.body_bytes,
                 refused,
             });
@@ -124,23 +124,23 @@ impl Delays {
                 continue;
             }
             assert!(
-                queue.consumers.is_unused() && queue.pending_dead_letters.is_none(),
+                queue.consumers.has_no_consumers() && queue.pending_dead_letters.is_none(),
                 "the delay store of {name} has consumers or dead letters"
             );
             // The only unacknowledged entries of a delay store are due messages that a queue has
             // refused.
             assert!(
-                queue.index.unsettled_count() == 0 || queue.overdue_at().is_some(),
+                queue.index.unsettled_count() == 0 || queue.overdue_retry_at().is_some(),
                 "the overdue messages of {name} have no retry time"
             );
             // A cancelled message stays listed as overdue until its next retry.
             if let Some((_, next)) = queue
                 .overdue
                 .as_deref()
-                .and_then(|overdue| overdue.next(u64::MAX))
+                .and_then(|overdue| overdue.next_due_retry(u64::MAX))
             {
                 assert!(
-                    queue.index.is_unacked(next) || !queue.index.has(next),
+                    queue.index.is_unacked(next) || !queue.index.has_ready_or_unacked(next),
                     "an overdue message of {name} is also ready"
                 );
             }
@@ -182,10 +182,10 @@ impl Shard {
         let (_, queue) = self.queues.delay_store(&self.topology, exchange)?;
         let delay = |item: &Item, refused| Delay {
             id: item.sequence,
-            due_at: time_of(item.sequence),
+            due_at: time_of_sequence(item.sequence),
             body_bytes: item.extent.body_bytes,
             refused,
-            origin: if item.is_paged() {
+            origin: if item.is_paged_out() {
                 Origin::default()
             } else {
                 item.origin
@@ -194,7 +194,7 @@ impl Shard {
         let out = queue.index.unacked_items();
         let out = out.filter(|item| item.sequence > after);
         let mut delays: Vec<Delay> = out.map(|item| delay(item, true)).collect();
-        let ready = queue.index.ready_after(after).take(count);
+        let ready = queue.index.ready_items_after(after).take(count);
         delays.extend(ready.map(|item| delay(&item, false)));
         delays.sort_unstable_by_key(|delay| delay.id);
         delays.truncate(count);
@@ -214,12 +214,12 @@ impl Shard {
         let Some((id, queue)) = self.queues.delay_store(&self.topology, exchange) else {
             return false;
         };
-        if !queue.index.has(number) {
+        if !queue.index.has_ready_or_unacked(number) {
             return false;
         }
         let durable = queue.is_durable();
         self.queues.counters.delays_cancelled += 1;
-        self.record_lazy(cx.log, settled(id, number, Why::Purged), durable);
+        self.record_without_sync(cx.log, entry_settled_fact(id, number, Why::Purged), durable);
         self.queues.schedule_queue(id);
         self.process_pending(&mut cx);
         self.finish(cx.log);
@@ -242,7 +242,7 @@ impl Queues {
     }
 
     /// Creates the delay store of an exchange that supports delayed messages.
-    pub(super) fn apply_delays_declared(
+    pub(super) fn create_delay_store(
         &mut self,
         settings: &ShardSettings,
         exchange: &ExchangeDefinition,
@@ -251,7 +251,7 @@ impl Queues {
         if exchange.delays() && !self.by_id.contains_key(&id) {
             let (entries, page_budget) =
                 (settings.index_page_entries, Arc::clone(&self.page_budget));
-            let queue = Queue::delay_store(exchange, entries, page_budget);
+            let queue = Queue::for_delayed_messages(exchange, entries, page_budget);
             self.add_queue(queue);
         }
     }
@@ -271,5 +271,5 @@ fn unacked_bytes(queue: &Queue) -> u64 {
 fn next_due_at(queue: &Queue) -> Option<u64> {
     let out = queue.index.unacked_items().map(|item| item.sequence);
     let head = queue.index.head().map(|item| item.sequence);
-    out.chain(head).min().map(time_of)
+    out.chain(head).min().map(time_of_sequence)
 }

@@ -28,11 +28,15 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        self.record(&mut Context { now, log, effects }, fact(number), true);
+        self.record(
+            &mut Context { now, log, effects },
+            user_deletion_fact(number),
+            true,
+        );
     }
 }
 
-pub(super) fn fact(number: u64) -> Fact {
+pub(super) fn user_deletion_fact(number: u64) -> Fact {
     Fact::Catalogued {
         section: Name::from(SECTION),
         key: Vec::new(),
@@ -40,8 +44,8 @@ pub(super) fn fact(number: u64) -> Fact {
     }
 }
 
-/// Returns the number in a catalog entry written by [`fact`], or `None` for any other entry.
-pub(super) fn number_in(section: &Name, value: Option<&[u8]>) -> Option<u64> {
+/// Returns the number in a catalog entry written by [`user_deletion_fact`], or `None` for any other entry.
+pub(super) fn parse_deletion_number(section: &Name, value: Option<&[u8]>) -> Option<u64> {
     let digits = value.filter(|_| section.as_bytes() == SECTION.as_bytes())?;
     str::from_utf8(digits).ok()?.parse().ok()
 }

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
 use super::requeue::delivered_properties;
-use super::watch::Watch;
+use super::watch::MonitoringState;
 use super::{Clients, Connection, Queues, Shard, ShardSettings};
 use crate::api::forwarding::SYNC_PERIOD;
 use crate::api::{ChannelKey, Context, Delivering, DeliveryContent, credit_bytes};
 use crate::delivery::{Channel, Consumer, ConsumerId, ConsumerRef, Delivery};
 use crate::memory::{SlotIndex, Slots};
-use crate::queue::{ContentState, Group, Item, Queue, SettleContext};
+use crate::queue::{ContentState, Item, MessageGroupKey, Queue, SettleContext};
 use crate::statistics::Counters;
 
 /// The consumers, channels and connections needed to choose the recipient of a delivery.
@@ -27,8 +27,10 @@ impl<'a> ConsumerLookup<'a, '_> {
     pub(super) fn find(&self, queue: &Queue) -> Option<(usize, ConsumerRef, &'a Consumer)> {
         let mut at = 0;
         loop {
-            let recipient = *queue.consumers.eligible().get(at)?;
-            if let Some(consumer) = self.consumers.at(recipient.slot, recipient.consumer)
+            let recipient = *queue.consumers.eligible_consumers().get(at)?;
+            if let Some(consumer) = self
+                .consumers
+                .get_by_slot(recipient.slot, recipient.consumer)
                 && self.can_take(consumer)
             {
                 return Some((at, recipient, consumer));
@@ -42,11 +44,11 @@ impl<'a> ConsumerLookup<'a, '_> {
     #[inline]
     pub(super) fn can_take(&self, consumer: &Consumer) -> bool {
         let (key, connection) = (consumer.channel, consumer.connection_slot);
-        let connection = self.connections.at(connection, key.connection);
-        let channel = self.channels.at(consumer.channel_slot, key);
-        consumer.has_room()
+        let connection = self.connections.get_by_slot(connection, key.connection);
+        let channel = self.channels.get_by_slot(consumer.channel_slot, key);
+        consumer.has_prefetch_room()
             && connection.is_some_and(|connection| connection.credit > 0)
-            && channel.is_some_and(Channel::has_room)
+            && channel.is_some_and(Channel::has_prefetch_room)
     }
 }
 
@@ -67,8 +69,8 @@ enum DispatchStop {
 impl Queue {
     /// Returns the reason why the head entry cannot be delivered immediately, if any.
     #[inline]
-    fn dispatch_stop(&self, now: u64) -> Option<DispatchStop> {
-        let Some((head, body)) = self.index.next() else {
+    fn dispatch_stop_reason(&self, now: u64) -> Option<DispatchStop> {
+        let Some((head, body)) = self.index.head_with_load_state() else {
             return Some(DispatchStop::End);
         };
         if head.has_expired(now) {
@@ -78,8 +80,9 @@ impl Queue {
             ContentState::InMemory if self.index.needs_read_ahead() => {
                 Some(DispatchStop::Fetch { waits: false })
             }
-            ContentState::InMemory => (head.durable && self.mark.due(head.sequence).is_some())
-                .then_some(DispatchStop::AdvanceMark(head.sequence)),
+            ContentState::InMemory => (head.durable
+                && self.mark.next_bound_to_journal(head.sequence).is_some())
+            .then_some(DispatchStop::AdvanceMark(head.sequence)),
             ContentState::OnDisk => Some(DispatchStop::Fetch { waits: true }),
             ContentState::Loading => Some(DispatchStop::End),
         }
@@ -98,7 +101,7 @@ struct DeliveryTarget<'a> {
 struct DeliveryContext<'a> {
     counters: &'a mut Counters,
     unarmed: &'a mut Vec<ConsumerId>,
-    watch: &'a mut Watch,
+    watch: &'a mut MonitoringState,
     settled: SettleContext<'a>,
 }
 
@@ -111,15 +114,15 @@ impl<'a> DeliveryTarget<'a> {
         connections: &'a mut Slots<ConnectionId, Connection>,
         channels: &'a mut Slots<ChannelKey, Channel>,
     ) -> Option<Self> {
-        let consumer = consumers.at_mut(recipient.slot, recipient.consumer)?;
+        let consumer = consumers.get_by_slot_mut(recipient.slot, recipient.consumer)?;
         let key = consumer.channel;
-        let connection = connections.at_mut(consumer.connection_slot, key.connection)?;
+        let connection = connections.get_by_slot_mut(consumer.connection_slot, key.connection)?;
         connection.dispatch_count += 1;
         consumer.last_served = connection.dispatch_count;
         Some(Self {
             recipient,
             connection,
-            channel: channels.at_mut(consumer.channel_slot, key)?,
+            channel: channels.get_by_slot_mut(consumer.channel_slot, key)?,
             consumer,
         })
     }
@@ -127,7 +130,9 @@ impl<'a> DeliveryTarget<'a> {
     /// Whether the consumer has capacity; the same check as [`ConsumerLookup::can_take`].
     #[inline]
     fn can_take(&self) -> bool {
-        self.consumer.has_room() && self.connection.credit > 0 && self.channel.has_room()
+        self.consumer.has_prefetch_room()
+            && self.connection.credit > 0
+            && self.channel.has_prefetch_room()
     }
 
     /// Delivers the head entry, whose message must be in memory.
@@ -153,11 +158,11 @@ impl<'a> DeliveryTarget<'a> {
         (item, content): (Item, Option<Arc<Message>>),
     ) {
         queue.count_delivery(&item, outcome.counters);
-        let mut after = queue.delivered(&item);
+        let mut after = queue.record_delivery(&item);
         let tag = self.channel.next_tag();
-        let held = || queue.index.unacked_content(item.sequence);
+        let held = || queue.index.unacked_message(item.sequence);
         if let Some(message) = content.as_ref().or_else(held) {
-            self.connection.spend(credit_bytes(message));
+            self.connection.spend_credit(credit_bytes(message));
             if outcome.watch.is_tracing {
                 let (to, from) = (self.consumer.channel, &queue.definition.name);
                 outcome
@@ -177,7 +182,7 @@ impl<'a> DeliveryTarget<'a> {
                     if tag.0 % SYNC_PERIOD == 1 {
                         after = after.max(outcome.settled.settle_batch.written);
                     }
-                    id = ids.tag_of(&item, message);
+                    id = ids.id_tag_for_queue_entry(&item, message);
                     &id
                 }
             };
@@ -221,7 +226,7 @@ impl<'a> DeliveryTarget<'a> {
 pub(super) struct Dispatcher<'a> {
     pub(super) queues: &'a mut Queues,
     pub(super) clients: &'a mut Clients,
-    pub(super) watch: &'a mut Watch,
+    pub(super) watch: &'a mut MonitoringState,
     pub(super) settings: &'a ShardSettings,
 }
 
@@ -236,7 +241,7 @@ impl Shard {
                 DispatchStop::End => return,
                 DispatchStop::Grouped => return self.dispatch_grouped(cx, id, slot),
                 DispatchStop::Expired => {
-                    if !self.expire_now(cx, id) {
+                    if !self.expire_due_entries(cx, id) {
                         return;
                     }
                 }
@@ -244,7 +249,7 @@ impl Shard {
                 DispatchStop::Fetch { waits } => {
                     self.queues.fetch_next_messages(cx, id);
                     if waits {
-                        return self.clients.reserve_for_head(&self.queues, id, slot);
+                        return self.clients.reserve_credit_for_head(&self.queues, id, slot);
                     }
                 }
             }
@@ -258,18 +263,21 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         (id, slot): (QueueId, SlotIndex),
-        which: Option<(Sequence, Group)>,
+        which: Option<(Sequence, MessageGroupKey)>,
     ) -> Option<(Item, u64, Option<Arc<Message>>)> {
-        let queue = self.queues.by_id.at_mut(slot, id)?;
+        let queue = self.queues.by_id.get_by_slot_mut(slot, id)?;
         let item = match which {
             None => queue.index.head().copied(),
-            Some((sequence, _)) => queue.index.entry(sequence).map(|(item, ..)| item),
+            Some((sequence, _)) => queue
+                .index
+                .ready_entry_with_message(sequence)
+                .map(|(item, ..)| item),
         };
         let (sequence, durable) = item.map(|item| (item.sequence, item.durable))?;
-        if durable && queue.mark.due(sequence).is_some() {
+        if durable && queue.mark.next_bound_to_journal(sequence).is_some() {
             self.advance_delivery_mark(cx, id, sequence);
         }
-        let queue = self.queues.by_id.at_mut(slot, id)?;
+        let queue = self.queues.by_id.get_by_slot_mut(slot, id)?;
         let (item, content) = match which {
             None => queue.index.take_head()?,
             Some(_) => queue.index.take_for_delivery(sequence)?,
@@ -278,7 +286,7 @@ impl Shard {
             groups.record_delivery(sequence, group, None);
         }
         queue.count_delivery(&item, &mut self.queues.counters);
-        Some((item, queue.delivered(&item), content))
+        Some((item, queue.record_delivery(&item), content))
     }
 
     /// Advances the queue's delivery mark when `sequence` comes close to it. The mark tells
@@ -294,10 +302,10 @@ impl Shard {
         };
         // Advance the mark as far as possible, so that consumers that keep up do not wait for a
         // disk sync before each of their first messages.
-        if !queue.consumers.is_unused() && queue.index.ready_count() <= 1 {
-            queue.mark.reserve_max(sequence);
+        if !queue.consumers.has_no_consumers() && queue.index.ready_count() <= 1 {
+            queue.mark.use_max_lookahead(sequence);
         }
-        if let Some(below) = queue.mark.due(sequence) {
+        if let Some(below) = queue.mark.next_bound_to_journal(sequence) {
             self.record(cx, Fact::Delivering { queue: id, below }, true);
         }
     }
@@ -325,23 +333,23 @@ impl Dispatcher<'_> {
         let Some(queue) = self
             .queues
             .by_id
-            .at_mut(slot, id)
+            .get_by_slot_mut(slot, id)
             .filter(|one| !one.role.is_stream())
         else {
             return DispatchStop::End;
         };
         if queue.consumers.has_dispatch_rules() {
             let consumers = &self.clients.consumers;
-            queue.consumers.elect(|recipient| {
-                let consumer = consumers.at(recipient.slot, recipient.consumer);
+            queue.consumers.elect_active_consumer(|recipient| {
+                let consumer = consumers.get_by_slot(recipient.slot, recipient.consumer);
                 consumer.is_some_and(|consumer| consumer.unsettled > 0)
             });
             if queue.groups.is_some() {
                 return DispatchStop::Grouped;
             }
         }
-        while !queue.consumers.eligible().is_empty() {
-            let halt = queue.dispatch_stop(cx.now);
+        while !queue.consumers.eligible_consumers().is_empty() {
+            let halt = queue.dispatch_stop_reason(cx.now);
             if let Some(DispatchStop::End | DispatchStop::Expired) = halt {
                 return halt.unwrap_or(DispatchStop::End);
             }
@@ -359,7 +367,7 @@ impl Dispatcher<'_> {
                 return halt;
             }
             queue.consumers.rotate_past(at);
-            let is_alone = queue.consumers.eligible().len() == 1;
+            let is_alone = queue.consumers.eligible_consumers().len() == 1;
             let Some(mut receiver) = DeliveryTarget::find(
                 recipient,
                 &mut self.clients.consumers,
@@ -383,7 +391,7 @@ impl Dispatcher<'_> {
                 if !is_alone || !receiver.can_take() {
                     break;
                 }
-                if let Some(halt) = queue.dispatch_stop(cx.now) {
+                if let Some(halt) = queue.dispatch_stop_reason(cx.now) {
                     return halt;
                 }
             }
@@ -396,7 +404,7 @@ impl Dispatcher<'_> {
         &mut self,
         cx: &mut Context<'_>,
         (id, slot): (QueueId, SlotIndex),
-        (sequence, group): (Sequence, Group),
+        (sequence, group): (Sequence, MessageGroupKey),
         recipient: ConsumerRef,
     ) -> bool {
         let Some(mut receiver) = DeliveryTarget::find(
@@ -407,7 +415,7 @@ impl Dispatcher<'_> {
         ) else {
             return false;
         };
-        let Some(queue) = self.queues.by_id.at_mut(slot, id) else {
+        let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) else {
             return false;
         };
         let Some(taken) = queue.index.take_for_delivery(sequence) else {
@@ -449,18 +457,18 @@ impl Clients {
     /// Charges a message against the connection's credit.
     pub(super) fn charge_credit(&mut self, connection: ConnectionId, message: &Message) {
         if let Some(connection) = self.connections.get_mut(&connection) {
-            connection.spend(credit_bytes(message));
+            connection.spend_credit(credit_bytes(message));
         }
     }
 
     /// Reserves connection credit and prefetch for the next consumer while the head's message is
     /// read from disk.
-    fn reserve_for_head(&mut self, queues: &Queues, id: QueueId, slot: SlotIndex) {
-        if let Some(queue) = queues.by_id.at(slot, id)
-            && let Some((head, ContentState::Loading)) = queue.index.next()
+    fn reserve_credit_for_head(&mut self, queues: &Queues, id: QueueId, slot: SlotIndex) {
+        if let Some(queue) = queues.by_id.get_by_slot(slot, id)
+            && let Some((head, ContentState::Loading)) = queue.index.head_with_load_state()
             && let Some((_, recipient, _)) = self.consumer_lookup().find(queue)
         {
-            self.reserve_for_consumer(queues, recipient, head.extent.total_bytes);
+            self.reserve_credit_for_consumer(queues, recipient, head.extent.total_bytes);
         }
     }
 
@@ -472,7 +480,10 @@ impl Clients {
         recipient: ConsumerRef,
         delivery: Delivery,
     ) {
-        let Some(consumer) = self.consumers.at_mut(recipient.slot, recipient.consumer) else {
+        let Some(consumer) = self
+            .consumers
+            .get_by_slot_mut(recipient.slot, recipient.consumer)
+        else {
             return;
         };
         let is_unarmed = consumer.record_delivery(delivery.tag, now);
@@ -481,7 +492,7 @@ impl Clients {
             self.pending_ack_timers.push(recipient.consumer);
             queues.schedule_queue_at(delivery.queue, delivery.queue_slot);
         }
-        if let Some(channel) = self.channels.at_mut(slot, key) {
+        if let Some(channel) = self.channels.get_by_slot_mut(slot, key) {
             channel.consumer_unacked += 1;
             channel.deliveries.insert(delivery);
         }

@@ -5,7 +5,7 @@
 //! call is bounded; [`Shard::deadline`] reports when more is due.
 //!
 //! A message that a queue refuses stays in the store as unacknowledged and is retried: see
-//! [`Overdue`]. Later messages for that queue wait behind it. If other queues accepted it, the
+//! [`TargetWaitLists`]. Later messages for that queue wait behind it. If other queues accepted it, the
 //! record that moves it to them also puts it back at its sequence in the store, with the remaining
 //! queues in its notes, so that no queue gets it twice or out of order. An exchange with
 //! `atomic-routing` sends it to all queues or none. Routing pauses when too many refused messages
@@ -17,46 +17,47 @@ use menzil_model::fact::{Entry, Published, Range, Ranges, Why};
 use menzil_model::{Fact, Message, Name, QueueId, Sequence};
 
 use super::dead_letter::DeadLetterState;
-use super::publish::{Admission, Pending, extent_of};
-use super::reroute::moved_properties;
+use super::publish::{Admission, PendingEntries, write_or_share_chunks};
+use super::reroute::republished_properties;
 use super::route::{Router, is_atomic};
-use super::session::{Subscribers, with_topic_notes};
+use super::session::{Subscribers, with_mqtt_metadata};
 use super::{Queues, Shard};
 use crate::api::Context;
 use crate::arguments::parse_expiration;
 use crate::delivery::HeldPublish;
-use crate::headers::{Notes, negate_delay};
+use crate::headers::{DeadLetterMetadata, negate_delay};
 use crate::publish_rules as rules;
 use crate::queue::{
-    ContentState, DeadLetterContent, Item, Overdue, Queue, ReadLimits, sequence_at, time_of,
+    ContentState, DeadLetterContent, Item, Queue, ReadLimits, TargetWaitLists,
+    first_sequence_at_time, time_of_sequence,
 };
-use crate::topology::{RoutingKeys, Targets, TrieScratch, add_missing};
+use crate::topology::{RoutingKeys, Targets, TrieScratch, add_missing_backlogs};
 
 /// The maximum number of due messages, and of their bytes, routed in one call.
-const SENT_PER_CALL: usize = 512;
-const SENT_BYTES_PER_CALL: u64 = 4 << 20;
+const ROUTED_PER_CALL: usize = 512;
+const ROUTED_BYTES_PER_CALL: u64 = 4 << 20;
 
 /// How long before its due time a message is read from disk, in milliseconds.
-pub(crate) const READ_AHEAD: u64 = 1000;
+pub(crate) const READ_AHEAD_MS: u64 = 1000;
 
 /// The retry delay in milliseconds when the disk or a queue is full. The retry happens earlier if
 /// the queue gets room.
-const RETRY_AFTER: u64 = 1000;
+const RETRY_DELAY_MS: u64 = 1000;
 
 /// The maximum size of a message's notes, the internal metadata that the broker stores with it.
 const NOTES_BYTES_MAX: usize = u16::MAX as usize;
 
 /// The remaining budget for routing due messages in one call.
-struct SendBudget {
+struct DueRoutingBudget {
     messages: usize,
     bytes: u64,
 }
 
-impl SendBudget {
+impl DueRoutingBudget {
     /// Charges a message to the budget, if it fits. The first message may exceed the byte limit.
-    fn take(&mut self, message: &Message) -> bool {
+    fn try_charge(&mut self, message: &Message) -> bool {
         let bytes = message.total_bytes();
-        let is_first = self.messages == SENT_PER_CALL;
+        let is_first = self.messages == ROUTED_PER_CALL;
         if self.messages == 0 || (bytes > self.bytes && !is_first) {
             return false;
         }
@@ -67,7 +68,7 @@ impl SendBudget {
 }
 
 /// The result of routing a due message.
-enum SendResult {
+enum DueRoutingResult {
     /// The message left the exchange's delay store.
     Removed,
     /// The message stays in the exchange's delay store until these queues accept it.
@@ -93,22 +94,22 @@ impl Queue {
             return None;
         }
         let overdue = self.overdue.as_deref();
-        if overdue.is_some_and(Overdue::is_full) {
+        if overdue.is_some_and(TargetWaitLists::is_full) {
             return None;
         }
-        let (head, body) = self.index.next()?;
-        let due_at = time_of(head.sequence);
+        let (head, body) = self.index.head_with_load_state()?;
+        let due_at = time_of_sequence(head.sequence);
         let at = match body {
             ContentState::InMemory => due_at,
-            ContentState::OnDisk => due_at.saturating_sub(READ_AHEAD),
+            ContentState::OnDisk => due_at.saturating_sub(READ_AHEAD_MS),
             ContentState::Loading => return None,
         };
         Some(at.max(self.unused_since))
     }
 
     /// Returns when the refused messages of a delay store must be retried.
-    pub(crate) fn overdue_at(&self) -> Option<u64> {
-        let at = self.overdue.as_deref()?.try_at()?;
+    pub(crate) fn overdue_retry_at(&self) -> Option<u64> {
+        let at = self.overdue.as_deref()?.next_retry_at()?;
         Some(at.max(self.unused_since))
     }
 }
@@ -116,21 +117,26 @@ impl Queue {
 impl Shard {
     /// Routes the due messages of an exchange's delay store, and requests a disk read of those that
     /// are due soon.
-    pub(super) fn send_due(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        let mut budget = SendBudget {
-            messages: SENT_PER_CALL,
-            bytes: SENT_BYTES_PER_CALL,
+    pub(super) fn route_due_messages(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        let mut budget = DueRoutingBudget {
+            messages: ROUTED_PER_CALL,
+            bytes: ROUTED_BYTES_PER_CALL,
         };
         let queue = self.queues.by_id.get(&id);
         if queue.is_some_and(|queue| queue.unused_since <= cx.now)
-            && self.send_overdue(cx, id, &mut budget)
+            && self.retry_overdue_messages(cx, id, &mut budget)
         {
-            self.send_ready(cx, id, &mut budget);
+            self.route_newly_due_messages(cx, id, &mut budget);
         }
     }
 
     /// Retries refused messages. Returns false if retries remain that must precede newer messages.
-    fn send_overdue(&mut self, cx: &mut Context<'_>, id: QueueId, budget: &mut SendBudget) -> bool {
+    fn retry_overdue_messages(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        budget: &mut DueRoutingBudget,
+    ) -> bool {
         loop {
             let Some(queue) = self.queues.by_id.get_mut(&id) else {
                 return false;
@@ -138,8 +144,8 @@ impl Shard {
             let Some(overdue) = queue.overdue.as_deref_mut() else {
                 return true;
             };
-            let Some((by, sequence)) = overdue.next(cx.now) else {
-                if overdue.try_at().is_none() {
+            let Some((by, sequence)) = overdue.next_due_retry(cx.now) else {
+                if overdue.next_retry_at().is_none() {
                     queue.overdue = None;
                 }
                 return true;
@@ -147,40 +153,40 @@ impl Shard {
             let message = match queue.index.dead_letter_content(sequence) {
                 DeadLetterContent::InMemory(message) => message,
                 DeadLetterContent::Loading => {
-                    overdue.await_read(by, cx.now + RETRY_AFTER);
+                    overdue.record_read_started(by, cx.now + RETRY_DELAY_MS);
                     continue;
                 }
                 DeadLetterContent::OnDisk => {
-                    overdue.await_read(by, cx.now + RETRY_AFTER);
+                    overdue.record_read_started(by, cx.now + RETRY_DELAY_MS);
                     self.queues.fetch_overdue(cx, id, by);
                     continue;
                 }
                 // The message was cancelled.
                 DeadLetterContent::Removed => {
-                    overdue.set(sequence, &[], 0);
+                    overdue.set_awaited_queues(sequence, &[], 0);
                     continue;
                 }
             };
             let Some(item) = queue.index.unacked_item(sequence).copied() else {
                 return false;
             };
-            if !budget.take(&message) {
+            if !budget.try_charge(&message) {
                 return false;
             }
             match self.route_due_message(cx, id, item, &message) {
-                SendResult::Removed => {
+                DueRoutingResult::Removed => {
                     if let Some(overdue) = self.queues.overdue_mut(id) {
-                        overdue.set(sequence, &[], 0);
+                        overdue.set_awaited_queues(sequence, &[], 0);
                     }
                 }
-                SendResult::Refused(left) => {
+                DueRoutingResult::Refused(left) => {
                     self.queues
                         .mark_overdue(cx, &mut self.dead_letter_state, id, sequence, &left);
                     if left.contains(&by) {
                         self.queues.postpone_overdue(cx, id, by);
                     }
                 }
-                SendResult::DiskFull => {
+                DueRoutingResult::DiskFull => {
                     self.queues.wait_for_disk(cx, id);
                     return false;
                 }
@@ -188,22 +194,31 @@ impl Shard {
         }
     }
 
-    fn send_ready(&mut self, cx: &mut Context<'_>, id: QueueId, budget: &mut SendBudget) {
+    fn route_newly_due_messages(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        budget: &mut DueRoutingBudget,
+    ) {
         loop {
             let Some(queue) = self.queues.by_id.get(&id) else {
                 return;
             };
-            if queue.overdue.as_deref().is_some_and(Overdue::is_full) {
+            if queue
+                .overdue
+                .as_deref()
+                .is_some_and(TargetWaitLists::is_full)
+            {
                 return;
             }
-            let Some((item, body)) = queue.index.next() else {
+            let Some((item, body)) = queue.index.head_with_load_state() else {
                 return;
             };
-            let (item, due_at) = (*item, time_of(item.sequence));
+            let (item, due_at) = (*item, time_of_sequence(item.sequence));
             match body {
                 ContentState::Loading => return,
                 ContentState::OnDisk => {
-                    if due_at <= cx.now.saturating_add(READ_AHEAD) {
+                    if due_at <= cx.now.saturating_add(READ_AHEAD_MS) {
                         self.queues.fetch_next_messages(cx, id);
                     }
                     return;
@@ -217,19 +232,24 @@ impl Shard {
                 .queues
                 .by_id
                 .get(&id)
-                .and_then(|queue| queue.index.content());
+                .and_then(|queue| queue.index.head_message());
             let Some(message) = content.filter(|_| due_at <= cx.now).cloned() else {
                 return;
             };
-            if !budget.take(&message) {
+            if !budget.try_charge(&message) {
                 return;
             }
             match self.route_due_message(cx, id, item, &message) {
-                SendResult::Removed => {}
-                SendResult::Refused(left) => {
-                    if Notes::of(&message).pending_queues().next().is_none() {
+                DueRoutingResult::Removed => {}
+                DueRoutingResult::Refused(left) => {
+                    if DeadLetterMetadata::of(&message)
+                        .pending_queues()
+                        .next()
+                        .is_none()
+                    {
                         self.queues.counters.delays_refused += 1;
-                        self.delays.sample(&self.queues, id, item, &message, true);
+                        self.delays
+                            .sample_undelivered(&self.queues, id, item, &message, true);
                     }
                     self.queues.mark_overdue(
                         cx,
@@ -239,7 +259,7 @@ impl Shard {
                         &left,
                     );
                 }
-                SendResult::DiskFull => {
+                DueRoutingResult::DiskFull => {
                     self.queues.wait_for_disk(cx, id);
                     return;
                 }
@@ -254,50 +274,52 @@ impl Shard {
         id: QueueId,
         item: Item,
         message: &Arc<Message>,
-    ) -> SendResult {
+    ) -> DueRoutingResult {
         let route = self.with_router(|router, targets| {
             router.find_due_route(id, item.durable, message, targets)
         });
         let Some(mut route) = route else {
             self.drop_unroutable_delayed(cx, id, item, message);
-            return SendResult::Removed;
+            return DueRoutingResult::Removed;
         };
         let is_persistent = self.queues.is_persistent(&route.held);
         if !rules::fits_on_disk(cx.log, is_persistent, message.total_bytes()) {
-            return SendResult::DiskFull;
+            return DueRoutingResult::DiskFull;
         }
         let target_count = route.held.targets.len();
-        let mut left = self.queues.take_blocked(id, item.sequence, &mut route);
+        let mut left = self
+            .queues
+            .take_blocked_targets(id, item.sequence, &mut route);
         if !left.is_empty() && (route.atomic || route.held.targets.is_empty()) {
-            return SendResult::Refused(left);
+            return DueRoutingResult::Refused(left);
         }
         let held = &route.held;
-        let mut pending = Pending::default();
-        self.make_room(cx, &held.targets);
+        let mut pending = PendingEntries::default();
+        self.make_room_in_targets(cx, &held.targets);
         let admission = self
             .admitter()
             .check_admission(cx, held, route.atomic, &mut pending);
         left.extend(self.queues.remaining_queues(&admission, route.atomic));
-        let notes = Notes::of(&held.message).with_pending_queues(&left);
+        let notes = DeadLetterMetadata::of(&held.message).encode_with_pending_queues(&left);
         let stays = route.atomic
             || left.len() == target_count
             || notes.len() > NOTES_BYTES_MAX
             || !cx.log.has_room(2 * message.total_bytes());
         if !left.is_empty() && stays {
-            return SendResult::Refused(left);
+            return DueRoutingResult::Refused(left);
         }
         self.queues.counters.routed +=
             u64::from(!route.is_remainder && admission.reaches_a_queue());
         self.record_if_captured(cx.now, None, held);
         pending.chunks = self.queues.chunks_to_share(&item);
-        self.dead_letter_state.schedule_refused_move(
+        self.dead_letter_state.schedule_refused_republish(
             &mut self.queues,
             &mut self.watch,
             &admission,
             held,
             None,
         );
-        let gone = settled(id, item.sequence, Why::Acknowledged);
+        let gone = entry_settled_fact(id, item.sequence, Why::Acknowledged);
         let also = if left.is_empty() {
             self.queues.counters.undelayed += 1;
             (vec![gone], item.durable)
@@ -310,14 +332,14 @@ impl Shard {
                 self.record(cx, Fact::Numbering { exchange, queue }, true);
             }
             let rest = route.held.message.as_ref().clone().with_notes(&notes);
-            let (rest, durable) = self.queues.remainder_fact(cx, (id, item), rest);
+            let (rest, durable) = self.queues.keep_for_retry_fact(cx, (id, item), rest);
             (vec![gone, rest], item.durable || durable)
         };
         self.enqueue_message(cx, route.held.message, admission, &pending, also);
         if left.is_empty() {
-            SendResult::Removed
+            DueRoutingResult::Removed
         } else {
-            SendResult::Refused(left)
+            DueRoutingResult::Refused(left)
         }
     }
 
@@ -331,9 +353,14 @@ impl Shard {
     ) {
         self.queues.counters.undelayed += 1;
         // A message that some queues accepted is not unroutable: its remaining queues were deleted.
-        if Notes::of(message).pending_queues().next().is_none() {
+        if DeadLetterMetadata::of(message)
+            .pending_queues()
+            .next()
+            .is_none()
+        {
             self.queues.counters.unroutable_delayed += 1;
-            self.delays.sample(&self.queues, id, item, message, false);
+            self.delays
+                .sample_undelivered(&self.queues, id, item, message, false);
             let exchange = self.queues.exchange_of_store(id);
             self.watch.record_unroutable_delayed(
                 &self.clients,
@@ -347,8 +374,8 @@ impl Shard {
             self.watch
                 .record_discard_from(source, super::DiscardReason::DelayedUnroutable, 1);
         }
-        let settled = settled(id, item.sequence, Why::Acknowledged);
-        self.record_lazy(cx.log, settled, item.durable);
+        let settled = entry_settled_fact(id, item.sequence, Why::Acknowledged);
+        self.record_without_sync(cx.log, settled, item.durable);
     }
 }
 
@@ -363,13 +390,13 @@ impl Router<'_> {
         targets: &mut Targets,
     ) -> Option<DueRoute> {
         let (exchange, _) = id.store()?;
-        let notes = Notes::of(message);
+        let notes = DeadLetterMetadata::of(message);
         let is_rest = notes.pending_queues().next().is_some();
         // On a retry for the remaining queues, the `x-delay` header is already negated.
         let rewritten = negate_delay(message.properties()).filter(|_| !is_rest);
         let properties = rewritten.as_deref();
         let properties = properties.unwrap_or_else(|| message.properties());
-        let properties = moved_properties(properties, is_durable);
+        let properties = republished_properties(properties, is_durable);
         let mut found = Subscribers::default();
         let queues = if is_rest {
             let queues = notes.pending_queues();
@@ -378,13 +405,13 @@ impl Router<'_> {
                 .collect()
         } else {
             let keys = RoutingKeys::new(message.routing_key(), &properties).ok()?;
-            let keys = keys.and(notes.keys());
+            let keys = keys.with_extra_keys(notes.bcc_keys());
 
             let _routed = self.topology.route(exchange, &keys, &properties, targets);
             found =
                 self.mqtt_recipients(targets, (&keys, &properties), &mut TrieScratch::default());
             let mut queues = [targets.queues(), targets.stores()].concat();
-            add_missing(&mut queues, &found.backlogs);
+            add_missing_backlogs(&mut queues, &found.backlogs);
 
             queues
         };
@@ -401,13 +428,15 @@ impl Router<'_> {
                 self.settings.chunk_bytes,
             )
             .with_notes(message.notes()),
-            None if is_rest => message.clone().with_notes(&notes.without_queues()),
+            None if is_rest => message
+                .clone()
+                .with_notes(&notes.encode_without_pending_queues()),
             None => message.clone(),
         };
         let definition = self.topology.exchange_by_id(exchange);
         Some(DueRoute {
             held: HeldPublish {
-                message: Arc::new(with_topic_notes(message, &found.notes)),
+                message: Arc::new(with_mqtt_metadata(message, &found.notes)),
                 persistent: properties.is_persistent(),
                 ttl: ttl.unwrap_or_default(),
                 priority: properties.priority.unwrap_or_default(),
@@ -429,7 +458,7 @@ impl Router<'_> {
 }
 
 impl Queues {
-    fn overdue_mut(&mut self, id: QueueId) -> Option<&mut Overdue> {
+    fn overdue_mut(&mut self, id: QueueId) -> Option<&mut TargetWaitLists> {
         self.by_id.get_mut(&id)?.overdue.as_deref_mut()
     }
 
@@ -439,22 +468,22 @@ impl Queues {
         if let Some(queue) = self.by_id.get_mut(&id)
             && let Some(overdue) = queue.overdue.as_deref_mut()
         {
-            for sequence in overdue.postpone(by, cx.now + RETRY_AFTER) {
-                queue.index.evict_dead_letter(sequence);
+            for sequence in overdue.postpone_retry(by, cx.now + RETRY_DELAY_MS) {
+                queue.index.evict_dead_letter_message(sequence);
             }
         }
     }
 
     fn wait_for_disk(&mut self, cx: &Context<'_>, id: QueueId) {
         if let Some(queue) = self.by_id.get_mut(&id) {
-            queue.unused_since = cx.now + RETRY_AFTER;
+            queue.unused_since = cx.now + RETRY_DELAY_MS;
         }
     }
 
     /// Requests a disk read of the next due messages that wait for room in the queue `by`.
     fn fetch_overdue(&mut self, cx: &mut Context<'_>, id: QueueId, by: QueueId) {
         let max = ReadLimits {
-            messages: SENT_PER_CALL,
+            messages: ROUTED_PER_CALL,
             bytes: self.content.read_batch_bytes(),
             below: Sequence(u64::MAX),
         };
@@ -464,15 +493,20 @@ impl Queues {
         let run = queue
             .overdue
             .as_deref()
-            .map(|overdue| overdue.read_batch(by));
+            .map(|overdue| overdue.entries_to_read(by));
         let run = run.unwrap_or_default().into_iter();
         let wanted = queue.index.request_dead_letter_reads(run, max);
-        self.fetch(cx, id, wanted);
+        self.request_disk_read(cx, id, wanted);
     }
 
     /// Removes from the route, and returns, the target queues that have yet to accept an earlier
     /// due message.
-    fn take_blocked(&self, id: QueueId, sequence: Sequence, route: &mut DueRoute) -> Vec<QueueId> {
+    fn take_blocked_targets(
+        &self,
+        id: QueueId,
+        sequence: Sequence,
+        route: &mut DueRoute,
+    ) -> Vec<QueueId> {
         let queue = self.by_id.get(&id);
         let Some(overdue) = queue.and_then(|queue| queue.overdue.as_deref()) else {
             return Vec::new();
@@ -499,7 +533,7 @@ impl Queues {
 
     /// Builds the journal fact that keeps the message at its position in the delay store, for the
     /// queues that have not accepted it. Also returns whether the fact is durable.
-    fn remainder_fact(
+    fn keep_for_retry_fact(
         &self,
         cx: &mut Context<'_>,
         (id, item): (QueueId, Item),
@@ -507,7 +541,8 @@ impl Queues {
     ) -> (Fact, bool) {
         let queue = self.by_id.get(&id);
         let durable = queue.is_some_and(Queue::is_durable);
-        let extent = extent_of(cx, &message, self.chunks_to_share(&item), durable.into());
+        let extent =
+            write_or_share_chunks(cx, &message, self.chunks_to_share(&item), durable.into());
         let entry = Entry {
             queue: id,
             sequence: item.sequence,
@@ -538,9 +573,9 @@ impl Queues {
         if !queue.index.is_unacked(sequence) {
             queue.index.take_for_dead_letter(&[single_range(sequence)]);
         }
-        queue.index.evict_dead_letter(sequence);
+        queue.index.evict_dead_letter_message(sequence);
         let overdue = queue.overdue.get_or_insert_default();
-        overdue.set(sequence, left, cx.now + RETRY_AFTER);
+        overdue.set_awaited_queues(sequence, left, cx.now + RETRY_DELAY_MS);
         for by in left {
             dead_letter_state.wait_for_capacity(*by, id, 0);
         }
@@ -554,7 +589,7 @@ fn single_range(sequence: Sequence) -> Range {
     }
 }
 
-pub(super) fn settled(queue: QueueId, sequence: Sequence, why: Why) -> Fact {
+pub(super) fn entry_settled_fact(queue: QueueId, sequence: Sequence, why: Why) -> Fact {
     Fact::Settled {
         queue,
         ranges: Ranges::from_slice(&[single_range(sequence)]),
@@ -564,5 +599,5 @@ pub(super) fn settled(queue: QueueId, sequence: Sequence, why: Why) -> Fact {
 
 /// Returns the first sequence of a delay store that is due too late to be read from disk now.
 pub(super) fn read_ahead_limit(now: u64) -> Sequence {
-    sequence_at(now.saturating_add(READ_AHEAD + 1))
+    first_sequence_at_time(now.saturating_add(READ_AHEAD_MS + 1))
 }

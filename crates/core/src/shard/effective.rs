@@ -6,7 +6,7 @@ use menzil_model::{Name, Value};
 
 use super::Shard;
 use crate::api::Object;
-use crate::policy::{EffectiveValue, ObjectKind, Policies, argument_of};
+use crate::policy::{EffectiveValue, ObjectKind, Policies, argument_name_for_key};
 use crate::topology::Topology;
 
 /// An object's settings after its arguments and policies are merged.
@@ -113,8 +113,14 @@ fn effective_of_queue(
     let subject = ObjectKind::of_queue(definition);
     let given = policies.effective_values(subject, name.as_bytes());
     let wins = |given: &EffectiveValue<'_>| {
-        let argument = definition.arguments.find(&argument_of(given.key.name));
-        !argument.is_some_and(|own| given.key.keeps_argument(own, given.value, subject))
+        let argument = definition
+            .arguments
+            .find(&argument_name_for_key(given.key.name));
+        !argument.is_some_and(|own| {
+            given
+                .key
+                .argument_wins_over_policy(own, given.value, subject)
+        })
     };
     let policies: Vec<EffectiveValue<'_>> = given.into_iter().filter(wins).collect();
     let of_arguments = definition.arguments.fields().filter_map(|(name, value)| {
@@ -144,7 +150,9 @@ fn effective_of_exchange(
             let own = arguments.find(argument.as_bytes());
             let keeps = |own| {
                 let subject = ObjectKind::Exchange;
-                given.key.keeps_argument(own, given.value, subject)
+                given
+                    .key
+                    .argument_wins_over_policy(own, given.value, subject)
             };
             !own.is_some_and(keeps)
         })

@@ -4,15 +4,15 @@ use menzil_model::fact::{Binding, Destination, ExchangeDefinition, ExchangeKind}
 use menzil_model::{ExchangeId, Fact, Map, Name, QueueId, Set, Table, Value};
 
 use super::Shard;
-use super::replay::replay_from;
+use super::replay::replay_start_of;
 use super::watch::EVENT_EXCHANGE;
 use crate::api::{ChannelKey, Context, ExchangeBind, ExchangeDeclare, Log, Object, Refusal, Reply};
 use crate::arguments::{
-    ArgumentOwner, Compared, check_extension_arguments, compare_argument, compare_flag,
+    ArgumentOwner, RedeclaredObject, check_extension_arguments, compare_argument, compare_flag,
     compare_text, invalid_argument,
 };
-use crate::headers::check_delayed;
-use crate::retention::{Requester, Retention};
+use crate::headers::check_delayed_exchange;
+use crate::retention::{ReplayRequester, Retention};
 use crate::statistics::Counters;
 use crate::topology::{EMPTY_MATCHES_ANY, Topology, check_binding, check_exchange, is_broker_only};
 
@@ -39,7 +39,7 @@ impl Shard {
         self.queues.counters = Counters::default();
         self.watch.deleted.clear();
         self.take_discards();
-        self.queues.releases.start();
+        self.queues.releases.start_releasing_records();
         self.targets.seed(now);
         let mut effects = Vec::new();
         let mut cx = Context {
@@ -72,7 +72,7 @@ impl Shard {
             self.record(&mut cx, Fact::ExchangeDeclared(definition), true);
         }
         self.delete_unbound_exchanges(&mut cx);
-        self.begin_epoch(&mut cx);
+        self.begin_forwarding_epoch(&mut cx);
         self.start_ingest(&mut cx);
         self.refresher().recover_policies(now);
         let mut ids: Vec<_> = self.queues.by_id.keys().copied().collect();
@@ -85,7 +85,7 @@ impl Shard {
                     self.queues.reset_timer(id);
                     continue;
                 }
-                queue.recovered(now);
+                queue.finish_recovery(now);
             }
             if let Some(slot) = self.queues.by_id.slot_of(&id) {
                 self.queues.suspend_if_over_limit(id, slot);
@@ -158,7 +158,7 @@ impl Shard {
                 return Err(Refusal::InUse(Object::Exchange(name.clone())));
             }
             let gone = cascade_deleted_exchanges(&self.topology, DeletedObject::Exchange(id));
-            self.record_deleted(cx, None, &gone);
+            self.record_cascading_deletion(cx, None, &gone);
             self.watch.routing_changes.1 += 1;
         }
         cx.reply(key, nowait, self.topology_index, Reply::ExchangeDeleteOk);
@@ -171,20 +171,20 @@ impl Shard {
         key: ChannelKey,
         bind: &ExchangeBind,
     ) -> Result<(), Refusal> {
-        let [source, destination] = exchange_pair(&self.topology, bind)?;
+        let [source, destination] = source_and_destination(&self.topology, bind)?;
         if is_broker_only(&destination.name) {
             return Err(Refusal::InternalExchange(destination.name.clone()));
         }
         let to = Destination::Exchange(destination.id);
         check_binding(source, to, bind.routing_key.as_bytes(), &bind.arguments)?;
         let bound = binding_between(source, destination, bind);
-        let requester = Requester {
+        let requester = ReplayRequester {
             channel: Some(key),
             nowait: bind.nowait,
             reply: Reply::ExchangeBindOk,
             method: (40, 30),
         };
-        self.record_bound(cx, bound, requester)
+        self.add_binding_and_replay(cx, bound, requester)
     }
 
     pub(super) fn unbind_exchange(
@@ -193,12 +193,12 @@ impl Shard {
         key: ChannelKey,
         bind: &ExchangeBind,
     ) -> Result<(), Refusal> {
-        match exchange_pair(&self.topology, bind) {
+        match source_and_destination(&self.topology, bind) {
             Err(refusal @ Refusal::DefaultExchange) => return Err(refusal),
             Err(_) => {}
             Ok([source, destination]) => {
                 let (binding, durable) = binding_between(source, destination, bind);
-                self.record_unbound(cx, binding, durable);
+                self.remove_binding(cx, binding, durable);
             }
         }
         cx.reply(
@@ -211,17 +211,17 @@ impl Shard {
     }
 
     /// Adds a binding unless it exists, and replays the retained messages that it requests.
-    pub(super) fn record_bound(
+    pub(super) fn add_binding_and_replay(
         &mut self,
         cx: &mut Context<'_>,
         (binding, durable): (Binding, bool),
-        requester: Requester,
+        requester: ReplayRequester,
     ) -> Result<(), Refusal> {
         if !self.sweep.is_up_to_date() {
             // A policy that enables retention may not have been applied to this exchange yet.
-            self.refresher().refresh_exchange(binding.source);
+            self.refresher().apply_policies_to_exchange(binding.source);
         }
-        let from = replay_from(&self.topology, &self.settings, &binding, cx.now)?;
+        let from = replay_start_of(&self.topology, &self.settings, &binding, cx.now)?;
         if !self.topology.has_binding(&binding) {
             ensure_disk_space(cx, durable, &binding.arguments)?;
             self.watch.routing_changes.0 += 1;
@@ -239,19 +239,19 @@ impl Shard {
     }
 
     /// Removes a binding, and deletes the auto-delete exchanges that lose their last binding.
-    pub(super) fn record_unbound(&mut self, cx: &mut Context<'_>, binding: Binding, durable: bool) {
+    pub(super) fn remove_binding(&mut self, cx: &mut Context<'_>, binding: Binding, durable: bool) {
         if !self.topology.has_binding(&binding) {
             return;
         }
         let gone =
             cascade_deleted_exchanges(&self.topology, DeletedObject::Binding(binding.source));
-        self.record_deleted(cx, Some((Fact::Unbound(binding), durable)), &gone);
+        self.record_cascading_deletion(cx, Some((Fact::Unbound(binding), durable)), &gone);
         self.watch.routing_changes.1 += 1;
     }
 
     /// Writes the deletion of a queue or binding, and the exchange deletions that it causes, as one
     /// journal record.
-    pub(super) fn record_deleted(
+    pub(super) fn record_cascading_deletion(
         &mut self,
         cx: &mut Context<'_>,
         first: Option<(Fact, bool)>,
@@ -342,20 +342,20 @@ pub(super) fn ensure_disk_space(
 
 /// Validates the declaration of a new exchange and returns its type.
 pub(super) fn check_new_exchange(declare: &ExchangeDeclare) -> Result<ExchangeKind, Refusal> {
-    let kind = kind_of(&declare.kind)?;
+    let kind = parse_exchange_kind(&declare.kind)?;
     let object = Object::Exchange(declare.exchange.clone());
     if declare.exchange.as_bytes().starts_with(b"amq.") {
         return Err(Refusal::ReservedPrefix(object));
     }
     check_arguments(&declare.arguments, &object)?;
     check_extension_arguments(ArgumentOwner::Exchange, &declare.arguments, &object)?;
-    let routes_as = check_delayed(kind, &declare.arguments, &object)?;
+    let routes_as = check_delayed_exchange(kind, &declare.arguments, &object)?;
     check_exchange(routes_as, &declare.arguments, &object)?;
-    Retention::read(kind, &declare.arguments, || object.clone())?;
+    Retention::from_arguments(kind, &declare.arguments, || object.clone())?;
     Ok(kind)
 }
 
-fn kind_of(name: &Name) -> Result<ExchangeKind, Refusal> {
+fn parse_exchange_kind(name: &Name) -> Result<ExchangeKind, Refusal> {
     ExchangeKind::from_name(name.as_bytes()).ok_or_else(|| {
         if UNSUPPORTED_KINDS
             .iter()
@@ -397,7 +397,7 @@ fn check_arguments(arguments: &Table, object: &Object) -> Result<(), Refusal> {
 
 /// Arguments that take part in redeclare equivalence. In RabbitMQ only the first does; the others
 /// are this broker's own.
-const COMPARED: [&str; 8] = [
+const EQUIVALENCE_ARGUMENTS: [&str; 8] = [
     "x-delayed-type",
     "x-delayed",
     "alternate-exchange",
@@ -414,14 +414,14 @@ pub(super) fn check_same_exchange(
     current: &ExchangeDefinition,
     declare: &ExchangeDeclare,
 ) -> Result<(), Refusal> {
-    let kind = kind_of(&declare.kind)?;
+    let kind = parse_exchange_kind(&declare.kind)?;
     let object = &Object::Exchange(current.name.clone());
-    let of = Compared { object };
+    let of = RedeclaredObject { object };
     compare_text(of, "type", kind.name(), current.kind.name())?;
     compare_flag(of, "durable", declare.durable, current.durable)?;
     compare_flag(of, "auto_delete", declare.auto_delete, current.auto_delete)?;
     compare_flag(of, "internal", declare.internal, current.internal)?;
-    for argument in COMPARED {
+    for argument in EQUIVALENCE_ARGUMENTS {
         compare_argument(of, argument, None, &declare.arguments, &current.arguments)?;
     }
     let off = Some(Value::Bool(false));
@@ -434,7 +434,7 @@ pub(super) fn check_same_exchange(
     )
 }
 
-pub(super) fn exchange_pair<'a>(
+pub(super) fn source_and_destination<'a>(
     topology: &'a Topology,
     bind: &ExchangeBind,
 ) -> Result<[&'a ExchangeDefinition; 2], Refusal> {

@@ -5,8 +5,8 @@ use menzil_model::{Fact, QueueId};
 
 use super::{Queues, Shard, ShardSettings};
 use crate::api::{Context, Effects, Log};
-use crate::delivery::ranges_of;
-use crate::headers::Reason;
+use crate::delivery::sequences_to_ranges;
+use crate::headers::DeadLetterReason;
 use crate::queue::{Item, Queue};
 
 /// The maximum number of entries or consumers that expire in one call into the shard.
@@ -38,7 +38,9 @@ impl Shard {
         let of_queues = self.queues.timers.first().map(|(at, _)| *at);
         let of_channels = self.clients.channel_timers.first().map(|(at, _)| *at);
         let all = of_queues.into_iter().chain(of_consumers);
-        let all = all.chain(of_channels).chain(self.queues.content.retry_at());
+        let all = all
+            .chain(of_channels)
+            .chain(self.queues.content.page_out_retry_at());
         all.chain(self.sessions.retained_deadline()).min()
     }
 
@@ -46,10 +48,10 @@ impl Shard {
     pub fn depends_on_time(&self) -> bool {
         self.sessions.retained_deadline().is_some()
             || self.queues.by_id.values().any(|queue| {
-                queue.index.next_expiry().is_some() && !queue.role.is_backlog()
+                queue.index.next_expiry().is_some() && !queue.role.is_collection_backlog()
                     || queue.index.delayed_count() > 0
-                    || queue.keys_remembered() > 0
-                    || queue.role.is_exchange_store() && queue.index.len() > 0
+                    || queue.durable_dedup_key_count() > 0
+                    || queue.role.is_hidden_exchange_queue() && queue.index.len() > 0
             })
     }
 
@@ -74,8 +76,10 @@ impl Shard {
             .collect();
         for queue in due {
             self.handle_session_timer(&mut cx, queue);
-            self.drop_over_age(&mut cx, queue);
-            if self.expire_now(&mut cx, queue) || self.queues.has_pending_moves(queue) {
+            self.enforce_stream_age_limit(&mut cx, queue);
+            if self.expire_due_entries(&mut cx, queue)
+                || self.queues.has_dead_letters_or_retries(queue)
+            {
                 self.queues.schedule_queue(queue);
             }
             if self.queues.is_queue_expired(queue, now) {
@@ -84,7 +88,7 @@ impl Shard {
                 self.queues.reset_timer(queue);
             }
         }
-        for stream in self.streams.take_unfinished() {
+        for stream in self.streams.take_streams_to_serve() {
             self.queues.schedule_queue(stream);
         }
         self.time_out_consumers(&mut cx);
@@ -92,7 +96,7 @@ impl Shard {
         self.expire_retained(&mut cx);
         self.resume_retained_searches(&mut cx);
         for queue in self.dead_letter_state.take_unfinished() {
-            self.resume_parked(&mut cx, queue);
+            self.resume_parked_gets(&mut cx, queue);
             self.queues.schedule_queue(queue);
         }
         self.queues.retry_paging(now);
@@ -103,16 +107,16 @@ impl Shard {
 
     /// Expires ready entries whose TTL has passed. Returns true if any did, since the new head may
     /// be deliverable.
-    pub(super) fn expire_now(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
+    pub(super) fn expire_due_entries(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
         if id.is_store() && self.queues.by_id.get(&id).is_some_and(Queue::delays) {
-            self.send_due(cx, id);
+            self.route_due_messages(cx, id);
             return false;
         }
-        let has_aged = id.is_store() && self.drop_aged(cx.log, id, cx.now);
-        self.expire_ready(cx, id) || has_aged
+        let has_aged = id.is_store() && self.drop_expired_retained(cx.log, id, cx.now);
+        self.expire_ready_entries(cx, id) || has_aged
     }
 
-    fn expire_ready(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
+    fn expire_ready_entries(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
         let Some(queue) = self.queues.by_id.get_mut(&id) else {
             return false;
         };
@@ -127,18 +131,18 @@ impl Shard {
         if room == 0 {
             return false;
         }
-        let expired = queue.index.expired(cx.now, room);
+        let expired = queue.index.expired_entries(cx.now, room);
         if expired.is_empty() {
             return false;
         }
         if queue.has_dead_letter_exchange() {
             self.queues
-                .mark_ready_for_dead_letter(id, expired, Reason::Expired);
+                .mark_ready_for_dead_letter(id, expired, DeadLetterReason::Expired);
             return true;
         }
         let durable = queue.definition.durable;
-        let ranges = ranges_of(expired);
-        self.record_lazy(
+        let ranges = sequences_to_ranges(expired);
+        self.record_without_sync(
             cx.log,
             Fact::Settled {
                 queue: id,
@@ -152,7 +156,7 @@ impl Shard {
 
     /// Like [`Shard::record`], but does not request a disk sync. For facts that no reply waits for,
     /// such as the removal of entries.
-    pub(super) fn record_lazy(&mut self, log: &mut dyn Log, fact: Fact, durable: bool) {
+    pub(super) fn record_without_sync(&mut self, log: &mut dyn Log, fact: Fact, durable: bool) {
         if durable {
             self.queues.settle_batch.write(log);
             log.append_lazy(&fact);
@@ -169,15 +173,17 @@ impl ShardSettings {
 }
 
 impl Queues {
-    fn has_pending_moves(&self, id: QueueId) -> bool {
+    fn has_dead_letters_or_retries(&self, id: QueueId) -> bool {
         let queue = self.by_id.get(&id);
-        queue.is_some_and(|queue| queue.pending_dead_letters.is_some() || queue.index.has_delayed())
+        queue.is_some_and(|queue| {
+            queue.pending_dead_letters.is_some() || queue.index.has_delayed_retries()
+        })
     }
 
     fn is_queue_expired(&self, id: QueueId, now: u64) -> bool {
         self.by_id.get(&id).is_some_and(|queue| {
-            queue.consumers.is_unused()
-                && queue.role.shared_filter().is_none()
+            queue.consumers.has_no_consumers()
+                && queue.role.shared_subscription_filter().is_none()
                 && queue
                     .settings
                     .expires

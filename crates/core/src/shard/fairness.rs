@@ -18,7 +18,7 @@ use crate::delivery::{BlockedOn, Consumer, ConsumerRef};
 /// Connection credit and channel prefetch reserved for a queue while its next messages are read
 /// from disk.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Reservation {
+pub(super) struct CreditReservation {
     channel: ChannelKey,
     /// The bytes reserved from the connection's credit.
     credit_bytes: u64,
@@ -32,7 +32,7 @@ impl Shard {
         };
         let was_blocked = connection.credit <= 0;
         let credit = connection.credit.saturating_add(bytes);
-        connection.credit = credit.min(signed(self.settings.credit_bytes));
+        connection.credit = credit.min(saturating_i64(self.settings.credit_bytes));
         if !was_blocked || connection.credit <= 0 {
             return;
         }
@@ -41,18 +41,19 @@ impl Shard {
         }
         self.queues
             .schedule_in_order(service_order(self.clients.consumers_of_connection(id)));
-        self.streams.touch_subscriptions(&mut self.queues, id);
-        self.resume(cx, |key, waiting| {
+        self.streams
+            .schedule_stream_subscriptions(&mut self.queues, id);
+        self.resume_channels_where(cx, |key, waiting| {
             key.connection == id && matches!(waiting, BlockedOn::Get { .. })
         });
     }
 
     /// After a disk read, lets the queue deliver with the connection credit that it reserved, and
     /// returns the unused part to other queues.
-    pub(super) fn use_reservation(&mut self, cx: &mut Context<'_>, id: QueueId) {
+    pub(super) fn dispatch_with_reserved_credit(&mut self, cx: &mut Context<'_>, id: QueueId) {
         if !self.queues.by_id.contains_key(&id) {
             // The queue was deleted during the read, and a `basic.get` may still wait for it.
-            self.resume_parked(cx, id);
+            self.resume_parked_gets(cx, id);
         }
         let Some(reservation) = self.clients.reservations.remove(&id) else {
             return;
@@ -63,17 +64,20 @@ impl Shard {
         };
         // Other queues may have overdrawn the credit since, so dispatch with the reserved part
         // only.
-        let rest = std::mem::replace(&mut connection.credit, signed(reservation.credit_bytes));
+        let rest = std::mem::replace(
+            &mut connection.credit,
+            saturating_i64(reservation.credit_bytes),
+        );
         let channel = self.clients.channels.get_mut(&key);
         let was_full = channel.is_some_and(|channel| {
-            let was_full = !channel.has_room();
+            let was_full = !channel.has_prefetch_room();
             channel.reserved.retain(|queue| *queue != id);
             was_full
         });
         if let Some(slot) = self.queues.by_id.slot_of(&id) {
             self.dispatch(cx, id, slot);
         }
-        self.resume_parked(cx, id);
+        self.resume_parked_gets(cx, id);
         if was_full {
             self.clients.schedule_channel_queues(&mut self.queues, key);
         }
@@ -121,13 +125,16 @@ impl Clients {
 
     /// Reserves connection credit and channel prefetch for a consumer whose next message, of
     /// `next_bytes`, is being read from disk.
-    pub(super) fn reserve_for_consumer(
+    pub(super) fn reserve_credit_for_consumer(
         &mut self,
         queues: &Queues,
         recipient: ConsumerRef,
         next_bytes: u64,
     ) {
-        let Some(consumer) = self.consumers.at(recipient.slot, recipient.consumer) else {
+        let Some(consumer) = self
+            .consumers
+            .get_by_slot(recipient.slot, recipient.consumer)
+        else {
             return;
         };
         let (id, key) = (consumer.queue, consumer.channel);
@@ -161,8 +168,8 @@ impl Clients {
         let credit_bytes = (queues.content.read_batch_bytes().min(ready_bytes))
             .min(u64::try_from(connection.credit).unwrap_or(0))
             .max(next_bytes + DELIVERY_OVERHEAD_BYTES);
-        connection.spend(credit_bytes);
-        let reservation = Reservation {
+        connection.spend_credit(credit_bytes);
+        let reservation = CreditReservation {
             channel: key,
             credit_bytes,
         };
@@ -184,6 +191,6 @@ fn service_order<'a>(consumers: impl Iterator<Item = &'a Consumer>) -> ServiceOr
     turns
 }
 
-pub(super) fn signed(bytes: u64) -> i64 {
+pub(super) fn saturating_i64(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }

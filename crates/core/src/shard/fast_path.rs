@@ -15,7 +15,7 @@ use super::{Queues, Shard};
 use crate::api::{
     Body, ChannelKey, Context, DELIVERY_OVERHEAD_BYTES, Delivering, DeliveryContent, PublishRef,
 };
-use crate::delivery::{ConsumerRef, Delivery, Mode};
+use crate::delivery::{ChannelMode, ConsumerRef, Delivery};
 use crate::memory::{MessagePool, SlotIndex};
 use crate::publish_rules as rules;
 use crate::queue::Item;
@@ -59,15 +59,15 @@ impl<'a> FastPublish<'a> {
     fn message(&mut self, pool: &mut MessagePool) -> Arc<Message> {
         // With a single target, caching the copy would only add a reference count update.
         if self.route.targets.len() == 1 {
-            return pool.message(self.publish);
+            return pool.build_message(self.publish);
         }
-        let made = || pool.message(self.publish);
+        let made = || pool.build_message(self.publish);
         Arc::clone(self.message.get_or_insert_with(made))
     }
 
     #[inline]
     fn item(&self, entry: &Entry) -> Item {
-        Item::of(entry, self.origin, self.extent)
+        Item::from_entry(entry, self.origin, self.extent)
     }
 }
 
@@ -83,13 +83,13 @@ impl Shard {
         publish: &PublishRef<'_>,
     ) -> bool {
         let generation = self.topology.generation();
-        let Some(open) = self.clients.channels.at_mut(slot, key) else {
+        let Some(open) = self.clients.channels.get_by_slot_mut(slot, key) else {
             return false;
         };
         let confirm = match &open.mode {
-            Mode::Plain => None,
-            Mode::Confirm { last } => Some(last + 1),
-            Mode::Transaction(_) => return false,
+            ChannelMode::Plain => None,
+            ChannelMode::Confirm { last } => Some(last + 1),
+            ChannelMode::Transaction(_) => return false,
         };
         if open.blocked.is_some() || open.publish_ids.is_some() {
             return false;
@@ -97,7 +97,7 @@ impl Shard {
         let Some(last) = &mut open.route else {
             return false;
         };
-        if !last.is_for(generation, publish) {
+        if !last.is_valid_for(generation, publish) {
             if !last.is_plain || !last.has_properties_of(publish) {
                 return false;
             }
@@ -106,9 +106,9 @@ impl Shard {
                 return false;
             };
             self.next_route += 1;
-            last.restart(self.next_route, generation, publish);
+            last.reset_for_publish(self.next_route, generation, publish);
             last.fill_from(cached);
-            last.complete();
+            last.decide_fast_path();
         }
         if !last.is_fast_path {
             return false;
@@ -120,14 +120,14 @@ impl Shard {
             .dispatcher()
             .publish_fast(cx, key, publish, &route, confirm);
         self.queues.counters.published += u64::from(is_published);
-        if let Some(open) = self.clients.channels.at_mut(slot, key) {
+        if let Some(open) = self.clients.channels.get_by_slot_mut(slot, key) {
             if is_published {
                 let copies = route.targets.len() - route.stores;
-                open.publishes.count(copies, false);
+                open.publishes.count_publish(copies, false);
                 self.topology.count_publish(route.exchange, copies, false);
             }
             open.route = Some(route);
-            if let Mode::Confirm { last } = &mut open.mode {
+            if let ChannelMode::Confirm { last } = &mut open.mode {
                 *last += u64::from(is_published);
             }
         }
@@ -158,7 +158,7 @@ impl Dispatcher<'_> {
             return false;
         }
         let after = rules::confirm_waits_for(fast.origin.index, 0);
-        self.queues.confirm(cx, key, confirm, after, true);
+        self.queues.send_confirm(cx, key, confirm, after, true);
         self.queues.counters.routed += u64::from(!route.is_unroutable());
         for target in &route.targets {
             self.deliver_or_enqueue(cx, &mut fast, *target);
@@ -189,21 +189,21 @@ impl Dispatcher<'_> {
         fast: &mut FastPublish<'_>,
         (id, slot): (QueueId, SlotIndex),
     ) -> bool {
-        let Some(queue) = self.queues.by_id.at_mut(slot, id) else {
+        let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) else {
             return false;
         };
-        if queue.index.ready_count() > 0 || queue.consumers.eligible().is_empty() {
+        if queue.index.ready_count() > 0 || queue.consumers.eligible_consumers().is_empty() {
             return false;
         }
         let sequence = if fast.route.has_ttl_or_order {
-            queue.sequence_for(fast.route.priority, cx.now, 0)
+            queue.sequence_for_new_message(fast.route.priority, cx.now, 0)
         } else {
             Sequence(queue.next_sequence)
         };
         let durable = rules::is_entry_durable(queue, fast.origin.index != 0);
         // If the journal must first record that the entry may be delivered, enqueue the message and
         // dispatch it normally.
-        if durable && queue.mark.due(sequence).is_some() {
+        if durable && queue.mark.next_bound_to_journal(sequence).is_some() {
             return false;
         }
         let lookup = ConsumerLookup {
@@ -219,12 +219,16 @@ impl Dispatcher<'_> {
         }
         queue.consumers.rotate_past(at);
         let to = consumer.channel;
-        let Some(channel) = self.clients.channels.at_mut(consumer.channel_slot, to) else {
+        let Some(channel) = self
+            .clients
+            .channels
+            .get_by_slot_mut(consumer.channel_slot, to)
+        else {
             return false;
         };
         let delivery_tag = channel.next_tag();
         let mark = if durable {
-            queue.mark.deliver(sequence)
+            queue.mark.record_delivery(sequence)
         } else {
             0
         };
@@ -234,8 +238,12 @@ impl Dispatcher<'_> {
         queue.counters.delivered += 1;
         self.queues.counters.delivered += 1;
         let connection = consumer.connection_slot;
-        if let Some(connection) = self.clients.connections.at_mut(connection, to.connection) {
-            connection.spend(fast.extent.total_bytes + DELIVERY_OVERHEAD_BYTES);
+        if let Some(connection) = self
+            .clients
+            .connections
+            .get_by_slot_mut(connection, to.connection)
+        {
+            connection.spend_credit(fast.extent.total_bytes + DELIVERY_OVERHEAD_BYTES);
         }
         if self.watch.is_tracing {
             let message = fast.publish.message(self.settings.chunk_bytes);
@@ -271,7 +279,7 @@ impl Dispatcher<'_> {
             durable,
         };
         if consumer.no_ack {
-            self.queues.releases.entry(&fast.item(&entry));
+            self.queues.releases.add_removed_entry(&fast.item(&entry));
             if durable {
                 self.queues.settle_batch.add_auto_ack(id, sequence);
             }
@@ -292,11 +300,11 @@ impl Dispatcher<'_> {
         (recipient, tag): (ConsumerRef, DeliveryTag),
     ) {
         let item = fast.item(entry);
-        let message = (!item.is_stored()).then(|| fast.message(&mut self.queues.pool));
-        if let Some(queue) = self.queues.by_id.at_mut(slot, id) {
+        let message = (!item.is_on_disk()).then(|| fast.message(&mut self.queues.pool));
+        if let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) {
             queue.content.mark_used();
             queue.index.insert_unacked(item, message);
-            if queue.content.is_outdated(&queue.index) {
+            if queue.content.needs_remeasuring(&queue.index) {
                 self.queues.update_content_memory(id, slot);
             }
         }
@@ -350,20 +358,20 @@ impl Queues {
         (id, slot): (QueueId, SlotIndex),
         entry: &Entry,
     ) {
-        let Some(queue) = self.by_id.at_mut(slot, id) else {
+        let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
             return;
         };
         let had_ready = queue.index.ready_count() > 0;
         if fast.route.has_ttl_or_order {
-            queue.record_sequence(entry.sequence);
+            queue.advance_sequence_past(entry.sequence);
         } else {
             queue.next_sequence = entry.sequence.0 + 1;
         }
         queue.counters.entered += 1;
         let item = fast.item(entry);
-        let reach = self
-            .content
-            .resident_limit_for(queue, &item, !queue.consumers.is_unused());
+        let reach =
+            self.content
+                .memory_limit_for_entry(queue, &item, !queue.consumers.has_no_consumers());
         queue
             .index
             .insert_with(item, reach, || Some(fast.message(&mut self.pool)));
@@ -373,10 +381,10 @@ impl Queues {
         }
         // A message with a higher priority may overtake the messages that are being read from disk.
         let is_behind = had_ready && queue.settings.priority_max == 0;
-        if is_behind && entry.expires_at.is_none() && !queue.role.is_exchange_store() {
+        if is_behind && entry.expires_at.is_none() && !queue.role.is_hidden_exchange_queue() {
             // No dispatch is needed: a consumer with capacity would have taken the previous
             // message.
-            if item.is_stored() || queue.content.is_outdated(&queue.index) {
+            if item.is_on_disk() || queue.content.needs_remeasuring(&queue.index) {
                 self.update_content_memory(id, slot);
             }
         } else {
@@ -391,10 +399,13 @@ impl Queues {
         (id, slot): (QueueId, SlotIndex),
         route: &Route,
     ) -> Option<Entry> {
-        let queue = self.by_id.at(slot, id)?;
+        let queue = self.by_id.get_by_slot(slot, id)?;
         let (sequence, expires_at) = if route.has_ttl_or_order {
             let expires_at = queue.expires_at(cx.now, route.ttl);
-            (queue.sequence_for(route.priority, cx.now, 0), expires_at)
+            (
+                queue.sequence_for_new_message(route.priority, cx.now, 0),
+                expires_at,
+            )
         } else {
             (Sequence(queue.next_sequence), None)
         };

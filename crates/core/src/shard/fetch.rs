@@ -12,19 +12,19 @@ use crate::memory::SlotIndex;
 use crate::queue::{ContentState, Queue, ReadLimits};
 
 /// The maximum number of messages in one disk read.
-pub(super) const RUN_MESSAGES_MAX: usize = 512;
+pub(super) const READ_MESSAGES_MAX: usize = 512;
 
 /// Limits the message count of a read in proportion to its byte limit. Small messages take several
 /// times their size in memory, so many queues would otherwise evict each other's reads.
-const RUN_BYTES_PER_MESSAGE: u64 = 512;
-const RUN_MESSAGES_MIN: usize = 32;
+const READ_BYTES_PER_MESSAGE: u64 = 512;
+const READ_MESSAGES_MIN: usize = 32;
 
 /// A queue does not page out its own messages while they take no more than this many bytes.
 const PAGE_OUT_BYTES_MIN: u64 = 64 << 10;
 
 impl Shard {
     /// Stores the messages of a completed disk read in their entries.
-    pub(super) fn fetched(
+    pub(super) fn handle_fetched_messages(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
@@ -40,7 +40,7 @@ impl Shard {
             return;
         };
         if queue.role.is_stream() {
-            return self.fetched_for_stream(cx, id, &messages);
+            return self.handle_stream_read_result(cx, id, &messages);
         }
         queue.index.read_completed();
         if let Some(overdue) = queue.overdue.as_deref_mut() {
@@ -49,21 +49,21 @@ impl Shard {
         let mut damaged = Vec::new();
         for (sequence, message) in messages {
             let is_lost = message.is_none();
-            if queue.index.provide(sequence, message) && is_lost {
+            if queue.index.attach_fetched_message(sequence, message) && is_lost {
                 damaged.push(sequence);
             }
         }
         damaged.sort_unstable();
         for sequence in damaged {
-            self.drop_damaged(cx, id, sequence);
+            self.drop_damaged_entry(cx, id, sequence);
         }
         self.queues.schedule_queue(id);
-        self.resume_parked(cx, id);
+        self.resume_parked_gets(cx, id);
     }
 
     /// Drops and counts an entry whose record cannot be read. Other queues drop their entries for
     /// the same message when they try to read it.
-    pub(super) fn drop_damaged(
+    pub(super) fn drop_damaged_entry(
         &mut self,
         cx: &mut Context<'_>,
         queue: QueueId,
@@ -95,7 +95,7 @@ impl Shard {
     pub fn set_content_bytes_max(&mut self, bytes_max: u64) {
         if self.queues.content.set_bytes_max(bytes_max) {
             // No queue has this id, so none is exempt from eviction.
-            self.queues.evict(QueueId(0));
+            self.queues.evict_messages(QueueId(0));
         }
     }
 }
@@ -110,10 +110,10 @@ impl Queues {
         id: QueueId,
         slot: SlotIndex,
     ) -> bool {
-        let Some(queue) = self.by_id.at(slot, id) else {
+        let Some(queue) = self.by_id.get_by_slot(slot, id) else {
             return false;
         };
-        match queue.index.next().map(|(_, body)| body) {
+        match queue.index.head_with_load_state().map(|(_, body)| body) {
             Some(ContentState::InMemory) => {
                 if queue.index.needs_read_ahead() {
                     self.fetch_next_messages(cx, id);
@@ -130,9 +130,9 @@ impl Queues {
 
     pub(super) fn fetch_next_messages(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let bytes = self.content.read_batch_bytes();
-        let messages = usize::try_from(bytes / RUN_BYTES_PER_MESSAGE).unwrap_or(usize::MAX);
+        let messages = usize::try_from(bytes / READ_BYTES_PER_MESSAGE).unwrap_or(usize::MAX);
         let max = ReadLimits {
-            messages: messages.clamp(RUN_MESSAGES_MIN, RUN_MESSAGES_MAX),
+            messages: messages.clamp(READ_MESSAGES_MIN, READ_MESSAGES_MAX),
             bytes,
             below: if matches!(id.store(), Some((_, StorePurpose::Delay))) {
                 read_ahead_limit(cx.now)
@@ -144,11 +144,16 @@ impl Queues {
             return;
         };
         let wanted = queue.index.request_reads(max);
-        self.fetch(cx, id, wanted);
+        self.request_disk_read(cx, id, wanted);
     }
 
     /// Asks the driver to read the `wanted` messages from disk.
-    pub(super) fn fetch(&mut self, cx: &mut Context<'_>, id: QueueId, wanted: Vec<FetchRequest>) {
+    pub(super) fn request_disk_read(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        wanted: Vec<FetchRequest>,
+    ) {
         if !wanted.is_empty() {
             let spare = self.pool.take(wanted.len());
             cx.effects.effect(Effect::Fetch {
@@ -162,43 +167,43 @@ impl Queues {
     /// Updates the queue's memory accounting, and evicts messages if the shard exceeds its limit.
     #[inline]
     pub(super) fn update_content_memory(&mut self, id: QueueId, slot: SlotIndex) {
-        if let Some(queue) = self.by_id.at_mut(slot, id) {
-            let bytes = queue.content.measure(&queue.index);
+        if let Some(queue) = self.by_id.get_by_slot_mut(slot, id) {
+            let bytes = queue.content.measure_bytes(&queue.index);
             self.content.record_usage(id, &mut queue.content, bytes);
         }
         if self.content.is_over_limit() {
-            self.evict(id);
+            self.evict_messages(id);
         }
     }
 
     /// Evicts the messages of other queues, idle queues first. If that is not enough, pages out the
     /// messages of the queue `id`.
     #[cold]
-    fn evict(&mut self, id: QueueId) {
+    fn evict_messages(&mut self, id: QueueId) {
         let mut turns = 2 * self.content.eviction_list_len();
         while self.content.is_over_limit() && turns > 0 {
             turns -= 1;
-            let Some(next) = self.content.next() else {
+            let Some(next) = self.content.next_queue_to_evict() else {
                 return;
             };
             let Some(queue) = self.by_id.get_mut(&next) else {
-                self.content.record_deleted_popped();
+                self.content.record_deleted_queue_unlisted();
                 continue;
             };
             if next == id {
-                self.content.postpone(id);
+                self.content.postpone_eviction(id);
             } else if !self.content.skip_if_recently_used(next, &mut queue.content) {
-                queue.index.evict_all();
-                if queue.content.has_pageable(&queue.index) {
+                queue.index.evict_all_messages();
+                if queue.content.has_pageable_messages(&queue.index) {
                     self.content.page_out(next, queue, false);
                 }
-                let bytes = queue.content.measure(&queue.index);
+                let bytes = queue.content.measure_bytes(&queue.index);
                 self.content
                     .record_eviction(next, &mut queue.content, bytes);
             }
         }
         let is_large = |queue: &Queue| {
-            queue.content.has_pageable(&queue.index)
+            queue.content.has_pageable_messages(&queue.index)
                 && queue.index.pageable_bytes() > PAGE_OUT_BYTES_MIN
         };
         if self.content.is_over_limit() && self.by_id.get(&id).is_some_and(is_large) {
@@ -209,8 +214,9 @@ impl Queues {
     /// Pages out the messages of a queue, except one that a consumer is about to take.
     fn page_out(&mut self, id: QueueId) {
         if let Some(queue) = self.by_id.get_mut(&id) {
-            self.content.page_out(id, queue, queue.has_recipient());
-            let bytes = queue.content.measure(&queue.index);
+            self.content
+                .page_out(id, queue, queue.has_consumer_or_mqtt_client());
+            let bytes = queue.content.measure_bytes(&queue.index);
             self.content.record_usage(id, &mut queue.content, bytes);
         }
     }
@@ -218,7 +224,7 @@ impl Queues {
     /// Pages out messages for which the pager had no room, so that a memory alarm ends once the
     /// disk has room again.
     pub(super) fn retry_paging(&mut self, now: u64) {
-        for id in self.content.take_refused(now) {
+        for id in self.content.take_page_out_retries(now) {
             self.page_out(id);
         }
     }

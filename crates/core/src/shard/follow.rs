@@ -7,7 +7,7 @@
 use menzil_model::fact::{Chunks, Origin};
 use menzil_model::{Fact, QueueId};
 
-use super::apply::is_reset_by;
+use super::apply::is_shard_reset_by;
 use super::policy::objects_per_call;
 use super::{Queues, Shard};
 use crate::api::Log;
@@ -16,29 +16,29 @@ impl Shard {
     /// Makes a recovered shard a follower. Call it once, after the last [`Shard::apply`] and after
     /// [`Shard::needs`]. [`Shard::start`] promotes it.
     pub fn start_following(&mut self) {
-        self.queues.releases.start();
+        self.queues.releases.start_releasing_records();
     }
 
     /// Applies a committed fact and reports the record references that it creates to `log`. Appends
     /// nothing.
     pub fn follow(&mut self, index: u64, fact: Fact, log: &mut dyn Log) {
         let Fact::Group(facts) = fact else {
-            self.follow_part(Origin { index, part: 0 }, fact, log);
+            self.follow_single_fact(Origin { index, part: 0 }, fact, log);
             return;
         };
         for (part, fact) in (0..).zip(facts) {
-            self.follow_part(Origin { index, part }, fact, log);
+            self.follow_single_fact(Origin { index, part }, fact, log);
         }
     }
 
-    fn follow_part(&mut self, origin: Origin, fact: Fact, log: &mut dyn Log) {
+    fn follow_single_fact(&mut self, origin: Origin, fact: Fact, log: &mut dyn Log) {
         if let Fact::Published(published) = &fact {
             if published.entries.iter().any(|entry| entry.durable) {
                 let count = u32::try_from(published.entries.len()).unwrap_or(u32::MAX);
-                retain_message(log, origin.index, published.extent.chunks, count);
+                add_message_references(log, origin.index, published.extent.chunks, count);
             }
         } else if let Fact::Copied { queue, entries } | Fact::Page { queue, entries } = &fact {
-            self.queues.ensure_store_exists(
+            self.queues.ensure_retention_store(
                 &self.settings,
                 &self.topology,
                 &mut self.sweep,
@@ -52,17 +52,17 @@ impl Shard {
         } = &fact
         {
             let earlier = Some(kept.origin.index).filter(|index| *index != 0);
-            retain_message(log, earlier.unwrap_or(origin.index), kept.extent.chunks, 1);
+            add_message_references(log, earlier.unwrap_or(origin.index), kept.extent.chunks, 1);
         } else if let Fact::Returned { queue, .. } | Fact::Dying { queue, .. } = &fact {
-            self.queues.compact(*queue);
-        } else if is_reset_by(&self.name, &fact) {
+            self.queues.compact_follower_queue(*queue);
+        } else if is_shard_reset_by(&self.name, &fact) {
             self.needs(&mut |first, count, _| log.release_run(first, count));
             while self.finish_following(log) {}
-            self.apply_part(origin, fact);
+            self.apply_single_fact(origin, fact);
             self.start_following();
             return;
         }
-        self.apply_part(origin, fact);
+        self.apply_single_fact(origin, fact);
     }
 
     /// Tells `log` about a bounded number of records that are no longer needed, and does a
@@ -72,12 +72,14 @@ impl Shard {
         self.topology.run_cleanup();
         // The time does not matter here: `start` resets each queue's `unused_since` on promotion.
         let count = objects_per_call(&self.policies);
-        self.refresher().refresh_objects(0, count);
+        self.refresher().refresh_object_settings(0, count);
         // `start` processes every queue, so a follower need not track which ones changed.
         self.queues.scheduled_queues.clear();
         self.take_discards();
         self.take_warnings();
-        self.queues.releases.write(log, &self.queues.page_budget);
+        self.queues
+            .releases
+            .release_next_batch(log, &self.queues.page_budget);
         self.queues.releases.has_pending()
             || self.topology.has_pending_cleanup()
             || !self.sweep.is_up_to_date()
@@ -93,7 +95,7 @@ impl Shard {
 impl Queues {
     /// Frees the memory that earlier requeues and dead letters left behind in a follower's queue. A
     /// leader does that when it delivers from the queue.
-    fn compact(&mut self, id: QueueId) {
+    fn compact_follower_queue(&mut self, id: QueueId) {
         let Some(queue) = self.by_id.get_mut(&id) else {
             return;
         };
@@ -105,7 +107,7 @@ impl Queues {
 }
 
 /// Adds `count` references to a message's record and to each chunk of its body.
-fn retain_message(log: &mut dyn Log, index: u64, chunks: Chunks, count: u32) {
+fn add_message_references(log: &mut dyn Log, index: u64, chunks: Chunks, count: u32) {
     log.retain(index, count);
     for chunk in chunks.indexes() {
         log.retain(chunk, count);

@@ -9,9 +9,9 @@ use menzil_model::{Fact, Map, Name, QueueId, Set};
 use smallvec::smallvec;
 
 use super::{Clients, Shard};
-use crate::api::forwarding::{IDS_MAX, Identify, RESENT, hash, repeated_max};
+use crate::api::forwarding::{IDS_MAX, Identify, RESENT, hash, redeliveries_after_crash_max};
 use crate::api::{ChannelKey, Context, Refusal};
-use crate::delivery::{Epoch, IdSource, PendingPublishIds, PublishId};
+use crate::delivery::{MessageIdEpoch, MessageIdGenerator, PendingPublishIds, PublishId};
 
 /// Limits on the links and message identifiers that are remembered. Beyond either, the least
 /// recently used link is forgotten.
@@ -20,7 +20,7 @@ const TOTAL_IDS_MAX: usize = 8 << 20;
 /// The maximum number of message identifiers in one record of a checkpoint.
 const IDS_PER_FACT: usize = 2048;
 /// A bit that is set in a stored identifier if its message is not in the journal.
-const TRANSIENT: u64 = RESENT;
+const TRANSIENT_BIT: u64 = RESENT;
 /// A reserved link id under which the shard's epochs (one per start) are stored, as two even
 /// identifiers each. A cluster member of version 0.2.0 stores them like those of any other link.
 const EPOCHS_LINK: u64 = u64::from_be_bytes(*b"\xffepochs\xff");
@@ -29,19 +29,19 @@ const EPOCHS_LINK: u64 = u64::from_be_bytes(*b"\xffepochs\xff");
 const EPOCHS_MAX: u32 = 1024;
 
 #[derive(Debug, Default)]
-pub(super) struct Forwarded {
+pub(super) struct ForwardedIds {
     identity: Option<u64>,
-    /// See [`IdSource::transient_seed`].
+    /// See [`MessageIdGenerator::transient_seed`].
     transient_seed: Option<u64>,
-    epochs: Vec<Epoch>,
-    windows: Map<u64, Window>,
+    epochs: Vec<MessageIdEpoch>,
+    windows: Map<u64, LinkIdWindow>,
     total: usize,
     /// A logical clock that advances with each addition, for least-recently-used eviction.
     clock: u64,
 }
 
 #[derive(Debug, Default)]
-struct Window {
+struct LinkIdWindow {
     /// The identifiers, oldest first. Shared with checkpoints.
     ids: Arc<VecDeque<u64>>,
     keep: u32,
@@ -54,9 +54,9 @@ struct Window {
 }
 
 #[derive(Debug)]
-pub(super) struct FrozenForwarded {
+pub(super) struct ForwardedIdsSnapshot {
     identity: Option<u64>,
-    epochs: Vec<Epoch>,
+    epochs: Vec<MessageIdEpoch>,
     /// For each link: the time of last use, the link's id, how many identifiers it keeps, and the
     /// identifiers.
     windows: Vec<(u64, u64, u32, Arc<VecDeque<u64>>)>,
@@ -72,7 +72,7 @@ impl PublishId {
     }
 }
 
-impl Epoch {
+impl MessageIdEpoch {
     fn to_fact(self) -> Fact {
         Fact::Forwarded {
             link: EPOCHS_LINK,
@@ -82,7 +82,7 @@ impl Epoch {
     }
 }
 
-impl Forwarded {
+impl ForwardedIds {
     pub(super) fn set_identity(&mut self, identity: u64) {
         self.identity = Some(identity);
     }
@@ -93,16 +93,16 @@ impl Forwarded {
         let window = self.windows.get(&id.link)?;
         let mut newest_first = window.ids.iter().rev();
         let is_known = window.resent.contains(&id.number)
-            || id.is_resent && newest_first.any(|other| other & !TRANSIENT == id.number);
+            || id.is_resent && newest_first.any(|other| other & !TRANSIENT_BIT == id.number);
         is_known.then_some(window.index)
     }
 
     /// Remembers the identifier of an accepted forwarded message whose confirm waits for the
     /// journal index `index`. If the message `is_written` to the journal, call this after it is
     /// enqueued.
-    pub(super) fn remember(&mut self, id: PublishId, is_written: bool, index: u64) {
+    pub(super) fn remember_id(&mut self, id: PublishId, is_written: bool, index: u64) {
         if !is_written {
-            self.add(index, id.link, id.keep, &[id.number | TRANSIENT]);
+            self.add(index, id.link, id.keep, &[id.number | TRANSIENT_BIT]);
         }
         if id.is_resent
             && let Some(window) = self.windows.get_mut(&id.link)
@@ -126,7 +126,7 @@ impl Forwarded {
                 && let Some(oldest) = ids.pop_front()
             {
                 if !window.resent.is_empty() {
-                    window.resent.remove(&(oldest & !TRANSIENT));
+                    window.resent.remove(&(oldest & !TRANSIENT_BIT));
                 }
             }
             ids.push_back(*id);
@@ -145,15 +145,15 @@ impl Forwarded {
     fn add_epochs(&mut self, numbers: &[u64]) {
         for &[after, seed] in numbers.as_chunks().0 {
             let after = after >> 1;
-            self.epochs.push(Epoch { after, seed });
+            self.epochs.push(MessageIdEpoch { after, seed });
         }
         let excess = self.epochs.len().saturating_sub(EPOCHS_MAX as usize);
         self.epochs.drain(..excess);
     }
 
-    pub(super) fn freeze(&self) -> FrozenForwarded {
+    pub(super) fn freeze(&self) -> ForwardedIdsSnapshot {
         let windows = self.windows.iter();
-        FrozenForwarded {
+        ForwardedIdsSnapshot {
             identity: self.identity,
             epochs: self.epochs.clone(),
             windows: windows
@@ -167,7 +167,7 @@ impl Forwarded {
     }
 }
 
-impl FrozenForwarded {
+impl ForwardedIdsSnapshot {
     pub(super) fn write(mut self, sink: &mut dyn FnMut(&Fact)) {
         if let Some(identity) = self.identity {
             sink(&Fact::Identity(identity));
@@ -177,7 +177,7 @@ impl FrozenForwarded {
         }
         self.windows.sort_unstable_by_key(|(used_at, ..)| *used_at);
         for (_, link, keep, ids) in self.windows {
-            let stored = ids.iter().copied().filter(|id| id & TRANSIENT == 0);
+            let stored = ids.iter().copied().filter(|id| id & TRANSIENT_BIT == 0);
             for ids in stored.collect::<Vec<_>>().chunks(IDS_PER_FACT) {
                 let ids = ids.into();
                 sink(&Fact::Forwarded { link, keep, ids });
@@ -190,11 +190,11 @@ impl Shard {
     /// Begins a new epoch of message identifiers, unless no shovel or federation link has ever read
     /// from this shard. Call it at each start, before anything is published. The identity is
     /// recorded again to obtain a current journal index.
-    pub(super) fn begin_epoch(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn begin_forwarding_epoch(&mut self, cx: &mut Context<'_>) {
         if let Some(identity) = self.forwarded.identity {
             let after = self.record(cx, Fact::Identity(identity), true);
-            let seed = hash(after, &cx.now.to_be_bytes()) & !TRANSIENT;
-            self.record(cx, Epoch { after, seed }.to_fact(), true);
+            let seed = hash(after, &cx.now.to_be_bytes()) & !TRANSIENT_BIT;
+            self.record(cx, MessageIdEpoch { after, seed }.to_fact(), true);
         }
     }
 
@@ -202,19 +202,19 @@ impl Shard {
     /// link. The consumer's reply must wait for the commit of the last topology change. Each named
     /// reader of a stream gets different identifiers, so that a new reader can read the stream
     /// again.
-    pub(super) fn id_source(
+    pub(super) fn create_id_source(
         &mut self,
         cx: &mut Context<'_>,
         (queue, reader): (QueueId, Option<&Name>),
         entropy: u128,
-    ) -> IdSource {
+    ) -> MessageIdGenerator {
         let random = hash(cx.now, &entropy.to_be_bytes());
         if self.forwarded.identity.is_none() {
             self.record(cx, Fact::Identity(random), true);
         }
         let identity = self.forwarded.identity.unwrap_or(random);
         let source = hash(identity, &queue.0.to_be_bytes());
-        IdSource {
+        MessageIdGenerator {
             source: reader.map_or(source, |name| hash(source, name.as_bytes())),
             transient_seed: *self.forwarded.transient_seed.get_or_insert(random),
             epochs: self.forwarded.epochs.as_slice().into(),
@@ -223,7 +223,11 @@ impl Shard {
 }
 
 impl Clients {
-    pub(super) fn identify(&mut self, key: ChannelKey, identify: Identify) -> Result<(), Refusal> {
+    pub(super) fn set_publish_ids(
+        &mut self,
+        key: ChannelKey,
+        identify: Identify,
+    ) -> Result<(), Refusal> {
         if identify.ids.len() > IDS_MAX {
             return Err(Refusal::LimitReached {
                 what: "identifiers in confirm.identify",
@@ -234,7 +238,7 @@ impl Clients {
             channel.publish_ids = Some(Box::new(PendingPublishIds {
                 // Remap the reserved link id, so that no client can write to the shard's epochs.
                 link: identify.link ^ u64::from(identify.link == EPOCHS_LINK),
-                keep: repeated_max(identify.prefetch),
+                keep: redeliveries_after_crash_max(identify.prefetch),
                 ids: identify.ids.into(),
             }));
         }
@@ -246,7 +250,7 @@ impl Clients {
 mod tests {
     use super::*;
 
-    fn resent(link: u64, number: u64) -> PublishId {
+    fn resent_id(link: u64, number: u64) -> PublishId {
         PublishId {
             link,
             keep: 3,
@@ -257,22 +261,22 @@ mod tests {
 
     #[test]
     fn a_window_keeps_the_newest_identifiers() {
-        let mut all = Forwarded::default();
+        let mut all = ForwardedIds::default();
         for number in [2, 4, 6, 8] {
-            all.remember(resent(1, number), false, 0);
+            all.remember_id(resent_id(1, number), false, 0);
         }
-        let known = [2, 4, 6, 8].map(|number| all.find_original(resent(1, number)).is_some());
+        let known = [2, 4, 6, 8].map(|number| all.find_original(resent_id(1, number)).is_some());
         assert_eq!(known, [false, true, true, true]);
         assert_eq!((all.total, all.windows[&1].resent.len()), (3, 3));
     }
 
     #[test]
     fn the_least_recently_used_link_is_evicted() {
-        let mut all = Forwarded::default();
+        let mut all = ForwardedIds::default();
         for link in (0..LINKS_MAX as u64).chain([0, u64::MAX]) {
             all.add(7, link, 3, &[2]);
         }
-        let known = [0, 1, 2, u64::MAX].map(|link| all.find_original(resent(link, 2)));
+        let known = [0, 1, 2, u64::MAX].map(|link| all.find_original(resent_id(link, 2)));
         assert_eq!(known, [Some(7), None, Some(7), Some(7)]);
         all.add(8, 0, u32::MAX, &vec![4; TOTAL_IDS_MAX - 3]);
         assert_eq!((all.total, all.windows.len()), (TOTAL_IDS_MAX, 2));

@@ -24,7 +24,7 @@ impl Shard {
         if self.clients.has_reply_consumer(queue) {
             return Err(Refusal::ReplyQueueGet(queue.clone()));
         }
-        let (id, name) = self.queue_for(key, queue)?;
+        let (id, name) = self.find_accessible_queue(key, queue)?;
         if let Some(queue) = self.queues.by_id.get_mut(&id) {
             if queue.role.is_stream() {
                 return Err(Refusal::StreamGet(name));
@@ -34,7 +34,7 @@ impl Shard {
             }
             queue.unused_since = cx.now;
         }
-        self.expire_now(cx, id);
+        self.expire_due_entries(cx, id);
         self.queues.schedule_queue(id);
         self.answer_get(cx, key, id, no_ack);
         Ok(())
@@ -42,9 +42,10 @@ impl Shard {
 
     fn answer_get(&mut self, cx: &mut Context<'_>, key: ChannelKey, id: QueueId, no_ack: bool) {
         if let Some(slot) = self.queues.by_id.slot_of(&id)
-            && !self.trim(cx, id, slot)
+            && !self.trim_to_length_limit(cx, id, slot)
         {
-            self.clients.park(key, BlockedOn::Get { queue: id, no_ack });
+            self.clients
+                .park_channel(key, BlockedOn::Get { queue: id, no_ack });
             return;
         }
         let has_head = self
@@ -53,17 +54,18 @@ impl Shard {
             .get(&id)
             .is_some_and(|queue| queue.index.head().is_some());
         if !has_head {
-            self.clients.answer_empty(cx, &mut self.queues, key, id);
+            self.clients.send_get_empty(cx, &mut self.queues, key, id);
             return;
         }
         // An expired head that cannot be dead-lettered yet must not be delivered.
-        match self.queues.expiry_blocked(cx.now, id) {
+        match self.queues.is_expired_head_blocked(cx.now, id) {
             Some(true) => {
-                self.clients.answer_empty(cx, &mut self.queues, key, id);
+                self.clients.send_get_empty(cx, &mut self.queues, key, id);
                 return;
             }
             Some(false) => {
-                self.clients.park(key, BlockedOn::Get { queue: id, no_ack });
+                self.clients
+                    .park_channel(key, BlockedOn::Get { queue: id, no_ack });
                 return;
             }
             None => {}
@@ -75,22 +77,24 @@ impl Shard {
             .get(&key.connection)
             .is_some_and(|c| c.credit > 0);
         if !has_credit {
-            self.clients.park(key, BlockedOn::Get { queue: id, no_ack });
+            self.clients
+                .park_channel(key, BlockedOn::Get { queue: id, no_ack });
             return;
         }
         let Some(slot) = self.queues.by_id.slot_of(&id) else {
             return;
         };
         let is_grouped =
-            (self.queues.by_id.at(slot, id)).is_some_and(|queue| queue.groups.is_some());
+            (self.queues.by_id.get_by_slot(slot, id)).is_some_and(|queue| queue.groups.is_some());
         let which = if is_grouped {
-            match self.find_unheld_entry(cx, id, slot) {
+            match self.find_entry_of_free_group(cx, id, slot) {
                 GroupSearch::Nothing => {
-                    self.clients.answer_empty(cx, &mut self.queues, key, id);
+                    self.clients.send_get_empty(cx, &mut self.queues, key, id);
                     return;
                 }
                 GroupSearch::Pending => {
-                    self.clients.park(key, BlockedOn::Get { queue: id, no_ack });
+                    self.clients
+                        .park_channel(key, BlockedOn::Get { queue: id, no_ack });
                     return;
                 }
                 GroupSearch::Entry(sequence, group) => Some((sequence, group)),
@@ -101,22 +105,23 @@ impl Shard {
             let head = self
                 .queues
                 .by_id
-                .at(slot, id)
-                .and_then(|queue| queue.index.next());
+                .get_by_slot(slot, id)
+                .and_then(|queue| queue.index.head_with_load_state());
             if let Some((head, ContentState::Loading)) = head {
                 self.clients
                     .reserve_credit(&self.queues, id, key, head.extent.total_bytes);
             }
-            self.clients.park(key, BlockedOn::Get { queue: id, no_ack });
+            self.clients
+                .park_channel(key, BlockedOn::Get { queue: id, no_ack });
             return;
         };
         let Some((item, after, content)) = self.take_for_delivery(cx, (id, slot), which) else {
             return;
         };
-        let Some(queue) = self.queues.by_id.at(slot, id) else {
+        let Some(queue) = self.queues.by_id.get_by_slot(slot, id) else {
             return;
         };
-        let held = || queue.index.unacked_content(item.sequence).cloned();
+        let held = || queue.index.unacked_message(item.sequence).cloned();
         let Some(message) = content.or_else(held) else {
             return;
         };
@@ -176,15 +181,15 @@ impl Shard {
     }
 
     /// Resumes the channels whose `basic.get` waits for the queue `of`.
-    pub(super) fn resume_parked(&mut self, cx: &mut Context<'_>, of: QueueId) {
-        self.resume(
+    pub(super) fn resume_parked_gets(&mut self, cx: &mut Context<'_>, of: QueueId) {
+        self.resume_channels_where(
             cx,
             |_, waiting| matches!(waiting, BlockedOn::Get { queue, .. } if *queue == of),
         );
     }
 
     /// Unparks the channels that match the predicate and executes their queued requests.
-    pub(super) fn resume(
+    pub(super) fn resume_channels_where(
         &mut self,
         cx: &mut Context<'_>,
         goes_on: impl Fn(&ChannelKey, &BlockedOn) -> bool,
@@ -215,7 +220,7 @@ impl Shard {
                 self.answer_get(cx, key, queue, no_ack);
             }
             for request in parked.queued {
-                self.request(cx, key, request);
+                self.execute_or_queue_request(cx, key, request);
             }
         }
     }
@@ -225,20 +230,20 @@ impl Queues {
     /// Returns `Some` if the head has expired but cannot be dead-lettered yet, because too many
     /// dead letters are pending. The value is true if those are blocked, so that the wait may be
     /// long.
-    fn expiry_blocked(&self, now: u64, id: QueueId) -> Option<bool> {
+    fn is_expired_head_blocked(&self, now: u64, id: QueueId) -> Option<bool> {
         let queue = self.by_id.get(&id)?;
         let is_over = |at: u64| at <= now;
         let pending_letters = queue
             .pending_dead_letters
             .as_deref()
-            .filter(|pending_letters| pending_letters.room() == 0)?;
+            .filter(|pending_letters| pending_letters.remaining_capacity() == 0)?;
         let is_expired = queue.index.head()?.expires_at.is_some_and(is_over);
-        is_expired.then(|| pending_letters.is_stuck())
+        is_expired.then(|| pending_letters.is_blocked_by_targets())
     }
 }
 
 impl Clients {
-    pub(super) fn park(&mut self, key: ChannelKey, waiting: BlockedOn) {
+    pub(super) fn park_channel(&mut self, key: ChannelKey, waiting: BlockedOn) {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
@@ -250,7 +255,7 @@ impl Clients {
         self.parked.push(key);
     }
 
-    fn answer_empty(
+    fn send_get_empty(
         &mut self,
         cx: &mut Context<'_>,
         queues: &mut Queues,

@@ -5,15 +5,15 @@ use menzil_model::fact::Range;
 use menzil_model::{QueueId, Sequence};
 
 use super::dead_letter::DeadLetterState;
-use super::fetch::RUN_MESSAGES_MAX;
+use super::fetch::READ_MESSAGES_MAX;
 use super::{Clients, Queues, Shard};
 use crate::api::Context;
 use crate::delivery::{ConsumerId, ConsumerRef};
 use crate::memory::SlotIndex;
-use crate::queue::{ContentState, Group, GroupStep, ReadLimits};
+use crate::queue::{ContentState, GroupDispatchStep, MessageGroupKey, ReadLimits};
 
 /// The maximum number of one group's messages in a disk read.
-const GROUP_RUN_MAX: usize = 64;
+const GROUP_READ_MESSAGES_MAX: usize = 64;
 
 /// The maximum number of entries examined for one delivery before yielding to other work.
 const SCANNED_PER_DELIVERY: usize = 2048;
@@ -25,7 +25,7 @@ pub(super) enum GroupSearch {
     /// A message must be read from disk first, or the search continues in a later call.
     Pending,
     /// A deliverable entry and its group.
-    Entry(Sequence, Group),
+    Entry(Sequence, MessageGroupKey),
 }
 
 impl Shard {
@@ -34,12 +34,12 @@ impl Shard {
     pub(super) fn dispatch_grouped(&mut self, cx: &mut Context<'_>, id: QueueId, slot: SlotIndex) {
         let at = (id, slot);
         let next = |queues: &Queues, clients: &Clients| queues.next_group_step(clients, id, slot);
-        while let (GroupSearch::Entry(sequence, group), holder) =
-            self.queues
-                .find_entry(cx, &mut self.clients, &mut self.dead_letter_state, at, next)
+        while let (GroupSearch::Entry(sequence, group), holder) = self
+            .queues
+            .find_deliverable_entry(cx, &mut self.clients, &mut self.dead_letter_state, at, next)
         {
             let continues = if self.queues.has_expired(cx.now, id, slot, sequence) {
-                self.expire_now(cx, id)
+                self.expire_due_entries(cx, id)
             } else if self.prepare_grouped_entry(cx, at, sequence, group) {
                 let recipient = self.queues.recipient_for(&self.clients, id, slot, holder);
                 recipient.is_some_and(|recipient| {
@@ -48,7 +48,7 @@ impl Shard {
                 })
             } else {
                 self.queues
-                    .reserve_for_grouped_entry(&mut self.clients, at, sequence, holder);
+                    .reserve_credit_for_entry(&mut self.clients, at, sequence, holder);
                 false
             };
             if !continues {
@@ -58,18 +58,25 @@ impl Shard {
     }
 
     /// Finds, for `basic.get`, the first entry whose message group is not assigned to a consumer.
-    pub(super) fn find_unheld_entry(
+    pub(super) fn find_entry_of_free_group(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
         slot: SlotIndex,
     ) -> GroupSearch {
         let next = |queues: &Queues, _: &Clients| {
-            Some(queues.by_id.at(slot, id)?.groups.as_deref()?.next_free())
+            Some(
+                queues
+                    .by_id
+                    .get_by_slot(slot, id)?
+                    .groups
+                    .as_deref()?
+                    .next_step_for_unassigned(),
+            )
         };
         match self
             .queues
-            .find_entry(
+            .find_deliverable_entry(
                 cx,
                 &mut self.clients,
                 &mut self.dead_letter_state,
@@ -93,12 +100,12 @@ impl Shard {
         cx: &mut Context<'_>,
         (id, slot): (QueueId, SlotIndex),
         sequence: Sequence,
-        group: Group,
+        group: MessageGroupKey,
     ) -> bool {
-        let Some(queue) = self.queues.by_id.at_mut(slot, id) else {
+        let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) else {
             return false;
         };
-        let Some((item, _, body)) = queue.index.entry(sequence) else {
+        let Some((item, _, body)) = queue.index.ready_entry_with_message(sequence) else {
             return false;
         };
         match body {
@@ -106,13 +113,15 @@ impl Shard {
             ContentState::Loading => return false,
             ContentState::OnDisk => {
                 let groups = queue.groups.as_deref();
-                let run = groups.map(|groups| groups.waiting_from(sequence, group, GROUP_RUN_MAX));
+                let run = groups.map(|groups| {
+                    groups.waiting_entries_from(sequence, group, GROUP_READ_MESSAGES_MAX)
+                });
                 self.queues
                     .fetch_sequences(cx, id, slot, &run.unwrap_or_default());
                 return false;
             }
         }
-        if item.durable && queue.mark.due(sequence).is_some() {
+        if item.durable && queue.mark.next_bound_to_journal(sequence).is_some() {
             self.advance_delivery_mark(cx, id, sequence);
         }
         true
@@ -121,8 +130,8 @@ impl Shard {
 
 impl Queues {
     fn has_expired(&mut self, now: u64, id: QueueId, slot: SlotIndex, sequence: Sequence) -> bool {
-        let queue = self.by_id.at_mut(slot, id);
-        let entry = queue.and_then(|queue| queue.index.entry(sequence));
+        let queue = self.by_id.get_by_slot_mut(slot, id);
+        let entry = queue.and_then(|queue| queue.index.ready_entry_with_message(sequence));
         entry.is_some_and(|(item, ..)| item.has_expired(now))
     }
 
@@ -134,39 +143,41 @@ impl Queues {
         run: &[Sequence],
     ) {
         let max = ReadLimits {
-            messages: RUN_MESSAGES_MAX,
+            messages: READ_MESSAGES_MAX,
             bytes: self.content.read_batch_bytes(),
             below: Sequence(u64::MAX),
         };
-        let queue = self.by_id.at_mut(slot, id);
+        let queue = self.by_id.get_by_slot_mut(slot, id);
         let wanted = queue.map(|queue| queue.index.request_reads_for(run, max));
-        self.fetch(cx, id, wanted.unwrap_or_default());
+        self.request_disk_read(cx, id, wanted.unwrap_or_default());
     }
 
     /// Searches for a deliverable entry. Returns it with the consumer that its message group is
     /// assigned to, if any.
-    fn find_entry(
+    fn find_deliverable_entry(
         &mut self,
         cx: &mut Context<'_>,
         clients: &mut Clients,
         dead_letter_state: &mut DeadLetterState,
         at: (QueueId, SlotIndex),
-        next: impl Fn(&Self, &Clients) -> Option<GroupStep>,
+        next: impl Fn(&Self, &Clients) -> Option<GroupDispatchStep>,
     ) -> (GroupSearch, Option<ConsumerId>) {
         for _ in 0..SCANNED_PER_DELIVERY {
             let end = match next(self, clients) {
                 None => Some(GroupSearch::Nothing),
-                Some(GroupStep::Deliver {
+                Some(GroupDispatchStep::Deliver {
                     sequence,
                     group,
                     holder,
                 }) => return (GroupSearch::Entry(sequence, group), holder),
-                Some(GroupStep::Scan(range)) => self.classify_next_entry(cx, clients, at, range),
-                Some(GroupStep::Resume {
+                Some(GroupDispatchStep::Scan(range)) => {
+                    self.scan_next_entry_group(cx, clients, at, range)
+                }
+                Some(GroupDispatchStep::Resume {
                     range,
                     group,
                     holder,
-                }) => self.resume_group(cx, clients, at, range, (group, holder)),
+                }) => self.scan_skipped_group_entry(cx, clients, at, range, (group, holder)),
             };
             if let Some(found) = end {
                 return (found, None);
@@ -182,17 +193,17 @@ impl Queues {
         clients: &Clients,
         id: QueueId,
         slot: SlotIndex,
-    ) -> Option<GroupStep> {
-        let queue = self.by_id.at(slot, id)?;
+    ) -> Option<GroupDispatchStep> {
+        let queue = self.by_id.get_by_slot(slot, id)?;
         let lookup = clients.consumer_lookup();
         lookup.find(queue)?;
         let is_in_line = |consumer| {
-            let mut line = queue.consumers.eligible().iter();
+            let mut line = queue.consumers.eligible_consumers().iter();
             !queue.consumers.is_single_active()
                 || line.any(|recipient| recipient.consumer == consumer)
         };
         let groups = queue.groups.as_deref()?;
-        Some(groups.next(|consumer| {
+        Some(groups.next_dispatch_step(|consumer| {
             let state = clients.consumers.get(&consumer);
             state.is_some_and(|state| lookup.can_take(state)) && is_in_line(consumer)
         }))
@@ -211,7 +222,7 @@ impl Queues {
             let slot = clients.consumers.slot_of(&consumer)?;
             return Some(ConsumerRef { consumer, slot });
         }
-        let queue = self.by_id.at_mut(slot, id)?;
+        let queue = self.by_id.get_by_slot_mut(slot, id)?;
         let lookup = clients.consumer_lookup();
         let (at, recipient, _) = lookup.find(queue)?;
         queue.consumers.rotate_past(at);
@@ -220,99 +231,105 @@ impl Queues {
 
     /// Reserves connection credit and prefetch for the entry's consumer while the message is read
     /// from disk.
-    fn reserve_for_grouped_entry(
+    fn reserve_credit_for_entry(
         &mut self,
         clients: &mut Clients,
         (id, slot): (QueueId, SlotIndex),
         sequence: Sequence,
         holder: Option<ConsumerId>,
     ) {
-        let queue = self.by_id.at_mut(slot, id);
+        let queue = self.by_id.get_by_slot_mut(slot, id);
         let Some((item, _, ContentState::Loading)) =
-            queue.and_then(|queue| queue.index.entry(sequence))
+            queue.and_then(|queue| queue.index.ready_entry_with_message(sequence))
         else {
             return;
         };
         let recipient = match holder {
             Some(_) => self.recipient_for(clients, id, slot, holder),
-            None => (self.by_id.at(slot, id))
+            None => (self.by_id.get_by_slot(slot, id))
                 .and_then(|queue| Some(clients.consumer_lookup().find(queue)?.1)),
         };
         if let Some(recipient) = recipient {
-            clients.reserve_for_consumer(self, recipient, item.extent.total_bytes);
+            clients.reserve_credit_for_consumer(self, recipient, item.extent.total_bytes);
         }
     }
 
     /// Determines the message group of the first ready entry in the range. Returns a result if the
     /// search for a deliverable entry must stop.
-    fn classify_next_entry(
+    fn scan_next_entry_group(
         &mut self,
         cx: &mut Context<'_>,
         clients: &mut Clients,
         at: (QueueId, SlotIndex),
         range: Range,
     ) -> Option<GroupSearch> {
-        let reach = self.content.resident_limit(true);
-        let Some(queue) = self.by_id.at_mut(at.1, at.0) else {
+        let reach = self.content.queue_memory_limit(true);
+        let Some(queue) = self.by_id.get_by_slot_mut(at.1, at.0) else {
             return Some(GroupSearch::Nothing);
         };
-        queue.index.limit_unpacked();
-        let entry = (queue.index.ready_in(range)).and_then(|found| queue.index.entry(found));
+        queue.index.repack_excess_entries();
+        let entry = (queue.index.first_ready_in_range(range))
+            .and_then(|found| queue.index.ready_entry_with_message(found));
         let (Some((item, message, body)), Some(groups)) = (entry, &mut queue.groups) else {
             return Some(GroupSearch::Nothing);
         };
         if let Some(message) = message {
             let group = groups.group_of(message);
-            if groups.record_scan(item.sequence, group) && queue.index.content_bytes() > reach {
-                queue.index.evict_one(item.sequence);
+            if groups.record_entry_group(item.sequence, group)
+                && queue.index.evictable_bytes() > reach
+            {
+                queue.index.evict_message(item.sequence);
             }
             return None;
         }
         if let ContentState::OnDisk = body {
-            let run = queue.index.ready_in_ranges(&[range], RUN_MESSAGES_MAX);
+            let run = queue.index.ready_in_ranges(&[range], READ_MESSAGES_MAX);
             self.fetch_sequences(cx, at.0, at.1, &run);
         }
-        self.reserve_for_grouped_entry(clients, at, item.sequence, None);
+        self.reserve_credit_for_entry(clients, at, item.sequence, None);
         Some(GroupSearch::Pending)
     }
 
-    /// Like `classify_next_entry`, for a range with entries of `group` that an earlier search
+    /// Like `scan_next_entry_group`, for a range with entries of `group` that an earlier search
     /// skipped.
-    fn resume_group(
+    fn scan_skipped_group_entry(
         &mut self,
         cx: &mut Context<'_>,
         clients: &mut Clients,
         at: (QueueId, SlotIndex),
         range: Range,
-        (group, holder): (Group, Option<ConsumerId>),
+        (group, holder): (MessageGroupKey, Option<ConsumerId>),
     ) -> Option<GroupSearch> {
-        let reach = self.content.resident_limit(true);
-        let Some(queue) = self.by_id.at_mut(at.1, at.0) else {
+        let reach = self.content.queue_memory_limit(true);
+        let Some(queue) = self.by_id.get_by_slot_mut(at.1, at.0) else {
             return Some(GroupSearch::Nothing);
         };
         let Some(groups) = &mut queue.groups else {
             return Some(GroupSearch::Nothing);
         };
-        queue.index.limit_unpacked();
-        let entry = (queue.index.ready_in(range)).and_then(|found| queue.index.entry(found));
+        queue.index.repack_excess_entries();
+        let entry = (queue.index.first_ready_in_range(range))
+            .and_then(|found| queue.index.ready_entry_with_message(found));
         let Some((item, message, body)) = entry else {
-            groups.record_resume(group, None);
+            groups.record_skipped_range_scan(group, None);
             return None;
         };
         if let Some(message) = message {
             let own = groups.group_of(message);
-            groups.record_resume(group, Some((item.sequence, own)));
-            if own != group && queue.index.content_bytes() > reach {
-                queue.index.evict_one(item.sequence);
+            groups.record_skipped_range_scan(group, Some((item.sequence, own)));
+            if own != group && queue.index.evictable_bytes() > reach {
+                queue.index.evict_message(item.sequence);
             }
             return None;
         }
         if let ContentState::OnDisk = body {
-            let ranges = groups.ranges_of(group, GROUP_RUN_MAX);
-            let run = queue.index.ready_in_ranges(&ranges, GROUP_RUN_MAX);
+            let ranges = groups.skipped_ranges_of(group, GROUP_READ_MESSAGES_MAX);
+            let run = queue
+                .index
+                .ready_in_ranges(&ranges, GROUP_READ_MESSAGES_MAX);
             self.fetch_sequences(cx, at.0, at.1, &run);
         }
-        self.reserve_for_grouped_entry(clients, at, item.sequence, holder);
+        self.reserve_credit_for_entry(clients, at, item.sequence, holder);
         Some(GroupSearch::Pending)
     }
 }

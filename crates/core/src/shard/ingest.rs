@@ -16,14 +16,14 @@ use bytes::Bytes;
 use menzil_model::fact::{Entry, QueueDefinition, Range, Ranges, Why};
 use menzil_model::{CollectionName, Fact, Name, Properties, QueueId, Sequence, Table};
 
-use super::publish::{Admission, Admitter, Pending};
+use super::publish::{Admission, Admitter, PendingEntries};
 use super::{DiscardReason, DiscardSource, Shard};
 use crate::api::{Context, Log};
 use crate::delivery::HeldPublish;
 use crate::memory::SlotIndex;
 use crate::mqtt::{SubscriptionTree, TopicMatch, TopicNotes, matches};
 use crate::publish_rules;
-use crate::topology::{RoutingKeys, Taps, Targets, TrieScratch, add_missing};
+use crate::topology::{IngestRouteIndex, RoutingKeys, Targets, TrieScratch, add_missing_backlogs};
 
 /// All ingest rules of one database collection: which messages it stores, and its backlog limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,7 +90,7 @@ impl Receipt {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Ingest {
+pub(super) struct IngestState {
     rules: Vec<CollectionRules>,
     backlogs: BTreeMap<QueueId, Backlog>,
     topics: SubscriptionTree,
@@ -100,12 +100,12 @@ pub(super) struct Ingest {
 #[derive(Debug)]
 struct Backlog {
     collection: CollectionName,
-    /// The index of the collection's rules in [`Ingest::rules`].
+    /// The index of the collection's rules in [`IngestState::rules`].
     rules: Option<usize>,
     recovered: Sequence,
 }
 
-impl Ingest {
+impl IngestState {
     #[inline]
     pub(super) fn has_topic_rules(&self) -> bool {
         !self.topics.is_empty()
@@ -114,7 +114,7 @@ impl Ingest {
     /// Adds to `queues`, once each, the backlogs of the collections whose topic rules match
     /// `topic`. Returns true if any matches.
     #[inline]
-    pub(super) fn find(
+    pub(super) fn find_backlogs_by_topic(
         &self,
         topic: &[u8],
         scratch: &mut TrieScratch,
@@ -125,14 +125,14 @@ impl Ingest {
             self.topics.find(topic, scratch, |found| {
                 if let TopicMatch::Group(backlog, _) = found {
                     any = true;
-                    add_missing(queues, &[backlog]);
+                    add_missing_backlogs(queues, &[backlog]);
                 }
             });
         }
         any
     }
 
-    pub(super) fn declared(&mut self, queue: &QueueDefinition) {
+    pub(super) fn register_backlog(&mut self, queue: &QueueDefinition) {
         if let Ok(collection) = queue.name.to_string().parse() {
             let backlog = Backlog {
                 collection,
@@ -143,11 +143,11 @@ impl Ingest {
         }
     }
 
-    pub(super) fn deleted(&mut self, id: QueueId) {
+    pub(super) fn unregister_backlog(&mut self, id: QueueId) {
         self.backlogs.remove(&id);
     }
 
-    fn id_of(&self, collection: &CollectionName) -> Option<QueueId> {
+    fn backlog_id_of(&self, collection: &CollectionName) -> Option<QueueId> {
         let mut all = self.backlogs.iter();
         all.find_map(|(id, backlog)| (backlog.collection == *collection).then_some(*id))
     }
@@ -179,16 +179,16 @@ impl Shard {
         log: &mut dyn Log,
     ) {
         let effects = &mut Vec::new();
-        let id = self.ingest.id_of(&rule.collection);
+        let id = self.ingest.backlog_id_of(&rule.collection);
         let id = id.unwrap_or_else(|| {
             self.declare_backlog(&mut Context { now, log, effects }, &rule.collection)
         });
         for filter in &rule.topics {
             self.ingest
                 .topics
-                .add_group(filter, (id, SlotIndex::default()));
+                .add_shared_subscription(filter, (id, SlotIndex::default()));
         }
-        self.topology.add_taps(&rule.bindings, id);
+        self.topology.add_ingest_rules(&rule.bindings, id);
         let Some(backlog) = self.ingest.backlogs.get_mut(&id) else {
             return;
         };
@@ -218,7 +218,7 @@ impl Shard {
     }
 
     fn apply_ingest_rules(&mut self, cx: &mut Context<'_>) {
-        let (mut taps, mut topics) = (Taps::default(), SubscriptionTree::default());
+        let (mut taps, mut topics) = (IngestRouteIndex::default(), SubscriptionTree::default());
         let mut ids = BTreeMap::new();
         for (id, backlog) in &mut self.ingest.backlogs {
             backlog.rules = None;
@@ -233,14 +233,14 @@ impl Shard {
                 backlog.rules = Some(position);
             }
             for filter in &rules.topics {
-                topics.add_group(filter, (id, SlotIndex::default()));
+                topics.add_shared_subscription(filter, (id, SlotIndex::default()));
             }
             for (exchange, binding_key) in &rules.bindings {
                 taps.add(exchange, binding_key, id);
             }
         }
         (self.ingest.rules, self.ingest.topics) = (all, topics);
-        self.topology.set_taps(taps);
+        self.topology.replace_ingest_rules(taps);
     }
 
     fn declare_backlog(&mut self, cx: &mut Context<'_>, collection: &CollectionName) -> QueueId {
@@ -324,14 +324,14 @@ impl Shard {
     ) {
         let mut cx = Context { now, log, effects };
         for sequence in damaged {
-            self.drop_damaged(&mut cx, queue, *sequence);
+            self.drop_damaged_entry(&mut cx, queue, *sequence);
         }
         let first = Sequence(0);
         let (ranges, why) = (
             Ranges::from_slice(&[Range { first, last }]),
             Why::Acknowledged,
         );
-        self.record_lazy(cx.log, Fact::Settled { queue, ranges, why }, true);
+        self.record_without_sync(cx.log, Fact::Settled { queue, ranges, why }, true);
         // Dead letters and delayed messages may be waiting for room in the backlog.
         self.queues.schedule_queue(queue);
         self.process_pending(&mut cx);
@@ -339,7 +339,7 @@ impl Shard {
 
     /// Deletes a collection's backlog with its messages, unless a rule names the collection.
     pub fn delete_backlog(&mut self, now: u64, collection: &CollectionName, log: &mut dyn Log) {
-        let id = self.ingest.id_of(collection);
+        let id = self.ingest.backlog_id_of(collection);
         if let Some(id) = id.filter(|id| self.ingest.rules_of(*id).is_none()) {
             let effects = &mut Vec::new();
             let mut cx = Context { now, log, effects };
@@ -351,11 +351,11 @@ impl Shard {
 impl Admitter<'_> {
     /// Checks whether a backlog accepts a message that needs `bytes` of journal space.
     #[inline(never)]
-    pub(super) fn check_backlog(
+    pub(super) fn check_backlog_admission(
         &mut self,
         cx: &Context<'_>,
         (id, held): (QueueId, &HeldPublish),
-        (pending, bytes): (&Pending, u64),
+        (pending, bytes): (&PendingEntries, u64),
         admission: &mut Admission,
     ) {
         let received_at = self.settings.to_wall_clock(cx.now);
@@ -364,7 +364,7 @@ impl Admitter<'_> {
         else {
             return;
         };
-        let (behind, _) = pending.load_of(id);
+        let (behind, _) = pending.count_and_size_of(id);
         let is_full = queue.index.len() + behind >= rules.backlog_max;
         if !is_full && publish_rules::fits_on_disk(cx.log, true, bytes) {
             let is_by_topic = TopicNotes::read(held.message.notes()).is_some_and(|notes| {

@@ -8,7 +8,7 @@ use menzil_model::fact::Why;
 use menzil_model::{Fact, QueueId};
 
 use super::policy::DROPPED_PER_CALL;
-use super::publish::Pending;
+use super::publish::PendingEntries;
 use super::{Queues, Shard};
 use crate::api::Context;
 use crate::memory::SlotIndex;
@@ -29,7 +29,7 @@ enum LimitState {
 
 /// Queues that are over their length limit, or were earlier in the current call into the shard.
 #[derive(Debug, Default)]
-pub(super) struct OverLimit {
+pub(super) struct OverLimitQueues {
     queues: BTreeMap<QueueId, LimitState>,
     /// The entries that this call may still drop.
     drops: usize,
@@ -37,7 +37,7 @@ pub(super) struct OverLimit {
     requeues: usize,
 }
 
-impl OverLimit {
+impl OverLimitQueues {
     /// Resets the number of drops and requeues allowed, for a new call into the shard.
     pub(super) fn reset_budget(&mut self) {
         self.drops = DROPPED_PER_CALL;
@@ -51,13 +51,13 @@ impl OverLimit {
         left.is_some()
     }
 
-    /// Suspends the queue's deliveries until [`Shard::trim`] completes.
+    /// Suspends the queue's deliveries until [`Shard::trim_to_length_limit`] completes.
     pub(super) fn suspend(&mut self, id: QueueId) {
         self.queues.insert(id, LimitState::Suspended);
     }
 
     /// Returns the queues that are suspended, or were earlier in this call.
-    pub(super) fn suspended(&self) -> Vec<QueueId> {
+    pub(super) fn suspended_queues(&self) -> Vec<QueueId> {
         self.queues.keys().copied().collect()
     }
 
@@ -68,7 +68,7 @@ impl OverLimit {
 
     /// Whether the queue's deliveries are suspended, or have not yet resumed after its excess
     /// entries were removed.
-    pub(super) fn is_tracked(&self, id: QueueId) -> bool {
+    pub(super) fn is_suspended_or_trimmed(&self, id: QueueId) -> bool {
         !self.queues.is_empty() && self.queues.contains_key(&id)
     }
 
@@ -81,7 +81,12 @@ impl OverLimit {
 impl Shard {
     /// Continues requeueing, then removes a batch of excess entries from the head of the queue.
     /// Returns false if work remains for later.
-    pub(super) fn trim(&mut self, cx: &mut Context<'_>, id: QueueId, slot: SlotIndex) -> bool {
+    pub(super) fn trim_to_length_limit(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        slot: SlotIndex,
+    ) -> bool {
         if !self.queues.over_limit.is_suspended(id) {
             return true;
         }
@@ -89,8 +94,8 @@ impl Shard {
             self.dead_letter_state.resume_in_next_call(id);
             return false;
         }
-        self.expire_now(cx, id);
-        let Some(queue) = self.queues.by_id.at(slot, id) else {
+        self.expire_due_entries(cx, id);
+        let Some(queue) = self.queues.by_id.get_by_slot(slot, id) else {
             return true;
         };
         if queue.has_dead_letter_exchange() {
@@ -98,19 +103,19 @@ impl Shard {
         } else {
             let before = queue.index.ready_count();
             self.drop_overflow(cx, id, self.queues.over_limit.drops);
-            let queue = self.queues.by_id.at(slot, id);
+            let queue = self.queues.by_id.get_by_slot(slot, id);
             let left = queue.map_or(0, |queue| queue.index.ready_count());
             let dropped = usize::try_from(before - left).unwrap_or(usize::MAX);
             self.queues.over_limit.drops = self.queues.over_limit.drops.saturating_sub(dropped);
         }
-        let queue = self.queues.by_id.at(slot, id);
+        let queue = self.queues.by_id.get_by_slot(slot, id);
         let is_done = queue.is_none_or(|queue| !queue.needs_trim());
         if is_done {
             self.queues
                 .over_limit
                 .queues
                 .insert(id, LimitState::Trimmed);
-        } else if !self.queues.dead_letters((id, slot)) {
+        } else if !self.queues.has_dead_letter_exchange((id, slot)) {
             self.dead_letter_state.resume_in_next_call(id);
         }
         is_done
@@ -118,10 +123,12 @@ impl Shard {
 
     /// Drops up to `at_once` entries that exceed the queue's limit.
     pub(super) fn drop_overflow(&mut self, cx: &mut Context<'_>, queue: QueueId, at_once: usize) {
-        if let Some((ranges, durable)) =
-            self.queues
-                .overflow(&self.clients, queue, &Pending::default(), at_once)
-        {
+        if let Some((ranges, durable)) = self.queues.find_overflow_entries(
+            &self.clients,
+            queue,
+            &PendingEntries::default(),
+            at_once,
+        ) {
             let fact = Fact::Settled {
                 queue,
                 ranges,
@@ -135,8 +142,10 @@ impl Shard {
 impl Queues {
     /// Suspends the queue's deliveries if requeued entries have pushed it over its limit.
     pub(super) fn suspend_if_over_limit(&mut self, id: QueueId, slot: SlotIndex) {
-        let queue = self.by_id.at(slot, id);
-        if queue.is_some_and(|queue| queue.drops_head() && queue.would_exceed_limit(0, 0)) {
+        let queue = self.by_id.get_by_slot(slot, id);
+        if queue
+            .is_some_and(|queue| queue.drops_head_on_overflow() && queue.would_exceed_limit(0, 0))
+        {
             self.over_limit.suspend(id);
         }
     }
@@ -148,9 +157,9 @@ impl Queue {
     fn needs_trim(&self) -> bool {
         let waits = |queue: &Self| {
             let pending_letters = queue.pending_dead_letters.as_deref();
-            pending_letters.is_some_and(PendingDeadLetters::is_stuck)
+            pending_letters.is_some_and(PendingDeadLetters::is_blocked_by_targets)
         };
-        self.drops_head()
+        self.drops_head_on_overflow()
             && self.would_exceed_limit(0, 0)
             && !(self.has_dead_letter_exchange() && waits(self))
     }

@@ -16,9 +16,9 @@ use crate::api::{
     ChannelKey, Consume, Context, LinkOutput, LinkRequest, Object, QueueDeclare, QueueInfo,
     Refusal, Terminus,
 };
-use crate::delivery::{Channel, Link, Mode};
+use crate::delivery::{Channel, ChannelMode, Link};
 use crate::queue::Queue;
-use crate::stream::{Role, Streams};
+use crate::stream::{ReaderProtocol, Streams};
 use crate::topology::{Bindings, Topology, VIEW_PAGE_SLOTS};
 
 /// The links of each queue. No set is empty.
@@ -31,7 +31,7 @@ pub(super) struct Links {
 
 impl Links {
     #[inline]
-    pub(super) fn are_waiting(&self) -> bool {
+    pub(super) fn has_waiting_links(&self) -> bool {
         !self.waiting.is_empty()
     }
 
@@ -63,7 +63,7 @@ impl Shard {
     #[inline]
     pub fn expect_transfer(&mut self, key: ChannelKey, delivery: Option<u32>) {
         if let Some(channel) = self.clients.channel_mut(key) {
-            channel.mode = delivery.map_or(Mode::Plain, |number| Mode::Confirm {
+            channel.mode = delivery.map_or(ChannelMode::Plain, |number| ChannelMode::Confirm {
                 last: number.into(),
             });
         }
@@ -106,7 +106,7 @@ impl Shard {
                 (self.queues.settle_batch.written, LinkOutput::Synced)
             }
             LinkRequest::DeclareQueue(declare) => {
-                let info = self.declare_and_describe(cx, key, *declare)?;
+                let info = self.declare_and_describe_queue(cx, key, *declare)?;
                 (self.topology_index, LinkOutput::Queue(Box::new(info)))
             }
             LinkRequest::ListBindings {
@@ -191,7 +191,7 @@ impl Shard {
         is_temporary: bool,
     ) -> Result<Option<&Queue>, Refusal> {
         let found = if is_temporary {
-            Some(self.create_queue(cx, key, &temporary(name))?)
+            Some(self.create_queue(cx, key, &temporary_queue_declaration(name))?)
         } else {
             self.queue_id(name.as_bytes())
         };
@@ -220,7 +220,7 @@ impl Shard {
             self.streams
                 .get_mut(self.clients.consumers.get(id)?.queue, *id)
         });
-        if let Some(Role::Consumer {
+        if let Some(ReaderProtocol::Consumer {
             selector: current, ..
         }) = reader.map(|reader| &mut reader.role)
         {
@@ -290,7 +290,7 @@ impl Shard {
                 .link_mut(*key)
                 .and_then(|link| link.queue.take())
             {
-                self.refuse(cx, *key, Refusal::NotFound(Object::Queue(name)), NO_METHOD);
+                self.refuse_request(cx, *key, Refusal::NotFound(Object::Queue(name)), NO_METHOD);
             }
             false
         });
@@ -299,7 +299,7 @@ impl Shard {
         }
     }
 
-    fn declare_and_describe(
+    fn declare_and_describe_queue(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -403,7 +403,7 @@ impl Clients {
         }
         let is_first = queue
             .consumers
-            .eligible()
+            .eligible_consumers()
             .front()
             .is_some_and(|recipient| recipient.consumer == id);
         let is_active = queue.consumers.is_single_active().then_some(is_first);
@@ -418,7 +418,7 @@ impl Clients {
             && self.can_take(consumer)
             && !(queue.index.is_reading()
                 || queues.over_limit.is_suspended(consumer.queue)
-                || dead_letter_state.is_scheduled(consumer.queue));
+                || dead_letter_state.has_unfinished_work(consumer.queue));
         Some(Availability {
             available,
             has_more: available > 0 && !is_held,
@@ -464,7 +464,7 @@ struct Availability {
     is_active: Option<bool>,
 }
 
-fn temporary(name: &Name) -> QueueDeclare {
+fn temporary_queue_declaration(name: &Name) -> QueueDeclare {
     QueueDeclare {
         queue: name.clone(),
         passive: false,

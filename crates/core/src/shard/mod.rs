@@ -66,15 +66,15 @@ use std::sync::Arc;
 use menzil_model::{DeliveryTag, ExchangeId, Fact, Name, QueueId};
 
 use self::clients::{Clients, Connection};
-use self::fairness::signed;
+use self::fairness::saturating_i64;
 use self::method::{ACK, PUBLISH, method_of};
 use self::queues::Queues;
 use crate::api::{
     ChannelKey, Command, Context, Effects, LinkOutput, Log, Output, PublishRef, Refusal, Reply,
     Request,
 };
-use crate::budget::Budget;
-use crate::delivery::{Channel, Mode, Settlement};
+use crate::budget::CpuBudget;
+use crate::delivery::{Channel, ChannelMode, Settlement};
 use crate::memory::{Scratch, SlotIndex};
 use crate::policy::Policies;
 use crate::queue::Queue;
@@ -182,20 +182,20 @@ pub struct Shard {
     delays: delays::Delays,
 
     policies: Policies,
-    sweep: policy::Sweep,
-    watch: watch::Watch,
+    sweep: policy::PolicyRefresh,
+    watch: watch::MonitoringState,
     dead_letter_state: dead_letter::DeadLetterState,
     /// The journal index of the last topology change. Replies that reveal topology wait for its
     /// commit.
     topology_index: u64,
     targets: Targets,
     sessions: session::Sessions,
-    ingest: ingest::Ingest,
+    ingest: ingest::IngestState,
     streams: Streams,
     /// The work budget of the current batch of commands.
-    budget: Budget,
+    budget: CpuBudget,
     links: link::Links,
-    forwarded: forwarded::Forwarded,
+    forwarded: forwarded::ForwardedIds,
     /// See [`Shard::users_deleted_through`].
     users_deleted_through: u64,
     /// Durable auto-delete exchanges that have had a transient binding.
@@ -220,17 +220,17 @@ impl Shard {
             delays: delays::Delays::default(),
 
             policies: Policies::default(),
-            sweep: policy::Sweep::default(),
-            watch: watch::Watch::default(),
+            sweep: policy::PolicyRefresh::default(),
+            watch: watch::MonitoringState::default(),
             dead_letter_state: dead_letter::DeadLetterState::default(),
             topology_index: 0,
             targets: Targets::default(),
             sessions: session::Sessions::default(),
-            ingest: ingest::Ingest::default(),
+            ingest: ingest::IngestState::default(),
             streams: Streams::default(),
-            budget: Budget::default(),
+            budget: CpuBudget::default(),
             links: link::Links::default(),
-            forwarded: forwarded::Forwarded::default(),
+            forwarded: forwarded::ForwardedIds::default(),
             users_deleted_through: 0,
             transiently_bound: BTreeSet::new(),
         }
@@ -253,18 +253,20 @@ impl Shard {
     ) {
         let mut cx = Context { now, log, effects };
         match command {
-            Command::Request { channel, request } => self.request(&mut cx, channel, request),
+            Command::Request { channel, request } => {
+                self.execute_or_queue_request(&mut cx, channel, request);
+            }
             Command::Drained { connection, bytes } => {
-                self.add_credit(&mut cx, connection, signed(bytes));
+                self.add_credit(&mut cx, connection, saturating_i64(bytes));
             }
             Command::Fetched { queue, messages } => {
-                self.fetched(&mut cx, queue, messages);
-                self.use_reservation(&mut cx, queue);
+                self.handle_fetched_messages(&mut cx, queue, messages);
+                self.dispatch_with_reserved_credit(&mut cx, queue);
             }
             Command::Session {
                 connection,
                 request,
-            } => self.session_request(&mut cx, connection, request),
+            } => self.handle_session_request(&mut cx, connection, request),
             Command::ConnectionOpened {
                 connection,
                 user,
@@ -314,14 +316,14 @@ impl Shard {
         (key, slot): (ChannelKey, SlotIndex),
         publish: &PublishRef<'_>,
     ) {
-        match self.clients.channels.at(slot, key) {
+        match self.clients.channels.get_by_slot(slot, key) {
             None => {}
             Some(open) if open.blocked.is_some() => {
-                self.request(cx, key, Request::Publish(publish.to_owned()));
+                self.execute_or_queue_request(cx, key, Request::Publish(publish.to_owned()));
             }
             Some(_) => {
                 if let Err(refusal) = self.publish(cx, (key, slot), publish) {
-                    self.refuse(cx, key, refusal, PUBLISH);
+                    self.refuse_request(cx, key, refusal, PUBLISH);
                 }
             }
         }
@@ -330,7 +332,7 @@ impl Shard {
     /// Whether [`Shard::prefetch_routes`] is worthwhile: so many routes are in use that their data does not
     /// fit in the CPU cache.
     pub fn should_prefetch(&self) -> bool {
-        self.route_cache.is_large()
+        self.route_cache.exceeds_cpu_cache()
     }
 
     /// Prefetches the routes and queues of upcoming publishes into the CPU cache. `keys` holds the
@@ -338,8 +340,8 @@ impl Shard {
     pub fn prefetch_routes(&self, keys: &[(&[u8], &[u8])]) {
         let mut sum = 0;
         self.route_cache.prefetch(keys, |cached| {
-            let queue = self.queues.by_id.at(cached.slot, cached.queue);
-            sum ^= queue.map_or(0, Queue::prefetch);
+            let queue = self.queues.by_id.get_by_slot(cached.slot, cached.queue);
+            sum ^= queue.map_or(0, Queue::prefetch_cache_lines);
         });
         black_box(sum);
     }
@@ -363,15 +365,15 @@ impl Shard {
                         delivery_tag: *delivery_tag,
                         multiple: false,
                     };
-                    self.request(&mut cx, channel, request);
+                    self.execute_or_queue_request(&mut cx, channel, request);
                 }
             }
             Some(_) => {
                 let done = self
                     .settler()
-                    .acknowledge_run(&mut cx, channel, delivery_tags);
+                    .acknowledge_tags(&mut cx, channel, delivery_tags);
                 if let Err(refusal) = done {
-                    self.refuse(&mut cx, channel, refusal, ACK);
+                    self.refuse_request(&mut cx, channel, refusal, ACK);
                 }
             }
         }
@@ -381,22 +383,29 @@ impl Shard {
     /// Writes buffered acknowledgements, and tells the journal which records are no longer needed.
     /// The driver calls it at the end of each batch of commands.
     pub fn finish(&mut self, log: &mut dyn Log) {
-        self.drop_over_limits(log);
-        self.limit_qos0(log);
+        self.enforce_retention_limits(log);
+        self.enforce_qos0_memory_limit(log);
         self.queues.settle_batch.write(log);
-        self.queues.releases.write(log, &self.queues.page_budget);
-        self.streams.decompressed.end_batch();
-        self.budget = Budget::default();
+        self.queues
+            .releases
+            .release_next_batch(log, &self.queues.page_budget);
+        self.streams.decompressed.evict_unused_batches();
+        self.budget = CpuBudget::default();
     }
 
     /// Whether the batch has done so much work that it should end before its next command.
     #[doc(hidden)]
     #[inline]
     pub fn is_overdrawn(&self) -> bool {
-        self.budget.is_overdrawn()
+        self.budget.should_end_command_batch()
     }
 
-    fn request(&mut self, cx: &mut Context<'_>, key: ChannelKey, request: Request) {
+    fn execute_or_queue_request(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        request: Request,
+    ) {
         let Some(channel) = self.clients.channel_mut(key) else {
             // The channel was closed by an error. Drop requests that the client sent before it
             // knew.
@@ -413,7 +422,7 @@ impl Shard {
         let method = method_of(&request);
         let before = self.watch.actor.replace(key.connection);
         if let Err(refusal) = self.handle_request(cx, key, request) {
-            self.refuse(cx, key, refusal, method);
+            self.refuse_request(cx, key, refusal, method);
         }
         self.watch.actor = before;
     }
@@ -458,7 +467,7 @@ impl Shard {
                 prefetch_size,
                 prefetch_count,
                 global,
-            } => self.clients.qos(
+            } => self.clients.set_qos(
                 cx,
                 &mut self.queues,
                 key,
@@ -489,17 +498,17 @@ impl Shard {
             Request::TxCommit => self.commit_transaction(cx, key),
             Request::TxRollback => self.clients.roll_back_transaction(cx, key),
             Request::Link(request) => self.link_request(cx, key, request),
-            Request::Identify(identify) => self.clients.identify(key, identify),
+            Request::Identify(identify) => self.clients.set_publish_ids(key, identify),
         }
     }
 
     /// Applies a fact, after writing it to the journal if `durable`. Returns its journal index, or
     /// 0 if it was not written.
     fn record(&mut self, cx: &mut Context<'_>, fact: Fact, durable: bool) -> u64 {
-        retain(cx.log, &fact);
+        retain_referenced_records(cx.log, &fact);
         let index = if durable {
             self.queues.settle_batch.write(cx.log);
-            cx.log.append(&fact, references(&fact))
+            cx.log.append(&fact, count_record_references(&fact))
         } else {
             0
         };
@@ -525,7 +534,7 @@ impl Shard {
             || !self.queues.arrived.is_empty()
             || self.dead_letter_state.has_pending_work()
         {
-            self.matcher().match_arrivals(cx);
+            self.replay_matcher().match_newly_retained(cx);
             self.process_scheduled_queues(cx);
         }
     }
@@ -534,11 +543,11 @@ impl Shard {
         loop {
             while let Some((id, slot)) = self.queues.scheduled_queues.pop_front() {
                 self.process_queue(cx, id, slot);
-                if self.links.are_waiting() {
+                if self.links.has_waiting_links() {
                     self.notify_links(cx, id);
                 }
             }
-            self.disconnect_over_limit(cx);
+            self.disconnect_sessions_over_limit(cx);
             if !self.dead_letter_next_refused(cx) && self.queues.scheduled_queues.is_empty() {
                 return;
             }
@@ -547,15 +556,19 @@ impl Shard {
 
     fn process_queue(&mut self, cx: &mut Context<'_>, id: QueueId, slot: SlotIndex) {
         self.queues.end_retry_delays(cx.now, id, slot);
-        if self.queues.over_limit.is_tracked(id) && self.trim(cx, id, slot) {
+        if self.queues.over_limit.is_suspended_or_trimmed(id)
+            && self.trim_to_length_limit(cx, id, slot)
+        {
             self.queues.over_limit.forget(id);
-            self.resume_parked(cx, id);
+            self.resume_parked_gets(cx, id);
         }
         self.dispatch(cx, id, slot);
-        self.dispatch_group(cx, id, slot);
+        self.dispatch_shared_subscription(cx, id, slot);
         self.dispatch_session(cx, id, slot);
-        let Some(queue) = self.queues.by_id.at_mut(slot, id) else {
-            return self.streams.end_stream_clients(self.topology_index, cx, id);
+        let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) else {
+            return self
+                .streams
+                .notify_stream_deleted(self.topology_index, cx, id);
         };
         if queue.role.is_stream() {
             return self.process_stream(cx, id);
@@ -565,23 +578,23 @@ impl Shard {
         if queue.groups.is_none() {
             queue.index.pack_requeued();
         }
-        queue.record_lag(cx.now);
-        if queue.role.is_exchange_store() && self.queues.grown.last() != Some(&id) {
+        queue.update_consumer_lag(cx.now);
+        if queue.role.is_hidden_exchange_queue() && self.queues.grown.last() != Some(&id) {
             self.queues.grown.push(id);
         }
         if queue.has_deadlines() || queue.has_dead_letter_exchange() {
-            if self.expire_now(cx, id) {
+            if self.expire_due_entries(cx, id) {
                 self.dispatch(cx, id, slot);
-                self.dispatch_group(cx, id, slot);
+                self.dispatch_shared_subscription(cx, id, slot);
                 self.dispatch_session(cx, id, slot);
-                if let Some(queue) = self.queues.by_id.at_mut(slot, id) {
-                    queue.record_lag(cx.now);
+                if let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) {
+                    queue.update_consumer_lag(cx.now);
                 }
             }
             let has_moved = self.move_dead_letters(cx, id, slot);
             self.queues.record_waiting_dead_letters(id, slot);
             if has_moved {
-                self.resume_parked(cx, id);
+                self.resume_parked_gets(cx, id);
                 self.queues.schedule_queue_at(id, slot);
             }
             self.queues.reset_timer(id);
@@ -595,7 +608,7 @@ impl Shard {
     }
 
     /// Reports a failed request and closes the channel, or the connection for a hard error.
-    fn refuse(
+    fn refuse_request(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -649,7 +662,7 @@ impl Clients {
     /// Looks up a channel, using the cached slot of the last lookup if possible.
     fn channel_mut(&mut self, key: ChannelKey) -> Option<&mut Channel> {
         let slot = self.channel_slot(key)?;
-        self.channels.at_mut(slot, key)
+        self.channels.get_by_slot_mut(slot, key)
     }
 
     fn channel_slot(&mut self, key: ChannelKey) -> Option<SlotIndex> {
@@ -673,9 +686,9 @@ impl Clients {
             return Ok(());
         };
         match channel.mode {
-            Mode::Transaction(_) => return Err(Refusal::ConfirmOnTransactional),
-            Mode::Confirm { .. } => {}
-            Mode::Plain => channel.mode = Mode::Confirm { last: 0 },
+            ChannelMode::Transaction(_) => return Err(Refusal::ConfirmOnTransactional),
+            ChannelMode::Confirm { .. } => {}
+            ChannelMode::Plain => channel.mode = ChannelMode::Confirm { last: 0 },
         }
         cx.reply(key, nowait, 0, Reply::ConfirmSelectOk);
         Ok(())
@@ -684,7 +697,7 @@ impl Clients {
 
 /// Counts the queue entries and retained MQTT messages that will refer to the fact's journal
 /// record.
-fn references(fact: &Fact) -> u32 {
+fn count_record_references(fact: &Fact) -> u32 {
     let mut entries = 0;
     for part in fact.parts() {
         if let Fact::Published(published) = part
@@ -701,7 +714,7 @@ fn references(fact: &Fact) -> u32 {
 
 /// Increments the reference counts of the existing journal records that the fact's entries refer
 /// to.
-fn retain(log: &mut dyn Log, fact: &Fact) {
+fn retain_referenced_records(log: &mut dyn Log, fact: &Fact) {
     for part in fact.parts() {
         if let Fact::Copied { entries, .. } = part {
             entries.needs(&mut |first, count| log.retain_run(first, count));

@@ -35,7 +35,7 @@ impl Outline {
         let names: Map<_, _> = exchanges.chain(queues).collect();
         let named = self
             .bindings
-            .between(&sources, |_| true)
+            .bindings_between(&sources, |_| true)
             .filter_map(|ranked| {
                 let source = &sources.get(&ranked.1.source)?.name;
                 Some((source, *names.get(&ranked.1.destination)?, ranked))
@@ -63,7 +63,11 @@ impl Shard {
 
     /// Adds the next batch of queues to the export. Returns false if none were left.
     pub fn outline_queues(&self, outline: &mut Outline) -> bool {
-        let Some(some) = self.queues.by_id.range(outline.next_slot, QUEUES_PER_SCAN) else {
+        let Some(some) = self
+            .queues
+            .by_id
+            .values_in_slots(outline.next_slot, QUEUES_PER_SCAN)
+        else {
             return false;
         };
         let shared = some.map(|queue| &queue.definition).filter(|queue| {

@@ -12,7 +12,7 @@ use super::requeue::counted_properties;
 use super::{Receipt, Shard};
 use crate::api::{ChannelKey, FetchRequest};
 use crate::mqtt::DeliveryFlags;
-use crate::queue::{EntryState, Item, LoadedItem, Order, Slice};
+use crate::queue::{EntriesSnapshot, EntryState, Item, LoadedItem, Order};
 use crate::topology::{RoutingKeys, Targets, VIEW_PAGE_SLOTS};
 
 /// The maximum number of deliveries searched in one call, while the shard is locked.
@@ -24,7 +24,7 @@ const BINDINGS_MAX: usize = 1000;
 /// A copy of consecutive entries of a queue, still in their compact encoding.
 #[derive(Debug)]
 pub struct QueueSlice {
-    slice: Slice,
+    slice: EntriesSnapshot,
     order: Order,
 }
 
@@ -71,7 +71,7 @@ pub struct QueueHead {
 impl QueueSlice {
     /// Unpacks the entries, in order. This may read from disk, so the shard must not be locked.
     pub fn open(self) -> Vec<PeekedEntry> {
-        let (entries, remaining) = self.slice.open();
+        let (entries, remaining) = self.slice.into_entries();
         let numbered = (1..).zip(entries);
         let peeked = numbered.map(|(number, (held, retry_at))| PeekedEntry {
             held,
@@ -85,7 +85,7 @@ impl QueueSlice {
 
 impl PeekedEntry {
     /// An entry for a message that is on disk and in no queue.
-    pub(super) fn of_stored(item: Item) -> Self {
+    pub(super) fn from_stored_item(item: Item) -> Self {
         Self {
             held: LoadedItem::new(item, None),
             order: Order::Arrival,
@@ -101,7 +101,7 @@ impl PeekedEntry {
 
     /// The entry's number in order of arrival; see [`Shard::next_arrival`].
     pub fn arrival(&self) -> u64 {
-        self.order.counter(self.sequence())
+        self.order.arrival_counter_of(self.sequence())
     }
 
     /// Whether the queue is ordered by priority, so that earlier arrivals can be behind this entry.
@@ -116,7 +116,8 @@ impl PeekedEntry {
 
     /// The delivery QoS, if the entry is in the queue of an MQTT session.
     pub fn qos(&self) -> Option<u8> {
-        matches!(self.order, Order::Session).then(|| DeliveryFlags::of(self.sequence()).qos)
+        matches!(self.order, Order::Session)
+            .then(|| DeliveryFlags::from_sequence(self.sequence()).qos)
     }
 
     /// The `redelivered` flag of the entry's next delivery, or of its unacknowledged one.
@@ -152,7 +153,7 @@ impl PeekedEntry {
     /// The message's location on disk, or `None` if it is only in memory.
     pub fn stored(&self) -> Option<FetchRequest> {
         let item = &self.held.item;
-        item.is_stored().then(|| item.fetch_request())
+        item.is_on_disk().then(|| item.fetch_request())
     }
 
     /// The message's properties with the delivery count headers that a consumer would get, if any.
@@ -177,7 +178,7 @@ impl Shard {
             .get(&queue)
             .filter(|one| !one.role.is_stream())?;
         Some(QueueSlice {
-            slice: queue.index.slice(state, first, count),
+            slice: queue.index.snapshot_entries(state, first, count),
             order: queue.order,
         })
     }
@@ -199,7 +200,7 @@ impl Shard {
         let (mut holders, mut next, mut seen) = (Vec::new(), from, 0);
         while next < from + VIEW_PAGE_SLOTS
             && seen < DELIVERIES_PER_SCAN
-            && let Some(slot) = self.clients.channels.range_with_keys(next, 1)
+            && let Some(slot) = self.clients.channels.entries_in_slots(next, 1)
         {
             for (key, channel) in slot {
                 seen += channel.deliveries.len();
@@ -225,9 +226,9 @@ impl Shard {
 
     /// Returns the heads of a batch of queues, paginated like [`Shard::view_queues`].
     pub fn view_heads(&self, from: usize) -> Option<Vec<QueueHead>> {
-        let some = self.queues.by_id.range(from, VIEW_PAGE_SLOTS)?;
+        let some = self.queues.by_id.values_in_slots(from, VIEW_PAGE_SLOTS)?;
         let heads = some
-            .filter(|queue| queue.role.is_named() && !queue.role.is_stream())
+            .filter(|queue| queue.role.is_visible_to_clients() && !queue.role.is_stream())
             .map(|queue| {
                 let (ready, letters) = (queue.index.ready_count(), &queue.settings.dead_letters);
                 let head = queue.index.peek_first().map(|held| PeekedEntry {

@@ -12,7 +12,7 @@ use super::Shard;
 use super::method::{PUBLISH, method_of};
 use super::queue::generate_name_if_empty;
 use crate::api::Right::{self, Configure, Read, Write};
-use crate::api::forwarding::{ARGUMENT, is_link_object};
+use crate::api::forwarding::{ARGUMENT, is_forwarding_object_name};
 use crate::api::{
     ChannelKey, DIRECT_REPLY_TO, Effects, ExchangeDeclare, Log, Output, PublishRef, QueueDeclare,
     Request,
@@ -36,7 +36,7 @@ impl Shard {
             key,
             is_permitted: may,
         }
-        .request(request)
+        .check_request(request)
     }
 
     /// Like [`Shard::permit`], for a borrowed publish.
@@ -51,7 +51,7 @@ impl Shard {
             key,
             is_permitted: may,
         }
-        .publish(publish)
+        .check_publish(publish)
     }
 
     /// Refuses a request that is not permitted and closes its channel. `None` stands for a publish.
@@ -66,7 +66,7 @@ impl Shard {
         let mut cx = Context { now, log, effects };
         self.flush_parked_requests(&mut cx, key);
         if self.clients.channels.contains_key(&key) {
-            self.refuse(&mut cx, key, refusal, request.map_or(PUBLISH, method_of));
+            self.refuse_request(&mut cx, key, refusal, request.map_or(PUBLISH, method_of));
         }
         self.process_pending(&mut cx);
     }
@@ -99,7 +99,7 @@ impl Shard {
             );
         }
         self.streams
-            .review_stream_client(self.topology_index, &mut cx, connection, may);
+            .recheck_stream_permissions(self.topology_index, &mut cx, connection, may);
         self.process_pending(&mut cx);
     }
 
@@ -127,12 +127,12 @@ impl Shard {
                 is_permitted: may,
             };
             let Some(Err(refusal)) =
-                queue.map(|queue| requester.queue(&queue.definition.name, Read))
+                queue.map(|queue| requester.check_queue(&queue.definition.name, Read))
             else {
                 continue;
             };
             if !cancel_notify {
-                self.refuse(cx, key, refusal, (0, 0));
+                self.refuse_request(cx, key, refusal, (0, 0));
                 return;
             }
             self.remove_consumer(cx, id);
@@ -148,28 +148,28 @@ struct PermissionChecker<'a> {
 }
 
 impl PermissionChecker<'_> {
-    fn request(&mut self, request: &Request) -> Result<(), Refusal> {
+    fn check_request(&mut self, request: &Request) -> Result<(), Refusal> {
         match request {
-            Request::Publish(publish) => self.publish(&publish.borrowed()),
-            Request::ExchangeDeclare(declare) => self.declare_exchange(declare),
+            Request::Publish(publish) => self.check_publish(&publish.borrowed()),
+            Request::ExchangeDeclare(declare) => self.check_exchange_declare(declare),
             Request::ExchangeDelete { exchange, .. } => match exchange.as_bytes() {
                 name if name.is_empty() || name.starts_with(b"amq.") => Ok(()),
-                name => self.exchange(name, Configure),
+                name => self.check_exchange(name, Configure),
             },
             Request::ExchangeBind(bind) | Request::ExchangeUnbind(bind) => {
                 let destination = bind.destination.as_bytes();
-                self.exchange(destination, Write)?;
-                if is_link_object(destination) {
-                    self.exchange(destination, Configure)?;
+                self.check_exchange(destination, Write)?;
+                if is_forwarding_object_name(destination) {
+                    self.check_exchange(destination, Configure)?;
                 }
-                self.source(&bind.source, &bind.routing_key)
+                self.check_binding_source(&bind.source, &bind.routing_key)
             }
-            Request::QueueDeclare(declare) => self.declare_queue(declare),
+            Request::QueueDeclare(declare) => self.check_queue_declare(declare),
             Request::QueueBind(bind) | Request::QueueUnbind(bind) => {
                 let queue = self.resolve_queue_name(&bind.queue)?;
-                self.queue_contents(&queue, Write)?;
+                self.check_queue_contents(&queue, Write)?;
                 let names_itself = bind.queue.is_empty() && bind.routing_key.is_empty();
-                self.source(
+                self.check_binding_source(
                     &bind.exchange,
                     if names_itself {
                         &queue
@@ -179,17 +179,17 @@ impl PermissionChecker<'_> {
                 )
             }
             Request::QueueDelete { queue, .. } => {
-                self.queue(&self.resolve_queue_name(queue)?, Configure)
+                self.check_queue(&self.resolve_queue_name(queue)?, Configure)
             }
             Request::QueuePurge { queue, .. } | Request::Get { queue, .. } => {
-                self.queue_contents(&self.resolve_queue_name(queue)?, Read)
+                self.check_queue_contents(&self.resolve_queue_name(queue)?, Read)
             }
             Request::Consume(consume) if consume.queue.as_bytes() != DIRECT_REPLY_TO => self
-                .consume(
+                .check_consume(
                     &self.resolve_queue_name(&consume.queue)?,
                     &consume.arguments,
                 ),
-            Request::Link(request) => self.link_request(request),
+            Request::Link(request) => self.check_link_request(request),
             Request::Consume(_)
             | Request::Qos { .. }
             | Request::Cancel { .. }
@@ -204,7 +204,7 @@ impl PermissionChecker<'_> {
         }
     }
 
-    fn link_request(&mut self, request: &LinkRequest) -> Result<(), Refusal> {
+    fn check_link_request(&mut self, request: &LinkRequest) -> Result<(), Refusal> {
         match request {
             LinkRequest::Attach {
                 terminus,
@@ -212,33 +212,33 @@ impl PermissionChecker<'_> {
             } => {
                 let queue = match &**terminus {
                     Terminus::Unbound => return Ok(()),
-                    Terminus::Exchange(name) => return self.exchange(name.as_bytes(), Write),
-                    Terminus::Queue(queue) => self.exchange(b"", Write).map(|()| queue)?,
+                    Terminus::Exchange(name) => return self.check_exchange(name.as_bytes(), Write),
+                    Terminus::Queue(queue) => self.check_exchange(b"", Write).map(|()| queue)?,
                     Terminus::Source(consume, _) if consume.queue.as_bytes() == DIRECT_REPLY_TO => {
                         return Ok(());
                     }
                     Terminus::Source(consume, _) => {
-                        self.consume(&consume.queue, &consume.arguments)?;
+                        self.check_consume(&consume.queue, &consume.arguments)?;
                         &consume.queue
                     }
                 };
                 if *is_temporary {
-                    self.queue(queue, Configure)
+                    self.check_queue(queue, Configure)
                 } else {
                     Ok(())
                 }
             }
-            LinkRequest::DeclareQueue(declare) => self.declare_queue(declare),
+            LinkRequest::DeclareQueue(declare) => self.check_queue_declare(declare),
             LinkRequest::ListBindings {
                 source,
                 destination,
                 key,
             } => {
                 match destination {
-                    Object::Queue(name) => self.queue(name, Write)?,
-                    Object::Exchange(name) => self.exchange(name.as_bytes(), Write)?,
+                    Object::Queue(name) => self.check_queue(name, Write)?,
+                    Object::Exchange(name) => self.check_exchange(name.as_bytes(), Write)?,
                 }
-                self.source(source, key)
+                self.check_binding_source(source, key)
             }
             LinkRequest::Credit { .. }
             | LinkRequest::Annotate { .. }
@@ -247,48 +247,48 @@ impl PermissionChecker<'_> {
         }
     }
 
-    fn publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Refusal> {
-        self.exchange(publish.exchange, Write)?;
+    fn check_publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Refusal> {
+        self.check_exchange(publish.exchange, Write)?;
         if !self.needs_topic_check(publish.exchange) {
             return Ok(());
         }
         let properties = Properties::of_stored(publish.properties);
         let keys = RoutingKeys::new(publish.routing_key, &properties)?;
         keys.iter()
-            .try_for_each(|key| self.topic(publish.exchange, key, Write))
+            .try_for_each(|key| self.check_topic(publish.exchange, key, Write))
     }
 
-    fn declare_exchange(&mut self, declare: &ExchangeDeclare) -> Result<(), Refusal> {
+    fn check_exchange_declare(&mut self, declare: &ExchangeDeclare) -> Result<(), Refusal> {
         let name = declare.exchange.as_bytes();
         if name.is_empty() {
             return Ok(());
         }
         if declare.passive {
-            return any_permission(|right| self.exchange(name, right));
+            return check_any_permission(|right| self.check_exchange(name, right));
         }
-        self.exchange(name, Configure)?;
-        if self.is_parked() || self.shard.topology.exchange(name).is_none() {
+        self.check_exchange(name, Configure)?;
+        if self.is_channel_parked() || self.shard.topology.exchange(name).is_none() {
             for alternate in string_values(&declare.arguments, b"alternate-exchange") {
-                self.exchange(name, Read)?;
-                self.exchange(alternate, Write)?;
+                self.check_exchange(name, Read)?;
+                self.check_exchange(alternate, Write)?;
             }
         }
         Ok(())
     }
 
-    fn declare_queue(&mut self, declare: &QueueDeclare) -> Result<(), Refusal> {
+    fn check_queue_declare(&mut self, declare: &QueueDeclare) -> Result<(), Refusal> {
         if declare.queue.as_bytes().starts_with(DIRECT_REPLY_TO) {
             return Ok(());
         }
         let name = declared_name(declare)?;
         if declare.passive {
-            return any_permission(|right| self.queue(&name, right));
+            return check_any_permission(|right| self.check_queue(&name, right));
         }
-        self.queue(&name, Configure)?;
-        if self.is_parked() || self.shard.queue_id(name.as_bytes()).is_none() {
+        self.check_queue(&name, Configure)?;
+        if self.is_channel_parked() || self.shard.queue_id(name.as_bytes()).is_none() {
             for exchange in string_values(&declare.arguments, b"x-dead-letter-exchange") {
-                self.queue(&name, Read)?;
-                self.exchange(exchange, Write)?;
+                self.check_queue(&name, Read)?;
+                self.check_exchange(exchange, Write)?;
             }
         }
         Ok(())
@@ -297,11 +297,11 @@ impl PermissionChecker<'_> {
     /// Checks the permissions to consume from a queue. Reading a stream under the name of another
     /// user's shovel or federation link moves that link's offset, so it also requires the configure
     /// permission.
-    fn consume(&mut self, queue: &Name, arguments: &Table) -> Result<(), Refusal> {
-        self.queue_contents(queue, Read)?;
+    fn check_consume(&mut self, queue: &Name, arguments: &Table) -> Result<(), Refusal> {
+        self.check_queue_contents(queue, Read)?;
         if let Some(Value::LongString(link)) = arguments.find(ARGUMENT.as_bytes())
             && !self.key.connection.is_in_process()
-            && self.shard.queues.is_foreign_offset(
+            && self.shard.queues.is_offset_of_other_user(
                 &self.shard.clients,
                 &self.shard.topology,
                 self.key,
@@ -309,29 +309,29 @@ impl PermissionChecker<'_> {
                 &Name::cut(link),
             )
         {
-            self.queue(queue, Configure)?;
+            self.check_queue(queue, Configure)?;
         }
         Ok(())
     }
 
     /// Checks access to a queue. A shovel's or federation link's own queue also requires the
     /// configure permission.
-    fn queue_contents(&mut self, name: &Name, right: Right) -> Result<(), Refusal> {
-        self.queue(name, right)?;
-        if is_link_object(name.as_bytes()) {
-            self.queue(name, Configure)?;
+    fn check_queue_contents(&mut self, name: &Name, right: Right) -> Result<(), Refusal> {
+        self.check_queue(name, right)?;
+        if is_forwarding_object_name(name.as_bytes()) {
+            self.check_queue(name, Configure)?;
         }
         Ok(())
     }
 
     /// Checks the read permissions for the source exchange of a binding.
-    fn source(&mut self, exchange: &Name, binding_key: &Name) -> Result<(), Refusal> {
+    fn check_binding_source(&mut self, exchange: &Name, binding_key: &Name) -> Result<(), Refusal> {
         if exchange.is_empty() {
             return Ok(());
         }
-        self.exchange(exchange.as_bytes(), Read)?;
+        self.check_exchange(exchange.as_bytes(), Read)?;
         if self.needs_topic_check(exchange.as_bytes()) {
-            self.topic(exchange.as_bytes(), binding_key.as_bytes(), Read)?;
+            self.check_topic(exchange.as_bytes(), binding_key.as_bytes(), Read)?;
         }
         Ok(())
     }
@@ -353,7 +353,7 @@ impl PermissionChecker<'_> {
         self.shard.clients.queue_name(self.key, name)
     }
 
-    fn is_parked(&self) -> bool {
+    fn is_channel_parked(&self) -> bool {
         self.shard
             .clients
             .channels
@@ -364,17 +364,17 @@ impl PermissionChecker<'_> {
     fn needs_topic_check(&self, exchange: &[u8]) -> bool {
         let found = self.shard.topology.exchange(exchange);
         found.is_some_and(|found| found.kind == ExchangeKind::Topic)
-            || !exchange.is_empty() && self.is_parked()
+            || !exchange.is_empty() && self.is_channel_parked()
     }
 
-    fn queue(&mut self, name: &Name, right: Right) -> Result<(), Refusal> {
+    fn check_queue(&mut self, name: &Name, right: Right) -> Result<(), Refusal> {
         if (self.is_permitted)(Subject::Queue(name.as_bytes(), right)) {
             return Ok(());
         }
         Err(self.refusal(right, Object::Queue(name.clone()), None))
     }
 
-    fn exchange(&mut self, name: &[u8], right: Right) -> Result<(), Refusal> {
+    fn check_exchange(&mut self, name: &[u8], right: Right) -> Result<(), Refusal> {
         if (self.is_permitted)(Subject::exchange(name, right)) {
             return Ok(());
         }
@@ -386,7 +386,7 @@ impl PermissionChecker<'_> {
         Err(self.refusal(right, Object::Exchange(name), None))
     }
 
-    fn topic(&mut self, exchange: &[u8], key: &[u8], right: Right) -> Result<(), Refusal> {
+    fn check_topic(&mut self, exchange: &[u8], key: &[u8], right: Right) -> Result<(), Refusal> {
         if (self.is_permitted)(Subject::Topic {
             exchange,
             key,
@@ -414,7 +414,7 @@ impl PermissionChecker<'_> {
 }
 
 /// A passive declaration is allowed with any permission on the object.
-fn any_permission(mut ask: impl FnMut(Right) -> Result<(), Refusal>) -> Result<(), Refusal> {
+fn check_any_permission(mut ask: impl FnMut(Right) -> Result<(), Refusal>) -> Result<(), Refusal> {
     ask(Read)
         .or_else(|_| ask(Write))
         .or_else(|_| ask(Configure))

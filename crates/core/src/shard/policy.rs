@@ -8,11 +8,11 @@ use menzil_model::fact::{Destination, PolicyDefinition};
 use menzil_model::{ExchangeId, Fact, Name, QueueId, Value};
 
 use super::exchange::ensure_disk_space;
-use super::publish::Pending;
-use super::watch::Watch;
+use super::publish::PendingEntries;
+use super::watch::MonitoringState;
 use super::{Queues, Shard, ShardSettings};
 use crate::api::{Context, Effects, Log, Refusal};
-use crate::policy::{ObjectKind, POLICIES_MAX, Policies, settings_or_warn};
+use crate::policy::{ObjectKind, POLICIES_MAX, Policies, queue_settings_with_warnings};
 use crate::queue::Overflow;
 use crate::retention::Retention;
 use crate::topology::Topology;
@@ -31,13 +31,13 @@ pub(super) const DROPPED_PER_CALL: usize = 10_000;
 
 /// The queues and exchanges whose settings have not been recomputed since policies changed.
 #[derive(Debug, Default)]
-pub(super) struct Sweep {
+pub(super) struct PolicyRefresh {
     remaining: Vec<Destination>,
     /// Whether policies have changed and `remaining` must be rebuilt.
     is_due: bool,
 }
 
-impl Sweep {
+impl PolicyRefresh {
     pub(super) fn is_done(&self) -> bool {
         self.remaining.is_empty()
     }
@@ -58,7 +58,7 @@ impl Sweep {
         let queues = queues
             .by_id
             .iter()
-            .filter(|(_, queue)| queue.role.is_named());
+            .filter(|(_, queue)| queue.role.is_visible_to_clients());
         let queues = queues.map(|(id, _)| Destination::Queue(*id));
         let mut left: Vec<_> = queues.chain(exchanges).collect();
         // The list is popped from the end: exchanges before queues, oldest first.
@@ -74,8 +74,8 @@ impl Sweep {
 pub(super) struct Refresher<'a> {
     queues: &'a mut Queues,
     topology: &'a mut Topology,
-    sweep: &'a mut Sweep,
-    watch: &'a mut Watch,
+    sweep: &'a mut PolicyRefresh,
+    watch: &'a mut MonitoringState,
     policies: &'a Policies,
     settings: &'a ShardSettings,
 }
@@ -159,15 +159,21 @@ impl Shard {
         for _ in 0..objects_per_call(&self.policies) {
             match self.sweep.remaining.pop() {
                 None => break,
-                Some(Destination::Exchange(id)) => self.refresher().refresh_exchange(id),
+                Some(Destination::Exchange(id)) => self.refresher().apply_policies_to_exchange(id),
                 Some(Destination::Queue(id)) => {
-                    any |= self
-                        .queues
-                        .refresh_queue(&self.policies, &mut self.watch, cx.now, id);
+                    any |= self.queues.apply_policies_to_queue(
+                        &self.policies,
+                        &mut self.watch,
+                        cx.now,
+                        id,
+                    );
                     self.drop_overflow(cx, id, DROPPED_PER_CALL);
-                    let excess = self
-                        .queues
-                        .overflow(&self.clients, id, &Pending::default(), 1);
+                    let excess = self.queues.find_overflow_entries(
+                        &self.clients,
+                        id,
+                        &PendingEntries::default(),
+                        1,
+                    );
                     if excess.is_some() {
                         self.sweep.remaining.push(Destination::Queue(id));
                         break;
@@ -185,17 +191,17 @@ impl Shard {
 impl Refresher<'_> {
     /// Applies the current policies to at most `count` queues and exchanges, without enforcing
     /// their limits.
-    pub(super) fn refresh_objects(&mut self, now: u64, count: usize) {
+    pub(super) fn refresh_object_settings(&mut self, now: u64, count: usize) {
         if self.sweep.is_due {
             self.sweep.list_objects(self.topology, self.queues);
         }
         for _ in 0..count {
             match self.sweep.remaining.pop() {
                 None => break,
-                Some(Destination::Exchange(id)) => self.refresh_exchange(id),
+                Some(Destination::Exchange(id)) => self.apply_policies_to_exchange(id),
                 Some(Destination::Queue(id)) => {
                     self.queues
-                        .refresh_queue(self.policies, self.watch, now, id);
+                        .apply_policies_to_queue(self.policies, self.watch, now, id);
                 }
             }
         }
@@ -204,11 +210,11 @@ impl Refresher<'_> {
     /// Applies the policies to all queues and exchanges after recovery, before any client is
     /// served.
     pub(super) fn recover_policies(&mut self, now: u64) {
-        self.refresh_objects(now, usize::MAX);
+        self.refresh_object_settings(now, usize::MAX);
         // Queues may be over their length limits: unacknowledged entries are ready again, and a
         // crash may have interrupted the enforcement of a limit.
         let over = self.queues.by_id.iter().filter(|(_, queue)| {
-            !queue.role.is_exchange_store()
+            !queue.role.is_hidden_exchange_queue()
                 && queue.settings.overflow == Overflow::DropHead
                 && queue.would_exceed_limit(0, 0)
         });
@@ -218,7 +224,7 @@ impl Refresher<'_> {
     }
 
     /// Applies the matching policies to an exchange.
-    pub(super) fn refresh_exchange(&mut self, id: ExchangeId) {
+    pub(super) fn apply_policies_to_exchange(&mut self, id: ExchangeId) {
         let Some(exchange) = self.topology.exchange_by_id(id) else {
             return;
         };
@@ -240,25 +246,26 @@ impl Refresher<'_> {
             _ => None,
         };
         let retention = Retention::with_policies(&exchange, &given);
-        self.topology.set_alternate(id, alternate);
+        self.topology.set_alternate_exchange(id, alternate);
         self.queues
-            .refresh_store(self.settings, self.topology, &exchange, retention);
+            .set_retention_limits(self.settings, self.topology, &exchange, retention);
     }
 }
 
 impl Queues {
     /// Recomputes a queue's settings. Returns true if they changed.
-    fn refresh_queue(
+    fn apply_policies_to_queue(
         &mut self,
         policies: &Policies,
-        watch: &mut Watch,
+        watch: &mut MonitoringState,
         now: u64,
         id: QueueId,
     ) -> bool {
         let Some(queue) = self.by_id.get_mut(&id) else {
             return false;
         };
-        let settings = settings_or_warn(&queue.definition, policies, &mut watch.warnings);
+        let settings =
+            queue_settings_with_warnings(&queue.definition, policies, &mut watch.warnings);
         if *queue.settings == settings {
             return false;
         }
@@ -274,6 +281,6 @@ impl Queues {
 
 /// Returns how many queues and exchanges one call applies the policies to.
 pub(super) fn objects_per_call(policies: &Policies) -> usize {
-    let cost = 1 + BACKTRACKING_COST * policies.backtracking_count();
+    let cost = 1 + BACKTRACKING_COST * policies.backtracking_pattern_count();
     (OBJECTS_PER_CALL / cost).max(OBJECTS_PER_CALL_MIN)
 }

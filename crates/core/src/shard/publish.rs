@@ -7,15 +7,17 @@ use menzil_model::fact::{Chunks, Entries, Entry, Extent, Keys, Published, Ranges
 use menzil_model::{Fact, Map, Message, QueueId, Sequence};
 use smallvec::SmallVec;
 
-use super::deduplicate::{Duplicates, PendingKeys, keys_of};
-use super::ingest::Ingest;
+use super::deduplicate::{Duplicates, PendingDeduplicationKeys, deduplication_keys_of};
+use super::ingest::IngestState;
 use super::policy::DROPPED_PER_CALL;
-use super::session::{Sessions, with_topic_notes};
-use super::watch::Watch;
+use super::session::{Sessions, with_mqtt_metadata};
+use super::watch::MonitoringState;
 use super::{Clients, Queues, Shard, ShardSettings};
 use crate::api::{ChannelKey, Context, Output, PublishRef, Refusal};
-use crate::delivery::{ConsumerRef, HeldPublish, Mode, PendingPublishIds, PublishId, ranges_of};
-use crate::headers::notes_of_bcc;
+use crate::delivery::{
+    ChannelMode, ConsumerRef, HeldPublish, PendingPublishIds, PublishId, sequences_to_ranges,
+};
+use crate::headers::encode_bcc_metadata;
 use crate::memory::SlotIndex;
 use crate::publish_rules as rules;
 use crate::queue::Overflow;
@@ -23,29 +25,29 @@ use crate::routing::Route;
 
 /// Queue entries of a publish or a transaction that are accepted but not yet enqueued.
 #[derive(Debug, Default)]
-pub(super) struct Pending {
+pub(super) struct PendingEntries {
     /// A transaction accepts several messages before enqueueing any, so `by_queue` lists all its
     /// entries, to give later ones the right sequences. For a single publish it lists only the
     /// entries for queues with a length limit.
     is_transaction: bool,
     /// The bytes of the messages that must be written to the journal.
     pub(super) durable_bytes: u64,
-    by_queue: Map<QueueId, Added>,
+    by_queue: Map<QueueId, PendingQueueEntries>,
     order: SmallVec<[QueueId; 2]>,
-    keys: PendingKeys,
+    keys: PendingDeduplicationKeys,
     /// The existing chunk records of the message's large body, if any.
     pub(super) chunks: Chunks,
 }
 
 /// The pending entries of one queue.
 #[derive(Debug, Default)]
-struct Added {
+struct PendingQueueEntries {
     /// Each entry's sequence, its size as the queue's limit counts it, and whether it is durable.
     entries: SmallVec<[(Sequence, u64, bool); 1]>,
     weight: u64,
 }
 
-impl Pending {
+impl PendingEntries {
     pub(super) fn of_transaction() -> Self {
         Self {
             is_transaction: true,
@@ -53,14 +55,14 @@ impl Pending {
         }
     }
 
-    fn of(&self, queue: QueueId) -> &[(Sequence, u64, bool)] {
+    fn entries_of(&self, queue: QueueId) -> &[(Sequence, u64, bool)] {
         self.by_queue
             .get(&queue)
             .map_or(&[], |added| &added.entries)
     }
 
     /// Returns the number and total size of a queue's pending entries.
-    pub(super) fn load_of(&self, queue: QueueId) -> (u64, u64) {
+    pub(super) fn count_and_size_of(&self, queue: QueueId) -> (u64, u64) {
         let added = self.by_queue.get(&queue);
         added.map_or((0, 0), |added| (added.entries.len() as u64, added.weight))
     }
@@ -104,12 +106,12 @@ impl Admission {
     }
 
     /// Whether the message, or a fact in `companions`, must be written to the journal.
-    pub(super) fn is_written(&self) -> bool {
-        self.is_stored() || !self.companions.is_empty()
+    pub(super) fn needs_journal_record(&self) -> bool {
+        self.has_durable_entry() || !self.companions.is_empty()
     }
 
     /// Whether any entry is durable, so that the entries can read the message from the journal.
-    pub(super) fn is_stored(&self) -> bool {
+    pub(super) fn has_durable_entry(&self) -> bool {
         rules::is_stored(&self.entries)
     }
 
@@ -129,7 +131,7 @@ impl Admission {
         chunks: Chunks,
         part: usize,
     ) -> (Fact, Vec<Fact>) {
-        let readers = if self.is_stored() {
+        let readers = if self.has_durable_entry() {
             self.entries.len()
         } else {
             0
@@ -140,7 +142,8 @@ impl Admission {
             };
             kept.as_mut()
         });
-        let extent = extent_of(cx, &message, chunks, readers + usize::from(kept.is_some()));
+        let extent =
+            write_or_share_chunks(cx, &message, chunks, readers + usize::from(kept.is_some()));
         if let Some(kept) = kept {
             kept.extent = extent;
             kept.origin.part = u32::try_from(part).unwrap_or(u32::MAX);
@@ -166,9 +169,9 @@ impl Admission {
 pub(super) struct Admitter<'a> {
     pub(super) queues: &'a mut Queues,
     pub(super) sessions: &'a mut Sessions,
-    pub(super) watch: &'a mut Watch,
+    pub(super) watch: &'a mut MonitoringState,
     pub(super) clients: &'a Clients,
-    pub(super) ingest: &'a Ingest,
+    pub(super) ingest: &'a IngestState,
     pub(super) settings: &'a ShardSettings,
 }
 
@@ -198,7 +201,7 @@ impl Shard {
                 .observe_publish(&self.queues, &self.settings, channel.0, publish, &route);
         }
         let done = self.publish_routed(cx, channel, publish, &route);
-        self.clients.keep_route(channel, route);
+        self.clients.cache_route_in_channel(channel, route);
         done
     }
 
@@ -209,24 +212,24 @@ impl Shard {
         publish: &PublishRef<'_>,
         route: &Route,
     ) -> Result<(), Refusal> {
-        let Some(channel) = self.clients.channels.at_mut(slot, key) else {
+        let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) else {
             return Ok(());
         };
         // An MQTT retained message without subscribers does not count as dropped, but a mandatory
         // one is still returned.
         let is_kept = route.retains && !publish.mandatory;
-        let copies = route.copies().max(is_kept.into());
-        channel.publishes.count(copies, publish.mandatory);
+        let copies = route.recipient_count().max(is_kept.into());
+        channel.publishes.count_publish(copies, publish.mandatory);
         self.topology
             .count_publish(route.exchange, copies, publish.mandatory);
         let confirm = match &mut channel.mode {
-            Mode::Confirm { last } => {
+            ChannelMode::Confirm { last } => {
                 *last += 1;
                 Some(*last)
             }
-            Mode::Plain | Mode::Transaction(_) => None,
+            ChannelMode::Plain | ChannelMode::Transaction(_) => None,
         };
-        let transactional = matches!(channel.mode, Mode::Transaction(_));
+        let transactional = matches!(channel.mode, ChannelMode::Transaction(_));
         let id = channel
             .publish_ids
             .as_deref_mut()
@@ -234,7 +237,7 @@ impl Shard {
         let allows_fast_path = !transactional && id.is_none();
         if let Some(after) = id.and_then(|id| self.forwarded.find_original(id)) {
             self.queues.counters.deduplicated += 1;
-            self.queues.confirm(cx, key, confirm, after, true);
+            self.queues.send_confirm(cx, key, confirm, after, true);
             return Ok(());
         }
         if allows_fast_path
@@ -278,7 +281,7 @@ impl Shard {
             // A `basic.return` does not identify its publish, so a shovel or federation link needs
             // a nack to know which one to resend.
             if id.is_some() {
-                self.queues.confirm(cx, key, confirm, 0, false);
+                self.queues.send_confirm(cx, key, confirm, 0, false);
                 return Ok(());
             }
         }
@@ -286,9 +289,9 @@ impl Shard {
         if route.targets.is_empty() && route.notes.is_empty() && !is_held {
             self.queues.counters.routed += u64::from(is_answered);
             if let Some(id) = id {
-                self.forwarded.remember(id, false, 0);
+                self.forwarded.remember_id(id, false, 0);
             }
-            self.queues.confirm(cx, key, confirm, 0, true);
+            self.queues.send_confirm(cx, key, confirm, 0, true);
             return Ok(());
         }
         let is_alike =
@@ -304,7 +307,7 @@ impl Shard {
         let message = if unroutable && route.targets.is_empty() && !route.retains {
             publish.message(self.settings.chunk_bytes)
         } else {
-            message_of(&self.settings, kept, route)
+            build_queued_message(&self.settings, kept, route)
         };
         let message = Arc::new(message);
         let held = HeldPublish {
@@ -325,13 +328,13 @@ impl Shard {
         if transactional {
             return self.clients.hold_publish(&self.settings, key, held);
         }
-        self.store(cx, (key, confirm), held, route.atomic, id);
+        self.enqueue_and_confirm(cx, (key, confirm), held, route.atomic, id);
         Ok(())
     }
 
     /// Enqueues a message and confirms it. A message from a shovel or federation link (one with an
     /// `id`) enters all queues or none, because it is resent after a refusal.
-    fn store(
+    fn enqueue_and_confirm(
         &mut self,
         cx: &mut Context<'_>,
         (key, confirm): (ChannelKey, Option<u64>),
@@ -339,7 +342,7 @@ impl Shard {
         is_atomic: bool,
         id: Option<PublishId>,
     ) {
-        let mut pending = Pending::default();
+        let mut pending = PendingEntries::default();
         let mut admission =
             self.admitter()
                 .check_admission(cx, &held, is_atomic || id.is_some(), &mut pending);
@@ -349,15 +352,15 @@ impl Shard {
         self.queues.counters.routed += u64::from(admission.reaches_a_queue());
         let nothing = (Vec::new(), false);
         if !admission.is_refused() {
-            let is_written = admission.is_written();
+            let is_written = admission.needs_journal_record();
             if let (Some(id), true) = (id, is_written) {
                 admission.companions.push(id.to_fact());
             }
             let index = self.enqueue_message(cx, held.message, admission, &pending, nothing);
             if let Some(id) = id {
-                self.forwarded.remember(id, is_written, index);
+                self.forwarded.remember_id(id, is_written, index);
             }
-            return self.queues.confirm(cx, key, confirm, index, true);
+            return self.queues.send_confirm(cx, key, confirm, index, true);
         }
         self.queues.counters.refused += 1;
         if id.is_some() && !admission.is_disk_full {
@@ -389,13 +392,13 @@ impl Shard {
         cx: &mut Context<'_>,
         message: Arc<Message>,
         admission: Admission,
-        pending: &Pending,
+        pending: &PendingEntries,
         (also, is_also_durable): (Vec<Fact>, bool),
     ) -> u64 {
         self.queues.count_duplicates(&admission.duplicates);
         let after = admission.duplicates.after;
         if !admission.is_accepted() {
-            let index = self.record_together(cx, also, is_also_durable);
+            let index = self.record_atomically(cx, also, is_also_durable);
             return rules::confirm_waits_for(index, after);
         }
         let entries = &admission.entries;
@@ -403,9 +406,9 @@ impl Shard {
             self.queues.schedule_queue(entry.queue);
         }
         self.queues.count_delayed(entries);
-        let durable = admission.is_written();
+        let durable = admission.needs_journal_record();
         let moved =
-            (!also.is_empty()).then(|| (entries.clone(), self.queues.prior_move_index(&also)));
+            (!also.is_empty()).then(|| (entries.clone(), self.queues.source_commit_index(&also)));
         let dropped = self.queues.overflow_facts(&self.clients, pending);
         let (published, companions) = admission.into_facts(cx, message, pending.chunks, 0);
         if dropped.is_empty() && also.is_empty() && companions.is_empty() {
@@ -416,11 +419,11 @@ impl Shard {
             // Deliveries from the target queue wait until the removal from the source queue is
             // committed.
             let mut last =
-                group_facts(also).map_or(0, |fact| self.record(cx, fact, is_also_durable));
+                combine_facts(also).map_or(0, |fact| self.record(cx, fact, is_also_durable));
             for (fact, is_durable) in dropped {
                 last = self.record(cx, fact, is_durable).max(last);
             }
-            self.queues.record_move_index(moved, last);
+            self.queues.hold_until_move_committed(moved, last);
             return rules::confirm_waits_for(0, after);
         }
         let mut group = Vec::with_capacity(1 + companions.len() + also.len() + dropped.len());
@@ -429,13 +432,13 @@ impl Shard {
         group.extend(also);
         group.extend(dropped.into_iter().map(|(fact, _)| fact));
         let index = self.record(cx, Fact::Group(group), true);
-        self.queues.record_move_index(moved, index);
+        self.queues.hold_until_move_committed(moved, index);
         rules::confirm_waits_for(index, after)
     }
 
     /// Writes the facts as one journal record and applies them. A single fact only removes entries,
     /// so no reply waits for its commit and 0 is returned.
-    fn record_together(
+    fn record_atomically(
         &mut self,
         cx: &mut Context<'_>,
         mut facts: Vec<Fact>,
@@ -444,7 +447,7 @@ impl Shard {
         match facts.pop() {
             None => 0,
             Some(fact) if facts.is_empty() => {
-                self.record_lazy(cx.log, fact, durable);
+                self.record_without_sync(cx.log, fact, durable);
                 0
             }
             Some(last) => {
@@ -462,7 +465,7 @@ impl Admitter<'_> {
         cx: &mut Context<'_>,
         held: &HeldPublish,
         atomic: bool,
-        pending: &mut Pending,
+        pending: &mut PendingEntries,
     ) -> Admission {
         let mut admission = Admission::default();
         let mut keys = SmallVec::new();
@@ -470,7 +473,7 @@ impl Admitter<'_> {
         let persistent = self.queues.is_persistent(held);
         for id in &held.targets {
             if id.is_backlog() {
-                self.check_backlog(cx, (*id, held), (pending, bytes), &mut admission);
+                self.check_backlog_admission(cx, (*id, held), (pending, bytes), &mut admission);
                 continue;
             }
             let Some(queue) = self.queues.by_id.get(id) else {
@@ -521,10 +524,10 @@ impl Admitter<'_> {
             } else {
                 (cx.now, held.ttl)
             };
-            let behind = pending.of(*id).len() as u64;
+            let behind = pending.entries_of(*id).len() as u64;
             admission.entries.push(Entry {
                 queue: *id,
-                sequence: queue.sequence_for(held.priority, at, behind),
+                sequence: queue.sequence_for_new_message(held.priority, at, behind),
                 expires_at: queue.expires_at(cx.now, ttl),
                 durable,
             });
@@ -549,25 +552,25 @@ impl Admitter<'_> {
                 &mut admission,
             );
         }
-        if admission.is_written() {
+        if admission.needs_journal_record() {
             pending.durable_bytes = bytes;
         }
         for entry in &admission.entries {
             if let Some(queue) = self.queues.by_id.get(&entry.queue)
-                && (pending.is_transaction || queue.is_limited())
+                && (pending.is_transaction || queue.has_length_limit())
             {
-                let weight = queue.weight_of(&held.message);
+                let weight = queue.message_size_for_limit(&held.message);
                 pending.add(entry.queue, entry.sequence, weight, entry.durable);
             }
         }
-        admission.keys = keys_of(cx.now, keys);
+        admission.keys = deduplication_keys_of(cx.now, keys);
         admission
     }
 }
 
 impl Queues {
     #[inline]
-    pub(super) fn confirm(
+    pub(super) fn send_confirm(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -588,31 +591,33 @@ impl Queues {
     pub(super) fn is_persistent(&self, held: &HeldPublish) -> bool {
         let mut queues = held.targets.iter().filter_map(|id| self.by_id.get(id));
         rules::is_persistent(held.persistent, || {
-            queues.any(|queue| queue.settings.persists_all())
+            queues.any(|queue| queue.settings.persists_all_messages())
         })
     }
 
     /// Returns the journal index that transient entries in the source queues of `facts` wait for,
     /// since they may themselves have been moved there, for example by dead-lettering.
-    fn prior_move_index(&self, facts: &[Fact]) -> u64 {
+    fn source_commit_index(&self, facts: &[Fact]) -> u64 {
         let earlier = facts.iter().filter_map(|fact| {
             let Fact::Settled { queue, .. } = fact else {
                 return None;
             };
-            Some(self.by_id.get(queue)?.moved.transient())
+            Some(self.by_id.get(queue)?.moved.index_for_transient_entries())
         });
         earlier.max().unwrap_or_default()
     }
 
     /// Makes deliveries of entries that were moved from another queue wait until the journal record
     /// of the move, at `index`, is committed. `index` is 0 if the move was not written.
-    fn record_move_index(&mut self, moved: Option<(Entries, u64)>, index: u64) {
+    fn hold_until_move_committed(&mut self, moved: Option<(Entries, u64)>, index: u64) {
         let Some((entries, earlier)) = moved else {
             return;
         };
         for entry in entries {
             if let Some(queue) = self.by_id.get_mut(&entry.queue) {
-                queue.moved.record(entry.durable, index.max(earlier));
+                queue
+                    .moved
+                    .require_commit_of_transfer(entry.durable, index.max(earlier));
             }
         }
     }
@@ -622,22 +627,27 @@ impl Queues {
         &self,
         clients: &Clients,
         id: QueueId,
-        pending: &Pending,
+        pending: &PendingEntries,
         message: &Message,
     ) -> bool {
         let Some(queue) = self.by_id.get(&id) else {
             return false;
         };
-        let (count, bytes) = pending.load_of(id);
-        rules::exceeds_limit(queue, (count, bytes), queue.weight_of(message))
+        let (count, bytes) = pending.count_and_size_of(id);
+        rules::exceeds_limit(queue, (count, bytes), queue.message_size_for_limit(message))
             && self.immediate_capacity(clients, id) <= count
     }
 
     /// Builds the facts for the entries that length limits drop because of `pending`, each with
     /// whether it is durable.
-    pub(super) fn overflow_facts(&self, clients: &Clients, pending: &Pending) -> Vec<(Fact, bool)> {
+    pub(super) fn overflow_facts(
+        &self,
+        clients: &Clients,
+        pending: &PendingEntries,
+    ) -> Vec<(Fact, bool)> {
         let dropped = pending.order.iter().filter_map(|&queue| {
-            let (ranges, durable) = self.overflow(clients, queue, pending, DROPPED_PER_CALL)?;
+            let (ranges, durable) =
+                self.find_overflow_entries(clients, queue, pending, DROPPED_PER_CALL)?;
             let why = Why::Overflow;
             Some((Fact::Settled { queue, ranges, why }, durable))
         });
@@ -648,17 +658,17 @@ impl Queues {
     /// durable. They are dropped in delivery order, so a priority queue drops its highest
     /// priorities first, as in RabbitMQ. Since a policy may lower a limit by a lot, at most
     /// `at_once` plus the number of pending entries are dropped.
-    pub(super) fn overflow(
+    pub(super) fn find_overflow_entries(
         &self,
         clients: &Clients,
         id: QueueId,
-        pending: &Pending,
+        pending: &PendingEntries,
         at_once: usize,
     ) -> Option<(Ranges, bool)> {
         let queue = self.by_id.get(&id)?;
-        let added = pending.of(id);
+        let added = pending.entries_of(id);
         let at_once = at_once.saturating_add(added.len());
-        let (_, added_bytes) = pending.load_of(id);
+        let (_, added_bytes) = pending.count_and_size_of(id);
         // A queue that dead-letters removes its excess after the new entries are enqueued.
         if queue.settings.overflow != Overflow::DropHead
             || queue.has_dead_letter_exchange()
@@ -674,12 +684,12 @@ impl Queues {
             .min(added.len());
         let added = added.get(taken..).unwrap_or_default();
         let mut count = queue.index.ready_count() + added.len() as u64;
-        let mut bytes = queue.ready_weight() + added.iter().map(|(_, b, _)| b).sum::<u64>();
+        let mut bytes = queue.ready_size_for_limit() + added.iter().map(|(_, b, _)| b).sum::<u64>();
         let ready = queue
             .index
-            .ready()
+            .ready_items()
             .filter(|item| !queue.index.is_exempt_from_expiry(item))
-            .map(|i| (i.sequence, queue.weight_of_item(&i), i.durable));
+            .map(|i| (i.sequence, queue.entry_size_for_limit(&i), i.durable));
         let mut ready = ready.peekable();
         let mut added = added.iter().copied().peekable();
         let in_order = std::iter::from_fn(|| match (ready.peek(), added.peek()) {
@@ -698,7 +708,7 @@ impl Queues {
             count -= 1;
             bytes -= weight;
         }
-        (!gone.is_empty()).then(|| (ranges_of(gone), durable))
+        (!gone.is_empty()).then(|| (sequences_to_ranges(gone), durable))
     }
 
     /// Returns how many entries the queue's consumers could take now, or 0 if it has ready entries.
@@ -707,7 +717,9 @@ impl Queues {
             return 0;
         };
         let room = |recipient: &ConsumerRef| {
-            let consumer = clients.consumers.at(recipient.slot, recipient.consumer)?;
+            let consumer = clients
+                .consumers
+                .get_by_slot(recipient.slot, recipient.consumer)?;
             if !clients.can_take(consumer) {
                 return Some(0);
             }
@@ -716,11 +728,11 @@ impl Queues {
                 0 => u64::MAX,
                 limit => limit.saturating_sub(consumer.unsettled),
             };
-            Some(own.min(channel.room()))
+            Some(own.min(channel.remaining_prefetch()))
         };
         queue
             .consumers
-            .eligible()
+            .eligible_consumers()
             .iter()
             .filter_map(room)
             .fold(0, u64::saturating_add)
@@ -728,7 +740,7 @@ impl Queues {
 }
 
 /// Combines facts into one atomic fact.
-fn group_facts(mut facts: Vec<Fact>) -> Option<Fact> {
+fn combine_facts(mut facts: Vec<Fact>) -> Option<Fact> {
     match facts.len() {
         0 | 1 => facts.pop(),
         2.. => Some(Fact::Group(facts)),
@@ -761,7 +773,7 @@ fn write_chunks(cx: &mut Context<'_>, message: &Message, references: usize) -> E
 
 /// Returns the sizes and chunk locations for a message's journal record. Reuses the existing
 /// `chunks` of a large body, if any, and otherwise writes them.
-pub(super) fn extent_of(
+pub(super) fn write_or_share_chunks(
     cx: &mut Context<'_>,
     message: &Message,
     chunks: Chunks,
@@ -793,7 +805,7 @@ fn share_chunks(
 
 /// Builds the message as queues store it, with the `BCC` header moved to its notes (internal
 /// metadata).
-pub(super) fn message_of(
+pub(super) fn build_queued_message(
     settings: &ShardSettings,
     publish: &PublishRef<'_>,
     route: &Route,
@@ -802,8 +814,8 @@ pub(super) fn message_of(
     let message = match route.stored_properties.as_deref() {
         None => publish.message(chunk_bytes),
         Some(stripped) => publish
-            .message_with(stripped, chunk_bytes)
-            .with_notes(&notes_of_bcc(publish.properties)),
+            .message_with_properties(stripped, chunk_bytes)
+            .with_notes(&encode_bcc_metadata(publish.properties)),
     };
-    with_topic_notes(message, &route.notes)
+    with_mqtt_metadata(message, &route.notes)
 }

@@ -12,26 +12,30 @@ use crate::api::{
     generated_name,
 };
 use crate::arguments::{
-    ArgumentOwner, Compared, check_extension_arguments, compare_argument, compare_flag,
+    ArgumentOwner, RedeclaredObject, check_extension_arguments, compare_argument, compare_flag,
 };
 use crate::delivery::Consumer;
 use crate::mqtt::GROUP_PREFIX;
 use crate::queue::{Queue, Settings, equivalence_arguments, queue_type};
-use crate::retention::Requester;
+use crate::retention::ReplayRequester;
 use crate::topology::{Topology, check_binding};
 
 impl Shard {
     /// Looks up a queue and checks that it is not exclusive to another connection.
-    pub(super) fn queue_for(
+    pub(super) fn find_accessible_queue(
         &self,
         key: ChannelKey,
         name: &Name,
     ) -> Result<(QueueId, Name), Refusal> {
-        self.queue_named(key, self.clients.queue_name(key, name)?)
+        self.find_queue_by_exact_name(key, self.clients.queue_name(key, name)?)
     }
 
-    /// Like [`Shard::queue_for`], but an empty name is taken literally and matches no queue.
-    fn queue_named(&self, key: ChannelKey, name: Name) -> Result<(QueueId, Name), Refusal> {
+    /// Like [`Shard::find_accessible_queue`], but an empty name is taken literally and matches no queue.
+    fn find_queue_by_exact_name(
+        &self,
+        key: ChannelKey,
+        name: Name,
+    ) -> Result<(QueueId, Name), Refusal> {
         let Some(id) = self.queue_id(name.as_bytes()) else {
             return Err(Refusal::NotFound(Object::Queue(name)));
         };
@@ -45,7 +49,7 @@ impl Shard {
     /// default exchange does not route to.
     pub(super) fn queue_id(&self, name: &[u8]) -> Option<QueueId> {
         let routed = self.topology.queue(name);
-        routed.or_else(|| self.sessions.queue_of_group(name))
+        routed.or_else(|| self.sessions.shared_queue_by_name(name))
     }
 
     pub(super) fn declare_queue(
@@ -65,20 +69,20 @@ impl Shard {
             );
         }
         let (id, name) = if declare.passive {
-            self.queue_named(key, declare.queue)?
+            self.find_queue_by_exact_name(key, declare.queue)?
         } else {
-            self.declare_actively(cx, key, declare)?
+            self.declare_queue_non_passive(cx, key, declare)?
         };
         self.queues.counters.queues_declared += 1;
         let backlog = self
             .streams
-            .link_backlog(&self.queues, &self.clients, key, id);
+            .shovel_stream_backlog(&self.queues, &self.clients, key, id);
         let counts = self.queues.by_id.get_mut(&id).map(|queue| {
             // Every declaration renews `x-expires`, a passive one too.
             queue.unused_since = cx.now;
             let consumers = queue.consumers.count() as u64;
             let messages = backlog.unwrap_or_else(|| queue.message_count());
-            (count(messages), count(consumers))
+            (saturating_u32(messages), saturating_u32(consumers))
         });
         self.queues.schedule_queue(id);
         self.clients
@@ -86,7 +90,7 @@ impl Shard {
         Ok(())
     }
 
-    fn declare_actively(
+    fn declare_queue_non_passive(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -120,7 +124,7 @@ impl Shard {
         // An invalid declaration is reported before the queue limit.
         check_new_queue(declare)?;
         self.terms
-            .check_queue_limit(self.counted_queues(), &declare.queue)?;
+            .check_queue_limit(self.queue_count_for_limit(), &declare.queue)?;
         let id = self.new_queue(cx, declare)?;
         if declare.exclusive
             && let Some(queue) = self.queues.by_id.get_mut(&id)
@@ -162,12 +166,12 @@ impl Shard {
         if_empty: bool,
         nowait: bool,
     ) -> Result<(), Refusal> {
-        let (message_count, cancelled) = match self.queue_for(key, name) {
+        let (message_count, cancelled) = match self.find_accessible_queue(key, name) {
             Ok((id, name)) => {
                 let Some(queue) = self.queues.by_id.get(&id) else {
                     return Ok(());
                 };
-                if self.sessions.group_has_members(&self.queues, id) {
+                if self.sessions.shared_queue_has_members(&self.queues, id) {
                     // The queue of a shared subscription is deleted only when its last member
                     // leaves.
                     return Err(Refusal::ReservedPrefix(Object::Queue(name)));
@@ -179,7 +183,7 @@ impl Shard {
                     return Err(Refusal::InUse(Object::Queue(name)));
                 }
                 let ready = queue.message_count();
-                (count(ready), self.remove_queue(cx, id))
+                (saturating_u32(ready), self.remove_queue(cx, id))
             }
             Err(Refusal::NotFound(_)) => (0, Vec::new()),
             Err(refusal) => return Err(refusal),
@@ -203,7 +207,7 @@ impl Shard {
         let Some(queue) = self.queues.by_id.get(&id) else {
             return Vec::new();
         };
-        self.queues.counters.queues_deleted += u64::from(queue.role.is_named());
+        self.queues.counters.queues_deleted += u64::from(queue.role.is_visible_to_clients());
         let durable = queue.definition.durable;
         if let Some(connection) = queue
             .owner
@@ -218,7 +222,7 @@ impl Shard {
         }
         let gone = cascade_deleted_exchanges(&self.topology, DeletedObject::Queue(id));
         let cancelled = self.settler().take_consumers(id);
-        self.record_deleted(cx, Some((Fact::QueueDeleted { id }, durable)), &gone);
+        self.record_cascading_deletion(cx, Some((Fact::QueueDeleted { id }, durable)), &gone);
         cancelled
     }
 
@@ -234,7 +238,7 @@ impl Shard {
             cx.reply(key, nowait, 0, reply);
             return Ok(());
         }
-        let (id, name) = self.queue_for(key, name)?;
+        let (id, name) = self.find_accessible_queue(key, name)?;
         self.queues.finish_requeues(&mut self.watch, id);
         let Some(queue) = self.queues.by_id.get(&id) else {
             return Ok(());
@@ -259,7 +263,7 @@ impl Shard {
             nowait,
             after,
             Reply::QueuePurgeOk {
-                message_count: count(message_count),
+                message_count: saturating_u32(message_count),
             },
         );
         Ok(())
@@ -275,27 +279,29 @@ impl Shard {
         if self.topology.exchange(bind.exchange.as_bytes()).is_none() {
             return Err(Refusal::NotFound(Object::Exchange(bind.exchange.clone())));
         }
-        let queue = self.queue_named(key, name)?;
+        let queue = self.find_queue_by_exact_name(key, name)?;
         if self
             .queues
             .by_id
             .get(&queue.0)
-            .is_some_and(|q| q.role.shared_filter().is_some())
+            .is_some_and(|q| q.role.shared_subscription_filter().is_some())
         {
             // A shared subscription's queue cannot be bound, because its messages need an MQTT
             // topic.
             return Err(Refusal::ReservedPrefix(Object::Queue(queue.1)));
         }
-        let (binding, exchange, durable) = self.queues.binding_of(&self.topology, bind, queue)?;
+        let (binding, exchange, durable) =
+            self.queues
+                .build_queue_binding(&self.topology, bind, queue)?;
         let (to, binding_key) = (binding.destination, binding.key.as_bytes());
         check_binding(exchange, to, binding_key, &bind.arguments)?;
-        let requester = Requester {
+        let requester = ReplayRequester {
             channel: Some(key),
             nowait: bind.nowait,
             reply: Reply::QueueBindOk,
             method: (50, 20),
         };
-        self.record_bound(cx, (binding, durable), requester)
+        self.add_binding_and_replay(cx, (binding, durable), requester)
     }
 
     pub(super) fn unbind_queue(
@@ -310,11 +316,11 @@ impl Shard {
         if let Some(id) = self.topology.queue(name.as_bytes())
             && let Ok((binding, _, durable)) =
                 self.queues
-                    .binding_of(&self.topology, bind, (id, name.clone()))
+                    .build_queue_binding(&self.topology, bind, (id, name.clone()))
             && self.topology.has_binding(&binding)
         {
-            self.queue_named(key, name)?;
-            self.record_unbound(cx, binding, durable);
+            self.find_queue_by_exact_name(key, name)?;
+            self.remove_binding(cx, binding, durable);
         }
         cx.reply(key, false, self.topology_index, Reply::QueueUnbindOk);
         Ok(())
@@ -322,7 +328,7 @@ impl Shard {
 }
 
 impl Queues {
-    pub(super) fn binding_of<'a>(
+    pub(super) fn build_queue_binding<'a>(
         &self,
         topology: &'a Topology,
         bind: &QueueBind,
@@ -451,7 +457,7 @@ fn take_name_prefix(arguments: &mut Table) -> Option<Vec<u8>> {
 const NAME_PREFIX_BYTES_MAX: usize = 64;
 
 /// Clamps a count to the 32 bits of its wire field.
-fn count(number: u64) -> u32 {
+fn saturating_u32(number: u64) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
@@ -474,7 +480,7 @@ pub(super) fn check_same_queue(
     declare: &QueueDeclare,
 ) -> Result<(), Refusal> {
     let object = Object::Queue(current.name.clone());
-    let of = Compared { object: &object };
+    let of = RedeclaredObject { object: &object };
     let durable = declare.durable && !declare.exclusive;
     compare_flag(of, "durable", durable, current.durable)?;
     compare_flag(of, "auto_delete", declare.auto_delete, current.auto_delete)?;
@@ -512,14 +518,14 @@ pub(super) fn check_new_queue(declare: &QueueDeclare) -> Result<(), Refusal> {
     }
     Settings::parse(&declare.queue, &declare.arguments)?;
     if queue_type(&declare.arguments) != "classic" {
-        check_replicable(&declare.queue, declare)?;
+        check_quorum_or_stream_flags(&declare.queue, declare)?;
     }
     let object = Object::Queue(declare.queue.clone());
     check_extension_arguments(ArgumentOwner::Queue, &declare.arguments, &object)
 }
 
 /// Refuses the flags that RabbitMQ does not allow for a quorum queue or a stream.
-fn check_replicable(name: &Name, declare: &QueueDeclare) -> Result<(), Refusal> {
+fn check_quorum_or_stream_flags(name: &Name, declare: &QueueDeclare) -> Result<(), Refusal> {
     let invalid = |property| Refusal::InvalidProperty {
         object: Object::Queue(name.clone()),
         property,

@@ -6,17 +6,17 @@ use std::sync::Arc;
 use menzil_model::{Message, QueueId};
 
 use super::ShardSettings;
-use super::limit::OverLimit;
+use super::limit::OverLimitQueues;
 use crate::delivery::SettleBatch;
 use crate::memory::{MessagePool, PageBudget, SlotIndex, Slots};
-use crate::queue::{ContentMemory, Item, Queue, Releases};
+use crate::queue::{ContentMemory, Item, Queue, ReferencesToRelease};
 use crate::statistics::Counters;
 
 #[derive(Debug)]
 pub(super) struct Queues {
     pub(super) by_id: Slots<QueueId, Queue>,
     pub(super) content: ContentMemory,
-    pub(super) releases: Releases,
+    pub(super) releases: ReferencesToRelease,
     pub(super) page_budget: Arc<PageBudget>,
     pub(super) pool: MessagePool,
     pub(super) settle_batch: SettleBatch,
@@ -29,7 +29,7 @@ pub(super) struct Queues {
     /// messages.
     pub(super) arrived: Vec<(QueueId, Item, Arc<Message>)>,
     pub(super) timers: BTreeSet<(u64, QueueId)>,
-    pub(super) over_limit: OverLimit,
+    pub(super) over_limit: OverLimitQueues,
     pub(super) counters: Counters,
     /// Whether the shard leads a replicated group; see `Shard::set_replicated`.
     pub(super) is_replicated: bool,
@@ -42,7 +42,7 @@ impl Queues {
         Self {
             by_id: Slots::default(),
             content,
-            releases: Releases::default(),
+            releases: ReferencesToRelease::default(),
             page_budget,
             pool: MessagePool::default(),
             settle_batch: SettleBatch::default(),
@@ -50,7 +50,7 @@ impl Queues {
             grown: Vec::new(),
             arrived: Vec::new(),
             timers: BTreeSet::new(),
-            over_limit: OverLimit::default(),
+            over_limit: OverLimitQueues::default(),
             counters: Counters::default(),
             is_replicated: false,
         }

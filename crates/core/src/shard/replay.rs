@@ -8,14 +8,16 @@ use menzil_model::fact::{
 };
 use menzil_model::{Fact, Message, Name, Properties, QueueId, Sequence, StorePurpose};
 
-use super::publish::extent_of;
+use super::publish::write_or_share_chunks;
 use super::{Queues, Shard, ShardSettings};
 use crate::api::{Context, Effect, FetchRequest, Object, Refusal};
 use crate::delivery::{BlockedOn, BlockedRequests};
 use crate::memory::READ_BATCH_BYTES_MAX;
 use crate::publish_rules as rules;
-use crate::queue::{Item, Order, Overflow, Scanned, time_of};
-use crate::retention::{MatchRun, Probe, Replay, ReplayMatches, ReplayStart, Requester};
+use crate::queue::{Item, Order, Overflow, ScannedEntry, time_of_sequence};
+use crate::retention::{
+    BindingMatcher, MatchedMessages, Replay, ReplayMatches, ReplayRequester, ReplayStart,
+};
 use crate::topology::{RoutingKeys, Targets, Topology};
 
 /// The number of entries that are scanned, and read from disk, together.
@@ -67,14 +69,17 @@ impl Replays {
     pub(super) fn check_invariants(&self, queues: &Queues) {
         for (id, queue) in queues.by_id.iter() {
             let readers = self.running.values().filter(|replay| replay.store == *id);
-            let known = queue.role.store().map_or(0, |store| store.readers);
+            let known = queue
+                .role
+                .retention_state()
+                .map_or(0, |store| store.readers);
             assert_eq!(known, readers.count(), "readers of a store are off");
         }
     }
 }
 
 /// The parts of a shard that match retained messages against the binding of a replay.
-pub(super) struct Matcher<'a> {
+pub(super) struct ReplayMatcher<'a> {
     replays: &'a mut Replays,
     queues: &'a mut Queues,
     targets: &'a mut Targets,
@@ -90,7 +95,7 @@ impl Shard {
         cx: &mut Context<'_>,
         (binding, durable): (Binding, bool),
         from: ReplayStart,
-        requester: Requester,
+        requester: ReplayRequester,
     ) {
         let name_of = |destination| match self.queues.object_of(&self.topology, destination) {
             Object::Queue(name) | Object::Exchange(name) => name,
@@ -98,8 +103,8 @@ impl Shard {
         let Some(source) = self.topology.exchange_by_id(binding.source) else {
             return;
         };
-        let store = store_of(source);
-        let probe = Probe::new(&self.topology, source, &binding, name_of);
+        let store = retention_store_of(source);
+        let probe = BindingMatcher::new(&self.topology, source, &binding, name_of);
         let ends = [
             Object::Exchange(source.name.clone()),
             self.queues.object_of(&self.topology, binding.destination),
@@ -112,12 +117,12 @@ impl Shard {
                     queue.is_some_and(|queue| matches!(queue.order, Order::Priority(_)))
                 }
             };
-        let first = self.queues.first_retained(store, cx.now);
+        let first = self.queues.first_retained_sequence(store, cx.now);
         let Some(queue) = self.queues.by_id.get_mut(&store) else {
             return;
         };
-        let end = queue.sequence_for(0, 0, 0);
-        if let Some(kept) = queue.role.store_mut() {
+        let end = queue.sequence_for_new_message(0, 0, 0);
+        if let Some(kept) = queue.role.retention_state_mut() {
             kept.readers += 1;
         }
         let mut replay = Replay {
@@ -136,12 +141,12 @@ impl Shard {
             live: BTreeMap::new(),
             waits_for: None,
         };
-        replay.begin(from);
+        replay.set_scan_start(from);
         let channel = replay.requester.channel;
         let id = self.replays.add(replay);
         self.advance_replay(cx, id);
         if let Some(key) = channel.filter(|_| self.replays.running.contains_key(&id)) {
-            self.clients.park(key, BlockedOn::Replay(id));
+            self.clients.park_channel(key, BlockedOn::Replay(id));
         }
     }
 
@@ -151,7 +156,7 @@ impl Shard {
             self.advance_replay(cx, id);
             if !self.replays.running.contains_key(&id) {
                 // The replay has completed, so its channel is unparked.
-                self.resume(
+                self.resume_channels_where(
                     cx,
                     |_, waiting| matches!(waiting, BlockedOn::Replay(of) if *of == id),
                 );
@@ -160,7 +165,7 @@ impl Shard {
     }
 
     fn advance_replay(&mut self, cx: &mut Context<'_>, id: u64) {
-        self.matcher().match_arrivals(cx);
+        self.replay_matcher().match_newly_retained(cx);
         let Some(mut replay) = self.replays.running.remove(&id) else {
             return;
         };
@@ -170,7 +175,7 @@ impl Shard {
                 self.answer_bind(
                     cx,
                     &replay.requester,
-                    Err(Refusal::NotFound(source_of(&replay))),
+                    Err(Refusal::NotFound(source_exchange_of(&replay))),
                 );
                 return;
             };
@@ -189,7 +194,8 @@ impl Shard {
                 break;
             }
             left = left.saturating_sub(entries.len());
-            self.matcher().match_or_fetch(cx, &mut replay, entries);
+            self.replay_matcher()
+                .match_or_fetch(cx, &mut replay, entries);
         }
         self.replays.running.insert(id, replay);
     }
@@ -211,12 +217,15 @@ impl Shard {
                 if attach_messages(&mut entries, messages) {
                     // Drop the entries that cannot be read, unless another replay is using the store.
                     let store = self.queues.by_id.get(&replay.store);
-                    if store.and_then(|queue| Some(queue.role.store()?.readers)) == Some(1) {
+                    if store.and_then(|queue| Some(queue.role.retention_state()?.readers))
+                        == Some(1)
+                    {
                         for lost in entries.iter().filter(|entry| entry.content.is_none()) {
-                            self.drop_damaged(cx, replay.store, lost.item.sequence);
+                            self.drop_damaged_entry(cx, replay.store, lost.item.sequence);
                         }
                     }
-                    self.matcher().match_entries(cx, &mut replay, entries);
+                    self.replay_matcher()
+                        .match_entries(cx, &mut replay, entries);
                 } else {
                     replay.waits_for = Some(entries);
                 }
@@ -230,19 +239,19 @@ impl Shard {
         let page = self.settings.index_page_entries.max(1);
         let before = replay.backward_scan.is_some();
         for found in replay.found.values_mut() {
-            found.seal(page, &self.queues.page_budget, before);
+            found.pack_remaining(page, &self.queues.page_budget, before);
         }
         for (key, mut found) in std::mem::take(&mut replay.live) {
-            found.seal(page, &self.queues.page_budget, false);
+            found.pack_remaining(page, &self.queues.page_budget, false);
             replay.found.entry(key).or_default().append(found);
         }
         let done = self.enqueue_replayed(cx, &mut replay);
         if let Some(queue) = self.queues.by_id.get_mut(&replay.store)
-            && let Some(store) = queue.role.store_mut()
+            && let Some(store) = queue.role.retention_state_mut()
         {
             store.readers -= 1;
             if store.readers == 0 {
-                queue.index.evict_all();
+                queue.index.evict_all_messages();
             }
         }
         self.queues.schedule_queue(replay.store);
@@ -252,7 +261,7 @@ impl Shard {
     pub(super) fn answer_bind(
         &mut self,
         cx: &mut Context<'_>,
-        requester: &Requester,
+        requester: &ReplayRequester,
         done: Result<(), Refusal>,
     ) {
         let Some(key) = requester.channel else { return };
@@ -263,7 +272,7 @@ impl Shard {
                 self.topology_index,
                 requester.reply.clone(),
             ),
-            Err(refusal) => self.refuse(cx, key, refusal, requester.method),
+            Err(refusal) => self.refuse_request(cx, key, refusal, requester.method),
         }
     }
 
@@ -301,11 +310,11 @@ impl Shard {
         let mut ahead = QueueTotals::default();
         // Enqueue in delivery order: each queue's highest priority first.
         for ((queue, class), found) in found.into_iter().rev() {
-            ahead = ahead.of(queue);
+            ahead = ahead.for_queue(queue);
             let facts = (&mut written, &mut volatile);
             bytes += self
                 .queues
-                .replay_facts(cx.now, (&mut ahead, class), found, facts);
+                .build_replay_facts(cx.now, (&mut ahead, class), found, facts);
         }
         if !rules::fits_on_disk(cx.log, !written.is_empty() || bytes > 0, bytes) {
             return Err(Refusal::NoRoom);
@@ -319,7 +328,7 @@ impl Shard {
             self.topology_index = self.topology_index.max(index);
         }
         for fact in volatile {
-            self.record_transient(cx, fact);
+            self.record_transient_replay_fact(cx, fact);
         }
         for queue in queues {
             // Consumers take replayed entries before the length limit drops the excess.
@@ -334,21 +343,21 @@ impl Shard {
 
     /// Applies a replay's fact about a transient binding or message. A transient message that
     /// enters a quorum queue gets its own journal record, and the reply to the bind waits for it.
-    fn record_transient(&mut self, cx: &mut Context<'_>, mut fact: Fact) {
+    fn record_transient_replay_fact(&mut self, cx: &mut Context<'_>, mut fact: Fact) {
         let mut durable = false;
         if let Fact::Published(published) = &mut fact
             && let Some(message) = &published.message
             && published.entries.iter().any(|entry| entry.durable)
         {
-            published.extent = extent_of(cx, message, Chunks::default(), 1);
+            published.extent = write_or_share_chunks(cx, message, Chunks::default(), 1);
             durable = true;
         }
         let index = self.record(cx, fact, durable);
         self.topology_index = self.topology_index.max(index);
     }
 
-    pub(super) fn matcher(&mut self) -> Matcher<'_> {
-        Matcher {
+    pub(super) fn replay_matcher(&mut self) -> ReplayMatcher<'_> {
+        ReplayMatcher {
             replays: &mut self.replays,
             queues: &mut self.queues,
             targets: &mut self.targets,
@@ -358,13 +367,18 @@ impl Shard {
     }
 }
 
-impl Matcher<'_> {
+impl ReplayMatcher<'_> {
     /// Matches the entries against the binding, or first requests the messages needed for that.
-    fn match_or_fetch(&mut self, cx: &mut Context<'_>, replay: &mut Replay, entries: Vec<Scanned>) {
+    fn match_or_fetch(
+        &mut self,
+        cx: &mut Context<'_>,
+        replay: &mut Replay,
+        entries: Vec<ScannedEntry>,
+    ) {
         let has_copies = entries
             .iter()
-            .any(|entry| self.queues.must_copy(&entry.item));
-        let is_away = |entry: &Scanned| entry.content.is_none();
+            .any(|entry| self.queues.must_copy_message(&entry.item));
+        let is_away = |entry: &ScannedEntry| entry.content.is_none();
         if !(replay.needs_content || has_copies) || !entries.iter().any(is_away) {
             self.match_entries(cx, replay, entries);
             return;
@@ -397,8 +411,8 @@ impl Matcher<'_> {
         replay.waits_for = Some(entries);
     }
 
-    fn match_entries(&mut self, cx: &Context<'_>, replay: &mut Replay, entries: Vec<Scanned>) {
-        replay.advance(&entries);
+    fn match_entries(&mut self, cx: &Context<'_>, replay: &mut Replay, entries: Vec<ScannedEntry>) {
+        replay.advance_scan(&entries);
         if replay.backward_scan.is_some() {
             for entry in entries.into_iter().rev() {
                 let is_wanted = matches!(replay.backward_scan, Some((_, 1..)));
@@ -423,21 +437,24 @@ impl Matcher<'_> {
         cx: &Context<'_>,
         replay: &mut Replay,
         side: InsertPosition,
-        entry: &Scanned,
+        entry: &ScannedEntry,
     ) -> bool {
-        let Some(expires_at) = self.queues.expiry_of(replay.store, &entry.item, cx.now) else {
+        let Some(expires_at) = self
+            .queues
+            .replayed_expiry_of(replay.store, &entry.item, cx.now)
+        else {
             return false;
         };
         let mut item = Item {
             expires_at,
             ..entry.item
         };
-        let must_copy = self.queues.must_copy(&item);
+        let must_copy = self.queues.must_copy_message(&item);
         if must_copy {
             (item.origin, item.extent.chunks) = (Origin::default(), Chunks::default());
         }
         let targets = match &entry.content {
-            Some(message) => self.targets_of(replay, message),
+            Some(message) => self.target_queues_of(replay, message),
             None if must_copy => Vec::new(),
             None => match (&replay.probe, replay.binding.destination) {
                 (None, Destination::Queue(queue)) => vec![queue],
@@ -450,7 +467,9 @@ impl Matcher<'_> {
                 continue;
             };
             if must_copy && entry.item.is_journaled() {
-                of_queue.moved.record(false, entry.item.origin.index);
+                of_queue
+                    .moved
+                    .require_commit_of_transfer(false, entry.item.origin.index);
             }
             let own = item.expires_at.filter(|_| !of_queue.role.is_stream());
             let expires_at = [own, of_queue.expires_at(cx.now, None)];
@@ -469,7 +488,7 @@ impl Matcher<'_> {
             let found = all.entry((*queue, class)).or_default();
             let before = side == InsertPosition::Before;
             found.add(item, entry.content.clone(), before);
-            found.seal_pages(
+            found.pack_if_page_is_full(
                 self.settings.index_page_entries.max(1),
                 &self.queues.page_budget,
                 before,
@@ -478,11 +497,11 @@ impl Matcher<'_> {
         !targets.is_empty()
     }
 
-    fn targets_of(&mut self, replay: &mut Replay, message: &Message) -> Vec<QueueId> {
+    fn target_queues_of(&mut self, replay: &mut Replay, message: &Message) -> Vec<QueueId> {
         let properties = Properties::of_stored(message.properties());
         let keys = RoutingKeys::new(message.routing_key(), &properties)
             .unwrap_or_else(|_| RoutingKeys::one(message.routing_key()));
-        let takes = |probe: &mut Probe| probe.matches(&keys, &properties);
+        let takes = |probe: &mut BindingMatcher| probe.matches(&keys, &properties);
         if !replay.probe.as_mut().is_none_or(takes) {
             return Vec::new();
         }
@@ -499,7 +518,7 @@ impl Matcher<'_> {
     }
 
     /// Matches newly retained messages against the replays that are running on their exchanges.
-    pub(super) fn match_arrivals(&mut self, cx: &Context<'_>) {
+    pub(super) fn match_newly_retained(&mut self, cx: &Context<'_>) {
         if self.queues.arrived.is_empty() {
             return;
         }
@@ -514,7 +533,7 @@ impl Matcher<'_> {
                         cx,
                         &mut replay,
                         InsertPosition::Live,
-                        &Scanned { item, content },
+                        &ScannedEntry { item, content },
                     );
                 }
                 self.replays.running.insert(id, replay);
@@ -527,13 +546,16 @@ impl Queues {
     /// Returns the expiry time of a replayed entry: `None` if it has expired, `Some(None)` if it
     /// never expires. A recent-history exchange restarts the TTL.
     #[expect(clippy::option_option, reason = "no expiry is not expired")]
-    fn expiry_of(&self, store: QueueId, item: &Item, now: u64) -> Option<Option<u64>> {
+    fn replayed_expiry_of(&self, store: QueueId, item: &Item, now: u64) -> Option<Option<u64>> {
         let Some(at) = item.expires_at else {
             return Some(None);
         };
-        let store = self.by_id.get(&store).and_then(|queue| queue.role.store());
+        let store = self
+            .by_id
+            .get(&store)
+            .and_then(|queue| queue.role.retention_state());
         if store.is_some_and(|store| store.retention.is_history) {
-            let lives = at.saturating_sub(time_of(item.sequence));
+            let lives = at.saturating_sub(time_of_sequence(item.sequence));
             return Some(Some(now.saturating_add(lives)));
         }
         (at > now).then_some(Some(at))
@@ -541,7 +563,7 @@ impl Queues {
 
     /// Builds the journal facts that enqueue one queue's replayed entries. Returns the bytes to be
     /// written.
-    fn replay_facts(
+    fn build_replay_facts(
         &mut self,
         now: u64,
         (ahead, class): (&mut QueueTotals, u8),
@@ -561,13 +583,13 @@ impl Queues {
             let bytes = room(queue.settings.bytes_max, bytes);
             queue.counters.refused += found.truncate(count, bytes, &self.page_budget);
         }
-        let mut next = queue.sequence_for(class, now, ahead.count);
+        let mut next = queue.sequence_for_new_message(class, now, ahead.count);
         ahead.count += found.count();
         let mut bytes = 0;
-        for piece in found.into_runs() {
+        for piece in found.into_packed_matches() {
             match piece {
-                MatchRun::Stored(page, count) => {
-                    let entries = page.packed().shifted(next.0 - 1);
+                MatchedMessages::Stored(page, count) => {
+                    let entries = page.load_packed().shifted(next.0 - 1);
                     next.0 += count;
                     bytes += entries.as_bytes().len() as u64;
                     ahead.body_bytes += entries.summary().body_bytes;
@@ -578,10 +600,10 @@ impl Queues {
                         volatile.push(fact);
                     }
                 }
-                MatchRun::Volatile(messages) => {
+                MatchedMessages::Volatile(messages) => {
                     for one in messages {
                         ahead.body_bytes += one.extent.body_bytes;
-                        let durable = queue.settings.persists_all();
+                        let durable = queue.settings.persists_all_messages();
                         bytes += if durable { one.extent.total_bytes } else { 0 };
                         let entry = Entry {
                             queue: id,
@@ -648,7 +670,7 @@ impl Default for QueueTotals {
 
 impl QueueTotals {
     /// Keeps the totals for the same queue, and resets them for a different one.
-    fn of(self, queue: QueueId) -> Self {
+    fn for_queue(self, queue: QueueId) -> Self {
         if self.queue == queue {
             return self;
         }
@@ -664,11 +686,11 @@ fn priority_of(message: &Message) -> u8 {
     properties.priority.unwrap_or_default()
 }
 
-fn store_of(exchange: &ExchangeDefinition) -> QueueId {
+fn retention_store_of(exchange: &ExchangeDefinition) -> QueueId {
     QueueId::store_of(exchange.id, StorePurpose::Retention)
 }
 
-fn source_of(replay: &Replay) -> Object {
+fn source_exchange_of(replay: &Replay) -> Object {
     let [source, _] = &replay.ends;
     source.clone()
 }
@@ -676,12 +698,12 @@ fn source_of(replay: &Replay) -> Object {
 /// Truncates the entries to one disk read of `bytes_max`, keeping the first ones or, with
 /// `from_behind`, the last ones.
 fn truncate_to_read_size(
-    mut entries: Vec<Scanned>,
+    mut entries: Vec<ScannedEntry>,
     bytes_max: u64,
     from_behind: bool,
-) -> Vec<Scanned> {
+) -> Vec<ScannedEntry> {
     let (mut room, mut is_first) = (bytes_max, true);
-    let mut fits = |entry: &Scanned| {
+    let mut fits = |entry: &ScannedEntry| {
         let bytes = entry.item.extent.total_bytes;
         let fits = bytes <= room || is_first;
         is_first = false;
@@ -699,8 +721,11 @@ fn truncate_to_read_size(
 }
 
 /// Attaches fetched messages to their entries. Returns false if they belong to another request.
-fn attach_messages(entries: &mut [Scanned], messages: &[(Sequence, Option<Arc<Message>>)]) -> bool {
-    let is_away = |entry: &Scanned| entry.content.is_none();
+fn attach_messages(
+    entries: &mut [ScannedEntry],
+    messages: &[(Sequence, Option<Arc<Message>>)],
+) -> bool {
+    let is_away = |entry: &ScannedEntry| entry.content.is_none();
     let asked = entries.iter().filter(|entry| is_away(entry));
     let given = messages.iter().map(|(sequence, _)| *sequence);
     if !asked.map(|entry| entry.item.sequence).eq(given) {
@@ -714,7 +739,7 @@ fn attach_messages(entries: &mut [Scanned], messages: &[(Sequence, Option<Arc<Me
 }
 
 /// Returns where a new binding's replay starts, or `None` if it gets no replay.
-pub(super) fn replay_from(
+pub(super) fn replay_start_of(
     topology: &Topology,
     settings: &ShardSettings,
     binding: &Binding,
@@ -724,7 +749,7 @@ pub(super) fn replay_from(
         return Ok(None);
     };
     let keeps = topology.retains_messages(exchange.id);
-    let from = ReplayStart::read(
+    let from = ReplayStart::from_arguments(
         &binding.arguments,
         exchange,
         keeps,

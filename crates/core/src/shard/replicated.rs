@@ -19,7 +19,7 @@ impl Shard {
         let ids: Vec<_> = self.queues.by_id.keys().copied().collect();
         for id in ids {
             if let Some(queue) = self.queues.by_id.get_mut(&id) {
-                queue.moved.wait_for_all();
+                queue.moved.require_commit_for_all_entries();
             }
         }
     }
@@ -35,26 +35,26 @@ impl Shard {
 impl Router<'_> {
     /// Routes a publisher's message. If `is_delayed`, routing stops at exchanges that delay
     /// messages.
-    pub(super) fn route_from(
+    pub(super) fn route_for_publisher(
         &self,
         publisher: Option<ConnectionId>,
         request: (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
         is_delayed: bool,
         targets: &mut Targets,
     ) -> Routed {
-        let is_local = self.clients.local_to(self.queues, publisher);
+        let is_local = self.clients.has_local_consumer_fn(self.queues, publisher);
         let is_local = self
             .queues
             .is_replicated
             .then_some::<IsLocal<'_>>(&is_local);
         self.topology
-            .route_published(request, is_delayed, is_local, targets)
+            .route_client_publish(request, is_delayed, is_local, targets)
     }
 }
 
 impl Clients {
     /// Returns a predicate for whether a queue has a consumer on the publisher's node.
-    fn local_to(
+    fn has_local_consumer_fn(
         &self,
         queues: &Queues,
         publisher: Option<ConnectionId>,
@@ -66,7 +66,8 @@ impl Clients {
                 return false;
             };
             let all = queue.consumers.iter_all();
-            let mut consumers = all.filter_map(|one| self.consumers.at(one.slot, one.consumer));
+            let mut consumers =
+                all.filter_map(|one| self.consumers.get_by_slot(one.slot, one.consumer));
             consumers.any(|consumer| node_of(consumer.channel.connection) == Some(node))
         }
     }
@@ -76,14 +77,14 @@ impl Queues {
     /// Whether a new journal record must contain the entry's message instead of referring to its
     /// existing record: the message is paged out, or the entry is transient and so keeps no record
     /// on a follower.
-    pub(super) fn must_copy(&self, item: &Item) -> bool {
-        item.is_paged() || self.is_replicated && item.is_stored() && !item.durable
+    pub(super) fn must_copy_message(&self, item: &Item) -> bool {
+        item.is_paged_out() || self.is_replicated && item.is_on_disk() && !item.durable
     }
 
     /// Returns the body chunks that a new journal record may refer to when the entry's message
     /// moves to another queue.
     pub(super) fn chunks_to_share(&self, item: &Item) -> Chunks {
-        if self.must_copy(item) {
+        if self.must_copy_message(item) {
             Chunks::default()
         } else {
             item.extent.chunks
@@ -93,7 +94,7 @@ impl Queues {
     /// Adds a new queue of any kind.
     pub(super) fn add_queue(&mut self, mut queue: Queue) {
         if self.is_replicated {
-            queue.moved.wait_for_all();
+            queue.moved.require_commit_for_all_entries();
         }
         self.by_id.insert(queue.definition.id, queue);
     }

@@ -82,7 +82,7 @@ impl Dispatcher<'_> {
             .clients
             .channels
             .get(&to)
-            .is_some_and(|one| one.link.is_some() && !one.has_room());
+            .is_some_and(|one| one.link.is_some() && !one.has_prefetch_room());
         if connection.credit <= -reply_bytes_max || has_no_credit {
             let source = DiscardSource::Queue(name.clone());
             self.watch
@@ -101,7 +101,7 @@ impl Dispatcher<'_> {
             properties: None,
             content,
         };
-        connection.spend(delivering.credit_bytes());
+        connection.spend_credit(delivering.credit_bytes());
         cx.effects.deliver(&delivering);
         channel.delivery_counters.no_ack += 1;
         self.queues.counters.manners.no_ack += 1;
@@ -113,7 +113,7 @@ impl Dispatcher<'_> {
 
 impl Clients {
     /// Cancels the channel's reply consumer if it has that tag. Returns whether it did.
-    pub(super) fn cancel_replies(&mut self, key: ChannelKey, consumer_tag: &Name) -> bool {
+    pub(super) fn cancel_reply_consumer(&mut self, key: ChannelKey, consumer_tag: &Name) -> bool {
         let Some(channel) = self.channels.get_mut(&key) else {
             return false;
         };

@@ -6,16 +6,16 @@ use menzil_model::table::write_value;
 use menzil_model::wire::Writer;
 use menzil_model::{DeliveryTag, Fact, Message, QueueId, Sequence, Table, Value};
 
-use super::watch::Watch;
+use super::watch::MonitoringState;
 use super::{DiscardReason, Queues, Shard};
 use crate::api::{ChannelKey, Context, Refusal};
 use crate::delivery::Delivery;
-use crate::headers::{Reason, death};
+use crate::headers::{DeadLetterReason, death};
 use crate::memory::SlotIndex;
 use crate::queue::{DeferredRequeue, DelayedRetry, Item, Queue, RetryKind};
 
 /// The maximum number of entries whose retry delay ends in one call.
-const READY_PER_CALL: usize = 1000;
+const RETRIES_READY_PER_CALL: usize = 1000;
 
 /// Size limits for the headers that consumers add. When a queue reaches its limit, stale
 /// annotations are removed, and the rest must fit in half of the limit.
@@ -74,7 +74,7 @@ impl Shard {
             });
         }
         if queue.annotation_bytes() > QUEUE_ANNOTATION_BYTES_MAX {
-            queue.sweep_annotations();
+            queue.remove_stale_annotations();
             if queue.annotation_bytes() > QUEUE_ANNOTATION_BYTES_MAX / 2 {
                 return Err(Refusal::LimitReached {
                     what: "annotation bytes of a queue",
@@ -86,7 +86,7 @@ impl Shard {
             return Err(Refusal::NoRoom);
         }
         let headers = Table::new(merged.into()).unwrap_or_default();
-        self.record_lazy(
+        self.record_without_sync(
             cx.log,
             Fact::Annotated {
                 queue: id,
@@ -102,11 +102,11 @@ impl Shard {
 impl Queues {
     /// Makes entries ready whose retry delay has ended.
     pub(super) fn end_retry_delays(&mut self, now: u64, id: QueueId, slot: SlotIndex) {
-        if let Some(queue) = self.by_id.at_mut(slot, id)
-            && queue.index.has_delayed()
+        if let Some(queue) = self.by_id.get_by_slot_mut(slot, id)
+            && queue.index.has_delayed_retries()
         {
             let before = queue.index.ready_count();
-            queue.end_delays(now, READY_PER_CALL);
+            queue.end_due_retry_delays(now, RETRIES_READY_PER_CALL);
             // Check the length limit only if a retry delay ended: other new entries are dispatched
             // before the limit applies.
             if queue.index.ready_count() > before {
@@ -119,13 +119,13 @@ impl Queues {
     /// of requeues.
     pub(super) fn requeue(
         &mut self,
-        watch: &mut Watch,
+        watch: &mut MonitoringState,
         now: u64,
         delivery: &Delivery,
         has_failed: bool,
     ) {
         let (id, slot) = (delivery.queue, delivery.queue_slot);
-        let Some(queue) = self.by_id.at_mut(slot, id) else {
+        let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
             return;
         };
         let one = DeferredRequeue {
@@ -149,11 +149,11 @@ impl Queues {
     /// remain.
     pub(super) fn continue_requeues(
         &mut self,
-        watch: &mut Watch,
+        watch: &mut MonitoringState,
         id: QueueId,
         slot: SlotIndex,
     ) -> bool {
-        while let Some(queue) = self.by_id.at_mut(slot, id)
+        while let Some(queue) = self.by_id.get_by_slot_mut(slot, id)
             && queue.requeuing.is_some()
         {
             if !self.over_limit.try_charge_requeue() {
@@ -168,11 +168,11 @@ impl Queues {
     }
 
     /// Completes all deferred requeues of a queue.
-    pub(super) fn finish_requeues(&mut self, watch: &mut Watch, id: QueueId) {
+    pub(super) fn finish_requeues(&mut self, watch: &mut MonitoringState, id: QueueId) {
         let Some(slot) = self.by_id.slot_of(&id) else {
             return;
         };
-        while let Some(queue) = self.by_id.at_mut(slot, id)
+        while let Some(queue) = self.by_id.get_by_slot_mut(slot, id)
             && let Some((one, at)) = queue.next_requeue()
         {
             queue.index.pack_requeued();
@@ -182,21 +182,21 @@ impl Queues {
 
     fn requeue_entry(
         &mut self,
-        watch: &mut Watch,
+        watch: &mut MonitoringState,
         now: u64,
         (id, slot): (QueueId, SlotIndex),
         one: DeferredRequeue,
     ) {
-        let Some(queue) = self.by_id.at_mut(slot, id) else {
+        let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
             return;
         };
         let is_back = if queue.settings.counts_requeues {
-            self.requeue_counted(watch, now, (id, slot), one.sequence, one.has_failed)
+            self.requeue_with_delivery_count(watch, now, (id, slot), one.sequence, one.has_failed)
         } else {
             queue.requeue(one.sequence)
         };
         if is_back {
-            if let Some(queue) = self.by_id.at_mut(slot, id) {
+            if let Some(queue) = self.by_id.get_by_slot_mut(slot, id) {
                 queue.counters.requeued += 1;
             }
             self.counters.requeued += 1;
@@ -206,15 +206,15 @@ impl Queues {
 
     /// Requeues an entry in a queue that counts deliveries. Returns false if the entry was not
     /// requeued, for example because it exceeded the delivery limit.
-    fn requeue_counted(
+    fn requeue_with_delivery_count(
         &mut self,
-        watch: &mut Watch,
+        watch: &mut MonitoringState,
         now: u64,
         (id, slot): (QueueId, SlotIndex),
         sequence: Sequence,
         has_failed: bool,
     ) -> bool {
-        let Some(queue) = self.by_id.at_mut(slot, id) else {
+        let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
             return false;
         };
         let Some(item) = queue.index.unacked_item(sequence) else {
@@ -224,7 +224,7 @@ impl Queues {
         let limit = queue.settings.delivery_limit;
         if limit.is_some_and(|limit| u64::from(failed) > limit) {
             if queue.has_dead_letter_exchange() {
-                self.mark_for_dead_letter((id, slot), sequence, Reason::DeliveryLimit);
+                self.mark_for_dead_letter((id, slot), sequence, DeadLetterReason::DeliveryLimit);
             } else {
                 self.settle((id, slot), sequence, Why::DeliveryLimit);
                 watch.record_discard(self, id, DiscardReason::DeliveryLimit, 1);
@@ -253,7 +253,7 @@ impl Queues {
 /// its queue does not count deliveries.
 #[inline]
 pub(super) fn counted_properties(item: &Item, message: &Message) -> Option<Vec<u8>> {
-    (item.acquired > 0).then(|| with_counts(item, message, None))
+    (item.acquired > 0).then(|| with_delivery_count_headers(item, message, None))
 }
 
 /// Like [`counted_properties`], plus the headers that consumers have added.
@@ -263,11 +263,16 @@ pub(super) fn delivered_properties(
     item: &Item,
     message: &Message,
 ) -> Option<Vec<u8>> {
-    (item.acquired > 0).then(|| with_counts(item, message, queue.annotations_of(item.sequence)))
+    (item.acquired > 0)
+        .then(|| with_delivery_count_headers(item, message, queue.annotations_of(item.sequence)))
 }
 
 /// The message of an entry with the headers that consumers have added, if there are any.
-pub(super) fn annotated(queue: &Queue, sequence: Sequence, message: &Message) -> Option<Message> {
+pub(super) fn with_annotations(
+    queue: &Queue,
+    sequence: Sequence,
+    message: &Message,
+) -> Option<Message> {
     let properties = death::with_headers(
         message.properties(),
         queue.annotations_of(sequence)?.as_bytes(),
@@ -284,7 +289,11 @@ pub(super) fn annotated(queue: &Queue, sequence: Sequence, message: &Message) ->
 }
 
 #[cold]
-fn with_counts(item: &Item, message: &Message, annotations: Option<&Table>) -> Vec<u8> {
+fn with_delivery_count_headers(
+    item: &Item,
+    message: &Message,
+    annotations: Option<&Table>,
+) -> Vec<u8> {
     let mut ours = Vec::new();
     let mut put = |name: &str, count: u16| {
         ours.put_short_string(name.as_bytes());

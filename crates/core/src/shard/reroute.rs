@@ -10,15 +10,15 @@ use menzil_model::fact::Why;
 use menzil_model::{DeliveryTag, ExchangeId, Fact, Message, Name, Properties, QueueId, Sequence};
 
 use super::Shard;
-use super::publish::Pending;
+use super::publish::PendingEntries;
 use super::route::Router;
-use super::session::with_topic_notes;
+use super::session::with_mqtt_metadata;
 use crate::api::{ChannelKey, Context, Effects, Log};
 use crate::arguments::parse_expiration;
-use crate::delivery::{Delivery, HeldPublish, ranges_of};
-use crate::headers::Notes;
+use crate::delivery::{Delivery, HeldPublish, sequences_to_ranges};
+use crate::headers::DeadLetterMetadata;
 use crate::queue::Item;
-use crate::topology::{RoutingKeys, Targets, Topology, TrieScratch, add_missing};
+use crate::topology::{RoutingKeys, Targets, Topology, TrieScratch, add_missing_backlogs};
 
 /// The reason why a message could not be moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -96,7 +96,7 @@ impl Shard {
             // A full queue with `drop-head` would make room by discarding another message.
             let is_full = |id: &QueueId| {
                 self.queues
-                    .is_full(&self.clients, *id, &Pending::default(), message)
+                    .is_full(&self.clients, *id, &PendingEntries::default(), message)
             };
             if held.targets.iter().any(is_full) {
                 return Err(MoveError::Refused);
@@ -136,8 +136,8 @@ impl Shard {
         held.ttl = properties
             .expiration
             .and_then(|text| parse_expiration(text).ok());
-        let mut pending = Pending::default();
-        if item.is_stored() {
+        let mut pending = PendingEntries::default();
+        if item.is_on_disk() {
             pending.chunks = self.queues.chunks_to_share(item);
         }
         let admission = self
@@ -151,7 +151,7 @@ impl Shard {
         }
         let settled = Fact::Settled {
             queue: source,
-            ranges: ranges_of(vec![item.sequence]),
+            ranges: sequences_to_ranges(vec![item.sequence]),
             why: Why::Acknowledged,
         };
         self.enqueue_message(
@@ -174,14 +174,14 @@ impl Router<'_> {
     ) -> Result<HeldPublish, MoveError> {
         let exchange = self.topology.exchange(message.exchange());
         let exchange = exchange.ok_or(MoveError::Unroutable)?.id;
-        let properties = moved_properties(message.properties(), item.durable);
+        let properties = republished_properties(message.properties(), item.durable);
 
-        Ok(self.route_moved(exchange, (message, &properties), 0, targets))
+        Ok(self.route_republished(exchange, (message, &properties), 0, targets))
     }
 
     /// Routes a message that the broker itself republishes, such as a dead letter. The hidden
     /// queues in which exchanges retain messages are not included in the targets.
-    pub(super) fn route_moved(
+    pub(super) fn route_republished(
         &self,
         exchange: ExchangeId,
         (message, properties): (&Arc<Message>, &Properties<'_>),
@@ -191,7 +191,7 @@ impl Router<'_> {
         // An invalid `CC` or `BCC` header was already refused when the message was published.
         let keys = RoutingKeys::new(message.routing_key(), properties)
             .unwrap_or_else(|_| RoutingKeys::one(message.routing_key()))
-            .and(Notes::of(message).keys());
+            .with_extra_keys(DeadLetterMetadata::of(message).bcc_keys());
         let _routed = if delay > 0 {
             (self.topology).route_delayed(exchange, &keys, properties, targets)
         } else {
@@ -201,22 +201,22 @@ impl Router<'_> {
         let message = if found.notes.is_empty() {
             Arc::clone(message)
         } else {
-            Arc::new(with_topic_notes(message.as_ref().clone(), &found.notes))
+            Arc::new(with_mqtt_metadata(message.as_ref().clone(), &found.notes))
         };
         let mut queues = [targets.queues(), targets.delays()].concat();
-        add_missing(&mut queues, &found.backlogs);
+        add_missing_backlogs(&mut queues, &found.backlogs);
         HeldPublish {
             sessions: found.sessions,
             groups: found.groups,
             delay,
-            ..moved_to(queues, message, properties)
+            ..republish_to_queues(queues, message, properties)
         }
     }
 }
 
 /// The properties by which a message is routed and stored when the broker moves it. One that was
 /// on disk counts as persistent, whatever its delivery mode. The message itself is not changed.
-pub(super) fn moved_properties(stored: &[u8], was_durable: bool) -> Properties<'_> {
+pub(super) fn republished_properties(stored: &[u8], was_durable: bool) -> Properties<'_> {
     let mut properties = Properties::of_stored(stored);
     if was_durable {
         properties.delivery_mode = Some(2);
@@ -225,7 +225,7 @@ pub(super) fn moved_properties(stored: &[u8], was_durable: bool) -> Properties<'
 }
 
 /// Builds the publish for a message that the broker moves to `targets`.
-fn moved_to(
+fn republish_to_queues(
     targets: Vec<QueueId>,
     message: Arc<Message>,
     properties: &Properties<'_>,
@@ -253,7 +253,11 @@ fn route_to_queue(
     item: &Item,
 ) -> Result<HeldPublish, MoveError> {
     let queue = topology.queue(name.as_bytes());
-    let properties = moved_properties(message.properties(), item.durable);
+    let properties = republished_properties(message.properties(), item.durable);
     let targets = vec![queue.ok_or(MoveError::Unroutable)?];
-    Ok(moved_to(targets, Arc::clone(message), &properties))
+    Ok(republish_to_queues(
+        targets,
+        Arc::clone(message),
+        &properties,
+    ))
 }

@@ -3,7 +3,7 @@
 use menzil_model::{ExchangeId, Name, Properties, QueueId};
 use smallvec::SmallVec;
 
-use super::ingest::Ingest;
+use super::ingest::IngestState;
 use super::session::Sessions;
 use super::{Clients, Queues, Shard, ShardSettings};
 use crate::api::{ChannelKey, Object, PublishRef, Refusal};
@@ -23,7 +23,7 @@ pub(super) struct Router<'a> {
     pub(super) queues: &'a Queues,
     pub(super) clients: &'a Clients,
     pub(super) sessions: &'a Sessions,
-    pub(super) ingest: &'a Ingest,
+    pub(super) ingest: &'a IngestState,
     pub(super) settings: &'a ShardSettings,
 }
 
@@ -47,21 +47,21 @@ impl Shard {
         (key, slot): (ChannelKey, SlotIndex),
         publish: &PublishRef<'_>,
     ) -> Result<Box<Route>, Refusal> {
-        let open = self.clients.channels.at_mut(slot, key);
+        let open = self.clients.channels.get_by_slot_mut(slot, key);
         let generation = self.topology.generation();
         let mut route = match open.and_then(|open| open.route.take()) {
-            Some(route) if route.is_for(generation, publish) => return Ok(route),
+            Some(route) if route.is_valid_for(generation, publish) => return Ok(route),
             last => last.unwrap_or_default(),
         };
         self.next_route += 1;
-        let knows_properties = route.restart(self.next_route, generation, publish);
+        let knows_properties = route.reset_for_publish(self.next_route, generation, publish);
         if !(knows_properties
             && route.is_plain
             && find_cached_route(&self.route_cache, &self.topology, publish, &mut route))
         {
             self.find_route(key, publish, &mut route)?;
         }
-        route.complete();
+        route.decide_fast_path();
         Ok(route)
     }
 
@@ -105,11 +105,11 @@ impl Shard {
         let grounds = self.measure_routing(exchange, &mut targets, |router, targets| {
             router.find_targets(request, (key, publish.mandatory), route, targets)
         });
-        self.find_subscribers(&targets, (&keys, &properties), route);
+        self.add_mqtt_recipients_to_route(&targets, (&keys, &properties), route);
         self.targets = targets;
         let known = self.queues.summarize_targets(route);
         route.is_unlimited = known.is_unlimited;
-        route.is_durable = known.persists(route.persistent);
+        route.is_durable = known.journals_message(route.persistent);
         route.has_ttl_or_order = known.has_ttl_or_order || route.ttl.is_some();
         match (grounds, route.targets.as_slice()) {
             (RouteDependency::Chance, _) => route.prevent_reuse(),
@@ -150,7 +150,8 @@ impl Router<'_> {
         route.delay = delay_of(properties).unwrap_or_default();
         let topology = self.topology;
         let request = (exchange, keys, properties);
-        let _routed = self.route_from(Some(from.connection), request, route.delay > 0, targets);
+        let _routed =
+            self.route_for_publisher(Some(from.connection), request, route.delay > 0, targets);
         let found = targets.queues().iter().chain(targets.stores());
         (route.targets).extend(found.map(|queue| (*queue, SlotIndex::default())));
         route.stores = targets.stores().len();
@@ -197,13 +198,13 @@ impl Queues {
             let slot = self.by_id.slot_of(id);
             *at = slot.unwrap_or_default();
             (known.queue, known.slot) = (*id, *at);
-            let Some(queue) = slot.and_then(|slot| self.by_id.at(slot, *id)) else {
+            let Some(queue) = slot.and_then(|slot| self.by_id.get_by_slot(slot, *id)) else {
                 known.is_unlimited = false;
                 continue;
             };
             known.is_unlimited &= rules::accepts_all(*id, queue);
             known.is_durable |= queue.is_durable();
-            known.is_quorum |= queue.settings.persists_all();
+            known.is_quorum |= queue.settings.persists_all_messages();
             known.has_ttl_or_order |= queue.settings.message_ttl.is_some();
             known.has_ttl_or_order |= queue.order != Order::Arrival;
         }
@@ -213,9 +214,13 @@ impl Queues {
 
 impl Clients {
     /// Stores the route in the channel for its next publish.
-    pub(super) fn keep_route(&mut self, (key, slot): (ChannelKey, SlotIndex), route: Box<Route>) {
-        if let Some(channel) = self.channels.at_mut(slot, key)
-            && route.is_worth_keeping()
+    pub(super) fn cache_route_in_channel(
+        &mut self,
+        (key, slot): (ChannelKey, SlotIndex),
+        route: Box<Route>,
+    ) {
+        if let Some(channel) = self.channels.get_by_slot_mut(slot, key)
+            && route.is_cacheable()
         {
             channel.route = Some(route);
         }

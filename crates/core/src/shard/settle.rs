@@ -3,11 +3,11 @@
 use menzil_model::fact::Why;
 use menzil_model::{DeliveryTag, QueueId};
 
-use super::watch::Watch;
+use super::watch::MonitoringState;
 use super::{Clients, Queues, Shard, ShardSettings};
 use crate::api::{ChannelKey, Context, Refusal, Rejection, Reply};
-use crate::delivery::{Channel, Delivery, HeldSettle, Mode, Settlement};
-use crate::headers::Reason;
+use crate::delivery::{Channel, ChannelMode, Delivery, Settlement, UncommittedSettlement};
+use crate::headers::DeadLetterReason;
 use crate::memory::SlotIndex;
 use crate::queue::{Queue, SettleContext};
 use crate::stream::Streams;
@@ -17,7 +17,7 @@ pub(super) struct Settler<'a> {
     pub(super) queues: &'a mut Queues,
     pub(super) clients: &'a mut Clients,
     pub(super) streams: &'a mut Streams,
-    pub(super) watch: &'a mut Watch,
+    pub(super) watch: &'a mut MonitoringState,
     pub(super) settings: &'a ShardSettings,
 }
 
@@ -37,7 +37,7 @@ impl Shard {
 impl Settler<'_> {
     /// Acknowledges deliveries in order, stopping at the first unknown tag. The queue and consumer
     /// are usually the same, so they are looked up only when they change.
-    pub(super) fn acknowledge_run(
+    pub(super) fn acknowledge_tags(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -46,12 +46,12 @@ impl Settler<'_> {
         let Some(slot) = self.clients.channel_slot(key) else {
             return Ok(());
         };
-        let Some(channel) = self.clients.channels.at_mut(slot, key) else {
+        let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) else {
             return Ok(());
         };
         if channel.prefetch_channel != 0
             || channel.reads_streams
-            || matches!(channel.mode, Mode::Transaction(_))
+            || matches!(channel.mode, ChannelMode::Transaction(_))
         {
             for tag in tags {
                 self.settle_tags(cx, key, *tag, false, Settlement::Acknowledge)?;
@@ -59,17 +59,20 @@ impl Settler<'_> {
             return Ok(());
         }
         let mut rest = tags.iter();
-        let mut next = take_next(channel, &mut rest)?;
+        let mut next = take_next_delivery(channel, &mut rest)?;
         while let Some(first) = next {
-            let Some(channel) = self.clients.channels.at_mut(slot, key) else {
+            let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) else {
                 return Ok(());
             };
-            let mut queue = self.queues.by_id.at_mut(first.queue_slot, first.queue);
+            let mut queue = self
+                .queues
+                .by_id
+                .get_by_slot_mut(first.queue_slot, first.queue);
             let recipient = first.consumer;
             let mut consumer = recipient.and_then(|recipient| {
                 self.clients
                     .consumers
-                    .at_mut(recipient.slot, recipient.consumer)
+                    .get_by_slot_mut(recipient.slot, recipient.consumer)
             });
             let mut settled = SettleContext {
                 releases: &mut self.queues.releases,
@@ -92,7 +95,7 @@ impl Settler<'_> {
                 {
                     self.queues.counters.acknowledged += 1;
                 }
-                match take_next(channel, &mut rest) {
+                match take_next_delivery(channel, &mut rest) {
                     Ok(Some(other)) if first.has_same_queue_and_consumer(&other) => {
                         delivery = other;
                     }
@@ -143,7 +146,7 @@ impl Settler<'_> {
         let Some(slot) = self.clients.channel_slot(key) else {
             return Ok(());
         };
-        let Some(channel) = self.clients.channels.at_mut(slot, key) else {
+        let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) else {
             return Ok(());
         };
         let unknown = Refusal::UnknownDeliveryTag(tag);
@@ -173,12 +176,12 @@ impl Settler<'_> {
         delivery: &Delivery,
         verdict: Settlement,
     ) {
-        let Some(channel) = self.clients.channels.at_mut(slot, key) else {
+        let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) else {
             return;
         };
         channel.acknowledged += u64::from(verdict == Settlement::Acknowledge);
-        if let Mode::Transaction(transaction) = &mut channel.mode {
-            transaction.settles.push(HeldSettle {
+        if let ChannelMode::Transaction(transaction) = &mut channel.mode {
+            transaction.settles.push(UncommittedSettlement {
                 delivery: *delivery,
                 verdict,
             });
@@ -186,12 +189,12 @@ impl Settler<'_> {
         }
         self.clients
             .release_prefetch(self.queues, (key, slot), delivery);
-        self.apply_verdict(cx, delivery, verdict);
+        self.apply_settlement(cx, delivery, verdict);
     }
 
     /// Acknowledges, rejects, dead-letters or requeues the entry according to `verdict`.
     #[inline]
-    pub(super) fn apply_verdict(
+    pub(super) fn apply_settlement(
         &mut self,
         cx: &mut Context<'_>,
         delivery: &Delivery,
@@ -209,9 +212,12 @@ impl Settler<'_> {
                 self.queues
                     .settle(queue, delivery.sequence, Why::Acknowledged);
             }
-            Settlement::Reject if self.queues.dead_letters(queue) => {
-                self.queues
-                    .mark_for_dead_letter(queue, delivery.sequence, Reason::Rejected);
+            Settlement::Reject if self.queues.has_dead_letter_exchange(queue) => {
+                self.queues.mark_for_dead_letter(
+                    queue,
+                    delivery.sequence,
+                    DeadLetterReason::Rejected,
+                );
             }
             Settlement::Reject => self.queues.settle(queue, delivery.sequence, Why::Rejected),
             Settlement::Requeue => self.queues.requeue(self.watch, cx.now, delivery, false),
@@ -232,13 +238,13 @@ impl Settler<'_> {
         let Some(slot) = self.clients.channel_slot(key) else {
             return Ok(());
         };
-        let Some(channel) = self.clients.channels.at_mut(slot, key) else {
+        let Some(channel) = self.clients.channels.get_by_slot_mut(slot, key) else {
             return Ok(());
         };
         for delivery in channel.deliveries.take_all() {
             self.clients
                 .release_prefetch(self.queues, (key, slot), &delivery);
-            self.apply_verdict(cx, &delivery, Settlement::Requeue);
+            self.apply_settlement(cx, &delivery, Settlement::Requeue);
         }
         cx.reply(key, !reply, 0, Reply::RecoverOk);
         Ok(())
@@ -254,7 +260,7 @@ impl Clients {
         (key, slot): (ChannelKey, SlotIndex),
         delivery: &Delivery,
     ) {
-        let Some(channel) = self.channels.at_mut(slot, key) else {
+        let Some(channel) = self.channels.get_by_slot_mut(slot, key) else {
             return;
         };
         let Some(recipient) = delivery.consumer else {
@@ -263,12 +269,15 @@ impl Clients {
             }
             return;
         };
-        let was_full = !channel.has_room();
+        let was_full = !channel.has_prefetch_room();
         channel.consumer_unacked -= 1;
         if was_full {
             self.schedule_channel_queues(queues, key);
         }
-        if let Some(consumer) = self.consumers.at_mut(recipient.slot, recipient.consumer) {
+        if let Some(consumer) = self
+            .consumers
+            .get_by_slot_mut(recipient.slot, recipient.consumer)
+        {
             consumer.record_settlement(delivery.tag);
             queues.schedule_queue_at(delivery.queue, delivery.queue_slot);
         }
@@ -276,15 +285,15 @@ impl Clients {
 }
 
 impl Queues {
-    pub(super) fn dead_letters(&self, (id, slot): (QueueId, SlotIndex)) -> bool {
-        let queue = self.by_id.at(slot, id);
+    pub(super) fn has_dead_letter_exchange(&self, (id, slot): (QueueId, SlotIndex)) -> bool {
+        let queue = self.by_id.get_by_slot(slot, id);
         queue.is_some_and(Queue::has_dead_letter_exchange)
     }
 }
 
 /// Takes the delivery of the next tag. Returns `None` after the last tag.
 #[inline]
-fn take_next(
+fn take_next_delivery(
     channel: &mut Channel,
     tags: &mut std::slice::Iter<'_, DeliveryTag>,
 ) -> Result<Option<Delivery>, Refusal> {

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use menzil_model::fact::{ExchangeDefinition, Range, Ranges, Why};
 use menzil_model::{Fact, QueueId, Sequence, StorePurpose};
 
-use super::policy::Sweep;
+use super::policy::PolicyRefresh;
 use super::{Queues, Shard, ShardSettings};
 use crate::api::Log;
-use crate::queue::{Queue, sequence_at};
+use crate::queue::{Queue, first_sequence_at_time};
 use crate::retention::Retention;
 use crate::topology::Topology;
 
@@ -19,10 +19,10 @@ const DROPPED_PER_CALL: usize = 4096;
 impl Shard {
     /// Enforces the limits of the streams and hidden queues of exchanges that received messages. No
     /// reply waits for this, so it runs once per batch of commands.
-    pub(super) fn drop_over_limits(&mut self, log: &mut dyn Log) {
+    pub(super) fn enforce_retention_limits(&mut self, log: &mut dyn Log) {
         let mut left = Vec::new();
         for id in std::mem::take(&mut self.queues.grown) {
-            if self.drop_over_limit(log, id) || self.drop_over_size(log, id) {
+            if self.drop_excess_retained(log, id) || self.enforce_stream_size_limit(log, id) {
                 left.push(id);
             }
         }
@@ -31,7 +31,7 @@ impl Shard {
 
     /// Drops a batch of the messages that exceed an exchange's retention limits. Returns true if
     /// more remain.
-    fn drop_over_limit(&mut self, log: &mut dyn Log, id: QueueId) -> bool {
+    fn drop_excess_retained(&mut self, log: &mut dyn Log, id: QueueId) -> bool {
         let Some(queue) = self
             .queues
             .by_id
@@ -40,17 +40,22 @@ impl Shard {
         else {
             return false;
         };
-        let Some(last) = last_over_limit(queue, DROPPED_PER_CALL) else {
+        let Some(last) = last_sequence_over_limit(queue, DROPPED_PER_CALL) else {
             return false;
         };
-        self.drop_up_to(log, id, last, Why::Overflow);
+        self.drop_entries_up_to(log, id, last, Why::Overflow);
         let queue = self.queues.by_id.get(&id);
-        queue.is_some_and(|queue| last_over_limit(queue, 1).is_some())
+        queue.is_some_and(|queue| last_sequence_over_limit(queue, 1).is_some())
     }
 
     /// Drops the messages that an exchange has retained for longer than its maximum age. Returns
     /// true if there were any.
-    pub(super) fn drop_aged(&mut self, log: &mut dyn Log, id: QueueId, now: u64) -> bool {
+    pub(super) fn drop_expired_retained(
+        &mut self,
+        log: &mut dyn Log,
+        id: QueueId,
+        now: u64,
+    ) -> bool {
         let Some(queue) = self
             .queues
             .by_id
@@ -59,17 +64,17 @@ impl Shard {
         else {
             return false;
         };
-        let Some(first) = first_within_age(queue, now) else {
+        let Some(first) = first_sequence_within_age(queue, now) else {
             return false;
         };
         let has_aged = (queue.index.head()).is_some_and(|item| item.sequence < first);
         if has_aged {
-            self.drop_up_to(log, id, Sequence(first.0 - 1), Why::Expired);
+            self.drop_entries_up_to(log, id, Sequence(first.0 - 1), Why::Expired);
         }
         has_aged
     }
 
-    fn drop_up_to(&mut self, log: &mut dyn Log, id: QueueId, last: Sequence, why: Why) {
+    fn drop_entries_up_to(&mut self, log: &mut dyn Log, id: QueueId, last: Sequence, why: Why) {
         let range = Range {
             first: Sequence(0),
             last,
@@ -80,35 +85,35 @@ impl Shard {
             why,
         };
         let durable = self.queues.by_id.get(&id).is_some_and(Queue::is_durable);
-        self.record_lazy(log, fact, durable);
+        self.record_without_sync(log, fact, durable);
     }
 }
 
 impl Queues {
     /// Returns the sequence of the oldest message that is within the exchange's retention limits.
-    pub(super) fn first_retained(&self, id: QueueId, now: u64) -> Sequence {
+    pub(super) fn first_retained_sequence(&self, id: QueueId, now: u64) -> Sequence {
         let Some(queue) = self.by_id.get(&id) else {
             return Sequence(0);
         };
-        let over = last_over_limit(queue, usize::MAX).map(|last| Sequence(last.0 + 1));
-        let young = first_within_age(queue, now);
+        let over = last_sequence_over_limit(queue, usize::MAX).map(|last| Sequence(last.0 + 1));
+        let young = first_sequence_within_age(queue, now);
         over.max(young).unwrap_or(Sequence(0))
     }
 
     /// Creates the hidden queues for delayed and retained messages that an exchange's declaration
     /// requires.
-    pub(super) fn apply_stores_declared(
+    pub(super) fn create_exchange_stores(
         &mut self,
         settings: &ShardSettings,
         exchange: &ExchangeDefinition,
     ) {
-        self.apply_delays_declared(settings, exchange);
-        if let Some(retention) = Retention::of(exchange) {
-            self.make_store(settings, exchange, retention);
+        self.create_delay_store(settings, exchange);
+        if let Some(retention) = Retention::of_exchange(exchange) {
+            self.create_retention_store(settings, exchange, retention);
         }
     }
 
-    fn make_store(
+    fn create_retention_store(
         &mut self,
         settings: &ShardSettings,
         exchange: &ExchangeDefinition,
@@ -119,18 +124,18 @@ impl Queues {
             return;
         }
         let (entries, page_budget) = (settings.index_page_entries, Arc::clone(&self.page_budget));
-        let queue = Queue::store(exchange, retention, entries, page_budget);
+        let queue = Queue::for_retained_messages(exchange, retention, entries, page_budget);
         self.add_queue(queue);
     }
 
     /// Creates the hidden retention queue of an exchange if a journal fact refers to it and it is
     /// missing. A policy created it and may have been cleared since, so its limits are computed
     /// after recovery.
-    pub(super) fn ensure_store_exists(
+    pub(super) fn ensure_retention_store(
         &mut self,
         settings: &ShardSettings,
         topology: &Topology,
-        sweep: &mut Sweep,
+        sweep: &mut PolicyRefresh,
         id: QueueId,
     ) {
         let Some((exchange, StorePurpose::Retention)) = id.store() else {
@@ -140,14 +145,14 @@ impl Queues {
             return;
         }
         if let Some(exchange) = topology.exchange_by_id(exchange).cloned() {
-            self.make_store(settings, &exchange, Retention::ALL);
+            self.create_retention_store(settings, &exchange, Retention::ALL);
             sweep.start();
         }
     }
 
     /// Sets an exchange's retention limits; excess messages are then dropped. With `None`, its
     /// hidden retention queue is emptied but not deleted.
-    pub(super) fn refresh_store(
+    pub(super) fn set_retention_limits(
         &mut self,
         settings: &ShardSettings,
         topology: &mut Topology,
@@ -157,10 +162,10 @@ impl Queues {
         let id = QueueId::store_of(exchange.id, StorePurpose::Retention);
         match (self.by_id.get_mut(&id), retention) {
             (None, None) => {}
-            (None, Some(retention)) => self.make_store(settings, exchange, retention),
+            (None, Some(retention)) => self.create_retention_store(settings, exchange, retention),
             (Some(queue), retention) => {
                 let retention = retention.unwrap_or(Retention::NOTHING);
-                if let Some(store) = queue.role.store_mut()
+                if let Some(store) = queue.role.retention_state_mut()
                     && store.retention != retention
                 {
                     store.retention = retention;
@@ -174,8 +179,8 @@ impl Queues {
 
 /// Returns the sequence up to which retained messages must be dropped to meet the exchange's length
 /// and size limits, examining at most `at_once`.
-fn last_over_limit(queue: &Queue, at_once: usize) -> Option<Sequence> {
-    let retention = queue.role.store()?.retention;
+fn last_sequence_over_limit(queue: &Queue, at_once: usize) -> Option<Sequence> {
+    let retention = queue.role.retention_state()?.retention;
     let mut count = queue.index.ready_count();
     let mut bytes = queue.index.ready_bytes();
     let is_over = |count: u64, bytes: u64| {
@@ -186,7 +191,7 @@ fn last_over_limit(queue: &Queue, at_once: usize) -> Option<Sequence> {
         return None;
     }
     let mut last = None;
-    for item in queue.index.ready().take(at_once) {
+    for item in queue.index.ready_items().take(at_once) {
         if !is_over(count, bytes) {
             break;
         }
@@ -199,7 +204,7 @@ fn last_over_limit(queue: &Queue, at_once: usize) -> Option<Sequence> {
 
 /// Returns the first sequence within the exchange's maximum retention age. An entry of exactly that
 /// age has expired.
-fn first_within_age(queue: &Queue, now: u64) -> Option<Sequence> {
-    let age_max = queue.role.store()?.retention.age_max?;
-    Some(sequence_at(now.saturating_sub(age_max) + 1))
+fn first_sequence_within_age(queue: &Queue, now: u64) -> Option<Sequence> {
+    let age_max = queue.role.retention_state()?.retention.age_max?;
+    Some(first_sequence_at_time(now.saturating_sub(age_max) + 1))
 }

@@ -3,7 +3,7 @@
 use menzil_model::{Map, Name, Set};
 
 use super::{Clients, Queues, Shard};
-use crate::policy::settings_of;
+use crate::policy::effective_queue_settings;
 use crate::queue::{Queue, QueueCounters, Role};
 use crate::statistics::Counters;
 use crate::topology::Topology;
@@ -112,7 +112,7 @@ impl Shard {
         summary: &mut Summary,
         queues: &mut Vec<QueueSummary>,
     ) -> bool {
-        let Some(some) = self.queues.by_id.range(from, QUEUES_COUNTED) else {
+        let Some(some) = self.queues.by_id.values_in_slots(from, QUEUES_COUNTED) else {
             return false;
         };
         for queue in some {
@@ -176,7 +176,7 @@ impl Shard {
             .content
             .check_invariants(self.queues.by_id.values().map(|queue| queue.content));
         self.clients
-            .check_deliveries(&self.queues, self.queues.assigned_count());
+            .check_deliveries(&self.queues, self.queues.assigned_shared_entry_count());
         self.dead_letter_state
             .check_invariants(&self.queues, &self.clients);
         self.delays.check_invariants(&self.queues, &self.topology);
@@ -190,9 +190,9 @@ impl Shard {
                 .queues
                 .by_id
                 .values()
-                .filter(|queue| queue.role.is_named())
+                .filter(|queue| queue.role.is_visible_to_clients())
             {
-                let settings = settings_of(&queue.definition, &self.policies);
+                let settings = effective_queue_settings(&queue.definition, &self.policies);
                 assert_eq!(*queue.settings, settings, "a policy did not reach a queue");
             }
         }
@@ -209,11 +209,11 @@ impl Clients {
     /// Checks that every unacknowledged delivery belongs to exactly one channel, except the
     /// `assigned` entries of shared subscriptions, which sessions hold.
     fn check_deliveries(&self, queues: &Queues, assigned: u64) {
-        use crate::delivery::Mode;
+        use crate::delivery::ChannelMode;
         let mut out = Set::default();
         for channel in self.channels.values() {
             let mut deliveries: Vec<_> = channel.deliveries.iter().copied().collect();
-            if let Mode::Transaction(transaction) = &channel.mode {
+            if let ChannelMode::Transaction(transaction) = &channel.mode {
                 deliveries.extend(transaction.settles.iter().map(|held| held.delivery));
             }
             let consumed = deliveries.iter().filter(|d| d.consumer.is_some()).count() as u64;
@@ -233,7 +233,9 @@ impl Clients {
             .values()
             .filter(|queue| !queue.delays() && queue.role.session().is_none())
             .map(|q| {
-                q.index.unsettled_count() - q.pending_dead_letter_count() - q.requeuing_count()
+                q.index.unsettled_count()
+                    - q.pending_dead_letter_count()
+                    - q.deferred_requeue_count()
             })
             .sum();
         let elsewhere = unsettled - assigned;
@@ -257,7 +259,9 @@ impl Clients {
             );
             assert_eq!(queue.consumers.iter_all().count(), queue.consumers.count());
             queue.consumers.check_invariants(|recipient| {
-                let consumer = self.consumers.at(recipient.slot, recipient.consumer);
+                let consumer = self
+                    .consumers
+                    .get_by_slot(recipient.slot, recipient.consumer);
                 consumer.map_or(i64::MIN, |consumer| consumer.priority)
             });
         }
@@ -267,12 +271,12 @@ impl Clients {
         for queue in queues.by_id.values() {
             let stuck = queue.groups.is_none()
                 && matches!(
-                    queue.index.next(),
+                    queue.index.head_with_load_state(),
                     Some((_, crate::queue::ContentState::InMemory))
                 )
                 && queue
                     .consumers
-                    .eligible()
+                    .eligible_consumers()
                     .iter()
                     .filter_map(|recipient| self.consumers.get(&recipient.consumer))
                     .any(|consumer| self.can_take(consumer));

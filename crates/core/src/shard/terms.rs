@@ -46,8 +46,8 @@ impl VirtualHostOptions {
 
 impl Shard {
     /// Returns the number of queues that count against `max-queues`.
-    pub(super) fn counted_queues(&self) -> usize {
-        self.topology.queue_count() + self.sessions.group_count()
+    pub(super) fn queue_count_for_limit(&self) -> usize {
+        self.topology.queue_count() + self.sessions.shared_subscription_count()
     }
 
     /// Sets the limits and defaults for future declarations.

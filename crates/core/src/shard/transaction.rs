@@ -7,10 +7,12 @@ use std::sync::Arc;
 use menzil_model::fact::{Chunks, Ranges, Why};
 use menzil_model::{ConnectionId, Fact, Map, QueueId, Sequence};
 
-use super::publish::{Admission, Pending};
+use super::publish::{Admission, PendingEntries};
 use super::{Clients, Queues, Shard, ShardSettings};
 use crate::api::{ChannelKey, Context, DeliveryContent, Output, Refusal, Reply};
-use crate::delivery::{HeldPublish, HeldSettle, Mode, Settlement, Transaction, ranges_of};
+use crate::delivery::{
+    ChannelMode, HeldPublish, Settlement, Transaction, UncommittedSettlement, sequences_to_ranges,
+};
 
 /// The estimated size of each queue entry or acknowledgement in a transaction.
 const HELD_ENTRY_BYTES: u64 = 64;
@@ -19,7 +21,7 @@ const HELD_ENTRY_BYTES: u64 = 64;
 /// because acknowledgements are never refused.
 fn record_bytes_max(transaction: &Transaction, admissions: &[Admission]) -> Option<u64> {
     let publishes = transaction.publishes.iter().zip(admissions);
-    let written = publishes.filter(|(_, admission)| admission.is_written());
+    let written = publishes.filter(|(_, admission)| admission.needs_journal_record());
     let bytes = written.map(|(held, admission)| {
         let entries = (1 + admission.entries.len() + admission.companions.len()) as u64;
         held.message.total_bytes() + entries * HELD_ENTRY_BYTES
@@ -35,7 +37,7 @@ impl Shard {
         key: ChannelKey,
     ) -> Result<(), Refusal> {
         let transaction = self.clients.take_transaction(key)?;
-        let mut pending = Pending::of_transaction();
+        let mut pending = PendingEntries::of_transaction();
         let mut admissions = Vec::new();
         for held in &transaction.publishes {
             let admission = self
@@ -43,7 +45,7 @@ impl Shard {
                 .check_admission(cx, held, false, &mut pending);
             if admission.is_refused() {
                 self.queues.counters.refused += 1;
-                self.clients.restore_settles(key, &transaction);
+                self.clients.restore_unacked_deliveries(key, &transaction);
                 return Err(Refusal::TransactionRefused);
             }
             admissions.push(admission);
@@ -51,7 +53,7 @@ impl Shard {
         let bytes = record_bytes_max(&transaction, &admissions);
         if bytes.is_some_and(|bytes| !cx.log.has_room_for_record(bytes)) {
             self.queues.counters.refused += 1;
-            self.clients.restore_settles(key, &transaction);
+            self.clients.restore_unacked_deliveries(key, &transaction);
             return Err(Refusal::TransactionRefused);
         }
         let index = self.record_transaction(cx, &transaction, admissions, &pending);
@@ -78,9 +80,9 @@ impl Shard {
                     .release_prefetch(&mut self.queues, (key, slot), &held.delivery);
             }
             self.queues.schedule_queue(held.delivery.queue);
-            if !self.queues.is_recorded(held) {
+            if !self.queues.is_in_transaction_record(held) {
                 self.settler()
-                    .apply_verdict(cx, &held.delivery, held.verdict);
+                    .apply_settlement(cx, &held.delivery, held.verdict);
             }
         }
         cx.reply(key, false, index, Reply::TxCommitOk);
@@ -94,7 +96,7 @@ impl Shard {
         cx: &mut Context<'_>,
         transaction: &Transaction,
         admissions: Vec<Admission>,
-        pending: &Pending,
+        pending: &PendingEntries,
     ) -> u64 {
         let mut durable = Vec::new();
         let mut volatile = Vec::new();
@@ -110,7 +112,7 @@ impl Shard {
                 self.queues.schedule_queue(entry.queue);
             }
             self.queues.count_delayed(&admission.entries);
-            let is_written = admission.is_written();
+            let is_written = admission.needs_journal_record();
             let message = Arc::clone(&held.message);
             let (fact, companions) =
                 admission.into_facts(cx, message, Chunks::default(), durable.len());
@@ -158,8 +160,8 @@ impl Shard {
                 channel,
             };
             match &self.clients.channels.get(&key)?.mode {
-                Mode::Transaction(transaction) => Some(transaction.bytes),
-                Mode::Plain | Mode::Confirm { .. } => None,
+                ChannelMode::Transaction(transaction) => Some(transaction.bytes),
+                ChannelMode::Plain | ChannelMode::Confirm { .. } => None,
             }
         });
         held.sum()
@@ -180,7 +182,7 @@ impl Queues {
         for held in transaction
             .settles
             .iter()
-            .filter(|held| self.is_recorded(held))
+            .filter(|held| self.is_in_transaction_record(held))
         {
             let delivery = held.delivery;
             let Some(queue) = self.by_id.get(&delivery.queue) else {
@@ -189,7 +191,7 @@ impl Queues {
             let run = (
                 delivery.queue,
                 held.verdict,
-                queue.index.is_durable(delivery.sequence),
+                queue.index.is_unacked_and_durable(delivery.sequence),
             );
             let sequences = runs.entry(run).or_insert_with(|| {
                 order.push(run);
@@ -203,7 +205,7 @@ impl Queues {
                 Settlement::Acknowledge => Why::Acknowledged,
                 Settlement::Reject | Settlement::Requeue | Settlement::Fail => Why::Rejected,
             };
-            let ranges: Ranges = ranges_of(runs.remove(&run).unwrap_or_default());
+            let ranges: Ranges = sequences_to_ranges(runs.remove(&run).unwrap_or_default());
             let fact = Fact::Settled { queue, ranges, why };
             if is_durable {
                 durable.push(fact);
@@ -216,13 +218,15 @@ impl Queues {
     /// Whether the acknowledgement or rejection is part of the transaction's journal record.
     /// Dead-lettering happens later, once the message is in memory; requeues and stream deliveries
     /// produce no fact here.
-    fn is_recorded(&self, held: &HeldSettle) -> bool {
+    fn is_in_transaction_record(&self, held: &UncommittedSettlement) -> bool {
         let delivery = &held.delivery;
-        let queue = self.by_id.at(delivery.queue_slot, delivery.queue);
+        let queue = self.by_id.get_by_slot(delivery.queue_slot, delivery.queue);
         match held.verdict {
             _ if queue.is_some_and(|queue| queue.role.is_stream()) => false,
             Settlement::Acknowledge => true,
-            Settlement::Reject => !self.dead_letters((delivery.queue, delivery.queue_slot)),
+            Settlement::Reject => {
+                !self.has_dead_letter_exchange((delivery.queue, delivery.queue_slot))
+            }
             Settlement::Requeue | Settlement::Fail => false,
         }
     }
@@ -238,9 +242,9 @@ impl Clients {
             return Ok(());
         };
         match channel.mode {
-            Mode::Confirm { .. } => return Err(Refusal::TransactionOnConfirm),
-            Mode::Transaction(_) => {}
-            Mode::Plain => channel.mode = Mode::Transaction(Transaction::default()),
+            ChannelMode::Confirm { .. } => return Err(Refusal::TransactionOnConfirm),
+            ChannelMode::Transaction(_) => {}
+            ChannelMode::Plain => channel.mode = ChannelMode::Transaction(Transaction::default()),
         }
         cx.reply(key, false, 0, Reply::TxSelectOk);
         Ok(())
@@ -250,13 +254,13 @@ impl Clients {
     /// buffered.
     fn take_transaction(&mut self, key: ChannelKey) -> Result<Transaction, Refusal> {
         match self.channel(key).map(|channel| &mut channel.mode) {
-            Some(Mode::Transaction(transaction)) => Ok(std::mem::take(transaction)),
+            Some(ChannelMode::Transaction(transaction)) => Ok(std::mem::take(transaction)),
             _ => Err(Refusal::NotTransactional),
         }
     }
 
     /// Makes the deliveries that the transaction would have settled unacknowledged again.
-    fn restore_settles(&mut self, key: ChannelKey, transaction: &Transaction) {
+    fn restore_unacked_deliveries(&mut self, key: ChannelKey, transaction: &Transaction) {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
@@ -271,7 +275,7 @@ impl Clients {
         key: ChannelKey,
     ) -> Result<(), Refusal> {
         let transaction = self.take_transaction(key)?;
-        self.restore_settles(key, &transaction);
+        self.restore_unacked_deliveries(key, &transaction);
         cx.reply(key, false, 0, Reply::TxRollbackOk);
         Ok(())
     }
@@ -284,7 +288,8 @@ impl Clients {
         publish: HeldPublish,
     ) -> Result<(), Refusal> {
         let bytes_max = settings.transaction_bytes_max;
-        let Some(Mode::Transaction(transaction)) = self.channel(key).map(|c| &mut c.mode) else {
+        let Some(ChannelMode::Transaction(transaction)) = self.channel(key).map(|c| &mut c.mode)
+        else {
             return Ok(());
         };
         // Each future entry takes some memory and some space in the record.

@@ -7,9 +7,9 @@ use menzil_model::{ConnectionId, Name, QueueId, Table};
 
 use super::{Clients, Queues, Shard, ShardSettings};
 use crate::api::ChannelKey;
-use crate::delivery::{Channel, Consumer, ConsumerId, Mode};
+use crate::delivery::{Channel, ChannelMode, Consumer, ConsumerId};
 use crate::policy::PoliciesView;
-use crate::queue::{Lag, Queue, QueueCounters, Settings};
+use crate::queue::{ConsumerLag, Queue, QueueCounters, Settings};
 use crate::statistics::{Consumed, Publishes};
 use crate::stream::{StreamSummary, Streams};
 use crate::topology::VIEW_PAGE_SLOTS;
@@ -41,7 +41,7 @@ pub struct QueueView {
     pub consumed: Consumed,
     /// `Some` for a stream.
     pub stream: Option<StreamSummary>,
-    lag: Option<Lag>,
+    lag: Option<ConsumerLag>,
     settings: Arc<Settings>,
 }
 
@@ -67,7 +67,7 @@ impl QueueView {
         if self.consumers == 0 {
             return 0.0;
         }
-        let lag = self.lag.map_or(0.0, |lag| lag.share_at(now));
+        let lag = self.lag.map_or(0.0, |lag| lag.waiting_fraction_at(now));
         ((1.0 - lag) * 1000.0).round() / 1000.0
     }
 }
@@ -140,7 +140,7 @@ impl Shard {
         else {
             return false;
         };
-        let eligible = queue.consumers.eligible().iter();
+        let eligible = queue.consumers.eligible_consumers().iter();
         let mut consumers =
             eligible.filter_map(|recipient| self.clients.consumers.get(&recipient.consumer));
         queue.message_count() == 0
@@ -152,17 +152,17 @@ impl Shard {
         self.queues
             .by_id
             .get(&id)
-            .filter(|queue| queue.role.is_named())
+            .filter(|queue| queue.role.is_visible_to_clients())
             .map(|queue| queue_view(&self.streams, &self.settings, queue))
     }
 
     /// Returns the queues in [`VIEW_PAGE_SLOTS`] slots starting at `from`, in no particular order.
     /// Returns `None` past the last slot.
     pub fn view_queues(&self, from: usize) -> Option<Vec<QueueView>> {
-        let some = self.queues.by_id.range(from, VIEW_PAGE_SLOTS)?;
+        let some = self.queues.by_id.values_in_slots(from, VIEW_PAGE_SLOTS)?;
         let mut views = Vec::with_capacity(self.queues.by_id.len().min(VIEW_PAGE_SLOTS));
         views.extend(
-            some.filter(|queue| queue.role.is_named())
+            some.filter(|queue| queue.role.is_visible_to_clients())
                 .map(|queue| queue_view(&self.streams, &self.settings, queue)),
         );
         Some(views)
@@ -173,7 +173,7 @@ impl Shard {
         let some = self
             .clients
             .channels
-            .range_with_keys(from, VIEW_PAGE_SLOTS)?;
+            .entries_in_slots(from, VIEW_PAGE_SLOTS)?;
         Some(
             some.map(|(key, channel)| channel_view(key, channel))
                 .collect(),
@@ -185,7 +185,7 @@ impl Shard {
         let some = self
             .clients
             .consumers
-            .range_with_keys(from, VIEW_PAGE_SLOTS)?;
+            .entries_in_slots(from, VIEW_PAGE_SLOTS)?;
         Some(
             some.filter_map(|(id, one)| self.clients.consumer_view(&self.queues, id, one))
                 .collect(),
@@ -235,7 +235,7 @@ impl Clients {
         let queue = queues.by_id.get(&consumer.queue)?;
         let is_first = queue
             .consumers
-            .eligible()
+            .eligible_consumers()
             .front()
             .is_some_and(|one| one.consumer == id);
         Some(ConsumerView {
@@ -255,9 +255,9 @@ impl Clients {
 
 fn channel_view(key: ChannelKey, channel: &Channel) -> ChannelView {
     let (confirms, uncommitted) = match &channel.mode {
-        Mode::Plain => (None, None),
-        Mode::Confirm { last } => (Some(*last), None),
-        Mode::Transaction(held) => (
+        ChannelMode::Plain => (None, None),
+        ChannelMode::Confirm { last } => (Some(*last), None),
+        ChannelMode::Transaction(held) => (
             None,
             Some((held.publishes.len() as u64, held.settles.len() as u64)),
         ),
@@ -271,7 +271,7 @@ fn channel_view(key: ChannelKey, channel: &Channel) -> ChannelView {
         prefetch: channel.prefetch_next,
         global_prefetch: channel.prefetch_channel,
         publishes: channel.publishes,
-        consumed: channel.consumed(),
+        consumed: channel.delivery_counts(),
     }
 }
 
@@ -290,6 +290,6 @@ fn queue_view(streams: &Streams, settings: &ShardSettings, queue: &Queue) -> Que
         settings: Arc::clone(&queue.settings),
         consumers: streams.consumer_count(queue),
         counters: queue.counters,
-        consumed: queue.consumed(),
+        consumed: queue.consumption_counts(),
     }
 }

@@ -21,7 +21,7 @@ mod warning;
 use menzil_model::{ConnectionId, ExchangeId, Map, QueueId};
 
 use super::Shard;
-use super::session::bridged_message;
+use super::session::message_with_amqp_fields;
 use crate::api::{ChannelKey, PublishRef, Warnings};
 use crate::mqtt::{TopicPublish, TopicRoute};
 use crate::routing::Route;
@@ -44,7 +44,7 @@ pub use unroutable::{
 
 /// The monitoring state of a shard.
 #[derive(Debug, Default)]
-pub(super) struct Watch {
+pub(super) struct MonitoringState {
     pub(super) is_tracing: bool,
     /// Whether memory or disk use is near its watermark.
     is_near_watermark: bool,
@@ -66,10 +66,10 @@ pub(super) struct Watch {
     pub(super) warnings: Warnings,
     /// Discarded messages by source and reason, since the last call of [`Shard::take_discards`].
     discards: Map<(DiscardSource, DiscardReason), u64>,
-    unroutable: unroutable::Unroutable,
+    unroutable: unroutable::UnroutableTracker,
 }
 
-impl Watch {
+impl MonitoringState {
     /// Whether every publish must be observed, for tracing or to measure the growth of backlogs.
     #[inline]
     pub(super) fn observes_publishes(&self) -> bool {
@@ -82,7 +82,7 @@ impl Watch {
 
     pub(super) fn forget_exchange(&mut self, id: ExchangeId) {
         self.costs.remove(&id);
-        self.unroutable.forget(id);
+        self.unroutable.remove_exchange(id);
     }
 }
 
@@ -94,11 +94,11 @@ impl Shard {
 
     /// Returns the number of index pages written to and read from scratch space.
     pub fn index_pages_moved(&self) -> (u64, u64) {
-        self.queues.page_budget.pages_moved()
+        self.queues.page_budget.scratch_writes_and_reads()
     }
 }
 
-impl Watch {
+impl MonitoringState {
     #[cold]
     pub(super) fn observe_publish(
         &mut self,
@@ -129,7 +129,7 @@ impl Watch {
     }
 }
 
-impl Watch {
+impl MonitoringState {
     #[cold]
     pub(super) fn observe_topic_publish(
         &mut self,
@@ -154,7 +154,7 @@ impl Watch {
             }
         }
         if self.is_tracing {
-            let message = bridged_message(queues, settings, session, publish);
+            let message = message_with_amqp_fields(queues, settings, session, publish);
             self.trace_publish(queues, (connection, 0), &message, targets);
         }
     }

@@ -97,7 +97,9 @@ impl Counters {
     pub fn consumed(&self) -> Consumed {
         Consumed {
             redeliver: self.redelivered,
-            ..self.manners.consumed(self.delivered, self.acknowledged)
+            ..self
+                .manners
+                .counts_by_kind(self.delivered, self.acknowledged)
         }
     }
 }

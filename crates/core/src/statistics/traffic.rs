@@ -19,7 +19,7 @@ pub struct Publishes {
 impl Publishes {
     /// Counts a publish that was routed to `copies` recipients.
     #[inline]
-    pub(crate) fn count(&mut self, copies: usize, mandatory: bool) {
+    pub(crate) fn count_publish(&mut self, copies: usize, mandatory: bool) {
         self.published += 1;
         match (copies, mandatory) {
             (0, false) => self.dropped += 1,
@@ -42,7 +42,7 @@ pub struct DeliveryCounters {
 impl DeliveryCounters {
     /// Derives the counts by kind from the totals of deliveries and acknowledgements, including
     /// automatic ones.
-    pub(crate) fn consumed(&self, delivered: u64, acknowledged: u64) -> Consumed {
+    pub(crate) fn counts_by_kind(&self, delivered: u64, acknowledged: u64) -> Consumed {
         let automatic = self.no_ack + self.get_no_ack;
         Consumed {
             deliver: delivered.saturating_sub(automatic + self.get),

@@ -6,22 +6,28 @@ use menzil_model::{Name, Table, TableBuilder, Value};
 
 use super::{Filter, Pairs, StartOffset, StreamError};
 use crate::api::{Object, Refusal, forwarding};
-use crate::arguments::{invalid_argument, milliseconds_of};
+use crate::arguments::{interval_to_milliseconds, invalid_argument};
 
 /// The arguments of `basic.consume` that only streams have.
-pub(crate) struct ReadArguments {
+pub(crate) struct StreamConsumerArguments {
     pub(crate) start: StartOffset,
     pub(crate) filter: Option<Filter>,
     /// The name under which acknowledged offsets are stored.
     pub(crate) name: Option<Name>,
 }
 
-impl ReadArguments {
+impl StreamConsumerArguments {
     /// Parses the arguments. `now` is the wall-clock time, from which an interval counts back.
     pub(crate) fn parse(stream: &Name, table: &Table, now: u64) -> Result<Self, Refusal> {
         let read = Arguments { stream, table };
-        let start = read.get("x-stream-offset", OFFSET_FORMS, |value| start(value, now))?;
-        let values = read.get("x-stream-filter", "a string or an array of strings", texts)?;
+        let start = read.get("x-stream-offset", OFFSET_FORMS, |value| {
+            parse_start_offset(value, now)
+        })?;
+        let values = read.get(
+            "x-stream-filter",
+            "a string or an array of strings",
+            as_string_list,
+        )?;
         let unfiltered = read.get("x-stream-match-unfiltered", "true or false", |value| {
             if let Value::Bool(flag) = value {
                 Some(flag)
@@ -31,11 +37,11 @@ impl ReadArguments {
         })?;
         let name = |argument| {
             read.get(argument, "a name of 1 to 255 bytes", |value| {
-                Name::new(text(value)?).filter(|name| !name.is_empty())
+                Name::new(as_string(value)?).filter(|name| !name.is_empty())
             })
         };
         read.get(CONSUMER_NAME, NOT_OF_A_LINK, |value| {
-            (!text(value).is_some_and(forwarding::is_link_name)).then_some(())
+            (!as_string(value).is_some_and(forwarding::is_link_name)).then_some(())
         })?;
         let name = name(CONSUMER_NAME)?.or(name(forwarding::ARGUMENT)?);
         Ok(Self {
@@ -73,23 +79,23 @@ impl<'a> Arguments<'a> {
     }
 }
 
-fn start(value: Value<'_>, now: u64) -> Option<StartOffset> {
+fn parse_start_offset(value: Value<'_>, now: u64) -> Option<StartOffset> {
     if let Value::Timestamp(seconds) = value {
         return Some(StartOffset::Time(seconds.saturating_mul(1000)));
     }
-    Some(match text(value) {
+    Some(match as_string(value) {
         Some(b"first") => StartOffset::First,
         Some(b"last") => StartOffset::Last,
         Some(b"next") => StartOffset::Next,
         Some(interval) => {
-            let age = milliseconds_of(interval).filter(|age| *age > 0)?;
+            let age = interval_to_milliseconds(interval).filter(|age| *age > 0)?;
             StartOffset::Time(now.saturating_sub(age))
         }
         None => StartOffset::Offset(u64::try_from(value.as_integer()?).unwrap_or_default()),
     })
 }
 
-fn text(value: Value<'_>) -> Option<&[u8]> {
+fn as_string(value: Value<'_>) -> Option<&[u8]> {
     if let Value::LongString(text) = value {
         Some(text)
     } else {
@@ -97,11 +103,11 @@ fn text(value: Value<'_>) -> Option<&[u8]> {
     }
 }
 
-fn texts(value: Value<'_>) -> Option<Vec<&[u8]>> {
+fn as_string_list(value: Value<'_>) -> Option<Vec<&[u8]>> {
     if let Value::Array(items) = value {
-        items.map(text).collect()
+        items.map(as_string).collect()
     } else {
-        Some(vec![text(value)?])
+        Some(vec![as_string(value)?])
     }
 }
 

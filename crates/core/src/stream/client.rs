@@ -35,7 +35,7 @@ pub(crate) struct Publisher {
 
 impl Client {
     /// Forgets a stream's name if no publisher or subscription of the connection uses the stream.
-    pub(crate) fn release(&mut self, stream: QueueId) {
+    pub(crate) fn forget_stream_if_unused(&mut self, stream: QueueId) {
         let is_used = self.publishers.values().any(|one| one.stream == stream)
             || self
                 .subscriptions

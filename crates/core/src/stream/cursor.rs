@@ -1,7 +1,7 @@
 //! A reader's position in a stream, and the entries ahead of it that are in memory or being read.
 //!
 //! Invariant: the read-ahead window holds every retained entry from the position up to `loaded`,
-//! and its size is less than two disk reads (`run_bytes` each) plus one entry.
+//! and its size is less than two disk reads (`disk_read_bytes` each) plus one entry.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub(crate) struct Cursor {
     /// The next offset to deliver.
     pub(crate) next: u64,
     loaded: u64,
-    window: VecDeque<Slot>,
+    window: VecDeque<ReadAheadEntry>,
     window_bytes: u64,
     /// The number of entries in `window` whose message is being read from disk.
     pending_reads: usize,
@@ -28,7 +28,7 @@ pub(crate) struct Cursor {
 }
 
 #[derive(Debug)]
-struct Slot {
+struct ReadAheadEntry {
     end: u64,
     time: u64,
     index: u64,
@@ -39,7 +39,7 @@ struct Slot {
 }
 
 /// The entry at a cursor.
-pub(crate) struct Loaded<'a> {
+pub(crate) struct LoadedEntry<'a> {
     pub(crate) message: &'a Arc<Message>,
     /// The entry's first offset; `end` is the offset after its last message.
     pub(crate) start: u64,
@@ -63,7 +63,7 @@ impl Cursor {
 
     /// Adds a newly appended entry, whose first offset is `start`, to the read-ahead window, so
     /// that a reader that has caught up needs no disk read.
-    pub(crate) fn offer(
+    pub(crate) fn buffer_appended_entry(
         &mut self,
         start: u64,
         item: &Item,
@@ -76,8 +76,8 @@ impl Cursor {
     }
 
     /// Returns the entries to read from disk next: none while a read is in progress, or while
-    /// `run_bytes` are already in memory.
-    pub(crate) fn request_next_run(
+    /// `disk_read_bytes` are already in memory.
+    pub(crate) fn request_read_ahead(
         &mut self,
         index: &Index,
         end: u64,
@@ -88,7 +88,7 @@ impl Cursor {
             return wanted;
         }
         let bytes_max = self.window_bytes + run_bytes;
-        for item in index.ready_after(Sequence(self.loaded)) {
+        for item in index.ready_items_after(Sequence(self.loaded)) {
             self.push(&item, None);
             wanted.push(item.fetch_request());
             if self.window_bytes >= bytes_max {
@@ -101,12 +101,12 @@ impl Cursor {
 
     fn push(&mut self, item: &Item, message: Option<Arc<Message>>) {
         self.loaded = item.sequence.0;
-        self.window_bytes += item.content_cost();
-        self.window.push_back(Slot {
+        self.window_bytes += item.message_memory_bytes();
+        self.window.push_back(ReadAheadEntry {
             end: item.sequence.0,
             time: item.expires_at.unwrap_or_default(),
             index: item.origin.index,
-            bytes: item.content_cost(),
+            bytes: item.message_memory_bytes(),
             is_requested: message.is_none(),
             message,
         });
@@ -114,7 +114,7 @@ impl Cursor {
 
     /// Stores the messages that this cursor waits for from the result of any reader's disk read,
     /// which is sorted by sequence.
-    pub(crate) fn fill(&mut self, messages: &[(Sequence, Option<Arc<Message>>)]) {
+    pub(crate) fn store_fetched_messages(&mut self, messages: &[(Sequence, Option<Arc<Message>>)]) {
         let Some((first, _)) = messages.first().filter(|_| self.pending_reads > 0) else {
             return;
         };
@@ -137,8 +137,8 @@ impl Cursor {
 
     /// The entry with the next message, if it is in memory. The position moves past messages
     /// that are gone; `first` is the first retained offset.
-    pub(crate) fn peek(&mut self, first: u64) -> Option<Loaded<'_>> {
-        let is_done = |slot: &mut Slot| {
+    pub(crate) fn peek(&mut self, first: u64) -> Option<LoadedEntry<'_>> {
+        let is_done = |slot: &mut ReadAheadEntry| {
             !slot.is_requested && (slot.end <= self.next || slot.message.is_none())
         };
         while let Some(slot) = self.window.pop_front_if(is_done) {
@@ -150,11 +150,11 @@ impl Cursor {
             return None;
         };
         let message = slot.message.as_ref()?;
-        let messages = Batch::of(message).map_or(1, |batch| batch.messages);
+        let messages = Batch::from_message(message).map_or(1, |batch| batch.messages);
         let start = slot.end.saturating_sub(messages);
         self.missed += start.saturating_sub(self.next);
         self.next = self.next.max(start);
-        Some(Loaded {
+        Some(LoadedEntry {
             message,
             start,
             end: slot.end,
@@ -164,7 +164,7 @@ impl Cursor {
     }
 
     /// The size of the entries that are in memory or being read.
-    pub(crate) fn window_bytes(&self) -> u64 {
+    pub(crate) fn read_ahead_bytes(&self) -> u64 {
         self.window_bytes
     }
 

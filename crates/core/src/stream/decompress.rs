@@ -27,7 +27,7 @@ const ZSTD_WINDOW_LOG_MIN: u32 = 10;
 
 /// A compressed sub-entry batch.
 #[derive(Clone, Debug)]
-pub(crate) struct Compressed {
+pub(crate) struct CompressedBatch {
     /// The stream offset of the batch's first message.
     pub(crate) offset: u64,
     pub(crate) kind: u8,
@@ -61,7 +61,7 @@ struct LimitedInput {
     allowed: usize,
 }
 
-impl Compressed {
+impl CompressedBatch {
     /// Decompresses the whole batch at once. The result is empty if the batch is corrupt.
     pub(crate) fn decompress(&self) -> Bytes {
         let mut decompression = Decompression::new(self);
@@ -74,7 +74,7 @@ impl Compressed {
 }
 
 impl Decompression {
-    pub(crate) fn new(batch: &Compressed) -> Self {
+    pub(crate) fn new(batch: &CompressedBatch) -> Self {
         let (data, mut steps) = (batch.data.clone(), START_STEPS);
         let decoder = match batch.kind {
             1 => {
@@ -93,7 +93,7 @@ impl Decompression {
                 let decoder = lz4_flex::frame::FrameDecoder::new(data.reader());
                 Some(Decoder::Framed(Box::new(decoder)))
             }
-            _ => zstd(&data, batch.size),
+            _ => new_zstd_decoder(&data, batch.size),
         };
         Self {
             decoder,
@@ -148,7 +148,7 @@ impl Decompression {
 /// Creates a Zstandard decoder. It produces nothing until its window is full, and `size` bytes of
 /// output need no larger window than that, so a larger window in the header is reduced (RFC 8878
 /// §3.1.1.1).
-fn zstd(data: &[u8], size: u32) -> Option<Decoder> {
+fn new_zstd_decoder(data: &[u8], size: u32) -> Option<Decoder> {
     const SINGLE_SEGMENT: u8 = 0x20;
     let log = (size.checked_next_power_of_two()?.ilog2()).max(ZSTD_BLOCK_LOG);
     let mut data = data.to_vec();
@@ -199,7 +199,7 @@ mod tests {
 
     use super::*;
 
-    fn compress(kind: u8, records: &[u8]) -> Compressed {
+    fn compress(kind: u8, records: &[u8]) -> CompressedBatch {
         let data = match kind {
             1 => {
                 let level = flate2::Compression::fast();
@@ -219,7 +219,7 @@ mod tests {
             }
             _ => compress_to_vec(records, CompressionLevel::Fastest),
         };
-        Compressed {
+        CompressedBatch {
             offset: 0,
             kind,
             size: records.len().try_into().unwrap(),
@@ -235,7 +235,7 @@ mod tests {
             let whole = compress(kind, &records);
             assert_eq!(Decompression::new(&whole).step().1, None, "{kind}");
             for size in [0, 13, 64 << 10, whole.size, whole.size + 1] {
-                let declared = Compressed {
+                let declared = CompressedBatch {
                     size,
                     ..whole.clone()
                 };
@@ -243,7 +243,7 @@ mod tests {
                 assert!(declared.decompress() == expected, "{kind} {size}");
             }
             let data = whole.data.slice(..20);
-            assert!(Compressed { data, ..whole }.decompress().is_empty());
+            assert!(CompressedBatch { data, ..whole }.decompress().is_empty());
         }
     }
 
@@ -251,7 +251,7 @@ mod tests {
     fn gzip_that_yields_nothing_still_pauses() {
         let header = [0x1F, 0x8B, 8, 0, 0, 0, 0, 0, 0, 0];
         let empty_blocks = [0, 0, 0, 0xFF, 0xFF].repeat(10_000);
-        let mut decompression = Decompression::new(&Compressed {
+        let mut decompression = Decompression::new(&CompressedBatch {
             data: [&header, empty_blocks.as_slice()].concat().into(),
             ..compress(1, b"x")
         });

@@ -13,64 +13,64 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use menzil_model::QueueId;
 
-use super::decompress::{Compressed, Decompression};
-use crate::budget::Budget;
+use super::decompress::{CompressedBatch, Decompression};
+use crate::budget::CpuBudget;
 
 /// The cache limit, measured in declared uncompressed sizes. It holds four of the largest batches.
 const BYTES_MAX: u64 = 64 << 20;
 const BATCHES_MAX: usize = 256;
 
-type Records = Arc<OnceLock<Bytes>>;
+type DecompressedRecords = Arc<OnceLock<Bytes>>;
 
 /// A cache of decompressed sub-entry batches.
 #[derive(Debug, Default)]
-pub(crate) struct Decompressed {
+pub(crate) struct DecompressionCache {
     /// The cached batches, least recently used first.
-    batches: VecDeque<Cached>,
-    running: Option<(Records, Decompression)>,
+    batches: VecDeque<CachedBatch>,
+    running: Option<(DecompressedRecords, Decompression)>,
 }
 
 #[derive(Debug)]
-struct Cached {
+struct CachedBatch {
     /// The stream, and the offset of the first message.
     key: (QueueId, u64),
     bytes: u64,
-    records: Records,
+    records: DecompressedRecords,
     /// A reference count of the readers that are partway through the batch.
     interest: Arc<()>,
 }
 
 /// A reader's references to a cached sub-entry batch, which keep it in the cache.
 #[derive(Debug, Default)]
-pub(crate) struct Claim {
+pub(crate) struct CachedBatchHandle {
     interest: Option<Arc<()>>,
     /// Prevents the eviction of a batch that the reader waits for.
-    pin: Option<Records>,
+    pin: Option<DecompressedRecords>,
 }
 
-impl Claim {
+impl CachedBatchHandle {
     pub(crate) fn unpin(&mut self) {
         self.pin = None;
     }
 }
 
-impl Decompressed {
+impl DecompressionCache {
     /// Returns the decompressed content of a batch, or `None` if the reader must retry in a later
     /// call.
     pub(crate) fn get(
         &mut self,
-        (stream, batch): (QueueId, &Compressed),
-        claim: &mut Claim,
-        budget: &mut Budget,
+        (stream, batch): (QueueId, &CompressedBatch),
+        claim: &mut CachedBatchHandle,
+        budget: &mut CpuBudget,
     ) -> Option<Bytes> {
         let key = (stream, batch.offset);
         let found = self.batches.iter().rposition(|cached| cached.key == key);
         let cached = match found {
             Some(at) => self.batches.remove(at)?,
-            None => self.start(key, batch)?,
+            None => self.start_decompression(key, batch)?,
         };
         if found.is_none() {
-            self.work(budget, Budget::is_spent);
+            self.decompress_within_budget(budget, CpuBudget::is_spent);
         }
         let records = cached.records.get().cloned();
         claim.interest = Some(Arc::clone(&cached.interest));
@@ -81,33 +81,37 @@ impl Decompressed {
 
     /// Continues an unfinished decompression, and leaves half of the CPU budget for the readers.
     #[inline]
-    pub(crate) fn resume(&mut self, budget: &mut Budget) {
+    pub(crate) fn resume_decompression(&mut self, budget: &mut CpuBudget) {
         if self.running.is_some() {
-            self.work(budget, Budget::is_half_spent);
+            self.decompress_within_budget(budget, CpuBudget::is_half_spent);
         }
     }
 
     /// Frees the batches that no reader is using.
     #[inline]
-    pub(crate) fn end_batch(&mut self) {
+    pub(crate) fn evict_unused_batches(&mut self) {
         if !self.batches.is_empty() {
             (self.batches).retain(|cached| Arc::strong_count(&cached.interest) > 1);
             (self.running).take_if(|(records, _)| Arc::strong_count(records) == 1);
         }
     }
 
-    fn start(&mut self, key: (QueueId, u64), batch: &Compressed) -> Option<Cached> {
+    fn start_decompression(
+        &mut self,
+        key: (QueueId, u64),
+        batch: &CompressedBatch,
+    ) -> Option<CachedBatch> {
         self.running.is_none().then_some(())?;
         let bytes = u64::from(batch.size);
         let mut total_bytes = bytes + self.batches.iter().map(|it| it.bytes).sum::<u64>();
         while total_bytes > BYTES_MAX || self.batches.len() >= BATCHES_MAX {
-            let is_unpinned = |cached: &Cached| Arc::strong_count(&cached.records) == 1;
+            let is_unpinned = |cached: &CachedBatch| Arc::strong_count(&cached.records) == 1;
             let at = self.batches.iter().position(is_unpinned)?;
             total_bytes -= self.batches.remove(at)?.bytes;
         }
-        let records = Records::default();
+        let records = DecompressedRecords::default();
         self.running = Some((Arc::clone(&records), Decompression::new(batch)));
-        Some(Cached {
+        Some(CachedBatch {
             key,
             bytes,
             records,
@@ -115,7 +119,11 @@ impl Decompressed {
         })
     }
 
-    fn work(&mut self, budget: &mut Budget, must_pause: fn(&Budget) -> bool) {
+    fn decompress_within_budget(
+        &mut self,
+        budget: &mut CpuBudget,
+        must_pause: fn(&CpuBudget) -> bool,
+    ) {
         while let Some((records, decompression)) = &mut self.running
             && !must_pause(budget)
         {

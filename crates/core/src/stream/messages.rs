@@ -7,10 +7,10 @@ use menzil_model::table::write_value;
 use menzil_model::wire::{Reader, Writer as _};
 use menzil_model::{Message, Name, Properties, QueueId, Value};
 
-use super::decompress::Compressed;
-use super::decompressed::{Claim, Decompressed};
-use crate::api::stream::{Batch, StreamEntry, body_of};
-use crate::budget::Budget;
+use super::decompress::CompressedBatch;
+use super::decompressed::{CachedBatchHandle, DecompressionCache};
+use crate::api::stream::{Batch, StreamEntry, contiguous_body};
+use crate::budget::CpuBudget;
 
 /// The CPU cost of skipping an entry or a message, in the steps of [`crate::budget`].
 const SKIP_STEPS: u64 = 16;
@@ -25,7 +25,7 @@ pub struct StreamMessages {
     single: Option<Arc<Message>>,
     entries: Bytes,
     /// The current sub-entry batch, if it is compressed.
-    compressed: Option<(Compressed, Claim)>,
+    compressed: Option<(CompressedBatch, CachedBatchHandle)>,
     /// The encoded messages of the current sub-entry batch; `None` until they are decompressed.
     records: Option<Bytes>,
     /// The position of the next message in `records`, and the number of messages left.
@@ -42,11 +42,11 @@ impl StreamMessages {
     /// Iterates over the messages of `entry` from the offset `from` on. `end` is the offset after
     /// the entry's last message.
     pub fn new(stream: &Name, entry: &Arc<Message>, from: u64, end: u64) -> Self {
-        let batch = Batch::of(entry);
+        let batch = Batch::from_message(entry);
         Self {
             stream: stream.clone(),
             single: batch.is_none().then(|| Arc::clone(entry)),
-            entries: batch.map(|_| body_of(entry)).unwrap_or_default(),
+            entries: batch.map(|_| contiguous_body(entry)).unwrap_or_default(),
             compressed: None,
             records: None,
             record_at: 0,
@@ -60,13 +60,13 @@ impl StreamMessages {
     /// Gets the sub-entry batch with the next message from the shard's decompression cache, so that
     /// `next` need not decompress it. Returns false if it is not decompressed yet.
     #[inline]
-    pub(crate) fn prepare(
+    pub(crate) fn prepare_decompressed_batch(
         &mut self,
         stream: QueueId,
-        shared: &mut Decompressed,
-        budget: &mut Budget,
+        shared: &mut DecompressionCache,
+        budget: &mut CpuBudget,
     ) -> bool {
-        if self.open().is_some()
+        if self.advance_to_next_entry().is_some()
             && let (None, Some((batch, claim))) = (&self.records, &mut self.compressed)
         {
             self.records = shared.get((stream, batch), claim, budget);
@@ -76,8 +76,8 @@ impl StreamMessages {
     }
 
     /// Lets the decompression cache evict the current sub-entry batch, until the next
-    /// [`StreamMessages::prepare`].
-    pub(crate) fn pause(&mut self) {
+    /// [`StreamMessages::prepare_decompressed_batch`].
+    pub(crate) fn unpin_decompressed_batch(&mut self) {
         if let Some((_, claim)) = &mut self.compressed {
             claim.unpin();
             self.records = None;
@@ -85,7 +85,7 @@ impl StreamMessages {
     }
 
     /// Moves to the entry with the next message. `None` if there is none.
-    fn open(&mut self) -> Option<()> {
+    fn advance_to_next_entry(&mut self) -> Option<()> {
         while self.records_left == 0 {
             let entry = StreamEntry::read(&mut Reader::new(&self.entries)).ok()?;
             if self.offset + u64::from(entry.messages) <= self.from {
@@ -97,13 +97,13 @@ impl StreamMessages {
                     None => (Some(self.entries.slice_ref(entry.bytes)), None),
                     Some((0, _)) => (Some(self.entries.slice_ref(entry.data)), None),
                     Some((kind, size)) => {
-                        let batch = Compressed {
+                        let batch = CompressedBatch {
                             offset: self.offset,
                             kind,
                             size,
                             data: self.entries.slice_ref(entry.data),
                         };
-                        (None, Some((batch, Claim::default())))
+                        (None, Some((batch, CachedBatchHandle::default())))
                     }
                 };
             }
@@ -122,7 +122,7 @@ impl Iterator for StreamMessages {
             return Some((self.offset, Some(message)));
         }
         loop {
-            self.open()?;
+            self.advance_to_next_entry()?;
             let decompress = || self.compressed.as_ref().map(|(it, _)| it.decompress());
             let records = self
                 .records
@@ -146,7 +146,7 @@ impl Iterator for StreamMessages {
 }
 
 /// Returns the message's encoded properties with the `x-stream-offset` header set.
-pub(crate) fn with_offset(message: &Message, offset: u64) -> Vec<u8> {
+pub(crate) fn properties_with_offset(message: &Message, offset: u64) -> Vec<u8> {
     const NAME: &[u8] = b"x-stream-offset";
     let properties = Properties::of_stored(message.properties());
     let own = properties.header_fields().filter(|(name, _)| *name != NAME);

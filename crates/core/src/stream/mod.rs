@@ -18,16 +18,18 @@ pub(crate) use crate::api::stream::{
     StreamPublish, StreamReply,
 };
 pub(crate) use crate::queue::stream::{
-    BEFORE_FIRST, NAMES_MAX, Stream, owned_link, owner_change, owner_of,
+    BEFORE_FIRST, NAMES_MAX, Stream, link_name_from_owner_key, offset_owner_change,
+    offset_owner_hash,
 };
 pub use arguments::table_of;
-pub(crate) use arguments::{ReadArguments, queue_arguments};
+pub(crate) use arguments::{StreamConsumerArguments, queue_arguments};
 pub(crate) use client::{Client, Publisher};
-pub(crate) use cursor::{Cursor, Loaded};
+pub(crate) use cursor::{Cursor, LoadedEntry};
 pub use messages::StreamMessages;
-pub(crate) use messages::with_offset;
+pub(crate) use messages::properties_with_offset;
 pub(crate) use reader::{
-    Activity, Filter, Progress, Reader, ReaderRotation, Role, Streams, Subscription,
+    ActiveConsumerState, ConsumerOffsetTracker, Filter, Reader, ReaderProtocol, ReaderRotation,
+    Streams, Subscription,
 };
-pub(crate) use tail::Tails;
+pub(crate) use tail::RewriteBuffers;
 pub use view::{PublisherView, ReaderKind, ReaderView, StreamRun, StreamSummary, StreamView};

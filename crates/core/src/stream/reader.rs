@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use menzil_model::{ConnectionId, Map, Message, Name, Properties, QueueId, Table, Value};
 
-use super::decompressed::Decompressed;
-use super::{BEFORE_FIRST, Batch, Client, Cursor, StartOffset, StreamMessages, Tails};
+use super::decompressed::DecompressionCache;
+use super::{BEFORE_FIRST, Batch, Client, Cursor, RewriteBuffers, StartOffset, StreamMessages};
 use crate::memory::READ_BATCH_BYTES_MAX;
 use crate::queue::{ConsumerId, ConsumerRef};
 
 /// The minimum size of one disk read, however many readers share the memory budget.
-const RUN_BYTES_MIN: u64 = 4 << 10;
+const DISK_READ_BYTES_MIN: u64 = 4 << 10;
 
 /// The total size of the read-ahead entries that may be kept for readers that cannot accept a
 /// message.
@@ -30,10 +30,10 @@ pub(crate) struct Streams {
     /// The stream that most recently used up the shard's CPU budget. It is served last the next
     /// time.
     pub(crate) last_busy: Option<QueueId>,
-    pub(crate) decompressed: Decompressed,
+    pub(crate) decompressed: DecompressionCache,
     /// The connections of the stream protocol.
     pub(crate) clients: BTreeMap<ConnectionId, Client>,
-    pub(crate) tails: Tails,
+    pub(crate) tails: RewriteBuffers,
 }
 
 /// The readers of one stream that may have work, in round-robin order. A reader at the end of the
@@ -49,7 +49,7 @@ pub(crate) struct ReaderRotation {
 }
 
 impl ReaderRotation {
-    pub(crate) fn join(&mut self, id: ConsumerId, reader: &mut Reader) {
+    pub(crate) fn enqueue_reader(&mut self, id: ConsumerId, reader: &mut Reader) {
         if !std::mem::replace(&mut reader.is_in_rotation, true) {
             self.waiting.push_back(id);
         }
@@ -67,10 +67,10 @@ impl Streams {
     pub(crate) fn get_mut(&mut self, stream: QueueId, id: ConsumerId) -> Option<&mut Reader> {
         let reader = self.readers.get_mut(&stream)?.get_mut(&id)?;
         let is_named =
-            matches!(&reader.role, Role::Consumer { progress, .. } if progress.is_some());
+            matches!(&reader.role, ReaderProtocol::Consumer { progress, .. } if progress.is_some());
         if is_named || !reader.is_in_rotation {
             let line = self.rotations.entry(stream).or_default();
-            line.join(id, reader);
+            line.enqueue_reader(id, reader);
             if is_named && line.changed.last() != Some(&id) {
                 line.changed.push(id);
             }
@@ -79,7 +79,7 @@ impl Streams {
     }
 
     /// Takes the streams whose readers can accept more messages, in round-robin order.
-    pub(crate) fn take_unfinished(&mut self) -> Vec<QueueId> {
+    pub(crate) fn take_streams_to_serve(&mut self) -> Vec<QueueId> {
         let mut all = Vec::from_iter(std::mem::take(&mut self.unfinished));
         let served = all.partition_point(|stream| Some(*stream) <= self.last_busy);
         all.rotate_left(served);
@@ -87,11 +87,14 @@ impl Streams {
     }
 
     /// The bytes that a reader may keep in memory while it cannot accept a message.
-    pub(crate) fn idle_bytes_max(&self) -> u64 {
+    pub(crate) fn idle_read_ahead_bytes_max(&self) -> u64 {
         IDLE_BYTES_MAX / self.reader_count.max(1)
     }
 
-    pub(crate) fn of(&self, stream: QueueId) -> impl Iterator<Item = (&ConsumerId, &Reader)> {
+    pub(crate) fn readers_of(
+        &self,
+        stream: QueueId,
+    ) -> impl Iterator<Item = (&ConsumerId, &Reader)> {
         self.readers.get(&stream).into_iter().flatten()
     }
 
@@ -115,8 +118,9 @@ impl Streams {
 
     /// Returns the size of one disk read. Each reader holds up to two reads in memory, and all
     /// readers share `budget_bytes`.
-    pub(crate) fn run_bytes(&self, budget_bytes: u64) -> u64 {
-        (budget_bytes / 2 / self.reader_count.max(1)).clamp(RUN_BYTES_MIN, 2 * READ_BATCH_BYTES_MAX)
+    pub(crate) fn disk_read_bytes(&self, budget_bytes: u64) -> u64 {
+        (budget_bytes / 2 / self.reader_count.max(1))
+            .clamp(DISK_READ_BYTES_MIN, 2 * READ_BATCH_BYTES_MAX)
     }
 }
 
@@ -126,7 +130,7 @@ pub(crate) struct Reader {
     pub(crate) cursor: Cursor,
     pub(crate) filter: Option<Filter>,
     pub(crate) delivered: u64,
-    pub(crate) role: Role,
+    pub(crate) role: ReaderProtocol,
     pub(crate) is_in_rotation: bool,
 }
 
@@ -136,7 +140,7 @@ pub(crate) struct Reader {
     clippy::large_enum_variant,
     reason = "a box would cost an allocation for each entry"
 )]
-pub(crate) enum Role {
+pub(crate) enum ReaderProtocol {
     /// An AMQP consumer, which receives one message at a time on a channel.
     Consumer {
         /// `None` once the consumer is cancelled. Its later acknowledgements still advance the
@@ -146,7 +150,7 @@ pub(crate) enum Role {
         messages: Option<StreamMessages>,
         /// The filter expression, which only an AMQP 1.0 consumer can have.
         selector: menzil_amqp1_codec::Selector,
-        progress: Option<Progress>,
+        progress: Option<ConsumerOffsetTracker>,
     },
     /// A stream protocol subscription, which receives chunks of messages.
     Subscription(Subscription),
@@ -157,7 +161,7 @@ impl Reader {
     pub(crate) fn skip_to(&mut self, offset: u64) {
         if self.cursor.next < offset {
             self.cursor.next = offset;
-            if let Role::Consumer { messages, .. } = &mut self.role {
+            if let ReaderProtocol::Consumer { messages, .. } = &mut self.role {
                 *messages = None;
             }
         }
@@ -166,36 +170,38 @@ impl Reader {
     /// Frees the entries that were read ahead. They are read from disk again when needed.
     pub(crate) fn drop_read_ahead(&mut self, end: u64) {
         self.cursor = Cursor::new(self.cursor.next, end);
-        if let Role::Consumer { messages, .. } = &mut self.role {
+        if let ReaderProtocol::Consumer { messages, .. } = &mut self.role {
             *messages = None;
         }
     }
 
     pub(crate) fn is_active(&self) -> bool {
         match &self.role {
-            Role::Consumer { consumer, .. } => consumer.is_some(),
-            Role::Subscription(subscription) => subscription.activity == Activity::Active,
+            ReaderProtocol::Consumer { consumer, .. } => consumer.is_some(),
+            ReaderProtocol::Subscription(subscription) => {
+                subscription.activity == ActiveConsumerState::Active
+            }
         }
     }
 
     pub(crate) fn subscription(&self) -> Option<&Subscription> {
         match &self.role {
-            Role::Consumer { .. } => None,
-            Role::Subscription(subscription) => Some(subscription),
+            ReaderProtocol::Consumer { .. } => None,
+            ReaderProtocol::Subscription(subscription) => Some(subscription),
         }
     }
 
     pub(crate) fn subscription_mut(&mut self) -> Option<&mut Subscription> {
         match &mut self.role {
-            Role::Consumer { .. } => None,
-            Role::Subscription(subscription) => Some(subscription),
+            ReaderProtocol::Consumer { .. } => None,
+            ReaderProtocol::Subscription(subscription) => Some(subscription),
         }
     }
 }
 
 /// The acknowledgement state of a named stream consumer, from which its stored offset is computed.
 #[derive(Debug)]
-pub(crate) struct Progress {
+pub(crate) struct ConsumerOffsetTracker {
     pub(crate) name: Name,
     pub(crate) unacked: BTreeSet<u64>,
     /// The lowest offset that the consumer has requeued. It must be delivered again when the
@@ -213,10 +219,10 @@ pub(crate) struct Progress {
     pub(crate) is_resumed: bool,
 }
 
-impl Progress {
+impl ConsumerOffsetTracker {
     /// Returns the offset to store for the consumer, if it has advanced. All messages up to that
     /// offset are processed.
-    pub(crate) fn advance(&mut self, next: u64) -> Option<u64> {
+    pub(crate) fn next_offset_to_store(&mut self, next: u64) -> Option<u64> {
         if std::mem::take(&mut self.is_new) {
             return Some(self.resumes_at.checked_sub(1).unwrap_or(BEFORE_FIRST));
         }
@@ -245,7 +251,7 @@ pub(crate) struct Subscription {
     /// Where the subscription starts when it becomes active, unless the client then names another
     /// offset.
     pub(crate) start: StartOffset,
-    pub(crate) activity: Activity,
+    pub(crate) activity: ActiveConsumerState,
     /// The name of the subscription's single active consumer group.
     pub(crate) group: Option<Name>,
     /// The index of the subscribed stream among the partitions of its super stream.
@@ -257,7 +263,7 @@ pub(crate) struct Subscription {
 /// Whether a subscription is the active consumer. `Activating` and `Deactivating` wait for the
 /// client's response with that correlation ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Activity {
+pub(crate) enum ActiveConsumerState {
     Inactive,
     Activating(u32),
     Active,
@@ -283,7 +289,7 @@ impl Filter {
 
     /// Whether a stream entry passes the filter. A batch passes if any of its messages does.
     pub(crate) fn matches(&self, entry: &Message) -> bool {
-        if let Some(batch) = Batch::of(entry) {
+        if let Some(batch) = Batch::from_message(entry) {
             return batch.has_unfiltered && self.matches_unfiltered
                 || batch
                     .filter_values()

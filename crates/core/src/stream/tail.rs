@@ -39,20 +39,20 @@ const MERGED_MS: u64 = 1000;
 /// The newest small entries of each stream, buffered to be rewritten as one journal record. A
 /// replication follower has none.
 #[derive(Debug, Default)]
-pub(crate) struct Tails {
-    all: BTreeMap<QueueId, Tail>,
+pub(crate) struct RewriteBuffers {
+    all: BTreeMap<QueueId, RewriteBuffer>,
     bytes: u64,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Tail {
+pub(crate) struct RewriteBuffer {
     /// The first offset of the first entry.
     pub(crate) start: u64,
     pub(crate) entries: Vec<(Item, Arc<Message>)>,
     bytes: u64,
 }
 
-impl Tails {
+impl RewriteBuffers {
     /// Buffers an entry whose first offset is `start`. An entry without a message in memory
     /// discards the stream's buffered entries.
     pub(crate) fn add(
@@ -68,7 +68,7 @@ impl Tails {
             return;
         };
         let message = message.filter(|_| is_small);
-        if message.is_none() || tail.end() != start || tail.entries.len() >= 2 * ENTRIES {
+        if message.is_none() || tail.end_offset() != start || tail.entries.len() >= 2 * ENTRIES {
             self.take(id);
         }
         if let Some((tail, message)) = self.all.get_mut(&id).zip(message) {
@@ -78,17 +78,17 @@ impl Tails {
                 tail.start
             };
             tail.entries.push((item, Arc::clone(message)));
-            tail.bytes += item.content_cost();
-            self.bytes += item.content_cost();
+            tail.bytes += item.message_memory_bytes();
+            self.bytes += item.message_memory_bytes();
         }
         if self.bytes > TOTAL_BYTES_MAX {
-            self.evict_after(id);
+            self.evict_next_stream(id);
         }
     }
 
     /// Drops the buffered entries of the stream after `id`, wrapping around, so that idle streams
     /// cannot keep the memory.
-    fn evict_after(&mut self, id: QueueId) {
+    fn evict_next_stream(&mut self, id: QueueId) {
         let mut circle = self.all.range(id..).skip(1).chain(&self.all);
         if let Some(other) = circle.next().map(|(other, _)| *other) {
             self.remove(other);
@@ -97,15 +97,15 @@ impl Tails {
 
     /// Starts buffering for a stream. Takes its buffered entries once there are enough, and returns
     /// them if they are scattered over the journal.
-    pub(crate) fn take_scattered(&mut self, id: QueueId) -> Option<Tail> {
+    pub(crate) fn take_entries_to_rewrite(&mut self, id: QueueId) -> Option<RewriteBuffer> {
         let tail = self.all.entry(id).or_default();
         (tail.entries.len() >= ENTRIES || tail.bytes >= BYTES).then_some(())?;
-        self.take(id).filter(Tail::is_scattered)
+        self.take(id).filter(RewriteBuffer::is_scattered_in_journal)
     }
 
     /// Drops the stream's buffered entries if they overlap a disk read of the entries up to the
     /// sequence `last`.
-    pub(crate) fn record_read(&mut self, id: QueueId, last: u64) {
+    pub(crate) fn discard_if_read_overlaps(&mut self, id: QueueId, last: u64) {
         if self.all.get(&id).is_some_and(|tail| last > tail.start) {
             self.take(id);
         }
@@ -116,22 +116,22 @@ impl Tails {
         self.all.remove(&id);
     }
 
-    fn take(&mut self, id: QueueId) -> Option<Tail> {
+    fn take(&mut self, id: QueueId) -> Option<RewriteBuffer> {
         let tail = std::mem::take(self.all.get_mut(&id)?);
         self.bytes -= tail.bytes;
         Some(tail)
     }
 }
 
-impl Tail {
+impl RewriteBuffer {
     /// Returns the offset after the last buffered message.
-    pub(crate) fn end(&self) -> u64 {
+    pub(crate) fn end_offset(&self) -> u64 {
         self.entries.last().map_or(0, |(item, _)| item.sequence.0)
     }
 
     /// Returns the buffered entries, with adjacent batches merged up to `bytes_max`. A merged batch
     /// has the timestamp of its last part.
-    pub(crate) fn merged(&self, bytes_max: usize) -> Vec<(Item, Arc<Message>)> {
+    pub(crate) fn merged_entries(&self, bytes_max: usize) -> Vec<(Item, Arc<Message>)> {
         let (mut all, mut rest) = (Vec::new(), self.entries.as_slice());
         while let Some((first, _)) = rest.first() {
             let until = first.expires_at.map(|at| at.saturating_add(MERGED_MS));
@@ -140,7 +140,7 @@ impl Tail {
                 bytes += message.inline_body().len();
                 item.expires_at <= until
                     && bytes <= bytes_max
-                    && batch.add_stored(message).is_some()
+                    && batch.add_stored_batch(message).is_some()
             });
             let (parts, after) = rest.split_at(parts.count().max(1));
             match parts {
@@ -152,7 +152,7 @@ impl Tail {
         all
     }
 
-    fn is_scattered(&self) -> bool {
+    fn is_scattered_in_journal(&self) -> bool {
         let (Some((first, _)), Some((last, _))) = (self.entries.first(), self.entries.last())
         else {
             return false;

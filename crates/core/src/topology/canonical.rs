@@ -13,7 +13,7 @@ use menzil_model::wire::Writer;
 
 /// Whether a value comes from a binding or from a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Side {
+pub(crate) enum ValueSource {
     /// An argument of a binding.
     Binding,
     /// A header of a message.
@@ -22,23 +22,23 @@ pub(crate) enum Side {
 
 /// Appends the canonical encoding of a value. Callers handle `Void` separately: in a binding it
 /// tests for presence, and in a message it equals nothing.
-pub(crate) fn put_canonical(out: &mut Vec<u8>, value: Value<'_>, side: Side) {
+pub(crate) fn put_canonical(out: &mut Vec<u8>, value: Value<'_>, side: ValueSource) {
     match value {
         Value::Timestamp(seconds) => {
             let scale = match side {
-                Side::Binding => 1,
-                Side::Message => 1000,
+                ValueSource::Binding => 1,
+                ValueSource::Message => 1000,
             };
             put_integer(out, i128::from(seconds) * scale);
         }
-        Value::F32(number) => tagged(out, b'f', &f64::from(number).to_bits().to_be_bytes()),
-        Value::F64(number) => tagged(out, b'f', &number.to_bits().to_be_bytes()),
-        Value::LongString(bytes) | Value::Binary(bytes) => tagged(out, b's', bytes),
+        Value::F32(number) => put_tagged(out, b'f', &f64::from(number).to_bits().to_be_bytes()),
+        Value::F64(number) => put_tagged(out, b'f', &number.to_bits().to_be_bytes()),
+        Value::LongString(bytes) | Value::Binary(bytes) => put_tagged(out, b's', bytes),
         Value::Array(items) => put_array(out, items, 0),
         // RabbitMQ represents both an empty table and an empty array as the empty list.
         Value::Table(fields) if fields.rest().is_empty() => out.put_u8(b'A'),
         Value::Bool(_) | Value::Decimal(..) | Value::Table(_) | Value::Void => {
-            put_typed(out, value, 0);
+            put_nested_value(out, value, 0);
         }
         Value::I8(_)
         | Value::U8(_)
@@ -51,18 +51,18 @@ pub(crate) fn put_canonical(out: &mut Vec<u8>, value: Value<'_>, side: Side) {
 }
 
 fn put_integer(out: &mut Vec<u8>, number: i128) {
-    tagged(out, b'i', &number.to_be_bytes());
+    put_tagged(out, b'i', &number.to_be_bytes());
 }
 
 /// Appends a value nested in an array or table, including its type.
-fn put_typed(out: &mut Vec<u8>, value: Value<'_>, depth: usize) {
+fn put_nested_value(out: &mut Vec<u8>, value: Value<'_>, depth: usize) {
     match value {
         Value::Array(items) => put_array(out, items, depth + 1),
         Value::Table(fields) => {
             let start = begin_length_prefixed(out, b'F');
             for (name, value) in fields.take_while(|_| depth < NESTING_MAX) {
                 out.put_short_string(name);
-                put_typed(out, value, depth + 1);
+                put_nested_value(out, value, depth + 1);
             }
             end_length_prefixed(out, start);
         }
@@ -91,7 +91,7 @@ fn put_array(out: &mut Vec<u8>, items: Items<'_>, depth: usize) {
     }
     let start = begin_length_prefixed(out, b'A');
     for item in items.take_while(|_| depth < NESTING_MAX) {
-        put_typed(out, item, depth + 1);
+        put_nested_value(out, item, depth + 1);
     }
     end_length_prefixed(out, start);
 }
@@ -110,7 +110,7 @@ fn end_length_prefixed(out: &mut [u8], start: usize) {
     }
 }
 
-fn tagged(out: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
+fn put_tagged(out: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
     out.put_u8(tag);
     out.put(bytes);
 }
@@ -122,14 +122,14 @@ mod tests {
     use menzil_model::wire::Reader;
     use menzil_model::{Table, TableBuilder};
 
-    fn equal(binding: Value<'_>, message: Value<'_>) -> bool {
+    fn values_match(binding: Value<'_>, message: Value<'_>) -> bool {
         let (mut left, mut right) = (Vec::new(), Vec::new());
-        put_canonical(&mut left, binding, Side::Binding);
-        put_canonical(&mut right, message, Side::Message);
+        put_canonical(&mut left, binding, ValueSource::Binding);
+        put_canonical(&mut right, message, ValueSource::Message);
         left == right
     }
 
-    fn nested(values: &[Value<'_>]) -> Table {
+    fn table_with_array(values: &[Value<'_>]) -> Table {
         let mut content = Vec::new();
         for value in values {
             menzil_model::table::write_value(&mut content, *value);
@@ -153,55 +153,61 @@ mod tests {
         ];
         for left in ones {
             for right in ones {
-                assert!(equal(left, right));
+                assert!(values_match(left, right));
             }
-            assert!(!equal(left, Value::F64(1.0)));
-            assert!(!equal(left, Value::LongString(b"1")));
-            assert!(!equal(left, Value::Bool(true)));
-            assert!(!equal(left, Value::I8(-1)));
-            assert!(!equal(left, Value::Decimal(0, 1)));
+            assert!(!values_match(left, Value::F64(1.0)));
+            assert!(!values_match(left, Value::LongString(b"1")));
+            assert!(!values_match(left, Value::Bool(true)));
+            assert!(!values_match(left, Value::I8(-1)));
+            assert!(!values_match(left, Value::Decimal(0, 1)));
         }
     }
 
     #[test]
     fn floats_and_texts_are_equal_whatever_their_type_octet() {
-        assert!(equal(Value::F32(1.5), Value::F64(1.5)));
-        assert!(!equal(Value::F32(0.1), Value::F64(0.1)));
-        assert!(equal(Value::LongString(b"a"), Value::Binary(b"a")));
-        assert!(!equal(Value::LongString(b"true"), Value::Bool(true)));
-        assert!(equal(Value::Decimal(2, 314), Value::Decimal(2, 314)));
-        assert!(!equal(Value::Decimal(1, 314), Value::Decimal(2, 314)));
+        assert!(values_match(Value::F32(1.5), Value::F64(1.5)));
+        assert!(!values_match(Value::F32(0.1), Value::F64(0.1)));
+        assert!(values_match(Value::LongString(b"a"), Value::Binary(b"a")));
+        assert!(!values_match(Value::LongString(b"true"), Value::Bool(true)));
+        assert!(values_match(Value::Decimal(2, 314), Value::Decimal(2, 314)));
+        assert!(!values_match(
+            Value::Decimal(1, 314),
+            Value::Decimal(2, 314)
+        ));
     }
 
     #[test]
     fn a_timestamp_is_seconds_in_a_binding_and_milliseconds_in_a_message() {
-        assert!(!equal(Value::Timestamp(5), Value::Timestamp(5)));
-        assert!(equal(Value::I32(5000), Value::Timestamp(5)));
-        assert!(equal(Value::Timestamp(5), Value::I64(5)));
-        assert!(!equal(Value::I64(5), Value::Timestamp(u64::MAX)));
+        assert!(!values_match(Value::Timestamp(5), Value::Timestamp(5)));
+        assert!(values_match(Value::I32(5000), Value::Timestamp(5)));
+        assert!(values_match(Value::Timestamp(5), Value::I64(5)));
+        assert!(!values_match(Value::I64(5), Value::Timestamp(u64::MAX)));
     }
 
     #[test]
     fn inside_arrays_the_types_count() {
-        let one = nested(&[Value::I32(1)]);
-        let long = nested(&[Value::I64(1)]);
+        let one = table_with_array(&[Value::I32(1)]);
+        let long = table_with_array(&[Value::I64(1)]);
         let value = |table: &Table| {
             let bytes: &'static [u8] = Box::leak(Box::from(table.as_bytes()));
             menzil_model::table::Fields::of(bytes).next().unwrap().1
         };
-        assert!(equal(value(&one), value(&one)));
-        assert!(!equal(value(&one), value(&long)));
-        assert!(!equal(value(&one), Value::I32(1)));
-        let empty = nested(&[]);
-        assert!(equal(value(&empty), Value::Table(Table::empty().fields())));
-        let in_array = nested(&[value(&empty)]);
-        let table_in_array = nested(&[Value::Table(Table::empty().fields())]);
-        assert!(!equal(value(&in_array), value(&table_in_array)));
+        assert!(values_match(value(&one), value(&one)));
+        assert!(!values_match(value(&one), value(&long)));
+        assert!(!values_match(value(&one), Value::I32(1)));
+        let empty = table_with_array(&[]);
+        assert!(values_match(
+            value(&empty),
+            Value::Table(Table::empty().fields())
+        ));
+        let in_array = table_with_array(&[value(&empty)]);
+        let table_in_array = table_with_array(&[Value::Table(Table::empty().fields())]);
+        assert!(!values_match(value(&in_array), value(&table_in_array)));
         // RabbitMQ treats the type octets `L` and `l` as the same type.
         let mut other = long.as_bytes().to_vec();
         let position = other.iter().position(|byte| *byte == b'l').unwrap();
         other[position] = b'L';
-        assert!(equal(
+        assert!(values_match(
             value(&Table::copy_from(&other).unwrap()),
             value(&long)
         ));

@@ -6,7 +6,7 @@ use menzil_model::{Properties, Value};
 use smallvec::SmallVec;
 
 use crate::api::Refusal;
-use crate::arguments::Term;
+use crate::arguments::ErlangTerm;
 use crate::headers::rewrite_headers;
 
 /// A message's routing key and the keys in its `CC` and `BCC` headers, which may be longer than a
@@ -26,13 +26,18 @@ impl<'a> RoutingKeys<'a> {
         let mut keys = Self::one(routing_key);
         if let Some(headers) = properties.headers {
             for (header, text) in [(CC, "CC"), (BCC, "BCC")] {
-                keys.add(headers, header, text)?;
+                keys.add_keys_from_header(headers, header, text)?;
             }
         }
         Ok(keys)
     }
 
-    fn add(&mut self, headers: &'a [u8], header: &[u8], text: &'static str) -> Result<(), Refusal> {
+    fn add_keys_from_header(
+        &mut self,
+        headers: &'a [u8],
+        header: &[u8],
+        text: &'static str,
+    ) -> Result<(), Refusal> {
         let found = Fields::of(headers).find(|(name, _)| *name == header);
         match found {
             None => Ok(()),
@@ -47,20 +52,20 @@ impl<'a> RoutingKeys<'a> {
             Some((_, value)) => Err(Refusal::InvalidHeader {
                 header: text,
                 kind: value.type_name(),
-                value: Term(value).to_string(),
+                value: ErlangTerm(value).to_string(),
             }),
         }
     }
 
     /// Appends more routing keys.
     #[must_use]
-    pub(crate) fn and(mut self, others: impl Iterator<Item = &'a [u8]>) -> Self {
+    pub(crate) fn with_extra_keys(mut self, others: impl Iterator<Item = &'a [u8]>) -> Self {
         self.0.extend(others);
         self
     }
 
     #[cfg(test)]
-    pub(super) fn of(keys: SmallVec<[&'a [u8]; 4]>) -> Self {
+    pub(super) fn from_keys(keys: SmallVec<[&'a [u8]; 4]>) -> Self {
         Self(keys)
     }
 
@@ -93,7 +98,7 @@ mod tests {
     use menzil_model::{Table, TableBuilder};
     use proptest::prelude::*;
 
-    fn array(items: &[Value<'_>]) -> Vec<u8> {
+    fn encode_array(items: &[Value<'_>]) -> Vec<u8> {
         let mut content = Vec::new();
         for item in items {
             write_value(&mut content, *item);
@@ -103,11 +108,11 @@ mod tests {
         bytes
     }
 
-    fn value(bytes: &[u8]) -> Value<'_> {
+    fn decode_value(bytes: &[u8]) -> Value<'_> {
         read_value(&mut Reader::new(bytes)).unwrap()
     }
 
-    fn keys(headers: &Table) -> Result<Vec<&[u8]>, Refusal> {
+    fn routing_keys_of(headers: &Table) -> Result<Vec<&[u8]>, Refusal> {
         let properties = Properties {
             headers: Some(headers.as_bytes()),
             ..Properties::default()
@@ -117,8 +122,8 @@ mod tests {
 
     #[test]
     fn cc_and_bcc_add_their_long_strings_in_order() {
-        let bcc = array(&[Value::LongString(b"b1")]);
-        let cc = array(&[
+        let bcc = encode_array(&[Value::LongString(b"b1")]);
+        let cc = encode_array(&[
             Value::LongString(b"c1"),
             Value::I32(7),
             Value::Binary(b"no"),
@@ -126,15 +131,15 @@ mod tests {
             Value::LongString(b""),
         ]);
         let headers = TableBuilder::new()
-            .field("BCC", value(&bcc))
-            .field("CC", value(&cc))
+            .field("BCC", decode_value(&bcc))
+            .field("CC", decode_value(&cc))
             .field("cc", Value::LongString(b"other"))
             .build();
         assert_eq!(
-            keys(&headers),
+            routing_keys_of(&headers),
             Ok(vec![&b"key"[..], b"c1", b"key", b"", b"b1"])
         );
-        assert_eq!(keys(&Table::empty()), Ok(vec![&b"key"[..]]));
+        assert_eq!(routing_keys_of(&Table::empty()), Ok(vec![&b"key"[..]]));
     }
 
     #[test]
@@ -144,7 +149,7 @@ mod tests {
             .field("CC", Value::LongString(b"q2"))
             .build();
         assert_eq!(
-            keys(&headers),
+            routing_keys_of(&headers),
             Err(Refusal::InvalidHeader {
                 header: "CC",
                 kind: "longstr",
@@ -153,7 +158,7 @@ mod tests {
         );
         let headers = TableBuilder::new().field("BCC", Value::Void).build();
         assert!(matches!(
-            keys(&headers),
+            routing_keys_of(&headers),
             Err(Refusal::InvalidHeader {
                 header: "BCC",
                 kind: "void",
@@ -162,7 +167,7 @@ mod tests {
         ));
     }
 
-    fn written(properties: &Properties<'_>) -> Vec<u8> {
+    fn encode_properties(properties: &Properties<'_>) -> Vec<u8> {
         let mut bytes = Vec::new();
         properties.write(&mut bytes);
         bytes
@@ -175,8 +180,8 @@ mod tests {
             headers: Some(headers.as_bytes()),
             ..Properties::default()
         };
-        assert_eq!(strip_bcc(&written(&with_headers)), None);
-        assert_eq!(strip_bcc(&written(&Properties::default())), None);
+        assert_eq!(strip_bcc(&encode_properties(&with_headers)), None);
+        assert_eq!(strip_bcc(&encode_properties(&Properties::default())), None);
         assert_eq!(strip_bcc(b""), None);
     }
 
@@ -190,14 +195,14 @@ mod tests {
             message_id in prop::option::of("[a-z]{0,9}"),
             twice: bool,
         ) {
-            let bcc = array(&[Value::LongString(b"secret")]);
+            let bcc = encode_array(&[Value::LongString(b"secret")]);
             let build = |with: bool| {
                 let mut table = TableBuilder::new();
                 for (name, number) in &before {
                     table = table.field(name, Value::Timestamp(*number));
                 }
                 if with {
-                    table = table.field("BCC", value(&bcc));
+                    table = table.field("BCC", decode_value(&bcc));
                 }
                 for (name, number) in &after {
                     table = table.field(name, Value::I64(*number));
@@ -215,9 +220,9 @@ mod tests {
                 headers: Some(with.as_bytes()),
                 ..Properties::default()
             };
-            let stripped = strip_bcc(&written(&properties));
+            let stripped = strip_bcc(&encode_properties(&properties));
             properties.headers = Some(without.as_bytes());
-            prop_assert_eq!(stripped, Some(written(&properties)));
+            prop_assert_eq!(stripped, Some(encode_properties(&properties)));
         }
 
         #[test]

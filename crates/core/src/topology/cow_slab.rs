@@ -67,8 +67,8 @@ impl<T: Clone> CowSlab<T> {
     }
 
     /// Returns an exclusive upper bound on the slots in use.
-    pub(crate) fn end(&self) -> usize {
-        self.numbers.end()
+    pub(crate) fn slot_upper_bound(&self) -> usize {
+        self.numbers.slot_upper_bound()
     }
 
     pub(crate) fn len(&self) -> usize {

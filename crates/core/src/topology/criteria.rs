@@ -4,14 +4,14 @@
 use menzil_model::fact::{Destination, ExchangeDefinition, ExchangeKind};
 use menzil_model::{Name, Table, Value};
 
-use super::weight::{check_hash_arguments, check_key};
+use super::weight::{check_binding_key, check_hash_arguments};
 use crate::api::{Object, Refusal};
-use crate::arguments::Term;
+use crate::arguments::ErlangTerm;
 use crate::arguments::{ArgumentOwner, ReplayStart, check_extension_arguments, invalid_argument};
 
 /// How many of a binding's conditions must hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mode {
+pub(crate) enum MatchMode {
     /// Every condition must hold.
     All,
     /// At least one condition must hold.
@@ -20,8 +20,8 @@ pub(crate) enum Mode {
 
 /// The conditions of a binding.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Criteria<'a> {
-    pub(crate) mode: Mode,
+pub(crate) struct HeaderCriteria<'a> {
+    pub(crate) mode: MatchMode,
     /// Whether arguments that start with `x-` are conditions.
     with_x: bool,
     /// Whether an empty string matches any value of the header.
@@ -29,14 +29,14 @@ pub(crate) struct Criteria<'a> {
     arguments: &'a Table,
 }
 
-impl<'a> Criteria<'a> {
+impl<'a> HeaderCriteria<'a> {
     /// Parses a binding's arguments. An unknown `x-match` value counts as `all`.
-    pub(crate) fn of(arguments: &'a Table, empty_matches_any: bool) -> Self {
-        let (mode, with_x) = match arguments.find(MATCH) {
-            Some(Value::LongString(b"any")) => (Mode::Any, false),
-            Some(Value::LongString(b"any-with-x")) => (Mode::Any, true),
-            Some(Value::LongString(b"all-with-x")) => (Mode::All, true),
-            _ => (Mode::All, false),
+    pub(crate) fn from_arguments(arguments: &'a Table, empty_matches_any: bool) -> Self {
+        let (mode, with_x) = match arguments.find(X_MATCH) {
+            Some(Value::LongString(b"any")) => (MatchMode::Any, false),
+            Some(Value::LongString(b"any-with-x")) => (MatchMode::Any, true),
+            Some(Value::LongString(b"all-with-x")) => (MatchMode::All, true),
+            _ => (MatchMode::All, false),
         };
         Self {
             mode,
@@ -51,7 +51,7 @@ impl<'a> Criteria<'a> {
         let (with_x, empty_matches_any) = (self.with_x, self.empty_matches_any);
         let arguments: &'a Table = self.arguments;
         let conditions = arguments.fields().filter(move |(name, _)| match *name {
-            MATCH | REPLAY => false,
+            X_MATCH | X_REPLAY_FROM => false,
             name => with_x || !name.starts_with(b"x-"),
         });
         conditions.map(move |(name, value)| {
@@ -113,14 +113,16 @@ pub fn check_binding(
     key: &[u8],
     arguments: &Table,
 ) -> Result<(), Refusal> {
-    check_key(exchange, destination, key)?;
+    check_binding_key(exchange, destination, key)?;
     // With `all-with-x` or `any-with-x`, `x-` arguments are header names and can be anything.
-    if exchange.routes_as() != ExchangeKind::Headers || !Criteria::of(arguments, false).with_x {
+    if exchange.routes_as() != ExchangeKind::Headers
+        || !HeaderCriteria::from_arguments(arguments, false).with_x
+    {
         check_binding_extensions(exchange, arguments)?;
     }
-    ReplayStart::read(arguments, exchange, true, 0)?;
+    ReplayStart::from_arguments(arguments, exchange, true, 0)?;
     if exchange.routes_as() == ExchangeKind::Headers {
-        check_match(arguments)?;
+        check_x_match(arguments)?;
     }
     Ok(())
 }
@@ -136,41 +138,41 @@ fn check_binding_extensions(
     check_extension_arguments(ArgumentOwner::Binding, arguments, &object)
 }
 
-fn check_match(arguments: &Table) -> Result<(), Refusal> {
-    match arguments.find(MATCH) {
+fn check_x_match(arguments: &Table) -> Result<(), Refusal> {
+    match arguments.find(X_MATCH) {
         None | Some(Value::LongString(b"all" | b"any" | b"all-with-x" | b"any-with-x")) => Ok(()),
         Some(value @ Value::LongString(_)) => Err(Refusal::InvalidMatch {
-            value: Term(value).to_string(),
+            value: ErlangTerm(value).to_string(),
         }),
         Some(value) => Err(Refusal::InvalidMatchType {
             kind: value.type_name(),
-            value: Term(value).to_string(),
+            value: ErlangTerm(value).to_string(),
         }),
     }
 }
 
-const MATCH: &[u8] = b"x-match";
+const X_MATCH: &[u8] = b"x-match";
 
 /// The binding argument that requests a replay of retained messages. It is never a match condition.
-const REPLAY: &[u8] = b"x-replay-from";
+const X_REPLAY_FROM: &[u8] = b"x-replay-from";
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use menzil_model::{ExchangeId, QueueId, TableBuilder};
 
-    fn matching(value: Value<'_>) -> Table {
+    fn x_match_arguments(value: Value<'_>) -> Table {
         TableBuilder::new().field("x-match", value).build()
     }
 
     #[test]
     fn x_match_is_one_of_four_texts_or_absent() {
         for text in ["all", "any", "all-with-x", "any-with-x"] {
-            let arguments = matching(Value::LongString(text.as_bytes()));
-            assert_eq!(check_match(&arguments), Ok(()));
+            let arguments = x_match_arguments(Value::LongString(text.as_bytes()));
+            assert_eq!(check_x_match(&arguments), Ok(()));
         }
-        assert_eq!(check_match(&Table::empty()), Ok(()));
-        let refused = |value| check_match(&matching(value));
+        assert_eq!(check_x_match(&Table::empty()), Ok(()));
+        let refused = |value| check_x_match(&x_match_arguments(value));
         let value = |value: &str| {
             let value = value.to_owned();
             Err(Refusal::InvalidMatch { value })
@@ -192,7 +194,7 @@ mod tests {
 
     #[test]
     fn only_headers_exchanges_validate_x_match() {
-        let arguments = matching(Value::LongString(b"some"));
+        let arguments = x_match_arguments(Value::LongString(b"some"));
         for kind in ExchangeKind::ALL {
             let exchange = ExchangeDefinition {
                 id: ExchangeId(1),

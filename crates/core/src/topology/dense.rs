@@ -8,15 +8,15 @@ use smallvec::SmallVec;
 
 /// A list of small `Copy` items, with inline storage for one.
 #[derive(Clone, Debug)]
-pub(crate) struct Dense<T: Copy>(SmallVec<[T; 1]>);
+pub(crate) struct DenseList<T: Copy>(SmallVec<[T; 1]>);
 
-impl<T: Copy> Default for Dense<T> {
+impl<T: Copy> Default for DenseList<T> {
     fn default() -> Self {
         Self(SmallVec::new())
     }
 }
 
-impl<T: Copy> Dense<T> {
+impl<T: Copy> DenseList<T> {
     /// Appends an item and returns its position.
     pub(crate) fn push(&mut self, item: T) -> usize {
         self.0.push(item);
@@ -58,7 +58,7 @@ mod tests {
 
     #[test]
     fn the_last_item_takes_the_place_of_a_removed_one() {
-        let mut list = Dense::default();
+        let mut list = DenseList::default();
         for item in [10, 11, 12] {
             list.push(item);
         }

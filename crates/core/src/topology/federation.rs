@@ -24,21 +24,21 @@ pub fn has_visited<'a>(mut hops: impl Iterator<Item = Value<'a>>, broker: [&[u8]
     let [cluster, vhost] = broker;
     hops.any(|hop| {
         matches!(hop, Value::Table(hop)
-            if text(hop, b"cluster-name") == Some(cluster) && text(hop, b"vhost") == Some(vhost))
+            if find_string_field(hop, b"cluster-name") == Some(cluster) && find_string_field(hop, b"vhost") == Some(vhost))
     })
 }
 
 /// Whether an exchange of the type `x-federation-upstream` with these arguments routes the message.
 #[cold]
-pub(super) fn forwards(arguments: &Table, properties: &Properties<'_>) -> bool {
+pub(super) fn may_forward_message(arguments: &Table, properties: &Properties<'_>) -> bool {
     let hops_max = arguments.find(MAX_HOPS.as_bytes());
     let hops_max = hops_max.and_then(|value| value.as_integer());
     let to = [&b"x-downstream-name"[..], b"x-downstream-vhost"];
-    let to = to.map(|name| text(arguments.fields(), name).unwrap_or_default());
+    let to = to.map(|name| find_string_field(arguments.fields(), name).unwrap_or_default());
     may_hop(properties, hops_max.unwrap_or(1), to)
 }
 
-fn text<'a>(mut fields: Fields<'a>, name: &[u8]) -> Option<&'a [u8]> {
+fn find_string_field<'a>(mut fields: Fields<'a>, name: &[u8]) -> Option<&'a [u8]> {
     if let Some((_, Value::LongString(text))) = fields.find(|(own, _)| *own == name) {
         Some(text)
     } else {

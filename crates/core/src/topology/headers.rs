@@ -3,33 +3,33 @@
 //! Each distinct condition (a header name, with or without a value) has a number. A message is
 //! converted once into the numbers of the conditions that it satisfies. An `any` binding is listed
 //! under each of its conditions. An `all` binding is a set of numbers, and matches if that is a
-//! subset of the message's set ([`Subsets`]). Bindings that require a header value which the
+//! subset of the message's set ([`SubsetIndex`]). Bindings that require a header value which the
 //! message does not have are never examined.
 
 use menzil_model::fact::ExchangeDefinition;
 use menzil_model::table::Fields;
 use menzil_model::{Map, Table, Value};
 
-use super::canonical::{Side, put_canonical};
+use super::canonical::{ValueSource, put_canonical};
 use super::carbon_copy::BCC;
-use super::criteria::{Criteria, Mode, empty_matches_any};
+use super::criteria::{HeaderCriteria, MatchMode, empty_matches_any};
 use super::index::IndexEntry;
 use super::slab::Slab;
-use super::subset::{self, Subsets};
+use super::subset::{self, SubsetIndex};
 
 /// The bindings of a headers exchange, indexed by condition.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Headers {
-    names: Map<Box<[u8]>, Header>,
+pub(crate) struct HeadersIndex {
+    names: Map<Box<[u8]>, HeaderConditions>,
     names_created: u64,
     conditions: Slab<Condition>,
-    all: Subsets<IndexEntry>,
+    all: SubsetIndex<IndexEntry>,
     empty_matches_any: bool,
 }
 
 /// The conditions on one header name.
 #[derive(Clone, Debug, Default)]
-struct Header {
+struct HeaderConditions {
     /// An id for the header name, used to detect a header that is repeated in a message.
     number: u64,
     present: Option<usize>,
@@ -46,25 +46,25 @@ struct Condition {
 
 /// Buffers for matching, reused between calls.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Scratch {
+pub(crate) struct HeadersMatchBuffers {
     value: Vec<u8>,
-    fields: Vec<Field>,
+    fields: Vec<TestedHeader>,
     satisfied: Vec<usize>,
-    subsets: subset::Scratch,
+    subsets: subset::SubsetSearchBuffers,
     /// The total number of bindings and trie nodes examined, for measuring the cost of routing.
     pub(crate) visits: u64,
 }
 
 /// A message header that at least one binding tests.
 #[derive(Clone, Copy, Debug)]
-struct Field {
+struct TestedHeader {
     header: u64,
     position: usize,
     present: Option<usize>,
     equal: Option<usize>,
 }
 
-impl Headers {
+impl HeadersIndex {
     pub(crate) fn new(exchange: &ExchangeDefinition) -> Self {
         Self {
             empty_matches_any: empty_matches_any(exchange),
@@ -74,7 +74,7 @@ impl Headers {
 
     /// Adds a binding and returns its position in the index, which is needed to remove it.
     pub(crate) fn insert(&mut self, arguments: &Table, end: IndexEntry) -> usize {
-        let criteria = Criteria::of(arguments, self.empty_matches_any);
+        let criteria = HeaderCriteria::from_arguments(arguments, self.empty_matches_any);
         let mut set = Vec::new();
         for (name, value) in criteria.conditions() {
             set.push(self.intern_condition(name, value));
@@ -84,14 +84,14 @@ impl Headers {
         for number in &set {
             if let Some(condition) = self.conditions.get_mut(*number) {
                 condition.uses += 1;
-                if criteria.mode == Mode::Any {
+                if criteria.mode == MatchMode::Any {
                     condition.any.insert(end.binding, end);
                 }
             }
         }
         match criteria.mode {
-            Mode::All => self.all.insert(&set, end),
-            Mode::Any => 0,
+            MatchMode::All => self.all.insert(&set, end),
+            MatchMode::Any => 0,
         }
     }
 
@@ -102,11 +102,11 @@ impl Headers {
         binding: usize,
         position: usize,
     ) -> Option<IndexEntry> {
-        let criteria = Criteria::of(arguments, self.empty_matches_any);
+        let criteria = HeaderCriteria::from_arguments(arguments, self.empty_matches_any);
         let set = self.condition_set(&criteria);
         let moved = match criteria.mode {
-            Mode::All => self.all.remove(&set, position),
-            Mode::Any => None,
+            MatchMode::All => self.all.remove(&set, position),
+            MatchMode::Any => None,
         };
         let mut unused = false;
         for number in set {
@@ -118,7 +118,7 @@ impl Headers {
         }
         if unused {
             for (name, value) in criteria.conditions() {
-                self.release(name, value);
+                self.remove_condition_if_unused(name, value);
             }
         }
         moved
@@ -128,9 +128,9 @@ impl Headers {
     fn intern_condition(&mut self, name: &[u8], value: Value<'_>) -> usize {
         if !self.names.contains_key(name) {
             self.names_created += 1;
-            let header = Header {
+            let header = HeaderConditions {
                 number: self.names_created,
-                ..Header::default()
+                ..HeaderConditions::default()
             };
             self.names.insert(Box::from(name), header);
         }
@@ -143,7 +143,7 @@ impl Headers {
         }
     }
 
-    fn find(&self, name: &[u8], value: Value<'_>) -> Option<usize> {
+    fn find_condition(&self, name: &[u8], value: Value<'_>) -> Option<usize> {
         let header = self.names.get(name)?;
         match required_value(value) {
             None => header.present,
@@ -152,10 +152,10 @@ impl Headers {
     }
 
     /// Returns the condition numbers of an existing binding, in ascending order.
-    fn condition_set(&self, criteria: &Criteria<'_>) -> Vec<usize> {
+    fn condition_set(&self, criteria: &HeaderCriteria<'_>) -> Vec<usize> {
         let mut set: Vec<usize> = criteria
             .conditions()
-            .filter_map(|(name, value)| self.find(name, value))
+            .filter_map(|(name, value)| self.find_condition(name, value))
             .collect();
         set.sort_unstable();
         set.dedup();
@@ -163,8 +163,8 @@ impl Headers {
     }
 
     /// Removes a condition if no binding uses it.
-    fn release(&mut self, name: &[u8], value: Value<'_>) {
-        let Some(number) = self.find(name, value) else {
+    fn remove_condition_if_unused(&mut self, name: &[u8], value: Value<'_>) {
+        let Some(number) = self.find_condition(name, value) else {
             return;
         };
         if self.conditions.get(number).is_some_and(|c| c.uses > 0) {
@@ -184,13 +184,13 @@ impl Headers {
 
     /// Calls `found` for every binding that matches the headers. An `any` binding is reported once
     /// per satisfied condition.
-    pub(crate) fn matches(
+    pub(crate) fn for_each_match(
         &self,
         headers: Fields<'_>,
-        scratch: &mut Scratch,
+        scratch: &mut HeadersMatchBuffers,
         mut found: impl FnMut(IndexEntry),
     ) {
-        self.read(headers, scratch);
+        self.find_satisfied_conditions(headers, scratch);
         for number in &scratch.satisfied {
             if let Some(condition) = self.conditions.get(*number) {
                 scratch.visits += condition.any.len() as u64;
@@ -205,8 +205,8 @@ impl Headers {
     /// Fills `scratch.satisfied` with the numbers of the conditions that the headers satisfy, in
     /// ascending order. If a header is repeated, the last one counts. `BCC` is private to the
     /// publisher and never matches.
-    fn read(&self, headers: Fields<'_>, scratch: &mut Scratch) {
-        let Scratch {
+    fn find_satisfied_conditions(&self, headers: Fields<'_>, scratch: &mut HeadersMatchBuffers) {
+        let HeadersMatchBuffers {
             value: canonical,
             fields,
             satisfied: given,
@@ -225,10 +225,10 @@ impl Headers {
             let equal = if header.values.is_empty() || matches!(value, Value::Void) {
                 None
             } else {
-                put_canonical(canonical, value, Side::Message);
+                put_canonical(canonical, value, ValueSource::Message);
                 header.values.get(canonical.as_slice()).copied()
             };
-            fields.push(Field {
+            fields.push(TestedHeader {
                 header: header.number,
                 position,
                 present: header.present,
@@ -245,11 +245,11 @@ impl Headers {
 
     /// Whether the binding is indexed at the expected position.
     pub(crate) fn contains(&self, arguments: &Table, end: IndexEntry, position: usize) -> bool {
-        let criteria = Criteria::of(arguments, self.empty_matches_any);
+        let criteria = HeaderCriteria::from_arguments(arguments, self.empty_matches_any);
         let set = self.condition_set(&criteria);
         match criteria.mode {
-            Mode::All => self.all.get(&set, position) == Some(end),
-            Mode::Any => set.iter().all(|number| {
+            MatchMode::All => self.all.get(&set, position) == Some(end),
+            MatchMode::Any => set.iter().all(|number| {
                 let condition = self.conditions.get(*number);
                 condition.is_some_and(|c| c.any.get(&end.binding) == Some(&end))
             }),
@@ -264,11 +264,11 @@ impl Headers {
         let mut all = 0;
         let mut any = 0;
         for arguments in bindings {
-            let criteria = Criteria::of(arguments, self.empty_matches_any);
+            let criteria = HeaderCriteria::from_arguments(arguments, self.empty_matches_any);
             let set = self.condition_set(&criteria);
             match criteria.mode {
-                Mode::All => all += 1,
-                Mode::Any => any += set.len(),
+                MatchMode::All => all += 1,
+                MatchMode::Any => any += set.len(),
             }
             for number in set {
                 *uses.entry(number).or_default() += 1;
@@ -296,6 +296,6 @@ fn required_value(value: Value<'_>) -> Option<Box<[u8]>> {
         return None;
     }
     let mut canonical = Vec::new();
-    put_canonical(&mut canonical, value, Side::Binding);
+    put_canonical(&mut canonical, value, ValueSource::Binding);
     Some(canonical.into_boxed_slice())
 }

@@ -4,12 +4,12 @@ use menzil_model::fact::{Binding, Destination, ExchangeDefinition, ExchangeKind}
 use menzil_model::{Map, Name, Properties};
 
 use super::carbon_copy::RoutingKeys;
-use super::dense::Dense;
-use super::headers::{self, Headers};
+use super::dense::DenseList;
+use super::headers::{self, HeadersIndex};
 use super::node::TopologyNode;
-use super::single::{self, SingleDestination};
+use super::single::{self, SingleDestinationIndex};
 use super::slab::Slab;
-use super::trie::{self, Syntax, Trie};
+use super::trie::{self, TopicSyntax, Trie};
 
 /// A binding's entry in an index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,19 +25,19 @@ pub(crate) struct IndexEntry {
 /// An exchange's active bindings (those whose source and destination are declared), indexed for
 /// routing.
 #[derive(Clone, Debug)]
-pub(crate) enum Index {
+pub(crate) enum BindingIndex {
     /// The default exchange, which has no bindings and routes to queues by name.
     Default,
     /// Indexed by binding key.
-    Direct(Map<Name, Dense<IndexEntry>>),
+    Direct(Map<Name, DenseList<IndexEntry>>),
     /// A plain list, because every binding matches.
-    Fanout(Dense<IndexEntry>),
+    Fanout(DenseList<IndexEntry>),
     /// Indexed by topic pattern.
-    Topic(Trie<Dense<IndexEntry>>),
+    Topic(Trie<DenseList<IndexEntry>>),
     /// Indexed by header conditions.
-    Headers(Headers),
+    Headers(HeadersIndex),
     /// Hash and random exchanges, which choose one destination.
-    Single(Box<SingleDestination>),
+    Single(Box<SingleDestinationIndex>),
 }
 
 /// A filter that excludes deleted destinations from routing.
@@ -52,7 +52,7 @@ impl<'a> DestinationFilter<'a> {
     pub(crate) const EVERYTHING: Self = Self { nodes: None };
 
     /// Accepts only destinations that are currently declared.
-    pub(crate) fn declared(points: &'a Slab<TopologyNode>) -> Self {
+    pub(crate) fn declared_only(points: &'a Slab<TopologyNode>) -> Self {
         Self {
             nodes: Some(points),
         }
@@ -71,15 +71,15 @@ impl<'a> DestinationFilter<'a> {
 
 /// Buffers for matching, reused between calls.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Scratch {
+pub(crate) struct BindingMatchBuffers {
     pub(crate) trie: trie::Scratch,
-    pub(crate) headers: headers::Scratch,
-    pub(crate) single: single::Scratch,
+    pub(crate) headers: headers::HeadersMatchBuffers,
+    pub(crate) single: single::SelectionState,
 }
 
 /// Whether the exchange type uses only the oldest binding to each destination, so that the creation
 /// order of bindings matters.
-pub(crate) fn is_ordered(definition: &ExchangeDefinition) -> bool {
+pub(crate) fn binding_order_matters(definition: &ExchangeDefinition) -> bool {
     match definition.routes_as() {
         ExchangeKind::ConsistentHash
         | ExchangeKind::ModulusHash
@@ -95,7 +95,7 @@ pub(crate) fn is_ordered(definition: &ExchangeDefinition) -> bool {
     }
 }
 
-impl Index {
+impl BindingIndex {
     /// Creates an empty index. The exchange with the empty name is the default exchange.
     pub(crate) fn new(definition: &ExchangeDefinition) -> Self {
         if definition.name.is_empty() {
@@ -105,15 +105,17 @@ impl Index {
             ExchangeKind::Direct | ExchangeKind::Delayed => Self::Direct(Map::default()),
             ExchangeKind::Fanout
             | ExchangeKind::RecentHistory
-            | ExchangeKind::FederationUpstream => Self::Fanout(Dense::default()),
-            ExchangeKind::Topic => Self::Topic(Trie::new(Syntax::AMQP)),
-            ExchangeKind::Headers => Self::Headers(Headers::new(definition)),
-            ExchangeKind::ConsistentHash => Self::Single(Box::new(SingleDestination::consistent(
-                &definition.arguments,
-            ))),
-            ExchangeKind::ModulusHash => Self::Single(Box::new(SingleDestination::modulus())),
+            | ExchangeKind::FederationUpstream => Self::Fanout(DenseList::default()),
+            ExchangeKind::Topic => Self::Topic(Trie::new(TopicSyntax::AMQP)),
+            ExchangeKind::Headers => Self::Headers(HeadersIndex::new(definition)),
+            ExchangeKind::ConsistentHash => Self::Single(Box::new(
+                SingleDestinationIndex::for_consistent_hash(&definition.arguments),
+            )),
+            ExchangeKind::ModulusHash => {
+                Self::Single(Box::new(SingleDestinationIndex::for_modulus_hash()))
+            }
             ExchangeKind::Random | ExchangeKind::LocalRandom => {
-                Self::Single(Box::new(SingleDestination::random()))
+                Self::Single(Box::new(SingleDestinationIndex::for_random_exchange()))
             }
         }
     }
@@ -179,12 +181,12 @@ impl Index {
 
     /// Calls `found` for every matching binding whose destination still exists, possibly more than
     /// once. The default exchange has no bindings: the caller looks up its queues by name.
-    pub(crate) fn matches(
+    pub(crate) fn for_each_match(
         &self,
         keys: &RoutingKeys<'_>,
         properties: &Properties<'_>,
         living: DestinationFilter<'_>,
-        scratch: &mut Scratch,
+        scratch: &mut BindingMatchBuffers,
         mut found: impl FnMut(IndexEntry),
     ) {
         let mut found = |end: IndexEntry| {
@@ -211,10 +213,11 @@ impl Index {
             }
             Self::Headers(index) => {
                 let headers = properties.header_fields();
-                index.matches(headers, &mut scratch.headers, found);
+                index.for_each_match(headers, &mut scratch.headers, found);
             }
             Self::Single(single) => {
-                let chosen = single.choose(keys, properties, living, &mut scratch.single);
+                let chosen =
+                    single.choose_destination(keys, properties, living, &mut scratch.single);
                 chosen.into_iter().for_each(found);
             }
         }
@@ -222,7 +225,7 @@ impl Index {
 
     /// Panics unless the index holds exactly the given bindings, each at its recorded position.
     pub(crate) fn check_invariants(&self, bindings: &[(&Binding, IndexEntry, usize)]) {
-        let count_entries = |ends: &Dense<IndexEntry>| {
+        let count_entries = |ends: &DenseList<IndexEntry>| {
             assert!(!ends.is_empty(), "a key without bindings is forgotten");
             ends.len()
         };
@@ -253,7 +256,7 @@ impl Index {
     }
 
     fn contains(&self, binding: &Binding, end: IndexEntry, position: usize) -> bool {
-        let is_at_position = |ends: &Dense<IndexEntry>| ends.get(position) == Some(end);
+        let is_at_position = |ends: &DenseList<IndexEntry>| ends.get(position) == Some(end);
         match self {
             Self::Default => true,
             Self::Direct(keys) => keys.get(&binding.key).is_some_and(is_at_position),

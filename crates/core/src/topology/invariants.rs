@@ -4,7 +4,7 @@ use menzil_model::Set;
 use menzil_model::fact::{Binding, Destination};
 
 use super::index::IndexEntry;
-use super::node::{Role, TopologyNode};
+use super::node::{NodeRole, TopologyNode};
 use super::{BindingRecord, Topology};
 
 impl Topology {
@@ -26,11 +26,11 @@ impl Topology {
         let gone: Set<usize> = self.removal.deleted_nodes.iter().copied().collect();
         let (mut outgoing, mut incoming) = (0, 0);
         for (number, point) in self.nodes.iter() {
-            assert!(!point.is_vacant(), "a point serves nothing");
+            assert!(!point.is_unused(), "a point serves nothing");
             assert_eq!(gone.contains(&number), point.is_deleted);
             if !point.is_deleted {
                 assert_eq!(self.node_slots.get(&point.destination), Some(&number));
-                let dead = point.outgoing.iter().filter(|n| self.is_dead(*n));
+                let dead = point.outgoing.iter().filter(|n| self.is_binding_dead(*n));
                 assert_eq!(dead.count(), point.dead_outgoing, "the dead are counted");
             }
             outgoing += point.outgoing.len();
@@ -43,18 +43,21 @@ impl Topology {
         }
         assert_eq!(outgoing, self.bindings.len(), "each binding begins once");
         assert_eq!(incoming, self.bindings.len(), "each binding ends once");
-        let dead = self.bindings.iter().filter(|(n, _)| self.is_dead(*n));
+        let dead = self
+            .bindings
+            .iter()
+            .filter(|(n, _)| self.is_binding_dead(*n));
         assert_eq!(
             dead.count(),
             self.removal.dead_bindings,
             "the dead are counted"
         );
         for (number, record) in self.bindings.iter() {
-            self.check_record(number, record);
+            self.check_binding_record(number, record);
         }
         for (name, number) in &self.queue_names {
             let role = self.nodes.get(*number).map(|point| &point.role);
-            assert!(matches!(role, Some(Role::Queue(its)) if its == name));
+            assert!(matches!(role, Some(NodeRole::Queue(its)) if its == name));
         }
         for (name, number) in &self.exchange_names {
             let exchange = self.nodes.get(*number).and_then(TopologyNode::exchange);
@@ -70,7 +73,7 @@ impl Topology {
         records.collect()
     }
 
-    fn check_record(&self, number: usize, record: &BindingRecord) {
+    fn check_binding_record(&self, number: usize, record: &BindingRecord) {
         let found = self.binding_slots.find(&self.bindings, &record.binding);
         assert_eq!(found, Some(number));
         let source = self.nodes.get(record.source);
@@ -86,7 +89,7 @@ impl Topology {
         assert_eq!(source.outgoing.get(record.outgoing), Some(number));
         assert_eq!(target.incoming.get(record.incoming), Some(number));
         assert!(
-            self.is_dead(number)
+            self.is_binding_dead(number)
                 || record.index.is_some() == (source.is_declared() && target.is_declared()),
             "a binding acts once both ends are declared"
         );

@@ -38,13 +38,13 @@ mod weight;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use canonical::{Side, put_canonical};
+pub(crate) use canonical::{ValueSource, put_canonical};
 pub use carbon_copy::{RoutingKeys, strip_bcc};
 pub(crate) use criteria::EMPTY_MATCHES_ANY;
 pub use criteria::{check_binding, check_exchange};
 pub(crate) use node::is_broker_only;
-pub(crate) use taps::{Taps, add_missing};
-pub(crate) use trie::{Scratch as TrieScratch, Syntax, Trie};
+pub(crate) use taps::{IngestRouteIndex, add_missing_backlogs};
+pub(crate) use trie::{Scratch as TrieScratch, TopicSyntax, Trie};
 pub(crate) use view::ExchangeSlot;
 pub use view::{BindingView, Bindings, ExchangeView, VIEW_PAGE_SLOTS};
 pub(crate) use walk::IsLocal;
@@ -58,9 +58,9 @@ use menzil_model::{ExchangeId, Map, Name, QueueId, Table};
 
 use self::binding_slots::BindingSlots;
 use self::cow_slab::{CowSlab, SlabSnapshot};
-use self::index::{IndexEntry, is_ordered};
-use self::node::{Exchange, Role, TopologyNode};
-use self::removal::Removal;
+use self::index::{IndexEntry, binding_order_matters};
+use self::node::{Exchange, NodeRole, TopologyNode};
+use self::removal::PendingCleanup;
 use self::slab::Slab;
 
 /// The routing graph of one virtual host.
@@ -78,8 +78,8 @@ pub struct Topology {
     generation: u64,
     /// The number of bindings ever created.
     bindings_created: u64,
-    removal: Removal,
-    taps: Taps,
+    removal: PendingCleanup,
+    taps: IngestRouteIndex,
 }
 
 /// A snapshot of all bindings.
@@ -89,14 +89,14 @@ pub(crate) struct BindingsSnapshot(SlabSnapshot<BindingRecord>);
 impl BindingsSnapshot {
     /// Returns the bindings from `sources` to destinations accepted by `is_wanted`, each with its
     /// rank for restoring (see [`Topology::ranked_bindings_from`]).
-    pub(crate) fn between<'a>(
+    pub(crate) fn bindings_between<'a>(
         &'a self,
         sources: &'a Map<ExchangeId, &ExchangeDefinition>,
         is_wanted: impl Fn(&Destination) -> bool + 'a,
     ) -> impl Iterator<Item = (u64, &'a Binding)> {
         self.0.iter().filter_map(move |record| {
             let source = sources.get(&record.binding.source)?;
-            let rank = if is_ordered(source) {
+            let rank = if binding_order_matters(source) {
                 record.creation_order
             } else {
                 0
@@ -154,25 +154,25 @@ impl Topology {
     /// Adds an exchange, unless it already exists. The exchange with the empty name is the default
     /// exchange, which routes to queues by name and has no bindings.
     pub fn declare_exchange(&mut self, definition: ExchangeDefinition) {
-        let number = self.slot_or_insert(Destination::Exchange(definition.id));
+        let number = self.node_slot_or_insert(Destination::Exchange(definition.id));
         let name = definition.name.clone();
-        let role = Role::Exchange(Box::new(Exchange::new(definition)));
-        if self.declare(number, role) {
+        let role = NodeRole::Exchange(Box::new(Exchange::new(definition)));
+        if self.declare_node(number, role) {
             self.exchange_names.insert(name, number);
         }
     }
 
     /// Removes an exchange with the bindings from it and to it.
     pub fn delete_exchange(&mut self, id: ExchangeId) {
-        self.delete(Destination::Exchange(id));
+        self.delete_node(Destination::Exchange(id));
     }
 
     /// Sets the alternate exchange from a policy. The exchange's own argument takes precedence.
-    pub(crate) fn set_alternate(&mut self, id: ExchangeId, alternate: Option<Name>) {
+    pub(crate) fn set_alternate_exchange(&mut self, id: ExchangeId, alternate: Option<Name>) {
         let number = self.node_slots.get(&Destination::Exchange(id)).copied();
         let point = number.and_then(|number| self.nodes.get_mut(number));
         if let Some(exchange) = point.and_then(TopologyNode::exchange_mut)
-            && exchange.set_alternate(alternate)
+            && exchange.set_alternate_exchange(alternate)
         {
             self.invalidate_routes();
         }
@@ -246,15 +246,15 @@ impl Topology {
 
     /// Adds a queue, unless it already exists.
     pub fn declare_queue_name(&mut self, name: Name, id: QueueId) {
-        let number = self.slot_or_insert(Destination::Queue(id));
-        if self.declare(number, Role::Queue(name.clone())) {
+        let number = self.node_slot_or_insert(Destination::Queue(id));
+        if self.declare_node(number, NodeRole::Queue(name.clone())) {
             self.queue_names.insert(name, number);
         }
     }
 
     /// Removes a queue with the bindings to it.
     pub fn delete_queue(&mut self, id: QueueId) {
-        self.delete(Destination::Queue(id));
+        self.delete_node(Destination::Queue(id));
     }
 
     /// Looks up a queue by name.
@@ -273,14 +273,14 @@ impl Topology {
     pub fn bind(&mut self, binding: Binding) -> bool {
         let binding = sort_arguments(binding);
         match self.binding_slots.find(&self.bindings, &binding) {
-            Some(number) if self.is_dead(number) => self.remove_binding(number),
+            Some(number) if self.is_binding_dead(number) => self.remove_binding(number),
             Some(_) => return false,
             None => {}
         }
         self.generation += 1;
         self.arguments_bytes += binding.arguments.as_bytes().len() as u64;
-        let source = self.slot_or_insert(Destination::Exchange(binding.source));
-        let target = self.slot_or_insert(binding.destination);
+        let source = self.node_slot_or_insert(Destination::Exchange(binding.source));
+        let target = self.node_slot_or_insert(binding.destination);
         let hashed = binding.clone();
         let number = self.bindings.insert(BindingRecord {
             binding,
@@ -303,7 +303,7 @@ impl Topology {
         {
             record.incoming = point.incoming.push(number);
         }
-        self.activate(number);
+        self.activate_binding(number);
         true
     }
 
@@ -321,7 +321,7 @@ impl Topology {
     fn binding_slot(&self, binding: &Binding) -> Option<usize> {
         let binding = sort_arguments(binding.clone());
         let number = self.binding_slots.find(&self.bindings, &binding)?;
-        Some(number).filter(|number| !self.is_dead(*number))
+        Some(number).filter(|number| !self.is_binding_dead(*number))
     }
 
     /// Whether the binding exists.
@@ -341,7 +341,7 @@ impl Topology {
             let exchange = point.exchange();
             point.outgoing_count() > 0
                 || exchange.is_some_and(|one| {
-                    one.alternate.is_some() || one.store.is_some() || self.taps.has(one)
+                    one.alternate.is_some() || one.store.is_some() || self.taps.has_rules_for(one)
                 })
         })
     }
@@ -361,7 +361,8 @@ impl Topology {
     pub fn ranked_bindings_from(&self, id: ExchangeId) -> impl Iterator<Item = (u64, &Binding)> {
         let point = self.node(Destination::Exchange(id));
         let exchange = point.and_then(TopologyNode::exchange);
-        let is_ordered = exchange.is_some_and(|exchange| is_ordered(&exchange.definition));
+        let is_ordered =
+            exchange.is_some_and(|exchange| binding_order_matters(&exchange.definition));
         let numbers = point.into_iter().flat_map(|point| point.outgoing.iter());
         numbers.filter_map(move |number| {
             let record = self.bindings.get(number)?;
@@ -394,12 +395,12 @@ impl Topology {
     /// Returns the binding in a slot, unless its source or destination is deleted.
     fn binding(&self, number: usize) -> Option<&Binding> {
         let record = self.bindings.get(number)?;
-        (!self.is_dead(number)).then_some(&record.binding)
+        (!self.is_binding_dead(number)).then_some(&record.binding)
     }
 
     /// Adds a binding to its exchange's routing index if both its source and its destination are
     /// declared.
-    fn activate(&mut self, number: usize) {
+    fn activate_binding(&mut self, number: usize) {
         let Some(record) = self.bindings.get_mut(number) else {
             return;
         };
@@ -432,7 +433,7 @@ impl Topology {
 
     /// Returns the slot of a queue's or exchange's node, creating an undeclared node if there is
     /// none.
-    fn slot_or_insert(&mut self, destination: Destination) -> usize {
+    fn node_slot_or_insert(&mut self, destination: Destination) -> usize {
         let points = &mut self.nodes;
         *self
             .node_slots
@@ -442,7 +443,7 @@ impl Topology {
 
     /// Declares a node as a queue or exchange, and indexes the bindings that were waiting for it.
     /// Returns false if it was already declared.
-    fn declare(&mut self, number: usize, role: Role) -> bool {
+    fn declare_node(&mut self, number: usize, role: NodeRole) -> bool {
         let Some(point) = self.nodes.get_mut(number) else {
             return false;
         };
@@ -451,14 +452,14 @@ impl Topology {
         }
         point.role = role;
         self.generation += 1;
-        for binding in self.bindings_at(number) {
-            self.activate(binding);
+        for binding in self.binding_slots_of_node(number) {
+            self.activate_binding(binding);
         }
         true
     }
 
     /// Returns the slots of the bindings from and to a node.
-    fn bindings_at(&self, number: usize) -> Vec<usize> {
+    fn binding_slots_of_node(&self, number: usize) -> Vec<usize> {
         let lists = self.nodes.get(number).into_iter();
         lists
             .flat_map(|point| point.outgoing.iter().chain(point.incoming.iter()))

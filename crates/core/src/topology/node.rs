@@ -3,8 +3,8 @@
 use menzil_model::fact::{Destination, ExchangeDefinition, ExchangeKind};
 use menzil_model::{Name, QueueId, StorePurpose, Value};
 
-use super::dense::Dense;
-use super::index::Index;
+use super::dense::DenseList;
+use super::index::BindingIndex;
 use crate::arguments::Retention;
 use crate::statistics::Publishes;
 
@@ -12,11 +12,11 @@ use crate::statistics::Publishes;
 #[derive(Clone, Debug)]
 pub(crate) struct TopologyNode {
     pub(crate) destination: Destination,
-    pub(crate) role: Role,
+    pub(crate) role: NodeRole,
     /// The slots of the outgoing bindings.
-    pub(crate) outgoing: Dense<usize>,
+    pub(crate) outgoing: DenseList<usize>,
     /// The slots of the incoming bindings.
-    pub(crate) incoming: Dense<usize>,
+    pub(crate) incoming: DenseList<usize>,
     /// Whether the node is deleted and awaiting cleanup.
     pub(crate) is_deleted: bool,
     /// The number of outgoing bindings whose destination is deleted.
@@ -25,7 +25,7 @@ pub(crate) struct TopologyNode {
 
 /// What a node is declared as.
 #[derive(Clone, Debug)]
-pub(crate) enum Role {
+pub(crate) enum NodeRole {
     /// Not declared, but referenced by bindings.
     Undeclared,
     /// A queue with this name.
@@ -38,7 +38,7 @@ pub(crate) enum Role {
 #[derive(Clone, Debug)]
 pub(crate) struct Exchange {
     pub(crate) definition: ExchangeDefinition,
-    pub(crate) index: Index,
+    pub(crate) index: BindingIndex,
     /// The alternate exchange, from the `alternate-exchange` argument or a policy.
     pub(crate) alternate: Option<Name>,
     /// The hidden queue for retained messages.
@@ -59,22 +59,22 @@ impl TopologyNode {
     pub(crate) fn new(destination: Destination) -> Self {
         Self {
             destination,
-            role: Role::Undeclared,
-            outgoing: Dense::default(),
-            incoming: Dense::default(),
+            role: NodeRole::Undeclared,
+            outgoing: DenseList::default(),
+            incoming: DenseList::default(),
             is_deleted: false,
             dead_outgoing: 0,
         }
     }
 
     pub(crate) fn is_declared(&self) -> bool {
-        !self.is_deleted && !matches!(self.role, Role::Undeclared)
+        !self.is_deleted && !matches!(self.role, NodeRole::Undeclared)
     }
 
     /// Whether the node is undeclared, has no bindings and is not awaiting cleanup.
-    pub(crate) fn is_vacant(&self) -> bool {
+    pub(crate) fn is_unused(&self) -> bool {
         let is_free = self.outgoing.is_empty() && self.incoming.is_empty();
-        matches!(self.role, Role::Undeclared) && !self.is_deleted && is_free
+        matches!(self.role, NodeRole::Undeclared) && !self.is_deleted && is_free
     }
 
     /// Returns the number of outgoing bindings whose destination is not deleted.
@@ -90,36 +90,36 @@ impl TopologyNode {
     /// Returns the name, if the node is declared.
     pub(crate) fn name(&self) -> Option<&Name> {
         match &self.role {
-            Role::Undeclared => None,
-            Role::Queue(name) => Some(name),
-            Role::Exchange(exchange) => Some(&exchange.definition.name),
+            NodeRole::Undeclared => None,
+            NodeRole::Queue(name) => Some(name),
+            NodeRole::Exchange(exchange) => Some(&exchange.definition.name),
         }
     }
 
     pub(crate) fn exchange(&self) -> Option<&Exchange> {
         match &self.role {
-            Role::Exchange(exchange) if !self.is_deleted => Some(exchange),
-            Role::Undeclared | Role::Queue(_) | Role::Exchange(_) => None,
+            NodeRole::Exchange(exchange) if !self.is_deleted => Some(exchange),
+            NodeRole::Undeclared | NodeRole::Queue(_) | NodeRole::Exchange(_) => None,
         }
     }
 
     pub(crate) fn exchange_mut(&mut self) -> Option<&mut Exchange> {
         match &mut self.role {
-            Role::Exchange(exchange) if !self.is_deleted => Some(exchange),
-            Role::Undeclared | Role::Queue(_) | Role::Exchange(_) => None,
+            NodeRole::Exchange(exchange) if !self.is_deleted => Some(exchange),
+            NodeRole::Undeclared | NodeRole::Queue(_) | NodeRole::Exchange(_) => None,
         }
     }
 }
 
 impl Exchange {
     /// Whether this is an `x-recent-history` exchange.
-    pub(crate) fn has_history(&self) -> bool {
+    pub(crate) fn is_recent_history(&self) -> bool {
         self.definition.kind == ExchangeKind::RecentHistory
     }
 
     pub(crate) fn new(definition: ExchangeDefinition) -> Self {
-        let index = Index::new(&definition);
-        let store = Retention::of(&definition)
+        let index = BindingIndex::new(&definition);
+        let store = Retention::of_exchange(&definition)
             .map(|_| QueueId::store_of(definition.id, StorePurpose::Retention));
         let delays =
             (definition.delays()).then(|| QueueId::store_of(definition.id, StorePurpose::Delay));
@@ -132,7 +132,7 @@ impl Exchange {
             store,
             delays,
         };
-        exchange.set_alternate(None);
+        exchange.set_alternate_exchange(None);
         exchange
     }
 
@@ -147,7 +147,7 @@ impl Exchange {
 
     /// Sets the alternate exchange to the `alternate-exchange` argument, or else to `other`.
     /// Returns true if it changed.
-    pub(crate) fn set_alternate(&mut self, other: Option<Name>) -> bool {
+    pub(crate) fn set_alternate_exchange(&mut self, other: Option<Name>) -> bool {
         let alternate = match self.definition.arguments.find(b"alternate-exchange") {
             Some(Value::LongString(name)) => Name::new(name),
             _ => other,

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 use twox_hash::XxHash3_64;
 
-use super::dense::Dense;
+use super::dense::DenseList;
 
 /// Hashes the routing key, header or property that selects a destination.
 pub(crate) fn hash_of_key(key: &[u8]) -> u64 {
@@ -22,52 +22,52 @@ pub(crate) fn hash_of_key(key: &[u8]) -> u64 {
 }
 
 /// The hash used if a message does not have the hashed header or property.
-pub(crate) const ABSENT: u64 = 0;
+pub(crate) const MISSING_VALUE_HASH: u64 = 0;
 
 /// Hashes several keys. For a single key, the result equals [`hash_of_key`].
 pub(crate) fn hash_of_keys<'a>(mut keys: impl Iterator<Item = &'a [u8]>) -> u64 {
-    let first = keys.next().map_or(ABSENT, hash_of_key);
+    let first = keys.next().map_or(MISSING_VALUE_HASH, hash_of_key);
     keys.fold(first, XxHash3_64::oneshot_with_seed)
 }
 
 /// Distinguishes a queue from an exchange with the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum MemberKind {
+pub(crate) enum HashDestinationKind {
     Queue,
     Exchange,
 }
 
 /// Hashes the kind and name of a bound queue or exchange.
-pub(crate) fn hash_of_member(kind: MemberKind, name: &[u8]) -> u64 {
+pub(crate) fn hash_of_destination(kind: HashDestinationKind, name: &[u8]) -> u64 {
     let seed = match kind {
-        MemberKind::Queue => QUEUE_SEED,
-        MemberKind::Exchange => EXCHANGE_SEED,
+        HashDestinationKind::Queue => QUEUE_SEED,
+        HashDestinationKind::Exchange => EXCHANGE_SEED,
     };
     XxHash3_64::oneshot_with_seed(seed, name)
 }
 
 /// A bound queue or exchange, in the list of destinations with the same weight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct PlacedMember {
+pub(crate) struct WeightedDestination {
     pub(crate) hash: u64,
-    /// The destination's slot in `SingleDestination::members`.
+    /// The destination's slot in `SingleDestinationIndex::members`.
     pub(crate) member: usize,
 }
 
 /// The destinations (members) of a consistent hash exchange, grouped by weight.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Placement {
-    by_weight: BTreeMap<u16, Dense<PlacedMember>>,
+pub(crate) struct WeightedDestinations {
+    by_weight: BTreeMap<u16, DenseList<WeightedDestination>>,
 }
 
-impl Placement {
+impl WeightedDestinations {
     /// Adds a destination and returns its position among those with the same weight.
-    pub(crate) fn insert(&mut self, weight: u16, spot: PlacedMember) -> usize {
+    pub(crate) fn insert(&mut self, weight: u16, spot: WeightedDestination) -> usize {
         self.by_weight.entry(weight).or_default().push(spot)
     }
 
     /// Removes the member at a position. Returns the member that moved there, if any.
-    pub(crate) fn remove(&mut self, weight: u16, position: usize) -> Option<PlacedMember> {
+    pub(crate) fn remove(&mut self, weight: u16, position: usize) -> Option<WeightedDestination> {
         let spots = self.by_weight.get_mut(&weight)?;
         let moved = spots.remove(position);
         if spots.is_empty() {
@@ -76,27 +76,27 @@ impl Placement {
         moved
     }
 
-    pub(crate) fn get(&self, weight: u16, position: usize) -> Option<PlacedMember> {
+    pub(crate) fn get(&self, weight: u16, position: usize) -> Option<WeightedDestination> {
         self.by_weight.get(&weight)?.get(position)
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.by_weight.values().map(Dense::len).sum()
+        self.by_weight.values().map(DenseList::len).sum()
     }
 
     /// Selects the destination for a key's hash among those that the filter `there` accepts.
     /// `names` compares two destinations to break a tie.
-    pub(crate) fn find(
+    pub(crate) fn select_destination(
         &self,
         key: u64,
         there: impl Fn(usize) -> bool,
         names: impl Fn(usize, usize) -> Ordering,
     ) -> Option<usize> {
-        let mut best: Option<Draw> = None;
+        let mut best: Option<RendezvousScore> = None;
         for (weight, spots) in &self.by_weight {
             let mut of_weight: Option<(u64, usize)> = None;
             for spot in spots.iter().filter(|spot| there(spot.member)) {
-                let number = member_draw(key, spot.hash);
+                let number = rendezvous_hash(key, spot.hash);
                 let is_better = of_weight.is_none_or(|(best, member)| {
                     number > best || number == best && names(spot.member, member) == Ordering::Less
                 });
@@ -107,7 +107,7 @@ impl Placement {
             let Some((number, member)) = of_weight else {
                 continue;
             };
-            let draw = Draw {
+            let draw = RendezvousScore {
                 number,
                 member,
                 weight: *weight,
@@ -124,7 +124,7 @@ impl Placement {
 /// The destination with the highest pseudo-random number (draw) for a key, among those of one
 /// weight.
 #[derive(Clone, Copy, Debug)]
-struct Draw {
+struct RendezvousScore {
     number: u64,
     member: usize,
     weight: u16,
@@ -132,15 +132,15 @@ struct Draw {
     has_other_weights: bool,
 }
 
-impl Draw {
+impl RendezvousScore {
     /// Whether this draw beats `other`. The lower `distance` per unit of weight wins, so a draw of
     /// weight w wins as often as the best of w draws would.
     fn beats(&self, other: &Self, names: impl Fn(usize, usize) -> Ordering) -> bool {
         if !self.has_other_weights {
             return true;
         }
-        let left = u128::from(distance(self.number)) * u128::from(other.weight);
-        let right = u128::from(distance(other.number)) * u128::from(self.weight);
+        let left = u128::from(negative_log2(self.number)) * u128::from(other.weight);
+        let right = u128::from(negative_log2(other.number)) * u128::from(self.weight);
         left.cmp(&right)
             .then(other.number.cmp(&self.number))
             .then_with(|| names(self.member, other.member))
@@ -150,7 +150,7 @@ impl Draw {
 
 /// Mixes the hashes of a key and a destination into a pseudo-random number. Every input bit affects
 /// every output bit.
-fn member_draw(key: u64, member: u64) -> u64 {
+fn rendezvous_hash(key: u64, member: u64) -> u64 {
     let mixed = key ^ member;
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -158,7 +158,7 @@ fn member_draw(key: u64, member: u64) -> u64 {
 }
 
 /// `-log2(number / 2^64)`, as a fixed-point number with 48 bits below the point.
-fn distance(number: u64) -> u64 {
+fn negative_log2(number: u64) -> u64 {
     let number = number.max(1);
     let zeros = number.leading_zeros();
     let mut whole = u64::from(63 - zeros);

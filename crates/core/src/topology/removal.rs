@@ -11,20 +11,20 @@ use menzil_model::fact::{Binding, Destination};
 
 use super::Topology;
 use super::index::DestinationFilter;
-use super::node::{Role, TopologyNode};
+use super::node::{NodeRole, TopologyNode};
 
-/// How much one cleanup step may free, in units of [`cost_of`]. It is small in tests, so that they
+/// How much one cleanup step may free, in units of [`binding_cleanup_cost`]. It is small in tests, so that they
 /// exercise partly finished cleanups.
 const CLEANUP_STEP_BUDGET: usize = if cfg!(test) { 3 } else { 500 };
 
 /// Returns the cost of freeing a binding, in units of about 1.5 microseconds. Long patterns and
 /// many arguments cost more, because each word or argument has its own index entry.
-fn cost_of(binding: &Binding) -> usize {
+fn binding_cleanup_cost(binding: &Binding) -> usize {
     let (key, arguments) = (binding.key.as_bytes(), binding.arguments.as_bytes());
     1 + (key.len() + arguments.len()) / BYTES_PER_COST_UNIT
 }
 
-/// How much is freed immediately when a queue or exchange is deleted, in units of [`cost_of`].
+/// How much is freed immediately when a queue or exchange is deleted, in units of [`binding_cleanup_cost`].
 const DELETE_BUDGET: usize = if cfg!(test) { 2 } else { 16 };
 
 /// The bytes of key or arguments that cost about as much to free as an empty binding.
@@ -32,7 +32,7 @@ const BYTES_PER_COST_UNIT: usize = 16;
 
 /// Deleted nodes and bindings that have not been freed yet.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Removal {
+pub(super) struct PendingCleanup {
     /// The slots of the deleted nodes.
     pub(super) deleted_nodes: VecDeque<usize>,
     /// The number of bindings whose source or destination is deleted.
@@ -57,7 +57,7 @@ impl Topology {
         {
             if let Some(binding) = self.nodes.get(number).and_then(TopologyNode::last_binding) {
                 let record = self.bindings.get(binding);
-                let cost = record.map_or(1, |record| cost_of(&record.binding));
+                let cost = record.map_or(1, |record| binding_cleanup_cost(&record.binding));
                 left = left.saturating_sub(cost);
                 self.remove_binding(binding);
             } else {
@@ -74,21 +74,21 @@ impl Topology {
     /// Returns the filter that excludes deleted destinations.
     pub(super) fn destination_filter(&self) -> DestinationFilter<'_> {
         if self.has_pending_cleanup() {
-            DestinationFilter::declared(&self.nodes)
+            DestinationFilter::declared_only(&self.nodes)
         } else {
             DestinationFilter::EVERYTHING
         }
     }
 
     /// Whether the binding's source or destination is deleted.
-    pub(super) fn is_dead(&self, number: usize) -> bool {
+    pub(super) fn is_binding_dead(&self, number: usize) -> bool {
         let is_gone = |point| self.nodes.get(point).is_some_and(|point| point.is_deleted);
         self.removal.dead_bindings > 0
             && (self.bindings.get(number))
                 .is_some_and(|record| is_gone(record.source) || is_gone(record.target))
     }
 
-    pub(super) fn delete(&mut self, destination: Destination) {
+    pub(super) fn delete_node(&mut self, destination: Destination) {
         let Some(number) = self.node_slots.remove(&destination) else {
             return;
         };
@@ -99,9 +99,9 @@ impl Topology {
         point.is_deleted = true;
         self.removal.dead_bindings += point.outgoing_count();
         let (names, name) = match &point.role {
-            Role::Undeclared => (None, None),
-            Role::Queue(name) => (Some(&mut self.queue_names), Some(name)),
-            Role::Exchange(exchange) => {
+            NodeRole::Undeclared => (None, None),
+            NodeRole::Queue(name) => (Some(&mut self.queue_names), Some(name)),
+            NodeRole::Exchange(exchange) => {
                 let name = &exchange.definition.name;
                 (Some(&mut self.exchange_names), Some(name))
             }
@@ -112,7 +112,7 @@ impl Topology {
         {
             names.remove(name);
         }
-        self.count_dead_incoming(number);
+        self.count_incoming_as_dead(number);
         self.removal.deleted_nodes.push_back(number);
         // The budget is small, because one command may delete any number of queues and exchanges.
         // One with few bindings is still freed at once.
@@ -121,7 +121,7 @@ impl Topology {
 
     /// Adds the incoming bindings of a deleted node to the counts of dead bindings, which await
     /// cleanup.
-    fn count_dead_incoming(&mut self, number: usize) {
+    fn count_incoming_as_dead(&mut self, number: usize) {
         let Some(point) = self.nodes.get(number) else {
             return;
         };
@@ -137,7 +137,7 @@ impl Topology {
     }
 
     pub(super) fn remove_binding(&mut self, number: usize) {
-        let is_dead = self.is_dead(number);
+        let is_dead = self.is_binding_dead(number);
         let Some(record) = self.bindings.remove(number) else {
             return;
         };
@@ -158,7 +158,7 @@ impl Topology {
                 point.dead_outgoing -= 1;
             }
             if let Some(position) = record.index
-                && let Role::Exchange(exchange) = &mut point.role
+                && let NodeRole::Exchange(exchange) = &mut point.role
                 && let Some(moved) =
                     exchange
                         .index
@@ -174,14 +174,14 @@ impl Topology {
                 moved.incoming = record.incoming;
             }
         }
-        self.remove_if_vacant(record.source);
-        self.remove_if_vacant(record.target);
+        self.remove_node_if_unused(record.source);
+        self.remove_node_if_unused(record.target);
     }
 
     /// Removes a node that is undeclared and no longer has any bindings.
-    fn remove_if_vacant(&mut self, number: usize) {
+    fn remove_node_if_unused(&mut self, number: usize) {
         if let Some(point) = self.nodes.get(number)
-            && point.is_vacant()
+            && point.is_unused()
         {
             self.node_slots.remove(&point.destination);
             self.nodes.remove(number);

@@ -12,23 +12,24 @@ use menzil_model::wire::Writer as _;
 use menzil_model::{Map, Name, Properties, Table, Value};
 use smallvec::SmallVec;
 
-use super::canonical::{Side, put_canonical};
+use super::canonical::{ValueSource, put_canonical};
 use super::carbon_copy::RoutingKeys;
 use super::explain::{Choice, ChosenBy};
 use super::index::{DestinationFilter, IndexEntry};
 use super::placement::{
-    ABSENT, MemberKind, PlacedMember, Placement, hash_of_key, hash_of_keys, hash_of_member,
+    HashDestinationKind, MISSING_VALUE_HASH, WeightedDestination, WeightedDestinations,
+    hash_of_destination, hash_of_key, hash_of_keys,
 };
 use super::random::SplitMix;
 use super::slab::Slab;
 use super::walk::IsLocal;
-use super::weight::{HashOn, HashProperty, weight_max, weight_of};
+use super::weight::{HashProperty, HashSource, parse_weight, weight_max};
 
 /// How the destination is selected.
 #[derive(Clone, Debug)]
-enum Rule {
+enum SelectionRule {
     /// Weighted rendezvous hashing of a part of the message.
-    Consistent { on: HashOn, weight_max: u16 },
+    Consistent { on: HashSource, weight_max: u16 },
     /// A hash of the routing keys, modulo the number of destinations.
     Modulus,
     /// Uniform random selection.
@@ -37,9 +38,9 @@ enum Rule {
 
 /// The destinations of a hash or random exchange.
 #[derive(Clone, Debug)]
-pub(crate) struct SingleDestination {
-    rule: Rule,
-    members: Slab<Member>,
+pub(crate) struct SingleDestinationIndex {
+    rule: SelectionRule,
+    members: Slab<BoundDestination>,
     /// Maps a destination's slot in the topology to its slot in `members`. A name may appear twice
     /// while a deleted queue with that name awaits cleanup.
     member_slots: Map<usize, usize>,
@@ -47,24 +48,24 @@ pub(crate) struct SingleDestination {
     /// hashing.
     order: Vec<usize>,
     /// The destinations, grouped by weight. Used only for consistent hashing.
-    placement: Placement,
+    placement: WeightedDestinations,
 }
 
 /// A queue or exchange that is bound to the hash or random exchange.
 #[derive(Clone, Debug)]
-struct Member {
+struct BoundDestination {
     end: IndexEntry,
-    kind: MemberKind,
+    kind: HashDestinationKind,
     name: Name,
     /// The bindings to this destination, oldest first.
-    bindings: SmallVec<[MemberBinding; 1]>,
+    bindings: SmallVec<[DestinationBinding; 1]>,
     /// The destination's weight and its position in `placement`. Set only for consistent hashing.
     placed_at: Option<(u16, usize)>,
 }
 
 /// A binding to a destination.
 #[derive(Clone, Copy, Debug)]
-struct MemberBinding {
+struct DestinationBinding {
     number: usize,
     age: u64,
     /// The weight from the binding key, or 1 if the exchange does not use weights.
@@ -73,7 +74,7 @@ struct MemberBinding {
 
 /// State for selecting a destination, reused between calls.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Scratch {
+pub(crate) struct SelectionState {
     pub(crate) rng: SplitMix,
     /// Whether the route depended on a random choice.
     pub(crate) used_random: bool,
@@ -83,32 +84,32 @@ pub(crate) struct Scratch {
     candidates: Vec<usize>,
 }
 
-impl SingleDestination {
+impl SingleDestinationIndex {
     /// Creates the index of a consistent hash exchange. The arguments select what is hashed.
-    pub(crate) fn consistent(arguments: &Table) -> Self {
-        Self::new(Rule::Consistent {
-            on: HashOn::of(arguments),
+    pub(crate) fn for_consistent_hash(arguments: &Table) -> Self {
+        Self::new(SelectionRule::Consistent {
+            on: HashSource::from_arguments(arguments),
             weight_max: weight_max(arguments),
         })
     }
 
     /// Creates the index of a modulus hash exchange.
-    pub(crate) fn modulus() -> Self {
-        Self::new(Rule::Modulus)
+    pub(crate) fn for_modulus_hash() -> Self {
+        Self::new(SelectionRule::Modulus)
     }
 
     /// Creates the index of a random exchange.
-    pub(crate) fn random() -> Self {
-        Self::new(Rule::Random)
+    pub(crate) fn for_random_exchange() -> Self {
+        Self::new(SelectionRule::Random)
     }
 
-    fn new(rule: Rule) -> Self {
+    fn new(rule: SelectionRule) -> Self {
         Self {
             rule,
             members: Slab::default(),
             member_slots: Map::default(),
             order: Vec::new(),
-            placement: Placement::default(),
+            placement: WeightedDestinations::default(),
         }
     }
 
@@ -119,7 +120,7 @@ impl SingleDestination {
         };
         let number = match self.member_slots.get(&end.node) {
             Some(number) => *number,
-            None => self.add_member(end, name),
+            None => self.add_destination(end, name),
         };
         if let Some(member) = self.members.get_mut(number) {
             let bindings = &mut member.bindings;
@@ -127,7 +128,7 @@ impl SingleDestination {
             let number = end.binding;
             bindings.insert(
                 position,
-                MemberBinding {
+                DestinationBinding {
                     number,
                     age,
                     weight,
@@ -141,20 +142,20 @@ impl SingleDestination {
     /// key is not a valid weight, in which case the binding is ignored.
     fn weight_of(&self, binding: &Binding) -> Option<u16> {
         match &self.rule {
-            Rule::Consistent { weight_max, .. } => {
-                let weight = weight_of(binding.key.as_bytes()).ok()?;
+            SelectionRule::Consistent { weight_max, .. } => {
+                let weight = parse_weight(binding.key.as_bytes()).ok()?;
                 Some(weight.min(*weight_max))
             }
-            Rule::Modulus | Rule::Random => Some(1),
+            SelectionRule::Modulus | SelectionRule::Random => Some(1),
         }
     }
 
-    fn add_member(&mut self, end: IndexEntry, name: &Name) -> usize {
+    fn add_destination(&mut self, end: IndexEntry, name: &Name) -> usize {
         let kind = match end.destination {
-            Destination::Queue(_) => MemberKind::Queue,
-            Destination::Exchange(_) => MemberKind::Exchange,
+            Destination::Queue(_) => HashDestinationKind::Queue,
+            Destination::Exchange(_) => HashDestinationKind::Exchange,
         };
-        let number = self.members.insert(Member {
+        let number = self.members.insert(BoundDestination {
             end,
             kind,
             name: name.clone(),
@@ -162,15 +163,15 @@ impl SingleDestination {
             placed_at: None,
         });
         self.member_slots.insert(end.node, number);
-        if !matches!(self.rule, Rule::Consistent { .. }) {
-            let position = self.position_of(number);
+        if !matches!(self.rule, SelectionRule::Consistent { .. }) {
+            let position = self.position_in_name_order(number);
             self.order.insert(position.min(self.order.len()), number);
         }
         number
     }
 
     /// Returns a destination's position in `order`, or where it would be inserted.
-    fn position_of(&self, number: usize) -> usize {
+    fn position_in_name_order(&self, number: usize) -> usize {
         self.order
             .partition_point(|other| self.compare_by_name(*other, number) == Ordering::Less)
     }
@@ -206,8 +207,8 @@ impl SingleDestination {
         let is_last = member.bindings.is_empty();
         self.update_weight(at);
         if is_last {
-            if !matches!(self.rule, Rule::Consistent { .. }) {
-                let position = self.position_of(at);
+            if !matches!(self.rule, SelectionRule::Consistent { .. }) {
+                let position = self.position_in_name_order(at);
                 if self.order.get(position) == Some(&at) {
                     self.order.remove(position);
                 }
@@ -219,7 +220,7 @@ impl SingleDestination {
 
     /// Sets a destination's weight in `placement` to that of its oldest binding.
     fn update_weight(&mut self, number: usize) {
-        if !matches!(self.rule, Rule::Consistent { .. }) {
+        if !matches!(self.rule, SelectionRule::Consistent { .. }) {
             return;
         }
         let Some(member) = self.members.get_mut(number) else {
@@ -229,7 +230,7 @@ impl SingleDestination {
         if member.placed_at.map(|(weight, _)| weight) == weight {
             return;
         }
-        let hash = hash_of_member(member.kind, member.name.as_bytes());
+        let hash = hash_of_destination(member.kind, member.name.as_bytes());
         if let Some((weight, position)) = member.placed_at.take()
             && let Some(moved) = self.placement.remove(weight, position)
             && let Some(moved) = self.members.get_mut(moved.member)
@@ -237,7 +238,7 @@ impl SingleDestination {
             moved.placed_at = Some((weight, position));
         }
         if let (Some(weight), Some(member)) = (weight, self.members.get_mut(number)) {
-            let spot = PlacedMember {
+            let spot = WeightedDestination {
                 hash,
                 member: number,
             };
@@ -246,34 +247,38 @@ impl SingleDestination {
     }
 
     /// Selects the destination of a message. The filter `living` excludes deleted destinations.
-    pub(crate) fn choose(
+    pub(crate) fn choose_destination(
         &self,
         keys: &RoutingKeys<'_>,
         properties: &Properties<'_>,
         living: DestinationFilter<'_>,
-        scratch: &mut Scratch,
+        scratch: &mut SelectionState,
     ) -> Option<IndexEntry> {
         let number = match &self.rule {
-            Rule::Consistent { on, .. } => {
-                let key = hash_of(on, keys, properties, scratch);
+            SelectionRule::Consistent { on, .. } => {
+                let key = hash_of_message(on, keys, properties, scratch);
                 let there = |number| {
                     living.accepts_all()
                         || (self.members.get(number)).is_some_and(|m| living.accepts(m.end.node))
                 };
                 self.placement
-                    .find(key, there, |left, right| self.compare_by_name(left, right))?
+                    .select_destination(key, there, |left, right| {
+                        self.compare_by_name(left, right)
+                    })?
             }
-            Rule::Modulus => {
+            SelectionRule::Modulus => {
                 let hash = hash_of_keys(keys.iter());
-                self.select_member(living, scratch, |count, _| {
+                self.select_by_position(living, scratch, |count, _| {
                     let count = u64::try_from(count).ok()?;
                     usize::try_from(hash.checked_rem(count)?).ok()
                 })?
             }
-            Rule::Random => self.select_member(living, scratch, |count, scratch| {
-                scratch.used_random |= count > 1;
-                Some(scratch.rng.below(count))
-            })?,
+            SelectionRule::Random => {
+                self.select_by_position(living, scratch, |count, scratch| {
+                    scratch.used_random |= count > 1;
+                    Some(scratch.rng.next_below(count))
+                })?
+            }
         };
         let member = self.members.get(number)?;
         let binding = member.bindings.first()?.number;
@@ -285,39 +290,40 @@ impl SingleDestination {
 
     /// Selects a random queue among those that `is_local` accepts and that are not deleted. Returns
     /// `None` if there is none.
-    pub(crate) fn choose_local(
+    pub(crate) fn choose_local_queue(
         &self,
         is_local: IsLocal<'_>,
         living: DestinationFilter<'_>,
-        scratch: &mut Scratch,
+        scratch: &mut SelectionState,
     ) -> Option<IndexEntry> {
         // The route must not be cached: it depends on the publisher and on the consumers.
         scratch.used_random |= self.order.len() > 1;
-        let is_candidate = |number: &usize| {
-            self.members.get(*number).is_some_and(|Member { end, .. }| {
+        let is_candidate =
+            |number: &usize| {
+                self.members.get(*number).is_some_and(|BoundDestination { end, .. }| {
                 living.accepts(end.node)
                     && matches!(end.destination, Destination::Queue(queue) if is_local(queue))
             })
-        };
+            };
         scratch.candidates.clear();
         (scratch.candidates).extend(self.order.iter().copied().filter(is_candidate));
-        let position = scratch.rng.below(scratch.candidates.len());
+        let position = scratch.rng.next_below(scratch.candidates.len());
         Some(self.members.get(*scratch.candidates.get(position)?)?.end)
     }
 
     /// Describes how a message's destination is chosen.
-    pub(crate) fn choice(&self, properties: &Properties<'_>) -> Choice {
+    pub(crate) fn describe_choice(&self, properties: &Properties<'_>) -> Choice {
         let by = match &self.rule {
-            Rule::Consistent { on, .. } => match on {
-                HashOn::RoutingKey => ChosenBy::RoutingKey,
-                HashOn::Header(name) => {
+            SelectionRule::Consistent { on, .. } => match on {
+                HashSource::RoutingKey => ChosenBy::RoutingKey,
+                HashSource::Header(name) => {
                     let mut fields = properties.header_fields();
                     ChosenBy::Header {
                         header: Name::cut(name),
                         is_absent: !fields.any(|(other, _)| *other == **name),
                     }
                 }
-                HashOn::Property(property) => ChosenBy::Property {
+                HashSource::Property(property) => ChosenBy::Property {
                     property: property.name(),
                     is_absent: match property {
                         HashProperty::CorrelationId => properties.correlation_id.is_none(),
@@ -326,8 +332,8 @@ impl SingleDestination {
                     },
                 },
             },
-            Rule::Modulus => ChosenBy::RoutingKeys,
-            Rule::Random => ChosenBy::Chance,
+            SelectionRule::Modulus => ChosenBy::RoutingKeys,
+            SelectionRule::Random => ChosenBy::Chance,
         };
         Choice {
             of: self.members.len(),
@@ -336,7 +342,7 @@ impl SingleDestination {
     }
 
     /// Returns every destination that is not deleted, each with its oldest binding.
-    pub(crate) fn entries<'a>(
+    pub(crate) fn live_destinations<'a>(
         &'a self,
         living: DestinationFilter<'a>,
     ) -> impl Iterator<Item = IndexEntry> + 'a {
@@ -352,11 +358,11 @@ impl SingleDestination {
 
     /// Calls `choose` with the number of destinations that are not deleted, and returns the slot of
     /// the one at the position that it picks.
-    fn select_member(
+    fn select_by_position(
         &self,
         living: DestinationFilter<'_>,
-        scratch: &mut Scratch,
-        choose: impl FnOnce(usize, &mut Scratch) -> Option<usize>,
+        scratch: &mut SelectionState,
+        choose: impl FnOnce(usize, &mut SelectionState) -> Option<usize>,
     ) -> Option<usize> {
         if living.accepts_all() {
             let position = choose(self.order.len(), scratch)?;
@@ -392,7 +398,7 @@ impl SingleDestination {
             self.member_slots.len(),
             "members are found"
         );
-        let consistent = matches!(self.rule, Rule::Consistent { .. });
+        let consistent = matches!(self.rule, SelectionRule::Consistent { .. });
         for (number, member) in self.members.iter() {
             assert_eq!(self.member_slots.get(&member.end.node), Some(&number));
             assert!(!member.bindings.is_empty(), "a member has a binding");
@@ -419,23 +425,23 @@ impl SingleDestination {
 }
 
 /// Hashes the part of the message that the exchange is configured to use.
-fn hash_of(
-    on: &HashOn,
+fn hash_of_message(
+    on: &HashSource,
     keys: &RoutingKeys<'_>,
     properties: &Properties<'_>,
-    scratch: &mut Scratch,
+    scratch: &mut SelectionState,
 ) -> u64 {
-    let text = |text: Option<&[u8]>| text.map_or(ABSENT, hash_of_key);
-    scratch.used_properties |= *on != HashOn::RoutingKey;
+    let text = |text: Option<&[u8]>| text.map_or(MISSING_VALUE_HASH, hash_of_key);
+    scratch.used_properties |= *on != HashSource::RoutingKey;
     match on {
-        HashOn::RoutingKey => text(keys.iter().next()),
-        HashOn::Header(name) => {
+        HashSource::RoutingKey => text(keys.iter().next()),
+        HashSource::Header(name) => {
             let fields = properties.header_fields();
             hash_of_header(fields, name, &mut scratch.value)
         }
-        HashOn::Property(HashProperty::CorrelationId) => text(properties.correlation_id),
-        HashOn::Property(HashProperty::MessageId) => text(properties.message_id),
-        HashOn::Property(HashProperty::Timestamp) => {
+        HashSource::Property(HashProperty::CorrelationId) => text(properties.correlation_id),
+        HashSource::Property(HashProperty::MessageId) => text(properties.message_id),
+        HashSource::Property(HashProperty::Timestamp) => {
             let seconds = properties.timestamp.map(|seconds| seconds.to_string());
             text(seconds.as_deref().map(str::as_bytes))
         }
@@ -446,13 +452,13 @@ fn hash_of(
 /// is repeated, the last one counts.
 fn hash_of_header(fields: Fields<'_>, name: &[u8], canonical: &mut Vec<u8>) -> u64 {
     match fields.filter(|(other, _)| *other == name).last() {
-        None | Some((_, Value::Void)) => ABSENT,
+        None | Some((_, Value::Void)) => MISSING_VALUE_HASH,
         Some((_, Value::LongString(text) | Value::Binary(text))) => hash_of_key(text),
         Some((_, value)) => {
             canonical.clear();
             // The prefix distinguishes the value from a string that looks like its encoding.
             canonical.put_u8(0);
-            put_canonical(canonical, value, Side::Message);
+            put_canonical(canonical, value, ValueSource::Message);
             hash_of_key(canonical)
         }
     }

@@ -51,7 +51,7 @@ impl<T> Slab<T> {
     }
 
     /// Returns an exclusive upper bound on the slots in use.
-    pub(crate) fn end(&self) -> usize {
+    pub(crate) fn slot_upper_bound(&self) -> usize {
         self.items.len()
     }
 

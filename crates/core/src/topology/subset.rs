@@ -5,12 +5,12 @@
 
 use menzil_model::Map;
 
-use super::dense::Dense;
+use super::dense::DenseList;
 use super::slab::Slab;
 
 /// Maps sets of numbers to lists of values.
 #[derive(Clone, Debug)]
-pub(crate) struct Subsets<T: Copy> {
+pub(crate) struct SubsetIndex<T: Copy> {
     nodes: Slab<Node<T>>,
     root: usize,
 }
@@ -18,26 +18,26 @@ pub(crate) struct Subsets<T: Copy> {
 #[derive(Clone, Debug)]
 struct Node<T: Copy> {
     children: Map<usize, usize>,
-    values: Dense<T>,
+    values: DenseList<T>,
 }
 
 impl<T: Copy> Default for Node<T> {
     fn default() -> Self {
         Self {
             children: Map::default(),
-            values: Dense::default(),
+            values: DenseList::default(),
         }
     }
 }
 
 /// Buffers for matching, reused between calls.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Scratch {
+pub(crate) struct SubsetSearchBuffers {
     /// Trie nodes to visit, each with the position in the searched set at which to continue.
     stack: Vec<(usize, usize)>,
 }
 
-impl<T: Copy> Default for Subsets<T> {
+impl<T: Copy> Default for SubsetIndex<T> {
     fn default() -> Self {
         let mut nodes = Slab::default();
         let root = nodes.insert(Node::default());
@@ -45,7 +45,7 @@ impl<T: Copy> Default for Subsets<T> {
     }
 }
 
-impl<T: Copy> Subsets<T> {
+impl<T: Copy> SubsetIndex<T> {
     /// Adds a value under a set, which must be sorted. Returns the value's position among that
     /// set's values.
     pub(crate) fn insert(&mut self, set: &[usize], value: T) -> usize {
@@ -99,7 +99,7 @@ impl<T: Copy> Subsets<T> {
     pub(crate) fn find_subsets(
         &self,
         given: &[usize],
-        scratch: &mut Scratch,
+        scratch: &mut SubsetSearchBuffers,
         mut found: impl FnMut(T),
     ) -> u64 {
         let mut visits = 0;
@@ -168,17 +168,17 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn set() -> impl Strategy<Value = Vec<usize>> {
+    fn sorted_set_strategy() -> impl Strategy<Value = Vec<usize>> {
         prop::collection::btree_set(0_usize..8, 0..6).prop_map(|set| set.into_iter().collect())
     }
 
     proptest! {
         #[test]
         fn subset_search_matches_a_full_scan(
-            sets in prop::collection::vec(set(), 0..60),
-            given in prop::collection::vec(set(), 1..6),
+            sets in prop::collection::vec(sorted_set_strategy(), 0..60),
+            given in prop::collection::vec(sorted_set_strategy(), 1..6),
         ) {
-            let mut index = Subsets::default();
+            let mut index = SubsetIndex::default();
             let mut positions = Vec::new();
             for (value, set) in sets.iter().enumerate() {
                 positions.push(index.insert(set, value));
@@ -193,7 +193,7 @@ mod tests {
                 index.check_invariants();
             }
             prop_assert_eq!(index.len(), left.len());
-            let mut scratch = Scratch::default();
+            let mut scratch = SubsetSearchBuffers::default();
             for given in &given {
                 let mut found = Vec::new();
                 index.find_subsets(given, &mut scratch, |value| found.push(value));

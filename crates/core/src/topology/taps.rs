@@ -8,18 +8,18 @@
 use menzil_model::{Map, Name, QueueId};
 
 use super::carbon_copy::RoutingKeys;
-use super::index::Index;
+use super::index::BindingIndex;
 use super::node::Exchange;
-use super::{Syntax, Topology, Trie, TrieScratch};
+use super::{TopicSyntax, Topology, Trie, TrieScratch};
 
 /// The ingest rules: maps an exchange name and a binding key to the backlog queues of collections.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Taps(Map<Name, Trie<Vec<QueueId>>>);
+pub(crate) struct IngestRouteIndex(Map<Name, Trie<Vec<QueueId>>>);
 
-impl Taps {
+impl IngestRouteIndex {
     pub(crate) fn add(&mut self, exchange: &Name, binding_key: &Name, backlog: QueueId) {
         let keys = self.0.entry(exchange.clone());
-        let keys = keys.or_insert_with(|| Trie::new(Syntax::AMQP));
+        let keys = keys.or_insert_with(|| Trie::new(TopicSyntax::AMQP));
         if let Some(backlogs) = keys.entry(binding_key.as_bytes()) {
             backlogs.push(backlog);
         }
@@ -30,13 +30,13 @@ impl Taps {
         self.0.is_empty()
     }
 
-    pub(super) fn has(&self, exchange: &Exchange) -> bool {
+    pub(super) fn has_rules_for(&self, exchange: &Exchange) -> bool {
         self.0.contains_key(&exchange.definition.name)
     }
 
     /// Adds to `queues` the backlog queue of every ingest rule on `exchange` that matches `keys`,
     /// without duplicates.
-    pub(super) fn find(
+    pub(super) fn collect_matching_backlogs(
         &self,
         exchange: &Exchange,
         keys: &RoutingKeys<'_>,
@@ -46,15 +46,17 @@ impl Taps {
         let Some(rules) = self.0.get(&exchange.definition.name) else {
             return;
         };
-        let mut add = |backlogs: &Vec<QueueId>| add_missing(queues, backlogs);
+        let mut add = |backlogs: &Vec<QueueId>| add_missing_backlogs(queues, backlogs);
         match exchange.index {
-            Index::Default | Index::Direct(_) | Index::Topic(_) => {
+            BindingIndex::Default | BindingIndex::Direct(_) | BindingIndex::Topic(_) => {
                 for key in keys.iter() {
                     rules.matches(key, scratch, &mut add);
                 }
             }
             // These exchanges do not compare binding keys with routing keys.
-            Index::Fanout(_) | Index::Headers(_) | Index::Single(_) => rules.values().for_each(add),
+            BindingIndex::Fanout(_) | BindingIndex::Headers(_) | BindingIndex::Single(_) => {
+                rules.values().for_each(add);
+            }
         }
     }
 }
@@ -63,7 +65,7 @@ impl Topology {
     /// Adds ingest rules, given as pairs of exchange name and binding key. Cached routes are
     /// invalidated even if `bindings` is empty, because the collection may have a rule on MQTT
     /// topics.
-    pub(crate) fn add_taps(&mut self, bindings: &[(Name, Name)], backlog: QueueId) {
+    pub(crate) fn add_ingest_rules(&mut self, bindings: &[(Name, Name)], backlog: QueueId) {
         for (exchange, binding_key) in bindings {
             self.taps.add(exchange, binding_key, backlog);
         }
@@ -71,14 +73,14 @@ impl Topology {
     }
 
     /// Replaces all ingest rules on exchanges.
-    pub(crate) fn set_taps(&mut self, taps: Taps) {
+    pub(crate) fn replace_ingest_rules(&mut self, taps: IngestRouteIndex) {
         self.taps = taps;
         self.invalidate_routes();
     }
 }
 
 /// Appends each backlog queue to `queues`, unless it is already there.
-pub(crate) fn add_missing(queues: &mut Vec<QueueId>, backlogs: &[QueueId]) {
+pub(crate) fn add_missing_backlogs(queues: &mut Vec<QueueId>, backlogs: &[QueueId]) {
     for backlog in backlogs {
         if !queues.contains(backlog) {
             queues.push(*backlog);

@@ -4,7 +4,7 @@
 //! stays in that set, so matching costs at most (words + 1) × nodes however many wildcards there
 //! are, and each pattern is found once. Wildcards in a key are ordinary words.
 //!
-//! The separator and the two wildcards are parameters; AMQP's are [`Syntax::AMQP`] (AMQP 0-9-1
+//! The separator and the two wildcards are parameters; AMQP's are [`TopicSyntax::AMQP`] (AMQP 0-9-1
 //! §3.1.3.3).
 
 use menzil_model::Map;
@@ -14,7 +14,7 @@ use super::visited::VisitedSet;
 
 /// The word separator and wildcards of a topic syntax.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Syntax {
+pub(crate) struct TopicSyntax {
     /// The byte that separates words.
     pub(crate) separator: u8,
     /// The wildcard that matches exactly one word.
@@ -23,7 +23,7 @@ pub(crate) struct Syntax {
     pub(crate) many: &'static [u8],
 }
 
-impl Syntax {
+impl TopicSyntax {
     /// The syntax of topic exchanges.
     pub(crate) const AMQP: Self = Self {
         separator: b'.',
@@ -43,7 +43,7 @@ impl Syntax {
 /// Maps topic patterns to values.
 #[derive(Clone, Debug)]
 pub(crate) struct Trie<V> {
-    syntax: Syntax,
+    syntax: TopicSyntax,
     nodes: Slab<Node<V>>,
     root: usize,
 }
@@ -69,7 +69,7 @@ impl<V> Node<V> {
         }
     }
 
-    fn is_vacant(&self) -> bool {
+    fn is_unused(&self) -> bool {
         self.value.is_none() && self.words.is_empty() && self.one.is_none() && self.many.is_none()
     }
 }
@@ -87,7 +87,7 @@ pub(crate) struct Scratch {
 }
 
 impl<V: Default> Trie<V> {
-    pub(crate) fn new(syntax: Syntax) -> Self {
+    pub(crate) fn new(syntax: TopicSyntax) -> Self {
         let mut nodes = Slab::default();
         let root = nodes.insert(Node::new(false));
         Self {
@@ -132,10 +132,10 @@ impl<V: Default> Trie<V> {
         }
         let value = self.nodes.get_mut(here)?.value.take()?;
         while let Some((parent, word)) = path.pop()
-            && self.nodes.get(here).is_some_and(Node::is_vacant)
+            && self.nodes.get(here).is_some_and(Node::is_unused)
         {
             self.nodes.remove(here);
-            self.unlink(parent, word);
+            self.unlink_child(parent, word);
             here = parent;
         }
         Some(value)
@@ -172,7 +172,7 @@ impl<V: Default> Trie<V> {
         Some(child)
     }
 
-    fn unlink(&mut self, node: usize, word: &[u8]) {
+    fn unlink_child(&mut self, node: usize, word: &[u8]) {
         let Some(node) = self.nodes.get_mut(node) else {
             return;
         };
@@ -194,14 +194,14 @@ impl<V: Default> Trie<V> {
     ) {
         scratch.next.clear();
         scratch.marks.clear();
-        self.step_to(self.root, scratch);
+        self.add_reachable_node(self.root, scratch);
         for word in self.syntax.words(key) {
             if scratch.next.is_empty() {
                 return;
             }
-            self.step(word, scratch);
+            self.advance_by_word(word, scratch);
         }
-        self.report(scratch, found);
+        self.report_matches(scratch, found);
     }
 
     /// As [`Trie::matches`], except that no wildcard may match the key's first word.
@@ -218,18 +218,18 @@ impl<V: Default> Trie<V> {
         let first = words.next().zip(root);
         if let Some(child) = first.and_then(|(word, root)| root.words.get(word)) {
             scratch.visits += 1;
-            self.step_to(*child, scratch);
+            self.add_reachable_node(*child, scratch);
         }
         for word in words {
             if scratch.next.is_empty() {
                 return;
             }
-            self.step(word, scratch);
+            self.advance_by_word(word, scratch);
         }
-        self.report(scratch, found);
+        self.report_matches(scratch, found);
     }
 
-    fn report<'a>(&'a self, scratch: &Scratch, mut found: impl FnMut(&'a V)) {
+    fn report_matches<'a>(&'a self, scratch: &Scratch, mut found: impl FnMut(&'a V)) {
         for node in &scratch.next {
             if let Some(value) = self.nodes.get(*node).and_then(|node| node.value.as_ref()) {
                 found(value);
@@ -238,7 +238,7 @@ impl<V: Default> Trie<V> {
     }
 
     /// Advances the set of reachable nodes by one word.
-    fn step(&self, word: &[u8], scratch: &mut Scratch) {
+    fn advance_by_word(&self, word: &[u8], scratch: &mut Scratch) {
         std::mem::swap(&mut scratch.here, &mut scratch.next);
         scratch.next.clear();
         scratch.marks.clear();
@@ -250,20 +250,20 @@ impl<V: Default> Trie<V> {
                 continue;
             };
             if node.repeats {
-                self.step_to(here, scratch);
+                self.add_reachable_node(here, scratch);
             }
             if let Some(child) = node.one {
-                self.step_to(child, scratch);
+                self.add_reachable_node(child, scratch);
             }
             if let Some(child) = node.words.get(word) {
-                self.step_to(*child, scratch);
+                self.add_reachable_node(*child, scratch);
             }
         }
     }
 
     /// Adds a node to the reachable set, together with the multi-word wildcards that directly
     /// follow it, which can match zero words.
-    fn step_to(&self, node: usize, scratch: &mut Scratch) {
+    fn add_reachable_node(&self, node: usize, scratch: &mut Scratch) {
         let mut next = Some(node);
         while let Some(here) = next
             && let Some(node) = self.nodes.get(here)
@@ -286,7 +286,7 @@ impl<V: Default> Trie<V> {
         let mut children = 0;
         for (number, node) in self.nodes.iter() {
             assert!(
-                number == self.root || !node.is_vacant(),
+                number == self.root || !node.is_unused(),
                 "a node serves no pattern"
             );
             let linked = node.words.values().chain(&node.one).chain(&node.many);
@@ -321,17 +321,17 @@ mod tests {
     }
 
     fn words(text: &[u8]) -> Vec<&[u8]> {
-        Syntax::AMQP.words(text).collect()
+        TopicSyntax::AMQP.words(text).collect()
     }
 
-    fn found(trie: &Trie<Vec<usize>>, key: &[u8], scratch: &mut Scratch) -> Vec<usize> {
+    fn matches_in_trie(trie: &Trie<Vec<usize>>, key: &[u8], scratch: &mut Scratch) -> Vec<usize> {
         let mut found = Vec::new();
         trie.matches(key, scratch, |value| found.extend(value));
         found.sort_unstable();
         found
     }
 
-    fn expected(patterns: &[Vec<u8>], key: &[u8]) -> Vec<usize> {
+    fn matches_in_model(patterns: &[Vec<u8>], key: &[u8]) -> Vec<usize> {
         let key = words(key);
         (0..patterns.len())
             .filter(|i| matches(&words(&patterns[*i]), &key))
@@ -339,7 +339,7 @@ mod tests {
     }
 
     fn trie_of(patterns: &[Vec<u8>]) -> Trie<Vec<usize>> {
-        let mut trie: Trie<Vec<usize>> = Trie::new(Syntax::AMQP);
+        let mut trie: Trie<Vec<usize>> = Trie::new(TopicSyntax::AMQP);
         for (number, pattern) in patterns.iter().enumerate() {
             trie.entry(pattern).unwrap().push(number);
         }
@@ -348,7 +348,7 @@ mod tests {
     }
 
     /// Returns every key of at most `count` words from `alphabet`.
-    fn texts(alphabet: &[&str], count: usize) -> Vec<Vec<u8>> {
+    fn all_keys_up_to(alphabet: &[&str], count: usize) -> Vec<Vec<u8>> {
         let mut all = vec![Vec::new()];
         let mut last: Vec<String> = alphabet.iter().map(|&word| word.to_owned()).collect();
         for _ in 0..count {
@@ -365,13 +365,13 @@ mod tests {
 
     #[test]
     fn every_pattern_and_key_up_to_four_words_matches_as_defined() {
-        let patterns = texts(&["a", "b", "", "*", "#"], 4);
+        let patterns = all_keys_up_to(&["a", "b", "", "*", "#"], 4);
         let trie = trie_of(&patterns);
         let mut scratch = Scratch::default();
-        for key in texts(&["a", "b", "", "*", "#"], 4) {
+        for key in all_keys_up_to(&["a", "b", "", "*", "#"], 4) {
             assert_eq!(
-                found(&trie, &key, &mut scratch),
-                expected(&patterns, &key),
+                matches_in_trie(&trie, &key, &mut scratch),
+                matches_in_model(&patterns, &key),
                 "key {}",
                 String::from_utf8_lossy(&key)
             );
@@ -380,7 +380,7 @@ mod tests {
 
     #[test]
     fn removing_every_pattern_leaves_the_root_alone() {
-        let patterns = texts(&["a", "*", "#"], 3);
+        let patterns = all_keys_up_to(&["a", "*", "#"], 3);
         let mut trie = trie_of(&patterns);
         for pattern in &patterns {
             assert!(trie.remove(pattern).is_some());
@@ -398,7 +398,7 @@ mod tests {
             let key = vec!["a"; 2 * count].join(".");
             let trie = trie_of(&[pattern.into_bytes()]);
             let mut scratch = Scratch::default();
-            assert_eq!(found(&trie, key.as_bytes(), &mut scratch), [0]);
+            assert_eq!(matches_in_trie(&trie, key.as_bytes(), &mut scratch), [0]);
             let bound = 2 * count * trie.nodes.len();
             assert!(
                 scratch.visits <= bound as u64,
@@ -408,10 +408,10 @@ mod tests {
             visits.push(scratch.visits);
             // Repeat with a last word that does not match.
             let before = scratch.visits;
-            assert!(found(&trie, format!("{key}.b").as_bytes(), &mut scratch) == [0]);
+            assert!(matches_in_trie(&trie, format!("{key}.b").as_bytes(), &mut scratch) == [0]);
             let pattern = "#.a.".repeat(count) + "c";
             let trie = trie_of(&[pattern.into_bytes()]);
-            assert!(found(&trie, key.as_bytes(), &mut scratch).is_empty());
+            assert!(matches_in_trie(&trie, key.as_bytes(), &mut scratch).is_empty());
             assert!(scratch.visits - before <= 2 * bound as u64 + 2 * trie.nodes.len() as u64);
         }
         // Doubling both words and nodes at most quadruples the visits.
@@ -428,7 +428,7 @@ mod tests {
             patterns.push(b"stock.*.x".to_vec());
             let trie = trie_of(&patterns);
             let mut scratch = Scratch::default();
-            assert_eq!(found(&trie, b"stock.a.x", &mut scratch), [count]);
+            assert_eq!(matches_in_trie(&trie, b"stock.a.x", &mut scratch), [count]);
             visits.push(scratch.visits);
         }
         assert_eq!(visits, [3, 3, 3, 3]);
@@ -436,7 +436,7 @@ mod tests {
 
     #[test]
     fn another_syntax_has_its_own_separator_and_wildcards() {
-        let syntax = Syntax {
+        let syntax = TopicSyntax {
             separator: b'/',
             one: b"+",
             many: b"#",
@@ -449,13 +449,16 @@ mod tests {
             trie.entry(filter.as_bytes()).unwrap().push(number);
         }
         let mut scratch = Scratch::default();
-        assert_eq!(found(&trie, b"sport/tennis/player", &mut scratch), [0, 1]);
-        assert_eq!(found(&trie, b"sport", &mut scratch), [1, 2]);
-        assert_eq!(found(&trie, b"a.b", &mut scratch), [2, 3]);
-        assert_eq!(found(&trie, b"*", &mut scratch), [2, 4]);
+        assert_eq!(
+            matches_in_trie(&trie, b"sport/tennis/player", &mut scratch),
+            [0, 1]
+        );
+        assert_eq!(matches_in_trie(&trie, b"sport", &mut scratch), [1, 2]);
+        assert_eq!(matches_in_trie(&trie, b"a.b", &mut scratch), [2, 3]);
+        assert_eq!(matches_in_trie(&trie, b"*", &mut scratch), [2, 4]);
     }
 
-    fn text() -> impl Strategy<Value = Vec<u8>> {
+    fn pattern_strategy() -> impl Strategy<Value = Vec<u8>> {
         let word = prop::sample::select(vec!["a", "b", "ab", "", "*", "#", "a*", "##"]);
         prop::collection::vec(word, 0..9).prop_map(|words| words.join(".").into_bytes())
     }
@@ -463,8 +466,8 @@ mod tests {
     proptest! {
         #[test]
         fn the_trie_matches_the_reference_model(
-            patterns in prop::collection::vec(text(), 1..40),
-            keys in prop::collection::vec(text(), 1..10),
+            patterns in prop::collection::vec(pattern_strategy(), 1..40),
+            keys in prop::collection::vec(pattern_strategy(), 1..10),
             removed in prop::collection::vec(any::<prop::sample::Index>(), 0..20),
         ) {
             let mut trie = trie_of(&patterns);
@@ -480,7 +483,7 @@ mod tests {
             }
             let mut scratch = Scratch::default();
             for key in &keys {
-                prop_assert_eq!(found(&trie, key, &mut scratch), expected(&left, key));
+                prop_assert_eq!(matches_in_trie(&trie, key, &mut scratch), matches_in_model(&left, key));
             }
         }
     }

@@ -4,7 +4,7 @@ use menzil_model::fact::{Destination, ExchangeDefinition};
 use menzil_model::{ExchangeId, Name, Table};
 
 use super::Topology;
-use super::node::{Role, TopologyNode};
+use super::node::{NodeRole, TopologyNode};
 use crate::api::Object;
 use crate::statistics::Publishes;
 
@@ -73,19 +73,22 @@ impl Topology {
             .get_mut(slot.0 as usize)
             .and_then(TopologyNode::exchange_mut)
         {
-            exchange.publishes.count(copies, mandatory);
+            exchange.publishes.count_publish(copies, mandatory);
         }
     }
 
     /// Returns the publish counters for the page of exchanges that [`Topology::view_exchanges`]
     /// returns.
-    pub(crate) fn publishes(&self, from: usize) -> Option<impl Iterator<Item = Publishes>> {
+    pub(crate) fn publish_counters_page(
+        &self,
+        from: usize,
+    ) -> Option<impl Iterator<Item = Publishes>> {
         let some = (from..from + VIEW_PAGE_SLOTS).filter_map(|at| self.nodes.get(at)?.exchange());
-        (from < self.nodes.end()).then(|| some.map(|exchange| exchange.publishes))
+        (from < self.nodes.slot_upper_bound()).then(|| some.map(|exchange| exchange.publishes))
     }
 
     /// Returns an exchange's slot and its publish counters.
-    pub(crate) fn publishes_of(&self, id: ExchangeId) -> Option<(usize, Publishes)> {
+    pub(crate) fn publish_counters_of(&self, id: ExchangeId) -> Option<(usize, Publishes)> {
         let number = *self.node_slots.get(&Destination::Exchange(id))?;
         Some((number, self.nodes.get(number)?.exchange()?.publishes))
     }
@@ -98,7 +101,7 @@ impl Topology {
     /// Returns a page of exchanges. Paging works as in [`crate::Shard::view_queues`].
     pub fn view_exchanges(&self, from: usize) -> Option<Vec<ExchangeView>> {
         let some = (from..from + VIEW_PAGE_SLOTS).filter_map(|number| self.exchange_view(number));
-        (from < self.nodes.end()).then(|| some.collect())
+        (from < self.nodes.slot_upper_bound()).then(|| some.collect())
     }
 
     /// Returns a page of bindings. Paging works as in [`crate::Shard::view_queues`].
@@ -108,7 +111,7 @@ impl Topology {
         let list = match which {
             Bindings::All => {
                 let some = positions.filter_map(|number| self.binding_view(number));
-                return (from < self.bindings.end()).then(|| some.collect());
+                return (from < self.bindings.slot_upper_bound()).then(|| some.collect());
             }
             Bindings::From(name) => &point(self.exchange_names.get(name))?.outgoing,
             Bindings::To(Object::Exchange(name)) => &point(self.exchange_names.get(name))?.incoming,
@@ -133,9 +136,9 @@ impl Topology {
         Some(BindingView {
             source: self.nodes.get(record.source)?.name()?.clone(),
             destination: match &self.nodes.get(record.target)?.role {
-                Role::Undeclared => return None,
-                Role::Queue(name) => Object::Queue(name.clone()),
-                Role::Exchange(exchange) => Object::Exchange(exchange.definition.name.clone()),
+                NodeRole::Undeclared => return None,
+                NodeRole::Queue(name) => Object::Queue(name.clone()),
+                NodeRole::Exchange(exchange) => Object::Exchange(exchange.definition.name.clone()),
             },
             key: binding.key.clone(),
             arguments: binding.arguments.clone(),

@@ -11,7 +11,7 @@ use menzil_model::fact::{Destination, ExchangeKind};
 use menzil_model::{ExchangeId, Properties, QueueId, StorePurpose, Value};
 
 use super::carbon_copy::RoutingKeys;
-use super::index::{Index, IndexEntry, Scratch};
+use super::index::{BindingIndex, BindingMatchBuffers, IndexEntry};
 use super::node::{Exchange, TopologyNode};
 use super::random::SplitMix;
 use super::visited::VisitedSet;
@@ -45,8 +45,8 @@ pub(crate) type IsLocal<'a> = &'a dyn Fn(QueueId) -> bool;
 /// so that routing does not allocate.
 #[derive(Clone, Debug, Default)]
 pub struct Targets {
-    reached: Reached,
-    scratch: Scratch,
+    reached: ReachedDestinations,
+    scratch: BindingMatchBuffers,
 }
 
 /// The kind of message that is routed.
@@ -61,7 +61,7 @@ enum RouteMode {
 
 /// The queues and exchanges that the message has reached so far.
 #[derive(Clone, Debug, Default)]
-struct Reached {
+struct ReachedDestinations {
     /// The slots of the reached nodes.
     visited: VisitedSet,
     queues: Vec<QueueId>,
@@ -101,7 +101,11 @@ impl Targets {
     }
 
     /// Whether the last message passed through the exchange without being delayed there.
-    pub(crate) fn has_passed(&self, topology: &Topology, exchange: ExchangeId) -> bool {
+    pub(crate) fn passed_through_exchange(
+        &self,
+        topology: &Topology,
+        exchange: ExchangeId,
+    ) -> bool {
         let point = topology.node_slots.get(&Destination::Exchange(exchange));
         let routes = |point: usize| {
             let exchange = topology.nodes.get(point).and_then(TopologyNode::exchange);
@@ -115,7 +119,7 @@ impl Targets {
 
     /// Seeds the generator that random exchanges use.
     pub fn seed(&mut self, seed: u64) {
-        self.scratch.single.rng = SplitMix::from(seed);
+        self.scratch.single.rng = SplitMix::from_seed(seed);
     }
 
     /// Returns what the last message's route depended on, besides the topology.
@@ -135,7 +139,7 @@ impl Targets {
     }
 }
 
-impl Reached {
+impl ReachedDestinations {
     fn clear(&mut self) {
         self.visited.clear();
         self.queues.clear();
@@ -163,7 +167,7 @@ impl Topology {
         properties: &Properties<'_>,
         targets: &mut Targets,
     ) -> Routed {
-        self.walk((from, keys, properties), targets, RouteMode::Plain, None)
+        self.route_with_mode((from, keys, properties), targets, RouteMode::Plain, None)
     }
 
     /// As [`Topology::route`], for a message with a delay. Routing stops at delayed exchanges.
@@ -174,23 +178,23 @@ impl Topology {
         properties: &Properties<'_>,
         targets: &mut Targets,
     ) -> Routed {
-        self.walk((from, keys, properties), targets, RouteMode::Delayed, None)
+        self.route_with_mode((from, keys, properties), targets, RouteMode::Delayed, None)
     }
 
     /// As [`Topology::route`], for an event or a trace that the broker publishes.
-    pub(crate) fn route_notice(
+    pub(crate) fn route_broker_event(
         &self,
         from: ExchangeId,
         keys: &RoutingKeys<'_>,
         properties: &Properties<'_>,
         targets: &mut Targets,
     ) -> Routed {
-        self.walk((from, keys, properties), targets, RouteMode::Notice, None)
+        self.route_with_mode((from, keys, properties), targets, RouteMode::Notice, None)
     }
 
     /// As [`Topology::route`] or [`Topology::route_delayed`]. With `is_local`, `x-local-random`
     /// exchanges prefer the queues that it accepts.
-    pub(crate) fn route_published(
+    pub(crate) fn route_client_publish(
         &self,
         message: (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
         is_delayed: bool,
@@ -202,10 +206,10 @@ impl Topology {
         } else {
             RouteMode::Plain
         };
-        self.walk(message, targets, walk, is_local)
+        self.route_with_mode(message, targets, walk, is_local)
     }
 
-    fn walk(
+    fn route_with_mode(
         &self,
         (from, keys, properties): (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
         targets: &mut Targets,
@@ -250,43 +254,48 @@ impl Topology {
         exchange: &Exchange,
         (keys, properties): (&RoutingKeys<'_>, &Properties<'_>),
         is_local: Option<IsLocal<'_>>,
-        reached: &mut Reached,
-        scratch: &mut Scratch,
+        reached: &mut ReachedDestinations,
+        scratch: &mut BindingMatchBuffers,
     ) {
         let definition = &exchange.definition;
         if definition.kind == ExchangeKind::FederationUpstream
-            && !federation::forwards(&definition.arguments, properties)
+            && !federation::may_forward_message(&definition.arguments, properties)
         {
             return;
         }
         if let Some(store) = exchange.store
-            && !(exchange.has_history() && skips_recent_history(properties))
+            && !(exchange.is_recent_history() && skips_recent_history(properties))
         {
             reached.stores.push(store);
         }
         if !self.taps.is_empty() {
-            (self.taps).find(exchange, keys, &mut scratch.trie, &mut reached.queues);
+            (self.taps).collect_matching_backlogs(
+                exchange,
+                keys,
+                &mut scratch.trie,
+                &mut reached.queues,
+            );
         }
         let mut any = false;
-        if matches!(exchange.index, Index::Default) {
+        if matches!(exchange.index, BindingIndex::Default) {
             for key in keys.iter() {
                 if let Some(point) = self.queue_names.get(key) {
                     any = true;
-                    self.add_node(*point, reached);
+                    self.add_reached_node(*point, reached);
                 }
             }
         } else if let Some(is_local) = is_local
-            && let Index::Single(single) = &exchange.index
+            && let BindingIndex::Single(single) = &exchange.index
             && exchange.definition.routes_as() == ExchangeKind::LocalRandom
             && let Some(end) =
-                single.choose_local(is_local, self.destination_filter(), &mut scratch.single)
+                single.choose_local_queue(is_local, self.destination_filter(), &mut scratch.single)
         {
             any = true;
             reached.add(end.node, end.destination);
         } else {
             let living = self.destination_filter();
             let index = &exchange.index;
-            index.matches(keys, properties, living, scratch, |end: IndexEntry| {
+            index.for_each_match(keys, properties, living, scratch, |end: IndexEntry| {
                 any = true;
                 reached.add(end.node, end.destination);
             });
@@ -295,11 +304,11 @@ impl Topology {
             && let Some(name) = &exchange.alternate
             && let Some(point) = self.exchange_names.get(name)
         {
-            self.add_node(*point, reached);
+            self.add_reached_node(*point, reached);
         }
     }
 
-    fn add_node(&self, number: usize, reached: &mut Reached) {
+    fn add_reached_node(&self, number: usize, reached: &mut ReachedDestinations) {
         if let Some(point) = self.nodes.get(number) {
             reached.add(number, point.destination);
         }

@@ -4,12 +4,12 @@ use menzil_model::fact::{Destination, ExchangeDefinition, ExchangeKind};
 use menzil_model::{Name, Table, Value};
 
 use crate::api::{Object, Refusal};
-use crate::arguments::Term;
+use crate::arguments::ErlangTerm;
 use crate::arguments::invalid_argument;
 
 /// The part of a message that a consistent hash exchange hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum HashOn {
+pub(crate) enum HashSource {
     /// The routing key.
     RoutingKey,
     /// The header with this name.
@@ -26,13 +26,16 @@ pub(crate) enum HashProperty {
     Timestamp,
 }
 
-impl HashOn {
+impl HashSource {
     /// Parses the exchange arguments. Missing or invalid ones select the routing key.
-    pub(crate) fn of(arguments: &Table) -> Self {
-        match (arguments.find(HEADER), arguments.find(PROPERTY)) {
+    pub(crate) fn from_arguments(arguments: &Table) -> Self {
+        match (
+            arguments.find(HASH_HEADER_ARGUMENT),
+            arguments.find(HASH_PROPERTY_ARGUMENT),
+        ) {
             (Some(Value::LongString(name)), _) => Self::Header(Box::from(name)),
             (_, Some(Value::LongString(name))) => {
-                HashProperty::named(name).map_or(Self::RoutingKey, Self::Property)
+                HashProperty::from_name(name).map_or(Self::RoutingKey, Self::Property)
             }
             _ => Self::RoutingKey,
         }
@@ -49,7 +52,7 @@ impl HashProperty {
         }
     }
 
-    fn named(name: &[u8]) -> Option<Self> {
+    fn from_name(name: &[u8]) -> Option<Self> {
         Some(match name {
             b"correlation_id" => Self::CorrelationId,
             b"message_id" => Self::MessageId,
@@ -70,17 +73,22 @@ pub(crate) fn check_hash_arguments(arguments: &Table, object: &Object) -> Result
             kind: value.type_name(),
         }),
     };
-    match (text(HEADER)?, text(PROPERTY)?) {
+    match (text(HASH_HEADER_ARGUMENT)?, text(HASH_PROPERTY_ARGUMENT)?) {
         (Some(_), Some(_)) => return Err(Refusal::HashTwice),
-        (None, Some(property)) if HashProperty::named(property).is_none() => {
+        (None, Some(property)) if HashProperty::from_name(property).is_none() => {
             return Err(Refusal::HashProperty(Name::cut(property)));
         }
         _ => {}
     }
-    match arguments.find(MAX_WEIGHT.as_bytes()) {
-        Some(value) if weight_max_of(value).is_none() => {
+    match arguments.find(MAX_WEIGHT_ARGUMENT.as_bytes()) {
+        Some(value) if parse_max_weight(value).is_none() => {
             let wanted = format!("an integer from 1 to {WEIGHT_MAX}");
-            Err(invalid_argument(object.clone(), MAX_WEIGHT, value, &wanted))
+            Err(invalid_argument(
+                object.clone(),
+                MAX_WEIGHT_ARGUMENT,
+                value,
+                &wanted,
+            ))
         }
         _ => Ok(()),
     }
@@ -89,24 +97,24 @@ pub(crate) fn check_hash_arguments(arguments: &Table, object: &Object) -> Result
 /// Returns `x-max-weight` or its default. Higher weights are clamped to it.
 pub(crate) fn weight_max(arguments: &Table) -> u16 {
     let given = arguments
-        .find(MAX_WEIGHT.as_bytes())
-        .and_then(weight_max_of);
+        .find(MAX_WEIGHT_ARGUMENT.as_bytes())
+        .and_then(parse_max_weight);
     given.unwrap_or(WEIGHT_MAX)
 }
 
-fn weight_max_of(value: Value<'_>) -> Option<u16> {
+fn parse_max_weight(value: Value<'_>) -> Option<u16> {
     let number = u16::try_from(value.as_integer()?).ok()?;
     (1..=WEIGHT_MAX).contains(&number).then_some(number)
 }
 
 /// Validates the key and destination of a new binding, for exchange types that restrict them.
-pub(crate) fn check_key(
+pub(crate) fn check_binding_key(
     exchange: &ExchangeDefinition,
     destination: Destination,
     key: &[u8],
 ) -> Result<(), Refusal> {
     match (exchange.routes_as(), destination) {
-        (ExchangeKind::ConsistentHash, _) => weight_of(key).map(|_| ()),
+        (ExchangeKind::ConsistentHash, _) => parse_weight(key).map(|_| ()),
         (ExchangeKind::LocalRandom, _) if !key.is_empty() => {
             Err(Refusal::BindingKey(Name::cut(key)))
         }
@@ -116,14 +124,14 @@ pub(crate) fn check_key(
 }
 
 /// Parses a binding key as a weight.
-pub(crate) fn weight_of(key: &[u8]) -> Result<u16, Refusal> {
+pub(crate) fn parse_weight(key: &[u8]) -> Result<u16, Refusal> {
     let (negative, digits) = match key {
         [b'-', digits @ ..] => (true, digits),
         [b'+', digits @ ..] | digits => (false, digits),
     };
     if digits.is_empty() || !digits.iter().all(u8::is_ascii_digit) {
         return Err(Refusal::WeightText {
-            key: Term(Value::LongString(key)).to_string(),
+            key: ErlangTerm(Value::LongString(key)).to_string(),
         });
     }
     let number = digits.iter().fold(0_u32, |number, digit| {
@@ -144,9 +152,9 @@ pub(crate) fn weight_of(key: &[u8]) -> Result<u16, Refusal> {
 /// The highest binding weight in a consistent hash exchange.
 const WEIGHT_MAX: u16 = 10_000;
 
-const HEADER: &[u8] = b"hash-header";
-const PROPERTY: &[u8] = b"hash-property";
-const MAX_WEIGHT: &str = "x-max-weight";
+const HASH_HEADER_ARGUMENT: &[u8] = b"hash-header";
+const HASH_PROPERTY_ARGUMENT: &[u8] = b"hash-property";
+const MAX_WEIGHT_ARGUMENT: &str = "x-max-weight";
 
 #[cfg(test)]
 mod tests {
@@ -156,15 +164,15 @@ mod tests {
     #[test]
     fn a_weight_is_a_number_from_1_to_10000() {
         for (key, weight) in [("1", 1), ("+20", 20), ("007", 7), ("10000", 10_000)] {
-            assert_eq!(weight_of(key.as_bytes()), Ok(weight));
+            assert_eq!(parse_weight(key.as_bytes()), Ok(weight));
         }
         for key in ["0", "-0", "-1", "-99999999999999999999"] {
-            assert_eq!(weight_of(key.as_bytes()), Err(Refusal::WeightTooLow));
+            assert_eq!(parse_weight(key.as_bytes()), Err(Refusal::WeightTooLow));
         }
         for key in ["10001", "65536", "4294967296", "99999999999999999999"] {
             let weight_max = 10_000;
             assert_eq!(
-                weight_of(key.as_bytes()),
+                parse_weight(key.as_bytes()),
                 Err(Refusal::WeightTooHigh { weight_max })
             );
         }
@@ -179,11 +187,11 @@ mod tests {
         ] {
             let key_printed = printed.to_owned();
             let refusal = Refusal::WeightText { key: key_printed };
-            assert_eq!(weight_of(key.as_bytes()), Err(refusal));
+            assert_eq!(parse_weight(key.as_bytes()), Err(refusal));
         }
     }
 
-    fn checked(table: TableBuilder) -> Result<(), Refusal> {
+    fn check_arguments(table: TableBuilder) -> Result<(), Refusal> {
         check_hash_arguments(&table.build(), &Object::Exchange(Name::from("x")))
     }
 
@@ -192,20 +200,20 @@ mod tests {
         let text = |name: &str, value: &'static str| {
             TableBuilder::new().field(name, Value::LongString(value.as_bytes()))
         };
-        assert_eq!(checked(TableBuilder::new()), Ok(()));
-        assert_eq!(checked(text("hash-header", "h")), Ok(()));
+        assert_eq!(check_arguments(TableBuilder::new()), Ok(()));
+        assert_eq!(check_arguments(text("hash-header", "h")), Ok(()));
         for property in ["message_id", "correlation_id", "timestamp"] {
-            assert_eq!(checked(text("hash-property", property)), Ok(()));
+            assert_eq!(check_arguments(text("hash-property", property)), Ok(()));
         }
         assert_eq!(
-            checked(text("hash-property", "app_id")),
+            check_arguments(text("hash-property", "app_id")),
             Err(Refusal::HashProperty(Name::from("app_id")))
         );
         let both = text("hash-header", "h").field("hash-property", Value::LongString(b"app_id"));
-        assert_eq!(checked(both), Err(Refusal::HashTwice));
+        assert_eq!(check_arguments(both), Err(Refusal::HashTwice));
         let number = TableBuilder::new().field("hash-header", Value::I32(1));
         assert!(matches!(
-            checked(number),
+            check_arguments(number),
             Err(Refusal::InvalidType {
                 kind: "signedint",
                 ..
@@ -218,7 +226,7 @@ mod tests {
         let with = |value| TableBuilder::new().field("x-max-weight", value);
         assert_eq!(weight_max(&Table::empty()), 10_000);
         assert_eq!(weight_max(&with(Value::I8(20)).build()), 20);
-        assert_eq!(checked(with(Value::I64(10_000))), Ok(()));
+        assert_eq!(check_arguments(with(Value::I64(10_000))), Ok(()));
         for value in [
             Value::I32(0),
             Value::I64(-1),
@@ -226,7 +234,7 @@ mod tests {
             Value::LongString(b"20"),
         ] {
             assert!(matches!(
-                checked(with(value)),
+                check_arguments(with(value)),
                 Err(Refusal::InvalidArgument { .. })
             ));
         }

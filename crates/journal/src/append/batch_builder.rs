@@ -8,21 +8,21 @@ use std::io::IoSlice;
 use menzil_model::{Map, ShardId};
 
 use crate::append::pending::RecordBuffer;
-use crate::format::batch::{self, BatchHeader, Classes};
+use crate::format::batch::{self, BatchHeader, RecordClassSet};
 use crate::format::record;
-use crate::index::contents::Run;
+use crate::index::contents::ShardRecords;
 use crate::layout::{PAGE, to_u32, to_usize};
 
 /// The position in the record buffer of the first record that is not in a batch yet.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Cursor {
+pub(crate) struct BufferCursor {
     chunk: usize,
     at: usize,
 }
 
 /// The location at which the next batch will be written.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Target {
+pub(crate) struct WriteTarget {
     pub(crate) segment: u64,
     pub(crate) salt: u64,
     pub(crate) offset: u64,
@@ -37,14 +37,14 @@ pub(crate) struct BatchBuilder {
     slices: Vec<(usize, usize, usize)>,
     /// The offsets and reference counts of each shard's records. Only the first `used` elements are
     /// valid; the rest are kept for their allocations.
-    runs: Vec<(ShardId, Run)>,
+    runs: Vec<(ShardId, ShardRecords)>,
     used: usize,
     shards: Map<ShardId, usize>,
     /// The position in `runs` of the shard of the most recently added record.
     recent: usize,
     pub(crate) records: u32,
     pub(crate) length: u64,
-    classes: Classes,
+    classes: RecordClassSet,
     /// The size of the first record that did not fit, or 0 if all did.
     pub(crate) overflow_bytes: u64,
 }
@@ -59,33 +59,43 @@ impl BatchBuilder {
     }
 
     /// Fills the batch with as many records as fit, starting at the cursor.
-    pub(crate) fn take(&mut self, buffer: &mut RecordBuffer, cursor: &mut Cursor, target: Target) {
+    pub(crate) fn fill_from(
+        &mut self,
+        buffer: &mut RecordBuffer,
+        cursor: &mut BufferCursor,
+        target: WriteTarget,
+    ) {
         self.slices.clear();
         self.records = 0;
         self.used = 0;
         self.recent = 0;
         self.shards.clear();
-        self.runs.truncate(RUNS_KEPT);
+        self.runs.truncate(SHARD_BUFFERS_KEPT);
         self.length = batch::HEADER_BYTES;
-        self.classes = Classes::default();
+        self.classes = RecordClassSet::default();
         self.overflow_bytes = 0;
         while let Some(chunk) = buffer.chunk_mut(cursor.chunk) {
             let start = cursor.at;
-            self.take_chunk(chunk, cursor, target);
+            self.fill_from_chunk(chunk, cursor, target);
             if cursor.at > start {
                 self.slices.push((cursor.chunk, start, cursor.at));
             }
             if self.overflow_bytes > 0 {
                 return;
             }
-            *cursor = Cursor {
+            *cursor = BufferCursor {
                 chunk: cursor.chunk + 1,
                 at: 0,
             };
         }
     }
 
-    fn take_chunk(&mut self, chunk: &mut [u8], cursor: &mut Cursor, target: Target) {
+    fn fill_from_chunk(
+        &mut self,
+        chunk: &mut [u8],
+        cursor: &mut BufferCursor,
+        target: WriteTarget,
+    ) {
         while let Some(rest) = chunk.get_mut(cursor.at..)
             && let Some(header) = record::RecordHeader::decode_unchecked(rest)
         {
@@ -94,10 +104,10 @@ impl BatchBuilder {
                 return;
             }
             let offset = target.offset + self.length;
-            let sealed = record::seal(rest, offset, target.salt);
+            let sealed = record::write_checksums(rest, offset, target.salt);
             debug_assert!(sealed.is_some(), "a pending record is whole");
             let references = sealed.unwrap_or(0);
-            let slot = self.run(header.position.shard);
+            let slot = self.find_or_add_shard(header.position.shard);
             if let Some((_, run)) = self.runs.get_mut(slot) {
                 let offset = to_u32(to_usize(offset));
                 run.push(header.position.index, offset, header.size(), references);
@@ -110,13 +120,13 @@ impl BatchBuilder {
     }
 
     /// Returns each shard in the batch, with the offsets and reference counts of its records.
-    pub(crate) fn runs(&self) -> impl Iterator<Item = (ShardId, &Run)> {
+    pub(crate) fn records_by_shard(&self) -> impl Iterator<Item = (ShardId, &ShardRecords)> {
         let used = self.runs.iter().take(self.used);
         used.map(|(shard, run)| (*shard, run))
     }
 
     /// Returns the shard's position in `runs`, adding an element if necessary.
-    fn run(&mut self, shard: ShardId) -> usize {
+    fn find_or_add_shard(&mut self, shard: ShardId) -> usize {
         let used = self.runs.get(..self.used);
         let recent = used.and_then(|runs| runs.get(self.recent));
         if recent.is_none_or(|(of, _)| *of != shard) {
@@ -129,7 +139,7 @@ impl BatchBuilder {
                     *of = shard;
                     run.clear();
                 }
-                None => self.runs.push((shard, Run::default())),
+                None => self.runs.push((shard, ShardRecords::default())),
             }
         }
         self.recent
@@ -137,7 +147,7 @@ impl BatchBuilder {
 
     pub(crate) fn header(
         &self,
-        target: Target,
+        target: WriteTarget,
         number: u64,
         previous: u64,
         seconds: u32,
@@ -152,7 +162,7 @@ impl BatchBuilder {
             count: self.records,
             offset: target.offset,
             seconds,
-            fills_page: self.length >= batch::LONG_BYTES
+            fills_page: self.length >= batch::PAGE_PADDED_BYTES_MIN
                 && (target.offset + self.length).next_multiple_of(PAGE)
                     <= target.offset + target.room,
         }
@@ -189,5 +199,5 @@ impl BatchBuilder {
 const BATCH_BYTES_MAX: u64 = 2 << 20;
 const ZEROS: [u8; 4096] = [0; 4096];
 const _: () = assert!(PAGE == 4096, "the zeros fill a page");
-/// The maximum number of elements of `BatchBuilder::runs` kept for reuse between batches.
-const RUNS_KEPT: usize = 64;
+/// The maximum number of elements of `BatchBuilder::records_by_shard` kept for reuse between batches.
+const SHARD_BUFFERS_KEPT: usize = 64;

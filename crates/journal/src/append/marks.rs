@@ -26,11 +26,11 @@ impl Marks {
         self.committed.load(Ordering::Acquire)
     }
 
-    pub(crate) fn append(&self, index: u64) {
+    pub(crate) fn set_appended(&self, index: u64) {
         self.appended.store(index, Ordering::Release);
     }
 
-    pub(crate) fn commit(&self, index: u64) {
+    pub(crate) fn set_committed(&self, index: u64) {
         debug_assert!(self.committed() <= index && index <= self.appended());
         self.committed.store(index, Ordering::Release);
     }
@@ -38,13 +38,13 @@ impl Marks {
 
 /// The appended and committed indexes of all shards.
 #[derive(Debug, Default)]
-pub(crate) struct ShardMarks {
+pub(crate) struct CommitProgress {
     shards: RwLock<Map<ShardId, Arc<Marks>>>,
 }
 
-impl ShardMarks {
+impl CommitProgress {
     /// Returns the shard's appended and committed indexes, creating them if necessary.
-    pub(crate) fn of(&self, shard: ShardId) -> Arc<Marks> {
+    pub(crate) fn get_or_create(&self, shard: ShardId) -> Arc<Marks> {
         if let Some(marks) = self.find(shard) {
             return marks;
         }
@@ -58,15 +58,15 @@ impl ShardMarks {
     }
 
     /// Returns the number of shards that have records.
-    pub(crate) fn count(&self) -> usize {
+    pub(crate) fn shard_count(&self) -> usize {
         let shards = self.shards.read().unwrap_or_else(PoisonError::into_inner);
         shards.values().filter(|marks| marks.appended() > 0).count()
     }
 
     /// Sets the shard's appended and committed indexes to the last index that recovery found.
-    pub(crate) fn recovered(&self, shard: ShardId, index: u64) {
-        let marks = self.of(shard);
-        marks.append(index);
-        marks.commit(index);
+    pub(crate) fn set_recovered_index(&self, shard: ShardId, index: u64) {
+        let marks = self.get_or_create(shard);
+        marks.set_appended(index);
+        marks.set_committed(index);
     }
 }

@@ -12,22 +12,22 @@ use std::sync::Arc;
 
 use menzil_model::{Class, Map, Position, ShardId};
 
-use crate::append::marks::{Marks, ShardMarks};
+use crate::append::marks::{CommitProgress, Marks};
 use crate::format::record::{self, HEADER, RecordHeader};
-use crate::index::releases::Releases;
-use crate::layout::{put, to_u32, to_usize};
+use crate::index::releases::ReferenceChangeQueue;
+use crate::layout::{to_u32, to_usize, write_field};
 
 /// The state protected by the append mutex.
 #[derive(Debug, Default)]
-pub(crate) struct Pending {
+pub(crate) struct PendingAppends {
     pub(crate) buffer: RecordBuffer,
-    shards: Vec<ShardCounter>,
+    shards: Vec<ShardIndexCounter>,
     slots: Map<ShardId, usize>,
     /// The position in `shards` of the most recently used shard, which the next append probably
     /// uses too.
     recent: usize,
     /// Changes to the reference counts of records, to apply with the next commit.
-    pub(crate) releases: Releases,
+    pub(crate) releases: ReferenceChangeQueue,
     /// The number of buffered records whose commit a caller is waiting for.
     pub(crate) awaited: u64,
     /// Whether to commit at once, even if no caller is waiting for a record.
@@ -52,7 +52,7 @@ pub(crate) enum WriterWait {
 }
 
 #[derive(Debug)]
-struct ShardCounter {
+struct ShardIndexCounter {
     shard: ShardId,
     index: u64,
     marks: Arc<Marks>,
@@ -69,15 +69,15 @@ pub(crate) struct RecordSpec {
     pub(crate) payload_max: u64,
 }
 
-impl Pending {
+impl PendingAppends {
     /// Encodes a record in place. Returns its position and its size on disk.
     pub(crate) fn append(
         &mut self,
-        all: &ShardMarks,
+        all: &CommitProgress,
         spec: RecordSpec,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> (Position, u64) {
-        let slot = self.slot(all, spec.shard);
+        let slot = self.find_or_add_shard(all, spec.shard);
         let index = self.shards.get(slot).map_or(0, |next| next.index);
         let position = Position {
             shard: spec.shard,
@@ -86,22 +86,22 @@ impl Pending {
         let bytes = self.buffer.push(position, spec, encode);
         if let Some(next) = self.shards.get_mut(slot) {
             next.index += 1;
-            next.marks.append(index);
+            next.marks.set_appended(index);
         }
         (position, bytes)
     }
 
     /// Whether a commit should start without delay.
-    pub(crate) fn is_eager(&self) -> bool {
+    pub(crate) fn should_commit_now(&self) -> bool {
         self.awaited > 0 || self.commit_requested
     }
 
     /// Whether the waiting writer must be woken for the records just appended.
-    pub(crate) fn wake(&mut self) -> bool {
+    pub(crate) fn should_wake_writer(&mut self) -> bool {
         let wake = match self.waiting {
             WriterWait::No => false,
             WriterWait::Idle => true,
-            WriterWait::Lazy { bytes } => self.is_eager() || self.buffer.bytes >= bytes,
+            WriterWait::Lazy { bytes } => self.should_commit_now() || self.buffer.bytes >= bytes,
             WriterWait::GroupCommit { awaited } => self.awaited >= awaited || self.commit_requested,
         };
         if wake {
@@ -110,16 +110,16 @@ impl Pending {
         wake
     }
 
-    fn slot(&mut self, all: &ShardMarks, shard: ShardId) -> usize {
+    fn find_or_add_shard(&mut self, all: &CommitProgress, shard: ShardId) -> usize {
         let recent = self.shards.get(self.recent);
         if recent.is_some_and(|next| next.shard == shard) {
             return self.recent;
         }
         let shards = &mut self.shards;
         self.recent = *self.slots.entry(shard).or_insert_with(|| {
-            let marks = all.of(shard);
+            let marks = all.get_or_create(shard);
             let index = marks.appended() + 1;
-            shards.push(ShardCounter {
+            shards.push(ShardIndexCounter {
                 shard,
                 index,
                 marks,
@@ -138,7 +138,7 @@ pub(crate) struct RecordBuffer {
     used: usize,
     /// The end offset of the last complete record in the last used chunk.
     tail: usize,
-    runs: Vec<Run>,
+    runs: Vec<BufferedShardRecords>,
     /// The position of each shard in `runs`.
     shards: Map<ShardId, usize>,
     recent: usize,
@@ -149,7 +149,7 @@ pub(crate) struct RecordBuffer {
 }
 
 #[derive(Debug)]
-struct Run {
+struct BufferedShardRecords {
     shard: ShardId,
     first: u64,
     records: u64,
@@ -162,7 +162,7 @@ impl RecordBuffer {
         self.bytes == 0
     }
 
-    pub(crate) fn is_broken(&self) -> bool {
+    pub(crate) fn is_corrupted(&self) -> bool {
         self.broken
     }
 
@@ -184,14 +184,14 @@ impl RecordBuffer {
     }
 
     /// Whether an appended record is still in this buffer, and so is not being written yet.
-    pub(crate) fn has(&self, position: Position) -> bool {
+    pub(crate) fn contains(&self, position: Position) -> bool {
         let run = self.shards.get(&position.shard);
         let run = run.and_then(|at| self.runs.get(*at));
         run.is_some_and(|run| run.first <= position.index)
     }
 
     /// Returns the payload of a record, if it is in this buffer.
-    pub(crate) fn find(&self, position: Position) -> Option<&[u8]> {
+    pub(crate) fn find_payload(&self, position: Position) -> Option<&[u8]> {
         let run = self.runs.get(*self.shards.get(&position.shard)?)?;
         let number = position.index.checked_sub(run.first)?;
         (number < run.records).then_some(())?;
@@ -231,7 +231,7 @@ impl RecordBuffer {
         spec: RecordSpec,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
-        let number = self.open_chunk();
+        let number = self.chunk_for_next_record();
         let Some(chunk) = self.chunks.get_mut(number) else {
             return 0;
         };
@@ -256,7 +256,7 @@ impl RecordBuffer {
             "a payload of {length} bytes is over its bound"
         );
         header.length = to_u32(length);
-        put(chunk, start, &header.length.to_le_bytes());
+        write_field(chunk, start, &header.length.to_le_bytes());
         let padding = start + to_usize(header.size()) - chunk.len();
         chunk.extend_from_slice(PADDING.get(..padding).unwrap_or_default());
         self.tail = chunk.len();
@@ -271,7 +271,7 @@ impl RecordBuffer {
         if recent.is_none_or(|run| run.shard != position.shard) {
             let runs = &mut self.runs;
             self.recent = *self.shards.entry(position.shard).or_insert_with(|| {
-                runs.push(Run {
+                runs.push(BufferedShardRecords {
                     shard: position.shard,
                     first: position.index,
                     records: 0,
@@ -296,7 +296,7 @@ impl RecordBuffer {
     }
 
     /// Returns the number of the chunk for the next record, starting a new chunk if necessary.
-    fn open_chunk(&mut self) -> usize {
+    fn chunk_for_next_record(&mut self) -> usize {
         if let Some(last) = self.used.checked_sub(1)
             && let Some(chunk) = self.chunks.get_mut(last)
         {
@@ -333,14 +333,19 @@ mod tests {
         }
     }
 
-    fn append(pending: &mut Pending, marks: &ShardMarks, shard: u32, payload: &[u8]) -> Position {
+    fn append(
+        pending: &mut PendingAppends,
+        marks: &CommitProgress,
+        shard: u32,
+        payload: &[u8],
+    ) -> Position {
         let encode = |bytes: &mut Vec<u8>| bytes.extend_from_slice(payload);
         pending.append(marks, spec(shard), encode).0
     }
 
     #[test]
     fn records_are_found_by_position_over_many_chunks() {
-        let (mut pending, marks) = (Pending::default(), ShardMarks::default());
+        let (mut pending, marks) = (PendingAppends::default(), CommitProgress::default());
         let positions: Vec<_> = (0..100_u32)
             .map(|n| {
                 let payload = vec![u8::try_from(n).unwrap(); 9000];
@@ -350,18 +355,21 @@ mod tests {
         assert!(pending.buffer.used > 1);
         for (n, position) in positions.iter().enumerate() {
             let expected = vec![u8::try_from(n).unwrap(); 9000];
-            assert_eq!(pending.buffer.find(*position), Some(expected.as_slice()));
+            assert_eq!(
+                pending.buffer.find_payload(*position),
+                Some(expected.as_slice())
+            );
         }
         let beyond = Position {
             shard: ShardId(0),
             index: 35,
         };
-        assert_eq!(pending.buffer.find(beyond), None);
+        assert_eq!(pending.buffer.find_payload(beyond), None);
     }
 
     #[test]
     fn a_panicking_encoder_leaves_no_partial_record() {
-        let (mut pending, marks) = (Pending::default(), ShardMarks::default());
+        let (mut pending, marks) = (PendingAppends::default(), CommitProgress::default());
         append(&mut pending, &marks, 1, b"before");
         let panicked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             pending.append(&marks, spec(1), |bytes| {
@@ -372,40 +380,40 @@ mod tests {
         assert!(panicked.is_err());
         let after = append(&mut pending, &marks, 1, b"after");
         assert_eq!(after.index, 2);
-        assert_eq!(pending.buffer.find(after), Some(&b"after"[..]));
+        assert_eq!(pending.buffer.find_payload(after), Some(&b"after"[..]));
     }
 
     #[test]
     fn the_writer_is_woken_only_when_its_condition_is_met() {
-        let (mut pending, marks) = (Pending::default(), ShardMarks::default());
+        let (mut pending, marks) = (PendingAppends::default(), CommitProgress::default());
         append(&mut pending, &marks, 1, b"settled");
-        assert!(!pending.wake(), "the writer is not waiting");
+        assert!(!pending.should_wake_writer(), "the writer is not waiting");
         pending.waiting = WriterWait::Idle;
-        assert!(pending.wake());
+        assert!(pending.should_wake_writer());
         let bytes = pending.buffer.bytes() + 1;
         pending.waiting = WriterWait::Lazy { bytes };
-        assert!(!pending.wake());
+        assert!(!pending.should_wake_writer());
         append(&mut pending, &marks, 1, b"settled");
-        assert!(pending.wake(), "the byte limit is reached");
+        assert!(pending.should_wake_writer(), "the byte limit is reached");
         pending.waiting = WriterWait::Lazy { bytes: 1 << 20 };
         pending.awaited = 1;
-        assert!(pending.wake(), "a record is awaited");
+        assert!(pending.should_wake_writer(), "a record is awaited");
         pending.waiting = WriterWait::GroupCommit { awaited: 3 };
         pending.awaited = 2;
-        assert!(!pending.wake());
+        assert!(!pending.should_wake_writer());
         pending.awaited = 3;
-        assert!(pending.wake());
+        assert!(pending.should_wake_writer());
         assert_eq!(pending.waiting, WriterWait::No);
     }
 
     #[test]
     fn clearing_removes_records_and_indexes_continue() {
-        let (mut pending, marks) = (Pending::default(), ShardMarks::default());
+        let (mut pending, marks) = (PendingAppends::default(), CommitProgress::default());
         let first = append(&mut pending, &marks, 1, b"one");
         pending.buffer.clear();
-        assert_eq!(pending.buffer.find(first), None);
+        assert_eq!(pending.buffer.find_payload(first), None);
         let second = append(&mut pending, &marks, 1, b"two");
         assert_eq!(second.index, 2);
-        assert_eq!(pending.buffer.find(second), Some(&b"two"[..]));
+        assert_eq!(pending.buffer.find_payload(second), Some(&b"two"[..]));
     }
 }

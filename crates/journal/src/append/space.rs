@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::format::batch;
 use crate::format::record;
-use crate::layout::{SECTOR, align};
+use crate::layout::{SECTOR, align_to_8};
 
 /// Whether the disk has space for new segment files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub enum Space {
 
 /// The free bytes in the active and prepared segments.
 #[derive(Debug, Default)]
-pub(crate) struct Room {
+pub(crate) struct SegmentSpace {
     active: AtomicU64,
     prepared: AtomicU64,
     reserve: AtomicU64,
@@ -42,7 +42,7 @@ pub(crate) struct Room {
     short_reserve_missing: AtomicBool,
 }
 
-impl Room {
+impl SegmentSpace {
     pub(crate) fn space(&self) -> Space {
         if self.full.load(Ordering::Acquire) {
             Space::Full
@@ -58,20 +58,20 @@ impl Room {
     /// Sets the bytes left in the active segment. The short segment (the last resort on a full
     /// disk) counts as having none, so that it gets no messages: a live message would prevent its
     /// reuse.
-    pub(crate) fn set_active(&self, bytes: u64, is_short: bool) {
+    pub(crate) fn set_active_bytes_left(&self, bytes: u64, is_short: bool) {
         self.short.store(is_short, Ordering::Release);
         let bytes = if is_short { 0 } else { bytes };
         self.active.store(bytes, Ordering::Release);
     }
 
     /// Whether the log is being written to the short segment, the last resort on a full disk.
-    pub(crate) fn is_short(&self) -> bool {
+    pub(crate) fn is_in_short_segment(&self) -> bool {
         self.short.load(Ordering::Acquire)
     }
 
     /// Records whether the `log-reserve` file, which becomes the short segment on a full disk, is
     /// missing because it is in use or could not be allocated.
-    pub(crate) fn set_short_reserve_missing(&self, is_missing: bool) {
+    pub(crate) fn set_log_reserve_missing(&self, is_missing: bool) {
         self.short_reserve_missing
             .store(is_missing, Ordering::Release);
     }
@@ -80,17 +80,17 @@ impl Room {
     pub(crate) fn is_reserve_exhausted(&self) -> bool {
         self.space() == Space::Full
             && (self.short_reserve_missing.load(Ordering::Acquire)
-                || self.unwritten() > self.free())
+                || self.unwritten_bytes() > self.free_bytes())
     }
 
     /// Bytes left in the active segment.
-    pub(crate) fn active(&self) -> u64 {
+    pub(crate) fn active_bytes_left(&self) -> u64 {
         self.active.load(Ordering::Acquire)
     }
 
     /// Sets the lengths of the prepared segments, in order. The last one is reserved for a full
     /// disk.
-    pub(crate) fn set_prepared(&self, lengths: impl Iterator<Item = u64>) {
+    pub(crate) fn set_prepared_lengths(&self, lengths: impl Iterator<Item = u64>) {
         let (mut sum, mut last) = (0, 0);
         for length in lengths {
             sum += last;
@@ -100,15 +100,15 @@ impl Room {
         self.reserve.store(last, Ordering::Release);
     }
 
-    pub(crate) fn appended(&self, bytes: u64) {
+    pub(crate) fn add_unwritten(&self, bytes: u64) {
         self.unwritten.fetch_add(bytes, Ordering::AcqRel);
     }
 
-    pub(crate) fn written(&self, bytes: u64) {
+    pub(crate) fn subtract_unwritten(&self, bytes: u64) {
         self.unwritten.fetch_sub(bytes, Ordering::AcqRel);
     }
 
-    pub(crate) fn unwritten(&self) -> u64 {
+    pub(crate) fn unwritten_bytes(&self) -> u64 {
         self.unwritten.load(Ordering::Acquire)
     }
 
@@ -127,45 +127,45 @@ impl Room {
         // Reservations count only on a full disk. Otherwise their holders can prepare more
         // segments.
         let promised = if self.space() == Space::Full {
-            self.promised()
+            self.reserved_bytes()
         } else {
             0
         };
-        self.unwritten() + promised + space_needed <= left
+        self.unwritten_bytes() + promised + space_needed <= left
     }
 
     /// Whether records of this total size, none longer than a segment, fit without the segment
     /// reserved for a full disk.
-    pub(crate) fn fits(&self, bytes: u64) -> bool {
+    pub(crate) fn fits_in_prepared(&self, bytes: u64) -> bool {
         // Add a quarter for the space wasted at the end of each segment when a record does not fit.
         let space_needed = space_needed(bytes.saturating_add(bytes / 4));
         let left = self.active.load(Ordering::Acquire) + self.prepared.load(Ordering::Acquire);
         self.reserve.load(Ordering::Acquire) > 0
-            && self.unwritten() + self.promised() + space_needed <= left
+            && self.unwritten_bytes() + self.reserved_bytes() + space_needed <= left
     }
 
-    /// Reserves the room that [`fits`](Self::fits) requires for `bytes`, so that later callers
+    /// Reserves the room that [`fits_in_prepared`](Self::fits) requires for `bytes`, so that later callers
     /// cannot use it.
-    pub(crate) fn promise(&self, bytes: u64) -> Reservation<'_> {
+    pub(crate) fn reserve_bytes(&self, bytes: u64) -> Reservation<'_> {
         let bytes = bytes.saturating_add(bytes / 4);
         self.promised.fetch_add(bytes, Ordering::AcqRel);
         Reservation { room: self, bytes }
     }
 
-    fn promised(&self) -> u64 {
+    fn reserved_bytes(&self) -> u64 {
         self.promised.load(Ordering::Acquire)
     }
 
     /// Returns the free bytes in the active and prepared segments, including the reserve.
-    pub(crate) fn free(&self) -> u64 {
+    pub(crate) fn free_bytes(&self) -> u64 {
         self.active.load(Ordering::Acquire)
             + self.prepared.load(Ordering::Acquire)
             + self.reserve.load(Ordering::Acquire)
     }
 
     /// As [`has_room`](Self::has_room), but also counts the segment reserved for a full disk.
-    pub(crate) fn has_reserve(&self, bytes: u64) -> bool {
-        self.unwritten() + space_needed(bytes) <= self.free()
+    pub(crate) fn has_room_with_reserve(&self, bytes: u64) -> bool {
+        self.unwritten_bytes() + space_needed(bytes) <= self.free_bytes()
     }
 }
 
@@ -173,7 +173,7 @@ impl Room {
 /// dropped.
 #[derive(Debug)]
 pub struct Reservation<'a> {
-    room: &'a Room,
+    room: &'a SegmentSpace,
     bytes: u64,
 }
 
@@ -185,7 +185,7 @@ impl Drop for Reservation<'_> {
 
 /// Returns the maximum disk space of a payload that is alone in its batch.
 fn space_needed(bytes: u64) -> u64 {
-    align(
+    align_to_8(
         bytes
             .saturating_add(record::HEADER_BYTES + batch::HEADER_BYTES + SECTOR)
             .min(1 << 40),

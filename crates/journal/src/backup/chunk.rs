@@ -54,7 +54,7 @@ impl Chunk {
             Ok(part)
         };
         let name = String::from_utf8(part(4, NAME_BYTES_MAX)?).ok();
-        let name = name.filter(|name| name.is_empty() || name == FORMAT || is_content(name));
+        let name = name.filter(|name| name.is_empty() || name == FORMAT || is_data_file_name(name));
         Ok(Self {
             name: name.ok_or(BackupError::Malformed)?,
             data: part(8, DATA_BYTES_MAX)?,
@@ -64,7 +64,7 @@ impl Chunk {
     }
 }
 
-fn is_content(name: &str) -> bool {
+fn is_data_file_name(name: &str) -> bool {
     matches!(
         FileName::parse(name),
         FileName::Segment(_) | FileName::Cold(_) | FileName::Checkpoint(..)

@@ -24,7 +24,7 @@ pub struct Receiver<'a, D: Disk> {
 impl<'a, D: Disk> Receiver<'a, D> {
     /// Starts a backup in a directory, which must be empty.
     pub fn new(disk: &'a D) -> Result<Self, BackupError> {
-        Manifest::begin(disk)?;
+        Manifest::write_unfinished(disk)?;
         Ok(Self {
             disk,
             current: None,

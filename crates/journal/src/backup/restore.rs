@@ -8,12 +8,12 @@ use std::io;
 
 use super::BackupError;
 use super::manifest::Manifest;
-use super::span::{Until, search};
+use super::span::{Until, search_restore_points};
 use crate::disk::{Disk, read_all};
 use crate::format::batch::BatchHeader;
 use crate::format::checkpoint_file;
 use crate::format::names::{FORMAT, FileName, MANIFEST, write_and_sync};
-use crate::layout::{put, to_usize};
+use crate::layout::{to_usize, write_field};
 use crate::recovery::listing::SegmentFile;
 use crate::tools::salvage::write_inventory;
 
@@ -31,9 +31,9 @@ pub fn restore_with<D: Disk>(
     until: Until,
     complete: &mut dyn FnMut() -> io::Result<()>,
 ) -> Result<Option<u32>, BackupError> {
-    let (listing, search) = search(backup, until)?;
-    let cut = search.cut()?;
-    Manifest::begin(target)?;
+    let (listing, search) = search_restore_points(backup, until)?;
+    let cut = search.into_restore_point()?;
+    Manifest::write_unfinished(target)?;
     let copy =
         |name: &str| write_and_sync(&target.create(name)?, &[&read_all(&backup.open(name)?)?]);
     copy(FORMAT)?;
@@ -48,7 +48,7 @@ pub fn restore_with<D: Disk>(
     if let Some(cut) = &cut {
         for segment_file in &listing.used {
             if segment_file.segment.id == cut.segment {
-                copy_last(segment_file, cut, target)?;
+                copy_last_segment(segment_file, cut, target)?;
                 break;
             }
             copy(&FileName::Segment(segment_file.segment.id).to_string())?;
@@ -64,7 +64,7 @@ pub fn restore_with<D: Disk>(
 
 /// Copies the last segment up to the restore point. The log continues in this segment, so the rest
 /// is filled with zeros: a commit must never have to allocate space.
-fn copy_last<D: Disk>(
+fn copy_last_segment<D: Disk>(
     segment_file: &SegmentFile<D::File>,
     cut: &BatchHeader,
     target: &D,
@@ -73,7 +73,7 @@ fn copy_last<D: Disk>(
     let length = bytes.len();
     bytes.truncate(to_usize(cut.offset + u64::from(cut.length)));
     bytes.resize(length, 0);
-    put(&mut bytes, to_usize(cut.offset), &cut.encode());
+    write_field(&mut bytes, to_usize(cut.offset), &cut.encode());
     write_and_sync(
         &target.create(&FileName::Segment(cut.segment).to_string())?,
         &[&bytes],

@@ -24,11 +24,11 @@ use crate::layout::to_usize;
 pub struct Sender<'a, D: Disk> {
     journal: &'a Journal<D>,
     pin: u64,
-    extents: VecDeque<Extent<D::File>>,
+    extents: VecDeque<UnsentRange<D::File>>,
     has_sent_format: bool,
     is_in_round: bool,
     /// The end of the log when the current or most recent round (incremental transfer) began.
-    end: End,
+    end: LogEnd,
 }
 
 /// Bytes for a [`Receiver`](super::Receiver).
@@ -43,7 +43,7 @@ pub enum Next {
 
 /// A byte range of a file that is still to be sent.
 #[derive(Debug)]
-struct Extent<F> {
+struct UnsentRange<F> {
     name: String,
     file: Arc<F>,
     length: u64,
@@ -53,7 +53,7 @@ struct Extent<F> {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct End {
+struct LogEnd {
     /// Number of the first batch of the segment.
     floor: u64,
     offset: u64,
@@ -77,7 +77,7 @@ impl<D: Disk> Journal<D> {
                 Arc::new(self.disk.open(&source.to_string())?),
             );
             let length = file.len()?;
-            extents.push_back(Extent {
+            extents.push_back(UnsentRange {
                 name,
                 file,
                 length,
@@ -89,14 +89,14 @@ impl<D: Disk> Journal<D> {
         let cold = locations
             .entries()
             .filter(|entry| entry.kind == FileKind::Cold);
-        extents.extend(cold.map(|entry| Extent::of(entry, 0, 0)));
+        extents.extend(cold.map(|entry| UnsentRange::from_file(entry, 0, 0)));
         Ok(Sender {
             journal: self,
             pin: locations.pins.add(),
             extents,
             has_sent_format: false,
             is_in_round: false,
-            end: End::default(),
+            end: LogEnd::default(),
         })
     }
 }
@@ -105,10 +105,10 @@ impl<D: Disk> Sender<'_, D> {
     /// Reads the next chunk, of about 1 MiB at most.
     pub fn read(&mut self) -> Result<Next, BackupError> {
         if !self.is_in_round {
-            self.begin_round();
+            self.queue_new_segment_data();
         }
         if !std::mem::replace(&mut self.has_sent_format, true) {
-            self.advance(0)?;
+            self.unpin_segments_before(0)?;
             // A backup has a manifest in place of an inventory.
             let data = format_text(FORMAT_WITHOUT_INVENTORY).into_bytes();
             let format = Chunk {
@@ -121,17 +121,17 @@ impl<D: Disk> Sender<'_, D> {
         }
         let Some(mut extent) = self.extents.pop_front() else {
             self.is_in_round = false;
-            self.advance(self.end.floor)?;
+            self.unpin_segments_before(self.end.floor)?;
             let last = Chunk {
                 offset: self.end.batch,
                 ..Chunk::default()
             };
             return Ok(Next::Last(last.encode()));
         };
-        let chunk = extent.take()?;
+        let chunk = extent.read_next_chunk()?;
         // Check after the read: if the segment is still pinned for this backup, it was not reused
         // meanwhile.
-        self.advance(extent.floor)?;
+        self.unpin_segments_before(extent.floor)?;
         if !extent.range.is_empty() {
             self.extents.push_front(extent);
         }
@@ -149,10 +149,11 @@ impl<D: Disk> Sender<'_, D> {
         last.encode()
     }
 
-    fn begin_round(&mut self) {
+    fn queue_new_segment_data(&mut self) {
         self.is_in_round = true;
         let locations = read_lock(&self.journal.locations);
-        let is_due = |entry: &&FileEntry<D::File>| pins::covers(self.end.floor, entry);
+        let is_due =
+            |entry: &&FileEntry<D::File>| pins::is_segment_from_batch(self.end.floor, entry);
         let mut segments: Vec<_> = locations.entries().filter(is_due).collect();
         segments.sort_by_key(|entry| entry.contents.first_number);
         for entry in segments {
@@ -163,9 +164,10 @@ impl<D: Disk> Sender<'_, D> {
                 0
             };
             if start < offset {
-                self.extents.push_back(Extent::of(entry, start, floor));
+                self.extents
+                    .push_back(UnsentRange::from_file(entry, start, floor));
             }
-            self.end = End {
+            self.end = LogEnd {
                 floor,
                 offset,
                 batch: entry.contents.last_number,
@@ -173,10 +175,10 @@ impl<D: Disk> Sender<'_, D> {
         }
     }
 
-    fn advance(&self, floor: u64) -> Result<(), BackupError> {
+    fn unpin_segments_before(&self, floor: u64) -> Result<(), BackupError> {
         let is_valid = write_lock(&self.journal.locations)
             .pins
-            .advance(self.pin, floor);
+            .advance_pin(self.pin, floor);
         is_valid.then_some(()).ok_or(BackupError::Overtaken)
     }
 }
@@ -187,8 +189,8 @@ impl<D: Disk> Drop for Sender<'_, D> {
     }
 }
 
-impl<F: DiskFile> Extent<F> {
-    fn of(entry: &FileEntry<F>, start: u64, floor: u64) -> Self {
+impl<F: DiskFile> UnsentRange<F> {
+    fn from_file(entry: &FileEntry<F>, start: u64, floor: u64) -> Self {
         Self {
             name: file_name(entry.segment.id, entry.kind).to_string(),
             file: Arc::clone(&entry.segment.file),
@@ -198,7 +200,7 @@ impl<F: DiskFile> Extent<F> {
         }
     }
 
-    fn take(&mut self) -> std::io::Result<Chunk> {
+    fn read_next_chunk(&mut self) -> std::io::Result<Chunk> {
         let offset = self.range.start;
         self.range.start = self.range.end.min(offset + DATA_BYTES_MAX);
         let mut data = vec![0; to_usize(self.range.start - offset)];

@@ -13,8 +13,8 @@ use super::manifest::Manifest;
 use crate::disk::Disk;
 use crate::format::batch::{self, BatchHeader};
 use crate::layout::{to_u32, to_usize};
-use crate::recovery::listing::{Listing, check_format, list_files};
-use crate::recovery::scan::{Event, ScannedRecord};
+use crate::recovery::listing::{DirectoryListing, check_format, list_files};
+use crate::recovery::scan::{ScanEvent, ScannedRecord};
 
 /// The point up to which a backup is restored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,13 +34,13 @@ pub enum Until {
 pub struct Span {
     /// The valid times for [`Until::Time`], if any.
     pub seconds: Option<RangeInclusive<u32>>,
-    /// The valid indexes for [`Until::Position`], for each shard that has any.
+    /// The valid indexes for [`Until::DeliveryPosition`], for each shard that has any.
     pub indexes: BTreeMap<ShardId, RangeInclusive<u64>>,
 }
 
 /// Returns the restore points of a backup. This reads its whole log.
 pub fn span<D: Disk>(backup: &D) -> Result<Span, BackupError> {
-    Ok(search(backup, Until::End)?.1.span)
+    Ok(search_restore_points(backup, Until::End)?.1.span)
 }
 
 /// The search for a restore point. A restore point is represented by the header that its batch
@@ -60,16 +60,16 @@ pub(super) struct RestorePointSearch {
     span: Span,
 }
 
-pub(super) fn search<D: Disk>(
+pub(super) fn search_restore_points<D: Disk>(
     backup: &D,
     until: Until,
-) -> Result<(Listing<D::File>, RestorePointSearch), BackupError> {
+) -> Result<(DirectoryListing<D::File>, RestorePointSearch), BackupError> {
     let manifest = Manifest::read(backup)?;
     check_format(backup)?;
     let listing = list_files(backup)?;
     let mut search = RestorePointSearch {
         until,
-        checkpoints: listing.checkpoints.indexes(),
+        checkpoints: listing.checkpoints.newest_index_by_shard(),
         current: None,
         last: None,
         latest: None,
@@ -90,10 +90,12 @@ pub(super) fn search<D: Disk>(
             .scanner(&bytes)
             .scan(false, &mut |event| match event {
                 _ if is_past_end => {}
-                Event::Batch(header) if header.number > manifest.batch => is_past_end = true,
-                Event::Batch(header) => search.batch(header),
-                Event::Record(found) | Event::Payload(found, _) => search.record(found),
-                Event::Missing(_) | Event::Harmless(_) => {}
+                ScanEvent::Batch(header) if header.number > manifest.batch => is_past_end = true,
+                ScanEvent::Batch(header) => search.visit_batch(header),
+                ScanEvent::Record(found) | ScanEvent::Payload(found, _) => {
+                    search.visit_record(found);
+                }
+                ScanEvent::Missing(_) | ScanEvent::Harmless(_) => {}
             });
     }
     let batch = search.last.map_or(0, |last| last.number);
@@ -105,7 +107,7 @@ pub(super) fn search<D: Disk>(
 
 impl RestorePointSearch {
     /// Returns the point at which the restored log ends, or `None` if the log is empty.
-    pub(super) fn cut(self) -> Result<Option<BatchHeader>, BackupError> {
+    pub(super) fn into_restore_point(self) -> Result<Option<BatchHeader>, BackupError> {
         match (self.until, self.found) {
             (Until::End, _) => Ok(self.last),
             (_, Some(found)) => Ok(Some(found)),
@@ -113,7 +115,7 @@ impl RestorePointSearch {
         }
     }
 
-    fn batch(&mut self, header: &BatchHeader) {
+    fn visit_batch(&mut self, header: &BatchHeader) {
         if self
             .last
             .is_none_or(|last| last.number + 1 != header.number)
@@ -137,7 +139,7 @@ impl RestorePointSearch {
         });
     }
 
-    fn record(&mut self, found: &ScannedRecord) {
+    fn visit_record(&mut self, found: &ScannedRecord) {
         let (Some(current), Some(last)) = (&mut self.current, self.last) else {
             return;
         };

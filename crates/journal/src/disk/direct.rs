@@ -47,14 +47,14 @@ pub(crate) struct ReadHistory {
 }
 
 impl ReadHistory {
-    fn has(&self, offset: u64) -> bool {
+    fn was_read(&self, offset: u64) -> bool {
         let regions = self.regions();
         regions
             .get(to_usize(offset / REGION_BYTES))
             .is_some_and(|was_read| *was_read)
     }
 
-    fn add(&self, start: u64, end: u64) {
+    fn mark_read(&self, start: u64, end: u64) {
         let (first, after) = (
             to_usize(start.div_ceil(REGION_BYTES)),
             to_usize(end / REGION_BYTES),
@@ -105,7 +105,7 @@ impl AlignedBuffer {
 
 /// Identifies the file, and the version of its contents, from which a block was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Version {
+pub(crate) struct FileVersion {
     pub(crate) file: u64,
     /// The file's modification count, incremented by every write that is not an append.
     pub(crate) changes: u64,
@@ -113,9 +113,9 @@ pub(crate) struct Version {
 
 /// The current state of a file, as needed for a direct read.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Source<'a> {
+pub(crate) struct DirectReadSource<'a> {
     pub(crate) direct: &'a File,
-    pub(crate) version: Version,
+    pub(crate) version: FileVersion,
     /// The offset at which appends start. Earlier bytes cannot change unless `version` does.
     pub(crate) stable: u64,
     pub(crate) history: &'a ReadHistory,
@@ -129,7 +129,7 @@ pub(crate) struct BlockCache {
 
 #[derive(Debug)]
 struct Block {
-    version: Version,
+    version: FileVersion,
     start: u64,
     length: usize,
     memory: AlignedBuffer,
@@ -140,22 +140,22 @@ impl BlockCache {
     /// cache instead.
     pub(crate) fn read(
         &self,
-        source: Source<'_>,
+        source: DirectReadSource<'_>,
         bytes: &mut [u8],
         offset: u64,
     ) -> io::Result<bool> {
         let version = source.version;
         let (mut rest, mut offset) = (bytes, offset);
         while !rest.is_empty() {
-            let mut block = self.take(version, offset);
-            if !block.has(version, offset) {
-                if source.history.has(offset + rest.len() as u64 / 2) {
-                    self.cached().insert(0, block);
+            let mut block = self.take_block(version, offset);
+            if !block.contains(version, offset) {
+                if source.history.was_read(offset + rest.len() as u64 / 2) {
+                    self.lock_blocks().insert(0, block);
                     return Ok(false);
                 }
                 // A read that starts at the end of a block is probably sequential, so load a full
                 // block.
-                let is_sequential = block.ends(version, offset);
+                let is_sequential = block.ends_at(version, offset);
                 let start = offset - offset % PAGE;
                 let wanted = to_usize(offset - start).saturating_add(rest.len());
                 block.load(
@@ -164,7 +164,7 @@ impl BlockCache {
                     if is_sequential { BLOCK_BYTES } else { wanted },
                 )?;
             }
-            let available = block.rest_from(offset);
+            let available = block.bytes_from(offset);
             let count = available.len().min(rest.len());
             if count == 0 {
                 return Err(io::ErrorKind::UnexpectedEof.into());
@@ -173,51 +173,59 @@ impl BlockCache {
             target.copy_from_slice(available.get(..count).unwrap_or_default());
             rest = after;
             offset += count as u64;
-            block.discard_unstable(source.stable);
-            self.cached().push(block);
+            block.truncate_at(source.stable);
+            self.lock_blocks().push(block);
         }
         Ok(true)
     }
 
     /// Loads the next block if a sequential reader at `offset` is near the end of a cached one.
-    pub(crate) fn read_ahead(&self, source: Source<'_>, offset: u64) {
+    pub(crate) fn read_ahead(&self, source: DirectReadSource<'_>, offset: u64) {
         let version = source.version;
-        let cached = self.cached();
-        let current = cached.iter().find(|block| block.reaches(version, offset));
+        let cached = self.lock_blocks();
+        let current = cached
+            .iter()
+            .find(|block| block.contains_or_ends_at(version, offset));
         let Some(next) = current.map(Block::end) else {
             return;
         };
-        let is_cached = cached.iter().any(|block| block.has(version, next));
+        let is_cached = cached.iter().any(|block| block.contains(version, next));
         let is_soon = next - offset <= BLOCK_BYTES as u64 / 2;
         if is_cached || !is_soon || !next.is_multiple_of(PAGE) || next >= source.stable {
             return;
         }
         drop(cached);
-        if source.history.has(next + REGION_BYTES) {
+        if source.history.was_read(next + REGION_BYTES) {
             return;
         }
-        let mut block = self.oldest(version);
+        let mut block = self.new_or_evicted_block(version);
         if block.load(source, next, BLOCK_BYTES).is_ok() {
-            block.discard_unstable(source.stable);
-            self.cached().push(block);
+            block.truncate_at(source.stable);
+            self.lock_blocks().push(block);
         }
     }
 
     /// Takes the block that contains `offset` out of the cache. Failing that, takes a block to
     /// reuse: one that ends at `offset`, or the oldest.
-    fn take(&self, version: Version, offset: u64) -> Block {
-        let mut cached = self.cached();
-        let has = cached.iter().position(|block| block.has(version, offset));
-        let ends = || cached.iter().position(|block| block.ends(version, offset));
+    fn take_block(&self, version: FileVersion, offset: u64) -> Block {
+        let mut cached = self.lock_blocks();
+        let has = cached
+            .iter()
+            .position(|block| block.contains(version, offset));
+        let ends = || {
+            cached
+                .iter()
+                .position(|block| block.ends_at(version, offset))
+        };
         if let Some(at) = has.or_else(ends) {
             return cached.remove(at);
         }
         drop(cached);
-        self.oldest(version)
+        self.new_or_evicted_block(version)
     }
 
-    fn oldest(&self, version: Version) -> Block {
-        let mut cached = self.cached();
+    fn new_or_evicted_block(&self, version: FileVersion) -> Block {
+        let mut cached = self.lock_blocks();
         if cached.len() >= BLOCKS_MAX {
             return cached.remove(0);
         }
@@ -229,7 +237,7 @@ impl BlockCache {
         }
     }
 
-    fn cached(&self) -> MutexGuard<'_, Vec<Block>> {
+    fn lock_blocks(&self) -> MutexGuard<'_, Vec<Block>> {
         self.cached.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -239,30 +247,30 @@ impl Block {
         self.start + self.length as u64
     }
 
-    fn has(&self, version: Version, offset: u64) -> bool {
+    fn contains(&self, version: FileVersion, offset: u64) -> bool {
         self.version == version && (self.start..self.end()).contains(&offset)
     }
 
-    fn ends(&self, version: Version, offset: u64) -> bool {
+    fn ends_at(&self, version: FileVersion, offset: u64) -> bool {
         self.version == version && self.length > 0 && self.end() == offset
     }
 
-    fn reaches(&self, version: Version, offset: u64) -> bool {
-        self.has(version, offset) || self.ends(version, offset)
+    fn contains_or_ends_at(&self, version: FileVersion, offset: u64) -> bool {
+        self.contains(version, offset) || self.ends_at(version, offset)
     }
 
     /// Discards the bytes from `stable` on, which may have changed since they were read.
-    fn discard_unstable(&mut self, stable: u64) {
+    fn truncate_at(&mut self, stable: u64) {
         let length = to_usize(stable.saturating_sub(self.start));
         self.length = self.length.min(length);
     }
 
-    fn rest_from(&self, offset: u64) -> &[u8] {
+    fn bytes_from(&self, offset: u64) -> &[u8] {
         let at = to_usize(offset.saturating_sub(self.start));
         self.memory.bytes().get(at..self.length).unwrap_or_default()
     }
 
-    fn load(&mut self, source: Source<'_>, start: u64, wanted: usize) -> io::Result<()> {
+    fn load(&mut self, source: DirectReadSource<'_>, start: u64, wanted: usize) -> io::Result<()> {
         let wanted = wanted.next_multiple_of(to_usize(PAGE)).min(BLOCK_BYTES);
         self.length = 0;
         self.version = source.version;
@@ -275,7 +283,9 @@ impl Block {
                 done => break done?,
             }
         };
-        source.history.add(start, self.end().min(source.stable));
+        source
+            .history
+            .mark_read(start, self.end().min(source.stable));
         Ok(())
     }
 }
@@ -308,7 +318,7 @@ mod tests {
     }
 
     /// Runs random writes and reads on files in a directory, and compares them with vectors.
-    fn behaves_like_vectors(directory: &std::path::Path) {
+    fn check_against_memory_model(directory: &std::path::Path) {
         drop(std::fs::remove_dir_all(directory));
         let disk = OsDisk::new(directory).unwrap();
         let length = 3 << 20;
@@ -383,15 +393,15 @@ mod tests {
     fn direct_reads_return_the_written_bytes() {
         // The build directory is on a real file system.
         let name = format!("direct-{}", std::process::id());
-        behaves_like_vectors(
+        check_against_memory_model(
             &std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
                 .join("../../target")
                 .join(&name),
         );
-        behaves_like_vectors(&std::env::temp_dir().join(&name));
+        check_against_memory_model(&std::env::temp_dir().join(&name));
         // A memory file system exercises the fallback to buffered I/O.
         if std::path::Path::new("/dev/shm").is_dir() {
-            behaves_like_vectors(&std::path::Path::new("/dev/shm").join(&name));
+            check_against_memory_model(&std::path::Path::new("/dev/shm").join(&name));
         }
     }
 }

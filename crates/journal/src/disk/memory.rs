@@ -19,15 +19,15 @@ use crate::layout::{PAGE, SECTOR, to_usize};
 /// An in-memory [`Disk`] for tests. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct MemoryDisk {
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<MemoryDiskState>>,
 }
 
 impl MemoryDisk {
     /// Creates an empty disk. `seed` determines the values that [`Disk::entropy`] returns.
     pub fn new(seed: u64) -> Self {
-        let state = State {
+        let state = MemoryDiskState {
             entropy: seed,
-            ..State::default()
+            ..MemoryDiskState::default()
         };
         Self {
             state: Arc::new(Mutex::new(state)),
@@ -138,7 +138,7 @@ impl MemoryDisk {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, MemoryDiskState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -157,7 +157,7 @@ impl Disk for MemoryDisk {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let inode = state.new_inode();
-        state.change(Change::Link(name.to_owned(), inode));
+        state.change_directory(DirectoryChange::Link(name.to_owned(), inode));
         Ok(MemoryFile {
             disk: self.clone(),
             inode,
@@ -186,7 +186,7 @@ impl Disk for MemoryDisk {
         let mut state = self.state();
         state.count_operation()?;
         state.names.get(name).ok_or(io::ErrorKind::NotFound)?;
-        state.change(Change::Remove(name.to_owned()));
+        state.change_directory(DirectoryChange::Remove(name.to_owned()));
         Ok(())
     }
 
@@ -194,7 +194,11 @@ impl Disk for MemoryDisk {
         let mut state = self.state();
         state.count_operation()?;
         let inode = *state.names.get(source).ok_or(io::ErrorKind::NotFound)?;
-        state.change(Change::Rename(source.to_owned(), target.to_owned(), inode));
+        state.change_directory(DirectoryChange::Rename(
+            source.to_owned(),
+            target.to_owned(),
+            inode,
+        ));
         Ok(())
     }
 
@@ -239,7 +243,7 @@ pub struct MemoryFile {
 }
 
 impl MemoryFile {
-    fn state(&self) -> io::Result<MutexGuard<'_, State>> {
+    fn state(&self) -> io::Result<MutexGuard<'_, MemoryDiskState>> {
         let state = self.disk.state();
         if state.generation != self.generation {
             return Err(io::Error::other("the handle is from before a crash"));
@@ -253,10 +257,10 @@ impl DiskFile for MemoryFile {
         let mut state = self.state()?;
         // A write that is interrupted by a power failure may partly reach the disk.
         let powered = state.count_operation();
-        let counted = count_down(&mut state.writes_left, "planned write failure");
+        let counted = count_down_to_failure(&mut state.writes_left, "planned write failure");
         let mut offset = offset;
         for slice in slices {
-            state.grow(self.inode, offset + slice.len() as u64)?;
+            state.grow_file(self.inode, offset + slice.len() as u64)?;
             state.inode(self.inode)?.write(slice, offset);
             offset += slice.len() as u64;
         }
@@ -284,7 +288,7 @@ impl DiskFile for MemoryFile {
     fn sync_data(&self) -> io::Result<()> {
         let mut state = self.state()?;
         state.count_operation()?;
-        count_down(&mut state.syncs_left, "planned sync failure")?;
+        count_down_to_failure(&mut state.syncs_left, "planned sync failure")?;
         state.syncs += 1;
         state.inode(self.inode)?.sync();
         Ok(())
@@ -306,7 +310,7 @@ impl DiskFile for MemoryFile {
     fn zero_fill(&self, length: u64) -> io::Result<()> {
         let mut state = self.state()?;
         state.count_operation()?;
-        let grown = state.grow(self.inode, length);
+        let grown = state.grow_file(self.inode, length);
         let inode = state.inode(self.inode)?;
         let zeros = vec![0; inode.current.len().min(to_usize(length))];
         inode.write(&zeros, 0);
@@ -332,11 +336,11 @@ impl Drop for MemoryLock {
 }
 
 #[derive(Clone, Debug, Default)]
-struct State {
+struct MemoryDiskState {
     inodes: BTreeMap<u64, Inode>,
     names: BTreeMap<String, u64>,
     durable: BTreeMap<String, u64>,
-    changes: Vec<Change>,
+    changes: Vec<DirectoryChange>,
     inodes_made: u64,
     locks: BTreeSet<String>,
     generation: u64,
@@ -349,7 +353,7 @@ struct State {
     pads_to_sectors: bool,
 }
 
-impl State {
+impl MemoryDiskState {
     fn restart(&mut self) {
         self.generation += 1;
         self.locks.clear();
@@ -374,7 +378,7 @@ impl State {
     }
 
     fn count_operation(&mut self) -> io::Result<()> {
-        count_down(&mut self.operations_left, "the power is off")
+        count_down_to_failure(&mut self.operations_left, "the power is off")
     }
 
     fn new_inode(&mut self) -> u64 {
@@ -389,7 +393,7 @@ impl State {
             .ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    fn change(&mut self, change: Change) {
+    fn change_directory(&mut self, change: DirectoryChange) {
         change.apply(&mut self.names);
         self.changes.push(change);
     }
@@ -403,7 +407,7 @@ impl State {
     }
 
     /// Extends the file to at least `length`, as far as the capacity allows.
-    fn grow(&mut self, id: u64, length: u64) -> io::Result<()> {
+    fn grow_file(&mut self, id: u64, length: u64) -> io::Result<()> {
         let used = self.used();
         let free = self
             .capacity
@@ -422,7 +426,7 @@ impl State {
 }
 
 /// Counts down to a scheduled failure, and fails at zero.
-fn count_down(left: &mut Option<u64>, failure: &'static str) -> io::Result<()> {
+fn count_down_to_failure(left: &mut Option<u64>, failure: &'static str) -> io::Result<()> {
     match left {
         None => Ok(()),
         Some(0) => Err(io::Error::other(failure)),
@@ -434,7 +438,7 @@ fn count_down(left: &mut Option<u64>, failure: &'static str) -> io::Result<()> {
 }
 
 #[derive(Clone, Debug)]
-enum Change {
+enum DirectoryChange {
     Link(String, u64),
     Remove(String),
     /// The old name, the new name and the inode. The inode ensures that the new name refers to this
@@ -442,7 +446,7 @@ enum Change {
     Rename(String, String, u64),
 }
 
-impl Change {
+impl DirectoryChange {
     fn apply(&self, names: &mut BTreeMap<String, u64>) {
         match self {
             Self::Link(name, inode) => {
@@ -482,7 +486,7 @@ impl Inode {
     fn sync(&mut self) {
         self.durable.resize(self.current.len(), 0);
         for sector in std::mem::take(&mut self.dirty) {
-            self.keep(sector);
+            self.persist_sector(sector);
         }
     }
 
@@ -492,14 +496,14 @@ impl Inode {
         }
         for sector in std::mem::take(&mut self.dirty) {
             if choose(2) == 0 {
-                self.keep(sector);
+                self.persist_sector(sector);
             }
         }
         self.current.clone_from(&self.durable);
     }
 
     /// Makes the current bytes of the sector durable.
-    fn keep(&mut self, sector: u64) {
+    fn persist_sector(&mut self, sector: u64) {
         let start = to_usize(sector * SECTOR);
         let end = start
             .saturating_add(to_usize(SECTOR))

@@ -14,7 +14,9 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use rustix::fs::{FlockOperation, flock};
 
-use crate::disk::direct::{self, AlignedBuffer, BlockCache, ReadHistory, Source, Version};
+use crate::disk::direct::{
+    self, AlignedBuffer, BlockCache, DirectReadSource, FileVersion, ReadHistory,
+};
 use crate::disk::{Disk, DiskFile};
 use crate::layout::{PAGE, SECTOR, to_usize};
 
@@ -24,12 +26,12 @@ pub struct OsDisk {
     path: PathBuf,
     directory: File,
     is_writable: bool,
-    shared: Arc<Shared>,
+    shared: Arc<SharedBuffers>,
 }
 
 /// The state shared by all files of a disk.
 #[derive(Debug, Default)]
-struct Shared {
+struct SharedBuffers {
     files: AtomicU64,
     blocks: BlockCache,
     /// The aligned buffer in which batches are assembled for direct writes.
@@ -46,7 +48,7 @@ impl OsDisk {
                 fs::create_dir_all(parent)?;
             }
             // Another process may have created the directory meanwhile.
-            if let Err(error) = DirBuilder::new().mode(OWNER_DIRECTORY).create(&path)
+            if let Err(error) = DirBuilder::new().mode(DIRECTORY_MODE).create(&path)
                 && !path.is_dir()
             {
                 return Err(error);
@@ -71,7 +73,7 @@ impl OsDisk {
         })
     }
 
-    fn file(&self, file: File) -> OsFile {
+    fn wrap_file(&self, file: File) -> OsFile {
         OsFile {
             file,
             number: self.shared.files.fetch_add(1, Ordering::Relaxed),
@@ -97,8 +99,8 @@ impl Disk for OsDisk {
         let path = self.path.join(name);
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(true);
-        options.mode(OWNER_FILE);
-        options.open(path).map(|file| self.file(file))
+        options.mode(FILE_MODE);
+        options.open(path).map(|file| self.wrap_file(file))
     }
 
     fn open(&self, name: &str) -> io::Result<OsFile> {
@@ -107,7 +109,7 @@ impl Disk for OsDisk {
             .read(true)
             .write(self.is_writable)
             .open(path)
-            .map(|file| self.file(file))
+            .map(|file| self.wrap_file(file))
     }
 
     fn free_bytes(&self) -> Option<u64> {
@@ -144,7 +146,7 @@ impl Disk for OsDisk {
             .write(true)
             .create(true)
             .truncate(false)
-            .mode(OWNER_FILE)
+            .mode(FILE_MODE)
             .open(path)?;
         flock(&file, FlockOperation::NonBlockingLockExclusive)?;
         Ok(file)
@@ -174,23 +176,23 @@ pub struct OsFile {
     /// The handle for direct I/O, opened on first use.
     direct: OnceLock<Option<File>>,
     history: ReadHistory,
-    shared: Arc<Shared>,
+    shared: Arc<SharedBuffers>,
 }
 
 impl OsFile {
-    fn direct(&self) -> Option<&File> {
+    fn direct_io_handle(&self) -> Option<&File> {
         let direct = self.direct.get_or_init(|| direct::reopen(&self.file));
         direct.as_ref()
     }
 
     /// Returns the state that decides which blocks a read may cache, or `None` if the file has no
     /// handle for direct I/O.
-    fn source(&self) -> Option<Source<'_>> {
+    fn direct_read_source(&self) -> Option<DirectReadSource<'_>> {
         let direct = self.direct.get()?.as_ref()?;
         let changes = self.changes.load(Ordering::SeqCst);
-        Some(Source {
+        Some(DirectReadSource {
             direct,
-            version: Version {
+            version: FileVersion {
                 file: self.number,
                 changes,
             },
@@ -229,7 +231,7 @@ impl OsFile {
     }
 
     /// Copies the slices into the aligned buffer and writes them with direct I/O.
-    fn write_staged(
+    fn write_direct(
         &self,
         direct: &File,
         slices: &[IoSlice<'_>],
@@ -240,10 +242,10 @@ impl OsFile {
             .stage
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let stage = stage.get_or_insert_with(|| AlignedBuffer::new(STAGE_BYTES));
+        let stage = stage.get_or_insert_with(|| AlignedBuffer::new(DIRECT_WRITE_BUFFER_BYTES));
         // End each write on a page boundary: ending inside a new block makes the file system zero
         // the rest of it.
-        let (mut filled, mut piece) = (0, STAGE_BYTES - to_usize(offset % PAGE));
+        let (mut filled, mut piece) = (0, DIRECT_WRITE_BUFFER_BYTES - to_usize(offset % PAGE));
         for slice in slices {
             let mut rest: &[u8] = slice;
             while !rest.is_empty() {
@@ -258,7 +260,7 @@ impl OsFile {
                 if filled == piece {
                     direct.write_all_at(stage.bytes().get(..piece).unwrap_or_default(), offset)?;
                     offset += filled as u64;
-                    (filled, piece) = (0, STAGE_BYTES);
+                    (filled, piece) = (0, DIRECT_WRITE_BUFFER_BYTES);
                 }
             }
         }
@@ -266,7 +268,7 @@ impl OsFile {
         direct.write_all_at(rest, offset)
     }
 
-    fn write_cached(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
+    fn write_buffered(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
         let mut offset = offset;
         let mut slices: Vec<&[u8]> = slices.iter().map(|slice| &**slice).collect();
         let mut rest = slices.as_mut_slice();
@@ -302,7 +304,7 @@ impl OsFile {
 
 impl DiskFile for OsFile {
     fn write_vectored_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
-        self.track_overwrite(|| self.write_cached(slices, offset))
+        self.track_overwrite(|| self.write_buffered(slices, offset))
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
@@ -312,20 +314,20 @@ impl DiskFile for OsFile {
     fn write_sectors_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
         let length: u64 = slices.iter().map(|slice| slice.len() as u64).sum();
         let are_sectors = (offset | length).is_multiple_of(SECTOR);
-        self.track_append(offset, length, || match self.direct() {
-            Some(direct) if are_sectors => match self.write_staged(direct, slices, offset) {
+        self.track_append(offset, length, || match self.direct_io_handle() {
+            Some(direct) if are_sectors => match self.write_direct(direct, slices, offset) {
                 // The direct write was rejected and wrote nothing, so fall back to buffered I/O.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
-                    self.write_cached(slices, offset)
+                    self.write_buffered(slices, offset)
                 }
                 done => done,
             },
-            _ => self.write_cached(slices, offset),
+            _ => self.write_buffered(slices, offset),
         })
     }
 
     fn padding(&self) -> u64 {
-        if self.direct().is_some() {
+        if self.direct_io_handle().is_some() {
             SECTOR
         } else {
             PAGE
@@ -336,7 +338,7 @@ impl DiskFile for OsFile {
         // Use the page cache for short reads, and for files that were never accessed with direct
         // I/O, which may be fully cached.
         if bytes.len() >= DIRECT_READ_BYTES
-            && let Some(source) = self.source()
+            && let Some(source) = self.direct_read_source()
             && self.shared.blocks.read(source, bytes, offset)?
         {
             return Ok(());
@@ -346,7 +348,7 @@ impl DiskFile for OsFile {
 
     fn read_sectors_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         match self
-            .direct()
+            .direct_io_handle()
             .map(|direct| direct.read_exact_at(bytes, offset))
         {
             Some(Err(error)) if error.kind() != io::ErrorKind::InvalidInput => Err(error),
@@ -356,7 +358,7 @@ impl DiskFile for OsFile {
     }
 
     fn read_ahead(&self, offset: u64) {
-        if let Some(source) = self.source() {
+        if let Some(source) = self.direct_read_source() {
             self.shared.blocks.read_ahead(source, offset);
         }
     }
@@ -414,7 +416,9 @@ impl DiskFile for OsFile {
 
     fn zero_fill(&self, length: u64) -> io::Result<()> {
         let zeros = AlignedBuffer::new(to_usize(length.min(ZEROS_BYTES)));
-        let direct = self.direct().filter(|_| length.is_multiple_of(SECTOR));
+        let direct = self
+            .direct_io_handle()
+            .filter(|_| length.is_multiple_of(SECTOR));
         let file = direct.unwrap_or(&self.file);
         self.track_overwrite(|| {
             let mut offset = 0;
@@ -431,8 +435,8 @@ impl DiskFile for OsFile {
 /// The maximum number of buffers that Linux accepts in one `pwritev` call.
 const SLICES_MAX: usize = 1024;
 const ZEROS_BYTES: u64 = 1 << 20;
-const STAGE_BYTES: usize = 512 << 10;
+const DIRECT_WRITE_BUFFER_BYTES: usize = 512 << 10;
 /// The minimum length of a read with direct I/O. Shorter reads go through the page cache.
 const DIRECT_READ_BYTES: usize = 8 << 10;
-const OWNER_DIRECTORY: u32 = 0o700;
-const OWNER_FILE: u32 = 0o600;
+const DIRECTORY_MODE: u32 = 0o700;
+const FILE_MODE: u32 = 0o600;

@@ -18,19 +18,21 @@
 
 use menzil_model::Class;
 
-use crate::layout::{PAGE, checksum, put, range, sectors, u16_at, u32_at, u64_at};
+use crate::layout::{
+    PAGE, byte_range, checksum, round_up_to_sector, u16_at, u32_at, u64_at, write_field,
+};
 
 /// The size of a batch header.
 pub(crate) const HEADER_BYTES: u64 = 64;
 const HEADER: usize = 64;
 /// The length from which a batch is padded to a page boundary, because a write that starts inside a
 /// page and continues in new blocks takes up to twice as long.
-pub(crate) const LONG_BYTES: u64 = 32 << 10;
+pub(crate) const PAGE_PADDED_BYTES_MIN: u64 = 32 << 10;
 
 /// The fields of a batch header, without the checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BatchHeader {
-    pub(crate) classes: Classes,
+    pub(crate) classes: RecordClassSet,
     pub(crate) salt: u64,
     pub(crate) segment: u64,
     pub(crate) number: u64,
@@ -47,20 +49,20 @@ pub(crate) struct BatchHeader {
 impl BatchHeader {
     pub(crate) fn encode(&self) -> [u8; HEADER] {
         let mut bytes = [0; HEADER];
-        put(&mut bytes, 0, &MAGIC);
+        write_field(&mut bytes, 0, &MAGIC);
         let version = VERSION + u16::from(self.fills_page);
-        put(&mut bytes, 4, &version.to_le_bytes());
-        put(&mut bytes, 6, &self.classes.0.to_le_bytes());
-        put(&mut bytes, 8, &self.salt.to_le_bytes());
-        put(&mut bytes, 16, &self.segment.to_le_bytes());
-        put(&mut bytes, 24, &self.number.to_le_bytes());
-        put(&mut bytes, 32, &self.previous.to_le_bytes());
-        put(&mut bytes, 40, &self.length.to_le_bytes());
-        put(&mut bytes, 44, &self.count.to_le_bytes());
-        put(&mut bytes, 48, &self.offset.to_le_bytes());
-        put(&mut bytes, 56, &self.seconds.to_le_bytes());
+        write_field(&mut bytes, 4, &version.to_le_bytes());
+        write_field(&mut bytes, 6, &self.classes.0.to_le_bytes());
+        write_field(&mut bytes, 8, &self.salt.to_le_bytes());
+        write_field(&mut bytes, 16, &self.segment.to_le_bytes());
+        write_field(&mut bytes, 24, &self.number.to_le_bytes());
+        write_field(&mut bytes, 32, &self.previous.to_le_bytes());
+        write_field(&mut bytes, 40, &self.length.to_le_bytes());
+        write_field(&mut bytes, 44, &self.count.to_le_bytes());
+        write_field(&mut bytes, 48, &self.offset.to_le_bytes());
+        write_field(&mut bytes, 56, &self.seconds.to_le_bytes());
         let crc = checksum(bytes.get(..CRC).unwrap_or_default());
-        put(&mut bytes, CRC, &crc.to_le_bytes());
+        write_field(&mut bytes, CRC, &crc.to_le_bytes());
         bytes
     }
 
@@ -72,24 +74,24 @@ impl BatchHeader {
         segment: u64,
         salt: Option<u64>,
     ) -> Option<Self> {
-        let batch = Self::decode_prefix(bytes, offset, segment, salt)?;
+        let batch = Self::decode_without_body(bytes, offset, segment, salt)?;
         let end = offset.checked_add(u64::from(batch.length))?;
         (end <= bytes.len() as u64).then_some(batch)
     }
 
     /// As [`decode`](Self::decode), but `bytes` need not include the body of the batch.
-    pub(crate) fn decode_prefix(
+    pub(crate) fn decode_without_body(
         bytes: &[u8],
         offset: u64,
         segment: u64,
         salt: Option<u64>,
     ) -> Option<Self> {
-        let header = range(bytes, offset, offset.checked_add(HEADER_BYTES)?)?;
-        Self::decode_at(header, offset, segment, salt)
+        let header = byte_range(bytes, offset, offset.checked_add(HEADER_BYTES)?)?;
+        Self::decode_from_slice(header, offset, segment, salt)
     }
 
-    /// As [`decode_prefix`](Self::decode_prefix), for a slice that starts with the header.
-    pub(crate) fn decode_at(
+    /// As [`decode_without_body`](Self::decode_prefix), for a slice that starts with the header.
+    pub(crate) fn decode_from_slice(
         header: &[u8],
         offset: u64,
         segment: u64,
@@ -104,7 +106,7 @@ impl BatchHeader {
             return None;
         }
         let batch = Self {
-            classes: Classes(u16_at(header, 6)?),
+            classes: RecordClassSet(u16_at(header, 6)?),
             salt: u64_at(header, 8)?,
             segment: u64_at(header, 16)?,
             number: u64_at(header, 24)?,
@@ -120,37 +122,37 @@ impl BatchHeader {
     }
 
     /// Returns the offset at which the last record ends.
-    pub(crate) fn end(&self) -> u64 {
+    pub(crate) fn end_offset(&self) -> u64 {
         self.offset + u64::from(self.length)
     }
 
     /// Returns the offset at which the next batch starts.
-    pub(crate) fn next(&self) -> u64 {
+    pub(crate) fn next_batch_offset(&self) -> u64 {
         if self.fills_page {
-            self.end().next_multiple_of(PAGE)
+            self.end_offset().next_multiple_of(PAGE)
         } else {
-            sectors(self.end())
+            round_up_to_sector(self.end_offset())
         }
     }
 
     /// Whether a header with this salt was at least partly written at `offset`.
-    pub(crate) fn is_begun(bytes: &[u8], offset: u64, salt: u64) -> bool {
-        range(bytes, offset, offset.saturating_add(HEADER_BYTES)).is_some_and(|header| {
+    pub(crate) fn is_partly_written(bytes: &[u8], offset: u64, salt: u64) -> bool {
+        byte_range(bytes, offset, offset.saturating_add(HEADER_BYTES)).is_some_and(|header| {
             header.get(..4) == Some(&MAGIC) && u64_at(header, 8) == Some(salt)
         })
     }
 }
 
 /// Whether the bytes start with the magic number of a batch.
-pub(crate) fn is_magic(bytes: &[u8]) -> bool {
+pub(crate) fn starts_with_magic(bytes: &[u8]) -> bool {
     bytes.starts_with(&MAGIC)
 }
 
 /// A set of record classes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub(crate) struct Classes(u16);
+pub(crate) struct RecordClassSet(u16);
 
-impl Classes {
+impl RecordClassSet {
     /// All record classes. This is assumed for lost records whose classes are unknown.
     pub(crate) const ALL: Self = Self(0b1110);
 
@@ -164,7 +166,7 @@ impl Classes {
 
     /// Returns the class to assume for a lost record of a batch with these classes. Topology takes
     /// precedence; otherwise `hint`, from the damaged header, is used if the batch has that class.
-    pub(crate) fn assume(self, hint: Option<Class>) -> Class {
+    pub(crate) fn assume_lost_class(self, hint: Option<Class>) -> Class {
         if self.contains(Class::Topology) {
             return Class::Topology;
         }

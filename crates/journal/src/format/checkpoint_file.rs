@@ -13,7 +13,7 @@ use menzil_model::ShardId;
 
 use crate::disk::{Disk, DiskFile, read_all};
 use crate::format::names::{FileName, write_atomic};
-use crate::layout::{put, u32_at, u64_at};
+use crate::layout::{u32_at, u64_at, write_field};
 
 /// Returns the number of bytes that a checkpoint uses in its file, or `None` if its header is
 /// damaged.
@@ -26,8 +26,8 @@ pub(crate) fn used_bytes(file: &impl DiskFile) -> Option<u64> {
 /// Returns the payload length from a header, if the header is valid.
 fn payload_bytes(header: &[u8]) -> Option<u64> {
     let mut blank = [0; HEADER];
-    put(&mut blank, 0, header);
-    put(&mut blank, HEADER_CRC, &[0; 4]);
+    write_field(&mut blank, 0, header);
+    write_field(&mut blank, HEADER_CRC, &[0; 4]);
     let is_valid = header.get(..4)? == MAGIC
         && u32_at(header, 4)? == VERSION
         && u32_at(header, HEADER_CRC)? == crate::layout::checksum(&blank);
@@ -52,14 +52,14 @@ pub(crate) fn unchecked_payload(bytes: &[u8]) -> &[u8] {
 
 /// Reads the payload from one of the two copies of a checkpoint. Returns `None` if it is damaged.
 pub(crate) fn read<D: Disk>(disk: &D, name: FileName) -> io::Result<Option<Vec<u8>>> {
-    let (shard, index) = name.checkpoint().ok_or(io::ErrorKind::InvalidInput)?;
+    let (shard, index) = name.as_checkpoint().ok_or(io::ErrorKind::InvalidInput)?;
     let bytes = read_all(&disk.open(&name.to_string())?)?;
     Ok(decode(&bytes, shard, index).map(<[u8]>::to_vec))
 }
 
 /// Writes one of the two copies of a checkpoint as a new file, without using reserved space.
 pub(crate) fn write<D: Disk>(disk: &D, name: FileName, payload: &[&[u8]]) -> io::Result<()> {
-    let (shard, index) = name.checkpoint().ok_or(io::ErrorKind::InvalidInput)?;
+    let (shard, index) = name.as_checkpoint().ok_or(io::ErrorKind::InvalidInput)?;
     let header = encode_header(shard, index, payload);
     write_atomic(disk, &name.to_string(), &[&[&header[..]], payload].concat())
 }
@@ -72,14 +72,14 @@ pub(crate) fn encode_header(shard: ShardId, index: u64, payload: &[&[u8]]) -> [u
     }
     let crc = u32::try_from(crc.finalize()).unwrap_or(u32::MAX);
     let mut header = [0; HEADER];
-    put(&mut header, 0, &MAGIC);
-    put(&mut header, 4, &VERSION.to_le_bytes());
-    put(&mut header, 8, &shard.0.to_le_bytes());
-    put(&mut header, 16, &index.to_le_bytes());
-    put(&mut header, 24, &length.to_le_bytes());
-    put(&mut header, PAYLOAD_CRC, &crc.to_le_bytes());
+    write_field(&mut header, 0, &MAGIC);
+    write_field(&mut header, 4, &VERSION.to_le_bytes());
+    write_field(&mut header, 8, &shard.0.to_le_bytes());
+    write_field(&mut header, 16, &index.to_le_bytes());
+    write_field(&mut header, 24, &length.to_le_bytes());
+    write_field(&mut header, PAYLOAD_CRC, &crc.to_le_bytes());
     let crc = crate::layout::checksum(&header);
-    put(&mut header, HEADER_CRC, &crc.to_le_bytes());
+    write_field(&mut header, HEADER_CRC, &crc.to_le_bytes());
     header
 }
 

@@ -19,10 +19,10 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use crate::disk::{Disk, DiskFile, is_full, read_all};
+use crate::disk::{Disk, DiskFile, is_disk_full, read_all};
 use crate::format::names::{FORMAT, FileName, INVENTORIES, write_atomic};
 use crate::format::version::{FORMAT_VERSION, format_text};
-use crate::layout::{PAGE, SECTOR, checksum, put, to_u32, to_usize, u32_at, u64_at};
+use crate::layout::{PAGE, SECTOR, checksum, to_u32, to_usize, u32_at, u64_at, write_field};
 
 /// The list of required files, and the state of its two copies on disk.
 #[derive(Clone, Debug, Default)]
@@ -30,14 +30,14 @@ pub(crate) struct Inventory {
     /// The names of the required files, or `None` if neither copy of the inventory can be read.
     listed: Option<BTreeSet<FileName>>,
     generation: u64,
-    files: [State; 2],
+    files: [InventoryFileState; 2],
     /// Whether the format file says that the directory has an inventory.
     is_required: bool,
 }
 
 /// The state of one copy of the inventory, ordered from worst to best.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-enum State {
+enum InventoryFileState {
     #[default]
     Absent,
     Damaged,
@@ -58,12 +58,14 @@ impl Inventory {
         for (name, state) in INVENTORIES.into_iter().zip(&mut inventory.files) {
             let decoded = match disk.open(name).and_then(|file| read_all(&file)) {
                 Ok(bytes) => decode(&bytes),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => Err(State::Absent),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    Err(InventoryFileState::Absent)
+                }
                 Err(error) => {
                     if error.kind() == io::ErrorKind::PermissionDenied {
                         refused = Some(error);
                     }
-                    Err(State::Damaged)
+                    Err(InventoryFileState::Damaged)
                 }
             };
             *state = match decoded {
@@ -72,7 +74,7 @@ impl Inventory {
                         inventory.generation = generation;
                         inventory.listed = Some(names);
                     }
-                    State::Intact(generation)
+                    InventoryFileState::Intact(generation)
                 }
                 Err(state) => state,
             };
@@ -84,22 +86,24 @@ impl Inventory {
     }
 
     /// The files that the directory must have, if that is known.
-    pub(crate) fn listed(&self) -> Option<&BTreeSet<FileName>> {
+    pub(crate) fn required_files(&self) -> Option<&BTreeSet<FileName>> {
         self.listed.as_ref()
     }
 
     /// Whether the directory had an inventory that cannot be read any more.
     pub(crate) fn is_lost(&self) -> bool {
-        self.listed.is_none() && (self.is_required || self.files != [State::Absent; 2])
+        self.listed.is_none() && (self.is_required || self.files != [InventoryFileState::Absent; 2])
     }
 
     /// Returns an error message for each copy of the inventory that is missing or damaged.
     pub(crate) fn problems(&self) -> Vec<String> {
-        let problem = |(name, state): (&str, State)| match state {
-            State::Absent if self.is_required => Some(format!("{name} is missing")),
-            State::Damaged => Some(format!("{name} is damaged")),
-            State::Torn if self.listed.is_none() => Some(format!("{name} is damaged")),
-            State::Absent | State::Torn | State::Intact(_) => None,
+        let problem = |(name, state): (&str, InventoryFileState)| match state {
+            InventoryFileState::Absent if self.is_required => Some(format!("{name} is missing")),
+            InventoryFileState::Damaged => Some(format!("{name} is damaged")),
+            InventoryFileState::Torn if self.listed.is_none() => Some(format!("{name} is damaged")),
+            InventoryFileState::Absent
+            | InventoryFileState::Torn
+            | InventoryFileState::Intact(_) => None,
         };
         let files = INVENTORIES.into_iter().zip(self.files);
         files.filter_map(problem).collect()
@@ -107,15 +111,19 @@ impl Inventory {
 
     /// Replaces the list of required files with `names`. Use it for the first write after
     /// [`read`](Self::read).
-    pub(crate) fn start<D: Disk>(&mut self, disk: &D, names: BTreeSet<FileName>) -> io::Result<()> {
+    pub(crate) fn write_initial<D: Disk>(
+        &mut self,
+        disk: &D,
+        names: BTreeSet<FileName>,
+    ) -> io::Result<()> {
         // Sync both copies first: a killed process may have left one unsynced, and a crash during
         // the update could then corrupt both.
         for (name, state) in INVENTORIES.into_iter().zip(self.files) {
-            if matches!(state, State::Intact(_)) {
+            if matches!(state, InventoryFileState::Intact(_)) {
                 disk.open(name)?.sync_data()?;
             }
         }
-        self.store(disk, names)
+        self.write_both_copies(disk, names)
     }
 
     /// Applies `change` to the list of required files, and writes the list unless both copies are
@@ -127,35 +135,39 @@ impl Inventory {
     ) -> io::Result<()> {
         let mut names = self.listed.clone().unwrap_or_default();
         change(&mut names);
-        let is_stored = self.files == [State::Intact(self.generation); 2];
-        if is_stored && self.listed() == Some(&names) {
+        let is_stored = self.files == [InventoryFileState::Intact(self.generation); 2];
+        if is_stored && self.required_files() == Some(&names) {
             return Ok(());
         }
-        self.store(disk, names)
+        self.write_both_copies(disk, names)
     }
 
     /// Writes both copies of the inventory, starting with a missing, damaged or older one. If there
     /// is no space to create a file, the next update tries again.
-    fn store<D: Disk>(&mut self, disk: &D, names: BTreeSet<FileName>) -> io::Result<()> {
+    fn write_both_copies<D: Disk>(
+        &mut self,
+        disk: &D,
+        names: BTreeSet<FileName>,
+    ) -> io::Result<()> {
         self.generation += 1;
         let bytes = encode(self.generation, &names);
         self.listed = Some(names);
         let mut files: Vec<_> = INVENTORIES.into_iter().zip(&mut self.files).collect();
         files.sort_by_key(|(_, state)| **state);
         for (name, state) in files {
-            if *state > State::Damaged {
-                *state = State::Torn;
+            if *state > InventoryFileState::Damaged {
+                *state = InventoryFileState::Torn;
                 overwrite(&disk.open(name)?, &bytes)?;
             } else {
-                let headroom = vec![0; to_usize(capacity(&bytes)) - bytes.len()];
+                let headroom = vec![0; to_usize(file_length_for(&bytes)) - bytes.len()];
                 match write_atomic(disk, name, &[&bytes, &headroom]) {
-                    Err(error) if is_full(&error) => continue,
+                    Err(error) if is_disk_full(&error) => continue,
                     created => created?,
                 }
             }
-            *state = State::Intact(self.generation);
+            *state = InventoryFileState::Intact(self.generation);
         }
-        if !self.is_required && self.files == [State::Intact(self.generation); 2] {
+        if !self.is_required && self.files == [InventoryFileState::Intact(self.generation); 2] {
             // Raise the format version. Only one byte changes, so the write is atomic and needs no
             // space.
             let format = disk.open(FORMAT)?;
@@ -170,10 +182,10 @@ impl Inventory {
 /// Overwrites an inventory file. While the disk has space, it also extends the file for future
 /// growth.
 fn overwrite(file: &impl DiskFile, bytes: &[u8]) -> io::Result<()> {
-    let (length, wanted) = (file.len()?, capacity(bytes));
+    let (length, wanted) = (file.len()?, file_length_for(bytes));
     if length < wanted {
         match file.write_at(&vec![0; to_usize(wanted - length)], length) {
-            Err(error) if is_full(&error) && bytes.len() as u64 <= length => {}
+            Err(error) if is_disk_full(&error) && bytes.len() as u64 <= length => {}
             extended => extended?,
         }
     }
@@ -183,7 +195,7 @@ fn overwrite(file: &impl DiskFile, bytes: &[u8]) -> io::Result<()> {
 
 /// Returns the file length to allocate for an encoded inventory, with room for about 200 more
 /// names.
-fn capacity(bytes: &[u8]) -> u64 {
+fn file_length_for(bytes: &[u8]) -> u64 {
     (bytes.len() as u64).next_multiple_of(PAGE) + PAGE
 }
 
@@ -194,41 +206,41 @@ fn encode(generation: u64, names: &BTreeSet<FileName>) -> Vec<u8> {
     let mut bytes = vec![0; sector_count(list.len()) * to_usize(SECTOR)];
     let mut parts = list.chunks(CRC - LIST);
     for sector in bytes.chunks_mut(to_usize(SECTOR)) {
-        put(sector, 0, &generation.to_le_bytes());
-        put(sector, 8, &length.to_le_bytes());
-        put(sector, 12, &crc.to_le_bytes());
-        put(sector, LIST, parts.next().unwrap_or_default());
+        write_field(sector, 0, &generation.to_le_bytes());
+        write_field(sector, 8, &length.to_le_bytes());
+        write_field(sector, 12, &crc.to_le_bytes());
+        write_field(sector, LIST, parts.next().unwrap_or_default());
         let crc = checksum(sector.get(..CRC).unwrap_or_default());
-        put(sector, CRC, &crc.to_le_bytes());
+        write_field(sector, CRC, &crc.to_le_bytes());
     }
     bytes
 }
 
-fn decode(bytes: &[u8]) -> Result<(u64, BTreeSet<FileName>), State> {
+fn decode(bytes: &[u8]) -> Result<(u64, BTreeSet<FileName>), InventoryFileState> {
     let header = || {
-        list_part(bytes)?;
+        verified_sector_data(bytes)?;
         Some((u64_at(bytes, 0)?, u32_at(bytes, 8)?, u32_at(bytes, 12)?))
     };
-    let (generation, length, crc) = header().ok_or(State::Damaged)?;
+    let (generation, length, crc) = header().ok_or(InventoryFileState::Damaged)?;
     let mut list = Vec::new();
     let mut sectors = bytes.chunks(to_usize(SECTOR));
     for _ in 0..sector_count(length as usize) {
-        let sector = sectors.next().ok_or(State::Damaged)?;
+        let sector = sectors.next().ok_or(InventoryFileState::Damaged)?;
         if sector.iter().all(|byte| *byte == 0) {
-            return Err(State::Torn);
+            return Err(InventoryFileState::Torn);
         }
-        list.extend_from_slice(list_part(sector).ok_or(State::Damaged)?);
+        list.extend_from_slice(verified_sector_data(sector).ok_or(InventoryFileState::Damaged)?);
     }
     list.truncate(length as usize);
     if checksum(&list) != crc {
-        return Err(State::Torn);
+        return Err(InventoryFileState::Torn);
     }
     let names = String::from_utf8_lossy(&list);
     Ok((generation, names.lines().map(FileName::parse).collect()))
 }
 
 /// Returns the inventory data in a sector, if the sector's checksum is valid.
-fn list_part(sector: &[u8]) -> Option<&[u8]> {
+fn verified_sector_data(sector: &[u8]) -> Option<&[u8]> {
     (u32_at(sector, CRC)? == checksum(sector.get(..CRC)?)).then_some(sector.get(LIST..CRC)?)
 }
 
@@ -255,7 +267,11 @@ mod tests {
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 1;
-            assert_eq!(decode(&damaged), Err(State::Damaged), "byte {at}");
+            assert_eq!(
+                decode(&damaged),
+                Err(InventoryFileState::Damaged),
+                "byte {at}"
+            );
         }
     }
 
@@ -270,7 +286,7 @@ mod tests {
             };
             let found = decode(&[sector(0), sector(1), sector(2)].concat());
             assert!(
-                found == Err(State::Torn) || found == Ok((7, segments(0..40))),
+                found == Err(InventoryFileState::Torn) || found == Ok((7, segments(0..40))),
                 "{written:03b}"
             );
         }

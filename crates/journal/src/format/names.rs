@@ -61,7 +61,7 @@ impl FileName {
     }
 
     /// Returns the shard and record index, if this names a checkpoint or its copy.
-    pub(crate) fn checkpoint(self) -> Option<(ShardId, u64)> {
+    pub(crate) fn as_checkpoint(self) -> Option<(ShardId, u64)> {
         if let Self::Checkpoint(shard, index) | Self::CheckpointCopy(shard, index) = self {
             return Some((shard, index));
         }
@@ -91,12 +91,14 @@ pub fn is_own_name(name: &str) -> bool {
         || kept.contains(&name)
         || CHECKPOINT_RESERVES.contains(&name)
         || INVENTORIES.contains(&name)
-        || name.strip_prefix(QUARANTINE).is_some_and(is_quarantined)
+        || name
+            .strip_prefix(QUARANTINE)
+            .is_some_and(is_quarantine_suffix)
 }
 
 /// Whether `rest`, the part of a file name after `quarantine-`, has a form that a repair generates:
 /// two numbers, or the name of a journal file with an optional number after it.
-fn is_quarantined(rest: &str) -> bool {
+fn is_quarantine_suffix(rest: &str) -> bool {
     let is_number = |text: &str| text.parse::<u64>().is_ok();
     let is_file =
         |text: &str| !matches!(FileName::parse(text), FileName::Other | FileName::Temporary);
@@ -118,7 +120,7 @@ pub(crate) fn quarantine_name<D: Disk>(disk: &D, name: &str) -> io::Result<Strin
 /// Writes a file atomically: writes and syncs a temporary file, renames it, and syncs the
 /// directory.
 pub(crate) fn write_atomic<D: Disk>(disk: &D, name: &str, parts: &[&[u8]]) -> io::Result<()> {
-    let temporary = temporary(name);
+    let temporary = temporary_name(name);
     let written = (|| {
         let file = disk.create(&temporary)?;
         write_and_sync(&file, parts)?;
@@ -143,7 +145,7 @@ pub(crate) fn write_and_sync(file: &impl DiskFile, parts: &[&[u8]]) -> io::Resul
 }
 
 /// Returns the temporary name that a file has until it is complete.
-pub(crate) fn temporary(name: &str) -> String {
+pub(crate) fn temporary_name(name: &str) -> String {
     format!("{name}{TEMPORARY}")
 }
 
@@ -179,7 +181,7 @@ mod tests {
     #[test]
     fn only_journal_file_names_are_recognized() {
         let numbered = FileName::Cold(7).to_string();
-        let unfinished = temporary(FORMAT);
+        let unfinished = temporary_name(FORMAT);
         let kept = [LOCK, FORMAT, RESUME, RECLAMATION_RESERVE, LOG_RESERVE];
         let ours = kept.into_iter().chain([&*numbered, &*unfinished]);
         for name in ours.chain(CHECKPOINT_RESERVES) {

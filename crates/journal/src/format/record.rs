@@ -17,7 +17,7 @@
 
 use menzil_model::{Class, Position, ShardId};
 
-use crate::layout::{align, checksum, put, range, to_usize, u32_at, u64_at};
+use crate::layout::{align_to_8, byte_range, checksum, to_usize, u32_at, u64_at, write_field};
 
 /// The size of a record header.
 pub(crate) const HEADER_BYTES: u64 = 32;
@@ -47,21 +47,21 @@ pub(crate) struct RecordHeader {
 impl RecordHeader {
     /// Returns the size of the record on disk, including its header and padding.
     pub(crate) fn size(&self) -> u64 {
-        align(HEADER_BYTES + u64::from(self.length))
+        align_to_8(HEADER_BYTES + u64::from(self.length))
     }
 
     /// Encodes the header without its checksums, which `seal` adds once the record's file offset is
     /// known.
     pub(crate) fn encode(&self, references: u32) -> [u8; HEADER] {
         let mut bytes = [0; HEADER];
-        put(&mut bytes, 0, &self.length.to_le_bytes());
-        put(&mut bytes, 4, &[self.class as u8, self.flags]);
-        put(&mut bytes, 6, &MAGIC);
-        put(&mut bytes, 8, &self.position.shard.0.to_le_bytes());
-        put(&mut bytes, PAYLOAD_CRC, &self.payload_crc.to_le_bytes());
-        put(&mut bytes, HEADER_CRC, &references.to_le_bytes());
-        put(&mut bytes, 20, &self.term.to_le_bytes());
-        put(&mut bytes, 24, &self.position.index.to_le_bytes());
+        write_field(&mut bytes, 0, &self.length.to_le_bytes());
+        write_field(&mut bytes, 4, &[self.class as u8, self.flags]);
+        write_field(&mut bytes, 6, &MAGIC);
+        write_field(&mut bytes, 8, &self.position.shard.0.to_le_bytes());
+        write_field(&mut bytes, PAYLOAD_CRC, &self.payload_crc.to_le_bytes());
+        write_field(&mut bytes, HEADER_CRC, &references.to_le_bytes());
+        write_field(&mut bytes, 20, &self.term.to_le_bytes());
+        write_field(&mut bytes, 24, &self.position.index.to_le_bytes());
         bytes
     }
 
@@ -84,7 +84,7 @@ impl RecordHeader {
 
     /// As [`decode_unchecked`](Self::decode_unchecked), but checks the magic number.
     #[inline]
-    pub(crate) fn peek(record: &[u8]) -> Option<Self> {
+    pub(crate) fn decode_if_magic(record: &[u8]) -> Option<Self> {
         (record.get(6..8)? == MAGIC).then_some(())?;
         Self::decode_unchecked(record)
     }
@@ -92,15 +92,15 @@ impl RecordHeader {
     /// Decodes and verifies the header at `offset` of a segment's bytes. The record must end by
     /// `end`.
     pub(crate) fn decode(segment: &[u8], offset: u64, end: u64, salt: u64) -> Option<Self> {
-        let record = range(segment, offset, segment.len() as u64)?;
-        let header = Self::check(record, offset, salt)?;
+        let record = byte_range(segment, offset, segment.len() as u64)?;
+        let header = Self::decode_verified(record, offset, salt)?;
         (offset.checked_add(header.size())? <= end).then_some(header)
     }
 
     /// Decodes and verifies the header at the start of `record`, whose offset in the file is
     /// `offset`.
-    pub(crate) fn check(record: &[u8], offset: u64, salt: u64) -> Option<Self> {
-        let header = Self::peek(record)?;
+    pub(crate) fn decode_verified(record: &[u8], offset: u64, salt: u64) -> Option<Self> {
+        let header = Self::decode_if_magic(record)?;
         let stored = u32_at(record, HEADER_CRC)?;
         (header_crc(record.first_chunk()?, offset, salt) == stored).then_some(header)
     }
@@ -108,18 +108,22 @@ impl RecordHeader {
 
 /// Reconstructs a header with one damaged byte by trying every value. Use the result only to
 /// identify a lost record: with so many attempts, a wrong header occasionally passes the checksum.
-pub(crate) fn correct_header(record: &[u8], offset: u64, salt: u64) -> Option<RecordHeader> {
+pub(crate) fn correct_one_byte_error(
+    record: &[u8],
+    offset: u64,
+    salt: u64,
+) -> Option<RecordHeader> {
     let mut header = [0; HEADER];
     header.copy_from_slice(record.get(..HEADER)?);
     for at in 0..HEADER {
         let damaged = *header.get(at)?;
         for byte in 0..=u8::MAX {
-            put(&mut header, at, &[byte]);
-            if let Some(corrected) = RecordHeader::check(&header, offset, salt) {
+            write_field(&mut header, at, &[byte]);
+            if let Some(corrected) = RecordHeader::decode_verified(&header, offset, salt) {
                 return Some(corrected);
             }
         }
-        put(&mut header, at, &[damaged]);
+        write_field(&mut header, at, &[damaged]);
     }
     None
 }
@@ -131,25 +135,25 @@ pub(crate) fn payload<'a>(record: &'a [u8], header: &RecordHeader) -> Option<&'a
 
 /// Computes both checksums of the record at the start of `record`, for the given file offset.
 /// Returns the record's reference count.
-pub(crate) fn seal(record: &mut [u8], offset: u64, salt: u64) -> Option<u32> {
+pub(crate) fn write_checksums(record: &mut [u8], offset: u64, salt: u64) -> Option<u32> {
     let header = RecordHeader::decode_unchecked(record)?;
     let references = u32_at(record, HEADER_CRC)?;
     let payload_crc = checksum(payload(record, &header)?);
-    put(record, PAYLOAD_CRC, &payload_crc.to_le_bytes());
-    seal_header(record, offset, salt)?;
+    write_field(record, PAYLOAD_CRC, &payload_crc.to_le_bytes());
+    write_header_checksum(record, offset, salt)?;
     Some(references)
 }
 
 /// Recomputes only the header checksum, for a record that is copied to another file or offset.
-pub(crate) fn seal_header(record: &mut [u8], offset: u64, salt: u64) -> Option<()> {
+pub(crate) fn write_header_checksum(record: &mut [u8], offset: u64, salt: u64) -> Option<()> {
     let crc = header_crc(record.first_chunk()?, offset, salt);
-    put(record, HEADER_CRC, &crc.to_le_bytes());
+    write_field(record, HEADER_CRC, &crc.to_le_bytes());
     Some(())
 }
 
 /// Returns the number of record indexes that the record stands for: one, unless it is a placeholder
 /// that a repair wrote for several lost records.
-pub(crate) fn span(header: &RecordHeader, payload: &[u8]) -> u64 {
+pub(crate) fn index_count(header: &RecordHeader, payload: &[u8]) -> u64 {
     if header.flags & DROPPED == 0 {
         1
     } else {
@@ -159,10 +163,10 @@ pub(crate) fn span(header: &RecordHeader, payload: &[u8]) -> u64 {
 
 fn header_crc(header: &[u8; HEADER], offset: u64, salt: u64) -> u32 {
     let mut bytes = [0; HEADER + 16];
-    put(&mut bytes, 0, &salt.to_le_bytes());
-    put(&mut bytes, 8, &offset.to_le_bytes());
-    put(&mut bytes, 16, header);
-    put(&mut bytes, 16 + HEADER_CRC, &[0; 4]);
+    write_field(&mut bytes, 0, &salt.to_le_bytes());
+    write_field(&mut bytes, 8, &offset.to_le_bytes());
+    write_field(&mut bytes, 16, header);
+    write_field(&mut bytes, 16 + HEADER_CRC, &[0; 4]);
     checksum(&bytes)
 }
 
@@ -174,7 +178,7 @@ const MAGIC: [u8; 2] = *b"mR";
 mod tests {
     use super::*;
 
-    fn sealed(payload: &[u8], offset: u64, salt: u64) -> (Vec<u8>, RecordHeader) {
+    fn record_with_checksums(payload: &[u8], offset: u64, salt: u64) -> (Vec<u8>, RecordHeader) {
         let header = RecordHeader {
             position: Position {
                 shard: ShardId(3),
@@ -189,44 +193,52 @@ mod tests {
         let mut bytes = header.encode(3).to_vec();
         bytes.extend_from_slice(payload);
         bytes.resize(to_usize(header.size()), 0);
-        assert_eq!(seal(&mut bytes, offset, salt), Some(3));
+        assert_eq!(write_checksums(&mut bytes, offset, salt), Some(3));
         let header = RecordHeader::decode_unchecked(&bytes).unwrap();
         (bytes, header)
     }
 
     #[test]
     fn a_sealed_record_is_valid_at_its_offset() {
-        let (bytes, header) = sealed(b"hello", 512, 7);
-        assert_eq!(RecordHeader::check(&bytes, 512, 7), Some(header));
+        let (bytes, header) = record_with_checksums(b"hello", 512, 7);
+        assert_eq!(RecordHeader::decode_verified(&bytes, 512, 7), Some(header));
         assert_eq!(payload(&bytes, &header), Some(&b"hello"[..]));
         assert_eq!(checksum(b"hello"), header.payload_crc);
     }
 
     #[test]
     fn a_record_with_another_salt_or_offset_is_rejected() {
-        let (bytes, _) = sealed(b"hello", 512, 7);
-        assert_eq!(RecordHeader::check(&bytes, 512, 8), None);
-        assert_eq!(RecordHeader::check(&bytes, 520, 7), None);
+        let (bytes, _) = record_with_checksums(b"hello", 512, 7);
+        assert_eq!(RecordHeader::decode_verified(&bytes, 512, 8), None);
+        assert_eq!(RecordHeader::decode_verified(&bytes, 520, 7), None);
     }
 
     #[test]
     fn a_header_with_one_bad_byte_is_corrected() {
-        let (bytes, header) = sealed(b"hello", 512, 7);
+        let (bytes, header) = record_with_checksums(b"hello", 512, 7);
         for at in 0..HEADER {
             let mut damaged = bytes.clone();
             damaged[at] = !damaged[at];
-            assert_eq!(correct_header(&damaged, 512, 7), Some(header), "byte {at}");
+            assert_eq!(
+                correct_one_byte_error(&damaged, 512, 7),
+                Some(header),
+                "byte {at}"
+            );
         }
-        assert_eq!(correct_header(&[0; HEADER], 512, 7), None);
+        assert_eq!(correct_one_byte_error(&[0; HEADER], 512, 7), None);
     }
 
     #[test]
     fn every_flipped_header_bit_is_detected() {
-        let (bytes, _) = sealed(b"hello", 512, 7);
+        let (bytes, _) = record_with_checksums(b"hello", 512, 7);
         for bit in 0..HEADER * 8 {
             let mut damaged = bytes.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(RecordHeader::check(&damaged, 512, 7), None, "bit {bit}");
+            assert_eq!(
+                RecordHeader::decode_verified(&damaged, 512, 7),
+                None,
+                "bit {bit}"
+            );
         }
     }
 }

@@ -15,7 +15,7 @@
 
 use std::sync::Arc;
 
-use crate::layout::{SECTOR, checksum, put, to_usize, u16_at, u32_at, u64_at};
+use crate::layout::{SECTOR, checksum, to_usize, u16_at, u32_at, u64_at, write_field};
 
 /// The size of the segment header, and so the offset of the first batch.
 pub(crate) const HEADER_BYTES: u64 = SECTOR;
@@ -55,21 +55,21 @@ pub(crate) struct SegmentHeader {
 impl SegmentHeader {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![0; to_usize(HEADER_BYTES)];
-        put(&mut bytes, 0, &MAGIC);
-        put(&mut bytes, 4, &VERSION.to_le_bytes());
+        write_field(&mut bytes, 0, &MAGIC);
+        write_field(&mut bytes, 4, &VERSION.to_le_bytes());
         let flags = u16::from(self.fresh) | u16::from(self.cold) << 1;
-        put(&mut bytes, 6, &flags.to_le_bytes());
-        put(&mut bytes, 8, &self.id.to_le_bytes());
-        put(&mut bytes, 16, &self.salt.to_le_bytes());
-        put(&mut bytes, 24, &self.length.to_le_bytes());
+        write_field(&mut bytes, 6, &flags.to_le_bytes());
+        write_field(&mut bytes, 8, &self.id.to_le_bytes());
+        write_field(&mut bytes, 16, &self.salt.to_le_bytes());
+        write_field(&mut bytes, 24, &self.length.to_le_bytes());
         let crc = checksum(bytes.get(..CRC).unwrap_or_default());
-        put(&mut bytes, CRC, &crc.to_le_bytes());
+        write_field(&mut bytes, CRC, &crc.to_le_bytes());
         bytes
     }
 
     /// Whether `bytes` look like a slightly damaged segment header: at least two of the magic
     /// number, id and length have the expected values.
-    pub(crate) fn resembles(bytes: &[u8], id: u64, length: u64) -> bool {
+    pub(crate) fn looks_like_header(bytes: &[u8], id: u64, length: u64) -> bool {
         let fields = [
             bytes.starts_with(&MAGIC),
             u64_at(bytes, 8) == Some(id),

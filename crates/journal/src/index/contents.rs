@@ -17,34 +17,34 @@ use std::ops::Range;
 
 use menzil_model::{Position, ShardId};
 
-use crate::index::references::References;
+use crate::index::references::ReferenceCounts;
 use crate::layout::to_u32;
 
 /// The index of the records in one file. All of it except the reference counts is saved in a
 /// sidecar (index file).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Contents {
+pub(crate) struct FileIndex {
     /// The offset at which the last batch ends.
     pub(crate) end: u64,
     pub(crate) first_number: u64,
     pub(crate) last_number: u64,
     /// The segment that holds the batch before this file's first batch.
     pub(crate) previous: u64,
-    pub(crate) runs: BTreeMap<ShardId, Run>,
+    pub(crate) runs: BTreeMap<ShardId, ShardRecords>,
 }
 
 /// The locations and reference counts of one shard's records in one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Run {
+pub(crate) struct ShardRecords {
     pub(crate) first: u64,
     /// The shard's last record index in this file. A repair may have dropped that record.
     pub(crate) last: u64,
     pub(crate) records: u32,
-    pub(crate) points: Vec<IndexPoint>,
+    pub(crate) points: Vec<SparseIndexEntry>,
     /// Only in a cold (compacted) file: each record's index minus the previous record's, or 0 for a
     /// record that is in `points`.
     pub(crate) deltas: Vec<u8>,
-    pub(crate) references: References,
+    pub(crate) references: ReferenceCounts,
     /// The approximate size of the referenced records, or `None` while the file is being written.
     /// It is maintained incrementally, because recounting is slow.
     pub(crate) sealed_live_bytes: Option<u64>,
@@ -54,7 +54,7 @@ pub(crate) struct Run {
 
 /// An entry of the sparse index: a record whose offset is known without scanning.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct IndexPoint {
+pub(crate) struct SparseIndexEntry {
     pub(crate) index: u64,
     pub(crate) offset: u32,
     pub(crate) rank: u32,
@@ -63,7 +63,7 @@ pub(crate) struct IndexPoint {
     pub(crate) bytes: u32,
 }
 
-impl Contents {
+impl FileIndex {
     /// Adds the next record of its shard.
     pub(crate) fn push(&mut self, position: Position, offset: u32, size: u64) {
         let run = self.runs.entry(position.shard).or_default();
@@ -79,12 +79,15 @@ impl Contents {
         run.last = position.index.saturating_add(count).saturating_sub(1);
     }
 
-    pub(crate) fn records(&self) -> u64 {
+    pub(crate) fn record_count(&self) -> u64 {
         self.runs.values().map(|run| u64::from(run.records)).sum()
     }
 
-    pub(crate) fn live(&self) -> u64 {
-        self.runs.values().map(|run| run.references.live()).sum()
+    pub(crate) fn live_record_count(&self) -> u64 {
+        self.runs
+            .values()
+            .map(|run| run.references.live_record_count())
+            .sum()
     }
 
     /// Returns the total size of all records.
@@ -96,11 +99,11 @@ impl Contents {
     /// Returns the approximate size of the referenced records. Records between two entries of the
     /// sparse index are assumed to be of equal size.
     pub(crate) fn live_bytes(&self) -> u64 {
-        self.runs.values().map(Run::live_bytes).sum()
+        self.runs.values().map(ShardRecords::live_bytes).sum()
     }
 }
 
-impl Run {
+impl ShardRecords {
     /// Whether there are no records, not even placeholders for records that a repair dropped.
     pub(crate) fn is_empty(&self) -> bool {
         self.last == 0
@@ -108,7 +111,7 @@ impl Run {
 
     /// Whether a repair dropped any of the shard's records from this segment. Always false for a
     /// cold (compacted) file.
-    pub(crate) fn has_holes(&self) -> bool {
+    pub(crate) fn has_dropped_records(&self) -> bool {
         let indexes = self.last.saturating_sub(self.first).saturating_add(1);
         self.deltas.is_empty() && !self.is_empty() && u64::from(self.records) != indexes
     }
@@ -124,7 +127,7 @@ impl Run {
             Some(point) if point.can_cover_consecutive(index, self.records, offset, size) => {
                 point.bytes = point.bytes.saturating_add(size);
             }
-            _ => self.points.push(IndexPoint {
+            _ => self.points.push(SparseIndexEntry {
                 index,
                 offset,
                 rank: self.records,
@@ -138,7 +141,13 @@ impl Run {
 
     /// Adds the shard's next record in a cold (compacted) file. Its index must be higher than the
     /// previous one, but need not be consecutive.
-    pub(crate) fn push_cold(&mut self, index: u64, offset: u32, size: u64, references: u32) {
+    pub(crate) fn push_nonconsecutive(
+        &mut self,
+        index: u64,
+        offset: u32,
+        size: u64,
+        references: u32,
+    ) {
         if self.is_empty() {
             self.first = index;
         }
@@ -150,7 +159,7 @@ impl Run {
                 self.deltas.push(delta);
             }
             _ => {
-                self.points.push(IndexPoint {
+                self.points.push(SparseIndexEntry {
                     index,
                     offset,
                     rank: self.records,
@@ -184,9 +193,9 @@ impl Run {
                 {
                     last.bytes = last.bytes.saturating_add(point.bytes);
                 }
-                _ => self.points.push(IndexPoint { rank, ..*point }),
+                _ => self.points.push(SparseIndexEntry { rank, ..*point }),
             }
-            end = point.index + u64::from(batch.records_at(point));
+            end = point.index + u64::from(batch.records_covered_by(point));
         }
         self.last = batch.last;
         self.records += batch.records;
@@ -207,24 +216,24 @@ impl Run {
 
     /// Sets all reference counts to zero.
     pub(crate) fn clear_references(&mut self) {
-        self.references.zero();
+        self.references.reset_counts();
         self.sealed_live_bytes = self.sealed_live_bytes.map(|_| 0);
     }
 
     /// Records that no more records will be added, and releases unused memory.
-    pub(crate) fn seal(&mut self) {
+    pub(crate) fn finish_and_shrink(&mut self) {
         self.sealed_live_bytes = Some(self.count_live_bytes());
         self.points.shrink_to_fit();
         self.deltas.shrink_to_fit();
-        self.references.seal();
+        self.references.shrink_to_fit();
     }
 
     /// Returns the record's rank (its ordinal among the shard's records in this file), or `None` if
     /// it is absent.
-    pub(crate) fn rank(&self, index: u64) -> Option<u32> {
-        let at = self.point_before(index)?;
+    pub(crate) fn ordinal_of(&self, index: u64) -> Option<u32> {
+        let at = self.entry_at_or_before(index)?;
         let point = self.points.get(at)?;
-        let end = self.end_rank(at);
+        let end = self.end_ordinal(at);
         if self.deltas.is_empty() {
             let rank = u64::from(point.rank) + (index - point.index);
             return u32::try_from(rank).ok().filter(|rank| *rank < end);
@@ -243,13 +252,13 @@ impl Run {
 
     /// Returns the byte range of the file that contains the record, and the last index up to which
     /// the following records are in that range too.
-    pub(crate) fn extent(&self, index: u64, end: u64) -> Option<(Range<u64>, u64)> {
-        let rank = self.rank(index)?;
-        let at = self.point_before(index)?;
+    pub(crate) fn byte_range_of(&self, index: u64, end: u64) -> Option<(Range<u64>, u64)> {
+        let rank = self.ordinal_of(index)?;
+        let at = self.entry_at_or_before(index)?;
         let next = self.points.get(at + 1);
         let end = next.map_or(end, |next| u64::from(next.offset));
         let last = if self.deltas.is_empty() {
-            index + u64::from(self.end_rank(at) - rank - 1)
+            index + u64::from(self.end_ordinal(at) - rank - 1)
         } else {
             index
         };
@@ -258,15 +267,19 @@ impl Run {
 
     /// Iterates over the index and rank (ordinal in this file) of each record from `first` to
     /// `last`.
-    pub(crate) fn ranks(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, u32)> + '_ {
-        let from = self.point_before(first).unwrap_or(0);
+    pub(crate) fn indexes_and_ordinals(
+        &self,
+        first: u64,
+        last: u64,
+    ) -> impl Iterator<Item = (u64, u32)> + '_ {
+        let from = self.entry_at_or_before(first).unwrap_or(0);
         let points = self.points.get(from..).unwrap_or_default();
         let groups = (from..).zip(points);
         let groups = groups.take_while(move |(_, point)| point.index <= last);
         groups
             .flat_map(move |(at, point)| {
                 let mut index = point.index;
-                (point.rank..self.end_rank(at)).map(move |rank| {
+                (point.rank..self.end_ordinal(at)).map(move |rank| {
                     if rank > point.rank {
                         index += self
                             .deltas
@@ -281,7 +294,7 @@ impl Run {
 
     /// Removes `count` references from each record from `first` to `last`. If a record has fewer,
     /// calls `missed` with its index and the number not removed.
-    pub(crate) fn release(
+    pub(crate) fn release_references(
         &mut self,
         first: u64,
         last: u64,
@@ -289,12 +302,12 @@ impl Run {
         missed: &mut dyn FnMut(u64, u32),
     ) {
         let mut gone = 0;
-        self.visit(first, last, |references, index, rank, average_bytes| {
-            let taken = rank.map_or(0, |rank| references.take(rank, count));
+        self.for_each_index(first, last, |references, index, rank, average_bytes| {
+            let taken = rank.map_or(0, |rank| references.subtract(rank, count));
             if taken < count {
                 missed(index, count - taken);
             }
-            if taken > 0 && rank.is_some_and(|rank| references.of(rank) == 0) {
+            if taken > 0 && rank.is_some_and(|rank| references.count_of(rank) == 0) {
                 gone += average_bytes;
             }
         });
@@ -305,7 +318,7 @@ impl Run {
 
     /// Adds `count` references to each record from `first` to `last` that already has some, and
     /// calls `missed` for the other indexes.
-    pub(crate) fn retain(
+    pub(crate) fn retain_references(
         &mut self,
         first: u64,
         last: u64,
@@ -313,8 +326,8 @@ impl Run {
         missed: &mut dyn FnMut(u64, u32),
     ) {
         let records = self.records;
-        self.visit(first, last, |references, index, rank, _| {
-            match rank.filter(|rank| references.of(*rank) > 0) {
+        self.for_each_index(first, last, |references, index, rank, _| {
+            match rank.filter(|rank| references.count_of(*rank) > 0) {
                 Some(rank) => references.add(rank, count, records),
                 None => missed(index, count),
             }
@@ -322,10 +335,11 @@ impl Run {
     }
 
     /// Removes up to `count` references from one record. Returns the number removed.
-    pub(crate) fn take(&mut self, index: u64, rank: u32, count: u32) -> u32 {
-        let taken = self.references.take(rank, count);
-        if taken > 0 && self.references.of(rank) == 0 {
-            let average_bytes = self.average_bytes(self.point_before(index).unwrap_or(0));
+    pub(crate) fn take_record_references(&mut self, index: u64, rank: u32, count: u32) -> u32 {
+        let taken = self.references.subtract(rank, count);
+        if taken > 0 && self.references.count_of(rank) == 0 {
+            let average_bytes =
+                self.average_record_bytes(self.entry_at_or_before(index).unwrap_or(0));
             if let Some(bytes) = &mut self.sealed_live_bytes {
                 *bytes = bytes.saturating_sub(average_bytes);
             }
@@ -334,9 +348,10 @@ impl Run {
     }
 
     /// Adds `count` references to one record.
-    pub(crate) fn add(&mut self, index: u64, rank: u32, count: u32) {
-        if self.references.of(rank) == 0 {
-            let average_bytes = self.average_bytes(self.point_before(index).unwrap_or(0));
+    pub(crate) fn add_record_references(&mut self, index: u64, rank: u32, count: u32) {
+        if self.references.count_of(rank) == 0 {
+            let average_bytes =
+                self.average_record_bytes(self.entry_at_or_before(index).unwrap_or(0));
             if let Some(bytes) = &mut self.sealed_live_bytes {
                 *bytes += average_bytes;
             }
@@ -354,11 +369,11 @@ impl Run {
         missed: &mut dyn FnMut(u64),
     ) -> u64 {
         let (mut needed, mut more, records) = (0, 0, self.records);
-        self.visit(first, last, |references, index, rank, average_bytes| {
+        self.for_each_index(first, last, |references, index, rank, average_bytes| {
             let Some(rank) = rank else {
                 return missed(index);
             };
-            if references.of(rank) == 0 {
+            if references.count_of(rank) == 0 {
                 more += average_bytes;
             }
             references.add(rank, count, records);
@@ -380,9 +395,9 @@ impl Run {
         except: &dyn Fn(u64) -> bool,
     ) -> u64 {
         let mut needed = 0;
-        let ranks: Vec<(u64, u32)> = self.ranks(first, last).collect();
+        let ranks: Vec<(u64, u32)> = self.indexes_and_ordinals(first, last).collect();
         for (index, rank) in ranks.into_iter().filter(|(index, _)| !except(*index)) {
-            self.add(index, rank, count);
+            self.add_record_references(index, rank, count);
             needed += 1;
         }
         needed
@@ -390,28 +405,28 @@ impl Run {
 
     /// Calls `each` for every index from `first` to `last`, with the rank (ordinal in this file)
     /// and approximate size of its record, if there is one.
-    fn visit(
+    fn for_each_index(
         &mut self,
         first: u64,
         last: u64,
-        mut each: impl FnMut(&mut References, u64, Option<u32>, u64),
+        mut each: impl FnMut(&mut ReferenceCounts, u64, Option<u32>, u64),
     ) {
         let mut index = first;
         while index <= last {
-            let Some(rank) = self.rank(index) else {
+            let Some(rank) = self.ordinal_of(index) else {
                 each(&mut self.references, index, None, 0);
                 index += 1;
                 continue;
             };
-            let at = self.point_before(index).unwrap_or(0);
+            let at = self.entry_at_or_before(index).unwrap_or(0);
             // In a log segment, the records up to the next entry of the sparse index have
             // consecutive indexes, so one lookup serves them all.
             let end = if self.deltas.is_empty() {
-                self.end_rank(at)
+                self.end_ordinal(at)
             } else {
                 rank + 1
             };
-            let average_bytes = self.average_bytes(at);
+            let average_bytes = self.average_record_bytes(at);
             for rank in rank..end {
                 if index > last {
                     break;
@@ -429,26 +444,26 @@ impl Run {
     }
 
     fn count_live_bytes(&self) -> u64 {
-        if self.references.live() == 0 {
+        if self.references.live_record_count() == 0 {
             return 0;
         }
         let groups = self.points.iter().enumerate();
-        let live = |(at, point): (usize, &IndexPoint)| {
-            let ranks = point.rank..self.end_rank(at);
-            self.average_bytes(at) * self.references.live_in(ranks)
+        let live = |(at, point): (usize, &SparseIndexEntry)| {
+            let ranks = point.rank..self.end_ordinal(at);
+            self.average_record_bytes(at) * self.references.count_live_in(ranks)
         };
         groups.map(live).sum()
     }
 
     /// Returns the average size of the records that one entry of the sparse index covers.
-    fn average_bytes(&self, point: usize) -> u64 {
+    fn average_record_bytes(&self, point: usize) -> u64 {
         let Some(first) = self.points.get(point) else {
             return 0;
         };
-        u64::from(first.bytes) / u64::from(self.end_rank(point) - first.rank).max(1)
+        u64::from(first.bytes) / u64::from(self.end_ordinal(point) - first.rank).max(1)
     }
 
-    fn point_before(&self, index: u64) -> Option<usize> {
+    fn entry_at_or_before(&self, index: u64) -> Option<usize> {
         if index > self.last {
             return None;
         }
@@ -457,13 +472,13 @@ impl Run {
             .checked_sub(1)
     }
 
-    fn end_rank(&self, point: usize) -> u32 {
+    fn end_ordinal(&self, point: usize) -> u32 {
         self.points
             .get(point + 1)
             .map_or(self.records, |next| next.rank)
     }
 
-    fn records_at(&self, point: &IndexPoint) -> u32 {
+    fn records_covered_by(&self, point: &SparseIndexEntry) -> u32 {
         let next = self
             .points
             .partition_point(|other| other.rank <= point.rank);
@@ -472,7 +487,7 @@ impl Run {
     }
 }
 
-impl IndexPoint {
+impl SparseIndexEntry {
     /// Whether this entry of the sparse index can also cover the given record: it is near enough,
     /// and no record index in between is missing.
     #[inline]
@@ -501,7 +516,7 @@ pub(crate) const POINT_DISTANCE_MAX: u64 = 2 * BATCH_DISTANCE_MAX as u64;
 const OWN_POINT_BYTES: u32 = 4 << 10;
 
 /// Returns the maximum number of sparse index entries that a shard can have in a file of this size.
-pub(crate) fn points_max(file_bytes: u64) -> u32 {
+pub(crate) fn sparse_entries_max(file_bytes: u64) -> u32 {
     to_u32(usize::try_from(file_bytes / crate::format::record::HEADER_BYTES).unwrap_or(usize::MAX))
 }
 
@@ -511,7 +526,7 @@ mod tests {
 
     #[test]
     fn lookups_find_exactly_the_stored_records() {
-        let mut run = Run::default();
+        let mut run = ShardRecords::default();
         let mut offset = 512;
         let indexes = (1..200).chain(300..310).chain(311..600);
         for (n, index) in indexes.clone().enumerate() {
@@ -523,14 +538,21 @@ mod tests {
         let all: Vec<u64> = indexes.collect();
         for index in 0..700 {
             let rank = all.iter().position(|other| *other == index);
-            assert_eq!(run.rank(index).map(|rank| rank as usize), rank, "{index}");
-            assert_eq!(run.extent(index, end).is_some(), rank.is_some());
+            assert_eq!(
+                run.ordinal_of(index).map(|rank| rank as usize),
+                rank,
+                "{index}"
+            );
+            assert_eq!(run.byte_range_of(index, end).is_some(), rank.is_some());
         }
-        let ranks: Vec<u64> = run.ranks(190, 312).map(|(index, _)| index).collect();
+        let ranks: Vec<u64> = run
+            .indexes_and_ordinals(190, 312)
+            .map(|(index, _)| index)
+            .collect();
         let expected: Vec<u64> = (190..200).chain(300..310).chain(311..313).collect();
         assert_eq!(ranks, expected);
         assert_eq!(
-            run.references.live(),
+            run.references.live_record_count(),
             all.iter().filter(|i| *i % 3 == 0).count() as u64
         );
     }
@@ -539,7 +561,7 @@ mod tests {
     fn records_after_dropped_indexes_are_found_and_counted() {
         let shard = ShardId(1);
         let position = |index| Position { shard, index };
-        let mut contents = Contents::default();
+        let mut contents = FileIndex::default();
         contents.push_dropped(position(5), 2);
         let offset = |index: u64| u32::try_from(512 + index * 64).unwrap();
         let there = [7, 8, 12, 13, 20];
@@ -550,21 +572,28 @@ mod tests {
             }
         }
         let mut run = contents.runs.remove(&shard).unwrap();
-        let mut batch = Run::default();
+        let mut batch = ShardRecords::default();
         batch.push(25, offset(25), 64, 0);
         batch.push(26, offset(26), 64, 0);
         run.extend(&batch);
         let all: Vec<u64> = there.into_iter().chain([25, 26]).collect();
         for index in 0..40 {
             let rank = all.iter().position(|other| *other == index);
-            assert_eq!(run.rank(index).map(|rank| rank as usize), rank, "{index}");
+            assert_eq!(
+                run.ordinal_of(index).map(|rank| rank as usize),
+                rank,
+                "{index}"
+            );
         }
-        let ranks: Vec<u64> = run.ranks(0, 40).map(|(index, _)| index).collect();
+        let ranks: Vec<u64> = run
+            .indexes_and_ordinals(0, 40)
+            .map(|(index, _)| index)
+            .collect();
         assert_eq!(ranks, all);
-        assert!(run.has_holes());
+        assert!(run.has_dropped_records());
         let mut missed = Vec::new();
         let needed = run.add_log_references(5, 26, 2, &mut |index| missed.push(index));
-        assert_eq!((needed, run.references.live()), (7, 7));
+        assert_eq!((needed, run.references.live_record_count()), (7, 7));
         assert_eq!(
             missed,
             [5, 6, 9, 10, 11, 14, 15, 16, 17, 18, 19, 21, 22, 23, 24]
@@ -573,9 +602,9 @@ mod tests {
 
     #[test]
     fn consecutive_batches_share_index_points() {
-        let (mut whole, mut parts) = (Run::default(), Run::default());
+        let (mut whole, mut parts) = (ShardRecords::default(), ShardRecords::default());
         for batch in 0..40_u64 {
-            let mut part = Run::default();
+            let mut part = ShardRecords::default();
             for n in 0..7 {
                 let index = 1 + batch * 7 + n;
                 let offset = u32::try_from(512 + index * 100).unwrap();
@@ -586,7 +615,7 @@ mod tests {
         }
         assert!(parts.points.len() < 10, "{} marks", parts.points.len());
         for index in 1..=280 {
-            assert_eq!(parts.rank(index), whole.rank(index));
+            assert_eq!(parts.ordinal_of(index), whole.ordinal_of(index));
         }
         assert_eq!(parts.live_bytes(), 28_000);
         assert_eq!(parts.references, whole.references);
@@ -594,16 +623,23 @@ mod tests {
 
     #[test]
     fn a_cold_run_finds_nonconsecutive_indexes() {
-        let mut run = Run::default();
+        let mut run = ShardRecords::default();
         let indexes: Vec<u64> = (1..400_u64).map(|n| n * n).collect();
         for (n, index) in (0..).zip(&indexes) {
-            run.push_cold(*index, 512 + n * 64, 64, 1);
+            run.push_nonconsecutive(*index, 512 + n * 64, 64, 1);
         }
         for index in 0..2000 {
             let rank = indexes.iter().position(|other| *other == index);
-            assert_eq!(run.rank(index).map(|rank| rank as usize), rank, "{index}");
+            assert_eq!(
+                run.ordinal_of(index).map(|rank| rank as usize),
+                rank,
+                "{index}"
+            );
         }
-        let all: Vec<u64> = run.ranks(0, u64::MAX).map(|(index, _)| index).collect();
+        let all: Vec<u64> = run
+            .indexes_and_ordinals(0, u64::MAX)
+            .map(|(index, _)| index)
+            .collect();
         assert_eq!(all, indexes);
     }
 }

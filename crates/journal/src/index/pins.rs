@@ -8,13 +8,13 @@ use std::collections::BTreeMap;
 use crate::index::{FileEntry, FileKind};
 
 #[derive(Debug, Default)]
-pub(crate) struct Pins {
+pub(crate) struct BackupPins {
     /// For each backup, the number of the first batch of the oldest segment that it needs.
     floors: BTreeMap<u64, u64>,
     last_id: u64,
 }
 
-impl Pins {
+impl BackupPins {
     /// Protects all segments from reuse for a new backup, and returns the id of that pin.
     pub(crate) fn add(&mut self) -> u64 {
         self.last_id += 1;
@@ -24,7 +24,7 @@ impl Pins {
 
     /// Limits a backup's pin to the segments from batch number `floor` on. Returns false if the pin
     /// was revoked because the disk was full.
-    pub(crate) fn advance(&mut self, pin: u64, floor: u64) -> bool {
+    pub(crate) fn advance_pin(&mut self, pin: u64, floor: u64) -> bool {
         self.floors.get_mut(&pin).map(|own| *own = floor).is_some()
     }
 
@@ -33,14 +33,17 @@ impl Pins {
     }
 
     pub(crate) fn is_pinned<F>(&self, entry: &FileEntry<F>) -> bool {
-        self.floors.values().any(|floor| covers(*floor, entry))
+        self.floors
+            .values()
+            .any(|floor| is_segment_from_batch(*floor, entry))
     }
 
-    pub(crate) fn revoke_for<F>(&mut self, entry: &FileEntry<F>) {
-        self.floors.retain(|_, floor| !covers(*floor, entry));
+    pub(crate) fn revoke_pins_on<F>(&mut self, entry: &FileEntry<F>) {
+        self.floors
+            .retain(|_, floor| !is_segment_from_batch(*floor, entry));
     }
 }
 
-pub(crate) fn covers<F>(floor: u64, entry: &FileEntry<F>) -> bool {
+pub(crate) fn is_segment_from_batch<F>(floor: u64, entry: &FileEntry<F>) -> bool {
     entry.kind != FileKind::Cold && entry.contents.first_number >= floor
 }

@@ -10,15 +10,15 @@ use crate::layout::to_u32;
 
 /// The reference count of each of a shard's records in one file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct References {
+pub(crate) struct ReferenceCounts {
     bytes: Vec<u8>,
     /// The counts that do not fit in a byte, keyed by the record's position in `bytes`.
     large: BTreeMap<u32, u32>,
     live: u32,
 }
 
-impl References {
-    pub(crate) fn live(&self) -> u64 {
+impl ReferenceCounts {
+    pub(crate) fn live_record_count(&self) -> u64 {
         u64::from(self.live)
     }
 
@@ -44,7 +44,7 @@ impl References {
         self.live += other.live;
     }
 
-    pub(crate) fn of(&self, rank: u32) -> u32 {
+    pub(crate) fn count_of(&self, rank: u32) -> u32 {
         match self.bytes.get(rank as usize) {
             Some(&LARGE) => self.large.get(&rank).copied().unwrap_or(MANY),
             byte => byte.copied().map_or(0, u32::from),
@@ -57,13 +57,13 @@ impl References {
         if self.bytes.len() < records as usize {
             self.resize(records);
         }
-        let count = self.of(rank).saturating_add(count);
+        let count = self.count_of(rank).saturating_add(count);
         self.set(rank, count);
     }
 
     /// Removes up to `count` references, and returns the number removed.
-    pub(crate) fn take(&mut self, rank: u32, count: u32) -> u32 {
-        let before = self.of(rank);
+    pub(crate) fn subtract(&mut self, rank: u32, count: u32) -> u32 {
+        let before = self.count_of(rank);
         let taken = before.min(count);
         if taken > 0 {
             self.set(rank, before - taken);
@@ -72,7 +72,7 @@ impl References {
     }
 
     /// Releases unused memory once no more records will be added.
-    pub(crate) fn seal(&mut self) {
+    pub(crate) fn shrink_to_fit(&mut self) {
         if self.live == 0 {
             self.bytes = Vec::new();
         } else {
@@ -81,7 +81,7 @@ impl References {
     }
 
     /// Sets every count to zero.
-    pub(crate) fn zero(&mut self) {
+    pub(crate) fn reset_counts(&mut self) {
         self.bytes.fill(0);
         self.large.clear();
         self.live = 0;
@@ -95,7 +95,7 @@ impl References {
     }
 
     /// Returns how many records in this range of ranks (ordinals in the file) have references.
-    pub(crate) fn live_in(&self, ranks: std::ops::Range<u32>) -> u64 {
+    pub(crate) fn count_live_in(&self, ranks: std::ops::Range<u32>) -> u64 {
         if self.live == 0 {
             return 0;
         }
@@ -105,7 +105,7 @@ impl References {
     }
 
     /// Returns the memory use in bytes.
-    pub(crate) fn memory(&self) -> u64 {
+    pub(crate) fn memory_bytes(&self) -> u64 {
         self.bytes.capacity() as u64 + self.large.len() as u64 * 16
     }
 
@@ -137,27 +137,33 @@ mod tests {
 
     #[test]
     fn counts_of_any_size_are_added_and_removed() {
-        let mut references = References::default();
+        let mut references = ReferenceCounts::default();
         let counts = [0, 1, 254, 255, 256, 70_000];
         for count in counts {
             references.push(count);
         }
-        assert_eq!(references.live(), 5);
+        assert_eq!(references.live_record_count(), 5);
         let mut twice = references.clone();
         twice.extend(&references);
         for (rank, count) in (0..).zip(counts.iter().chain(&counts)) {
-            assert_eq!(twice.of(rank), *count, "rank {rank}");
+            assert_eq!(twice.count_of(rank), *count, "rank {rank}");
         }
-        assert_eq!(twice.live_in(3..8), 4);
+        assert_eq!(twice.count_live_in(3..8), 4);
         for (rank, count) in (0..6).zip(counts) {
-            assert_eq!(references.take(rank, 1), count.min(1));
-            assert_eq!(references.of(rank), count.saturating_sub(1));
-            assert_eq!(references.take(rank, u32::MAX), count.saturating_sub(1));
+            assert_eq!(references.subtract(rank, 1), count.min(1));
+            assert_eq!(references.count_of(rank), count.saturating_sub(1));
+            assert_eq!(references.subtract(rank, u32::MAX), count.saturating_sub(1));
         }
-        assert_eq!((references.live(), references.large.len()), (0, 0));
-        references.seal();
-        assert_eq!(references.memory(), 0);
+        assert_eq!(
+            (references.live_record_count(), references.large.len()),
+            (0, 0)
+        );
+        references.shrink_to_fit();
+        assert_eq!(references.memory_bytes(), 0);
         references.add(5, 300, 6);
-        assert_eq!((references.of(5), references.live()), (300, 1));
+        assert_eq!(
+            (references.count_of(5), references.live_record_count()),
+            (300, 1)
+        );
     }
 }

@@ -17,7 +17,7 @@ pub(crate) enum Direction {
 
 /// A change of `count` references to each of a range of consecutive records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Release {
+pub(crate) struct ReferenceChange {
     pub(crate) shard: ShardId,
     pub(crate) first: u64,
     pub(crate) records: u64,
@@ -25,13 +25,13 @@ pub(crate) struct Release {
     pub(crate) direction: Direction,
 }
 
-impl Release {
-    pub(crate) fn last(&self) -> u64 {
+impl ReferenceChange {
+    pub(crate) fn last_index(&self) -> u64 {
         (self.first + self.records).saturating_sub(1)
     }
 
     /// Splits the change in two: for the records up to index `committed`, and for those after it.
-    pub(crate) fn split(self, committed: u64) -> (Option<Self>, Option<Self>) {
+    pub(crate) fn split_at_committed(self, committed: u64) -> (Option<Self>, Option<Self>) {
         let within = (committed + 1).saturating_sub(self.first).min(self.records);
         let before = Self {
             records: within,
@@ -49,13 +49,13 @@ impl Release {
 
 /// A queue of reference count changes. Adjacent changes are merged.
 #[derive(Debug, Default)]
-pub(crate) struct Releases {
-    runs: Vec<Release>,
+pub(crate) struct ReferenceChangeQueue {
+    runs: Vec<ReferenceChange>,
 }
 
-impl Releases {
-    pub(crate) fn push(&mut self, change: Release) {
-        let Release {
+impl ReferenceChangeQueue {
+    pub(crate) fn push(&mut self, change: ReferenceChange) {
+        let ReferenceChange {
             first,
             records,
             count,
@@ -80,7 +80,7 @@ impl Releases {
     }
 
     /// Restores changes that could not be applied yet.
-    pub(crate) fn put_back(&mut self, runs: Vec<Release>) {
+    pub(crate) fn put_back(&mut self, runs: Vec<ReferenceChange>) {
         self.runs = runs;
     }
 
@@ -94,7 +94,7 @@ impl Releases {
         self.runs.len()
     }
 
-    pub(crate) fn take(&mut self) -> Vec<Release> {
+    pub(crate) fn take(&mut self) -> Vec<ReferenceChange> {
         std::mem::take(&mut self.runs)
     }
 }
@@ -105,8 +105,8 @@ mod tests {
 
     #[test]
     fn adjacent_releases_are_merged() {
-        let mut releases = Releases::default();
-        let one = |shard, first, count, direction| Release {
+        let mut releases = ReferenceChangeQueue::default();
+        let one = |shard, first, count, direction| ReferenceChange {
             shard: ShardId(shard),
             first,
             records: 1,
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn a_release_is_split_at_the_committed_index() {
-        let run = Release {
+        let run = ReferenceChange {
             shard: ShardId(1),
             first: 5,
             records: 4,
@@ -145,7 +145,7 @@ mod tests {
             direction: Direction::Up,
         };
         for committed in 0..12 {
-            let (before, after) = run.split(committed);
+            let (before, after) = run.split_at_committed(committed);
             let indexes = [before, after].map(|part| {
                 let part = part.map(|part| part.first..part.first + part.records);
                 part.into_iter().flatten().collect::<Vec<u64>>()

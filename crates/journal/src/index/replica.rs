@@ -3,10 +3,10 @@
 use menzil_model::ShardId;
 
 use super::LocationIndex;
-use crate::index::contents::Run;
+use crate::index::contents::ShardRecords;
 
 impl<F> LocationIndex<F> {
-    pub(crate) fn keep_log(&mut self, shard: ShardId, first: u64) {
+    pub(crate) fn protect_log_from(&mut self, shard: ShardId, first: u64) {
         if first == u64::MAX {
             self.kept_from.remove(&shard);
         } else {
@@ -14,13 +14,13 @@ impl<F> LocationIndex<F> {
         }
     }
 
-    /// Whether `keep_log` protects any of these records of the shard from being freed.
-    pub(crate) fn keeps(&self, shard: ShardId, run: &Run) -> bool {
+    /// Whether `protect_log_from` protects any of these records of the shard from being freed.
+    pub(crate) fn is_log_protected(&self, shard: ShardId, run: &ShardRecords) -> bool {
         (self.kept_from.get(&shard)).is_some_and(|first| run.last >= *first)
     }
 
     /// Whether any file has records of the shard.
-    pub(crate) fn has(&self, shard: ShardId) -> bool {
+    pub(crate) fn has_shard_records(&self, shard: ShardId) -> bool {
         let shard_files = self.shards.get(&shard);
         shard_files
             .is_some_and(|shard_files| !shard_files.log.is_empty() || !shard_files.cold.is_empty())
@@ -28,11 +28,11 @@ impl<F> LocationIndex<F> {
 
     /// Returns the size of the shard's records in files that are no longer written, and the size of
     /// its referenced records in all files.
-    pub(crate) fn bytes_of(&self, shard: ShardId) -> (u64, u64) {
+    pub(crate) fn stored_and_live_bytes(&self, shard: ShardId) -> (u64, u64) {
         let (mut held, mut needed) = (0, 0);
         for entry in self.files.values() {
             if let Some(run) = entry.contents.runs.get(&shard) {
-                let points = run.points.iter().filter(|_| entry.is_complete());
+                let points = run.points.iter().filter(|_| entry.is_final());
                 held += points.map(|point| u64::from(point.bytes)).sum::<u64>();
                 needed += run.live_bytes();
             }

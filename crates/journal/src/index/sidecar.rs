@@ -14,10 +14,10 @@
 use menzil_model::ShardId;
 
 use crate::format::names::FileName;
-use crate::index::contents::{Contents, IndexPoint, Run, points_max};
-use crate::layout::{checksum, range, to_u32, u32_at, u64_at};
+use crate::index::contents::{FileIndex, ShardRecords, SparseIndexEntry, sparse_entries_max};
+use crate::layout::{byte_range, checksum, to_u32, u32_at, u64_at};
 
-pub(crate) fn encode(segment: u64, salt: u64, contents: &Contents) -> Vec<u8> {
+pub(crate) fn encode(segment: u64, salt: u64, contents: &FileIndex) -> Vec<u8> {
     let mut bytes = Vec::new();
     bytes.extend_from_slice(&MAGIC);
     bytes.extend_from_slice(&version(contents).to_le_bytes());
@@ -59,23 +59,23 @@ pub(crate) fn decode(
     segment: u64,
     salt: u64,
     segment_bytes: u64,
-) -> Option<Contents> {
+) -> Option<FileIndex> {
     let body = bytes.len().checked_sub(4)?;
     let is_intact = u32_at(bytes, body)? == checksum(bytes.get(..body)?)
         && bytes.get(..4)? == MAGIC
         && u64_at(bytes, 8)? == segment
         && u64_at(bytes, 16)? == salt;
     is_intact.then_some(())?;
-    let mut contents = Contents {
+    let mut contents = FileIndex {
         end: u64_at(bytes, 24)?,
         first_number: u64_at(bytes, 32)?,
         last_number: u64_at(bytes, 40)?,
         previous: u64_at(bytes, 48)?,
-        ..Contents::default()
+        ..FileIndex::default()
     };
     let mut at = 64;
     for _ in 0..u64_at(bytes, 56)? {
-        let (shard, run, end) = decode_run(bytes, at, points_max(segment_bytes))?;
+        let (shard, run, end) = decode_shard_records(bytes, at, sparse_entries_max(segment_bytes))?;
         contents.runs.insert(shard, run);
         at = end;
     }
@@ -85,7 +85,7 @@ pub(crate) fn decode(
 
 /// Decodes the sidecar (index file) of a missing segment or cold file. Returns that file's name and
 /// record index.
-pub(crate) fn decode_orphan(bytes: &[u8], id: u64) -> Option<(FileName, Contents)> {
+pub(crate) fn decode_for_missing_file(bytes: &[u8], id: u64) -> Option<(FileName, FileIndex)> {
     let contents = decode(bytes, id, u64_at(bytes, 16)?, u32::MAX.into())?;
     let is_cold = contents.runs.values().any(|run| !run.deltas.is_empty());
     let name = if is_cold {
@@ -96,35 +96,43 @@ pub(crate) fn decode_orphan(bytes: &[u8], id: u64) -> Option<(FileName, Contents
     Some((name(id), contents))
 }
 
-fn version(contents: &Contents) -> u32 {
-    if contents.runs.values().any(Run::has_holes) {
+fn version(contents: &FileIndex) -> u32 {
+    if contents
+        .runs
+        .values()
+        .any(ShardRecords::has_dropped_records)
+    {
         VERSION_WITH_HOLES
     } else {
         VERSION
     }
 }
 
-fn decode_run(bytes: &[u8], at: u64, points_max: u32) -> Option<(ShardId, Run, u64)> {
-    let head = range(bytes, at, at + RUN_BYTES)?;
+fn decode_shard_records(
+    bytes: &[u8],
+    at: u64,
+    points_max: u32,
+) -> Option<(ShardId, ShardRecords, u64)> {
+    let head = byte_range(bytes, at, at + RUN_BYTES)?;
     let (points, deltas) = (u32_at(head, 4)?, u32_at(head, 12)?);
     (points <= points_max && deltas <= points_max).then_some(())?;
     let end = at + RUN_BYTES + u64::from(points) * POINT_BYTES as u64;
-    let points = range(bytes, at + RUN_BYTES, end)?.chunks_exact(POINT_BYTES);
+    let points = byte_range(bytes, at + RUN_BYTES, end)?.chunks_exact(POINT_BYTES);
     let point = |field: &[u8]| {
-        Some(IndexPoint {
+        Some(SparseIndexEntry {
             index: u64_at(field, 0)?,
             offset: u32_at(field, 8)?,
             rank: u32_at(field, 12)?,
             bytes: u32_at(field, 16)?,
         })
     };
-    let run = Run {
+    let run = ShardRecords {
         first: u64_at(head, 16)?,
         last: u64_at(head, 24)?,
         records: u32_at(head, 8)?,
         points: points.map(point).collect::<Option<_>>()?,
-        deltas: range(bytes, end, end + u64::from(deltas))?.to_vec(),
-        ..Run::default()
+        deltas: byte_range(bytes, end, end + u64::from(deltas))?.to_vec(),
+        ..ShardRecords::default()
     };
     Some((ShardId(u32_at(head, 0)?), run, end + u64::from(deltas)))
 }
@@ -140,30 +148,30 @@ mod tests {
     use menzil_model::Position;
 
     use super::*;
-    use crate::index::references::References;
+    use crate::index::references::ReferenceCounts;
 
     #[test]
     fn a_sidecar_round_trips_and_every_flipped_byte_is_detected() {
-        let mut contents = Contents {
+        let mut contents = FileIndex {
             end: 4096,
             first_number: 7,
             last_number: 9,
             previous: 3,
-            ..Contents::default()
+            ..FileIndex::default()
         };
         for index in 1..5 {
             let offset = 512 + u32::try_from(index).unwrap() * 64;
             let shard = ShardId(2);
             contents.push(Position { shard, index }, offset, 64);
         }
-        let mut cold = Run::default();
-        cold.push_cold(70, 900, 64, 0);
-        cold.push_cold(90, 964, 64, 0);
+        let mut cold = ShardRecords::default();
+        cold.push_nonconsecutive(70, 900, 64, 0);
+        cold.push_nonconsecutive(90, 964, 64, 0);
         contents.runs.insert(ShardId(9), cold);
         contents
             .runs
             .values_mut()
-            .for_each(|run| run.references = References::default());
+            .for_each(|run| run.references = ReferenceCounts::default());
         let bytes = encode(4, 77, &contents);
         assert_eq!(decode(&bytes, 4, 77, 1 << 16).as_ref(), Some(&contents));
         assert_eq!(decode(&bytes, 4, 78, 1 << 16), None);
@@ -176,7 +184,7 @@ mod tests {
 
     #[test]
     fn a_version_2_sidecar_with_holes_is_rejected() {
-        let mut contents = Contents::default();
+        let mut contents = FileIndex::default();
         let position = |index| Position {
             shard: ShardId(2),
             index,

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use menzil_model::ShardId;
 
 use crate::append::space::Space;
-use crate::disk::{Disk, is_full};
+use crate::disk::{Disk, is_disk_full};
 use crate::error::StorageError;
 use crate::format::checkpoint_file;
 use crate::format::names::{FileName, write_atomic};
@@ -95,9 +95,9 @@ impl<D: Disk> Journal<D> {
     /// [`install_checkpoint`](Self::install_checkpoint).
     pub fn freeze(&self, shard: ShardId) -> Freeze {
         let index = self.appended(shard);
-        self.count_committed_releases();
+        self.apply_committed_releases();
         let unneeded = if self.needs_known.load(Ordering::Acquire) {
-            read_lock(&self.locations).unneeded(shard, index)
+            read_lock(&self.locations).unneeded_files(shard, index)
         } else {
             Vec::new()
         };
@@ -121,7 +121,7 @@ impl<D: Disk> Journal<D> {
             index,
             unneeded,
         } = freeze;
-        match self.check() {
+        match self.check_not_failed() {
             Ok(()) | Err(StorageError::Closed) => {}
             Err(error) => return Err(CheckpointError::Storage(error)),
         }
@@ -136,7 +136,7 @@ impl<D: Disk> Journal<D> {
         }
         // Do not rewrite an identical checkpoint: on a full disk, that would use up reserved space
         // without freeing any.
-        let is_new = current != Some(index) || !self.is_written(shard, index, payload);
+        let is_new = current != Some(index) || !self.is_checkpoint_on_disk(shard, index, payload);
         if is_new {
             self.write_checkpoint(shard, index, payload)?;
         }
@@ -146,7 +146,7 @@ impl<D: Disk> Journal<D> {
                 .write_second_copy(copy, payload)
                 .map_err(CheckpointError::Io)?;
         self.update_inventory(|names| {
-            names.retain(|name| !is_older(*name, shard, index));
+            names.retain(|name| !is_older_checkpoint(*name, shard, index));
             names.insert(first);
             names.extend(has_copy.then_some(copy));
         })
@@ -155,18 +155,18 @@ impl<D: Disk> Journal<D> {
         checkpoints.insert(shard, index);
         drop(checkpoints);
         let bytes = payload.iter().map(|part| part.len() as u64).sum();
-        self.counts.checkpoint(bytes);
+        self.counts.count_checkpoint(bytes);
         self.schedule_reserve_check();
         self.wake_reclamation();
         let mut locations = write_lock(&self.locations);
-        locations.set_free(shard, &unneeded);
+        locations.mark_files_unneeded(shard, &unneeded);
         if self.space() == Space::Full {
-            locations.revoke_pins();
+            locations.abort_blocking_backups();
         }
-        let dead = locations.take_dead();
+        let dead = locations.take_unneeded_files();
         drop(locations);
-        self.remove_older(shard, index)
-            .and_then(|()| self.recycle(dead))
+        self.remove_older_checkpoints(shard, index)
+            .and_then(|()| self.recycle_files(dead))
             .map_err(|error| self.fail(directory_error("recycling segments", error)))
             .map_err(CheckpointError::Storage)
     }
@@ -181,24 +181,24 @@ impl<D: Disk> Journal<D> {
 
     /// Applies the queued reference count changes of committed records, so that the next checkpoint
     /// can free their files.
-    fn count_committed_releases(&self) {
+    fn apply_committed_releases(&self) {
         let mut pending = locked(&self.pending);
         let releases = pending.releases.take();
         let (mut counted, mut later) = (Vec::new(), Vec::new());
         for release in releases {
-            let (now, then) = release.split(self.committed(release.shard));
+            let (now, then) = release.split_at_committed(self.committed(release.shard));
             counted.extend(now);
             later.extend(then);
         }
         pending.releases.put_back(later);
         drop(pending);
-        self.count_releases(&counted);
+        self.apply_reference_changes(&counted);
     }
 
     /// Whether an intact checkpoint with this index and payload exists. When space is short, any
     /// payload is accepted: checkpoints at one index differ only in state that is not journaled,
     /// which a crash may lose anyway.
-    fn is_written(&self, shard: ShardId, index: u64, payload: &[&[u8]]) -> bool {
+    fn is_checkpoint_on_disk(&self, shard: ShardId, index: u64, payload: &[&[u8]]) -> bool {
         let Ok(Some(written)) =
             checkpoint_file::read(&self.disk, FileName::Checkpoint(shard, index))
         else {
@@ -225,11 +225,11 @@ impl<D: Disk> Journal<D> {
             .chain(payload.iter().copied())
             .collect();
         let written = match write_atomic(&self.disk, &name, &parts) {
-            Err(error) if is_full(&error) => self.write_in_reserve(&name, &parts),
+            Err(error) if is_disk_full(&error) => self.write_checkpoint_in_reserve(&name, &parts),
             written => written,
         };
         written.map_err(|error| {
-            if is_full(&error) {
+            if is_disk_full(&error) {
                 CheckpointError::Full
             } else {
                 CheckpointError::Io(error)
@@ -248,15 +248,15 @@ impl<D: Disk> Journal<D> {
             return Ok(false);
         }
         match checkpoint_file::write(&self.disk, name, payload) {
-            Err(error) if is_full(&error) => Ok(false),
+            Err(error) if is_disk_full(&error) => Ok(false),
             written => written.map(|()| true),
         }
     }
 
-    pub(crate) fn remove_older(&self, shard: ShardId, index: u64) -> io::Result<()> {
+    pub(crate) fn remove_older_checkpoints(&self, shard: ShardId, index: u64) -> io::Result<()> {
         for name in self.disk.list()? {
-            if is_older(FileName::parse(&name), shard, index) {
-                self.retire_checkpoint(&name)?;
+            if is_older_checkpoint(FileName::parse(&name), shard, index) {
+                self.recycle_checkpoint_file(&name)?;
             }
         }
         self.disk.sync_folder()
@@ -264,7 +264,7 @@ impl<D: Disk> Journal<D> {
 }
 
 /// Whether the file belongs to an earlier checkpoint of the shard.
-fn is_older(name: FileName, shard: ShardId, index: u64) -> bool {
-    name.checkpoint()
+fn is_older_checkpoint(name: FileName, shard: ShardId, index: u64) -> bool {
+    name.as_checkpoint()
         .is_some_and(|(of, at)| of == shard && at < index)
 }

@@ -33,7 +33,7 @@ impl GroupCommit {
     /// Predicts the next group commit. Publishers that were just confirmed are likely to send as
     /// much again. Waiting lets them share a sync with the records that arrived meanwhile, instead
     /// of the two sets alternating. The wait is at most half the duration of the last commit.
-    fn expected(commit: &Commit, waiting: u64, took: Duration, now: Instant) -> Option<Self> {
+    fn predict_next(commit: &Commit, waiting: u64, took: Duration, now: Instant) -> Option<Self> {
         let awaited = commit.awaited + waiting;
         let is_worth_it = awaited >= GROUP_RECORDS_MIN && commit.bytes <= GROUP_BYTES_MAX;
         is_worth_it.then(|| Self {
@@ -52,23 +52,23 @@ impl<D: Disk> Journal<D> {
     /// on their own threads. `on_commit` is called on this thread after each commit and delays the
     /// next one, so it must return quickly.
     pub fn run(&self, mut on_commit: impl FnMut(&Commit)) -> Result<(), StorageError> {
-        self.check()?;
-        self.start_preparing();
+        self.check_not_failed()?;
+        self.start_segment_preparer();
         self.start_reclamation();
         thread::scope(|scope| {
             let _stop = StopGuard(self);
-            scope.spawn(|| self.prepare_until_stopped());
+            scope.spawn(|| self.run_segment_preparer());
             scope.spawn(|| self.reclaim_until_stopped());
             let (mut group, mut has_more) = (None, false);
-            while has_more || self.wait_until(None, group) != WakeReason::Closed {
+            while has_more || self.wait_for_work(None, group) != WakeReason::Closed {
                 let start = Instant::now();
-                let (commit, is_partial) = self.step_batch()?;
+                let (commit, is_partial) = self.commit_one_batch()?;
                 let took = start.elapsed();
                 (group, has_more) = (None, is_partial);
                 if commit.records > 0 {
                     on_commit(&commit);
                     let waiting = locked(&self.pending).awaited;
-                    group = GroupCommit::expected(&commit, waiting, took, Instant::now());
+                    group = GroupCommit::predict_next(&commit, waiting, took, Instant::now());
                 }
             }
             if let Some(commit) = self.step()? {
@@ -81,10 +81,10 @@ impl<D: Disk> Journal<D> {
     /// Waits up to `timeout` for records to commit. Records that no caller waits for count only
     /// after `Options::lazy_delay`. Also returns when the journal is closed or has failed.
     pub fn wait_pending(&self, timeout: Duration) -> bool {
-        self.wait_until(Instant::now().checked_add(timeout), None) == WakeReason::Work
+        self.wait_for_work(Instant::now().checked_add(timeout), None) == WakeReason::Work
     }
 
-    fn wait_until(&self, deadline: Option<Instant>, group: Option<GroupCommit>) -> WakeReason {
+    fn wait_for_work(&self, deadline: Option<Instant>, group: Option<GroupCommit>) -> WakeReason {
         let mut pending = locked(&self.pending);
         let mut lazy_until: Option<Instant> = None;
         loop {
@@ -151,7 +151,7 @@ struct StopGuard<'a, D: Disk>(&'a Journal<D>);
 
 impl<D: Disk> Drop for StopGuard<'_, D> {
     fn drop(&mut self) {
-        self.0.stop_preparing();
+        self.0.stop_segment_preparer();
         self.0.stop_reclamation();
     }
 }
@@ -172,7 +172,7 @@ mod tests {
     fn a_commit_is_delayed_only_for_many_small_awaited_records() {
         let (took, now) = (Duration::from_micros(200), Instant::now());
         let expected = |awaited, waiting, bytes| {
-            let group = GroupCommit::expected(&commit(awaited, bytes), waiting, took, now);
+            let group = GroupCommit::predict_next(&commit(awaited, bytes), waiting, took, now);
             group.map(|group| group.awaited)
         };
         assert_eq!(expected(1, 0, 512), None);
@@ -185,13 +185,13 @@ mod tests {
     fn the_delay_is_at_most_half_the_duration_of_the_last_commit() {
         let now = Instant::now();
         let until = |took| {
-            let group = GroupCommit::expected(&commit(100, 512), 0, took, now);
+            let group = GroupCommit::predict_next(&commit(100, 512), 0, took, now);
             group.map(|group| group.until - now)
         };
         let short = Duration::from_micros(150);
         assert_eq!(until(2 * short), Some(short));
         assert_eq!(until(Duration::from_secs(1)), Some(GROUP_DELAY_MAX));
-        let group = GroupCommit::expected(&commit(100, 512), 0, 2 * short, now).unwrap();
+        let group = GroupCommit::predict_next(&commit(100, 512), 0, 2 * short, now).unwrap();
         assert!(!group.is_due(1, now));
         assert!(group.is_due(88, now));
         assert!(group.is_due(1, now + short));

@@ -16,51 +16,53 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Condvar, Mutex, OnceLock, RwLock};
 
 use crate::append::batch_builder::BatchBuilder;
-use crate::append::marks::ShardMarks;
-use crate::append::pending::{Pending, RecordBuffer};
-use crate::append::space::{Room, Space};
+use crate::append::marks::CommitProgress;
+use crate::append::pending::{PendingAppends, RecordBuffer};
+use crate::append::space::{SegmentSpace, Space};
 use crate::counters::AtomicCounters;
 use crate::disk::{Disk, DiskFile};
 use crate::error::OpenError;
 use crate::format::names::{FileName, LOG_RESERVE, quarantine_name};
 use crate::format::segment::{self, Segment};
 use crate::index::{FileKind, LocationIndex};
-use crate::journal::preparer::Preparer;
+use crate::journal::preparer::SegmentPreparer;
 use crate::journal::reclamation::Reclamation;
-use crate::journal::writer::{Active, Writer};
+use crate::journal::writer::{ActiveSegment, Writer};
 use crate::journal::{Journal, locked};
 use crate::layout::to_usize;
 use crate::options::Options;
 use crate::recovery::cold_scan;
 use crate::recovery::listing::{
-    Checkpoints, Listing, SegmentFile, ensure_locked, list_files, lock_or_create,
+    DirectoryListing, FoundCheckpoints, SegmentFile, ensure_locked, list_files, lock_or_create,
 };
 use crate::recovery::missing;
 use crate::recovery::replay::Replay;
 use crate::recovery::segment_checks::unused_with_damaged_header;
-use crate::recovery::walk::Walk;
+use crate::recovery::walk::LogWalk;
 use crate::report::{OpenReport, TornTail};
 
 impl<D: Disk> Journal<D> {
     /// Opens the data directory, creates any missing files, and replays its contents.
     pub fn open(disk: D, options: Options, replay: &mut dyn Replay) -> Result<Self, OpenError> {
-        let options = options.checked();
+        let options = options.clamp_to_valid_ranges();
         let lock = lock_or_create(&disk)?;
         // A killed process may have left unsynced names. Sync them before any change that depends
         // on them, such as removing the files that they replace.
         disk.sync_folder()
             .map_err(OpenError::io("syncing the data directory"))?;
         let mut listing = list_files(&disk)?;
-        let mut walk = Walk::new(&listing, false);
-        walk.refuse_files(missing::required(&listing)?)?;
+        let mut walk = LogWalk::new(&listing, false);
+        walk.fail_on_file_problems(missing::required_file_problems(&listing)?)?;
         walk.replay_checkpoints(&listing, replay)?;
         let mut visitor = replay;
         let walked = walk.run(&listing, &mut visitor);
         walked.map_err(|error| missing::identify_missing_file(&listing, error))?;
-        walk.check_last(&listing)?;
-        let cold = cold_scan::read_all(&listing, &mut visitor, &mut walk.report)?;
+        walk.check_last_segment(&listing)?;
+        let cold = cold_scan::load_cold_files(&listing, &mut visitor, &mut walk.report)?;
         let contents: Vec<_> = cold.iter().map(|file| &file.contents).collect();
-        walk.refuse_files(missing::inferred(&listing, &walk, &contents, visitor))?;
+        walk.fail_on_file_problems(missing::infer_missing_files(
+            &listing, &walk, &contents, visitor,
+        ))?;
 
         let lock = ensure_locked(&disk, lock)?;
         let last = listing.used.last();
@@ -73,25 +75,25 @@ impl<D: Disk> Journal<D> {
         for name in &listing.temporaries {
             disk.remove(name).map_err(OpenError::io(name))?;
         }
-        let required = listing.required(|unused| is_ready(unused, &options));
+        let required = listing.required_files(|unused| is_reusable_segment(unused, &options));
         let mut inventory = std::mem::take(&mut listing.inventory);
         inventory
-            .start(&disk, required)
+            .write_initial(&disk, required)
             .map_err(OpenError::io("writing the inventory"))?;
-        let (ready, spares) = clean_up(&disk, &listing, &options, &mut report)
+        let (ready, spares) = remove_obsolete_files(&disk, &listing, &options, &mut report)
             .map_err(OpenError::io("cleaning up the data directory"))?;
 
-        let marks = ShardMarks::default();
+        let marks = CommitProgress::default();
         for (shard, index) in walk.last_indexes() {
-            marks.recovered(shard, index);
+            marks.set_recovered_index(shard, index);
         }
         let active = last
             .zip(walk.contents.last())
             .map(|(segment_file, contents)| {
-                Active::new(segment_file.segment.clone(), contents.end)
+                ActiveSegment::new(segment_file.segment.clone(), contents.end)
             });
         let writer = Writer {
-            previous: last_with_batches(&listing, &walk),
+            previous: last_nonempty_segment(&listing, &walk),
             active,
             number: walk.last_number + 1,
             builder: BatchBuilder::default(),
@@ -100,29 +102,29 @@ impl<D: Disk> Journal<D> {
         };
         let next_id = listing.next_id;
         let found = std::mem::take(&mut listing.checkpoints);
-        let (mut locations, mut sealed) = location_index(listing, walk);
+        let (mut locations, mut sealed) = build_location_index(listing, walk);
         for file in cold {
             if file.is_rebuilt {
                 sealed.push(file.segment.id);
             }
-            locations.add(file.segment, file.contents, FileKind::Cold);
+            locations.add_file(file.segment, file.contents, FileKind::Cold);
         }
         let journal = Self {
             disk,
             options,
-            pending: Mutex::new(Pending::default()),
+            pending: Mutex::new(PendingAppends::default()),
             wake: Condvar::new(),
             in_flight: RwLock::new(RecordBuffer::default()),
             writer: Mutex::new(writer),
             locations: RwLock::new(locations),
-            preparer: Preparer::new(ready, spares, sealed, next_id),
-            checkpoints: Mutex::new(found.indexes()),
+            preparer: SegmentPreparer::new(ready, spares, sealed, next_id),
+            checkpoints: Mutex::new(found.newest_index_by_shard()),
             inventory: Mutex::new(inventory),
             needs_known: AtomicBool::new(false),
             marks,
-            room: Room::default(),
+            room: SegmentSpace::default(),
             counts: AtomicCounters::default(),
-            offsets: crate::journal::sparse::Offsets::default(),
+            offsets: crate::journal::sparse::RecordOffsetCache::default(),
             checkpoint_bytes: AtomicU64::new(0),
             reclamation: Reclamation::default(),
             room_hook: OnceLock::new(),
@@ -139,12 +141,12 @@ impl<D: Disk> Journal<D> {
             _lock: lock,
         };
         journal.prepare_for_writing(&found.older)?;
-        journal.complete_checkpoints(&found)?;
+        journal.restore_checkpoint_copies(&found)?;
         Ok(journal)
     }
 
     /// Writes the checkpoint files that are absent or damaged from their intact copies.
-    fn complete_checkpoints(&self, found: &Checkpoints) -> Result<(), OpenError> {
+    fn restore_checkpoint_copies(&self, found: &FoundCheckpoints) -> Result<(), OpenError> {
         let mut written = Vec::new();
         for (shard, index, payload) in &found.newest {
             for name in FileName::checkpoint_files(*shard, *index) {
@@ -165,21 +167,22 @@ impl<D: Disk> Journal<D> {
     /// interrupted write.
     fn prepare_for_writing(&self, older_checkpoints: &[FileName]) -> Result<(), OpenError> {
         for name in older_checkpoints {
-            self.retire_checkpoint(&name.to_string())
+            self.recycle_checkpoint_file(&name.to_string())
                 .and_then(|()| self.disk.sync_folder())
                 .map_err(OpenError::io("cleaning up the data directory"))?;
         }
         let mut writer = locked(&self.writer);
-        self.refresh_prepared();
+        self.recount_prepared_space();
         match &writer.active {
-            Some(active) => self
-                .room
-                .set_active(active.left(), active.is_short(&self.options)),
+            Some(active) => self.room.set_active_bytes_left(
+                active.bytes_left(),
+                active.is_below_configured_size(&self.options),
+            ),
             None => {
-                self.roll(&mut writer, 0)?;
+                self.roll_segment(&mut writer, 0)?;
             }
         }
-        let space = self.prepare_up_to(1)?;
+        let space = self.prepare_segments_up_to(1)?;
         self.write_end_marker(&mut writer)?;
         self.room.set_space(space);
         debug_assert!(matches!(space, Space::Ample | Space::Full));
@@ -202,7 +205,7 @@ fn truncate_torn_tail<F: DiskFile>(
     file.sync_data()
 }
 
-fn open_report<F: DiskFile>(listing: &Listing<F>, walk: &Walk) -> OpenReport {
+fn open_report<F: DiskFile>(listing: &DirectoryListing<F>, walk: &LogWalk) -> OpenReport {
     let found = walk.report.clone();
     let mut harmless = found.harmless;
     harmless.extend(unused_with_damaged_header(listing));
@@ -220,22 +223,22 @@ fn open_report<F: DiskFile>(listing: &Listing<F>, walk: &Walk) -> OpenReport {
     }
 }
 
-type Ready<F> = (VecDeque<Segment<F>>, Vec<u64>);
+type ReusableSegments<F> = (VecDeque<Segment<F>>, Vec<u64>);
 
 /// Whether an empty segment is intact and of the configured size, so that it can be kept for
 /// writing.
-fn is_ready<F>(unused: &SegmentFile<F>, options: &Options) -> bool {
+fn is_reusable_segment<F>(unused: &SegmentFile<F>, options: &Options) -> bool {
     !unused.has_damaged_header && unused.segment.length == options.segment_bytes
 }
 
 /// Removes obsolete files. Returns the empty segments that are ready for writing, and the numbers
 /// of the spare files kept for reuse.
-fn clean_up<D: Disk>(
+fn remove_obsolete_files<D: Disk>(
     disk: &D,
-    listing: &Listing<D::File>,
+    listing: &DirectoryListing<D::File>,
     options: &Options,
     report: &mut OpenReport,
-) -> io::Result<Ready<D::File>> {
+) -> io::Result<ReusableSegments<D::File>> {
     for name in listing.damaged_checkpoint_files() {
         let name = name.to_string();
         disk.rename(&name, &quarantine_name(disk, &name)?)?;
@@ -261,7 +264,7 @@ fn clean_up<D: Disk>(
         let name = FileName::Segment(id).to_string();
         if segment_file.has_damaged_header {
             disk.rename(&name, &quarantine_name(disk, &name)?)?;
-        } else if is_ready(segment_file, options) {
+        } else if is_reusable_segment(segment_file, options) {
             ready.push_back(segment_file.segment.clone());
         } else if length == options.log_reserve_bytes {
             disk.rename(&name, LOG_RESERVE)?;
@@ -288,7 +291,7 @@ fn clean_up<D: Disk>(
 
 /// Returns the number of the last segment that has a batch, or 0 if none. A segment is empty if a
 /// crash interrupted its first batch.
-fn last_with_batches<F>(listing: &Listing<F>, walk: &Walk) -> u64 {
+fn last_nonempty_segment<F>(listing: &DirectoryListing<F>, walk: &LogWalk) -> u64 {
     let used = listing.used.iter().zip(&walk.contents).rev();
     let mut with_batches = used.filter(|(_, contents)| contents.end > segment::HEADER_BYTES);
     with_batches
@@ -298,7 +301,10 @@ fn last_with_batches<F>(listing: &Listing<F>, walk: &Walk) -> u64 {
 
 /// Builds the index of record locations from the segments, and lists those that still need a
 /// sidecar (index file).
-fn location_index<F>(listing: Listing<F>, walk: Walk) -> (LocationIndex<F>, Vec<u64>) {
+fn build_location_index<F>(
+    listing: DirectoryListing<F>,
+    walk: LogWalk,
+) -> (LocationIndex<F>, Vec<u64>) {
     let mut locations = LocationIndex::default();
     let mut sealed = Vec::new();
     let mut used = listing.used.into_iter().zip(walk.contents).peekable();
@@ -315,7 +321,7 @@ fn location_index<F>(listing: Listing<F>, walk: Walk) -> (LocationIndex<F>, Vec<
         } else {
             FileKind::Sealed
         };
-        locations.add(segment_file.segment, contents, kind);
+        locations.add_file(segment_file.segment, contents, kind);
     }
     (locations, sealed)
 }

@@ -7,7 +7,7 @@ use std::io;
 
 use menzil_model::ShardId;
 
-use crate::disk::{Disk, is_full};
+use crate::disk::{Disk, is_disk_full};
 use crate::format::batch;
 use crate::format::names::FileName;
 use crate::format::record;
@@ -37,9 +37,9 @@ impl<D: Disk> Journal<D> {
         }
         let _busy = locked(&self.preparer.busy);
         let made = self.remove_unused_oversized().and_then(|()| {
-            let length = length_for(bytes);
+            let length = segment_length_for(bytes);
             while self.free_bytes().is_some_and(|free| free < length) {
-                if !self.drop_spare() {
+                if !self.remove_spare_segment() {
                     return Err(io::ErrorKind::StorageFull.into());
                 }
             }
@@ -56,7 +56,7 @@ impl<D: Disk> Journal<D> {
                 true
             }
             Err(error) => {
-                if !is_full(&error) {
+                if !is_disk_full(&error) {
                     self.fail(directory_error("preparing a segment", error));
                 }
                 false
@@ -66,12 +66,12 @@ impl<D: Disk> Journal<D> {
 
     /// Whether a record with a payload of that many bytes needs a segment of its own.
     pub fn is_longer_than_segment(&self, bytes: u64) -> bool {
-        length_for(bytes) > self.options.segment_bytes
+        segment_length_for(bytes) > self.options.segment_bytes
     }
 
     /// Takes the shortest oversized segment of at least `length`, leaving longer ones for longer
     /// records.
-    pub(crate) fn take_oversized(&self, length: u64) -> Option<Segment<D::File>> {
+    pub(crate) fn take_oversized_segment(&self, length: u64) -> Option<Segment<D::File>> {
         if length <= self.options.segment_bytes {
             return None;
         }
@@ -90,7 +90,7 @@ impl<D: Disk> Journal<D> {
         let mut waiting = locked(&self.preparer.oversized);
         let is_due = |oversized: &mut OversizedSegment<D::File>| {
             oversized.after < self.committed(oversized.shard)
-                && !self.is_longer_than_segment(self.room.unwritten())
+                && !self.is_longer_than_segment(self.room.unwritten_bytes())
         };
         let unused = waiting.extract_if(.., is_due);
         let unused: Vec<FileName> = unused
@@ -108,7 +108,7 @@ impl<D: Disk> Journal<D> {
 }
 
 /// The length of a segment for one record with a payload of that many bytes.
-fn length_for(bytes: u64) -> u64 {
+fn segment_length_for(bytes: u64) -> u64 {
     let headers = segment::HEADER_BYTES + batch::HEADER_BYTES + record::HEADER_BYTES;
     (headers + bytes.min(1 << 40)).next_multiple_of(PAGE)
 }

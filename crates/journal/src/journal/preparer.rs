@@ -17,22 +17,22 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use crate::append::space::{Reservation, Space};
-use crate::disk::{Disk, DiskFile, is_full};
+use crate::disk::{Disk, DiskFile, is_disk_full};
 use crate::error::StorageError;
-use crate::format::names::{FileName, LOG_RESERVE, temporary, write_atomic};
+use crate::format::names::{FileName, LOG_RESERVE, temporary_name, write_atomic};
 use crate::format::segment::{HEADER_BYTES, Segment, SegmentHeader};
 use crate::index::sidecar;
 use crate::index::{FileEntry, FileKind};
 use crate::journal::oversized::OversizedSegment;
 use crate::journal::reserve;
-use crate::journal::writer::Active;
+use crate::journal::writer::ActiveSegment;
 use crate::journal::{Journal, locked, read_lock};
 use crate::layout::PAGE;
 
 /// The segments allocated in advance, and the outstanding work of the thread that allocates them.
 #[derive(Debug)]
-pub(crate) struct Preparer<F> {
-    state: Mutex<State<F>>,
+pub(crate) struct SegmentPreparer<F> {
+    state: Mutex<PreparerState<F>>,
     wake: Condvar,
     /// Locked while a segment, or a file that reserves space for a full disk, is being created.
     pub(crate) busy: Mutex<()>,
@@ -45,7 +45,7 @@ pub(crate) struct Preparer<F> {
 }
 
 #[derive(Debug)]
-struct State<F> {
+struct PreparerState<F> {
     ready: VecDeque<Segment<F>>,
     /// The file numbers of the freed segments kept for reuse.
     spares: Vec<u64>,
@@ -59,14 +59,14 @@ struct State<F> {
     stop: bool,
 }
 
-impl<F> Preparer<F> {
+impl<F> SegmentPreparer<F> {
     pub(crate) fn new(
         ready: VecDeque<Segment<F>>,
         spares: Vec<u64>,
         sealed: Vec<u64>,
         next_id: u64,
     ) -> Self {
-        let state = State {
+        let state = PreparerState {
             ready,
             spares,
             taken: 0,
@@ -90,13 +90,13 @@ impl<D: Disk> Journal<D> {
     /// Prepares segments until the configured number is ready. Lack of space returns
     /// [`Space::Full`]; any other error fails the journal.
     pub fn prepare(&self) -> Result<Space, StorageError> {
-        self.prepare_up_to(self.options.prepared_segments)
+        self.prepare_segments_up_to(self.options.prepared_segments)
     }
 
-    pub(crate) fn prepare_up_to(&self, count: usize) -> Result<Space, StorageError> {
+    pub(crate) fn prepare_segments_up_to(&self, count: usize) -> Result<Space, StorageError> {
         let _busy = locked(&self.preparer.busy);
-        self.check()?;
-        self.write_sidecars();
+        self.check_not_failed()?;
+        self.write_index_files();
         if locked(&self.preparer.state).reserve_due {
             // Allocate the `log-reserve` file before the segments, because it is small. A failure
             // is handled below.
@@ -106,8 +106,8 @@ impl<D: Disk> Journal<D> {
             // First reserve the checkpoint space that the new segment's records will need, because
             // a small disk may fill before the caller next estimates the checkpoint size. The
             // segment reserved for a full disk is exempt: it holds no messages.
-            let is_reserve = self.room.is_short() && !self.has_prepared();
-            if !is_reserve && self.grow_reserves() == Space::Full {
+            let is_reserve = self.room.is_in_short_segment() && !self.has_prepared_segment();
+            if !is_reserve && self.grow_checkpoint_reserve_files() == Space::Full {
                 self.room.set_space(Space::Full);
                 return Ok(Space::Full);
             }
@@ -115,17 +115,17 @@ impl<D: Disk> Journal<D> {
                 Ok(segment) => {
                     let mut state = locked(&self.preparer.state);
                     state.ready.push_back(segment);
-                    self.refresh_room(&state);
+                    self.update_prepared_space(&state);
                     drop(state);
-                    self.notify_room();
-                    if self.room.is_short() {
+                    self.notify_space_available();
+                    if self.room.is_in_short_segment() {
                         // Wake the writer, so that it moves from the short segment (the last resort
                         // on a full disk) to the new one.
                         locked(&self.pending).commit_requested = true;
                         self.wake.notify_all();
                     }
                 }
-                Err(error) if is_full(&error) => {
+                Err(error) if is_disk_full(&error) => {
                     self.room.set_space(Space::Full);
                     return Ok(Space::Full);
                 }
@@ -133,7 +133,7 @@ impl<D: Disk> Journal<D> {
             }
         }
         if locked(&self.preparer.state).reserve_due {
-            if self.grow_reserves() == Space::Full {
+            if self.grow_checkpoint_reserve_files() == Space::Full {
                 self.room.set_space(Space::Full);
                 return Ok(Space::Full);
             }
@@ -142,10 +142,10 @@ impl<D: Disk> Journal<D> {
                 reserve::ensure_reclamation_reserve(self)
             };
             while let Err(error) = keep() {
-                if !is_full(&error) {
+                if !is_disk_full(&error) {
                     return Err(self.fail(directory_error("reserving disk space", error)));
                 }
-                if self.drop_spare() {
+                if self.remove_spare_segment() {
                     continue;
                 }
                 if self.expected_checkpoint_bytes() > 0 {
@@ -164,9 +164,9 @@ impl<D: Disk> Journal<D> {
     /// Returns the number of segments that the preparer thread should have ready. The last one is
     /// deferred until half of the active segment is used: by then a freed segment may be available
     /// for reuse, whose blocks are cheaper to write.
-    fn prepared_target(&self) -> usize {
+    fn prepared_segments_target(&self) -> usize {
         let count = self.options.prepared_segments;
-        if self.room.active() > self.options.segment_bytes / 2 {
+        if self.room.active_bytes_left() > self.options.segment_bytes / 2 {
             count.saturating_sub(1).max(1)
         } else {
             count
@@ -175,9 +175,10 @@ impl<D: Disk> Journal<D> {
 
     /// Records the space left in the active segment, and wakes the preparer if it has just fallen
     /// to half. `before` is the previous value.
-    pub(crate) fn update_active_room(&self, active: &Active<D::File>, before: u64) {
-        let left = active.left();
-        self.room.set_active(left, active.is_short(&self.options));
+    pub(crate) fn update_active_segment_space(&self, active: &ActiveSegment<D::File>, before: u64) {
+        let left = active.bytes_left();
+        self.room
+            .set_active_bytes_left(left, active.is_below_configured_size(&self.options));
         let half = self.options.segment_bytes / 2;
         if left <= half && half < before {
             // Take the lock, or a thread that is about to wait could miss the notification.
@@ -188,7 +189,7 @@ impl<D: Disk> Journal<D> {
 
     /// Removes one spare file (a freed segment kept for reuse) to free disk space. Returns false if
     /// there is none.
-    pub(crate) fn drop_spare(&self) -> bool {
+    pub(crate) fn remove_spare_segment(&self) -> bool {
         let Some(id) = locked(&self.preparer.state).spares.pop() else {
             return false;
         };
@@ -216,7 +217,7 @@ impl<D: Disk> Journal<D> {
             .map_err(|error| self.fail(directory_error("removing a segment", error)))?;
         let mut removed = false;
         while locked(&self.preparer.state).spares.len() > used {
-            removed |= self.drop_spare();
+            removed |= self.remove_spare_segment();
         }
         if removed {
             let synced = self.disk.sync_folder();
@@ -235,11 +236,14 @@ impl<D: Disk> Journal<D> {
     /// Takes the next segment of at least `length`. Waits for one that is being prepared and, while
     /// the journal's threads run, for disk space. Appends cannot be undone and are not acknowledged
     /// until written, so waiting on a full disk loses nothing.
-    pub(crate) fn take_prepared(&self, length: u64) -> Result<Segment<D::File>, StorageError> {
+    pub(crate) fn take_prepared_segment(
+        &self,
+        length: u64,
+    ) -> Result<Segment<D::File>, StorageError> {
         loop {
-            match self.try_take_prepared(length) {
+            match self.try_take_prepared_segment(length) {
                 Err(StorageError::Full) if self.may_wait_for_space() => {
-                    self.check()?;
+                    self.check_not_failed()?;
                     std::thread::sleep(self.options.full_retry);
                 }
                 done => return done,
@@ -261,26 +265,26 @@ impl<D: Disk> Journal<D> {
             && self.preparer.waits_left.fetch_sub(1, Ordering::Relaxed) > 0
     }
 
-    fn try_take_prepared(&self, length: u64) -> Result<Segment<D::File>, StorageError> {
-        if let Some(segment) = self.pop_prepared(length) {
+    fn try_take_prepared_segment(&self, length: u64) -> Result<Segment<D::File>, StorageError> {
+        if let Some(segment) = self.pop_prepared_segment(length) {
             return Ok(segment);
         }
         let _busy = locked(&self.preparer.busy);
-        if let Some(segment) = self.pop_prepared(length) {
+        if let Some(segment) = self.pop_prepared_segment(length) {
             return Ok(segment);
         }
         let whole = length
             .max(self.options.segment_bytes)
             .next_multiple_of(4096);
         let made = self.make_segment(whole).or_else(|error| {
-            if !is_full(&error) {
+            if !is_disk_full(&error) {
                 return Err(error);
             }
             self.room.set_space(Space::Full);
-            self.make_short_segment(length)?.ok_or(error)
+            self.make_segment_from_log_reserve(length)?.ok_or(error)
         });
         made.map_err(|error| {
-            if is_full(&error) {
+            if is_disk_full(&error) {
                 StorageError::Full
             } else {
                 directory_error("preparing a segment", error)
@@ -290,10 +294,10 @@ impl<D: Disk> Journal<D> {
 
     /// Puts a segment that the writer took but did not use back at the front of the prepared
     /// segments.
-    pub(crate) fn return_unused(&self, segment: Segment<D::File>) {
+    pub(crate) fn return_unused_segment(&self, segment: Segment<D::File>) {
         let mut state = locked(&self.preparer.state);
         state.ready.push_front(segment);
-        self.refresh_room(&state);
+        self.update_prepared_space(&state);
     }
 
     /// Prepares enough segments for payloads of this total size, on the calling thread. Returns
@@ -303,12 +307,12 @@ impl<D: Disk> Journal<D> {
             // Hold the lock, or a segment that the writer is just taking could count as neither
             // prepared nor active.
             let state = locked(&self.preparer.state);
-            if self.room.fits(bytes) {
+            if self.room.fits_in_prepared(bytes) {
                 return true;
             }
             let ready = state.ready.len();
             drop(state);
-            if !matches!(self.prepare_up_to(ready + 1), Ok(Space::Ample)) {
+            if !matches!(self.prepare_segments_up_to(ready + 1), Ok(Space::Ample)) {
                 return false;
             }
         }
@@ -319,15 +323,19 @@ impl<D: Disk> Journal<D> {
     pub fn reserve_room(&self, bytes: u64) -> Option<Reservation<'_>> {
         // Allocate the space before reserving it, so that a failed attempt does not block other
         // callers.
-        let reservation = self.make_room(bytes).then(|| self.room.promise(bytes))?;
+        let reservation = self
+            .make_room(bytes)
+            .then(|| self.room.reserve_bytes(bytes))?;
         self.make_room(0).then_some(reservation)
     }
 
     /// Enlarges the files that reserve space for checkpoints, if necessary. Without space for a
     /// checkpoint, a full disk could never be freed.
-    fn grow_reserves(&self) -> Space {
+    fn grow_checkpoint_reserve_files(&self) -> Space {
         match reserve::ensure_checkpoint_reserves(self, false) {
-            Err(error) if is_full(&error) && self.expected_checkpoint_bytes() > 0 => Space::Full,
+            Err(error) if is_disk_full(&error) && self.expected_checkpoint_bytes() > 0 => {
+                Space::Full
+            }
             _ => Space::Ample,
         }
     }
@@ -337,7 +345,7 @@ impl<D: Disk> Journal<D> {
     /// records. It learns the growth per record from successive estimates, because a record that is
     /// routed to many queues adds more.
     pub fn expect_checkpoint_bytes(&self, bytes: u64) {
-        let records = self.counts.read().records;
+        let records = self.counts.snapshot().records;
         let records_at_estimate = self.records_at_estimate.swap(records, Ordering::Relaxed);
         let estimate = self.checkpoint_estimate.swap(bytes, Ordering::Relaxed);
         self.checkpoint_added.store(0, Ordering::Relaxed);
@@ -369,11 +377,11 @@ impl<D: Disk> Journal<D> {
         if estimate == 0 {
             return 0;
         }
-        let counters = self.counts.read();
+        let counters = self.counts.snapshot();
         let records_at_estimate = self.records_at_estimate.load(Ordering::Relaxed);
         let record_bytes = (counters.bytes / counters.records.max(1)).max(AVERAGE_RECORD_BYTES_MIN);
-        let records =
-            counters.records.saturating_sub(records_at_estimate) + self.room.free() / record_bytes;
+        let records = counters.records.saturating_sub(records_at_estimate)
+            + self.room.free_bytes() / record_bytes;
         let each = self.checkpoint_record_bytes.load(Ordering::Relaxed);
         let known = estimate + self.checkpoint_added.load(Ordering::Relaxed);
         known.saturating_add(records.saturating_mul(each.max(CHECKPOINT_RECORD_BYTES_MIN)))
@@ -387,13 +395,13 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Asks the preparer thread to write the sidecar (index file) of a segment.
-    pub(crate) fn schedule_sidecar(&self, segment: u64) {
+    pub(crate) fn schedule_index_file_write(&self, segment: u64) {
         locked(&self.preparer.state).sealed.push(segment);
         self.preparer.wake.notify_one();
     }
 
     /// Removes or recycles files that have been taken out of the location index.
-    pub(crate) fn recycle(&self, dead: Vec<FileEntry<D::File>>) -> io::Result<()> {
+    pub(crate) fn recycle_files(&self, dead: Vec<FileEntry<D::File>>) -> io::Result<()> {
         if dead.is_empty() {
             return Ok(());
         }
@@ -423,7 +431,7 @@ impl<D: Disk> Journal<D> {
             locked(&self.preparer.state)
                 .sealed
                 .retain(|sealed| *sealed != id);
-            self.counts.recycled();
+            self.counts.count_recycled_segment();
         }
         // Sync the renames before the files are reused. Otherwise a crash could restore a segment's
         // old name with new contents.
@@ -434,15 +442,15 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Runs the preparer thread until it is stopped or the journal fails.
-    pub(crate) fn prepare_until_stopped(&self) {
+    pub(crate) fn run_segment_preparer(&self) {
         loop {
-            let Ok(space) = self.prepare_up_to(self.prepared_target()) else {
+            let Ok(space) = self.prepare_segments_up_to(self.prepared_segments_target()) else {
                 return;
             };
             let state = locked(&self.preparer.state);
-            let idle = |state: &mut State<D::File>| {
+            let idle = |state: &mut PreparerState<D::File>| {
                 !state.stop
-                    && state.ready.len() >= self.prepared_target()
+                    && state.ready.len() >= self.prepared_segments_target()
                     && state.sealed.is_empty()
                     && !state.reserve_due
             };
@@ -462,20 +470,20 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    pub(crate) fn start_preparing(&self) {
+    pub(crate) fn start_segment_preparer(&self) {
         locked(&self.preparer.state).stop = false;
         self.preparer.background.store(true, Ordering::Release);
     }
 
-    pub(crate) fn stop_preparing(&self) {
+    pub(crate) fn stop_segment_preparer(&self) {
         locked(&self.preparer.state).stop = true;
         self.preparer.background.store(false, Ordering::Release);
         self.preparer.wake.notify_all();
     }
 
-    fn pop_prepared(&self, length: u64) -> Option<Segment<D::File>> {
+    fn pop_prepared_segment(&self, length: u64) -> Option<Segment<D::File>> {
         let mut state = locked(&self.preparer.state);
-        let segment = if let Some(oversized) = self.take_oversized(length) {
+        let segment = if let Some(oversized) = self.take_oversized_segment(length) {
             oversized
         } else {
             let fits = |segment: &Segment<D::File>| segment.length >= length;
@@ -483,31 +491,31 @@ impl<D: Disk> Journal<D> {
             state.ready.remove(at)?
         };
         state.taken += 1;
-        self.refresh_room(&state);
+        self.update_prepared_space(&state);
         let left = segment.length.saturating_sub(HEADER_BYTES);
         self.room
-            .set_active(left, segment.length < self.options.segment_bytes);
+            .set_active_bytes_left(left, segment.length < self.options.segment_bytes);
         self.preparer.wake.notify_one();
         Some(segment)
     }
 
-    pub(crate) fn has_prepared(&self) -> bool {
+    pub(crate) fn has_prepared_segment(&self) -> bool {
         !locked(&self.preparer.state).ready.is_empty()
     }
 
     /// Adds the prepared segments that recovery found to the available room.
-    pub(crate) fn refresh_prepared(&self) {
-        self.refresh_room(&locked(&self.preparer.state));
+    pub(crate) fn recount_prepared_space(&self) {
+        self.update_prepared_space(&locked(&self.preparer.state));
     }
 
-    fn refresh_room(&self, state: &State<D::File>) {
+    fn update_prepared_space(&self, state: &PreparerState<D::File>) {
         self.room
-            .set_prepared(state.ready.iter().map(|segment| segment.length));
+            .set_prepared_lengths(state.ready.iter().map(|segment| segment.length));
     }
 
     /// Writes the outstanding sidecars (index files). If a write fails, the next `Journal::open`
     /// rebuilds that sidecar.
-    fn write_sidecars(&self) {
+    fn write_index_files(&self) {
         for id in std::mem::take(&mut locked(&self.preparer.state).sealed) {
             let encoded = read_lock(&self.locations)
                 .entry(id)
@@ -542,14 +550,14 @@ impl<D: Disk> Journal<D> {
             cold: false,
         };
         let made = match spare {
-            Some(spare) => self.reuse(&FileName::Spare(spare).to_string(), header),
-            None => self.create(header),
+            Some(spare) => self.reuse_segment_file(&FileName::Spare(spare).to_string(), header),
+            None => self.allocate_segment_file(header),
         };
         if let (Err(_), Some(spare)) = (&made, spare) {
             locked(&self.preparer.state).spares.push(spare);
         }
         let file = Arc::new(made?);
-        self.counts.prepared();
+        self.counts.count_prepared_segment();
         Ok(Segment {
             id,
             salt: header.salt,
@@ -560,7 +568,7 @@ impl<D: Disk> Journal<D> {
 
     /// Turns the `log-reserve` file into a short segment, the last resort on a full disk. Returns
     /// `None` if the file is missing or too small.
-    fn make_short_segment(&self, length: u64) -> io::Result<Option<Segment<D::File>>> {
+    fn make_segment_from_log_reserve(&self, length: u64) -> io::Result<Option<Segment<D::File>>> {
         let kept = match self.disk.open(LOG_RESERVE).and_then(|file| file.len()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             kept => kept?,
@@ -575,9 +583,9 @@ impl<D: Disk> Journal<D> {
             fresh: false,
             cold: false,
         };
-        let file = Arc::new(self.reuse(LOG_RESERVE, header)?);
-        self.room.set_short_reserve_missing(true);
-        self.counts.prepared();
+        let file = Arc::new(self.reuse_segment_file(LOG_RESERVE, header)?);
+        self.room.set_log_reserve_missing(true);
+        self.counts.count_prepared_segment();
         self.schedule_reserve_check();
         Ok(Some(Segment {
             id: header.id,
@@ -587,11 +595,12 @@ impl<D: Disk> Journal<D> {
         }))
     }
 
-    fn create(&self, header: SegmentHeader) -> io::Result<D::File> {
-        let temporary = temporary(&FileName::Segment(header.id).to_string());
+    fn allocate_segment_file(&self, header: SegmentHeader) -> io::Result<D::File> {
+        let temporary = temporary_name(&FileName::Segment(header.id).to_string());
         let created = self.disk.create(&temporary).and_then(|file| {
-            self.counts.zeroed(file.allocate(header.length)?);
-            self.install(file, &temporary, header)
+            self.counts
+                .count_zeroed_bytes(file.allocate(header.length)?);
+            self.install_segment_file(file, &temporary, header)
         });
         if created.is_err() {
             // Free the space again. If that fails, the next open removes the file.
@@ -600,12 +609,17 @@ impl<D: Disk> Journal<D> {
         created
     }
 
-    fn reuse(&self, spare: &str, header: SegmentHeader) -> io::Result<D::File> {
+    fn reuse_segment_file(&self, spare: &str, header: SegmentHeader) -> io::Result<D::File> {
         let file = self.disk.open(spare)?;
-        self.install(file, spare, header)
+        self.install_segment_file(file, spare, header)
     }
 
-    fn install(&self, file: D::File, source: &str, header: SegmentHeader) -> io::Result<D::File> {
+    fn install_segment_file(
+        &self,
+        file: D::File,
+        source: &str,
+        header: SegmentHeader,
+    ) -> io::Result<D::File> {
         // A second copy of the header tells recovery that a reused file has no batches, without a
         // scan.
         let copies = if header.fresh { 1 } else { 2 };

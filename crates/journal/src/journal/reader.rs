@@ -16,11 +16,11 @@ use crate::format::record::{self, DROPPED, Record, RecordHeader};
 use crate::format::segment::Segment;
 use crate::index::Location;
 use crate::index::contents::POINT_DISTANCE_MAX;
-use crate::journal::sparse::is_dense;
+use crate::journal::sparse::are_indexes_dense;
 use crate::journal::{Journal, locked, read_lock};
 use crate::layout::{PAGE, SECTOR, checksum, to_usize};
 
-type Read = Result<Record, ReadError>;
+type ReadResult = Result<Record, ReadError>;
 
 /// A callback that is called once for each requested record, in any order, with the record's offset
 /// in the request.
@@ -45,8 +45,8 @@ impl<D: Disk> Journal<D> {
         records: impl IntoIterator<Item = RecordIndex>,
     ) -> Vec<Result<Vec<u8>, ReadError>> {
         let indexes: Vec<u64> = records.into_iter().map(|record| record.0).collect();
-        let mut read: Vec<_> = gone_errors(shard, &indexes).collect();
-        self.visit(shard, &indexes, &mut |at, payload| {
+        let mut read: Vec<_> = record_gone_errors(shard, &indexes).collect();
+        self.visit_payloads_by_index(shard, &indexes, &mut |at, payload| {
             if let Some(read) = read.get_mut(at) {
                 *read = payload.map(<[u8]>::to_vec);
             }
@@ -64,7 +64,7 @@ impl<D: Disk> Journal<D> {
         each: &mut impl FnMut(usize, Result<&[u8], ReadError>),
     ) {
         let indexes: Vec<u64> = records.into_iter().map(|record| record.0).collect();
-        self.visit(shard, &indexes, each);
+        self.visit_payloads_by_index(shard, &indexes, each);
     }
 
     /// Prefetches the data that follows a record, on the calling thread.
@@ -102,7 +102,7 @@ impl<D: Disk> Journal<D> {
         indexes: &[u64],
         each: &mut impl FnMut(usize, Result<&[u8], ReadError>),
     ) {
-        self.visit(shard, indexes, each);
+        self.visit_payloads_by_index(shard, indexes, each);
     }
 
     /// Prefetches the data that follows a record.
@@ -113,7 +113,7 @@ impl<D: Disk> Journal<D> {
         self.prefetch_after(shard, RecordIndex(index));
     }
 
-    fn visit(
+    fn visit_payloads_by_index(
         &self,
         shard: ShardId,
         indexes: &[u64],
@@ -139,8 +139,8 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Reads committed records with their headers.
-    pub(crate) fn read_records(&self, shard: ShardId, indexes: &[u64]) -> Vec<Read> {
-        let mut read: Vec<Read> = gone_errors(shard, indexes).collect();
+    pub(crate) fn read_records(&self, shard: ShardId, indexes: &[u64]) -> Vec<ReadResult> {
+        let mut read: Vec<ReadResult> = record_gone_errors(shard, indexes).collect();
         self.visit_records(shard, indexes, &mut |at, record| {
             if let Some(read) = read.get_mut(at) {
                 *read = record.map(|(header, payload)| (header, payload.to_vec()));
@@ -151,10 +151,10 @@ impl<D: Disk> Journal<D> {
 
     fn visit_records(&self, shard: ShardId, indexes: &[u64], each: &mut RecordCallback<'_>) {
         let mut wanted: Vec<(usize, u64)> =
-            if indexes.len() >= DENSE_RECORDS_MIN && is_dense(indexes) {
+            if indexes.len() >= DENSE_RECORDS_MIN && are_indexes_dense(indexes) {
                 (0..).zip(indexes.iter().copied()).collect()
             } else {
-                self.read_sparse(shard, indexes, each)
+                self.read_scattered_records(shard, indexes, each)
             };
         let mut buffer = Vec::new();
         for attempt in 1..=ATTEMPTS_MAX {
@@ -198,11 +198,11 @@ impl<D: Disk> Journal<D> {
     fn read_uncommitted(&self, position: Position) -> Option<Vec<u8>> {
         let pending = locked(&self.pending)
             .buffer
-            .find(position)
+            .find_payload(position)
             .map(<[u8]>::to_vec);
         pending.or_else(|| {
             read_lock(&self.in_flight)
-                .find(position)
+                .find_payload(position)
                 .map(<[u8]>::to_vec)
         })
     }
@@ -250,7 +250,7 @@ impl<D: Disk> Journal<D> {
         each: &mut RecordCallback<'_>,
     ) {
         group.read(buffer, each);
-        self.counts.read_group(
+        self.counts.count_read(
             group.wanted.len() as u64,
             group.extent.end - group.extent.start,
         );
@@ -258,7 +258,10 @@ impl<D: Disk> Journal<D> {
 }
 
 /// Returns a `Gone` error for each index, as the initial result of a read.
-fn gone_errors<T>(shard: ShardId, indexes: &[u64]) -> impl Iterator<Item = Result<T, ReadError>> {
+fn record_gone_errors<T>(
+    shard: ShardId,
+    indexes: &[u64],
+) -> impl Iterator<Item = Result<T, ReadError>> {
     let gone_errors = move |index: &u64| {
         let index = *index;
         Err(ReadError::Gone(Position { shard, index }))
@@ -279,14 +282,14 @@ impl<F: DiskFile> ReadGroup<F> {
     fn new(location: Location<F>, target: usize, position: Position) -> Self {
         Self {
             last_index_in_range: last_index_in_range(&location),
-            extent: bounded(&location.extent),
+            extent: limit_read_range(&location.extent),
             segment: location.segment,
             wanted: vec![(target, position)],
         }
     }
 
     fn can_add(&self, location: &Location<F>) -> bool {
-        let Range { start, end } = bounded(&location.extent);
+        let Range { start, end } = limit_read_range(&location.extent);
         self.segment.id == location.segment.id
             && start >= self.extent.start
             && start <= self.extent.end + PAGE
@@ -294,7 +297,7 @@ impl<F: DiskFile> ReadGroup<F> {
     }
 
     fn add(&mut self, location: &Location<F>, target: usize, position: Position) {
-        self.extent.end = self.extent.end.max(bounded(&location.extent).end);
+        self.extent.end = self.extent.end.max(limit_read_range(&location.extent).end);
         self.last_index_in_range = last_index_in_range(location);
         self.wanted.push((target, position));
     }
@@ -321,7 +324,7 @@ impl<F: DiskFile> ReadGroup<F> {
             let Some((offset, header)) = found else {
                 each(
                     *target,
-                    Err(self.corrupt(*position, self.extent.start, 0, 0)),
+                    Err(self.corruption_error(*position, self.extent.start, 0, 0)),
                 );
                 continue;
             };
@@ -358,12 +361,18 @@ impl<F: DiskFile> ReadGroup<F> {
         };
         let actual = checksum(&payload);
         if actual != header.payload_crc {
-            return Err(self.corrupt(position, offset, header.payload_crc, actual));
+            return Err(self.corruption_error(position, offset, header.payload_crc, actual));
         }
         Ok(payload)
     }
 
-    fn corrupt(&self, position: Position, offset: u64, expected: u32, actual: u32) -> ReadError {
+    fn corruption_error(
+        &self,
+        position: Position,
+        offset: u64,
+        expected: u32,
+        actual: u32,
+    ) -> ReadError {
         ReadError::Corrupt {
             position,
             segment: self.segment.id,
@@ -386,9 +395,9 @@ impl RecordCursor<'_> {
     pub(crate) fn next(&self, mut at: u64) -> Option<(u64, RecordHeader)> {
         loop {
             let rest = self.bytes.get(to_usize(at)..)?;
-            match RecordHeader::peek(rest.get(..record::HEADER)?) {
+            match RecordHeader::decode_if_magic(rest.get(..record::HEADER)?) {
                 Some(header) => return Some((at, header)),
-                None => at = self.after_gap(at, false)?,
+                None => at = self.next_offset_after_gap(at, false)?,
             }
         }
     }
@@ -406,21 +415,21 @@ impl RecordCursor<'_> {
             let rest = self.bytes.get(to_usize(at)..)?;
             let offset = self.start + at;
             let header = if verify_headers {
-                RecordHeader::check(rest, offset, self.salt)
+                RecordHeader::decode_verified(rest, offset, self.salt)
             } else {
-                RecordHeader::peek(rest)
+                RecordHeader::decode_if_magic(rest)
             };
             let Some(header) = header else {
-                at = self.after_gap(at, verify_headers)?;
+                at = self.next_offset_after_gap(at, verify_headers)?;
                 continue;
             };
             let is_it = header.position.shard == position.shard
                 && (header.position.index == position.index
                     || header.flags & DROPPED != 0
                         && header.position.index < position.index
-                        && position.index - header.position.index < span(rest, &header));
+                        && position.index - header.position.index < index_count(rest, &header));
             if is_it {
-                let header = RecordHeader::check(rest, offset, self.salt)?;
+                let header = RecordHeader::decode_verified(rest, offset, self.salt)?;
                 return Some((at, header));
             }
             if header.position.shard == position.shard && header.position.index > position.index {
@@ -432,25 +441,25 @@ impl RecordCursor<'_> {
 
     /// Returns the offset at which to look for the next record: after a batch's padding and the
     /// next batch header or, if `verify_headers`, at the next aligned offset.
-    fn after_gap(&self, at: u64, verify_headers: bool) -> Option<u64> {
+    fn next_offset_after_gap(&self, at: u64, verify_headers: bool) -> Option<u64> {
         if verify_headers {
             return (at < self.bytes.len() as u64).then_some(at + 8);
         }
         [SECTOR, PAGE].into_iter().find_map(|unit| {
             let next = (self.start + at).next_multiple_of(unit) - self.start;
             let header = self.bytes.get(to_usize(next)..)?;
-            batch::is_magic(header).then_some(next + batch::HEADER_BYTES)
+            batch::starts_with_magic(header).then_some(next + batch::HEADER_BYTES)
         })
     }
 }
 
 /// Returns the number of indexes that the record covers.
-fn span(record: &[u8], header: &RecordHeader) -> u64 {
-    record::span(header, record::payload(record, header).unwrap_or_default())
+fn index_count(record: &[u8], header: &RecordHeader) -> u64 {
+    record::index_count(header, record::payload(record, header).unwrap_or_default())
 }
 
 /// Limits a long byte range to the part in which the requested record can start.
-pub(crate) fn bounded(extent: &Range<u64>) -> Range<u64> {
+pub(crate) fn limit_read_range(extent: &Range<u64>) -> Range<u64> {
     let Range { start, end } = *extent;
     if end - start <= GROUP_BYTES_MAX {
         return start..end;
@@ -461,7 +470,7 @@ pub(crate) fn bounded(extent: &Range<u64>) -> Range<u64> {
 /// Returns the last record index known to start in the byte range to be read, or 0 if `bounded`
 /// shortens that range.
 fn last_index_in_range<F>(location: &Location<F>) -> u64 {
-    if bounded(&location.extent) == location.extent {
+    if limit_read_range(&location.extent) == location.extent {
         location.last
     } else {
         0

@@ -16,7 +16,7 @@ use std::sync::{Condvar, Mutex, PoisonError};
 use menzil_model::{Map, ShardId};
 
 use crate::cold::{self, ColdFile};
-use crate::disk::{Disk, is_full};
+use crate::disk::{Disk, is_disk_full};
 use crate::error::StorageError;
 use crate::format::names::FileName;
 use crate::index::{FileEntry, FileKind, LocationIndex};
@@ -28,8 +28,8 @@ use crate::options::Options;
 #[derive(Debug, Default)]
 pub(crate) struct Reclamation {
     /// Locked while `reclaim_step` runs.
-    state: Mutex<State>,
-    signal: Mutex<Signal>,
+    state: Mutex<ReclamationState>,
+    signal: Mutex<ReclamationSignal>,
     wake: Condvar,
 }
 
@@ -41,17 +41,17 @@ impl Reclamation {
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct ReclamationState {
     /// Files that are skipped because they have an unreadable record.
     unreadable: BTreeSet<u64>,
     /// The number of referenced records in each file at the previous `reclaim_step`.
     needed: BTreeMap<u64, u64>,
 }
 
-impl State {
+impl ReclamationState {
     /// Returns the files that have fewer referenced records than at the previous `reclaim_step`.
-    fn find_draining<F>(&mut self, locations: &LocationIndex<F>) -> BTreeSet<u64> {
-        let live = |entry: &FileEntry<F>| (entry.segment.id, entry.contents.live());
+    fn find_draining_files<F>(&mut self, locations: &LocationIndex<F>) -> BTreeSet<u64> {
+        let live = |entry: &FileEntry<F>| (entry.segment.id, entry.contents.live_record_count());
         let now: BTreeMap<u64, u64> = locations.entries().map(live).collect();
         let before = std::mem::replace(&mut self.needed, now);
         let if_draining = |(file, live): (&u64, &u64)| {
@@ -63,7 +63,7 @@ impl State {
 }
 
 #[derive(Debug, Default)]
-struct Signal {
+struct ReclamationSignal {
     due: bool,
     stop: bool,
 }
@@ -81,7 +81,7 @@ pub struct Reclaimed {
 
 /// A file that is eligible for reclamation.
 #[derive(Clone, Copy, Debug)]
-struct Victim {
+struct ReclaimableFile {
     file: u64,
     live_bytes: u64,
     length: u64,
@@ -89,13 +89,13 @@ struct Victim {
 
 /// The files and records selected for one step of space reclamation.
 #[derive(Default)]
-struct Plan {
-    record_sets: Vec<RecordSet>,
+struct ReclamationPlan {
+    record_sets: Vec<RecordsToCopy>,
     victims: Vec<u64>,
 }
 
 /// The records to copy from one file, for one shard.
-struct RecordSet {
+struct RecordsToCopy {
     shard: ShardId,
     file: u64,
     indexes: Vec<u64>,
@@ -109,39 +109,40 @@ impl<D: Disk> Journal<D> {
             return Ok(None);
         }
         let mut state = locked(&self.reclamation.state);
-        self.check()?;
-        let draining = state.find_draining(&read_lock(&self.locations));
-        let plan = self.plan_step(&state, &draining, self.options.evacuate_bytes, false);
+        self.check_not_failed()?;
+        let draining = state.find_draining_files(&read_lock(&self.locations));
+        let plan =
+            self.plan_reclamation_step(&state, &draining, self.options.evacuate_bytes, false);
         if plan.record_sets.is_empty() {
             return Ok(None);
         }
         // The next checkpoint has priority for free space, because only a checkpoint frees files.
         if !self.lacks_checkpoint_reserve() {
-            match self.reclaim(&mut state, &plan, false) {
-                Err(error) if is_full(&error) => {}
-                done => return self.outcome(done),
+            match self.run_reclamation_plan(&mut state, &plan, false) {
+                Err(error) if is_disk_full(&error) => {}
+                done => return self.check_reclamation_result(done),
             }
         }
         // The disk is full, so use the space reserved for reclamation, but only for files whose
         // referenced records all fit in it.
         let room = self.options.evacuation_reserve_bytes / 8 * 7;
         let room = room.saturating_sub(ROOM_FOR_HEADERS);
-        let plan = self.plan_step(&state, &draining, room, true);
+        let plan = self.plan_reclamation_step(&state, &draining, room, true);
         let done = if plan.record_sets.is_empty() {
             Ok(Reclaimed::default())
         } else {
-            self.reclaim(&mut state, &plan, true)
+            self.run_reclamation_plan(&mut state, &plan, true)
         };
         self.schedule_reserve_check();
         match done {
-            Err(error) if is_full(&error) || error.kind() == io::ErrorKind::NotFound => {
+            Err(error) if is_disk_full(&error) || error.kind() == io::ErrorKind::NotFound => {
                 // Reclamation cannot proceed, so reset its backlog to zero. Otherwise publishers
                 // would stay throttled.
                 self.debt.store(0, Ordering::Relaxed);
-                self.notify_room();
+                self.notify_space_available();
                 Ok(None)
             }
-            done => self.outcome(done),
+            done => self.check_reclamation_result(done),
         }
     }
 
@@ -183,7 +184,7 @@ impl<D: Disk> Journal<D> {
 
     fn wait_for_reclamation(&self) {
         let signal = locked(&self.reclamation.signal);
-        let idle = |signal: &mut Signal| !signal.stop && !signal.due;
+        let idle = |signal: &mut ReclamationSignal| !signal.stop && !signal.due;
         let wait = self
             .reclamation
             .wake
@@ -193,7 +194,10 @@ impl<D: Disk> Journal<D> {
         signal.due = false;
     }
 
-    fn outcome(&self, done: io::Result<Reclaimed>) -> Result<Option<Reclaimed>, StorageError> {
+    fn check_reclamation_result(
+        &self,
+        done: io::Result<Reclaimed>,
+    ) -> Result<Option<Reclaimed>, StorageError> {
         match done {
             Ok(reclaimed) if reclaimed.records == 0 => Ok(None),
             Ok(reclaimed) => Ok(Some(reclaimed)),
@@ -204,25 +208,32 @@ impl<D: Disk> Journal<D> {
     /// Updates the reclamation backlog, and selects up to `room` bytes of referenced records to
     /// copy, from the files with the smallest share of them. If `whole`, only files that fit
     /// completely are selected.
-    fn plan_step(&self, state: &State, draining: &BTreeSet<u64>, room: u64, whole: bool) -> Plan {
+    fn plan_reclamation_step(
+        &self,
+        state: &ReclamationState,
+        draining: &BTreeSet<u64>,
+        room: u64,
+        whole: bool,
+    ) -> ReclamationPlan {
         let checkpoints = locked(&self.checkpoints).clone();
         let locations = read_lock(&self.locations);
-        let mut victims = victims(&locations, &checkpoints, &self.options, &state.unreadable);
+        let mut victims =
+            reclaimable_files(&locations, &checkpoints, &self.options, &state.unreadable);
         let dead = victims
             .iter()
             .map(|victim| victim.length - victim.live_bytes);
         let tolerated = live_bytes(&locations) + TOLERATED_SEGMENTS * self.options.segment_bytes;
         let debt = dead.sum::<u64>().saturating_sub(tolerated);
         if self.debt.swap(debt, Ordering::Relaxed) > debt {
-            self.notify_room();
+            self.notify_space_available();
         }
         if debt == 0 {
             victims.retain(|victim| !draining.contains(&victim.file));
         }
         victims.sort_by_key(|victim| victim.live_bytes * 1024 / victim.length.max(1));
         let mut room = room;
-        let mut plan = Plan::default();
-        for victim in victims.iter().take(VICTIMS_MAX) {
+        let mut plan = ReclamationPlan::default();
+        for victim in victims.iter().take(FILES_PER_STEP_MAX) {
             if room == 0 {
                 break;
             }
@@ -241,28 +252,33 @@ impl<D: Disk> Journal<D> {
 
     /// Copies the planned records to a new cold (compacted) file, and transfers their reference
     /// counts to it.
-    fn reclaim(&self, state: &mut State, plan: &Plan, reserved: bool) -> io::Result<Reclaimed> {
-        let mut cold = cold::begin(&self.disk, self.next_file_id(), reserved)?;
+    fn run_reclamation_plan(
+        &self,
+        state: &mut ReclamationState,
+        plan: &ReclamationPlan,
+        reserved: bool,
+    ) -> io::Result<Reclaimed> {
+        let mut cold = cold::create_cold_file(&self.disk, self.next_file_id(), reserved)?;
         let finished = self
             .copy_records(state, &plan.record_sets, &mut cold)
-            .and_then(|moved| Ok((moved, cold::finish(&self.disk, &mut cold)?)));
+            .and_then(|moved| Ok((moved, cold::finish_cold_file(&self.disk, &mut cold)?)));
         let (moved, (segment, contents)) = match finished {
             Ok((moved, _)) if moved.is_empty() => {
-                cold::abandon(&self.disk, &cold);
+                cold::discard_cold_file(&self.disk, &cold);
                 return Ok(Reclaimed::default());
             }
             Ok(finished) => finished,
             Err(error) => {
-                cold::abandon(&self.disk, &cold);
+                cold::discard_cold_file(&self.disk, &cold);
                 return Err(error);
             }
         };
         self.add_to_inventory(FileName::Cold(segment.id))?;
-        let (records, bytes) = (contents.records(), contents.end);
+        let (records, bytes) = (contents.record_count(), contents.end);
         let mut locations = write_lock(&self.locations);
         let file = segment.id;
-        locations.add(segment, contents, FileKind::Cold);
-        locations.set_filling(file, true);
+        locations.add_file(segment, contents, FileKind::Cold);
+        locations.set_receiving_references(file, true);
         drop(locations);
         // Release the lock between chunks, because commits wait for it.
         for part in moved.chunks(MOVES_PER_LOCK) {
@@ -271,16 +287,16 @@ impl<D: Disk> Journal<D> {
                 locations.move_references(*shard, *index, *source, file);
             }
         }
-        write_lock(&self.locations).set_filling(file, false);
+        write_lock(&self.locations).set_receiving_references(file, false);
         let locations = read_lock(&self.locations);
         let is_done = |victim: &&u64| {
             let entry = locations.entry(**victim);
-            entry.is_some_and(|entry| entry.contents.live() == 0)
+            entry.is_some_and(|entry| entry.contents.live_record_count() == 0)
         };
         let files = plan.victims.iter().filter(is_done).count() as u64;
         drop(locations);
-        self.counts.reclaimed(records, bytes);
-        self.counts.files_reclaimed(files);
+        self.counts.count_reclaimed_records(records, bytes);
+        self.counts.count_reclaimed_files(files);
         Ok(Reclaimed {
             records,
             bytes,
@@ -291,12 +307,12 @@ impl<D: Disk> Journal<D> {
     /// Copies the records. Returns the shard, index and source file of each copied record.
     fn copy_records(
         &self,
-        state: &mut State,
-        record_sets: &[RecordSet],
+        state: &mut ReclamationState,
+        record_sets: &[RecordsToCopy],
         cold: &mut ColdFile<D::File>,
     ) -> io::Result<Vec<(ShardId, u64, u64)>> {
         let mut moved = Vec::new();
-        for (shard, records) in in_order(record_sets) {
+        for (shard, records) in group_records_by_shard(record_sets) {
             for part in records.chunks(RECORDS_PER_READ) {
                 let indexes: Vec<u64> = part.iter().map(|(index, _)| *index).collect();
                 for ((index, file), record) in part.iter().zip(self.read_records(shard, &indexes)) {
@@ -309,13 +325,13 @@ impl<D: Disk> Journal<D> {
                 }
             }
         }
-        debug_assert_eq!(cold.records(), moved.len() as u64);
+        debug_assert_eq!(cold.record_count(), moved.len() as u64);
         Ok(moved)
     }
 }
 
 /// Groups the records by shard in ascending order, each with its source file.
-fn in_order(record_sets: &[RecordSet]) -> Vec<(ShardId, Vec<(u64, u64)>)> {
+fn group_records_by_shard(record_sets: &[RecordsToCopy]) -> Vec<(ShardId, Vec<(u64, u64)>)> {
     let mut shards: Vec<(ShardId, Vec<(u64, u64)>)> = Vec::new();
     for set in record_sets {
         if shards.last().is_none_or(|(shard, _)| *shard != set.shard) {
@@ -333,20 +349,20 @@ fn in_order(record_sets: &[RecordSet]) -> Vec<(ShardId, Vec<(u64, u64)>)> {
 }
 
 /// Selects the referenced records of a file for copying, up to `room` bytes.
-fn select_records<F>(entry: &FileEntry<F>, room: &mut u64, record_sets: &mut Vec<RecordSet>) {
+fn select_records<F>(entry: &FileEntry<F>, room: &mut u64, record_sets: &mut Vec<RecordsToCopy>) {
     for (shard, run) in &entry.contents.runs {
-        let live = run.references.live();
+        let live = run.references.live_record_count();
         if live == 0 || *room == 0 {
             continue;
         }
         let bytes_each = (run.live_bytes() / live).max(1);
         let most = usize::try_from((*room).div_ceil(bytes_each)).unwrap_or(usize::MAX);
         let needed = run
-            .ranks(0, u64::MAX)
-            .filter(|(_, rank)| run.references.of(*rank) > 0);
+            .indexes_and_ordinals(0, u64::MAX)
+            .filter(|(_, rank)| run.references.count_of(*rank) > 0);
         let indexes: Vec<u64> = needed.map(|(index, _)| index).take(most).collect();
         *room = room.saturating_sub(bytes_each * indexes.len() as u64);
-        record_sets.push(RecordSet {
+        record_sets.push(RecordsToCopy {
             shard: *shard,
             file: entry.segment.id,
             indexes,
@@ -361,20 +377,21 @@ fn live_bytes<F>(locations: &LocationIndex<F>) -> u64 {
 
 /// Returns the files to reclaim. They must be covered by checkpoints, and be either mostly
 /// unreferenced and old enough, or one of many small cold (compacted) files.
-fn victims<F>(
+fn reclaimable_files<F>(
     locations: &LocationIndex<F>,
     checkpoints: &Map<ShardId, u64>,
     options: &Options,
     unreadable: &BTreeSet<u64>,
-) -> Vec<Victim> {
+) -> Vec<ReclaimableFile> {
     let covered = |entry: &&FileEntry<F>| {
         let mut runs = entry.contents.runs.iter();
         entry.kind != FileKind::Open
             && !unreadable.contains(&entry.segment.id)
-            && entry.contents.live() > 0
+            && entry.contents.live_record_count() > 0
             && runs.all(|(shard, run)| {
                 let checkpoint = checkpoints.get(shard);
-                checkpoint.is_some_and(|index| run.last <= *index) && !locations.keeps(*shard, run)
+                checkpoint.is_some_and(|index| run.last <= *index)
+                    && !locations.is_log_protected(*shard, run)
             })
     };
     let newest = locations.entries().map(|entry| entry.segment.id).max();
@@ -386,7 +403,7 @@ fn victims<F>(
     };
     let small = locations
         .entries()
-        .filter(|entry| is_small(entry) && entry.contents.live() > 0)
+        .filter(|entry| is_small(entry) && entry.contents.live_record_count() > 0)
         .count();
     let victim = |entry: &FileEntry<F>| {
         // For a cold (compacted) file, use the size of its records rather than the file length, so
@@ -399,7 +416,7 @@ fn victims<F>(
         let live_bytes = entry.contents.live_bytes().min(length);
         let is_dead = live_bytes * 100 < length * options.evacuate_below_percent
             && (entry.kind == FileKind::Cold || entry.segment.id <= old);
-        let victim = Victim {
+        let victim = ReclaimableFile {
             file: entry.segment.id,
             live_bytes,
             length,
@@ -415,7 +432,7 @@ fn victims<F>(
 
 /// The unreferenced space, in segments, that is tolerated before it counts as reclamation backlog.
 const TOLERATED_SEGMENTS: u64 = 2;
-const VICTIMS_MAX: usize = 64;
+const FILES_PER_STEP_MAX: usize = 64;
 const SMALL_FILES_MAX: usize = 8;
 const RECORDS_PER_READ: usize = 256;
 const MOVES_PER_LOCK: usize = 4096;

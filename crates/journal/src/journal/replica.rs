@@ -15,7 +15,7 @@ use crate::format::checkpoint_file;
 use crate::format::names::FileName;
 use crate::format::record::RecordHeader;
 use crate::index::FileKind;
-use crate::index::releases::{Direction, Release};
+use crate::index::releases::{Direction, ReferenceChange};
 use crate::journal::checkpoint::Freeze;
 use crate::journal::preparer::directory_error;
 use crate::journal::{Journal, locked, read_lock, write_lock};
@@ -35,14 +35,14 @@ impl<D: Disk> Journal<D> {
     /// Returns the disk space of a shard's records. Takes time proportional to their number.
     #[doc(hidden)]
     pub fn shard_bytes(&self, shard: ShardId) -> ShardBytes {
-        let (held, needed) = read_lock(&self.locations).bytes_of(shard);
+        let (held, needed) = read_lock(&self.locations).stored_and_live_bytes(shard);
         ShardBytes { held, needed }
     }
 
     /// Adds references to consecutive records that already have some, or removes references if
     /// `change` is negative. Use [`Journal::need`] for a record that has none.
     pub fn adjust(&self, shard: ShardId, first: u64, records: u64, change: i64) {
-        self.count_releases(&[Release {
+        self.apply_reference_changes(&[ReferenceChange {
             shard,
             first,
             records,
@@ -72,8 +72,8 @@ impl<D: Disk> Journal<D> {
         let mut counts = Vec::new();
         for entry in read_lock(&self.locations).entries() {
             if let Some(run) = entry.contents.runs.get(&shard) {
-                let all = run.ranks(0, u64::MAX);
-                let all = all.map(|(index, rank)| (index, run.references.of(rank)));
+                let all = run.indexes_and_ordinals(0, u64::MAX);
+                let all = all.map(|(index, rank)| (index, run.references.count_of(rank)));
                 counts.extend(all.filter(|(_, count)| *count > 0));
             }
         }
@@ -84,7 +84,7 @@ impl<D: Disk> Journal<D> {
     /// Keeps the shard's records from index `first` on in the log, even if checkpoints cover them.
     /// With 0, none of its records is moved or freed; `u64::MAX` removes the protection.
     pub fn keep_log(&self, shard: ShardId, first: u64) {
-        write_lock(&self.locations).keep_log(shard, first);
+        write_lock(&self.locations).protect_log_from(shard, first);
     }
 
     /// As [`Journal::freeze`], for a checkpoint of the state after record `index` rather than the
@@ -93,7 +93,7 @@ impl<D: Disk> Journal<D> {
         Freeze {
             shard,
             index,
-            unneeded: read_lock(&self.locations).unneeded(shard, index),
+            unneeded: read_lock(&self.locations).unneeded_files(shard, index),
         }
     }
 
@@ -119,13 +119,13 @@ impl<D: Disk> Journal<D> {
     /// anything is appended or imported.
     pub fn begin_after(&self, shard: ShardId, index: u64) {
         debug_assert_eq!(self.appended(shard), 0, "the shard is unused");
-        self.marks.recovered(shard, index);
+        self.marks.set_recovered_index(shard, index);
     }
 
     /// Stores records that the shard's checkpoint refers to in a new cold (compacted) file, with
     /// reference counts of zero. Their indexes must be ascending.
     pub fn import(&self, shard: ShardId, records: Vec<(u64, Vec<u8>)>) -> io::Result<()> {
-        let mut file = cold::begin(&self.disk, self.next_file_id(), false)?;
+        let mut file = cold::create_cold_file(&self.disk, self.next_file_id(), false)?;
         let pushed = records.into_iter().try_for_each(|(index, payload)| {
             let header = RecordHeader {
                 position: Position { shard, index },
@@ -137,14 +137,15 @@ impl<D: Disk> Journal<D> {
             };
             file.push(&(header, payload))
         });
-        let finished = pushed.and_then(|()| cold::finish(&self.disk, &mut file));
-        let (segment, contents) = finished.inspect_err(|_| cold::abandon(&self.disk, &file))?;
+        let finished = pushed.and_then(|()| cold::finish_cold_file(&self.disk, &mut file));
+        let (segment, contents) =
+            finished.inspect_err(|_| cold::discard_cold_file(&self.disk, &file))?;
         if let Err(error) = self.add_to_inventory(FileName::Cold(segment.id)) {
             return Err(io::Error::other(
                 self.fail(directory_error("importing records", error)),
             ));
         }
-        write_lock(&self.locations).add(segment, contents, FileKind::Cold);
+        write_lock(&self.locations).add_file(segment, contents, FileKind::Cold);
         Ok(())
     }
 
@@ -152,13 +153,15 @@ impl<D: Disk> Journal<D> {
     /// records of it. Returns whether the shard is gone. Do not install checkpoints meanwhile.
     pub fn remove_shard(&self, shard: ShardId) -> Result<bool, StorageError> {
         let mut checkpoints = locked(&self.checkpoints);
-        if self.committed(shard) < self.appended(shard) || read_lock(&self.locations).has(shard) {
+        if self.committed(shard) < self.appended(shard)
+            || read_lock(&self.locations).has_shard_records(shard)
+        {
             return Ok(false);
         }
         if let Some(index) = checkpoints.remove(&shard) {
             let files = FileName::checkpoint_files(shard, index);
             self.update_inventory(|names| names.retain(|name| !files.contains(name)))
-                .and_then(|()| self.remove_older(shard, u64::MAX))
+                .and_then(|()| self.remove_older_checkpoints(shard, u64::MAX))
                 .map_err(|error| self.fail(directory_error("removing a checkpoint", error)))?;
         }
         Ok(true)

@@ -14,11 +14,11 @@ use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering;
 
 use crate::append::space::Space;
-use crate::disk::{Disk, DiskFile, is_full};
+use crate::disk::{Disk, DiskFile, is_disk_full};
 use crate::format::checkpoint_file;
 use crate::format::names::{
-    CHECKPOINT_RESERVES, FileName, LOG_RESERVE, RECLAMATION_RESERVE, temporary, write_and_sync,
-    write_atomic,
+    CHECKPOINT_RESERVES, FileName, LOG_RESERVE, RECLAMATION_RESERVE, temporary_name,
+    write_and_sync, write_atomic,
 };
 use crate::journal::{Journal, locked};
 use crate::layout::PAGE;
@@ -26,7 +26,7 @@ use crate::layout::PAGE;
 /// If the disk has this much free space, and `AMPLE_FACTOR` times the size of the checkpoints, the
 /// checkpoints may grow before space is reserved for them. A disk is unlikely to lose that much
 /// meanwhile.
-const AMPLE_BYTES: u64 = 1 << 30;
+const AMPLE_FREE_BYTES: u64 = 1 << 30;
 const AMPLE_FACTOR: u64 = 8;
 
 impl<D: Disk> Journal<D> {
@@ -38,7 +38,7 @@ impl<D: Disk> Journal<D> {
             + self.checkpoint_added.load(Ordering::Relaxed)
             + bytes;
         let is_reserved = all <= self.checkpoint_reserved.load(Ordering::Relaxed);
-        let is_ample = |free| AMPLE_BYTES <= free && all <= free / AMPLE_FACTOR;
+        let is_ample = |free| AMPLE_FREE_BYTES <= free && all <= free / AMPLE_FACTOR;
         if !is_reserved && !self.free_bytes().is_some_and(is_ample) {
             return false;
         }
@@ -67,19 +67,23 @@ impl<D: Disk> Journal<D> {
 
     /// Whether there is space for a checkpoint of this size, and for the one after it.
     pub fn holds_checkpoint(&self, bytes: u64) -> bool {
-        let longest = self.checkpoint_reserves().pop().unwrap_or_default().0;
+        let longest = self.checkpoint_reserve_files().pop().unwrap_or_default().0;
         bytes <= longest.max(self.checkpoint_reserved.load(Ordering::Relaxed))
             || self.free_bytes().is_none_or(|free| bytes <= free / 2)
     }
 
     /// Writes a checkpoint into space that was reserved for it, when the disk is full.
-    pub(crate) fn write_in_reserve(&self, name: &str, parts: &[&[u8]]) -> io::Result<()> {
+    pub(crate) fn write_checkpoint_in_reserve(
+        &self,
+        name: &str,
+        parts: &[&[u8]],
+    ) -> io::Result<()> {
         // Block the preparer thread, whose attempt to allocate a segment briefly takes all free
         // space.
         let _busy = locked(&self.preparer.busy);
         let bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
-        let lacks_space = |written: &io::Result<()>| written.as_ref().is_err_and(is_full);
-        let reserves = self.checkpoint_reserves();
+        let lacks_space = |written: &io::Result<()>| written.as_ref().is_err_and(is_disk_full);
+        let reserves = self.checkpoint_reserve_files();
         let fits = |(length, _): &&(u64, &str)| bytes <= length.next_multiple_of(PAGE);
         for (_, reserve) in reserves.iter().filter(fits) {
             let written = write_and_sync(&self.disk.open(reserve)?, parts);
@@ -89,7 +93,7 @@ impl<D: Disk> Journal<D> {
                 return self.disk.sync_folder();
             }
         }
-        self.shorten_checkpoints(bytes)?;
+        self.truncate_checkpoint_padding(bytes)?;
         let mut written = write_atomic(&self.disk, name, parts);
         for (_, reserve) in reserves.iter().rev().filter(|(length, _)| *length > 0) {
             if lacks_space(&written) {
@@ -103,7 +107,7 @@ impl<D: Disk> Journal<D> {
 
     /// Frees up to `bytes` by truncating checkpoint files that are longer than their contents
     /// because they were preallocated.
-    fn shorten_checkpoints(&self, bytes: u64) -> io::Result<()> {
+    fn truncate_checkpoint_padding(&self, bytes: u64) -> io::Result<()> {
         let mut missing = bytes.next_multiple_of(PAGE);
         for name in self.disk.list()? {
             if missing == 0 || !matches!(FileName::parse(&name), FileName::Checkpoint(..)) {
@@ -124,10 +128,10 @@ impl<D: Disk> Journal<D> {
 
     /// Keeps an obsolete checkpoint file as reserved space for a later checkpoint, if a reserve
     /// file is missing or smaller. Otherwise removes it.
-    pub(crate) fn retire_checkpoint(&self, name: &str) -> io::Result<()> {
+    pub(crate) fn recycle_checkpoint_file(&self, name: &str) -> io::Result<()> {
         let smaller = || {
-            let (length, reserve) = *self.checkpoint_reserves().first()?;
-            (length < self.length_of(name)).then_some(reserve)
+            let (length, reserve) = *self.checkpoint_reserve_files().first()?;
+            (length < self.file_length(name)).then_some(reserve)
         };
         // Check again under the lock, because the preparer thread may be enlarging the reserve
         // file. The first check avoids waiting for that thread in the common case.
@@ -142,25 +146,25 @@ impl<D: Disk> Journal<D> {
 
     /// Whether all files that reserve space for checkpoints have been used up.
     pub(crate) fn lacks_checkpoint_reserve(&self) -> bool {
-        let longest = self.checkpoint_reserves().pop();
+        let longest = self.checkpoint_reserve_files().pop();
         longest.is_some_and(|(length, _)| length < self.options.checkpoint_reserve_bytes)
     }
 
     /// Returns the lengths and names of the files that should reserve space for checkpoints,
     /// shortest first.
-    fn checkpoint_reserves(&self) -> Vec<(u64, &'static str)> {
+    fn checkpoint_reserve_files(&self) -> Vec<(u64, &'static str)> {
         if self.options.checkpoint_reserve_bytes == 0 {
             return Vec::new();
         }
         let names = CHECKPOINT_RESERVES.into_iter();
-        let names = names.take(self.marks.count().max(1) + 1);
-        let mut reserves: Vec<_> = names.map(|name| (self.length_of(name), name)).collect();
+        let names = names.take(self.marks.shard_count().max(1) + 1);
+        let mut reserves: Vec<_> = names.map(|name| (self.file_length(name), name)).collect();
         reserves.sort_unstable();
         reserves
     }
 
     /// Returns the length of a file, or 0 if it does not exist.
-    fn length_of(&self, name: &str) -> u64 {
+    fn file_length(&self, name: &str) -> u64 {
         let length = self.disk.open(name).and_then(|file| file.len());
         length.unwrap_or(0)
     }
@@ -171,7 +175,7 @@ impl<D: Disk> Journal<D> {
 pub(crate) fn ensure_log_reserve<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
     let wanted = journal.options.log_reserve_bytes;
     let kept = ensure_reserve_file(journal, LOG_RESERVE, wanted..=wanted, wanted);
-    journal.room.set_short_reserve_missing(kept.is_err());
+    journal.room.set_log_reserve_missing(kept.is_err());
     kept
 }
 
@@ -207,10 +211,10 @@ pub(crate) fn ensure_checkpoint_reserves<D: Disk>(
     let made = wanted.saturating_add(expected / 2);
     let made = (made.checked_next_multiple_of(PAGE)).unwrap_or(made);
     let most = if trim { made } else { u64::MAX };
-    for (_, reserve) in journal.checkpoint_reserves() {
+    for (_, reserve) in journal.checkpoint_reserve_files() {
         ensure_reserve_file(journal, reserve, wanted..=most, made)?;
     }
-    if let Some((length, _)) = journal.checkpoint_reserves().first() {
+    if let Some((length, _)) = journal.checkpoint_reserve_files().first() {
         journal
             .checkpoint_reserved
             .store(*length, Ordering::Relaxed);
@@ -225,12 +229,12 @@ fn ensure_reserve_file<D: Disk>(
     enough: RangeInclusive<u64>,
     bytes: u64,
 ) -> io::Result<()> {
-    if enough.contains(&journal.length_of(name)) || bytes == 0 {
+    if enough.contains(&journal.file_length(name)) || bytes == 0 {
         return Ok(());
     }
-    let temporary = temporary(name);
+    let temporary = temporary_name(name);
     let made = journal.disk.create(&temporary).and_then(|file| {
-        journal.counts.zeroed(file.allocate(bytes)?);
+        journal.counts.count_zeroed_bytes(file.allocate(bytes)?);
         file.sync_data()?;
         journal.disk.rename(&temporary, name)
     });

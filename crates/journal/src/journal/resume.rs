@@ -29,12 +29,12 @@ impl<D: Disk> Journal<D> {
     /// Returns the committed end of the log as a position from which recovery could start reading.
     /// Call it before checkpointing all shards. Returns `None` if recovery would skip too little.
     pub fn resume_point(&self) -> Option<ResumePoint> {
-        let bytes = self.counts.read().bytes;
+        let bytes = self.counts.snapshot().bytes;
         if bytes < self.resumed_at.load(Ordering::Relaxed) + SKIPPED_BYTES_MIN {
             return None;
         }
         let locations = read_lock(&self.locations);
-        let entry = locations.open_entry()?;
+        let entry = locations.active_segment_entry()?;
         let (segment, end) = (entry.segment.id, entry.contents.end);
         (end >= SKIPPED_BYTES_MIN).then(|| ResumePoint {
             segment,
@@ -52,7 +52,7 @@ impl<D: Disk> Journal<D> {
             return Ok(());
         }
         if let Ok(mut writer) = self.writer.try_lock() {
-            self.check()?;
+            self.check_not_failed()?;
             let active = writer.active.as_ref();
             if active.is_some_and(|one| (one.segment.id, one.offset) == (point.segment, point.end))
             {

@@ -15,9 +15,9 @@ use menzil_model::{Map, Position, ShardId};
 use crate::disk::{Disk, DiskFile};
 use crate::format::record::{self, DROPPED, RecordHeader};
 use crate::format::segment::Segment;
-use crate::journal::reader::{RecordCallback, RecordCursor, bounded};
+use crate::journal::reader::{RecordCallback, RecordCursor, limit_read_range};
 use crate::journal::{Journal, locked, read_lock};
-use crate::layout::{checksum, range, to_usize};
+use crate::layout::{byte_range, checksum, to_usize};
 
 /// The maximum number of extents (ranges of up to 64 records) whose record offsets are cached:
 /// about 20 MiB, for 3 to 4 million records.
@@ -31,20 +31,20 @@ const READ_BYTES_MAX: u64 = 256 << 10;
 const PIECE_BYTES: usize = 4 << 10;
 
 /// The alignment of records in bytes, and the unit of the cached offsets and sizes.
-const UNIT_BYTES: u64 = 8;
+const RECORD_ALIGNMENT: u64 = 8;
 
 /// A cache of record offsets, keyed by segment number and the start of the extent (a range of up to
 /// 64 records).
 #[derive(Debug, Default)]
-pub(crate) struct Offsets {
-    layouts: Mutex<Map<(u64, u64), Layout>>,
+pub(crate) struct RecordOffsetCache {
+    layouts: Mutex<Map<(u64, u64), CachedRecordOffsets>>,
     /// The highest file number for which offsets have been cached.
     newest: AtomicU64,
 }
 
 #[derive(Debug)]
-struct Layout {
-    /// The offset within the extent and the size of each of the shard's records, in `UNIT_BYTES`.
+struct CachedRecordOffsets {
+    /// The offset within the extent and the size of each of the shard's records, in `RECORD_ALIGNMENT`.
     records: Box<[(u16, u16)]>,
     /// The number of reads until these offsets are evicted. By then every record has probably been
     /// read.
@@ -52,7 +52,7 @@ struct Layout {
 }
 
 /// The byte range that contains a record, from one entry of the file's sparse index to the next.
-struct Extent<F> {
+struct RecordExtent<F> {
     segment: Segment<F>,
     bytes: Range<u64>,
     /// The ordinal of the record among the shard's records in the extent.
@@ -63,14 +63,14 @@ struct Extent<F> {
 }
 
 /// A request for one record.
-struct Request<F> {
+struct RecordRequest<F> {
     target: usize,
     position: Position,
-    extent: Extent<F>,
+    extent: RecordExtent<F>,
 }
 
 /// Whether ascending indexes are so close that reading all between them wastes little.
-pub(crate) fn is_dense(indexes: &[u64]) -> bool {
+pub(crate) fn are_indexes_dense(indexes: &[u64]) -> bool {
     let (Some(first), Some(last)) = (indexes.first(), indexes.last()) else {
         return true;
     };
@@ -80,7 +80,7 @@ pub(crate) fn is_dense(indexes: &[u64]) -> bool {
 impl<D: Disk> Journal<D> {
     /// Reads scattered records and passes them to `each`. Returns those that it could not read,
     /// each with its offset in `indexes`.
-    pub(crate) fn read_sparse(
+    pub(crate) fn read_scattered_records(
         &self,
         shard: ShardId,
         indexes: &[u64],
@@ -90,7 +90,7 @@ impl<D: Disk> Journal<D> {
         for (target, &index) in indexes.iter().enumerate() {
             let position = Position { shard, index };
             match self.extent_of(position) {
-                Some(extent) => wanted.push(Request {
+                Some(extent) => wanted.push(RecordRequest {
                     target,
                     position,
                     extent,
@@ -99,15 +99,15 @@ impl<D: Disk> Journal<D> {
             }
         }
         let mut buffer = Vec::new();
-        let missed = self.read_guessed(wanted, &mut buffer, each);
-        for some in missed.chunk_by(|one, next| one.extent.key() == next.extent.key()) {
+        let missed = self.read_at_predicted_offsets(wanted, &mut buffer, each);
+        for some in missed.chunk_by(|one, next| one.extent.cache_key() == next.extent.cache_key()) {
             self.read_extent(some, &mut buffer, each, &mut left);
         }
         left.sort_unstable();
         left
     }
 
-    fn extent_of(&self, position: Position) -> Option<Extent<D::File>> {
+    fn extent_of(&self, position: Position) -> Option<RecordExtent<D::File>> {
         let locations = read_lock(&self.locations);
         let location = locations.find(position)?;
         let contents = &locations.entry(location.segment.id)?.contents;
@@ -117,10 +117,10 @@ impl<D: Disk> Journal<D> {
             .partition_point(|point| point.index <= position.index);
         let point = run.points.get(after.checked_sub(1)?)?;
         let end = run.points.get(after).map_or(run.records, |next| next.rank);
-        Some(Extent {
+        Some(RecordExtent {
             segment: location.segment,
-            bytes: bounded(&location.extent),
-            nth: run.rank(position.index)? - point.rank,
+            bytes: limit_read_range(&location.extent),
+            nth: run.ordinal_of(position.index)? - point.rank,
             records: end - point.rank,
             record_bytes: point.bytes,
         })
@@ -128,15 +128,17 @@ impl<D: Disk> Journal<D> {
 
     /// Reads the records whose offsets are known or can be calculated. Returns the others, in
     /// order.
-    fn read_guessed(
+    fn read_at_predicted_offsets(
         &self,
-        wanted: Vec<Request<D::File>>,
+        wanted: Vec<RecordRequest<D::File>>,
         buffer: &mut Vec<u8>,
         each: &mut RecordCallback<'_>,
-    ) -> Vec<Request<D::File>> {
+    ) -> Vec<RecordRequest<D::File>> {
         let (mut guessed, mut missed) = (Vec::with_capacity(wanted.len()), Vec::new());
         for one in wanted {
-            match (self.offsets.take(&one.extent)).or_else(|| one.extent.calculate()) {
+            match (self.offsets.take_record_range(&one.extent))
+                .or_else(|| one.extent.predict_record_range())
+            {
                 Some(bytes) => guessed.push((one, bytes)),
                 None => missed.push(one),
             }
@@ -157,13 +159,13 @@ impl<D: Disk> Journal<D> {
             let is_read = segment.file.read_at(buffer, all.start).is_ok();
             let mut found = 0;
             for (one, bytes) in group.drain(..) {
-                if is_read && one.deliver(buffer, all.start, bytes.start, each) {
+                if is_read && one.verify_and_emit_record(buffer, all.start, bytes.start, each) {
                     found += 1;
                 } else {
                     missed.push(one);
                 }
             }
-            self.counts.read_group(found, all.end - all.start);
+            self.counts.count_read(found, all.end - all.start);
         }
         missed.sort_unstable_by_key(|one| one.target);
         missed
@@ -171,7 +173,7 @@ impl<D: Disk> Journal<D> {
 
     /// Evicts the cached record offsets of freed files. This runs once for each new segment that is
     /// read.
-    fn forget_freed(&self, segment: u64) {
+    fn evict_freed_file_offsets(&self, segment: u64) {
         if self.offsets.newest.fetch_max(segment, Ordering::Relaxed) < segment {
             let mut all = locked(&self.offsets.layouts);
             let locations = read_lock(&self.locations);
@@ -183,35 +185,37 @@ impl<D: Disk> Journal<D> {
     /// other records in it.
     fn read_extent(
         &self,
-        wanted: &[Request<D::File>],
+        wanted: &[RecordRequest<D::File>],
         buffer: &mut Vec<u8>,
         each: &mut RecordCallback<'_>,
         left: &mut Vec<(usize, u64)>,
     ) {
-        let Some(Request {
+        let Some(RecordRequest {
             extent, position, ..
         }) = wanted.first()
         else {
             return;
         };
         let start = extent.bytes.start;
-        let records = extent.scan(position.shard, buffer);
+        let records = extent.scan_record_offsets(position.shard, buffer);
         let before = left.len();
         for one in wanted {
-            let bytes = bytes_of(&records, &one.extent);
-            if !bytes.is_some_and(|bytes| one.deliver(buffer, start, bytes.start, each)) {
+            let bytes = record_byte_range(&records, &one.extent);
+            if !bytes
+                .is_some_and(|bytes| one.verify_and_emit_record(buffer, start, bytes.start, each))
+            {
                 left.push((one.target, one.position.index));
             }
         }
         let found = wanted.len() - (left.len() - before);
-        self.counts.read_group(found as u64, buffer.len() as u64);
+        self.counts.count_read(found as u64, buffer.len() as u64);
         let reads_left = records.len().saturating_sub(wanted.len());
         if reads_left > 0 {
-            self.forget_freed(extent.segment.id);
+            self.evict_freed_file_offsets(extent.segment.id);
             let records = records.into();
             self.offsets.insert(
-                extent.key(),
-                Layout {
+                extent.cache_key(),
+                CachedRecordOffsets {
                     records,
                     reads_left,
                 },
@@ -220,18 +224,18 @@ impl<D: Disk> Journal<D> {
     }
 }
 
-impl<F> Request<F> {
+impl<F> RecordRequest<F> {
     /// Passes the record to `each` if it is valid at `offset`. `bytes` holds the file from `start`
     /// on.
-    fn deliver(
+    fn verify_and_emit_record(
         &self,
         bytes: &[u8],
         start: u64,
         offset: u64,
         each: &mut RecordCallback<'_>,
     ) -> bool {
-        let rest = range(bytes, offset - start, bytes.len() as u64).unwrap_or_default();
-        let header = RecordHeader::check(rest, offset, self.extent.segment.salt);
+        let rest = byte_range(bytes, offset - start, bytes.len() as u64).unwrap_or_default();
+        let header = RecordHeader::decode_verified(rest, offset, self.extent.segment.salt);
         let header = header.filter(|one| one.position == self.position && one.flags & DROPPED == 0);
         let record = header.and_then(|header| Some((header, record::payload(rest, &header)?)));
         let record = record.filter(|(header, payload)| checksum(payload) == header.payload_crc);
@@ -239,23 +243,23 @@ impl<F> Request<F> {
     }
 }
 
-impl<F: DiskFile> Extent<F> {
-    fn key(&self) -> (u64, u64) {
+impl<F: DiskFile> RecordExtent<F> {
+    fn cache_key(&self) -> (u64, u64) {
         (self.segment.id, self.bytes.start)
     }
 
     /// Calculates the record's byte range, assuming that the extent's records are contiguous and of
     /// equal size.
-    fn calculate(&self) -> Option<Range<u64>> {
+    fn predict_record_range(&self) -> Option<Range<u64>> {
         let size = u64::from(self.record_bytes.checked_div(self.records)?);
         let is_even = self.record_bytes.is_multiple_of(self.records);
         let start = self.bytes.start + u64::from(self.nth) * size;
-        (is_even && size.is_multiple_of(UNIT_BYTES)).then_some(start..start + size)
+        (is_even && size.is_multiple_of(RECORD_ALIGNMENT)).then_some(start..start + size)
     }
 
     /// Reads the extent into `buffer` up to the shard's last record, and returns the records'
     /// offsets and sizes.
-    fn scan(&self, shard: ShardId, buffer: &mut Vec<u8>) -> Vec<(u16, u16)> {
+    fn scan_record_offsets(&self, shard: ShardId, buffer: &mut Vec<u8>) -> Vec<(u16, u16)> {
         let mut records = Vec::with_capacity(self.records as usize);
         let (start, mut at) = (self.bytes.start, 0);
         buffer.clear();
@@ -268,14 +272,15 @@ impl<F: DiskFile> Extent<F> {
             let is_whole =
                 |(at, header): &(u64, RecordHeader)| at + header.size() <= buffer.len() as u64;
             let Some((offset, header)) = cursor.next(at).filter(is_whole) else {
-                if self.read_piece(buffer) {
+                if self.read_next_piece(buffer) {
                     continue;
                 }
                 break;
             };
             at = offset + header.size();
             if header.position.shard == shard && header.flags == 0 {
-                let units = |bytes: u64| u16::try_from(bytes / UNIT_BYTES).unwrap_or(u16::MAX);
+                let units =
+                    |bytes: u64| u16::try_from(bytes / RECORD_ALIGNMENT).unwrap_or(u16::MAX);
                 records.push((units(offset), units(header.size())));
             }
         }
@@ -284,7 +289,7 @@ impl<F: DiskFile> Extent<F> {
 
     /// Appends the next piece of the extent to `buffer`. Returns false at the end, or if the read
     /// fails.
-    fn read_piece(&self, buffer: &mut Vec<u8>) -> bool {
+    fn read_next_piece(&self, buffer: &mut Vec<u8>) -> bool {
         let have = buffer.len();
         let length = to_usize(self.bytes.end - self.bytes.start).min(have + PIECE_BYTES);
         buffer.resize(length, 0);
@@ -294,22 +299,22 @@ impl<F: DiskFile> Extent<F> {
     }
 }
 
-fn bytes_of<F>(records: &[(u16, u16)], extent: &Extent<F>) -> Option<Range<u64>> {
+fn record_byte_range<F>(records: &[(u16, u16)], extent: &RecordExtent<F>) -> Option<Range<u64>> {
     let (start, size) = *records.get(extent.nth as usize)?;
-    let start = extent.bytes.start + u64::from(start) * UNIT_BYTES;
-    Some(start..start + u64::from(size) * UNIT_BYTES)
+    let start = extent.bytes.start + u64::from(start) * RECORD_ALIGNMENT;
+    Some(start..start + u64::from(size) * RECORD_ALIGNMENT)
 }
 
-impl Offsets {
+impl RecordOffsetCache {
     /// Returns a record's cached byte range. Evicts the extent's offsets after the expected number
     /// of reads.
-    fn take<F: DiskFile>(&self, extent: &Extent<F>) -> Option<Range<u64>> {
+    fn take_record_range<F: DiskFile>(&self, extent: &RecordExtent<F>) -> Option<Range<u64>> {
         let mut all = locked(&self.layouts);
-        let layout = all.get_mut(&extent.key())?;
-        let bytes = bytes_of(&layout.records, extent)?;
+        let layout = all.get_mut(&extent.cache_key())?;
+        let bytes = record_byte_range(&layout.records, extent)?;
         layout.reads_left -= 1;
         if layout.reads_left == 0 {
-            all.remove(&extent.key());
+            all.remove(&extent.cache_key());
             if all.is_empty() {
                 *all = Map::default();
             }
@@ -319,7 +324,7 @@ impl Offsets {
 
     /// Caches the record offsets of an extent. If the cache is full, an arbitrary eighth of it is
     /// evicted.
-    fn insert(&self, key: (u64, u64), layout: Layout) {
+    fn insert(&self, key: (u64, u64), layout: CachedRecordOffsets) {
         let mut all = locked(&self.layouts);
         if all.len() >= EXTENTS_MAX {
             let mut keeps = (0..8).cycle().map(|nth| nth > 0);

@@ -17,14 +17,14 @@ use std::time::Instant;
 
 use menzil_model::ShardId;
 
-use crate::append::batch_builder::{BatchBuilder, Cursor, Target};
+use crate::append::batch_builder::{BatchBuilder, BufferCursor, WriteTarget};
 use crate::disk::{Disk, DiskFile};
 use crate::error::StorageError;
 use crate::format::batch;
 use crate::format::segment::{self, Segment};
-use crate::index::releases::Release;
+use crate::index::releases::ReferenceChange;
 use crate::journal::{Journal, locked, read_lock, write_lock};
-use crate::layout::{PAGE, SECTOR, sectors};
+use crate::layout::{PAGE, SECTOR, round_up_to_sector};
 use crate::options::Options;
 
 /// The result of one group commit.
@@ -43,7 +43,7 @@ pub struct Commit {
 /// The writer's position in the log.
 #[derive(Debug)]
 pub(crate) struct Writer<F> {
-    pub(crate) active: Option<Active<F>>,
+    pub(crate) active: Option<ActiveSegment<F>>,
     /// Number of the next batch.
     pub(crate) number: u64,
     /// The segment of the previous batch, or 0 if none.
@@ -57,14 +57,14 @@ pub(crate) struct Writer<F> {
 
 /// The segment to which the next batch is written.
 #[derive(Debug)]
-pub(crate) struct Active<F> {
+pub(crate) struct ActiveSegment<F> {
     pub(crate) segment: Segment<F>,
     pub(crate) offset: u64,
     /// The offset from which the file is only allocated, and has never been written.
     written_end: u64,
 }
 
-impl<F: DiskFile> Active<F> {
+impl<F: DiskFile> ActiveSegment<F> {
     pub(crate) fn new(segment: Segment<F>, offset: u64) -> Self {
         let written_end = segment.file.written_end();
         Self {
@@ -78,11 +78,11 @@ impl<F: DiskFile> Active<F> {
     ///
     /// The first write to a block changes the file's metadata, which slows its sync. That matters
     /// only for small batches, so only they write zeros ahead for the following batches.
-    fn write_end(&self, end: u64, typical_bytes: u64) -> u64 {
+    fn padded_write_end(&self, end: u64, typical_bytes: u64) -> u64 {
         if end <= self.written_end {
             return end.next_multiple_of(self.segment.file.padding().clamp(SECTOR, PAGE));
         }
-        let ahead = if typical_bytes < batch::LONG_BYTES {
+        let ahead = if typical_bytes < batch::PAGE_PADDED_BYTES_MIN {
             (typical_bytes * BATCHES_AHEAD).min(ZEROS_AHEAD_BYTES_MAX)
         } else {
             0
@@ -96,23 +96,23 @@ impl<F: DiskFile> Active<F> {
 const BATCHES_AHEAD: u64 = 512;
 const ZEROS_AHEAD_BYTES_MAX: u64 = 256 << 10;
 
-impl<F> Active<F> {
-    fn target(&self) -> Target {
-        Target {
+impl<F> ActiveSegment<F> {
+    fn write_target(&self) -> WriteTarget {
+        WriteTarget {
             segment: self.segment.id,
             salt: self.segment.salt,
             offset: self.offset,
-            room: self.left(),
+            room: self.bytes_left(),
         }
     }
 
-    pub(crate) fn left(&self) -> u64 {
+    pub(crate) fn bytes_left(&self) -> u64 {
         self.segment.length.saturating_sub(self.offset)
     }
 
     /// Whether the segment is smaller than configured: it is the last resort on a full disk, or was
     /// created with a smaller segment size.
-    pub(crate) fn is_short(&self, options: &Options) -> bool {
+    pub(crate) fn is_below_configured_size(&self, options: &Options) -> bool {
         self.segment.length < options.segment_bytes
     }
 }
@@ -123,8 +123,8 @@ pub(crate) struct FlushProgress {
     /// The number of records that a caller waits for.
     awaited: u64,
     /// The reference changes to apply once all of the records are committed.
-    releases: Vec<Release>,
-    cursor: Cursor,
+    releases: Vec<ReferenceChange>,
+    cursor: BufferCursor,
 }
 
 impl<D: Disk> Journal<D> {
@@ -133,8 +133,10 @@ impl<D: Disk> Journal<D> {
     /// thread is not running.
     pub fn step(&self) -> Result<Option<Commit>, StorageError> {
         let mut writer = locked(&self.writer);
-        self.check()?;
-        let commit = self.commit(&mut writer).map_err(|error| self.fail(error))?;
+        self.check_not_failed()?;
+        let commit = self
+            .commit_pending(&mut writer)
+            .map_err(|error| self.fail(error))?;
         drop(writer);
         if !self.preparer.background.load(Ordering::Acquire) {
             self.prepare()?;
@@ -144,9 +146,9 @@ impl<D: Disk> Journal<D> {
 
     /// As [`step`](Self::step), but writes only one batch. Also returns whether records remain for
     /// a further batch.
-    pub(crate) fn step_batch(&self) -> Result<(Commit, bool), StorageError> {
+    pub(crate) fn commit_one_batch(&self) -> Result<(Commit, bool), StorageError> {
         let mut writer = locked(&self.writer);
-        self.check()?;
+        self.check_not_failed()?;
         let mut commit = Commit::default();
         (self.commit_batch(&mut writer, &mut commit)).map_err(|error| self.fail(error))?;
         Ok((commit, writer.progress.is_some()))
@@ -157,9 +159,10 @@ impl<D: Disk> Journal<D> {
     /// crash.
     pub fn finish(&self) -> Result<(), StorageError> {
         let mut writer = locked(&self.writer);
-        self.check()?;
+        self.check_not_failed()?;
         locked(&self.pending).closed = true;
-        self.commit(&mut writer).map_err(|error| self.fail(error))?;
+        self.commit_pending(&mut writer)
+            .map_err(|error| self.fail(error))?;
         self.write_end_marker(&mut writer)
             .map_err(|error| self.fail(error))?;
         self.fail(StorageError::Closed);
@@ -174,7 +177,7 @@ impl<D: Disk> Journal<D> {
         let Some(active) = &writer.active else {
             return Ok(());
         };
-        let target = active.target();
+        let target = active.write_target();
         if writer.previous == 0 || target.room < SECTOR {
             return Ok(());
         }
@@ -186,20 +189,20 @@ impl<D: Disk> Journal<D> {
     /// the journal's threads. See [`is_reserve_exhausted`](Self::is_reserve_exhausted).
     pub fn renew_reserve(&self) -> Result<(), StorageError> {
         self.prepare()?;
-        let left = self.leave_short(&mut locked(&self.writer));
+        let left = self.leave_short_segment(&mut locked(&self.writer));
         left.map_err(|error| self.fail(error))
     }
 
     /// Switches from the short segment (the last resort on a full disk) to a regular one as soon as
     /// that is prepared, so that the short one can be reused.
-    fn leave_short(&self, writer: &mut Writer<D::File>) -> Result<(), StorageError> {
-        if self.room.is_short() && self.has_prepared() {
-            self.roll(writer, 0)?;
+    fn leave_short_segment(&self, writer: &mut Writer<D::File>) -> Result<(), StorageError> {
+        if self.room.is_in_short_segment() && self.has_prepared_segment() {
+            self.roll_segment(writer, 0)?;
         }
         Ok(())
     }
 
-    fn commit(&self, writer: &mut Writer<D::File>) -> Result<Option<Commit>, StorageError> {
+    fn commit_pending(&self, writer: &mut Writer<D::File>) -> Result<Option<Commit>, StorageError> {
         let mut commit = Commit::default();
         while writer.progress.is_some() {
             self.commit_batch(writer, &mut commit)?;
@@ -220,18 +223,18 @@ impl<D: Disk> Journal<D> {
         let progress = if writer.progress.is_some() {
             writer.progress.take()
         } else {
-            self.leave_short(writer)?;
-            self.take_pending()?
+            self.leave_short_segment(writer)?;
+            self.take_pending_records()?
         };
         let Some(mut progress) = progress else {
             return Ok(());
         };
         let mut target = match &writer.active {
-            Some(active) => active.target(),
-            None => self.roll(writer, 0)?,
+            Some(active) => active.write_target(),
+            None => self.roll_segment(writer, 0)?,
         };
         loop {
-            (writer.builder).take(
+            (writer.builder).fill_from(
                 &mut write_lock(&self.in_flight),
                 &mut progress.cursor,
                 target,
@@ -239,48 +242,48 @@ impl<D: Disk> Journal<D> {
             if writer.builder.records > 0 {
                 break;
             }
-            target = self.roll(writer, writer.builder.overflow_bytes)?;
+            target = self.roll_segment(writer, writer.builder.overflow_bytes)?;
         }
         commit.bytes += self.write_batch(writer, target)?;
-        self.publish(&writer.builder, commit);
+        self.advance_committed_indexes(&writer.builder, commit);
         if writer.builder.overflow_bytes > 0 {
             writer.progress = Some(progress);
             return Ok(());
         }
         commit.awaited += progress.awaited;
         let mut in_flight = write_lock(&self.in_flight);
-        self.room.written(in_flight.bytes());
+        self.room.subtract_unwritten(in_flight.bytes());
         in_flight.clear();
         drop(in_flight);
-        self.count_releases(&progress.releases);
+        self.apply_reference_changes(&progress.releases);
         Ok(())
     }
 
     /// Applies reference count changes. Their records must already be committed.
-    pub(crate) fn count_releases(&self, releases: &[Release]) {
+    pub(crate) fn apply_reference_changes(&self, releases: &[ReferenceChange]) {
         if !releases.is_empty() {
-            let unknown = write_lock(&self.locations).release(releases);
-            self.counts.released_unknown(unknown);
+            let unknown = write_lock(&self.locations).apply_reference_changes(releases);
+            self.counts.count_unknown_references(unknown);
         }
     }
 
     /// Moves the pending records to the buffer from which they are written. If there are none,
     /// applies the queued reference count changes at once.
-    fn take_pending(&self) -> Result<Option<FlushProgress>, StorageError> {
+    fn take_pending_records(&self) -> Result<Option<FlushProgress>, StorageError> {
         let mut in_flight = write_lock(&self.in_flight);
         let mut pending = locked(&self.pending);
-        if pending.buffer.is_broken() {
+        if pending.buffer.is_corrupted() {
             return Err(StorageError::Encoder);
         }
         pending.commit_requested = false;
         let progress = FlushProgress {
             awaited: std::mem::take(&mut pending.awaited),
             releases: pending.releases.take(),
-            cursor: Cursor::default(),
+            cursor: BufferCursor::default(),
         };
         if pending.buffer.is_empty() {
             drop((pending, in_flight));
-            self.count_releases(&progress.releases);
+            self.apply_reference_changes(&progress.releases);
             return Ok(None);
         }
         std::mem::swap(&mut pending.buffer, &mut *in_flight);
@@ -291,7 +294,7 @@ impl<D: Disk> Journal<D> {
     fn write_batch(
         &self,
         writer: &mut Writer<D::File>,
-        target: Target,
+        target: WriteTarget,
     ) -> Result<u64, StorageError> {
         let Writer {
             active: Some(active),
@@ -311,10 +314,14 @@ impl<D: Disk> Journal<D> {
         } = active.segment;
         let seconds = (self.options.clock)();
         let header = builder.header(target, *number, *previous, seconds);
-        let (end, next, header) = (header.end(), header.next(), header.encode());
+        let (end, next, header) = (
+            header.end_offset(),
+            header.next_batch_offset(),
+            header.encode(),
+        );
         let in_flight = read_lock(&self.in_flight);
-        *typical_bytes = (*typical_bytes * 7 + sectors(builder.length)) / 8;
-        let write_end = active.write_end(next, *typical_bytes);
+        *typical_bytes = (*typical_bytes * 7 + round_up_to_sector(builder.length)) / 8;
+        let write_end = active.padded_write_end(next, *typical_bytes);
         let slices = builder.io_slices(&header, &in_flight, write_end.saturating_sub(end));
         let start = Instant::now();
         file.write_sectors_at(&slices, target.offset)
@@ -332,21 +339,22 @@ impl<D: Disk> Journal<D> {
         file.sync_data().map_err(error)?;
         if write_end > active.written_end {
             active.written_end = write_end;
-            self.counts.zeroed(write_end.saturating_sub(next));
+            self.counts
+                .count_zeroed_bytes(write_end.saturating_sub(next));
         }
-        let before = active.left();
+        let before = active.bytes_left();
         active.offset = next;
-        write_lock(&self.locations).commit(
+        write_lock(&self.locations).add_committed_batch(
             &active.segment,
-            builder.runs(),
+            builder.records_by_shard(),
             *number,
             *previous,
             active.offset,
         );
         *number += 1;
         *previous = segment;
-        self.update_active_room(active, before);
-        self.counts.batch(
+        self.update_active_segment_space(active, before);
+        self.counts.count_batch(
             u64::from(builder.records),
             next - target.offset,
             start.elapsed(),
@@ -355,32 +363,34 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Advances each shard's committed index past the records of a synced batch.
-    fn publish(&self, builder: &BatchBuilder, commit: &mut Commit) {
+    fn advance_committed_indexes(&self, builder: &BatchBuilder, commit: &mut Commit) {
         commit.records += u64::from(builder.records);
-        for (shard, run) in builder.runs() {
-            self.marks.of(shard).commit(run.last);
+        for (shard, run) in builder.records_by_shard() {
+            self.marks.get_or_create(shard).set_committed(run.last);
             commit.shards.insert(shard, run.last);
         }
     }
 
     /// Switches to the next segment, which has room for a record of `size` bytes.
-    pub(crate) fn roll(
+    pub(crate) fn roll_segment(
         &self,
         writer: &mut Writer<D::File>,
         size: u64,
-    ) -> Result<Target, StorageError> {
-        let length = segment::HEADER_BYTES + sectors(batch::HEADER_BYTES + size);
-        let next = self.take_prepared(length)?;
-        let active = Active::new(next, segment::HEADER_BYTES);
-        let target = active.target();
-        self.room
-            .set_active(active.left(), active.is_short(&self.options));
+    ) -> Result<WriteTarget, StorageError> {
+        let length = segment::HEADER_BYTES + round_up_to_sector(batch::HEADER_BYTES + size);
+        let next = self.take_prepared_segment(length)?;
+        let active = ActiveSegment::new(next, segment::HEADER_BYTES);
+        let target = active.write_target();
+        self.room.set_active_bytes_left(
+            active.bytes_left(),
+            active.is_below_configured_size(&self.options),
+        );
         match writer.active.replace(active) {
             Some(old) if old.offset > segment::HEADER_BYTES => {
-                write_lock(&self.locations).seal(old.segment.id);
-                self.schedule_sidecar(old.segment.id);
+                write_lock(&self.locations).seal_segment(old.segment.id);
+                self.schedule_index_file_write(old.segment.id);
             }
-            Some(unused) => self.return_unused(unused.segment),
+            Some(unused) => self.return_unused_segment(unused.segment),
             None => {}
         }
         Ok(target)

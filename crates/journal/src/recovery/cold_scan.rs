@@ -6,17 +6,17 @@ use crate::disk::DiskFile;
 use crate::error::OpenError;
 use crate::format::names::FileName;
 use crate::format::segment::{self, Segment};
-use crate::index::contents::Contents;
-use crate::layout::{sectors, to_u32, to_usize};
-use crate::recovery::listing::{Listing, SegmentFile};
-use crate::recovery::scan::Event;
-use crate::recovery::walk::Visitor;
+use crate::index::contents::FileIndex;
+use crate::layout::{round_up_to_sector, to_u32, to_usize};
+use crate::recovery::listing::{DirectoryListing, SegmentFile};
+use crate::recovery::scan::ScanEvent;
+use crate::recovery::walk::LogVisitor;
 use crate::report::{Quarantined, Report};
 
 /// A cold (compacted) file and the index of its records, as loaded by recovery.
-pub(crate) struct FoundCold<F> {
+pub(crate) struct RecoveredColdFile<F> {
     pub(crate) segment: Segment<F>,
-    pub(crate) contents: Contents,
+    pub(crate) contents: FileIndex,
     /// Whether the file was scanned, so that its sidecar (index file) must be rewritten.
     pub(crate) is_rebuilt: bool,
 }
@@ -32,16 +32,16 @@ pub(crate) fn is_unreadable<F>(segment_file: &SegmentFile<F>) -> bool {
 pub(crate) fn is_truncated<F>(segment_file: &SegmentFile<F>) -> bool {
     let length = segment_file.segment.length;
     let known = segment_file.contents.as_ref();
-    length < known.map_or_else(|| sectors(length), |known| known.end)
+    length < known.map_or_else(|| round_up_to_sector(length), |known| known.end)
 }
 
 /// Returns all cold (compacted) files with the index of their records. A file is scanned only if
 /// its sidecar (index file) is damaged or missing; damage found by the scan is reported.
-pub(crate) fn read_all<F: DiskFile>(
-    listing: &Listing<F>,
-    visitor: &mut dyn Visitor,
+pub(crate) fn load_cold_files<F: DiskFile>(
+    listing: &DirectoryListing<F>,
+    visitor: &mut dyn LogVisitor,
     report: &mut Report,
-) -> Result<Vec<FoundCold<F>>, OpenError> {
+) -> Result<Vec<RecoveredColdFile<F>>, OpenError> {
     let mut found = Vec::new();
     for segment_file in &listing.cold {
         if is_unreadable(segment_file) {
@@ -50,9 +50,9 @@ pub(crate) fn read_all<F: DiskFile>(
         let is_rebuilt = segment_file.contents.is_none();
         let contents = match &segment_file.contents {
             Some(contents) => contents.clone(),
-            None => rebuild(segment_file, visitor, report)?,
+            None => rebuild_file_index(segment_file, visitor, report)?,
         };
-        found.push(FoundCold {
+        found.push(RecoveredColdFile {
             segment: segment_file.segment.clone(),
             contents,
             is_rebuilt,
@@ -62,11 +62,11 @@ pub(crate) fn read_all<F: DiskFile>(
 }
 
 /// Rebuilds the record index of a cold (compacted) file by scanning it.
-pub(crate) fn rebuild<F: DiskFile>(
+pub(crate) fn rebuild_file_index<F: DiskFile>(
     segment_file: &SegmentFile<F>,
-    visitor: &mut dyn Visitor,
+    visitor: &mut dyn LogVisitor,
     report: &mut Report,
-) -> Result<Contents, OpenError> {
+) -> Result<FileIndex, OpenError> {
     let name = FileName::Cold(segment_file.segment.id);
     let bytes = segment_file
         .read()
@@ -79,11 +79,11 @@ pub(crate) fn rebuild<F: DiskFile>(
             kind: DamageKind::SegmentHeader,
         });
     }
-    let mut contents = Contents::default();
+    let mut contents = FileIndex::default();
     let scan = segment_file.scanner(&bytes).scan(false, &mut |event| {
         let found = match event {
-            Event::Record(found) => found,
-            Event::Payload(found, damage) => {
+            ScanEvent::Record(found) => found,
+            ScanEvent::Payload(found, damage) => {
                 let (position, class) = (found.position(), found.header.class);
                 report.quarantined.push(Quarantined {
                     position,
@@ -94,17 +94,17 @@ pub(crate) fn rebuild<F: DiskFile>(
                 found
             }
             // Which records were lost is determined later, when the recovered state refers to them.
-            Event::Missing(missing) => {
+            ScanEvent::Missing(missing) => {
                 let line = format!("{name} has lost records: {}", missing.damage);
                 return report.segments_damaged.push(line);
             }
-            Event::Harmless(damage) => return report.harmless.push(*damage),
-            Event::Batch(_) => return,
+            ScanEvent::Harmless(damage) => return report.harmless.push(*damage),
+            ScanEvent::Batch(_) => return,
         };
         let offset = to_u32(to_usize(found.offset));
         let run = contents.runs.entry(found.position().shard).or_default();
         if found.position().index > run.last {
-            run.push_cold(found.position().index, offset, found.header.size(), 0);
+            run.push_nonconsecutive(found.position().index, offset, found.header.size(), 0);
         }
     });
     contents.end = scan.end;

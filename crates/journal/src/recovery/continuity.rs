@@ -6,15 +6,15 @@
 use menzil_model::{Class, Map, Position, ShardId};
 
 use crate::damage::Damage;
-use crate::recovery::scan::{Hint, Missing, ScannedRecord, assumed_class};
+use crate::recovery::scan::{DamagedHeaderHint, MissingRecords, ScannedRecord, assumed_class};
 
 /// Tracks record indexes in log order.
 #[derive(Debug, Default)]
-pub(crate) struct Continuity {
+pub(crate) struct ContinuityChecker {
     checkpoints: Map<ShardId, u64>,
     /// The last record index seen for each shard.
     last: Map<ShardId, u64>,
-    missing: Vec<Missing>,
+    missing: Vec<MissingRecords>,
     /// Damage that destroyed an unknown number of records, with each shard's last record index
     /// before it.
     uncounted: Vec<(Damage, Map<ShardId, u64>)>,
@@ -47,7 +47,7 @@ pub(crate) enum Discontinuity {
     },
 }
 
-impl Continuity {
+impl ContinuityChecker {
     pub(crate) fn new(checkpoints: Map<ShardId, u64>) -> Self {
         Self {
             checkpoints,
@@ -58,12 +58,12 @@ impl Continuity {
     }
 
     /// Skips the shard's records up to `last`, which are in a segment that need not be read.
-    pub(crate) fn skip(&mut self, shard: ShardId, last: u64) {
+    pub(crate) fn skip_records(&mut self, shard: ShardId, last: u64) {
         let seen = self.last.entry(shard).or_default();
         *seen = last.max(*seen);
     }
 
-    pub(crate) fn missing(&mut self, missing: Missing) {
+    pub(crate) fn add_missing_records(&mut self, missing: MissingRecords) {
         if missing.count.is_none() {
             self.uncounted.push((missing.damage, self.last.clone()));
         }
@@ -71,12 +71,12 @@ impl Continuity {
     }
 
     /// Checks the next record of the log. Returns the records lost between it and its predecessor.
-    pub(crate) fn record(
+    pub(crate) fn check_record(
         &mut self,
         found: &ScannedRecord,
     ) -> Result<Option<LostRecords>, Discontinuity> {
         let position = found.position();
-        let covered = self.covered(position.shard);
+        let covered = self.checkpoint_index(position.shard);
         let seen = self.last.get(&position.shard).copied();
         if let Some(last) = seen.filter(|last| position.index <= *last) {
             return Err(Discontinuity::Order { position, last });
@@ -95,7 +95,7 @@ impl Continuity {
                 index: last + 1,
                 ..position
             };
-            if let Some((class, damage)) = self.explain(first, count) {
+            if let Some((class, damage)) = self.attribute_gap_to_damage(first, count) {
                 return Ok(Some(LostRecords {
                     first,
                     count,
@@ -132,14 +132,14 @@ impl Continuity {
         let mut lost = Vec::new();
         for missing in std::mem::take(&mut self.missing) {
             let Some(count) = missing.count else {
-                return Err(unidentified(&missing));
+                return Err(unidentified_loss_error(&missing));
             };
-            let shards = self.guess(&missing, count);
+            let shards = self.infer_lost_record_shards(&missing, count);
             if shards.iter().map(|(_, count)| count).sum::<u64>() != count {
-                return Err(unidentified(&missing));
+                return Err(unidentified_loss_error(&missing));
             }
             for (shard, count) in shards {
-                let first = self.last(shard) + 1;
+                let first = self.last_index(shard) + 1;
                 self.last.insert(shard, first + count - 1);
                 let first = Position {
                     shard,
@@ -167,22 +167,22 @@ impl Continuity {
         last
     }
 
-    pub(crate) fn covered(&self, shard: ShardId) -> u64 {
+    pub(crate) fn checkpoint_index(&self, shard: ShardId) -> u64 {
         self.checkpoints.get(&shard).copied().unwrap_or(0)
     }
 
-    fn last(&self, shard: ShardId) -> u64 {
+    fn last_index(&self, shard: ShardId) -> u64 {
         self.last
             .get(&shard)
             .copied()
             .unwrap_or(0)
-            .max(self.covered(shard))
+            .max(self.checkpoint_index(shard))
     }
 
     /// Attributes `count` missing records to damage: first to damaged headers that identify them,
     /// then to the earliest damage that is not known to affect other records. If several damaged
     /// places are involved, the topology class takes precedence.
-    fn explain(&mut self, first: Position, count: u64) -> Option<(Class, Damage)> {
+    fn attribute_gap_to_damage(&mut self, first: Position, count: u64) -> Option<(Class, Damage)> {
         // If a batch header is damaged, its record count is unknown, so it can account for one gap
         // of any size.
         let known = self
@@ -194,7 +194,11 @@ impl Continuity {
         }
         let mut explained: Option<(Class, Damage)> = None;
         let mut rest = count;
-        for bound in [identified_in_range, not_identified_elsewhere, unrestricted] {
+        for bound in [
+            count_identified_in_range,
+            count_possibly_in_range,
+            count_all_missing,
+        ] {
             for missing in &mut self.missing {
                 let most = bound(missing, first, count);
                 if most == 0 || rest == 0 {
@@ -217,7 +221,11 @@ impl Continuity {
     }
 
     /// Infers the shards of the records lost at the end of the log.
-    fn guess(&self, missing: &Missing, count: u64) -> Vec<(ShardId, u64)> {
+    fn infer_lost_record_shards(
+        &self,
+        missing: &MissingRecords,
+        count: u64,
+    ) -> Vec<(ShardId, u64)> {
         let mut known = self.last_indexes();
         let mut shards: Vec<(ShardId, u64)> = Vec::new();
         for hint in &missing.hints {
@@ -240,32 +248,32 @@ impl Continuity {
 }
 
 /// Returns how many of the `count` records from `first` on are identified by the damaged headers.
-fn identified_in_range(missing: &Missing, first: Position, count: u64) -> u64 {
+fn count_identified_in_range(missing: &MissingRecords, first: Position, count: u64) -> u64 {
     let hints = missing.hints.iter();
-    let named = hints.filter(|hint| hint.is_corrected && is_in(hint, first, count));
+    let named = hints.filter(|hint| hint.is_corrected && is_hint_in_range(hint, first, count));
     named.count() as u64
 }
 
 /// Returns how many records the damage may have destroyed, excluding those identified as outside
 /// the range.
-fn not_identified_elsewhere(missing: &Missing, first: Position, count: u64) -> u64 {
+fn count_possibly_in_range(missing: &MissingRecords, first: Position, count: u64) -> u64 {
     let hints = missing.hints.iter();
-    let others = hints.filter(|hint| hint.is_corrected && !is_in(hint, first, count));
-    unrestricted(missing, first, count).saturating_sub(others.count() as u64)
+    let others = hints.filter(|hint| hint.is_corrected && !is_hint_in_range(hint, first, count));
+    count_all_missing(missing, first, count).saturating_sub(others.count() as u64)
 }
 
-fn unrestricted(missing: &Missing, _: Position, count: u64) -> u64 {
+fn count_all_missing(missing: &MissingRecords, _: Position, count: u64) -> u64 {
     missing.count.unwrap_or(count)
 }
 
-fn is_in(hint: &Hint, first: Position, count: u64) -> bool {
+fn is_hint_in_range(hint: &DamagedHeaderHint, first: Position, count: u64) -> bool {
     let Position { shard, index } = hint.header.position;
     shard == first.shard && (first.index..first.index.saturating_add(count)).contains(&index)
 }
 
 /// Infers the shard of a damaged header. This succeeds if its index and shard are consistent, or if
 /// only one of the two is damaged and the other leaves a single candidate.
-fn guess_shard(hint: &Hint, known: &Map<ShardId, u64>) -> Option<ShardId> {
+fn guess_shard(hint: &DamagedHeaderHint, known: &Map<ShardId, u64>) -> Option<ShardId> {
     let Position { shard, index } = hint.header.position;
     let last = known.get(&shard).copied();
     if hint.is_corrected || last.is_some_and(|last| last + 1 == index) {
@@ -282,7 +290,7 @@ fn guess_shard(hint: &Hint, known: &Map<ShardId, u64>) -> Option<ShardId> {
     }
 }
 
-fn unidentified(missing: &Missing) -> Discontinuity {
+fn unidentified_loss_error(missing: &MissingRecords) -> Discontinuity {
     Discontinuity::Unidentified {
         damage: missing.damage,
         classes_topology: missing.classes.contains(Class::Topology),

@@ -18,21 +18,21 @@ use crate::format::inventory::Inventory;
 use crate::format::names::{FORMAT, FileName, LOCK, is_own_name, write_atomic};
 use crate::format::segment::{self, Segment, SegmentHeader};
 use crate::format::version::{FORMAT_NAME, FORMAT_VERSION, FORMAT_WITHOUT_INVENTORY, format_text};
-use crate::index::contents::Contents;
+use crate::index::contents::FileIndex;
 use crate::index::sidecar;
-use crate::layout::{SECTOR, range, sectors, to_usize};
+use crate::layout::{SECTOR, byte_range, round_up_to_sector, to_usize};
 use crate::recovery::resume_file;
 use crate::recovery::scan::Scanner;
 
 /// The files of a data directory.
 #[derive(Debug)]
-pub(crate) struct Listing<F> {
+pub(crate) struct DirectoryListing<F> {
     /// All file names in the directory.
     pub(crate) names: BTreeSet<String>,
     pub(crate) inventory: Inventory,
     /// The record indexes of missing data files, read from the sidecars (index files) that they
     /// left behind.
-    pub(crate) orphans: BTreeMap<FileName, Contents>,
+    pub(crate) orphans: BTreeMap<FileName, FileIndex>,
     /// Segments with batches, in log order.
     pub(crate) used: Vec<SegmentFile<F>>,
     /// Segments without batches, by number.
@@ -45,7 +45,7 @@ pub(crate) struct Listing<F> {
     /// skip.
     pub(crate) resume: Vec<u8>,
     pub(crate) temporaries: Vec<String>,
-    pub(crate) checkpoints: Checkpoints,
+    pub(crate) checkpoints: FoundCheckpoints,
     /// A number higher than that of any file.
     pub(crate) next_id: u64,
 }
@@ -62,12 +62,12 @@ pub(crate) struct SegmentFile<F> {
     /// Number of the first batch.
     pub(crate) number: u64,
     /// The index of the file's records, if it has a valid sidecar (index file).
-    pub(crate) contents: Option<Contents>,
+    pub(crate) contents: Option<FileIndex>,
 }
 
 /// The checkpoints in the data directory.
 #[derive(Debug, Default)]
-pub(crate) struct Checkpoints {
+pub(crate) struct FoundCheckpoints {
     /// The newest intact checkpoint of each shard, with its payload, ordered by shard.
     pub(crate) newest: Vec<(ShardId, u64, Vec<u8>)>,
     /// Damaged or absent files of the `newest` checkpoints. The other copy of each is intact.
@@ -78,19 +78,22 @@ pub(crate) struct Checkpoints {
     pub(crate) damaged: Vec<(ShardId, u64)>,
 }
 
-impl<F> Listing<F> {
-    pub(crate) fn has(&self, name: FileName) -> bool {
+impl<F> DirectoryListing<F> {
+    pub(crate) fn has_file(&self, name: FileName) -> bool {
         self.names.contains(&name.to_string())
     }
 
-    pub(crate) fn is_listed(&self, name: FileName) -> bool {
-        let listed = self.inventory.listed();
+    pub(crate) fn is_in_inventory(&self, name: FileName) -> bool {
+        let listed = self.inventory.required_files();
         listed.is_some_and(|listed| listed.contains(&name))
     }
 
     /// Returns the names of the files that the directory must keep, for the inventory. `is_kept`
     /// selects which empty segments to include.
-    pub(crate) fn required(&self, is_kept: impl Fn(&SegmentFile<F>) -> bool) -> BTreeSet<FileName> {
+    pub(crate) fn required_files(
+        &self,
+        is_kept: impl Fn(&SegmentFile<F>) -> bool,
+    ) -> BTreeSet<FileName> {
         let unused = self
             .unused
             .iter()
@@ -111,13 +114,13 @@ impl<F> Listing<F> {
         let damaged = self.checkpoints.damaged.iter();
         damaged
             .flat_map(|(shard, index)| FileName::checkpoint_files(*shard, *index))
-            .filter(|name| self.has(*name))
+            .filter(|name| self.has_file(*name))
     }
 
     /// Returns the missing file that held this record, if its sidecar (index file) still exists.
-    pub(crate) fn orphan_with(&self, shard: ShardId, index: u64) -> Option<FileName> {
+    pub(crate) fn missing_file_with_record(&self, shard: ShardId, index: u64) -> Option<FileName> {
         self.orphans.iter().rev().find_map(|(name, contents)| {
-            contents.runs.get(&shard)?.rank(index)?;
+            contents.runs.get(&shard)?.ordinal_of(index)?;
             Some(*name)
         })
     }
@@ -127,19 +130,20 @@ impl<F> Listing<F> {
     /// empty.
     pub(crate) fn segment_without_successor(&self) -> Option<u64> {
         let last = self.used.last()?;
-        let is_gone = |id| !self.has(FileName::Segment(id)) && !self.has(FileName::Cold(id));
+        let is_gone =
+            |id| !self.has_file(FileName::Segment(id)) && !self.has_file(FileName::Cold(id));
         let is_next_gone = self.unused.first().is_none_or(|unused| {
             // Without an inventory (the list of required files), a gap in the file numbers is the
             // only sign of a missing segment.
-            self.inventory.listed().is_none()
+            self.inventory.required_files().is_none()
                 && (last.segment.id + 1..unused.segment.id).any(is_gone)
         });
         (last.contents.is_some() && is_next_gone).then_some(last.segment.id)
     }
 }
 
-impl Checkpoints {
-    pub(crate) fn indexes(&self) -> Map<ShardId, u64> {
+impl FoundCheckpoints {
+    pub(crate) fn newest_index_by_shard(&self) -> Map<ShardId, u64> {
         self.newest
             .iter()
             .map(|(shard, index, _)| (*shard, *index))
@@ -262,13 +266,13 @@ pub(crate) fn check_format<D: Disk>(disk: &D) -> Result<Option<u64>, OpenError> 
 }
 
 /// Lists all files, and reads their headers, their sidecars (index files) and the checkpoints.
-pub(crate) fn list_files<D: Disk>(disk: &D) -> Result<Listing<D::File>, OpenError> {
+pub(crate) fn list_files<D: Disk>(disk: &D) -> Result<DirectoryListing<D::File>, OpenError> {
     let mut names = disk
         .list()
         .map_err(OpenError::io("listing the data directory"))?;
     names.sort();
     let has_inventory = check_format(disk)? == Some(FORMAT_VERSION);
-    let mut listing = Listing {
+    let mut listing = DirectoryListing {
         names: names.iter().cloned().collect(),
         inventory: Inventory::read(disk, has_inventory).map_err(OpenError::io("inventory"))?,
         orphans: BTreeMap::new(),
@@ -279,7 +283,7 @@ pub(crate) fn list_files<D: Disk>(disk: &D) -> Result<Listing<D::File>, OpenErro
         sidecars: Vec::new(),
         resume: resume_file::read(disk),
         temporaries: Vec::new(),
-        checkpoints: Checkpoints::default(),
+        checkpoints: FoundCheckpoints::default(),
         next_id: 1,
     };
     let mut checkpoints = BTreeSet::new();
@@ -323,14 +327,16 @@ pub(crate) fn list_files<D: Disk>(disk: &D) -> Result<Listing<D::File>, OpenErro
         load_checkpoint(disk, &mut listing, shard, index)?;
     }
     for id in &listing.sidecars {
-        if !listing.has(FileName::Segment(*id)) && !listing.has(FileName::Cold(*id)) {
+        if !listing.has_file(FileName::Segment(*id)) && !listing.has_file(FileName::Cold(*id)) {
             let file = disk.open(&FileName::Sidecar(*id).to_string());
             let bytes = file.and_then(|file| read_all(&file)).unwrap_or_default();
-            listing.orphans.extend(sidecar::decode_orphan(&bytes, *id));
+            listing
+                .orphans
+                .extend(sidecar::decode_for_missing_file(&bytes, *id));
         }
     }
     // Do not reuse the number of a required file that is missing.
-    for name in listing.inventory.listed().into_iter().flatten() {
+    for name in listing.inventory.required_files().into_iter().flatten() {
         if let FileName::Segment(id) | FileName::Cold(id) = name {
             listing.next_id = listing.next_id.max(id.saturating_add(1));
         }
@@ -341,7 +347,7 @@ pub(crate) fn list_files<D: Disk>(disk: &D) -> Result<Listing<D::File>, OpenErro
 /// Reads both copies of a checkpoint. Call it for a shard's checkpoints from newest to oldest.
 fn load_checkpoint<D: Disk>(
     disk: &D,
-    listing: &mut Listing<D::File>,
+    listing: &mut DirectoryListing<D::File>,
     shard: ShardId,
     index: u64,
 ) -> Result<(), OpenError> {
@@ -350,7 +356,7 @@ fn load_checkpoint<D: Disk>(
     if newest.is_some_and(|(newest, ..)| *newest == shard) {
         let present: Vec<FileName> = files
             .into_iter()
-            .filter(|name| listing.has(*name))
+            .filter(|name| listing.has_file(*name))
             .collect();
         listing.checkpoints.older.extend(present);
         return Ok(());
@@ -391,8 +397,8 @@ fn open_segment_file<D: Disk>(
     let header = SegmentHeader::decode(&head, id).filter(|header| header.cold == is_cold);
     // If the segment header is damaged, the first valid batch header supplies the salt.
     let salt = header.map(|header| header.salt);
-    let mut first = first_batch(&head, length, id, salt);
-    if first.is_none() && !is_untouched(&head, header) {
+    let mut first = decode_first_batch(&head, length, id, salt);
+    if first.is_none() && !is_unwritten_segment(&head, header) {
         let bytes = read_all(&*file)?;
         first = (1..bytes.len() as u64 / SECTOR)
             .find_map(|sector| BatchHeader::decode(&bytes, sector * SECTOR, id, salt));
@@ -427,15 +433,15 @@ fn open_segment_file<D: Disk>(
 }
 
 /// Decodes the first batch header from `head`, which holds only the start of the segment.
-fn first_batch(head: &[u8], length: u64, id: u64, salt: Option<u64>) -> Option<BatchHeader> {
-    let first = BatchHeader::decode_prefix(head, segment::HEADER_BYTES, id, salt)?;
-    (first.offset + sectors(u64::from(first.length)) <= length).then_some(first)
+fn decode_first_batch(head: &[u8], length: u64, id: u64, salt: Option<u64>) -> Option<BatchHeader> {
+    let first = BatchHeader::decode_without_body(head, segment::HEADER_BYTES, id, salt)?;
+    (first.offset + round_up_to_sector(u64::from(first.length)) <= length).then_some(first)
 }
 
 /// Whether the segment was prepared and not written to. Where its first batch would be, a new file
 /// has zeros and a reused one a copy of its header.
-fn is_untouched(head: &[u8], header: Option<SegmentHeader>) -> bool {
-    let sector = range(head, segment::HEADER_BYTES, head.len() as u64);
+fn is_unwritten_segment(head: &[u8], header: Option<SegmentHeader>) -> bool {
+    let sector = byte_range(head, segment::HEADER_BYTES, head.len() as u64);
     header.zip(sector).is_some_and(|(header, sector)| {
         if header.fresh {
             sector.iter().all(|byte| *byte == 0)

@@ -10,16 +10,18 @@ use menzil_model::{Map, ShardId};
 use crate::disk::DiskFile;
 use crate::error::OpenError;
 use crate::format::names::{CHECKPOINT_RESERVES, FileName};
-use crate::index::contents::Contents;
+use crate::index::contents::FileIndex;
 use crate::recovery::cold_scan;
-use crate::recovery::listing::Listing;
+use crate::recovery::listing::DirectoryListing;
 use crate::recovery::replay::Replay;
 use crate::recovery::segment_checks::{file_problem, has_minor_header_damage};
-use crate::recovery::walk::Walk;
+use crate::recovery::walk::LogWalk;
 
 /// Returns an error message for each missing or unreadable file that prevents the journal from
 /// opening.
-pub(crate) fn required<F: DiskFile>(listing: &Listing<F>) -> Result<Vec<String>, OpenError> {
+pub(crate) fn required_file_problems<F: DiskFile>(
+    listing: &DirectoryListing<F>,
+) -> Result<Vec<String>, OpenError> {
     let mut lines = Vec::new();
     if listing.inventory.is_lost() {
         let problems = listing.inventory.problems().join(" and ");
@@ -27,8 +29,12 @@ pub(crate) fn required<F: DiskFile>(listing: &Listing<F>) -> Result<Vec<String>,
             "{problems}, so it is not known whether other files are missing"
         ));
     }
-    let absent = absent(listing);
-    lines.extend(absent.iter().map(|name| describe(listing, *name)));
+    let absent = missing_required_files(listing);
+    lines.extend(
+        absent
+            .iter()
+            .map(|name| describe_missing_file(listing, *name)),
+    );
     for segment_file in listing.used.iter().chain(&listing.unused) {
         let name = FileName::Segment(segment_file.segment.id).to_string();
         let check = || {
@@ -54,15 +60,15 @@ pub(crate) fn required<F: DiskFile>(listing: &Listing<F>) -> Result<Vec<String>,
 }
 
 /// Returns a message for each file that is missing or damaged while its second copy is intact.
-pub(crate) fn replaceable<F>(listing: &Listing<F>) -> Vec<String> {
+pub(crate) fn redundant_copy_problems<F>(listing: &DirectoryListing<F>) -> Vec<String> {
     let mut lines = Vec::new();
     if !listing.inventory.is_lost() {
         lines = listing.inventory.problems();
     }
     for name in &listing.checkpoints.bad_copies {
-        if listing.has(*name) {
+        if listing.has_file(*name) {
             lines.push(format!("{name} is damaged"));
-        } else if listing.is_listed(*name) {
+        } else if listing.is_in_inventory(*name) {
             lines.push(format!("{name} is missing"));
         }
     }
@@ -70,11 +76,14 @@ pub(crate) fn replaceable<F>(listing: &Listing<F>) -> Vec<String> {
 }
 
 /// Returns warnings about problems that do not prevent a start.
-pub(crate) fn warnings<F>(listing: &Listing<F>, walk: &Walk) -> Vec<String> {
+pub(crate) fn warnings<F>(listing: &DirectoryListing<F>, walk: &LogWalk) -> Vec<String> {
     let line = |problem| format!("{problem}; the other copy was used");
-    let mut lines: Vec<String> = replaceable(listing).into_iter().map(line).collect();
+    let mut lines: Vec<String> = redundant_copy_problems(listing)
+        .into_iter()
+        .map(line)
+        .collect();
     let has_catalog = walk.last_indexes().contains_key(&ShardId::CATALOG);
-    if listing.inventory.listed().is_none() && !has_catalog && !walk.has_whole_log() {
+    if listing.inventory.required_files().is_none() && !has_catalog && !walk.has_whole_log() {
         lines.push(
             "the data directory has no inventory and no checkpoint-0-*; if users or \
              permissions were ever changed on this node, that file is lost and guest is enabled \
@@ -87,35 +96,38 @@ pub(crate) fn warnings<F>(listing: &Listing<F>, walk: &Walk) -> Vec<String> {
 
 /// Replaces an error about a gap in the log with one that names the missing file, if its sidecar
 /// (index file) still exists.
-pub(crate) fn identify_missing_file<F>(listing: &Listing<F>, error: OpenError) -> OpenError {
+pub(crate) fn identify_missing_file<F>(
+    listing: &DirectoryListing<F>,
+    error: OpenError,
+) -> OpenError {
     if let OpenError::Incomplete { shard, first, .. } = error
-        && let Some(name) = listing.orphan_with(shard, first)
+        && let Some(name) = listing.missing_file_with_record(shard, first)
     {
-        let problems = vec![describe(listing, name)];
+        let problems = vec![describe_missing_file(listing, name)];
         return OpenError::Files { problems };
     }
     error
 }
 
 /// Returns the files in the inventory that are absent and that no other file replaces.
-pub(crate) fn absent<F>(listing: &Listing<F>) -> Vec<FileName> {
-    let current = listing.checkpoints.indexes();
+pub(crate) fn missing_required_files<F>(listing: &DirectoryListing<F>) -> Vec<FileName> {
+    let current = listing.checkpoints.newest_index_by_shard();
     let is_replaced = |name: &FileName| {
-        name.checkpoint().is_some_and(|(shard, index)| {
+        name.as_checkpoint().is_some_and(|(shard, index)| {
             current.get(&shard).is_some_and(|newest| index <= *newest)
                 // The log walk determines whether the log can replace a damaged checkpoint.
                 || listing.checkpoints.damaged.contains(&(shard, index))
         })
     };
-    let listed = listing.inventory.listed().into_iter().flatten();
-    let absent = listed.filter(|name| !listing.has(**name) && !is_replaced(name));
+    let listed = listing.inventory.required_files().into_iter().flatten();
+    let absent = listed.filter(|name| !listing.has_file(**name) && !is_replaced(name));
     absent.copied().collect()
 }
 
 /// Returns a message that names the missing file and, if known, what it held.
-pub(crate) fn describe<F>(listing: &Listing<F>, name: FileName) -> String {
-    if let Some((shard, _)) = name.checkpoint() {
-        return format!("{name} is missing ({})", state_of(shard));
+pub(crate) fn describe_missing_file<F>(listing: &DirectoryListing<F>, name: FileName) -> String {
+    if let Some((shard, _)) = name.as_checkpoint() {
+        return format!("{name} is missing ({})", describe_shard_state(shard));
     }
     let Some(contents) = listing.orphans.get(&name) else {
         return format!("{name} is missing");
@@ -127,15 +139,15 @@ pub(crate) fn describe<F>(listing: &Listing<F>, name: FileName) -> String {
     format!("{name} is missing (records {})", runs.join(", "))
 }
 
-/// As [`required`], for a directory without an inventory: infers the missing files from the
+/// As [`required_file_problems`], for a directory without an inventory: infers the missing files from the
 /// replayed state.
-pub(crate) fn inferred<F>(
-    listing: &Listing<F>,
-    walk: &Walk,
-    cold: &[&Contents],
+pub(crate) fn infer_missing_files<F>(
+    listing: &DirectoryListing<F>,
+    walk: &LogWalk,
+    cold: &[&FileIndex],
     replay: &dyn Replay,
 ) -> Vec<String> {
-    if listing.inventory.listed().is_some() {
+    if listing.inventory.required_files().is_some() {
         return Vec::new();
     }
     let mut shards = shards_without_checkpoint(walk, cold);
@@ -144,7 +156,12 @@ pub(crate) fn inferred<F>(
             shards.entry(shard).or_default();
         }
     }
-    let line = |shard: &ShardId| format!("checkpoint-{shard}-* is missing ({})", state_of(*shard));
+    let line = |shard: &ShardId| {
+        format!(
+            "checkpoint-{shard}-* is missing ({})",
+            describe_shard_state(*shard)
+        )
+    };
     let mut lines: Vec<String> = shards.keys().map(line).collect();
     if lines.is_empty() {
         lines.extend(inferred_missing_catalog(listing, walk).map(|shard| {
@@ -152,14 +169,17 @@ pub(crate) fn inferred<F>(
             format!("{line}, or else the checkpoint of a second virtual host")
         }));
     }
-    lines.extend(absent_records(listing, walk, cold, replay));
+    lines.extend(describe_missing_records(listing, walk, cold, replay));
     lines
 }
 
 /// Returns the shards whose checkpoint must be missing, each with its last record index. These have
 /// records in cold (compacted) files beyond their checkpoint and log, although a record is only
 /// copied there once a checkpoint covers it.
-pub(crate) fn shards_without_checkpoint(walk: &Walk, cold: &[&Contents]) -> BTreeMap<ShardId, u64> {
+pub(crate) fn shards_without_checkpoint(
+    walk: &LogWalk,
+    cold: &[&FileIndex],
+) -> BTreeMap<ShardId, u64> {
     let known = walk.last_indexes();
     let mut shards: BTreeMap<ShardId, u64> = BTreeMap::new();
     for (shard, run) in cold.iter().flat_map(|contents| &contents.runs) {
@@ -174,7 +194,10 @@ pub(crate) fn shards_without_checkpoint(walk: &Walk, cold: &[&Contents]) -> BTre
 /// Infers that the checkpoint of the catalog (users and permissions) is lost, which would enable
 /// `guest` again. The file `checkpoint-reserve-3` is only created once there are two shards, so if
 /// only one is left, the other is assumed to be the catalog.
-pub(crate) fn inferred_missing_catalog<F>(listing: &Listing<F>, walk: &Walk) -> Option<ShardId> {
+pub(crate) fn inferred_missing_catalog<F>(
+    listing: &DirectoryListing<F>,
+    walk: &LogWalk,
+) -> Option<ShardId> {
     let [.., third] = CHECKPOINT_RESERVES;
     let mut shards = walk.last_indexes();
     shards.retain(|_, last| *last > 0);
@@ -184,10 +207,10 @@ pub(crate) fn inferred_missing_catalog<F>(listing: &Listing<F>, walk: &Walk) -> 
 
 /// Returns a message for each missing file that held the only copy of records that the state needs.
 /// Records that a repair dropped from a segment do not count.
-fn absent_records<F>(
-    listing: &Listing<F>,
-    walk: &Walk,
-    cold: &[&Contents],
+fn describe_missing_records<F>(
+    listing: &DirectoryListing<F>,
+    walk: &LogWalk,
+    cold: &[&FileIndex],
     replay: &dyn Replay,
 ) -> Vec<String> {
     let mut log: Map<ShardId, BTreeMap<u64, u64>> = Map::default();
@@ -201,14 +224,14 @@ fn absent_records<F>(
                 .get(&shard)
                 .and_then(|runs| runs.range(..=index).next_back());
             let end = before.map_or(0, |(_, last)| *last);
-            let has = |contents: &&Contents| {
+            let has = |contents: &&FileIndex| {
                 let run = contents.runs.get(&shard);
-                run.is_some_and(|run| run.rank(index).is_some())
+                run.is_some_and(|run| run.ordinal_of(index).is_some())
             };
             if index <= end || cold.iter().any(has) {
                 continue;
             }
-            if let Some(name) = listing.orphan_with(shard, index) {
+            if let Some(name) = listing.missing_file_with_record(shard, index) {
                 named.insert(name);
             } else {
                 // Report only the first missing record of each gap between segments.
@@ -219,11 +242,13 @@ fn absent_records<F>(
     let unnamed = unnamed.into_iter().map(|((shard, _), index)| {
         format!("a segment-* or cold-* file is missing (queues need record {shard}:{index})")
     });
-    let named = named.into_iter().map(|name| describe(listing, name));
+    let named = named
+        .into_iter()
+        .map(|name| describe_missing_file(listing, name));
     named.chain(unnamed).collect()
 }
 
-fn state_of(shard: ShardId) -> &'static str {
+fn describe_shard_state(shard: ShardId) -> &'static str {
     if shard == ShardId::CATALOG {
         "users, permissions and parameters"
     } else {

@@ -8,7 +8,7 @@ use std::io;
 
 use crate::disk::{Disk, DiskFile, read_all};
 use crate::format::names::RESUME;
-use crate::index::contents::Contents;
+use crate::index::contents::FileIndex;
 use crate::index::sidecar;
 use crate::recovery::listing::SegmentFile;
 
@@ -23,7 +23,7 @@ pub(crate) fn read<D: Disk>(disk: &D) -> Vec<u8> {
 pub(crate) fn decode<F: DiskFile>(
     bytes: &[u8],
     of: &SegmentFile<F>,
-) -> io::Result<Option<Contents>> {
+) -> io::Result<Option<FileIndex>> {
     let segment = &of.segment;
     let Some(mut contents) = sidecar::decode(bytes, segment.id, segment.salt, segment.length)
     else {

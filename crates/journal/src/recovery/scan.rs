@@ -13,14 +13,14 @@
 use menzil_model::{Class, Position};
 
 use crate::damage::{Damage, DamageKind};
-use crate::format::batch::{self, BatchHeader, Classes};
+use crate::format::batch::{self, BatchHeader, RecordClassSet};
 use crate::format::record::{self, DROPPED, FILLER, RecordHeader};
 use crate::format::segment;
-use crate::layout::{SECTOR, checksum, range};
+use crate::layout::{SECTOR, byte_range, checksum};
 
 /// The summary of a segment scan.
 #[derive(Debug, Default)]
-pub(crate) struct Scan {
+pub(crate) struct ScanSummary {
     pub(crate) batches: u64,
     /// The offset at which the next batch would start.
     pub(crate) end: u64,
@@ -30,7 +30,7 @@ pub(crate) struct Scan {
     pub(crate) torn_bytes: u64,
 }
 
-impl Scan {
+impl ScanSummary {
     /// Returns the summary of a scan that has not read a batch yet.
     pub(crate) fn new() -> Self {
         Self {
@@ -39,34 +39,34 @@ impl Scan {
         }
     }
 
-    pub(crate) fn add(&mut self, batch: BatchHeader) {
+    pub(crate) fn add_batch(&mut self, batch: BatchHeader) {
         self.batches += 1;
         self.first.get_or_insert(batch);
         self.last_number = batch.number;
-        self.end = batch.next();
+        self.end = batch.next_batch_offset();
     }
 }
 
 /// An item found by a scan. Events are reported in file order.
 #[derive(Clone, Debug)]
-pub(crate) enum Event {
+pub(crate) enum ScanEvent {
     Batch(BatchHeader),
     Record(ScannedRecord),
     /// A record with a valid header and a damaged payload.
     Payload(ScannedRecord, Damage),
     /// Records that were written but cannot be read.
-    Missing(Missing),
+    Missing(MissingRecords),
     /// Damage that affects no record.
     Harmless(Damage),
 }
 
-impl Event {
+impl ScanEvent {
     /// The payload of an intact record, from the bytes of its segment.
     pub(crate) fn payload<'a>(&self, segment: &'a [u8]) -> &'a [u8] {
         let Self::Record(found) = self else {
             return &[];
         };
-        let record = range(segment, found.offset, found.offset + found.header.size());
+        let record = byte_range(segment, found.offset, found.offset + found.header.size());
         let payload = record.and_then(|record| record::payload(record, &found.header));
         payload.unwrap_or_default()
     }
@@ -88,7 +88,7 @@ impl ScannedRecord {
     }
 
     /// Whether this is a placeholder for records that a repair dropped.
-    pub(crate) fn is_dropped(&self) -> bool {
+    pub(crate) fn is_loss_placeholder(&self) -> bool {
         self.header.flags & DROPPED != 0
     }
 
@@ -100,10 +100,10 @@ impl ScannedRecord {
 
 /// Records of one batch that are not readable.
 #[derive(Clone, Debug)]
-pub(crate) struct Missing {
+pub(crate) struct MissingRecords {
     pub(crate) damage: Damage,
     /// The classes that the records may have had.
-    pub(crate) classes: Classes,
+    pub(crate) classes: RecordClassSet,
     /// The number of records, if their batch header is intact.
     pub(crate) count: Option<u64>,
     /// The offset of their batch.
@@ -111,12 +111,12 @@ pub(crate) struct Missing {
     /// The offset and length of each damaged region.
     pub(crate) regions: Vec<(u64, u64)>,
     /// The damaged record headers, to be trusted only if there is no better evidence.
-    pub(crate) hints: Vec<Hint>,
+    pub(crate) hints: Vec<DamagedHeaderHint>,
 }
 
 /// The fields that can still be read from a damaged record header.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Hint {
+pub(crate) struct DamagedHeaderHint {
     pub(crate) header: RecordHeader,
     /// Whether a single damaged byte was found and corrected using the checksum.
     pub(crate) is_corrected: bool,
@@ -138,61 +138,66 @@ pub(crate) struct Scanner<'a> {
 impl Scanner<'_> {
     /// Scans the whole segment, and reports events batch by batch because there are too many
     /// records to collect. In the `last` segment, the final batch may be torn.
-    pub(crate) fn scan(&self, last: bool, emit: &mut dyn FnMut(&Event)) -> Scan {
-        self.scan_from(Scan::new(), last, emit)
+    pub(crate) fn scan(&self, last: bool, emit: &mut dyn FnMut(&ScanEvent)) -> ScanSummary {
+        self.scan_from(ScanSummary::new(), last, emit)
     }
 
     /// As [`scan`](Self::scan), but continues after the batches that `scan` already covers.
     pub(crate) fn scan_from(
         &self,
-        mut scan: Scan,
+        mut scan: ScanSummary,
         last: bool,
-        emit: &mut dyn FnMut(&Event),
-    ) -> Scan {
+        emit: &mut dyn FnMut(&ScanEvent),
+    ) -> ScanSummary {
         loop {
             let start = scan.end;
-            if let Some(header) = self.batch(start) {
+            if let Some(header) = self.batch_header_at(start) {
                 let end = start + u64::from(header.length);
-                let (events, is_intact) = self.records(
+                let (events, is_intact) = self.scan_records(
                     start + batch::HEADER_BYTES,
                     end,
                     header.classes,
                     Some(header.count),
                 );
-                if !is_intact && last && self.next_batch(header.next()).is_none() {
+                if !is_intact && last && self.find_next_batch(header.next_batch_offset()).is_none()
+                {
                     scan.torn_bytes = u64::from(header.length);
                     return scan;
                 }
-                scan.add(header);
-                emit(&Event::Batch(header));
+                scan.add_batch(header);
+                emit(&ScanEvent::Batch(header));
                 events.iter().for_each(&mut *emit);
-            } else if let Some(next) = self.next_batch(start + SECTOR) {
-                self.region(start, next).iter().for_each(&mut *emit);
+            } else if let Some(next) = self.find_next_batch(start + SECTOR) {
+                self.scan_headerless_batch(start, next)
+                    .iter()
+                    .for_each(&mut *emit);
                 scan.end = next;
             } else if let Some((end, number)) =
                 self.known_end.filter(|(end, _)| !last && *end > start)
             {
-                self.region(start, end).iter().for_each(&mut *emit);
+                self.scan_headerless_batch(start, end)
+                    .iter()
+                    .for_each(&mut *emit);
                 scan.batches += 1;
                 scan.last_number = number;
                 scan.end = end;
             } else {
-                scan.torn_bytes = self.torn_bytes(start);
+                scan.torn_bytes = self.estimate_torn_bytes(start);
                 return scan;
             }
         }
     }
 
     /// Returns the valid batch header at `offset`, if any.
-    pub(crate) fn batch(&self, offset: u64) -> Option<BatchHeader> {
+    pub(crate) fn batch_header_at(&self, offset: u64) -> Option<BatchHeader> {
         BatchHeader::decode(self.bytes, offset, self.segment, Some(self.salt))
     }
 
     /// The first valid batch header at or after `offset`.
-    pub(crate) fn next_batch(&self, offset: u64) -> Option<u64> {
+    pub(crate) fn find_next_batch(&self, offset: u64) -> Option<u64> {
         let mut offset = offset;
         while offset < self.bytes.len() as u64 {
-            if self.batch(offset).is_some() {
+            if self.batch_header_at(offset).is_some() {
                 return Some(offset);
             }
             offset += SECTOR;
@@ -201,39 +206,40 @@ impl Scanner<'_> {
     }
 
     /// Scans a batch whose header is damaged, up to the `next` valid batch.
-    fn region(&self, start: u64, next: u64) -> Vec<Event> {
-        let damage = self.damage(start, next - start, DamageKind::BatchHeader);
-        let (mut events, _) = self.records(start + batch::HEADER_BYTES, next, Classes::ALL, None);
+    fn scan_headerless_batch(&self, start: u64, next: u64) -> Vec<ScanEvent> {
+        let damage = self.new_damage(start, next - start, DamageKind::BatchHeader);
+        let (mut events, _) =
+            self.scan_records(start + batch::HEADER_BYTES, next, RecordClassSet::ALL, None);
         if !events
             .iter()
-            .any(|event| matches!(event, Event::Missing(_)))
+            .any(|event| matches!(event, ScanEvent::Missing(_)))
         {
             let damage = Damage {
                 length: batch::HEADER_BYTES,
                 ..damage
             };
-            events.insert(0, Event::Harmless(damage));
+            events.insert(0, ScanEvent::Harmless(damage));
         }
         events
     }
 
     /// Scans the records from `start` to `end`, and returns whether all are intact. Without a
     /// `count`, zeros that pad the last sector are not damage.
-    fn records(
+    fn scan_records(
         &self,
         start: u64,
         end: u64,
-        classes: Classes,
+        classes: RecordClassSet,
         count: Option<u32>,
-    ) -> (Vec<Event>, bool) {
+    ) -> (Vec<ScanEvent>, bool) {
         let mut events = Vec::new();
         let mut damages: Vec<(usize, Damage)> = Vec::new();
         let mut hints = Vec::new();
         let (mut found, mut is_intact, mut offset) = (0, true, start);
         while offset < end {
             if let Some(header) = RecordHeader::decode(self.bytes, offset, end, self.salt) {
-                let event = self.record(header, offset);
-                is_intact &= matches!(event, Event::Record(_));
+                let event = self.check_record_payload(header, offset);
+                is_intact &= matches!(event, ScanEvent::Record(_));
                 events.push(event);
                 found += 1;
                 offset += header.size();
@@ -242,14 +248,14 @@ impl Scanner<'_> {
             if count.is_none() && self.is_padding(start, offset, end) {
                 break;
             }
-            let next = self.next_record(offset + 8, end);
+            let next = self.find_next_record(offset + 8, end);
             damages.push((
                 events.len(),
-                self.damage(offset, next - offset, DamageKind::RecordHeader),
+                self.new_damage(offset, next - offset, DamageKind::RecordHeader),
             ));
-            let rest = range(self.bytes, offset, end).unwrap_or_default();
+            let rest = byte_range(self.bytes, offset, end).unwrap_or_default();
             if hints.len() < HINTS_MAX {
-                hints.extend(self.hint(rest, offset));
+                hints.extend(self.decode_damaged_header(rest, offset));
             }
             is_intact = false;
             offset = next;
@@ -266,7 +272,7 @@ impl Scanner<'_> {
                 .map(|(_, damage)| (damage.offset, damage.length))
                 .collect();
             let batch = start - batch::HEADER_BYTES;
-            let missing = Missing {
+            let missing = MissingRecords {
                 damage,
                 batch,
                 classes,
@@ -274,49 +280,49 @@ impl Scanner<'_> {
                 regions,
                 hints,
             };
-            events.insert(at, Event::Missing(missing));
+            events.insert(at, ScanEvent::Missing(missing));
         } else {
             for (at, damage) in damages.into_iter().rev() {
-                events.insert(at, Event::Harmless(damage));
+                events.insert(at, ScanEvent::Harmless(damage));
             }
         }
         (events, is_intact)
     }
 
-    fn record(&self, header: RecordHeader, offset: u64) -> Event {
-        let bytes = range(self.bytes, offset, offset + header.size()).unwrap_or_default();
+    fn check_record_payload(&self, header: RecordHeader, offset: u64) -> ScanEvent {
+        let bytes = byte_range(self.bytes, offset, offset + header.size()).unwrap_or_default();
         let payload = record::payload(bytes, &header).unwrap_or_default();
         let found = ScannedRecord {
             header,
             offset,
-            span: record::span(&header, payload),
+            span: record::index_count(&header, payload),
         };
         let actual = checksum(payload);
         if actual == header.payload_crc {
-            return Event::Record(found);
+            return ScanEvent::Record(found);
         }
         let kind = DamageKind::Payload {
             expected: header.payload_crc,
             actual,
         };
-        let damage = self.damage(offset, header.size(), kind);
-        Event::Payload(ScannedRecord { span: 1, ..found }, damage)
+        let damage = self.new_damage(offset, header.size(), kind);
+        ScanEvent::Payload(ScannedRecord { span: 1, ..found }, damage)
     }
 
-    fn hint(&self, record: &[u8], offset: u64) -> Option<Hint> {
-        if let Some(header) = record::correct_header(record, offset, self.salt) {
-            return Some(Hint {
+    fn decode_damaged_header(&self, record: &[u8], offset: u64) -> Option<DamagedHeaderHint> {
+        if let Some(header) = record::correct_one_byte_error(record, offset, self.salt) {
+            return Some(DamagedHeaderHint {
                 header,
                 is_corrected: true,
             });
         }
-        RecordHeader::decode_unchecked(record).map(|header| Hint {
+        RecordHeader::decode_unchecked(record).map(|header| DamagedHeaderHint {
             header,
             is_corrected: false,
         })
     }
 
-    fn next_record(&self, offset: u64, end: u64) -> u64 {
+    fn find_next_record(&self, offset: u64, end: u64) -> u64 {
         let mut offset = offset;
         while offset < end {
             if RecordHeader::decode(self.bytes, offset, end, self.salt).is_some() {
@@ -329,16 +335,16 @@ impl Scanner<'_> {
 
     /// Whether the bytes from `offset` to `end` only pad the records that begin at `start`.
     fn is_padding(&self, start: u64, offset: u64, end: u64) -> bool {
-        let is_long = batch::HEADER_BYTES + offset - start >= batch::LONG_BYTES;
+        let is_long = batch::HEADER_BYTES + offset - start >= batch::PAGE_PADDED_BYTES_MIN;
         let unit = if is_long { PAGE as u64 } else { SECTOR };
-        match range(self.bytes, offset, end) {
+        match byte_range(self.bytes, offset, end) {
             Some(rest) => end - offset < unit && rest.iter().all(|byte| *byte == 0),
             // Past the end of a truncated file, only a gap too short for a record is padding.
             None => end - offset < record::HEADER_BYTES,
         }
     }
 
-    fn damage(&self, offset: u64, length: u64, kind: DamageKind) -> Damage {
+    fn new_damage(&self, offset: u64, length: u64, kind: DamageKind) -> Damage {
         Damage {
             segment: self.segment,
             offset,
@@ -348,16 +354,16 @@ impl Scanner<'_> {
     }
 
     /// Estimates how many bytes were written past the end of the log since the file was prepared.
-    fn torn_bytes(&self, end: u64) -> u64 {
+    fn estimate_torn_bytes(&self, end: u64) -> u64 {
         if self.fresh {
-            let rest = range(self.bytes, end, self.bytes.len() as u64).unwrap_or_default();
+            let rest = byte_range(self.bytes, end, self.bytes.len() as u64).unwrap_or_default();
             let clean = rest
                 .rchunks(PAGE)
                 .take_while(|page| page.iter().all(|byte| *byte == 0));
             let dirty = rest.len().div_ceil(PAGE) - clean.count();
             return rest.len().min(dirty * PAGE) as u64;
         }
-        if BatchHeader::is_begun(self.bytes, end, self.salt) {
+        if BatchHeader::is_partly_written(self.bytes, end, self.salt) {
             SECTOR
         } else {
             0
@@ -366,12 +372,12 @@ impl Scanner<'_> {
 }
 
 /// Returns the class of a missing record if known, and otherwise the most critical one possible.
-pub(crate) fn assumed_class(missing: &Missing) -> Class {
+pub(crate) fn assumed_class(missing: &MissingRecords) -> Class {
     match missing.hints.as_slice() {
         [hint] if hint.is_corrected && missing.count == Some(1) => hint.header.class,
         hints => missing
             .classes
-            .assume(hints.first().map(|hint| hint.header.class)),
+            .assume_lost_class(hints.first().map(|hint| hint.header.class)),
     }
 }
 

@@ -12,16 +12,16 @@ use crate::error::OpenError;
 use crate::format::names::{FileName, quarantine_name};
 use crate::format::segment::{self, SegmentHeader};
 use crate::layout::{to_usize, u64_at};
-use crate::recovery::listing::{Listing, SegmentFile, list_files};
+use crate::recovery::listing::{DirectoryListing, SegmentFile, list_files};
 
 /// Describes a problem with the file as a whole, if there is one. The damaged header of a segment
-/// that has records is reported by `Walk` instead.
+/// that has records is reported by `LogWalk` instead.
 pub(crate) fn file_problem<F: DiskFile>(
     segment_file: &SegmentFile<F>,
     used: bool,
 ) -> io::Result<Option<String>> {
     let segment = &segment_file.segment;
-    let head = read_head(segment_file)?;
+    let head = read_header_bytes(segment_file)?;
     if let Some(header) = SegmentHeader::decode(&head, segment.id) {
         let (length, made) = (segment.length, header.length);
         return Ok((length < made).then(|| format!("is truncated to {length} of {made} bytes")));
@@ -29,7 +29,7 @@ pub(crate) fn file_problem<F: DiskFile>(
     if used {
         return Ok(None);
     }
-    Ok(Some(match id_of(&head) {
+    Ok(Some(match segment_id_from_header(&head) {
         Some(id) => format!("was originally named {}", FileName::Segment(id)),
         None => format!(
             "cannot be read ({} bytes): its contents are unknown",
@@ -43,41 +43,42 @@ pub(crate) fn file_problem<F: DiskFile>(
 pub(crate) fn has_minor_header_damage<F: DiskFile>(
     segment_file: &SegmentFile<F>,
 ) -> io::Result<bool> {
-    let (head, segment) = (read_head(segment_file)?, &segment_file.segment);
-    Ok(id_of(&head).is_none() && SegmentHeader::resembles(&head, segment.id, segment.length))
+    let (head, segment) = (read_header_bytes(segment_file)?, &segment_file.segment);
+    Ok(segment_id_from_header(&head).is_none()
+        && SegmentHeader::looks_like_header(&head, segment.id, segment.length))
 }
 
 /// Returns the segment number stored in the header, if the header is intact.
 pub(crate) fn original_id<F: DiskFile>(segment_file: &SegmentFile<F>) -> io::Result<Option<u64>> {
-    read_head(segment_file).map(|head| id_of(&head))
+    read_header_bytes(segment_file).map(|head| segment_id_from_header(&head))
 }
 
 /// Returns the length stored in the header, if the header is intact and matches the file name.
 pub(crate) fn original_length<F: DiskFile>(
     segment_file: &SegmentFile<F>,
 ) -> io::Result<Option<u64>> {
-    let head = read_head(segment_file)?;
+    let head = read_header_bytes(segment_file)?;
     let header = SegmentHeader::decode(&head, segment_file.segment.id);
     Ok(header.map(|header| header.length))
 }
 
-fn read_head<F: DiskFile>(segment_file: &SegmentFile<F>) -> io::Result<Vec<u8>> {
+fn read_header_bytes<F: DiskFile>(segment_file: &SegmentFile<F>) -> io::Result<Vec<u8>> {
     let segment = &segment_file.segment;
     let mut head = vec![0; to_usize(segment.length.min(segment::HEADER_BYTES))];
     segment.file.read_at(&mut head, 0)?;
     Ok(head)
 }
 
-fn id_of(head: &[u8]) -> Option<u64> {
+fn segment_id_from_header(head: &[u8]) -> Option<u64> {
     u64_at(head, 8).filter(|id| SegmentHeader::decode(head, *id).is_some())
 }
 
-const INTERMEDIATE: &str = "-by-its-header";
+const INTERMEDIATE_SUFFIX: &str = "-by-its-header";
 
 /// Renames segment files to the names stored in their headers, unless a correctly named file has
 /// that name. Two files may have been swapped, so the renames go through intermediate names that
 /// recovery ignores.
-pub(crate) fn restore_names<D: Disk>(disk: &D) -> Result<Vec<String>, OpenError> {
+pub(crate) fn restore_segment_names<D: Disk>(disk: &D) -> Result<Vec<String>, OpenError> {
     let listing = list_files(disk)?;
     let mut renames: BTreeMap<u64, u64> = BTreeMap::new();
     for segment_file in &listing.unused {
@@ -102,14 +103,14 @@ pub(crate) fn restore_names<D: Disk>(disk: &D) -> Result<Vec<String>, OpenError>
     }
     let renamed = || -> io::Result<()> {
         for (original, id) in &renames {
-            let name = format!("{}{INTERMEDIATE}", FileName::Segment(*original));
+            let name = format!("{}{INTERMEDIATE_SUFFIX}", FileName::Segment(*original));
             disk.rename(&FileName::Segment(*id).to_string(), &name)?;
         }
         // List the directory again, to include files that an interrupted repair left under
         // intermediate names.
         let names = disk.list()?;
         for intermediate in &names {
-            if let Some(name) = intermediate.strip_suffix(INTERMEDIATE)
+            if let Some(name) = intermediate.strip_suffix(INTERMEDIATE_SUFFIX)
                 && matches!(FileName::parse(name), FileName::Segment(_))
                 && !names.iter().any(|other| other == name)
             {
@@ -130,7 +131,7 @@ pub(crate) fn restore_names<D: Disk>(disk: &D) -> Result<Vec<String>, OpenError>
 /// Quarantines the segment files that are completely unreadable.
 pub(crate) fn quarantine_unreadable<D: Disk>(
     disk: &D,
-    listing: &Listing<D::File>,
+    listing: &DirectoryListing<D::File>,
 ) -> Result<Vec<String>, OpenError> {
     let mut actions = Vec::new();
     for segment_file in &listing.unused {
@@ -150,7 +151,7 @@ pub(crate) fn quarantine_unreadable<D: Disk>(
 }
 
 /// Accepts the loss of all segments after the last existing one, so that the log continues there.
-pub(crate) fn accept_missing_end<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
+pub(crate) fn accept_lost_last_segments<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
     let Some(id) = list_files(disk)?.segment_without_successor() else {
         return Ok(None);
     };
@@ -164,7 +165,7 @@ pub(crate) fn accept_missing_end<D: Disk>(disk: &D) -> Result<Option<String>, Op
 
 /// Segments that were never written to and whose header has a few wrong bytes.
 pub(crate) fn unused_with_damaged_header<F: DiskFile>(
-    listing: &Listing<F>,
+    listing: &DirectoryListing<F>,
 ) -> impl Iterator<Item = Damage> {
     let unused = listing
         .unused

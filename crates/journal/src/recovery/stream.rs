@@ -13,13 +13,13 @@ use crate::format::batch::{self, BatchHeader};
 use crate::format::record::{self, RecordHeader};
 use crate::layout::{PAGE, SECTOR, checksum, to_usize};
 use crate::recovery::listing::SegmentFile;
-use crate::recovery::scan::{Event, Scan, ScannedRecord};
+use crate::recovery::scan::{ScanEvent, ScanSummary, ScannedRecord};
 
 /// Bytes read at once, unless a batch is longer.
 const WINDOW_BYTES: u64 = 2 << 20;
 
 /// A part of a segment in memory.
-struct Window {
+struct ReadWindow {
     memory: AlignedBuffer,
     start: u64,
     end: u64,
@@ -27,7 +27,7 @@ struct Window {
     batches: Vec<BatchHeader>,
 }
 
-impl Window {
+impl ReadWindow {
     fn new() -> Self {
         Self {
             memory: AlignedBuffer::new(0),
@@ -51,14 +51,14 @@ impl Window {
     }
 
     /// The bytes from that offset in the segment to the end of the window.
-    fn from(&self, offset: u64) -> &[u8] {
+    fn bytes_from(&self, offset: u64) -> &[u8] {
         let range = to_usize(offset - self.start)..to_usize(self.end.saturating_sub(self.start));
         self.memory.bytes().get(range).unwrap_or_default()
     }
 
-    fn batch<F>(&self, of: &SegmentFile<F>, offset: u64) -> Option<BatchHeader> {
-        BatchHeader::decode_at(
-            self.from(offset),
+    fn batch_header_at<F>(&self, of: &SegmentFile<F>, offset: u64) -> Option<BatchHeader> {
+        BatchHeader::decode_from_slice(
+            self.bytes_from(offset),
             offset,
             of.segment.id,
             Some(of.segment.salt),
@@ -67,36 +67,37 @@ impl Window {
 
     fn is_intact(&self, batch: &BatchHeader) -> bool {
         let (mut offset, mut count) = (batch.offset + batch::HEADER_BYTES, 0);
-        while offset < batch.end() {
-            let bytes = self.from(offset);
-            let header = RecordHeader::check(bytes, offset, batch.salt).filter(|header| {
-                record::payload(bytes, header).map(checksum) == Some(header.payload_crc)
-            });
+        while offset < batch.end_offset() {
+            let bytes = self.bytes_from(offset);
+            let header =
+                RecordHeader::decode_verified(bytes, offset, batch.salt).filter(|header| {
+                    record::payload(bytes, header).map(checksum) == Some(header.payload_crc)
+                });
             let Some(header) = header else {
                 return false;
             };
             offset += header.size();
             count += 1;
         }
-        offset == batch.end() && count == batch.count
+        offset == batch.end_offset() && count == batch.count
     }
 
-    fn emit(&self, scan: &mut Scan, emit: &mut impl FnMut(&Event, &[u8])) {
+    fn emit_records(&self, scan: &mut ScanSummary, emit: &mut impl FnMut(&ScanEvent, &[u8])) {
         for batch in &self.batches {
-            scan.add(*batch);
-            emit(&Event::Batch(*batch), &[]);
+            scan.add_batch(*batch);
+            emit(&ScanEvent::Batch(*batch), &[]);
             let mut offset = batch.offset + batch::HEADER_BYTES;
-            while offset < batch.end()
-                && let Some(header) = RecordHeader::decode_unchecked(self.from(offset))
+            while offset < batch.end_offset()
+                && let Some(header) = RecordHeader::decode_unchecked(self.bytes_from(offset))
             {
-                let payload = record::payload(self.from(offset), &header).unwrap_or_default();
-                let span = record::span(&header, payload);
+                let payload = record::payload(self.bytes_from(offset), &header).unwrap_or_default();
+                let span = record::index_count(&header, payload);
                 let found = ScannedRecord {
                     header,
                     offset,
                     span,
                 };
-                emit(&Event::Record(found), payload);
+                emit(&ScanEvent::Record(found), payload);
                 offset += header.size();
             }
         }
@@ -106,15 +107,15 @@ impl Window {
 impl<F: DiskFile> SegmentFile<F> {
     /// Continues `scan` over the intact batches, and passes each record on with its payload.
     /// Returns whether the log of this segment ends there, with no trace of a later write.
-    pub(crate) fn stream(
+    pub(crate) fn stream_intact_batches(
         &self,
-        scan: &mut Scan,
-        mut emit: impl FnMut(&Event, &[u8]),
+        scan: &mut ScanSummary,
+        mut emit: impl FnMut(&ScanEvent, &[u8]),
     ) -> io::Result<bool> {
         let (start, written) = (scan.end, self.segment.file.written_end());
         if written.min(self.segment.length) <= start + 2 * WINDOW_BYTES {
-            return self.verify(start, written, |window| {
-                window.emit(scan, &mut emit);
+            return self.read_verified_batches(start, written, |window| {
+                window.emit_records(scan, &mut emit);
                 window
             });
         }
@@ -123,14 +124,14 @@ impl<F: DiskFile> SegmentFile<F> {
         let (replayed, to_reuse) = mpsc::channel();
         thread::scope(|scope| {
             let reader = scope.spawn(move || {
-                self.verify(start, written, |window| {
+                self.read_verified_batches(start, written, |window| {
                     // The receiver is gone only after a panic, which the scope passes on.
                     drop(verified.send(window));
-                    to_reuse.try_recv().unwrap_or_else(|_| Window::new())
+                    to_reuse.try_recv().unwrap_or_else(|_| ReadWindow::new())
                 })
             });
             for window in to_replay {
-                window.emit(scan, &mut emit);
+                window.emit_records(scan, &mut emit);
                 drop(replayed.send(window));
             }
             let joined = reader.join();
@@ -140,20 +141,20 @@ impl<F: DiskFile> SegmentFile<F> {
 
     /// The valid batch header at that offset.
     pub(crate) fn batch_at(&self, offset: u64) -> io::Result<Option<BatchHeader>> {
-        let mut window = Window::new();
+        let mut window = ReadWindow::new();
         window.read(self, offset, offset + SECTOR)?;
-        Ok(window.batch(self, offset))
+        Ok(window.batch_header_at(self, offset))
     }
 
     /// Reads and verifies batches from `offset` on, and passes each filled buffer to `exchange`,
     /// which returns the next one to fill. The file has only zeros from `written` on.
-    fn verify(
+    fn read_verified_batches(
         &self,
         mut offset: u64,
         written: u64,
-        mut exchange: impl FnMut(Window) -> Window,
+        mut exchange: impl FnMut(ReadWindow) -> ReadWindow,
     ) -> io::Result<bool> {
-        let (mut window, mut wanted) = (Window::new(), 0);
+        let (mut window, mut wanted) = (ReadWindow::new(), 0);
         loop {
             let ahead = (offset + WINDOW_BYTES).min(written.max(offset + SECTOR));
             window.read(self, offset, ahead.max(wanted))?;
@@ -161,30 +162,35 @@ impl<F: DiskFile> SegmentFile<F> {
                 if offset >= window.end {
                     break window.end >= self.segment.length;
                 }
-                let Some(batch) = window.batch(self, offset) else {
+                let Some(batch) = window.batch_header_at(self, offset) else {
                     break true;
                 };
-                if batch.end() > window.end {
-                    wanted = batch.end();
+                if batch.end_offset() > window.end {
+                    wanted = batch.end_offset();
                     break wanted > self.segment.length;
                 }
                 if !window.is_intact(&batch) {
                     break true;
                 }
                 window.batches.push(batch);
-                offset = batch.next();
+                offset = batch.next_batch_offset();
             };
             if !window.batches.is_empty() {
                 window = exchange(window);
             }
             if is_done {
-                return self.ends_at(offset, written, window);
+                return self.is_unwritten_from(offset, written, window);
             }
         }
     }
 
     /// Whether nothing was written from `offset` on since the segment was prepared.
-    fn ends_at(&self, mut offset: u64, written: u64, mut window: Window) -> io::Result<bool> {
+    fn is_unwritten_from(
+        &self,
+        mut offset: u64,
+        written: u64,
+        mut window: ReadWindow,
+    ) -> io::Result<bool> {
         if let Some(known) = &self.contents {
             return Ok(known.end == offset);
         }
@@ -194,10 +200,14 @@ impl<F: DiskFile> SegmentFile<F> {
                 if self.fresh {
                     sector.iter().fold(0, |any, byte| any | byte) != 0
                 } else {
-                    BatchHeader::is_begun(sector, 0, self.segment.salt)
+                    BatchHeader::is_partly_written(sector, 0, self.segment.salt)
                 }
             };
-            if window.from(offset).chunks(to_usize(SECTOR)).any(is_written) {
+            if window
+                .bytes_from(offset)
+                .chunks(to_usize(SECTOR))
+                .any(is_written)
+            {
                 return Ok(false);
             }
             offset = window.end;

@@ -8,35 +8,35 @@ use menzil_model::{Class, Position, ShardId};
 use crate::damage::{Damage, DamageKind};
 use crate::disk::DiskFile;
 use crate::error::OpenError;
-use crate::format::batch::Classes;
+use crate::format::batch::RecordClassSet;
 use crate::format::names::FileName;
 use crate::format::segment;
-use crate::index::contents::Contents;
+use crate::index::contents::FileIndex;
 use crate::layout::{to_u32, to_usize};
-use crate::recovery::continuity::{Continuity, Discontinuity, LostRecords};
-use crate::recovery::listing::{Listing, SegmentFile};
+use crate::recovery::continuity::{ContinuityChecker, Discontinuity, LostRecords};
+use crate::recovery::listing::{DirectoryListing, SegmentFile};
 use crate::recovery::replay::Replay;
 use crate::recovery::resume_file;
-use crate::recovery::scan::{Event, Missing, Scan, ScannedRecord};
+use crate::recovery::scan::{MissingRecords, ScanEvent, ScanSummary, ScannedRecord};
 use crate::report::{Quarantined, Report, TornTail};
 
 /// Receives the records and the damage found by a pass over the log.
-pub(crate) trait Visitor {
+pub(crate) trait LogVisitor {
     /// Receives an intact record that follows the checkpoint of its shard.
     fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> Result<(), String>;
     /// Reports a record that is damaged or lost.
     fn quarantined(&mut self, position: Position, class: Class, what: &Damage);
     /// Receives each scan event of a segment, in file order.
-    fn found(&mut self, _segment: u64, _event: &Event) {}
+    fn found(&mut self, _segment: u64, _event: &ScanEvent) {}
     /// Called after a segment has been scanned.
-    fn segment(&mut self, _segment: u64, _scan: &Scan) {}
+    fn segment(&mut self, _segment: u64, _scan: &ScanSummary) {}
     /// Reports that batches are missing at the end of a segment.
-    fn end_missing(&mut self, _missing: &Missing) {}
+    fn end_missing(&mut self, _missing: &MissingRecords) {}
     /// Receives a range of records that damage has destroyed.
     fn lost(&mut self, _lost: &LostRecords) {}
 }
 
-impl Visitor for &mut dyn Replay {
+impl LogVisitor for &mut dyn Replay {
     fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> Result<(), String> {
         (**self).record(position, class, payload)
     }
@@ -48,7 +48,7 @@ impl Visitor for &mut dyn Replay {
 
 /// A range of records that are in no file, although no damage explains their loss.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Gap {
+pub(crate) struct RecordGap {
     pub(crate) shard: ShardId,
     pub(crate) first: u64,
     pub(crate) last: u64,
@@ -58,8 +58,8 @@ pub(crate) struct Gap {
 
 /// The state and results of one pass over the whole log.
 #[derive(Debug)]
-pub(crate) struct Walk {
-    continuity: Continuity,
+pub(crate) struct LogWalk {
+    continuity: ContinuityChecker,
     damaged_checkpoints: Vec<(ShardId, u64)>,
     /// Whether to read even the segments that checkpoints cover, and to continue after errors that
     /// would prevent a start.
@@ -73,12 +73,12 @@ pub(crate) struct Walk {
     pub(crate) last_number: u64,
     pub(crate) last_seconds: u32,
     /// The record index of each non-empty segment, in log order.
-    pub(crate) contents: Vec<Contents>,
-    pub(crate) gaps: Vec<Gap>,
+    pub(crate) contents: Vec<FileIndex>,
+    pub(crate) gaps: Vec<RecordGap>,
 }
 
-impl Walk {
-    pub(crate) fn new<F>(listing: &Listing<F>, lenient: bool) -> Self {
+impl LogWalk {
+    pub(crate) fn new<F>(listing: &DirectoryListing<F>, lenient: bool) -> Self {
         let checkpoints = &listing.checkpoints;
         let mut report = Report {
             checkpoints: checkpoints
@@ -91,7 +91,7 @@ impl Walk {
         let damaged = listing.damaged_checkpoint_files();
         report.checkpoints_damaged = damaged.map(|name| name.to_string()).collect();
         Self {
-            continuity: Continuity::new(checkpoints.indexes()),
+            continuity: ContinuityChecker::new(checkpoints.newest_index_by_shard()),
             damaged_checkpoints: checkpoints.damaged.clone(),
             lenient,
             buffer: Vec::new(),
@@ -109,38 +109,42 @@ impl Walk {
     /// Reads all non-empty segments in log order, and passes their records to `visitor`.
     pub(crate) fn run<F: DiskFile>(
         &mut self,
-        listing: &Listing<F>,
-        visitor: &mut dyn Visitor,
+        listing: &DirectoryListing<F>,
+        visitor: &mut dyn LogVisitor,
     ) -> Result<(), OpenError> {
         let mut used = listing.used.iter().peekable();
         while let Some(segment_file) = used.next() {
             let next = used.peek().copied();
-            let known = segment_file
-                .contents
-                .as_ref()
-                .filter(|contents| next.is_some() && !self.lenient && self.is_covered(contents));
+            let known = segment_file.contents.as_ref().filter(|contents| {
+                next.is_some() && !self.lenient && self.is_covered_by_checkpoints(contents)
+            });
             if let Some(contents) = known {
-                self.skip(contents);
+                self.skip_segment(contents);
                 self.contents.push(contents.clone());
             } else {
-                self.read(segment_file, next, &listing.resume, visitor)?;
+                self.read_segment(segment_file, next, &listing.resume, visitor)?;
             }
             self.report.segments += 1;
         }
         match self.continuity.finish() {
             Ok(lost) => lost
                 .iter()
-                .try_for_each(|lost| self.report_lost(lost, visitor))?,
-            Err(discontinuity) => self.discontinuity(discontinuity, Location::default())?,
+                .try_for_each(|lost| self.report_lost_records(lost, visitor))?,
+            Err(discontinuity) => {
+                self.report_discontinuity(discontinuity, SegmentOffset::default())?;
+            }
         }
         self.check_damaged_checkpoints()
     }
 
     /// Fails if segments are missing at the end of the log. Such a loss leaves no gap between
     /// record indexes, so it needs its own check.
-    pub(crate) fn check_last<F>(&mut self, listing: &Listing<F>) -> Result<(), OpenError> {
+    pub(crate) fn check_last_segment<F>(
+        &mut self,
+        listing: &DirectoryListing<F>,
+    ) -> Result<(), OpenError> {
         match listing.segment_without_successor() {
-            Some(segment) => self.refuse(OpenError::EndMissing { segment }),
+            Some(segment) => self.fail_or_report(OpenError::EndMissing { segment }),
             None => Ok(()),
         }
     }
@@ -148,7 +152,7 @@ impl Walk {
     /// Returns the report, completed with the record indexes found for each shard.
     pub(crate) fn into_report(mut self) -> Report {
         for contents in &self.contents {
-            self.report.add_held(contents);
+            self.report.add_record_indexes(contents);
         }
         self.report
     }
@@ -168,54 +172,55 @@ impl Walk {
     }
 
     /// Whether all records of the segment lie below the checkpoints of their shards.
-    fn is_covered(&self, contents: &Contents) -> bool {
+    fn is_covered_by_checkpoints(&self, contents: &FileIndex) -> bool {
         let mut runs = contents.runs.iter();
-        runs.all(|(shard, run)| run.last <= self.continuity.covered(*shard))
+        runs.all(|(shard, run)| run.last <= self.continuity.checkpoint_index(*shard))
     }
 
-    fn skip(&mut self, contents: &Contents) {
+    fn skip_segment(&mut self, contents: &FileIndex) {
         for (shard, run) in &contents.runs {
-            self.continuity.skip(*shard, run.last);
+            self.continuity.skip_records(*shard, run.last);
         }
         self.last_number = contents.last_number;
     }
 
-    fn read<F: DiskFile>(
+    fn read_segment<F: DiskFile>(
         &mut self,
         segment_file: &SegmentFile<F>,
         next: Option<&SegmentFile<F>>,
         resume: &[u8],
-        visitor: &mut dyn Visitor,
+        visitor: &mut dyn LogVisitor,
     ) -> Result<(), OpenError> {
         let id = segment_file.segment.id;
         let failed = || OpenError::io(FileName::Segment(id).to_string());
         let mut contents = resume_file::decode(resume, segment_file)
             .map_err(failed())?
-            .filter(|contents| !self.lenient && self.is_covered(contents))
+            .filter(|contents| !self.lenient && self.is_covered_by_checkpoints(contents))
             .unwrap_or_default();
-        let mut scan = Scan::new();
+        let mut scan = ScanSummary::new();
         if contents.end > 0 {
-            self.skip(&contents);
+            self.skip_segment(&contents);
             (scan.batches, scan.end) = (1, contents.end);
             (scan.first, scan.last_number) = (segment_file.first, contents.last_number);
         }
         let mut bytes = std::mem::take(&mut self.buffer);
         let (is_lenient, mut outcome) = (self.lenient, Ok(()));
-        let mut emit = |event: &Event, payload: &[u8]| {
+        let mut emit = |event: &ScanEvent, payload: &[u8]| {
             visitor.found(id, event);
             if outcome.is_ok()
-                && let Err(error) = self.event(event, id, payload, &mut contents, visitor)
+                && let Err(error) =
+                    self.handle_scan_event(event, id, payload, &mut contents, visitor)
             {
                 outcome = Err(error);
             }
         };
         if is_lenient
             || !segment_file
-                .stream(&mut scan, &mut emit)
+                .stream_intact_batches(&mut scan, &mut emit)
                 .map_err(failed())?
         {
             segment_file.read_into(&mut bytes).map_err(failed())?;
-            let mut emit = |event: &Event| emit(event, event.payload(&bytes));
+            let mut emit = |event: &ScanEvent| emit(event, event.payload(&bytes));
             scan = (segment_file.scanner(&bytes)).scan_from(scan, next.is_none(), &mut emit);
         }
         outcome?;
@@ -240,7 +245,9 @@ impl Walk {
             self.last_number = scan.last_number;
         }
         match next {
-            Some(next) => self.check_end(id, &scan, next, segment_file.segment.length, visitor),
+            Some(next) => {
+                self.check_segment_end(id, &scan, next, segment_file.segment.length, visitor);
+            }
             None if scan.torn_bytes > 0 => {
                 let torn = TornTail {
                     segment: id,
@@ -257,66 +264,66 @@ impl Walk {
         Ok(())
     }
 
-    fn event(
+    fn handle_scan_event(
         &mut self,
-        event: &Event,
+        event: &ScanEvent,
         segment: u64,
         payload: &[u8],
-        contents: &mut Contents,
-        visitor: &mut dyn Visitor,
+        contents: &mut FileIndex,
+        visitor: &mut dyn LogVisitor,
     ) -> Result<(), OpenError> {
         match event {
-            Event::Batch(header) => {
+            ScanEvent::Batch(header) => {
                 self.last_seconds = header.seconds;
                 Ok(())
             }
-            Event::Harmless(damage) => {
+            ScanEvent::Harmless(damage) => {
                 self.report.harmless.push(*damage);
                 Ok(())
             }
-            Event::Missing(missing) => {
-                self.continuity.missing(missing.clone());
+            ScanEvent::Missing(missing) => {
+                self.continuity.add_missing_records(missing.clone());
                 Ok(())
             }
-            Event::Record(found) if found.is_filler() => Ok(()),
-            Event::Record(found) => {
+            ScanEvent::Record(found) if found.is_filler() => Ok(()),
+            ScanEvent::Record(found) => {
                 self.check_sequence(found, segment, visitor)?;
-                if found.is_dropped() {
+                if found.is_loss_placeholder() {
                     self.report.dropped += found.span;
                     contents.push_dropped(found.position(), found.span);
                     return Ok(());
                 }
                 let offset = to_u32(to_usize(found.offset));
                 contents.push(found.position(), offset, found.header.size());
-                self.replay(found, segment, payload, visitor)
+                self.replay_record(found, segment, payload, visitor)
             }
-            Event::Payload(found, damage) => {
+            ScanEvent::Payload(found, damage) => {
                 self.check_sequence(found, segment, visitor)?;
                 let offset = to_u32(to_usize(found.offset));
                 contents.push(found.position(), offset, found.header.size());
-                self.quarantine(found.position(), found.header.class, *damage, visitor)
+                self.quarantine_record(found.position(), found.header.class, *damage, visitor)
             }
         }
     }
 
-    fn replay(
+    fn replay_record(
         &mut self,
         found: &ScannedRecord,
         segment: u64,
         payload: &[u8],
-        visitor: &mut dyn Visitor,
+        visitor: &mut dyn LogVisitor,
     ) -> Result<(), OpenError> {
         self.report.records += 1;
         self.report.bytes += u64::from(found.header.length);
         let position = found.position();
-        if position.index <= self.continuity.covered(position.shard) {
+        if position.index <= self.continuity.checkpoint_index(position.shard) {
             return Ok(());
         }
         self.replayed += 1;
         self.replayed_bytes += u64::from(found.header.length);
         match visitor.record(position, found.header.class, payload) {
             Ok(()) => Ok(()),
-            Err(message) => self.refuse(OpenError::Replay {
+            Err(message) => self.fail_or_report(OpenError::Replay {
                 position: Some(position),
                 message: format!("{message} ({})", FileName::Segment(segment)),
             }),
@@ -328,14 +335,14 @@ impl Walk {
         &mut self,
         found: &ScannedRecord,
         segment: u64,
-        visitor: &mut dyn Visitor,
+        visitor: &mut dyn LogVisitor,
     ) -> Result<(), OpenError> {
-        match self.continuity.record(found) {
+        match self.continuity.check_record(found) {
             Ok(None) => Ok(()),
-            Ok(Some(lost)) => self.report_lost(&lost, visitor),
-            Err(discontinuity) => self.discontinuity(
+            Ok(Some(lost)) => self.report_lost_records(&lost, visitor),
+            Err(discontinuity) => self.report_discontinuity(
                 discontinuity,
-                Location {
+                SegmentOffset {
                     segment,
                     offset: found.offset,
                 },
@@ -343,10 +350,10 @@ impl Walk {
         }
     }
 
-    fn report_lost(
+    fn report_lost_records(
         &mut self,
         lost: &LostRecords,
-        visitor: &mut dyn Visitor,
+        visitor: &mut dyn LogVisitor,
     ) -> Result<(), OpenError> {
         visitor.lost(lost);
         for index in lost.first.index..lost.first.index.saturating_add(lost.count) {
@@ -354,17 +361,17 @@ impl Walk {
                 index,
                 ..lost.first
             };
-            self.quarantine(position, lost.class, lost.damage, visitor)?;
+            self.quarantine_record(position, lost.class, lost.damage, visitor)?;
         }
         Ok(())
     }
 
-    fn quarantine(
+    fn quarantine_record(
         &mut self,
         position: Position,
         class: Class,
         damage: Damage,
-        visitor: &mut dyn Visitor,
+        visitor: &mut dyn LogVisitor,
     ) -> Result<(), OpenError> {
         self.report.quarantined.push(Quarantined {
             position,
@@ -373,10 +380,10 @@ impl Walk {
         });
         if class == Class::Topology {
             // The checkpoint already includes the effect of a record that it covers.
-            if position.index <= self.continuity.covered(position.shard) {
+            if position.index <= self.continuity.checkpoint_index(position.shard) {
                 return Ok(());
             }
-            return self.refuse(OpenError::CorruptTopology {
+            return self.fail_or_report(OpenError::CorruptTopology {
                 position: Some(position),
                 segment: damage.segment,
                 offset: damage.offset,
@@ -388,13 +395,13 @@ impl Walk {
     }
 
     /// Checks that a segment's last batch directly precedes the first batch of the next segment.
-    fn check_end<F>(
+    fn check_segment_end<F>(
         &mut self,
         id: u64,
-        scan: &Scan,
+        scan: &ScanSummary,
         next: &SegmentFile<F>,
         length: u64,
-        visitor: &mut dyn Visitor,
+        visitor: &mut dyn LogVisitor,
     ) {
         let Some(first) = next.first.filter(|first| first.previous == id) else {
             return;
@@ -402,7 +409,7 @@ impl Walk {
         if scan.batches == 0 || first.number != scan.last_number + 1 {
             let kind = DamageKind::MissingBatches;
             let rest = length.saturating_sub(scan.end);
-            let missing = Missing {
+            let missing = MissingRecords {
                 damage: Damage {
                     segment: id,
                     offset: scan.end,
@@ -410,13 +417,13 @@ impl Walk {
                     kind,
                 },
                 batch: scan.end,
-                classes: Classes::ALL,
+                classes: RecordClassSet::ALL,
                 count: None,
                 regions: vec![(scan.end, rest)],
                 hints: Vec::new(),
             };
             visitor.end_missing(&missing);
-            self.continuity.missing(missing);
+            self.continuity.add_missing_records(missing);
         }
     }
 
@@ -425,18 +432,18 @@ impl Walk {
         let last = self.continuity.last_indexes();
         for (shard, index) in self.damaged_checkpoints.clone() {
             if last.get(&shard).is_none_or(|last| *last < index) {
-                self.refuse(corrupt_checkpoint(shard, index))?;
+                self.fail_or_report(corrupt_checkpoint(shard, index))?;
             }
         }
         Ok(())
     }
 
-    fn discontinuity(
+    fn report_discontinuity(
         &mut self,
         discontinuity: Discontinuity,
-        location: Location,
+        location: SegmentOffset,
     ) -> Result<(), OpenError> {
-        let Location { segment, offset } = location;
+        let SegmentOffset { segment, offset } = location;
         let error = match discontinuity {
             Discontinuity::Gap {
                 shard,
@@ -444,7 +451,7 @@ impl Walk {
                 found,
             } => {
                 let last = found.saturating_sub(1);
-                self.gaps.push(Gap {
+                self.gaps.push(RecordGap {
                     shard,
                     first,
                     last,
@@ -488,18 +495,18 @@ impl Walk {
                 what: format!("{damage}, and the lost records cannot be identified"),
             },
         };
-        self.refuse(error)
+        self.fail_or_report(error)
     }
 
     /// Passes the newest intact checkpoints to `replay`.
     pub(crate) fn replay_checkpoints<F>(
         &mut self,
-        listing: &Listing<F>,
+        listing: &DirectoryListing<F>,
         replay: &mut dyn Replay,
     ) -> Result<(), OpenError> {
         for (shard, index, payload) in &listing.checkpoints.newest {
             if let Err(message) = replay.checkpoint(*shard, *index, payload) {
-                self.refuse(OpenError::Replay {
+                self.fail_or_report(OpenError::Replay {
                     position: None,
                     message: format!("{message} ({})", FileName::Checkpoint(*shard, *index)),
                 })?;
@@ -510,7 +517,7 @@ impl Walk {
 
     /// Fails if `problems` lists missing or unreadable files. In lenient mode (verify and repair),
     /// only reports them.
-    pub(crate) fn refuse_files(&mut self, problems: Vec<String>) -> Result<(), OpenError> {
+    pub(crate) fn fail_on_file_problems(&mut self, problems: Vec<String>) -> Result<(), OpenError> {
         if self.lenient {
             self.report.past_repair |= !problems.is_empty();
             self.report.refusals.extend(problems);
@@ -522,13 +529,13 @@ impl Walk {
 
     /// Fails with the error. In lenient mode (verify and repair), adds it to the report instead,
     /// without its advice to the operator, which depends on the command.
-    pub(crate) fn refuse(&mut self, error: OpenError) -> Result<(), OpenError> {
+    pub(crate) fn fail_or_report(&mut self, error: OpenError) -> Result<(), OpenError> {
         if self.lenient {
             self.report.past_repair |= matches!(
                 error,
                 OpenError::CorruptCheckpoint { .. } | OpenError::Incomplete { .. }
             );
-            self.report.refusals.push(error.what());
+            self.report.refusals.push(error.message_without_advice());
             return Ok(());
         }
         Err(error)
@@ -536,7 +543,7 @@ impl Walk {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Location {
+struct SegmentOffset {
     segment: u64,
     offset: u64,
 }

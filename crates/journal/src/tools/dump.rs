@@ -7,9 +7,9 @@ use crate::damage::Damage;
 use crate::disk::Disk;
 use crate::error::OpenError;
 use crate::format::record;
-use crate::layout::range;
+use crate::layout::byte_range;
 use crate::recovery::listing::{list_files, lock_existing_journal};
-use crate::recovery::scan::{Event, ScannedRecord};
+use crate::recovery::scan::{ScanEvent, ScannedRecord};
 
 /// One item found in the data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -135,35 +135,39 @@ pub fn dump_unlocked<D: Disk>(
     Ok(())
 }
 
-fn emit_event(event: &Event, bytes: &[u8], emit: &mut dyn FnMut(&Dumped<'_>)) {
+fn emit_event(event: &ScanEvent, bytes: &[u8], emit: &mut dyn FnMut(&Dumped<'_>)) {
     match event {
-        Event::Batch(header) => emit(&Dumped::Batch {
+        ScanEvent::Batch(header) => emit(&Dumped::Batch {
             number: header.number,
             offset: header.offset,
             length: u64::from(header.length),
             records: u64::from(header.count),
         }),
-        Event::Record(found) if found.is_filler() => {}
-        Event::Record(found) => emit(&Dumped::Record {
+        ScanEvent::Record(found) if found.is_filler() => {}
+        ScanEvent::Record(found) => emit(&Dumped::Record {
             position: found.position(),
             class: found.header.class,
             offset: found.offset,
-            dropped: if found.is_dropped() { found.span } else { 0 },
+            dropped: if found.is_loss_placeholder() {
+                found.span
+            } else {
+                0
+            },
             payload: payload(found, bytes),
         }),
-        Event::Payload(found, damage) => {
+        ScanEvent::Payload(found, damage) => {
             emit(&Dumped::Damaged {
                 position: Some(found.position()),
                 damage: *damage,
             });
         }
-        Event::Missing(missing) => {
+        ScanEvent::Missing(missing) => {
             emit(&Dumped::Damaged {
                 position: None,
                 damage: missing.damage,
             });
         }
-        Event::Harmless(damage) => emit(&Dumped::Damaged {
+        ScanEvent::Harmless(damage) => emit(&Dumped::Damaged {
             position: None,
             damage: *damage,
         }),
@@ -171,7 +175,7 @@ fn emit_event(event: &Event, bytes: &[u8], emit: &mut dyn FnMut(&Dumped<'_>)) {
 }
 
 fn payload<'a>(found: &ScannedRecord, bytes: &'a [u8]) -> &'a [u8] {
-    let record = range(bytes, found.offset, found.offset + found.header.size());
+    let record = byte_range(bytes, found.offset, found.offset + found.header.size());
     record
         .and_then(|record| record::payload(record, &found.header))
         .unwrap_or_default()

@@ -13,10 +13,10 @@ use crate::error::OpenError;
 use crate::format::names::FileName;
 use crate::index::{FileKind, LocationIndex, SegmentUse};
 use crate::recovery::cold_scan;
-use crate::recovery::listing::{Listing, list_files, lock_existing_journal};
+use crate::recovery::listing::{DirectoryListing, list_files, lock_existing_journal};
 use crate::recovery::replay::Replay;
-use crate::recovery::scan::Event;
-use crate::recovery::walk::{Visitor, Walk};
+use crate::recovery::scan::ScanEvent;
+use crate::recovery::walk::{LogVisitor, LogWalk};
 
 /// The usage statistics of a data directory.
 #[derive(Debug)]
@@ -49,19 +49,19 @@ impl<D: Disk> Inspection<D> {
                 message,
             })?;
         }
-        let mut walk = Walk::new(&listing, true);
-        let mut counting = Counting {
+        let mut walk = LogWalk::new(&listing, true);
+        let mut counting = RecordClassCounter {
             replay,
             classes: BTreeMap::new(),
         };
         walk.run(&listing, &mut counting)?;
-        let cold = cold_scan::read_all(&listing, &mut counting, &mut walk.report)?;
+        let cold = cold_scan::load_cold_files(&listing, &mut counting, &mut walk.report)?;
         let classes = counting.classes;
-        let folder_bytes = folder_bytes(disk)?;
+        let folder_bytes = total_file_bytes(disk)?;
         let (prepared, spares) = (listing.unused.len() as u64, listing.spares.len() as u64);
-        let mut locations = location_index(listing, walk);
+        let mut locations = build_location_index(listing, walk);
         for file in cold {
-            locations.add(file.segment, file.contents, FileKind::Cold);
+            locations.add_file(file.segment, file.contents, FileKind::Cold);
         }
         Ok(Self {
             locations,
@@ -85,25 +85,25 @@ impl<D: Disk> Inspection<D> {
     /// Returns the usage of each file. Call it after all references have been added.
     pub fn files(&mut self) -> Vec<SegmentUse> {
         self.locations.resolve_duplicates();
-        self.locations.uses()
+        self.locations.file_usage()
     }
 }
 
 /// Counts records by class, and forwards them to a `Replay`.
-struct Counting<'a> {
+struct RecordClassCounter<'a> {
     replay: &'a mut dyn Replay,
     classes: BTreeMap<Class, (u64, u64)>,
 }
 
-impl Visitor for Counting<'_> {
+impl LogVisitor for RecordClassCounter<'_> {
     fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> Result<(), String> {
         self.replay.record(position, class, payload)
     }
 
     fn quarantined(&mut self, _: Position, _: Class, _: &Damage) {}
 
-    fn found(&mut self, _: u64, event: &Event) {
-        if let Event::Record(found) = event
+    fn found(&mut self, _: u64, event: &ScanEvent) {
+        if let ScanEvent::Record(found) = event
             && !found.is_filler()
         {
             let (records, bytes) = self.classes.entry(found.header.class).or_default();
@@ -113,7 +113,7 @@ impl Visitor for Counting<'_> {
     }
 }
 
-fn location_index<F>(listing: Listing<F>, walk: Walk) -> LocationIndex<F> {
+fn build_location_index<F>(listing: DirectoryListing<F>, walk: LogWalk) -> LocationIndex<F> {
     let mut locations = LocationIndex::default();
     let mut used = listing.used.into_iter().zip(walk.contents).peekable();
     while let Some((segment_file, contents)) = used.next() {
@@ -121,12 +121,12 @@ fn location_index<F>(listing: Listing<F>, walk: Walk) -> LocationIndex<F> {
             Some(_) => FileKind::Sealed,
             None => FileKind::Open,
         };
-        locations.add(segment_file.segment, contents, kind);
+        locations.add_file(segment_file.segment, contents, kind);
     }
     locations
 }
 
-fn folder_bytes<D: Disk>(disk: &D) -> Result<u64, OpenError> {
+fn total_file_bytes<D: Disk>(disk: &D) -> Result<u64, OpenError> {
     let names = disk.list();
     let names = names.map_err(OpenError::io("listing the data directory"))?;
     // An entry that cannot be opened is not a journal file.

@@ -17,18 +17,18 @@ use menzil_model::{Class, Map, Position, ShardId};
 use crate::damage::{Damage, DamageKind};
 use crate::disk::{Disk, DiskFile};
 use crate::error::OpenError;
-use crate::format::batch::{self, BatchHeader, Classes};
+use crate::format::batch::{self, BatchHeader, RecordClassSet};
 use crate::format::names::{FileName, quarantine_name, write_atomic};
 use crate::format::record::{self, DROPPED, FILLER, RecordHeader};
 use crate::format::segment::{self, SegmentHeader};
-use crate::layout::{SECTOR, range, sectors, to_u32, to_usize};
+use crate::layout::{SECTOR, byte_range, round_up_to_sector, to_u32, to_usize};
 use crate::recovery::continuity::LostRecords;
 use crate::recovery::listing::{SegmentFile, ensure_locked, list_files, lock_existing_journal};
 use crate::recovery::missing;
 use crate::recovery::resume_file;
-use crate::recovery::scan::{Event, Missing, Scan, ScannedRecord};
-use crate::recovery::segment_checks::{original_length, restore_names};
-use crate::recovery::walk::{Visitor, Walk};
+use crate::recovery::scan::{MissingRecords, ScanEvent, ScanSummary, ScannedRecord};
+use crate::recovery::segment_checks::{original_length, restore_segment_names};
+use crate::recovery::walk::{LogVisitor, LogWalk};
 use crate::report::Report;
 use crate::tools::cold_repair::repair_cold_file;
 use crate::tools::salvage::{Salvage, accept_losses};
@@ -37,25 +37,28 @@ use crate::tools::salvage::{Salvage, accept_losses};
 /// actions taken; open the directory afterwards to see whether they were sufficient. A shard that
 /// has lost its checkpoint needs [`repair_with`].
 pub fn repair<D: Disk>(disk: &D) -> Result<Report, OpenError> {
-    repair_all(disk, None)
+    repair_directory(disk, None)
 }
 
 /// As [`repair`], but a shard whose state is lost is given the replacement state that `salvage`
 /// returns.
 pub fn repair_with<D: Disk>(disk: &D, salvage: &mut Salvage<'_>) -> Result<Report, OpenError> {
-    repair_all(disk, Some(salvage))
+    repair_directory(disk, Some(salvage))
 }
 
-fn repair_all<D: Disk>(disk: &D, salvage: Option<&mut Salvage<'_>>) -> Result<Report, OpenError> {
+fn repair_directory<D: Disk>(
+    disk: &D,
+    salvage: Option<&mut Salvage<'_>>,
+) -> Result<Report, OpenError> {
     let _lock = ensure_locked(disk, lock_existing_journal(disk)?)?;
     resume_file::remove(disk).map_err(OpenError::io(crate::format::names::RESUME))?;
-    let renamed = restore_names(disk)?;
+    let renamed = restore_segment_names(disk)?;
     let listing = list_files(disk)?;
-    let mut walk = Walk::new(&listing, true);
-    let mut plan = Plan::default();
-    walk.refuse_files(missing::required(&listing)?)?;
+    let mut walk = LogWalk::new(&listing, true);
+    let mut plan = RepairPlan::default();
+    walk.fail_on_file_problems(missing::required_file_problems(&listing)?)?;
     walk.run(&listing, &mut plan)?;
-    walk.check_last(&listing)?;
+    walk.check_last_segment(&listing)?;
     let last = walk.last_number;
     let mut report = walk.into_report();
     report.actions = renamed;
@@ -78,14 +81,19 @@ fn repair_all<D: Disk>(disk: &D, salvage: Option<&mut Salvage<'_>>) -> Result<Re
         let actions = repair_cold_file(disk, segment_file, id).map_err(OpenError::io(name))?;
         report.actions.extend(actions);
     }
-    report.actions.extend(describe_lost(&plan));
-    accept_losses(disk, &missing::absent(&listing), salvage, &mut report)?;
+    report.actions.extend(describe_lost_records(&plan));
+    accept_losses(
+        disk,
+        &missing::missing_required_files(&listing),
+        salvage,
+        &mut report,
+    )?;
     Ok(report)
 }
 
 /// The damage to repair, as found by a pass over the log.
 #[derive(Debug, Default)]
-struct Plan {
+struct RepairPlan {
     segments: Map<u64, SegmentDamage>,
     lost: Vec<LostRecords>,
 }
@@ -95,7 +103,7 @@ struct Plan {
 struct SegmentDamage {
     /// Records with a damaged payload.
     payloads: Vec<(ScannedRecord, Damage)>,
-    missing: Vec<Missing>,
+    missing: Vec<MissingRecords>,
     /// Damaged headers that caused no loss of records.
     batches: Vec<Damage>,
     /// The valid record headers, by offset. `starts` has the batch headers.
@@ -104,7 +112,7 @@ struct SegmentDamage {
     end: u64,
 }
 
-impl Visitor for Plan {
+impl LogVisitor for RepairPlan {
     fn record(&mut self, _: Position, _: Class, _: &[u8]) -> Result<(), String> {
         Ok(())
     }
@@ -115,7 +123,7 @@ impl Visitor for Plan {
         self.lost.push(*lost);
     }
 
-    fn end_missing(&mut self, missing: &Missing) {
+    fn end_missing(&mut self, missing: &MissingRecords) {
         self.segments
             .entry(missing.damage.segment)
             .or_default()
@@ -123,31 +131,31 @@ impl Visitor for Plan {
             .push(missing.clone());
     }
 
-    fn found(&mut self, segment: u64, event: &Event) {
+    fn found(&mut self, segment: u64, event: &ScanEvent) {
         let findings = self.segments.entry(segment).or_default();
         match event {
-            Event::Batch(header) => {
+            ScanEvent::Batch(header) => {
                 findings.starts.insert(header.offset, *header);
             }
-            Event::Record(found) => {
+            ScanEvent::Record(found) => {
                 findings.records.insert(found.offset, found.header);
             }
-            Event::Payload(found, damage) => {
+            ScanEvent::Payload(found, damage) => {
                 findings.records.insert(found.offset, found.header);
                 findings.payloads.push((*found, *damage));
             }
-            Event::Missing(missing) => findings.missing.push(missing.clone()),
-            Event::Harmless(damage) => findings.batches.push(*damage),
+            ScanEvent::Missing(missing) => findings.missing.push(missing.clone()),
+            ScanEvent::Harmless(damage) => findings.batches.push(*damage),
         }
     }
 
-    fn segment(&mut self, segment: u64, scan: &Scan) {
+    fn segment(&mut self, segment: u64, scan: &ScanSummary) {
         self.segments.entry(segment).or_default().end = scan.end;
     }
 }
 
 /// Returns one line for each range of lost records.
-fn describe_lost(plan: &Plan) -> Vec<String> {
+fn describe_lost_records(plan: &RepairPlan) -> Vec<String> {
     let line = |lost: &LostRecords| {
         let last = lost.first.index + lost.count - 1;
         format!("dropped {:?} records {} to {last}", lost.class, lost.first)
@@ -157,7 +165,7 @@ fn describe_lost(plan: &Plan) -> Vec<String> {
 
 /// The actions taken on a segment, and the damage that could not be repaired.
 #[derive(Default)]
-struct Outcome {
+struct RepairOutcome {
     actions: Vec<String>,
     unrepaired: Vec<String>,
 }
@@ -166,15 +174,15 @@ struct Outcome {
 fn repair_segment<D: Disk>(
     disk: &D,
     segment_file: &SegmentFile<D::File>,
-    plan: &Plan,
+    plan: &RepairPlan,
     last_batch_number: u64,
-) -> io::Result<Outcome> {
-    let Outcome {
+) -> io::Result<RepairOutcome> {
+    let RepairOutcome {
         mut actions,
         mut unrepaired,
-    } = Outcome::default();
+    } = RepairOutcome::default();
     let Some(findings) = plan.segments.get(&segment_file.segment.id) else {
-        return Ok(Outcome::default());
+        return Ok(RepairOutcome::default());
     };
     let mut bytes = segment_file.read()?;
     let known = segment_file.contents.as_ref().map_or(0, |known| known.end);
@@ -193,7 +201,7 @@ fn repair_segment<D: Disk>(
         findings,
     };
     for (found, damage) in &findings.payloads {
-        patch.drop_record(found);
+        patch.replace_with_placeholder(found);
         actions.push(format!(
             "dropped {:?} record {}: {damage}",
             found.header.class,
@@ -203,7 +211,10 @@ fn repair_segment<D: Disk>(
     for missing in &findings.missing {
         let same = |lost: &&LostRecords| same_location(&lost.damage, &missing.damage);
         let lost: Vec<&LostRecords> = plan.lost.iter().filter(same).collect();
-        if patch.fill(missing, &lost, last_batch_number).is_none() {
+        if patch
+            .replace_missing_records(missing, &lost, last_batch_number)
+            .is_none()
+        {
             unrepaired.push(format!(
                 "no space in the segment to record the loss: {}",
                 missing.damage
@@ -216,7 +227,9 @@ fn repair_segment<D: Disk>(
                 patch.restore_batch_header(damage.offset, last_batch_number);
                 Some(())
             }
-            DamageKind::RecordHeader => patch.fill_region(damage.offset, damage.length, &[]),
+            DamageKind::RecordHeader => {
+                patch.fill_with_placeholders(damage.offset, damage.length, &[])
+            }
             DamageKind::Payload { .. } | DamageKind::SegmentHeader | DamageKind::MissingBatches => {
                 None
             }
@@ -250,9 +263,9 @@ fn repair_segment<D: Disk>(
             disk.remove(&FileName::Sidecar(segment_file.segment.id).to_string())?;
             disk.sync_folder()?;
         }
-        actions.extend(replace(disk, segment_file, &bytes, &new)?);
+        actions.extend(quarantine_and_overwrite(disk, segment_file, &bytes, &new)?);
     }
-    Ok(Outcome {
+    Ok(RepairOutcome {
         actions,
         unrepaired,
     })
@@ -263,7 +276,7 @@ fn same_location(one: &Damage, other: &Damage) -> bool {
 }
 
 /// Copies every changed sector to a quarantine file, then overwrites it.
-fn replace<D: Disk>(
+fn quarantine_and_overwrite<D: Disk>(
     disk: &D,
     segment_file: &SegmentFile<D::File>,
     old: &[u8],
@@ -283,7 +296,11 @@ fn replace<D: Disk>(
     }
     for (start, end) in &changed {
         let name = quarantine_name(disk, &format!("{id:010}-{start}"))?;
-        write_atomic(disk, &name, &[range(old, *start, *end).unwrap_or_default()])?;
+        write_atomic(
+            disk,
+            &name,
+            &[byte_range(old, *start, *end).unwrap_or_default()],
+        )?;
         actions.push(format!(
             "bytes {start} to {end} of segment {id} copied to {name}"
         ));
@@ -292,7 +309,7 @@ fn replace<D: Disk>(
         segment_file
             .segment
             .file
-            .write_at(range(new, *start, *end).unwrap_or_default(), *start)?;
+            .write_at(byte_range(new, *start, *end).unwrap_or_default(), *start)?;
     }
     segment_file.segment.file.sync_data()?;
     Ok(actions)
@@ -307,11 +324,11 @@ struct SegmentPatch<'a, F> {
 
 impl<F> SegmentPatch<'_, F> {
     fn write(&mut self, offset: u64, bytes: &[u8]) {
-        crate::layout::put(&mut self.bytes, to_usize(offset), bytes);
+        crate::layout::write_field(&mut self.bytes, to_usize(offset), bytes);
     }
 
     /// Replaces a record with a placeholder of the same position and length.
-    fn drop_record(&mut self, found: &ScannedRecord) {
+    fn replace_with_placeholder(&mut self, found: &ScannedRecord) {
         let size = found.header.size();
         let run = LostRange {
             first: found.position(),
@@ -323,22 +340,29 @@ impl<F> SegmentPatch<'_, F> {
 
     /// Writes placeholders for the lost ranges over the damaged regions. Returns `None` if they do
     /// not fit.
-    fn fill(
+    fn replace_missing_records(
         &mut self,
-        missing: &Missing,
+        missing: &MissingRecords,
         lost: &[&LostRecords],
         last_batch_number: u64,
     ) -> Option<()> {
-        let runs: Vec<LostRange> = lost.iter().map(|lost| LostRange::of(lost)).collect();
+        let runs: Vec<LostRange> = lost
+            .iter()
+            .map(|lost| LostRange::from_lost_records(lost))
+            .collect();
         match missing.damage.kind {
             DamageKind::MissingBatches => {
                 let (start, length) = *missing.regions.first()?;
                 let length = length.max((self.bytes.len() as u64).saturating_sub(start));
                 let needed = batch::HEADER_BYTES + PLACEHOLDER_BYTES * runs.len() as u64;
-                (sectors(needed) <= length).then_some(())?;
-                let room = sectors(needed) - batch::HEADER_BYTES;
-                self.fill_region(start + batch::HEADER_BYTES, room, &runs)?;
-                self.write_batch_header(start, start + sectors(needed), last_batch_number);
+                (round_up_to_sector(needed) <= length).then_some(())?;
+                let room = round_up_to_sector(needed) - batch::HEADER_BYTES;
+                self.fill_with_placeholders(start + batch::HEADER_BYTES, room, &runs)?;
+                self.write_batch_header(
+                    start,
+                    start + round_up_to_sector(needed),
+                    last_batch_number,
+                );
                 Some(())
             }
             DamageKind::BatchHeader
@@ -351,10 +375,10 @@ impl<F> SegmentPatch<'_, F> {
                     .map(|(offset, length)| (*offset, *length, Vec::new()))
                     .collect();
                 for run in runs {
-                    self.assign_region(run, &mut regions)?;
+                    self.assign_to_damaged_region(run, &mut regions)?;
                 }
                 for (offset, length, runs) in regions {
-                    self.fill_region(offset, length, &runs)?;
+                    self.fill_with_placeholders(offset, length, &runs)?;
                 }
                 if missing.count.is_none() {
                     self.restore_batch_header(missing.batch, last_batch_number);
@@ -365,7 +389,7 @@ impl<F> SegmentPatch<'_, F> {
     }
 
     /// Assigns a lost range to a damaged region that keeps the shard's records in index order.
-    fn assign_region(
+    fn assign_to_damaged_region(
         &self,
         run: LostRange,
         regions: &mut [(u64, u64, Vec<LostRange>)],
@@ -385,7 +409,8 @@ impl<F> SegmentPatch<'_, F> {
             }
         }
         let (.., runs) = regions.iter_mut().rev().find(|(offset, length, runs)| {
-            let needed = runs.iter().map(LostRange::bytes).sum::<u64>() + run.bytes();
+            let needed = runs.iter().map(LostRange::placeholder_bytes).sum::<u64>()
+                + run.placeholder_bytes();
             *offset >= after && *offset < before && needed <= *length
         })?;
         runs.push(run);
@@ -393,7 +418,12 @@ impl<F> SegmentPatch<'_, F> {
     }
 
     /// Fills a region with placeholders for the lost ranges, and the rest with a filler record.
-    fn fill_region(&mut self, offset: u64, length: u64, runs: &[LostRange]) -> Option<()> {
+    fn fill_with_placeholders(
+        &mut self,
+        offset: u64,
+        length: u64,
+        runs: &[LostRange],
+    ) -> Option<()> {
         let end = offset + length;
         let mut offset = offset;
         for (at, run) in runs.iter().enumerate() {
@@ -401,9 +431,9 @@ impl<F> SegmentPatch<'_, F> {
             let size = if last {
                 end.checked_sub(offset)?
             } else {
-                run.bytes()
+                run.placeholder_bytes()
             };
-            (size >= run.bytes()).then_some(())?;
+            (size >= run.placeholder_bytes()).then_some(())?;
             self.write_placeholder(offset, size, Some(*run));
             offset += size;
         }
@@ -433,7 +463,7 @@ impl<F> SegmentPatch<'_, F> {
 
     fn write_batch_header(&mut self, start: u64, end: u64, number: u64) {
         let (salt, segment) = (self.segment_file.segment.salt, self.segment_file.segment.id);
-        let (mut count, mut classes) = (0, Classes::default());
+        let (mut count, mut classes) = (0, RecordClassSet::default());
         let mut offset = start + batch::HEADER_BYTES;
         while let Some(header) = RecordHeader::decode(&self.bytes, offset, end, salt) {
             count += 1;
@@ -456,7 +486,7 @@ impl<F> SegmentPatch<'_, F> {
             count,
             offset: start,
             seconds: 0,
-            fills_page: sectors(offset) < end
+            fills_page: round_up_to_sector(offset) < end
                 && offset.next_multiple_of(crate::layout::PAGE) == end,
         };
         self.write(start, &header.encode());
@@ -493,13 +523,13 @@ pub(crate) fn encode_placeholder(
     let mut bytes = header.encode(0).to_vec();
     bytes.resize(to_usize(size), 0);
     if length >= 8 {
-        crate::layout::put(
+        crate::layout::write_field(
             &mut bytes,
             to_usize(record::HEADER_BYTES),
             &count.to_le_bytes(),
         );
     }
-    record::seal(&mut bytes, offset, salt);
+    record::write_checksums(&mut bytes, offset, salt);
     bytes
 }
 
@@ -512,7 +542,7 @@ pub(crate) struct LostRange {
 }
 
 impl LostRange {
-    fn of(lost: &LostRecords) -> Self {
+    fn from_lost_records(lost: &LostRecords) -> Self {
         Self {
             first: lost.first,
             count: lost.count,
@@ -521,7 +551,7 @@ impl LostRange {
     }
 
     /// Returns the minimum size of the placeholder record that stands for these lost records.
-    pub(crate) fn bytes(&self) -> u64 {
+    pub(crate) fn placeholder_bytes(&self) -> u64 {
         if self.count == 1 {
             record::HEADER_BYTES
         } else {

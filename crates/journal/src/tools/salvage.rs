@@ -11,20 +11,20 @@ use menzil_model::{Class, Position, ShardId};
 
 use crate::disk::{Disk, DiskFile, read_all};
 use crate::error::OpenError;
-use crate::format::batch::{self, BatchHeader, Classes};
+use crate::format::batch::{self, BatchHeader, RecordClassSet};
 use crate::format::checkpoint_file;
 use crate::format::names::{FileName, MANIFEST, quarantine_name, write_atomic};
 use crate::format::record;
 use crate::format::segment::{self, SegmentHeader};
-use crate::index::contents::Contents;
-use crate::layout::{sectors, to_u32, to_usize};
+use crate::index::contents::FileIndex;
+use crate::layout::{round_up_to_sector, to_u32, to_usize};
 use crate::recovery::cold_scan;
-use crate::recovery::listing::{Listing, list_files};
+use crate::recovery::listing::{DirectoryListing, list_files};
 use crate::recovery::missing;
 use crate::recovery::replay::{NoReplay, Replay};
-use crate::recovery::scan::Event;
+use crate::recovery::scan::ScanEvent;
 use crate::recovery::segment_checks;
-use crate::recovery::walk::{Gap, Walk};
+use crate::recovery::walk::{LogWalk, RecordGap};
 use crate::report::Report;
 use crate::tools::repair::{LostRange, encode_placeholder};
 
@@ -58,16 +58,16 @@ pub(crate) fn accept_losses<D: Disk>(
     report: &mut Report,
 ) -> Result<(), OpenError> {
     let found = list_files(disk)?;
-    let mut walk = Walk::new(&found, true);
+    let mut walk = LogWalk::new(&found, true);
     let mut visitor: &mut dyn Replay = &mut NoReplay;
     walk.run(&found, &mut visitor)?;
-    let cold = cold_scan::read_all(&found, &mut visitor, &mut Report::default())?;
-    let cold: Vec<&Contents> = cold.iter().map(|file| &file.contents).collect();
+    let cold = cold_scan::load_cold_files(&found, &mut visitor, &mut Report::default())?;
+    let cold: Vec<&FileIndex> = cold.iter().map(|file| &file.contents).collect();
     let lost = lost_shards(&found, &walk, &cold);
     let actions = &mut report.actions;
     if let Some(salvage) = salvage {
         for (shard, index) in &lost {
-            let replaced = replace_state(disk, &found, (*shard, *index), salvage);
+            let replaced = replace_lost_shard_state(disk, &found, (*shard, *index), salvage);
             actions.extend(replaced.map_err(OpenError::io(format!("salvaging shard {shard}")))?);
         }
     } else if !lost.is_empty() {
@@ -75,20 +75,23 @@ pub(crate) fn accept_losses<D: Disk>(
         report.unmended.extend(lost.keys().map(line));
         return Ok(());
     }
-    actions.extend(absent.iter().map(|name| match name.checkpoint() {
+    actions.extend(absent.iter().map(|name| match name.as_checkpoint() {
         Some((shard, _)) if !lost.contains_key(&shard) => {
             format!("{name} is no longer required: the journal still has all of its records")
         }
-        Some(_) | None => format!("accepted as lost: {}", missing::describe(&found, *name)),
+        Some(_) | None => format!(
+            "accepted as lost: {}",
+            missing::describe_missing_file(&found, *name)
+        ),
     }));
     actions.extend(segment_checks::quarantine_unreadable(disk, &found)?);
     let gaps = walk
         .gaps
         .iter()
         .filter(|gap| !lost.contains_key(&gap.shard));
-    let filled = fill_gaps(disk, &found, &walk, gaps);
+    let filled = write_gap_placeholders(disk, &found, &walk, gaps);
     actions.extend(filled.map_err(OpenError::io("replacing a missing segment"))?);
-    actions.extend(segment_checks::accept_missing_end(disk)?);
+    actions.extend(segment_checks::accept_lost_last_segments(disk)?);
     if !found.names.contains(MANIFEST) {
         let restored = restore_checkpoints(disk, &list_files(disk)?);
         actions.extend(restored.map_err(OpenError::io("restoring checkpoints"))?);
@@ -101,31 +104,41 @@ pub(crate) fn accept_losses<D: Disk>(
 /// those.
 pub(crate) fn write_inventory<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
     let mut found = list_files(disk)?;
-    let names = found.required(|_| true);
-    let is_damaged = found.inventory.listed().is_none() || !found.inventory.problems().is_empty();
-    if !is_damaged && found.inventory.listed() == Some(&names) {
+    let names = found.required_files(|_| true);
+    let is_damaged =
+        found.inventory.required_files().is_none() || !found.inventory.problems().is_empty();
+    if !is_damaged && found.inventory.required_files() == Some(&names) {
         return Ok(None);
     }
-    let written = found.inventory.start(disk, names);
+    let written = found.inventory.write_initial(disk, names);
     written.map_err(OpenError::io("writing the inventory"))?;
     Ok(is_damaged.then(|| "the inventory was rebuilt from the existing files".to_owned()))
 }
 
 /// Returns the shards whose state cannot be recovered, each with its last known record index.
-fn lost_shards<F>(listing: &Listing<F>, walk: &Walk, cold: &[&Contents]) -> BTreeMap<ShardId, u64> {
+fn lost_shards<F>(
+    listing: &DirectoryListing<F>,
+    walk: &LogWalk,
+    cold: &[&FileIndex],
+) -> BTreeMap<ShardId, u64> {
     let known = walk.last_indexes();
     let last = |shard: ShardId| known.get(&shard).copied().unwrap_or(0);
-    let has_checkpoint = |shard| listing.checkpoints.indexes().contains_key(&shard);
+    let has_checkpoint = |shard| {
+        listing
+            .checkpoints
+            .newest_index_by_shard()
+            .contains_key(&shard)
+    };
     let has_start = |shard| {
         let mut runs = walk
             .contents
             .iter()
             .filter_map(|file| file.runs.get(&shard));
-        has_checkpoint(shard) || runs.any(|run| run.rank(1).is_some())
+        has_checkpoint(shard) || runs.any(|run| run.ordinal_of(1).is_some())
     };
     let has_gap = |shard| walk.gaps.iter().any(|gap| gap.shard == shard);
-    let absent = missing::absent(listing);
-    let unusable = absent.iter().filter_map(|name| name.checkpoint());
+    let absent = missing::missing_required_files(listing);
+    let unusable = absent.iter().filter_map(|name| name.as_checkpoint());
     let mut found: Vec<(ShardId, u64)> = unusable
         .chain(listing.checkpoints.damaged.iter().copied())
         .filter(|(shard, index)| last(*shard) < *index || has_gap(*shard) || !has_start(*shard))
@@ -133,7 +146,7 @@ fn lost_shards<F>(listing: &Listing<F>, walk: &Walk, cold: &[&Contents]) -> BTre
     let without_start = walk.gaps.iter().filter(|gap| gap.first == 1);
     found.extend(without_start.map(|gap| (gap.shard, gap.last)));
     found.extend(missing::shards_without_checkpoint(walk, cold));
-    if found.is_empty() && listing.inventory.listed().is_none() {
+    if found.is_empty() && listing.inventory.required_files().is_none() {
         found.extend(missing::inferred_missing_catalog(listing, walk).map(|shard| (shard, 1)));
     }
     let mut lost = BTreeMap::new();
@@ -145,9 +158,9 @@ fn lost_shards<F>(listing: &Listing<F>, walk: &Walk, cold: &[&Contents]) -> BTre
 }
 
 /// Passes the readable records of a lost shard to `salvage`, and writes the new checkpoint.
-fn replace_state<D: Disk>(
+fn replace_lost_shard_state<D: Disk>(
     disk: &D,
-    listing: &Listing<D::File>,
+    listing: &DirectoryListing<D::File>,
     (shard, index): (ShardId, u64),
     salvage: &mut Salvage<'_>,
 ) -> io::Result<Vec<String>> {
@@ -155,9 +168,9 @@ fn replace_state<D: Disk>(
     for segment_file in listing.used.iter().chain(&listing.cold) {
         let bytes = segment_file.read()?;
         segment_file.scanner(&bytes).scan(false, &mut |event| {
-            if let Event::Record(found) = event
+            if let ScanEvent::Record(found) = event
                 && found.position().shard == shard
-                && !found.is_dropped()
+                && !found.is_loss_placeholder()
             {
                 let location = (
                     &segment_file.segment.file,
@@ -177,7 +190,7 @@ fn replace_state<D: Disk>(
     let mut actions = Vec::new();
     let mut damaged = Vec::new();
     for name in listing.damaged_checkpoint_files() {
-        if name.checkpoint().is_none_or(|(of, _)| of != shard) {
+        if name.as_checkpoint().is_none_or(|(of, _)| of != shard) {
             continue;
         }
         let name = name.to_string();
@@ -209,11 +222,11 @@ fn replace_state<D: Disk>(
 
 /// Writes placeholders for the records of each gap, in a new segment that takes the position of the
 /// missing ones in the log.
-fn fill_gaps<'a, D: Disk>(
+fn write_gap_placeholders<'a, D: Disk>(
     disk: &D,
-    listing: &Listing<D::File>,
-    walk: &Walk,
-    gaps: impl Iterator<Item = &'a Gap>,
+    listing: &DirectoryListing<D::File>,
+    walk: &LogWalk,
+    gaps: impl Iterator<Item = &'a RecordGap>,
 ) -> io::Result<Vec<String>> {
     // For each segment, the last unused batch number before it.
     let mut unused = BTreeMap::new();
@@ -225,10 +238,10 @@ fn fill_gaps<'a, D: Disk>(
         before = contents.last_number;
         unused.extend(free.map(|number| (segment_file.segment.id, number)));
     }
-    let mut gap_segments: BTreeMap<u64, Vec<&Gap>> = BTreeMap::new();
+    let mut gap_segments: BTreeMap<u64, Vec<&RecordGap>> = BTreeMap::new();
     for gap in gaps {
         // The placeholder must come after the earlier records of its shard.
-        let has_earlier = |file: &&Contents| {
+        let has_earlier = |file: &&FileIndex| {
             let run = file.runs.get(&gap.shard);
             run.is_some_and(|run| run.first < gap.first)
         };
@@ -245,7 +258,7 @@ fn fill_gaps<'a, D: Disk>(
         let bytes = encode_gap_segment(id, disk.entropy(), number, &gaps);
         write_atomic(disk, &FileName::Segment(id).to_string(), &[&bytes])?;
         actions.extend(gaps.iter().map(|gap| {
-            let Gap {
+            let RecordGap {
                 shard, first, last, ..
             } = gap;
             format!("dropped records {shard}:{first} to {shard}:{last}, which are in no file")
@@ -255,7 +268,7 @@ fn fill_gaps<'a, D: Disk>(
 }
 
 /// Encodes a segment of one batch, with a placeholder for each gap.
-fn encode_gap_segment(id: u64, salt: u64, number: u64, gaps: &[&Gap]) -> Vec<u8> {
+fn encode_gap_segment(id: u64, salt: u64, number: u64, gaps: &[&RecordGap]) -> Vec<u8> {
     let start = segment::HEADER_BYTES + batch::HEADER_BYTES;
     let mut records = Vec::new();
     for gap in gaps {
@@ -268,10 +281,15 @@ fn encode_gap_segment(id: u64, salt: u64, number: u64, gaps: &[&Gap]) -> Vec<u8>
             class: Class::Topology,
         };
         let offset = start + records.len() as u64;
-        records.extend(encode_placeholder(Some(run), run.bytes(), offset, salt));
+        records.extend(encode_placeholder(
+            Some(run),
+            run.placeholder_bytes(),
+            offset,
+            salt,
+        ));
     }
     let batch = BatchHeader {
-        classes: Classes::ALL,
+        classes: RecordClassSet::ALL,
         salt,
         segment: id,
         number,
@@ -285,7 +303,7 @@ fn encode_gap_segment(id: u64, salt: u64, number: u64, gaps: &[&Gap]) -> Vec<u8>
     let header = SegmentHeader {
         id,
         salt,
-        length: sectors(start + records.len() as u64),
+        length: round_up_to_sector(start + records.len() as u64),
         fresh: true,
         cold: false,
     };
@@ -296,12 +314,17 @@ fn encode_gap_segment(id: u64, salt: u64, number: u64, gaps: &[&Gap]) -> Vec<u8>
 
 /// Rewrites bad checkpoint files from their intact copies, and quarantines damaged checkpoints
 /// whose state can be rebuilt from the log.
-fn restore_checkpoints<D: Disk>(disk: &D, listing: &Listing<D::File>) -> io::Result<Vec<String>> {
+fn restore_checkpoints<D: Disk>(
+    disk: &D,
+    listing: &DirectoryListing<D::File>,
+) -> io::Result<Vec<String>> {
     let mut actions = Vec::new();
     let bad_copies: BTreeSet<&FileName> = listing.checkpoints.bad_copies.iter().collect();
     for (shard, index, payload) in &listing.checkpoints.newest {
         for name in FileName::checkpoint_files(*shard, *index) {
-            if bad_copies.contains(&name) && (listing.has(name) || listing.is_listed(name)) {
+            if bad_copies.contains(&name)
+                && (listing.has_file(name) || listing.is_in_inventory(name))
+            {
                 checkpoint_file::write(disk, name, &[payload])?;
                 actions.push(format!("{name} was restored from its second copy"));
             }

@@ -19,11 +19,11 @@ pub fn matches(filter: &[u8], topic: &[u8]) -> bool {
 }
 
 /// The prefix of a shared subscription's filter.
-pub(crate) const SHARE: &[u8] = b"$share/";
+pub(crate) const SHARE_PREFIX: &[u8] = b"$share/";
 
 /// Splits a shared subscription into group and filter (MQTT 5.0 §4.8.2); `None` if not shared.
-pub(crate) fn shared_filter(filter: &[u8]) -> Option<(&[u8], &[u8])> {
-    let rest = filter.strip_prefix(SHARE)?;
+pub(crate) fn split_shared_filter(filter: &[u8]) -> Option<(&[u8], &[u8])> {
+    let rest = filter.strip_prefix(SHARE_PREFIX)?;
     let at = rest.iter().position(|byte| *byte == b'/')?;
     let (group, filter) = rest.split_at_checked(at)?;
     Some((group, filter.get(1..)?))
@@ -31,5 +31,5 @@ pub(crate) fn shared_filter(filter: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// Returns the filter without its `$share/GROUP/` prefix.
 pub fn plain_filter(filter: &[u8]) -> &[u8] {
-    shared_filter(filter).map_or(filter, |(_, filter)| filter)
+    split_shared_filter(filter).map_or(filter, |(_, filter)| filter)
 }

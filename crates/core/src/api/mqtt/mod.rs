@@ -8,7 +8,7 @@ mod owner;
 mod request;
 mod rights;
 
-pub(crate) use filter::{SHARE, shared_filter};
+pub(crate) use filter::{SHARE_PREFIX, split_shared_filter};
 pub use filter::{matches, plain_filter};
 pub use notes::TopicNotes;
 pub use options::Options;

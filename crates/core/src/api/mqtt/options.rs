@@ -19,7 +19,7 @@ impl Options {
     const SUSPENDED: u8 = 0x80;
 
     /// The options without the reserved bits.
-    pub(crate) fn as_requested(self) -> Self {
+    pub(crate) fn without_reserved_bits(self) -> Self {
         Self(self.0 & !Self::WITHDRAWN.0)
     }
 

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::filter::{matches, plain_filter, shared_filter};
+use super::filter::{matches, plain_filter, split_shared_filter};
 
 /// The topic permissions of one client. An unrestricted client has none, and skips the checks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,7 +45,7 @@ impl TopicRights {
     /// read are then withheld. A shared subscription may not be wider, because a message withheld
     /// from one member would be lost to the others.
     pub fn refusal(&self, filter: &[u8]) -> Option<u8> {
-        let (is_shared, wanted) = (shared_filter(filter).is_some(), plain_filter(filter));
+        let (is_shared, wanted) = (split_shared_filter(filter).is_some(), plain_filter(filter));
         let denies = if is_shared { overlaps } else { covers };
         let allows = if is_shared { covers } else { overlaps };
         if let Some((_, code)) = self.denied.iter().find(|(rule, _)| denies(rule, wanted)) {
@@ -58,7 +58,7 @@ impl TopicRights {
 
 /// Whether every topic that matches `narrow` also matches `wide`, compared level by level.
 fn covers(wide: &[u8], narrow: &[u8]) -> bool {
-    if is_hidden(narrow, wide) {
+    if is_dollar_topic_excluded(narrow, wide) {
         return false;
     }
     let (mut wide, mut narrow) = (levels(wide), levels(narrow));
@@ -73,7 +73,7 @@ fn covers(wide: &[u8], narrow: &[u8]) -> bool {
 
 /// Whether some topic matches both filters.
 pub fn overlaps(left: &[u8], right: &[u8]) -> bool {
-    if is_hidden(left, right) || is_hidden(right, left) {
+    if is_dollar_topic_excluded(left, right) || is_dollar_topic_excluded(right, left) {
         return false;
     }
     let (mut left, mut right) = (levels(left), levels(right));
@@ -88,7 +88,7 @@ pub fn overlaps(left: &[u8], right: &[u8]) -> bool {
 
 /// Whether `filter` begins with `$` and `from` with a wildcard. No topic matches both
 /// (MQTT-4.7.2-1).
-fn is_hidden(filter: &[u8], from: &[u8]) -> bool {
+fn is_dollar_topic_excluded(filter: &[u8], from: &[u8]) -> bool {
     filter.starts_with(b"$") && matches!(from.first(), Some(b'+' | b'#'))
 }
 
@@ -103,10 +103,10 @@ mod tests {
     use super::*;
 
     /// Returns all paths of up to `depth` levels made of these words.
-    fn texts(words: &[&str], depth: usize) -> Vec<String> {
+    fn all_topic_paths(words: &[&str], depth: usize) -> Vec<String> {
         let mut all: Vec<String> = words.iter().map(ToString::to_string).collect();
         if depth > 1 {
-            for rest in texts(words, depth - 1) {
+            for rest in all_topic_paths(words, depth - 1) {
                 let firsts = words.iter().filter(|word| **word != "#");
                 all.extend(firsts.map(|first| format!("{first}/{rest}")));
             }
@@ -116,8 +116,8 @@ mod tests {
 
     #[test]
     fn filters_cover_and_overlap_as_their_topics_do() {
-        let topics = texts(&["a", "$", "", "other"], 4);
-        let filters = texts(&["a", "$", "", "+", "#"], 3);
+        let topics = all_topic_paths(&["a", "$", "", "other"], 4);
+        let filters = all_topic_paths(&["a", "$", "", "+", "#"], 3);
         let set_of = |filter: &String| -> Vec<bool> {
             topics
                 .iter()

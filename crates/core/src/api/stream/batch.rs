@@ -102,7 +102,7 @@ impl<'a> Batch<'a> {
     /// Parses the batch metadata of a stored message; `None` if it was published with another
     /// protocol.
     #[inline]
-    pub(crate) fn of(message: &'a Message) -> Option<Self> {
+    pub(crate) fn from_message(message: &'a Message) -> Option<Self> {
         let [MARKER, notes @ ..] = message.notes() else {
             return None;
         };
@@ -122,7 +122,7 @@ impl<'a> Batch<'a> {
 }
 
 /// The body of a batch in one piece.
-pub(crate) fn body_of(message: &Message) -> Bytes {
+pub(crate) fn contiguous_body(message: &Message) -> Bytes {
     if message.chunks().is_empty() {
         message.body_parts().next().unwrap_or_default()
     } else {
@@ -155,8 +155,8 @@ impl<'a> BatchBuilder<'a> {
     }
 
     /// Adds the entries of a stored batch, unless it has filter values or is not a batch.
-    pub(crate) fn add_stored(&mut self, message: &'a Message) -> Option<()> {
-        let batch = Batch::of(message).filter(|batch| batch.filter_values.is_empty())?;
+    pub(crate) fn add_stored_batch(&mut self, message: &'a Message) -> Option<()> {
+        let batch = Batch::from_message(message).filter(|batch| batch.filter_values.is_empty())?;
         let mut reader = Reader::new(message.inline_body());
         self.entries.extend(std::iter::from_fn(|| {
             StreamEntry::read(&mut reader).ok().map(|entry| entry.bytes)

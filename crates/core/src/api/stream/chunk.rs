@@ -6,7 +6,7 @@ use std::sync::Arc;
 use menzil_model::Message;
 use menzil_model::wire::{Reader, Writer as _};
 
-use super::batch::{Batch, StreamEntry, body_of};
+use super::batch::{Batch, StreamEntry, contiguous_body};
 
 /// The content of one `Deliver` frame.
 #[derive(Clone, Debug)]
@@ -46,8 +46,8 @@ impl Chunk {
             ..ChunkContent::default()
         };
         for message in &self.entries {
-            let Some(batch) = Batch::of(message) else {
-                write_converted(message, out);
+            let Some(batch) = Batch::from_message(message) else {
+                write_as_amqp1_entry(message, out);
                 (content.entries, content.messages) = (content.entries + 1, content.messages + 1);
                 continue;
             };
@@ -55,7 +55,7 @@ impl Chunk {
             content.entries += batch.entries;
             content.messages += batch.messages;
             if is_cut {
-                out.put(self.wanted_part(&body_of(message), &mut content));
+                out.put(self.skip_entries_before_offset(&contiguous_body(message), &mut content));
             } else {
                 out.put(message.inline_body());
                 message.chunks().iter().for_each(|part| out.put(part));
@@ -65,7 +65,11 @@ impl Chunk {
     }
 
     /// Omits the entries before `from`. A sub-entry batch is not split.
-    fn wanted_part<'a>(&self, body: &'a [u8], content: &mut ChunkContent) -> &'a [u8] {
+    fn skip_entries_before_offset<'a>(
+        &self,
+        body: &'a [u8],
+        content: &mut ChunkContent,
+    ) -> &'a [u8] {
         let (mut reader, mut wanted) = (Reader::new(body), body);
         while let Ok(entry) = StreamEntry::read(&mut reader)
             && content.first_offset + u64::from(entry.messages) <= self.from
@@ -80,7 +84,7 @@ impl Chunk {
     }
 }
 
-fn write_converted(message: &Message, out: &mut Vec<u8>) {
+fn write_as_amqp1_entry(message: &Message, out: &mut Vec<u8>) {
     let start = out.len();
     out.put_u32(0);
     menzil_amqp1_codec::from_basic(message, out);

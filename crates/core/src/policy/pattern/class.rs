@@ -2,91 +2,98 @@
 
 use menzil_model::Escaped;
 
-use super::set::Set;
-use super::translate::{Parsed, Translator};
+use super::set::ByteSet;
+use super::translate::{ParseResult, Translator};
 
 /// A member of a character class.
-pub(super) enum Member {
+pub(super) enum ClassMember {
     Byte(u8),
-    Set(Box<Set>),
+    Set(Box<ByteSet>),
 }
 
 impl Translator<'_> {
     /// Parses a character class after its `[`.
-    pub(super) fn class(&mut self) -> Parsed<Set> {
-        if posix_name(self.rest).is_some() {
+    pub(super) fn parse_class(&mut self) -> ParseResult<ByteSet> {
+        if posix_class_name(self.rest).is_some() {
             return Err("a POSIX class must be inside a class, as in [[:alpha:]]".into());
         }
         self.skip_quote_marks();
-        let is_negated = self.eat_syntax(b"^");
+        let is_negated = self.consume_unless_quoted(b"^");
         self.skip_quote_marks();
-        let mut set = self.range()?;
+        let mut set = self.parse_class_range()?;
         loop {
             self.skip_quote_marks();
-            if self.eat_syntax(b"]") {
+            if self.consume_unless_quoted(b"]") {
                 return Ok(set.negated_if(is_negated));
             }
-            set = set.with(&self.range()?);
+            set = set.union(&self.parse_class_range()?);
         }
     }
 
     /// Parses one member of a character class, or a range such as `a-z`.
-    fn range(&mut self) -> Parsed<Set> {
+    fn parse_class_range(&mut self) -> ParseResult<ByteSet> {
         let is_caseless = self.flags.is_caseless;
-        let low = match self.member()? {
-            Member::Byte(byte) => byte,
-            Member::Set(set) => return Ok(*set),
+        let low = match self.parse_class_member()? {
+            ClassMember::Byte(byte) => byte,
+            ClassMember::Set(set) => return Ok(*set),
         };
-        let single = Set::range(low, low, is_caseless);
+        let single = ByteSet::range(low, low, is_caseless);
         self.skip_quote_marks();
-        if !self.eat_syntax(b"-") {
+        if !self.consume_unless_quoted(b"-") {
             return Ok(single);
         }
         self.skip_quote_marks();
         if !self.is_quoting && self.rest.starts_with(b"]") {
-            return Ok(single.with(&Set::of(b"--")));
+            return Ok(single.union(&ByteSet::from_ranges(b"--")));
         }
-        match self.member()? {
-            Member::Byte(high) if low <= high => Ok(Set::range(low, high, is_caseless)),
-            Member::Byte(_) | Member::Set(_) => Err("invalid range in a character class".into()),
+        match self.parse_class_member()? {
+            ClassMember::Byte(high) if low <= high => Ok(ByteSet::range(low, high, is_caseless)),
+            ClassMember::Byte(_) | ClassMember::Set(_) => {
+                Err("invalid range in a character class".into())
+            }
         }
     }
 
-    fn member(&mut self) -> Parsed<Member> {
-        match self.next().ok_or("a character class has no closing ]")? {
-            byte if self.is_quoting => Ok(Member::Byte(byte)),
-            b'\\' if self.eat(b"b") => Ok(Member::Byte(0x08)),
-            b'\\' => self.escaped_member(),
-            b'[' => self.posix_class(),
-            byte => Ok(Member::Byte(byte)),
+    fn parse_class_member(&mut self) -> ParseResult<ClassMember> {
+        match self
+            .next_byte()
+            .ok_or("a character class has no closing ]")?
+        {
+            byte if self.is_quoting => Ok(ClassMember::Byte(byte)),
+            b'\\' if self.consume(b"b") => Ok(ClassMember::Byte(0x08)),
+            b'\\' => self.parse_escaped_member(),
+            b'[' => self.parse_posix_class(),
+            byte => Ok(ClassMember::Byte(byte)),
         }
     }
 
     /// Reads `[:name:]` after its `[`. Any other `[` stands for itself.
-    fn posix_class(&mut self) -> Parsed<Member> {
-        let Some(name) = posix_name(self.rest) else {
-            return Ok(Member::Byte(b'['));
+    fn parse_posix_class(&mut self) -> ParseResult<ClassMember> {
+        let Some(name) = posix_class_name(self.rest) else {
+            return Ok(ClassMember::Byte(b'['));
         };
-        if !self.eat(b":") {
+        if !self.consume(b":") {
             return Err("POSIX collating elements are not supported".into());
         }
-        self.take(name.len() + 2);
+        self.take_bytes(name.len() + 2);
         let bare = name.strip_prefix(b"^").unwrap_or(name);
-        let set = Set::posix(bare, self.flags.is_caseless)
+        let set = ByteSet::from_posix_class(bare, self.flags.is_caseless)
             .ok_or_else(|| format!("unknown POSIX class {}", Escaped(name)))?;
-        Ok(Member::Set(set.negated_if(bare != name).into()))
+        Ok(ClassMember::Set(set.negated_if(bare != name).into()))
     }
 
     /// Parses an escape for a byte or a set of bytes, such as `\n` or `\d`, after its backslash.
-    pub(super) fn escaped_member(&mut self) -> Parsed<Member> {
+    pub(super) fn parse_escaped_member(&mut self) -> ParseResult<ClassMember> {
         if matches!(self.rest, [b'0'..=b'7', ..]) {
-            return self.code(8, 3);
+            return self.parse_character_code(8, 3);
         }
-        let letter = self.next().ok_or("the pattern ends with a backslash")?;
-        if let Some(set) = Set::escaped(letter) {
-            return Ok(Member::Set(set.into()));
+        let letter = self
+            .next_byte()
+            .ok_or("the pattern ends with a backslash")?;
+        if let Some(set) = ByteSet::from_escape_letter(letter) {
+            return Ok(ClassMember::Set(set.into()));
         }
-        Ok(Member::Byte(match letter {
+        Ok(ClassMember::Byte(match letter {
             b'a' => 0x07,
             b'e' => 0x1b,
             b'f' => 0x0c,
@@ -94,14 +101,14 @@ impl Translator<'_> {
             b'r' => b'\r',
             b't' => b'\t',
             b'c' => {
-                let byte = self.next().filter(u8::is_ascii);
+                let byte = self.next_byte().filter(u8::is_ascii);
                 let byte = byte.ok_or(r"\c must be followed by an ASCII character")?;
                 byte.to_ascii_uppercase() ^ 0x40
             }
-            b'o' if self.eat(b"{") => return self.braced_code(8),
-            b'x' if self.eat(b"{") => return self.braced_code(16),
-            b'x' => return self.code(16, 2),
-            b'p' | b'P' => return self.property(letter == b'P'),
+            b'o' if self.consume(b"{") => return self.parse_braced_code(8),
+            b'x' if self.consume(b"{") => return self.parse_braced_code(16),
+            b'x' => return self.parse_character_code(16, 2),
+            b'p' | b'P' => return self.parse_unicode_property(letter == b'P'),
             b'l' | b'L' | b'N' | b'o' | b'u' | b'U' | b'X' => {
                 return Err(format!(r"\{} is not supported", char::from(letter)));
             }
@@ -110,35 +117,35 @@ impl Translator<'_> {
     }
 
     /// Parses the digits of an octal or hexadecimal character code. Without digits, the code is 0.
-    fn code(&mut self, radix: u32, digits_max: usize) -> Parsed<Member> {
-        let number = self.number(radix, digits_max).unwrap_or(0);
+    fn parse_character_code(&mut self, radix: u32, digits_max: usize) -> ParseResult<ClassMember> {
+        let number = self.parse_number(radix, digits_max).unwrap_or(0);
         let byte = u8::try_from(number).map_err(|_| "a character code must be at most 255")?;
-        Ok(Member::Byte(byte))
+        Ok(ClassMember::Byte(byte))
     }
 
-    fn braced_code(&mut self, radix: u32) -> Parsed<Member> {
+    fn parse_braced_code(&mut self, radix: u32) -> ParseResult<ClassMember> {
         let is_empty = self.rest.starts_with(b"}");
-        let code = self.code(radix, usize::MAX)?;
-        if is_empty || !self.eat(b"}") {
+        let code = self.parse_character_code(radix, usize::MAX)?;
+        if is_empty || !self.consume(b"}") {
             return Err("invalid character code in braces".into());
         }
         Ok(code)
     }
 
-    fn property(&mut self, is_negated: bool) -> Parsed<Member> {
-        let (is_negated, name) = if self.eat(b"{") {
-            (is_negated != self.eat(b"^"), self.until(b'}')?)
+    fn parse_unicode_property(&mut self, is_negated: bool) -> ParseResult<ClassMember> {
+        let (is_negated, name) = if self.consume(b"{") {
+            (is_negated != self.consume(b"^"), self.read_until(b'}')?)
         } else {
-            (is_negated, self.take(1))
+            (is_negated, self.take_bytes(1))
         };
-        let set = Set::property(name)
+        let set = ByteSet::from_unicode_property(name)
             .ok_or_else(|| format!(r"the property \p{{{}}} is not supported", Escaped(name)))?;
-        Ok(Member::Set(set.negated_if(is_negated).into()))
+        Ok(ClassMember::Set(set.negated_if(is_negated).into()))
     }
 }
 
 /// Returns the name of a POSIX class if `text` starts with `:name:]`, `.name.]` or `=name=]`.
-fn posix_name(text: &[u8]) -> Option<&[u8]> {
+fn posix_class_name(text: &[u8]) -> Option<&[u8]> {
     let (mark, inner) = text
         .split_first()
         .filter(|(mark, _)| b":.=".contains(mark))?;

@@ -42,11 +42,11 @@ impl Engine {
     pub(super) fn new(pattern: &[u8], is_caseless: bool) -> Result<Self, String> {
         let translated = translate(pattern, is_caseless)?;
         let regex = if !translated.backtracks {
-            Regex::Linear(linear(&translated.text, false).ok_or(TOO_LARGE)?)
+            Regex::Linear(compile_linear(&translated.text, false).ok_or(TOO_LARGE)?)
         } else if translated.elements > ELEMENTS_MAX {
             return Err(TOO_LARGE.to_owned());
         } else {
-            Regex::Backtracking(Box::new(backtracking(&translated.text)?))
+            Regex::Backtracking(Box::new(compile_backtracking(&translated.text)?))
         };
         Ok(Self {
             regex,
@@ -54,12 +54,12 @@ impl Engine {
         })
     }
 
-    pub(super) fn backtracks(&self) -> bool {
+    pub(super) fn needs_backtracking(&self) -> bool {
         matches!(self.regex, Regex::Backtracking(_))
     }
 
     pub(super) fn try_match(&self, name: &[u8]) -> Option<bool> {
-        let mut text = latin1(name);
+        let mut text = decode_latin1(name);
         if self.marks_newlines && name.contains(&b'\n') {
             let inner = text.matches('\n').count() - usize::from(text.ends_with('\n'));
             text = text
@@ -74,13 +74,13 @@ impl Engine {
 }
 
 /// Compiles an expression for the linear-time regex engine.
-pub(super) fn linear(text: &str, is_caseless: bool) -> Option<regex_lite::Regex> {
+pub(super) fn compile_linear(text: &str, is_caseless: bool) -> Option<regex_lite::Regex> {
     let mut builder = regex_lite::RegexBuilder::new(text);
     builder.case_insensitive(is_caseless);
     builder.size_limit(COMPILED_BYTES_MAX).build().ok()
 }
 
-fn backtracking(text: &str) -> Result<fancy_regex::Regex, &'static str> {
+fn compile_backtracking(text: &str) -> Result<fancy_regex::Regex, &'static str> {
     fancy_regex::RegexBuilder::new(text)
         .backtrack_limit(STEPS_MAX)
         .delegate_size_limit(COMPILED_BYTES_MAX)
@@ -92,12 +92,12 @@ fn backtracking(text: &str) -> Result<fancy_regex::Regex, &'static str> {
         // backtracking steps.
         .optimize(false)
         .build()
-        .map_err(|error| reason(&error))
+        .map_err(|error| compile_error_message(&error))
 }
 
 /// Returns the message for a compile error. The engine's own messages describe the translated
 /// pattern, which the user did not write.
-fn reason(error: &Error) -> &'static str {
+fn compile_error_message(error: &Error) -> &'static str {
     if let Error::CompileError(error) = error
         && matches!(
             **error,
@@ -110,7 +110,7 @@ fn reason(error: &Error) -> &'static str {
 }
 
 /// Decodes bytes as Latin-1, so that `.` matches exactly one byte.
-pub(super) fn latin1(bytes: &[u8]) -> Cow<'_, str> {
+pub(super) fn decode_latin1(bytes: &[u8]) -> Cow<'_, str> {
     match std::str::from_utf8(bytes) {
         Ok(text) if text.is_ascii() => Cow::Borrowed(text),
         _ => bytes.iter().copied().map(char::from).collect(),

@@ -37,11 +37,11 @@ impl Inclusion {
         if inner == outer {
             return Self::Complete;
         }
-        search(inner, outer).unwrap_or(Self::Unknown)
+        search_counterexample(inner, outer).unwrap_or(Self::Unknown)
     }
 }
 
-fn search(inner: &[u8], outer: &[u8]) -> Option<Inclusion> {
+fn search_counterexample(inner: &[u8], outer: &[u8]) -> Option<Inclusion> {
     let (inner, outer) = (translate(inner, false).ok()?, translate(outer, false).ok()?);
     if outer.backtracks || inner.has_backreference {
         return None;
@@ -53,15 +53,18 @@ fn search(inner: &[u8], outer: &[u8]) -> Option<Inclusion> {
     let others = (0..=u8::MAX).filter(|byte| *byte != b'\n' && !byte.is_ascii_lowercase());
     let bytes: Vec<u8> = (b'a'..=b'z').chain(others).collect();
     let mut seen = BTreeSet::new();
-    let mut open = VecDeque::from([((inner.start()?, outer.start()?), Vec::new())]);
+    let mut open = VecDeque::from([((inner.start_state()?, outer.start_state()?), Vec::new())]);
     while let Some((states, name)) = open.pop_front() {
         for &byte in &bytes {
-            let next = (inner.next(states.0, byte)?, outer.next(states.1, byte)?);
+            let next = (
+                inner.next_state(states.0, byte)?,
+                outer.next_state(states.1, byte)?,
+            );
             if next.0.is_dead() || !seen.insert(next) {
                 continue;
             }
             let name = [&name[..], &[byte]].concat();
-            if inner.accepts(next.0)? && !outer.accepts(next.1)? {
+            if inner.is_accepting_state(next.0)? && !outer.is_accepting_state(next.1)? {
                 return is_exact.then_some(Inclusion::Lacks(name));
             }
             open.push_back((next, name));
@@ -112,14 +115,14 @@ impl Automaton {
         Some(Self { dfa, cache })
     }
 
-    fn start(&mut self) -> Option<LazyStateID> {
+    fn start_state(&mut self) -> Option<LazyStateID> {
         let config = start::Config::new().anchored(Anchored::Yes);
         self.dfa.start_state(&mut self.cache, &config).ok()
     }
 
     /// Returns the state after one byte of a name. The byte is read as a Latin-1 character, as in
     /// the regex engines.
-    fn next(&mut self, state: LazyStateID, byte: u8) -> Option<LazyStateID> {
+    fn next_state(&mut self, state: LazyStateID, byte: u8) -> Option<LazyStateID> {
         let mut encoded = [0; 4];
         let mut bytes = char::from(byte).encode_utf8(&mut encoded).bytes();
         bytes.try_fold(state, |state, byte| {
@@ -127,7 +130,7 @@ impl Automaton {
         })
     }
 
-    fn accepts(&mut self, state: LazyStateID) -> Option<bool> {
+    fn is_accepting_state(&mut self, state: LazyStateID) -> Option<bool> {
         let last = self.dfa.next_eoi_state(&mut self.cache, state).ok()?;
         Some(last.is_match())
     }

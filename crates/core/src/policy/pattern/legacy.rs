@@ -2,20 +2,20 @@
 //! look-around. It reads the patterns that 0.1.0 accepted and PCRE does not, such as `\u0041`.
 
 use super::Pattern;
-use super::engine::{latin1, linear};
+use super::engine::{compile_linear, decode_latin1};
 
 /// Compiles a pattern as 0.1.0 did. Returns `None` if 0.1.0 refused it.
 pub(super) fn compile(pattern: &[u8], is_caseless: bool) -> Option<Pattern> {
-    let compile = |text: &str| linear(text, is_caseless);
-    let text = latin1(pattern);
-    if let Some((unwanted, rest)) = negation(&text) {
+    let compile = |text: &str| compile_linear(text, is_caseless);
+    let text = decode_latin1(pattern);
+    if let Some((unwanted, rest)) = parse_negation_idiom(&text) {
         return Some(Pattern::Ahead {
             ahead: compile(&unwanted)?,
             is_wanted: false,
             rest: compile(rest)?,
         });
     }
-    let Some((ahead, is_wanted, rest)) = look_ahead(&text) else {
+    let Some((ahead, is_wanted, rest)) = split_leading_look_ahead(&text) else {
         return Some(Pattern::Found(compile(&text)?));
     };
     Some(Pattern::Ahead {
@@ -28,7 +28,7 @@ pub(super) fn compile(pattern: &[u8], is_caseless: bool) -> Option<Pattern> {
 /// Splits a pattern that starts with a look-ahead into the look-ahead, whether it is positive, and
 /// the rest. Returns `None` for other patterns, and if there is a top-level `|`, because the
 /// look-ahead would not apply to later alternatives.
-fn look_ahead(text: &str) -> Option<(&str, bool, &str)> {
+fn split_leading_look_ahead(text: &str) -> Option<(&str, bool, &str)> {
     let inner = text.strip_prefix("^(?")?;
     let (inner, is_wanted) = match inner.strip_prefix('!') {
         Some(inner) => (inner, false),
@@ -44,7 +44,7 @@ fn look_ahead(text: &str) -> Option<(&str, bool, &str)> {
 
 /// Recognizes the "does not contain" and "does not end with" idioms. Returns the expression that
 /// must not match and the one that must.
-fn negation(text: &str) -> Option<(String, &'static str)> {
+fn parse_negation_idiom(text: &str) -> Option<(String, &'static str)> {
     let forms = [
         ("^((?!", ").)*$", "", "^.*$"),
         ("^(?:(?!", ").)*$", "", "^.*$"),

@@ -5,7 +5,7 @@ use super::engine::INNER_NEWLINE;
 
 /// A set of bytes.
 #[derive(Clone, Copy)]
-pub(super) struct Set([bool; 256]);
+pub(super) struct ByteSet([bool; 256]);
 
 /// The Latin-1 letters. This and the following tables list the first and last byte of each range.
 const LETTERS: &[u8] = b"AZaz\xaa\xaa\xb5\xb5\xba\xba\xc0\xd6\xd8\xf6\xf8\xff";
@@ -40,7 +40,7 @@ const EMPTY_CATEGORIES: [&[u8]; 12] = [
     b"Cn", b"Co", b"Cs", b"Lm", b"Lt", b"M", b"Mc", b"Me", b"Mn", b"Nl", b"Zl", b"Zp",
 ];
 
-impl Set {
+impl ByteSet {
     pub(super) const EMPTY: Self = Self([false; 256]);
     pub(super) const ALL: Self = Self([true; 256]);
 
@@ -49,7 +49,7 @@ impl Set {
     }
 
     /// Creates a set from pairs of bytes, each the first and last byte of a range.
-    pub(super) fn of(ranges: &[u8]) -> Self {
+    pub(super) fn from_ranges(ranges: &[u8]) -> Self {
         let (ranges, _) = ranges.as_chunks();
         Self::from_fn(|byte| {
             ranges
@@ -58,68 +58,72 @@ impl Set {
         })
     }
 
-    pub(super) fn word() -> Self {
-        Self::of(LETTERS).with(&Self::of(b"09__"))
+    pub(super) fn word_characters() -> Self {
+        Self::from_ranges(LETTERS).union(&Self::from_ranges(b"09__"))
     }
 
     /// The set of an escape such as `\d` or `\D`.
-    pub(super) fn escaped(letter: u8) -> Option<Self> {
+    pub(super) fn from_escape_letter(letter: u8) -> Option<Self> {
         let set = match letter.to_ascii_lowercase() {
-            b'd' => Self::of(b"09"),
-            b'h' => Self::of(b"\t\t  \xa0\xa0"),
-            b's' => Self::of(b"\t\r  "),
-            b'v' => Self::of(b"\n\r\x85\x85"),
-            b'w' => Self::word(),
+            b'd' => Self::from_ranges(b"09"),
+            b'h' => Self::from_ranges(b"\t\t  \xa0\xa0"),
+            b's' => Self::from_ranges(b"\t\r  "),
+            b'v' => Self::from_ranges(b"\n\r\x85\x85"),
+            b'w' => Self::word_characters(),
             _ => return None,
         };
         Some(set.negated_if(letter.is_ascii_uppercase()))
     }
 
     /// The set of `[:name:]`.
-    pub(super) fn posix(name: &[u8], is_caseless: bool) -> Option<Self> {
+    pub(super) fn from_posix_class(name: &[u8], is_caseless: bool) -> Option<Self> {
         Some(match name {
-            b"alnum" => Self::of(LETTERS).with(&Self::of(b"09")),
-            b"alpha" => Self::of(LETTERS),
+            b"alnum" => Self::from_ranges(LETTERS).union(&Self::from_ranges(b"09")),
+            b"alpha" => Self::from_ranges(LETTERS),
             // Erlang's tables count all of Latin-1.
             b"ascii" => Self::ALL,
-            b"blank" => Self::of(b"\t\t  "),
-            b"cntrl" => Self::of(CONTROL),
-            b"digit" => Self::of(b"09"),
-            b"graph" => Self::of(b"!~\xa0\xff"),
-            b"lower" | b"upper" if is_caseless => Self::of(LETTERS),
-            b"lower" => Self::of(b"az\xaa\xaa\xb5\xb5\xba\xba\xdf\xf6\xf8\xff"),
-            b"print" => Self::of(b" ~\xa0\xff"),
-            b"punct" => Self::of(b"!/:@[`{~\xa0\xa9\xab\xb4\xb6\xb9\xbb\xbf\xd7\xd7\xf7\xf7"),
-            b"space" => Self::of(b"\t\r  "),
-            b"upper" => Self::of(UPPER),
-            b"word" => Self::word(),
-            b"xdigit" => Self::of(b"09AFaf"),
+            b"blank" => Self::from_ranges(b"\t\t  "),
+            b"cntrl" => Self::from_ranges(CONTROL),
+            b"digit" => Self::from_ranges(b"09"),
+            b"graph" => Self::from_ranges(b"!~\xa0\xff"),
+            b"lower" | b"upper" if is_caseless => Self::from_ranges(LETTERS),
+            b"lower" => Self::from_ranges(b"az\xaa\xaa\xb5\xb5\xba\xba\xdf\xf6\xf8\xff"),
+            b"print" => Self::from_ranges(b" ~\xa0\xff"),
+            b"punct" => {
+                Self::from_ranges(b"!/:@[`{~\xa0\xa9\xab\xb4\xb6\xb9\xbb\xbf\xd7\xd7\xf7\xf7")
+            }
+            b"space" => Self::from_ranges(b"\t\r  "),
+            b"upper" => Self::from_ranges(UPPER),
+            b"word" => Self::word_characters(),
+            b"xdigit" => Self::from_ranges(b"09AFaf"),
             _ => return None,
         })
     }
 
     /// The set of `\p{name}`.
-    pub(super) fn property(name: &[u8]) -> Option<Self> {
+    pub(super) fn from_unicode_property(name: &[u8]) -> Option<Self> {
         match name {
             b"" => None,
             b"Any" => Some(Self::ALL),
-            b"L&" => Some(Self::property(b"Ll")?.with(&Self::of(UPPER))),
-            b"Latin" => Some(Self::of(b"AZaz\xaa\xaa\xba\xba\xc0\xd6\xd8\xf6\xf8\xff")),
+            b"L&" => Some(Self::from_unicode_property(b"Ll")?.union(&Self::from_ranges(UPPER))),
+            b"Latin" => Some(Self::from_ranges(
+                b"AZaz\xaa\xaa\xba\xba\xc0\xd6\xd8\xf6\xf8\xff",
+            )),
             _ if EMPTY_CATEGORIES.contains(&name) => Some(Self::EMPTY),
             _ => CATEGORIES
                 .iter()
                 .filter(|(category, _)| category.starts_with(name))
-                .map(|(_, ranges)| Self::of(ranges))
-                .reduce(|all, one| all.with(&one)),
+                .map(|(_, ranges)| Self::from_ranges(ranges))
+                .reduce(|all, one| all.union(&one)),
         }
     }
 
-    fn has(&self, byte: u8) -> bool {
+    fn contains(&self, byte: u8) -> bool {
         self.0.get(usize::from(byte)) == Some(&true)
     }
 
-    pub(super) fn with(&self, other: &Self) -> Self {
-        Self::from_fn(|byte| self.has(byte) || other.has(byte))
+    pub(super) fn union(&self, other: &Self) -> Self {
+        Self::from_fn(|byte| self.contains(byte) || other.contains(byte))
     }
 
     pub(super) fn negated_if(&self, is_negated: bool) -> Self {
@@ -134,14 +138,14 @@ impl Set {
     }
 
     /// Formats the set in the syntax of the regex engines.
-    pub(super) fn text(&self) -> String {
-        let bytes: Vec<u8> = (0..=u8::MAX).filter(|byte| self.has(*byte)).collect();
+    pub(super) fn to_regex_syntax(self) -> String {
+        let bytes: Vec<u8> = (0..=u8::MAX).filter(|byte| self.contains(*byte)).collect();
         let runs = bytes.chunk_by(|a, b| a + 1 == *b);
         let ranges = runs.filter_map(|run| Some((run.first()?, run.last()?)));
         let mut ranges: Vec<_> = ranges
             .map(|(low, high)| format!(r"\x{low:02x}-\x{high:02x}"))
             .collect();
-        if self.has(b'\n') {
+        if self.contains(b'\n') {
             ranges.push(INNER_NEWLINE.to_string());
         }
         match bytes.as_slice() {

@@ -54,7 +54,12 @@ fn invalid_or_oversized_patterns_are_refused() {
 fn patterns_match_as_in_rabbitmq() {
     let table = include_str!("table.txt");
     let mut lines = table.lines().filter(|line| !line.starts_with('#'));
-    let names: Vec<_> = lines.next().unwrap().split('\t').map(decoded).collect();
+    let names: Vec<_> = lines
+        .next()
+        .unwrap()
+        .split('\t')
+        .map(percent_decode)
+        .collect();
     let mut count = 0;
     for line in lines {
         let (expected, text) = line.split_once('\t').unwrap();
@@ -72,7 +77,7 @@ fn patterns_match_as_in_rabbitmq() {
 }
 
 /// Decodes `%XX`.
-fn decoded(text: &str) -> Vec<u8> {
+fn percent_decode(text: &str) -> Vec<u8> {
     let mut parts = text.split('%');
     let mut bytes = parts.next().unwrap().as_bytes().to_vec();
     for part in parts {
@@ -119,7 +124,7 @@ fn patterns_that_only_the_first_release_accepted_still_work() {
 
 #[test]
 fn only_patterns_that_need_it_use_the_backtracking_engine() {
-    let backtracks = |text: &str| Pattern::new(text.as_bytes()).unwrap().backtracks();
+    let backtracks = |text: &str| Pattern::new(text.as_bytes()).unwrap().needs_backtracking();
     assert!(!backtracks(r"(?i)^(\Qa.b\E|\p{L}+)\h*$") && !backtracks("^(a+)+$"));
     assert!(backtracks("a(?!b)") && backtracks(r"(a)\1") && backtracks("a++"));
 }

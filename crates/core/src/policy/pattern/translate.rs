@@ -5,10 +5,10 @@
 //! depend on how an engine reads escapes or folds case. `class`, `escape` and `group` have the
 //! rest of the grammar.
 
-use super::group::Group;
-use super::set::Set;
+use super::group::CaptureGroup;
+use super::set::ByteSet;
 
-pub(super) type Parsed<T> = Result<T, String>;
+pub(super) type ParseResult<T> = Result<T, String>;
 
 pub(super) const TOO_LARGE: &str = "the pattern is too large";
 pub(super) const RECURSION: &str = "recursion is not supported";
@@ -17,7 +17,7 @@ pub(super) const RECURSION: &str = "recursion is not supported";
 const COUNT_MAX: usize = 65_535;
 
 /// A pattern translated into the syntax of the regex engines.
-pub(super) struct Translated {
+pub(super) struct TranslatedPattern {
     pub(super) text: String,
     /// The number of elements in the pattern, with `{n,m}` repetitions expanded.
     pub(super) elements: usize,
@@ -26,22 +26,22 @@ pub(super) struct Translated {
     pub(super) has_backreference: bool,
 }
 
-pub(super) fn translate(pattern: &[u8], is_caseless: bool) -> Parsed<Translated> {
-    let translated = Translator::run(pattern, is_caseless, false)?;
+pub(super) fn translate(pattern: &[u8], is_caseless: bool) -> ParseResult<TranslatedPattern> {
+    let translated = Translator::translate_pattern(pattern, is_caseless, false)?;
     if translated.has_backreference {
-        return Translator::run(pattern, is_caseless, true);
+        return Translator::translate_pattern(pattern, is_caseless, true);
     }
     Ok(translated)
 }
 
 /// A translated part of a pattern.
-pub(super) struct Piece {
+pub(super) struct PatternFragment {
     pub(super) text: String,
     pub(super) elements: usize,
     pub(super) is_repeatable: bool,
 }
 
-impl Piece {
+impl PatternFragment {
     pub(super) fn atom(text: String) -> Self {
         Self {
             text,
@@ -57,19 +57,19 @@ impl Piece {
         }
     }
 
-    pub(super) fn set(set: &Set) -> Self {
-        Self::atom(set.text())
+    pub(super) fn from_byte_set(set: &ByteSet) -> Self {
+        Self::atom(set.to_regex_syntax())
     }
 
     /// Translates `.`.
-    pub(super) fn any(with_newline: bool) -> Self {
+    pub(super) fn any_character(with_newline: bool) -> Self {
         let excluded: &[u8] = if with_newline { b"" } else { b"\n\n" };
-        Self::set(&Set::of(excluded).negated_if(true))
+        Self::from_byte_set(&ByteSet::from_ranges(excluded).negated_if(true))
     }
 }
 
 #[derive(Clone, Copy, Default)]
-pub(super) struct Flags {
+pub(super) struct PatternFlags {
     pub(super) is_caseless: bool,
     pub(super) is_multi_line: bool,
     pub(super) dot_matches_newline: bool,
@@ -80,11 +80,11 @@ pub(super) struct Flags {
 #[derive(Default)]
 pub(super) struct Translator<'a> {
     pub(super) rest: &'a [u8],
-    pub(super) flags: Flags,
+    pub(super) flags: PatternFlags,
     /// Whether the parser is between `\Q` and `\E`, where every byte is a literal.
     pub(super) is_quoting: bool,
     pub(super) depth: usize,
-    pub(super) groups: Vec<Group<'a>>,
+    pub(super) groups: Vec<CaptureGroup<'a>>,
     /// Whether groups capture. Only backreferences need that.
     pub(super) captures: bool,
     pub(super) has_backreference: bool,
@@ -92,18 +92,22 @@ pub(super) struct Translator<'a> {
 }
 
 impl<'a> Translator<'a> {
-    fn run(pattern: &'a [u8], is_caseless: bool, captures: bool) -> Parsed<Translated> {
+    fn translate_pattern(
+        pattern: &'a [u8],
+        is_caseless: bool,
+        captures: bool,
+    ) -> ParseResult<TranslatedPattern> {
         let mut translator = Self {
             rest: pattern,
             captures,
             ..Self::default()
         };
         translator.flags.is_caseless = is_caseless;
-        let Piece { text, elements, .. } = translator.alternatives()?;
+        let PatternFragment { text, elements, .. } = translator.translate_alternatives()?;
         if !translator.rest.is_empty() {
             return Err("a ) has no opening (".into());
         }
-        Ok(Translated {
+        Ok(TranslatedPattern {
             text,
             elements,
             backtracks: translator.backtracks,
@@ -112,54 +116,59 @@ impl<'a> Translator<'a> {
     }
 
     /// Translates alternatives separated by `|`, up to a `)` or the end of the pattern.
-    pub(super) fn alternatives(&mut self) -> Parsed<Piece> {
-        let mut all = Piece::anchor("");
+    pub(super) fn translate_alternatives(&mut self) -> ParseResult<PatternFragment> {
+        let mut all = PatternFragment::anchor("");
         let mut is_first = true;
         loop {
             self.skip_ignored()?;
             if self.rest.is_empty() || !self.is_quoting && self.rest.starts_with(b")") {
                 return Ok(all);
             }
-            if self.eat_syntax(b"|") {
+            if self.consume_unless_quoted(b"|") {
                 all.text.push('|');
                 is_first = true;
                 continue;
             }
-            let atom = self.atom()?;
+            let atom = self.translate_atom()?;
             let is_leading = std::mem::take(&mut is_first) && self.depth == 0;
             let is_leading_set = is_leading && atom.text.starts_with('[');
-            let piece = self.repeated(atom, is_leading_set)?;
+            let piece = self.apply_quantifier(atom, is_leading_set)?;
             all.text.push_str(&piece.text);
             all.elements = all.elements.saturating_add(piece.elements);
         }
     }
 
-    fn atom(&mut self) -> Parsed<Piece> {
-        if !self.is_quoting && (matches!(self.rest, [b'*' | b'+' | b'?', ..]) || self.has_bounds())
+    fn translate_atom(&mut self) -> ParseResult<PatternFragment> {
+        if !self.is_quoting
+            && (matches!(self.rest, [b'*' | b'+' | b'?', ..]) || self.is_at_repeat_bounds())
         {
             return Err("a quantifier has nothing to repeat".into());
         }
-        Ok(match self.next().unwrap_or_default() {
-            byte if self.is_quoting => self.literal(byte),
-            b'\\' => self.escape()?,
-            b'(' => self.group()?,
-            b'[' => Piece::set(&self.class()?),
-            b'.' => Piece::any(self.flags.dot_matches_newline),
-            b'^' => self.start(),
-            b'$' => self.end(self.flags.is_multi_line),
-            byte => self.literal(byte),
+        Ok(match self.next_byte().unwrap_or_default() {
+            byte if self.is_quoting => self.translate_literal(byte),
+            b'\\' => self.translate_escape()?,
+            b'(' => self.translate_group()?,
+            b'[' => PatternFragment::from_byte_set(&self.parse_class()?),
+            b'.' => PatternFragment::any_character(self.flags.dot_matches_newline),
+            b'^' => self.translate_start_anchor(),
+            b'$' => self.translate_end_anchor(self.flags.is_multi_line),
+            byte => self.translate_literal(byte),
         })
     }
 
-    pub(super) fn literal(&self, byte: u8) -> Piece {
-        Piece::set(&Set::range(byte, byte, self.flags.is_caseless))
+    pub(super) fn translate_literal(&self, byte: u8) -> PatternFragment {
+        PatternFragment::from_byte_set(&ByteSet::range(byte, byte, self.flags.is_caseless))
     }
 
     /// Applies the quantifier that follows, if there is one.
-    fn repeated(&mut self, atom: Piece, is_leading_set: bool) -> Parsed<Piece> {
+    fn apply_quantifier(
+        &mut self,
+        atom: PatternFragment,
+        is_leading_set: bool,
+    ) -> ParseResult<PatternFragment> {
         self.skip_ignored()?;
         let is_allowed = atom.is_repeatable && !self.is_quoting;
-        let Some((min, mut max)) = is_allowed.then(|| self.quantifier()).flatten() else {
+        let Some((min, mut max)) = is_allowed.then(|| self.parse_quantifier()).flatten() else {
             return Ok(atom);
         };
         let count = max.unwrap_or(min);
@@ -167,8 +176,8 @@ impl<'a> Translator<'a> {
             return Err(format!("{{n,m}} requires n <= m <= {COUNT_MAX}"));
         }
         self.skip_ignored()?;
-        let is_possessive = self.eat_syntax(b"+");
-        let is_lazy = !is_possessive && self.eat_syntax(b"?") != self.flags.is_lazy;
+        let is_possessive = self.consume_unless_quoted(b"+");
+        let is_lazy = !is_possessive && self.consume_unless_quoted(b"?") != self.flags.is_lazy;
         if is_leading_set && !is_possessive {
             // Repeat a leading set only `min` times: the search tries every start position anyway,
             // and a leading `.*` would make it quadratic.
@@ -187,9 +196,9 @@ impl<'a> Translator<'a> {
             text = format!("{text}{{{min},{max}}}{lazy}");
         }
         if is_possessive {
-            text = self.counted(&format!("(?>{text})"));
+            text = self.wrap_with_step_counter(&format!("(?>{text})"));
         }
-        Ok(Piece {
+        Ok(PatternFragment {
             text,
             elements: atom.elements.saturating_mul(count.max(1)),
             is_repeatable: false,
@@ -197,13 +206,13 @@ impl<'a> Translator<'a> {
     }
 
     /// Reads the minimum and the maximum of a quantifier.
-    fn quantifier(&mut self) -> Option<(usize, Option<usize>)> {
+    fn parse_quantifier(&mut self) -> Option<(usize, Option<usize>)> {
         let before = self.rest;
-        let bounds = match self.next() {
+        let bounds = match self.next_byte() {
             Some(b'*') => Some((0, None)),
             Some(b'+') => Some((1, None)),
             Some(b'?') => Some((0, Some(1))),
-            Some(b'{') => self.bounds(),
+            Some(b'{') => self.parse_repeat_bounds(),
             _ => None,
         };
         if bounds.is_none() {
@@ -212,20 +221,20 @@ impl<'a> Translator<'a> {
         bounds
     }
 
-    fn bounds(&mut self) -> Option<(usize, Option<usize>)> {
-        let min = self.number(10, usize::MAX)?;
-        let max = if self.eat(b",") {
-            self.number(10, usize::MAX)
+    fn parse_repeat_bounds(&mut self) -> Option<(usize, Option<usize>)> {
+        let min = self.parse_number(10, usize::MAX)?;
+        let max = if self.consume(b",") {
+            self.parse_number(10, usize::MAX)
         } else {
             Some(min)
         };
-        self.eat(b"}").then_some((min, max))
+        self.consume(b"}").then_some((min, max))
     }
 
     /// Whether `{n}`, `{n,}` or `{n,m}` follows. Any other brace stands for itself.
-    pub(super) fn has_bounds(&mut self) -> bool {
+    pub(super) fn is_at_repeat_bounds(&mut self) -> bool {
         let before = self.rest;
-        let has_bounds = self.eat(b"{") && self.bounds().is_some();
+        let has_bounds = self.consume(b"{") && self.parse_repeat_bounds().is_some();
         self.rest = before;
         has_bounds
     }
@@ -233,22 +242,22 @@ impl<'a> Translator<'a> {
     /// Wraps a construct that needs the backtracking engine, so that it counts toward the step
     /// limit. The engine counts only failed branches, so a branch that always fails is put first.
     /// Otherwise nested look-aheads would run without a limit.
-    pub(super) fn counted(&mut self, text: &str) -> String {
+    pub(super) fn wrap_with_step_counter(&mut self, text: &str) -> String {
         self.backtracks = true;
         format!("(?:(?:(?!)|){text})")
     }
 
     /// Skips `\Q`, `\E`, comments and, under `(?x)`, white space.
-    fn skip_ignored(&mut self) -> Parsed<()> {
+    fn skip_ignored(&mut self) -> ParseResult<()> {
         loop {
             self.skip_quote_marks();
             let is_extended = self.flags.is_extended && !self.is_quoting;
-            if self.eat_syntax(b"(?#") {
-                self.until(b')')?;
-            } else if is_extended && self.eat(b"#") {
-                while self.next().is_some_and(|byte| byte != b'\n') {}
+            if self.consume_unless_quoted(b"(?#") {
+                self.read_until(b')')?;
+            } else if is_extended && self.consume(b"#") {
+                while self.next_byte().is_some_and(|byte| byte != b'\n') {}
             } else if is_extended && matches!(self.rest, [b'\t'..=b'\r' | b' ', ..]) {
-                self.next();
+                self.next_byte();
             } else {
                 return Ok(());
             }
@@ -257,9 +266,9 @@ impl<'a> Translator<'a> {
 
     pub(super) fn skip_quote_marks(&mut self) {
         loop {
-            if self.eat(br"\E") {
+            if self.consume(br"\E") {
                 self.is_quoting = false;
-            } else if self.eat_syntax(br"\Q") {
+            } else if self.consume_unless_quoted(br"\Q") {
                 self.is_quoting = true;
             } else {
                 return;
@@ -267,38 +276,38 @@ impl<'a> Translator<'a> {
         }
     }
 
-    pub(super) fn next(&mut self) -> Option<u8> {
+    pub(super) fn next_byte(&mut self) -> Option<u8> {
         self.rest.split_off_first().copied()
     }
 
-    pub(super) fn take(&mut self, count: usize) -> &'a [u8] {
+    pub(super) fn take_bytes(&mut self, count: usize) -> &'a [u8] {
         self.rest.split_off(..count).unwrap_or_default()
     }
 
-    pub(super) fn eat(&mut self, prefix: &[u8]) -> bool {
+    pub(super) fn consume(&mut self, prefix: &[u8]) -> bool {
         let rest = self.rest.strip_prefix(prefix);
         self.rest = rest.unwrap_or(self.rest);
         rest.is_some()
     }
 
     /// Consumes `prefix` if it comes next, unless the parser is between `\Q` and `\E`.
-    pub(super) fn eat_syntax(&mut self, prefix: &[u8]) -> bool {
-        !self.is_quoting && self.eat(prefix)
+    pub(super) fn consume_unless_quoted(&mut self, prefix: &[u8]) -> bool {
+        !self.is_quoting && self.consume(prefix)
     }
 
     /// Reads up to and including `end`, and returns what precedes it.
-    pub(super) fn until(&mut self, end: u8) -> Parsed<&'a [u8]> {
+    pub(super) fn read_until(&mut self, end: u8) -> ParseResult<&'a [u8]> {
         let length = self.rest.iter().position(|byte| *byte == end);
-        let text = self.take(length.ok_or_else(|| format!("missing {}", char::from(end)))?);
-        self.next();
+        let text = self.take_bytes(length.ok_or_else(|| format!("missing {}", char::from(end)))?);
+        self.next_byte();
         Ok(text)
     }
 
     /// Parses a number, saturating on overflow. Returns `None` if no digit follows.
-    pub(super) fn number(&mut self, radix: u32, digits_max: usize) -> Option<usize> {
+    pub(super) fn parse_number(&mut self, radix: u32, digits_max: usize) -> Option<usize> {
         let digit = |byte: &u8| char::from(*byte).to_digit(radix);
         let count = self.rest.iter().take(digits_max).map_while(digit).count();
-        let digits = self.take(count).iter().filter_map(digit);
+        let digits = self.take_bytes(count).iter().filter_map(digit);
         let number = digits.reduce(|all, one| all.saturating_mul(radix).saturating_add(one))?;
         usize::try_from(number).ok()
     }

@@ -13,12 +13,12 @@ use crate::queue::item::{Item, LoadedItem};
 use crate::queue::page::Page;
 
 /// Collects removed ready entries, with their messages if those were in memory.
-struct Taken {
+struct TakenEntries {
     durable: bool,
     entries: Vec<LoadedItem>,
 }
 
-impl RemovalSink for Taken {
+impl RemovalSink for TakenEntries {
     fn entry(&mut self, item: &Item) {
         self.entries.push(LoadedItem::new(*item, None));
     }
@@ -28,7 +28,7 @@ impl RemovalSink for Taken {
     }
 
     fn page(&mut self, page: Page) {
-        self.entries.extend(page.open(self.durable));
+        self.entries.extend(page.into_entries(self.durable));
     }
 }
 
@@ -49,7 +49,7 @@ impl Index {
     /// Marks the entries in `ranges` as unacknowledged, without a consumer. They must be ready,
     /// except during recovery. Returns the sequences found, in order.
     pub(crate) fn take_for_dead_letter(&mut self, ranges: &[Range]) -> Vec<Sequence> {
-        let mut taken = Taken {
+        let mut taken = TakenEntries {
             durable: self.durable,
             entries: Vec::new(),
         };
@@ -58,7 +58,7 @@ impl Index {
         sequences.sort_unstable();
         for loaded in taken.entries {
             self.content_bytes += loaded.evictable_bytes();
-            self.transient_bytes += loaded.item.transient_bytes();
+            self.transient_bytes += loaded.item.memory_only_bytes();
             self.unsettled.insert(loaded);
         }
         sequences
@@ -83,7 +83,7 @@ impl Index {
         dying: impl Iterator<Item = Sequence>,
         max: ReadLimits,
     ) -> Vec<FetchRequest> {
-        let mut request = ReadBatch::of(max);
+        let mut request = ReadBatch::with_limits(max);
         for sequence in dying.take(max.messages) {
             let Some(loaded) = self.unsettled.get_mut(sequence) else {
                 continue;
@@ -92,13 +92,13 @@ impl Index {
                 break;
             }
         }
-        self.record_read(&request.wanted);
+        self.record_read_started(&request.wanted);
         request.wanted
     }
 
     /// Attaches a message that was read from disk to its pending dead letter. Returns false if no
     /// entry waits for it.
-    pub(super) fn provide_dead_letter(
+    pub(super) fn attach_dead_letter_message(
         &mut self,
         sequence: Sequence,
         content: Option<Arc<Message>>,
@@ -116,7 +116,7 @@ impl Index {
     }
 
     /// Drops the message of a pending dead letter from memory, if it can be read again from disk.
-    pub(crate) fn evict_dead_letter(&mut self, sequence: Sequence) {
+    pub(crate) fn evict_dead_letter_message(&mut self, sequence: Sequence) {
         if let Some(loaded) = self.unsettled.get_mut(sequence) {
             self.content_bytes -= loaded.evict();
         }

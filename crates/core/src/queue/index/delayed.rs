@@ -11,7 +11,7 @@ use crate::queue::item::{Item, LoadedItem};
 /// Entries that wait for a delayed retry. They still expire on time. Invariant: all collections
 /// describe the same entries.
 #[derive(Debug, Default)]
-pub(super) struct Delayed {
+pub(super) struct DelayedRetries {
     entries: BTreeMap<Sequence, (u64, LoadedItem)>,
     times: BTreeSet<(u64, Sequence)>,
     /// The expiry times of the entries that have one.
@@ -19,7 +19,7 @@ pub(super) struct Delayed {
     pub(super) body_bytes: u64,
 }
 
-impl Delayed {
+impl DelayedRetries {
     fn insert(&mut self, ready_at: u64, loaded: LoadedItem) {
         self.body_bytes += loaded.item.extent.body_bytes;
         self.times.insert((ready_at, loaded.sequence()));
@@ -71,9 +71,9 @@ impl Index {
         let found = (self.unsettled.remove(sequence))
             .or_else(|| waiting?.remove(sequence))
             .or_else(|| {
-                let loaded = self.take(sequence)?;
+                let loaded = self.take_ready_entry(sequence)?;
                 self.subtract_from_totals(&loaded);
-                self.refill();
+                self.refill_head();
                 Some(loaded)
             });
         let Some(mut loaded) = found else {
@@ -101,7 +101,7 @@ impl Index {
     }
 
     /// Makes the entry ready if it waits for a delayed retry.
-    pub(crate) fn end_delay(&mut self, sequence: Sequence) {
+    pub(crate) fn end_retry_delay(&mut self, sequence: Sequence) {
         let delayed = self.delayed.as_deref_mut();
         if let Some(loaded) = delayed.and_then(|delayed| delayed.remove(sequence)) {
             self.make_ready(loaded);
@@ -109,7 +109,12 @@ impl Index {
     }
 
     /// Makes up to `most` entries ready whose retry delay has ended.
-    pub(crate) fn end_delays(&mut self, now: u64, most: usize, mut each: impl FnMut(Sequence)) {
+    pub(crate) fn end_due_retry_delays(
+        &mut self,
+        now: u64,
+        most: usize,
+        mut each: impl FnMut(Sequence),
+    ) {
         for _ in 0..most {
             let Some(delayed) = self.delayed.as_deref_mut() else {
                 return;
@@ -132,19 +137,19 @@ impl Index {
     }
 
     /// Returns when the earliest retry delay ends.
-    pub(crate) fn delayed_until(&self) -> Option<u64> {
+    pub(crate) fn next_retry_at(&self) -> Option<u64> {
         let delayed = self.delayed.as_deref()?;
         delayed.times.first().map(|(at, _)| *at)
     }
 
     /// Returns when the first delayed entry expires.
-    pub(super) fn delayed_expiry(&self) -> Option<u64> {
+    pub(super) fn next_delayed_expiry(&self) -> Option<u64> {
         let delayed = self.delayed.as_deref()?;
         delayed.expiries.first().map(|(at, _)| *at)
     }
 
     /// Returns up to `count` delayed entries that expire at or before `now`.
-    pub(super) fn delayed_expired(&self, now: u64, count: usize) -> Vec<Sequence> {
+    pub(super) fn expired_delayed_entries(&self, now: u64, count: usize) -> Vec<Sequence> {
         let expiries = self.delayed.iter().flat_map(|delayed| &delayed.expiries);
         let due = expiries.take_while(|(at, _)| *at <= now).take(count);
         due.map(|(_, sequence)| *sequence).collect()
@@ -157,13 +162,13 @@ impl Index {
     }
 
     /// Whether any entries may be waiting for a delayed retry.
-    pub(crate) fn has_delayed(&self) -> bool {
+    pub(crate) fn has_delayed_retries(&self) -> bool {
         self.delayed.is_some()
     }
 
     /// Returns the number of entries that wait for a delayed retry.
     pub(crate) fn delayed_count(&self) -> u64 {
-        self.delayed.as_deref().map_or(0, Delayed::len)
+        self.delayed.as_deref().map_or(0, DelayedRetries::len)
     }
 
     pub(super) fn remove_delayed(&mut self, ranges: &[Range], mut gone: impl FnMut(&LoadedItem)) {
@@ -176,7 +181,7 @@ impl Index {
             for sequence in inside {
                 if let Some(loaded) = delayed.remove(sequence) {
                     self.content_bytes -= loaded.evictable_bytes();
-                    self.transient_bytes -= loaded.item.transient_bytes();
+                    self.transient_bytes -= loaded.item.memory_only_bytes();
                     gone(&loaded);
                 }
             }
@@ -184,16 +189,16 @@ impl Index {
     }
 
     /// The delivery counts of entries that are not in a page, for a checkpoint.
-    pub(crate) fn freeze_requeued(&self) -> Vec<Returned> {
+    pub(crate) fn snapshot_delivery_counts(&self) -> Vec<Returned> {
         let ready = self.requeued.values().chain(&self.head).chain(&self.tail);
         let mut all: Vec<Returned> = (ready.chain(self.unsettled.iter()))
             .filter(|loaded| loaded.item.has_delivery_counts())
-            .map(|loaded| loaded.item.to_returned(None))
+            .map(|loaded| loaded.item.to_requeue_record(None))
             .collect();
         let delayed = self.delayed.as_deref().into_iter();
         let entries = delayed.flat_map(|delayed| delayed.entries.values());
         let durable = entries.filter(|(_, loaded)| loaded.item.durable);
-        all.extend(durable.map(|(at, loaded)| loaded.item.to_returned(Some(*at))));
+        all.extend(durable.map(|(at, loaded)| loaded.item.to_requeue_record(Some(*at))));
         all.sort_unstable_by_key(|returned| returned.sequence);
         all
     }

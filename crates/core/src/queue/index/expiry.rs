@@ -8,7 +8,7 @@ use super::Index;
 
 /// A lower bound on when the next ready entry expires. Removing an entry does not update it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Bound {
+pub(super) struct ExpiryBound {
     first: u64,
     /// The latest expiry time of all inserted entries.
     last: u64,
@@ -18,7 +18,7 @@ pub(super) struct Bound {
 
 const NEVER: u64 = u64::MAX;
 
-impl Default for Bound {
+impl Default for ExpiryBound {
     fn default() -> Self {
         Self {
             first: NEVER,
@@ -28,9 +28,9 @@ impl Default for Bound {
     }
 }
 
-impl Bound {
+impl ExpiryBound {
     /// Updates the bound with the expiry time of an inserted entry.
-    pub(super) fn record(&mut self, expires_at: Option<u64>) {
+    pub(super) fn record_insert(&mut self, expires_at: Option<u64>) {
         let Some(at) = expires_at else { return };
         self.in_order &= at >= self.last;
         self.last = self.last.max(at);
@@ -45,7 +45,7 @@ impl Bound {
     }
 
     /// Updates the bound for a requeued entry. Requeued entries are kept in a separate map, so
-    /// `in_order` is not affected.
+    /// `group_records_by_shard` is not affected.
     pub(super) fn record_requeue(&mut self, expires_at: Option<u64>) {
         self.first = self.first.min(expires_at.unwrap_or(NEVER));
     }
@@ -82,14 +82,17 @@ impl Index {
     /// Returns a lower bound on when the first ready or delayed entry expires.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
         let ready = (self.expiry.first != NEVER).then_some(self.expiry.first);
-        [ready, self.delayed_expiry()].into_iter().flatten().min()
+        [ready, self.next_delayed_expiry()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Returns up to `count` ready or delayed entries that expire at or before `now`, in no
     /// particular order. The caller must remove them; [`Index::next_expiry`] is then exact for the
     /// rest.
-    pub(crate) fn expired(&mut self, now: u64, count: usize) -> Vec<Sequence> {
-        let due = self.delayed_expired(now, count);
+    pub(crate) fn expired_entries(&mut self, now: u64, count: usize) -> Vec<Sequence> {
+        let due = self.expired_delayed_entries(now, count);
         if self.expiry.first > now {
             return due;
         }
@@ -102,12 +105,12 @@ impl Index {
         for loaded in self.requeued.values() {
             walk.visit(loaded.sequence(), self.expiry_of(&loaded.item));
         }
-        self.walk_in_order(&mut walk);
+        self.scan_for_expired(&mut walk);
         self.expiry.first = walk.next;
         walk.due
     }
 
-    fn walk_in_order(&self, walk: &mut ExpiryScan) {
+    fn scan_for_expired(&self, walk: &mut ExpiryScan) {
         let in_order = self.expiry.in_order;
         for loaded in &self.head {
             if !walk.visit(loaded.sequence(), self.expiry_of(&loaded.item)) && in_order {

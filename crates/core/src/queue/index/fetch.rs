@@ -60,7 +60,7 @@ pub(super) struct ReadBatch {
 }
 
 impl ReadBatch {
-    pub(super) fn of(max: ReadLimits) -> Self {
+    pub(super) fn with_limits(max: ReadLimits) -> Self {
         Self {
             wanted: Vec::new(),
             room: max.bytes,
@@ -87,7 +87,7 @@ impl ReadBatch {
 impl Index {
     /// Returns the next entry to deliver and the load state of its message.
     #[inline]
-    pub(crate) fn next(&self) -> Option<(&Item, ContentState)> {
+    pub(crate) fn head_with_load_state(&self) -> Option<(&Item, ContentState)> {
         let loaded = self.next_entry()?;
         let body = match &loaded.content {
             Some(_) => ContentState::InMemory,
@@ -98,7 +98,7 @@ impl Index {
     }
 
     /// Iterates over the next entries to deliver, as long as their messages are in memory.
-    pub(crate) fn resident_items(&self) -> impl Iterator<Item = &Item> {
+    pub(crate) fn next_items_in_memory(&self) -> impl Iterator<Item = &Item> {
         let mut front = self.head.iter().peekable();
         let mut returned = self.requeued.values().peekable();
         let next = std::iter::from_fn(move || match (front.peek(), returned.peek()) {
@@ -117,24 +117,26 @@ impl Index {
 
     /// Whether the next read batch should be requested.
     pub(crate) fn needs_read_ahead(&self) -> bool {
-        self.fetching.batch_size > 0 && self.fetching.in_progress == 0 && self.is_half_used()
+        self.fetching.batch_size > 0
+            && self.fetching.in_progress == 0
+            && self.is_read_batch_half_delivered()
     }
 
     /// Counts a disk read as in progress, for messages that are requested outside the normal
     /// read-ahead.
-    pub(super) fn record_read(&mut self, wanted: &[FetchRequest]) {
+    pub(super) fn record_read_started(&mut self, wanted: &[FetchRequest]) {
         self.fetching.in_progress += u32::from(!wanted.is_empty());
     }
 
-    fn is_half_used(&self) -> bool {
+    fn is_read_batch_half_delivered(&self) -> bool {
         self.fetching.undelivered <= self.fetching.batch_size / 2
     }
 
     /// Returns the next messages that are not in memory, in order, and marks them as requested.
     pub(crate) fn request_reads(&mut self, max: ReadLimits) -> Vec<FetchRequest> {
         let ahead = usize::try_from(self.fetching.undelivered).unwrap_or(usize::MAX);
-        self.open_pages(ahead.saturating_add(max.messages));
-        let mut request = ReadBatch::of(max);
+        self.unpack_pages_into_head(ahead.saturating_add(max.messages));
+        let mut request = ReadBatch::with_limits(max);
         request.wanted.reserve(self.head.len().min(max.messages));
         let mut front = self.head.iter_mut().peekable();
         let mut returned = self.requeued.values_mut().peekable();
@@ -166,11 +168,11 @@ impl Index {
 
     /// Unpacks pages, and a packed tail, until the head has `count` entries. The head stays within
     /// two read batches plus one page.
-    fn open_pages(&mut self, count: usize) {
-        let most = 2 * self.page_entries().max(super::insertion::HEAD_ENTRIES);
+    fn unpack_pages_into_head(&mut self, count: usize) {
+        let most = 2 * self.entries_per_page().max(super::insertion::HEAD_ENTRIES);
         while self.head.len() < count.min(most) {
             let Some(page) = self.pages.pop_front() else {
-                self.open_tail();
+                self.unpack_tail_into_head();
                 return;
             };
             page.append_to(&mut self.head, self.durable);
@@ -186,13 +188,17 @@ impl Index {
     }
 
     /// Attaches a fetched message to its entry. Returns false if no entry waits for it any more.
-    pub(crate) fn provide(&mut self, sequence: Sequence, content: Option<Arc<Message>>) -> bool {
+    pub(crate) fn attach_fetched_message(
+        &mut self,
+        sequence: Sequence,
+        content: Option<Arc<Message>>,
+    ) -> bool {
         let loaded = match self.requeued.get_mut(&sequence) {
             Some(loaded) => Some(loaded),
-            None => find(&mut self.head, sequence),
+            None => find_entry_mut(&mut self.head, sequence),
         };
         let Some(loaded) = loaded.filter(|loaded| loaded.is_loading) else {
-            return self.provide_dead_letter(sequence, content);
+            return self.attach_dead_letter_message(sequence, content);
         };
         loaded.is_loading = false;
         if content.is_some() && loaded.content.is_none() {
@@ -204,7 +210,7 @@ impl Index {
     }
 }
 
-pub(super) fn find(
+pub(super) fn find_entry_mut(
     list: &mut std::collections::VecDeque<LoadedItem>,
     sequence: Sequence,
 ) -> Option<&mut LoadedItem> {

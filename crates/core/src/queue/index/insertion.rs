@@ -37,7 +37,7 @@ pub(super) const HEAD_ENTRIES: usize = 512;
 
 /// A page that was unpacked for insertions. It may since have been removed or packed again.
 #[derive(Clone, Copy, Debug)]
-struct OpenPage {
+struct UnpackedPage {
     /// The last entry of the page.
     last: Sequence,
     /// The most recently inserted entry.
@@ -46,10 +46,10 @@ struct OpenPage {
 
 /// The pages that are kept unpacked for insertions, least recently used first.
 #[derive(Debug, Default)]
-pub(super) struct OpenPages(Vec<OpenPage>);
+pub(super) struct UnpackedPages(Vec<UnpackedPage>);
 
-impl OpenPages {
-    fn take(&mut self, last: Sequence) -> Option<OpenPage> {
+impl UnpackedPages {
+    fn take(&mut self, last: Sequence) -> Option<UnpackedPage> {
         let at = self.0.iter().rposition(|spot| spot.last == last)?;
         Some(self.0.remove(at))
     }
@@ -57,12 +57,12 @@ impl OpenPages {
 
 impl Index {
     #[cold]
-    pub(super) fn insert_between(&mut self, loaded: LoadedItem) {
+    pub(super) fn insert_out_of_order(&mut self, loaded: LoadedItem) {
         let sequence = loaded.sequence();
         let is_in_head = |last: &LoadedItem| last.sequence() >= sequence;
         if self.head.back().is_some_and(is_in_head) {
             insert_sorted(&mut self.head, loaded);
-            self.trim_head();
+            self.split_oversized_head();
             return;
         }
         let at = self.pages.partition_point(|page| page.last < sequence);
@@ -72,25 +72,25 @@ impl Index {
         }
         self.unpack_tail();
         insert_sorted(&mut self.tail, loaded);
-        if self.tail.len() >= self.page_entries() {
-            self.seal_tail();
+        if self.tail.len() >= self.entries_per_page() {
+            self.move_tail_to_pages();
         }
     }
 
     /// Packs the end of an oversized head into pages, keeping the entries that are delivered soon.
-    fn trim_head(&mut self) {
-        let keep = 2 * self.page_entries().max(HEAD_ENTRIES);
+    fn split_oversized_head(&mut self) {
+        let keep = 2 * self.entries_per_page().max(HEAD_ENTRIES);
         if self.head.len() < 2 * keep {
             return;
         }
         while self.head.len() > keep {
-            let at = keep.max(self.head.len() - self.page_entries());
+            let at = keep.max(self.head.len() - self.entries_per_page());
             let mut entries: Vec<LoadedItem> = self.head.split_off(at).into();
             // Cancel pending disk reads: their results cannot be attached to entries inside a page.
             for loaded in &mut entries {
                 loaded.is_loading = false;
             }
-            if let Some(page) = Page::seal(entries, &self.page_budget) {
+            if let Some(page) = Page::from_entries(entries, &self.page_budget) {
                 self.pages.push_front(page);
             }
         }
@@ -100,13 +100,13 @@ impl Index {
     /// Inserts an entry into page `at`. If the entry precedes that page, and the previous page is
     /// unpacked and has room, appends it to the previous page instead.
     fn insert_into_page(&mut self, at: usize, loaded: LoadedItem) {
-        let (entries_max, sequence) = (2 * self.page_entries(), loaded.sequence());
-        let beside_max = (self.page_entries() / BUFFER_DIVISOR).max(BUFFER_ENTRIES_MIN);
+        let (entries_max, sequence) = (2 * self.entries_per_page(), loaded.sequence());
+        let beside_max = (self.entries_per_page() / BUFFER_DIVISOR).max(BUFFER_ENTRIES_MIN);
         let is_behind = (self.pages.get(at)).is_some_and(|page| page.first > sequence);
         let before = at.checked_sub(1).filter(|_| is_behind);
         let has_room = |at: &usize| {
             let page = self.pages.get(*at);
-            page.is_some_and(|page| page.is_open() && page.count < entries_max as u64)
+            page.is_some_and(|page| page.is_unpacked() && page.count < entries_max as u64)
         };
         let at = before.filter(has_room).unwrap_or(at);
         let mut opened = self.opened.take().unwrap_or_default();
@@ -115,12 +115,12 @@ impl Index {
         };
         let known = opened.take(page.last);
         if known.is_none() {
-            if page.count < entries_max as u64 && page.can_buffer(&loaded, beside_max) {
+            if page.count < entries_max as u64 && page.can_buffer_entry(&loaded, beside_max) {
                 page.buffer_entry(&loaded);
                 self.opened = Some(opened);
                 return;
             }
-            self.close_oldest_pages(&mut opened.0);
+            self.repack_oldest_pages(&mut opened.0);
         }
         let Some(page) = self.pages.get_mut(at) else {
             return;
@@ -130,13 +130,13 @@ impl Index {
         if page.count > entries_max as u64 {
             let grows_here = known.is_some_and(|spot| page.count_up_to(spot.newest) == position);
             let (cut, closes_front) = if grows_here {
-                (position + 1, position + 1 >= self.page_entries())
+                (position + 1, position + 1 >= self.entries_per_page())
             } else {
-                (self.page_entries(), true)
+                (self.entries_per_page(), true)
             };
             last = self.split_page(at, cut, closes_front).unwrap_or(last);
         }
-        opened.0.push(OpenPage {
+        opened.0.push(UnpackedPage {
             last,
             newest: sequence,
         });
@@ -150,9 +150,15 @@ impl Index {
         let mut front = page.take_entries(self.durable);
         let back = front.split_off(cut);
         let (front, back) = if closes_front {
-            (Page::seal(front, &self.page_budget)?, Page::plain(back)?)
+            (
+                Page::from_entries(front, &self.page_budget)?,
+                Page::new_unpacked(back)?,
+            )
         } else {
-            (Page::plain(front)?, Page::seal(back, &self.page_budget)?)
+            (
+                Page::new_unpacked(front)?,
+                Page::from_entries(back, &self.page_budget)?,
+            )
         };
         let open = if closes_front { back.last } else { front.last };
         *page = back;
@@ -162,9 +168,9 @@ impl Index {
 
     /// Packs the least recently used of the unpacked pages until the limits allow unpacking
     /// another. Page positions do not change.
-    fn close_oldest_pages(&mut self, opened: &mut Vec<OpenPage>) {
-        let count_of = |spot: &OpenPage| {
-            let page = open_page(&self.pages, spot.last).and_then(|at| self.pages.get(at));
+    fn repack_oldest_pages(&mut self, opened: &mut Vec<UnpackedPage>) {
+        let count_of = |spot: &UnpackedPage| {
+            let page = find_unpacked_page(&self.pages, spot.last).and_then(|at| self.pages.get(at));
             page.map_or(0, |page| page.count)
         };
         let mut entries: u64 = opened.iter().map(count_of).sum();
@@ -175,7 +181,7 @@ impl Index {
         });
         let closing = closing.count();
         for spot in opened.drain(..closing) {
-            if let Some(at) = open_page(&self.pages, spot.last) {
+            if let Some(at) = find_unpacked_page(&self.pages, spot.last) {
                 self.edit_page(at, |_| {});
             }
         }
@@ -192,22 +198,22 @@ impl Index {
             assert!(known.iter().any(|spot| spot.last == page.last));
         }
         assert!(known.len() <= OPEN_PAGES_MAX);
-        let entries_max = 2 * self.page_entries() as u64;
+        let entries_max = 2 * self.entries_per_page() as u64;
         assert!(self.pages.iter().all(|page| page.count <= entries_max));
-        let beside_max = (self.page_entries() / BUFFER_DIVISOR).max(BUFFER_ENTRIES_MIN);
+        let beside_max = (self.entries_per_page() / BUFFER_DIVISOR).max(BUFFER_ENTRIES_MIN);
         for page in &self.pages {
             if let PageForm::Packed(page) = &page.form {
-                assert!(page.added_count() <= beside_max);
+                assert!(page.buffered_entry_count() <= beside_max);
             }
         }
     }
 }
 
 /// Returns the position of the unpacked page that ends with `last`.
-fn open_page(pages: &VecDeque<Page>, last: Sequence) -> Option<usize> {
+fn find_unpacked_page(pages: &VecDeque<Page>, last: Sequence) -> Option<usize> {
     let at = pages.partition_point(|page| page.last < last);
     let page = pages.get(at).filter(|page| page.last == last)?;
-    page.is_open().then_some(at)
+    page.is_unpacked().then_some(at)
 }
 
 fn insert_sorted(list: &mut VecDeque<LoadedItem>, loaded: LoadedItem) {
@@ -217,7 +223,7 @@ fn insert_sorted(list: &mut VecDeque<LoadedItem>, loaded: LoadedItem) {
 }
 
 impl Page {
-    fn is_open(&self) -> bool {
+    fn is_unpacked(&self) -> bool {
         matches!(self.form, PageForm::Plain(_))
     }
 
@@ -232,10 +238,12 @@ impl Page {
     }
 
     /// Whether the page is packed and its insertion buffer can take the entry.
-    fn can_buffer(&self, loaded: &LoadedItem, most: usize) -> bool {
+    fn can_buffer_entry(&self, loaded: &LoadedItem, most: usize) -> bool {
         match &self.form {
             PageForm::Packed(page) => {
-                page.added_count() < most && !page.has_history() && Self::is_packable(loaded)
+                page.buffered_entry_count() < most
+                    && !page.has_delivery_history()
+                    && Self::is_packable(loaded)
             }
             PageForm::Plain(_) => false,
         }
@@ -245,7 +253,7 @@ impl Page {
     fn buffer_entry(&mut self, loaded: &LoadedItem) {
         self.add_to_totals(loaded);
         if let PageForm::Packed(page) = &mut self.form {
-            page.add(&loaded.item.to_stored());
+            page.add(&loaded.item.to_stored_entry());
         }
     }
 
@@ -254,7 +262,7 @@ impl Page {
         self.body_bytes += loaded.item.extent.body_bytes;
         self.total_bytes += loaded.item.extent.total_bytes;
         self.content_bytes += loaded.evictable_bytes();
-        self.transient_bytes += loaded.item.transient_bytes();
+        self.transient_bytes += loaded.item.memory_only_bytes();
         let expiries = [self.expires_first, loaded.item.expires_at];
         self.expires_first = expiries.into_iter().flatten().min();
         self.first = self.first.min(loaded.sequence());
@@ -265,7 +273,7 @@ impl Page {
     /// list.
     fn insert(&mut self, loaded: LoadedItem, durable: bool) -> usize {
         self.add_to_totals(&loaded);
-        self.make_plain(durable);
+        self.unpack_in_place(durable);
         let PageForm::Plain(entries) = &mut self.form else {
             return 0;
         };
@@ -276,7 +284,7 @@ impl Page {
         position
     }
 
-    fn make_plain(&mut self, durable: bool) {
+    fn unpack_in_place(&mut self, durable: bool) {
         if matches!(self.form, PageForm::Packed(_)) {
             let entries = self.take_entries(durable);
             self.form = PageForm::Plain(Arc::new(entries));

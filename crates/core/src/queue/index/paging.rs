@@ -18,7 +18,7 @@ impl Index {
     /// Inserts an entry that is too far from the head to keep its message in memory, and pages the
     /// message out to disk. If the pager has no room, the message stays in memory.
     #[cold]
-    pub(super) fn insert_paged(&mut self, item: Item, content: Option<Arc<Message>>) {
+    pub(super) fn insert_and_page_out(&mut self, item: Item, content: Option<Arc<Message>>) {
         let mut loaded = LoadedItem::new(item, content);
         loaded.page_out(&self.page_budget);
         self.insert_entry(loaded.item, loaded.content);
@@ -30,13 +30,13 @@ impl Index {
         if self.pageable_bytes() == 0 {
             return true;
         }
-        if !self.page_budget.can_page() {
+        if !self.page_budget.can_page_out() {
             return false;
         }
         let next = self.head().copied().filter(|_| keeps_next);
         let last = self.unsettled.last().map(|loaded| loaded.item);
         let kept = [next, last];
-        let kept_bytes: u64 = kept.iter().flatten().map(Item::transient_bytes).sum();
+        let kept_bytes: u64 = kept.iter().flatten().map(Item::memory_only_bytes).sum();
         let kept = kept.map(|item| item.map(|item| item.sequence));
         let page_budget = Arc::clone(&self.page_budget);
         let page_out = |loaded: &mut LoadedItem| {
@@ -52,7 +52,7 @@ impl Index {
             if page.transient_bytes > 0 {
                 let mut entries = page.take_entries(self.durable);
                 self.transient_bytes -= entries.iter_mut().map(page_out).sum::<u64>();
-                if let Some(sealed) = Page::seal(entries, &page_budget) {
+                if let Some(sealed) = Page::from_entries(entries, &page_budget) {
                     *page = sealed;
                 }
             }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use menzil_model::fact::Range;
 use menzil_model::{Message, Sequence};
 
-use super::fetch::{ContentState, ReadBatch, ReadLimits, find};
+use super::fetch::{ContentState, ReadBatch, ReadLimits, find_entry_mut};
 use super::{Index, LoadedItem};
 use crate::api::FetchRequest;
 use crate::queue::item::Item;
@@ -23,11 +23,14 @@ const UNPACKED_MAX: usize = 4096;
 impl Index {
     /// Returns the first ready entry in the range. If the entry is in a page, it is taken out so
     /// that it can be accessed directly.
-    pub(crate) fn ready_in(&mut self, Range { first, last }: Range) -> Option<Sequence> {
+    pub(crate) fn first_ready_in_range(
+        &mut self,
+        Range { first, last }: Range,
+    ) -> Option<Sequence> {
         if first > last {
             return None;
         }
-        self.open_to(first);
+        self.extend_head_to(first);
         let at = self
             .head
             .partition_point(|loaded| loaded.sequence() < first);
@@ -44,8 +47,8 @@ impl Index {
     /// map, unless that map already has an earlier entry of the range.
     fn unpack_range(&mut self, first: Sequence, last: Sequence) {
         let at = self.pages.partition_point(|page| page.last < first);
-        if at == self.pages.len() && self.last_in_order() >= Some(first) {
-            self.seal_tail();
+        if at == self.pages.len() && self.last_ordered_sequence() >= Some(first) {
+            self.move_tail_to_pages();
         }
         let known = self.requeued.range(first..=last).next();
         let limit = known.map_or(last, |(at, _)| *at);
@@ -62,8 +65,8 @@ impl Index {
     }
 
     /// Returns the entries that were taken out for random access to their pages, if there are many.
-    pub(crate) fn limit_unpacked(&mut self) {
-        if self.requeued.len() > UNPACKED_MAX.max(4 * self.page_entries()) {
+    pub(crate) fn repack_excess_entries(&mut self) {
+        if self.requeued.len() > UNPACKED_MAX.max(4 * self.entries_per_page()) {
             self.pack_requeued();
         }
     }
@@ -73,7 +76,7 @@ impl Index {
         let mut run = Vec::new();
         for mut range in ranges.iter().copied() {
             while run.len() < most
-                && let Some(sequence) = self.ready_in(range)
+                && let Some(sequence) = self.first_ready_in_range(range)
             {
                 run.push(sequence);
                 range.first = Sequence(sequence.0.saturating_add(1));
@@ -83,7 +86,7 @@ impl Index {
     }
 
     /// Returns a ready entry, its message if that is in memory, and the message's load state.
-    pub(crate) fn entry(
+    pub(crate) fn ready_entry_with_message(
         &mut self,
         sequence: Sequence,
     ) -> Option<(Item, Option<&Message>, ContentState)> {
@@ -101,8 +104,8 @@ impl Index {
         &mut self,
         sequence: Sequence,
     ) -> Option<(Item, Option<Arc<Message>>)> {
-        self.open_to(sequence);
-        let loaded = self.take(sequence)?;
+        self.extend_head_to(sequence);
+        let loaded = self.take_ready_entry(sequence)?;
         Some(self.mark_unacked(loaded))
     }
 
@@ -112,7 +115,7 @@ impl Index {
         sequences: &[Sequence],
         max: ReadLimits,
     ) -> Vec<FetchRequest> {
-        let mut request = ReadBatch::of(max);
+        let mut request = ReadBatch::with_limits(max);
         for sequence in sequences.iter().take(max.messages) {
             let Some(loaded) = self.ready_entry_mut(*sequence) else {
                 continue;
@@ -121,12 +124,12 @@ impl Index {
                 break;
             }
         }
-        self.record_read(&request.wanted);
+        self.record_read_started(&request.wanted);
         request.wanted
     }
 
     /// Evicts the message of a ready entry, if it can be read again.
-    pub(crate) fn evict_one(&mut self, sequence: Sequence) {
+    pub(crate) fn evict_message(&mut self, sequence: Sequence) {
         let Some(loaded) = self.ready_entry_mut(sequence) else {
             return;
         };
@@ -135,30 +138,30 @@ impl Index {
     }
 
     fn ready_entry_mut(&mut self, sequence: Sequence) -> Option<&mut LoadedItem> {
-        self.ready_in(Range {
+        self.first_ready_in_range(Range {
             first: sequence,
             last: sequence,
         })?;
         let returned = self.requeued.get_mut(&sequence);
-        returned.or_else(|| find(&mut self.head, sequence))
+        returned.or_else(|| find_entry_mut(&mut self.head, sequence))
     }
 
     /// Unpacks pages into the head until the head includes `sequence` or reaches its size limit.
-    fn open_to(&mut self, sequence: Sequence) {
+    fn extend_head_to(&mut self, sequence: Sequence) {
         while (self.head.back()).is_none_or(|last| last.sequence() < sequence)
-            && self.head.len() < HEAD_PAGES_MAX * self.page_entries()
-            && self.open_more()
+            && self.head.len() < HEAD_PAGES_MAX * self.entries_per_page()
+            && self.extend_head_by_one_page()
         {}
     }
 
     /// Appends the next page, or the tail, to the head. Returns false if nothing follows the head.
-    fn open_more(&mut self) -> bool {
+    fn extend_head_by_one_page(&mut self) -> bool {
         if let Some(page) = self.pages.pop_front() {
             page.append_to(&mut self.head, self.durable);
             return true;
         }
         let has_more = self.tail_len() > 0;
-        self.open_tail();
+        self.unpack_tail_into_head();
         self.head.append(&mut self.tail);
         has_more
     }

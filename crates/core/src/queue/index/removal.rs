@@ -7,7 +7,7 @@ use menzil_model::fact::Range;
 
 use super::Index;
 use crate::memory::MessagePool;
-use crate::queue::Releases;
+use crate::queue::ReferencesToRelease;
 use crate::queue::item::{Item, LoadedItem};
 use crate::queue::page::Page;
 
@@ -24,11 +24,11 @@ pub(crate) trait RemovalSink {
 }
 
 /// A cursor over ascending ranges, for lookups with ascending sequences.
-struct Cursor<'a> {
+struct RangeCursor<'a> {
     rest: &'a [Range],
 }
 
-impl Cursor<'_> {
+impl RangeCursor<'_> {
     /// The first range that does not end before `sequence`.
     fn seek(&mut self, sequence: Sequence) -> Option<Range> {
         while let Some((range, rest)) = self.rest.split_first() {
@@ -51,18 +51,18 @@ impl Index {
     pub(crate) fn remove(&mut self, sequence: Sequence, gone: &mut impl RemovalSink) {
         if let Some(loaded) = self.unsettled.remove(sequence) {
             self.content_bytes -= loaded.evictable_bytes();
-            self.transient_bytes -= loaded.item.transient_bytes();
+            self.transient_bytes -= loaded.item.memory_only_bytes();
             gone.entry(&loaded.item);
             if self.is_idle() {
                 self.release_buffers();
             }
             return;
         }
-        if let Some(loaded) = self.take(sequence) {
+        if let Some(loaded) = self.take_ready_entry(sequence) {
             self.subtract_from_totals(&loaded);
             self.content_bytes -= loaded.evictable_bytes();
-            self.transient_bytes -= loaded.item.transient_bytes();
-            self.refill();
+            self.transient_bytes -= loaded.item.memory_only_bytes();
+            self.refill_head();
             gone.loaded_entry(&loaded);
             return;
         }
@@ -79,13 +79,13 @@ impl Index {
     pub(crate) fn settle(
         &mut self,
         sequence: Sequence,
-        releases: &mut Releases,
+        releases: &mut ReferencesToRelease,
         pool: &mut MessagePool,
     ) -> Option<bool> {
         let durable = self.unsettled.remove_with(sequence, |loaded| {
             self.content_bytes -= loaded.evictable_bytes();
-            self.transient_bytes -= loaded.item.transient_bytes();
-            releases.entry(&loaded.item);
+            self.transient_bytes -= loaded.item.memory_only_bytes();
+            releases.add_removed_entry(&loaded.item);
             pool.recycle(loaded.content.take());
             loaded.item.durable
         })?;
@@ -96,7 +96,7 @@ impl Index {
     }
 
     /// Removes and returns a ready entry, without updating the totals.
-    pub(super) fn take(&mut self, sequence: Sequence) -> Option<LoadedItem> {
+    pub(super) fn take_ready_entry(&mut self, sequence: Sequence) -> Option<LoadedItem> {
         if let Some(loaded) = self.requeued.remove(&sequence) {
             return Some(loaded);
         }
@@ -104,12 +104,12 @@ impl Index {
             return self.head.pop_front();
         }
         if self.head.back()?.sequence() >= sequence {
-            return take_sorted(&mut self.head, sequence);
+            return remove_from_sorted_list(&mut self.head, sequence);
         }
         let at = self.pages.partition_point(|page| page.last < sequence);
         let Some(page) = self.pages.get(at) else {
             self.unpack_tail();
-            return take_sorted(&mut self.tail, sequence);
+            return remove_from_sorted_list(&mut self.tail, sequence);
         };
         if page.first > sequence {
             return None;
@@ -140,16 +140,16 @@ impl Index {
         if self.unsettled.len() > 0 {
             self.unsettled.remove_ranges(ranges, |loaded| {
                 self.content_bytes -= loaded.evictable_bytes();
-                self.transient_bytes -= loaded.item.transient_bytes();
+                self.transient_bytes -= loaded.item.memory_only_bytes();
                 gone.entry(&loaded.item);
             });
         }
-        retain_outside(&mut self.head, ranges, &mut left, gone);
+        remove_entries_in_ranges(&mut self.head, ranges, &mut left, gone);
         self.prepare_tail_for_removal(ranges);
         self.remove_from_pages(ranges, &mut left, gone);
-        retain_outside(&mut self.tail, ranges, &mut left, gone);
+        remove_entries_in_ranges(&mut self.tail, ranges, &mut left, gone);
         self.subtract_removed(&left);
-        self.refill();
+        self.refill_head();
     }
 
     /// Removes every entry.
@@ -168,11 +168,11 @@ impl Index {
         let (Some(first), Some(last)) = (first, self.packed_tail.last()) else {
             return;
         };
-        let Some(range) = (Cursor { rest: ranges }).seek(first.sequence) else {
+        let Some(range) = (RangeCursor { rest: ranges }).seek(first.sequence) else {
             return;
         };
         if range.first <= first.sequence && last <= range.last {
-            self.seal_tail();
+            self.move_tail_to_pages();
         } else if range.first <= last {
             self.unpack_tail();
         }
@@ -207,7 +207,7 @@ impl Index {
         left: &mut RemovedTotals,
         gone: &mut impl RemovalSink,
     ) {
-        let mut cursor = Cursor { rest: ranges };
+        let mut cursor = RangeCursor { rest: ranges };
         let mut at = 0;
         while let Some((first, last)) = self.pages.get(at).map(|page| (page.first, page.last)) {
             let Some(range) = cursor.seek(first) else {
@@ -239,7 +239,7 @@ impl Index {
     }
 
     /// Evicts the message of every ready entry that can be read again.
-    pub(crate) fn evict_all(&mut self) {
+    pub(crate) fn evict_all_messages(&mut self) {
         if self.content_bytes == 0 {
             return;
         }
@@ -254,13 +254,13 @@ impl Index {
             if page.content_bytes == 0 {
                 continue;
             }
-            let mut entries = page.clone().open(self.durable);
+            let mut entries = page.clone().into_entries(self.durable);
             let stripped: u64 = entries.iter_mut().map(LoadedItem::evict).sum();
             if stripped == 0 {
                 continue;
             }
             self.content_bytes -= stripped;
-            if let Some(sealed) = Page::seal(entries, &self.page_budget) {
+            if let Some(sealed) = Page::from_entries(entries, &self.page_budget) {
                 *page = sealed;
             }
         }
@@ -283,7 +283,7 @@ impl RemovedTotals {
         self.body_bytes += loaded.item.extent.body_bytes;
         self.total_bytes += loaded.item.extent.total_bytes;
         self.content_bytes += loaded.evictable_bytes();
-        self.transient_bytes += loaded.item.transient_bytes();
+        self.transient_bytes += loaded.item.memory_only_bytes();
     }
 
     fn add_page(&mut self, page: &Page) {
@@ -295,14 +295,17 @@ impl RemovedTotals {
     }
 }
 
-fn take_sorted(list: &mut VecDeque<LoadedItem>, sequence: Sequence) -> Option<LoadedItem> {
+fn remove_from_sorted_list(
+    list: &mut VecDeque<LoadedItem>,
+    sequence: Sequence,
+) -> Option<LoadedItem> {
     let at = list
         .binary_search_by_key(&sequence, LoadedItem::sequence)
         .ok()?;
     list.remove(at)
 }
 
-fn retain_outside(
+fn remove_entries_in_ranges(
     list: &mut VecDeque<LoadedItem>,
     ranges: &[Range],
     left: &mut RemovedTotals,
@@ -311,7 +314,7 @@ fn retain_outside(
     let (Some(first), Some(last)) = (list.front(), list.back()) else {
         return;
     };
-    let mut cursor = Cursor { rest: ranges };
+    let mut cursor = RangeCursor { rest: ranges };
     if cursor
         .seek(first.sequence())
         .is_none_or(|range| range.first > last.sequence())

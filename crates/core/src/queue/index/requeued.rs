@@ -17,7 +17,7 @@ impl Index {
     /// Merges the requeued entries back into the queue's pages if there are enough to fill one.
     #[inline]
     pub(crate) fn pack_requeued(&mut self) {
-        if self.requeued.len() >= self.page_entries() {
+        if self.requeued.len() >= self.entries_per_page() {
             self.merge_requeued();
         }
     }
@@ -32,7 +32,7 @@ impl Index {
         }
         let last = returned.last_key_value().map(|(last, _)| *last);
         if last > self.pages.back().map(|page| page.last) {
-            self.seal_tail();
+            self.move_tail_to_pages();
         }
         let mut returned = returned.into_values().peekable();
         while let Some(first) = returned.peek().map(LoadedItem::sequence) {
@@ -45,13 +45,13 @@ impl Index {
             let expires_at = entries.iter().find_map(|loaded| loaded.item.expires_at);
             self.expiry.record_out_of_order(expires_at);
             if let Some(page) = page {
-                entries.extend(page.open(self.durable));
+                entries.extend(page.into_entries(self.durable));
                 entries.sort_by_key(LoadedItem::sequence);
             }
             self.insert_pages(at, entries);
         }
         self.unsettled.shrink();
-        self.refill();
+        self.refill_head();
     }
 
     /// Inserts sorted entries as pages of equal size before the page `at`.
@@ -60,12 +60,12 @@ impl Index {
         for loaded in &mut entries {
             loaded.is_loading = false;
         }
-        let pages = (entries.len() / self.page_entries()).max(1);
+        let pages = (entries.len() / self.entries_per_page()).max(1);
         let size = entries.len().div_ceil(pages);
         self.pages.rotate_left(at);
         while !entries.is_empty() {
             let page = entries.split_off(entries.len().saturating_sub(size));
-            if let Some(page) = Page::seal(page, &self.page_budget) {
+            if let Some(page) = Page::from_entries(page, &self.page_budget) {
                 self.pages.push_front(page);
             }
         }

@@ -11,20 +11,20 @@ use crate::queue::item::{Item, LoadedItem};
 
 /// An entry, and its message if that is in memory.
 #[derive(Clone, Debug)]
-pub(crate) struct Scanned {
+pub(crate) struct ScannedEntry {
     pub(crate) item: Item,
     pub(crate) content: Option<Arc<Message>>,
 }
 
-impl Scanned {
-    fn of(loaded: &LoadedItem) -> Self {
+impl ScannedEntry {
+    fn from_loaded(loaded: &LoadedItem) -> Self {
         Self {
             item: loaded.item,
             content: loaded.content.clone(),
         }
     }
 
-    fn packed(item: Item) -> Self {
+    fn without_message(item: Item) -> Self {
         Self {
             item,
             content: None,
@@ -34,35 +34,46 @@ impl Scanned {
 
 impl Index {
     /// Returns at most `count` entries from sequence `first` onward, in order.
-    pub(crate) fn scan_from(&self, first: Sequence, count: usize) -> Vec<Scanned> {
+    pub(crate) fn scan_from(&self, first: Sequence, count: usize) -> Vec<ScannedEntry> {
         let mut seen = Vec::new();
         let in_head = self
             .head
             .partition_point(|loaded| loaded.sequence() < first);
-        seen.extend(self.head.range(in_head..).take(count).map(Scanned::of));
+        seen.extend(
+            self.head
+                .range(in_head..)
+                .take(count)
+                .map(ScannedEntry::from_loaded),
+        );
         let first_page = self.pages.partition_point(|page| page.last < first);
         for page in self.pages.range(first_page..) {
             if seen.len() >= count {
                 return seen;
             }
-            let entries = page.clone().open(self.durable);
+            let entries = page.clone().into_entries(self.durable);
             let from = entries.partition_point(|loaded| loaded.sequence() < first);
             let left = count - seen.len();
-            seen.extend(entries.iter().skip(from).take(left).map(Scanned::of));
+            seen.extend(
+                entries
+                    .iter()
+                    .skip(from)
+                    .take(left)
+                    .map(ScannedEntry::from_loaded),
+            );
         }
         let left = count - seen.len();
-        if self.last_in_order().is_none_or(|last| last < first) {
+        if self.last_ordered_sequence().is_none_or(|last| last < first) {
             return seen;
         }
-        let packed = self.packed_tail_items().map(Scanned::packed);
-        let tail = packed.chain(self.tail.iter().map(Scanned::of));
+        let packed = self.packed_tail_items().map(ScannedEntry::without_message);
+        let tail = packed.chain(self.tail.iter().map(ScannedEntry::from_loaded));
         let behind = tail.filter(|entry| entry.item.sequence >= first);
         seen.extend(behind.take(left));
         seen
     }
 
     /// The last entry of a stream that was appended before a time.
-    pub(crate) fn last_before(&self, time: u64) -> Option<Sequence> {
+    pub(crate) fn last_entry_before_time(&self, time: u64) -> Option<Sequence> {
         let is_before = |at: Option<u64>| at.unwrap_or_default() < time;
         let pages = self
             .pages
@@ -70,33 +81,33 @@ impl Index {
         let page = pages.checked_sub(1).and_then(|at| self.pages.get(at));
         let after = Sequence(page.map_or(0, |page| page.first.0 - 1));
         let before = self
-            .ready_after(after)
+            .ready_items_after(after)
             .take_while(|item| is_before(item.expires_at));
         before.last().map(|item| item.sequence)
     }
 
     /// Returns the last `count` entries before sequence `below`, in order.
-    pub(crate) fn scan_before(&self, below: Sequence, count: usize) -> Vec<Scanned> {
+    pub(crate) fn scan_before(&self, below: Sequence, count: usize) -> Vec<ScannedEntry> {
         let mut seen = VecDeque::new();
-        let packed = self.packed_tail_items().map(Scanned::packed);
-        let tail = packed.chain(self.tail.iter().map(Scanned::of));
-        put_before(&mut seen, tail.collect(), below, count);
+        let packed = self.packed_tail_items().map(ScannedEntry::without_message);
+        let tail = packed.chain(self.tail.iter().map(ScannedEntry::from_loaded));
+        prepend_entries_below(&mut seen, tail.collect(), below, count);
         let pages = self.pages.partition_point(|page| page.first < below);
         for page in self.pages.range(..pages).rev() {
             if seen.len() >= count {
                 break;
             }
-            let entries = page.clone().open(self.durable);
-            put_before(
+            let entries = page.clone().into_entries(self.durable);
+            prepend_entries_below(
                 &mut seen,
-                entries.iter().map(Scanned::of).collect(),
+                entries.iter().map(ScannedEntry::from_loaded).collect(),
                 below,
                 count,
             );
         }
-        put_before(
+        prepend_entries_below(
             &mut seen,
-            self.head.iter().map(Scanned::of).collect(),
+            self.head.iter().map(ScannedEntry::from_loaded).collect(),
             below,
             count,
         );
@@ -104,7 +115,12 @@ impl Index {
     }
 }
 
-fn put_before(seen: &mut VecDeque<Scanned>, entries: Vec<Scanned>, below: Sequence, count: usize) {
+fn prepend_entries_below(
+    seen: &mut VecDeque<ScannedEntry>,
+    entries: Vec<ScannedEntry>,
+    below: Sequence,
+    count: usize,
+) {
     let entries = entries.into_iter().rev();
     for entry in entries.filter(|entry| entry.item.sequence < below) {
         if seen.len() >= count {

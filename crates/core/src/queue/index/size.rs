@@ -38,7 +38,7 @@ impl Index {
         let (mut bodies, mut transient) = (0, 0);
         for item in self.items() {
             bodies += item.extent.body_bytes;
-            transient += item.transient_bytes();
+            transient += item.memory_only_bytes();
         }
         assert_eq!(self.ready_bytes + self.unsettled_bytes(), bodies);
         assert_eq!(self.transient_bytes, transient);

@@ -1,11 +1,11 @@
 //! Snapshots of consecutive entries, for browsing a queue without changing it.
 //!
-//! A packed page may be in scratch space. A [`Slice`] therefore only shares the pages that it
+//! A packed page may be in scratch space. A [`EntriesSnapshot`] therefore only shares the pages that it
 //! needs, and they are unpacked after the shard is unlocked.
 
 use menzil_model::Sequence;
 
-use super::{Index, Recovered};
+use super::{DeliveredBeforeCrash, Index};
 use crate::queue::item::{Item, LoadedItem};
 use crate::queue::page::Page;
 
@@ -21,9 +21,9 @@ pub enum EntryState {
 }
 
 /// A snapshot of up to `count` entries of a queue, starting at sequence `first`. They are spread
-/// over `entries` and `pages` until [`Slice::open`] collects them.
+/// over `entries` and `pages` until [`EntriesSnapshot::into_entries`] collects them.
 #[derive(Debug)]
-pub(crate) struct Slice {
+pub(crate) struct EntriesSnapshot {
     first: Sequence,
     count: usize,
     /// The entries that are not in `pages`, each with the time at which its retry delay ends, if it
@@ -34,16 +34,16 @@ pub(crate) struct Slice {
     /// in the first of `pages`.
     remaining: u64,
     durable: bool,
-    recovered: Recovered,
+    recovered: DeliveredBeforeCrash,
 }
 
-impl Slice {
+impl EntriesSnapshot {
     /// Returns the entries of the snapshot in order, and the number of entries that the queue had
     /// from the first of them onward. It may read pages from disk.
-    pub(crate) fn open(self) -> (Vec<(LoadedItem, Option<u64>)>, u64) {
+    pub(crate) fn into_entries(self) -> (Vec<(LoadedItem, Option<u64>)>, u64) {
         let (mut entries, mut remaining) = (self.entries, self.remaining);
         let paged = self.pages.into_iter();
-        for loaded in paged.flat_map(|page| page.open(self.durable)) {
+        for loaded in paged.flat_map(|page| page.into_entries(self.durable)) {
             if loaded.sequence() < self.first {
                 remaining -= 1;
             } else {
@@ -62,8 +62,13 @@ impl Slice {
 impl Index {
     /// Returns a snapshot of up to `count` entries in the given state, starting at sequence
     /// `first`. It reads nothing from disk.
-    pub(crate) fn slice(&self, state: EntryState, first: Sequence, count: usize) -> Slice {
-        let mut slice = Slice {
+    pub(crate) fn snapshot_entries(
+        &self,
+        state: EntryState,
+        first: Sequence,
+        count: usize,
+    ) -> EntriesSnapshot {
+        let mut slice = EntriesSnapshot {
             first,
             count,
             entries: Vec::new(),
@@ -73,7 +78,7 @@ impl Index {
             recovered: self.recovered.clone(),
         };
         match state {
-            EntryState::Ready => self.slice_ready(&mut slice),
+            EntryState::Ready => self.snapshot_ready_entries(&mut slice),
             EntryState::Unacknowledged => {
                 let (slots, late) = self.unsettled.starting_at(first);
                 slice.add(slots.map(|loaded| (loaded.clone(), None)));
@@ -87,7 +92,7 @@ impl Index {
         slice
     }
 
-    fn slice_ready(&self, slice: &mut Slice) {
+    fn snapshot_ready_entries(&self, slice: &mut EntriesSnapshot) {
         let first = slice.first;
         let mut before = self.requeued.range(..first).count();
         let returned = self.requeued.range(first..);
@@ -120,7 +125,7 @@ impl Index {
     pub(crate) fn find_ready(&self, sequence: Sequence) -> Option<Item> {
         let returned = self.requeued.get(&sequence).map(|loaded| loaded.item);
         let before = Sequence(sequence.0.saturating_sub(1));
-        let found = returned.or_else(|| self.ready_after(before).next());
+        let found = returned.or_else(|| self.ready_items_after(before).next());
         found.filter(|item| item.sequence == sequence)
     }
 
@@ -130,7 +135,7 @@ impl Index {
     }
 }
 
-impl Slice {
+impl EntriesSnapshot {
     /// Adds up to `count` of these ordered entries to the snapshot. If there are more, `remaining`
     /// counts one extra, so that the reader can tell that some follow.
     fn add(&mut self, mut entries: impl Iterator<Item = (LoadedItem, Option<u64>)>) {

@@ -130,7 +130,12 @@ fn ranges_of(steps: &[(u64, u64)]) -> Vec<Range> {
     steps.iter().map(range).collect()
 }
 
-fn run(steps: Vec<Step>, page: usize, reach: u64, budget_bytes: u64) -> Result<(), TestCaseError> {
+fn check_steps_against_model(
+    steps: Vec<Step>,
+    page: usize,
+    reach: u64,
+    budget_bytes: u64,
+) -> Result<(), TestCaseError> {
     let scratch = MemoryScratch::shared();
     let page_budget = PageBudget::new(Some(scratch.clone()), budget_bytes);
     let mut index = Index::new(page, true, Arc::clone(&page_budget));
@@ -209,12 +214,12 @@ fn run(steps: Vec<Step>, page: usize, reach: u64, budget_bytes: u64) -> Result<(
             }
             Step::Expire(now, count) => expire(&mut index, &mut model, now, count)?,
             Step::Strip => {
-                index.evict_all();
-                prop_assert_eq!(index.content_bytes(), 0);
+                index.evict_all_messages();
+                prop_assert_eq!(index.evictable_bytes(), 0);
             }
             Step::Fetch(messages, works) => fetch(&mut index, messages, works)?,
             Step::Reload => {
-                index = reloaded(&index)?;
+                index = reload_from_checkpoint(&index)?;
                 model.entries.retain(|_, (item, _)| item.durable);
                 for (item, unacked) in model.entries.values_mut() {
                     (item.redelivered, *unacked) = (false, false);
@@ -222,7 +227,7 @@ fn run(steps: Vec<Step>, page: usize, reach: u64, budget_bytes: u64) -> Result<(
             }
         }
         index.check_invariants();
-        let ready: Vec<u64> = index.ready().map(|item| item.sequence.0).collect();
+        let ready: Vec<u64> = index.ready_items().map(|item| item.sequence.0).collect();
         prop_assert_eq!(&ready, &model.ready());
         prop_assert_eq!(index.len(), model.entries.len() as u64);
         prop_assert_eq!(index.head().map(|i| i.sequence.0), ready.first().copied());
@@ -230,7 +235,7 @@ fn run(steps: Vec<Step>, page: usize, reach: u64, budget_bytes: u64) -> Result<(
         items.sort_unstable_by_key(|item| item.sequence);
         let expected: Vec<Item> = model.entries.values().map(|(item, _)| *item).collect();
         prop_assert_eq!(items, expected);
-        check_ranges(&index, &model)?;
+        check_ready_ranges(&index, &model)?;
         prop_assert_eq!(scratch.pages() > 0, page_budget.bytes_in_scratch() > 0);
     }
     drop(index);
@@ -254,7 +259,7 @@ fn requeue_many(index: &mut Index, model: &mut Model, every: u64) {
         }
     }
     index.pack_requeued();
-    assert!(index.requeued.len() < index.page_entries());
+    assert!(index.requeued.len() < index.entries_per_page());
 }
 
 fn expire(
@@ -263,7 +268,7 @@ fn expire(
     now: u64,
     count: usize,
 ) -> Result<(), TestCaseError> {
-    let mut due = index.expired(now, count);
+    let mut due = index.expired_entries(now, count);
     due.sort_unstable();
     let ready = model.entries.values().filter(|(_, unacked)| !unacked);
     let expiring: Vec<(u64, Sequence)> = ready
@@ -303,53 +308,66 @@ fn fetch(index: &mut Index, messages: usize, works: bool) -> Result<(), TestCase
     }
     index.check_invariants();
     for wanted in &wanted {
-        prop_assert!(index.provide(wanted.sequence, works.then(message)));
-        prop_assert!(!index.provide(wanted.sequence, Some(message())));
+        prop_assert!(index.attach_fetched_message(wanted.sequence, works.then(message)));
+        prop_assert!(!index.attach_fetched_message(wanted.sequence, Some(message())));
     }
     index.read_completed();
     if works {
-        prop_assert!(matches!(index.next(), Some((_, ContentState::InMemory))));
+        prop_assert!(matches!(
+            index.head_with_load_state(),
+            Some((_, ContentState::InMemory))
+        ));
     }
     Ok(())
 }
 
 /// Writes the index as a checkpoint would and loads it again.
-fn reloaded(index: &Index) -> Result<Index, TestCaseError> {
-    let (pages, plain, packed_tail) = index.freeze();
-    let mut again = Index::new(index.page_entries(), true, Arc::clone(&index.page_budget));
+fn reload_from_checkpoint(index: &Index) -> Result<Index, TestCaseError> {
+    let (pages, plain, packed_tail) = index.snapshot_for_checkpoint();
+    let mut again = Index::new(
+        index.entries_per_page(),
+        true,
+        Arc::clone(&index.page_budget),
+    );
     let mut load = |packed: Option<Packed>| {
         if let Some(packed) = packed {
             let (read, summary) = Packed::read(packed.as_bytes()).unwrap();
-            again.load(read, summary);
+            again.load_checkpoint_page(read, summary);
         }
     };
     let first = pages.first().map(|form| match form {
-        PageForm::Packed(page) => page.packed().unwrap().summary().first,
+        PageForm::Packed(page) => page.to_packed().unwrap().summary().first,
         PageForm::Plain(entries) => entries[0].sequence(),
     });
     let (before, after): (Vec<Item>, Vec<Item>) = plain
         .iter()
         .partition(|item| first.is_none_or(|first| item.sequence < first));
-    for plain in before.chunks(index.page_entries()) {
-        load(Packed::pack(plain.iter().map(|item| item.to_stored())));
+    for plain in before.chunks(index.entries_per_page()) {
+        load(Packed::pack(
+            plain.iter().map(|item| item.to_stored_entry()),
+        ));
     }
     for form in pages {
         load(match form {
-            PageForm::Packed(page) => page.packed(),
+            PageForm::Packed(page) => page.to_packed(),
             PageForm::Plain(entries) => {
                 let durable = entries.iter().filter(|loaded| loaded.item.durable);
-                let stored: Vec<_> = durable.map(|loaded| loaded.item.to_stored()).collect();
+                let stored: Vec<_> = durable
+                    .map(|loaded| loaded.item.to_stored_entry())
+                    .collect();
                 Packed::pack(stored.into_iter())
             }
         });
     }
-    for plain in after.chunks(index.page_entries()) {
-        load(Packed::pack(plain.iter().map(|item| item.to_stored())));
+    for plain in after.chunks(index.entries_per_page()) {
+        load(Packed::pack(
+            plain.iter().map(|item| item.to_stored_entry()),
+        ));
     }
     load(packed_tail.pack());
     let needs = |index: &Index| {
         let mut needs = Vec::new();
-        index.referenced_records(&mut |first, count| needs.extend(first..first + count));
+        index.for_each_referenced_record(&mut |first, count| needs.extend(first..first + count));
         needs.sort_unstable();
         needs
     };
@@ -358,7 +376,7 @@ fn reloaded(index: &Index) -> Result<Index, TestCaseError> {
 }
 
 /// Checks that a purge covers every ready entry and no unacknowledged one.
-fn check_ranges(index: &Index, model: &Model) -> Result<(), TestCaseError> {
+fn check_ready_ranges(index: &Index, model: &Model) -> Result<(), TestCaseError> {
     let ranges = index.ready_ranges();
     prop_assert!(ranges.iter().all(|range| range.first <= range.last));
     for (sequence, (_, unacked)) in &model.entries {
@@ -378,7 +396,7 @@ proptest! {
         reach in prop::sample::select(&[0, 3000, u64::MAX][..]),
         budget_bytes in prop::sample::select(&[0, 60, u64::MAX][..]),
     ) {
-        run(steps, page, reach, budget_bytes)?;
+        check_steps_against_model(steps, page, reach, budget_bytes)?;
     }
 }
 
@@ -398,7 +416,7 @@ fn entries_inserted_out_of_order_are_packed() {
     }
     index.check_invariants();
     model.sort_unstable();
-    let ready: Vec<u64> = index.ready().map(|item| item.sequence.0).collect();
+    let ready: Vec<u64> = index.ready_items().map(|item| item.sequence.0).collect();
     assert_eq!(ready, model);
     assert!(index.head.len() <= 4 * insertion::HEAD_ENTRIES);
     assert!(page_budget.bytes_in_memory() < 12 * count);
@@ -461,7 +479,7 @@ fn an_idle_queue_frees_its_memory() {
     while let Some((item, _)) = index.take_head() {
         index.remove(item.sequence, &mut RemovedSequences::default());
     }
-    assert_eq!(index.content_bytes(), 0);
+    assert_eq!(index.evictable_bytes(), 0);
     assert!(index.head.capacity() <= IDLE_CAPACITY);
     assert_eq!(index.pages.capacity() + index.tail.capacity(), 0);
 }

@@ -8,7 +8,7 @@ use menzil_model::{Escaped, Name, Table, Value};
 
 use super::{Deduplication, Overflow, RequestedSettings, RetryKind};
 use crate::api::{Object, Refusal};
-use crate::arguments::{Arguments, integer_in_range, milliseconds_of};
+use crate::arguments::{ArgumentParser, integer_in_range, interval_to_milliseconds};
 
 /// The default number of keys that a deduplicating queue remembers.
 const DEDUPLICATION_SIZE: u64 = 100_000;
@@ -62,8 +62,11 @@ const NON_STREAM_ARGUMENTS: [&str; 14] = [
 const SEGMENT_BYTES_MAX: u64 = 3_000_000_000;
 
 /// Reads and checks the arguments of a queue of that name.
-pub(super) fn read(queue: &Name, table: &Table) -> Result<RequestedSettings, Refusal> {
-    let arguments = Arguments::new(Object::Queue(queue.clone()), table);
+pub(super) fn parse_queue_arguments(
+    queue: &Name,
+    table: &Table,
+) -> Result<RequestedSettings, Refusal> {
+    let arguments = ArgumentParser::new(Object::Queue(queue.clone()), table);
     arguments.check_dead_letter_exchange()?;
     let kind = arguments.queue_type()?;
     let mut requested = RequestedSettings {
@@ -71,16 +74,16 @@ pub(super) fn read(queue: &Name, table: &Table) -> Result<RequestedSettings, Ref
         is_stream: kind == "stream",
         ..RequestedSettings::default()
     };
-    arguments.read_common(&mut requested)?;
-    arguments.check_type(kind)?;
+    arguments.read_common_arguments(&mut requested)?;
+    arguments.reject_other_type_arguments(kind)?;
     if requested.is_stream {
-        arguments.read_stream(&mut requested)?;
+        arguments.read_stream_arguments(&mut requested)?;
     }
-    arguments.read_unchecked(&mut requested)?;
+    arguments.read_extension_arguments(&mut requested)?;
     Ok(requested)
 }
 
-impl Arguments<'_> {
+impl ArgumentParser<'_> {
     /// RabbitMQ checks this argument first, and has a separate error for it.
     fn check_dead_letter_exchange(&self) -> Result<(), Refusal> {
         let argument = "x-dead-letter-exchange";
@@ -96,11 +99,11 @@ impl Arguments<'_> {
 
     fn queue_type(&self) -> Result<&'static str, Refusal> {
         let argument = "x-queue-type";
-        match self.text(argument)? {
+        match self.read_string(argument)? {
             None | Some(b"" | b"undefined" | b"classic") => Ok("classic"),
             Some(b"quorum") => Ok("quorum"),
             Some(b"stream") => Ok("stream"),
-            Some(other) => Err(self.invalid(
+            Some(other) => Err(self.invalid_argument_error(
                 argument,
                 format!("\"unsupported queue type '{}'\"", Escaped(other)),
             )),
@@ -109,65 +112,67 @@ impl Arguments<'_> {
 
     /// Reads the arguments that RabbitMQ validates, in the same order. Tuning and placement hints
     /// are validated and then ignored, because they make no difference on one node.
-    fn read_common(&self, requested: &mut RequestedSettings) -> Result<(), Refusal> {
-        requested.expires = self.time("x-expires", 1)?;
-        requested.message_ttl = self.time("x-message-ttl", 0)?;
-        requested.dead_letter_exchange = self.name("x-dead-letter-exchange")?;
+    fn read_common_arguments(&self, requested: &mut RequestedSettings) -> Result<(), Refusal> {
+        requested.expires = self.read_milliseconds("x-expires", 1)?;
+        requested.message_ttl = self.read_milliseconds("x-message-ttl", 0)?;
+        requested.dead_letter_exchange = self.read_name("x-dead-letter-exchange")?;
         requested.dead_letter_routing_key = self.dead_letter_routing_key(requested)?;
-        requested.at_least_once = self.one_of(
+        requested.at_least_once = self.read_one_of(
             "x-dead-letter-strategy",
-            RequestedSettings::strategy,
+            RequestedSettings::parse_dead_letter_strategy,
             "invalid_dlx_strategy",
         )?;
-        requested.length_max = self.number("x-max-length", 0)?;
-        requested.bytes_max = self.number("x-max-length-bytes", 0)?;
+        requested.length_max = self.read_unsigned("x-max-length", 0)?;
+        requested.bytes_max = self.read_unsigned("x-max-length-bytes", 0)?;
         if requested.is_quorum {
-            self.number("x-max-in-memory-length", 0)?;
-            self.number("x-max-in-memory-bytes", 0)?;
+            self.read_unsigned("x-max-in-memory-length", 0)?;
+            self.read_unsigned("x-max-in-memory-bytes", 0)?;
         }
-        let priority_max = self.bounded("x-max-priority", 0, 255, "max_value_exceeded")?;
+        let priority_max =
+            self.read_bounded_unsigned("x-max-priority", 0, 255, "max_value_exceeded")?;
         requested.priority_max = priority_max
             .and_then(|priority| u8::try_from(priority).ok())
             .unwrap_or_default();
-        requested.overflow = self.one_of("x-overflow", Overflow::from_name, "invalid_overflow")?;
+        requested.overflow =
+            self.read_one_of("x-overflow", Overflow::from_name, "invalid_overflow")?;
         if !requested.is_quorum {
             self.check_version()?;
         }
-        requested.single_active_consumer = self.flag("x-single-active-consumer")?;
-        requested.consumer_timeout = self.number("x-consumer-timeout", 0)?;
+        requested.single_active_consumer = self.read_flag("x-single-active-consumer")?;
+        requested.consumer_timeout = self.read_unsigned("x-consumer-timeout", 0)?;
         if requested.is_quorum {
-            self.number("x-consumer-disconnected-timeout", 0)?;
-            self.number("x-quorum-initial-group-size", 1)?;
+            self.read_unsigned("x-consumer-disconnected-timeout", 0)?;
+            self.read_unsigned("x-quorum-initial-group-size", 1)?;
         }
         let known = |text: &[u8]| LOCATORS.contains(&text).then_some(());
-        self.one_of("x-queue-leader-locator", known, "invalid_queue_locator_arg")?;
+        self.read_one_of("x-queue-leader-locator", known, "invalid_queue_locator_arg")?;
         if requested.is_quorum {
             let known = |text: &[u8]| (!text.is_empty()).then_some(());
             let term = "invalid_member_placement_tag_arg";
-            self.one_of("x-member-placement-tag", known, term)?;
+            self.read_one_of("x-member-placement-tag", known, term)?;
         }
         Ok(())
     }
 
     /// Reads the arguments of a stream. The segment, filter and cluster sizes are validated but
     /// have no effect.
-    fn read_stream(&self, requested: &mut RequestedSettings) -> Result<(), Refusal> {
-        let age = |text: &[u8]| milliseconds_of(text).filter(|age| *age > 0);
+    fn read_stream_arguments(&self, requested: &mut RequestedSettings) -> Result<(), Refusal> {
+        let age = |text: &[u8]| interval_to_milliseconds(text).filter(|age| *age > 0);
         let why = "invalid_max_age (use an interval such as 7D; units s m h D M Y)";
-        requested.age_max = self.one_of("x-max-age", age, why)?;
-        self.bounded(
+        requested.age_max = self.read_one_of("x-max-age", age, why)?;
+        self.read_bounded_unsigned(
             "x-stream-max-segment-size-bytes",
             0,
             SEGMENT_BYTES_MAX,
             "value_too_large",
         )?;
         let filter_size = |value: Value<'_>| integer_in_range(value, 16, 255);
-        self.extension(
+        self.read_extension(
             "x-stream-filter-size-bytes",
             filter_size,
             "an integer from 16 to 255",
         )?;
-        self.number("x-initial-cluster-size", 1)?;
+        self.read_unsigned("x-initial-cluster-size", 1)?;
         Ok(())
     }
 
@@ -176,26 +181,27 @@ impl Arguments<'_> {
         requested: &RequestedSettings,
     ) -> Result<Option<Name>, Refusal> {
         let argument = "x-dead-letter-routing-key";
-        let routing_key = self.name(argument)?;
+        let routing_key = self.read_name(argument)?;
         if requested.dead_letter_exchange.is_none() && routing_key.is_some() {
-            return Err(self.invalid(argument, "routing_key_but_no_dlx_defined"));
+            return Err(self.invalid_argument_error(argument, "routing_key_but_no_dlx_defined"));
         }
         Ok(routing_key)
     }
 
     fn check_version(&self) -> Result<(), Refusal> {
         let argument = "x-queue-version";
-        match self.number(argument, 0)? {
+        match self.read_unsigned(argument, 0)? {
             None | Some(2) => Ok(()),
-            Some(other) => {
-                Err(self.invalid(argument, format!("\"unsupported queue version '{other}'\"")))
-            }
+            Some(other) => Err(self.invalid_argument_error(
+                argument,
+                format!("\"unsupported queue version '{other}'\""),
+            )),
         }
     }
 
     /// Refuses arguments that RabbitMQ allows only on another queue type and that would have no
     /// effect.
-    fn check_type(&self, kind: &'static str) -> Result<(), Refusal> {
+    fn reject_other_type_arguments(&self, kind: &'static str) -> Result<(), Refusal> {
         let foreign: &[&[&str]] = match kind {
             "stream" => &[&CLASSIC_ARGUMENTS, &QUORUM_ARGUMENTS, &NON_STREAM_ARGUMENTS],
             "quorum" => &[&CLASSIC_ARGUMENTS, &STREAM_ARGUMENTS],
@@ -217,14 +223,14 @@ impl Arguments<'_> {
     }
 
     /// Reads the arguments that RabbitMQ does not validate or does not know.
-    fn read_unchecked(&self, requested: &mut RequestedSettings) -> Result<(), Refusal> {
+    fn read_extension_arguments(&self, requested: &mut RequestedSettings) -> Result<(), Refusal> {
         requested.is_lazy = matches!(self.find("x-queue-mode"), Some(Value::LongString(b"lazy")));
-        requested.delivery_limit = self.extension(
+        requested.delivery_limit = self.read_extension(
             "x-delivery-limit",
             |value| i64::try_from(value.as_integer()?).ok(),
             "an integer (negative for no limit)",
         )?;
-        requested.retry_kind = self.extension(
+        requested.retry_kind = self.read_extension(
             "x-delayed-retry-type",
             |value| {
                 if let Value::LongString(text) = value {
@@ -235,29 +241,29 @@ impl Arguments<'_> {
             },
             "disabled, all, failed or returned",
         )?;
-        requested.retry_min = self.extension_time("x-delayed-retry-min", 0)?;
+        requested.retry_min = self.read_extension_milliseconds("x-delayed-retry-min", 0)?;
         let max = "x-delayed-retry-max";
-        requested.retry_max = self.extension_time(max, 0)?;
+        requested.retry_max = self.read_extension_milliseconds(max, 0)?;
         if let (Some(min), Some(most)) = (requested.retry_min, requested.retry_max)
             && most < min
         {
             let reason = format!("must be at least x-delayed-retry-min ({min}), got {most}");
-            return Err(self.invalid(max, reason));
+            return Err(self.invalid_argument_error(max, reason));
         }
         requested.deduplication = self.deduplication()?;
-        requested.group_header = self.extension_header("x-group-header")?;
+        requested.group_header = self.read_extension_header_name("x-group-header")?;
         Ok(())
     }
 
     fn deduplication(&self) -> Result<Option<Box<Deduplication>>, Refusal> {
-        let is_wanted = self.extension_flag("x-deduplication")?;
-        let header = self.extension_header("x-deduplication-header")?;
-        let size = self.extension(
+        let is_wanted = self.read_extension_flag("x-deduplication")?;
+        let header = self.read_extension_header_name("x-deduplication-header")?;
+        let size = self.read_extension(
             "x-deduplication-size",
             |value| integer_in_range(value, 1, DEDUPLICATION_SIZE_MAX),
             "an integer from 1 to 10000000",
         )?;
-        let age = self.extension_time("x-deduplication-age", 1)?;
+        let age = self.read_extension_milliseconds("x-deduplication-age", 1)?;
         Ok(is_wanted.then(|| {
             Box::new(Deduplication {
                 header,

@@ -2,9 +2,9 @@
 
 use menzil_model::{Name, Table};
 
-use super::arguments::read;
+use super::arguments::parse_queue_arguments;
 use super::{
-    DeadLetters, Deduplication, DelayedRetry, Overflow, RetryKind, Settings, StreamRetention,
+    DeadLetterSettings, Deduplication, DelayedRetry, Overflow, RetryKind, Settings, StreamRetention,
 };
 use crate::api::Refusal;
 
@@ -40,12 +40,12 @@ pub(crate) struct RequestedSettings {
 
 impl RequestedSettings {
     /// Parses and validates a queue's arguments.
-    pub(crate) fn of(queue: &Name, arguments: &Table) -> Result<Self, Refusal> {
-        read(queue, arguments)
+    pub(crate) fn from_arguments(queue: &Name, arguments: &Table) -> Result<Self, Refusal> {
+        parse_queue_arguments(queue, arguments)
     }
 
     /// Parses a dead-letter strategy. Returns true for `at-least-once`.
-    pub(crate) fn strategy(name: &[u8]) -> Option<bool> {
+    pub(crate) fn parse_dead_letter_strategy(name: &[u8]) -> Option<bool> {
         match name {
             b"at-most-once" => Some(false),
             b"at-least-once" => Some(true),
@@ -54,7 +54,7 @@ impl RequestedSettings {
     }
 
     /// Returns the effective settings, with defaults for unspecified values.
-    pub(crate) fn resolve(self) -> Settings {
+    pub(crate) fn resolve_defaults(self) -> Settings {
         if self.is_stream {
             return Settings {
                 stream: Some(StreamRetention {
@@ -89,7 +89,7 @@ impl RequestedSettings {
             consumer_timeout: self.consumer_timeout,
             delayed_retry,
             dead_letters: self.dead_letter_exchange.map(|exchange| {
-                Box::new(DeadLetters {
+                Box::new(DeadLetterSettings {
                     exchange,
                     routing_key: self.dead_letter_routing_key,
                     at_least_once: self.at_least_once.unwrap_or_default(),

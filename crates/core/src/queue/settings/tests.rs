@@ -2,7 +2,7 @@
 
 use menzil_model::{Name, Table, TableBuilder, Value};
 
-use super::arguments::read;
+use super::arguments::parse_queue_arguments;
 use super::{DelayedRetry, Overflow, RetryKind};
 use crate::api::Refusal;
 
@@ -21,14 +21,14 @@ fn text(text: &str) -> Value<'_> {
 const QUORUM: (&str, Value<'static>) = ("x-queue-type", Value::LongString(b"quorum"));
 
 fn refusal(fields: &[(&str, Value<'_>)]) -> Refusal {
-    match read(&Name::from("q"), &table(fields)) {
+    match parse_queue_arguments(&Name::from("q"), &table(fields)) {
         Err(refusal) => refusal,
         Ok(requested) => panic!("{fields:?}: {requested:?}"),
     }
 }
 
 #[track_caller]
-fn invalid(fields: &[(&str, Value<'_>)], named: &str, term: &str) {
+fn assert_invalid_argument(fields: &[(&str, Value<'_>)], named: &str, term: &str) {
     let refusal = refusal(fields);
     let Refusal::InvalidArgument {
         argument, reason, ..
@@ -43,7 +43,7 @@ fn invalid(fields: &[(&str, Value<'_>)], named: &str, term: &str) {
 }
 
 #[track_caller]
-fn other_type(fields: &[(&str, Value<'_>)], named: &str, of: &str) {
+fn assert_wrong_queue_type(fields: &[(&str, Value<'_>)], named: &str, of: &str) {
     let refusal = refusal(fields);
     let Refusal::ArgumentOfOtherType { argument, kind, .. } = &refusal else {
         panic!("{refusal:?}")
@@ -129,7 +129,7 @@ fn values_are_refused_with_rabbitmqs_terms() {
         ("x-queue-type", n(1), "{unacceptable_type,signedint}"),
     ];
     for (argument, value, term) in cases {
-        invalid(&[(argument, value)], argument, term);
+        assert_invalid_argument(&[(argument, value)], argument, term);
     }
     let cases: [(&str, Value<'_>, &str); 8] = [
         ("x-max-in-memory-length", n(-5), "{value_negative,-5}"),
@@ -164,7 +164,7 @@ fn values_are_refused_with_rabbitmqs_terms() {
         ),
     ];
     for (argument, value, term) in cases {
-        invalid(&[QUORUM, (argument, value)], argument, term);
+        assert_invalid_argument(&[QUORUM, (argument, value)], argument, term);
     }
 }
 
@@ -172,24 +172,24 @@ fn values_are_refused_with_rabbitmqs_terms() {
 fn the_first_error_in_rabbitmqs_order_is_reported() {
     let zero = Value::I32(0);
     let minus = Value::I32(-1);
-    invalid(
+    assert_invalid_argument(
         &[("x-expires", zero), ("x-queue-type", text("odd"))],
         "x-queue-type",
         "\"unsupported queue type 'odd'\"",
     );
-    invalid(
+    assert_invalid_argument(
         &[("x-overflow", text("spill")), ("x-max-length", minus)],
         "x-max-length",
         "{value_negative,-1}",
     );
     // Arguments of other queue types are checked after all values, in the order the client sent
     // them.
-    invalid(
+    assert_invalid_argument(
         &[("x-max-age", text("odd")), ("x-max-length", minus)],
         "x-max-length",
         "{value_negative,-1}",
     );
-    other_type(
+    assert_wrong_queue_type(
         &[
             ("x-max-age", text("odd")),
             ("x-max-in-memory-length", minus),
@@ -224,7 +224,7 @@ fn inapplicable_arguments_of_other_queue_types_are_refused() {
         "x-stream-filter-size-bytes",
         "x-initial-cluster-size",
     ] {
-        other_type(&[(argument, five)], argument, "classic");
+        assert_wrong_queue_type(&[(argument, five)], argument, "classic");
     }
     for argument in [
         "x-queue-mode",
@@ -235,7 +235,7 @@ fn inapplicable_arguments_of_other_queue_types_are_refused() {
         "x-stream-filter-size-bytes",
         "x-initial-cluster-size",
     ] {
-        other_type(&[QUORUM, (argument, five)], argument, "quorum");
+        assert_wrong_queue_type(&[QUORUM, (argument, five)], argument, "quorum");
     }
 }
 
@@ -249,7 +249,7 @@ fn hints_are_accepted() {
         ("x-queue-leader-locator", text("min-masters")),
         ("x-unknown", Value::Void),
     ];
-    assert!(read(&Name::from("q"), &table(&hints)).is_ok());
+    assert!(parse_queue_arguments(&Name::from("q"), &table(&hints)).is_ok());
     let hints = [
         QUORUM,
         ("x-max-in-memory-length", Value::I32(0)),
@@ -259,7 +259,7 @@ fn hints_are_accepted() {
         ("x-consumer-disconnected-timeout", Value::I32(0)),
         ("x-queue-leader-locator", text("balanced")),
     ];
-    assert!(read(&Name::from("q"), &table(&hints)).is_ok());
+    assert!(parse_queue_arguments(&Name::from("q"), &table(&hints)).is_ok());
 }
 
 #[test]
@@ -277,7 +277,9 @@ fn shared_arguments_work_on_classic_and_quorum_queues() {
     let mut of_quorum = shared.to_vec();
     of_quorum.push(QUORUM);
     for fields in [shared.to_vec(), of_quorum] {
-        let settings = read(&Name::from("q"), &table(&fields)).unwrap().resolve();
+        let settings = parse_queue_arguments(&Name::from("q"), &table(&fields))
+            .unwrap()
+            .resolve_defaults();
         assert_eq!(settings.priority_max, 9);
         assert_eq!(settings.delivery_limit, None);
         assert!(settings.dead_letters.unwrap().at_least_once);
@@ -295,8 +297,8 @@ fn shared_arguments_work_on_classic_and_quorum_queues() {
 #[test]
 fn the_delivery_limit_is_off_on_classic_and_20_on_quorum() {
     let limit = |fields: &[_]| {
-        let requested = read(&Name::from("q"), &table(fields)).unwrap();
-        requested.resolve().delivery_limit
+        let requested = parse_queue_arguments(&Name::from("q"), &table(fields)).unwrap();
+        requested.resolve_defaults().delivery_limit
     };
     assert_eq!(limit(&[]), None);
     assert_eq!(limit(&[QUORUM]), Some(20));
@@ -312,8 +314,11 @@ fn retries_are_not_delayed_without_a_minimum() {
         ("x-delayed-retry-type", text("all")),
         ("x-delayed-retry-max", Value::I32(5)),
     ];
-    let requested = read(&Name::from("q"), &table(&fields)).unwrap();
-    assert_eq!(requested.resolve().delayed_retry, DelayedRetry::default());
+    let requested = parse_queue_arguments(&Name::from("q"), &table(&fields)).unwrap();
+    assert_eq!(
+        requested.resolve_defaults().delayed_retry,
+        DelayedRetry::default()
+    );
 }
 
 #[test]
@@ -324,7 +329,7 @@ fn retry_maximum_below_the_minimum_is_refused() {
     ];
     let max = "x-delayed-retry-max";
     let below = "must be at least x-delayed-retry-min (5), got 4";
-    invalid(&delayed, max, below);
+    assert_invalid_argument(&delayed, max, below);
 }
 
 #[test]
@@ -371,6 +376,6 @@ fn invalid_extension_arguments_get_descriptive_errors() {
             "must be a header name of 1 to 255 bytes, got \"\"",
         ),
     ] {
-        invalid(&[(argument, value)], argument, words);
+        assert_invalid_argument(&[(argument, value)], argument, words);
     }
 }

@@ -12,7 +12,7 @@ use crate::queue::Item;
 
 /// A retained message that exists only in memory, not in the journal.
 #[derive(Clone, Debug)]
-pub(crate) struct Volatile {
+pub(crate) struct MemoryOnlyMessage {
     pub(crate) message: Arc<Message>,
     pub(crate) extent: Extent,
     pub(crate) expires_at: Option<u64>,
@@ -20,18 +20,18 @@ pub(crate) struct Volatile {
 
 /// Consecutive matching messages that are either all in the journal or all in memory only.
 #[derive(Debug)]
-pub(crate) enum MatchRun {
+pub(crate) enum MatchedMessages {
     /// A page of references to journal records, with sequences from 1, and their count.
     Stored(StoredPage, u64),
     /// Messages that exist only in memory.
-    Volatile(Vec<Volatile>),
+    Volatile(Vec<MemoryOnlyMessage>),
 }
 
 /// The retained messages that a replay has matched for one queue, in order.
 #[derive(Debug, Default)]
 pub(crate) struct ReplayMatches {
     /// The matching messages that are already sealed (packed into pages).
-    runs: VecDeque<MatchRun>,
+    runs: VecDeque<MatchedMessages>,
     /// The latest matching messages, which are not packed into pages yet.
     open: VecDeque<(Item, Option<Arc<Message>>)>,
     count: u64,
@@ -55,19 +55,19 @@ impl ReplayMatches {
     }
 
     /// Packs the latest matching messages if there are enough to fill a page.
-    pub(crate) fn seal_pages(
+    pub(crate) fn pack_if_page_is_full(
         &mut self,
         page_entries: usize,
         page_budget: &Arc<PageBudget>,
         before: bool,
     ) {
         if self.open.len() >= page_entries {
-            self.seal(page_entries, page_budget, before);
+            self.pack_remaining(page_entries, page_budget, before);
         }
     }
 
     /// Packs all remaining matching messages into pages.
-    pub(crate) fn seal(
+    pub(crate) fn pack_remaining(
         &mut self,
         page_entries: usize,
         page_budget: &Arc<PageBudget>,
@@ -75,11 +75,11 @@ impl ReplayMatches {
     ) {
         let mut pieces = Vec::new();
         let mut stored: Vec<Item> = Vec::new();
-        let mut volatile: Vec<Volatile> = Vec::new();
+        let mut volatile: Vec<MemoryOnlyMessage> = Vec::new();
         for (item, content) in std::mem::take(&mut self.open) {
             if let Some(message) = content {
-                pieces.extend(pack(&mut stored, page_budget));
-                volatile.push(Volatile {
+                pieces.extend(pack_into_page(&mut stored, page_budget));
+                volatile.push(MemoryOnlyMessage {
                     message,
                     extent: item.extent,
                     expires_at: item.expires_at,
@@ -87,16 +87,16 @@ impl ReplayMatches {
                 continue;
             }
             if !volatile.is_empty() {
-                pieces.push(MatchRun::Volatile(std::mem::take(&mut volatile)));
+                pieces.push(MatchedMessages::Volatile(std::mem::take(&mut volatile)));
             }
             stored.push(item);
             if stored.len() >= page_entries {
-                pieces.extend(pack(&mut stored, page_budget));
+                pieces.extend(pack_into_page(&mut stored, page_budget));
             }
         }
-        pieces.extend(pack(&mut stored, page_budget));
+        pieces.extend(pack_into_page(&mut stored, page_budget));
         if !volatile.is_empty() {
-            pieces.push(MatchRun::Volatile(volatile));
+            pieces.push(MatchedMessages::Volatile(volatile));
         }
         if before {
             pieces
@@ -108,14 +108,14 @@ impl ReplayMatches {
         }
     }
 
-    /// Appends the matches of `other`. [`Self::seal`] must have been called on both.
+    /// Appends the matches of `other`. [`Self::pack_remaining`] must have been called on both.
     pub(crate) fn append(&mut self, other: Self) {
         self.count += other.count;
         self.runs.extend(other.runs);
     }
 
     /// Keeps the first matches, up to `count` messages and `bytes` of bodies. Returns the number
-    /// dropped. [`Self::seal`] must have been called.
+    /// dropped. [`Self::pack_remaining`] must have been called.
     pub(crate) fn truncate(
         &mut self,
         count: u64,
@@ -132,22 +132,22 @@ impl ReplayMatches {
         let mut pieces = VecDeque::new();
         for piece in std::mem::take(&mut self.runs) {
             match piece {
-                MatchRun::Stored(page, _) => {
-                    let packed = page.packed();
+                MatchedMessages::Stored(page, _) => {
+                    let packed = page.load_packed();
                     let entries = packed.entries();
                     let first: Vec<_> = entries.take_while(|entry| fits(&entry.extent)).collect();
                     let count = first.len() as u64;
                     kept += count;
                     let packed = Packed::pack(first.into_iter());
-                    pieces.extend(
-                        packed.map(|packed| MatchRun::Stored(page_budget.put(packed), count)),
-                    );
+                    pieces.extend(packed.map(|packed| {
+                        MatchedMessages::Stored(page_budget.store_page(packed), count)
+                    }));
                 }
-                MatchRun::Volatile(mut messages) => {
+                MatchedMessages::Volatile(mut messages) => {
                     let first = messages.iter().take_while(|one| fits(&one.extent)).count();
                     messages.truncate(first);
                     kept += first as u64;
-                    pieces.push_back(MatchRun::Volatile(messages));
+                    pieces.push_back(MatchedMessages::Volatile(messages));
                 }
             }
         }
@@ -157,18 +157,24 @@ impl ReplayMatches {
         gone
     }
 
-    /// Returns the matches that [`Self::seal`] has packed, in order.
-    pub(crate) fn into_runs(self) -> impl Iterator<Item = MatchRun> {
+    /// Returns the matches that [`Self::pack_remaining`] has packed, in order.
+    pub(crate) fn into_packed_matches(self) -> impl Iterator<Item = MatchedMessages> {
         self.runs.into_iter()
     }
 }
 
-fn pack(stored: &mut Vec<Item>, page_budget: &Arc<PageBudget>) -> Option<MatchRun> {
+fn pack_into_page(
+    stored: &mut Vec<Item>,
+    page_budget: &Arc<PageBudget>,
+) -> Option<MatchedMessages> {
     let count = stored.len() as u64;
     let numbered = (1..).zip(stored.drain(..));
     let packed = Packed::pack(numbered.map(|(sequence, item)| StoredEntry {
         sequence: Sequence(sequence),
-        ..item.to_stored()
+        ..item.to_stored_entry()
     }))?;
-    Some(MatchRun::Stored(page_budget.put(packed), count))
+    Some(MatchedMessages::Stored(
+        page_budget.store_page(packed),
+        count,
+    ))
 }

@@ -12,7 +12,7 @@ const PLACEHOLDER_QUEUE: QueueId = QueueId(u64::MAX);
 
 /// A private topology for matching messages against one new binding.
 #[derive(Debug)]
-pub(crate) struct Probe {
+pub(crate) struct BindingMatcher {
     topology: Topology,
     source: ExchangeDefinition,
     target: QueueId,
@@ -20,7 +20,7 @@ pub(crate) struct Probe {
 }
 
 /// Whether every message matches every binding of an exchange of that kind.
-fn matches_all(kind: ExchangeKind) -> bool {
+fn routes_to_every_binding(kind: ExchangeKind) -> bool {
     match kind {
         ExchangeKind::Fanout | ExchangeKind::RecentHistory | ExchangeKind::FederationUpstream => {
             true
@@ -53,7 +53,7 @@ fn depends_on_other_bindings(kind: ExchangeKind) -> bool {
     }
 }
 
-impl Probe {
+impl BindingMatcher {
     /// Builds a matcher for `binding`, or returns `None` if every message matches it. `name_of`
     /// returns the name of a destination.
     pub(crate) fn new(
@@ -62,7 +62,7 @@ impl Probe {
         binding: &Binding,
         name_of: impl Fn(Destination) -> Name,
     ) -> Option<Self> {
-        if matches_all(source.routes_as()) {
+        if routes_to_every_binding(source.routes_as()) {
             return None;
         }
         let target = match binding.destination {
@@ -82,10 +82,10 @@ impl Probe {
             let mut others: Vec<_> = topology.ranked_bindings_from(source.id).collect();
             others.sort_by_key(|(rank, _)| *rank);
             for (_, other) in others {
-                probe.add(other, &name_of);
+                probe.add_binding(other, &name_of);
             }
         }
-        probe.add(binding, &name_of);
+        probe.add_binding(binding, &name_of);
         if let Destination::Exchange(exchange) = binding.destination {
             probe
                 .topology
@@ -100,7 +100,7 @@ impl Probe {
         Some(probe)
     }
 
-    fn add(&mut self, binding: &Binding, name_of: &impl Fn(Destination) -> Name) {
+    fn add_binding(&mut self, binding: &Binding, name_of: &impl Fn(Destination) -> Name) {
         let name = name_of(binding.destination);
         match binding.destination {
             Destination::Queue(queue) => self.topology.declare_queue_name(name, queue),

@@ -10,12 +10,14 @@ use super::super::queues::Queues;
 use super::super::{Shard, ShardSettings};
 use super::Sessions;
 use super::open::{session_expires_at, will_due_at};
-use crate::mqtt::{Options, RetainedCursor, Session, Subscribed, Subscriber, shared_filter};
+use crate::mqtt::{
+    Options, RetainedCursor, Session, Subscriber, SubscriptionSettings, split_shared_filter,
+};
 use crate::queue::{Item, Overflow, Queue, Settings};
 use crate::topology::Topology;
 
 impl Shard {
-    pub(in super::super) fn apply_session(
+    pub(in super::super) fn apply_session_change(
         &mut self,
         origin: Origin,
         id: QueueId,
@@ -26,7 +28,7 @@ impl Shard {
                 client_id,
                 user,
                 durable,
-            } => self.sessions.apply_opened(
+            } => self.sessions.apply_session_opened(
                 &mut self.queues,
                 &self.settings,
                 &mut self.next_queue,
@@ -37,7 +39,7 @@ impl Shard {
             SessionChange::Ended => {
                 if self
                     .sessions
-                    .apply_ended(&mut self.queues, &mut self.topology, id)
+                    .apply_session_ended(&mut self.queues, &mut self.topology, id)
                 {
                     self.apply_queue_deleted(id);
                 }
@@ -55,7 +57,7 @@ impl Shard {
                 }
             }
             SessionChange::Subscribed(subscription) => {
-                let subscribed = Subscribed {
+                let subscribed = SubscriptionSettings {
                     options: Options(subscription.options),
                     id: subscription.id,
                 };
@@ -96,10 +98,12 @@ impl Shard {
                 }
             }
             SessionChange::Lent { group, entries } => {
-                self.queues.apply_assigned(id, group, &entries);
+                self.queues
+                    .apply_shared_entries_assigned(id, group, &entries);
             }
             SessionChange::GivenBack { entries } => {
-                self.queues.apply_unassigned(origin, id, &entries);
+                self.queues
+                    .apply_shared_entries_returned(origin, id, &entries);
             }
             SessionChange::RetainedBehind {
                 filter,
@@ -119,7 +123,9 @@ impl Shard {
             }
             SessionChange::Renumbered { shifts } => {
                 if let Some(session) = self.queues.session_by_id(id) {
-                    session.in_flight.renumber(shifts, origin.index);
+                    session
+                        .in_flight
+                        .set_packet_id_offsets(shifts, origin.index);
                 }
             }
             SessionChange::RetainedCame { filter } => {
@@ -132,7 +138,7 @@ impl Shard {
 }
 
 impl Sessions {
-    pub(in super::super) fn apply_retained(
+    pub(in super::super) fn apply_retained_message(
         &mut self,
         queues: &mut Queues,
         origin: Origin,
@@ -168,7 +174,9 @@ impl Sessions {
             if let Some(at) = ends {
                 self.retained_expiry.remove(&(at, topic.clone()));
             }
-            queues.releases.entry(&retained_item(&before));
+            queues
+                .releases
+                .add_removed_entry(&item_for_retained_message(&before));
         }
     }
 }
@@ -180,7 +188,7 @@ impl Queues {
 }
 
 impl Sessions {
-    fn apply_opened(
+    fn apply_session_opened(
         &mut self,
         queues: &mut Queues,
         settings: &ShardSettings,
@@ -219,14 +227,19 @@ impl Sessions {
         let limits = Arc::clone((self.queue_settings).get_or_insert_with(|| limits().into()));
         let session = Session::new(client_id.clone(), user);
         let (entries, page_budget) = (settings.index_page_entries, Arc::clone(&queues.page_budget));
-        let queue = Queue::of_session(definition, limits, session, entries, page_budget);
+        let queue = Queue::for_mqtt_session(definition, limits, session, entries, page_budget);
         queues.add_queue(queue);
         self.clients.insert(client_id, id);
     }
 
     /// Removes a session's subscriptions and client identifier, but not its queue. Returns false
     /// if there is no such session.
-    fn apply_ended(&mut self, queues: &mut Queues, topology: &mut Topology, id: QueueId) -> bool {
+    fn apply_session_ended(
+        &mut self,
+        queues: &mut Queues,
+        topology: &mut Topology,
+        id: QueueId,
+    ) -> bool {
         let Some(session) = queues.session_by_id(id) else {
             return false;
         };
@@ -248,21 +261,21 @@ impl Sessions {
         topology: &mut Topology,
         id: QueueId,
         filter: &Bytes,
-        subscribed: Subscribed,
+        subscribed: SubscriptionSettings,
     ) {
         let Some(slot) = queues.by_id.slot_of(&id) else {
             return;
         };
-        let Some(queue) = queues.by_id.at_mut(slot, id) else {
+        let Some(queue) = queues.by_id.get_by_slot_mut(slot, id) else {
             return;
         };
-        let end = queue.sequence_for(0, 0, 0);
+        let end = queue.sequence_for_new_message(0, 0, 0);
         let Some(session) = queue.role.session_mut() else {
             return;
         };
         session.subscriptions.insert(filter.clone(), subscribed);
-        if shared_filter(filter).is_some() {
-            self.apply_joined(queues, (id, slot), filter);
+        if split_shared_filter(filter).is_some() {
+            self.apply_shared_membership(queues, (id, slot), filter);
         } else if subscribed.options.is_suspended() {
             session.stop_sending_retained(filter);
             session.revoked_below = end;
@@ -279,7 +292,7 @@ impl Sessions {
     }
 
     fn remove_subscription(&mut self, topology: &mut Topology, id: QueueId, filter: &[u8]) {
-        if shared_filter(filter).is_none() {
+        if split_shared_filter(filter).is_none() {
             self.tree.unsubscribe(filter, id);
         } else {
             self.groups.leave(filter, id);
@@ -289,7 +302,7 @@ impl Sessions {
 }
 
 /// Represents a retained message as a queue entry that references the message's journal record.
-pub(super) fn retained_item(kept: &Kept) -> Item {
+pub(super) fn item_for_retained_message(kept: &Kept) -> Item {
     Item {
         sequence: Sequence(0),
         origin: kept.origin,

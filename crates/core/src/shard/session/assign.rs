@@ -12,16 +12,18 @@ use menzil_model::{Fact, Message, QueueId, Sequence};
 
 use super::super::Shard;
 use super::super::clients::Clients;
-use super::super::publish::Pending;
+use super::super::publish::PendingEntries;
 use super::super::queues::Queues;
-use super::qos0::is_droppable;
+use super::qos0::is_droppable_qos0;
 use super::{SessionSettings, Sessions};
 use crate::api::Context;
 use crate::delivery::HeldPublish;
 use crate::memory::SlotIndex;
-use crate::mqtt::{DeliveryFlags, Group, GroupAssignment, Member, TopicNotes};
+use crate::mqtt::{
+    DeliveryFlags, Member, SharedEntryAssignment, SharedSubscriptionGroup, TopicNotes,
+};
 use crate::publish_rules as rules;
-use crate::queue::{Item, records_of, session_sequence};
+use crate::queue::{Item, for_each_record_of_entry, session_sequence};
 use crate::shard::publish::Admitter;
 
 pub use menzil_model::mqtt::SharedStrategy;
@@ -34,7 +36,7 @@ const ASSIGN_BATCH_MAX: usize = 256;
 
 /// The most members whose queue lengths are compared to choose the least loaded one for a message.
 /// Members are taken in round-robin order.
-const COMPARED_MAX: usize = 32;
+const MEMBERS_COMPARED_MAX: usize = 32;
 
 /// An entry of a shared subscription that is being assigned to a member's session.
 #[derive(Debug)]
@@ -50,7 +52,7 @@ type Assignments = BTreeMap<QueueId, Vec<Assignment>>;
 impl Shard {
     /// Assigns a shared subscription's entries to its members, until its queue is empty or no
     /// member can accept more.
-    pub(in super::super) fn dispatch_group(
+    pub(in super::super) fn dispatch_shared_subscription(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
@@ -59,19 +61,19 @@ impl Shard {
         let filter = self
             .queues
             .by_id
-            .at(place, id)
-            .and_then(|queue| queue.role.shared_filter().cloned());
+            .get_by_slot(place, id)
+            .and_then(|queue| queue.role.shared_subscription_filter().cloned());
         let Some(filter) = filter else {
             return;
         };
         while !self.queues.over_limit.is_suspended(id)
-            && self.assign_batch(cx, (id, place), &filter)
+            && self.assign_batch_to_members(cx, (id, place), &filter)
         {}
     }
 
     /// Assigns up to `ASSIGN_BATCH_MAX` entries to members, with one journal record. Returns true
     /// if there may be more to assign.
-    fn assign_batch(
+    fn assign_batch_to_members(
         &mut self,
         cx: &mut Context<'_>,
         (id, slot): (QueueId, SlotIndex),
@@ -83,18 +85,18 @@ impl Shard {
             let head = self
                 .queues
                 .by_id
-                .at(slot, id)
+                .get_by_slot(slot, id)
                 .and_then(|queue| queue.index.head().copied());
             let Some(head) = head else {
                 break;
             };
             if head.has_expired(cx.now) {
-                if self.expire_now(cx, id) {
+                if self.expire_due_entries(cx, id) {
                     continue;
                 }
                 break;
             }
-            let Some((at, session, member)) = self.sessions.next_member(
+            let Some((at, session, member)) = self.sessions.choose_member(
                 &self.queues,
                 &self.clients,
                 &self.settings.sessions,
@@ -107,9 +109,9 @@ impl Shard {
             if self.settings.sessions.shared_strategy != SharedStrategy::Sticky
                 && let Some(group) = self.sessions.groups.get_mut(filter)
             {
-                group.rotate_past(at);
+                group.advance_round_robin_past(at);
             }
-            self.assign_head(cx, (id, slot), (session, member), Some(&mut assignments));
+            self.assign_head_to_member(cx, (id, slot), (session, member), Some(&mut assignments));
             count += 1;
         }
         self.record_assignments(cx, id, assignments);
@@ -119,22 +121,22 @@ impl Shard {
     /// Assigns the first entry of a shared subscription to a member, and returns its sequence in
     /// the member's queue. A durable assignment is added to `loans` for the caller to record. If
     /// `loans` is `None`, the caller must send the entry at once, out of order.
-    pub(super) fn assign_head(
+    pub(super) fn assign_head_to_member(
         &mut self,
         cx: &mut Context<'_>,
         (id, place): (QueueId, SlotIndex),
         (session, member): (QueueId, Member),
         loans: Option<&mut Assignments>,
     ) -> Option<Sequence> {
-        let queue = self.queues.by_id.at_mut(place, id)?;
+        let queue = self.queues.by_id.get_by_slot_mut(place, id)?;
         let (item, content) = queue.index.take_head()?;
-        if is_droppable(&item, member.options.qos() == 0) {
+        if is_droppable_qos0(&item, member.options.qos() == 0) {
             self.sessions.qos0.remove(id, &item);
         }
         queue.content.mark_used();
         let there = item.sequence;
-        let content = content.or_else(|| queue.index.unacked_content(there).cloned());
-        let published = DeliveryFlags::of(there);
+        let content = content.or_else(|| queue.index.unacked_message(there).cloned());
+        let published = DeliveryFlags::from_sequence(there);
         let grant = DeliveryFlags {
             qos: published.qos.min(member.options.qos()),
             retain: published.retain && member.options.retain_as_published(),
@@ -143,14 +145,14 @@ impl Shard {
         };
         let pending = loans.as_ref().and_then(|loans| loans.get(&session));
         let pending = pending.map_or(0, |loans| loans.len() as u64);
-        let target = self.queues.by_id.at_mut(member.slot, session)?;
+        let target = self.queues.by_id.get_by_slot_mut(member.slot, session)?;
         if let Some(session) = target.role.session_mut() {
             session.last_group = id;
         }
         let here = session_sequence(target.next_sequence + pending, grant.bits());
         let entry = StoredEntry {
             sequence: here,
-            ..item.to_stored()
+            ..item.to_stored_entry()
         };
         let loan = Assignment {
             entry,
@@ -160,14 +162,14 @@ impl Shard {
         if let Some(loans) = loans.filter(|_| item.durable && member.durable && grant.qos > 0) {
             loans.entry(session).or_default().push(loan);
         } else {
-            self.assign_unrecorded(cx, (id, item.durable), (session, member.slot), loan);
+            self.assign_without_journaling(cx, (id, item.durable), (session, member.slot), loan);
         }
         Some(here)
     }
 
     /// Assigns an entry to a member without writing the assignment to the journal. After a crash, a
     /// durable entry is ready in the shared subscription's queue again.
-    fn assign_unrecorded(
+    fn assign_without_journaling(
         &mut self,
         cx: &mut Context<'_>,
         (group, is_durable): (QueueId, bool),
@@ -176,10 +178,11 @@ impl Shard {
     ) {
         let there = loan.group_sequence;
         let queue = self.queues.by_id.get(&group);
-        let due = queue.and_then(|queue| queue.mark.due(there));
+        let due = queue.and_then(|queue| queue.mark.next_bound_to_journal(there));
         // Only QoS 1 can be redelivered: with QoS 0 or 2, the entry leaves the shared
         // subscription's queue before it is sent.
-        let may_come_again = is_durable && DeliveryFlags::of(loan.entry.sequence).qos == 1;
+        let may_come_again =
+            is_durable && DeliveryFlags::from_sequence(loan.entry.sequence).qos == 1;
         let marked = match due.filter(|_| may_come_again) {
             Some(below) => self.record(
                 cx,
@@ -191,25 +194,30 @@ impl Shard {
             ),
             None => 0,
         };
-        let mut item = Item::unpacked(loan.entry, false);
-        records_of(&item, &mut |first, count| cx.log.retain_run(first, count));
-        if let Some(pager) = self.queues.page_budget.pager().filter(|_| item.is_paged()) {
+        let mut item = Item::from_stored_entry(loan.entry, false);
+        for_each_record_of_entry(&item, &mut |first, count| cx.log.retain_run(first, count));
+        if let Some(pager) = self
+            .queues
+            .page_budget
+            .pager()
+            .filter(|_| item.is_paged_out())
+        {
             pager.retain(item.origin);
         }
-        let Some(queue) = self.queues.by_id.at_mut(place, session) else {
+        let Some(queue) = self.queues.by_id.get_by_slot_mut(place, session) else {
             return;
         };
         if self.queues.is_replicated {
-            queue.keep_transient(&mut item);
+            queue.keep_entry_transient(&mut item);
         }
-        if is_droppable(&item, false) {
+        if is_droppable_qos0(&item, false) {
             (self.sessions.qos0).add(queue, item.sequence, item.extent.total_bytes);
         }
-        queue.moved.record(false, marked);
-        queue.record_sequence(item.sequence);
+        queue.moved.require_commit_of_transfer(false, marked);
+        queue.advance_sequence_past(item.sequence);
         queue.counters.entered += 1;
         queue.index.insert(item, loan.content, u64::MAX);
-        let source = GroupAssignment {
+        let source = SharedEntryAssignment {
             group,
             group_sequence: there,
             durable: false,
@@ -247,7 +255,7 @@ impl Shard {
                 session: queue,
                 change: SessionChange::Lent { group, entries },
             });
-            facts.extend(self.queues.assignment_delivery_mark(queue, batch));
+            facts.extend(self.queues.delivering_fact_for_assignment(queue, batch));
         }
         self.record(cx, Fact::Group(facts), true);
         for (session, batch) in assignments {
@@ -255,7 +263,7 @@ impl Shard {
                 for assignment in batch {
                     queue
                         .index
-                        .attach_content(assignment.entry.sequence, assignment.content);
+                        .attach_message(assignment.entry.sequence, assignment.content);
                 }
             }
             self.queues.schedule_queue(session);
@@ -265,7 +273,7 @@ impl Shard {
 
 impl Sessions {
     /// Whether the first entry of a shared subscription could be assigned to a member now.
-    pub(super) fn can_assign(
+    pub(super) fn can_assign_to_member(
         &self,
         queues: &Queues,
         clients: &Clients,
@@ -274,19 +282,19 @@ impl Sessions {
         (id, slot): (QueueId, SlotIndex),
         filter: &Bytes,
     ) -> bool {
-        let queue = queues.by_id.at(slot, id);
+        let queue = queues.by_id.get_by_slot(slot, id);
         let head = queue.and_then(|queue| queue.index.head());
         let living = head.filter(|head| !head.has_expired(now));
         !queues.over_limit.is_suspended(id)
             && living.is_some_and(|head| {
-                self.next_member(queues, clients, settings, filter, head, &Assignments::new())
+                self.choose_member(queues, clients, settings, filter, head, &Assignments::new())
                     .is_some()
             })
     }
 
     /// Chooses the member of a shared subscription that receives the entry. Also returns the
     /// member's position in the round-robin order.
-    fn next_member(
+    fn choose_member(
         &self,
         queues: &Queues,
         clients: &Clients,
@@ -300,14 +308,14 @@ impl Sessions {
         let has_room = |(_, (id, member)): &(usize, (QueueId, Member))| {
             queues.has_room_to_assign(clients, (*id, member.slot), head, pending(id))
         };
-        let mut rotation = group.rotation().enumerate();
+        let mut rotation = group.connected_members().enumerate();
         let found = match settings.shared_strategy {
             SharedStrategy::RoundRobin => rotation.find(has_room),
             SharedStrategy::Sticky => rotation.next().filter(has_room),
             SharedStrategy::LeastInFlight => {
-                let compared = rotation.filter(has_room).take(COMPARED_MAX);
+                let compared = rotation.filter(has_room).take(MEMBERS_COMPARED_MAX);
                 compared.min_by_key(|(_, (id, member))| {
-                    let queue = queues.by_id.at(member.slot, *id);
+                    let queue = queues.by_id.get_by_slot(member.slot, *id);
                     queue.map_or(0, |queue| queue.index.len()) + pending(id).len() as u64
                 })
             }
@@ -317,7 +325,7 @@ impl Sessions {
 
     /// Schedules delivery from a session's shared subscriptions when its client can accept more.
     /// They take turns, starting after the one that last assigned the session an entry.
-    pub(super) fn schedule_member_groups(
+    pub(super) fn schedule_shared_subscriptions(
         &self,
         queues: &mut Queues,
         clients: &Clients,
@@ -332,12 +340,12 @@ impl Sessions {
         let assignable = |filter: &Bytes| {
             let id = self.groups.get(filter)?.queue?;
             let group = (id, queues.by_id.slot_of(&id)?);
-            self.can_assign(queues, clients, settings, now, group, filter)
+            self.can_assign_to_member(queues, clients, settings, now, group, filter)
                 .then_some(group)
         };
         let mut groups: Vec<_> = member
             .subscriptions
-            .shared()
+            .shared_filters()
             .filter_map(assignable)
             .collect();
         groups.sort_unstable_by_key(|(id, _)| (*id <= member.last_group, *id));
@@ -356,7 +364,7 @@ impl Queues {
         head: &Item,
         pending: &[Assignment],
     ) -> bool {
-        let Some(queue) = self.by_id.at(slot, id) else {
+        let Some(queue) = self.by_id.get_by_slot(slot, id) else {
             return false;
         };
         let Some(session) = queue.role.session() else {
@@ -365,18 +373,20 @@ impl Queues {
         let Some(client) = session.connection else {
             return false;
         };
-        let connection = clients.connections.at(client.slot, client.connection);
+        let connection = clients
+            .connections
+            .get_by_slot(client.slot, client.connection);
         let bytes: u64 = pending
             .iter()
             .map(|assignment| assignment.entry.extent.total_bytes)
             .sum();
-        let fits =
-            session.in_flight.bytes() + queue.ready_weight() + bytes < u64::from(client.bytes_max);
+        let fits = session.in_flight.bytes() + queue.ready_size_for_limit() + bytes
+            < u64::from(client.bytes_max);
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         let waiting = queue.index.ready_count() + pending.len() as u64;
         let out = session.in_flight.len() as u64;
         // QoS 0 does not count against Receive Maximum, but waits behind messages that do.
-        let passes = DeliveryFlags::of(head.sequence).qos == 0 && waiting == 0;
+        let passes = DeliveryFlags::from_sequence(head.sequence).qos == 0 && waiting == 0;
         connection.is_some_and(|connection| connection.credit > bytes)
             && waiting < ASSIGNED_READY_MAX
             && (passes || fits && out + waiting < u64::from(client.receive_max))
@@ -384,7 +394,7 @@ impl Queues {
 
     /// Returns the fact that marks the only assigned entry as delivered, if that entry is sure to
     /// be sent in this call. It shares the assignment's journal record.
-    fn assignment_delivery_mark(
+    fn delivering_fact_for_assignment(
         &self,
         session: QueueId,
         assignments: &[Assignment],
@@ -396,7 +406,7 @@ impl Queues {
         let sequence = assignment.entry.sequence;
         let is_next = queue.index.ready_count() == 0
             && assignment.content.is_some()
-            && DeliveryFlags::of(sequence).qos > 0;
+            && DeliveryFlags::from_sequence(sequence).qos > 0;
         is_next.then_some(Fact::Delivering {
             queue: session,
             below: Sequence(sequence.0 + 1),
@@ -407,28 +417,28 @@ impl Queues {
 impl Admitter<'_> {
     /// Decides whether a shared subscription's queue accepts a message. Returns `None` if the queue
     /// is full, or for QoS 0 if no consumer is connected and `queue_qos0` is off.
-    pub(super) fn admit_to_group(
+    pub(super) fn admit_to_shared_subscription(
         &mut self,
         now: u64,
         publish: &HeldPublish,
-        pending: &Pending,
+        pending: &PendingEntries,
         ((id, slot), is_stored): ((QueueId, SlotIndex), bool),
     ) -> Option<Entry> {
-        let queue = self.queues.by_id.at(slot, id)?;
-        let group = queue.role.shared_filter();
+        let queue = self.queues.by_id.get_by_slot(slot, id)?;
+        let group = queue.role.shared_subscription_filter();
         let group = group.and_then(|filter| self.sessions.groups.get(filter));
-        let is_attended = group.is_some_and(Group::has_connected_member);
-        let is_qos0_group = group.is_some_and(Group::is_qos0);
-        let has_consumer = is_attended || !queue.consumers.is_unused();
+        let is_attended = group.is_some_and(SharedSubscriptionGroup::has_connected_member);
+        let is_qos0_group = group.is_some_and(SharedSubscriptionGroup::is_connected_and_all_qos0);
+        let has_consumer = is_attended || !queue.consumers.has_no_consumers();
         let published = TopicNotes::read(publish.message.notes()).unwrap_or_default();
         let queues_qos0 = self.settings.sessions.queue_qos0;
         if rules::drops_offline(published.qos, has_consumer, queues_qos0) {
             self.queues.counters.session_offline_dropped += 1;
             return None;
         }
-        let (before, bytes_before) = pending.load_of(id);
+        let (before, bytes_before) = pending.count_and_size_of(id);
         if rules::is_session_full(queue, (before, bytes_before), publish.message.total_bytes()) {
-            self.watch.record_session_limit(
+            self.watch.record_session_limit_discard(
                 self.queues,
                 self.sessions,
                 &self.settings.sessions,
@@ -436,7 +446,7 @@ impl Admitter<'_> {
                 before,
                 1,
             );
-            if let Some(queue) = self.queues.by_id.at_mut(slot, id) {
+            if let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) {
                 queue.counters.refused += 1;
             }
             return None;
@@ -446,7 +456,7 @@ impl Admitter<'_> {
             retain: publish.retain,
             ..DeliveryFlags::default()
         };
-        let sequence = queue.sequence_for(flags.bits(), now, before);
+        let sequence = queue.sequence_for_new_message(flags.bits(), now, before);
         if published.qos == 0 || is_qos0_group && !is_stored {
             (self.sessions.qos0).add(queue, sequence, publish.message.total_bytes());
         }

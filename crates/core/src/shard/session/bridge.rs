@@ -9,14 +9,14 @@ use std::borrow::Cow;
 
 use menzil_model::{Message, Name, Properties, QueueId, Value};
 
-use super::super::ingest::Ingest;
+use super::super::ingest::IngestState;
 use super::super::queues::Queues;
 use super::super::{DiscardReason, Shard};
 use super::{SessionSettings, Sessions};
 use crate::memory::SlotIndex;
 use crate::mqtt::{
-    RETAIN_HEADER, Sender, SessionOwner, SessionTarget, TopicMatch, TopicNotes, TopicPublish,
-    TopicRoute, from_amqp, plain_text, to_amqp,
+    PublisherIdentity, RETAIN_HEADER, SessionOwner, SessionTarget, TopicMatch, TopicNotes,
+    TopicPublish, TopicRoute, as_valid_mqtt_string, from_amqp, to_amqp,
 };
 use crate::routing::Route;
 use crate::shard::route::Router;
@@ -24,13 +24,13 @@ use crate::topology::{RouteDependency, RoutingKeys, Targets, TrieScratch};
 
 /// Reusable buffers for routing MQTT publishes through the exchange.
 #[derive(Debug, Default)]
-pub(super) struct Bridge {
+pub(super) struct ExchangeRoutingBuffers {
     targets: Targets,
 }
 
-impl Bridge {
+impl ExchangeRoutingBuffers {
     /// Whether an exchange chose at random for the last PUBLISH, so its route must not be cached.
-    pub(super) fn was_random(&self) -> bool {
+    pub(super) fn was_last_route_random(&self) -> bool {
         matches!(self.targets.route_dependency(), RouteDependency::Chance)
     }
 }
@@ -58,7 +58,7 @@ impl Subscribers {
 
 impl Shard {
     /// Returns the queues that a PUBLISH reaches through the exchange.
-    pub(super) fn bridged_queues(
+    pub(super) fn route_to_amqp_queues(
         &mut self,
         publisher: QueueId,
         publish: &TopicPublish<'_>,
@@ -84,7 +84,7 @@ impl Shard {
             let session = router.queues.by_id.get(&publisher);
             let client = session.and_then(|queue| queue.role.session()?.connection);
             let from = client.map(|client| client.connection);
-            router.route_from(from, (exchange, &keys, &properties), false, targets)
+            router.route_for_publisher(from, (exchange, &keys, &properties), false, targets)
         });
         let queues = targets.queues().iter().chain(targets.stores());
         let queues = queues.copied().collect();
@@ -93,7 +93,7 @@ impl Shard {
     }
 
     /// Adds the MQTT recipients of an AMQP message to its route.
-    pub(in super::super) fn find_subscribers(
+    pub(in super::super) fn add_mqtt_recipients_to_route(
         &mut self,
         targets: &Targets,
         routed_by: (&RoutingKeys<'_>, &Properties<'_>),
@@ -138,7 +138,8 @@ impl Router<'_> {
         }
         let has_passed = |name: &[u8]| {
             let exchange = self.topology.exchange(name);
-            exchange.is_some_and(|exchange| targets.has_passed(self.topology, exchange.id))
+            exchange
+                .is_some_and(|exchange| targets.passed_through_exchange(self.topology, exchange.id))
         };
         let others = &self.settings.sessions.other_exchanges;
         let has_passed_default = has_passed(self.settings.sessions.exchange.as_bytes());
@@ -154,7 +155,7 @@ impl Router<'_> {
         for key in keys.iter() {
             let Some(topic) = translation
                 .topic_of(key)
-                .filter(|topic| is_open_to_amqp(topic))
+                .filter(|topic| may_amqp_publish_to(topic))
             else {
                 continue;
             };
@@ -171,20 +172,23 @@ impl Router<'_> {
                 let is_there =
                     |session| has_passed(self.settings.sessions.exchange_of(self.queues, session));
                 route.sessions.retain(|target| is_there(target.session));
-                found
-                    .groups
-                    .retain(|(queue, _)| self.sessions.any_member(self.queues, *queue, is_there));
+                found.groups.retain(|(queue, _)| {
+                    self.sessions
+                        .any_shared_member_matches(self.queues, *queue, is_there)
+                });
             }
-            let is_stored =
-                has_passed_default && self.ingest.find(&topic, scratch, &mut found.backlogs);
+            let is_stored = has_passed_default
+                && self
+                    .ingest
+                    .find_backlogs_by_topic(&topic, scratch, &mut found.backlogs);
             let has_more = is_stored || route.sessions.len() + found.groups.len() > before;
             if first.is_none() && (has_more || found.retains) {
                 first = Some(topic);
             }
         }
-        route.merge();
+        route.merge_duplicate_sessions();
         if let Some(topic) = &first {
-            self.sessions.retain_permitted(
+            self.sessions.remove_forbidden_recipients(
                 self.queues,
                 topic,
                 &mut route.sessions,
@@ -241,18 +245,18 @@ impl SessionSettings {
 
 impl Sessions {
     /// Whether the predicate holds for any member of the shared subscription that owns `queue`.
-    fn any_member(
+    fn any_shared_member_matches(
         &self,
         queues: &Queues,
         queue: QueueId,
         holds: impl FnMut(QueueId) -> bool,
     ) -> bool {
-        let group = self.group_of(queues, queue);
+        let group = self.shared_subscription_of(queues, queue);
         group.is_some_and(|group| group.members().any(holds))
     }
 
     #[inline]
-    fn has_topic_subscribers(&self, ingest: &Ingest) -> bool {
+    fn has_topic_subscribers(&self, ingest: &IngestState) -> bool {
         !self.tree.is_empty() || ingest.has_topic_rules()
     }
 }
@@ -270,16 +274,18 @@ pub(super) fn amqp_properties(
     let publisher = publisher.filter(|_| settings.sender_headers);
     let session = publisher.and_then(|id| queues.by_id.get(&id)?.role.session());
     let owner = session.map(|session| SessionOwner::decode(&session.user));
-    let sender = session.zip(owner.as_ref()).map(|(session, owner)| Sender {
-        client_id: &session.client_id,
-        user: owner.name().as_bytes(),
-        topic: publish.topic,
-    });
+    let sender = session
+        .zip(owner.as_ref())
+        .map(|(session, owner)| PublisherIdentity {
+            client_id: &session.client_id,
+            user: owner.name().as_bytes(),
+            topic: publish.topic,
+        });
     to_amqp(terms, publish.properties, translation, sender)
 }
 
 /// Sets the MQTT metadata (encoded `TopicNotes`) of a message, and keeps its other metadata.
-pub(in super::super) fn with_topic_notes(message: Message, notes: &[u8]) -> Message {
+pub(in super::super) fn with_mqtt_metadata(message: Message, notes: &[u8]) -> Message {
     let Some(of_topic) = TopicNotes::read(notes) else {
         return message;
     };
@@ -294,8 +300,8 @@ pub(in super::super) fn with_topic_notes(message: Message, notes: &[u8]) -> Mess
 }
 
 /// Whether AMQP clients may publish to the topic. `$SYS` is reserved for the broker.
-fn is_open_to_amqp(topic: &[u8]) -> bool {
-    plain_text(topic).is_some() && topic != b"$SYS" && !topic.starts_with(b"$SYS/")
+fn may_amqp_publish_to(topic: &[u8]) -> bool {
+    as_valid_mqtt_string(topic).is_some() && topic != b"$SYS" && !topic.starts_with(b"$SYS/")
 }
 
 fn has_retain_header(properties: &Properties<'_>) -> bool {

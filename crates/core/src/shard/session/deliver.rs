@@ -7,10 +7,10 @@ use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
 use super::super::clients::Clients;
 use super::super::queues::Queues;
-use super::super::watch::Watch;
+use super::super::watch::MonitoringState;
 use super::super::{DiscardReason, Shard};
 use super::Sessions;
-use super::qos0::is_droppable;
+use super::qos0::is_droppable_qos0;
 use crate::api::{Context, DELIVERY_OVERHEAD_BYTES};
 use crate::memory::SlotIndex;
 use crate::mqtt::{
@@ -52,15 +52,15 @@ impl Shard {
         else {
             return;
         };
-        self.serve_next_group(cx, &client, (id, slot));
+        self.serve_next_shared_subscription(cx, &client, (id, slot));
         loop {
             match self
                 .queues
-                .session_dispatch_stop(&self.clients, cx.now, &client, (id, slot))
+                .session_delivery_obstacle(&self.clients, cx.now, &client, (id, slot))
             {
                 Some(DispatchStop::End) => {
-                    self.refill_session(cx, (id, slot));
-                    self.sessions.schedule_member_groups(
+                    self.enqueue_more_retained(cx, (id, slot));
+                    self.sessions.schedule_shared_subscriptions(
                         &mut self.queues,
                         &self.clients,
                         &self.settings.sessions,
@@ -70,22 +70,27 @@ impl Shard {
                     return;
                 }
                 Some(DispatchStop::Expired) => {
-                    if !self.expire_now(cx, id) {
+                    if !self.expire_due_entries(cx, id) {
                         return;
                     }
                 }
                 Some(DispatchStop::Revoked) => {
-                    self.sessions
-                        .discard_revoked(&mut self.queues, &mut self.watch, (id, slot));
+                    self.sessions.discard_revoked_head(
+                        &mut self.queues,
+                        &mut self.watch,
+                        (id, slot),
+                    );
                 }
                 Some(DispatchStop::Mark(below)) => {
                     self.record(cx, Fact::Delivering { queue: id, below }, true);
                 }
-                Some(DispatchStop::Renumber(head)) => self.renumber(cx, (id, slot), head),
+                Some(DispatchStop::Renumber(head)) => {
+                    self.skip_packet_ids_in_use(cx, (id, slot), head);
+                }
                 Some(DispatchStop::Fetch { waits }) => {
                     self.queues.fetch_next_messages(cx, id);
                     if waits {
-                        self.sessions.schedule_member_groups(
+                        self.sessions.schedule_shared_subscriptions(
                             &mut self.queues,
                             &self.clients,
                             &self.settings.sessions,
@@ -101,16 +106,21 @@ impl Shard {
     }
 
     #[cold]
-    fn renumber(&mut self, cx: &mut Context<'_>, at: (QueueId, SlotIndex), head: Sequence) {
+    fn skip_packet_ids_in_use(
+        &mut self,
+        cx: &mut Context<'_>,
+        at: (QueueId, SlotIndex),
+        head: Sequence,
+    ) {
         let Some(session) = self.queues.session(at) else {
             return;
         };
-        let shifts = session.in_flight.shifts_for(head);
+        let shifts = session.in_flight.offsets_for_free_packet_id(head);
         let fact = Fact::Session {
             session: at.0,
             change: SessionChange::Renumbered { shifts },
         };
-        self.record(cx, fact, self.queues.is_session_recorded(at));
+        self.record(cx, fact, self.queues.is_session_durable(at));
     }
 
     /// Delivers the first entry of a session's queue or, if `ahead` is set, that entry out of
@@ -122,14 +132,26 @@ impl Shard {
         at: (QueueId, SlotIndex),
         ahead: Option<Sequence>,
     ) {
-        let head = || Some(self.queues.by_id.at(at.1, at.0)?.index.head()?.sequence);
+        let head = || {
+            Some(
+                self.queues
+                    .by_id
+                    .get_by_slot(at.1, at.0)?
+                    .index
+                    .head()?
+                    .sequence,
+            )
+        };
         let Some(sequence) = ahead.or_else(head) else {
             return;
         };
-        let shared = Some(sequence).filter(|sequence| DeliveryFlags::of(*sequence).shared);
+        let shared =
+            Some(sequence).filter(|sequence| DeliveryFlags::from_sequence(*sequence).shared);
         let share_id = shared.and_then(|sequence| self.queues.shared_subscription_id(at, sequence));
-        let owned = shared.map_or(0, |sequence| self.detach_from_group(cx, at, sequence));
-        let Some(queue) = self.queues.by_id.at_mut(at.1, at.0) else {
+        let owned = shared.map_or(0, |sequence| {
+            self.remove_from_shared_queue(cx, at, sequence)
+        });
+        let Some(queue) = self.queues.by_id.get_by_slot_mut(at.1, at.0) else {
             return;
         };
         let session = queue.role.session();
@@ -142,13 +164,13 @@ impl Shard {
             return;
         };
         queue.count_delivery(&item, &mut self.queues.counters);
-        let flags = DeliveryFlags::of(item.sequence);
+        let flags = DeliveryFlags::from_sequence(item.sequence);
         self.queues.counters.manners.no_ack += u64::from(flags.qos == 0);
         let marked = flags.qos > 0 && !flags.sent && item.durable;
         let after = if marked {
-            queue.delivered(&item)
+            queue.record_delivery(&item)
         } else {
-            queue.moved.waits_for(&item)
+            queue.moved.required_commit_index(&item)
         };
         // A durable QoS 2 delivery waits for the commit of its message: if a crash lost the record,
         // another message would get the same packet identifier and the client would treat it as a
@@ -159,8 +181,8 @@ impl Shard {
             Some(session) if flags.qos > 0 => {
                 let flight = &mut session.in_flight;
                 (
-                    flight.send(item.sequence, item.extent.total_bytes, is_released),
-                    after.max(flight.required_index()),
+                    flight.record_sent(item.sequence, item.extent.total_bytes, is_released),
+                    after.max(flight.required_journal_index()),
                 )
             }
             Some(_) | None => (0, after),
@@ -172,50 +194,53 @@ impl Shard {
             };
             cx.send_session(client.connection, 0, output);
         } else {
-            let unacked = || queue.index.unacked_content(item.sequence);
+            let unacked = || queue.index.unacked_message(item.sequence);
             if let Some(message) = content.as_ref().or_else(unacked) {
                 let out = (&item, packet_id, after, share_id);
                 let bytes = send_publish(cx, queue, client.connection, out, message);
                 if let Some(connection) = self
                     .clients
                     .connections
-                    .at_mut(client.slot, client.connection)
+                    .get_by_slot_mut(client.slot, client.connection)
                 {
-                    connection.spend(bytes);
+                    connection.spend_credit(bytes);
                 }
             }
         }
         self.queues.pool.recycle(content);
         if flags.qos == 0 {
-            self.sessions.settle_sent(&mut self.queues, at, &item);
+            self.sessions
+                .settle_without_ack(&mut self.queues, at, &item);
         }
     }
 }
 
 impl Queues {
-    pub(super) fn session_dispatch_stop(
+    pub(super) fn session_delivery_obstacle(
         &self,
         clients: &Clients,
         now: u64,
         client: &SessionConnection,
         (id, slot): (QueueId, SlotIndex),
     ) -> Option<DispatchStop> {
-        let queue = self.by_id.at(slot, id)?;
+        let queue = self.by_id.get_by_slot(slot, id)?;
         let session = queue.role.session()?;
-        let Some((head, body)) = queue.index.next() else {
+        let Some((head, body)) = queue.index.head_with_load_state() else {
             return Some(DispatchStop::End);
         };
-        let connection = clients.connections.at(client.slot, client.connection);
+        let connection = clients
+            .connections
+            .get_by_slot(client.slot, client.connection);
         let credit = connection.map_or(0, |connection| connection.credit);
         if credit <= 0 {
             return Some(DispatchStop::End);
         }
-        let flags = DeliveryFlags::of(head.sequence);
-        if flags.qos > 0 && !session.has_room_for(client, head.sequence) {
+        let flags = DeliveryFlags::from_sequence(head.sequence);
+        if flags.qos > 0 && !session.can_send_entry(client, head.sequence) {
             // A message that the client may have seen keeps its packet identifier.
             let waits = session.is_window_full(client)
                 || queue.index.is_exempt_from_expiry(head)
-                || session.in_flight.has_after(head.sequence);
+                || session.in_flight.has_entry_after(head.sequence);
             return Some(if waits {
                 DispatchStop::End
             } else {
@@ -240,8 +265,11 @@ impl Queues {
             }
             ContentState::InMemory => {
                 let is_due = head.durable && flags.qos > 0 && !flags.sent;
-                let due = queue.mark.due(head.sequence).filter(|_| is_due);
-                due.map(|_| DispatchStop::Mark(delivery_mark_end(queue, client, credit)))
+                let due = queue
+                    .mark
+                    .next_bound_to_journal(head.sequence)
+                    .filter(|_| is_due);
+                due.map(|_| DispatchStop::Mark(deliverable_range_end(queue, client, credit)))
             }
             ContentState::OnDisk => Some(DispatchStop::Fetch { waits: true }),
             ContentState::Loading => Some(DispatchStop::End),
@@ -251,26 +279,31 @@ impl Queues {
 
 impl Sessions {
     #[cold]
-    fn discard_revoked(
+    fn discard_revoked_head(
         &mut self,
         queues: &mut Queues,
-        watch: &mut Watch,
+        watch: &mut MonitoringState,
         at: (QueueId, SlotIndex),
     ) {
-        let queue = queues.by_id.at_mut(at.1, at.0);
+        let queue = queues.by_id.get_by_slot_mut(at.1, at.0);
         if let Some((item, _)) = queue.and_then(|queue| queue.index.take_head()) {
-            self.settle_sent(queues, at, &item);
+            self.settle_without_ack(queues, at, &item);
             watch.record_discard(queues, at.0, DiscardReason::Revoked, 1);
         }
     }
 
     /// Settles an entry that needs no acknowledgement, such as one sent with QoS 0.
-    fn settle_sent(&mut self, queues: &mut Queues, (id, slot): (QueueId, SlotIndex), item: &Item) {
-        if is_droppable(item, false) {
+    fn settle_without_ack(
+        &mut self,
+        queues: &mut Queues,
+        (id, slot): (QueueId, SlotIndex),
+        item: &Item,
+    ) {
+        if is_droppable_qos0(item, false) {
             self.qos0.remove(id, item);
         }
         let sequence = item.sequence;
-        let Some(queue) = queues.by_id.at_mut(slot, id) else {
+        let Some(queue) = queues.by_id.get_by_slot_mut(slot, id) else {
             return;
         };
         let mut settled = SettleContext {
@@ -281,8 +314,8 @@ impl Sessions {
         if queue.auto_acknowledge(sequence, &mut settled) {
             queues.counters.acknowledged += 1;
         }
-        if DeliveryFlags::of(sequence).shared {
-            queues.settle_assigned(id, sequence, Why::Acknowledged);
+        if DeliveryFlags::from_sequence(sequence).shared {
+            queues.settle_shared_entry(id, sequence, Why::Acknowledged);
         }
     }
 }
@@ -293,11 +326,11 @@ impl Sessions {
 #[cold]
 fn is_head_revoked(queue: &Queue) -> bool {
     let head = queue.index.head();
-    let is_own = head.is_some_and(|head| !DeliveryFlags::of(head.sequence).shared);
-    let message = queue.index.content().filter(|_| is_own);
+    let is_own = head.is_some_and(|head| !DeliveryFlags::from_sequence(head.sequence).shared);
+    let message = queue.index.head_message().filter(|_| is_own);
     let notes = message.and_then(|message| TopicNotes::read(message.notes()));
     (queue.role.session().zip(notes))
-        .is_some_and(|(session, notes)| session.subscriptions.is_revoked(notes.topic))
+        .is_some_and(|(session, notes)| session.subscriptions.matches_only_suspended(notes.topic))
 }
 
 /// Sends an entry's message. Returns the connection credit that it uses, in bytes.
@@ -308,12 +341,12 @@ fn send_publish(
     (item, packet_id, after, share_id): (&Item, u16, u64, Option<u32>),
     message: &Arc<Message>,
 ) -> u64 {
-    let grant = DeliveryFlags::of(item.sequence);
+    let grant = DeliveryFlags::from_sequence(item.sequence);
     let ids = match queue.role.session() {
         Some(_) if grant.shared => share_id.into_iter().collect(),
         Some(session) if session.subscriptions.has_ids() || grant.retain => {
             let notes = TopicNotes::read(message.notes()).unwrap_or_default();
-            session.ids_of(item.sequence, notes.topic)
+            session.subscription_ids_for(item.sequence, notes.topic)
         }
         Some(_) | None => SubscriptionIds::new(),
     };
@@ -340,14 +373,18 @@ pub(super) fn seconds_left(expires_at: u64, now: u64) -> u32 {
 
 /// Returns the sequence after the last entry that can be delivered now, so that one record marks
 /// all those entries as delivered and no others.
-fn delivery_mark_end(queue: &Queue, link: &SessionConnection, mut credit: i64) -> Sequence {
+fn deliverable_range_end(queue: &Queue, link: &SessionConnection, mut credit: i64) -> Sequence {
     let session = queue.role.session();
     let out = session.map_or(0, |session| session.in_flight.len());
     let mut room = usize::from(link.receive_max).saturating_sub(out);
     let mut bytes_out = session.map_or(0, |session| session.in_flight.bytes());
     let mut last = queue.index.head().map(|head| head.sequence);
-    for item in queue.index.resident_items().take(MARK_ENTRIES_MAX) {
-        let needs_room = DeliveryFlags::of(item.sequence).qos > 0;
+    for item in queue
+        .index
+        .next_items_in_memory()
+        .take(DELIVERING_ENTRIES_MAX)
+    {
+        let needs_room = DeliveryFlags::from_sequence(item.sequence).qos > 0;
         let is_full = room == 0 || bytes_out >= u64::from(link.bytes_max);
         if credit <= 0 || needs_room && is_full {
             break;
@@ -366,4 +403,4 @@ fn delivery_mark_end(queue: &Queue, link: &SessionConnection, mut credit: i64) -
 }
 
 /// The most entries that one journal record marks as being delivered.
-const MARK_ENTRIES_MAX: usize = 256;
+const DELIVERING_ENTRIES_MAX: usize = 256;

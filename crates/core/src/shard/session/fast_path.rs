@@ -103,7 +103,7 @@ impl Sessions {
                         );
                     }
                     FastAction::DeliverUnacked(client, entry) => {
-                        let packet_id = queues.add_session_unacked(&mut fast, target, entry);
+                        let packet_id = queues.add_unacked_to_session(&mut fast, target, entry);
                         queues.deliver_topic_directly(
                             clients,
                             cx,
@@ -113,9 +113,9 @@ impl Sessions {
                         );
                     }
                     FastAction::Enqueue(entry) => {
-                        self.add_session_ready(queues, &mut fast, target, entry);
+                        self.enqueue_in_session(queues, &mut fast, target, entry);
                     }
-                    FastAction::Dropped => queues.drop_offline((target.session, target.slot)),
+                    FastAction::Dropped => queues.count_offline_drop((target.session, target.slot)),
                 }
             }
         }
@@ -124,29 +124,31 @@ impl Sessions {
     }
 
     /// Adds a ready entry to a session's queue.
-    fn add_session_ready(
+    fn enqueue_in_session(
         &mut self,
         queues: &mut Queues,
         fast: &mut FastPublish<'_>,
         target: &SessionTarget,
         entry: &Entry,
     ) {
-        let Some(queue) = queues.by_id.at_mut(target.slot, target.session) else {
+        let Some(queue) = queues.by_id.get_by_slot_mut(target.slot, target.session) else {
             return;
         };
-        let mut item = Item::of(entry, fast.origin, fast.extent());
+        let mut item = Item::from_entry(entry, fast.origin, fast.extent());
         if queues.is_replicated {
-            queue.keep_transient(&mut item);
+            queue.keep_entry_transient(&mut item);
         }
-        if DeliveryFlags::of(item.sequence).qos == 0 {
+        if DeliveryFlags::from_sequence(item.sequence).qos == 0 {
             (self.qos0).add(queue, item.sequence, item.extent.total_bytes);
         }
         let is_behind = queue.index.ready_count() > 0;
-        queue.record_sequence(item.sequence);
+        queue.advance_sequence_past(item.sequence);
         queue.counters.entered += 1;
-        let reach = queues
-            .content
-            .resident_limit_for(queue, &item, queue.has_recipient());
+        let reach = queues.content.memory_limit_for_entry(
+            queue,
+            &item,
+            queue.has_consumer_or_mqtt_client(),
+        );
         (queue.index).insert_with(item, reach, || Some(fast.message(&mut queues.pool)));
         if let Some(session) = queue.role.session_mut() {
             session.record_enqueued(item.sequence);
@@ -162,7 +164,7 @@ impl Sessions {
 impl Queues {
     /// Splits the sessions of a route in two: those to which a QoS 0 PUBLISH is sent at once, ahead
     /// of their queued entries, and the others.
-    pub(super) fn split_overtaking_targets(
+    pub(super) fn split_by_immediate_delivery(
         &self,
         clients: &Clients,
         publish: &TopicPublish<'_>,
@@ -171,9 +173,9 @@ impl Queues {
         let mut overtaken = Vec::new();
         let mut others = Vec::with_capacity(route.sessions.len());
         for target in &route.sessions {
-            let queue = self.by_id.at(target.slot, target.session);
+            let queue = self.by_id.get_by_slot(target.slot, target.session);
             match queue.and_then(|queue| {
-                clients.overtaking_connection(queue, delivery_flags_for(publish, target))
+                clients.connection_for_qos0_bypass(queue, delivery_flags_for(publish, target))
             }) {
                 Some(client) => overtaken.push((*target, client)),
                 None => others.push(*target),
@@ -192,18 +194,30 @@ impl Queues {
         publish: &TopicPublish<'_>,
         target: &SessionTarget,
     ) -> Option<FastAction> {
-        let queue = self.by_id.at(target.slot, target.session)?;
+        let queue = self.by_id.get_by_slot(target.slot, target.session)?;
         let flags = delivery_flags_for(publish, target);
-        let recipient = clients.ready_connection(queue, queue.sequence_for(flags.bits(), now, 0));
+        let recipient = clients.connection_ready_for_delivery(
+            queue,
+            queue.sequence_for_new_message(flags.bits(), now, 0),
+        );
         let entry = |sent| Entry {
             queue: target.session,
-            sequence: queue.sequence_for(DeliveryFlags { sent, ..flags }.bits(), now, 0),
+            sequence: queue.sequence_for_new_message(
+                DeliveryFlags { sent, ..flags }.bits(),
+                now,
+                0,
+            ),
             expires_at: queue.expires_at(now, publish.ttl()),
             durable: rules::is_session_entry_durable(true, flags.qos, queue.is_durable()),
         };
-        let is_dropped =
-            || rules::drops_offline(flags.qos, queue.has_recipient(), settings.queue_qos0);
-        match recipient.or_else(|| clients.overtaking_connection(queue, flags)) {
+        let is_dropped = || {
+            rules::drops_offline(
+                flags.qos,
+                queue.has_consumer_or_mqtt_client(),
+                settings.queue_qos0,
+            )
+        };
+        match recipient.or_else(|| clients.connection_for_qos0_bypass(queue, flags)) {
             Some(client) if flags.qos == 0 => Some(FastAction::Deliver(client)),
             Some(client) => Some(FastAction::DeliverUnacked(client, entry(true))),
             None if is_dropped() => Some(FastAction::Dropped),
@@ -248,25 +262,25 @@ impl Queues {
     /// Adds an unacknowledged entry to a session's queue, for a message that is delivered at once.
     /// Returns its packet identifier.
     #[inline]
-    fn add_session_unacked(
+    fn add_unacked_to_session(
         &mut self,
         fast: &mut FastPublish<'_>,
         target: &SessionTarget,
         entry: &Entry,
     ) -> u16 {
-        let Some(queue) = self.by_id.at_mut(target.slot, target.session) else {
+        let Some(queue) = self.by_id.get_by_slot_mut(target.slot, target.session) else {
             return 0;
         };
-        let item = Item::of(entry, fast.origin, fast.extent());
-        let message = (!item.is_stored()).then(|| fast.message(&mut self.pool));
-        queue.record_sequence(item.sequence);
+        let item = Item::from_entry(entry, fast.origin, fast.extent());
+        let message = (!item.is_on_disk()).then(|| fast.message(&mut self.pool));
+        queue.advance_sequence_past(item.sequence);
         queue.content.mark_used();
         queue.index.insert_unacked(item, message);
         let session = queue.role.session_mut();
         session.map_or(0, |session| {
             session
                 .in_flight
-                .send(item.sequence, item.extent.total_bytes, false)
+                .record_sent(item.sequence, item.extent.total_bytes, false)
         })
     }
 
@@ -280,7 +294,7 @@ impl Queues {
         (target, client): (&SessionTarget, &SessionConnection),
         (packet_id, after): (u16, u64),
     ) {
-        let Some(queue) = self.by_id.at_mut(target.slot, target.session) else {
+        let Some(queue) = self.by_id.get_by_slot_mut(target.slot, target.session) else {
             return;
         };
         let flags = delivery_flags_for(publish, target);
@@ -291,7 +305,9 @@ impl Queues {
         self.counters.manners.no_ack += u64::from(flags.qos == 0);
         self.counters.acknowledged += u64::from(flags.qos == 0);
         let ids = match queue.role.session().map(|session| &session.subscriptions) {
-            Some(subscriptions) if subscriptions.has_ids() => subscriptions.ids_of(publish.topic),
+            Some(subscriptions) if subscriptions.has_ids() => {
+                subscriptions.ids_matching_topic(publish.topic)
+            }
             Some(_) | None => SubscriptionIds::new(),
         };
         let copy = Copy {
@@ -309,8 +325,11 @@ impl Queues {
             },
         };
         cx.effects.deliver_copy(&copy);
-        if let Some(connection) = clients.connections.at_mut(client.slot, client.connection) {
-            connection.spend(copy.credit_bytes());
+        if let Some(connection) = clients
+            .connections
+            .get_by_slot_mut(client.slot, client.connection)
+        {
+            connection.spend_credit(copy.credit_bytes());
         }
     }
 }
@@ -319,7 +338,7 @@ impl Clients {
     /// Returns the session's connection if no entry is ready and the client can accept an entry
     /// with this sequence now.
     #[inline]
-    pub(super) fn ready_connection(
+    pub(super) fn connection_ready_for_delivery(
         &self,
         queue: &Queue,
         sequence: Sequence,
@@ -328,13 +347,14 @@ impl Clients {
         session.connection.filter(|client| {
             queue.index.ready_count() == 0
                 && self.session_has_credit(client)
-                && (DeliveryFlags::of(sequence).qos == 0 || session.has_room_for(client, sequence))
+                && (DeliveryFlags::from_sequence(sequence).qos == 0
+                    || session.can_send_entry(client, sequence))
         })
     }
 
     /// Returns the session's connection if a QoS 0 message may overtake entries that wait only for
     /// acknowledgements. Receive Maximum does not count QoS 0 (MQTT 5.0 §4.9).
-    fn overtaking_connection(
+    fn connection_for_qos0_bypass(
         &self,
         queue: &Queue,
         flags: DeliveryFlags,
@@ -350,7 +370,7 @@ impl Clients {
 
     #[inline]
     pub(super) fn session_has_credit(&self, client: &SessionConnection) -> bool {
-        let connection = self.connections.at(client.slot, client.connection);
+        let connection = self.connections.get_by_slot(client.slot, client.connection);
         connection.is_some_and(|connection| connection.credit > 0)
     }
 }
@@ -365,7 +385,7 @@ impl FastPublish<'_> {
     }
 
     fn message(&mut self, pool: &mut MessagePool) -> Arc<Message> {
-        let made = || pool.message_with_notes(self.notes, self.body);
+        let made = || pool.build_mqtt_message(self.notes, self.body);
         Arc::clone(self.message.get_or_insert_with(made))
     }
 }

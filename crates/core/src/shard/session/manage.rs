@@ -8,7 +8,7 @@ use super::super::Shard;
 use super::super::peek::PeekedEntry;
 use super::super::queues::Queues;
 use super::Sessions;
-use super::apply::retained_item;
+use super::apply::item_for_retained_message;
 use super::open::session_expires_at;
 use crate::api::Context;
 use crate::mqtt::{EndReason, Options, SearchBudget, SearchResult, SessionOutput};
@@ -88,7 +88,7 @@ impl Shard {
 
     /// Returns one page of sessions, like [`Shard::view_queues`].
     pub fn view_sessions(&self, from: usize) -> Option<Vec<SessionSummary>> {
-        let some = self.queues.by_id.range(from, VIEW_PAGE_SLOTS)?;
+        let some = self.queues.by_id.values_in_slots(from, VIEW_PAGE_SLOTS)?;
         Some(some.filter_map(summary_of).collect())
     }
 
@@ -168,7 +168,9 @@ impl Shard {
     /// Returns the journal location of a topic's retained message.
     pub fn peek_retained(&self, topic: &[u8]) -> Option<PeekedEntry> {
         let kept = self.sessions.retained.get(topic)?;
-        Some(PeekedEntry::of_stored(retained_item(&kept)))
+        Some(PeekedEntry::from_stored_item(item_for_retained_message(
+            &kept,
+        )))
     }
 
     /// Deletes the retained messages on the page that [`Shard::view_retained`] returns, with one
@@ -214,7 +216,7 @@ fn summary_of(queue: &Queue) -> Option<SessionSummary> {
         has_will: session.state.will.is_some(),
         subscriptions: session.subscriptions.len() as u64,
         ready: queue.index.ready_count(),
-        ready_bytes: queue.ready_weight(),
+        ready_bytes: queue.ready_size_for_limit(),
         in_flight: session.in_flight.len() as u64,
         dropped: queue.counters.overflowed + queue.counters.refused,
         dropped_offline: session.dropped_offline,

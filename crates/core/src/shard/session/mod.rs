@@ -33,15 +33,15 @@ use super::queues::Queues;
 use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::mqtt::{
-    DeliveryFlags, Groups, InFlight, RetainedTopics, Session, SessionRequest, SubscriptionTree,
-    Translation, shared_filter,
+    DeliveryFlags, InFlight, RetainedTopics, Session, SessionRequest, SharedSubscriptions,
+    SubscriptionTree, Translation, split_shared_filter,
 };
 use crate::topology::TrieScratch;
 
 pub use assign::SharedStrategy;
-pub(super) use bridge::{Subscribers, with_topic_notes};
+pub(super) use bridge::{Subscribers, with_mqtt_metadata};
 pub use manage::{RetainedSlice, RetainedView, SessionSummary};
-pub(super) use publish::bridged_message;
+pub(super) use publish::message_with_amqp_fields;
 pub use restrict::{Permitted, SessionClient};
 pub use system::SessionStats;
 
@@ -113,7 +113,7 @@ pub(super) struct Sessions {
     /// A buffer for the fast path's action for each session, reused between publishes.
     steps: Vec<fast_path::FastAction>,
     retained: RetainedTopics,
-    searches: retain::Searches,
+    searches: retain::RetainedSearchLimiter,
     /// The total size of the retained messages.
     pub(super) retained_bytes: u64,
     /// The expiry time and topic of each retained message that expires.
@@ -125,9 +125,9 @@ pub(super) struct Sessions {
     /// The journal index of the last record that ended a session. Every CONNACK waits for its
     /// commit, because a CONNACK may report that the session is not present.
     ended_index: u64,
-    groups: Groups,
+    groups: SharedSubscriptions,
     /// State for routing MQTT publishes through the AMQP exchange.
-    bridge: bridge::Bridge,
+    bridge: bridge::ExchangeRoutingBuffers,
     /// Whether any session has had Redis patterns since startup.
     has_patterns: bool,
     /// Whether any session has had topic rules since startup.
@@ -137,7 +137,7 @@ pub(super) struct Sessions {
 
 impl Shard {
     /// Handles a request from a session's client.
-    pub(super) fn session_request(
+    pub(super) fn handle_session_request(
         &mut self,
         cx: &mut Context<'_>,
         connection: ConnectionId,
@@ -154,7 +154,7 @@ impl Shard {
         match request {
             SessionRequest::Open(_) => {}
             SessionRequest::Restrict(rights) => {
-                self.restrict_session(cx, at, Some(rights), false);
+                self.set_session_topic_rules(cx, at, Some(rights), false);
             }
             SessionRequest::Leave { with_will, expiry } => {
                 self.disconnect_session(cx, connection, (with_will, expiry));
@@ -168,8 +168,8 @@ impl Shard {
                 self.unsubscribe(cx, (connection, at), packet_id, filters);
             }
             SessionRequest::Acknowledge { packet_id } => {
-                let is_qos1 = |one: &InFlight| DeliveryFlags::of(one.sequence).qos == 1;
-                self.finish_in_flight(cx, (connection, at), packet_id, is_qos1);
+                let is_qos1 = |one: &InFlight| DeliveryFlags::from_sequence(one.sequence).qos == 1;
+                self.settle_in_flight_packet(cx, (connection, at), packet_id, is_qos1);
             }
             SessionRequest::Received {
                 packet_id,
@@ -179,7 +179,9 @@ impl Shard {
                 self.handle_pubrel(cx, (connection, at), packet_id);
             }
             SessionRequest::Complete { packet_id } => {
-                self.finish_in_flight(cx, (connection, at), packet_id, |one| one.is_released);
+                self.settle_in_flight_packet(cx, (connection, at), packet_id, |one| {
+                    one.is_released
+                });
             }
         }
     }
@@ -204,16 +206,16 @@ impl Clients {
 
 impl Queues {
     fn session(&self, (id, slot): (QueueId, SlotIndex)) -> Option<&Session> {
-        self.by_id.at(slot, id)?.role.session()
+        self.by_id.get_by_slot(slot, id)?.role.session()
     }
 
     fn session_mut(&mut self, (id, slot): (QueueId, SlotIndex)) -> Option<&mut Session> {
-        self.by_id.at_mut(slot, id)?.role.session_mut()
+        self.by_id.get_by_slot_mut(slot, id)?.role.session_mut()
     }
 
     /// Whether changes to the session are written to the journal.
-    fn is_session_recorded(&self, (id, slot): (QueueId, SlotIndex)) -> bool {
-        let queue = self.by_id.at(slot, id);
+    fn is_session_durable(&self, (id, slot): (QueueId, SlotIndex)) -> bool {
+        let queue = self.by_id.get_by_slot(slot, id);
         queue.is_some_and(|queue| queue.definition.durable)
     }
 }
@@ -229,7 +231,7 @@ impl Sessions {
     ) {
         self.tree.check_invariants();
         self.retained.check_invariants();
-        self.check_groups(queues, clients, settings);
+        self.check_shared_subscriptions(queues, clients, settings);
         let mut subscriptions = 0;
         for (id, queue) in queues.by_id.iter() {
             let Some(session) = queue.role.session() else {
@@ -242,7 +244,7 @@ impl Sessions {
             let all = session.subscriptions.iter();
             subscriptions += all
                 .filter(|(filter, one)| {
-                    shared_filter(filter).is_none() && !one.options.is_suspended()
+                    split_shared_filter(filter).is_none() && !one.options.is_suspended()
                 })
                 .count();
             if let Some(client) = session.connection {
@@ -250,7 +252,7 @@ impl Sessions {
                 let known = connection.and_then(|connection| connection.session);
                 assert_eq!(known.map(|(known, _)| known), Some(*id));
                 if let Some(at) = known {
-                    let stop = queues.session_dispatch_stop(clients, 0, &client, at);
+                    let stop = queues.session_delivery_obstacle(clients, 0, &client, at);
                     assert!(stop.is_some(), "a session has an entry and a client");
                 }
             }

@@ -11,7 +11,7 @@ use crate::memory::SlotIndex;
 use crate::mqtt::{EndReason, SessionConnection, SessionOpen, SessionOutput, SessionOwner};
 
 /// The expiry interval of a session that never expires.
-pub(super) const NEVER: u32 = u32::MAX;
+pub(super) const NEVER_EXPIRES: u32 = u32::MAX;
 
 /// A will up to this size fits in the checkpoint space reserved for its session.
 const SMALL_WILL_BYTES: u64 = 512;
@@ -46,7 +46,7 @@ impl Shard {
                 self.watch
                     .record_backlog_discard(&self.queues, id, DiscardReason::SessionReplaced);
             }
-            self.take_over(cx, id, open.clean_start || is_foreign);
+            self.take_over_session(cx, id, open.clean_start || is_foreign);
         }
         // The session may have ended with its previous connection.
         let existing = self.sessions.clients.get(&open.client_id).copied();
@@ -58,13 +58,13 @@ impl Shard {
         let Some((at, after)) = at else {
             return;
         };
-        self.restrict_session(cx, at, open.rights.clone(), true);
+        self.set_session_topic_rules(cx, at, open.rights.clone(), true);
         let Some(slot) = self.clients.connections.slot_of(&connection) else {
             return;
         };
-        if let Some(state) = self.clients.connections.at_mut(slot, connection) {
+        if let Some(state) = self.clients.connections.get_by_slot_mut(slot, connection) {
             state.session = Some(at);
-            state.spend(self.sessions.qos0.reserved_credit());
+            state.spend_credit(self.sessions.qos0.withheld_credit_bytes());
         }
         let bytes_max = u32::try_from(self.settings.sessions.bytes_max).unwrap_or(u32::MAX);
         if let Some(session) = self.queues.session_mut(at) {
@@ -80,13 +80,14 @@ impl Shard {
             session_present: present.is_some(),
         };
         cx.send_session(connection, after.max(self.sessions.ended_index), output);
-        self.sessions.member_connected(&mut self.queues, at.0);
+        self.sessions
+            .handle_shared_member_connect(&mut self.queues, at.0);
         self.queues.schedule_queue(at.0);
         self.queues.reset_timer(at.0);
     }
 
     /// Closes the session's connection in favour of a new one. With `ends`, also ends the session.
-    fn take_over(&mut self, cx: &mut Context<'_>, id: QueueId, ends: bool) {
+    fn take_over_session(&mut self, cx: &mut Context<'_>, id: QueueId, ends: bool) {
         let queue = self.queues.by_id.get(&id);
         let link = queue.and_then(|queue| queue.role.session()?.connection);
         if let Some(link) = link {
@@ -107,10 +108,10 @@ impl Shard {
         open: &SessionOpen,
     ) -> ((QueueId, SlotIndex), u64) {
         let state = self.settings.sessions.initial_state(open);
-        if let Some(queue) = self.queues.by_id.at_mut(at.1, at.0) {
+        if let Some(queue) = self.queues.by_id.get_by_slot_mut(at.1, at.0) {
             // Checkpoints omit `revoked_below`, so treat every queued entry as possibly belonging
             // to a suspended subscription.
-            let end = queue.sequence_for(0, 0, 0);
+            let end = queue.sequence_for_new_message(0, 0, 0);
             let session = queue.role.session_mut();
             if let Some(session) = session.filter(|one| one.subscriptions.has_suspended()) {
                 session.revoked_below = end;
@@ -156,7 +157,7 @@ impl Shard {
             .queues
             .session(at)
             .is_some_and(|session| session.state.will.is_some());
-        let is_written = self.queues.is_session_recorded(at) || state.will.is_some() || had_will;
+        let is_written = self.queues.is_session_durable(at) || state.will.is_some() || had_will;
         let fact = Fact::Session {
             session: at.0,
             change: SessionChange::State(state),
@@ -190,7 +191,7 @@ impl Shard {
             state.expiry = expiry.min(expiry_max);
         }
         state.will.take_if(|_| !with_will);
-        if let Some(queue) = self.queues.by_id.at_mut(at.1, at.0) {
+        if let Some(queue) = self.queues.by_id.get_by_slot_mut(at.1, at.0) {
             for one in out {
                 queue.requeue(one.sequence);
             }
@@ -199,7 +200,7 @@ impl Shard {
         let is_over = state.expiry == 0;
         let is_due = state.will.as_ref().is_some_and(|will| will.delay == 0);
         let will = state.will.take_if(|_| is_due || is_over);
-        self.member_disconnected(cx, at.0);
+        self.handle_shared_member_disconnect(cx, at.0);
         if let Some(will) = will {
             // Publish before the will's removal is recorded, or a crash in between would lose it.
             self.publish_will(cx, at.0, &will, is_interrupted);
@@ -230,9 +231,9 @@ impl Shard {
             self.publish_will(cx, id, &will, false);
         }
         // No other member may get an entry that was sent with QoS 2 (MQTT-4.8.2-5).
-        self.return_to_groups(cx, at, |flags, was_sent, _| !was_sent || flags.qos == 1);
+        self.return_to_shared_queues(cx, at, |flags, was_sent, _| !was_sent || flags.qos == 1);
         let shares = !self.queues.shared_filters(id).is_empty();
-        let is_written = self.queues.is_session_recorded(at) || had_will;
+        let is_written = self.queues.is_session_durable(at) || had_will;
         let fact = Fact::Session {
             session: id,
             change: SessionChange::Ended,
@@ -240,7 +241,7 @@ impl Shard {
         let index = self.record(cx, fact, is_written);
         self.sessions.ended_index = self.sessions.ended_index.max(index);
         if shares {
-            self.delete_unused_groups(cx);
+            self.delete_unused_shared_queues(cx);
         }
     }
 
@@ -312,11 +313,11 @@ impl Shard {
                     is_written,
                 );
             }
-            self.member_disconnected(cx, id);
+            self.handle_shared_member_disconnect(cx, id);
             self.queues.reset_timer(id);
         }
         self.sessions.groups.keep_backlogs();
-        self.delete_unused_groups(cx);
+        self.delete_unused_shared_queues(cx);
     }
 }
 
@@ -367,7 +368,7 @@ impl SessionSettings {
 
 /// Returns when an offline session expires.
 pub(super) fn session_expires_at(state: &SessionState) -> Option<u64> {
-    let expiry = Some(state.expiry).filter(|expiry| *expiry != NEVER)?;
+    let expiry = Some(state.expiry).filter(|expiry| *expiry != NEVER_EXPIRES)?;
     Some(state.left_at? + u64::from(expiry) * 1000)
 }
 

@@ -22,13 +22,13 @@ use crate::queue::session_sequence;
 impl Shard {
     /// Sends messages from the session's next shared subscription, ahead of the session's own
     /// backlog. The backlog gets a turn after the last shared subscription.
-    pub(super) fn serve_next_group(
+    pub(super) fn serve_next_shared_subscription(
         &mut self,
         cx: &mut Context<'_>,
         client: &SessionConnection,
         at: (QueueId, SlotIndex),
     ) {
-        let Some(queue) = self.queues.by_id.at(at.1, at.0) else {
+        let Some(queue) = self.queues.by_id.get_by_slot(at.1, at.0) else {
             return;
         };
         let session = queue.role.session();
@@ -47,9 +47,9 @@ impl Shard {
         {
             return;
         }
-        let groups = session.subscriptions.shared();
+        let groups = session.subscriptions.shared_filters();
         let groups = groups.filter_map(|filter| {
-            self.sessions.group_to_send_ahead(
+            self.sessions.shared_queue_to_send_ahead(
                 &self.queues,
                 &self.settings.sessions,
                 cx.now,
@@ -59,7 +59,7 @@ impl Shard {
         });
         let later = groups.filter(|((id, _), _)| *id > session.last_group);
         if let Some((group, member)) = later.min_by_key(|((id, _), _)| *id) {
-            while self.send_ahead(cx, client, group, (at.0, member)) {}
+            while self.send_ahead_of_backlog(cx, client, group, (at.0, member)) {}
             self.queues.schedule_queue_at(group.0, group.1);
         } else if let Some(session) = self.queues.session_mut(at) {
             session.last_group = QueueId(0);
@@ -68,25 +68,29 @@ impl Shard {
 
     /// Sends the first entry of a shared subscription to a member, ahead of the member's own
     /// backlog. Returns false if it could not.
-    fn send_ahead(
+    fn send_ahead_of_backlog(
         &mut self,
         cx: &mut Context<'_>,
         client: &SessionConnection,
         group: (QueueId, SlotIndex),
         (id, member): (QueueId, Member),
     ) -> bool {
-        let has_room = self.queues.by_id.at(member.slot, id).is_some_and(|queue| {
-            let next = session_sequence(queue.next_sequence, 0);
-            (queue.role.session()).is_some_and(|session| session.has_room_for(client, next))
-        });
-        if !self.queues.may_send_ahead(cx.now, group, member)
+        let has_room = self
+            .queues
+            .by_id
+            .get_by_slot(member.slot, id)
+            .is_some_and(|queue| {
+                let next = session_sequence(queue.next_sequence, 0);
+                (queue.role.session()).is_some_and(|session| session.can_send_entry(client, next))
+            });
+        if !self.queues.may_send_ahead_of_backlog(cx.now, group, member)
             || !self.queues.ensure_head_loaded(cx, group.0, group.1)
             || !has_room
             || !self.clients.session_has_credit(client)
         {
             return false;
         }
-        let assigned = self.assign_head(cx, group, (id, member), None);
+        let assigned = self.assign_head_to_member(cx, group, (id, member), None);
         if assigned.is_some() {
             self.deliver_entry(cx, client, (id, member.slot), assigned);
         }
@@ -97,7 +101,7 @@ impl Shard {
 impl Sessions {
     /// Returns a shared subscription's queue, if its first entry may be sent to this session ahead
     /// of the session's own backlog.
-    fn group_to_send_ahead(
+    fn shared_queue_to_send_ahead(
         &self,
         queues: &Queues,
         settings: &SessionSettings,
@@ -108,29 +112,34 @@ impl Sessions {
         let group = self.groups.get(filter)?;
         let is_sticky = settings.shared_strategy == SharedStrategy::Sticky;
         let mut rotation = group
-            .rotation()
+            .connected_members()
             .take(if is_sticky { 1 } else { usize::MAX });
         let id = group.queue?;
         let queue = (id, queues.by_id.slot_of(&id)?);
         // Skip the search for the member if the shared subscription's queue is empty.
-        queues.by_id.at(queue.1, id)?.index.head()?;
+        queues.by_id.get_by_slot(queue.1, id)?.index.head()?;
         let (_, member) = rotation.find(|(id, _)| *id == session)?;
-        (queues.may_send_ahead(now, queue, member)).then_some((queue, member))
+        (queues.may_send_ahead_of_backlog(now, queue, member)).then_some((queue, member))
     }
 }
 
 impl Queues {
     /// Whether the first entry of a shared subscription may be sent to this member ahead of the
     /// member's own backlog.
-    fn may_send_ahead(&self, now: u64, (id, slot): (QueueId, SlotIndex), member: Member) -> bool {
+    fn may_send_ahead_of_backlog(
+        &self,
+        now: u64,
+        (id, slot): (QueueId, SlotIndex),
+        member: Member,
+    ) -> bool {
         let queue = self
             .by_id
-            .at(slot, id)
+            .get_by_slot(slot, id)
             .filter(|_| !self.over_limit.is_suspended(id));
         queue
             .and_then(|queue| queue.index.head())
             .is_some_and(|head| {
-                DeliveryFlags::of(head.sequence)
+                DeliveryFlags::from_sequence(head.sequence)
                     .qos
                     .min(member.options.qos())
                     < 2

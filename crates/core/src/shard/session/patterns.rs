@@ -8,9 +8,9 @@ use std::sync::Arc;
 use menzil_model::ConnectionId;
 
 use super::super::queues::Queues;
-use super::super::watch::Watch;
+use super::super::watch::MonitoringState;
 use super::super::{DiscardReason, Shard};
-use crate::budget::Budget;
+use crate::budget::CpuBudget;
 use crate::mqtt::{Glob, SessionTarget, TopicPublish, TopicRoute};
 
 /// The work, in steps of [`crate::budget`], that one session's patterns may always use for a
@@ -58,14 +58,14 @@ impl Queues {
     #[inline(never)]
     pub(super) fn match_patterns_in_budget(
         &mut self,
-        budget: &mut Budget,
-        watch: &mut Watch,
+        budget: &mut CpuBudget,
+        watch: &mut MonitoringState,
         topic: &[u8],
         route: &mut TopicRoute,
     ) {
         let steps_of = |this: &Self, target: &SessionTarget| {
             let session = this.session((target.session, target.slot));
-            session.map_or(0, |session| session.pattern_steps(topic))
+            session.map_or(0, |session| session.pattern_matching_cost(topic))
         };
         let all = route.sessions.iter().map(|target| steps_of(self, target));
         let costly = all.filter(|steps| *steps > GUARANTEED_STEPS);
@@ -94,8 +94,8 @@ impl Queues {
                 return true;
             };
             let patterns = session.patterns.as_deref().map_or(0, <[_]>::len) as u64;
-            let steps = session.pattern_steps(topic) + patterns * PREFIX_STEPS;
-            let is_admitted = session.patterns_admit(topic);
+            let steps = session.pattern_matching_cost(topic) + patterns * PREFIX_STEPS;
+            let is_admitted = session.redis_patterns_match(topic);
             all_steps += steps;
             // Charge this work again for each message: the Redis connection repeats the matching to
             // tell its client which patterns matched.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use menzil_model::fact::{Entry, SessionChange};
 use menzil_model::{ConnectionId, Fact, Message, QueueId};
 
-use super::super::publish::{Admission, Pending};
+use super::super::publish::{Admission, PendingEntries};
 use super::super::queues::Queues;
 use super::super::{Shard, ShardSettings};
 use super::Sessions;
@@ -14,8 +14,8 @@ use crate::api::{Context, Effects, Log};
 use crate::delivery::HeldPublish;
 use crate::memory::SlotIndex;
 use crate::mqtt::{
-    DeliveryFlags, EndReason, Group, SessionOutput, SessionOwner, SessionTarget, TopicMatch,
-    TopicNotes, TopicPublish, TopicRoute, Verdict,
+    DeliveryFlags, EndReason, SessionOutput, SessionOwner, SessionTarget, SharedSubscriptionGroup,
+    TopicMatch, TopicNotes, TopicPublish, TopicRoute, Verdict,
 };
 use crate::publish_rules as rules;
 use crate::shard::publish::Admitter;
@@ -42,12 +42,12 @@ impl Shard {
     ) {
         let mut cx = Context { now, log, effects };
         if let Some(at) = self.clients.session_of(connection) {
-            self.publish_from(&mut cx, (connection, at), publish);
+            self.handle_client_publish(&mut cx, (connection, at), publish);
         }
         self.process_pending(&mut cx);
     }
 
-    fn publish_from(
+    fn handle_client_publish(
         &mut self,
         cx: &mut Context<'_>,
         (connection, at): (ConnectionId, (QueueId, SlotIndex)),
@@ -130,7 +130,7 @@ impl Shard {
     }
 
     /// Publishes the will of a session. No acknowledgement is sent.
-    pub(super) fn publish_for_session(
+    pub(super) fn publish_without_client(
         &mut self,
         cx: &mut Context<'_>,
         session: QueueId,
@@ -183,19 +183,23 @@ impl Shard {
             route.exchange = exchange.map(|(_, slot)| slot);
         }
         route.reset(self.topology.generation(), &publish.notes());
-        route.queues = self.bridged_queues(publisher, publish);
+        route.queues = self.route_to_amqp_queues(publisher, publish);
         let sessions = &mut self.sessions;
         route.is_bridged = !route.queues.is_empty();
-        route.is_single_use = route.is_bridged && sessions.bridge.was_random();
-        (self.ingest).find(publish.topic, &mut sessions.scratch, &mut route.queues);
+        route.is_single_use = route.is_bridged && sessions.bridge.was_last_route_random();
+        (self.ingest).find_backlogs_by_topic(
+            publish.topic,
+            &mut sessions.scratch,
+            &mut route.queues,
+        );
         sessions
             .tree
             .find(publish.topic, &mut sessions.scratch, |found| match found {
                 TopicMatch::Session(one) if one.options.no_local() && one.session == publisher => {}
                 TopicMatch::Session(_) | TopicMatch::Group(..) => route.add(found),
             });
-        route.merge();
-        self.sessions.retain_permitted(
+        route.merge_duplicate_sessions();
+        self.sessions.remove_forbidden_recipients(
             &self.queues,
             publish.topic,
             &mut route.sessions,
@@ -241,18 +245,18 @@ impl Shard {
             (Vec::new(), route.sessions.clone())
         } else {
             self.queues
-                .split_overtaking_targets(&self.clients, publish, route)
+                .split_by_immediate_delivery(&self.clients, publish, route)
         };
-        let message = Arc::new(message_of_topic(
+        let message = Arc::new(build_stored_message(
             &self.queues,
             &self.settings,
             publisher.session,
             publish,
             route,
         ));
-        let mut outgoing = HeldPublish::of_topic(message, publish, sessions, route);
+        let mut outgoing = HeldPublish::from_mqtt_publish(message, publish, sessions, route);
         outgoing.persistent |= publisher.force_persistent;
-        let mut pending = Pending::default();
+        let mut pending = PendingEntries::default();
         let mut admission = self
             .admitter()
             .check_admission(cx, &outgoing, is_atomic, &mut pending);
@@ -269,8 +273,8 @@ impl Shard {
         self.queues.counters.wills_routed += u64::from(has_any && is_will);
         let is_recorded = publisher
             .client
-            .is_some_and(|(slot, _)| self.queues.is_session_recorded((publisher.session, slot)));
-        if publish.qos == 2 && is_recorded && admission.is_written() && !is_refused {
+            .is_some_and(|(slot, _)| self.queues.is_session_durable((publisher.session, slot)));
+        if publish.qos == 2 && is_recorded && admission.needs_journal_record() && !is_refused {
             admission.companions.push(Fact::Session {
                 session: publisher.session,
                 change: SessionChange::PacketReceived {
@@ -303,7 +307,7 @@ impl Shard {
     }
 
     /// Closes the connections of sessions that exceeded a limit.
-    pub(in super::super) fn disconnect_over_limit(&mut self, cx: &mut Context<'_>) {
+    pub(in super::super) fn disconnect_sessions_over_limit(&mut self, cx: &mut Context<'_>) {
         for connection in std::mem::take(&mut self.sessions.pending_disconnects) {
             if self.clients.session_of(connection).is_some() {
                 let output = SessionOutput::Ended(EndReason::LimitReached);
@@ -322,10 +326,10 @@ impl Admitter<'_> {
         &mut self,
         cx: &Context<'_>,
         outgoing: &HeldPublish,
-        pending: &Pending,
+        pending: &PendingEntries,
         admission: &mut Admission,
     ) {
-        let in_queues = admission.is_stored();
+        let in_queues = admission.has_durable_entry();
         let bytes = pending.durable_bytes + outgoing.message.total_bytes();
         let wants_record = outgoing.persistent
             && self.sessions.has_durable_recipient(
@@ -340,7 +344,7 @@ impl Admitter<'_> {
                 && !has_room
                 && self
                     .queues
-                    .is_session_recorded((target.session, target.slot))
+                    .is_session_durable((target.session, target.slot))
             {
                 admission.is_disk_full = true;
                 admission.refused_by.push(target.session);
@@ -351,11 +355,16 @@ impl Admitter<'_> {
             }
         }
         for group in &outgoing.groups {
-            if wants_record && !has_room && self.sessions.is_group_durable(self.queues, *group) {
+            if wants_record
+                && !has_room
+                && self
+                    .sessions
+                    .is_shared_subscription_durable(self.queues, *group)
+            {
                 admission.is_disk_full = true;
                 admission.refused_by.push(group.0);
             } else if let Some(entry) =
-                self.admit_to_group(cx.now, outgoing, pending, (*group, is_stored))
+                self.admit_to_shared_subscription(cx.now, outgoing, pending, (*group, is_stored))
             {
                 admission.entries.push(entry);
             }
@@ -368,16 +377,17 @@ impl Admitter<'_> {
         &mut self,
         cx: &Context<'_>,
         outgoing: &HeldPublish,
-        pending: &Pending,
+        pending: &PendingEntries,
         (target, is_stored): (&SessionTarget, bool),
     ) -> Option<Entry> {
-        let queue = self.queues.by_id.at(target.slot, target.session)?;
+        let queue = self.queues.by_id.get_by_slot(target.slot, target.session)?;
         let session = queue.role.session()?;
         let published = TopicNotes::read(outgoing.message.notes()).unwrap_or_default();
         let qos = published.qos.min(target.options.qos());
         let is_connected = session.connection.is_some();
         if rules::drops_offline(qos, is_connected, self.settings.sessions.queue_qos0) {
-            self.queues.drop_offline((target.session, target.slot));
+            self.queues
+                .count_offline_drop((target.session, target.slot));
             return None;
         }
         let flags = DeliveryFlags {
@@ -386,16 +396,24 @@ impl Admitter<'_> {
             sent: false,
             shared: false,
         };
-        let (before, bytes_before) = pending.load_of(target.session);
-        let next = queue.sequence_for(flags.bits(), cx.now, before);
-        let is_next = before == 0 && self.clients.ready_connection(queue, next).is_some();
+        let (before, bytes_before) = pending.count_and_size_of(target.session);
+        let next = queue.sequence_for_new_message(flags.bits(), cx.now, before);
+        let is_next = before == 0
+            && self
+                .clients
+                .connection_ready_for_delivery(queue, next)
+                .is_some();
         let bytes = outgoing.message.total_bytes();
         if !is_next && rules::is_session_full(queue, (before, bytes_before), bytes) {
             let client = session.connection;
-            if let Some(queue) = self.queues.by_id.at_mut(target.slot, target.session) {
+            if let Some(queue) = self
+                .queues
+                .by_id
+                .get_by_slot_mut(target.slot, target.session)
+            {
                 queue.counters.refused += 1;
             }
-            self.watch.record_session_limit(
+            self.watch.record_session_limit_discard(
                 self.queues,
                 self.sessions,
                 &self.settings.sessions,
@@ -411,7 +429,7 @@ impl Admitter<'_> {
         }
         let sent = is_next && qos > 0;
         let flags = DeliveryFlags { sent, ..flags };
-        let sequence = queue.sequence_for(flags.bits(), cx.now, before);
+        let sequence = queue.sequence_for_new_message(flags.bits(), cx.now, before);
         if qos == 0 {
             (self.sessions.qos0).add(queue, sequence, bytes);
         }
@@ -449,7 +467,7 @@ impl Queues {
     }
 
     /// Counts a QoS 0 message that is dropped because the client is offline.
-    pub(super) fn drop_offline(&mut self, at: (QueueId, SlotIndex)) {
+    pub(super) fn count_offline_drop(&mut self, at: (QueueId, SlotIndex)) {
         self.counters.session_offline_dropped += 1;
         if let Some(session) = self.session_mut(at) {
             session.dropped_offline += 1;
@@ -458,7 +476,7 @@ impl Queues {
 }
 
 /// Builds the message that sessions and queues store.
-pub(super) fn message_of_topic(
+pub(super) fn build_stored_message(
     queues: &Queues,
     settings: &ShardSettings,
     publisher: QueueId,
@@ -469,11 +487,11 @@ pub(super) fn message_of_topic(
     if !route.is_bridged && route.groups.is_empty() {
         return publish.message(chunk_bytes);
     }
-    bridged_message(queues, settings, publisher, publish)
+    message_with_amqp_fields(queues, settings, publisher, publish)
 }
 
 /// Builds the message with its AMQP exchange, routing key and properties.
-pub(in super::super) fn bridged_message(
+pub(in super::super) fn message_with_amqp_fields(
     queues: &Queues,
     settings: &ShardSettings,
     publisher: QueueId,
@@ -499,22 +517,27 @@ impl Sessions {
         groups: &[(QueueId, SlotIndex)],
     ) -> bool {
         let mut sessions = sessions.iter();
-        sessions.any(|target| queues.is_session_recorded((target.session, target.slot)))
+        sessions.any(|target| queues.is_session_durable((target.session, target.slot)))
             || groups
                 .iter()
-                .any(|group| self.is_group_durable(queues, *group))
+                .any(|group| self.is_shared_subscription_durable(queues, *group))
     }
 
     /// Whether a shared subscription's messages are written to the journal.
-    fn is_group_durable(&self, queues: &Queues, (id, _): (QueueId, SlotIndex)) -> bool {
-        self.group_of(queues, id).is_some_and(Group::is_durable)
+    fn is_shared_subscription_durable(
+        &self,
+        queues: &Queues,
+        (id, _): (QueueId, SlotIndex),
+    ) -> bool {
+        self.shared_subscription_of(queues, id)
+            .is_some_and(SharedSubscriptionGroup::is_durable)
     }
 }
 
 impl HeldPublish {
     /// Builds the pending form of a PUBLISH, addressed to these sessions and to the queues and
     /// shared subscriptions of its route.
-    pub(super) fn of_topic(
+    pub(super) fn from_mqtt_publish(
         message: Arc<Message>,
         publish: &TopicPublish<'_>,
         sessions: Vec<SessionTarget>,

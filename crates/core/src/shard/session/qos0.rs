@@ -13,9 +13,9 @@ use super::super::Shard;
 use super::super::clients::Clients;
 use super::super::queues::Queues;
 use crate::api::Context;
-use crate::mqtt::{DeliveryFlags, Group};
-use crate::queue::{Item, Queue, counter_range};
-use crate::shard::fairness::signed;
+use crate::mqtt::{DeliveryFlags, SharedSubscriptionGroup};
+use crate::queue::{Item, Queue, sequences_with_any_mqtt_flags};
+use crate::shard::fairness::saturating_i64;
 use crate::{Effects, Log};
 
 /// Memory that a queued message takes in addition to its own bytes, approximately.
@@ -23,7 +23,7 @@ const ENTRY_BYTES: u64 = 256;
 
 /// The most bytes of QoS 0 messages that one enforcement of the limit drops, in addition to the
 /// bytes queued since the previous enforcement.
-const PASS_BYTES_MAX: u64 = 4 << 20;
+const TRIM_BYTES_MAX: u64 = 4 << 20;
 
 /// A backlog counts as stalled after this many batches of commands queue QoS 0 messages while it
 /// delivers nothing.
@@ -37,7 +37,7 @@ const NEW_BACKLOG_BYTES_MAX: u64 = 512 << 10;
 /// The queued QoS 0 messages of a shard.
 #[derive(Debug, Default)]
 pub(in super::super) struct Qos0Backlogs {
-    by_queue: BTreeMap<QueueId, Backlog>,
+    by_queue: BTreeMap<QueueId, Qos0Backlog>,
     /// The total size of the QoS 0 backlogs of all queues.
     bytes: u64,
     bytes_max: Option<u64>,
@@ -59,22 +59,22 @@ pub(in super::super) struct Qos0Backlogs {
 }
 
 #[derive(Debug)]
-struct Backlog {
+struct Qos0Backlog {
     /// The size of the queued QoS 0 messages. An upper bound, because expiry and the queue's own
     /// limits remove entries without updating it.
     bytes: u64,
     /// Entries up to and including this sequence are not counted in the backlog.
     after: Sequence,
-    /// The queue's last [`progress_of`] value, and the number of the batch in which it changed.
+    /// The queue's last [`delivery_progress_count`] value, and the number of the batch in which it changed.
     progress: (u64, u64),
     /// The number of the batch of commands in which the backlog was last empty.
     began: u64,
 }
 
-impl Backlog {
+impl Qos0Backlog {
     fn record_progress(&mut self, queue: &Queue, batch: u64) {
-        if self.progress.0 != progress_of(queue) {
-            self.progress = (progress_of(queue), batch);
+        if self.progress.0 != delivery_progress_count(queue) {
+            self.progress = (delivery_progress_count(queue), batch);
         }
     }
 }
@@ -82,11 +82,16 @@ impl Backlog {
 impl Qos0Backlogs {
     /// Adds a queued QoS 0 message of `total_bytes` to its queue's backlog size.
     pub(super) fn add(&mut self, queue: &Queue, sequence: Sequence, total_bytes: u64) {
-        let after = Sequence(counter_range(sequence).first.0.saturating_sub(1));
-        let empty = Backlog {
+        let after = Sequence(
+            sequences_with_any_mqtt_flags(sequence)
+                .first
+                .0
+                .saturating_sub(1),
+        );
+        let empty = Qos0Backlog {
             bytes: 0,
             after,
-            progress: (progress_of(queue), self.batch),
+            progress: (delivery_progress_count(queue), self.batch),
             began: self.batch,
         };
         let backlog = self.by_queue.entry(queue.definition.id).or_insert(empty);
@@ -106,7 +111,7 @@ impl Qos0Backlogs {
         if let Some(backlog) = self.by_queue.get_mut(&queue)
             && item.sequence > backlog.after
         {
-            let bytes = cost_of(item).min(backlog.bytes);
+            let bytes = entry_memory_bytes(item).min(backlog.bytes);
             backlog.bytes -= bytes;
             self.bytes -= bytes;
         }
@@ -117,7 +122,7 @@ impl Qos0Backlogs {
         self.bytes -= self.by_queue.remove(&queue).map_or(0, |one| one.bytes);
     }
 
-    pub(super) fn reserved_credit(&self) -> u64 {
+    pub(super) fn withheld_credit_bytes(&self) -> u64 {
         self.reserved_credit
     }
 }
@@ -150,9 +155,9 @@ impl Shard {
         let ids: Vec<ConnectionId> = of_sessions.map(|(id, _)| *id).collect();
         for id in ids {
             if reserved < before {
-                self.add_credit(&mut cx, id, signed(before - reserved));
+                self.add_credit(&mut cx, id, saturating_i64(before - reserved));
             } else if let Some(connection) = self.clients.connections.get_mut(&id) {
-                connection.spend(reserved - before);
+                connection.spend_credit(reserved - before);
             }
         }
         self.process_pending(&mut cx);
@@ -160,7 +165,7 @@ impl Shard {
 
     /// Drops QoS 0 messages if they exceed their limit.
     #[inline]
-    pub(in super::super) fn limit_qos0(&mut self, log: &mut dyn Log) {
+    pub(in super::super) fn enforce_qos0_memory_limit(&mut self, log: &mut dyn Log) {
         let backlogs = &mut self.sessions.qos0;
         if std::mem::take(&mut backlogs.has_batch_added) {
             backlogs.batch += 1;
@@ -168,12 +173,12 @@ impl Shard {
         }
         let bytes = backlogs.bytes.saturating_sub(backlogs.spared_bytes);
         if let Some(bytes_max) = backlogs.bytes_max.filter(|max| bytes > *max) {
-            self.shorten_backlogs(log, bytes_max);
+            self.trim_qos0_backlogs(log, bytes_max);
         }
     }
 
     #[cold]
-    fn shorten_backlogs(&mut self, log: &mut dyn Log, bytes_max: u64) {
+    fn trim_qos0_backlogs(&mut self, log: &mut dyn Log, bytes_max: u64) {
         let backlogs = &mut self.sessions.qos0;
         let (mut moving, mut stalled) = (Vec::new(), Vec::new());
         let (batch, mut spared_bytes) = (backlogs.batch, 0);
@@ -181,7 +186,7 @@ impl Shard {
             let Some(queue) = self.queues.by_id.get(id) else {
                 return false;
             };
-            let held = queue.ready_weight() + queue.index.ready_count() * ENTRY_BYTES;
+            let held = queue.ready_size_for_limit() + queue.index.ready_count() * ENTRY_BYTES;
             backlog.bytes = backlog.bytes.min(held);
             backlog.record_progress(queue, batch);
             let is_stalled = batch - backlog.progress.1 >= STALLED_AFTER_BATCHES;
@@ -202,20 +207,20 @@ impl Shard {
         let stalled_bytes = sum(&stalled);
         let bytes = sum(&moving) + stalled_bytes;
         (backlogs.bytes, backlogs.spared_bytes) = (bytes + spared_bytes, spared_bytes);
-        let dropped_max = std::mem::take(&mut backlogs.added_bytes) + PASS_BYTES_MAX;
+        let dropped_max = std::mem::take(&mut backlogs.added_bytes) + TRIM_BYTES_MAX;
         // Aim below the limit, so that the next message does not trigger dropping again.
-        let wanted = bytes_max - (bytes_max / 16).min(PASS_BYTES_MAX);
+        let wanted = bytes_max - (bytes_max / 16).min(TRIM_BYTES_MAX);
         let room = wanted.max(bytes.saturating_sub(dropped_max));
         // Reserve up to a quarter of the room for stalled backlogs, so that a client that only
         // pauses does not lose everything to one that reads slowly.
         let reserved = stalled_bytes.min(room / 4);
-        let unused = self.divide_qos0_budget(log, moving, room - reserved);
-        self.divide_qos0_budget(log, stalled, reserved + unused);
+        let unused = self.trim_backlogs_to_fair_share(log, moving, room - reserved);
+        self.trim_backlogs_to_fair_share(log, stalled, reserved + unused);
     }
 
     /// Shortens QoS 0 backlogs to fit in `room` bytes. From the shortest backlog up, each keeps at
     /// most an equal share of the remaining room. Returns the bytes left unused.
-    fn divide_qos0_budget(
+    fn trim_backlogs_to_fair_share(
         &mut self,
         log: &mut dyn Log,
         mut sizes: Vec<(u64, QueueId)>,
@@ -236,8 +241,8 @@ impl Shard {
     fn drop_oldest_qos0(&mut self, log: &mut dyn Log, id: QueueId, wanted_bytes: u64) {
         let is_qos0_group = self
             .sessions
-            .group_of(&self.queues, id)
-            .is_some_and(Group::is_qos0);
+            .shared_subscription_of(&self.queues, id)
+            .is_some_and(SharedSubscriptionGroup::is_connected_and_all_qos0);
         let backlogs = &mut self.sessions.qos0;
         let (Some(queue), Some(backlog)) =
             (self.queues.by_id.get(&id), backlogs.by_queue.get_mut(&id))
@@ -245,18 +250,18 @@ impl Shard {
             return;
         };
         let (mut ranges, mut bytes, mut durable) = (Ranges::new(), 0, false);
-        for item in queue.index.ready_after(backlog.after) {
+        for item in queue.index.ready_items_after(backlog.after) {
             backlog.after = item.sequence;
-            if !is_droppable(&item, is_qos0_group) {
+            if !is_droppable_qos0(&item, is_qos0_group) {
                 continue;
             }
-            let range = counter_range(item.sequence);
+            let range = sequences_with_any_mqtt_flags(item.sequence);
             match ranges.last_mut() {
                 Some(last) if last.last.0 + 1 == range.first.0 => last.last = range.last,
                 Some(_) | None => ranges.push(range),
             }
             durable |= item.durable;
-            bytes += cost_of(&item);
+            bytes += entry_memory_bytes(&item);
             if bytes >= wanted_bytes {
                 break;
             }
@@ -273,7 +278,7 @@ impl Shard {
         }
         let (queue, why) = (id, Why::Overflow);
         self.sessions.qos0.is_dropping = true;
-        self.record_lazy(log, Fact::Settled { queue, ranges, why }, durable);
+        self.record_without_sync(log, Fact::Settled { queue, ranges, why }, durable);
         self.sessions.qos0.is_dropping = false;
         if self.queues.can_deliver_head(&self.clients, id) {
             self.dead_letter_state.resume_in_next_call(id);
@@ -296,17 +301,17 @@ impl Queues {
 
 /// Whether the QoS 0 memory limit may drop the entry, because it can only be delivered with QoS 0.
 /// Retained messages are exempt: they are on disk, and are queued a few at a time.
-pub(super) fn is_droppable(item: &Item, is_qos0_group: bool) -> bool {
-    let grant = DeliveryFlags::of(item.sequence);
+pub(super) fn is_droppable_qos0(item: &Item, is_qos0_group: bool) -> bool {
+    let grant = DeliveryFlags::from_sequence(item.sequence);
     let is_retained = grant.retain && item.is_journaled();
     !is_retained && (grant.qos == 0 || is_qos0_group && !item.durable)
 }
 
 /// A number that changes whenever a session or shared subscription delivers a message.
-fn progress_of(queue: &Queue) -> u64 {
+fn delivery_progress_count(queue: &Queue) -> u64 {
     queue.counters.delivered + queue.counters.acknowledged
 }
 
-fn cost_of(item: &Item) -> u64 {
+fn entry_memory_bytes(item: &Item) -> u64 {
     item.extent.total_bytes + ENTRY_BYTES
 }

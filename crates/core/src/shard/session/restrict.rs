@@ -20,8 +20,8 @@ use super::Sessions;
 use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::mqtt::{
-    EndReason, Group, Options, SessionOutput, SessionOwner, SessionTarget, Subscribed, TopicNotes,
-    TopicRights, shared_filter,
+    EndReason, Options, SessionOutput, SessionOwner, SessionTarget, SharedSubscriptionGroup,
+    SubscriptionSettings, TopicNotes, TopicRights, split_shared_filter,
 };
 use crate::{Effects, Log, Right};
 
@@ -122,10 +122,12 @@ impl Shard {
         let subscriptions: Vec<_> = subscriptions.into_iter().flatten().cloned().collect();
         for (filter, subscribed) in subscriptions {
             if let Some(is_permitted) = may(Right::Read, &filter) {
-                self.review_subscription(&mut cx, at, (filter, subscribed), is_permitted);
+                self.apply_subscription_permission(&mut cx, at, (filter, subscribed), is_permitted);
             }
         }
-        self.review_will(&mut cx, at, |topic| may(Right::Write, topic) != Some(false));
+        self.remove_will_unless_permitted(&mut cx, at, |topic| {
+            may(Right::Write, topic) != Some(false)
+        });
         self.process_pending(&mut cx);
     }
 
@@ -139,7 +141,7 @@ impl Shard {
     ) {
         let mut cx = Context { now, log, effects };
         if let Some(place) = self.queues.by_id.slot_of(&id) {
-            self.restrict_session(&mut cx, (id, place), rights, true);
+            self.set_session_topic_rules(&mut cx, (id, place), rights, true);
             self.process_pending(&mut cx);
         }
     }
@@ -176,7 +178,8 @@ impl Shard {
                 .is_some_and(|one| one.user == *user)
         {
             let mut may = |right, text: &[u8]| {
-                (right == Right::Read && shared_filter(text).is_some()).then(|| may_read(text))
+                (right == Right::Read && split_shared_filter(text).is_some())
+                    .then(|| may_read(text))
             };
             self.review_permissions(now, (id, &mut may), log, effects);
         }
@@ -197,9 +200,11 @@ impl Shard {
             .filter(|one| one.connection.is_none());
         if let Some((client, place)) = client.zip(self.queues.by_id.slot_of(&id)) {
             let (user, exchange) = (client.owner.name(), client.exchange.as_bytes());
-            self.review_will(&mut Context { now, log, effects }, (id, place), |topic| {
-                may_write(&client.client_id, user, exchange, topic)
-            });
+            self.remove_will_unless_permitted(
+                &mut Context { now, log, effects },
+                (id, place),
+                |topic| may_write(&client.client_id, user, exchange, topic),
+            );
         }
     }
 
@@ -213,7 +218,7 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         let mut may = |right, text: &[u8]| {
-            (right == Right::Read && shared_filter(text).is_some()).then_some(false)
+            (right == Right::Read && split_shared_filter(text).is_some()).then_some(false)
         };
         self.review_permissions(now, (id, &mut may), log, effects);
         let mut cx = Context { now, log, effects };
@@ -232,7 +237,7 @@ impl Shard {
     /// Sets the topic rules of a session. Its suspended shared subscriptions resume only if
     /// `may_resume`, because a connection that still has the old rules would withhold their
     /// messages.
-    pub(super) fn restrict_session(
+    pub(super) fn set_session_topic_rules(
         &mut self,
         cx: &mut Context<'_>,
         at: (QueueId, SlotIndex),
@@ -254,29 +259,30 @@ impl Shard {
             let is_suspended = self
                 .queues
                 .session(at)
-                .is_some_and(|one| one.is_suspended(&filter));
+                .is_some_and(|one| one.is_subscription_denied(&filter));
             let group = self.sessions.groups.get(&filter);
             let was_suspended = group.is_some_and(|group| group.is_suspended(at.0));
             if is_suspended != was_suspended && (is_suspended || may_resume) {
-                self.sessions.apply_joined(&self.queues, at, &filter);
+                self.sessions
+                    .apply_shared_membership(&self.queues, at, &filter);
                 self.topology.invalidate_routes();
-                self.membership_changed(cx, at, &filter);
+                self.handle_shared_member_change(cx, at, &filter);
             }
         }
         if let Some(rights) = rights {
-            self.review_will(cx, at, |topic| rights.may_write(topic));
+            self.remove_will_unless_permitted(cx, at, |topic| rights.may_write(topic));
         }
     }
 
-    fn review_subscription(
+    fn apply_subscription_permission(
         &mut self,
         cx: &mut Context<'_>,
         at: (QueueId, SlotIndex),
-        (filter, Subscribed { options, id }): (Bytes, Subscribed),
+        (filter, SubscriptionSettings { options, id }): (Bytes, SubscriptionSettings),
         is_permitted: bool,
     ) {
         let change = if options == Options::WITHDRAWN {
-            let queue = self.queues.by_id.at(at.1, at.0);
+            let queue = self.queues.by_id.get_by_slot(at.1, at.0);
             if !is_permitted && queue.is_some_and(|queue| queue.index.len() > 0) {
                 return;
             }
@@ -291,14 +297,14 @@ impl Shard {
         } else {
             return;
         };
-        let (session, is_written) = (at.0, self.queues.is_session_recorded(at));
+        let (session, is_written) = (at.0, self.queues.is_session_durable(at));
         self.record(cx, Fact::Session { session, change }, is_written);
-        if shared_filter(&filter).is_some() {
-            self.membership_changed(cx, at, &filter);
+        if split_shared_filter(&filter).is_some() {
+            self.handle_shared_member_change(cx, at, &filter);
         }
     }
 
-    fn review_will(
+    fn remove_will_unless_permitted(
         &mut self,
         cx: &mut Context<'_>,
         at: (QueueId, SlotIndex),
@@ -324,7 +330,7 @@ impl Sessions {
     /// Removes from a route the sessions whose topic rules exclude the topic, and the shared
     /// subscriptions without a permitted member.
     #[inline]
-    pub(super) fn retain_permitted(
+    pub(super) fn remove_forbidden_recipients(
         &self,
         queues: &Queues,
         topic: &[u8],
@@ -340,8 +346,8 @@ impl Sessions {
         }
         if !groups.is_empty() {
             groups.retain(|(id, _)| {
-                self.group_of(queues, *id)
-                    .is_some_and(Group::accepts_messages)
+                self.shared_subscription_of(queues, *id)
+                    .is_some_and(SharedSubscriptionGroup::accepts_messages)
             });
         }
     }
@@ -351,18 +357,18 @@ impl Queues {
     /// Returns the session change that ends a subscription. While the session has queued messages,
     /// a suspended subscription is only marked as withdrawn, so that the client cannot get messages
     /// that it may not read by unsubscribing.
-    pub(super) fn unsubscribe_change(
+    pub(super) fn change_for_unsubscribe(
         &self,
         at: (QueueId, SlotIndex),
         filter: Bytes,
     ) -> SessionChange {
-        let queue = self.by_id.at(at.1, at.0);
+        let queue = self.by_id.get_by_slot(at.1, at.0);
         let has_backlog = queue.is_some_and(|queue| queue.index.len() > 0);
         let subscribed = self
             .session(at)
             .and_then(|one| one.subscriptions.get(&filter));
         let is_suspended = subscribed.is_some_and(|one| one.options.is_suspended());
-        if is_suspended && has_backlog && shared_filter(&filter).is_none() {
+        if is_suspended && has_backlog && split_shared_filter(&filter).is_none() {
             let (options, id) = (Options::WITHDRAWN.0, 0);
             return SessionChange::Subscribed(Subscription {
                 filter,

@@ -11,18 +11,18 @@ use menzil_model::{Fact, QueueId};
 
 use super::super::publish::Admission;
 use super::super::{DiscardReason, DiscardSource, Shard};
-use super::apply::retained_item;
+use super::apply::item_for_retained_message;
 use super::{SessionSettings, Sessions};
 use crate::api::Context;
 use crate::delivery::HeldPublish;
 use crate::memory::SlotIndex;
 use crate::mqtt::{
     DeliveryFlags, Options, RetainedCursor, RetainedPage, RetainedTopics, SearchBudget,
-    SearchResult, TopicNotes, TopicPublish, shared_filter,
+    SearchResult, TopicNotes, TopicPublish, split_shared_filter,
 };
 use crate::publish_rules as rules;
-use crate::queue::{records_of, session_sequence};
-use crate::shard::watch::Watch;
+use crate::queue::{for_each_record_of_entry, session_sequence};
+use crate::shard::watch::MonitoringState;
 
 /// The size of a retained message in a checkpoint, without its topic.
 const RETAINED_OVERHEAD_BYTES: u64 = 40;
@@ -39,7 +39,7 @@ const QUICK_CHECK_SEEKS: usize = 8;
 
 /// Rate-limits searches among the retained topics, so that they do not starve other work.
 #[derive(Debug, Default)]
-pub(super) struct Searches {
+pub(super) struct RetainedSearchLimiter {
     /// The time of the last search in milliseconds, and the index lookups made in that millisecond.
     spent: (u64, usize),
     /// Sessions whose search for retained messages was paused by the rate limit. The timer resumes
@@ -48,13 +48,13 @@ pub(super) struct Searches {
     last: Option<QueueId>,
 }
 
-impl Searches {
-    fn seeks_left(&self, now: u64) -> usize {
+impl RetainedSearchLimiter {
+    fn index_lookups_left(&self, now: u64) -> usize {
         let (at, spent) = self.spent;
         SEEKS_PER_MS_MAX - if at == now { spent } else { 0 }
     }
 
-    fn take_next(&mut self) -> Option<QueueId> {
+    fn take_next_waiting_session(&mut self) -> Option<QueueId> {
         let behind = |last| self.waiting.range(last..).find(|other| **other != last);
         let next = *self
             .last
@@ -74,7 +74,7 @@ impl Shard {
     }
 
     /// Enqueues more retained messages if the session's queue has room.
-    pub(in super::super) fn refill_session(
+    pub(in super::super) fn enqueue_more_retained(
         &mut self,
         cx: &mut Context<'_>,
         at: (QueueId, SlotIndex),
@@ -98,7 +98,7 @@ impl Shard {
         cx: &mut Context<'_>,
         (session, place): (QueueId, SlotIndex),
     ) -> Option<()> {
-        let queue = self.queues.by_id.at_mut(place, session)?;
+        let queue = self.queues.by_id.get_by_slot_mut(place, session)?;
         // Leave room for new publishes, which would otherwise displace the retained messages.
         let ahead = (self.settings.sessions.messages_max / 2).clamp(1, RETAINED_READY_MAX);
         let ready = Some(queue.index.ready_count()).filter(|ready| *ready <= ahead / 2)?;
@@ -111,12 +111,12 @@ impl Shard {
             },
         ) = (filter.clone(), sending.clone());
         let bytes_ahead = self.settings.sessions.bytes_max / 2;
-        let bytes = Some(queue.ready_weight()).filter(|bytes| *bytes <= bytes_ahead / 2)?;
+        let bytes = Some(queue.ready_size_for_limit()).filter(|bytes| *bytes <= bytes_ahead / 2)?;
         let searches = &mut self.sessions.searches;
         let mut left = SearchBudget {
             topics: usize::try_from(ahead - ready).unwrap_or(usize::MAX),
             bytes: bytes_ahead - bytes,
-            seeks: searches.seeks_left(cx.now),
+            seeks: searches.index_lookups_left(cx.now),
         };
         if left.seeks == 0 {
             searches.waiting.insert(session);
@@ -177,11 +177,11 @@ impl Shard {
     /// Resumes, in turn, the searches for retained messages that the rate limit paused.
     pub(in super::super) fn resume_retained_searches(&mut self, cx: &mut Context<'_>) {
         self.sessions.searches.spent = (cx.now, 0);
-        while self.sessions.searches.seeks_left(cx.now) > 0
-            && let Some(session) = self.sessions.searches.take_next()
+        while self.sessions.searches.index_lookups_left(cx.now) > 0
+            && let Some(session) = self.sessions.searches.take_next_waiting_session()
         {
             if let Some(place) = self.queues.by_id.slot_of(&session) {
-                self.refill_session(cx, (session, place));
+                self.enqueue_more_retained(cx, (session, place));
             }
         }
     }
@@ -205,7 +205,7 @@ impl Sessions {
     /// deletes the topic's retained message (MQTT-3.3.1-6).
     pub(in super::super) fn admit_retained(
         &mut self,
-        watch: &mut Watch,
+        watch: &mut MonitoringState,
         settings: &SessionSettings,
         cx: &Context<'_>,
         publish: &HeldPublish,
@@ -225,8 +225,9 @@ impl Sessions {
         });
         let before = self.retained.get(notes.topic);
         let before = before.map(|kept| kept.extent.total_bytes);
-        let limit =
-            kept.and_then(|_| self.retained_limit(settings, before, publish.message.total_bytes()));
+        let limit = kept.and_then(|_| {
+            self.exceeded_retained_limit(settings, before, publish.message.total_bytes())
+        });
         if let Some(reason) = limit {
             let topic = Bytes::copy_from_slice(notes.topic);
             watch.record_discard_from(DiscardSource::Topic(topic), reason, 1);
@@ -252,8 +253,8 @@ impl Sessions {
     /// Calls `each` for the journal records that retained messages reference.
     pub(in super::super) fn for_each_retained_record(&self, each: &mut dyn FnMut(u64, u64)) {
         for piece in self.retained.snapshot() {
-            for (_, kept) in RetainedTopics::topics_of(&piece) {
-                records_of(&retained_item(&kept), &mut |first, count| {
+            for (_, kept) in RetainedTopics::topics_in_page(&piece) {
+                for_each_record_of_entry(&item_for_retained_message(&kept), &mut |first, count| {
                     each(first, count);
                 });
             }
@@ -261,7 +262,7 @@ impl Sessions {
     }
 
     /// Estimates the size of the retained messages in a checkpoint.
-    pub(in super::super) fn retained_bytes_of_checkpoint(&self) -> u64 {
+    pub(in super::super) fn retained_checkpoint_bytes(&self) -> u64 {
         let retained = &self.retained;
         RETAINED_OVERHEAD_BYTES * retained.len() as u64 + retained.bytes()
     }
@@ -278,7 +279,7 @@ impl Sessions {
 impl Sessions {
     /// Returns the limit, if any, that forbids retaining a message of `total_bytes`. `before` is
     /// the size of the retained message that it would replace.
-    fn retained_limit(
+    fn exceeded_retained_limit(
         &self,
         settings: &SessionSettings,
         before: Option<u64>,
@@ -295,14 +296,14 @@ impl Sessions {
 
     /// Returns the journal fact that starts sending retained messages to a new subscription, unless
     /// none can match. It must be in the same record as the subscription.
-    pub(super) fn start_retained_fact(
+    pub(super) fn retained_delivery_start_fact(
         &self,
         session: QueueId,
         filter: &Bytes,
         options: Options,
     ) -> Option<Fact> {
         let retained = &self.retained;
-        if shared_filter(filter).is_some() || retained.len() == 0 {
+        if split_shared_filter(filter).is_some() || retained.len() == 0 {
             return None;
         }
         let mut left = SearchBudget {

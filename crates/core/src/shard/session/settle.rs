@@ -13,7 +13,7 @@ use crate::queue::SettleContext;
 impl Shard {
     /// Settles an in-flight entry if the acknowledgement is valid for it, and otherwise disconnects
     /// the client. An unknown packet identifier is ignored.
-    pub(super) fn finish_in_flight(
+    pub(super) fn settle_in_flight_packet(
         &mut self,
         cx: &mut Context<'_>,
         (connection, at): (ConnectionId, (QueueId, SlotIndex)),
@@ -29,14 +29,14 @@ impl Shard {
                 session.released.remove(&one.sequence);
                 self.queues.settle_in_session(at, one.sequence);
             }
-            Some(_) => self.end_for_wrong_ack(cx, connection),
+            Some(_) => self.disconnect_for_wrong_ack(cx, connection),
             None => {}
         }
     }
 
     /// Disconnects a client that sent the wrong type of acknowledgement (§4.3.2, §4.3.3).
     #[cold]
-    fn end_for_wrong_ack(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
+    fn disconnect_for_wrong_ack(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
         let output = SessionOutput::Ended(EndReason::WrongAck);
         cx.send_session(connection, 0, output);
         self.disconnect_session(cx, connection, (true, None));
@@ -66,8 +66,8 @@ impl Shard {
             return;
         };
         let sequence = one.sequence;
-        if DeliveryFlags::of(sequence).qos != 2 {
-            self.end_for_wrong_ack(cx, connection);
+        if DeliveryFlags::from_sequence(sequence).qos != 2 {
+            self.disconnect_for_wrong_ack(cx, connection);
             return;
         }
         let was_released = std::mem::replace(&mut one.is_released, true);
@@ -78,7 +78,7 @@ impl Shard {
         }
         // A transient session needs no journal record: the flag on its in-flight entry is
         // sufficient.
-        let after = if was_released || !self.queues.is_session_recorded(at) {
+        let after = if was_released || !self.queues.is_session_durable(at) {
             0
         } else {
             let fact = Fact::Session {
@@ -116,7 +116,7 @@ impl Shard {
                     session: at.0,
                     change: SessionChange::PacketReleased { packet_id },
                 };
-                let is_written = self.queues.is_session_recorded(at);
+                let is_written = self.queues.is_session_durable(at);
                 self.record(cx, fact, is_written)
             }
         };
@@ -130,13 +130,13 @@ impl Shard {
 
 impl Queues {
     fn is_unacked_durable(&self, (id, slot): (QueueId, SlotIndex), sequence: Sequence) -> bool {
-        let queue = self.by_id.at(slot, id);
-        queue.is_some_and(|queue| queue.index.is_durable(sequence))
+        let queue = self.by_id.get_by_slot(slot, id);
+        queue.is_some_and(|queue| queue.index.is_unacked_and_durable(sequence))
     }
 
     /// Removes an acknowledged entry from a session's queue.
     fn settle_in_session(&mut self, (id, slot): (QueueId, SlotIndex), sequence: Sequence) {
-        let Some(queue) = self.by_id.at_mut(slot, id) else {
+        let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
             return;
         };
         let mut settled = SettleContext {
@@ -147,10 +147,10 @@ impl Queues {
         if queue.acknowledge_in_session(sequence, &mut settled) {
             self.counters.acknowledged += 1;
         }
-        if DeliveryFlags::of(sequence).shared {
-            self.settle_assigned(id, sequence, Why::Acknowledged);
+        if DeliveryFlags::from_sequence(sequence).shared {
+            self.settle_shared_entry(id, sequence, Why::Acknowledged);
         }
-        let Some(queue) = self.by_id.at(slot, id) else {
+        let Some(queue) = self.by_id.get_by_slot(slot, id) else {
             return;
         };
         let shares = |session: &Session| session.subscriptions.has_shared();

@@ -11,16 +11,20 @@ use super::{SessionSettings, Sessions};
 use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::mqtt::{
-    DeliveryFlags, GROUP_ARGUMENT, Group, GroupAssignment, Member, Session, name_of_group,
-    plain_filter, shared_filter,
+    DeliveryFlags, GROUP_ARGUMENT, Member, Session, SharedEntryAssignment, SharedSubscriptionGroup,
+    plain_filter, shared_queue_name, split_shared_filter,
 };
-use crate::queue::{Queue, RemovalCounter, counter_range};
+use crate::queue::{Queue, RemovalCounter, sequences_with_any_mqtt_flags};
 use crate::topology::Topology;
 
 impl Shard {
     /// Creates the missing queues of the shared subscriptions in `facts`. Returns the journal index
     /// that the SUBACK waits for, or 0 if none was created.
-    pub(super) fn create_missing_groups(&mut self, cx: &mut Context<'_>, facts: &[Fact]) -> u64 {
+    pub(super) fn create_missing_shared_queues(
+        &mut self,
+        cx: &mut Context<'_>,
+        facts: &[Fact],
+    ) -> u64 {
         let mut made: Vec<Fact> = Vec::new();
         let mut filters: Vec<&Bytes> = facts.iter().filter_map(shared_filter_of).collect();
         filters.sort_unstable();
@@ -30,7 +34,10 @@ impl Shard {
             if group.is_none_or(|group| group.queue.is_none()) {
                 let id = QueueId(self.next_queue + made.len() as u64);
                 let is_taken = |name: &[u8]| self.queue_id(name).is_some();
-                let definition = self.settings.sessions.queue_for_group(id, filter, is_taken);
+                let definition = self
+                    .settings
+                    .sessions
+                    .shared_queue_definition(id, filter, is_taken);
                 made.push(Fact::QueueDeclared(definition));
             }
         }
@@ -43,7 +50,7 @@ impl Shard {
     /// Removes a QoS 0 or 2 message from its shared subscription's queue before it is sent, if its
     /// assignment to the member is not in the journal. Otherwise another member could get it after
     /// a crash (MQTT-4.8.2-5). Returns the journal index that the delivery waits for.
-    pub(super) fn detach_from_group(
+    pub(super) fn remove_from_shared_queue(
         &mut self,
         cx: &mut Context<'_>,
         at: (QueueId, SlotIndex),
@@ -56,9 +63,14 @@ impl Shard {
             return 0;
         };
         let queue = self.queues.by_id.get(&assignment.group);
-        let may_go_to_others = DeliveryFlags::of(sequence).qos == 1 || assignment.durable;
+        let may_go_to_others =
+            DeliveryFlags::from_sequence(sequence).qos == 1 || assignment.durable;
         if may_go_to_others
-            || !queue.is_some_and(|queue| queue.index.is_durable(assignment.group_sequence))
+            || !queue.is_some_and(|queue| {
+                queue
+                    .index
+                    .is_unacked_and_durable(assignment.group_sequence)
+            })
         {
             return 0;
         }
@@ -67,7 +79,7 @@ impl Shard {
         }
         let fact = Fact::Settled {
             queue: assignment.group,
-            ranges: [counter_range(assignment.group_sequence)]
+            ranges: [sequences_with_any_mqtt_flags(assignment.group_sequence)]
                 .into_iter()
                 .collect(),
             why: Why::Acknowledged,
@@ -78,13 +90,13 @@ impl Shard {
     /// Returns to their shared subscriptions the session's assigned entries that `which` selects.
     /// `which` gets the entry's QoS and flags, whether it was sent, and the shared subscription's
     /// queue.
-    pub(super) fn return_to_groups(
+    pub(super) fn return_to_shared_queues(
         &mut self,
         cx: &mut Context<'_>,
         at: (QueueId, SlotIndex),
         which: impl Fn(DeliveryFlags, bool, QueueId) -> bool,
     ) {
-        let Some(queue) = self.queues.by_id.at_mut(at.1, at.0) else {
+        let Some(queue) = self.queues.by_id.get_by_slot_mut(at.1, at.0) else {
             return;
         };
         let Some(session) = queue.role.session() else {
@@ -95,7 +107,11 @@ impl Shard {
             let Some(was_sent) = queue.index.was_sent(*sequence) else {
                 continue;
             };
-            if which(DeliveryFlags::of(*sequence), was_sent, link.group) {
+            if which(
+                DeliveryFlags::from_sequence(*sequence),
+                was_sent,
+                link.group,
+            ) {
                 let sequence = *sequence;
                 entries.push(GivenBack { sequence, was_sent });
                 groups.push(link.group);
@@ -118,24 +134,25 @@ impl Shard {
     }
 
     /// After an unsubscribe, returns the session's unsent entries to the shared subscription.
-    pub(super) fn leave_group(
+    pub(super) fn leave_shared_subscription(
         &mut self,
         cx: &mut Context<'_>,
         at: (QueueId, SlotIndex),
         filter: &[u8],
     ) {
-        if shared_filter(filter).is_none() {
+        if split_shared_filter(filter).is_none() {
             return;
         }
         let group = self.sessions.groups.get(filter);
         let queue = group.and_then(|group| group.queue);
-        self.return_to_groups(cx, at, |_, was_sent, from| !was_sent && Some(from) == queue);
-        self.delete_unused_groups(cx);
-        self.sessions.schedule_group(&mut self.queues, filter);
+        self.return_to_shared_queues(cx, at, |_, was_sent, from| !was_sent && Some(from) == queue);
+        self.delete_unused_shared_queues(cx);
+        self.sessions
+            .schedule_shared_queue(&mut self.queues, filter);
     }
 
     /// Handles the suspension or resumption of a session's membership of a shared subscription.
-    pub(super) fn membership_changed(
+    pub(super) fn handle_shared_member_change(
         &mut self,
         cx: &mut Context<'_>,
         at: (QueueId, SlotIndex),
@@ -149,17 +166,18 @@ impl Shard {
                 .queues
                 .session(at)
                 .is_some_and(|one| one.connection.is_none());
-            self.return_to_groups(cx, at, |flags, was_sent, from| {
+            self.return_to_shared_queues(cx, at, |flags, was_sent, from| {
                 from == queue && (!was_sent || is_offline && flags.qos == 1)
             });
         }
-        self.sessions.schedule_group(&mut self.queues, filter);
+        self.sessions
+            .schedule_shared_queue(&mut self.queues, filter);
     }
 
     /// Deletes the shared subscriptions that have no members, except those that must keep their
     /// queued messages for future members.
-    pub(super) fn delete_unused_groups(&mut self, cx: &mut Context<'_>) {
-        for (id, keeps_backlog) in self.sessions.groups.without_members() {
+    pub(super) fn delete_unused_shared_queues(&mut self, cx: &mut Context<'_>) {
+        for (id, keeps_backlog) in self.sessions.groups.queues_without_members() {
             let is_empty = self
                 .queues
                 .by_id
@@ -184,20 +202,20 @@ impl Shard {
 
     /// Handles a member's disconnect: returns its unsent entries, and those sent out of order, to
     /// their shared subscriptions.
-    pub(super) fn member_disconnected(&mut self, cx: &mut Context<'_>, id: QueueId) {
+    pub(super) fn handle_shared_member_disconnect(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let Some(slot) = self.queues.by_id.slot_of(&id) else {
             return;
         };
         for filter in self.queues.shared_filters(id) {
             self.sessions.groups.member_disconnected(&filter, id);
-            self.membership_changed(cx, (id, slot), &filter);
+            self.handle_shared_member_change(cx, (id, slot), &filter);
         }
-        self.return_to_groups(cx, (id, slot), |flags, was_sent, _| !was_sent || flags.sent);
+        self.return_to_shared_queues(cx, (id, slot), |flags, was_sent, _| !was_sent || flags.sent);
     }
 }
 
 impl Sessions {
-    pub(in super::super) fn apply_group_declared(
+    pub(in super::super) fn apply_shared_queue_declared(
         &mut self,
         queues: &mut Queues,
         topology: &mut Topology,
@@ -210,11 +228,12 @@ impl Sessions {
             return;
         };
         self.groups.set_queue(filter, name, id);
-        self.tree.add_group(plain_filter(filter), (id, place));
+        self.tree
+            .add_shared_subscription(plain_filter(filter), (id, place));
         topology.invalidate_routes();
     }
 
-    pub(in super::super) fn apply_group_deleted(
+    pub(in super::super) fn apply_shared_queue_deleted(
         &mut self,
         topology: &mut Topology,
         definition: &QueueDefinition,
@@ -223,30 +242,35 @@ impl Sessions {
         let groups = &mut self.groups;
         groups.remove_queue(filter, &definition.name);
         let tree = &mut self.tree;
-        tree.remove_group(plain_filter(filter), definition.id);
+        tree.remove_shared_subscription(plain_filter(filter), definition.id);
         self.qos0.remove_queue(definition.id);
         topology.invalidate_routes();
     }
 
     /// Whether the queue belongs to a shared subscription that has members.
-    pub(in super::super) fn group_has_members(&self, queues: &Queues, queue: QueueId) -> bool {
-        self.group_of(queues, queue).is_some_and(Group::has_members)
+    pub(in super::super) fn shared_queue_has_members(
+        &self,
+        queues: &Queues,
+        queue: QueueId,
+    ) -> bool {
+        self.shared_subscription_of(queues, queue)
+            .is_some_and(SharedSubscriptionGroup::has_members)
     }
 
     /// Returns the number of shared subscriptions whose queues are in the subscription tree.
-    pub(in super::super) fn group_count(&self) -> usize {
+    pub(in super::super) fn shared_subscription_count(&self) -> usize {
         self.groups.count()
     }
 
     /// Looks up a shared subscription's queue by name.
-    pub(in super::super) fn queue_of_group(&self, name: &[u8]) -> Option<QueueId> {
+    pub(in super::super) fn shared_queue_by_name(&self, name: &[u8]) -> Option<QueueId> {
         self.groups.queue(name)
     }
 }
 
 impl Queues {
     /// Returns the number of entries that shared subscriptions have assigned to sessions.
-    pub(in super::super) fn assigned_count(&self) -> u64 {
+    pub(in super::super) fn assigned_shared_entry_count(&self) -> u64 {
         let sessions = self.by_id.values();
         let sessions = sessions.filter_map(|queue| queue.role.session());
         let links = sessions.flat_map(|session| session.assigned.values());
@@ -259,7 +283,7 @@ impl Queues {
 impl SessionSettings {
     /// Returns the arguments of a shared subscription's queue. They always hold the current session
     /// limits, not those from when the queue was created.
-    pub(in super::super) fn arguments_of_group(&self, filter: &[u8]) -> Table {
+    pub(in super::super) fn shared_queue_arguments(&self, filter: &[u8]) -> Table {
         let rules = self;
         let number = |number: u64| Value::I64(i64::try_from(number).unwrap_or(i64::MAX));
         let overflow: &[u8] = match rules.limit {
@@ -277,17 +301,17 @@ impl SessionSettings {
         arguments.build()
     }
 
-    fn queue_for_group(
+    fn shared_queue_definition(
         &self,
         id: QueueId,
         filter: &Bytes,
         is_taken: impl FnOnce(&[u8]) -> bool,
     ) -> QueueDefinition {
-        let mut name = name_of_group(filter);
+        let mut name = shared_queue_name(filter);
         if is_taken(name.as_bytes()) {
             // The queue name contains a hash of the filter, and another filter has the same hash.
             let other = [filter.as_ref(), &id.0.to_be_bytes()].concat();
-            name = name_of_group(&other);
+            name = shared_queue_name(&other);
         }
         QueueDefinition {
             id,
@@ -295,20 +319,20 @@ impl SessionSettings {
             durable: true,
             exclusive: false,
             auto_delete: false,
-            arguments: self.arguments_of_group(filter),
+            arguments: self.shared_queue_arguments(filter),
         }
     }
 }
 
 impl Sessions {
     /// Adds a session to a shared subscription, or updates its membership.
-    pub(super) fn apply_joined(
+    pub(super) fn apply_shared_membership(
         &mut self,
         queues: &Queues,
         (id, slot): (QueueId, SlotIndex),
         filter: &Bytes,
     ) {
-        let Some(queue) = queues.by_id.at(slot, id) else {
+        let Some(queue) = queues.by_id.get_by_slot(slot, id) else {
             return;
         };
         let Some(session) = queue.role.session() else {
@@ -319,28 +343,36 @@ impl Sessions {
             slot,
             options: subscribed.map(|one| one.options).unwrap_or_default(),
             durable: queue.definition.durable,
-            is_suspended: session.is_suspended(filter),
+            is_suspended: session.is_subscription_denied(filter),
         };
         let has_client = session.connection.is_some();
         self.groups.join(filter, id, member, has_client);
     }
 
     /// Returns the shared subscription that owns the queue.
-    pub(super) fn group_of(&self, queues: &Queues, queue: QueueId) -> Option<&Group> {
-        let filter = queues.by_id.get(&queue)?.role.shared_filter()?;
+    pub(super) fn shared_subscription_of(
+        &self,
+        queues: &Queues,
+        queue: QueueId,
+    ) -> Option<&SharedSubscriptionGroup> {
+        let filter = queues
+            .by_id
+            .get(&queue)?
+            .role
+            .shared_subscription_filter()?;
         self.groups.get(filter)
     }
 
     /// Adds a connected session to the round-robin order of each of its shared subscriptions.
-    pub(super) fn member_connected(&mut self, queues: &mut Queues, id: QueueId) {
+    pub(super) fn handle_shared_member_connect(&mut self, queues: &mut Queues, id: QueueId) {
         for filter in queues.shared_filters(id) {
             self.groups.member_connected(&filter, id);
-            self.schedule_group(queues, &filter);
+            self.schedule_shared_queue(queues, &filter);
         }
     }
 
     /// Schedules delivery from a shared subscription whose connected members changed.
-    fn schedule_group(&self, queues: &mut Queues, filter: &[u8]) {
+    fn schedule_shared_queue(&self, queues: &mut Queues, filter: &[u8]) {
         let group = self.groups.get(filter);
         if let Some(queue) = group.and_then(|group| group.queue) {
             queues.schedule_queue(queue);
@@ -349,7 +381,7 @@ impl Sessions {
 
     /// Asserts that assigned entries are unacknowledged in their shared subscription's queue, and
     /// that no such queue has a ready entry that a member could accept.
-    pub(super) fn check_groups(
+    pub(super) fn check_shared_subscriptions(
         &self,
         queues: &Queues,
         clients: &Clients,
@@ -373,7 +405,7 @@ impl Sessions {
                 && let Some(slot) = queues.by_id.slot_of(&id)
             {
                 assert!(
-                    !self.can_assign(queues, clients, settings, 0, (id, slot), filter),
+                    !self.can_assign_to_member(queues, clients, settings, 0, (id, slot), filter),
                     "a group has both"
                 );
             }
@@ -384,12 +416,17 @@ impl Sessions {
 impl Queues {
     /// Applies the assignment of a shared subscription's entries to a session. They become
     /// unacknowledged in the shared subscription's queue.
-    pub(super) fn apply_assigned(&mut self, id: QueueId, group: QueueId, entries: &[Lent]) {
+    pub(super) fn apply_shared_entries_assigned(
+        &mut self,
+        id: QueueId,
+        group: QueueId,
+        entries: &[Lent],
+    ) {
         let Some(session) = self.session_by_id(id) else {
             return;
         };
         for lent in entries {
-            let assignment = GroupAssignment {
+            let assignment = SharedEntryAssignment {
                 group,
                 group_sequence: lent.there,
                 durable: true,
@@ -403,14 +440,19 @@ impl Queues {
             if !queue.index.is_unacked(lent.there) {
                 // The journal does not record that a redelivery delay ended, so after a restart the
                 // entry may be delayed again.
-                queue.index.end_delay(lent.there);
+                queue.index.end_retry_delay(lent.there);
                 queue.index.take_for_delivery(lent.there);
             }
         }
     }
 
     /// Moves entries that were assigned to a session back to their shared subscriptions' queues.
-    pub(super) fn apply_unassigned(&mut self, origin: Origin, id: QueueId, entries: &[GivenBack]) {
+    pub(super) fn apply_shared_entries_returned(
+        &mut self,
+        origin: Origin,
+        id: QueueId,
+        entries: &[GivenBack],
+    ) {
         for given in entries {
             let Some(queue) = self.by_id.get_mut(&id) else {
                 return;
@@ -426,7 +468,7 @@ impl Queues {
                 releases: &mut self.releases,
             };
             queue.index.remove(given.sequence, &mut gone);
-            queue.uncount_entered(gone.count);
+            queue.subtract_from_enqueue_count(gone.count);
             let Some(group) = self.by_id.get_mut(&assignment.group) else {
                 continue;
             };
@@ -434,23 +476,34 @@ impl Queues {
                 group.index.requeue_unsent(assignment.group_sequence);
             } else if group.requeue(assignment.group_sequence) {
                 group.counters.requeued += 1;
-                group.mark.cover(assignment.group_sequence, origin.index);
+                group
+                    .mark
+                    .mark_possibly_delivered(assignment.group_sequence, origin.index);
             }
         }
     }
 
     /// Removes an entry that a session has settled from its shared subscription's queue too.
-    pub(in super::super) fn settle_assigned(&mut self, id: QueueId, sequence: Sequence, why: Why) {
+    pub(in super::super) fn settle_shared_entry(
+        &mut self,
+        id: QueueId,
+        sequence: Sequence,
+        why: Why,
+    ) {
         let assignment = (self.by_id.get_mut(&id))
             .and_then(|queue| queue.role.session_mut()?.assigned.remove(&sequence));
         if let Some(assignment) = assignment {
-            self.settle_in_group(assignment, why);
+            self.settle_in_shared_queue(assignment, why);
         }
     }
 
     /// Settles an assigned entry in its shared subscription's queue. This needs its own journal
     /// record only if the assignment was not durable; otherwise the session's record implies it.
-    pub(in super::super) fn settle_in_group(&mut self, assignment: GroupAssignment, why: Why) {
+    pub(in super::super) fn settle_in_shared_queue(
+        &mut self,
+        assignment: SharedEntryAssignment,
+        why: Why,
+    ) {
         let Some(queue) = self.by_id.get_mut(&assignment.group) else {
             return;
         };
@@ -469,8 +522,11 @@ impl Queues {
             Why::DeliveryLimit => &mut counters.limited,
         } += 1;
         if durable && !assignment.durable {
-            self.settle_batch
-                .add_range(assignment.group, counter_range(there), why);
+            self.settle_batch.add_range(
+                assignment.group,
+                sequences_with_any_mqtt_flags(there),
+                why,
+            );
         }
     }
 
@@ -484,7 +540,11 @@ impl Queues {
             .session(at)
             .filter(|session| session.subscriptions.has_ids())?;
         let assignment = session.assigned.get(&sequence)?;
-        let filter = self.by_id.get(&assignment.group)?.role.shared_filter()?;
+        let filter = self
+            .by_id
+            .get(&assignment.group)?
+            .role
+            .shared_subscription_filter()?;
         let subscribed = session.subscriptions.get(filter)?;
         Some(subscribed.id).filter(|id| *id != 0)
     }
@@ -505,5 +565,5 @@ fn shared_filter_of(fact: &Fact) -> Option<&Bytes> {
         return None;
     };
     let filter = &subscription.filter;
-    shared_filter(filter).map(|_| filter)
+    split_shared_filter(filter).map(|_| filter)
 }

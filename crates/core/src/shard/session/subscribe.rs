@@ -9,16 +9,16 @@ use menzil_model::{ConnectionId, Fact, QueueId};
 use super::super::Shard;
 use crate::api::Context;
 use crate::memory::SlotIndex;
-use crate::mqtt::{Filter, Groups, Options, SessionOutput, shared_filter};
+use crate::mqtt::{Filter, Options, SessionOutput, SharedSubscriptions, split_shared_filter};
 
 /// Quota exceeded (MQTT 5.0 §3.9.3).
 const QUOTA_EXCEEDED: u8 = 0x97;
 
 /// The most shared subscriptions per session. Each is checked whenever the client can accept more.
-const GROUPS_MAX: usize = 256;
+const SHARED_SUBSCRIPTIONS_MAX: usize = 256;
 
 /// The shared subscriptions counted so far while a SUBSCRIBE is processed.
-struct PendingGroups {
+struct SharedSubscriptionQuota {
     /// The filters of the session's shared subscriptions, including those accepted so far.
     joined: BTreeSet<Bytes>,
     /// The filters of the shared subscriptions whose queues must be created.
@@ -27,11 +27,11 @@ struct PendingGroups {
     to_create_max: Option<u64>,
 }
 
-impl PendingGroups {
+impl SharedSubscriptionQuota {
     /// Counts a shared subscription's filter. Returns false if it would exceed the session's limit
     /// on shared subscriptions or the virtual host's limit on queues.
-    fn admit(&mut self, filter: &Bytes, groups: &Groups) -> bool {
-        if self.joined.len() >= GROUPS_MAX && !self.joined.contains(filter) {
+    fn try_add_filter(&mut self, filter: &Bytes, groups: &SharedSubscriptions) -> bool {
+        if self.joined.len() >= SHARED_SUBSCRIPTIONS_MAX && !self.joined.contains(filter) {
             return false;
         }
         let group = groups.get(filter);
@@ -62,11 +62,11 @@ impl Shard {
         let mut facts = Vec::new();
         let (mut wanted, mut of_system) = (Vec::new(), Vec::new());
         let mut bytes = 0;
-        let mut shares = PendingGroups {
-            joined: session.subscriptions.shared().cloned().collect(),
+        let mut shares = SharedSubscriptionQuota {
+            joined: session.subscriptions.shared_filters().cloned().collect(),
             to_create: BTreeSet::new(),
             to_create_max: (self.terms.queues_max)
-                .map(|limit| limit.saturating_sub(self.counted_queues() as u64)),
+                .map(|limit| limit.saturating_sub(self.queue_count_for_limit() as u64)),
         };
         let mut room =
             (self.settings.sessions.subscriptions_max).saturating_sub(session.subscriptions.len());
@@ -76,7 +76,7 @@ impl Shard {
             refused,
         } in filters
         {
-            let options = options.as_requested();
+            let options = options.without_reserved_bits();
             let is_new = session.subscriptions.get(&filter).is_none();
             if let Some(code) = refused {
                 codes.push(code);
@@ -85,10 +85,11 @@ impl Shard {
             // A new durable subscription enlarges checkpoints, so it must not use the space that is
             // reserved for a full disk.
             bytes += filter.len() as u64;
-            let is_kept = self.queues.is_session_recorded(at);
+            let is_kept = self.queues.is_session_durable(at);
             let fits = || cx.log.has_room(bytes) && cx.log.may_grow(filter.len() as u64);
             if is_new && (room == 0 || is_kept && !fits())
-                || shared_filter(&filter).is_some() && !shares.admit(&filter, &self.sessions.groups)
+                || split_shared_filter(&filter).is_some()
+                    && !shares.try_add_filter(&filter, &self.sessions.groups)
             {
                 codes.push(QUOTA_EXCEEDED);
                 continue;
@@ -97,7 +98,10 @@ impl Shard {
             codes.push(options.qos());
             let handling = options.retain_handling();
             if handling == 0 || handling == 1 && is_new {
-                wanted.extend(self.sessions.start_retained_fact(at.0, &filter, options));
+                wanted.extend(
+                    self.sessions
+                        .retained_delivery_start_fact(at.0, &filter, options),
+                );
                 of_system.extend(filter.starts_with(b"$SYS/").then(|| filter.clone()));
             }
             let subscription = Subscription {
@@ -111,20 +115,21 @@ impl Shard {
             });
         }
         facts.append(&mut wanted);
-        let made = self.create_missing_groups(cx, &facts);
-        let is_written = self.queues.is_session_recorded(at);
+        let made = self.create_missing_shared_queues(cx, &facts);
+        let is_written = self.queues.is_session_durable(at);
         let after = match facts.len() {
             0 => 0,
             _ => self.record(cx, Fact::Group(facts), is_written),
         };
         let after = after.max(made);
-        self.sessions.member_connected(&mut self.queues, at.0);
+        self.sessions
+            .handle_shared_member_connect(&mut self.queues, at.0);
         let output = SessionOutput::Subscribed { packet_id, codes };
         cx.send_session(connection, after, output);
         for filter in of_system {
             self.send_system_topics(cx, at, &filter);
         }
-        self.refill_session(cx, at);
+        self.enqueue_more_retained(cx, at);
     }
 
     pub(super) fn unsubscribe(
@@ -147,16 +152,16 @@ impl Shard {
             .collect();
         let fact = |filter| Fact::Session {
             session: at.0,
-            change: self.queues.unsubscribe_change(at, filter),
+            change: self.queues.change_for_unsubscribe(at, filter),
         };
         let facts: Vec<Fact> = gone.iter().cloned().map(fact).collect();
-        let is_written = self.queues.is_session_recorded(at);
+        let is_written = self.queues.is_session_durable(at);
         let after = match facts.len() {
             0 => 0,
             _ => self.record(cx, Fact::Group(facts), is_written),
         };
         for filter in gone {
-            self.leave_group(cx, at, &filter);
+            self.leave_shared_subscription(cx, at, &filter);
         }
         let output = SessionOutput::Unsubscribed {
             packet_id,

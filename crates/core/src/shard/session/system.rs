@@ -8,9 +8,9 @@ use std::sync::Arc;
 use menzil_model::QueueId;
 
 use super::super::Shard;
-use super::super::publish::{Admission, Pending};
+use super::super::publish::{Admission, PendingEntries};
 use super::super::summary::QUEUES_COUNTED;
-use super::publish::message_of_topic;
+use super::publish::build_stored_message;
 use crate::api::{Body, Context, Effects, Log};
 use crate::delivery::HeldPublish;
 use crate::memory::SlotIndex;
@@ -52,8 +52,12 @@ impl Shard {
         (sessions.tree).find(topic.as_bytes(), &mut sessions.scratch, |found| {
             route.add(found);
         });
-        route.merge();
-        (self.ingest).find(topic.as_bytes(), &mut sessions.scratch, &mut route.queues);
+        route.merge_duplicate_sessions();
+        (self.ingest).find_backlogs_by_topic(
+            topic.as_bytes(),
+            &mut sessions.scratch,
+            &mut route.queues,
+        );
         let mut cx = Context { now, log, effects };
         self.publish_system_topic(&mut cx, (topic, value), route);
         self.process_pending(&mut cx);
@@ -102,7 +106,7 @@ impl Shard {
             expiry: None,
             payload: Body::Whole(value.as_bytes()),
         };
-        let message = Arc::new(message_of_topic(
+        let message = Arc::new(build_stored_message(
             &self.queues,
             &self.settings,
             QueueId(0),
@@ -110,8 +114,8 @@ impl Shard {
             &route,
         ));
         let sessions = std::mem::take(&mut route.sessions);
-        let outgoing = HeldPublish::of_topic(message, &publish, sessions, &route);
-        let (pending, mut admission) = (Pending::default(), Admission::default());
+        let outgoing = HeldPublish::from_mqtt_publish(message, &publish, sessions, &route);
+        let (pending, mut admission) = (PendingEntries::default(), Admission::default());
         self.admitter()
             .admit_to_sessions(cx, &outgoing, &pending, &mut admission);
         // A `$SYS/` message never displaces a client's message.
@@ -121,8 +125,12 @@ impl Shard {
         });
         for backlog in &outgoing.targets {
             let room = (&pending, outgoing.message.total_bytes());
-            self.admitter()
-                .check_backlog(cx, (*backlog, &outgoing), room, &mut admission);
+            self.admitter().check_backlog_admission(
+                cx,
+                (*backlog, &outgoing),
+                room,
+                &mut admission,
+            );
         }
         self.enqueue_message(
             cx,
@@ -136,17 +144,17 @@ impl Shard {
     /// Adds the sessions in [`QUEUES_COUNTED`] slots of the queue table, starting at `from`, to
     /// `census`. Returns false if there are no more to count.
     pub fn count_sessions(&self, from: usize, census: &mut SessionStats) -> bool {
-        let some = self.queues.by_id.range(from, QUEUES_COUNTED);
+        let some = self.queues.by_id.values_in_slots(from, QUEUES_COUNTED);
         let Some(some) = some.filter(|_| !self.sessions.clients.is_empty()) else {
             return false;
         };
-        for queue in some
-            .filter(|queue| queue.role.session().is_some() || queue.role.shared_filter().is_some())
-        {
+        for queue in some.filter(|queue| {
+            queue.role.session().is_some() || queue.role.shared_subscription_filter().is_some()
+        }) {
             census.messages += queue.index.ready_count();
             census.payload_bytes += queue.index.ready_bytes();
             if let Some(session) = queue.role.session() {
-                let shared = session.subscriptions.shared().count();
+                let shared = session.subscriptions.shared_filters().count();
                 census.sessions += 1;
                 census.connected += u64::from(session.connection.is_some());
                 census.subscriptions += (session.subscriptions.len() - shared) as u64;

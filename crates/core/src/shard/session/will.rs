@@ -37,7 +37,7 @@ impl Shard {
         self.queues.counters.published += 1;
         self.queues.counters.wills += 1;
         let must_last = must_last && cx.log.has_room(will.message.total_bytes());
-        self.publish_for_session(cx, session, &publish, must_last);
+        self.publish_without_client(cx, session, &publish, must_last);
     }
 }
 

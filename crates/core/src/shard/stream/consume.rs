@@ -11,19 +11,21 @@ use crate::delivery::{Channel, ConsumerId, ConsumerRef, Delivery, Settlement};
 use crate::shard::ShardSettings;
 use crate::shard::clients::Clients;
 use crate::shard::queues::Queues;
-use crate::stream::{Cursor, Progress, ReadArguments, Reader, Role, Streams};
+use crate::stream::{
+    ConsumerOffsetTracker, Cursor, Reader, ReaderProtocol, StreamConsumerArguments, Streams,
+};
 use crate::topology::Topology;
 
 impl Shard {
     /// Stores the offset up to which a named consumer has acknowledged. Returns true if its reader
     /// can be removed, because the consumer is cancelled and all its deliveries are settled.
-    pub(super) fn store_progress(
+    pub(super) fn store_acknowledged_offset(
         &mut self,
         log: &mut dyn Log,
         id: QueueId,
         reader: &mut Reader,
     ) -> bool {
-        let Role::Consumer {
+        let ReaderProtocol::Consumer {
             consumer: taker,
             progress: Some(progress),
             ..
@@ -31,11 +33,11 @@ impl Shard {
         else {
             return false;
         };
-        if let Some(offset) = progress.advance(reader.cursor.next) {
+        if let Some(offset) = progress.next_offset_to_store(reader.cursor.next) {
             self.store_offset(id, progress.name.clone(), Some(offset), log);
         }
         if let Some(taker) = *taker {
-            self.claim_offset(log, (id, &progress.name), taker);
+            self.set_link_offset_owner(log, (id, &progress.name), taker);
         }
         taker.is_none() && progress.unacked.is_empty()
     }
@@ -51,10 +53,11 @@ impl Queues {
         channel: &Channel,
         (stream, no_ack): (&Name, bool),
         arguments: &Table,
-    ) -> Result<ReadArguments, Refusal> {
-        let arguments = ReadArguments::parse(stream, arguments, settings.to_wall_clock(cx.now))?;
+    ) -> Result<StreamConsumerArguments, Refusal> {
+        let arguments =
+            StreamConsumerArguments::parse(stream, arguments, settings.to_wall_clock(cx.now))?;
         if let Some(name) = &arguments.name {
-            self.check_room_for_link(topology, stream, name)?;
+            self.check_link_offset_limit(topology, stream, name)?;
         }
         if channel.link.is_some() {
             Ok(arguments)
@@ -76,7 +79,7 @@ impl Streams {
         settings: &ShardSettings,
         id: QueueId,
         consumer_ref: ConsumerRef,
-        arguments: ReadArguments,
+        arguments: StreamConsumerArguments,
     ) {
         let Some((queue, stream)) = queues.stream(id) else {
             return;
@@ -89,7 +92,7 @@ impl Streams {
             || queues.resolve_start_offset(settings, id, arguments.start),
             |last| last.wrapping_add(1),
         );
-        let progress = arguments.name.map(|name| Progress {
+        let progress = arguments.name.map(|name| ConsumerOffsetTracker {
             name,
             unacked: BTreeSet::new(),
             requeued: None,
@@ -103,7 +106,7 @@ impl Streams {
             filter: arguments.filter,
             delivered: 0,
             is_in_rotation: false,
-            role: Role::Consumer {
+            role: ReaderProtocol::Consumer {
                 consumer: Some(consumer_ref),
                 messages: None,
                 selector: Selector::default(),
@@ -119,7 +122,7 @@ impl Streams {
         let Some(reader) = self.get_mut(stream, id) else {
             return;
         };
-        if let Role::Consumer {
+        if let ReaderProtocol::Consumer {
             consumer: taker,
             messages,
             progress: Some(_),
@@ -135,7 +138,7 @@ impl Streams {
 
     /// If the channel belongs to a shovel that reads this stream, returns the number of messages
     /// not yet delivered to the shovel.
-    pub(in crate::shard) fn link_backlog(
+    pub(in crate::shard) fn shovel_stream_backlog(
         &self,
         queues: &Queues,
         clients: &Clients,
@@ -158,7 +161,9 @@ impl Streams {
         delivery: &Delivery,
         verdict: Settlement,
     ) -> bool {
-        let queue = queues.by_id.at_mut(delivery.queue_slot, delivery.queue);
+        let queue = queues
+            .by_id
+            .get_by_slot_mut(delivery.queue_slot, delivery.queue);
         let Some(queue) = queue.filter(|queue| queue.role.is_stream()) else {
             return false;
         };
@@ -166,7 +171,7 @@ impl Streams {
         queue.counters.acknowledged += acknowledged;
         queues.counters.acknowledged += acknowledged;
         let reader = (delivery.consumer).and_then(|one| self.get_mut(delivery.queue, one.consumer));
-        if let Some(Role::Consumer {
+        if let Some(ReaderProtocol::Consumer {
             progress: Some(progress),
             ..
         }) = reader.map(|one| &mut one.role)

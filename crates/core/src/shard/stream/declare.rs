@@ -21,7 +21,7 @@ const PARTITIONS_MAX: usize = 1000;
 const PARTITION_BYTES: u64 = 640;
 
 const SUPER_STREAM: &str = "x-super-stream";
-const ORDER: &str = "x-stream-partition-order";
+const PARTITION_ORDER_ARGUMENT: &str = "x-stream-partition-order";
 
 impl Shard {
     pub(super) fn create_stream(
@@ -30,7 +30,7 @@ impl Shard {
         name: &[u8],
         arguments: &Pairs<'_>,
     ) -> Result<(), StreamError> {
-        let declare = declaration(name, arguments)?;
+        let declare = stream_queue_declaration(name, arguments)?;
         if let Some(queue) = self
             .queue_id(name)
             .and_then(|id| self.queues.by_id.get(&id))
@@ -39,7 +39,7 @@ impl Shard {
             return Err(StreamError::StreamExists);
         }
         self.terms
-            .check_queue_limit(self.counted_queues(), &declare.queue)?;
+            .check_queue_limit(self.queue_count_for_limit(), &declare.queue)?;
         self.new_queue(cx, &declare)?;
         Ok(())
     }
@@ -60,7 +60,7 @@ impl Shard {
         if partitions.iter().collect::<Set<_>>().len() < partitions.len() {
             return Err(StreamError::Invalid("two partitions have the same name"));
         }
-        let exchange = new_name(name)?;
+        let exchange = validate_new_name(name)?;
         if self.topology.exchange(name).is_some()
             || partitions.iter().any(|one| self.queue_id(one).is_some())
         {
@@ -80,9 +80,11 @@ impl Shard {
         })];
         let mut bytes = PARTITION_BYTES;
         for (order, (partition, key)) in (0_u16..).zip(partitions.iter().zip(binding_keys)) {
-            let declare = declaration(partition, arguments)?;
-            self.terms
-                .check_queue_limit(self.counted_queues() + usize::from(order), &declare.queue)?;
+            let declare = stream_queue_declaration(partition, arguments)?;
+            self.terms.check_queue_limit(
+                self.queue_count_for_limit() + usize::from(order),
+                &declare.queue,
+            )?;
             let id = QueueId(self.next_queue + u64::from(order));
             bytes += PARTITION_BYTES + declare.arguments.as_bytes().len() as u64;
             facts.push(Fact::QueueDeclared(new_definition(id, &declare)));
@@ -92,7 +94,7 @@ impl Shard {
                 key: Name::new(key)
                     .ok_or(StreamError::Invalid("a binding key exceeds 255 bytes"))?,
                 arguments: TableBuilder::new()
-                    .field(ORDER, Value::I64(order.into()))
+                    .field(PARTITION_ORDER_ARGUMENT, Value::I64(order.into()))
                     .build(),
             }));
         }
@@ -122,7 +124,7 @@ impl Shard {
         }
         for partition in self
             .queues
-            .partitions(&self.topology, name)
+            .super_stream_partitions(&self.topology, name)
             .ok_or(StreamError::NoStream)?
         {
             self.delete_queue(cx, partition);
@@ -130,7 +132,7 @@ impl Shard {
         if let Some(exchange) = self.topology.exchange(name) {
             let gone =
                 cascade_deleted_exchanges(&self.topology, DeletedObject::Exchange(exchange.id));
-            self.record_deleted(cx, None, &gone);
+            self.record_cascading_deletion(cx, None, &gone);
         }
         Ok(())
     }
@@ -138,18 +140,25 @@ impl Shard {
 
 impl Queues {
     /// The streams that are bound to an exchange, in the order of their partitions.
-    pub(super) fn partitions(&self, topology: &Topology, exchange: &[u8]) -> Option<Vec<QueueId>> {
+    pub(super) fn super_stream_partitions(
+        &self,
+        topology: &Topology,
+        exchange: &[u8],
+    ) -> Option<Vec<QueueId>> {
         let bindings = topology.ranked_bindings_from(topology.exchange(exchange)?.id);
         let streams = bindings.filter_map(|(rank, binding)| {
             let Destination::Queue(id) = binding.destination else {
                 return None;
             };
-            let order = binding.arguments.find(ORDER.as_bytes()).and_then(|order| {
-                let Value::LongString(text) = order else {
-                    return order.as_integer();
-                };
-                str::from_utf8(text).ok()?.parse().ok()
-            });
+            let order = binding
+                .arguments
+                .find(PARTITION_ORDER_ARGUMENT.as_bytes())
+                .and_then(|order| {
+                    let Value::LongString(text) = order else {
+                        return order.as_integer();
+                    };
+                    str::from_utf8(text).ok()?.parse().ok()
+                });
             self.stream(id)
                 .map(|_| (order.unwrap_or(i128::MAX), rank, id))
         });
@@ -173,9 +182,12 @@ impl Queues {
     }
 }
 
-fn declaration(name: &[u8], arguments: &Pairs<'_>) -> Result<QueueDeclare, StreamError> {
+fn stream_queue_declaration(
+    name: &[u8],
+    arguments: &Pairs<'_>,
+) -> Result<QueueDeclare, StreamError> {
     let declare = QueueDeclare {
-        queue: new_name(name)?,
+        queue: validate_new_name(name)?,
         passive: false,
         durable: true,
         exclusive: false,
@@ -188,7 +200,7 @@ fn declaration(name: &[u8], arguments: &Pairs<'_>) -> Result<QueueDeclare, Strea
     Ok(declare)
 }
 
-fn new_name(name: &[u8]) -> Result<Name, StreamError> {
+fn validate_new_name(name: &[u8]) -> Result<Name, StreamError> {
     let is_allowed = !name.is_empty()
         && !name.starts_with(b"amq.")
         && !name.iter().any(|byte| b"\r\n".contains(byte));

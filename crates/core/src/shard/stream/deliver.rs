@@ -11,17 +11,17 @@ use std::sync::Arc;
 use menzil_model::{Message, Name, QueueId, Sequence};
 
 use super::Shard;
-use crate::api::forwarding::{SYNC_PERIOD, repeated_max};
+use crate::api::forwarding::{SYNC_PERIOD, redeliveries_after_crash_max};
 use crate::api::{Context, DELIVERY_OVERHEAD_BYTES, Delivering, DeliveryContent};
-use crate::budget::Budget;
+use crate::budget::CpuBudget;
 use crate::delivery::{ConsumerId, ConsumerRef, Delivery};
 use crate::shard::clients::Clients;
 use crate::shard::queues::Queues;
-use crate::shard::watch::Watch;
+use crate::shard::watch::MonitoringState;
 use crate::shard::{DiscardReason, ShardSettings};
 use crate::stream::{
-    Batch, Chunk, Cursor, Filter, Loaded, Reader, ReaderRotation, Role, StreamMessages,
-    StreamOutput, Streams, Subscription, with_offset,
+    Batch, Chunk, Cursor, Filter, LoadedEntry, Reader, ReaderProtocol, ReaderRotation,
+    StreamMessages, StreamOutput, Streams, Subscription, properties_with_offset,
 };
 
 /// The protocol counts the entries of a chunk in 16 bits.
@@ -57,7 +57,7 @@ struct StreamSnapshot {
 
 /// The position of a consumer's next message in the stream and in the journal.
 #[derive(Clone, Copy)]
-struct Position {
+struct DeliveryPosition {
     offset: u64,
     /// The journal index of the message's record.
     index: u64,
@@ -73,8 +73,8 @@ struct StreamDispatcher<'a> {
     streams: &'a mut Streams,
     queues: &'a mut Queues,
     clients: &'a mut Clients,
-    budget: &'a mut Budget,
-    watch: &'a mut Watch,
+    budget: &'a mut CpuBudget,
+    watch: &'a mut MonitoringState,
     settings: &'a ShardSettings,
 }
 
@@ -88,7 +88,7 @@ impl Shard {
         let (mut line, mut ended) = (line.unwrap_or_default(), Vec::new());
         for number in line.changed.drain(..) {
             if let Some(reader) = readers.get_mut(&number)
-                && self.store_progress(cx.log, id, reader)
+                && self.store_acknowledged_offset(cx.log, id, reader)
             {
                 ended.push(number);
             }
@@ -115,10 +115,12 @@ impl Shard {
     ) {
         if std::mem::replace(&mut line.end, source.end) != source.end {
             for (number, reader) in readers.iter_mut() {
-                line.join(*number, reader);
+                line.enqueue_reader(*number, reader);
             }
         }
-        self.streams.decompressed.resume(&mut self.budget);
+        self.streams
+            .decompressed
+            .resume_decompression(&mut self.budget);
         let mut idle_visits = 0;
         for _ in 0..line.waiting.len() {
             let Some(number) = line.waiting.pop_front() else {
@@ -140,9 +142,9 @@ impl Shard {
                 };
                 dispatcher.serve_reader(cx, source, reader);
                 idle_visits += u64::from(reader.delivered == delivered);
-                self.store_progress(cx.log, source.id, reader);
+                self.store_acknowledged_offset(cx.log, source.id, reader);
                 if reader.cursor.next < source.end {
-                    line.join(number, reader);
+                    line.enqueue_reader(number, reader);
                 }
             }
             if self.budget.is_spent() {
@@ -160,7 +162,7 @@ impl Shard {
 
     /// Passes messages that were read from disk to a stream's readers, and drops the entries whose
     /// records are damaged.
-    pub(in crate::shard) fn fetched_for_stream(
+    pub(in crate::shard) fn handle_stream_read_result(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
@@ -173,7 +175,7 @@ impl Shard {
             .into_iter()
             .flat_map(|all| all.values_mut())
         {
-            reader.cursor.fill(messages);
+            reader.cursor.store_fetched_messages(messages);
         }
         for (sequence, _) in messages.iter().filter(|(_, message)| message.is_none()) {
             if self
@@ -182,7 +184,7 @@ impl Shard {
                 .get(&id)
                 .is_some_and(|queue| queue.index.has_ready(*sequence))
             {
-                self.drop_damaged(cx, id, *sequence);
+                self.drop_damaged_entry(cx, id, *sequence);
             }
         }
         self.queues.schedule_queue(id);
@@ -192,12 +194,12 @@ impl Shard {
 impl StreamDispatcher<'_> {
     fn serve_reader(&mut self, cx: &mut Context<'_>, source: &StreamSnapshot, reader: &mut Reader) {
         let stop = match reader.role {
-            Role::Consumer {
+            ReaderProtocol::Consumer {
                 consumer: Some(consumer_ref),
                 ..
             } => self.serve_consumer(cx, source, reader, consumer_ref),
-            Role::Consumer { consumer: None, .. } => StopReason::Full,
-            Role::Subscription(_) => self.serve_subscription(cx, source, reader),
+            ReaderProtocol::Consumer { consumer: None, .. } => StopReason::Full,
+            ReaderProtocol::Subscription(_) => self.serve_subscription(cx, source, reader),
         };
         if stop == StopReason::Postponed {
             self.streams.unfinished.insert(source.id);
@@ -214,25 +216,27 @@ impl StreamDispatcher<'_> {
                 missed,
             );
         }
-        let idle_bytes_max = self.streams.idle_bytes_max();
-        if stop == StopReason::Full && reader.cursor.window_bytes() > idle_bytes_max {
+        let idle_bytes_max = self.streams.idle_read_ahead_bytes_max();
+        if stop == StopReason::Full && reader.cursor.read_ahead_bytes() > idle_bytes_max {
             reader.drop_read_ahead(source.end);
         }
         // A reader that has just been served will soon want more, so its next entries are read
         // ahead.
-        let may_read_ahead = reader.delivered > 0 && reader.cursor.window_bytes() > 0;
+        let may_read_ahead = reader.delivered > 0 && reader.cursor.read_ahead_bytes() > 0;
         if (stop == StopReason::Starved || may_read_ahead)
             && let Some(queue) = self.queues.by_id.get(&source.id)
         {
-            let wanted = (reader.cursor).request_next_run(
+            let wanted = (reader.cursor).request_read_ahead(
                 &queue.index,
                 queue.end_offset(),
                 self.streams.read_bytes_max(self.settings),
             );
             if let Some(last) = wanted.last() {
-                self.streams.tails.record_read(source.id, last.sequence.0);
+                self.streams
+                    .tails
+                    .discard_if_read_overlaps(source.id, last.sequence.0);
             }
-            self.queues.fetch(cx, source.id, wanted);
+            self.queues.request_disk_read(cx, source.id, wanted);
         }
         reader.cursor.shrink();
     }
@@ -249,7 +253,7 @@ impl StreamDispatcher<'_> {
             filter,
             delivered,
             role:
-                Role::Consumer {
+                ReaderProtocol::Consumer {
                     messages,
                     selector,
                     progress,
@@ -264,13 +268,13 @@ impl StreamDispatcher<'_> {
             let consumer = this
                 .clients
                 .consumers
-                .at(consumer_ref.slot, consumer_ref.consumer);
+                .get_by_slot(consumer_ref.slot, consumer_ref.consumer);
             consumer.is_some_and(|consumer| this.clients.can_take(consumer))
         };
         let no_ack = self
             .clients
             .consumers
-            .at(consumer_ref.slot, consumer_ref.consumer)
+            .get_by_slot(consumer_ref.slot, consumer_ref.consumer)
             .is_some_and(|one| one.no_ack);
         let stop = loop {
             if !has_room(self) {
@@ -280,7 +284,7 @@ impl StreamDispatcher<'_> {
                 break StopReason::Postponed;
             }
             if messages.is_none() {
-                skip_filtered(cursor, filter.as_ref(), source.first, self.budget);
+                skip_unmatched_entries(cursor, filter.as_ref(), source.first, self.budget);
             }
             let from = cursor.next;
             let Some(entry) = cursor.peek(source.first) else {
@@ -289,7 +293,11 @@ impl StreamDispatcher<'_> {
             let (index, end) = (entry.index, entry.end);
             let open = || StreamMessages::new(&source.name, entry.message, from, end);
             let rest = messages.get_or_insert_with(open);
-            if !rest.prepare(source.id, &mut self.streams.decompressed, self.budget) {
+            if !rest.prepare_decompressed_batch(
+                source.id,
+                &mut self.streams.decompressed,
+                self.budget,
+            ) {
                 return StopReason::Postponed;
             }
             let (offset, message) = rest.next().unwrap_or((end - 1, None));
@@ -325,7 +333,7 @@ impl StreamDispatcher<'_> {
                 None => {}
             }
             let is_resumed = progress.as_ref().is_some_and(|one| one.is_resumed);
-            let position = Position {
+            let position = DeliveryPosition {
                 offset,
                 index,
                 after: index.max(source.copied_index),
@@ -335,7 +343,7 @@ impl StreamDispatcher<'_> {
             self.deliver_from_stream(cx, (source.id, consumer_ref), position, &message);
         };
         if let Some(messages) = messages {
-            messages.pause();
+            messages.unpin_decompressed_batch();
         }
         stop
     }
@@ -344,13 +352,13 @@ impl StreamDispatcher<'_> {
         &mut self,
         cx: &mut Context<'_>,
         (id, consumer_ref): (QueueId, ConsumerRef),
-        position: Position,
+        position: DeliveryPosition,
         message: &Arc<Message>,
     ) -> Option<()> {
         let consumer = self
             .clients
             .consumers
-            .at(consumer_ref.slot, consumer_ref.consumer)?;
+            .get_by_slot(consumer_ref.slot, consumer_ref.consumer)?;
         let (to, no_ack, slot) = (
             consumer.channel,
             consumer.no_ack,
@@ -359,9 +367,12 @@ impl StreamDispatcher<'_> {
         let tag = self
             .clients
             .channels
-            .at_mut(consumer.channel_slot, to)?
+            .get_by_slot_mut(consumer.channel_slot, to)?
             .next_tag();
-        let (queue, offset) = (self.queues.by_id.at_mut(slot, id)?, position.offset);
+        let (queue, offset) = (
+            self.queues.by_id.get_by_slot_mut(slot, id)?,
+            position.offset,
+        );
         let message_id;
         let mut delivering = Delivering {
             to,
@@ -370,17 +381,17 @@ impl StreamDispatcher<'_> {
             delivery_tag: tag,
             redelivered: false,
             content: DeliveryContent::Stored(message),
-            properties: Some(&with_offset(message, offset)),
+            properties: Some(&properties_with_offset(message, offset)),
         };
         if let (Some(ids), Some(stream)) = (&consumer.ids, queue.role.stream_mut()) {
-            message_id = ids.tag_at(offset, position.index, message);
+            message_id = ids.id_tag_for_stream_offset(offset, position.index, message);
             delivering.consumer_tag = &message_id;
             // The credit of an AMQP 1.0 link is not known in advance, so assume the largest
             // prefetch.
             let prefetch = u16::try_from(consumer.prefetch)
                 .ok()
                 .filter(|count| *count > 0);
-            let count_max = repeated_max(prefetch.unwrap_or(u16::MAX)).into();
+            let count_max = redeliveries_after_crash_max(prefetch.unwrap_or(u16::MAX)).into();
             delivering.redelivered = offset < stream.forwarded_below
                 && position.since_resume.is_some_and(|count| count < count_max);
             stream.forwarded_below = stream.forwarded_below.max(offset + 1);
@@ -394,10 +405,14 @@ impl StreamDispatcher<'_> {
         }
         self.clients.charge_credit(to.connection, message);
         if no_ack {
-            self.queues.count_chunk(id, 1);
+            self.queues.count_auto_acked_deliveries(id, 1);
             return Some(());
         }
-        self.queues.by_id.at_mut(slot, id)?.counters.delivered += 1;
+        self.queues
+            .by_id
+            .get_by_slot_mut(slot, id)?
+            .counters
+            .delivered += 1;
         self.queues.counters.delivered += 1;
         let (sequence, consumer) = (Sequence(offset), Some(consumer_ref));
         self.clients.track_unacked(
@@ -425,7 +440,7 @@ impl StreamDispatcher<'_> {
             cursor,
             filter,
             delivered,
-            role: Role::Subscription(subscription),
+            role: ReaderProtocol::Subscription(subscription),
             ..
         } = reader
         else {
@@ -439,7 +454,7 @@ impl StreamDispatcher<'_> {
                 .get(&to)
                 .is_some_and(|one| one.credit > 0)
         {
-            skip_filtered(cursor, filter.as_ref(), source.first, self.budget);
+            skip_unmatched_entries(cursor, filter.as_ref(), source.first, self.budget);
             let Some((chunk, after)) = self.streams.next_chunk(
                 self.settings,
                 source,
@@ -452,9 +467,9 @@ impl StreamDispatcher<'_> {
             let count = cursor.next - chunk.from;
             subscription.credit -= 1;
             *delivered += count;
-            self.queues.count_chunk(source.id, count);
+            self.queues.count_auto_acked_deliveries(source.id, count);
             if let Some(connection) = self.clients.connections.get_mut(&to) {
-                connection.spend(chunk.credit_bytes);
+                connection.spend_credit(chunk.credit_bytes);
             }
             cx.send_stream(to, after, StreamOutput::Chunk(chunk));
         }
@@ -476,7 +491,7 @@ impl Queues {
     }
 
     /// Counts `count` messages of a stream as delivered with automatic acknowledgement.
-    fn count_chunk(&mut self, id: QueueId, count: u64) {
+    fn count_auto_acked_deliveries(&mut self, id: QueueId, count: u64) {
         if let Some(queue) = self.by_id.get_mut(&id) {
             queue.counters.delivered += count;
             queue.counters.acknowledged += count;
@@ -500,7 +515,7 @@ impl Streams {
         filter: Option<&Filter>,
     ) -> Option<(Chunk, u64)> {
         let bytes_max = self.clients.get(&subscription.connection)?.chunk_bytes;
-        let Loaded { start, time, .. } = cursor.peek(source.first)?;
+        let LoadedEntry { start, time, .. } = cursor.peek(source.first)?;
         let mut chunk = Chunk {
             subscription: subscription.number,
             time_ms: settings.to_wall_clock(time),
@@ -514,7 +529,7 @@ impl Streams {
         while let Some(entry) = cursor.peek(source.first).filter(|entry| entry.start == end) {
             let bytes =
                 chunk.credit_bytes + entry.message.total_bytes() + 2 * DELIVERY_OVERHEAD_BYTES;
-            entries += Batch::of(entry.message).map_or(1, |batch| batch.entries);
+            entries += Batch::from_message(entry.message).map_or(1, |batch| batch.entries);
             let fits = bytes <= bytes_max && entries <= CHUNK_ENTRIES_MAX;
             if !(chunk.entries.is_empty()
                 || fits && filter.is_none_or(|one| one.matches(entry.message)))
@@ -530,7 +545,12 @@ impl Streams {
 }
 
 /// Moves the cursor to the next entry that the filter matches, among the entries in memory.
-fn skip_filtered(cursor: &mut Cursor, filter: Option<&Filter>, first: u64, budget: &mut Budget) {
+fn skip_unmatched_entries(
+    cursor: &mut Cursor,
+    filter: Option<&Filter>,
+    first: u64,
+    budget: &mut CpuBudget,
+) {
     while let Some(filter) = filter
         && let Some(entry) = cursor
             .peek(first)

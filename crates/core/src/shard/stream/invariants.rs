@@ -6,7 +6,7 @@ use menzil_model::QueueId;
 
 use crate::shard::clients::Clients;
 use crate::shard::queues::Queues;
-use crate::stream::{Activity, Role, Streams};
+use crate::stream::{ActiveConsumerState, ReaderProtocol, Streams};
 
 impl Streams {
     /// Asserts that readers, rotations and stream protocol clients agree with each other and with
@@ -23,8 +23,11 @@ impl Streams {
         assert_eq!(self.rotations.len(), self.readers.len());
         for (id, readers) in &self.readers {
             assert!(!readers.is_empty(), "a stream has an empty map of readers");
-            assert!(is_stream(queues, *id), "a reader has no stream");
-            self.check_rotation(*id);
+            assert!(
+                is_live_or_deleted_stream(queues, *id),
+                "a reader has no stream"
+            );
+            self.check_reader_rotation(*id);
             self.check_readers(clients, *id);
         }
         self.check_clients(queues, clients);
@@ -32,14 +35,14 @@ impl Streams {
 
     /// Asserts that a reader is in the stream's waiting line once if `is_in_rotation` is set, and
     /// otherwise not at all. The line may also list removed readers, which are skipped.
-    fn check_rotation(&self, stream: QueueId) {
+    fn check_reader_rotation(&self, stream: QueueId) {
         let rotation = self.rotations.get(&stream);
         assert!(rotation.is_some(), "a stream has readers but no rotation");
         let mut waiting = BTreeSet::new();
         for id in rotation.into_iter().flat_map(|rotation| &rotation.waiting) {
             assert!(waiting.insert(id), "a reader is in the rotation twice");
         }
-        for (id, reader) in self.of(stream) {
+        for (id, reader) in self.readers_of(stream) {
             assert_eq!(reader.is_in_rotation, waiting.contains(id));
         }
     }
@@ -48,17 +51,17 @@ impl Streams {
     /// a single active consumer group is not inactive.
     fn check_readers(&self, clients: &Clients, stream: QueueId) {
         let mut active_groups = BTreeSet::new();
-        for (id, reader) in self.of(stream) {
+        for (id, reader) in self.readers_of(stream) {
             match &reader.role {
-                Role::Consumer {
+                ReaderProtocol::Consumer {
                     consumer: Some(consumer),
                     ..
                 } => {
                     assert_eq!(consumer.consumer, *id);
-                    let consumer = clients.consumers.at(consumer.slot, *id);
+                    let consumer = clients.consumers.get_by_slot(consumer.slot, *id);
                     assert_eq!(consumer.map(|consumer| consumer.queue), Some(stream));
                 }
-                Role::Consumer {
+                ReaderProtocol::Consumer {
                     consumer: None,
                     progress,
                     ..
@@ -68,12 +71,12 @@ impl Streams {
                         "a cancelled consumer without a name has a reader"
                     );
                 }
-                Role::Subscription(subscription) => {
+                ReaderProtocol::Subscription(subscription) => {
                     let client = self.clients.get(&subscription.connection);
                     let listed = client.and_then(|one| one.subscriptions.get(&subscription.number));
                     assert_eq!(listed, Some(&(stream, *id)));
                     if let Some(group) = &subscription.group
-                        && subscription.activity != Activity::Inactive
+                        && subscription.activity != ActiveConsumerState::Inactive
                     {
                         assert!(
                             active_groups.insert(group),
@@ -101,7 +104,7 @@ impl Streams {
             }
             assert_eq!(used, client.streams.keys().copied().collect());
             assert!(
-                used.iter().all(|id| is_stream(queues, *id)),
+                used.iter().all(|id| is_live_or_deleted_stream(queues, *id)),
                 "a client uses a deleted stream"
             );
         }
@@ -109,7 +112,7 @@ impl Streams {
 }
 
 /// Whether the stream exists, or was deleted and its clients are about to be notified.
-fn is_stream(queues: &Queues, id: QueueId) -> bool {
+fn is_live_or_deleted_stream(queues: &Queues, id: QueueId) -> bool {
     queues.stream(id).is_some()
         || queues
             .scheduled_queues

@@ -36,16 +36,19 @@ impl Shard {
 
     /// Writes a stream's newest entries again as one journal record, if they are so scattered that
     /// a reader would need a disk read for each.
-    fn regroup(&mut self, cx: &mut Context<'_>, id: QueueId) -> Option<u64> {
-        let tail = self.streams.tails.take_scattered(id)?;
+    fn rewrite_scattered_entries(&mut self, cx: &mut Context<'_>, id: QueueId) -> Option<u64> {
+        let tail = self.streams.tails.take_entries_to_rewrite(id)?;
         let (queue, stream) = self.queues.stream(id)?;
-        let sizes = tail.entries.iter().map(|(item, _)| item.content_cost());
+        let sizes = tail
+            .entries
+            .iter()
+            .map(|(item, _)| item.message_memory_bytes());
         let bytes = sizes.sum();
-        let is_intact = tail.start >= stream.first && tail.end() == queue.end_offset();
+        let is_intact = tail.start >= stream.first && tail.end_offset() == queue.end_offset();
         (is_intact && cx.log.may_grow(bytes) && cx.log.has_room_for_record(bytes)).then_some(())?;
         let change = StreamChange::Regrouped { from: tail.start };
         let again = tail
-            .merged(self.settings.chunk_bytes)
+            .merged_entries(self.settings.chunk_bytes)
             .into_iter()
             .map(|(item, message)| {
                 let entry = Entry {
@@ -74,12 +77,12 @@ impl Shard {
     /// Serves readers and schedules retention, at the end of a call that changed the stream.
     pub(super) fn process_stream(&mut self, cx: &mut Context<'_>, id: QueueId) {
         self.serve_readers(cx, id);
-        self.regroup(cx, id);
+        self.rewrite_scattered_entries(cx, id);
         let is_over = self
             .queues
             .by_id
             .get(&id)
-            .is_some_and(|queue| last_over_size(queue, 1).is_some());
+            .is_some_and(|queue| last_entry_to_drop_for_size(queue, 1).is_some());
         if is_over && !self.queues.grown.contains(&id) {
             self.queues.grown.push(id);
         }
@@ -89,22 +92,23 @@ impl Shard {
 
     /// Drops a batch of a stream's oldest entries if it exceeds its size limit. Returns whether it
     /// still does.
-    pub(super) fn drop_over_size(&mut self, log: &mut dyn Log, id: QueueId) -> bool {
-        let over = |this: &Self, count| last_over_size(this.queues.by_id.get(&id)?, count);
+    pub(super) fn enforce_stream_size_limit(&mut self, log: &mut dyn Log, id: QueueId) -> bool {
+        let over =
+            |this: &Self, count| last_entry_to_drop_for_size(this.queues.by_id.get(&id)?, count);
         if let Some(last) = over(self, DROP_BATCH_MAX) {
-            self.record_lazy(log, truncation_fact(id, last, Why::Overflow), true);
+            self.record_without_sync(log, truncation_fact(id, last, Why::Overflow), true);
         }
         over(self, 1).is_some()
     }
 
     /// Drops the entries of a stream that are older than its age limit.
-    pub(super) fn drop_over_age(&mut self, cx: &mut Context<'_>, id: QueueId) {
+    pub(super) fn enforce_stream_age_limit(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let last = self.queues.by_id.get(&id).and_then(|queue| {
             let oldest = cx.now.checked_sub(queue.settings.stream?.age_max?)?;
-            queue.index.last_before(oldest + 1)
+            queue.index.last_entry_before_time(oldest + 1)
         });
         if let Some(last) = last {
-            self.record_lazy(cx.log, truncation_fact(id, last, Why::Expired), true);
+            self.record_without_sync(cx.log, truncation_fact(id, last, Why::Expired), true);
         }
     }
 
@@ -139,7 +143,7 @@ impl Shard {
 impl Streams {
     /// Appends an entry to a stream. Its message stays in memory only for the readers that have
     /// caught up with the end of the stream.
-    pub(super) fn apply_appended(
+    pub(super) fn apply_stream_append(
         &mut self,
         queues: &mut Queues,
         settings: &ShardSettings,
@@ -161,13 +165,15 @@ impl Streams {
             stream.last_entry = start.min(item.sequence.0.saturating_sub(1));
             stream.index = stream.index.max(item.origin.index);
         }
-        queue.record_sequence(item.sequence);
+        queue.advance_sequence_past(item.sequence);
         queue.counters.entered += item.sequence.0.saturating_sub(start);
         queue.index.insert(item, None, 0);
         (self.tails).add(id, start, item, message.filter(|_| is_only_target));
         if let Some((message, readers)) = message.zip(self.readers.get_mut(&id)) {
             for reader in readers.values_mut().filter(|reader| reader.is_active()) {
-                reader.cursor.offer(start, &item, message, run_bytes);
+                reader
+                    .cursor
+                    .buffer_appended_entry(start, &item, message, run_bytes);
             }
         }
     }
@@ -182,7 +188,7 @@ impl Queues {
             && from >= queue.end_offset()
         {
             // `from` is beyond the stream's end if the records of the last messages were damaged.
-            queue.record_sequence(Sequence(from));
+            queue.advance_sequence_past(Sequence(from));
         } else if let StreamChange::Regrouped { from } = change {
             let (first, last) = (Sequence(from.saturating_add(1)), Sequence(u64::MAX));
             let (count, releases) = (0, &mut self.releases);
@@ -223,7 +229,10 @@ impl Queues {
             StartOffset::Offset(offset) => offset,
             StartOffset::Time(at) => {
                 let at = at.saturating_add(settings.clock_lead_ms);
-                queue.index.last_before(at).map_or(0, |sequence| sequence.0)
+                queue
+                    .index
+                    .last_entry_before_time(at)
+                    .map_or(0, |sequence| sequence.0)
             }
         };
         offset.max(stream.first)
@@ -232,7 +241,7 @@ impl Queues {
 
 impl Streams {
     fn read_bytes_max(&self, settings: &ShardSettings) -> u64 {
-        self.run_bytes(settings.content_bytes_max / 2)
+        self.disk_read_bytes(settings.content_bytes_max / 2)
     }
 }
 
@@ -247,11 +256,11 @@ fn truncation_fact(queue: QueueId, end: Sequence, why: Why) -> Fact {
 
 /// Returns the sequence of the last entry to drop, among the oldest `count`, to bring a stream
 /// within its size limit. The newest entry always stays.
-fn last_over_size(queue: &Queue, count: usize) -> Option<Sequence> {
+fn last_entry_to_drop_for_size(queue: &Queue, count: usize) -> Option<Sequence> {
     let bytes_max = queue.settings.stream?.bytes_max?;
     let mut bytes = queue.index.ready_total_bytes();
     (bytes > bytes_max).then_some(())?;
-    let over = queue.index.ready().take(count).take_while(|item| {
+    let over = queue.index.ready_items().take(count).take_while(|item| {
         let is_over = bytes > bytes_max && item.sequence.0 < queue.end_offset();
         bytes -= item.extent.total_bytes;
         is_over

@@ -13,8 +13,10 @@ use crate::api::{ChannelKey, Log, Refusal, Warning};
 use crate::delivery::ConsumerRef;
 use crate::shard::clients::Clients;
 use crate::shard::queues::Queues;
-use crate::shard::watch::Watch;
-use crate::stream::{NAMES_MAX, Stream, owned_link, owner_change, owner_of};
+use crate::shard::watch::MonitoringState;
+use crate::stream::{
+    NAMES_MAX, Stream, link_name_from_owner_key, offset_owner_change, offset_owner_hash,
+};
 use crate::topology::Topology;
 
 impl Shard {
@@ -29,7 +31,7 @@ impl Shard {
         let Some((queue, stream)) = self
             .queues
             .stream(id)
-            .filter(|_| owned_link(&name).is_none())
+            .filter(|_| link_name_from_owner_key(&name).is_none())
         else {
             return true;
         };
@@ -49,7 +51,7 @@ impl Shard {
         let from = queue.end_offset();
         let mut changes = vec![StreamChange::Regrouped { from }];
         if offset.is_none() && stream.owners.contains_key(&name) {
-            changes.push(owner_change(&name, None));
+            changes.push(offset_owner_change(&name, None));
         }
         if current.is_none()
             && !is_link_name(name.as_bytes())
@@ -59,12 +61,12 @@ impl Shard {
             changes.push(StreamChange::Consumer { name, offset: None });
         }
         changes.push(StreamChange::Consumer { name, offset });
-        self.record_changes(log, id, changes);
+        self.record_stream_changes(log, id, changes);
         true
     }
 
     /// Makes the consumer's user the owner of the stored offset of a shovel or federation link.
-    pub(super) fn claim_offset(
+    pub(super) fn set_link_offset_owner(
         &mut self,
         log: &mut dyn Log,
         (id, link): (QueueId, &Name),
@@ -74,19 +76,24 @@ impl Shard {
         let owner = self.clients.channel_owner_hash(
             self.clients
                 .consumers
-                .at(consumer_ref.slot, consumer_ref.consumer)?
+                .get_by_slot(consumer_ref.slot, consumer_ref.consumer)?
                 .channel,
         )?;
         let (_, stream) = self.queues.stream(id)?;
         if stream.consumers.contains_key(link) && stream.owners.get(link) != Some(&owner) {
-            self.record_changes(log, id, vec![owner_change(link, Some(owner))]);
+            self.record_stream_changes(log, id, vec![offset_owner_change(link, Some(owner))]);
         }
         Some(())
     }
 
     /// Writes changes to a stream as one journal record, which does not trigger a disk sync, and
     /// applies them.
-    fn record_changes(&mut self, log: &mut dyn Log, queue: QueueId, changes: Vec<StreamChange>) {
+    fn record_stream_changes(
+        &mut self,
+        log: &mut dyn Log,
+        queue: QueueId,
+        changes: Vec<StreamChange>,
+    ) {
         let facts = changes.into_iter();
         let fact = Fact::Group(facts.map(|change| Fact::Stream { queue, change }).collect());
         self.queues.settle_batch.write(log);
@@ -98,7 +105,7 @@ impl Shard {
 impl Queues {
     /// Whether the stream's stored offset for a shovel or federation link belongs to a user other
     /// than the channel's.
-    pub(in crate::shard) fn is_foreign_offset(
+    pub(in crate::shard) fn is_offset_of_other_user(
         &self,
         clients: &Clients,
         topology: &Topology,
@@ -115,7 +122,7 @@ impl Queues {
 impl Queues {
     /// Refuses a new shovel or federation link if the stream already stores the maximum number of
     /// link offsets, because those are never evicted.
-    pub(super) fn check_room_for_link(
+    pub(super) fn check_link_offset_limit(
         &self,
         topology: &Topology,
         stream: &Name,
@@ -139,11 +146,13 @@ impl Queues {
 
 impl Clients {
     fn channel_owner_hash(&self, key: ChannelKey) -> Option<u64> {
-        Some(owner_of(&self.connections.get(&key.connection)?.user))
+        Some(offset_owner_hash(
+            &self.connections.get(&key.connection)?.user,
+        ))
     }
 }
 
-impl Watch {
+impl MonitoringState {
     pub(super) fn warn_name_evicted(&mut self, queues: &Queues, id: QueueId, name: &Name) {
         if let Some(queue) = queues.by_id.get(&id) {
             let (stream, name) = (queue.definition.name.clone(), name.clone());

@@ -9,9 +9,9 @@ use menzil_model::{ConnectionId, Fact, Name, QueueId, Sequence};
 use super::Shard;
 use crate::api::{Context, Effects, Log};
 use crate::publish_rules as rules;
-use crate::shard::publish::extent_of;
+use crate::shard::publish::write_or_share_chunks;
 use crate::shard::queues::Queues;
-use crate::shard::watch::Watch;
+use crate::shard::watch::MonitoringState;
 use crate::stream::{
     BatchBuilder, NAMES_MAX, Publisher, StreamError, StreamOutput, StreamPublish, Streams,
 };
@@ -112,7 +112,7 @@ impl Shard {
             }
         }
         let result = match last_id.filter(|_| first_id.is_some()) {
-            Some(last_id) => self.record_batch(cx, publisher, &batch, last_id),
+            Some(last_id) => self.write_batch_to_journal(cx, publisher, &batch, last_id),
             None => Ok(rules::confirm_waits_for(0, stream.index)),
         };
         if let Some(queue) = self.queues.by_id.get_mut(&publisher.stream) {
@@ -128,7 +128,7 @@ impl Shard {
         (count, result)
     }
 
-    fn record_batch(
+    fn write_batch_to_journal(
         &mut self,
         cx: &mut Context<'_>,
         publisher: &Publisher,
@@ -153,7 +153,7 @@ impl Shard {
         };
         let changes = self
             .queues
-            .publisher_changes(&mut self.watch, cx, publisher, last)?;
+            .named_publisher_changes(&mut self.watch, cx, publisher, last)?;
         let entry = Entry {
             queue: id,
             sequence: Sequence(end),
@@ -161,7 +161,7 @@ impl Shard {
             durable: true,
         };
         let published = Fact::Published(Published {
-            extent: extent_of(cx, &message, Chunks::default(), 1),
+            extent: write_or_share_chunks(cx, &message, Chunks::default(), 1),
             message: Some(message),
             entries: [entry].into_iter().collect(),
             keys: None,
@@ -187,10 +187,10 @@ impl Streams {
         (number, name): (u8, Name),
         stream: QueueId,
     ) -> Result<(), StreamError> {
-        let client = self.client_of(queues, connection, stream)?;
+        let client = self.register_stream_use(queues, connection, stream)?;
         let has_name = |other: &Publisher| other.stream == stream && other.name == name;
         if client.publishers.contains_key(&number) {
-            client.release(stream);
+            client.forget_stream_if_unused(stream);
             return Err(StreamError::Invalid(
                 "the publisher ID is in use on this connection",
             ));
@@ -214,7 +214,7 @@ impl Streams {
     pub(super) fn delete_publisher(&mut self, connection: ConnectionId, number: u8) -> Option<()> {
         let client = self.clients.get_mut(&connection)?;
         let publisher = client.publishers.remove(&number)?;
-        client.release(publisher.stream);
+        client.forget_stream_if_unused(publisher.stream);
         Some(())
     }
 }
@@ -227,9 +227,9 @@ impl Queues {
 
     /// Returns the changes that record a named publisher's last publishing ID. If the stream is at
     /// its limit of publisher names, the publisher that has been idle longest is forgotten.
-    fn publisher_changes(
+    fn named_publisher_changes(
         &self,
-        watch: &mut Watch,
+        watch: &mut MonitoringState,
         cx: &Context<'_>,
         publisher: &Publisher,
         last: LastPublish,

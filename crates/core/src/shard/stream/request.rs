@@ -73,13 +73,14 @@ impl Shard {
         if is_answered {
             let after = self
                 .topology_index
-                .max(self.queues.index_revealed_by(&self.topology, action));
+                .max(self.queues.journal_index_for_reply(&self.topology, action));
             cx.send_stream(connection, after, StreamOutput::Reply { tag, result });
         }
         if let (StreamAction::Subscribe { subscription, .. }, StreamOutcome::Done) =
             (action, &outcome)
         {
-            self.streams.elect_for(&mut cx, connection, *subscription);
+            self.streams
+                .elect_active_after_subscribe(&mut cx, connection, *subscription);
         }
         self.process_pending(&mut cx);
         outcome
@@ -107,7 +108,7 @@ impl Shard {
                 self.streams.declare_publisher(
                     &self.queues,
                     connection,
-                    (publisher, parse_reference(name)?),
+                    (publisher, parse_reference_name(name)?),
                     find(stream)?,
                 )?;
             }
@@ -117,7 +118,10 @@ impl Shard {
                     .ok_or(StreamError::NoPublisher)?;
             }
             StreamAction::QuerySequence { name, stream } => {
-                let last = state(stream)?.1.publishers.get(&parse_reference(name)?);
+                let last = state(stream)?
+                    .1
+                    .publishers
+                    .get(&parse_reference_name(name)?);
                 return Ok(StreamReply::Number(last.map_or(0, |last| last.id)));
             }
             StreamAction::Subscribe {
@@ -158,7 +162,7 @@ impl Shard {
                     .ok_or(StreamError::NoSubscription)?;
             }
             StreamAction::Updated { correlation, start } => {
-                self.streams.complete_update(
+                self.streams.handle_consumer_update_reply(
                     &mut self.queues,
                     &self.settings,
                     cx,
@@ -176,10 +180,15 @@ impl Shard {
                 stream,
                 offset,
             } => {
-                self.store_offset(find(stream)?, parse_reference(name)?, Some(offset), cx.log);
+                self.store_offset(
+                    find(stream)?,
+                    parse_reference_name(name)?,
+                    Some(offset),
+                    cx.log,
+                );
             }
             StreamAction::QueryOffset { name, stream } => {
-                let offset = state(stream)?.1.consumers.get(&parse_reference(name)?);
+                let offset = state(stream)?.1.consumers.get(&parse_reference_name(name)?);
                 let offset = offset.filter(|offset| **offset != BEFORE_FIRST);
                 return Ok(StreamReply::Number(*offset.ok_or(StreamError::NoOffset)?));
             }
@@ -199,7 +208,7 @@ impl Shard {
             }
             StreamAction::Metadata { ref streams } => {
                 let all = streams.iter().map(|name| {
-                    let is_refused = may_use(name, may) != Some(true);
+                    let is_refused = may_read_or_write_stream(name, may) != Some(true);
                     let refused = is_refused.then_some(StreamError::AccessRefused);
                     (
                         Bytes::copy_from_slice(name),
@@ -224,9 +233,10 @@ impl Shard {
                 ));
             }
             StreamAction::Partitions { super_stream } => {
-                return self
-                    .queues
-                    .stream_names_reply(self.queues.partitions(&self.topology, super_stream));
+                return self.queues.stream_names_reply(
+                    self.queues
+                        .super_stream_partitions(&self.topology, super_stream),
+                );
             }
             StreamAction::CreateSuper {
                 name,
@@ -245,7 +255,7 @@ impl Shard {
 impl Streams {
     /// Ends a connection's publishers and subscriptions on the streams for which it has lost a
     /// permission that it needs.
-    pub(in crate::shard) fn review_stream_client(
+    pub(in crate::shard) fn recheck_stream_permissions(
         &mut self,
         topology_index: u64,
         cx: &mut Context<'_>,
@@ -267,12 +277,12 @@ impl Streams {
             name.is_some_and(|name| !may(Subject::Queue(name.as_bytes(), *right)))
         });
         for (stream, _) in refused.collect::<Vec<_>>() {
-            self.leave_stream(topology_index, cx, connection, stream);
+            self.detach_client_from_stream(topology_index, cx, connection, stream);
         }
     }
 
     /// Tells the clients of a stream that it is deleted.
-    pub(in crate::shard) fn end_stream_clients(
+    pub(in crate::shard) fn notify_stream_deleted(
         &mut self,
         topology_index: u64,
         cx: &mut Context<'_>,
@@ -281,7 +291,7 @@ impl Streams {
         self.remove_all(stream);
         let clients = (self.clients.iter()).filter(|(_, one)| one.streams.contains_key(&stream));
         for connection in clients.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.leave_stream(topology_index, cx, connection, stream);
+            self.detach_client_from_stream(topology_index, cx, connection, stream);
         }
     }
 
@@ -302,7 +312,7 @@ impl Streams {
 impl Queues {
     /// Returns the journal index that must be committed before the reply to a request is sent, so
     /// that the reply reveals no offset that a crash could undo; 0 if it reveals none.
-    fn index_revealed_by(&self, topology: &Topology, action: &StreamAction<'_>) -> u64 {
+    fn journal_index_for_reply(&self, topology: &Topology, action: &StreamAction<'_>) -> u64 {
         let (StreamAction::QuerySequence { stream, .. }
         | StreamAction::QueryOffset { stream, .. }
         | StreamAction::ResolveOffset { stream, .. }
@@ -352,9 +362,12 @@ impl Queues {
             }
             // The reply has a result for each stream, so wait until every permission is known. A
             // denied stream does not fail the request.
-            StreamAction::Metadata { ref streams } => {
-                all_permitted(streams.iter().map(|name| may_use(name, may))).map(|_| true)
-            }
+            StreamAction::Metadata { ref streams } => all_permitted(
+                streams
+                    .iter()
+                    .map(|name| may_read_or_write_stream(name, may)),
+            )
+            .map(|_| true),
             StreamAction::Route {
                 routing_key,
                 super_stream,
@@ -368,18 +381,25 @@ impl Queues {
                 )
             }
             StreamAction::Partitions { super_stream } => {
-                let exchange = read_or_write(|right| may(Subject::exchange(super_stream, right)));
-                let streams = names(self.partitions(topology, super_stream));
-                all_permitted(streams.map(|name| may_use(name, may)).chain([exchange]))
+                let exchange =
+                    may_read_or_write(|right| may(Subject::exchange(super_stream, right)));
+                let streams = names(self.super_stream_partitions(topology, super_stream));
+                all_permitted(
+                    streams
+                        .map(|name| may_read_or_write_stream(name, may))
+                        .chain([exchange]),
+                )
             }
             StreamAction::CreateSuper {
                 name,
                 ref partitions,
                 ..
-            } => may_manage(name, partitions.iter().copied(), may),
-            StreamAction::DeleteSuper { name } => {
-                may_manage(name, names(self.partitions(topology, name)), may)
-            }
+            } => may_manage_super_stream(name, partitions.iter().copied(), may),
+            StreamAction::DeleteSuper { name } => may_manage_super_stream(
+                name,
+                names(self.super_stream_partitions(topology, name)),
+                may,
+            ),
             StreamAction::DeletePublisher { .. }
             | StreamAction::Unsubscribe { .. }
             | StreamAction::Credit { .. }
@@ -390,7 +410,7 @@ impl Queues {
 
 impl Streams {
     /// Records that a connection uses a stream, and returns the connection's stream protocol state.
-    pub(super) fn client_of(
+    pub(super) fn register_stream_use(
         &mut self,
         queues: &Queues,
         connection: ConnectionId,
@@ -406,7 +426,7 @@ impl Streams {
     }
 
     /// Ends a connection's publishers and subscriptions on one stream, and tells its client.
-    fn leave_stream(
+    fn detach_client_from_stream(
         &mut self,
         topology_index: u64,
         cx: &mut Context<'_>,
@@ -431,7 +451,7 @@ impl Streams {
 }
 
 /// Parses the name of a publisher or consumer, which the stream protocol calls a reference.
-pub(super) fn parse_reference(name: &[u8]) -> Result<Name, StreamError> {
+pub(super) fn parse_reference_name(name: &[u8]) -> Result<Name, StreamError> {
     Name::new(name).ok_or(StreamError::Invalid(
         "the name of a publisher or consumer exceeds 255 bytes",
     ))
@@ -446,16 +466,16 @@ fn all_permitted(answers: impl Iterator<Item = Option<bool>>) -> Option<bool> {
         .try_fold(true, |all, one| Some(one? && all))
 }
 
-fn read_or_write(mut may: impl FnMut(Right) -> Option<bool>) -> Option<bool> {
+fn may_read_or_write(mut may: impl FnMut(Right) -> Option<bool>) -> Option<bool> {
     Some(may(Read)? || may(Write)?)
 }
 
-fn may_use(stream: &[u8], may: PermissionCheck<'_>) -> Option<bool> {
-    read_or_write(|right| may(Subject::Queue(stream, right)))
+fn may_read_or_write_stream(stream: &[u8], may: PermissionCheck<'_>) -> Option<bool> {
+    may_read_or_write(|right| may(Subject::Queue(stream, right)))
 }
 
 /// Whether the user may declare and bind all parts of a super stream.
-fn may_manage<'a>(
+fn may_manage_super_stream<'a>(
     exchange: &[u8],
     partitions: impl Iterator<Item = &'a [u8]>,
     may: PermissionCheck<'_>,

@@ -6,22 +6,22 @@
 
 use menzil_model::{ConnectionId, Name, QueueId};
 
-use super::request::parse_reference;
+use super::request::parse_reference_name;
 use crate::api::Context;
 use crate::delivery::ConsumerId;
 use crate::shard::ShardSettings;
 use crate::shard::clients::Clients;
 use crate::shard::queues::Queues;
 use crate::stream::{
-    Activity, Cursor, Filter, Pairs, Reader, Role, StartOffset, StreamError, StreamOutput, Streams,
-    Subscription, table_of,
+    ActiveConsumerState, Cursor, Filter, Pairs, Reader, ReaderProtocol, StartOffset, StreamError,
+    StreamOutput, Streams, Subscription, table_of,
 };
 use crate::topology::Topology;
 
 impl Streams {
     /// Schedules delivery to a connection's subscriptions when the connection has credit again. A
     /// different subscription goes first each time.
-    pub(in crate::shard) fn touch_subscriptions(
+    pub(in crate::shard) fn schedule_stream_subscriptions(
         &mut self,
         queues: &mut Queues,
         connection: ConnectionId,
@@ -59,23 +59,24 @@ impl Queues {
                 .find(|(one, _)| *one == key)
                 .map(|(_, value)| *value)
         };
-        let name = parse_reference(find(b"name").unwrap_or_default())?;
+        let name = parse_reference_name(find(b"name").unwrap_or_default())?;
         let group = (find(b"single-active-consumer") == Some(b"true")).then_some(name);
         if group.as_ref().is_some_and(Name::is_empty) {
             return Err(StreamError::Invalid(
                 "a single active consumer needs the property name",
             ));
         }
-        let partitions = find(b"super-stream").and_then(|name| self.partitions(topology, name));
+        let partitions =
+            find(b"super-stream").and_then(|name| self.super_stream_partitions(topology, name));
         let subscription = Subscription {
             connection,
             number,
             credit: credit.into(),
             start,
             activity: if group.is_some() {
-                Activity::Inactive
+                ActiveConsumerState::Inactive
             } else {
-                Activity::Active
+                ActiveConsumerState::Active
             },
             group,
             partition: partitions
@@ -92,7 +93,7 @@ impl Queues {
             filter: Filter::new(values, find(b"match-unfiltered") == Some(b"true")),
             delivered: 0,
             is_in_rotation: false,
-            role: Role::Subscription(subscription),
+            role: ReaderProtocol::Subscription(subscription),
         })
     }
 
@@ -115,9 +116,9 @@ impl Streams {
         reader: Reader,
     ) -> Result<(), StreamError> {
         let id = ConsumerId(clients.next_consumer);
-        let client = self.client_of(queues, connection, stream)?;
+        let client = self.register_stream_use(queues, connection, stream)?;
         if client.subscriptions.contains_key(&number) {
-            client.release(stream);
+            client.forget_stream_if_unused(stream);
             return Err(StreamError::SubscriptionExists);
         }
         client.subscriptions.insert(number, (stream, id));
@@ -135,13 +136,13 @@ impl Streams {
     ) -> Option<()> {
         let client = self.clients.get_mut(&connection)?;
         let (stream, id) = client.subscriptions.remove(&number)?;
-        client.release(stream);
+        client.forget_stream_if_unused(stream);
         let reader = self.remove(stream, id);
         if let Some(group) = reader
             .as_ref()
             .and_then(|one| one.subscription()?.group.as_ref())
         {
-            self.elect(cx, stream, group);
+            self.elect_active_consumer(cx, stream, group);
         }
         Some(())
     }
@@ -162,7 +163,7 @@ impl Streams {
 
     /// If a new subscription joined a single active consumer group, chooses the group's active
     /// member.
-    pub(super) fn elect_for(
+    pub(super) fn elect_active_after_subscribe(
         &mut self,
         cx: &mut Context<'_>,
         connection: ConnectionId,
@@ -170,15 +171,20 @@ impl Streams {
     ) -> Option<()> {
         let (stream, id) = *self.clients.get(&connection)?.subscriptions.get(&number)?;
         let group = self.get_mut(stream, id)?.subscription()?.group.clone()?;
-        self.elect(cx, stream, &group)
+        self.elect_active_consumer(cx, stream, &group)
     }
 
     /// Sends the next activation or deactivation needed to make the right member of a single active
     /// consumer group active. That is the oldest member, or the n-th oldest for the n-th partition
     /// of a super stream, so that the members share the partitions.
-    fn elect(&mut self, cx: &mut Context<'_>, stream: QueueId, group: &Name) -> Option<()> {
+    fn elect_active_consumer(
+        &mut self,
+        cx: &mut Context<'_>,
+        stream: QueueId,
+        group: &Name,
+    ) -> Option<()> {
         let members = self
-            .of(stream)
+            .readers_of(stream)
             .filter_map(|(id, one)| Some((*id, one.subscription()?)));
         let members: Vec<_> = members
             .filter(|(_, one)| one.group.as_ref() == Some(group))
@@ -186,10 +192,12 @@ impl Streams {
         let (chosen, _) = *members.get(members.first()?.1.partition % members.len())?;
         let (id, is_active) = match members
             .iter()
-            .find(|(_, one)| one.activity != Activity::Inactive)
+            .find(|(_, one)| one.activity != ActiveConsumerState::Inactive)
         {
             None => (chosen, true),
-            Some((id, one)) if *id != chosen && one.activity == Activity::Active => (*id, false),
+            Some((id, one)) if *id != chosen && one.activity == ActiveConsumerState::Active => {
+                (*id, false)
+            }
             Some(_) => return None,
         };
         let member = self
@@ -201,9 +209,9 @@ impl Streams {
         client.last_correlation = client.last_correlation.wrapping_add(1);
         let (subscription, correlation) = (member.number, client.last_correlation);
         member.activity = if is_active {
-            Activity::Activating(correlation)
+            ActiveConsumerState::Activating(correlation)
         } else {
-            Activity::Deactivating(correlation)
+            ActiveConsumerState::Deactivating(correlation)
         };
         cx.send_stream(
             member.connection,
@@ -218,7 +226,7 @@ impl Streams {
     }
 
     /// Handles a client's response to a consumer update. An unexpected response is ignored.
-    pub(super) fn complete_update(
+    pub(super) fn handle_consumer_update_reply(
         &mut self,
         queues: &mut Queues,
         settings: &ShardSettings,
@@ -227,8 +235,8 @@ impl Streams {
         start: Option<StartOffset>,
     ) -> Option<()> {
         let awaited = [
-            Activity::Activating(correlation),
-            Activity::Deactivating(correlation),
+            ActiveConsumerState::Activating(correlation),
+            ActiveConsumerState::Deactivating(correlation),
         ];
         let mut own = self.clients.get(&connection)?.subscriptions.values();
         let (stream, id, member) = own.find_map(|&(stream, id)| {
@@ -237,7 +245,7 @@ impl Streams {
                 .contains(&member.activity)
                 .then_some((stream, id, member))
         })?;
-        let is_active = member.activity == Activity::Activating(correlation);
+        let is_active = member.activity == ActiveConsumerState::Activating(correlation);
         let (group, cursor) = (
             member.group.clone()?,
             queues.cursor_at(settings, stream, start.unwrap_or(member.start)),
@@ -245,11 +253,11 @@ impl Streams {
         let reader = self.get_mut(stream, id)?;
         reader.cursor = cursor;
         reader.subscription_mut()?.activity = if is_active {
-            Activity::Active
+            ActiveConsumerState::Active
         } else {
-            Activity::Inactive
+            ActiveConsumerState::Inactive
         };
         queues.schedule_queue(stream);
-        self.elect(cx, stream, &group)
+        self.elect_active_consumer(cx, stream, &group)
     }
 }

@@ -9,8 +9,8 @@ use crate::queue::Queue;
 use crate::shard::ShardSettings;
 use crate::shard::clients::Clients;
 use crate::stream::{
-    BEFORE_FIRST, PublisherView, Reader, ReaderKind, ReaderView, Role, StartOffset, StreamRun,
-    StreamSummary, StreamView, Streams,
+    BEFORE_FIRST, PublisherView, Reader, ReaderKind, ReaderProtocol, ReaderView, StartOffset,
+    StreamRun, StreamSummary, StreamView, Streams,
 };
 
 impl Shard {
@@ -22,7 +22,7 @@ impl Shard {
             summary: self.streams.stream_summary(&self.settings, queue)?,
             readers: self
                 .streams
-                .of(id)
+                .readers_of(id)
                 .filter_map(|(_, one)| self.clients.reader_view(queue, one))
                 .collect(),
             offsets: (stream.consumers.clone().into_iter())
@@ -74,14 +74,14 @@ impl Shard {
             .by_id
             .get(&id)?
             .index
-            .ready_after(Sequence(from))
+            .ready_items_after(Sequence(from))
         {
             entries.push((
                 item.fetch_request(),
                 self.settings
                     .to_wall_clock(item.expires_at.unwrap_or_default()),
             ));
-            bytes += item.content_cost();
+            bytes += item.message_memory_bytes();
             if item.sequence.0 - from >= count || bytes >= READ_BATCH_BYTES_MAX {
                 break;
             }
@@ -98,7 +98,9 @@ impl Streams {
         queue: &Queue,
     ) -> Option<StreamSummary> {
         let first_offset = queue.role.stream()?.first;
-        let lags = self.of(queue.definition.id).map(|(_, one)| lag(queue, one));
+        let lags = self
+            .readers_of(queue.definition.id)
+            .map(|(_, one)| reader_lag(queue, one));
         Some(StreamSummary {
             first_offset,
             next_offset: queue.end_offset(),
@@ -126,11 +128,14 @@ impl Streams {
             .readers
             .get(&queue.definition.id)
             .and_then(|all| all.get(&consumer));
-        reader.map_or_else(|| queue.index.ready_count(), |reader| lag(queue, reader))
+        reader.map_or_else(
+            || queue.index.ready_count(),
+            |reader| reader_lag(queue, reader),
+        )
     }
 
     fn subscription_count_of(&self, id: QueueId) -> usize {
-        self.of(id)
+        self.readers_of(id)
             .filter(|(_, one)| one.subscription().is_some())
             .count()
     }
@@ -139,7 +144,7 @@ impl Streams {
 impl Clients {
     fn reader_view(&self, queue: &Queue, reader: &Reader) -> Option<ReaderView> {
         let (kind, name) = match &reader.role {
-            Role::Consumer {
+            ReaderProtocol::Consumer {
                 consumer: consumer_ref,
                 progress,
                 ..
@@ -151,7 +156,7 @@ impl Clients {
                     progress.as_ref().map(|one| one.name.clone()),
                 )
             }
-            Role::Subscription(one) => {
+            ReaderProtocol::Subscription(one) => {
                 let kind = ReaderKind::Subscription {
                     connection: one.connection,
                     number: one.number,
@@ -167,14 +172,14 @@ impl Clients {
             kind,
             name,
             next_offset: reader.cursor.next,
-            lag: lag(queue, reader),
+            lag: reader_lag(queue, reader),
             delivered: reader.delivered,
             is_active: reader.is_active(),
         })
     }
 }
 
-fn lag(queue: &Queue, reader: &Reader) -> u64 {
+fn reader_lag(queue: &Queue, reader: &Reader) -> u64 {
     if reader.is_active() {
         queue.end_offset().saturating_sub(reader.cursor.next)
     } else {

@@ -9,7 +9,7 @@ use menzil_model::{Name, QueueId};
 use super::Shard;
 use crate::shard::queues::Queues;
 use crate::shard::session::{SessionSettings, Sessions};
-use crate::shard::watch::Watch;
+use crate::shard::watch::MonitoringState;
 
 /// Messages that one session or queue lost for one reason.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -190,7 +190,7 @@ impl Shard {
     }
 }
 
-impl Watch {
+impl MonitoringState {
     /// Records that a queue or session discarded `count` messages.
     #[cold]
     pub(in super::super) fn record_discard(
@@ -223,7 +223,7 @@ impl Watch {
 
     /// As [`Self::record_discard`], for a session or shared subscription at one of its limits.
     /// `pending` counts entries that it has accepted but not yet enqueued.
-    pub(in super::super) fn record_session_limit(
+    pub(in super::super) fn record_session_limit_discard(
         &mut self,
         queues: &mut Queues,
         sessions: &Sessions,

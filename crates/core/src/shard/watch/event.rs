@@ -8,7 +8,7 @@ use crate::api::ChannelKey;
 use crate::delivery::Consumer;
 use crate::shard::ShardSettings;
 use crate::shard::queues::Queues;
-use crate::shard::watch::Watch;
+use crate::shard::watch::MonitoringState;
 use crate::topology::Topology;
 
 impl ShardSettings {
@@ -18,7 +18,7 @@ impl ShardSettings {
     }
 }
 
-impl Watch {
+impl MonitoringState {
     /// Emits the events for a journal fact. Call it before applying the fact, while the names of
     /// deleted objects can still be looked up.
     pub(in super::super) fn emit_fact_events(
@@ -139,7 +139,10 @@ fn name_of_exchange(topology: &Topology, id: ExchangeId) -> Option<&[u8]> {
 
 impl Queues {
     fn name_of_queue(&self, id: QueueId) -> Option<&[u8]> {
-        let queue = self.by_id.get(&id).filter(|queue| queue.role.is_named())?;
+        let queue = self
+            .by_id
+            .get(&id)
+            .filter(|queue| queue.role.is_visible_to_clients())?;
         Some(queue.definition.name.as_bytes())
     }
 }

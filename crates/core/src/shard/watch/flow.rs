@@ -27,9 +27,9 @@ impl Shard {
     /// Returns one page of queues with their load and dead-letter target. Paged like
     /// [`Shard::view_queues`].
     pub fn view_queue_flows(&self, from: usize) -> Option<Vec<QueueFlow>> {
-        let some = self.queues.by_id.range(from, VIEW_PAGE_SLOTS)?;
+        let some = self.queues.by_id.values_in_slots(from, VIEW_PAGE_SLOTS)?;
         let flows = some
-            .filter(|queue| queue.role.is_named())
+            .filter(|queue| queue.role.is_visible_to_clients())
             .map(|queue| QueueFlow {
                 id: queue.definition.id,
                 name: queue.definition.name.clone(),

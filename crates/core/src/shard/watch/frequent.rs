@@ -16,7 +16,7 @@ use super::unroutable::{UnroutableCounts, UnroutableFate};
 pub const UNROUTABLE_KEYS_MAX: usize = 50;
 /// This many keys with the highest counts are never replaced, so that a flood of distinct keys
 /// cannot hide a key that lost many messages.
-const PROTECTED: usize = 10;
+const PROTECTED_KEYS: usize = 10;
 /// The weights of all keys are halved each time this many messages have been counted.
 const DECAY_MESSAGES: u32 = 1024;
 
@@ -51,10 +51,10 @@ struct Entry {
 }
 
 impl FrequentKeys {
-    pub(super) fn count(&mut self, key: &[u8], fate: UnroutableFate, at: u64) {
+    pub(super) fn count_key(&mut self, key: &[u8], fate: UnroutableFate, at: u64) {
         let hash = Set::<()>::default().hasher().hash_one(key);
         let known = (self.entries.iter()).position(|entry| entry.hash == hash && entry.key == key);
-        let index = known.unwrap_or_else(|| self.make_room());
+        let index = known.unwrap_or_else(|| self.index_for_new_key());
         let Some(entry) = self.entries.get_mut(index) else {
             return;
         };
@@ -72,24 +72,24 @@ impl FrequentKeys {
             for entry in &mut self.entries {
                 entry.weight /= 2;
             }
-            self.rank();
+            self.sort_by_count();
         }
     }
 
     /// Returns the index of the entry for a new key: a new entry, or the unprotected one with the
     /// lowest weight if the table is full.
-    fn make_room(&mut self) -> usize {
+    fn index_for_new_key(&mut self) -> usize {
         if self.entries.len() < UNROUTABLE_KEYS_MAX {
-            self.rank();
+            self.sort_by_count();
             self.entries.push(Entry::default());
             return self.entries.len() - 1;
         }
-        let replaceable = self.entries.iter().enumerate().skip(PROTECTED);
+        let replaceable = self.entries.iter().enumerate().skip(PROTECTED_KEYS);
         let lightest = replaceable.min_by_key(|(_, entry)| entry.weight);
-        lightest.map_or(PROTECTED, |(index, _)| index)
+        lightest.map_or(PROTECTED_KEYS, |(index, _)| index)
     }
 
-    fn rank(&mut self) {
+    fn sort_by_count(&mut self) {
         (self.entries).sort_by_key(|entry| Reverse(entry.counts.total()));
     }
 

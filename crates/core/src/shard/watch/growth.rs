@@ -5,7 +5,7 @@ use menzil_model::{Map, QueueId};
 use super::Shard;
 use crate::shard::queues::Queues;
 use crate::shard::session::Sessions;
-use crate::shard::watch::Watch;
+use crate::shard::watch::MonitoringState;
 
 impl Shard {
     /// Sets whether memory or disk is near its watermark. Growth is measured from that moment.
@@ -23,7 +23,7 @@ impl Shard {
     }
 }
 
-impl Watch {
+impl MonitoringState {
     pub(super) fn count_queue_growth(
         &mut self,
         queues: &Queues,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use menzil_model::{ConnectionId, Message, Name, Properties, TableBuilder, Value};
 
-use super::super::publish::Pending;
+use super::super::publish::PendingEntries;
 use super::Shard;
 use crate::api::{Context, Effects, Log};
 use crate::delivery::HeldPublish;
@@ -117,7 +117,7 @@ impl Shard {
         let keys = RoutingKeys::one(notice.routing_key.as_bytes());
         let _routed =
             self.topology
-                .route_notice(exchange.id, &keys, &properties, &mut self.targets);
+                .route_broker_event(exchange.id, &keys, &properties, &mut self.targets);
         let targets = [self.targets.queues(), self.targets.stores()].concat();
         if targets.is_empty() {
             return true;
@@ -151,7 +151,7 @@ impl Shard {
             unroutable: false,
             is_moved: false,
         };
-        let (mut cx, mut pending) = (Context { now, log, effects }, Pending::default());
+        let (mut cx, mut pending) = (Context { now, log, effects }, PendingEntries::default());
         let admission = self
             .admitter()
             .check_admission(&mut cx, &held, false, &mut pending);

@@ -38,7 +38,7 @@ pub struct UnroutableSample {
 pub(super) struct Samples(VecDeque<UnroutableSample>);
 
 impl Samples {
-    pub(super) fn offer(
+    pub(super) fn add_rate_limited(
         &mut self,
         missed: &UnroutableMessage<'_>,
         at: u64,

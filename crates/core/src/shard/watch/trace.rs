@@ -3,7 +3,7 @@
 use menzil_model::table::Fields;
 use menzil_model::{ConnectionId, Message, Name, Properties, QueueId, Table, TableBuilder, Value};
 
-use super::{Notice, NoticeKind, Shard, Watch};
+use super::{MonitoringState, Notice, NoticeKind, Shard};
 use crate::api::ChannelKey;
 use crate::headers::is_trace;
 use crate::shard::queues::Queues;
@@ -15,7 +15,7 @@ impl Shard {
     }
 }
 
-impl Watch {
+impl MonitoringState {
     pub(super) fn trace_publish(
         &mut self,
         queues: &Queues,
@@ -25,15 +25,15 @@ impl Watch {
     ) {
         let queues = targets
             .filter_map(|id| queues.by_id.get(&id))
-            .filter(|queue| queue.role.is_named());
+            .filter(|queue| queue.role.is_visible_to_clients());
         let names = queues.map(|queue| queue.definition.name.as_bytes());
-        let mut notice = trace([b"publish.", message.exchange()], from, message);
+        let mut notice = trace_notice([b"publish.", message.exchange()], from, message);
         notice.headers = notice.headers.texts("routed_queues", names);
         self.notices.push(notice);
     }
 }
 
-impl Watch {
+impl MonitoringState {
     #[cold]
     pub(in super::super) fn trace_delivery(
         &mut self,
@@ -47,18 +47,25 @@ impl Watch {
             return;
         }
         let to = (to.connection, to.channel.number());
-        let notice = trace([b"deliver.", queue.as_bytes()], to, message);
+        let notice = trace_notice([b"deliver.", queue.as_bytes()], to, message);
         self.notices
             .push(notice.with("redelivered", Value::I32(redelivered.into())));
     }
 }
 
-fn trace(key: [&[u8]; 2], (connection, channel): (ConnectionId, u16), message: &Message) -> Notice {
+fn trace_notice(
+    key: [&[u8]; 2],
+    (connection, channel): (ConnectionId, u16),
+    message: &Message,
+) -> Notice {
     let properties = Properties::of_stored(message.properties());
     let headers = TableBuilder::new()
         .field("channel", Value::I32(channel.into()))
         .field("exchange_name", Value::LongString(message.exchange()))
-        .field("properties", Value::Table(table_of(&properties).fields()));
+        .field(
+            "properties",
+            Value::Table(properties_as_table(&properties).fields()),
+        );
     let headers = match crate::RoutingKeys::new(message.routing_key(), &properties) {
         Ok(keys) => headers.texts("routing_keys", keys.iter()),
         Err(_) => headers.texts("routing_keys", [message.routing_key()]),
@@ -72,7 +79,7 @@ fn trace(key: [&[u8]; 2], (connection, channel): (ConnectionId, u16), message: &
     }
 }
 
-fn table_of(properties: &Properties<'_>) -> Table {
+fn properties_as_table(properties: &Properties<'_>) -> Table {
     let text = Value::LongString;
     let number = |number: u8| Value::I32(number.into());
     let seconds = |seconds: u64| Value::I64(seconds.cast_signed());

@@ -4,7 +4,7 @@
 //! between two reads. A deleted object's counters therefore stay in the slice where it was, so
 //! that they are never missed or counted twice.
 
-use super::{Shard, Watch};
+use super::{MonitoringState, Shard};
 use crate::delivery::Channel;
 use crate::queue::Queue;
 use crate::statistics::Traffic;
@@ -15,9 +15,9 @@ impl Shard {
     /// the last slice. The totals never decrease.
     pub fn traffic(&self, slice: usize) -> Option<Traffic> {
         let from = slice * VIEW_PAGE_SLOTS;
-        let queues = self.queues.by_id.range(from, VIEW_PAGE_SLOTS);
-        let channels = self.clients.channels.range(from, VIEW_PAGE_SLOTS);
-        let exchanges = self.topology.publishes(from);
+        let queues = self.queues.by_id.values_in_slots(from, VIEW_PAGE_SLOTS);
+        let channels = self.clients.channels.values_in_slots(from, VIEW_PAGE_SLOTS);
+        let exchanges = self.topology.publish_counters_page(from);
         if queues.is_none() && channels.is_none() && exchanges.is_none() {
             return None;
         }
@@ -35,24 +35,24 @@ impl Shard {
     }
 }
 
-impl Watch {
+impl MonitoringState {
     /// Returns the totals that keep the counters of a queue, exchange or channel when it is deleted
     /// from this slot of its table.
-    pub(in super::super) fn deleted_at(&mut self, slot: usize) -> &mut Traffic {
+    pub(in super::super) fn deleted_totals_for_slot(&mut self, slot: usize) -> &mut Traffic {
         self.deleted.entry(slot / VIEW_PAGE_SLOTS).or_default()
     }
 }
 
 impl Traffic {
     pub(crate) fn add_queue(&mut self, queue: &Queue) {
-        if queue.role.is_named() {
+        if queue.role.is_visible_to_clients() {
             self.enqueued += queue.counters.entered;
-            self.queue_deliveries += queue.consumed();
+            self.queue_deliveries += queue.consumption_counts();
         }
     }
 
     pub(crate) fn add_channel(&mut self, channel: &Channel) {
         self.channel_publishes += channel.publishes;
-        self.channel_deliveries += channel.consumed();
+        self.channel_deliveries += channel.delivery_counts();
     }
 }

@@ -13,7 +13,7 @@ use crate::api::{Body, PublishRef};
 use crate::delivery::HeldPublish;
 use crate::shard::ShardSettings;
 use crate::shard::clients::Clients;
-use crate::shard::watch::Watch;
+use crate::shard::watch::MonitoringState;
 use crate::topology::Topology;
 
 /// A message that reaches only a queue whose name has this prefix is counted as captured.
@@ -95,7 +95,7 @@ pub(super) struct UnroutableMessage<'a> {
 }
 
 impl<'a> UnroutableMessage<'a> {
-    fn of(message: &'a Message, fate: UnroutableFate) -> Self {
+    fn from_message(message: &'a Message, fate: UnroutableFate) -> Self {
         let first_chunk = message.chunks().first().map(|chunk| &**chunk);
         Self {
             exchange: message.exchange(),
@@ -109,13 +109,13 @@ impl<'a> UnroutableMessage<'a> {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Unroutable {
-    tables: Map<Name, Table>,
+pub(super) struct UnroutableTracker {
+    tables: Map<Name, ExchangeUnroutableStats>,
     replaced_at: u64,
 }
 
 #[derive(Debug)]
-struct Table {
+struct ExchangeUnroutableStats {
     id: ExchangeId,
     counts: UnroutableCounts,
     /// The counts in the period of `UNROUTABLE_WINDOW_MS` that contains `last_at`, and in the
@@ -127,38 +127,47 @@ struct Table {
     samples: Samples,
 }
 
-impl Unroutable {
-    pub(super) fn forget(&mut self, id: ExchangeId) {
+impl UnroutableTracker {
+    pub(super) fn remove_exchange(&mut self, id: ExchangeId) {
         self.tables.retain(|_, table| table.id != id);
     }
 
     /// Starts tracking an exchange's unroutable messages. At the limit it replaces the least
     /// recently used exchange, or returns `None` if the last replacement was too recent.
-    fn admit(&mut self, name: &Name, id: ExchangeId, at: u64) -> Option<&mut Table> {
+    fn start_tracking_exchange(
+        &mut self,
+        name: &Name,
+        id: ExchangeId,
+        at: u64,
+    ) -> Option<&mut ExchangeUnroutableStats> {
         if self.tables.len() >= EXCHANGES_MAX {
             if at < self.replaced_at + REPLACEMENT_INTERVAL_MS {
                 return None;
             }
             self.replaced_at = at;
             let oldest = self.tables.values().min_by_key(|table| table.last_at)?;
-            self.forget(oldest.id);
+            self.remove_exchange(oldest.id);
         }
-        Some(self.tables.entry(name.clone()).or_insert_with(|| Table {
-            id,
-            counts: UnroutableCounts::default(),
-            windows: Default::default(),
-            first_at: at,
-            last_at: at,
-            keys: FrequentKeys::default(),
-            samples: Samples::default(),
-        }))
+        Some(
+            self.tables
+                .entry(name.clone())
+                .or_insert_with(|| ExchangeUnroutableStats {
+                    id,
+                    counts: UnroutableCounts::default(),
+                    windows: Default::default(),
+                    first_at: at,
+                    last_at: at,
+                    keys: FrequentKeys::default(),
+                    samples: Samples::default(),
+                }),
+        )
     }
 }
 
-impl Table {
+impl ExchangeUnroutableStats {
     /// Returns the counts in the period of `UNROUTABLE_WINDOW_MS` that contains the time `at`, and
     /// in the period before it.
-    fn windows_at(&self, at: u64) -> [UnroutableCounts; 2] {
+    fn window_counts_at(&self, at: u64) -> [UnroutableCounts; 2] {
         let [last, _] = self.windows;
         match (at / UNROUTABLE_WINDOW_MS).saturating_sub(self.last_at / UNROUTABLE_WINDOW_MS) {
             0 => self.windows,
@@ -167,16 +176,16 @@ impl Table {
         }
     }
 
-    fn count(&mut self, missed: &UnroutableMessage<'_>, at: u64) {
-        let [mut current, previous] = self.windows_at(at);
+    fn count_message(&mut self, missed: &UnroutableMessage<'_>, at: u64) {
+        let [mut current, previous] = self.window_counts_at(at);
         current.count(missed.fate);
         (self.windows, self.last_at) = ([current, previous], at);
         self.counts.count(missed.fate);
-        self.keys.count(missed.key, missed.fate, at);
+        self.keys.count_key(missed.key, missed.fate, at);
     }
 
     fn view(&self, exchange: &Name, at: u64) -> UnroutableExchange {
-        let [current, previous] = self.windows_at(at);
+        let [current, previous] = self.window_counts_at(at);
         let overlap_ms = UNROUTABLE_WINDOW_MS - at % UNROUTABLE_WINDOW_MS;
         let part = |count: u64| (count * overlap_ms).div_ceil(UNROUTABLE_WINDOW_MS);
         UnroutableExchange {
@@ -235,7 +244,7 @@ impl Shard {
             && held.groups.is_empty()
             && !held.message.exchange().is_empty()
         {
-            let missed = UnroutableMessage::of(&held.message, UnroutableFate::Captured);
+            let missed = UnroutableMessage::from_message(&held.message, UnroutableFate::Captured);
             self.watch.record_unroutable_message(
                 &self.clients,
                 &self.topology,
@@ -247,7 +256,7 @@ impl Shard {
     }
 }
 
-impl Watch {
+impl MonitoringState {
     /// Records an unroutable publish that is dropped or returned.
     #[cold]
     pub(in super::super) fn record_unroutable(
@@ -297,7 +306,7 @@ impl Watch {
         exchange: &Name,
         message: &Message,
     ) {
-        let mut missed = UnroutableMessage::of(message, UnroutableFate::Dropped);
+        let mut missed = UnroutableMessage::from_message(message, UnroutableFate::Dropped);
         missed.exchange = exchange.as_bytes();
         self.record_unroutable_message(
             clients,
@@ -309,7 +318,7 @@ impl Watch {
     }
 }
 
-impl Watch {
+impl MonitoringState {
     #[cold]
     fn record_unroutable_message(
         &mut self,
@@ -322,13 +331,14 @@ impl Watch {
         let unroutable = &mut self.unroutable;
         let table = match unroutable.tables.get_mut(missed.exchange) {
             Some(table) => Some(table),
-            None => (topology.exchange(missed.exchange))
-                .and_then(|exchange| unroutable.admit(&exchange.name, exchange.id, at)),
+            None => (topology.exchange(missed.exchange)).and_then(|exchange| {
+                unroutable.start_tracking_exchange(&exchange.name, exchange.id, at)
+            }),
         };
         let Some(table) = table else { return };
-        table.count(missed, at);
+        table.count_message(missed, at);
         let connections = &clients.connections;
         let publisher = || from.and_then(|id| Some((id, connections.get(&id)?.user.clone())));
-        table.samples.offer(missed, at, publisher);
+        table.samples.add_rate_limited(missed, at, publisher);
     }
 }

@@ -4,8 +4,8 @@ use menzil_model::{Fact, Name, Table};
 
 use super::Shard;
 use crate::api::{Object, Warning};
-use crate::arguments::{ArgumentOwner, misplaced};
-use crate::shard::watch::Watch;
+use crate::arguments::{ArgumentOwner, misplaced_arguments};
+use crate::shard::watch::MonitoringState;
 
 impl Shard {
     /// The warnings since the last call.
@@ -14,27 +14,31 @@ impl Shard {
     }
 }
 
-impl Watch {
+impl MonitoringState {
     /// Warns about the parts of a new definition that have no effect.
     pub(in super::super) fn warn_of_ignored_arguments(&mut self, fact: &Fact) {
         for part in fact.parts() {
             if let Fact::QueueDeclared(queue) = part {
                 let object = Object::Queue(queue.name.clone());
-                self.warn_of_arguments(ArgumentOwner::Queue, &queue.arguments, &object);
+                self.warn_of_misplaced_arguments(ArgumentOwner::Queue, &queue.arguments, &object);
             } else if let Fact::ExchangeDeclared(exchange) = part {
                 let object = Object::Exchange(exchange.name.clone());
-                self.warn_of_arguments(ArgumentOwner::Exchange, &exchange.arguments, &object);
+                self.warn_of_misplaced_arguments(
+                    ArgumentOwner::Exchange,
+                    &exchange.arguments,
+                    &object,
+                );
             }
         }
     }
 
-    pub(in super::super) fn warn_of_arguments(
+    pub(in super::super) fn warn_of_misplaced_arguments(
         &mut self,
         holder: ArgumentOwner,
         table: &Table,
         object: &Object,
     ) {
-        for argument in misplaced(holder, table) {
+        for argument in misplaced_arguments(holder, table) {
             self.warnings.add(Warning::IgnoredArgument {
                 object: object.clone(),
                 argument: Name::cut(argument),

@@ -3,19 +3,19 @@
 use menzil_model::table::Fields;
 use menzil_model::{Name, Value};
 
-use super::super::canonical::{Side, put_canonical};
+use super::super::canonical::{ValueSource, put_canonical};
 use super::super::carbon_copy::BCC;
-use super::super::criteria::{Criteria, Mode};
+use super::super::criteria::{HeaderCriteria, MatchMode};
 use super::Miss;
-use super::words::{Budget, typo_distance};
+use super::words::{ComparisonBudget, typo_distance};
 use crate::arguments::display_value;
 
 /// Returns a binding's unmet conditions and their cost (lower is closer to a match), or `None` if
 /// the binding is not a near miss.
 pub(super) fn near_miss(
-    criteria: Criteria<'_>,
+    criteria: HeaderCriteria<'_>,
     headers: Fields<'_>,
-    budget: &mut Budget,
+    budget: &mut ComparisonBudget,
 ) -> Option<(u32, Vec<Miss>)> {
     let mut met = 0;
     let mut missed = Vec::new();
@@ -33,11 +33,11 @@ pub(super) fn near_miss(
     match criteria.mode {
         // With `x-match=any`, one condition is enough, so report the one that is closest to being
         // met.
-        Mode::Any => {
+        MatchMode::Any => {
             let (cost, miss) = missed.into_iter().next()?;
-            (cost < COST_ABSENT).then(|| (cost + alone, vec![miss]))
+            (cost < COST_MISSING_HEADER).then(|| (cost + alone, vec![miss]))
         }
-        Mode::All => {
+        MatchMode::All => {
             let cost: u32 = missed.iter().map(|(cost, _)| *cost).sum();
             let is_near = missed.len() == 1 || cost <= COST_SUM_MAX;
             let misses = missed.into_iter().map(|(_, miss)| miss).collect();
@@ -52,7 +52,7 @@ fn unmet_condition(
     name: &[u8],
     wanted: Value<'_>,
     headers: Fields<'_>,
-    budget: &mut Budget,
+    budget: &mut ComparisonBudget,
 ) -> Option<(u32, Miss)> {
     let mut given = headers.filter(|(other, _)| *other == name && *other != BCC);
     let header = Name::cut(name);
@@ -66,7 +66,9 @@ fn unmet_condition(
                 similar = Some((apart, Name::cut(other)));
             }
         }
-        let cost = similar.as_ref().map_or(COST_ABSENT, |(apart, _)| *apart);
+        let cost = similar
+            .as_ref()
+            .map_or(COST_MISSING_HEADER, |(apart, _)| *apart);
         return Some((
             cost,
             Miss::HeaderAbsent {
@@ -77,7 +79,7 @@ fn unmet_condition(
         ));
     };
     let wanted_text = wanted_text?;
-    if canonical(wanted, Side::Binding) == canonical(given, Side::Message)
+    if canonical_bytes(wanted, ValueSource::Binding) == canonical_bytes(given, ValueSource::Message)
         && !matches!(given, Value::Void)
     {
         return None;
@@ -90,7 +92,7 @@ fn unmet_condition(
         // The values are close if only their types differ, such as the number 5 and the string "5".
         _ => wanted_text.trim_matches('"') == given_text.trim_matches('"'),
     };
-    let cost = if is_close { 1 } else { COST_VALUE };
+    let cost = if is_close { 1 } else { COST_DIFFERENT_VALUE };
     Some((
         cost,
         Miss::HeaderValue {
@@ -101,14 +103,14 @@ fn unmet_condition(
     ))
 }
 
-fn canonical(value: Value<'_>, side: Side) -> Vec<u8> {
+fn canonical_bytes(value: Value<'_>, side: ValueSource) -> Vec<u8> {
     let mut bytes = Vec::new();
     put_canonical(&mut bytes, value, side);
     bytes
 }
 
-const COST_VALUE: u32 = 2;
-const COST_ABSENT: u32 = 3;
+const COST_DIFFERENT_VALUE: u32 = 2;
+const COST_MISSING_HEADER: u32 = 3;
 /// Added to a near miss's cost, so that it ranks lower, if none of the binding's conditions holds.
 const COST_NOTHING_MATCHED: u32 = 2;
 const COST_SUM_MAX: u32 = 3;

@@ -15,14 +15,14 @@ use menzil_model::{Name, Properties, Set, Table};
 
 use super::Topology;
 use super::carbon_copy::RoutingKeys;
-use super::criteria::{Criteria, empty_matches_any};
-use super::index::{Index, IndexEntry, Scratch};
-use super::node::{Exchange, Role, TopologyNode};
+use super::criteria::{HeaderCriteria, empty_matches_any};
+use super::index::{BindingIndex, BindingMatchBuffers, IndexEntry};
+use super::node::{Exchange, NodeRole, TopologyNode};
 use crate::api::{Object, Refusal};
 use crate::headers::delay_of;
 
 pub use probe::{NearestSearch, Probe};
-use words::{Budget, typo_distance};
+use words::{ComparisonBudget, typo_distance};
 
 /// The result of a routing dry run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -212,12 +212,12 @@ pub struct Alternate {
 }
 
 /// The state of the traversal that builds an [`Explanation`].
-struct Walk<'a, 'k, 'p> {
+struct ExplainTraversal<'a, 'k, 'p> {
     topology: &'a Topology,
     keys: &'a RoutingKeys<'k>,
     properties: &'a Properties<'p>,
-    scratch: Scratch,
-    budget: Budget,
+    scratch: BindingMatchBuffers,
+    budget: ComparisonBudget,
     /// The nodes to visit, each with its slot, how it was reached, and whether the message was
     /// already delayed.
     to_visit: Vec<(usize, Arrival, bool)>,
@@ -253,12 +253,12 @@ impl Topology {
         if point.is_some_and(|exchange| exchange.definition.internal) {
             return refused(Refusal::InternalExchange(exchange.clone()), Vec::new());
         }
-        let mut walk = Walk {
+        let mut walk = ExplainTraversal {
             topology: self,
             keys,
             properties,
-            scratch: Scratch::default(),
-            budget: Budget(BUDGET),
+            scratch: BindingMatchBuffers::default(),
+            budget: ComparisonBudget(COMPARISONS_MAX),
             to_visit: vec![(start, Arrival::Publisher, false)],
             delay: delay_of(properties),
             edges: Vec::new(),
@@ -270,7 +270,7 @@ impl Topology {
         while let Some((number, from, has_waited)) = walk.to_visit.get(next).cloned() {
             next += 1;
             if let Some(exchange) = self.nodes.get(number).and_then(TopologyNode::exchange) {
-                let visit = walk.visit(number, exchange, (from, has_waited));
+                let visit = walk.visit_exchange(number, exchange, (from, has_waited));
                 if walk.visits.len() < LISTED_MAX {
                     walk.visits.push(visit);
                 } else {
@@ -278,25 +278,25 @@ impl Topology {
                 }
             }
         }
-        walk.explanation(start)
+        walk.into_explanation(start)
     }
 
     /// Returns the exchange names that differ from `name` by a likely typo.
     fn similar_exchanges(&self, name: &Name) -> Vec<Name> {
-        let mut budget = Budget(BUDGET);
+        let mut budget = ComparisonBudget(COMPARISONS_MAX);
         let near = self.exchange_names.keys().filter_map(|other| {
             let apart = typo_distance(name.as_bytes(), other.as_bytes(), &mut budget)?;
             Some((apart, other))
         });
         let mut near: Vec<(u32, &Name)> = near.collect();
         near.sort_unstable();
-        let names = near.into_iter().take(SIMILAR_MAX);
+        let names = near.into_iter().take(SIMILAR_NAMES_MAX);
         names.map(|(_, other)| other.clone()).collect()
     }
 }
 
-impl Walk<'_, '_, '_> {
-    fn visit(
+impl ExplainTraversal<'_, '_, '_> {
+    fn visit_exchange(
         &mut self,
         number: usize,
         exchange: &Exchange,
@@ -311,29 +311,30 @@ impl Walk<'_, '_, '_> {
         let has_waited = has_waited || matches!(wait, Some(Wait::For(_)));
         let (ends, choice) = match &exchange.index {
             _ if exchange.is_broker_only => (BTreeMap::new(), None),
-            Index::Default => (self.queues_by_name(), None),
-            Index::Single(single) => {
-                let choice = single.choice(self.properties);
+            BindingIndex::Default => (self.default_exchange_matches(), None),
+            BindingIndex::Single(single) => {
+                let choice = single.describe_choice(self.properties);
                 let ends = if choice.by == ChosenBy::Chance {
-                    let ends = single.entries(self.topology.destination_filter());
+                    let ends = single.live_destinations(self.topology.destination_filter());
                     ends.map(|end| (end.binding, end)).collect()
                 } else {
                     self.matching_entries(&exchange.index)
                 };
                 (ends, Some(choice))
             }
-            Index::Direct(_) | Index::Fanout(_) | Index::Topic(_) | Index::Headers(_) => {
-                (self.matching_entries(&exchange.index), None)
-            }
+            BindingIndex::Direct(_)
+            | BindingIndex::Fanout(_)
+            | BindingIndex::Topic(_)
+            | BindingIndex::Headers(_) => (self.matching_entries(&exchange.index), None),
         };
         let by_chance = ends.len() > 1 && choice.as_ref().is_some_and(|c| c.by == ChosenBy::Chance);
-        let is_default = matches!(exchange.index, Index::Default);
+        let is_default = matches!(exchange.index, BindingIndex::Default);
         let matched_count = ends.len();
         self.is_cut |= matched_count > LISTED_MAX;
         let matched = ends
             .values()
             .take(LISTED_MAX)
-            .filter_map(|end| self.explained_binding(*end, is_default));
+            .filter_map(|end| self.describe_binding(*end, is_default));
         let visit = Visit {
             exchange: definition.name.clone(),
             kind: definition.kind,
@@ -345,7 +346,8 @@ impl Walk<'_, '_, '_> {
             matched: matched.collect(),
             near: self.near_misses(number, exchange, &ends),
             choice,
-            alternate: self.alternate(exchange, ends.is_empty() && !exchange.is_broker_only),
+            alternate: self
+                .describe_alternate(exchange, ends.is_empty() && !exchange.is_broker_only),
         };
         for end in ends.values() {
             let from = || Arrival::Exchange(definition.name.clone());
@@ -380,10 +382,10 @@ impl Walk<'_, '_, '_> {
     }
 
     /// Returns the matching bindings, keyed by binding slot.
-    fn matching_entries(&mut self, index: &Index) -> BTreeMap<usize, IndexEntry> {
+    fn matching_entries(&mut self, index: &BindingIndex) -> BTreeMap<usize, IndexEntry> {
         let mut ends = BTreeMap::new();
         let living = self.topology.destination_filter();
-        index.matches(
+        index.for_each_match(
             self.keys,
             self.properties,
             living,
@@ -396,7 +398,7 @@ impl Walk<'_, '_, '_> {
     }
 
     /// Returns the default exchange's implicit bindings to the queues named by the routing keys.
-    fn queues_by_name(&self) -> BTreeMap<usize, IndexEntry> {
+    fn default_exchange_matches(&self) -> BTreeMap<usize, IndexEntry> {
         let mut ends = BTreeMap::new();
         for key in self.keys.iter() {
             if let Some(number) = self.topology.queue_names.get(key).copied()
@@ -420,8 +422,8 @@ impl Walk<'_, '_, '_> {
         (self.topology.nodes.get(number)).map_or(0, TopologyNode::outgoing_count)
     }
 
-    fn explained_binding(&self, end: IndexEntry, is_default: bool) -> Option<Taken> {
-        let to = self.object(end.node)?;
+    fn describe_binding(&self, end: IndexEntry, is_default: bool) -> Option<Taken> {
+        let to = self.object_at_slot(end.node)?;
         if is_default {
             let (Object::Queue(name) | Object::Exchange(name)) = &to;
             return Some(Taken {
@@ -441,15 +443,17 @@ impl Walk<'_, '_, '_> {
         })
     }
 
-    fn object(&self, point: usize) -> Option<Object> {
+    fn object_at_slot(&self, point: usize) -> Option<Object> {
         match &self.topology.nodes.get(point)?.role {
-            Role::Undeclared => None,
-            Role::Queue(name) => Some(Object::Queue(name.clone())),
-            Role::Exchange(exchange) => Some(Object::Exchange(exchange.definition.name.clone())),
+            NodeRole::Undeclared => None,
+            NodeRole::Queue(name) => Some(Object::Queue(name.clone())),
+            NodeRole::Exchange(exchange) => {
+                Some(Object::Exchange(exchange.definition.name.clone()))
+            }
         }
     }
 
-    fn alternate(&self, exchange: &Exchange, is_unmatched: bool) -> Option<Alternate> {
+    fn describe_alternate(&self, exchange: &Exchange, is_unmatched: bool) -> Option<Alternate> {
         let name = exchange.alternate.clone()?;
         let is_missing = !self.topology.exchange_names.contains_key(&name);
         Some(Alternate {
@@ -470,37 +474,37 @@ impl Walk<'_, '_, '_> {
         let keep = |near: &mut Vec<(u32, usize, Vec<Miss>)>, most: usize| {
             if near.len() > most {
                 near.sort_by_key(|(cost, binding, _)| (*cost, *binding));
-                near.truncate(NEAR_MAX);
+                near.truncate(NEAR_MISSES_MAX);
             }
         };
         let topology = self.topology;
         let point = topology.nodes.get(number);
         match &exchange.index {
-            Index::Default => {
+            BindingIndex::Default => {
                 for (name, queue) in &topology.queue_names {
                     if !matched.contains_key(queue)
                         && let Some((cost, miss)) = self.nearest_key_miss(name.as_bytes(), false)
                     {
                         near.push((cost, *queue, vec![miss]));
-                        keep(&mut near, 2 * NEAR_MAX);
+                        keep(&mut near, 2 * NEAR_MISSES_MAX);
                     }
                 }
             }
-            Index::Direct(_) | Index::Topic(_) | Index::Headers(_) => {
-                let is_topic = matches!(exchange.index, Index::Topic(_));
-                let is_headers = matches!(exchange.index, Index::Headers(_));
+            BindingIndex::Direct(_) | BindingIndex::Topic(_) | BindingIndex::Headers(_) => {
+                let is_topic = matches!(exchange.index, BindingIndex::Topic(_));
+                let is_headers = matches!(exchange.index, BindingIndex::Headers(_));
                 for binding in point.into_iter().flat_map(|point| point.outgoing.iter()) {
                     let record = topology.bindings.get(binding);
                     let Some(record) = record.filter(|record| {
                         record.index.is_some()
                             && !matched.contains_key(&binding)
-                            && !topology.is_dead(binding)
+                            && !topology.is_binding_dead(binding)
                     }) else {
                         continue;
                     };
                     let found = if is_headers {
                         let headers = self.properties.header_fields();
-                        let criteria = Criteria::of(
+                        let criteria = HeaderCriteria::from_arguments(
                             &record.binding.arguments,
                             empty_matches_any(&exchange.definition),
                         );
@@ -512,14 +516,14 @@ impl Walk<'_, '_, '_> {
                     };
                     if let Some((cost, misses)) = found {
                         near.push((cost, binding, misses));
-                        keep(&mut near, 2 * NEAR_MAX);
+                        keep(&mut near, 2 * NEAR_MISSES_MAX);
                     }
                 }
             }
-            Index::Fanout(_) | Index::Single(_) => {}
+            BindingIndex::Fanout(_) | BindingIndex::Single(_) => {}
         }
         keep(&mut near, 0);
-        let is_default = matches!(exchange.index, Index::Default);
+        let is_default = matches!(exchange.index, BindingIndex::Default);
         let near = near.into_iter().filter_map(|(_, binding, misses)| {
             let point = match topology.bindings.get(binding) {
                 _ if is_default => binding,
@@ -532,7 +536,7 @@ impl Walk<'_, '_, '_> {
                 node: point,
                 destination,
             };
-            let binding = self.explained_binding(end, is_default)?;
+            let binding = self.describe_binding(end, is_default)?;
             Some(Near { binding, misses })
         });
         near.collect()
@@ -547,7 +551,7 @@ impl Walk<'_, '_, '_> {
     }
 
     /// Builds the result, marking the queues that are reached only through a random choice.
-    fn explanation(mut self, start: usize) -> Explanation {
+    fn into_explanation(mut self, start: usize) -> Explanation {
         let mut next: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
         for (from, to, _) in self.edges.iter().filter(|(_, _, by_chance)| !by_chance) {
             next.entry(*from).or_default().push(*to);
@@ -565,7 +569,7 @@ impl Walk<'_, '_, '_> {
         let reached = self.seen.iter().filter_map(|number| {
             let point = topology.nodes.get(*number)?;
             match (&point.role, point.destination) {
-                (Role::Queue(name), Destination::Queue(_)) => Some(Reach {
+                (NodeRole::Queue(name), Destination::Queue(_)) => Some(Reach {
                     queue: name.clone(),
                     by_chance: !certain.contains(number),
                 }),
@@ -598,8 +602,8 @@ const LISTED_MAX: usize = 100;
 /// Maximum number of listed queues.
 const QUEUES_MAX: usize = 10_000;
 /// Maximum number of listed near misses per exchange.
-const NEAR_MAX: usize = 5;
+const NEAR_MISSES_MAX: usize = 5;
 /// Maximum number of suggested exchange names.
-const SIMILAR_MAX: usize = 3;
+const SIMILAR_NAMES_MAX: usize = 3;
 /// Maximum number of word or letter comparisons in one search for near misses or similar names.
-const BUDGET: u64 = 20_000_000;
+const COMPARISONS_MAX: u64 = 20_000_000;

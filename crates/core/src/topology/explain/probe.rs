@@ -2,11 +2,11 @@
 
 use menzil_model::{Name, Properties};
 
-use super::super::index::{Index, IndexEntry, Scratch};
+use super::super::index::{BindingIndex, BindingMatchBuffers, IndexEntry};
 use super::super::node::TopologyNode;
 use super::super::{BindingView, RoutingKeys, Targets, Topology};
 use super::Miss;
-use super::words::{self, Budget};
+use super::words::{self, ComparisonBudget};
 
 /// The result of a routing dry run for a message without headers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,15 +63,18 @@ impl Topology {
     pub fn matching_bindings(&self, exchange: &Name, key: &Name, count: usize) -> Vec<BindingView> {
         let (keys, properties) = (RoutingKeys::one(key.as_bytes()), Properties::default());
         let (mut targets, mut scratch, mut found) =
-            (Targets::new(), Scratch::default(), Vec::new());
+            (Targets::new(), BindingMatchBuffers::default(), Vec::new());
         if let Some(from) = self.exchange(exchange.as_bytes()) {
             let _routed = self.route(from.id, &keys, &properties, &mut targets);
         }
         let passed = targets.exchanges().iter();
         for passed in passed.filter_map(|number| self.nodes.get(*number)?.exchange()) {
-            if matches!(passed.index, Index::Direct(_) | Index::Topic(_)) {
+            if matches!(
+                passed.index,
+                BindingIndex::Direct(_) | BindingIndex::Topic(_)
+            ) {
                 let add = |end: IndexEntry| found.push(end.binding);
-                (passed.index).matches(
+                (passed.index).for_each_match(
                     &keys,
                     &properties,
                     self.destination_filter(),
@@ -88,11 +91,11 @@ impl Topology {
 /// Finds the binding key that comes closest to matching a routing key. All searches share one
 /// budget of comparisons, and find nothing once it is exhausted.
 #[derive(Debug)]
-pub struct NearestSearch(Budget);
+pub struct NearestSearch(ComparisonBudget);
 
 impl Default for NearestSearch {
     fn default() -> Self {
-        Self(Budget(500_000))
+        Self(ComparisonBudget(500_000))
     }
 }
 

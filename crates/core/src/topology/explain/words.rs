@@ -9,9 +9,9 @@ use super::Miss;
 
 /// The remaining work budget of a near-miss search, in word or letter comparisons.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Budget(pub(super) u64);
+pub(super) struct ComparisonBudget(pub(super) u64);
 
-impl Budget {
+impl ComparisonBudget {
     /// Deducts `pairs` comparisons. Returns false if the budget is exhausted.
     pub(super) fn spend(&mut self, pairs: usize) -> bool {
         let left = self.0.checked_sub(pairs as u64);
@@ -23,16 +23,16 @@ impl Budget {
 /// A one-word edit that would make the routing key match, and its cost. A lower cost means a closer
 /// match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Change {
+struct WordEdit {
     cost: u32,
-    kind: Kind,
+    kind: WordEditKind,
     /// The edit's zero-based word positions in the pattern and the key. Of otherwise equal edits,
     /// the last one wins.
     place: Reverse<(usize, usize)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Kind {
+enum WordEditKind {
     Misspelt,
     ExtraWord,
     MissingWord,
@@ -45,12 +45,12 @@ pub(super) fn near_miss(
     pattern: &[u8],
     key: &[u8],
     has_wildcards: bool,
-    budget: &mut Budget,
+    budget: &mut ComparisonBudget,
 ) -> Option<(u32, Miss)> {
     if is_clearly_different(pattern, key) {
         return None;
     }
-    let (pattern, key) = (words(pattern), words(key));
+    let (pattern, key) = (split_words(pattern), split_words(key));
     let is_many = |word: &[u8]| has_wildcards && word == b"#";
     let is_one = |word: &[u8]| has_wildcards && word == b"*";
     let is_literal = |word: &[u8]| !is_many(word) && !is_one(word);
@@ -73,17 +73,17 @@ pub(super) fn near_miss(
     }
     // One row of the edit table. Element `n` holds whether the pattern so far matches the key's
     // first `n` words without an edit, and the cheapest single edit with which it does.
-    let mut row: Vec<(bool, Option<Change>)> = vec![(false, None); key.len() + 1];
+    let mut row: Vec<(bool, Option<WordEdit>)> = vec![(false, None); key.len() + 1];
     if let Some(start) = row.first_mut() {
         start.0 = true;
     }
     for (at, word) in pattern.iter().enumerate() {
         skip_extra_word(&mut row, at, &key, literals);
-        let mut next: Vec<(bool, Option<Change>)> = vec![(false, None); key.len() + 1];
+        let mut next: Vec<(bool, Option<WordEdit>)> = vec![(false, None); key.len() + 1];
         let mut many = (false, None);
         for (place, (clean, changed)) in row.iter().copied().enumerate() {
             if is_many(word) {
-                many = (many.0 || clean, cheapest(many.1, changed));
+                many = (many.0 || clean, cheaper_edit(many.1, changed));
                 if let Some(here) = next.get_mut(place) {
                     *here = many;
                 }
@@ -91,28 +91,28 @@ pub(super) fn near_miss(
             }
             // The key is missing this word of the pattern.
             let is_left = literals > usize::from(is_literal(word));
-            let less = (clean && is_left).then_some(Change {
-                cost: COST_COUNT + u32::from(is_literal(word)),
-                kind: Kind::MissingWord,
+            let less = (clean && is_left).then_some(WordEdit {
+                cost: COST_EXTRA_OR_MISSING_WORD + u32::from(is_literal(word)),
+                kind: WordEditKind::MissingWord,
                 place: Reverse((at, place)),
             });
             if let Some(here) = next.get_mut(place) {
-                here.1 = cheapest(here.1, less);
+                here.1 = cheaper_edit(here.1, less);
             }
             let (Some(given), Some(there)) = (key.get(place), next.get_mut(place + 1)) else {
                 continue;
             };
             if is_one(word) || word == given {
                 there.0 |= clean;
-                there.1 = cheapest(there.1, changed);
+                there.1 = cheaper_edit(there.1, changed);
             } else if clean {
-                let change = substitution(word, given, literals > 1, budget);
-                let change = change.map(|(cost, kind)| Change {
+                let change = word_substitution_cost(word, given, literals > 1, budget);
+                let change = change.map(|(cost, kind)| WordEdit {
                     cost,
                     kind,
                     place: Reverse((at, place)),
                 });
-                there.1 = cheapest(there.1, change);
+                there.1 = cheaper_edit(there.1, change);
             }
         }
         row = next;
@@ -124,13 +124,13 @@ pub(super) fn near_miss(
     let given = key.get(in_key).copied().unwrap_or_default();
     let (place, wanted, given) = (in_key + 1, Name::cut(wanted), Name::cut(given));
     let miss = match change.kind {
-        Kind::Misspelt | Kind::DifferentWord => Miss::Word {
+        WordEditKind::Misspelt | WordEditKind::DifferentWord => Miss::Word {
             place,
             wanted,
             given,
         },
-        Kind::ExtraWord => Miss::WordMore { place, given },
-        Kind::MissingWord => Miss::WordLess { place, wanted },
+        WordEditKind::ExtraWord => Miss::WordMore { place, given },
+        WordEditKind::MissingWord => Miss::WordLess { place, wanted },
     };
     Some((change.cost, miss))
 }
@@ -152,44 +152,56 @@ fn is_clearly_different(pattern: &[u8], key: &[u8]) -> bool {
 }
 
 /// Updates a row of the edit table with the edits that skip one extra word in the key.
-fn skip_extra_word(row: &mut [(bool, Option<Change>)], at: usize, key: &[&[u8]], literals: usize) {
+fn skip_extra_word(
+    row: &mut [(bool, Option<WordEdit>)],
+    at: usize,
+    key: &[&[u8]],
+    literals: usize,
+) {
     if literals == 0 {
         return;
     }
     for place in 0..key.len() {
-        let more = row.get(place).is_some_and(|here| here.0).then_some(Change {
-            cost: COST_COUNT,
-            kind: Kind::ExtraWord,
-            place: Reverse((at, place)),
-        });
+        let more = row
+            .get(place)
+            .is_some_and(|here| here.0)
+            .then_some(WordEdit {
+                cost: COST_EXTRA_OR_MISSING_WORD,
+                kind: WordEditKind::ExtraWord,
+                place: Reverse((at, place)),
+            });
         if let Some(there) = row.get_mut(place + 1) {
-            there.1 = cheapest(there.1, more);
+            there.1 = cheaper_edit(there.1, more);
         }
     }
 }
 
-fn cheapest(left: Option<Change>, right: Option<Change>) -> Option<Change> {
+fn cheaper_edit(left: Option<WordEdit>, right: Option<WordEdit>) -> Option<WordEdit> {
     match (left, right) {
         (Some(left), Some(right)) => Some(left.min(right)),
         (left, right) => left.or(right),
     }
 }
 
-fn substitution(
+fn word_substitution_cost(
     wanted: &[u8],
     given: &[u8],
     may_be_other: bool,
-    budget: &mut Budget,
-) -> Option<(u32, Kind)> {
+    budget: &mut ComparisonBudget,
+) -> Option<(u32, WordEditKind)> {
     match typo_distance(wanted, given, budget) {
-        Some(letters) => Some((letters, Kind::Misspelt)),
-        None => may_be_other.then_some((COST_OTHER, Kind::DifferentWord)),
+        Some(letters) => Some((letters, WordEditKind::Misspelt)),
+        None => may_be_other.then_some((COST_DIFFERENT_WORD, WordEditKind::DifferentWord)),
     }
 }
 
 /// Returns the edit distance of two strings if it is small enough for a typo. Insertions,
 /// deletions, substitutions and transpositions each count as one.
-pub(super) fn typo_distance(left: &[u8], right: &[u8], budget: &mut Budget) -> Option<u32> {
+pub(super) fn typo_distance(
+    left: &[u8],
+    right: &[u8],
+    budget: &mut ComparisonBudget,
+) -> Option<u32> {
     let longer = left.len().max(right.len());
     if left.eq_ignore_ascii_case(right) {
         return Some(1);
@@ -228,7 +240,7 @@ pub(super) fn typo_distance(left: &[u8], right: &[u8], budget: &mut Budget) -> O
 }
 
 /// Splits a key into words, as a topic exchange does.
-fn words(text: &[u8]) -> Vec<&[u8]> {
+fn split_words(text: &[u8]) -> Vec<&[u8]> {
     if text.is_empty() {
         return Vec::new();
     }
@@ -239,15 +251,15 @@ fn words(text: &[u8]) -> Vec<&[u8]> {
 const TYPOS_MAX: u32 = 2;
 /// Longer words are not checked for typos.
 const LETTERS_MAX: usize = 64;
-const COST_COUNT: u32 = 3;
-const COST_OTHER: u32 = 5;
+const COST_EXTRA_OR_MISSING_WORD: u32 = 3;
+const COST_DIFFERENT_WORD: u32 = 5;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn describe_miss(pattern: &str, key: &str) -> String {
-        let mut budget = Budget(1 << 20);
+        let mut budget = ComparisonBudget(1 << 20);
         match near_miss(pattern.as_bytes(), key.as_bytes(), true, &mut budget) {
             None => "far".to_owned(),
             Some((
@@ -315,7 +327,7 @@ mod tests {
     fn the_search_stops_when_the_budget_is_exhausted() {
         let pattern = "#.a.".repeat(40);
         let key = "b.".repeat(120);
-        let mut budget = Budget(5000);
+        let mut budget = ComparisonBudget(5000);
         for _ in 0..10 {
             near_miss(pattern.as_bytes(), key.as_bytes(), true, &mut budget);
         }

@@ -216,7 +216,7 @@ fn rebuilt(naive: &ReferenceModel) -> Topology {
 /// Returns the queues that `Topology::explain` reports for a publish.
 fn explained(topology: &Topology, publish: &Publish) -> BTreeSet<QueueId> {
     let keys = publish.keys.iter().map(|key| key.as_bytes());
-    let keys = RoutingKeys::of(keys.collect());
+    let keys = RoutingKeys::from_keys(keys.collect());
     let name = Name::from(EXCHANGES[usize::try_from(publish.from.0).unwrap()].0);
     let explanation = topology.explain(&name, &keys, &with_headers(Some(&publish.headers)));
     let is_there = topology.exchange_by_id(publish.from).is_some();
@@ -242,7 +242,7 @@ fn explained(topology: &Topology, publish: &Publish) -> BTreeSet<QueueId> {
 
 fn routed(topology: &Topology, publish: &Publish, scratch: &mut Targets) -> BTreeSet<QueueId> {
     let keys = publish.keys.iter().map(|key| key.as_bytes());
-    let keys = RoutingKeys::of(keys.collect());
+    let keys = RoutingKeys::from_keys(keys.collect());
     let properties = with_headers(Some(&publish.headers));
     let outcome = topology.route(publish.from, &keys, &properties, scratch);
     let queues: BTreeSet<QueueId> = scratch.queues().iter().copied().collect();

@@ -36,7 +36,7 @@ fn key_placement_matches_the_test_vectors() {
         assert_eq!(numbered.of(key), by_number, "{key:?} by number");
     }
     let mut targets = Targets::new();
-    let both = RoutingKeys::of([&b"a"[..], b"b"].into_iter().collect());
+    let both = RoutingKeys::from_keys([&b"a"[..], b"b"].into_iter().collect());
     let _ = numbered.route(&both, &Properties::default(), &mut targets);
     assert_eq!(numbered.name(targets.queues()[0]), "a");
 }
@@ -359,7 +359,7 @@ fn a_property_is_hashed_in_place_of_the_routing_key() {
 #[test]
 fn consistent_hash_ignores_cc_keys_and_modulus_hash_uses_them() {
     let copied = |hashing: &Hashing, keys: &[&'static [u8]]| {
-        let keys = RoutingKeys::of(keys.iter().copied().collect());
+        let keys = RoutingKeys::from_keys(keys.iter().copied().collect());
         let mut targets = Targets::new();
         let _ = hashing.route(&keys, &Properties::default(), &mut targets);
         targets.queues().to_vec()
