@@ -170,14 +170,11 @@ impl Shard {
     /// If any channel of the connection is parked (waiting for a `basic.get` or a replay), returns
     /// the bytes of the publishes queued on those channels. The driver stops reading from the
     /// connection meanwhile.
+    #[inline]
     pub fn parked_bytes(&self, connection: ConnectionId) -> Option<u64> {
-        self.clients
-            .parked
-            .iter()
-            .filter(|key| key.connection == connection)
-            .filter_map(|key| self.clients.channels.get(key)?.blocked.as_ref())
-            .map(|parked| parked.queued_bytes)
-            .reduce(|sum, bytes| sum + bytes)
+        // The driver asks after every publish, and usually no channel is parked.
+        self.clients.parked.first()?;
+        self.clients.parked_bytes(connection)
     }
 
     /// Resumes the channels whose `basic.get` waits for the queue `of`.
@@ -243,6 +240,15 @@ impl Queues {
 }
 
 impl Clients {
+    #[cold]
+    fn parked_bytes(&self, connection: ConnectionId) -> Option<u64> {
+        (self.parked.iter())
+            .filter(|key| key.connection == connection)
+            .filter_map(|key| self.channels.get(key)?.blocked.as_ref())
+            .map(|parked| parked.queued_bytes)
+            .reduce(|sum, bytes| sum + bytes)
+    }
+
     pub(super) fn park_channel(&mut self, key: ChannelKey, waiting: BlockedOn) {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;

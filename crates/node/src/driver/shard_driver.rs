@@ -543,6 +543,7 @@ impl Batch<'_> {
     }
 
     /// Stops reading from a connection one of whose channels waits for the journal.
+    #[inline]
     pub fn park(&mut self, link: &Arc<ConnectionHandle>) {
         if self.state.shard.parked_bytes(link.id).is_some()
             && !link.parked.swap(true, Ordering::AcqRel)
