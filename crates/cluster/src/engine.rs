@@ -283,6 +283,9 @@ impl<D: Disk> Engine<D> {
     pub fn set_draining(&mut self, is_draining: bool) {
         if std::mem::replace(&mut self.shared.nodes.is_draining, is_draining) != is_draining {
             self.wake_leaders();
+            // At once, because another node may be drained right after this one is revived.
+            self.ping_all();
+            (self.shared.signal.wake)();
         }
     }
 

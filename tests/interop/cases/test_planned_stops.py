@@ -212,7 +212,9 @@ def test_k18_a_crash_deletes_an_auto_delete_exchange_that_lost_its_last_binding(
 
 def change_leader(cluster):
     leader = cluster.leader()
-    leader.ctl("drain")
+    # A drain is refused until the node has heard that the others are in service again.
+    drain = [leader.binary, "ctl", "--data-dir", leader.data, "drain"]
+    until(lambda: subprocess.run(drain, capture_output=True, check=False).returncode == 0, "the drain")
     leader.ctl("revive")
     cluster.wait_until_replicated()
 
