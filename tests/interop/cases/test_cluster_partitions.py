@@ -128,6 +128,7 @@ def test_k9_a_node_that_is_cut_off_from_one_leader_is_not_ready(cluster):
             cut([leader], [first])
             until(lambda: group(third.status(), "a")["leader"] == third.name, "the hand-over")
             assert serves(third, "a")
+        until(lambda: busy.connection.is_closed, "the old leader to close its client's connection")
 
 
 if __name__ == "__main__":
