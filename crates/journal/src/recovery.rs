@@ -1,6 +1,6 @@
 //! Reads and checks the files of a data directory that is not open.
 //!
-//! `listing` finds the files, `scan` and `stream` read one segment, and `walk` passes over the
+//! `listing` finds the files, `scan` and `stream` read one segment, and `walk` reads the
 //! whole log. `Journal::open`, the offline tools and backups share this code.
 
 pub(crate) mod cold_scan;
