@@ -77,6 +77,9 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     /// Applies changes to the user or its permissions, if there are any.
     fn review_permissions(&mut self);
 
+    /// When the credentials expire. The loop then has the permissions reviewed.
+    fn expires_at_ms(&self) -> Option<u64>;
+
     /// The backend has answered the guard's open questions.
     fn on_permissions_known(&mut self);
 
@@ -113,6 +116,11 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8>;
 
     fn log_end(&self, end: &End<Self::CloseReason>);
+
+    /// Ends the connection once pending output is sent, and logs the reason at that level.
+    fn end(&mut self, level: Logger, why: &str) {
+        self.state().end = Some(End::Described(level, why.to_owned()));
+    }
 }
 
 /// How a connection ends.
@@ -217,10 +225,9 @@ pub(crate) fn receive(handler: &mut impl Handler, bytes: &mut [u8]) {
 
 fn deadline(handler: &mut impl Handler) -> Instant {
     let own_ms = handler.deadline_ms().unwrap_or(u64::MAX);
+    let own_ms = own_ms.min(handler.expires_at_ms().unwrap_or(u64::MAX));
     let state = handler.state();
-    let at_ms = state
-        .deadline_ms()
-        .map_or(own_ms, |at_ms| at_ms.min(own_ms));
+    let at_ms = own_ms.min(state.deadline_ms().unwrap_or(u64::MAX));
     state.node.clock.instant(at_ms).into()
 }
 
@@ -233,6 +240,10 @@ fn arm(timer: Pin<&mut Sleep>, due: Instant) {
 
 fn on_timer(handler: &mut impl Handler) {
     let now_ms = handler.state().now_ms();
+    if handler.expires_at_ms().is_some_and(|at_ms| at_ms <= now_ms) {
+        handler.state().link.request_permission_check();
+        handler.review_permissions();
+    }
     handler.on_timer(now_ms);
     handler.state().flush();
 }

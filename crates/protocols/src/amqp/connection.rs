@@ -104,6 +104,10 @@ impl Handler for Connection {
         }
     }
 
+    fn expires_at_ms(&self) -> Option<u64> {
+        self.permissions.expires_at_ms
+    }
+
     fn on_permissions_known(&mut self) {
         self.permissions.apply(&mut self.state);
     }
@@ -154,18 +158,10 @@ impl Handler for Connection {
         let mut outbound = self.state.link.outbound();
         let heartbeat = outbound.amqp().and_then(|one| one.heartbeat_due());
         drop(outbound);
-        let all = [
-            self.inbound.deadline(),
-            heartbeat,
-            self.permissions.expires_at_ms,
-        ];
-        all.into_iter().flatten().min()
+        self.inbound.deadline().into_iter().chain(heartbeat).min()
     }
 
     fn on_timer(&mut self, now_ms: u64) {
-        if self.permissions.have_expired(now_ms) {
-            self.review();
-        }
         let deferred = self.actions.len();
         self.inbound.timeout(now_ms, &mut self.actions);
         self.state.link.on_idle(now_ms);

@@ -11,8 +11,8 @@ use super::executor::{Executor, Held, Stop};
 use super::opening::{self, AuthRequest};
 use crate::amqp::NEAR_LIMIT_TEXT;
 use crate::connection::{
-    self, Boundary, CloseCause, ConnectionState, End, FrameHandler, Framed, LazyBatch, Logger,
-    Revocation, ServerClose, Wait, isolation,
+    self, Boundary, CloseCause, ConnectionState, End, FrameHandler, Framed, Handler as _,
+    LazyBatch, Logger, Revocation, ServerClose, Wait, isolation,
 };
 
 /// The state is created for AMQP 0-9-1, before the client has chosen. This protocol ends with
@@ -232,10 +232,8 @@ impl Connection {
         }
         self.state.flush();
         let describe = |fault: &Fault| format!("closed by the server: {fault}");
-        self.state.end = Some(End::Described(
-            level,
-            fault.map_or_else(|| "closed by the client".to_owned(), describe),
-        ));
+        let why = fault.map(describe);
+        self.end(level, why.as_deref().unwrap_or("closed by the client"));
     }
 
     /// The `close` follows the commit of what the connection has done.

@@ -109,6 +109,19 @@ pub(crate) enum Wait<A> {
     Permissions,
     /// An alarm, the journal, or output that the client has not read.
     Room,
+    /// The commands have used up the shard's budget of work, so other tasks run first.
+    Yield,
+}
+
+impl<A> Wait<A> {
+    /// For [`Handler::resume`], before which the loop has looked up all open permissions.
+    pub(crate) fn is_over<R>(&self, state: &ConnectionState<R>) -> bool {
+        match self {
+            Self::Permissions | Self::Yield => true,
+            Self::Room => state.has_room(),
+            Self::Auth(_) => false,
+        }
+    }
 }
 
 impl<A> Framed<A> {
@@ -153,14 +166,9 @@ impl<P: FrameHandler> Handler for P {
         self.on_input(bytes);
     }
 
-    /// The loop has looked up all open permissions before it calls this.
     fn resume(&mut self) -> bool {
         let (state, framed) = self.parts();
-        let may_continue = match framed.wait {
-            Some(Wait::Permissions) => true,
-            Some(Wait::Room) => state.has_room(),
-            Some(Wait::Auth(_)) | None => false,
-        };
+        let may_continue = matches!(&framed.wait, Some(wait) if wait.is_over(state));
         if may_continue {
             continue_after_wait(self);
         }
@@ -194,6 +202,10 @@ impl<P: FrameHandler> Handler for P {
         }
     }
 
+    fn expires_at_ms(&self) -> Option<u64> {
+        self.parts().1.permissions.expires_at_ms
+    }
+
     fn on_permissions_known(&mut self) {
         self.apply_permissions();
     }
@@ -207,22 +219,12 @@ impl<P: FrameHandler> Handler for P {
     }
 
     fn deadline_ms(&self) -> Option<u64> {
-        let (state, framed) = self.parts();
-        let all = [
-            timeout_at_ms(self),
-            self.heartbeat_due_ms(),
-            framed.permissions.expires_at_ms,
-            Some(state.now_ms() + REST_INTERVAL_MS),
-        ];
+        let rest_ms = self.parts().0.now_ms() + REST_INTERVAL_MS;
+        let all = [timeout_at_ms(self), self.heartbeat_due_ms(), Some(rest_ms)];
         all.into_iter().flatten().min()
     }
 
     fn on_timer(&mut self, now_ms: u64) {
-        let (state, framed) = self.parts();
-        if framed.permissions.have_expired(now_ms) {
-            state.link.request_permission_check();
-            self.review_permissions();
-        }
         if timeout_at_ms(self).is_some_and(|at_ms| at_ms <= now_ms) {
             return self.on_timeout();
         }

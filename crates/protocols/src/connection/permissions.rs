@@ -58,8 +58,4 @@ impl Permissions {
         );
         state.node.flush(&mut state.touched);
     }
-
-    pub(crate) fn have_expired(&self, now_ms: u64) -> bool {
-        self.expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms)
-    }
 }

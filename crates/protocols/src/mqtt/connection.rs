@@ -110,6 +110,10 @@ impl Handler for Connection {
         self.review();
     }
 
+    fn expires_at_ms(&self) -> Option<u64> {
+        self.access.identity.expires_at_ms
+    }
+
     fn on_permissions_known(&mut self) {
         self.review_subscriptions();
         self.inbound.enable_permission_precheck();
@@ -139,19 +143,11 @@ impl Handler for Connection {
     }
 
     fn deadline_ms(&self) -> Option<u64> {
-        let all = [
-            self.inbound.throttled_until_ms(),
-            self.inbound.deadline(),
-            self.access.identity.expires_at_ms,
-        ];
+        let all = [self.inbound.throttled_until_ms(), self.inbound.deadline()];
         all.into_iter().flatten().min()
     }
 
     fn on_timer(&mut self, now_ms: u64) {
-        if self.access.identity.has_expired(&self.state.node.clock) {
-            self.state.link.request_permission_check();
-            self.review();
-        }
         self.in_batch(|inbound, executor| inbound.timeout(now_ms, executor));
         if self.inbound.throttled_until_ms().is_some() {
             self.decode(&[]);

@@ -1,6 +1,8 @@
 //! MQTT authentication: passwords, certificates, SCRAM and anonymous clients.
 
 use std::net::IpAddr;
+use std::pin::pin;
+use std::sync::Arc;
 
 use menzil_base::Secret;
 use menzil_base::config::{Anonymous, Protocol};
@@ -19,6 +21,7 @@ use menzil_node::users::{PasswordFingerprint, Users};
 
 use super::Service;
 use super::service::UnknownUser;
+use crate::connection::{Handler, await_login};
 
 /// The state of a login, with the authentication data for the client.
 pub(crate) enum Progress {
@@ -39,8 +42,23 @@ pub(crate) struct Refused {
     pub(crate) advice: &'static str,
 }
 
-/// Authenticates the client. Password checks queue when many clients connect at once.
-pub(crate) async fn admit(
+/// Authenticates the client. `None` if the connection ended meanwhile.
+pub(crate) async fn check(
+    handler: &mut impl Handler,
+    service: &Service,
+    (login, challenge): (&Login, Option<Box<Challenge>>),
+    from: IpAddr,
+    session: Option<Session<'_>>,
+) -> Option<Result<Progress, Refused>> {
+    let state = handler.state();
+    let (node, link) = (Arc::clone(&state.node), Arc::clone(&state.link));
+    let from = (from, link.certificate());
+    let admitted = pin!(admit(&node, service, (login, challenge), from, session));
+    await_login(handler, login.is_renewal, admitted).await
+}
+
+/// Password checks queue when many clients connect at once.
+async fn admit(
     node: &Node,
     service: &Service,
     (login, challenge): (&Login, Option<Box<Challenge>>),

@@ -2,7 +2,6 @@
 //!
 //! A client may log in more than once. Its session then passes to the new user.
 
-use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -18,7 +17,7 @@ use menzil_node::slot::{ConnectionSlot, failover_reason, is_led_elsewhere, lost_
 use menzil_resp::shown;
 
 use super::connection::{Connection, NOAUTH};
-use crate::connection;
+use crate::connection::{Handler as _, await_catalog};
 use crate::mqtt::Authorization;
 use crate::mqtt::login::{self, Progress, Refused};
 
@@ -32,9 +31,7 @@ impl Connection {
         let unavailable = if is_led_elsewhere(node, vhost) {
             Some(lost_leader_text(vhost))
         } else {
-            connection::await_catalog(node, &self.state.link)
-                .await
-                .err()
+            await_catalog(node, &self.state.link).await.err()
         };
         if let Some(why) = unavailable {
             self.close_for_now(&why);
@@ -57,20 +54,15 @@ impl Connection {
     }
 
     async fn identify(&mut self, login: &Login) -> Option<Result<Identity, Refused>> {
-        let node = Arc::clone(&self.state.node);
-        let (link, service) = (
-            Arc::clone(&self.state.link),
-            Arc::clone(&self.client.service),
-        );
-        if node.refuses(&link) && !self.client.has_session {
+        let service = Arc::clone(&self.client.service);
+        if self.state.node.refuses(&self.state.link) && !self.client.has_session {
             return Some(Err(unavailable("the node is in maintenance mode")));
         }
         if !service.takes_connect(self.state.now_ms()) {
             return Some(Err(unavailable("mqtt_connects_per_second is exceeded")));
         }
-        let from = (link.peer.ip(), link.certificate());
-        let admitted = pin!(login::admit(&node, &service, (login, None), from, None));
-        match connection::await_login(self, false, admitted).await? {
+        let from = self.state.link.peer.ip();
+        match login::check(self, &service, (login, None), from, None).await? {
             Ok(Progress::Proved(identity, _)) => Some(Ok(identity)),
             Ok(Progress::Challenged(..)) => Some(Err(unavailable("SCRAM is not supported"))),
             Err(refused) => Some(Err(refused)),

@@ -17,7 +17,7 @@ use menzil_resp::{Framer, Reply, Transaction};
 use super::executor::Executor;
 use crate::connection::{
     self, Boundary, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, Route,
-    ServerClose, await_catalog, isolation,
+    ServerClose, Wait, await_catalog, isolation,
 };
 use crate::mqtt::{Authorization, Service};
 
@@ -28,7 +28,7 @@ pub(super) type CloseReason = (Logger, String);
 pub(super) struct Connection {
     pub(super) state: ConnectionState<CloseReason>,
     pub(super) client: Client,
-    pub(super) wait: Option<Wait>,
+    pub(super) wait: Option<Wait<AuthRequest>>,
     /// When a client must have logged in, and after that when its buffers are next freed.
     pub(super) timer_at_ms: u64,
     /// Requests that are not answered yet; the last may be incomplete.
@@ -56,18 +56,14 @@ pub(super) struct Client {
     pub(super) transaction: Option<Transaction>,
 }
 
-/// Why no input is processed.
-pub(super) enum Wait {
+/// A decision that the input waits for.
+pub(super) enum AuthRequest {
     /// With a user name and password, or anonymously.
     Login(Option<(Bytes, Secret)>),
     /// The client has not logged in in time. It may stay only as an anonymous client.
     LateLogin,
     /// It is not known yet which node serves the client.
     Leader,
-    Permissions,
-    Alarm,
-    /// Its commands have used up a turn of the shard, so other tasks run first.
-    Turn,
 }
 
 impl Handler for Connection {
@@ -92,19 +88,14 @@ impl Handler for Connection {
     fn receive(&mut self, bytes: &mut [u8]) {
         self.input.extend_from_slice(bytes);
         if self.state.needs_route() {
-            self.wait = Some(Wait::Leader);
+            self.wait = Some(Wait::Auth(AuthRequest::Leader));
         } else {
             self.execute();
         }
     }
 
-    /// The loop has looked up all open permissions before it calls this.
     fn resume(&mut self) -> bool {
-        let may_continue = match self.wait {
-            Some(Wait::Permissions | Wait::Turn) => true,
-            Some(Wait::Alarm) => self.state.has_room(),
-            Some(Wait::Login(_) | Wait::LateLogin | Wait::Leader) | None => false,
-        };
+        let may_continue = matches!(&self.wait, Some(wait) if wait.is_over(&self.state));
         if may_continue {
             self.execute_buffered();
         }
@@ -112,10 +103,7 @@ impl Handler for Connection {
     }
 
     fn wants_authentication(&self) -> bool {
-        matches!(
-            self.wait,
-            Some(Wait::Login(_) | Wait::LateLogin | Wait::Leader)
-        )
+        matches!(self.wait, Some(Wait::Auth(_)))
     }
 
     async fn authenticate(&mut self) {
@@ -123,9 +111,9 @@ impl Handler for Connection {
             return;
         }
         let wait = self.wait.take();
-        if matches!(wait, Some(Wait::Leader)) {
+        if matches!(wait, Some(Wait::Auth(AuthRequest::Leader))) {
             self.execute_buffered();
-        } else if let Some(Wait::Login(credentials)) = wait {
+        } else if let Some(Wait::Auth(AuthRequest::Login(credentials))) = wait {
             let has_credentials = credentials.is_some();
             let verdict = self.log_in(credentials).await;
             // An anonymous login must not answer an AUTH that was too large to be read without it.
@@ -144,6 +132,10 @@ impl Handler for Connection {
 
     fn review_permissions(&mut self) {
         self.review();
+    }
+
+    fn expires_at_ms(&self) -> Option<u64> {
+        self.client.access.identity.expires_at_ms
     }
 
     fn on_permissions_known(&mut self) {
@@ -168,22 +160,16 @@ impl Handler for Connection {
     }
 
     fn deadline_ms(&self) -> Option<u64> {
-        let expires_at_ms = self.client.access.identity.expires_at_ms;
-        Some(expires_at_ms.map_or(self.timer_at_ms, |at_ms| at_ms.min(self.timer_at_ms)))
+        Some(self.timer_at_ms)
     }
 
     fn on_timer(&mut self, now_ms: u64) {
-        let identity = &self.client.access.identity;
-        if identity.has_expired(&self.state.node.clock) {
-            self.state.link.request_permission_check();
-            self.review();
-        }
         if now_ms < self.timer_at_ms {
             return;
         }
         self.timer_at_ms = now_ms + REST_INTERVAL_MS;
         if !self.client.is_logged_in && self.wait.is_none() {
-            self.wait = Some(Wait::LateLogin);
+            self.wait = Some(Wait::Auth(AuthRequest::LateLogin));
         }
         self.state.link.on_idle(now_ms);
         // The protocol has no heartbeat. This is repeated because the end of an alarm undoes it.
@@ -250,10 +236,6 @@ impl Connection {
             input: Vec::new(),
             framer: Framer::default(),
         }
-    }
-
-    pub(super) fn end(&mut self, level: Logger, why: &str) {
-        self.state.end = Some(End::Closed((level, why.to_owned())));
     }
 
     /// Ends the connection with an error that makes the client connect again.

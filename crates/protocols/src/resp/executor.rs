@@ -14,14 +14,14 @@ use menzil_resp::{
     Subscriptions, Version, shown,
 };
 
-use super::connection::{Client, CloseReason, NOAUTH, Wait};
+use super::connection::{AuthRequest, Client, CloseReason, NOAUTH};
 use super::names;
-use crate::connection::LazyBatch;
+use crate::connection::{LazyBatch, Wait};
 
 pub(super) struct Executor<'a> {
     batch: LazyBatch<'a>,
     client: &'a mut Client,
-    wait: Option<Wait>,
+    wait: Option<Wait<AuthRequest>>,
     end: Option<CloseReason>,
 }
 
@@ -29,7 +29,7 @@ pub(super) struct Executor<'a> {
 enum Stop {
     /// The reply. It aborts an open transaction; the next command follows.
     Error(String),
-    Wait(Wait),
+    Wait(Wait<AuthRequest>),
     Close(CloseReason),
 }
 
@@ -74,7 +74,7 @@ impl<'a> Executor<'a> {
                 used += bytes;
                 if self.batch.is_overdrawn() {
                     self.batch.give_way();
-                    self.wait = Some(Wait::Turn);
+                    self.wait = Some(Wait::Yield);
                 }
             }
         }
@@ -83,7 +83,7 @@ impl<'a> Executor<'a> {
     }
 
     /// Unlocks the shard. Returns why the connection must wait, and why it must end.
-    pub(super) fn finish(self) -> (Option<Wait>, Option<CloseReason>) {
+    pub(super) fn finish(self) -> (Option<Wait<AuthRequest>>, Option<CloseReason>) {
         self.batch.finish();
         (self.wait, self.end)
     }
@@ -105,7 +105,7 @@ impl<'a> Executor<'a> {
                 "the request exceeds mqtt_packet_bytes_max"
             }
             FrameError::TooLarge if self.client.verdict.is_none() => {
-                return Err(Stop::Wait(Wait::Login(None)));
+                return Err(Stop::Wait(Wait::Auth(AuthRequest::Login(None))));
             }
             FrameError::TooLarge => "a request before AUTH exceeds mqtt_connect_bytes_max",
         };
@@ -134,7 +134,8 @@ impl<'a> Executor<'a> {
             let owned = |Credentials { user, password }| {
                 (Bytes::copy_from_slice(user), Secret::new(password))
             };
-            verdict.ok_or_else(|| Stop::Wait(Wait::Login(credentials.map(owned))))??;
+            let login = || AuthRequest::Login(credentials.map(owned));
+            verdict.ok_or_else(|| Stop::Wait(Wait::Auth(login())))??;
         }
         match command {
             Command::Publish(channel, payload) => {
@@ -238,7 +239,7 @@ impl<'a> Executor<'a> {
         if link.flow.is_blocked.load(Ordering::Relaxed)
             && node.alarms.blocked_reason(&link.flow).is_some()
         {
-            return Err(Stop::Wait(Wait::Alarm));
+            return Err(Stop::Wait(Wait::Room));
         }
         Ok(())
     }

@@ -9,11 +9,11 @@ use super::executor::{Executor, Stop};
 use super::handshake::{AuthRequest, Handshake};
 use crate::connection::{
     self, Boundary, CloseCause, ConnectionState, End, FrameHandler, Framed, Handler as _,
-    LazyBatch, Logger, Revocation, ServerClose, isolation,
+    LazyBatch, Revocation, ServerClose, isolation,
 };
 
-/// The level and the text for the log.
-pub(super) type CloseReason = (Logger, String);
+/// This protocol ends with [`End::Described`] instead.
+pub(super) type CloseReason = std::convert::Infallible;
 
 /// One connection.
 pub(super) struct Connection {
@@ -138,8 +138,11 @@ impl FrameHandler for Connection {
     }
 
     fn log_end(&self, end: &End<CloseReason>) {
-        self.state
-            .log_end(end, Clone::clone, &[("user", &self.handshake.user)]);
+        self.state.log_end(
+            end,
+            |never| match *never {},
+            &[("user", &self.handshake.user)],
+        );
     }
 }
 
@@ -157,10 +160,6 @@ impl Connection {
             outbound.send(outgoing);
         }
         self.state.flush();
-    }
-
-    pub(super) fn end(&mut self, level: Logger, why: &str) {
-        self.state.end = Some(End::Closed((level, why.to_owned())));
     }
 
     /// Leaves the shard first, so that `Close` is the last frame. As in RabbitMQ, only a protocol

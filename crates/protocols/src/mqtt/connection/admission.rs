@@ -1,7 +1,6 @@
 //! Admits an MQTT client, and checks it again after a reload or a change to its user.
 
 use std::net::{IpAddr, Ipv4Addr};
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -107,7 +106,13 @@ impl Connection {
         if vhost == self.service.vhost {
             self.stay_for(&vhost).await?;
         }
-        let progress = self.check_login(login, vhost.as_bytes()).await?;
+        let (service, from) = (Arc::clone(&self.service), self.address());
+        let session = Some(Session {
+            client_id: &login.client_id,
+            vhost: vhost.as_bytes(),
+        });
+        let attempt = (&*login, self.challenge.take());
+        let progress = login::check(self, &service, attempt, from, session).await?;
         // Re-authentication keeps the permissions; a different user is disconnected.
         if let Ok(Progress::Proved(identity, _)) = &progress
             && !login.is_renewal
@@ -150,22 +155,6 @@ impl Connection {
         }
         let (now_ms, refused) = (clock.now_ms(), Admission::Refused { reason });
         self.in_batch(|inbound, executor| inbound.authenticated(now_ms, refused, executor));
-    }
-
-    /// `None` if the connection ended meanwhile.
-    async fn check_login(
-        &mut self,
-        login: &Login,
-        vhost: &[u8],
-    ) -> Option<Result<Progress, Refused>> {
-        let (node, service) = (Arc::clone(&self.state.node), Arc::clone(&self.service));
-        let (link, challenge) = (Arc::clone(&self.state.link), self.challenge.take());
-        let from = (self.address(), link.certificate());
-        let client_id = &login.client_id;
-        let session = Some(Session { client_id, vhost });
-        let admitted = login::admit(&node, &service, (login, challenge), from, session);
-        let admitted = pin!(admitted);
-        connection::await_login(self, login.is_renewal, admitted).await
     }
 
     /// After a reload or a change to its user, treats the client as a new login would be treated.
