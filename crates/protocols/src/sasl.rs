@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use menzil_amqp::{Mechanism, SessionConfig};
 use menzil_base::Secret;
-use menzil_base::config::{Protocol, Settings};
+use menzil_base::config::Settings;
 use menzil_base::login::{Attempt, LoginRefused};
 use menzil_model::{Escaped, Name};
 use menzil_node::access::{Identity, PermissionCheck};
@@ -64,7 +64,7 @@ impl Response {
         // Only a token can be renewed. As in RabbitMQ, `connection.update-secret` succeeds for any
         // other login and changes nothing.
         if let Some(identity) = link.identity().filter(|now| now.expires_at_ms.is_none())
-            && link.protocol == Protocol::Amqp
+            && link.protocol.names().renews_only_tokens
         {
             return Ok(identity);
         }

@@ -177,7 +177,8 @@ impl Server {
                     .each()
                     .map(|(listener, addresses)| (listener, addresses.first().copied()))
                     .filter(|(listener, address)| {
-                        address.is_some() || !listener.is_tls && listener.protocol != Protocol::Resp
+                        let is_listed = listener.protocol.names().is_listed_when_off;
+                        address.is_some() || !listener.is_tls && is_listed
                     })
                     .map(|(listener, address)| (listener.name.clone(), address))
                     .collect(),

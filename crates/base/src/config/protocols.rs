@@ -27,7 +27,7 @@ pub enum Protocol {
     Amqp1,
 }
 
-/// What a protocol is called in each interface. Pairs are without and with TLS.
+/// A protocol's row: its names in each interface, and its rules. Pairs are without and with TLS.
 pub struct ProtocolNames {
     pub log: &'static str,
     /// The value of the `protocol` label in metrics and login counters.
@@ -38,6 +38,10 @@ pub struct ProtocolNames {
     api: [&'static str; 2],
     /// Other names that the `protocol-listener` health check accepts.
     aliases: [&'static [&'static str]; 2],
+    /// Whether the ready line lists its listener without TLS even while that is off.
+    pub is_listed_when_off: bool,
+    /// Whether renewing a secret other than a token succeeds without a check.
+    pub renews_only_tokens: bool,
 }
 
 /// A listener that has a setting of its own.
@@ -75,42 +79,42 @@ impl Protocol {
         match self {
             Self::Amqp => &ProtocolNames {
                 log: "amqp 0-9-1", label: "amqp091", stats: Some("amqp"),
-                api: ["amqp", "amqp/ssl"],
+                api: ["amqp", "amqp/ssl"], is_listed_when_off: true, renews_only_tokens: true,
                 aliases: [&["amqp091", "amqp0.9.1", "amqp0-9-1", "amqp0_9_1", "amqp10", "amqp1.0", "amqp1_0"], &["amqps"]],
             },
             Self::Amqp1 => &ProtocolNames {
                 log: "amqp 1.0", label: "amqp10", stats: None,
-                api: ["amqp", "amqp/ssl"],
+                api: ["amqp", "amqp/ssl"], is_listed_when_off: true, renews_only_tokens: true,
                 aliases: [&[], &[]],
             },
             Self::Mqtt => &ProtocolNames {
                 log: "mqtt", label: "mqtt", stats: Some("mqtt"),
-                api: ["mqtt", "mqtt/ssl"],
+                api: ["mqtt", "mqtt/ssl"], is_listed_when_off: true, renews_only_tokens: false,
                 aliases: [&["mqtt31", "mqtt311", "mqtt3.1", "mqtt3.1.1", "mqtt5"], &["mqtts"]],
             },
             Self::MqttWs => &ProtocolNames {
                 log: "mqtt over websocket", label: "mqtt", stats: Some("mqtt_ws"),
-                api: ["http/web-mqtt", "https/web-mqtt"],
+                api: ["http/web-mqtt", "https/web-mqtt"], is_listed_when_off: true, renews_only_tokens: false,
                 aliases: [&["web-mqtt", "web_mqtt", "webmqtt"], &[]],
             },
             Self::Http => &ProtocolNames {
                 log: "http", label: "http", stats: None,
-                api: ["http", "https"],
+                api: ["http", "https"], is_listed_when_off: true, renews_only_tokens: false,
                 aliases: [&["management", "http_api", "ui"], &[]],
             },
             Self::Metrics => &ProtocolNames {
                 log: "metrics", label: "http", stats: None,
-                api: ["http/prometheus", "https/prometheus"],
+                api: ["http/prometheus", "https/prometheus"], is_listed_when_off: true, renews_only_tokens: false,
                 aliases: [&["prometheus"], &[]],
             },
             Self::Resp => &ProtocolNames {
                 log: "resp", label: "resp", stats: Some("resp"),
-                api: ["resp", "resp/ssl"],
+                api: ["resp", "resp/ssl"], is_listed_when_off: false, renews_only_tokens: false,
                 aliases: [&["redis"], &["rediss"]],
             },
             Self::Stream => &ProtocolNames {
                 log: "stream", label: "stream", stats: Some("stream"),
-                api: ["stream", "stream/ssl"],
+                api: ["stream", "stream/ssl"], is_listed_when_off: true, renews_only_tokens: false,
                 aliases: [&["streams"], &[]],
             },
         }
