@@ -16,7 +16,7 @@ def argument_parser(description: str, build: str = "release", write: bool = True
         parser.add_argument("--binary", type=lambda text: Path(text).resolve(), help="the Menzil to measure",
                             default=str(ROOT / "target" / build / "menzil"))
     if write:
-        parser.add_argument("--write", action="store_true", help="rewrite the table in docs/benchmarks.md")
+        parser.add_argument("--write", action="store_true", help="rewrite the table in the benchmark pages")
     return parser
 
 

@@ -1,5 +1,5 @@
 """Measures confirmed publishes of 100 bytes on one connection: `menzil bench amqp`, menzil-client, lapin and amqprs,
-interleaved against one broker. It prints the table of docs/benchmarks.md. `make bench-client` builds and runs it.
+interleaved against one broker. It prints a table for docs/internals/benchmarks.md. `make bench-client` runs it.
 """
 
 import argparse

@@ -79,12 +79,12 @@ def target(row: Row) -> str:
 
 def table(results: dict[str, list[Row]]) -> str:
     """Rows that differ only in the place that they name become one line, with a column for each place."""
-    lines: dict[tuple[str, str, str], dict[str, str]] = {}
+    lines: dict[tuple[str, str], dict[str, str]] = {}
     for name, rows in results.items():
         for row in rows:
             place = next((place for place in PLACES if place in row.figure), "")
             figure = row.figure.replace(f", {place}", "", 1).removeprefix(f"{place}, ") if place else row.figure
-            lines.setdefault((name, figure, target(row)), {})[place] = value(row) + " **missed**" * (not row.met)
-    heading = ["Case and figure", *(place[0].upper() + place[1:] for place in PLACES), "Whole cluster", "Target"]
-    return page.markdown(heading, [[f"`{name}`: {figure}", *(cells.get(place, "") for place in (*PLACES, "")), limit]
-                                   for (name, figure, limit), cells in lines.items()])
+            lines.setdefault((name, figure), {})[place] = value(row)
+    heading = ["Case and figure", *(place[0].upper() + place[1:] for place in PLACES), "Whole cluster"]
+    return page.markdown(heading, [[f"`{name}`: {figure}", *(cells.get(place, "") for place in (*PLACES, ""))]
+                                   for (name, figure), cells in lines.items()])

@@ -1,4 +1,4 @@
-"""The generated parts of docs/benchmarks.md and README.md: what stands between `<!-- name -->` and `<!-- /name -->`."""
+"""The generated parts of the benchmark pages and README.md: what stands between `<!-- name -->` and `<!-- /name -->`."""
 
 import contextlib
 import datetime
@@ -15,7 +15,7 @@ from typing import Any
 from . import ROOT
 from .cases import BEFORE, BROKERS, CLASSIC, LIBRARIES, MENZIL, MOSQUITTO, QUORUM
 
-PAGE = ROOT / "docs" / "benchmarks.md"
+PAGES = ("docs/benchmarks.md", "docs/internals/benchmarks.md", "README.md")
 
 # By case key and broker, one result per round.
 Results = dict[str, dict[str, list[dict[str, Any]]]]
@@ -55,14 +55,15 @@ WRITTEN = field("bytes written per byte", "disk_written_bytes_per_published_byte
 FLOW, LATENCY = (RATE, CPU), (P50, P99)
 
 # What each client library measures.
+DELIVERIES, CONFIRMS = field("deliveries/s", "end_to_end_per_second"), field("confirms/s", "durable_1_per_second")
+CONFIRM_P50 = field("confirm p50 µs", "confirm_p50_us")
 MEASURES = [
-    ("Transient, publish to delivery, messages/s", field("deliveries/s", "end_to_end_per_second")),
-    ("Transient, pipelined confirms, messages/s", field("transient confirms/s", "pipelined_confirms_per_second")),
-    ("Persistent, pipelined confirms, messages/s", field("confirms/s", "durable_1_per_second")),
-    ("Persistent, pipelined confirms, 8 connections, messages/s",
-     field("confirms/s on 8 connections", "durable_8_per_second")),
-    ("Transient, publish to delivery, one at a time, p50 in µs", field("delivery p50 µs", "end_to_end_p50_us")),
-    ("Persistent, publish to confirm, one at a time, p50 in µs", field("confirm p50 µs", "confirm_p50_us")),
+    ("Transient, deliveries/s", DELIVERIES),
+    ("Transient, pipelined confirms/s", field("transient confirms/s", "pipelined_confirms_per_second")),
+    ("Persistent, pipelined confirms/s", CONFIRMS),
+    ("The same on 8 connections", field("confirms/s on 8 connections", "durable_8_per_second")),
+    ("One transient delivery, p50 µs", field("delivery p50 µs", "end_to_end_p50_us")),
+    ("One persistent confirm, p50 µs", CONFIRM_P50),
 ]
 
 Row = tuple[str, str, tuple[Figure, ...]]  # title, case key, figures
@@ -108,9 +109,8 @@ TABLES: dict[str, tuple[str, list[Row]]] = {
         ("Disk bytes written per body byte, 2 KiB to 1 queue", "written-1", (WRITTEN,)),
         ("Disk bytes written per body byte, 2 KiB to 6 queues", "written-6", (WRITTEN,)),
     ]),
-    **{library: (f"With {library}", [(title + suffix, key, (figure,)) for title, figure in MEASURES
-                                     for suffix, key in (("", library), (", pinned", f"{library}-pinned"))])
-       for library in LIBRARIES},
+    **{key: (heading, [(title, key, (figure,)) for title, figure in MEASURES]) for library in LIBRARIES
+       for key, heading in ((library, f"With {library}"), (f"{library}-pinned", f"With {library}, pinned"))},
     "mqtt-throughput": ("Deliveries per second / CPU seconds per million", [
         ("QoS 0", "mqtt-qos0", FLOW),
         ("QoS 1, up to 100 in flight", "mqtt-qos1", FLOW),
@@ -136,12 +136,12 @@ TABLES: dict[str, tuple[str, list[Row]]] = {
 
 # Title, unit, case key, figure, and the peer to compare with.
 HEADLINES = [
-    ("AMQP, transient", "messages/s", "transient", RATE, CLASSIC),
-    ("AMQP, persistent and confirmed", "messages/s", "confirm", RATE, QUORUM),
-    ("AMQP, topic exchange with 10,000 bindings", "messages/s", "topic", RATE, CLASSIC),
-    ("MQTT, QoS 1", "messages/s", "mqtt-qos1", RATE, MOSQUITTO),
-    ("AMQP, one persistent confirm", "µs, median", "confirm-one", P50, QUORUM),
-    ("MQTT, memory per idle connection", "KiB", "mqtt-connections", EACH, MOSQUITTO),
+    ("amqplib (Node.js): persistent, pipelined confirms", "messages/s", "amqplib", CONFIRMS, QUORUM),
+    ("pika (Python): one persistent confirm", "µs, median", "pika", CONFIRM_P50, QUORUM),
+    ("pika (Python): transient deliveries", "messages/s", "pika", DELIVERIES, CLASSIC),
+    ("menzil bench: persistent, 1,000 unconfirmed", "messages/s", "confirm", RATE, QUORUM),
+    ("menzil bench: MQTT QoS 1, 100 in flight", "messages/s", "mqtt-qos1", RATE, MOSQUITTO),
+    ("menzil bench: 10,000 idle MQTT connections", "KiB each", "mqtt-connections", EACH, MOSQUITTO),
 ]
 
 
@@ -196,14 +196,15 @@ def headlines(results: Results) -> list[tuple[str, str, bool, dict[str, float]]]
 
 def headline_table(results: Results) -> str:
     lines = []
-    for title, unit, _, values in headlines(results):
-        (_, ours), (peer, theirs) = values.items()
-        lines.append([f"{title} ({unit})", number(ours), f"{number(theirs)} ({peer})"])
-    return markdown(["100-byte messages", MENZIL, "Peer"], lines)
+    for title, unit, higher_is_better, values in headlines(results):
+        best = (max if higher_is_better else min)(values.values())
+        ours, theirs = (f"**{number(value)}**" if value == best else number(value) for value in values.values())
+        lines.append([f"{title} ({unit})", ours, f"{theirs} ({list(values)[1]})"])
+    return markdown(["Client and load", MENZIL, "Peer"], lines)
 
 
 def commit(revision: str = "HEAD") -> str:
-    return subprocess.check_output(["git", "-C", PAGE.parent, "rev-parse", "--short", revision], text=True).strip()
+    return subprocess.check_output(["git", "-C", ROOT, "rev-parse", "--short", revision], text=True).strip()
 
 
 def machine() -> str:
@@ -221,7 +222,7 @@ def description(run: dict[str, Any]) -> str:
         text += (f" Its disk completed {number(run['disk']['per_second'])} syncs of 4 KiB per second. A bare loopback "
                  f"echo took {number(P50.of(run['loopback']))} µs (p50) and "
                  f"{number(P99.of(run['loopback']))} µs (p99).")
-    return text + (f" *Before* is {run['before']}." if run.get("before") else "")
+    return text
 
 
 def blocks(run: dict[str, Any]) -> dict[str, str]:
@@ -235,8 +236,15 @@ def rewrite(text: str, blocks: dict[str, str]) -> str:
                   lambda match: f"{match[1]}\n\n{blocks[match[2]]}\n\n{match[3]}", text)
 
 
+def write(blocks: dict[str, str], root: Path) -> None:
+    """Writes the pages, with these blocks replaced, under `root`."""
+    for name in PAGES:
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(rewrite((ROOT / name).read_text(), blocks))
+
+
 def publish(name: str, conditions: str, table: str) -> None:
-    """Rewrites one block of the page, for a run that has just ended."""
+    """Rewrites one block, for a run that has just ended."""
     measured = f"Measured on {datetime.date.today()} at commit {commit()}, {conditions}. The machine: {machine()}."
-    PAGE.write_text(rewrite(PAGE.read_text(), {name: f"{measured}\n\n{table}"}))
-    print(f"wrote the {name} table of {PAGE}")
+    write({name: f"{measured}\n\n{table}"}, ROOT)
+    print(f"wrote the {name} table of the benchmark pages")

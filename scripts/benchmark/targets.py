@@ -5,8 +5,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from .cases import BEFORE, BOTH, CASES, LIBRARIES, MACHINE, MENZIL
-from .page import (CPU, EACH, EMPTY, MEASURES, P50, P99, RATE, READY, TABLES, WRITTEN, Figure, Results, markdown,
-                   number)
+from .page import CPU, EACH, EMPTY, MEASURES, P50, P99, RATE, READY, TABLES, WRITTEN, Figure, Results, number
 
 MEGABYTES = Figure("MB/s", lambda result: result["per_second"] * 16384 / 1e6, higher_is_better=True)
 APPENDED = Figure("MB/s", lambda result: result["per_second"] * 2**20 / 1e6, higher_is_better=True)
@@ -124,11 +123,6 @@ def change(results: Results, target: Target) -> list[str]:
         overlap = max(figure.values(rounds[MENZIL])) >= min(figure.values(rounds[BEFORE]))
         verdict = "yes" if scores[MENZIL] >= scores[BEFORE] else "≈" if overlap else "**no**"
     return [number(medians.get(MENZIL)), number(medians.get(BEFORE)), number(target.ratio(results)), verdict]
-
-
-def blocks(run: dict[str, Any]) -> dict[str, str]:
-    tables = {"targets": target_lines(run["results"]), "changes": change_lines(run["results"])}
-    return {name: markdown(heading, lines) if lines else "Not measured." for name, (heading, *lines) in tables.items()}
 
 
 def summary(results: Results) -> str:
