@@ -1,4 +1,4 @@
-"""The generated parts of the benchmark pages and README.md: what stands between `<!-- name -->` and `<!-- /name -->`."""
+"""The generated parts of the benchmark pages and README.md, between `<!-- name -->` and `<!-- /name -->`."""
 
 import contextlib
 import datetime

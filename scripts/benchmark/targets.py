@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import Any
 
 from .cases import BEFORE, BOTH, CASES, LIBRARIES, MACHINE, MENZIL
 from .page import CPU, EACH, EMPTY, MEASURES, P50, P99, RATE, READY, TABLES, WRITTEN, Figure, Results, number
