@@ -5,13 +5,16 @@ mod consume_arguments;
 mod consumer_id;
 mod consumer_list;
 mod content_memory;
+mod counters;
 mod dead_letters;
+mod deadlines;
 mod groups;
 mod history;
 mod index;
 mod item;
 mod key;
 mod lag;
+mod limits;
 mod mark;
 mod moved;
 mod order;
@@ -23,6 +26,7 @@ mod requeuing;
 mod role;
 mod settings;
 mod settle_batch;
+mod settlement;
 pub(crate) mod stream;
 mod unsettled;
 mod window;
@@ -30,13 +34,13 @@ mod window;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use menzil_model::fact::{ExchangeDefinition, QueueDefinition, Range, Ranges, Returned, Why};
-use menzil_model::{ConnectionId, Message, QueueId, Sequence, StorePurpose, Table};
+use menzil_model::fact::{ExchangeDefinition, QueueDefinition, Ranges, Why};
+use menzil_model::{ConnectionId, QueueId, Sequence, StorePurpose, Table};
 
 use crate::arguments::Retention;
-use crate::memory::{MessagePool, PageBudget};
-use crate::mqtt::{SESSION_FLAG_BITS, Session};
-use crate::statistics::{Consumed, Counters, DeliveryCounters};
+use crate::memory::PageBudget;
+use crate::mqtt::Session;
+use crate::statistics::DeliveryCounters;
 use content_memory::QueueMemory;
 use mark::DeliveredBounds;
 use moved::DeliveryCommitBarrier;
@@ -48,6 +52,7 @@ pub(crate) use consume_arguments::ConsumeArguments;
 pub(crate) use consumer_id::{ConsumerId, ConsumerRef};
 pub(crate) use consumer_list::ConsumerList;
 pub(crate) use content_memory::ContentMemory;
+pub use counters::QueueCounters;
 pub(crate) use dead_letters::{DeadLetterAttempt, PendingDeadLetters};
 pub(crate) use groups::{GroupDispatchStep, MessageGroupKey, MessageGroups};
 pub use index::EntryState;
@@ -70,6 +75,7 @@ pub(crate) use settings::{
     equivalence_arguments, queue_type,
 };
 pub(crate) use settle_batch::{SettleBatch, sequences_to_ranges};
+pub(crate) use settlement::{SettleContext, sequences_with_any_mqtt_flags};
 pub(crate) use window::{DeduplicationEntry, DeduplicationSnapshot, DeduplicationWindows};
 
 /// A queue with its entries, consumers and settings.
@@ -123,64 +129,6 @@ pub(crate) struct Queue {
     /// How much of the time messages wait for consumers. `None` until one has had to wait.
     pub(crate) lag: Option<Box<ConsumerLag>>,
     pub(crate) annotations: Option<Box<annotations::Annotations>>,
-}
-
-/// The parts of the shard that must be updated when an entry is settled.
-pub(crate) struct SettleContext<'a> {
-    pub(crate) releases: &'a mut ReferencesToRelease,
-    pub(crate) pool: &'a mut MessagePool,
-    pub(crate) settle_batch: &'a mut SettleBatch,
-}
-
-/// Event counts of a queue since the process started. Entries replayed during recovery are not
-/// counted.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct QueueCounters {
-    /// Entries enqueued.
-    pub entered: u64,
-    /// Deliveries, including `basic.get`.
-    pub delivered: u64,
-    /// Entries that were acknowledged, or delivered where no acknowledgement is wanted.
-    pub acknowledged: u64,
-    /// Entries rejected without requeue.
-    pub rejected: u64,
-    /// Entries requeued.
-    pub requeued: u64,
-    /// Entries whose time to live ended.
-    pub expired: u64,
-    /// Entries that a length limit dropped.
-    pub overflowed: u64,
-    /// Entries that exceeded the delivery limit.
-    pub limited: u64,
-    /// Entries that were rejected, expired, dropped or over the delivery limit, and reached a queue
-    /// through the dead-letter exchange.
-    pub dead_lettered: u64,
-    /// Entries purged.
-    pub purged: u64,
-    /// Entries removed because their journal record can no longer be read.
-    pub damaged: u64,
-    /// Publishes that the queue refused.
-    pub refused: u64,
-    /// The part of `refused` that was due to a full disk.
-    pub refused_for_disk: u64,
-    /// The number of refused publishes, apart from `refused_for_disk`, that had an identifier from
-    /// a shovel or federation link. They entered no queue.
-    pub refused_of_links: u64,
-    /// Publishes dropped as duplicates.
-    pub deduplicated: u64,
-}
-
-impl QueueCounters {
-    /// Returns the number of entries that were permanently removed.
-    pub fn left(&self) -> u64 {
-        self.acknowledged
-            + self.rejected
-            + self.expired
-            + self.overflowed
-            + self.limited
-            + self.purged
-            + self.damaged
-    }
 }
 
 impl Queue {
@@ -399,25 +347,6 @@ impl Queue {
             .next_arrival_counter(sequence, self.next_sequence);
     }
 
-    /// Deliveries and acknowledgements by kind.
-    pub(crate) fn consumption_counts(&self) -> Consumed {
-        (self.delivery_counters).counts_by_kind(self.counters.delivered, self.counters.acknowledged)
-    }
-
-    /// Resets the counters after recovery, because an earlier process counted the replayed entries.
-    pub(crate) fn reset_counters(&mut self) {
-        self.counters = QueueCounters::default();
-        self.entries_at_start = self.index.len();
-    }
-
-    /// Subtracts from the enqueue count the entries that an MQTT session returns to a shared
-    /// subscription, as if they had never been enqueued here.
-    pub(crate) fn subtract_from_enqueue_count(&mut self, count: u64) {
-        let entered = count.min(self.counters.entered);
-        self.counters.entered -= entered;
-        self.entries_at_start = self.entries_at_start.saturating_sub(count - entered);
-    }
-
     /// Completes recovery. Entries that the journal marks as possibly delivered will be flagged as
     /// redelivered.
     pub(crate) fn finish_recovery(&mut self, now: u64) {
@@ -496,18 +425,6 @@ impl Queue {
         }
     }
 
-    /// Counts a delivery to a consumer.
-    #[inline]
-    pub(crate) fn count_delivery(&mut self, item: &Item, shard: &mut Counters) {
-        self.content.mark_used();
-        self.counters.delivered += 1;
-        shard.delivered += 1;
-        if item.redelivered {
-            shard.redelivered += 1;
-            self.delivery_counters.redelivered += 1;
-        }
-    }
-
     /// Records the delivery of an entry. Returns the journal index that must be committed before
     /// the delivery is sent, or 0 if there is none.
     #[inline]
@@ -518,239 +435,6 @@ impl Queue {
             0
         };
         marked.max(self.moved.required_commit_index(item))
-    }
-
-    /// Acknowledges a delivered entry. Returns false if it does not exist.
-    #[inline]
-    pub(crate) fn acknowledge(
-        &mut self,
-        sequence: Sequence,
-        settled: &mut SettleContext<'_>,
-    ) -> bool {
-        let durable = self.settle(sequence, settled);
-        if durable == Some(true) {
-            let id = self.definition.id;
-            settled.settle_batch.add(id, sequence, Why::Acknowledged);
-        }
-        durable.is_some()
-    }
-
-    /// Like [`Queue::acknowledge`], for an MQTT session. Consecutive entries are written to the
-    /// journal as one range, although the delivery flags in their sequences leave gaps between
-    /// them.
-    pub(crate) fn acknowledge_in_session(
-        &mut self,
-        sequence: Sequence,
-        settled: &mut SettleContext<'_>,
-    ) -> bool {
-        let durable = self.settle(sequence, settled);
-        if durable == Some(true) {
-            let id = self.definition.id;
-            settled.settle_batch.add_range(
-                id,
-                sequences_with_any_mqtt_flags(sequence),
-                Why::Acknowledged,
-            );
-        }
-        durable.is_some()
-    }
-
-    /// Like [`Queue::acknowledge`], for a `no-ack` consumer.
-    #[inline]
-    pub(crate) fn auto_acknowledge(
-        &mut self,
-        sequence: Sequence,
-        settled: &mut SettleContext<'_>,
-    ) -> bool {
-        let durable = self.settle(sequence, settled);
-        if durable == Some(true) {
-            settled
-                .settle_batch
-                .add_auto_ack(self.definition.id, sequence);
-        }
-        durable.is_some()
-    }
-
-    /// Removes an acknowledged entry. Returns whether it was durable, or `None` if it does not
-    /// exist.
-    #[inline]
-    fn settle(&mut self, sequence: Sequence, settled: &mut SettleContext<'_>) -> Option<bool> {
-        let (releases, pool) = (&mut *settled.releases, &mut *settled.pool);
-        let durable = self.index.settle(sequence, releases, pool)?;
-        self.record_group_settlement(sequence);
-        self.counters.acknowledged += 1;
-        Some(durable)
-    }
-
-    /// Updates the message groups after an unacknowledged entry was settled.
-    #[inline]
-    pub(crate) fn record_group_settlement(&mut self, sequence: Sequence) {
-        if let Some(groups) = &mut self.groups {
-            groups.record_settlement(sequence);
-        }
-    }
-
-    /// Requeues an unacknowledged entry at its original position.
-    pub(crate) fn requeue(&mut self, sequence: Sequence) -> bool {
-        let is_back = self.index.requeue(sequence);
-        if is_back && let Some(groups) = &mut self.groups {
-            groups.record_requeue(sequence);
-        }
-        is_back
-    }
-
-    /// Requeues an entry with new delivery counts, and possibly a retry delay.
-    pub(crate) fn apply_requeue(&mut self, returned: &Returned) -> bool {
-        let is_back = self.index.apply_requeue(returned);
-        if is_back && let Some(groups) = &mut self.groups {
-            match returned.ready_at {
-                Some(_) => groups.record_retry_delay(returned.sequence, returned.group),
-                None => groups.record_requeue(returned.sequence),
-            }
-        }
-        is_back
-    }
-
-    /// Makes up to `most` entries ready whose retry delay has ended.
-    pub(crate) fn end_due_retry_delays(&mut self, now: u64, most: usize) {
-        let groups = &mut self.groups;
-        self.index.end_due_retry_delays(now, most, |sequence| {
-            if let Some(groups) = groups {
-                groups.record_requeue(sequence);
-            }
-        });
-    }
-
-    /// Returns the delivery counts and retry delays of requeued entries, for a checkpoint.
-    pub(crate) fn snapshot_delivery_counts(&self) -> Vec<Returned> {
-        let mut all = self.index.snapshot_delivery_counts();
-        if let Some(groups) = &self.groups {
-            let delayed = all
-                .iter_mut()
-                .filter(|returned| returned.ready_at.is_some());
-            delayed
-                .for_each(|returned| returned.group = groups.group_of_delayed(returned.sequence));
-        }
-        all
-    }
-
-    /// Whether the queue has a length limit.
-    pub(crate) fn has_length_limit(&self) -> bool {
-        self.settings.length_max.is_some() || self.settings.bytes_max.is_some()
-    }
-
-    /// Returns the size that counts against the byte limit. For AMQP it is the body, as in
-    /// RabbitMQ. For MQTT it is the whole message, whose topic and properties may be far larger
-    /// than its payload.
-    #[inline]
-    fn size_for_byte_limit(&self, body_bytes: u64, total_bytes: u64) -> u64 {
-        if matches!(self.order, Order::Session) {
-            total_bytes
-        } else {
-            body_bytes
-        }
-    }
-
-    /// Returns the size of a message that counts against the queue's byte limit; see
-    /// [`Queue::size_for_byte_limit`].
-    pub(crate) fn message_size_for_limit(&self, message: &Message) -> u64 {
-        self.size_for_byte_limit(message.body_bytes(), message.total_bytes())
-    }
-
-    /// Returns the size of an entry that counts against the queue's byte limit; see
-    /// [`Queue::size_for_byte_limit`].
-    pub(crate) fn entry_size_for_limit(&self, item: &Item) -> u64 {
-        self.size_for_byte_limit(item.extent.body_bytes, item.extent.total_bytes)
-    }
-
-    /// Returns the total size of the ready entries that counts against the queue's byte limit; see
-    /// [`Queue::size_for_byte_limit`].
-    #[inline]
-    pub(crate) fn ready_size_for_limit(&self) -> u64 {
-        self.size_for_byte_limit(self.index.ready_bytes(), self.index.ready_total_bytes())
-    }
-
-    /// Whether `pending` more entries with a total of `pending_bytes` would exceed a length limit.
-    pub(crate) fn would_exceed_limit(&self, pending: u64, pending_bytes: u64) -> bool {
-        let count = self.index.ready_count() + pending;
-        let bytes = self.ready_size_for_limit() + pending_bytes;
-        self.settings.exceeds_limit(count, bytes)
-    }
-
-    /// Whether an MQTT session or shared subscription drops older entries for a message of this
-    /// size. It does not if the message alone exceeds the limit.
-    pub(crate) fn drops_oldest_to_fit(&self, bytes: u64) -> bool {
-        self.settings.overflow == Overflow::DropHead && !self.settings.exceeds_limit(1, bytes)
-    }
-
-    /// Whether the queue drops its oldest entries when it exceeds a length limit.
-    pub(crate) fn drops_head_on_overflow(&self) -> bool {
-        self.settings.overflow == Overflow::DropHead && self.has_length_limit()
-    }
-
-    /// Returns when an entry that arrives now expires, given the message's own `ttl`. The entries
-    /// of a stream do not expire, and keep their arrival time instead.
-    pub(crate) fn expires_at(&self, now: u64, ttl: Option<u64>) -> Option<u64> {
-        if self.role.is_stream() {
-            return Some(now);
-        }
-        let ttl = match (ttl, self.settings.message_ttl) {
-            (Some(own), Some(of_queue)) => own.min(of_queue),
-            (own, of_queue) => own.or(of_queue)?,
-        };
-        Some(now.saturating_add(ttl))
-    }
-
-    /// Whether the queue has, or may need, a timer.
-    pub(crate) fn has_deadlines(&self) -> bool {
-        self.timer.is_some()
-            || self.settings.expires.is_some()
-            || self.next_expiry().is_some()
-            || self.role.retention_state().is_some()
-            || self.delays()
-            || self.pending_dead_letters.is_some()
-            || self.index.has_delayed_retries()
-            || (self.role.session()).is_some_and(|session| session.due_at.is_some())
-    }
-
-    /// Returns a lower bound on when the first ready entry expires.
-    pub(crate) fn next_expiry(&self) -> Option<u64> {
-        let store = self.role.retention_state();
-        if store.is_some_and(|store| store.retention.is_history || store.readers > 0) {
-            return None;
-        }
-        // `expires_at` holds the arrival time, not an expiry, in a stream and (as an encoded
-        // `Receipt`) in a collection's backlog.
-        let is_expiry = || !self.role.is_collection_backlog() && !self.role.is_stream();
-        self.index.next_expiry().filter(|_| is_expiry())
-    }
-
-    /// Whether retained messages are being replayed from this hidden queue of an exchange.
-    pub(crate) fn has_replay_readers(&self) -> bool {
-        self.role
-            .retention_state()
-            .is_some_and(|store| store.readers > 0)
-    }
-
-    /// Returns when the oldest entry of a stream, or of an exchange's retained messages, exceeds
-    /// the maximum age.
-    fn retention_deadline(&self) -> Option<u64> {
-        if let Some(stream) = self.settings.stream {
-            // Round up to a whole second, so that a busy stream does not write a truncation to the
-            // journal every millisecond.
-            let at = self
-                .index
-                .head()?
-                .expires_at?
-                .checked_add(stream.age_max?)?;
-            return at.checked_next_multiple_of(1000);
-        }
-        let store = self
-            .role
-            .retention_state()
-            .filter(|store| store.readers == 0)?;
-        let came_at = time_of_sequence(self.index.head()?.sequence);
-        Some(came_at.saturating_add(store.retention.age_max?))
     }
 
     /// Whether the queue has a dead-letter exchange.
@@ -789,37 +473,6 @@ impl Queue {
         )
     }
 
-    /// Returns when the queue's next timer is due.
-    pub(crate) fn deadline(&self) -> Option<u64> {
-        let lease = match self.settings.expires {
-            Some(time)
-                if self.consumers.has_no_consumers()
-                    && self.role.shared_subscription_filter().is_none() =>
-            {
-                Some(self.unused_since + time)
-            }
-            _ => None,
-        };
-        let (expiry, retry) = match self.pending_dead_letters.as_deref() {
-            // Nothing expires until there is room for more pending dead letters.
-            Some(dying) if dying.remaining_capacity() == 0 => (None, dying.retry_at()),
-            Some(dying) => (self.next_expiry(), dying.retry_at()),
-            None => (self.next_expiry(), None),
-        };
-        let times = [
-            lease,
-            expiry,
-            retry,
-            self.retention_deadline(),
-            self.due_at(),
-            self.overdue_retry_at(),
-            self.index.next_retry_at(),
-            self.role.session().and_then(|session| session.due_at),
-        ];
-        // Iterate by reference: copying the array just after it was written stalls the processor.
-        times.iter().filter_map(|time| *time).min()
-    }
-
     /// Checks the counters and the order of the entries; for tests.
     pub(crate) fn check_invariants(&self) {
         self.index.check_invariants();
@@ -845,16 +498,6 @@ impl Queue {
             assert!(counter < self.next_sequence || self.delays());
             assert!(self.definition.durable || !item.durable);
         }
-    }
-}
-
-/// Returns the range of sequences that differ from this MQTT session entry's only in the delivery
-/// flag bits. Only one of them is in use.
-pub(crate) fn sequences_with_any_mqtt_flags(sequence: Sequence) -> Range {
-    let flags = (1 << SESSION_FLAG_BITS) - 1;
-    Range {
-        first: Sequence(sequence.0 & !flags),
-        last: Sequence(sequence.0 | flags),
     }
 }
 

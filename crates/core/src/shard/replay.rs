@@ -1,24 +1,20 @@
 //! Replays: a new binding receives the messages that its exchange retained, before new ones.
 
+mod enqueue;
+mod matcher;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use menzil_model::fact::{
-    Binding, Chunks, Destination, Entry, ExchangeDefinition, ExchangeKind, Origin, Published,
-};
-use menzil_model::{Fact, Message, Name, Properties, QueueId, Sequence, StorePurpose};
+use menzil_model::fact::{Binding, Destination, ExchangeDefinition, ExchangeKind};
+use menzil_model::{Message, Name, QueueId, Sequence, StorePurpose};
 
-use super::publish::write_or_share_chunks;
 use super::{Queues, Shard, ShardSettings};
-use crate::api::{Context, Effect, FetchRequest, Object, Refusal};
+use crate::api::{Context, Object, Refusal};
 use crate::delivery::{BlockedOn, BlockedRequests};
-use crate::memory::READ_BATCH_BYTES_MAX;
-use crate::publish_rules as rules;
-use crate::queue::{Item, Order, Overflow, ScannedEntry, time_of_sequence};
-use crate::retention::{
-    BindingMatcher, MatchedMessages, Replay, ReplayMatches, ReplayRequester, ReplayStart,
-};
-use crate::topology::{RoutingKeys, Targets, Topology};
+use crate::queue::{Order, ScannedEntry};
+use crate::retention::{BindingMatcher, Replay, ReplayRequester, ReplayStart};
+use crate::topology::Topology;
 
 /// The number of entries that are scanned, and read from disk, together.
 const ENTRIES_PER_READ: usize = 512;
@@ -76,15 +72,6 @@ impl Replays {
             assert_eq!(known, readers.count(), "readers of a store are off");
         }
     }
-}
-
-/// The parts of a shard that match retained messages against the binding of a replay.
-pub(super) struct ReplayMatcher<'a> {
-    replays: &'a mut Replays,
-    queues: &'a mut Queues,
-    targets: &'a mut Targets,
-    topology: &'a Topology,
-    settings: &'a ShardSettings,
 }
 
 impl Shard {
@@ -275,356 +262,9 @@ impl Shard {
             Err(refusal) => self.refuse_request(cx, key, refusal, requester.method),
         }
     }
-
-    fn enqueue_replayed(
-        &mut self,
-        cx: &mut Context<'_>,
-        replay: &mut Replay,
-    ) -> Result<(), Refusal> {
-        let binding = replay.binding.clone();
-        let is_there = match binding.destination {
-            Destination::Queue(id) => self.queues.by_id.contains_key(&id),
-            Destination::Exchange(id) => self.topology.exchange_by_id(id).is_some(),
-        };
-        if !is_there {
-            let [_, destination] = &replay.ends;
-            return Err(Refusal::NotFound(destination.clone()));
-        }
-        if self.topology.has_binding(&binding) {
-            return Ok(());
-        }
-        let (mut written, mut volatile) = (Vec::new(), Vec::new());
-        if !replay.durable {
-            self.record_transient_binding(cx, binding.source);
-        }
-        let bound = Fact::Bound(binding);
-        if replay.durable {
-            written.push(bound);
-        } else {
-            volatile.push(bound);
-        }
-        let found = std::mem::take(&mut replay.found);
-        let mut queues: Vec<QueueId> = found.keys().map(|(queue, _)| *queue).collect();
-        queues.dedup();
-        let mut bytes = 0;
-        let mut ahead = QueueTotals::default();
-        // Enqueue in delivery order: each queue's highest priority first.
-        for ((queue, class), found) in found.into_iter().rev() {
-            ahead = ahead.for_queue(queue);
-            let facts = (&mut written, &mut volatile);
-            bytes += self
-                .queues
-                .build_replay_facts(cx.now, (&mut ahead, class), found, facts);
-        }
-        if !rules::fits_on_disk(cx.log, !written.is_empty() || bytes > 0, bytes) {
-            return Err(Refusal::NoRoom);
-        }
-        let written = match written.len() {
-            0 | 1 => written.pop(),
-            _ => Some(Fact::Group(written)),
-        };
-        if let Some(fact) = written {
-            let index = self.record(cx, fact, true);
-            self.topology_index = self.topology_index.max(index);
-        }
-        for fact in volatile {
-            self.record_transient_replay_fact(cx, fact);
-        }
-        for queue in queues {
-            // Consumers take replayed entries before the length limit drops the excess.
-            if let Some(slot) = self.queues.by_id.slot_of(&queue) {
-                self.dispatch(cx, queue, slot);
-                self.queues.suspend_if_over_limit(queue, slot);
-            }
-            self.queues.schedule_queue(queue);
-        }
-        Ok(())
-    }
-
-    /// Applies a replay's fact about a transient binding or message. A transient message that
-    /// enters a quorum queue gets its own journal record, and the reply to the bind waits for it.
-    fn record_transient_replay_fact(&mut self, cx: &mut Context<'_>, mut fact: Fact) {
-        let mut durable = false;
-        if let Fact::Published(published) = &mut fact
-            && let Some(message) = &published.message
-            && published.entries.iter().any(|entry| entry.durable)
-        {
-            published.extent = write_or_share_chunks(cx, message, Chunks::default(), 1);
-            durable = true;
-        }
-        let index = self.record(cx, fact, durable);
-        self.topology_index = self.topology_index.max(index);
-    }
-
-    pub(super) fn replay_matcher(&mut self) -> ReplayMatcher<'_> {
-        ReplayMatcher {
-            replays: &mut self.replays,
-            queues: &mut self.queues,
-            targets: &mut self.targets,
-            topology: &self.topology,
-            settings: &self.settings,
-        }
-    }
-}
-
-impl ReplayMatcher<'_> {
-    /// Matches the entries against the binding, or first requests the messages needed for that.
-    fn match_or_fetch(
-        &mut self,
-        cx: &mut Context<'_>,
-        replay: &mut Replay,
-        entries: Vec<ScannedEntry>,
-    ) {
-        let has_copies = entries
-            .iter()
-            .any(|entry| self.queues.must_copy_message(&entry.item));
-        let is_away = |entry: &ScannedEntry| entry.content.is_none();
-        if !(replay.needs_content || has_copies) || !entries.iter().any(is_away) {
-            self.match_entries(cx, replay, entries);
-            return;
-        }
-        // The replay keeps copied messages in memory until it completes, so smaller reads would
-        // save no memory.
-        let run_bytes = if has_copies {
-            READ_BATCH_BYTES_MAX
-        } else {
-            self.queues.content.read_batch_bytes()
-        };
-        let entries = truncate_to_read_size(entries, run_bytes, replay.backward_scan.is_some());
-        let wanted: Vec<FetchRequest> = (entries.iter().filter(|entry| is_away(entry)))
-            .map(|entry| FetchRequest {
-                sequence: entry.item.sequence,
-                origin: entry.item.origin,
-                chunks: entry.item.extent.chunks,
-            })
-            .collect();
-        if wanted.is_empty() {
-            self.match_entries(cx, replay, entries);
-            return;
-        }
-        let spare = self.queues.pool.take(wanted.len());
-        cx.effects.effect(Effect::Fetch {
-            queue: replay.store,
-            wanted,
-            spare,
-        });
-        replay.waits_for = Some(entries);
-    }
-
-    fn match_entries(&mut self, cx: &Context<'_>, replay: &mut Replay, entries: Vec<ScannedEntry>) {
-        replay.advance_scan(&entries);
-        if replay.backward_scan.is_some() {
-            for entry in entries.into_iter().rev() {
-                let is_wanted = matches!(replay.backward_scan, Some((_, 1..)));
-                if is_wanted
-                    && self.match_entry(cx, replay, InsertPosition::Before, &entry)
-                    && let Some((_, left)) = &mut replay.backward_scan
-                {
-                    *left -= 1;
-                }
-            }
-        } else {
-            for entry in entries {
-                self.match_entry(cx, replay, InsertPosition::After, &entry);
-            }
-        }
-    }
-
-    /// Adds the entry to the replay's results if it matches the binding. Returns whether it
-    /// matched.
-    fn match_entry(
-        &mut self,
-        cx: &Context<'_>,
-        replay: &mut Replay,
-        side: InsertPosition,
-        entry: &ScannedEntry,
-    ) -> bool {
-        let Some(expires_at) = self
-            .queues
-            .replayed_expiry_of(replay.store, &entry.item, cx.now)
-        else {
-            return false;
-        };
-        let mut item = Item {
-            expires_at,
-            ..entry.item
-        };
-        let must_copy = self.queues.must_copy_message(&item);
-        if must_copy {
-            (item.origin, item.extent.chunks) = (Origin::default(), Chunks::default());
-        }
-        let targets = match &entry.content {
-            Some(message) => self.target_queues_of(replay, message),
-            None if must_copy => Vec::new(),
-            None => match (&replay.probe, replay.binding.destination) {
-                (None, Destination::Queue(queue)) => vec![queue],
-                // The record of the message is gone.
-                _ => Vec::new(),
-            },
-        };
-        for queue in &targets {
-            let Some(of_queue) = self.queues.by_id.get_mut(queue) else {
-                continue;
-            };
-            if must_copy && entry.item.is_journaled() {
-                of_queue
-                    .moved
-                    .require_commit_of_transfer(false, entry.item.origin.index);
-            }
-            let own = item.expires_at.filter(|_| !of_queue.role.is_stream());
-            let expires_at = [own, of_queue.expires_at(cx.now, None)];
-            let item = Item {
-                expires_at: expires_at.into_iter().flatten().min(),
-                ..item
-            };
-            let all = match side {
-                InsertPosition::Before | InsertPosition::After => &mut replay.found,
-                InsertPosition::Live => &mut replay.live,
-            };
-            let class = match (of_queue.order, &entry.content) {
-                (Order::Priority(max), Some(message)) => priority_of(message).min(max),
-                _ => 0,
-            };
-            let found = all.entry((*queue, class)).or_default();
-            let before = side == InsertPosition::Before;
-            found.add(item, entry.content.clone(), before);
-            found.pack_if_page_is_full(
-                self.settings.index_page_entries.max(1),
-                &self.queues.page_budget,
-                before,
-            );
-        }
-        !targets.is_empty()
-    }
-
-    fn target_queues_of(&mut self, replay: &mut Replay, message: &Message) -> Vec<QueueId> {
-        let properties = Properties::of_stored(message.properties());
-        let keys = RoutingKeys::new(message.routing_key(), &properties)
-            .unwrap_or_else(|_| RoutingKeys::one(message.routing_key()));
-        let takes = |probe: &mut BindingMatcher| probe.matches(&keys, &properties);
-        if !replay.probe.as_mut().is_none_or(takes) {
-            return Vec::new();
-        }
-        match replay.binding.destination {
-            Destination::Queue(queue) => vec![queue],
-            Destination::Exchange(exchange) => {
-                let targets = &mut *self.targets;
-                let _routed = self.topology.route(exchange, &keys, &properties, targets);
-                let queues = targets.queues().iter().chain(targets.stores());
-                // An ingest rule stores messages when they are published, not again in a replay.
-                queues.copied().filter(|id| !id.is_backlog()).collect()
-            }
-        }
-    }
-
-    /// Matches newly retained messages against the replays that are running on their exchanges.
-    pub(super) fn match_newly_retained(&mut self, cx: &Context<'_>) {
-        if self.queues.arrived.is_empty() {
-            return;
-        }
-        for (store, item, message) in std::mem::take(&mut self.queues.arrived) {
-            for id in self.replays.ids() {
-                let Some(mut replay) = self.replays.running.remove(&id) else {
-                    continue;
-                };
-                if replay.store == store && replay.end <= item.sequence {
-                    let content = Some(Arc::clone(&message));
-                    self.match_entry(
-                        cx,
-                        &mut replay,
-                        InsertPosition::Live,
-                        &ScannedEntry { item, content },
-                    );
-                }
-                self.replays.running.insert(id, replay);
-            }
-        }
-    }
 }
 
 impl Queues {
-    /// Returns the expiry time of a replayed entry: `None` if it has expired, `Some(None)` if it
-    /// never expires. A recent-history exchange restarts the TTL.
-    #[expect(clippy::option_option, reason = "no expiry is not expired")]
-    fn replayed_expiry_of(&self, store: QueueId, item: &Item, now: u64) -> Option<Option<u64>> {
-        let Some(at) = item.expires_at else {
-            return Some(None);
-        };
-        let store = self
-            .by_id
-            .get(&store)
-            .and_then(|queue| queue.role.retention_state());
-        if store.is_some_and(|store| store.retention.is_history) {
-            let lives = at.saturating_sub(time_of_sequence(item.sequence));
-            return Some(Some(now.saturating_add(lives)));
-        }
-        (at > now).then_some(Some(at))
-    }
-
-    /// Builds the journal facts that enqueue one queue's replayed entries. Returns the bytes to be
-    /// written.
-    fn build_replay_facts(
-        &mut self,
-        now: u64,
-        (ahead, class): (&mut QueueTotals, u8),
-        mut found: ReplayMatches,
-        (written, volatile): (&mut Vec<Fact>, &mut Vec<Fact>),
-    ) -> u64 {
-        let id = ahead.queue;
-        let Some(queue) = self.by_id.get_mut(&id) else {
-            return 0;
-        };
-        if queue.settings.overflow != Overflow::DropHead {
-            let room =
-                |max: Option<u64>, used| max.map_or(u64::MAX, |max: u64| max.saturating_sub(used));
-            let count = queue.index.ready_count() + ahead.count;
-            let count = room(queue.settings.length_max, count);
-            let bytes = queue.index.ready_bytes() + ahead.body_bytes;
-            let bytes = room(queue.settings.bytes_max, bytes);
-            queue.counters.refused += found.truncate(count, bytes, &self.page_budget);
-        }
-        let mut next = queue.sequence_for_new_message(class, now, ahead.count);
-        ahead.count += found.count();
-        let mut bytes = 0;
-        for piece in found.into_packed_matches() {
-            match piece {
-                MatchedMessages::Stored(page, count) => {
-                    let entries = page.load_packed().shifted(next.0 - 1);
-                    next.0 += count;
-                    bytes += entries.as_bytes().len() as u64;
-                    ahead.body_bytes += entries.summary().body_bytes;
-                    let fact = Fact::Copied { queue: id, entries };
-                    if queue.is_durable() {
-                        written.push(fact);
-                    } else {
-                        volatile.push(fact);
-                    }
-                }
-                MatchedMessages::Volatile(messages) => {
-                    for one in messages {
-                        ahead.body_bytes += one.extent.body_bytes;
-                        let durable = queue.settings.persists_all_messages();
-                        bytes += if durable { one.extent.total_bytes } else { 0 };
-                        let entry = Entry {
-                            queue: id,
-                            sequence: next,
-                            expires_at: one.expires_at,
-                            durable,
-                        };
-                        next.0 += 1;
-                        volatile.push(Fact::Published(Published {
-                            message: Some(one.message),
-                            extent: one.extent,
-                            entries: std::iter::once(entry).collect(),
-                            keys: None,
-                        }));
-                    }
-                }
-            }
-        }
-        bytes
-    }
-
     fn object_of(&self, topology: &Topology, destination: Destination) -> Object {
         match destination {
             Destination::Queue(id) => {
@@ -641,51 +281,6 @@ impl Queues {
     }
 }
 
-/// Where a matching entry is inserted among a replay's results.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum InsertPosition {
-    Before,
-    After,
-    /// After all entries that existed when the replay began.
-    Live,
-}
-
-/// The totals of the replayed entries already accepted for one queue.
-#[derive(Clone, Copy, Debug)]
-struct QueueTotals {
-    queue: QueueId,
-    count: u64,
-    body_bytes: u64,
-}
-
-impl Default for QueueTotals {
-    fn default() -> Self {
-        Self {
-            queue: QueueId(0),
-            count: 0,
-            body_bytes: 0,
-        }
-    }
-}
-
-impl QueueTotals {
-    /// Keeps the totals for the same queue, and resets them for a different one.
-    fn for_queue(self, queue: QueueId) -> Self {
-        if self.queue == queue {
-            return self;
-        }
-        Self {
-            queue,
-            ..Self::default()
-        }
-    }
-}
-
-fn priority_of(message: &Message) -> u8 {
-    let properties = Properties::of_stored(message.properties());
-    properties.priority.unwrap_or_default()
-}
-
 fn retention_store_of(exchange: &ExchangeDefinition) -> QueueId {
     QueueId::store_of(exchange.id, StorePurpose::Retention)
 }
@@ -693,31 +288,6 @@ fn retention_store_of(exchange: &ExchangeDefinition) -> QueueId {
 fn source_exchange_of(replay: &Replay) -> Object {
     let [source, _] = &replay.ends;
     source.clone()
-}
-
-/// Truncates the entries to one disk read of `bytes_max`, keeping the first ones or, with
-/// `from_behind`, the last ones.
-fn truncate_to_read_size(
-    mut entries: Vec<ScannedEntry>,
-    bytes_max: u64,
-    from_behind: bool,
-) -> Vec<ScannedEntry> {
-    let (mut room, mut is_first) = (bytes_max, true);
-    let mut fits = |entry: &ScannedEntry| {
-        let bytes = entry.item.extent.total_bytes;
-        let fits = bytes <= room || is_first;
-        is_first = false;
-        room = room.saturating_sub(bytes);
-        fits
-    };
-    if from_behind {
-        let count = entries.iter().rev().take_while(|entry| fits(entry)).count();
-        entries.drain(..entries.len() - count);
-    } else {
-        let count = entries.iter().take_while(|entry| fits(entry)).count();
-        entries.truncate(count);
-    }
-    entries
 }
 
 /// Attaches fetched messages to their entries. Returns false if they belong to another request.

@@ -1,0 +1,102 @@
+//! When a queue's messages expire, and when its next timer is due.
+
+use super::Queue;
+use super::order::time_of_sequence;
+
+impl Queue {
+    /// Returns when an entry that arrives now expires, given the message's own `ttl`. The entries
+    /// of a stream do not expire, and keep their arrival time instead.
+    pub(crate) fn expires_at(&self, now: u64, ttl: Option<u64>) -> Option<u64> {
+        if self.role.is_stream() {
+            return Some(now);
+        }
+        let ttl = match (ttl, self.settings.message_ttl) {
+            (Some(own), Some(of_queue)) => own.min(of_queue),
+            (own, of_queue) => own.or(of_queue)?,
+        };
+        Some(now.saturating_add(ttl))
+    }
+
+    /// Whether the queue has, or may need, a timer.
+    pub(crate) fn has_deadlines(&self) -> bool {
+        self.timer.is_some()
+            || self.settings.expires.is_some()
+            || self.next_expiry().is_some()
+            || self.role.retention_state().is_some()
+            || self.delays()
+            || self.pending_dead_letters.is_some()
+            || self.index.has_delayed_retries()
+            || (self.role.session()).is_some_and(|session| session.due_at.is_some())
+    }
+
+    /// Returns a lower bound on when the first ready entry expires.
+    pub(crate) fn next_expiry(&self) -> Option<u64> {
+        let store = self.role.retention_state();
+        if store.is_some_and(|store| store.retention.is_history || store.readers > 0) {
+            return None;
+        }
+        // `expires_at` holds the arrival time, not an expiry, in a stream and (as an encoded
+        // `Receipt`) in a collection's backlog.
+        let is_expiry = || !self.role.is_collection_backlog() && !self.role.is_stream();
+        self.index.next_expiry().filter(|_| is_expiry())
+    }
+
+    /// Whether retained messages are being replayed from this hidden queue of an exchange.
+    pub(crate) fn has_replay_readers(&self) -> bool {
+        self.role
+            .retention_state()
+            .is_some_and(|store| store.readers > 0)
+    }
+
+    /// Returns when the oldest entry of a stream, or of an exchange's retained messages, exceeds
+    /// the maximum age.
+    fn retention_deadline(&self) -> Option<u64> {
+        if let Some(stream) = self.settings.stream {
+            // Round up to a whole second, so that a busy stream does not write a truncation to the
+            // journal every millisecond.
+            let at = self
+                .index
+                .head()?
+                .expires_at?
+                .checked_add(stream.age_max?)?;
+            return at.checked_next_multiple_of(1000);
+        }
+        let store = self
+            .role
+            .retention_state()
+            .filter(|store| store.readers == 0)?;
+        let came_at = time_of_sequence(self.index.head()?.sequence);
+        Some(came_at.saturating_add(store.retention.age_max?))
+    }
+
+    /// Returns when the queue's next timer is due.
+    pub(crate) fn deadline(&self) -> Option<u64> {
+        let lease = match self.settings.expires {
+            Some(time)
+                if self.consumers.has_no_consumers()
+                    && self.role.shared_subscription_filter().is_none() =>
+            {
+                Some(self.unused_since + time)
+            }
+            _ => None,
+        };
+        let (expiry, retry) = match self.pending_dead_letters.as_deref() {
+            // Nothing expires until there is room for more pending dead letters.
+            Some(dying) if dying.remaining_capacity() == 0 => (None, dying.retry_at()),
+            Some(dying) => (self.next_expiry(), dying.retry_at()),
+            None => (self.next_expiry(), None),
+        };
+        let times = [
+            lease,
+            expiry,
+            retry,
+            self.retention_deadline(),
+            self.due_at(),
+            self.overdue_retry_at(),
+            self.index.next_retry_at(),
+            self.role.session().and_then(|session| session.due_at),
+        ];
+        // Iterate by reference: copying the array just after it was written stalls the processor.
+        times.iter().filter_map(|time| *time).min()
+    }
+}

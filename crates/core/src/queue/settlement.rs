@@ -1,0 +1,143 @@
+//! Acknowledging and requeuing a queue's delivered entries.
+
+use menzil_model::Sequence;
+use menzil_model::fact::{Range, Returned, Why};
+
+use super::Queue;
+use super::releases::ReferencesToRelease;
+use super::settle_batch::SettleBatch;
+use crate::memory::MessagePool;
+use crate::mqtt::SESSION_FLAG_BITS;
+
+/// The parts of the shard that must be updated when an entry is settled.
+pub(crate) struct SettleContext<'a> {
+    pub(crate) releases: &'a mut ReferencesToRelease,
+    pub(crate) pool: &'a mut MessagePool,
+    pub(crate) settle_batch: &'a mut SettleBatch,
+}
+
+impl Queue {
+    /// Acknowledges a delivered entry. Returns false if it does not exist.
+    #[inline]
+    pub(crate) fn acknowledge(
+        &mut self,
+        sequence: Sequence,
+        settled: &mut SettleContext<'_>,
+    ) -> bool {
+        let durable = self.settle(sequence, settled);
+        if durable == Some(true) {
+            let id = self.definition.id;
+            settled.settle_batch.add(id, sequence, Why::Acknowledged);
+        }
+        durable.is_some()
+    }
+
+    /// Like [`Queue::acknowledge`], for an MQTT session. Consecutive entries are written to the
+    /// journal as one range, although the delivery flags in their sequences leave gaps between
+    /// them.
+    pub(crate) fn acknowledge_in_session(
+        &mut self,
+        sequence: Sequence,
+        settled: &mut SettleContext<'_>,
+    ) -> bool {
+        let durable = self.settle(sequence, settled);
+        if durable == Some(true) {
+            let id = self.definition.id;
+            settled.settle_batch.add_range(
+                id,
+                sequences_with_any_mqtt_flags(sequence),
+                Why::Acknowledged,
+            );
+        }
+        durable.is_some()
+    }
+
+    /// Like [`Queue::acknowledge`], for a `no-ack` consumer.
+    #[inline]
+    pub(crate) fn auto_acknowledge(
+        &mut self,
+        sequence: Sequence,
+        settled: &mut SettleContext<'_>,
+    ) -> bool {
+        let durable = self.settle(sequence, settled);
+        if durable == Some(true) {
+            settled
+                .settle_batch
+                .add_auto_ack(self.definition.id, sequence);
+        }
+        durable.is_some()
+    }
+
+    /// Removes an acknowledged entry. Returns whether it was durable, or `None` if it does not
+    /// exist.
+    #[inline]
+    fn settle(&mut self, sequence: Sequence, settled: &mut SettleContext<'_>) -> Option<bool> {
+        let (releases, pool) = (&mut *settled.releases, &mut *settled.pool);
+        let durable = self.index.settle(sequence, releases, pool)?;
+        self.record_group_settlement(sequence);
+        self.counters.acknowledged += 1;
+        Some(durable)
+    }
+
+    /// Updates the message groups after an unacknowledged entry was settled.
+    #[inline]
+    pub(crate) fn record_group_settlement(&mut self, sequence: Sequence) {
+        if let Some(groups) = &mut self.groups {
+            groups.record_settlement(sequence);
+        }
+    }
+
+    /// Requeues an unacknowledged entry at its original position.
+    pub(crate) fn requeue(&mut self, sequence: Sequence) -> bool {
+        let is_back = self.index.requeue(sequence);
+        if is_back && let Some(groups) = &mut self.groups {
+            groups.record_requeue(sequence);
+        }
+        is_back
+    }
+
+    /// Requeues an entry with new delivery counts, and possibly a retry delay.
+    pub(crate) fn apply_requeue(&mut self, returned: &Returned) -> bool {
+        let is_back = self.index.apply_requeue(returned);
+        if is_back && let Some(groups) = &mut self.groups {
+            match returned.ready_at {
+                Some(_) => groups.record_retry_delay(returned.sequence, returned.group),
+                None => groups.record_requeue(returned.sequence),
+            }
+        }
+        is_back
+    }
+
+    /// Makes up to `most` entries ready whose retry delay has ended.
+    pub(crate) fn end_due_retry_delays(&mut self, now: u64, most: usize) {
+        let groups = &mut self.groups;
+        self.index.end_due_retry_delays(now, most, |sequence| {
+            if let Some(groups) = groups {
+                groups.record_requeue(sequence);
+            }
+        });
+    }
+
+    /// Returns the delivery counts and retry delays of requeued entries, for a checkpoint.
+    pub(crate) fn snapshot_delivery_counts(&self) -> Vec<Returned> {
+        let mut all = self.index.snapshot_delivery_counts();
+        if let Some(groups) = &self.groups {
+            let delayed = all
+                .iter_mut()
+                .filter(|returned| returned.ready_at.is_some());
+            delayed
+                .for_each(|returned| returned.group = groups.group_of_delayed(returned.sequence));
+        }
+        all
+    }
+}
+
+/// Returns the range of sequences that differ from this MQTT session entry's only in the delivery
+/// flag bits. Only one of them is in use.
+pub(crate) fn sequences_with_any_mqtt_flags(sequence: Sequence) -> Range {
+    let flags = (1 << SESSION_FLAG_BITS) - 1;
+    Range {
+        first: Sequence(sequence.0 & !flags),
+        last: Sequence(sequence.0 | flags),
+    }
+}

@@ -1,0 +1,236 @@
+//! Queue entries that wait to be dead-lettered: marking, journaling, postponing and dropping them.
+
+use menzil_model::fact::{Range, Why};
+use menzil_model::{QueueId, Sequence};
+
+use super::DeadLetterRoute;
+use crate::api::Context;
+use crate::delivery::sequences_to_ranges;
+use crate::headers::DeadLetterReason;
+use crate::memory::SlotIndex;
+use crate::queue::{DeadLetterAttempt, PendingDeadLetters, ReadLimits};
+use crate::shard::watch::MonitoringState;
+use crate::shard::{DiscardReason, Queues};
+
+/// The maximum number of messages in one disk read.
+const READ_MESSAGES_MAX: usize = 512;
+
+/// The delay in milliseconds before a refused dead letter is retried. The retry happens earlier if
+/// the refusing queue gets room.
+pub(super) const RETRY_DELAY_MS: u64 = 1000;
+
+impl Queues {
+    /// Marks an unacknowledged entry for dead-lettering.
+    pub(in crate::shard) fn mark_for_dead_letter(
+        &mut self,
+        (id, slot): (QueueId, SlotIndex),
+        sequence: Sequence,
+        why: DeadLetterReason,
+    ) {
+        let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
+            return;
+        };
+        queue
+            .pending_dead_letters
+            .get_or_insert_default()
+            .push(sequence, why);
+        queue.record_group_settlement(sequence);
+        self.schedule_queue_at(id, slot);
+    }
+
+    /// Marks ready entries for dead-lettering. The caller respects the limit on pending dead
+    /// letters.
+    pub(in crate::shard) fn mark_ready_for_dead_letter(
+        &mut self,
+        id: QueueId,
+        mut sequences: Vec<Sequence>,
+        why: DeadLetterReason,
+    ) {
+        let Some(queue) = self.by_id.get_mut(&id) else {
+            return;
+        };
+        sequences.sort_unstable();
+        let pending_letters = queue.pending_dead_letters.get_or_insert_default();
+        for sequence in &sequences {
+            pending_letters.push(*sequence, why);
+        }
+        let ranges = sequences_to_ranges(sequences);
+        queue.index.take_for_dead_letter(&ranges);
+        if let Some(groups) = &mut queue.groups {
+            groups.remove_ranges(&ranges);
+        }
+    }
+
+    /// Applies the journal fact `Dying`, which marks entries for dead-lettering.
+    pub(in crate::shard) fn apply_pending_dead_letters(
+        &mut self,
+        id: QueueId,
+        why: Why,
+        ranges: &[Range],
+    ) {
+        let (Some(queue), Some(reason)) = (
+            self.by_id.get_mut(&id),
+            DeadLetterReason::from_removal_reason(why),
+        ) else {
+            return;
+        };
+        let sequences = queue.index.take_for_dead_letter(ranges);
+        if let Some(groups) = &mut queue.groups {
+            groups.remove_ranges(ranges);
+        }
+        let pending_letters = queue.pending_dead_letters.get_or_insert_default();
+        for sequence in sequences {
+            pending_letters.push_journaled(sequence, reason);
+        }
+    }
+
+    /// Records in the journal, once per entry, which dead letters could not be moved immediately.
+    pub(in crate::shard) fn record_waiting_dead_letters(&mut self, id: QueueId, slot: SlotIndex) {
+        let queue = self.by_id.get_by_slot_mut(slot, id);
+        if let Some(queue) = queue
+            && let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut()
+        {
+            for (sequence, reason) in pending_letters.take_unjournaled_if_blocked() {
+                if queue.index.is_unacked_and_durable(sequence) {
+                    self.settle_batch
+                        .add_dead_letter(id, sequence, reason.to_removal_reason());
+                }
+            }
+        }
+    }
+
+    /// Records all pending dead letters before a clean shutdown, so that they are not redelivered.
+    pub(in crate::shard) fn record_pending_dead_letters(&mut self) {
+        for id in self.durable_queues() {
+            if let Some(queue) = self.by_id.get_mut(&id)
+                && let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut()
+            {
+                for (sequence, reason) in pending_letters.take_unjournaled() {
+                    if queue.index.is_unacked_and_durable(sequence) {
+                        self.settle_batch
+                            .add_dead_letter(id, sequence, reason.to_removal_reason());
+                    }
+                }
+            }
+        }
+    }
+
+    /// Marks entries at the head of a queue for dead-lettering while the queue exceeds its length
+    /// limit. Returns true if any were marked, so that the head has changed.
+    pub(in crate::shard) fn dead_letter_overflow(&mut self, id: QueueId, slot: SlotIndex) -> bool {
+        let Some(queue) = self.by_id.get_by_slot(slot, id) else {
+            return false;
+        };
+        let room = queue.dead_letter_capacity();
+        if room == 0
+            || !queue.has_dead_letter_exchange()
+            || !queue.drops_head_on_overflow()
+            || !queue.would_exceed_limit(0, 0)
+        {
+            return false;
+        }
+        let (mut count, mut bytes) = (queue.index.ready_count(), queue.ready_size_for_limit());
+        let mut gone = Vec::new();
+        for item in queue.index.ready_items().take(room) {
+            if !queue.settings.exceeds_limit(count, bytes) {
+                break;
+            }
+            gone.push(item.sequence);
+            count -= 1;
+            bytes -= queue.entry_size_for_limit(&item);
+        }
+        let sheds = !gone.is_empty();
+        self.mark_ready_for_dead_letter(id, gone, DeadLetterReason::MaxLength);
+        sheds
+    }
+
+    pub(super) fn remove_pending_dead_letter(
+        &mut self,
+        (id, slot): (QueueId, SlotIndex),
+        attempt: DeadLetterAttempt,
+    ) {
+        if let Some(pending_letters) = self.pending_dead_letters_mut(id, slot) {
+            pending_letters.remove(attempt);
+        }
+    }
+
+    pub(super) fn pending_dead_letters_mut(
+        &mut self,
+        id: QueueId,
+        slot: SlotIndex,
+    ) -> Option<&mut PendingDeadLetters> {
+        self.by_id
+            .get_by_slot_mut(slot, id)?
+            .pending_dead_letters
+            .as_deref_mut()
+    }
+
+    /// Postpones a refused dead letter; the entry stays in its queue until the retry.
+    pub(super) fn postpone_dead_letter(
+        &mut self,
+        cx: &Context<'_>,
+        (id, slot): (QueueId, SlotIndex),
+        attempt: DeadLetterAttempt,
+        by: &[QueueId],
+    ) {
+        let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
+            return;
+        };
+        let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut() else {
+            return;
+        };
+        if pending_letters.is_unjournaled(attempt)
+            && queue.index.is_unacked_and_durable(attempt.sequence)
+        {
+            (self.settle_batch).add_dead_letter(
+                id,
+                attempt.sequence,
+                attempt.reason.to_removal_reason(),
+            );
+        }
+        for sequence in pending_letters.postpone(attempt, by, cx.now + RETRY_DELAY_MS) {
+            queue.index.evict_dead_letter_message(sequence);
+        }
+    }
+
+    /// Requests a disk read of the messages that wait to be dead-lettered.
+    pub(super) fn fetch_pending_dead_letters(
+        &mut self,
+        cx: &mut Context<'_>,
+        (id, slot): (QueueId, SlotIndex),
+        attempt: DeadLetterAttempt,
+    ) {
+        let max = ReadLimits {
+            messages: READ_MESSAGES_MAX,
+            bytes: self.content.read_batch_bytes(),
+            below: Sequence(u64::MAX),
+        };
+        let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
+            return;
+        };
+        let Some(pending_letters) = queue.pending_dead_letters.as_deref() else {
+            return;
+        };
+        let wanted = queue
+            .index
+            .request_dead_letter_reads(pending_letters.entries_to_read(attempt).into_iter(), max);
+        self.request_disk_read(cx, id, wanted);
+    }
+
+    /// Counts and reports a dead letter that has no queue to go to.
+    pub(super) fn drop_dead_letter(
+        &mut self,
+        watch: &mut MonitoringState,
+        source: QueueId,
+        route: &DeadLetterRoute,
+    ) {
+        self.counters.dead_letters_dropped += 1;
+        let reason = match route {
+            DeadLetterRoute::Cycle => DiscardReason::DeadLetterCycle,
+            DeadLetterRoute::Unroutable | DeadLetterRoute::Queues { .. } => {
+                DiscardReason::DeadLetterUnroutable
+            }
+        };
+        watch.record_discard(self, source, reason, 1);
+    }
+}

@@ -1,0 +1,325 @@
+//! The dead-lettering work of a shard: its budget, blocked source queues and refused publishes.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use menzil_model::{Message, QueueId, Set};
+
+use crate::api::{ChannelKey, Context};
+use crate::delivery::HeldPublish;
+use crate::shard::publish::Admission;
+use crate::shard::watch::MonitoringState;
+use crate::shard::{Clients, DiscardReason, Queues};
+
+/// The maximum number of dead letters moved in one call into the shard.
+const DEAD_LETTERS_PER_CALL: u32 = 256;
+
+/// The maximum number of message bytes dead-lettered in one call into the shard.
+const DEAD_LETTER_BYTES_PER_CALL: u64 = 4 << 20;
+
+/// Limits on the refused publishes that wait to be dead-lettered. Further ones are dropped.
+const REFUSED_PUBLISHES_MAX: usize = 4096;
+
+const REFUSED_BYTES_MAX: u64 = 64 << 20;
+
+/// The maximum number of source queues waiting to be woken when a target has room. Further source
+/// queues rely on their retry timer.
+const BLOCKED_SOURCES_MAX: usize = 1024;
+
+/// Pending dead-lettering work, and how much of it the current call into the shard may still do.
+#[derive(Debug, Default)]
+pub(in crate::shard) struct DeadLetterState {
+    /// The number of messages that the current call may still dead-letter.
+    moves: u32,
+    bytes: u64,
+    /// Queues whose remaining work continues in the next call into the shard.
+    unfinished: Vec<QueueId>,
+    pub(super) refused: VecDeque<RefusedPublish>,
+    pub(super) refused_bytes: u64,
+    /// Publisher nacks that are held until the dead-letter copies are written.
+    held_nacks: BTreeMap<u64, HeldNack>,
+    next_nack_id: u64,
+    waiting: Vec<BlockedSource>,
+}
+
+/// A source queue that still holds a dead letter because a target queue refused it.
+#[derive(Debug)]
+struct BlockedSource {
+    by: QueueId,
+    source: QueueId,
+    /// The bytes of room needed before a retry. Without this check, a queue that refuses its own
+    /// dead letters would wake itself forever.
+    weight: u64,
+}
+
+/// A refused publish that waits to be dead-lettered.
+#[derive(Debug)]
+pub(super) struct RefusedPublish {
+    pub(super) by: QueueId,
+    pub(super) message: Arc<Message>,
+    /// Whether the message was stored on disk before it was refused.
+    pub(super) was_durable: bool,
+    pub(super) nack_id: Option<u64>,
+}
+
+/// A publisher nack that waits until the refused message's dead-letter copies are written.
+#[derive(Debug)]
+struct HeldNack {
+    channel: ChannelKey,
+    /// The publish sequence number.
+    sequence: u64,
+    /// The highest journal index of the dead-letter copies.
+    after: u64,
+    /// The number of dead-letter copies not yet written.
+    copies_left: usize,
+}
+
+impl DeadLetterState {
+    /// Drops the held nacks of a closed channel.
+    pub(in crate::shard) fn drop_held_nacks(&mut self, channel: ChannelKey) {
+        self.held_nacks.retain(|_, held| held.channel != channel);
+    }
+
+    /// Whether any queue or refused publish has work left for the next call into the shard.
+    pub(in crate::shard) fn has_pending_work(&self) -> bool {
+        !self.unfinished.is_empty() || !self.refused.is_empty()
+    }
+
+    /// Whether the queue has work left for the next call.
+    pub(in crate::shard) fn has_unfinished_work(&self, id: QueueId) -> bool {
+        self.unfinished.contains(&id)
+    }
+
+    pub(super) fn has_budget(&self) -> bool {
+        self.moves > 0 && self.bytes > 0
+    }
+
+    pub(super) fn charge_budget(&mut self, message: &Message) {
+        self.moves = self.moves.saturating_sub(1);
+        self.bytes = self.bytes.saturating_sub(message.total_bytes());
+    }
+
+    /// Resets the budget for a new call into the shard.
+    pub(in crate::shard) fn reset_budget(&mut self) {
+        self.moves = DEAD_LETTERS_PER_CALL;
+        self.bytes = DEAD_LETTER_BYTES_PER_CALL;
+    }
+
+    /// Schedules the queue's remaining work for the next call.
+    pub(in crate::shard) fn resume_in_next_call(&mut self, id: QueueId) {
+        if !self.unfinished.contains(&id) {
+            self.unfinished.push(id);
+        }
+    }
+
+    /// Makes `source` retry its refused messages when the queue `by` has room for `weight` bytes.
+    pub(in crate::shard) fn wait_for_capacity(
+        &mut self,
+        by: QueueId,
+        source: QueueId,
+        weight: u64,
+    ) {
+        let waiting = &mut self.waiting;
+        let is_known = waiting
+            .iter()
+            .any(|one| (one.by, one.source) == (by, source));
+        if waiting.len() < BLOCKED_SOURCES_MAX && !is_known {
+            waiting.push(BlockedSource { by, source, weight });
+        }
+    }
+
+    /// If the queue has room now, wakes the source queues whose messages it refused.
+    pub(in crate::shard) fn wake_blocked_sources(&mut self, queues: &mut Queues, id: QueueId) {
+        let queue = queues.by_id.get(&id);
+        let fits = |bytes| queue.is_none_or(|queue| !queue.would_exceed_limit(1, bytes));
+        let woken = (self.waiting).extract_if(.., |one| one.by == id && fits(one.weight));
+        let woken: Vec<QueueId> = woken.map(|one| one.source).collect();
+        for source in woken {
+            let Some(queue) = queues.by_id.get_mut(&source) else {
+                continue;
+            };
+            if let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut() {
+                pending_letters.retry_target_now(id);
+            }
+            if let Some(overdue) = queue.overdue.as_deref_mut() {
+                overdue.retry_target_now(id);
+            }
+            queues.schedule_queue(source);
+        }
+    }
+
+    /// Whether any source queue waits for room in a queue that refused its messages.
+    pub(in crate::shard) fn has_blocked_sources(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// Counts one dead-letter copy as written or dropped, and sends the nack after the last one.
+    pub(super) fn complete_refused_copy(
+        &mut self,
+        cx: &mut Context<'_>,
+        queues: &mut Queues,
+        nack_id: Option<u64>,
+        index: u64,
+    ) {
+        let Some(id) = nack_id else {
+            return;
+        };
+        let Some(held) = self.held_nacks.get_mut(&id) else {
+            return;
+        };
+        held.after = held.after.max(index);
+        held.copies_left = held.copies_left.saturating_sub(1);
+        if held.copies_left == 0
+            && let Some(held) = self.held_nacks.remove(&id)
+        {
+            queues.send_confirm(cx, held.channel, Some(held.sequence), held.after, false);
+        }
+    }
+
+    /// Checks the invariants of dead-lettering; for tests.
+    pub(in crate::shard) fn check_invariants(&self, queues: &Queues, clients: &Clients) {
+        let bytes: u64 = self
+            .refused
+            .iter()
+            .map(|one| one.message.total_bytes())
+            .sum();
+        assert_eq!(
+            self.refused_bytes, bytes,
+            "the size of the refused publishes is wrong"
+        );
+        assert!(
+            self.refused.len() <= REFUSED_PUBLISHES_MAX && bytes <= REFUSED_BYTES_MAX,
+            "the refused publishes exceed their limit"
+        );
+        let mut copies: BTreeMap<u64, usize> = BTreeMap::new();
+        for id in self.refused.iter().filter_map(|one| one.nack_id) {
+            assert!(
+                id < self.next_nack_id,
+                "a copy refers to an unassigned nack"
+            );
+            *copies.entry(id).or_default() += 1;
+        }
+        for (id, held) in &self.held_nacks {
+            assert_eq!(
+                copies.get(id),
+                Some(&held.copies_left),
+                "a held nack waits for the wrong number of copies"
+            );
+            assert!(
+                clients.channels.contains_key(&held.channel),
+                "a nack is held for a closed channel"
+            );
+        }
+        // `waiting` and `unfinished` may name deleted queues, which are skipped when they are
+        // reached.
+        let blocked: Set<_> = self
+            .waiting
+            .iter()
+            .map(|one| (one.by, one.source))
+            .collect();
+        assert_eq!(
+            blocked.len(),
+            self.waiting.len(),
+            "a source queue waits twice for the same queue"
+        );
+        assert!(
+            blocked.len() <= BLOCKED_SOURCES_MAX,
+            "too many source queues wait"
+        );
+        let unfinished: Set<_> = self.unfinished.iter().collect();
+        assert_eq!(
+            unfinished.len(),
+            self.unfinished.len(),
+            "a queue is scheduled twice for the next call"
+        );
+        for queue in queues.by_id.values() {
+            let Some(pending_letters) = queue.pending_dead_letters.as_deref() else {
+                continue;
+            };
+            // The entry may be gone: its journal record was damaged, or a later record settled it.
+            for (sequence, _) in pending_letters.journaled_entries() {
+                assert!(
+                    queue.index.is_unacked(sequence) || !queue.index.has_ready_or_unacked(sequence),
+                    "a pending dead letter of queue {} is ready for delivery",
+                    queue.definition.name
+                );
+            }
+        }
+    }
+
+    /// Like `schedule_refused_copies`, for a refused dead letter or delayed message.
+    pub(in crate::shard) fn schedule_refused_republish(
+        &mut self,
+        queues: &mut Queues,
+        watch: &mut MonitoringState,
+        admission: &Admission,
+        held: &HeldPublish,
+        nack_id: Option<u64>,
+    ) {
+        let message = (&held.message, held.persistent);
+        self.schedule_refused_copies(queues, watch, &admission.dead_letters, message, nack_id);
+    }
+
+    /// Schedules a refused message for the dead-letter exchange of each queue in `by`. The held
+    /// nack `nack_id`, if any, also waits for these copies.
+    fn schedule_refused_copies(
+        &mut self,
+        queues: &mut Queues,
+        watch: &mut MonitoringState,
+        by: &[QueueId],
+        (message, was_durable): (&Arc<Message>, bool),
+        nack_id: Option<u64>,
+    ) {
+        for by in by {
+            let bytes = self.refused_bytes + message.total_bytes();
+            if self.refused.len() >= REFUSED_PUBLISHES_MAX || bytes > REFUSED_BYTES_MAX {
+                queues.counters.dead_letters_dropped += 1;
+                watch.record_discard(queues, *by, DiscardReason::DeadLetterBacklog, 1);
+                continue;
+            }
+            self.refused_bytes = bytes;
+            self.refused.push_back(RefusedPublish {
+                by: *by,
+                message: Arc::clone(message),
+                was_durable,
+                nack_id,
+            });
+            if let Some(held) = nack_id.and_then(|id| self.held_nacks.get_mut(&id)) {
+                held.copies_left += 1;
+            }
+        }
+    }
+
+    /// Schedules dead-lettering of a publish that the queues in `by` refused. In confirm mode, the
+    /// nack is sent once the journal index `after` and all copies are committed.
+    pub(in crate::shard) fn schedule_refused_publish(
+        &mut self,
+        cx: &mut Context<'_>,
+        queues: &mut Queues,
+        watch: &mut MonitoringState,
+        (channel, sequence): (ChannelKey, Option<u64>),
+        after: u64,
+        (by, message): (&[QueueId], &Arc<Message>),
+    ) {
+        let Some(sequence) = sequence else {
+            self.schedule_refused_copies(queues, watch, by, (message, false), None);
+            return;
+        };
+        let id = self.next_nack_id;
+        self.next_nack_id += 1;
+        let held = HeldNack {
+            channel,
+            sequence,
+            after,
+            copies_left: 1,
+        };
+        self.held_nacks.insert(id, held);
+        self.schedule_refused_copies(queues, watch, by, (message, false), Some(id));
+        self.complete_refused_copy(cx, queues, Some(id), 0);
+    }
+
+    /// Takes the queues that the previous call left unfinished.
+    pub(in crate::shard) fn take_unfinished(&mut self) -> Vec<QueueId> {
+        std::mem::take(&mut self.unfinished)
+    }
+}

@@ -1,0 +1,300 @@
+//! Decides which target queues accept a published message.
+
+use std::sync::Arc;
+
+use menzil_model::fact::{Chunks, Entries, Entry, Keys, Published};
+use menzil_model::{Fact, Map, Message, QueueId, Sequence};
+use smallvec::SmallVec;
+
+use super::chunks::write_or_share_chunks;
+use crate::api::Context;
+use crate::delivery::HeldPublish;
+use crate::publish_rules as rules;
+use crate::queue::Overflow;
+use crate::shard::deduplicate::{Duplicates, PendingDeduplicationKeys, deduplication_keys_of};
+use crate::shard::ingest::IngestState;
+use crate::shard::session::Sessions;
+use crate::shard::watch::MonitoringState;
+use crate::shard::{Clients, Queues, Shard, ShardSettings};
+
+/// Queue entries of a publish or a transaction that are accepted but not yet enqueued.
+#[derive(Debug, Default)]
+pub(in crate::shard) struct PendingEntries {
+    /// A transaction accepts several messages before enqueueing any, so `by_queue` lists all its
+    /// entries, to give later ones the right sequences. For a single publish it lists only the
+    /// entries for queues with a length limit.
+    is_transaction: bool,
+    /// The bytes of the messages that must be written to the journal.
+    pub(in crate::shard) durable_bytes: u64,
+    by_queue: Map<QueueId, PendingQueueEntries>,
+    pub(super) order: SmallVec<[QueueId; 2]>,
+    keys: PendingDeduplicationKeys,
+    /// The existing chunk records of the message's large body, if any.
+    pub(in crate::shard) chunks: Chunks,
+}
+
+/// The pending entries of one queue.
+#[derive(Debug, Default)]
+struct PendingQueueEntries {
+    /// Each entry's sequence, its size as the queue's limit counts it, and whether it is durable.
+    entries: SmallVec<[(Sequence, u64, bool); 1]>,
+    weight: u64,
+}
+
+impl PendingEntries {
+    pub(in crate::shard) fn of_transaction() -> Self {
+        Self {
+            is_transaction: true,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn entries_of(&self, queue: QueueId) -> &[(Sequence, u64, bool)] {
+        self.by_queue
+            .get(&queue)
+            .map_or(&[], |added| &added.entries)
+    }
+
+    /// Returns the number and total size of a queue's pending entries.
+    pub(in crate::shard) fn count_and_size_of(&self, queue: QueueId) -> (u64, u64) {
+        let added = self.by_queue.get(&queue);
+        added.map_or((0, 0), |added| (added.entries.len() as u64, added.weight))
+    }
+
+    pub(in crate::shard) fn add(
+        &mut self,
+        queue: QueueId,
+        sequence: Sequence,
+        weight: u64,
+        durable: bool,
+    ) {
+        let added = self.by_queue.entry(queue).or_default();
+        if added.entries.is_empty() {
+            self.order.push(queue);
+        }
+        added.entries.push((sequence, weight, durable));
+        added.weight += weight;
+    }
+}
+
+/// The result of checking one message against its target queues.
+#[derive(Default)]
+pub(in crate::shard) struct Admission {
+    /// The entries to create in the queues that accept the message.
+    pub(in crate::shard) entries: Entries,
+    /// The message's deduplication keys in the queues that accept it.
+    pub(in crate::shard) keys: Option<Box<Keys>>,
+    /// The queues that refused the message.
+    pub(in crate::shard) refused_by: Vec<QueueId>,
+    /// The refusing queues that dead-letter the message.
+    pub(in crate::shard) dead_letters: Vec<QueueId>,
+    /// Whether a refusal was caused by a full disk instead of a queue limit.
+    pub(in crate::shard) is_disk_full: bool,
+    /// The queues in which the message is a duplicate.
+    pub(in crate::shard) duplicates: Duplicates,
+    /// Facts written in the same journal record as the message, such as its MQTT retained state or
+    /// packet identifier.
+    pub(in crate::shard) companions: Vec<Fact>,
+    /// Whether the message should have become an MQTT retained message but there was no room.
+    pub(in crate::shard) is_not_retained: bool,
+}
+
+impl Admission {
+    /// Whether the publisher gets a nack.
+    pub(in crate::shard) fn is_refused(&self) -> bool {
+        !self.refused_by.is_empty() || self.is_not_retained
+    }
+
+    /// Whether the message, or a fact in `companions`, must be written to the journal.
+    pub(in crate::shard) fn needs_journal_record(&self) -> bool {
+        self.has_durable_entry() || !self.companions.is_empty()
+    }
+
+    /// Whether any entry is durable, so that the entries can read the message from the journal.
+    pub(in crate::shard) fn has_durable_entry(&self) -> bool {
+        rules::is_stored(&self.entries)
+    }
+
+    /// Whether the publish changes anything: it creates a queue entry or has a fact in
+    /// `companions`.
+    pub(in crate::shard) fn is_accepted(&self) -> bool {
+        !self.entries.is_empty() || !self.companions.is_empty()
+    }
+
+    /// Builds the message's `Published` fact, which will be at position `part` in its journal
+    /// record, and returns it with `companions`. `chunks` are the existing records of a large body;
+    /// if empty, they are written now.
+    pub(in crate::shard) fn into_facts(
+        mut self,
+        cx: &mut Context<'_>,
+        message: Arc<Message>,
+        chunks: Chunks,
+        part: usize,
+    ) -> (Fact, Vec<Fact>) {
+        let readers = if self.has_durable_entry() {
+            self.entries.len()
+        } else {
+            0
+        };
+        let kept = self.companions.iter_mut().find_map(|fact| {
+            let Fact::Retained { kept, .. } = fact else {
+                return None;
+            };
+            kept.as_mut()
+        });
+        let extent =
+            write_or_share_chunks(cx, &message, chunks, readers + usize::from(kept.is_some()));
+        if let Some(kept) = kept {
+            kept.extent = extent;
+            kept.origin.part = u32::try_from(part).unwrap_or(u32::MAX);
+        }
+        let published = Fact::Published(Published {
+            message: Some(message),
+            extent,
+            entries: self.entries,
+            keys: self.keys,
+        });
+        (published, self.companions)
+    }
+
+    /// Whether a queue other than the hidden queue of an exchange accepts the message or already
+    /// has it.
+    pub(in crate::shard) fn reaches_a_queue(&self) -> bool {
+        let mut entries = self.entries.iter();
+        !self.duplicates.is_empty() || entries.any(|entry| !entry.queue.is_store())
+    }
+}
+
+/// The parts of a shard that decide which recipients accept a message.
+pub(in crate::shard) struct Admitter<'a> {
+    pub(in crate::shard) queues: &'a mut Queues,
+    pub(in crate::shard) sessions: &'a mut Sessions,
+    pub(in crate::shard) watch: &'a mut MonitoringState,
+    pub(in crate::shard) clients: &'a Clients,
+    pub(in crate::shard) ingest: &'a IngestState,
+    pub(in crate::shard) settings: &'a ShardSettings,
+}
+
+impl Shard {
+    #[inline]
+    pub(in crate::shard) fn admitter(&mut self) -> Admitter<'_> {
+        Admitter {
+            queues: &mut self.queues,
+            sessions: &mut self.sessions,
+            watch: &mut self.watch,
+            clients: &self.clients,
+            ingest: &self.ingest,
+            settings: &self.settings,
+        }
+    }
+}
+
+impl Admitter<'_> {
+    /// Checks which targets accept the message. No entry is enqueued yet.
+    pub(in crate::shard) fn check_admission(
+        &mut self,
+        cx: &mut Context<'_>,
+        held: &HeldPublish,
+        atomic: bool,
+        pending: &mut PendingEntries,
+    ) -> Admission {
+        let mut admission = Admission::default();
+        let mut keys = SmallVec::new();
+        let bytes = pending.durable_bytes + held.message.total_bytes();
+        let persistent = self.queues.is_persistent(held);
+        for id in &held.targets {
+            if id.is_backlog() {
+                self.check_backlog_admission(cx, (*id, held), (pending, bytes), &mut admission);
+                continue;
+            }
+            let Some(queue) = self.queues.by_id.get(id) else {
+                // The queue was deleted before the transaction's commit. Refuse, so that the loss
+                // is not silent.
+                if !id.is_store() {
+                    admission.refused_by.push(*id);
+                }
+                continue;
+            };
+            // A delayed message is stored on disk regardless of its delivery mode.
+            let durable = rules::is_entry_durable(queue, persistent || queue.delays());
+            let key = self.queues.deduplication_key(*id, held);
+            let original = key.and_then(|key| {
+                self.queues
+                    .find_original(cx.now, (*id, key), durable, &pending.keys)
+            });
+            if let Some(after) = original {
+                // Checked before the limits: a duplicate was already accepted and must not be
+                // refused.
+                admission.duplicates.add(*id, after);
+                continue;
+            }
+            let overflow = queue.settings.overflow;
+            let is_full = overflow != Overflow::DropHead
+                && self
+                    .queues
+                    .is_full(self.clients, *id, pending, &held.message);
+            let is_disk_full = !is_full && !rules::fits_on_disk(cx.log, durable, bytes);
+            if is_full || is_disk_full {
+                admission.is_disk_full |= is_disk_full;
+                admission.refused_by.push(*id);
+                if is_full && overflow == Overflow::RejectPublishDeadLetter {
+                    admission.dead_letters.push(*id);
+                }
+                if let Some(queue) = self.queues.by_id.get_mut(id) {
+                    queue.counters.refused += 1;
+                    queue.counters.refused_for_disk += u64::from(is_disk_full);
+                }
+                continue;
+            }
+            let Some(queue) = self.queues.by_id.get(id) else {
+                continue;
+            };
+            // The TTL of a delayed message starts when it is due.
+            let (at, ttl) = if queue.delays() {
+                (cx.now.saturating_add(held.delay), None)
+            } else {
+                (cx.now, held.ttl)
+            };
+            let behind = pending.entries_of(*id).len() as u64;
+            admission.entries.push(Entry {
+                queue: *id,
+                sequence: queue.sequence_for_new_message(held.priority, at, behind),
+                expires_at: queue.expires_at(cx.now, ttl),
+                durable,
+            });
+            if let Some(key) = key {
+                keys.push((*id, key));
+                if pending.is_transaction {
+                    pending.keys.add(*id, key, durable);
+                }
+            }
+        }
+        if !admission.refused_by.is_empty() && atomic {
+            admission.entries.clear();
+            keys.clear();
+        } else {
+            self.admit_to_sessions(cx, held, pending, &mut admission);
+            self.sessions.admit_retained(
+                self.watch,
+                &self.settings.sessions,
+                cx,
+                held,
+                bytes,
+                &mut admission,
+            );
+        }
+        if admission.needs_journal_record() {
+            pending.durable_bytes = bytes;
+        }
+        for entry in &admission.entries {
+            if let Some(queue) = self.queues.by_id.get(&entry.queue)
+                && (pending.is_transaction || queue.has_length_limit())
+            {
+                let weight = queue.message_size_for_limit(&held.message);
+                pending.add(entry.queue, entry.sequence, weight, entry.durable);
+            }
+        }
+        admission.keys = deduplication_keys_of(cx.now, keys);
+        admission
+    }
+}

@@ -1,0 +1,129 @@
+//! Queue length limits on publish: whether a queue is full, and which entries it drops.
+
+use menzil_model::fact::{Ranges, Why};
+use menzil_model::{Fact, Message, QueueId};
+
+use super::admission::PendingEntries;
+use crate::delivery::{ConsumerRef, sequences_to_ranges};
+use crate::publish_rules as rules;
+use crate::queue::Overflow;
+use crate::shard::policy::DROPPED_PER_CALL;
+use crate::shard::{Clients, Queues};
+
+impl Queues {
+    /// Whether the message would exceed the queue's limit and no consumer can take it immediately.
+    pub(in crate::shard) fn is_full(
+        &self,
+        clients: &Clients,
+        id: QueueId,
+        pending: &PendingEntries,
+        message: &Message,
+    ) -> bool {
+        let Some(queue) = self.by_id.get(&id) else {
+            return false;
+        };
+        let (count, bytes) = pending.count_and_size_of(id);
+        rules::exceeds_limit(queue, (count, bytes), queue.message_size_for_limit(message))
+            && self.immediate_capacity(clients, id) <= count
+    }
+
+    /// Builds the facts for the entries that length limits drop because of `pending`, each with
+    /// whether it is durable.
+    pub(in crate::shard) fn overflow_facts(
+        &self,
+        clients: &Clients,
+        pending: &PendingEntries,
+    ) -> Vec<(Fact, bool)> {
+        let dropped = pending.order.iter().filter_map(|&queue| {
+            let (ranges, durable) =
+                self.find_overflow_entries(clients, queue, pending, DROPPED_PER_CALL)?;
+            let why = Why::Overflow;
+            Some((Fact::Settled { queue, ranges, why }, durable))
+        });
+        dropped.collect()
+    }
+
+    /// Returns the entries that a `drop-head` queue drops because of `pending`, and whether any is
+    /// durable. They are dropped in delivery order, so a priority queue drops its highest
+    /// priorities first, as in RabbitMQ. Since a policy may lower a limit by a lot, at most
+    /// `at_once` plus the number of pending entries are dropped.
+    pub(in crate::shard) fn find_overflow_entries(
+        &self,
+        clients: &Clients,
+        id: QueueId,
+        pending: &PendingEntries,
+        at_once: usize,
+    ) -> Option<(Ranges, bool)> {
+        let queue = self.by_id.get(&id)?;
+        let added = pending.entries_of(id);
+        let at_once = at_once.saturating_add(added.len());
+        let (_, added_bytes) = pending.count_and_size_of(id);
+        // A queue that dead-letters removes its excess after the new entries are enqueued.
+        if queue.settings.overflow != Overflow::DropHead
+            || queue.has_dead_letter_exchange()
+            || !queue.would_exceed_limit(added.len() as u64, added_bytes)
+        {
+            return None;
+        }
+        let mut added = added.to_vec();
+        added.sort_unstable_by_key(|(sequence, _, _)| *sequence);
+        // Entries that consumers take immediately do not count against the limit.
+        let taken = usize::try_from(self.immediate_capacity(clients, id))
+            .unwrap_or(usize::MAX)
+            .min(added.len());
+        let added = added.get(taken..).unwrap_or_default();
+        let mut count = queue.index.ready_count() + added.len() as u64;
+        let mut bytes = queue.ready_size_for_limit() + added.iter().map(|(_, b, _)| b).sum::<u64>();
+        let ready = queue
+            .index
+            .ready_items()
+            .filter(|item| !queue.index.is_exempt_from_expiry(item))
+            .map(|i| (i.sequence, queue.entry_size_for_limit(&i), i.durable));
+        let mut ready = ready.peekable();
+        let mut added = added.iter().copied().peekable();
+        let in_order = std::iter::from_fn(|| match (ready.peek(), added.peek()) {
+            (Some(waits), Some(comes)) if comes.0 < waits.0 => added.next(),
+            (Some(_), _) => ready.next(),
+            (None, _) => added.next(),
+        });
+        let mut gone = Vec::new();
+        let mut durable = false;
+        for (sequence, weight, is_durable) in in_order {
+            if !queue.settings.exceeds_limit(count, bytes) || gone.len() >= at_once {
+                break;
+            }
+            gone.push(sequence);
+            durable |= is_durable;
+            count -= 1;
+            bytes -= weight;
+        }
+        (!gone.is_empty()).then(|| (sequences_to_ranges(gone), durable))
+    }
+
+    /// Returns how many entries the queue's consumers could take now, or 0 if it has ready entries.
+    fn immediate_capacity(&self, clients: &Clients, id: QueueId) -> u64 {
+        let Some(queue) = self.by_id.get(&id).filter(|q| q.index.ready_count() == 0) else {
+            return 0;
+        };
+        let room = |recipient: &ConsumerRef| {
+            let consumer = clients
+                .consumers
+                .get_by_slot(recipient.slot, recipient.consumer)?;
+            if !clients.can_take(consumer) {
+                return Some(0);
+            }
+            let channel = clients.channels.get(&consumer.channel)?;
+            let own = match consumer.prefetch {
+                0 => u64::MAX,
+                limit => limit.saturating_sub(consumer.unsettled),
+            };
+            Some(own.min(channel.remaining_prefetch()))
+        };
+        queue
+            .consumers
+            .eligible_consumers()
+            .iter()
+            .filter_map(room)
+            .fold(0, u64::saturating_add)
+    }
+}
