@@ -28,7 +28,7 @@ impl CpuBudget {
         self.spent = self.spent.saturating_add(steps);
     }
 
-    /// Whether work that can wait must be postponed.
+    /// Whether the CPU budget is used up, so that work that can wait must be postponed.
     pub(crate) fn is_spent(&self) -> bool {
         self.spent >= STEPS
     }
@@ -44,7 +44,7 @@ impl CpuBudget {
         self.spent >= OVERDRAWN_STEPS
     }
 
-    /// Returns the steps left for work that cannot wait.
+    /// Returns the CPU time, in steps of 1 to 2 ns, left for work that cannot wait.
     pub(crate) fn remaining(&self) -> u64 {
         STEPS_MAX.saturating_sub(self.spent)
     }

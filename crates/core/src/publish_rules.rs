@@ -16,8 +16,8 @@ use menzil_model::fact::Entry;
 use crate::api::Log;
 use crate::queue::{Queue, SettleBatch};
 
-/// Whether the queue accepts every message as it is, so that the AMQP fast path may skip all
-/// admission checks except [`fits_on_disk`].
+/// Whether the queue accepts every message unconditionally, so that the AMQP fast path need only
+/// check disk space ([`fits_on_disk`]).
 #[inline]
 pub(crate) fn accepts_all(id: QueueId, queue: &Queue) -> bool {
     !queue.has_length_limit()
@@ -28,20 +28,20 @@ pub(crate) fn accepts_all(id: QueueId, queue: &Queue) -> bool {
         && !queue.delays()
 }
 
-/// Whether a message of this weight exceeds the queue's length limits. `pending` is the number and
-/// total weight of the entries that are accepted but not yet enqueued.
+/// Whether a message of this size exceeds the queue's length limits. `pending` is the number and
+/// total size of the entries that are accepted but not yet enqueued.
 #[inline]
 pub(crate) fn exceeds_limit(queue: &Queue, pending: (u64, u64), weight: u64) -> bool {
     queue.would_exceed_limit(pending.0 + 1, pending.1 + weight)
 }
 
-/// Whether an MQTT session or group is at its limit and cannot drop older entries for a message.
+/// Whether an MQTT session or shared subscription is full and cannot drop older messages.
 #[inline]
 pub(crate) fn is_session_full(queue: &Queue, pending: (u64, u64), bytes: u64) -> bool {
     exceeds_limit(queue, pending, bytes) && !queue.drops_oldest_to_fit(bytes)
 }
 
-/// Whether an MQTT session or group drops a message because no client is connected.
+/// Whether an MQTT session or shared subscription drops a message because no client is connected.
 #[inline]
 pub(crate) fn drops_offline(qos: u8, is_connected: bool, queues_qos0: bool) -> bool {
     qos == 0 && !is_connected && !queues_qos0
@@ -66,8 +66,8 @@ pub(crate) fn is_entry_durable(queue: &Queue, is_persistent: bool) -> bool {
     is_persistent && queue.is_durable()
 }
 
-/// Whether a message's entry in an MQTT session or group is durable. QoS 0 is at most once, and a
-/// durable entry could be sent again after a crash.
+/// Whether a message's entry in an MQTT session or shared subscription is durable. QoS 0 is at most
+/// once, and a durable entry could be sent again after a crash.
 #[inline]
 pub(crate) fn is_session_entry_durable(is_stored: bool, qos: u8, is_durable: bool) -> bool {
     is_stored && qos > 0 && is_durable
@@ -79,8 +79,8 @@ pub(crate) fn is_stored(entries: &[Entry]) -> bool {
     entries.iter().any(|entry| entry.durable)
 }
 
-/// Writes the buffered settles before a message's record, because a confirm also guarantees that
-/// earlier settles are on disk. Without a confirm, only a client's settle forces the write.
+/// Journals buffered acknowledgements before a message, because a confirm also guarantees that
+/// earlier ones are on disk. Without a confirm, only an explicit client ack forces the write.
 #[inline]
 pub(crate) fn write_settles(settles: &mut SettleBatch, log: &mut dyn Log, is_confirmed: bool) {
     if is_confirmed {
@@ -97,8 +97,8 @@ pub(crate) fn confirm_waits_for(record: u64, original: u64) -> u64 {
     record.max(original)
 }
 
-/// Returns the journal index that a delivery or QoS 0 copy waits for if it is sent without being
-/// enqueued. `mark` is the record of the delivery mark that covers it, or 0 if it needs none.
+/// Returns the journal index that must be committed before a message is delivered without being
+/// enqueued. `mark` is the record that flags it as possibly delivered, or 0 if it needs none.
 #[inline]
 pub(crate) fn delivery_waits_for(record: u64, mark: u64, is_replicated: bool) -> u64 {
     if is_replicated {

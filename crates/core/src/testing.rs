@@ -1,4 +1,4 @@
-//! An in-memory stand-in for the scratch file that queue pages are spilled to, for tests and the
+//! An in-memory stand-in for the temporary file that holds queue index pages, for tests and the
 //! simulation.
 
 #![expect(
@@ -13,7 +13,7 @@ use menzil_model::fact::Packed;
 
 use crate::memory::Scratch;
 
-/// An in-memory implementation of [`Scratch`].
+/// An in-memory implementation of [`Scratch`], the temporary disk space for queue entries.
 #[derive(Debug, Default)]
 pub struct MemoryScratch(Mutex<Pages>);
 
@@ -24,12 +24,12 @@ struct Pages {
 }
 
 impl MemoryScratch {
-    /// Empty scratch space.
+    /// Creates an empty instance that can be shared.
     pub fn shared() -> Arc<Self> {
         Arc::default()
     }
 
-    /// Returns the number of stored pages.
+    /// Returns the number of stored pages of queue entries.
     pub fn pages(&self) -> usize {
         self.0
             .lock()

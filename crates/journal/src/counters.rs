@@ -24,7 +24,7 @@ pub struct Counters {
     pub commit_time: [u64; 8],
     /// The total time spent writing and syncing batches, in microseconds.
     pub commit_us: u64,
-    /// Segments prepared, new or recycled.
+    /// The number of segment files made ready for writing, new or recycled.
     pub segments_prepared: u64,
     /// Segments and cold (compacted) files that were freed because none of their records was
     /// needed.

@@ -66,7 +66,7 @@ pub trait DiskFile: Send + Sync {
     }
     /// Fills the whole buffer from `offset` on, `UnexpectedEof` if the file is shorter.
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
-    /// As [`read_at`](Self::read_at), for whole pages that are read once.
+    /// Like [`read_at`](Self::read_at), for whole disk pages that are read once and not cached.
     fn read_sectors_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
         self.read_at(bytes, offset)
     }

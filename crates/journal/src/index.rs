@@ -63,8 +63,8 @@ pub(crate) struct FileEntry<F> {
     pub(crate) segment: Segment<F>,
     pub(crate) contents: FileIndex,
     pub(crate) kind: FileKind,
-    /// Whether space reclamation is still transferring reference counts to this file. If so, it
-    /// must not be freed even if it has no references.
+    /// Whether compaction is still moving reference counts from the old files to this one. If so,
+    /// it must not be freed even if it has no references.
     filling: bool,
 }
 
@@ -96,8 +96,8 @@ pub(crate) struct Location<F> {
     /// The byte range to read. It starts at or shortly before the record, and ends at a later
     /// record or the end of the data.
     pub(crate) extent: Range<u64>,
-    /// The last record index known to start in `extent`. So do all indexes between the requested
-    /// record and this one.
+    /// The last record index known to start in `extent`. All records between the requested one and
+    /// this one start there too.
     pub(crate) last: u64,
 }
 
@@ -321,8 +321,8 @@ impl<F> LocationIndex<F> {
         }
     }
 
-    /// Sets whether space reclamation is still transferring reference counts to the file, which
-    /// protects it from being freed.
+    /// Sets whether compaction is still moving reference counts from the old files to this one,
+    /// which protects it from being freed.
     pub(crate) fn set_receiving_references(&mut self, file: u64, filling: bool) {
         if let Some(entry) = self.files.get_mut(&file) {
             entry.filling = filling;
@@ -413,7 +413,6 @@ impl<F> LocationIndex<F> {
         dead.into_iter().filter_map(|id| self.remove(id)).collect()
     }
 
-    /// Returns the usage of each file.
     pub(crate) fn file_usage(&self) -> Vec<SegmentUse> {
         self.files.values().map(FileEntry::usage).collect()
     }

@@ -54,7 +54,7 @@ pub struct Journal<D: Disk> {
     /// Called when the journal may be able to accept publishes again, so that blocked publishers
     /// can be checked.
     pub(crate) room_hook: OnceLock<SpaceAvailableHook>,
-    /// The backlog of space reclamation: reclaimable bytes beyond the tolerated amount.
+    /// The bytes of garbage that compaction must still reclaim, beyond the tolerated amount.
     pub(crate) debt: AtomicU64,
     /// The record index of each shard's newest checkpoint.
     pub(crate) checkpoints: Mutex<Map<ShardId, u64>>,
@@ -73,8 +73,8 @@ pub struct Journal<D: Disk> {
     pub(crate) records_at_estimate: AtomicU64,
     /// The caller's latest estimate of the size of the next checkpoints.
     pub(crate) checkpoint_estimate: AtomicU64,
-    /// The bytes that `admit_checkpoint_bytes` and `grow_checkpoint_reserve` have added to the
-    /// expected checkpoint size since the caller's last estimate.
+    /// The bytes by which callers have raised the expected checkpoint size since the last estimate,
+    /// through `admit_checkpoint_bytes` and `grow_checkpoint_reserve`.
     pub(crate) checkpoint_added: AtomicU64,
     /// The size of the smallest file that reserves space for a checkpoint, as of the last time all
     /// of them were allocated.
@@ -213,7 +213,7 @@ impl<D: Disk> Journal<D> {
     /// can then be committed, and a checkpoint must wait for all earlier appends. The caller should
     /// pause appends and checkpoint all shards twice, calling
     /// [`renew_reserve`](Self::renew_reserve) after each pass. The first pass frees the reserved
-    /// segment, and the second frees the short segment in which the log continued.
+    /// segment, and the second frees the emergency segment in which the log continued.
     pub fn is_reserve_exhausted(&self) -> bool {
         self.room.is_reserve_exhausted()
     }
@@ -324,7 +324,7 @@ pub struct Batch<'a> {
     room: &'a SegmentSpace,
     payload_max: u64,
     bytes: u64,
-    /// The number of records from [`Batch::append_deferred`] that no caller is waiting for yet.
+    /// The number of records appended without triggering a commit, which no caller awaits yet.
     deferred: u64,
     is_awaited: bool,
 }

@@ -42,12 +42,10 @@ pub(crate) fn checksum(bytes: &[u8]) -> u32 {
     crc_fast::crc32_iscsi(bytes)
 }
 
-/// Rounds up to a multiple of eight.
 pub(crate) fn align_to_8(length: u64) -> u64 {
     length.next_multiple_of(8)
 }
 
-/// Rounds up to a multiple of the sector size.
 pub(crate) fn round_up_to_sector(length: u64) -> u64 {
     length.next_multiple_of(SECTOR)
 }

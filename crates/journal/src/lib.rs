@@ -45,7 +45,7 @@
 //! checkpoint-3-1042.copy        a second copy of that checkpoint
 //! quarantine-…                  damaged data saved by recovery or `repair`
 //! checkpoint-reserve            space for a checkpoint on a full disk
-//! log-reserve                   space for a short segment on a full disk
+//! log-reserve                   space for an emergency segment on a full disk
 //! evacuation-reserve            space for one step of space reclamation on a full disk
 //! any of these + .tmp           an unfinished file, removed at the next open
 //! ```

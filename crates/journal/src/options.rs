@@ -26,9 +26,9 @@ pub struct Options {
     /// The minimum space reserved for writing a checkpoint on a full disk. The reserve grows with
     /// the checkpoints. 0 disables it.
     pub checkpoint_reserve_bytes: u64,
-    /// The space reserved for a short extra segment. On a full disk the log continues there while
-    /// the last prepared segment is freed for reuse, so records that free no space can be written
-    /// indefinitely. Rounded to whole pages, and at most half a segment. 0 disables it.
+    /// The space reserved for a small emergency segment. On a full disk the log continues there
+    /// while the last prepared segment is freed for reuse, so records that free no space can be
+    /// written indefinitely. Rounded to whole pages, and at most half a segment. 0 disables it.
     pub log_reserve_bytes: u64,
     /// The space reserved for space reclamation on a full disk. 0 disables it.
     pub evacuation_reserve_bytes: u64,

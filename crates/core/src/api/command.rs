@@ -48,7 +48,7 @@ pub enum Command {
         /// Bytes, as counted by [`crate::credit_bytes`].
         bytes: u64,
     },
-    /// The messages that the driver read for a [`crate::Effect::Fetch`].
+    /// The messages that the I/O driver read for a [`crate::Effect::Fetch`].
     Fetched {
         /// The queue that requested the messages.
         queue: QueueId,
@@ -160,7 +160,7 @@ pub enum Request {
     },
     /// `basic.recover`, and `basic.recover-async` which has no reply
     Recover {
-        /// Requeue the unacknowledged messages. False is not implemented, and is refused.
+        /// Requeue the unacknowledged messages. `false` is not implemented, and is refused.
         requeue: bool,
         /// Whether to reply: true for `basic.recover`, false for `basic.recover-async`.
         reply: bool,
@@ -208,7 +208,7 @@ pub struct ExchangeDeclare {
     pub internal: bool,
     /// No reply.
     pub nowait: bool,
-    /// Arguments.
+    /// The optional arguments of the declaration.
     pub arguments: Table,
 }
 
@@ -223,7 +223,7 @@ pub struct ExchangeBind {
     pub routing_key: Name,
     /// No reply.
     pub nowait: bool,
-    /// Arguments.
+    /// The arguments of the binding.
     pub arguments: Table,
 }
 
@@ -243,7 +243,7 @@ pub struct QueueDeclare {
     pub auto_delete: bool,
     /// No reply.
     pub nowait: bool,
-    /// Arguments.
+    /// The optional arguments of the declaration, such as `x-max-length`.
     pub arguments: Table,
     /// Randomness for a generated name.
     pub entropy: u128,
@@ -260,7 +260,7 @@ pub struct QueueBind {
     pub routing_key: Name,
     /// No reply; always false on unbind.
     pub nowait: bool,
-    /// Arguments.
+    /// The arguments of the binding.
     pub arguments: Table,
 }
 
@@ -282,7 +282,7 @@ pub struct Consume {
     pub exclusive: bool,
     /// No reply.
     pub nowait: bool,
-    /// Arguments.
+    /// The consumer's arguments, such as `x-priority`.
     pub arguments: Table,
     /// Randomness for a generated tag.
     pub entropy: u128,
@@ -381,7 +381,7 @@ impl PublishRef<'_> {
         self.message_with_properties(self.properties, inline_bytes_max)
     }
 
-    /// As [`PublishRef::message`], with other properties.
+    /// Like [`PublishRef::message`], but stores `properties` instead of the published ones.
     pub(crate) fn message_with_properties(
         &self,
         properties: &[u8],

@@ -10,7 +10,7 @@ use super::log::Log;
 use super::mqtt::SessionOutput;
 use super::stream::StreamOutput;
 
-/// The clock, log and effect sink of one call into a shard.
+/// The current time, the journal and the receiver of output, for one call into a shard.
 pub(crate) struct Context<'a> {
     /// Milliseconds since 1970. Never decreases.
     pub(crate) now: u64,

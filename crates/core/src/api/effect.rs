@@ -61,15 +61,15 @@ pub enum Effect {
         queue: QueueId,
         /// The messages to read, in delivery order.
         wanted: Vec<FetchRequest>,
-        /// Unused message allocations that the driver may reuse, at most one for each requested
+        /// Message allocations that the disk read may reuse, at most one for each requested
         /// message.
         spare: Vec<Arc<Message>>,
     },
 }
 
-/// Receives a shard's effects as they are produced.
+/// Receives a shard's output (replies, deliveries and disk read requests) as it is produced.
 pub trait Effects {
-    /// Receives an effect.
+    /// Receives one reply, delivery or disk read request.
     fn effect(&mut self, effect: Effect);
 
     /// Receives a delivery with borrowed content. An implementation that encodes it immediately
@@ -132,7 +132,7 @@ pub enum DeliveryContent<'a> {
     Passing {
         /// The publish.
         publish: &'a PublishRef<'a>,
-        /// A number that identifies the combination of exchange, routing key and properties.
+        /// A cache key that identifies the combination of exchange, routing key and properties.
         envelope: u64,
     },
 }
@@ -172,7 +172,7 @@ pub struct FetchRequest {
     pub sequence: Sequence,
     /// The message's location; [`menzil_model::fact::read_message`] extracts it from its record.
     pub origin: Origin,
-    /// The chunk records that hold the body; empty if the body is in the message's own record.
+    /// The journal records that hold the chunks of a large body; empty for a small body.
     pub chunks: Chunks,
 }
 
@@ -206,7 +206,7 @@ pub enum Output {
         consumer_tag: Name,
         /// The delivery tag, which is unique on the channel.
         delivery_tag: DeliveryTag,
-        /// The message may have been delivered before.
+        /// Whether the message may have been delivered before.
         redelivered: bool,
         /// Properties to send instead of the message's own, if headers are added for this delivery.
         properties: Option<Bytes>,
@@ -219,7 +219,7 @@ pub enum Output {
         delivery_tag: DeliveryTag,
         /// The message may have been delivered before.
         redelivered: bool,
-        /// Ready messages that are left.
+        /// The number of ready messages left in the queue.
         message_count: u32,
         /// Properties to send instead of the message's own, if headers are added for this delivery.
         properties: Option<Bytes>,
@@ -228,7 +228,7 @@ pub enum Output {
     },
     /// `basic.return`, 312 `NO_ROUTE`
     Return {
-        /// The content as published, `BCC` included.
+        /// The returned message as it was published, including its `BCC` header.
         message: Arc<Message>,
     },
     /// `basic.ack` or `basic.nack` to a publisher. Confirms that are ready together are merged into
@@ -264,7 +264,7 @@ pub enum ConnectionOutput {
     Closed,
 }
 
-/// The answer to a request, by the standard's method names.
+/// The reply to a request. Variants are named after the AMQP 0-9-1 methods.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// `channel.open-ok`
@@ -283,9 +283,9 @@ pub enum Reply {
     QueueDeclareOk {
         /// The queue's name, as requested or generated.
         queue: Name,
-        /// Ready messages.
+        /// The number of ready messages in the queue.
         message_count: u32,
-        /// Consumers.
+        /// The number of consumers of the queue.
         consumer_count: u32,
     },
     /// `queue.bind-ok`

@@ -14,7 +14,7 @@ pub const CAPABILITY: &str = "menzil.message_ids";
 /// stream stores the offset of the shovel or federation link. In AMQP 1.0 it is a property of
 /// `attach`, and of `flow` for [`Identify`].
 pub const ARGUMENT: &str = "x-menzil-message-ids";
-/// The most identifiers in one [`Identify`]. They fit into the smallest frame.
+/// The most message identifiers in one [`Identify`], so that it fits in the smallest frame.
 pub const IDS_MAX: usize = 500;
 /// Set in the identifier of a message that may have been sent before.
 pub const RESENT: u64 = 1;
@@ -22,11 +22,11 @@ pub const RESENT: u64 = 1;
 /// One in this many deliveries to a shovel or federation link waits until the earlier
 /// acknowledgements are committed. This limits the redeliveries after a crash.
 pub(crate) const SYNC_PERIOD: u64 = 4096;
-/// The first byte of a tag that holds an identifier. No consumer tag starts with it, because it is
-/// not valid in UTF-8.
+/// The first byte of a consumer tag that holds a message identifier. No real tag starts with it,
+/// because it is not valid in UTF-8.
 const ID_TAG_MARKER: u8 = 0xff;
-/// Set in the last byte of a tag if the source has the message only in memory. Version 0.2.0
-/// neither sets nor reads it.
+/// Set in the last byte of an encoded message identifier if the source broker has the message only
+/// in memory. Version 0.2.0 neither sets nor reads it.
 const TRANSIENT: u8 = 1;
 
 /// Identifies a message of a queue, across restarts.
@@ -39,7 +39,7 @@ pub struct MessageId {
 }
 
 impl MessageId {
-    /// The identifier in the consumer tag of a delivery, if it has one.
+    /// Decodes the message identifier in the consumer tag of a delivery, if it has one.
     pub fn of_tag(tag: &[u8]) -> Option<Self> {
         let (source, number) = tag.strip_prefix(&[ID_TAG_MARKER])?.split_first_chunk()?;
         Some(Self {
@@ -57,7 +57,7 @@ impl MessageId {
     }
 }
 
-/// Whether the tag of a delivery says that a restart of the source would lose the message.
+/// Whether a delivery's consumer tag marks the message as lost if the source broker restarts.
 #[doc(hidden)]
 pub fn is_transient(tag: &[u8]) -> bool {
     MessageId::of_tag(tag).is_some() && tag.last().is_some_and(|byte| byte & TRANSIENT != 0)
@@ -87,9 +87,9 @@ pub struct Identify {
     /// Identifies the shovel or federation link; see [`link_id`]. Message identifiers are compared
     /// only with those of the same link.
     pub link: u64,
-    /// The link's prefetch count, which determines how many identifiers are kept.
+    /// The link's prefetch count, which sets how many message identifiers are remembered.
     pub prefetch: u16,
-    /// One identifier for each publish.
+    /// One message identifier for each of the next publishes.
     pub ids: Vec<u64>,
 }
 

@@ -9,10 +9,10 @@ use menzil_model::{DeliveryTag, Name, Table};
 use super::command::{Consume, QueueDeclare};
 use super::refusal::{Object, Refusal};
 
-/// A request that only links make.
+/// A request that only AMQP 1.0 links make.
 #[derive(Clone, Debug)]
 pub enum LinkRequest {
-    /// Makes an open channel a link. Answered by [`LinkOutput::Attached`].
+    /// Attaches an AMQP 1.0 link to an open channel. Answered by [`LinkOutput::Attached`].
     Attach {
         /// The source or target of the link.
         terminus: Box<Terminus>,
@@ -59,7 +59,7 @@ pub enum LinkRequest {
 /// The broker's end of a link.
 #[derive(Clone, Debug)]
 pub enum Terminus {
-    /// The management node, or an anonymous target: each message has its own address.
+    /// The AMQP 1.0 management node, or an anonymous target: each message has its own address.
     Unbound,
     /// The client sends to an exchange.
     Exchange(Name),
@@ -88,13 +88,13 @@ pub enum LinkOutput {
         /// Whether the link is the single active consumer; `None` if that has not changed.
         is_active: Option<bool>,
     },
-    /// Why the publish with that sequence is about to get a negative confirm.
+    /// Why the publish with this sequence number is about to get a negative confirm.
     Rejected {
         /// The publish sequence number, as in the confirm.
         sequence: u64,
         /// The first queue that refused the message; empty if that queue has no name.
         queue: Name,
-        /// The disk is full, rather than the queue.
+        /// Whether the message was refused because the disk is full, not the queue.
         is_disk_full: bool,
     },
     /// The current publish is refused and gets no confirm. The channel stays open.

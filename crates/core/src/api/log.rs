@@ -29,19 +29,18 @@ pub trait Log {
         true
     }
 
-    /// Like [`Log::has_room`], for state that every later checkpoint will contain: a definition, a
+    /// Whether there is disk space for state that all later checkpoints hold: a definition, a
     /// subscription or a will. Each successful call is counted, so call it once for each item.
     fn may_grow(&self, bytes: u64) -> bool {
         self.has_room(bytes)
     }
 
-    /// Releases `count` references to the record at `index`.
+    /// Decrements by `count` the reference count of the journal record at `index`.
     fn release(&mut self, index: u64, count: u32);
 
-    /// Adds one reference to each of `count` consecutive records, which must still have unreleased
-    /// references. This is the inverse of [`Log::release_run`]. It is called when entries are
-    /// created for messages that are already stored, together with the record that describes those
-    /// entries.
+    /// Increments the reference counts of `count` consecutive journal records, which must be
+    /// nonzero; the inverse of [`Log::release_run`]. It is called when queue entries are created
+    /// for messages that are already stored, together with the record that describes those entries.
     fn retain_run(&mut self, first: u64, count: u64);
 
     /// Adds `count` references to the record at `index`. A replication follower calls this for each
@@ -52,7 +51,7 @@ pub trait Log {
         }
     }
 
-    /// Releases one reference to each of `count` consecutive records.
+    /// Decrements the reference counts of `count` consecutive journal records.
     fn release_run(&mut self, first: u64, count: u64) {
         for index in (first..).take(usize::try_from(count).unwrap_or(usize::MAX)) {
             self.release(index, 1);

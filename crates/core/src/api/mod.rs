@@ -1,4 +1,4 @@
-//! The shard's interface to protocols and the driver: commands in, effects and journal records
+//! The shard's interface to protocols and the I/O driver: commands in, effects and journal records
 //! out.
 
 mod command;

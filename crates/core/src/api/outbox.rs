@@ -59,7 +59,7 @@ impl SendBuffer {
         self.0.shrink();
     }
 
-    /// Takes the pending bytes of `outbox`, if all earlier bytes have been sent.
+    /// Moves the unsent bytes of `outbox` into this buffer, if all earlier bytes have been sent.
     pub fn take_over(&mut self, outbox: &mut Outbox) {
         if self.0.pending_bytes > 0 || outbox.pending_bytes == 0 {
             return;

@@ -37,7 +37,7 @@ pub enum Subject<'a> {
         exchange: &'a [u8],
         /// The key.
         key: &'a [u8],
-        /// `Write` to publish, `ReadResult` to bind.
+        /// `Write` to publish, `Read` to bind.
         right: Right,
     },
 }

@@ -33,9 +33,9 @@ pub enum ArgumentValue {
 /// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// No queue, or no exchange, of that name.
+    /// No queue or exchange has this name.
     NotFound(Object),
-    /// An empty queue name, and none was declared on the channel.
+    /// The queue name is empty, and no queue was declared on the channel.
     NoQueueDeclared,
     /// The default exchange cannot be declared, deleted, bound or unbound.
     DefaultExchange,
@@ -51,7 +51,7 @@ pub enum Refusal {
     ExclusiveUse(Name),
     /// `basic.get` on a quorum queue with a single active consumer.
     SingleActiveConsumer(Name),
-    /// An exclusive queue of another connection.
+    /// The queue is exclusive to another connection.
     Locked(Name),
     /// An object was redeclared with different properties or arguments.
     Inequivalent {

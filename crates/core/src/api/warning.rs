@@ -25,7 +25,7 @@ pub enum Warning {
     OffsetNotStored {
         /// The stream.
         stream: Name,
-        /// The consumer.
+        /// The consumer's name.
         name: Name,
     },
     /// A stream has too many named publishers or consumers, and dropped the stored position of the

@@ -36,7 +36,6 @@ impl<'a> ArgumentParser<'a> {
         self.table.find(argument.as_bytes())
     }
 
-    /// Reads a signed integer.
     pub(crate) fn read_integer(&self, argument: &'static str) -> Result<Option<i128>, Refusal> {
         let Some(value) = self.find(argument) else {
             return Ok(None);
@@ -48,7 +47,7 @@ impl<'a> ArgumentParser<'a> {
         })?))
     }
 
-    /// Reads an integer of at least `first`, which is 0 or 1.
+    /// Reads an integer argument whose minimum is `first`, which is 0 or 1.
     pub(crate) fn read_unsigned(
         &self,
         argument: &'static str,

@@ -24,7 +24,7 @@ pub(crate) struct Retention {
 }
 
 impl Retention {
-    /// Unlimited retention, used until the effective limits are known.
+    /// Retains all messages; used until the limits from arguments and policies are known.
     pub(crate) const ALL: Self = Self {
         length_max: None,
         bytes_max: None,
@@ -32,7 +32,7 @@ impl Retention {
         is_history: false,
     };
 
-    /// No retention.
+    /// Retains no messages.
     pub(crate) const NOTHING: Self = Self {
         length_max: Some(0),
         ..Self::ALL

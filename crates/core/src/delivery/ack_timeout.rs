@@ -1,8 +1,8 @@
 //! The acknowledgement timeout of one consumer: when its oldest unacknowledged delivery expires.
 //!
-//! Deliveries sent within 1/32 of the timeout share one slice, which counts from the latest of
-//! them. The timeout therefore fires at most that much late, never early, and about 32 slices
-//! cover any number of deliveries. Invariant: the first slice has an unacknowledged delivery.
+//! Deliveries sent within 1/32 of the timeout share one time bucket, which counts from the latest
+//! of them. The timeout therefore fires at most that much late, never early, and about 32 buckets
+//! cover any number of deliveries. Invariant: the first bucket has an unacknowledged delivery.
 
 use std::collections::VecDeque;
 
@@ -16,7 +16,7 @@ pub(crate) struct AckTimeout {
     slices: VecDeque<DeliveryTimeSlice>,
     /// The timeout is registered in the shard's timers, or is about to be.
     pub(crate) is_armed: bool,
-    /// The deadline under which the timeout is registered.
+    /// The deadline under which this timeout is registered in the shard's timers.
     pub(crate) timer: Option<u64>,
 }
 
@@ -39,7 +39,6 @@ impl AckTimeout {
         }
     }
 
-    /// The limit in milliseconds.
     pub(crate) fn limit(&self) -> u64 {
         self.limit
     }
@@ -60,7 +59,6 @@ impl AckTimeout {
         }
     }
 
-    /// Records that a delivery was settled.
     pub(crate) fn record_settlement(&mut self, tag: DeliveryTag) {
         let after = self.slices.partition_point(|slice| slice.first <= tag);
         let slice = after.checked_sub(1).and_then(|at| self.slices.get_mut(at));
@@ -79,7 +77,7 @@ impl AckTimeout {
     }
 }
 
-/// The number of slices into which the timeout is divided.
+/// The number of time buckets into which deliveries within one timeout period are grouped.
 const SLICES: u64 = 32;
 
 #[cfg(test)]

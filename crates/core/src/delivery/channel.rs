@@ -49,7 +49,7 @@ pub(crate) struct Channel {
     pub(crate) replies: Option<Box<ReplyConsumer>>,
     /// Acknowledgement timeouts for `basic.get`, for queues that have one.
     pub(crate) get_timeouts: Option<Box<GetTimeouts>>,
-    /// A request that waits for a disk read or a replay, with the later requests queued behind it.
+    /// A request that waits for a disk read or a message replay, and the requests queued behind it.
     pub(crate) blocked: Option<BlockedRequests>,
     pub(crate) publishes: Publishes,
     pub(crate) delivery_counters: DeliveryCounters,
@@ -68,7 +68,7 @@ pub(crate) struct Link {
     /// The client is detaching the link, so its unsettled messages do not count as failed
     /// deliveries.
     pub(crate) releases: bool,
-    /// The client's `flow` set `drain`, or for the next field `echo`, and is not answered yet.
+    /// Whether the client's unanswered `flow` frame set `drain`; the next field is for `echo`.
     pub(crate) drains: bool,
     pub(crate) echoes: bool,
     /// Whether the link was last reported as the single active consumer.
@@ -104,14 +104,14 @@ pub(crate) struct Transaction {
     pub(crate) bytes: u64,
 }
 
-/// A routed publish of a transaction.
+/// A published message with the queues and sessions that it was routed to.
 #[derive(Debug)]
 pub(crate) struct HeldPublish {
     pub(crate) message: Arc<Message>,
     pub(crate) persistent: bool,
     pub(crate) ttl: Option<u64>,
     pub(crate) priority: u8,
-    /// The delay in milliseconds, for targets that store delayed messages.
+    /// The `x-delay` in milliseconds, if a delayed-message exchange holds the message.
     pub(crate) delay: u64,
     pub(crate) targets: Vec<QueueId>,
     /// The MQTT sessions that receive the message.
@@ -173,7 +173,7 @@ pub(crate) struct BlockedRequests {
 }
 
 impl Channel {
-    /// Deliveries and acknowledgements by kind.
+    /// Returns the channel's counts of deliveries and acknowledgements.
     pub(crate) fn delivery_counts(&self) -> Consumed {
         Consumed {
             ack: self.acknowledged,
@@ -187,7 +187,7 @@ impl Channel {
         DeliveryTag(self.last_tag)
     }
 
-    /// Whether the channel-wide prefetch has room for one more.
+    /// Whether the channel-wide prefetch limit allows another delivery.
     pub(crate) fn has_prefetch_room(&self) -> bool {
         self.remaining_prefetch() > 0
     }

@@ -55,7 +55,6 @@ impl Consumer {
         }
     }
 
-    /// Records that a delivery was settled.
     #[inline]
     pub(crate) fn record_settlement(&mut self, tag: DeliveryTag) {
         self.unsettled -= 1;

@@ -35,13 +35,11 @@ impl Delivery {
         std::mem::replace(self, void)
     }
 
-    /// Whether this is a placeholder that only keeps the delivery tag valid. Settling it has no
-    /// effect.
+    /// Whether this delivery is a stub that only keeps its tag valid. Settling it has no effect.
     pub(crate) fn is_placeholder(&self) -> bool {
         self.queue == NO_QUEUE
     }
 
-    /// Whether both deliveries have the same queue and consumer.
     #[inline]
     pub(crate) fn has_same_queue_and_consumer(&self, other: &Self) -> bool {
         self.queue == other.queue && self.consumer == other.consumer
@@ -59,7 +57,7 @@ pub(crate) struct Deliveries {
 /// it.
 const NO_QUEUE: QueueId = QueueId(0);
 
-/// The number of gaps that are tolerated without compacting the list.
+/// The number of empty slots that out-of-order acknowledgements may leave before compaction.
 const GAPS_MAX: usize = 64;
 
 /// The capacity that the list may keep after many deliveries are settled at once: enough for the
@@ -67,7 +65,6 @@ const GAPS_MAX: usize = 64;
 const CAPACITY_KEPT: usize = 1 << 16;
 
 impl Deliveries {
-    /// Returns the number of unacknowledged deliveries.
     pub(crate) fn len(&self) -> usize {
         self.live
     }
@@ -92,7 +89,6 @@ impl Deliveries {
         }
     }
 
-    /// Removes and returns one delivery.
     #[inline]
     pub(crate) fn take(&mut self, tag: DeliveryTag) -> Option<Delivery> {
         if self.slots.front().is_some_and(|slot| slot.0 == tag) {
@@ -142,7 +138,6 @@ impl Deliveries {
         wanted.map(Delivery::replace_with_placeholder).collect()
     }
 
-    /// Removes and returns all deliveries, in order.
     pub(crate) fn take_all(&mut self) -> Vec<Delivery> {
         self.live = 0;
         std::mem::take(&mut self.slots)

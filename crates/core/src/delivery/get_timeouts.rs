@@ -28,7 +28,6 @@ impl GetTimeouts {
         timeout.record_delivery(tag, now);
     }
 
-    /// Records that a delivery was settled.
     pub(crate) fn record_settlement(&mut self, queue: QueueId, tag: DeliveryTag) {
         if let Some(timeout) = self.timeouts.get_mut(&queue) {
             timeout.record_settlement(tag);

@@ -9,10 +9,10 @@ use menzil_model::{Message, Name};
 use crate::api::forwarding::{MessageId, RESENT, hash};
 use crate::queue::Item;
 
-/// The number of leading body bytes that are hashed into a message identifier.
+/// The number of leading body bytes that are hashed into a shovel's message identifier.
 const HASHED_BYTES: usize = 256;
 
-/// The inputs from which the identifiers of a consumer's deliveries are derived.
+/// The inputs for the message identifiers by which a shovel or federation link detects duplicates.
 #[derive(Clone, Debug)]
 pub(crate) struct MessageIdGenerator {
     /// Identifies the queue across brokers; see [`MessageId::source`].
@@ -20,7 +20,7 @@ pub(crate) struct MessageIdGenerator {
     /// A hash seed that changes at every restart, because the sequences of transient entries may
     /// then be reused.
     pub(crate) transient_seed: u64,
-    /// The shard's epochs, one for each time that it was started, oldest first.
+    /// One epoch for each time that the shard was started, oldest first.
     pub(crate) epochs: Arc<[MessageIdEpoch]>,
 }
 
@@ -60,8 +60,8 @@ impl MessageIdGenerator {
             .to_consumer_tag(true)
     }
 
-    /// Returns the hash seed of the epoch that contains this journal index. It is 0 before the
-    /// first epoch, so that those records keep the identifiers that version 0.2.0 gave them.
+    /// Returns the hash seed of the shard's run (epoch) that wrote this journal index. It is 0
+    /// before the first epoch, so that those records keep their identifiers of version 0.2.0.
     fn hash_seed_at_index(&self, index: u64) -> u64 {
         let started = self.epochs.partition_point(|epoch| epoch.after < index);
         let epoch = started.checked_sub(1).and_then(|at| self.epochs.get(at));

@@ -208,7 +208,7 @@ impl<'a> DeadLetterMetadata<'a> {
     }
 }
 
-/// Splits `keys, KEYS_END, queue ids, id count` into the keys and the ids.
+/// Splits dead-letter metadata (`keys, KEYS_END, ids, id count`) into `BCC` keys and queue ids.
 fn split_pending_queues(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (rest, count) = bytes.split_last_chunk()?;
     let ids_bytes = usize::from(u16::from_be_bytes(*count)) * size_of::<u64>();

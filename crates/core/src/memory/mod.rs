@@ -1,4 +1,4 @@
-//! Memory management: the budget for index pages, paging to disk, and reuse of allocations.
+//! Memory management: the limit on queue indexes, paging to disk, and reuse of allocations.
 
 mod message_pool;
 mod pager;

@@ -1,7 +1,7 @@
 //! The interface to disk space for messages that are not in the journal (ADR 0005).
 //!
 //! A queue entry whose message is paged out has an [`Origin`] (a storage location) that the pager
-//! chose. From then on the entry is packed, and its message read, as if the message were in the
+//! chose. From then on the entry is encoded, and its message read, as if the message were in the
 //! journal. Invariant: such an origin never reaches the journal or a checkpoint.
 
 use std::fmt;
@@ -12,8 +12,7 @@ use menzil_model::fact::{Origin, Packed};
 
 use crate::api::is_paged;
 
-/// Returns the page without the entries whose messages are paged out, or `None` if no entry
-/// remains.
+/// Removes from encoded queue entries those whose messages are paged out; `None` if none remain.
 pub(crate) fn without_paged_out_entries(page: Packed) -> Option<Packed> {
     let mut has_paged = false;
     page.needs(&mut |first, _| has_paged |= is_paged(first));
@@ -35,9 +34,9 @@ pub trait Pager: fmt::Debug + Send + Sync {
     /// [`crate::PAGED`] bit set, or `None` if there is no room.
     fn store(&self, message: &Arc<Message>) -> Option<Origin>;
 
-    /// Adds a reference to a stored message.
+    /// Increments the reference count of a paged-out message.
     fn retain(&self, origin: Origin);
 
-    /// Releases one reference to each of these messages.
+    /// Decrements the reference count of each of these paged-out messages.
     fn release(&self, origins: &[Origin]);
 }

@@ -1,6 +1,6 @@
-//! Storage for packed pages of queue entries: memory up to a limit, then temporary disk space
-//! (scratch space) that lasts as long as the process. Durability does not depend on it, because the
-//! journal and its checkpoints have all data.
+//! Storage for index pages (encoded blocks of queue entries): memory up to a limit, then temporary
+//! disk space (scratch space) that lasts as long as the process. Durability does not depend on it,
+//! because the journal and its checkpoints have all data.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,24 +10,24 @@ use menzil_model::fact::Packed;
 
 use super::pager::Pager;
 
-/// Pages smaller than this stay in memory, because moving them to disk would save nothing.
+/// Blocks of queue entries smaller than this stay in memory; moving them to disk saves nothing.
 const SPILL_BYTES_MIN: u64 = 128;
 
 /// Temporary disk space for pages of queue entries, provided by the code that runs the shard. It is
-/// used while a shard is locked, so it should avoid waiting for the disk: the shard announces a
-/// page before it loads it.
+/// used while a shard is locked, so it should avoid waiting for the disk: the shard gives a hint
+/// before it loads a page.
 pub trait Scratch: fmt::Debug + Send + Sync {
-    /// Stores a copy of a page and returns its location, or `None` if there is no room.
+    /// Writes a page of queue entries to disk and returns its location; `None` if there is no room.
     fn store(&self, page: &[u8]) -> Option<u64>;
 
-    /// Loads a stored page. If the page is damaged, the process exits and recovers from the journal
-    /// at the next start.
+    /// Reads a page of queue entries from disk. If it is damaged, the process exits and recovers
+    /// from the journal at the next start.
     fn load(&self, address: u64, bytes: u64) -> Packed;
 
-    /// Hints that the page will be loaded soon.
+    /// Hints that this page of queue entries will be read from disk soon.
     fn announce(&self, address: u64, bytes: u64);
 
-    /// Frees a stored page.
+    /// Frees the disk space of a page of queue entries.
     fn free(&self, address: u64, bytes: u64);
 
     /// Returns a pager, which stores messages on disk, for a new shard. Without one, messages that
@@ -37,8 +37,7 @@ pub trait Scratch: fmt::Debug + Send + Sync {
     }
 }
 
-/// Decides which pages of queue entries stay in memory and which go to scratch space, for one
-/// shard.
+/// Decides which pages of a shard's queue entries stay in memory and which go to disk.
 #[derive(Debug, Default)]
 pub(crate) struct PageBudget {
     scratch: Option<Arc<dyn Scratch>>,
@@ -60,18 +59,18 @@ impl PageBudget {
         })
     }
 
-    /// Returns the pager for messages that are not in the journal.
+    /// Returns the temporary disk storage for messages that are not in the journal.
     pub(crate) fn pager(&self) -> Option<&dyn Pager> {
         self.pager.as_deref()
     }
 
-    /// Whether there is a pager and it has room.
+    /// Whether there is temporary disk storage for messages, and it has room.
     pub(crate) fn can_page_out(&self) -> bool {
         self.pager().is_some_and(Pager::has_room)
     }
 
-    /// Stores a page. Once the memory budget is used up, new pages go to scratch space, because
-    /// they are at the end of their queue and are needed last.
+    /// Stores a page of queue entries. Once the memory budget is used up, new pages go to disk,
+    /// because they are at the end of their queue and are needed last.
     pub(crate) fn store_page(self: &Arc<Self>, packed: Packed) -> StoredPage {
         let bytes = packed.as_bytes().len() as u64;
         let is_over = self.memory_bytes.load(Ordering::Relaxed) + bytes > self.bytes_max;
@@ -98,7 +97,7 @@ impl PageBudget {
         }))
     }
 
-    /// Returns the number of pages written to and read from scratch space.
+    /// Returns the number of index pages written to and read from temporary disk space.
     pub(crate) fn scratch_writes_and_reads(&self) -> (u64, u64) {
         (
             self.stored.load(Ordering::Relaxed),
@@ -106,18 +105,18 @@ impl PageBudget {
         )
     }
 
-    /// Bytes of pages in memory.
+    /// Returns the size of the queue index pages in memory.
     pub(crate) fn bytes_in_memory(&self) -> u64 {
         self.memory_bytes.load(Ordering::Relaxed)
     }
 
-    /// Bytes of pages in scratch space.
+    /// Returns the size of the queue index pages in temporary disk space.
     pub(crate) fn bytes_in_scratch(&self) -> u64 {
         self.scratch_bytes.load(Ordering::Relaxed)
     }
 }
 
-/// A page in memory or in scratch space. Cheap to clone; dropping the last clone frees it.
+/// A page of queue entries, in memory or on disk. Cheap to clone; dropping the last clone frees it.
 #[derive(Clone, Debug)]
 pub(crate) struct StoredPage(Arc<PageAllocation>);
 
@@ -138,7 +137,7 @@ enum PageLocation {
 }
 
 impl StoredPage {
-    /// Returns the page, loading it from scratch space if necessary.
+    /// Returns the encoded queue entries, reading them from disk if necessary.
     pub(crate) fn load_packed(&self) -> Packed {
         match &self.0.location {
             PageLocation::Memory(packed) => packed.clone(),
@@ -153,12 +152,11 @@ impl StoredPage {
         }
     }
 
-    /// Whether the page is in memory.
     pub(crate) fn is_in_memory(&self) -> bool {
         matches!(self.0.location, PageLocation::Memory(_))
     }
 
-    /// Returns the page's size, whether in memory or in scratch space.
+    /// Returns the size of the encoded queue entries, whether in memory or on disk.
     pub(crate) fn bytes(&self) -> u64 {
         match &self.0.location {
             PageLocation::Memory(packed) => packed.as_bytes().len() as u64,
@@ -166,7 +164,7 @@ impl StoredPage {
         }
     }
 
-    /// Hints that the page will be loaded soon.
+    /// Starts reading the queue entries from disk, because they will be needed soon.
     pub(crate) fn prefetch(&self) {
         if let PageLocation::Spilled {
             scratch,

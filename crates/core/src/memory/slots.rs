@@ -52,7 +52,6 @@ impl<K, V> Default for Slots<K, V> {
 }
 
 impl<K: Copy + Eq + Hash, V> Slots<K, V> {
-    /// Returns the slot index of the item with this key.
     pub(crate) fn slot_of(&self, key: &K) -> Option<SlotIndex> {
         self.indexes.get(key).copied()
     }
@@ -178,7 +177,7 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
         Some((at, item.map(|(_, item)| item.as_ref())))
     }
 
-    /// Returns the number of slots that remain to be copied.
+    /// Returns the number of slots that the incremental copy has yet to visit.
     pub(crate) fn uncopied_count(&self) -> usize {
         self.tracker.as_ref().map_or(0, |watch| {
             self.items.len() - watch.is_copied.len() + watch.changed.len()

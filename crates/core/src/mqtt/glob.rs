@@ -103,7 +103,7 @@ impl Glob {
         [levels.unwrap_or_default(), b"#"].concat()
     }
 
-    /// Appends a step that matches one byte.
+    /// Extends the glob's automaton with a state that matches one byte.
     fn push_byte_matcher(&mut self, accepts: impl Fn(u8) -> bool) -> Option<()> {
         for (byte, states) in (0..=u8::MAX).zip(self.advances.iter_mut()) {
             if accepts(byte) {

@@ -60,19 +60,18 @@ pub(crate) struct SharedSubscriptionGroup {
     suspended: usize,
     /// The number of members that subscribed with QoS 1 or 2.
     acknowledging: usize,
-    /// Whether queued messages are kept after the last member leaves. They are if that member was
-    /// suspended (had lost its permission).
+    /// Whether queued messages are kept after the last member leaves, which is the case if that
+    /// member had lost its read permission.
     keeps_backlog: bool,
 }
 
 impl SharedSubscriptionGroup {
-    /// Whether the shared subscription has any member, including suspended ones.
+    /// Whether the shared subscription has any member, even one without the read permission.
     pub(crate) fn has_members(&self) -> bool {
         !self.members.is_empty()
     }
 
-    /// Whether new messages are queued for the shared subscription: it has a member that is not
-    /// suspended.
+    /// Whether the shared subscription queues new messages: some member has the read permission.
     pub(crate) fn accepts_messages(&self) -> bool {
         self.members.len() > self.suspended
     }
@@ -136,12 +135,10 @@ pub(crate) struct SharedSubscriptions {
 }
 
 impl SharedSubscriptions {
-    /// Returns the shared subscription with this filter.
     pub(crate) fn get(&self, filter: &[u8]) -> Option<&SharedSubscriptionGroup> {
         self.by_filter.get(filter)
     }
 
-    /// Returns the shared subscription with this filter, mutably.
     pub(crate) fn get_mut(&mut self, filter: &[u8]) -> Option<&mut SharedSubscriptionGroup> {
         self.by_filter.get_mut(filter)
     }
@@ -156,7 +153,6 @@ impl SharedSubscriptions {
         self.by_name.len()
     }
 
-    /// Iterates over all shared subscriptions with their filters.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&Bytes, &SharedSubscriptionGroup)> {
         self.by_filter.iter()
     }
@@ -169,8 +165,8 @@ impl SharedSubscriptions {
         alone.filter_map(queue).collect()
     }
 
-    /// Makes every shared subscription keep its queued messages, because after recovery it is not
-    /// known why one has no members.
+    /// Makes every shared subscription keep its queued messages even without members, because after
+    /// a restart it is not known why the members left.
     pub(crate) fn keep_backlogs(&mut self) {
         for group in self.by_filter.values_mut() {
             group.keeps_backlog = true;

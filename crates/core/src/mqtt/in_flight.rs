@@ -22,7 +22,7 @@ pub(crate) struct InFlightWindow {
     /// The total size of the in-flight messages.
     bytes: u64,
     shifts: Vec<Shift>,
-    /// The journal index of the record that stores `shifts`, the packet identifier offsets.
+    /// The journal index of the record that stores the offsets added to packet identifiers.
     shifts_index: u64,
 }
 
@@ -73,8 +73,8 @@ impl InFlightWindow {
         self.unacked.insert(at, one);
     }
 
-    /// Whether a later entry is already in flight, which happens when a shared subscription's entry
-    /// is sent out of order. The packet identifier offset must not change before such an entry.
+    /// Whether a later message is in flight, as when a shared subscription's was sent out of order.
+    /// The offset added to packet identifiers must not change before that message.
     #[inline]
     pub(crate) fn has_entry_after(&self, sequence: Sequence) -> bool {
         self.unacked
@@ -138,8 +138,8 @@ impl InFlightWindow {
         }
     }
 
-    /// Computes packet identifier offsets that give the entry `from` a free identifier and leave
-    /// those in flight unchanged.
+    /// Computes the offsets to add to packet identifiers so that the entry `from` gets an unused
+    /// identifier and those in flight keep theirs.
     pub(crate) fn offsets_for_free_packet_id(&self, from: Sequence) -> Vec<Shift> {
         let busy: BTreeSet<u16> = self.unacked.iter().map(|one| one.packet_id).collect();
         let now = self.packet_id_offset_at(from);
@@ -168,8 +168,8 @@ impl InFlightWindow {
         shift.map_or(0, |shift| shift.by)
     }
 
-    /// Asserts the invariants. `is_out` says whether the session's queue has an entry as
-    /// unacknowledged.
+    /// Asserts the invariants. `is_out` says whether an entry is unacknowledged in the session's
+    /// queue.
     pub(crate) fn check_invariants(&self, is_out: impl Fn(Sequence) -> bool) {
         let bytes = self.unacked.iter().map(|one| u64::from(one.bytes));
         assert_eq!(self.bytes, bytes.sum::<u64>());
@@ -194,7 +194,7 @@ fn sequence_without_flags(sequence: Sequence) -> u64 {
 }
 
 fn packet_id(sequence: Sequence, shift: u16) -> u16 {
-    // The first entry of a queue has counter 1, and must get packet identifier 1.
+    // Queue entries are counted from 1, and the first must get packet identifier 1.
     let number = sequence_without_flags(sequence) + u64::from(shift) + PACKET_IDS - 1;
     u16::try_from(number % PACKET_IDS).unwrap_or(0) + 1
 }

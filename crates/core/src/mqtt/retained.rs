@@ -4,7 +4,7 @@
 //! matched by seeking: to the name for a literal level, from one name to the next for `+`, and
 //! through the whole subtree for `#`. Skipped topics cost nothing.
 //!
-//! Topics are stored in pages that are shared with checkpoints and copied on write.
+//! Topics are stored in blocks that are shared with checkpoints and copied on write.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -12,19 +12,19 @@ use std::sync::Arc;
 
 use menzil_model::fact::Kept;
 
-/// The most topics in one page. A larger page is split in half.
+/// The most topics in one block of the sorted topic list. A larger block is split in half.
 const PAGE_TOPICS_MAX: usize = 256;
 
 /// A topic with its levels separated by U+0000.
 type Key = Box<[u8]>;
 
-/// A page of sorted topics.
+/// A block of the sorted list of retained topics.
 pub(crate) type RetainedPage = Arc<Vec<(Key, Kept)>>;
 
 /// A sorted map from topics to their retained messages.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RetainedTopics {
-    /// The pages, by their first topic; none is empty.
+    /// The blocks of sorted topics, keyed by their first topic; none is empty.
     pages: BTreeMap<Key, RetainedPage>,
     count: usize,
     bytes: u64,
@@ -62,7 +62,6 @@ fn sort_key_to_topic(key: &[u8]) -> Vec<u8> {
 }
 
 impl RetainedTopics {
-    /// Returns the number of topics.
     pub(crate) fn len(&self) -> usize {
         self.count
     }
@@ -72,7 +71,6 @@ impl RetainedTopics {
         self.bytes
     }
 
-    /// Returns the topic's retained message.
     pub(crate) fn get(&self, topic: &[u8]) -> Option<Kept> {
         let key = topic_to_sort_key(topic);
         let (_, piece) = self.page_containing(&key)?;
@@ -80,7 +78,7 @@ impl RetainedTopics {
         piece.get(at).map(|(_, kept)| *kept)
     }
 
-    /// Returns the page that would contain a key.
+    /// Returns the block of the sorted topic list that would contain a key.
     fn page_containing(&self, key: &[u8]) -> Option<(&Key, &RetainedPage)> {
         let until = (Bound::Unbounded, Bound::Included(key));
         self.pages.range::<[u8], _>(until).next_back()
@@ -185,7 +183,7 @@ impl RetainedTopics {
         }
     }
 
-    /// Returns the first topic within a lower bound.
+    /// Returns the first topic at or after a lower bound.
     fn first_topic_from(&self, from: &Bound<Vec<u8>>) -> Option<(&[u8], Kept)> {
         let (key, is_in) = match from {
             Bound::Included(key) => (key.as_slice(), true),
@@ -205,12 +203,11 @@ impl RetainedTopics {
         found.map(|(key, kept)| (key.as_ref(), *kept))
     }
 
-    /// Returns a snapshot of all pages.
+    /// Returns a snapshot of all retained topics, as shared blocks.
     pub(crate) fn snapshot(&self) -> Vec<RetainedPage> {
         self.pages.values().map(Arc::clone).collect()
     }
 
-    /// Iterates over the topics of a page.
     pub(crate) fn topics_in_page(
         piece: &RetainedPage,
     ) -> impl Iterator<Item = (Vec<u8>, Kept)> + '_ {
@@ -234,7 +231,7 @@ impl RetainedTopics {
     }
 }
 
-/// The next action of a search at a topic.
+/// What a search for retained topics does next, after comparing one topic with the filter.
 enum SearchStep {
     /// The topic matches.
     Match,
@@ -304,7 +301,7 @@ fn seek_next_wildcard_name(filter: &[&[u8]], levels: &[&[u8]], number: usize) ->
         return SearchStep::End;
     };
     let mut to = levels.get(..=any).unwrap_or_default().join(&0);
-    // This key sorts after the name's whole subtree and before the next name.
+    // This key sorts after all subtopics of the level's name and before its next sibling.
     to.push(1);
     SearchStep::Seek(to)
 }

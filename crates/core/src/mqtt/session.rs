@@ -20,8 +20,8 @@ use crate::memory::SlotIndex;
 /// bits are a counter.
 pub(crate) const SESSION_FLAG_BITS: u32 = 5;
 
-/// The QoS and flags with which an entry is delivered. They are the low bits of the entry's
-/// sequence, so they are stored wherever the sequence is.
+/// The QoS and flags with which a queued message is delivered. They are the low bits of its
+/// sequence number in the queue, so they are stored wherever that is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DeliveryFlags {
     /// Quality of service.
@@ -30,7 +30,7 @@ pub(crate) struct DeliveryFlags {
     pub(crate) retain: bool,
     /// The entry was delivered on arrival, so after a crash the client may already have it.
     pub(crate) sent: bool,
-    /// The entry was assigned by a shared subscription.
+    /// The message was assigned to the session by a shared subscription.
     pub(crate) shared: bool,
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct SessionConnection {
     pub(crate) receive_max: u16,
     /// Delivery pauses once this many bytes are in flight.
     pub(crate) bytes_max: u32,
-    /// Whether the client resends a refused publish.
+    /// Whether the client resends a refused publish, as clients before MQTT 5.0 do.
     pub(crate) repeats_refused: bool,
 }
 
@@ -80,11 +80,11 @@ pub(crate) struct RetainedCursor {
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(crate) client_id: Bytes,
-    /// An encoded [`super::SessionOwner`].
+    /// The session's owner, as an encoded [`super::SessionOwner`].
     pub(crate) user: Name,
     /// The topic permissions of the session's client; `None` allows everything.
     pub(crate) rights: Option<Arc<TopicRights>>,
-    /// The patterns of a Redis client, which narrow its wildcard subscriptions.
+    /// The glob patterns of a Redis `PSUBSCRIBE` client, which narrow its wildcard subscriptions.
     pub(crate) patterns: Option<Arc<[Arc<Glob>]>>,
     /// Entries before this sequence may have been queued for a subscription whose permission has
     /// since been revoked.
@@ -161,8 +161,7 @@ impl Session {
             || self.in_flight.bytes() >= u64::from(link.bytes_max)
     }
 
-    /// Records a newly queued entry, so that later QoS 0 messages do not overtake it if it has QoS
-    /// 0.
+    /// Records a queued message. If it has QoS 0, later QoS 0 messages must not overtake it.
     #[inline]
     pub(crate) fn record_enqueued(&mut self, sequence: Sequence) {
         if DeliveryFlags::from_sequence(sequence).qos == 0 {
@@ -208,8 +207,8 @@ impl Session {
     pub(crate) fn stop_sending_retained(&mut self, filter: &[u8]) {
         self.retained_cursors.remove(filter);
         if self.retained_cursors.is_empty() {
-            // Free the first node that an empty map keeps, which is a third of an idle session's
-            // memory.
+            // An empty `BTreeMap` keeps one node, which is a third of an idle session's memory, so
+            // free it.
             self.retained_cursors.clear();
         }
     }
@@ -243,8 +242,8 @@ impl Session {
         self.subscriptions.shared_filters().cloned().collect()
     }
 
-    /// Drops the state of entries that left the session's queue. Returns those that shared
-    /// subscriptions had assigned.
+    /// Forgets the messages that left the session's queue. Returns those that came from shared
+    /// subscriptions.
     pub(crate) fn remove_entries(
         &mut self,
         ranges: &[Range],

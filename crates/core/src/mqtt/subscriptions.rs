@@ -11,7 +11,6 @@ pub(crate) struct Subscriptions {
     by_filter: Vec<(Bytes, SubscriptionSettings)>,
     /// The number of subscriptions that have an identifier.
     id_count: usize,
-    /// The number of shared subscriptions.
     shared_count: usize,
 }
 
@@ -39,7 +38,6 @@ impl Subscriptions {
         self.iter().map(|(filter, _)| filter)
     }
 
-    /// Returns the filters of the shared subscriptions.
     pub(crate) fn shared_filters(&self) -> impl Iterator<Item = &Bytes> {
         let filters = narrow_by_prefix(&self.by_filter, 0, SHARE_PREFIX)
             .iter()
@@ -91,13 +89,11 @@ impl Subscriptions {
         any_matches(true) && !any_matches(false)
     }
 
-    /// Whether any subscription is shared.
     #[inline]
     pub(crate) fn has_shared(&self) -> bool {
         self.shared_count > 0
     }
 
-    /// Whether any subscription has an identifier.
     #[inline]
     pub(crate) fn has_ids(&self) -> bool {
         self.id_count > 0
@@ -117,7 +113,7 @@ impl Subscriptions {
                 ids.push(subscribed.id);
             }
         };
-        // Each item: candidate filters, the length of their matched prefix, and the topic's rest.
+        // Each item: candidate filters, their matched prefix length, and the rest of the topic.
         let mut open: SmallVec<[_; 4]> = smallvec![(self.by_filter.as_slice(), 0, Some(topic))];
         while let Some((some, at, left)) = open.pop() {
             let takes_wildcards = at > 0 || !topic.starts_with(b"$");

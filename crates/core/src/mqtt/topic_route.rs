@@ -1,4 +1,4 @@
-//! The route of a PUBLISH.
+//! The recipients of an MQTT PUBLISH, cached for the next publish to the same topic.
 
 use menzil_model::QueueId;
 use menzil_model::wire::is_same;
@@ -22,7 +22,7 @@ pub(crate) struct SessionTarget {
 pub(crate) struct TopicRoute {
     /// Identifies the topic and properties, so that connections can cache their encoding.
     pub(crate) number: u64,
-    /// The topology's generation when the route was computed.
+    /// The version of the exchanges, bindings and subscriptions when the route was computed.
     pub(crate) generation: u64,
     /// The exchange whose counters include the publish.
     pub(crate) exchange: Option<ExchangeSlot>,
@@ -33,7 +33,7 @@ pub(crate) struct TopicRoute {
     properties_at: usize,
     /// The receiving sessions, sorted by id, without duplicates.
     pub(crate) sessions: Vec<SessionTarget>,
-    /// The receiving AMQP queues and collection backlogs, without duplicates.
+    /// The receiving AMQP queues and database ingest queues, without duplicates.
     pub(crate) queues: Vec<QueueId>,
     /// Whether any of `queues` is reached through a binding of the AMQP exchange.
     pub(crate) is_bridged: bool,
@@ -67,7 +67,6 @@ impl TopicRoute {
         !self.is_single_use && self.notes.len() <= CACHED_NOTES_BYTES_MAX
     }
 
-    /// Whether the route has no recipients.
     pub(crate) fn has_no_recipients(&self) -> bool {
         self.sessions.is_empty() && self.queues.is_empty() && self.groups.is_empty()
     }
@@ -87,7 +86,6 @@ impl TopicRoute {
         self.pattern_steps = 0;
     }
 
-    /// Adds a recipient.
     pub(crate) fn add(&mut self, found: TopicMatch) {
         match found {
             TopicMatch::Session(subscriber) => self.sessions.push(SessionTarget {

@@ -60,7 +60,6 @@ impl Default for SubscriptionTree {
 }
 
 impl SubscriptionTree {
-    /// Whether there are no subscriptions.
     pub(crate) fn is_empty(&self) -> bool {
         self.count == 0
     }
@@ -104,7 +103,6 @@ impl SubscriptionTree {
         true
     }
 
-    /// Adds the queue of a shared subscription.
     pub(crate) fn add_shared_subscription(&mut self, filter: &[u8], group: (QueueId, SlotIndex)) {
         let Some(of_filter) = self.filters.entry(filter) else {
             return;
@@ -116,7 +114,6 @@ impl SubscriptionTree {
         }
     }
 
-    /// Removes the queue of a shared subscription.
     pub(crate) fn remove_shared_subscription(&mut self, filter: &[u8], group: QueueId) {
         let Some(of_filter) = self.filters.find_mut(filter) else {
             return;

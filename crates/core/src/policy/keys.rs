@@ -41,13 +41,13 @@ pub(crate) enum MergeRule {
     Imposed,
     /// The argument wins over a policy, and the policy over an operator policy.
     Own,
-    /// As `Own` on a classic queue, and as `Imposed` on a quorum queue.
+    /// On a classic queue the argument wins over a policy; on a quorum queue the policy wins.
     ByType,
 }
 
 impl MergeRule {
-    /// Whether `own` (an argument or policy value) wins over `imposed` (a policy or operator policy
-    /// value).
+    /// Whether `own` wins over `imposed`: an argument over a policy, or a policy over an operator
+    /// policy.
     pub(crate) fn own_value_wins(
         self,
         own: Value<'_>,
@@ -70,7 +70,6 @@ impl MergeRule {
 }
 
 impl PolicyKey {
-    /// Looks up a key by name.
     pub(crate) fn find(name: &[u8]) -> Option<&'static Self> {
         KEYS.iter().find(|key| key.name.as_bytes() == name)
     }

@@ -150,13 +150,11 @@ impl Policies {
         list.insert(position, policy);
     }
 
-    /// Removes a policy.
     pub(crate) fn remove(&mut self, name: &Name, is_operator: bool) {
         self.policies_of_kind_mut(is_operator)
             .retain(|policy| policy.definition.name != *name);
     }
 
-    /// Looks up a policy by name.
     pub(crate) fn find(&self, name: &Name, is_operator: bool) -> Option<&PolicyDefinition> {
         let mut all = self
             .policies_of_kind(is_operator)

@@ -33,7 +33,7 @@ pub enum Pattern {
     Always,
     /// Matches no name.
     Never,
-    /// An expression in the syntax of Menzil 0.1.0.
+    /// A regular expression in the legacy syntax of Menzil 0.1.0.
     Found(Regex),
     /// An expression with look-around in the syntax of Menzil 0.1.0.
     Ahead {
@@ -106,7 +106,6 @@ impl Pattern {
         })
     }
 
-    /// Whether the pattern needs the backtracking engine.
     pub(crate) fn needs_backtracking(&self) -> bool {
         matches!(self, Self::Pcre(engine) if engine.needs_backtracking())
     }

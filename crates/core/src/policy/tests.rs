@@ -394,7 +394,7 @@ fn stricter_limit(a: i64, b: i64) -> i64 {
     if a < 0 || b < 0 { a.max(b) } else { a.min(b) }
 }
 
-/// Returns the values of the winning policy, including inherited layers.
+/// Returns the values of the winning policy, including those inherited from lower ones.
 fn winning_values(
     said: &[ModelPolicy],
     is_operator: bool,

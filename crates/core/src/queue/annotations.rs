@@ -21,7 +21,7 @@ const SWEEP_BYTES_MIN: u64 = 4 << 10;
 pub(crate) struct Annotations {
     pub(crate) by_entry: BTreeMap<Sequence, Table>,
     pub(crate) bytes: u64,
-    /// The value of `bytes` after the headers of removed entries were last cleaned up.
+    /// The value of `bytes` after the headers of settled messages were last removed.
     swept_bytes: u64,
 }
 

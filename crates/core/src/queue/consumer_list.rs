@@ -84,7 +84,6 @@ impl ConsumerList {
         }
     }
 
-    /// Whether there is no consumer.
     #[inline]
     pub(crate) fn has_no_consumers(&self) -> bool {
         self.eligible.is_empty() && self.count() == 0
@@ -99,7 +98,6 @@ impl ConsumerList {
         self.rules.as_ref()?.single.as_ref()
     }
 
-    /// Adds a consumer.
     pub(crate) fn add(&mut self, added: ConsumerRef, priority: i64) {
         if priority != 0 && self.rules.is_none() {
             let ranks = PriorityLevel::default_levels(self.eligible.len());
@@ -122,7 +120,6 @@ impl ConsumerList {
         }
     }
 
-    /// Removes a consumer.
     pub(crate) fn remove(&mut self, consumer: ConsumerId) {
         if let Some(single) = self.rules.as_mut().and_then(|s| s.single.as_mut()) {
             single.remove(consumer);
@@ -141,7 +138,6 @@ impl ConsumerList {
         }
     }
 
-    /// Removes and returns all consumers.
     pub(crate) fn take_all(&mut self) -> Vec<ConsumerRef> {
         let all = self.iter_all().collect();
         let groups = self.rules.as_ref().is_some_and(|special| special.groups);
@@ -241,7 +237,7 @@ impl ConsumerList {
 }
 
 impl PriorityLevel {
-    /// Returns the levels for `count` consumers with the default priority.
+    /// Returns a single priority level for `count` consumers with the default priority.
     fn default_levels(count: usize) -> Vec<Self> {
         let all = Self { priority: 0, count };
         (count > 0).then_some(all).into_iter().collect()

@@ -19,15 +19,14 @@ use crate::memory::READ_BATCH_BYTES_MAX;
 pub(crate) struct QueueMemory {
     /// The bytes that this queue contributes to the shard's total message memory.
     bytes: u64,
-    /// Bytes of messages that are only in memory and were not paged out at the last attempt.
+    /// Bytes of messages that exist only in memory and could not be paged out to disk.
     pinned: u64,
     is_listed: bool,
-    /// The queue delivered entries since it was last considered for eviction.
+    /// Whether the queue delivered since it was last considered for evicting messages from memory.
     is_recently_used: bool,
 }
 
 impl QueueMemory {
-    /// Marks the queue as recently used.
     pub(crate) fn mark_used(&mut self) {
         self.is_recently_used = true;
     }
@@ -60,7 +59,7 @@ pub(crate) struct ContentMemory {
     bytes: u64,
     bytes_max: u64,
     eviction_list: VecDeque<QueueId>,
-    /// The number of deleted queues that are still in the eviction list.
+    /// The number of deleted queues still in the list of queues to evict messages from.
     deleted_count: usize,
     /// Queues whose messages could not be paged out for lack of disk space. They are retried at
     /// `page_out_retry_at`.
@@ -99,9 +98,9 @@ impl ContentMemory {
         if has_consumers { self.bytes_max / 2 } else { 0 }
     }
 
-    /// Returns the queue's [memory limit](Self::resident_limit) for a new entry. A message that is
-    /// not on disk yet may stay in memory even if the queue has no consumer. A lazy queue has a
-    /// limit of 0.
+    /// Returns the memory that the queue may use when it gets a new message. One that is not on
+    /// disk yet may stay in memory even if the queue has no consumer. A lazy queue has a limit of
+    /// 0.
     #[inline]
     pub(crate) fn memory_limit_for_entry(
         &self,
@@ -112,7 +111,7 @@ impl ContentMemory {
         self.queue_memory_limit((!item.is_on_disk() || has_consumers) && !queue.settings.is_lazy)
     }
 
-    /// Pages out the messages of a queue; see [`Index::page_out`].
+    /// Moves a queue's memory-only messages to temporary disk space; see [`Index::page_out`].
     pub(crate) fn page_out(&mut self, id: QueueId, queue: &mut Queue, keeps_next: bool) {
         if !queue.index.page_out(keeps_next) {
             self.refused.insert(id);
@@ -169,12 +168,12 @@ impl ContentMemory {
         }
     }
 
-    /// Records that the queue taken from the eviction list no longer exists.
+    /// Records that a deleted queue was removed from the list of queues to evict messages from.
     pub(crate) fn record_deleted_queue_unlisted(&mut self) {
         self.deleted_count = self.deleted_count.saturating_sub(1);
     }
 
-    /// Returns the length of the eviction list.
+    /// Returns the number of queues in the list from which messages are evicted.
     pub(crate) fn eviction_list_len(&self) -> usize {
         self.eviction_list.len()
     }
@@ -229,13 +228,13 @@ impl ContentMemory {
 /// measured again.
 const UNCOUNTED_BYTES_MAX: u64 = 8 << 10;
 
-/// Time between attempts to page out while the pager has no room.
+/// The time between attempts to page messages out while temporary disk space is full.
 const PAGE_OUT_RETRY_MS: u64 = 1000;
 
 /// The smallest read from disk for one queue, if the memory limit allows it.
 const READ_BATCH_BYTES_MIN: u64 = 16 << 10;
 
-/// The number of deleted queues that are tolerated in the eviction list.
+/// The number of deleted queues in the eviction list above which it may be cleaned up.
 const DELETED_QUEUES_MAX: usize = 64;
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ pub struct QueueCounters {
     pub entered: u64,
     /// Deliveries, including `basic.get`.
     pub delivered: u64,
-    /// Entries that were acknowledged, or delivered where no acknowledgement is wanted.
+    /// Entries that were acknowledged, explicitly or automatically.
     pub acknowledged: u64,
     /// Entries rejected without requeue.
     pub rejected: u64,
@@ -56,7 +56,7 @@ impl QueueCounters {
 }
 
 impl Queue {
-    /// Deliveries and acknowledgements by kind.
+    /// Returns the queue's counts of deliveries and acknowledgements.
     pub(crate) fn consumption_counts(&self) -> Consumed {
         (self.delivery_counters).counts_by_kind(self.counters.delivered, self.counters.acknowledged)
     }
@@ -75,7 +75,6 @@ impl Queue {
         self.entries_at_start = self.entries_at_start.saturating_sub(count - entered);
     }
 
-    /// Counts a delivery to a consumer.
     #[inline]
     pub(crate) fn count_delivery(&mut self, item: &Item, shard: &mut Counters) {
         self.content.mark_used();

@@ -4,8 +4,8 @@
 //! with its reason, so that it waits again after a restart. Most entries are dead-lettered at once,
 //! and only that transfer is written.
 //!
-//! Entries that a target queue refused wait in an [`TargetWaitLists`], in the order in which they became
-//! dead letters. A full target queue blocks only the later dead letters for that queue.
+//! Entries that a target queue refused wait in [`TargetWaitLists`], in the order in which they
+//! became dead letters. A full target queue blocks only the later dead letters for that queue.
 //!
 //! The number of waiting entries is limited. Entries that expire or exceed a length limit stay
 //! ready, but are not delivered, until there is room. Rejected entries are always accepted, because
@@ -29,7 +29,7 @@ pub(crate) struct PendingDeadLetters {
     next_number: u64,
     /// Entries that a target queue refused, keyed by their insertion number.
     refused: BTreeMap<Sequence, (Sequence, DeadLetterReason)>,
-    /// For each target queue, the insertion numbers of the refused entries that wait for it.
+    /// For each target queue, the insertion numbers of the dead letters that it refused.
     overdue: TargetWaitLists,
 }
 
@@ -48,11 +48,11 @@ pub(crate) struct DeadLetterAttempt {
 const NO_QUEUE: QueueId = QueueId(0);
 
 impl PendingDeadLetters {
-    /// The maximum number of entries that wait for their first dead-lettering attempt. Entries that
-    /// a consumer rejected may exceed it.
+    /// The maximum number of messages that wait for their first dead-lettering attempt. Messages
+    /// that a consumer rejected may exceed it.
     pub(crate) const MAX: usize = 512;
 
-    /// Returns how many more entries may be added.
+    /// Returns how many more messages may wait to be dead-lettered.
     pub(crate) fn remaining_capacity(&self) -> usize {
         (self.overdue.remaining_capacity().min(Self::MAX)).saturating_sub(self.untried.len())
     }
@@ -109,8 +109,8 @@ impl PendingDeadLetters {
         noted
     }
 
-    /// Keeps only the untried entries that still exist in the queue. Used after recovery, when all
-    /// pending dead letters are in the journal.
+    /// After recovery, forgets the pending dead letters whose entries are no longer in the queue.
+    /// All of them are in the journal at that point.
     pub(crate) fn retain(&mut self, is_here: impl Fn(Sequence) -> bool) {
         self.untried.retain(|(sequence, _)| is_here(*sequence));
     }
@@ -150,7 +150,6 @@ impl PendingDeadLetters {
         self.overdue.blocking_targets(attempt.number, targets)
     }
 
-    /// Removes the entry from the pending dead letters.
     pub(crate) fn remove(&mut self, attempt: DeadLetterAttempt) {
         if attempt.waits_for.is_some() {
             self.refused.remove(&attempt.number);
@@ -166,7 +165,7 @@ impl PendingDeadLetters {
         self.next_number += 1;
     }
 
-    /// Whether the entry is not yet recorded in the journal.
+    /// Whether the journal does not yet record that this entry waits to be dead-lettered.
     pub(crate) fn is_unjournaled(&self, attempt: DeadLetterAttempt) -> bool {
         attempt.waits_for.is_none() && self.unrecorded == self.untried.len()
     }

@@ -35,13 +35,13 @@ impl Queue {
         if store.is_some_and(|store| store.retention.is_history || store.readers > 0) {
             return None;
         }
-        // `expires_at` holds the arrival time, not an expiry, in a stream and (as an encoded
-        // `Receipt`) in a collection's backlog.
+        // In a stream and in a database ingest queue, `expires_at` holds the arrival time (in the
+        // latter as an encoded `Receipt`), not an expiry.
         let is_expiry = || !self.role.is_collection_backlog() && !self.role.is_stream();
         self.index.next_expiry().filter(|_| is_expiry())
     }
 
-    /// Whether retained messages are being replayed from this hidden queue of an exchange.
+    /// Whether a new binding is replaying the retained messages in this queue.
     pub(crate) fn has_replay_readers(&self) -> bool {
         self.role
             .retention_state()

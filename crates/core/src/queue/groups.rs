@@ -50,16 +50,16 @@ pub(crate) struct MessageGroups {
     /// The groups that have unacknowledged or waiting entries.
     states: Map<MessageGroupKey, MessageGroupState>,
     waiting: BTreeMap<Sequence, MessageGroupKey>,
-    /// Entries whose message group has not been read yet, although they were inserted before the
-    /// scan position `seen_below`.
+    /// Entries inserted behind the scan position `seen_below`, whose message group header has not
+    /// been read yet.
     unseen: BTreeSet<Sequence>,
     seen_below: u64,
-    /// The total number of `skipped` ranges in all message groups.
+    /// The total number of sequence ranges of waiting entries (`skipped`) in all message groups.
     range_count: usize,
-    /// The entry most recently added to the `skipped` ranges of any group. No such range ends after
+    /// The last entry added to any message group's ranges of waiting entries. No range ends after
     /// it.
     last_skipped: Option<(Sequence, MessageGroupKey)>,
-    /// Unacknowledged entries that belong to a group.
+    /// The message group of each unacknowledged entry that has one.
     unacked: BTreeMap<Sequence, MessageGroupKey>,
     /// Entries that belong to a group and wait for a delayed retry.
     delayed: BTreeMap<Sequence, MessageGroupKey>,
@@ -104,7 +104,7 @@ pub(crate) enum GroupDispatchStep {
     /// Read the message group of the first ready entry in this range, which has not been scanned
     /// yet.
     Scan(Range),
-    /// The group is unblocked: search this range for its next entry.
+    /// A message group can deliver again: search this range for its next entry.
     Resume {
         range: Range,
         group: MessageGroupKey,
@@ -130,7 +130,7 @@ impl MessageGroups {
         }
     }
 
-    /// The group of a message.
+    /// Returns the message group of a message, from its group header.
     pub(crate) fn group_of(&self, message: &Message) -> MessageGroupKey {
         let properties = Properties::of_stored(message.properties());
         let mut fields = properties.header_fields();
@@ -241,14 +241,14 @@ impl MessageGroups {
         self.add_waiting_entry(sequence, group)
     }
 
-    /// Adds the entry to its group's `skipped` ranges instead of listing it individually, if the
-    /// group already has such ranges or too many entries are listed. Returns whether it did.
+    /// Tracks a waiting entry in its message group's sequence ranges instead of individually, if
+    /// the group already has ranges or too many entries are tracked. Returns whether it did.
     fn try_add_to_skipped_range(&mut self, sequence: Sequence, group: MessageGroupKey) -> bool {
         let Some(state) = self.states.get_mut(&group) else {
             return false;
         };
-        // A group's first waiting entry may be deliverable at once, so the limit on individually
-        // listed entries is higher for it.
+        // A message group's first waiting entry may be deliverable at once, so it is tracked
+        // individually up to a higher limit.
         let is_first = state.waiting.is_empty();
         let waiting_max = WAITING_MAX + usize::from(is_first) * WAITING_MAX / 2;
         if state.skipped.is_empty() && self.waiting.len() < waiting_max {
@@ -278,8 +278,8 @@ impl MessageGroups {
         ranges.take(most).collect()
     }
 
-    /// Records the result of searching the group's first `skipped` range. `found` is the first
-    /// ready entry in that range, if any, with the group that it belongs to.
+    /// Records the result of searching a message group's first range of waiting entries. `found` is
+    /// the first ready entry in that range, if any, with the group that it belongs to.
     pub(crate) fn record_skipped_range_scan(
         &mut self,
         group: MessageGroupKey,
@@ -506,8 +506,8 @@ impl MessageGroups {
         }
     }
 
-    /// Forgets the highest scanned entries if too many are listed, to bound memory. They will be
-    /// scanned again.
+    /// Forgets the message groups of the last scanned entries if too many are tracked, to bound
+    /// memory. Those entries will be scanned again.
     fn limit_tracked_entries(&mut self) {
         while self.waiting.len() + self.unseen.len() > 2 * WAITING_MAX {
             let waiting = self.waiting.last_key_value().map(|(last, _)| *last);

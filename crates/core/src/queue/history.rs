@@ -1,5 +1,5 @@
-//! The delivery history of a packed page: the redelivered flags and delivery counts of requeued
-//! entries. They are equal for long runs of entries, so they are run-length encoded.
+//! The redelivered flags and delivery counts of an encoded page of queue entries. They are equal
+//! for many consecutive entries, so they are run-length encoded.
 
 use super::item::Item;
 
@@ -41,7 +41,7 @@ impl DeliveryHistory {
         (!is_empty).then_some(Self(runs))
     }
 
-    /// Returns a function that restores the history of each entry of the page, in order.
+    /// Returns a function that sets the redelivered flag and delivery counts of each entry in turn.
     pub(crate) fn item_restorer(&self) -> impl FnMut(Item) -> Item {
         let runs = self.0.iter();
         let mut each = runs.flat_map(|(count, run)| (0..*count).map(move |_| *run));

@@ -8,9 +8,9 @@
 //! A sequence is a position in this order; a new entry usually goes at the end. An entry never
 //! changes its sequence, so a requeued entry returns to its original position. The `insertion`
 //! module handles insertions in the middle. The head and the tail almost always hold at most one
-//! page of entries each. The pages between them are packed (compactly encoded) where possible, and
-//! are not unpacked until they become the head. The head is a plain list. So is the tail, unless it
-//! only grows and all its messages are only on disk: then entries are packed as they arrive.
+//! page of entries each. The pages between them are compactly encoded (packed) where possible, and
+//! are not decoded until they become the head. The head is a plain list. So is the tail, unless it
+//! only grows and all its messages are only on disk: then entries are encoded as they arrive.
 //!
 //! Invariants: an entry is in exactly one of these parts; the head precedes all pages, which
 //! precede the tail; the head is empty only if the pages and the tail are; at least one form of the
@@ -51,13 +51,13 @@ pub(crate) use scan::ScannedEntry;
 pub(crate) use slice::EntriesSnapshot;
 pub use slice::EntryState;
 
-/// How many pages ahead of the head of the queue a page is prefetched from disk.
+/// How many index pages behind the front of the queue are prefetched from disk.
 const PAGES_AHEAD: usize = 3;
 
-/// The capacity, in entries, that an empty head or tail may keep.
+/// The capacity, in entries, that the buffers for the front and the end of an empty queue may keep.
 const IDLE_CAPACITY: usize = 16;
 
-/// The capacity, in bytes, that an empty packed tail may keep.
+/// The capacity, in bytes, that the empty buffer for a queue's newest encoded entries may keep.
 const IDLE_TAIL_BYTES: usize = 64;
 
 /// The entries of one queue. The fields that an insertion reads come first, for cache locality.
@@ -74,13 +74,12 @@ pub(crate) struct Index {
     durable: bool,
     /// Delivered entries stay until they are settled, regardless of expiry and length limits.
     retains_delivered: bool,
-    /// The newest entries of the queue, in the compact encoding of a page. If it has any, `tail` is
-    /// empty.
+    /// The newest entries of the queue, compactly encoded. If there are any, `tail` is empty.
     packed_tail: Packing,
     expiry: expiry::ExpiryBound,
     /// Memory used by messages that exist only in memory.
     transient_bytes: u64,
-    /// A mask for `memory_only_bytes`: all ones if the shard can page messages out to disk, else 0.
+    /// A mask for memory-only byte counts: all ones if messages can be paged out to disk, else 0.
     pageable_mask: u64,
     head: VecDeque<LoadedItem>,
     pages: VecDeque<Page>,
@@ -99,15 +98,15 @@ pub(crate) struct Index {
 /// Entries that may have been delivered before a crash.
 #[derive(Clone, Debug, Default)]
 struct DeliveredBeforeCrash {
-    /// Entries at or above this sequence were not delivered before the crash, unless `sent_on_arrival_mask`
-    /// marks them.
+    /// Entries at or above this sequence were not delivered before the crash, except MQTT messages
+    /// that were sent on arrival.
     below: u64,
     /// The flag bits in a sequence that mark an MQTT entry as sent on arrival. An entry below `end`
     /// with one of them was delivered.
     sent_bits: u64,
     /// One past the last sequence at the time of recovery.
     end: u64,
-    /// For a priority queue, the value of `below` for each priority that had deliveries.
+    /// For a priority queue, the end of the possibly delivered sequences of each priority.
     classes: Option<Box<[u64]>>,
 }
 
@@ -187,7 +186,6 @@ impl Index {
         self.ready_count ^ last
     }
 
-    /// Returns the number of ready entries.
     pub(crate) fn ready_count(&self) -> u64 {
         self.ready_count
     }
@@ -207,7 +205,6 @@ impl Index {
         self.page_entries as usize
     }
 
-    /// Returns the number of unacknowledged entries.
     pub(crate) fn unsettled_count(&self) -> u64 {
         self.unsettled.len()
     }
@@ -243,7 +240,7 @@ impl Index {
         } else {
             self.packed_tail.bytes() + TAIL_OVERHEAD_BYTES
         };
-        // In a checkpoint, each requeued entry takes a second item for its delivery counts.
+        // A requeued entry counts twice, because the checkpoint also has its delivery counts.
         let returned = self.requeued.len() as u64;
         pages.sum::<u64>() + tail + (plain + returned) * ENTRY_PACKED_BYTES
     }
@@ -312,7 +309,7 @@ impl Index {
         self.ready_total_bytes += loaded.item.extent.total_bytes;
     }
 
-    /// Returns the highest sequence among the ready entries, ignoring those in `requeued`.
+    /// Returns the highest sequence among the ready entries, ignoring requeued ones.
     #[inline]
     fn last_ordered_sequence(&self) -> Option<Sequence> {
         let last = (self.packed_tail.last()).or_else(|| self.tail.back().map(LoadedItem::sequence));
@@ -368,7 +365,7 @@ impl Index {
             .extend(Page::from_entries(entries.into(), &self.page_budget));
     }
 
-    /// Converts the tail to a plain list, for operations that a packed tail does not support.
+    /// Decodes the queue's newest entries into a plain list, so that they can be modified.
     fn unpack_tail(&mut self) {
         let entries = self.packed_tail.entries();
         let entries = entries
@@ -377,7 +374,7 @@ impl Index {
         self.packed_tail.clear();
     }
 
-    /// Edits the entries of a page, and removes the page if none are left.
+    /// Edits the queue entries in one index page, and removes the page if none are left.
     fn edit_page(&mut self, at: usize, edit: impl FnOnce(&mut Vec<LoadedItem>)) {
         let Some(page) = self.pages.get_mut(at) else {
             return;
@@ -392,7 +389,7 @@ impl Index {
         }
     }
 
-    /// Refills an empty head from the next page or the tail.
+    /// Refills the empty list of next entries (the head) with the entries that follow it.
     fn refill_head(&mut self) {
         while self.head.is_empty() {
             if let Some(page) = self.pages.pop_front() {
@@ -416,8 +413,8 @@ impl Index {
         }
     }
 
-    /// Unpacks the entries of the packed tail and appends them to the head. There must be no pages
-    /// between the two.
+    /// Decodes the queue's newest entries and appends them to the list of next entries (the head).
+    /// There must be no index pages between the two.
     fn unpack_tail_into_head(&mut self) {
         let entries = self.packed_tail.entries();
         let entries = entries
@@ -481,7 +478,7 @@ impl Index {
         self.unsettled.iter().map(|loaded| &loaded.item)
     }
 
-    /// Iterates in order over the ready entries after a sequence, except those in the requeued map.
+    /// Iterates in order over the ready entries after a sequence, except requeued ones.
     pub(crate) fn ready_items_after(&self, after: Sequence) -> impl Iterator<Item = Item> {
         let first = self.pages.partition_point(|page| page.last <= after);
         let pages = self.pages.iter().skip(first);
@@ -495,7 +492,7 @@ impl Index {
             .skip_while(move |item| item.sequence <= after)
     }
 
-    /// Ready entries in order.
+    /// Iterates over the ready entries in delivery order.
     pub(crate) fn ready_items(&self) -> impl Iterator<Item = Item> {
         let pages = self.pages.iter();
         let mut front = (self.head.iter().map(|loaded| loaded.item))
@@ -516,7 +513,7 @@ impl Index {
         entries.map(|entry| Item::from_stored_entry(entry, self.durable))
     }
 
-    /// All entries, in no order.
+    /// Iterates over all entries, in no particular order.
     pub(crate) fn items(&self) -> impl Iterator<Item = Item> {
         self.ready_items()
             .chain(self.unsettled.iter().map(|loaded| loaded.item))
@@ -615,8 +612,8 @@ impl Index {
         Some(item.redelivered || self.recovered.was_delivered(sequence))
     }
 
-    /// Stores an already available message in its ready entry, to save a disk read, if the entry is
-    /// in the head list.
+    /// Caches an already available message in its ready entry, to save a disk read, if the entry is
+    /// near the front of the queue.
     pub(crate) fn attach_message(&mut self, sequence: Sequence, content: Option<Arc<Message>>) {
         let found = fetch::find_entry_mut(&mut self.head, sequence);
         if let Some(loaded) = found.filter(|loaded| loaded.content.is_none()) {
@@ -672,12 +669,10 @@ impl Index {
         self.pack_requeued();
     }
 
-    /// Whether the entry is unacknowledged.
     pub(crate) fn is_unacked(&self, sequence: Sequence) -> bool {
         self.unsettled.get(sequence).is_some()
     }
 
-    /// Whether the entry is unacknowledged and durable.
     pub(crate) fn is_unacked_and_durable(&self, unsettled: Sequence) -> bool {
         self.unsettled
             .get(unsettled)
@@ -708,8 +703,8 @@ impl Index {
         self.pages.push_back(page);
     }
 
-    /// Returns the durable entries for a checkpoint: the shared pages, the other entries in order,
-    /// and the packed tail.
+    /// Returns the durable entries for a checkpoint: the shared index pages, the decoded entries in
+    /// order, and the newest entries in encoded form.
     pub(crate) fn snapshot_for_checkpoint(&self) -> (Vec<PageForm>, Vec<Item>, Packing) {
         if !self.durable {
             return (Vec::new(), Vec::new(), Packing::default());
@@ -721,7 +716,7 @@ impl Index {
         (pages, plain, self.packed_tail.clone())
     }
 
-    /// Iterates over the entries, in any state, that are outside the pages and the packed tail.
+    /// Iterates over the entries, in any state, that are not compactly encoded.
     fn unpacked_entries(&self) -> impl Iterator<Item = &LoadedItem> {
         (self.head.iter())
             .chain(&self.tail)
@@ -797,7 +792,7 @@ impl Index {
     }
 }
 
-/// The maximum number of bytes by which a packed tail grows when it becomes a page.
+/// The most bytes that are added when a queue's newest encoded entries become an index page.
 const TAIL_OVERHEAD_BYTES: u64 = 80;
 
 /// Calls `each` with the journal records that one entry references.

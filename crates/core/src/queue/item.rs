@@ -15,14 +15,14 @@ pub(super) const ENTRY_OVERHEAD_BYTES: u64 = 250;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Item {
     pub(crate) sequence: Sequence,
-    /// Where the journal or the pager has the message; index 0 if it is only in memory.
+    /// The message's location in the journal or in temporary disk space; index 0 if only in memory.
     pub(crate) origin: Origin,
     pub(crate) extent: Extent,
     pub(crate) expires_at: Option<u64>,
     /// The journal records that the message is in this queue, so the entry survives a restart.
     pub(crate) durable: bool,
-    /// The entry is transient in a durable queue. It must not be put in a packed page, which has no
-    /// per-entry flag and would restore it as durable.
+    /// The entry is transient in a durable queue. It must not be encoded in an index page, which
+    /// has no per-entry flag and would restore it as durable.
     pub(crate) stays_unpacked: bool,
     /// The entry was delivered before, or may have been before a crash.
     pub(crate) redelivered: bool,
@@ -49,7 +49,7 @@ impl Item {
         }
     }
 
-    /// Restores an entry from a packed page. `durable` says whether the queue is durable.
+    /// Restores an entry from its compact encoding. `durable` says whether the queue is durable.
     #[inline]
     pub(crate) fn from_stored_entry(entry: StoredEntry, durable: bool) -> Self {
         Self {
@@ -65,7 +65,7 @@ impl Item {
         }
     }
 
-    /// Returns the fields that a packed page stores.
+    /// Returns the fields of the entry that its compact encoding stores.
     pub(crate) fn to_stored_entry(self) -> StoredEntry {
         StoredEntry {
             sequence: self.sequence,
@@ -80,7 +80,7 @@ impl Item {
         self.durable && self.acquired > 0
     }
 
-    /// Returns the delivery counts in checkpoint form.
+    /// Returns the entry's delivery counts as a checkpoint stores them.
     pub(crate) fn to_requeue_record(self, ready_at: Option<u64>) -> Returned {
         Returned {
             sequence: self.sequence,
@@ -100,13 +100,12 @@ impl Item {
         }
     }
 
-    /// Whether the message can be read from disk: from the journal or the pager.
+    /// Whether the message can be read from disk: from the journal or from temporary space.
     pub(crate) fn is_on_disk(&self) -> bool {
         self.origin.index != 0
     }
 
-    /// Whether the entry may be put in a packed (compactly encoded) page once its message has left
-    /// memory.
+    /// Whether the entry may be compactly encoded once its message has left memory.
     #[inline]
     pub(crate) fn is_packable(&self) -> bool {
         self.is_on_disk() && !self.stays_unpacked
@@ -183,7 +182,7 @@ impl LoadedItem {
         }
     }
 
-    /// Hands a message that is only in memory to the pager. Returns the memory that this frees.
+    /// Writes a memory-only message to temporary disk space. Returns the memory that this frees.
     pub(crate) fn page_out(&mut self, page_budget: &PageBudget) -> u64 {
         let message = self.content.as_ref().filter(|_| !self.item.is_on_disk());
         let Some(origin) = message.and_then(|message| page_budget.pager()?.store(message)) else {

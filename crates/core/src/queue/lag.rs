@@ -9,7 +9,7 @@ use super::{ContentState, Queue};
 pub(crate) struct ConsumerLag {
     is_waiting: bool,
     since: u64,
-    /// The average at the time `since`.
+    /// The fraction of time that messages waited for consumers, as of the time `since`.
     share: f64,
 }
 

@@ -8,7 +8,6 @@ use super::order::Order;
 use super::settings::Overflow;
 
 impl Queue {
-    /// Whether the queue has a length limit.
     pub(crate) fn has_length_limit(&self) -> bool {
         self.settings.length_max.is_some() || self.settings.bytes_max.is_some()
     }

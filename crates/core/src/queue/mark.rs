@@ -1,9 +1,9 @@
 //! Which entries of a queue may have been delivered, as far as the journal knows.
 //!
-//! A `Delivering` journal fact marks all sequences below a bound as possibly delivered, so that
-//! they are flagged as redelivered after a crash. The bound runs ahead of the actual deliveries, so
-//! that one fact serves many. In a priority queue it covers only one priority. Otherwise one
-//! delivery could mark the whole backlog of other priorities as redelivered after a crash.
+//! A `Delivering` journal fact marks all sequences below a watermark as possibly delivered, so that
+//! they are flagged as redelivered after a crash. It runs ahead of the actual deliveries, so that
+//! one fact serves many. In a priority queue it covers only one priority. Otherwise one delivery
+//! could mark the whole backlog of other priorities as redelivered after a crash.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +11,13 @@ use menzil_model::Sequence;
 
 use super::order::{Order, first_sequence_of_priority};
 
-/// The maximum number of entries that a `Delivering` journal fact marks as possibly delivered in
-/// advance. The first fact covers one entry and each further one twice as many, so a crash flags
-/// few entries of a barely consumed backlog as redelivered.
+/// The most entries that one journal record marks as possibly delivered before they are sent. The
+/// first record covers one entry and each further one twice as many, so a crash flags few entries
+/// of a barely consumed backlog as redelivered.
 const DELIVERING_AHEAD: u64 = 4096;
 
-/// The bound below which entries may have been delivered, and its journal index, for each of the
-/// last two `Delivering` facts; also the bound of the actual deliveries.
+/// The watermark below which entries count as possibly delivered after a crash: its last two
+/// journaled values, each with its journal index, and the position of the actual deliveries.
 #[derive(Clone, Copy, Debug, Default)]
 struct DeliveredBound {
     below: u64,
@@ -26,8 +26,8 @@ struct DeliveredBound {
     earlier_index: u64,
     /// One past the highest durable sequence that was delivered.
     delivered_below: u64,
-    /// How many entries the last `Delivering` journal fact covered in advance of their delivery; 0
-    /// if its bound is exact.
+    /// How many entries the journal last marked as possibly delivered before they were sent; 0 if
+    /// it marks only actual deliveries.
     ahead: u64,
 }
 
@@ -54,7 +54,7 @@ impl DeliveredBound {
         (2 * self.ahead).clamp(1, DELIVERING_AHEAD)
     }
 
-    /// Like [`DeliveredBound::next_bound_to_journal`], but the returned bound covers only `sequence` and no later entries.
+    /// Returns the new bound for the journal that marks only entries up to `sequence` as delivered.
     #[inline]
     fn exact_bound_to_journal(&self, sequence: Sequence) -> Option<Sequence> {
         (sequence.0 >= self.below).then_some(Sequence(sequence.0 + 1))
@@ -93,7 +93,7 @@ pub(crate) struct DeliveredBounds {
     is_exact: bool,
 }
 
-/// The delivery mark of each priority, keyed by the lowest sequence of that priority.
+/// The delivery watermark of each priority, keyed by the lowest sequence of that priority.
 #[derive(Debug, Default)]
 struct BoundsByPriority(BTreeMap<u64, DeliveredBound>);
 
@@ -109,15 +109,15 @@ impl DeliveredBounds {
         }
     }
 
-    /// Applies the `Delivering` fact at journal index `index`: entries before `below` may have been
+    /// Applies the journal record at `index`, which marks entries before `below` as possibly
     /// delivered.
     pub(crate) fn set_journaled_bound(&mut self, below: Sequence, index: u64) {
         self.bound_for_sequence_mut(below)
             .set_journaled_bound(below.0, index);
     }
 
-    /// Returns the bound for a new `Delivering` journal fact if delivering `sequence` needs one,
-    /// because the last fact's bound is before or only shortly after it.
+    /// Returns the new bound of possibly delivered entries to write to the journal, if `sequence`
+    /// is beyond or close to the bound that was last written.
     #[inline]
     pub(crate) fn next_bound_to_journal(&self, sequence: Sequence) -> Option<Sequence> {
         match &self.classes {
@@ -130,15 +130,15 @@ impl DeliveredBounds {
         }
     }
 
-    /// Makes the next `Delivering` journal fact for this entry's priority cover the maximum number
-    /// of entries in advance.
+    /// Makes the next journal record for this entry's priority mark the maximum number of entries
+    /// as possibly delivered in advance.
     pub(crate) fn use_max_lookahead(&mut self, sequence: Sequence) {
         self.bound_for_sequence_mut(sequence).ahead = DELIVERING_AHEAD;
     }
 
-    /// Marks an entry as possibly delivered by the journal fact at `index`, without a separate
-    /// `Delivering` fact. The result does not depend on `DeliveredBound::ahead`, which recovery does not
-    /// restore.
+    /// Marks an entry as possibly delivered by the journal record at `index`, which also enqueued
+    /// or assigned it. The result does not depend on `DeliveredBound::ahead`, which recovery does
+    /// not restore.
     pub(crate) fn mark_possibly_delivered(&mut self, sequence: Sequence, index: u64) {
         let mark = self.bound_for_sequence_mut(sequence);
         if sequence.0 + DELIVERING_AHEAD / 2 >= mark.below {
@@ -174,8 +174,8 @@ impl DeliveredBounds {
         self.iter_bounds().map(|mark| Sequence(mark.below))
     }
 
-    /// Returns the bound of the actual deliveries for each priority whose `Delivering` journal fact
-    /// covers more entries than were delivered.
+    /// Returns the end of the actual deliveries for each priority in which the journal marks more
+    /// entries as possibly delivered than were sent.
     pub(crate) fn exact_bounds_if_lower(&self) -> impl Iterator<Item = Sequence> + '_ {
         self.iter_bounds()
             .filter_map(DeliveredBound::exact_bound_if_lower)
@@ -187,9 +187,9 @@ impl DeliveredBounds {
             .chain(self.classes.iter().flat_map(|classes| classes.0.values()))
     }
 
-    /// After recovery, counts every entry that a `Delivering` journal fact covers as delivered,
-    /// except new entries from `next` onward. Returns the exclusive upper bound for each priority,
-    /// in ascending order.
+    /// After recovery, counts as delivered every entry that the journal marks as possibly
+    /// delivered, except new entries from `next` onward. Returns the exclusive upper bound for each
+    /// priority, in ascending order.
     pub(crate) fn finish_recovery(&mut self, next: u64) -> Vec<u64> {
         match &mut self.classes {
             None => self.one.finish_recovery(next),

@@ -104,12 +104,12 @@ pub(crate) struct Queue {
     /// The deadline registered in the shard's timers.
     pub(crate) timer: Option<u64>,
     pub(crate) definition: QueueDefinition,
-    /// All MQTT sessions share one instance.
+    /// The queue's effective settings. All MQTT sessions share one instance.
     pub(crate) settings: Arc<Settings>,
     /// Owner of an exclusive queue.
     pub(crate) owner: Option<ConnectionId>,
-    /// When the queue was last used, for `x-expires` while it has no consumer. For the hidden queue
-    /// of a delayed-message exchange: the time before which nothing is forwarded.
+    /// When the queue was last used, for `x-expires` while it has no consumer. If the queue holds
+    /// an exchange's delayed messages: the time before which none is routed.
     pub(crate) unused_since: u64,
     /// The queue has an exclusive consumer.
     pub(crate) exclusive_consumer: bool,
@@ -117,8 +117,8 @@ pub(crate) struct Queue {
     pub(crate) pending_dead_letters: Option<Box<PendingDeadLetters>>,
     /// Deliveries whose requeue was requested but is not carried out yet, in order.
     pub(crate) requeuing: Option<Box<DeferredRequeues>>,
-    /// For the hidden queue of a delayed-message exchange: due messages that a target queue
-    /// refused. They are held as unacknowledged, without a consumer.
+    /// If the queue holds an exchange's delayed messages: the due ones that a target queue refused.
+    /// They are held as unacknowledged, without a consumer.
     pub(crate) overdue: Option<Box<TargetWaitLists>>,
     /// The deduplication keys, once the queue has stored any.
     pub(crate) windows: Option<Box<DeduplicationWindows>>,
@@ -214,7 +214,7 @@ impl Queue {
         queue
     }
 
-    /// Creates the hidden queue in which an exchange retains messages.
+    /// Creates the internal queue in which an exchange retains messages for later bindings.
     pub(crate) fn for_retained_messages(
         exchange: &ExchangeDefinition,
         retention: Retention,
@@ -233,7 +233,7 @@ impl Queue {
         }
     }
 
-    /// Creates the hidden queue in which an exchange keeps delayed messages.
+    /// Creates the internal queue in which an exchange keeps delayed messages.
     pub(crate) fn for_delayed_messages(
         exchange: &ExchangeDefinition,
         page_entries: usize,
@@ -312,8 +312,8 @@ impl Queue {
         }
     }
 
-    /// Returns an unused sequence for a delayed message due at `due_at`. Collisions are possible
-    /// only after the counter in the sequence's low bits has wrapped.
+    /// Returns an unused sequence number, which encodes `due_at`, for a delayed message. Collisions
+    /// are possible only after the counter in its low bits has wrapped.
     fn sequence_for_due_time(&self, due_at: u64, counter: u64) -> Sequence {
         let may_be_taken = counter > order::TIME_COUNTER_MASK;
         let mut candidates = order::due_time_sequence_candidates(due_at, counter);
@@ -409,9 +409,9 @@ impl Queue {
         self.consumers.is_single_active() && self.settings.is_quorum
     }
 
-    /// Prevents a transient entry of a replicated shard from being packed, which would make it
-    /// durable. If it became durable on the leader alone, checkpoints and later journal facts would
-    /// refer to a record that followers have freed.
+    /// Keeps a transient entry of a replicated shard out of the compact encoding, which would make
+    /// it durable. If it became durable on the leader alone, checkpoints and later journal facts
+    /// would refer to a record that followers have freed.
     pub(crate) fn keep_entry_transient(&self, item: &mut Item) {
         item.stays_unpacked = !item.durable && item.is_journaled() && self.is_durable();
     }
@@ -437,12 +437,10 @@ impl Queue {
         marked.max(self.moved.required_commit_index(item))
     }
 
-    /// Whether the queue has a dead-letter exchange.
     pub(crate) fn has_dead_letter_exchange(&self) -> bool {
         self.settings.dead_letters.is_some()
     }
 
-    /// Returns the number of pending dead letters.
     pub(crate) fn pending_dead_letter_count(&self) -> u64 {
         self.pending_dead_letters
             .as_deref()
@@ -501,7 +499,7 @@ impl Queue {
     }
 }
 
-/// Returns the definition of an exchange's hidden queue.
+/// Returns the definition of the internal queue for an exchange's delayed or retained messages.
 fn hidden_queue_definition(
     exchange: &ExchangeDefinition,
     purpose: StorePurpose,

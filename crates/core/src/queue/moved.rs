@@ -8,16 +8,16 @@
 
 use super::item::Item;
 
-/// The journal indexes of the latest moves of messages from other queues into this one, which
-/// deliveries must wait for. Entries from earlier records may also wait, each for its own record.
+/// The journal indexes that must be committed before messages moved here from other queues, as by
+/// dead-lettering, are delivered. Entries from earlier records may also wait, each for its own.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DeliveryCommitBarrier {
-    /// The journal index of the last move from another queue that added durable entries; it is
-    /// their `origin`. `u64::MAX` in a replicated shard, where all entries wait.
+    /// The journal index of the last record that moved a message, such as a dead letter, here as a
+    /// durable entry; it is its `origin`. `u64::MAX` in a replicated shard, where all entries wait.
     durable: u64,
-    /// The journal index of the last move of durable messages from another queue to transient
-    /// entries here. In a replicated shard this also covers entries that refer to existing journal
-    /// records, and every delivery waits for it.
+    /// The journal index of the last record that moved a durable message from another queue to a
+    /// transient entry here. In a replicated shard this also covers entries that refer to existing
+    /// journal records, and every delivery waits for it.
     transient: u64,
 }
 
@@ -44,7 +44,7 @@ impl DeliveryCommitBarrier {
         *last = index.max(*last);
     }
 
-    /// Returns the journal index that deliveries of transient entries wait for.
+    /// Returns the journal index that must be committed before a transient entry is delivered.
     pub(crate) fn index_for_transient_entries(&self) -> u64 {
         self.transient
     }

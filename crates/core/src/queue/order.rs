@@ -22,7 +22,7 @@ pub(crate) enum Order {
     Arrival,
     /// Highest priority first, with this maximum priority.
     Priority(u8),
-    /// By arrival time, which the sequence encodes. Used for messages that an exchange retains.
+    /// By arrival time, which the sequence encodes. Used for an exchange's retained messages.
     Time,
     /// By due time. Used for delayed messages.
     Due,
@@ -43,11 +43,11 @@ const SENT_ON_ARRIVAL: u64 = 8;
 const TIME_COUNTER_BITS: u32 = 22;
 pub(crate) const TIME_COUNTER_MASK: u64 = (1 << TIME_COUNTER_BITS) - 1;
 
-/// The number of candidates tried within one millisecond to find an unused sequence for a delayed
+/// How many sequence numbers within one millisecond are tried to find an unused one for a delayed
 /// message.
 const CANDIDATES_PER_MILLISECOND: u64 = 64;
 
-/// The distance between the candidate sequences for a delayed message. It is large because the
+/// The distance between the sequence numbers tried for a delayed message. It is large because the
 /// messages of a transaction get adjacent ones.
 const CANDIDATE_STEP: u64 = 65_521;
 
@@ -70,16 +70,16 @@ impl Order {
         }
     }
 
-    /// Returns the counter value after a sequence was assigned, given the current value `next`.
+    /// Returns the queue's new arrival counter after `sequence` was used; `next` is the old one.
     pub(crate) fn next_arrival_counter(self, sequence: Sequence, next: u64) -> u64 {
         let counter = self.arrival_counter_of(sequence);
         match self {
             Self::Arrival | Self::Time | Self::Priority(_) | Self::Session => {
                 next.max(counter.saturating_add(1))
             }
-            // A sequence holds only the low bits of the counter. One that seems far ahead is an old
-            // sequence, which a delayed message reuses when only some of its target queues accepted
-            // it.
+            // A sequence number holds only the low bits of the arrival counter. One that seems far
+            // ahead is old: a delayed message reuses it when only some of its target queues
+            // accepted it.
             Self::Due => match (counter + 1).wrapping_sub(next) & TIME_COUNTER_MASK {
                 ahead if ahead > TIME_COUNTER_MASK / 2 => next,
                 ahead => next + ahead,

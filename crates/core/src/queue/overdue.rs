@@ -109,8 +109,8 @@ impl TargetWaitLists {
             self.times.remove(&(line.try_at, by));
             self.lists.remove(&by);
         } else {
-            // Retry this target queue now: its next message may have waited only for the removed
-            // one.
+            // Retry this target queue now: its next waiting message may have been blocked only by
+            // the removed one.
             self.retry_target_now(by);
         }
     }

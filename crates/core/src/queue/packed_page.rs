@@ -1,6 +1,6 @@
-//! A packed (compactly encoded) page of queue entries, plus the entries inserted into its range
-//! since it was packed. Repacking a page costs as much for one entry as for several, so the first
-//! few are buffered separately.
+//! A compactly encoded page of queue entries, plus the entries inserted into its range since it was
+//! encoded. Re-encoding a page costs as much for one entry as for several, so the first few are
+//! buffered separately.
 //!
 //! Invariants: sequences are unique, and a page with a delivery history has no buffered entries.
 
@@ -14,18 +14,17 @@ use super::item::Item;
 use crate::api::is_paged;
 use crate::memory::{PageBudget, StoredPage};
 
-/// The usual upper bound on the size of an entry in a packed page.
+/// The usual upper bound on the encoded size of a queue entry.
 pub(crate) const ENTRY_PACKED_BYTES: u64 = 24;
 
-/// The fixed size of a packed page in bytes, apart from the data of its entries.
+/// The fixed size of an encoded index page in bytes, apart from its queue entries.
 const PAGE_OVERHEAD_BYTES: u64 = 16;
 
-/// A packed page with its buffered insertions and delivery history. Cheap to clone.
+/// An encoded block of queue entries, with later insertions and delivery counts. Cheap to clone.
 #[derive(Clone, Debug)]
 pub(crate) struct PackedPage {
     page: StoredPage,
-    /// Entries inserted since the page was packed, in insertion order. Shared with checkpoint
-    /// snapshots.
+    /// Entries inserted since the page was encoded, in insertion order. Shared with checkpoints.
     added: Option<Arc<Packing>>,
     history: Option<Arc<DeliveryHistory>>,
 }
@@ -43,8 +42,8 @@ impl PackedPage {
         }
     }
 
-    /// Whether the page stores redelivered flags or delivery counts, because some of its entries
-    /// were requeued.
+    /// Whether the index page stores redelivered flags or delivery counts, because some of its
+    /// entries were requeued.
     pub(crate) fn has_delivery_history(&self) -> bool {
         self.history.is_some()
     }
@@ -56,12 +55,12 @@ impl PackedPage {
             .map_or(0, DeliveryHistory::entries_with_delivery_count)
     }
 
-    /// Buffers an entry without repacking the page.
+    /// Buffers an inserted queue entry, so that the page need not be encoded again.
     pub(crate) fn add(&mut self, entry: &StoredEntry) {
         Arc::make_mut(self.added.get_or_insert_default()).add(entry);
     }
 
-    /// Returns the number of entries inserted since the page was packed.
+    /// Returns the number of queue entries inserted since the page was encoded.
     pub(crate) fn buffered_entry_count(&self) -> usize {
         self.added.as_ref().map_or(0, |added| added.len())
     }
@@ -94,7 +93,7 @@ impl PackedPage {
         self.for_each(|entry| each(restore(Item::from_stored_entry(entry, durable))));
     }
 
-    /// Returns all entries, including those inserted since packing, as one packed page.
+    /// Encodes all queue entries of the page together, including the buffered insertions.
     pub(crate) fn to_packed(&self) -> Option<Packed> {
         if self.added.is_none() {
             return Some(self.page.load_packed());
@@ -122,8 +121,8 @@ impl PackedPage {
         has_paged
     }
 
-    /// Returns the approximate size in bytes, including the entries inserted since packing, whether
-    /// in memory or in scratch space.
+    /// Returns the approximate size of the encoded entries in bytes, including buffered insertions,
+    /// whether in memory or on disk.
     pub(crate) fn bytes(&self) -> u64 {
         let added = self.buffered_entry_count() as u64;
         self.page.bytes() + PAGE_OVERHEAD_BYTES + added * ENTRY_PACKED_BYTES
@@ -139,7 +138,7 @@ impl PackedPage {
             }
     }
 
-    /// Hints that the page will be needed soon.
+    /// Starts reading the encoded entries from disk, because they will be needed soon.
     pub(crate) fn prefetch(&self) {
         self.page.prefetch();
     }

@@ -15,7 +15,7 @@ use super::item::{Item, LoadedItem};
 use super::packed_page::PackedPage;
 use crate::memory::PageBudget;
 
-/// A run of consecutive entries of a queue, with their totals.
+/// A block of consecutive entries of a queue, with their count and sizes.
 #[derive(Clone, Debug)]
 pub(crate) struct Page {
     pub(crate) first: Sequence,
@@ -31,7 +31,7 @@ pub(crate) struct Page {
     pub(crate) form: PageForm,
 }
 
-/// How a page stores its entries.
+/// How an index page stores its queue entries.
 #[derive(Clone, Debug)]
 pub(crate) enum PageForm {
     /// A compact encoding, used when all messages are on disk and none is in memory.
@@ -55,7 +55,7 @@ impl PageForm {
 }
 
 impl Page {
-    /// Builds a page, packed if possible. Returns `None` if there are no entries.
+    /// Builds an index page from queue entries, encoded if possible; `None` if there are none.
     pub(crate) fn from_entries(
         entries: Vec<LoadedItem>,
         page_budget: &Arc<PageBudget>,
@@ -72,7 +72,7 @@ impl Page {
         Self::new_unpacked(entries)
     }
 
-    /// Builds an unpacked page. Returns `None` if there are no entries.
+    /// Builds an index page that holds its entries in a plain list; `None` if there are none.
     pub(crate) fn new_unpacked(entries: Vec<LoadedItem>) -> Option<Self> {
         Some(Self {
             first: entries.first()?.sequence(),
@@ -87,12 +87,12 @@ impl Page {
         })
     }
 
-    /// Whether the message is only on disk, and its entry may be packed.
+    /// Whether the message is only on disk, and its entry may be compactly encoded.
     pub(crate) fn is_packable(loaded: &LoadedItem) -> bool {
         loaded.content.is_none() && loaded.item.is_packable()
     }
 
-    /// Builds a page from entries that are already packed, such as those of a checkpoint.
+    /// Builds an index page from queue entries that are already encoded, as in a checkpoint.
     pub(crate) fn from_packed(
         packed: Packed,
         summary: PackedSummary,
@@ -115,12 +115,12 @@ impl Page {
         }
     }
 
-    /// Unpacks the entries. Those of a packed page are durable if their queue is (`durable`).
+    /// Decodes the page's queue entries. Encoded entries are durable if their queue is (`durable`).
     pub(crate) fn into_entries(mut self, durable: bool) -> Vec<LoadedItem> {
         self.take_entries(durable)
     }
 
-    /// Takes the entries out of the page. The caller must rebuild or discard the page.
+    /// Takes the queue entries out of the index page. The caller must rebuild or discard the page.
     pub(crate) fn take_entries(&mut self, durable: bool) -> Vec<LoadedItem> {
         let count = usize::try_from(self.count).unwrap_or_default();
         match &mut self.form {
@@ -133,7 +133,6 @@ impl Page {
         }
     }
 
-    /// Appends the page's entries to `list`.
     pub(crate) fn append_to(self, list: &mut VecDeque<LoadedItem>, durable: bool) {
         list.reserve(usize::try_from(self.count).unwrap_or_default());
         match self.form {
@@ -156,7 +155,7 @@ impl Page {
         }
     }
 
-    /// Hints that the page will be needed soon.
+    /// Starts reading the page's entries from disk, because they will be needed soon.
     pub(crate) fn prefetch(&self) {
         if let PageForm::Packed(page) = &self.form {
             page.prefetch();

@@ -10,12 +10,12 @@ use super::{Item, PackedPage, Page, PageForm, RemovalSink, for_each_record_of_en
 use crate::api::{Log, is_paged};
 use crate::memory::PageBudget;
 
-/// The maximum number of pages of removed entries whose references one call of `ReferencesToRelease::release_next_batch`
-/// releases.
+/// The most index pages of purged entries whose references to journal records are released in one
+/// batch.
 const PAGES_AT_ONCE: usize = 512;
 
-/// The number of paged-out messages to release at which `ReferencesToRelease::release_next_batch` leaves the remaining
-/// pages for a later call.
+/// A batch of releases ends once it has collected this many paged-out messages; the remaining index
+/// pages wait for a later batch.
 const PAGED_AT_ONCE: usize = 16_384;
 
 /// References to journal records and paged-out messages that removed entries held and that are
@@ -48,8 +48,8 @@ impl ReferencesToRelease {
         }
     }
 
-    /// Schedules the release of a removed entry's references to its message in the journal or the
-    /// pager.
+    /// Schedules the decrement of the reference count that a removed entry held on its stored
+    /// message.
     #[inline]
     pub(crate) fn add_removed_entry(&mut self, item: &Item) {
         if !item.is_on_disk() {
@@ -74,8 +74,8 @@ impl ReferencesToRelease {
         }
     }
 
-    /// Whether pages of removed entries remain whose references a later [`ReferencesToRelease::release_next_batch`] must
-    /// release.
+    /// Whether purged entries remain whose references to stored messages a later
+    /// [`ReferencesToRelease::release_next_batch`] must release.
     pub(crate) fn has_pending(&self) -> bool {
         !self.pages.is_empty()
     }

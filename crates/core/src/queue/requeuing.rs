@@ -45,7 +45,6 @@ impl Queue {
         next
     }
 
-    /// Returns the number of deferred requeues.
     pub(crate) fn deferred_requeue_count(&self) -> u64 {
         let returning = self.requeuing.as_deref();
         returning.map_or(0, |all| all.requeues.len() as u64)

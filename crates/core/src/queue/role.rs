@@ -20,12 +20,11 @@ pub(crate) enum Role {
     RetentionStore(Box<RetentionState>),
     /// The messages that an exchange delays.
     DelayStore,
-    /// The messages that a collection has accepted but not yet written to its destination (its
-    /// sink).
+    /// The messages that wait to be written to a collection (a table) in an external database.
     CollectionBacklog,
 }
 
-/// The state of the hidden queue in which an exchange retains messages for later bindings.
+/// The state of the internal queue in which an exchange retains messages for later bindings.
 #[derive(Debug)]
 pub(crate) struct RetentionState {
     pub(crate) retention: Retention,
@@ -35,7 +34,7 @@ pub(crate) struct RetentionState {
 }
 
 impl Role {
-    /// Whether AMQP clients, policies and lists see the queue.
+    /// Whether the queue is visible to AMQP clients, policies and management listings.
     pub(crate) fn is_visible_to_clients(&self) -> bool {
         matches!(
             self,

@@ -108,9 +108,9 @@ pub(crate) struct Settings {
     pub(crate) is_quorum: bool,
     /// `x-queue-type=stream`.
     pub(crate) stream: Option<StreamRetention>,
-    /// `x-max-length`: ready entries.
+    /// `x-max-length`: the maximum number of ready messages.
     pub(crate) length_max: Option<u64>,
-    /// `x-max-length-bytes`: bytes of ready bodies.
+    /// `x-max-length-bytes`: the maximum total body size of the ready messages.
     pub(crate) bytes_max: Option<u64>,
     /// `x-overflow`.
     pub(crate) overflow: Overflow,

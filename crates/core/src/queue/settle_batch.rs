@@ -22,21 +22,20 @@ pub(crate) struct SettleBatch {
     requeued: Vec<(QueueId, Vec<Returned>)>,
     /// Entries that wait to be dead-lettered, in order.
     dead_letters: Vec<((QueueId, Why), Ranges)>,
-    /// The batch contains more than automatic acknowledgements: a settlement or requeue that a
-    /// client requested.
+    /// Whether the batch has a settlement or requeue that a client requested, and not only
+    /// automatic acknowledgements.
     has_client_request: bool,
 }
 
-/// How many of the latest items of `SettleBatch::records_by_shard` are searched for one with the same queue and
-/// outcome to extend. A consumer that alternates between acknowledging and rejecting, on several
-/// queues, thus still produces few journal records.
+/// How many of the latest settlement ranges are searched for one with the same queue and outcome to
+/// extend. A consumer that alternates between acknowledging and rejecting, on several queues, thus
+/// still produces few journal records.
 const RUNS_SEARCHED_MAX: usize = 8;
 
 /// The maximum number of sequence ranges in one journal record, which keeps the record small.
 const RANGES_MAX: usize = 1024;
 
 impl SettleBatch {
-    /// Records that a client settled an entry.
     pub(crate) fn add(&mut self, queue: QueueId, sequence: Sequence, why: Why) {
         self.has_client_request = true;
         self.add_settlement(queue, sequence, why);
@@ -59,7 +58,6 @@ impl SettleBatch {
         self.add_settlement(queue, sequence, Why::Acknowledged);
     }
 
-    /// Records that an entry was requeued.
     pub(crate) fn add_requeued(&mut self, queue: QueueId, returned: Returned) {
         self.has_client_request = true;
         match self.requeued.last_mut() {
@@ -95,7 +93,6 @@ impl SettleBatch {
         }
     }
 
-    /// Writes the batch to the journal.
     pub(crate) fn write(&mut self, log: &mut dyn Log) {
         self.has_client_request = false;
         for (queue, entries) in self.requeued.drain(..) {
@@ -110,8 +107,8 @@ impl SettleBatch {
     }
 }
 
-/// Adds `sequence` to the ranges of the last item of `runs` if that item has the key `of`, or else
-/// starts a new item. This preserves insertion order.
+/// Appends `sequence` to the last element of `runs` if that has the key `of`, or else starts a new
+/// element. This preserves insertion order.
 pub(crate) fn append_to_keyed_ranges<T: PartialEq>(
     runs: &mut Vec<(T, Ranges)>,
     of: T,
@@ -156,7 +153,7 @@ fn single_range(sequence: Sequence) -> Range {
     }
 }
 
-/// Sequences as ascending ranges.
+/// Converts sequence numbers to ascending ranges.
 pub(crate) fn sequences_to_ranges(mut sequences: Vec<Sequence>) -> Ranges {
     sequences.sort_unstable();
     let mut ranges = Ranges::new();

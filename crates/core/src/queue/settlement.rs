@@ -32,9 +32,8 @@ impl Queue {
         durable.is_some()
     }
 
-    /// Like [`Queue::acknowledge`], for an MQTT session. Consecutive entries are written to the
-    /// journal as one range, although the delivery flags in their sequences leave gaps between
-    /// them.
+    /// Like [`Queue::acknowledge`], for an MQTT session. Consecutive entries are journaled as one
+    /// range, although the QoS flags in their sequence numbers leave gaps between them.
     pub(crate) fn acknowledge_in_session(
         &mut self,
         sequence: Sequence,
@@ -132,8 +131,8 @@ impl Queue {
     }
 }
 
-/// Returns the range of sequences that differ from this MQTT session entry's only in the delivery
-/// flag bits. Only one of them is in use.
+/// Returns the range of sequence numbers that differ from this MQTT session entry's only in the low
+/// bits for QoS and flags. Only one of them is in use.
 pub(crate) fn sequences_with_any_mqtt_flags(sequence: Sequence) -> Range {
     let flags = (1 << SESSION_FLAG_BITS) - 1;
     Range {

@@ -30,14 +30,14 @@ pub(crate) struct Stream {
     pub(crate) publishers: BTreeMap<Name, LastPublish>,
     /// The last offset that each named consumer has processed.
     pub(crate) consumers: BTreeMap<Name, u64>,
-    /// For each shovel or federation link with a stored offset, the [hash of the user](owner_of)
-    /// who last read under the link's name.
+    /// For each shovel or federation link with a stored offset, the [hash](offset_owner_hash) of
+    /// the user who last read under the link's name.
     pub(crate) owners: BTreeMap<Name, u64>,
     /// The journal index of the last change to this state. Replies about the stream wait until it
     /// is committed.
     pub(crate) index: u64,
-    /// The index of the last journal record that added entries referring to already stored
-    /// messages. Deliveries wait until it is committed.
+    /// The index of the last journal record that appended already stored messages to the stream, as
+    /// a replay does. Deliveries wait until it is committed.
     pub(crate) copied_index: u64,
     /// No message at or above this offset has been delivered to a shovel or federation link.
     /// Recovery sets it to the end of the stream.
@@ -106,8 +106,8 @@ pub(crate) fn offset_owner_change(link: &Name, owner: Option<u64>) -> StreamChan
     }
 }
 
-/// If this consumer name is one under which the owner of a shovel or federation link's offset is
-/// stored, returns the link's name.
+/// Returns the shovel or federation link's name, if this is the pseudo-consumer name under which
+/// the owner of its stream offset is stored.
 pub(crate) fn link_name_from_owner_key(name: &Name) -> Option<Name> {
     let link = name.as_bytes().strip_prefix(OWNER_PREFIX)?;
     is_link_name(link).then(|| Name::cut(link))

@@ -84,7 +84,7 @@ impl Unsettled {
         sequence: Sequence,
         visit: impl FnOnce(&mut LoadedItem) -> R,
     ) -> Option<R> {
-        // The first slot is always occupied.
+        // The first slot of the deque is never empty.
         if self.slots.len() > 1
             && let Some((first, Some(loaded))) = self.slots.front_mut()
             && *first == sequence

@@ -35,7 +35,6 @@ pub(crate) struct DeduplicationWindows {
 }
 
 impl DeduplicationWindows {
-    /// Creates empty windows.
     pub(crate) fn new(rule: &Deduplication) -> Box<Self> {
         Box::new(Self {
             durable: DeduplicationWindow::new(rule.size),
@@ -58,9 +57,9 @@ impl DeduplicationWindows {
 pub(crate) struct DeduplicationWindow {
     /// Full blocks of keys in arrival order. Keys are numbered consecutively from `start`.
     blocks: VecDeque<Arc<Vec<DeduplicationEntry>>>,
-    /// The keys after the last full block.
+    /// The newest deduplication keys, which do not fill a block yet.
     tail: Vec<DeduplicationEntry>,
-    /// The arrival number of the first key in the first block.
+    /// The arrival number (a running count) of the first deduplication key in the first block.
     start: u64,
     /// The arrival number of the first key that is still in the window; at least `start`.
     first: u64,
@@ -131,7 +130,6 @@ impl DeduplicationWindow {
         }
     }
 
-    /// Returns the number of keys in the window.
     pub(crate) fn len(&self) -> u64 {
         self.next_key_number() - self.first
     }
@@ -173,8 +171,8 @@ impl DeduplicationWindow {
             .map(|low| self.expand_key_number(*low))
     }
 
-    /// Expands the low 32 bits from the hash table to a key's full arrival number: the first at or
-    /// after `first` that has these bits.
+    /// Reconstructs a key's 64-bit arrival number from the low 32 bits in the hash table: the first
+    /// number at or after `first` that has these bits.
     fn expand_key_number(&self, low: u32) -> u64 {
         self.first + u64::from(low.wrapping_sub(low_bits(self.first)))
     }
@@ -206,7 +204,7 @@ impl DeduplicationWindow {
         };
         let (part, hash) = partition_and_hash(key, self.numbers.len());
         if let Some(numbers) = self.numbers.get_mut(part)
-            // If the key occurred again later, the table holds the later number and keeps it.
+            // If the key arrived again later, the hash table must keep that occurrence.
             && let Ok(occupied) = numbers.find_entry(hash, |low| *low == low_bits(number))
         {
             occupied.remove();

@@ -1,8 +1,8 @@
 //! Replay of an exchange's retained messages to a new binding.
 //!
-//! A replay scans the exchange's store (the hidden queue with its retained messages) and collects
-//! references to the matching journal records, packed like a queue's pages. The binding does not
-//! exist yet, and messages that reach the store meanwhile are matched on arrival. When the scan
+//! A replay scans the exchange's store (the internal queue with its retained messages) and collects
+//! references to the matching journal records, encoded like a queue's index pages. The binding does
+//! not exist yet, and messages that reach the store meanwhile are matched on arrival. When the scan
 //! reaches the point at which the replay began, the binding and the entries take effect together,
 //! in one call and one record. There are thus no gaps or duplicates, and a crash leaves all or
 //! nothing. Nothing is removed from the store during a replay.
@@ -22,10 +22,10 @@ use crate::queue::{ScannedEntry, first_sequence_at_time};
 pub(crate) use matches::{MatchedMessages, ReplayMatches};
 pub(crate) use probe::BindingMatcher;
 
-/// The matches of a replay, by target queue and priority.
+/// The retained messages that match a replay's binding, by target queue and priority.
 pub(crate) type MatchesByQueue = BTreeMap<(QueueId, u8), ReplayMatches>;
 
-/// The client request that waits for a replay.
+/// The bind request that waits for a replay of retained messages.
 #[derive(Debug)]
 pub(crate) struct ReplayRequester {
     /// `None` if the channel has closed. The replay still completes.
@@ -59,16 +59,16 @@ pub(crate) struct Replay {
     pub(crate) end: Sequence,
     /// Matching needs each message's routing key or headers, so the messages must be loaded.
     pub(crate) needs_content: bool,
-    /// The matches found by the scan.
+    /// The retained messages that the scan found to match the binding.
     pub(crate) found: MatchesByQueue,
-    /// The matches among messages that arrived after the replay began.
+    /// The matching messages that arrived after the replay began.
     pub(crate) live: MatchesByQueue,
     /// The scanned entries whose messages are being read from disk.
     pub(crate) waits_for: Option<Vec<ScannedEntry>>,
 }
 
 impl ReplayRequester {
-    /// Returns the requester for a binding from a definitions file, which needs no reply.
+    /// Returns a requester that needs no reply, for a binding imported from a definitions file.
     pub(crate) fn without_client() -> Self {
         Self {
             channel: None,

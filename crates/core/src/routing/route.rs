@@ -24,7 +24,7 @@ pub(crate) struct Route {
     /// The exchange whose counters are updated.
     pub(crate) exchange: ExchangeSlot,
     /// The distinct target queues with their slot indexes, in the order first reached, followed by
-    /// the hidden queues of exchanges that retain the message.
+    /// the internal queues in which exchanges retain the message.
     pub(crate) targets: Vec<(QueueId, SlotIndex)>,
     /// The MQTT sessions that receive the message.
     pub(crate) sessions: Vec<SessionTarget>,
@@ -34,7 +34,7 @@ pub(crate) struct Route {
     pub(crate) notes: Vec<u8>,
     /// The message becomes the retained message of its topic.
     pub(crate) retains: bool,
-    /// The number of `targets` that are hidden queues of exchanges that retain messages.
+    /// How many of `targets` are internal queues in which exchanges retain messages for replay.
     pub(crate) stores: usize,
     /// The direct reply-to addresses that receive the message.
     pub(crate) replies: Vec<Name>,
@@ -125,13 +125,12 @@ impl Route {
         same_properties
     }
 
-    /// Whether the message reaches no queue or session that can be consumed from.
+    /// Whether the message reaches no queue or MQTT session that clients consume from.
     #[inline]
     pub(crate) fn is_unroutable(&self) -> bool {
         self.targets.len() == self.stores && self.sessions.is_empty() && self.groups.is_empty()
     }
 
-    /// Returns the number of recipients.
     #[inline]
     pub(crate) fn recipient_count(&self) -> usize {
         self.targets.len() - self.stores
@@ -140,7 +139,6 @@ impl Route {
             + self.replies.len()
     }
 
-    /// Iterates over the IDs of the target queues.
     pub(crate) fn queues(&self) -> impl Iterator<Item = QueueId> + '_ {
         self.targets.iter().map(|(queue, _)| *queue)
     }
@@ -183,10 +181,10 @@ impl Route {
     }
 }
 
-/// A generation that the topology never reaches, so a route with it is never valid.
+/// A version number that the topology never reaches, so a route with it is never valid.
 const NEVER: u64 = u64::MAX;
 
-/// The largest `envelope` of a route that is kept for reuse. It is small because every publishing
-/// channel keeps a route.
+/// The most bytes of properties, exchange and routing key in a route that is kept for reuse. It is
+/// small because every publishing channel keeps a route.
 const ENVELOPE_BYTES_MAX: usize = 1024;
 const TARGETS_MAX: usize = 64;

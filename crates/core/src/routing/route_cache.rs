@@ -49,7 +49,7 @@ impl CachedRoute {
 /// A set-associative cache of single-queue routes.
 #[derive(Debug, Default)]
 pub(crate) struct RouteCache {
-    /// The groups of slots. Their number is zero or a power of two.
+    /// The hash buckets, each a group of slots. Their number is zero or a power of two.
     groups: Vec<[Slot; GROUP_SLOTS]>,
     /// For each slot, a part of its key's hash.
     tags: Vec<[u16; GROUP_SLOTS]>,
@@ -192,9 +192,9 @@ const TEXT_BYTES_MAX: usize = 94;
 const KEYS_AT_ONCE: usize = 16;
 const GROUP_SLOTS: usize = 8;
 const GROUPS_MIN: usize = 4;
-/// The table counts as large from this many groups of slots, which take 512 KiB.
+/// With this many buckets (512 KiB), the cache is assumed not to fit in the processor's cache.
 const GROUPS_LARGE: usize = 512;
-/// The maximum number of groups: 4 MiB, for 32,768 keys.
+/// The maximum number of hash buckets: 4 MiB, for 32,768 keys.
 const GROUPS_MAX: usize = 4096;
 
 #[cfg(test)]

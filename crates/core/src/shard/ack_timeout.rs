@@ -30,7 +30,7 @@ impl Shard {
             });
             match is_late {
                 Some(channel) => late.push((channel, id)),
-                // The delivery that the timer was set for has been settled.
+                // The delivery for which the timer was set has since been acknowledged or rejected.
                 None => self.clients.start_ack_timer(id),
             }
         }
@@ -124,7 +124,7 @@ impl Shard {
                     let refusal = Refusal::ConsumerTimeout { channel, timeout };
                     self.refuse_request(cx, key, refusal, NO_METHOD);
                 }
-                // The delivery that the timer was set for has been settled.
+                // The delivery for which the timer was set has since been acknowledged or rejected.
                 Some((at, _)) => {
                     gets.timer = Some(at);
                     self.clients.channel_timers.insert((at, key));
@@ -149,7 +149,7 @@ impl Settler<'_> {
 }
 
 impl Clients {
-    /// Starts the acknowledgement timers of consumers that got their first delivery in this call.
+    /// Starts the acknowledgement timers of the consumers that just got a first delivery.
     pub(super) fn start_ack_timers(&mut self) {
         while let Some(id) = self.pending_ack_timers.pop() {
             self.start_ack_timer(id);

@@ -21,8 +21,8 @@ use crate::topology::Topology;
 
 impl Shard {
     /// Applies a fact. `index` is the index of its journal record, or 0 if it has no record. During
-    /// recovery the driver calls this with the facts of a checkpoint and then of the later records,
-    /// in order.
+    /// recovery the I/O driver calls this with the facts of a checkpoint and then of the later
+    /// records, in order.
     pub fn apply(&mut self, index: u64, fact: Fact) {
         let Fact::Group(facts) = fact else {
             self.apply_single_fact(Origin { index, part: 0 }, fact);
@@ -485,8 +485,8 @@ impl Queues {
             Why::Purged => (&mut queue.purged, &mut 0),
         };
         *of_queue += count;
-        // The shard's totals exclude entries that an exchange or a stream stops retaining, which
-        // are not lost, and entries that a database sink has stored, which are not delivered.
+        // The shard's totals exclude messages that an exchange or stream stops retaining, which are
+        // not lost, and those written to an external database, which are not delivered.
         *of_shard += if is_store { 0 } else { count };
         if is_session_limit {
             watch.record_session_limit_discard(self, sessions, &settings.sessions, id, 0, count);
@@ -497,10 +497,10 @@ impl Queues {
     }
 }
 
-/// Whether the fact clears the entire state of the shard whose virtual host is named `current`.
+/// Whether applying this journal fact clears all state of the virtual host named `current`.
 pub(super) fn is_shard_reset_by(current: &Name, fact: &Fact) -> bool {
-    // A journal repair may have lost the deletion record. A virtual host with another name must
-    // not inherit the old state.
+    // A journal repair may have lost the record of a virtual host's deletion. A new virtual host
+    // with another name must not inherit the old state.
     let is_other = |name: &Name| !current.is_empty() && current != name;
     matches!(fact, Fact::VirtualHostDeleted)
         || matches!(fact, Fact::VirtualHostCreated { name } if is_other(name))

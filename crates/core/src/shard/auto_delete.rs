@@ -43,8 +43,8 @@ pub(super) fn transient_binding_fact(exchange: ExchangeId) -> Fact {
     }
 }
 
-/// If the catalog entry was written by [`transient_binding_fact`], returns the auto-delete exchange that it names,
-/// provided the exchange still exists.
+/// If this journal key was written by [`transient_binding_fact`], returns the auto-delete exchange
+/// that it names, provided the exchange still exists.
 pub(super) fn transiently_bound_exchange(
     topology: &Topology,
     section: &Name,

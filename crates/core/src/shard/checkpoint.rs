@@ -39,7 +39,7 @@ pub struct Frozen {
 /// The queues copied so far for a checkpoint in progress.
 #[derive(Debug, Default)]
 pub struct Draft {
-    /// Indexed by slot; `None` for a slot without a durable queue.
+    /// The copied queues, by slot in the queue table; `None` for a slot without a durable queue.
     queues: Vec<Option<QueueSnapshot>>,
     batches: usize,
 }
@@ -153,11 +153,11 @@ impl QueueSnapshot {
         })
     }
 
-    /// Writes the queue's declaration, unless it is the hidden queue of an exchange, and then its
-    /// contents.
+    /// Writes the queue's declaration, unless an exchange owns the queue for its delayed or
+    /// retained messages, and then its contents.
     fn write(self, page_entries: usize, sink: &mut dyn FnMut(&Fact)) {
         let queue = self.definition.id;
-        // The hidden queue of an exchange is created by the exchange's declaration.
+        // An exchange's declaration recreates its queues of delayed and retained messages.
         match self.session {
             Some(session) => {
                 session.write(queue, sink);
@@ -230,7 +230,7 @@ impl QueueSnapshot {
     }
 }
 
-/// Writes the delivery counts of requeued entries, packed or not, in sequence order, so that
+/// Writes the delivery counts of requeued entries, encoded or not, in sequence order, so that
 /// recovery finds each entry at the head of the queue.
 fn write_delivery_counts(
     queue: QueueId,
@@ -267,7 +267,7 @@ fn pack_durable_entries(page: &PageForm) -> Option<Packed> {
     }
 }
 
-/// The maximum number of entries in one `Returned` fact.
+/// The most requeued entries whose delivery counts one checkpoint record holds.
 const REQUEUED_PER_FACT: usize = 1000;
 
 impl Shard {
@@ -297,7 +297,7 @@ impl Shard {
         self.queues.by_id.uncopied_count() > QUEUES_PER_COPY && draft.batches <= turns_max
     }
 
-    /// Like [`Shard::freeze`], but copies only the queues that `draft` lacks or that have changed.
+    /// Like [`Shard::freeze`], but reuses the unchanged queues that `draft` has already copied.
     pub fn freeze_draft(&mut self, mut draft: Draft) -> Frozen {
         while self.queues.copy_next_queue_to_draft(&mut draft) {}
         self.queues.by_id.stop_tracking();
@@ -348,8 +348,8 @@ impl Shard {
         bytes
     }
 
-    /// The part of [`Shard::checkpoint_bytes`] for [`QUEUES_PER_SCAN`] queue slots starting at
-    /// `from`. Returns `None` past the last slot.
+    /// Estimates the checkpoint size of the queues in [`QUEUES_PER_SCAN`] slots of the queue table,
+    /// starting at `from`. Returns `None` past the last slot.
     pub fn checkpoint_bytes_of_queues(&self, from: usize) -> Option<u64> {
         let some = self.queues.by_id.values_in_slots(from, QUEUES_PER_SCAN)?;
         let bytes = some.map(|queue| {
@@ -395,8 +395,8 @@ impl Shard {
         }
     }
 
-    /// Records exactly how far a queue has delivered. Normally the journal's delivery marks run
-    /// ahead of the deliveries, and a restart flags every entry below them as redelivered.
+    /// Records exactly how far a queue has delivered. Normally the journal's delivery watermarks
+    /// run ahead of the deliveries, and a restart flags every entry below them as redelivered.
     pub(super) fn write_exact_delivery_marks(&mut self, id: QueueId, log: &mut dyn Log) {
         let queue = self
             .queues

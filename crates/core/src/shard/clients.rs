@@ -19,9 +19,9 @@ pub(super) struct Clients {
     pub(super) next_consumer: u64,
     /// The channels that consume direct replies, by reply-to name.
     pub(super) reply_consumers: Map<Name, ChannelKey>,
-    /// Channels that wait for a `basic.get` or a replay to complete.
+    /// Channels that are blocked until a `basic.get` or a replay of retained messages completes.
     pub(super) parked: Vec<ChannelKey>,
-    /// Connection credit that queues have reserved while their messages are read from disk.
+    /// Connections' send buffer credit, reserved by queues while their messages are read from disk.
     pub(super) reservations: Map<QueueId, CreditReservation>,
     /// The deadlines of consumers that have an acknowledgement timeout.
     pub(super) consumer_timers: BTreeSet<(u64, ConsumerId)>,
@@ -60,7 +60,7 @@ pub(super) struct Connection {
     pub(super) is_interrupted: bool,
     /// The cluster node that the client is connected to.
     pub(super) node: u64,
-    /// Bytes that deliveries may still add to the connection's outbox; deliveries stop at zero or
+    /// Bytes that deliveries may still add to the connection's send buffer; they stop at zero or
     /// below.
     pub(super) credit: i64,
     /// Advances each time one of the connection's consumers is served; used for fairness.
@@ -73,7 +73,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Charges outgoing bytes against the connection's credit.
+    /// Deducts outgoing bytes from the connection's flow-control credit.
     pub(super) fn spend_credit(&mut self, bytes: u64) {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         self.credit = self.credit.saturating_sub(bytes);

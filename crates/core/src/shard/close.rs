@@ -54,8 +54,8 @@ impl Shard {
         cx.send_connection(connection, self.topology_index, ConnectionOutput::Closed);
     }
 
-    /// Executes the requests that are queued on a parked (waiting) channel that is being closed.
-    /// Pending `basic.get` requests are dropped, but a replay of retained messages continues.
+    /// Executes the requests that are queued on a blocked channel that is being closed. Pending
+    /// `basic.get` requests are dropped, but a replay of retained messages continues.
     pub(super) fn flush_parked_requests(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
         let Some(parked) = self
             .clients

@@ -119,7 +119,6 @@ impl Shard {
         }
     }
 
-    /// Dead-letters one entry.
     fn dead_letter_entry(
         &mut self,
         cx: &mut Context<'_>,
@@ -134,7 +133,7 @@ impl Shard {
         let annotated = super::requeue::with_annotations(queue, sequence, message);
         let message = annotated.as_ref().unwrap_or(message);
         let is_durable = queue.index.is_unacked_and_durable(sequence);
-        // A large body is not copied: the dead letter refers to the same chunk records.
+        // A large body is not copied: the dead letter refers to the same chunks in the journal.
         let item = queue
             .index
             .unacked_item(sequence)
@@ -188,7 +187,7 @@ impl Shard {
             }
         };
         if admission.is_disk_full {
-            // The disk is full. The entry keeps its existing record until the move can be written.
+            // The disk is full. The message stays queued until the move can be journaled.
             return DeadLetterResult::Refused(Vec::new());
         }
         if !admission.refused_by.is_empty() {
@@ -237,7 +236,7 @@ impl Shard {
         }
     }
 
-    /// Dead-letters one refused publish. Returns false if there is none or the budget is used up.
+    /// Dead-letters one refused publish. Returns false if there is none or the work limit is hit.
     pub(super) fn dead_letter_next_refused(&mut self, cx: &mut Context<'_>) -> bool {
         if !self.dead_letter_state.has_budget() {
             return false;
@@ -366,7 +365,7 @@ impl Router<'_> {
                 return DeadLetterRoute::Cycle;
             }
         }
-        // The hidden queues in which exchanges retain messages are added last: an unroutable dead
+        // The internal queues in which exchanges retain messages are added last: an unroutable dead
         // letter may be retried, and must not be retained on each attempt.
         held.targets.extend_from_slice(targets.stores());
         let atomic = is_atomic(&definition.arguments);

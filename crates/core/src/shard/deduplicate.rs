@@ -13,7 +13,7 @@ use crate::queue::deduplication_key_of;
 #[derive(Debug, Default)]
 pub(super) struct Duplicates {
     queues: SmallVec<[QueueId; 1]>,
-    /// The journal index at which all the original messages are on disk.
+    /// The journal index at whose commit the originals of these duplicates are on disk.
     pub(super) after: u64,
 }
 
@@ -78,7 +78,7 @@ impl Queues {
             let count = pending.map_or(0, |keyed| keyed.count);
             let last = pending.and_then(|keyed| keyed.last.get(&key));
             if last.is_some_and(|number| count - number <= rule.size) {
-                // The original is in the same transaction, whose commit is awaited anyway.
+                // The original message is in the same transaction, whose commit is awaited anyway.
                 return Some(0);
             }
             let window = queue.windows.as_ref()?.for_durability(is_durable);

@@ -1,7 +1,7 @@
 //! Delayed messages, which wait in an exchange until they are due.
 //!
-//! They are entries of the exchange's delay store, a hidden queue whose sequence numbers encode the
-//! due time. The `due` module routes them when that time comes.
+//! They are entries of the exchange's delay store, an internal queue whose sequence numbers encode
+//! the due time. The `due` module routes them when that time comes.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ const UNROUTABLE_DELAYED_MAX: usize = 128;
 /// A delayed message that waits in an exchange.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delay {
-    /// The message's sequence in the exchange's delay store.
+    /// The message's sequence number among the exchange's delayed messages.
     pub id: Sequence,
     /// The due time, in milliseconds since 1970.
     pub due_at: u64,
@@ -63,14 +63,14 @@ pub struct UnroutableDelayed {
 }
 
 impl Queue {
-    /// Whether this queue is the delay store of an exchange.
+    /// Whether this is the internal queue that holds an exchange's delayed messages.
     #[inline]
     pub(crate) fn delays(&self) -> bool {
         matches!(self.role, Role::DelayStore)
     }
 }
 
-/// The state of delayed delivery. The messages themselves are in hidden queues of their exchanges.
+/// The state of delayed delivery. The messages themselves are in a queue of each exchange.
 #[derive(Debug, Default)]
 pub(super) struct Delays {
     /// Unroutable or refused delayed messages, kept for reporting.
@@ -78,7 +78,7 @@ pub(super) struct Delays {
 }
 
 impl Delays {
-    /// Keeps a due message that was unroutable or refused for reporting, unless the sample is full.
+    /// Keeps an unroutable or refused delayed message for a later report, up to a limit.
     pub(super) fn sample_undelivered(
         &mut self,
         queues: &Queues,
@@ -127,13 +127,13 @@ impl Delays {
                 queue.consumers.has_no_consumers() && queue.pending_dead_letters.is_none(),
                 "the delay store of {name} has consumers or dead letters"
             );
-            // The only unacknowledged entries of a delay store are due messages that a queue has
-            // refused.
+            // Among an exchange's delayed messages, only due ones that a queue refused are
+            // unacknowledged.
             assert!(
                 queue.index.unsettled_count() == 0 || queue.overdue_retry_at().is_some(),
                 "the overdue messages of {name} have no retry time"
             );
-            // A cancelled message stays listed as overdue until its next retry.
+            // A cancelled delayed message stays listed as refused until its next retry.
             if let Some((_, next)) = queue
                 .overdue
                 .as_deref()
@@ -172,7 +172,7 @@ impl Shard {
     }
 
     /// Lists up to `count` delayed messages with a sequence above `after`, in order of due time.
-    /// Returns `None` if the exchange has no delay store.
+    /// Returns `None` if the exchange does not delay messages.
     pub fn list_delays(
         &self,
         exchange: &[u8],
@@ -228,7 +228,7 @@ impl Shard {
 }
 
 impl Queues {
-    /// Counts the entries that are added to delay stores.
+    /// Counts the entries that are added to exchanges' queues of delayed messages.
     pub(super) fn count_delayed(&mut self, entries: &Entries) {
         for entry in entries.iter().filter(|entry| entry.queue.is_store()) {
             let delays = self.by_id.get(&entry.queue).is_some_and(Queue::delays);
@@ -241,7 +241,7 @@ impl Queues {
         queue.map_or_else(Name::empty, |queue| queue.definition.name.clone())
     }
 
-    /// Creates the delay store of an exchange that supports delayed messages.
+    /// Creates the internal queue in which a delayed-message exchange holds its messages.
     pub(super) fn create_delay_store(
         &mut self,
         settings: &ShardSettings,

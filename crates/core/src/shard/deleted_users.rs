@@ -14,13 +14,13 @@ use crate::{Effects, Log};
 const SECTION: &str = "users-deleted-through";
 
 impl Shard {
-    /// The number, in the cluster catalog, of the last user deletion whose MQTT sessions were
-    /// ended; 0 on a single node.
+    /// The cluster-wide number of the last user deletion for which this shard has ended the user's
+    /// MQTT sessions; 0 on a single node.
     pub fn users_deleted_through(&self) -> u64 {
         self.users_deleted_through
     }
 
-    /// Records [`Shard::users_deleted_through`].
+    /// Records the number of the last user deletion whose MQTT sessions this shard has ended.
     pub fn set_users_deleted_through(
         &mut self,
         now: u64,
@@ -44,7 +44,7 @@ pub(super) fn user_deletion_fact(number: u64) -> Fact {
     }
 }
 
-/// Returns the number in a catalog entry written by [`user_deletion_fact`], or `None` for any other entry.
+/// Decodes the number that [`user_deletion_fact`] stored under this key; `None` for any other key.
 pub(super) fn parse_deletion_number(section: &Name, value: Option<&[u8]>) -> Option<u64> {
     let digits = value.filter(|_| section.as_bytes() == SECTION.as_bytes())?;
     str::from_utf8(digits).ok()?.parse().ok()

@@ -62,7 +62,7 @@ enum DispatchStop {
     Expired,
     /// The journal must first record that entries up to this sequence may have been delivered.
     AdvanceMark(Sequence),
-    /// The next messages must be read from disk. `waits` is true if the head is among them.
+    /// Messages must be read from disk. `waits` is true if the next one to deliver is among them.
     Fetch { waits: bool },
 }
 
@@ -174,8 +174,8 @@ impl<'a> DeliveryTarget<'a> {
             let consumer_tag = match &self.consumer.ids {
                 None => &self.consumer.tag,
                 Some(ids) => {
-                    // Wait for the commit, so that a crash cannot give this forwarding identifier
-                    // to another message.
+                    // Wait for the journal commit, so that after a crash no other message gets the
+                    // identifier by which the shovel detects duplicates.
                     if item.is_journaled() {
                         after = after.max(item.origin.index);
                     }
@@ -221,8 +221,8 @@ impl<'a> DeliveryTarget<'a> {
     }
 }
 
-/// The parts of a shard that deliver messages to consumers. Unlike `Shard`, it cannot call
-/// `Shard::record`.
+/// The parts of a shard that deliver messages to consumers. It cannot call `Shard::record`, which
+/// journals and applies changes.
 pub(super) struct Dispatcher<'a> {
     pub(super) queues: &'a mut Queues,
     pub(super) clients: &'a mut Clients,
@@ -289,8 +289,8 @@ impl Shard {
         Some((item, queue.record_delivery(&item), content))
     }
 
-    /// Advances the queue's delivery mark when `sequence` comes close to it. The mark tells
-    /// recovery which entries may have been delivered.
+    /// Advances the queue's delivery watermark when `sequence` comes close to it. After a crash,
+    /// entries below the watermark are flagged as redelivered.
     pub(super) fn advance_delivery_mark(
         &mut self,
         cx: &mut Context<'_>,
@@ -300,8 +300,8 @@ impl Shard {
         let Some(queue) = self.queues.by_id.get_mut(&id) else {
             return;
         };
-        // Advance the mark as far as possible, so that consumers that keep up do not wait for a
-        // disk sync before each of their first messages.
+        // Mark as many entries as possible as delivered in advance, so that consumers that keep up
+        // do not wait for a disk sync before each of their first messages.
         if !queue.consumers.has_no_consumers() && queue.index.ready_count() <= 1 {
             queue.mark.use_max_lookahead(sequence);
         }
@@ -454,15 +454,15 @@ impl Clients {
         }
     }
 
-    /// Charges a message against the connection's credit.
+    /// Deducts a message's size from the connection's flow-control credit.
     pub(super) fn charge_credit(&mut self, connection: ConnectionId, message: &Message) {
         if let Some(connection) = self.connections.get_mut(&connection) {
             connection.spend_credit(credit_bytes(message));
         }
     }
 
-    /// Reserves connection credit and prefetch for the next consumer while the head's message is
-    /// read from disk.
+    /// Reserves flow-control credit and prefetch for the next consumer while the queue's next
+    /// message is read from disk.
     fn reserve_credit_for_head(&mut self, queues: &Queues, id: QueueId, slot: SlotIndex) {
         if let Some(queue) = queues.by_id.get_by_slot(slot, id)
             && let Some((head, ContentState::Loading)) = queue.index.head_with_load_state()

@@ -1,15 +1,15 @@
 //! Routes delayed messages when they become due.
 //!
 //! A message is read from the journal shortly before it is due. It is then routed like a new
-//! publish and removed from the exchange's delay store (a hidden queue), in one record. Work per
+//! publish and removed from the exchange's delay store (an internal queue), in one record. Work per
 //! call is bounded; [`Shard::deadline`] reports when more is due.
 //!
 //! A message that a queue refuses stays in the store as unacknowledged and is retried: see
-//! [`TargetWaitLists`]. Later messages for that queue wait behind it. If other queues accepted it, the
-//! record that moves it to them also puts it back at its sequence in the store, with the remaining
-//! queues in its notes, so that no queue gets it twice or out of order. An exchange with
-//! `atomic-routing` sends it to all queues or none. Routing pauses when too many refused messages
-//! wait.
+//! [`TargetWaitLists`]. Later messages for that queue wait behind it. If other queues accepted it,
+//! the record that moves it to them also puts it back at its sequence in the store, with the
+//! remaining queues in its internal metadata, so that no queue gets it twice or out of order. An
+//! exchange with `atomic-routing` sends it to all queues or none. Routing pauses when too many
+//! refused messages wait.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ use crate::queue::{
 };
 use crate::topology::{RoutingKeys, Targets, TrieScratch, add_missing_backlogs};
 
-/// The maximum number of due messages, and of their bytes, routed in one call.
+/// The most delayed messages, and their bytes, that are routed in one call into the shard.
 const ROUTED_PER_CALL: usize = 512;
 const ROUTED_BYTES_PER_CALL: u64 = 4 << 20;
 
@@ -47,7 +47,7 @@ const RETRY_DELAY_MS: u64 = 1000;
 /// The maximum size of a message's notes, the internal metadata that the broker stores with it.
 const NOTES_BYTES_MAX: usize = u16::MAX as usize;
 
-/// The remaining budget for routing due messages in one call.
+/// How many more due delayed messages, and bytes, the current call into the shard may route.
 struct DueRoutingBudget {
     messages: usize,
     bytes: u64,
@@ -69,15 +69,15 @@ impl DueRoutingBudget {
 
 /// The result of routing a due message.
 enum DueRoutingResult {
-    /// The message left the exchange's delay store.
+    /// The message was removed from the exchange's delayed messages.
     Removed,
-    /// The message stays in the exchange's delay store until these queues accept it.
+    /// The message stays among the exchange's delayed messages until these queues accept it.
     Refused(Vec<QueueId>),
     /// The disk is full.
     DiskFull,
 }
 
-/// The route of a due message.
+/// The target queues of a delayed message that is due.
 struct DueRoute {
     held: HeldPublish,
     /// Whether all target queues or none must get the message.
@@ -87,7 +87,7 @@ struct DueRoute {
 }
 
 impl Queue {
-    /// Returns when the first message of a delay store must be read from disk or, once read,
+    /// Returns when the exchange's next delayed message must be read from disk or, once read,
     /// routed.
     pub(crate) fn due_at(&self) -> Option<u64> {
         if !self.delays() {
@@ -107,7 +107,7 @@ impl Queue {
         Some(at.max(self.unused_since))
     }
 
-    /// Returns when the refused messages of a delay store must be retried.
+    /// Returns when the delayed messages that target queues refused must be retried.
     pub(crate) fn overdue_retry_at(&self) -> Option<u64> {
         let at = self.overdue.as_deref()?.next_retry_at()?;
         Some(at.max(self.unused_since))
@@ -115,7 +115,7 @@ impl Queue {
 }
 
 impl Shard {
-    /// Routes the due messages of an exchange's delay store, and requests a disk read of those that
+    /// Routes an exchange's delayed messages that are due, and requests a disk read of those that
     /// are due soon.
     pub(super) fn route_due_messages(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let mut budget = DueRoutingBudget {
@@ -161,7 +161,7 @@ impl Shard {
                     self.queues.fetch_overdue(cx, id, by);
                     continue;
                 }
-                // The message was cancelled.
+                // The delayed message was cancelled.
                 DeadLetterContent::Removed => {
                     overdue.set_awaited_queues(sequence, &[], 0);
                     continue;
@@ -324,8 +324,8 @@ impl Shard {
             self.queues.counters.undelayed += 1;
             (vec![gone], item.durable)
         } else {
-            // Notes refer to queues by id, so a transient queue's id must not be reused after a
-            // crash.
+            // The message's metadata lists queue ids, so a transient queue's id must not be reused
+            // after a crash.
             let mut queues = left.iter().filter_map(|id| self.queues.by_id.get(id));
             if item.durable && !queues.all(Queue::is_durable) {
                 let (exchange, queue) = (self.next_exchange, self.next_queue);
@@ -446,8 +446,8 @@ impl Router<'_> {
                 retain: found.retains,
                 unroutable: false,
                 delay: 0,
-                // A dead letter counts as moved, and so is not deduplicated. A delayed publish
-                // reaches its queues for the first time.
+                // A delayed dead letter is only moving between queues, and so is not deduplicated.
+                // A delayed publish reaches its queues for the first time.
                 is_moved: notes.is_dead_letter(),
                 replies: Vec::new(),
             },
@@ -531,7 +531,7 @@ impl Queues {
         refused.filter(is_left).collect()
     }
 
-    /// Builds the journal fact that keeps the message at its position in the delay store, for the
+    /// Builds the journal fact that keeps a delayed message at its position, for a retry to the
     /// queues that have not accepted it. Also returns whether the fact is durable.
     fn keep_for_retry_fact(
         &self,
@@ -597,7 +597,7 @@ pub(super) fn entry_settled_fact(queue: QueueId, sequence: Sequence, why: Why) -
     }
 }
 
-/// Returns the first sequence of a delay store that is due too late to be read from disk now.
+/// Returns the sequence of the first delayed message that is due too late to be read from disk now.
 pub(super) fn read_ahead_limit(now: u64) -> Sequence {
     first_sequence_at_time(now.saturating_add(READ_AHEAD_MS + 1))
 }

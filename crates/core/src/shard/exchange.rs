@@ -81,7 +81,7 @@ impl Shard {
             if let Some(queue) = self.queues.by_id.get_mut(&id) {
                 queue.reset_counters();
                 if queue.delays() {
-                    // Leave disk reads to the timer, because effects are discarded during startup.
+                    // Leave disk reads to the timer: read requests are discarded during startup.
                     self.queues.reset_timer(id);
                     continue;
                 }
@@ -283,10 +283,10 @@ impl Shard {
     }
 }
 
-/// The deleted object that starts a cascade; see [`cascade_deleted_exchanges`].
+/// The deleted object that may cause auto-delete exchanges to be deleted in turn.
 #[derive(Clone, Copy)]
 pub(super) enum DeletedObject {
-    /// One binding from that exchange.
+    /// A binding from this exchange.
     Binding(ExchangeId),
     /// A queue.
     Queue(QueueId),
@@ -457,7 +457,7 @@ pub(super) fn cascade_deleted_exchanges(
 ) -> Vec<ExchangeId> {
     let mut gone = Vec::new();
     let mut lost: Map<ExchangeId, usize> = Map::default();
-    // Deleted destinations whose incoming bindings are not counted yet.
+    // The deleted queues and exchanges whose incoming bindings have yet to be examined.
     let mut going: Vec<Destination> = Vec::new();
     let mut sources = Vec::new();
     match first {

@@ -55,7 +55,7 @@ impl Shard {
             })
     }
 
-    /// Sets [`crate::ShardSettings::clock_lead_ms`], which is known only after recovery.
+    /// Sets how far the shard's clock is ahead of the wall clock; known only after recovery.
     pub fn set_clock_lead(&mut self, lead_ms: u64) {
         self.settings.clock_lead_ms = lead_ms;
     }

@@ -25,7 +25,7 @@ pub(super) struct CreditReservation {
 }
 
 impl Shard {
-    /// Returns credit to a connection, for example after its output was written to the socket.
+    /// Returns flow-control credit to a connection, as when output was written to its socket.
     pub(super) fn add_credit(&mut self, cx: &mut Context<'_>, id: ConnectionId, bytes: i64) {
         let Some(connection) = self.clients.connections.get_mut(&id) else {
             return;
@@ -62,8 +62,8 @@ impl Shard {
         let Some(connection) = self.clients.connections.get_mut(&key.connection) else {
             return;
         };
-        // Other queues may have overdrawn the credit since, so dispatch with the reserved part
-        // only.
+        // Other queues may have exceeded the connection's credit since, so use only the reserved
+        // part.
         let rest = std::mem::replace(
             &mut connection.credit,
             saturating_i64(reservation.credit_bytes),
@@ -178,7 +178,7 @@ impl Clients {
     }
 }
 
-/// Queues, each with the connection's dispatch counter at the time it was last served.
+/// Queues, each with a counter that tells when it last delivered on the connection.
 type ServiceOrder = SmallVec<[(QueueId, u64); 8]>;
 
 /// The queues of these consumers, the least recently served first. A queue counts by its most

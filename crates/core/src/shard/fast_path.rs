@@ -29,7 +29,7 @@ struct FastPublish<'a> {
     extent: Extent,
     /// The message's journal record; the index is 0 if it is not written.
     origin: Origin,
-    /// An owned copy of the message, created on first use.
+    /// An owned copy of the message, created when a queue first needs to keep it.
     message: Option<Arc<Message>>,
 }
 
@@ -57,7 +57,7 @@ impl<'a> FastPublish<'a> {
     }
 
     fn message(&mut self, pool: &mut MessagePool) -> Arc<Message> {
-        // With a single target, caching the copy would only add a reference count update.
+        // With a single target queue, caching the message would only add a reference count update.
         if self.route.targets.len() == 1 {
             return pool.build_message(self.publish);
         }
@@ -351,7 +351,6 @@ impl Queues {
         true
     }
 
-    /// Enqueues the message.
     fn enqueue_fast(
         &mut self,
         fast: &mut FastPublish<'_>,
@@ -382,8 +381,7 @@ impl Queues {
         // A message with a higher priority may overtake the messages that are being read from disk.
         let is_behind = had_ready && queue.settings.priority_max == 0;
         if is_behind && entry.expires_at.is_none() && !queue.role.is_hidden_exchange_queue() {
-            // No dispatch is needed: a consumer with capacity would have taken the previous
-            // message.
+            // No dispatch is needed: a consumer with capacity would already have emptied the queue.
             if item.is_on_disk() || queue.content.needs_remeasuring(&queue.index) {
                 self.update_content_memory(id, slot);
             }

@@ -94,14 +94,14 @@ impl Shard {
     /// Replaces [`super::ShardSettings::content_bytes_max`], and frees what is over the new limit.
     pub fn set_content_bytes_max(&mut self, bytes_max: u64) {
         if self.queues.content.set_bytes_max(bytes_max) {
-            // No queue has this id, so none is exempt from eviction.
+            // No queue has this id, so messages may be evicted from every queue.
             self.queues.evict_messages(QueueId(0));
         }
     }
 }
 
 impl Queues {
-    /// Whether the head's message is in memory. Requests a disk read if it is not, or if few
+    /// Whether the queue's next message is in memory. Requests a disk read if it is not, or if few
     /// prefetched messages remain.
     #[inline]
     pub(super) fn ensure_head_loaded(
@@ -147,7 +147,7 @@ impl Queues {
         self.request_disk_read(cx, id, wanted);
     }
 
-    /// Asks the driver to read the `wanted` messages from disk.
+    /// Asks the I/O driver to read the `wanted` messages from disk.
     pub(super) fn request_disk_read(
         &mut self,
         cx: &mut Context<'_>,
@@ -221,8 +221,8 @@ impl Queues {
         }
     }
 
-    /// Pages out messages for which the pager had no room, so that a memory alarm ends once the
-    /// disk has room again.
+    /// Retries paging out messages for which there was no disk space, so that a memory alarm ends
+    /// once the disk has room again.
     pub(super) fn retry_paging(&mut self, now: u64) {
         for id in self.content.take_page_out_retries(now) {
             self.page_out(id);

@@ -13,14 +13,14 @@ use super::{Queues, Shard};
 use crate::api::Log;
 
 impl Shard {
-    /// Makes a recovered shard a follower. Call it once, after the last [`Shard::apply`] and after
-    /// [`Shard::needs`]. [`Shard::start`] promotes it.
+    /// Makes a recovered shard a replication follower. Call it once, after the last
+    /// [`Shard::apply`] and after [`Shard::needs`]. [`Shard::start`] promotes it to leader.
     pub fn start_following(&mut self) {
         self.queues.releases.start_releasing_records();
     }
 
-    /// Applies a committed fact and reports the record references that it creates to `log`. Appends
-    /// nothing.
+    /// Applies a journal fact that the leader committed, and reports to `log` the references to
+    /// journal records that it creates. Appends nothing.
     pub fn follow(&mut self, index: u64, fact: Fact, log: &mut dyn Log) {
         let Fact::Group(facts) = fact else {
             self.follow_single_fact(Origin { index, part: 0 }, fact, log);
@@ -70,7 +70,7 @@ impl Shard {
     /// while it returns true.
     pub fn finish_following(&mut self, log: &mut dyn Log) -> bool {
         self.topology.run_cleanup();
-        // The time does not matter here: `start` resets each queue's `unused_since` on promotion.
+        // The time does not matter here: promotion to leader restarts each queue's `x-expires`.
         let count = objects_per_call(&self.policies);
         self.refresher().refresh_object_settings(0, count);
         // `start` processes every queue, so a follower need not track which ones changed.
@@ -85,8 +85,8 @@ impl Shard {
             || !self.sweep.is_up_to_date()
     }
 
-    /// Drops a shard that is no longer needed, without writing anything. Its paged messages are
-    /// freed at once; its index pages are freed unless a [`super::Frozen`] still shares them.
+    /// Drops a shard that is no longer needed, without writing anything. Its paged-out messages are
+    /// freed at once, and its queue indexes unless a checkpoint snapshot still shares them.
     pub fn discard(self) {
         drop(self);
     }

@@ -13,16 +13,16 @@ use crate::api::forwarding::{IDS_MAX, Identify, RESENT, hash, redeliveries_after
 use crate::api::{ChannelKey, Context, Refusal};
 use crate::delivery::{MessageIdEpoch, MessageIdGenerator, PendingPublishIds, PublishId};
 
-/// Limits on the links and message identifiers that are remembered. Beyond either, the least
-/// recently used link is forgotten.
+/// Limits on the shovel and federation links, and their message identifiers, that are remembered
+/// for duplicate detection. Beyond either, the least recently used link is forgotten.
 const LINKS_MAX: usize = 8192;
 const TOTAL_IDS_MAX: usize = 8 << 20;
 /// The maximum number of message identifiers in one record of a checkpoint.
 const IDS_PER_FACT: usize = 2048;
-/// A bit that is set in a stored identifier if its message is not in the journal.
+/// A bit that is set in a remembered message identifier if the message is not in the journal.
 const TRANSIENT_BIT: u64 = RESENT;
-/// A reserved link id under which the shard's epochs (one per start) are stored, as two even
-/// identifiers each. A cluster member of version 0.2.0 stores them like those of any other link.
+/// A reserved shovel link id under which each start of the shard (an epoch) is stored, as two even
+/// message identifiers. A cluster member of version 0.2.0 stores them like those of any other link.
 const EPOCHS_LINK: u64 = u64::from_be_bytes(*b"\xffepochs\xff");
 /// The number of epochs (starts of the shard) that are remembered. A message older than all of them
 /// gets a different identifier, and may then be forwarded twice.
@@ -31,7 +31,7 @@ const EPOCHS_MAX: u32 = 1024;
 #[derive(Debug, Default)]
 pub(super) struct ForwardedIds {
     identity: Option<u64>,
-    /// See [`MessageIdGenerator::transient_seed`].
+    /// A hash seed for the identifiers of transient messages, which changes at every restart.
     transient_seed: Option<u64>,
     epochs: Vec<MessageIdEpoch>,
     windows: Map<u64, LinkIdWindow>,
@@ -42,13 +42,13 @@ pub(super) struct ForwardedIds {
 
 #[derive(Debug, Default)]
 struct LinkIdWindow {
-    /// The identifiers, oldest first. Shared with checkpoints.
+    /// The identifiers of one link's forwarded messages, oldest first. Shared with checkpoints.
     ids: Arc<VecDeque<u64>>,
     keep: u32,
     /// The identifiers of messages that were stored when the link resent them. The first attempt
     /// may still arrive, on a connection that the link has abandoned.
     resent: Set<u64>,
-    /// The index of the last record that stored one of the identifiers.
+    /// The index of the last journal record that stored one of these message identifiers.
     index: u64,
     used_at: u64,
 }
@@ -187,9 +187,9 @@ impl ForwardedIdsSnapshot {
 }
 
 impl Shard {
-    /// Begins a new epoch of message identifiers, unless no shovel or federation link has ever read
-    /// from this shard. Call it at each start, before anything is published. The identity is
-    /// recorded again to obtain a current journal index.
+    /// Begins a new epoch (hash seed) for message identifiers, unless no shovel or federation link
+    /// has ever read from this shard. Call it at each start, before anything is published. The
+    /// shard's identity is recorded again to obtain a current journal index.
     pub(super) fn begin_forwarding_epoch(&mut self, cx: &mut Context<'_>) {
         if let Some(identity) = self.forwarded.identity {
             let after = self.record(cx, Fact::Identity(identity), true);
@@ -236,7 +236,8 @@ impl Clients {
         }
         if let Some(channel) = self.channel(key) {
             channel.publish_ids = Some(Box::new(PendingPublishIds {
-                // Remap the reserved link id, so that no client can write to the shard's epochs.
+                // Remap the link id that stores the shard's restarts, so that no client writes
+                // them.
                 link: identify.link ^ u64::from(identify.link == EPOCHS_LINK),
                 keep: redeliveries_after_crash_max(identify.prefetch),
                 ids: identify.ids.into(),

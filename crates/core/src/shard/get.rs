@@ -57,7 +57,7 @@ impl Shard {
             self.clients.send_get_empty(cx, &mut self.queues, key, id);
             return;
         }
-        // An expired head that cannot be dead-lettered yet must not be delivered.
+        // An expired first message must not be delivered while it awaits dead-lettering.
         match self.queues.is_expired_head_blocked(cx.now, id) {
             Some(true) => {
                 self.clients.send_get_empty(cx, &mut self.queues, key, id);
@@ -70,7 +70,7 @@ impl Shard {
             }
             None => {}
         }
-        // A small request returns a whole message, so gets use connection credit as deliveries do.
+        // `basic.get` returns a whole message, so it uses flow-control credit as deliveries do.
         let has_credit = self
             .clients
             .connections
@@ -168,11 +168,11 @@ impl Shard {
     }
 
     /// If any channel of the connection is parked (waiting for a `basic.get` or a replay), returns
-    /// the bytes of the publishes queued on those channels. The driver stops reading from the
+    /// the bytes of the publishes queued on those channels. The I/O driver stops reading from the
     /// connection meanwhile.
     #[inline]
     pub fn parked_bytes(&self, connection: ConnectionId) -> Option<u64> {
-        // The driver asks after every publish, and usually no channel is parked.
+        // This is called after every publish, and usually no channel is blocked.
         self.clients.parked.first()?;
         self.clients.parked_bytes(connection)
     }
@@ -185,7 +185,7 @@ impl Shard {
         );
     }
 
-    /// Unparks the channels that match the predicate and executes their queued requests.
+    /// Unblocks the channels that match the predicate and executes their queued requests.
     pub(super) fn resume_channels_where(
         &mut self,
         cx: &mut Context<'_>,
@@ -224,9 +224,9 @@ impl Shard {
 }
 
 impl Queues {
-    /// Returns `Some` if the head has expired but cannot be dead-lettered yet, because too many
-    /// dead letters are pending. The value is true if those are blocked, so that the wait may be
-    /// long.
+    /// Returns `Some` if the queue's first message has expired but too many dead letters are
+    /// pending to add it. The value is true if a full target queue blocks those, so that the wait
+    /// may be long.
     fn is_expired_head_blocked(&self, now: u64, id: QueueId) -> Option<bool> {
         let queue = self.by_id.get(&id)?;
         let is_over = |at: u64| at <= now;

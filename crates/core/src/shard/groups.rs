@@ -1,5 +1,5 @@
 //! Delivery from a queue with message groups, which delivers the first eligible entry instead of
-//! the head. [`Groups`] tracks which entries are skipped and why.
+//! the head. `MessageGroups` tracks which entries are skipped and why.
 
 use menzil_model::fact::Range;
 use menzil_model::{QueueId, Sequence};
@@ -22,7 +22,7 @@ const SCANNED_PER_DELIVERY: usize = 2048;
 pub(super) enum GroupSearch {
     /// No entry is deliverable.
     Nothing,
-    /// A message must be read from disk first, or the search continues in a later call.
+    /// A message must be read from disk first, or the search reached its limit and resumes later.
     Pending,
     /// A deliverable entry and its group.
     Entry(Sequence, MessageGroupKey),
@@ -187,7 +187,7 @@ impl Queues {
         (GroupSearch::Pending, None)
     }
 
-    /// Returns the next step of the search, or `None` if no consumer has capacity.
+    /// Returns the next step in finding a deliverable entry; `None` if no consumer has capacity.
     fn next_group_step(
         &self,
         clients: &Clients,
@@ -290,8 +290,8 @@ impl Queues {
         Some(GroupSearch::Pending)
     }
 
-    /// Like `scan_next_entry_group`, for a range with entries of `group` that an earlier search
-    /// skipped.
+    /// Searches a range of waiting entries for the next one that belongs to the message group
+    /// `group`.
     fn scan_skipped_group_entry(
         &mut self,
         cx: &mut Context<'_>,

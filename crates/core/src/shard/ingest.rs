@@ -1,5 +1,5 @@
-//! Ingestion into database collections. Each collection has a backlog: a hidden durable queue of
-//! the messages that are not yet written to the database, or sink (ADR 0027).
+//! Ingestion into database collections. Each collection has a backlog: an internal durable queue
+//! (the ingest queue) of the messages that are not yet written to the database, or sink (ADR 0027).
 //!
 //! Ingest rules are not stored in the journal: the driver sets them before each start, and only
 //! their outcome is recorded. A backlog entry holds everything that the database document needs
@@ -28,15 +28,15 @@ use crate::topology::{IngestRouteIndex, RoutingKeys, Targets, TrieScratch, add_m
 /// All ingest rules of one database collection: which messages it stores, and its backlog limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CollectionRules {
-    /// The collection.
+    /// The name of the database collection (a table) that stores the messages.
     pub collection: CollectionName,
     /// MQTT topic filters.
     pub topics: Vec<Bytes>,
     /// Exchanges, each with a binding key.
     pub bindings: Vec<(Name, Name)>,
-    /// The maximum number of messages in the collection's backlog.
+    /// The most messages that may wait to be written to the database.
     pub backlog_max: u64,
-    /// Whether a full backlog drops further messages instead of refusing them.
+    /// Whether further messages are dropped, instead of refused, once `backlog_max` is reached.
     pub drops: bool,
 }
 
@@ -44,11 +44,11 @@ pub struct CollectionRules {
 /// Counters start at zero with the process.
 #[derive(Clone, Debug)]
 pub struct BacklogView {
-    /// The backlog's queue, which [`Shard::peek`] can read.
+    /// The queue of messages that wait for the database, which [`Shard::peek`] can read.
     pub id: QueueId,
-    /// The collection.
+    /// The name of the database collection (a table).
     pub collection: CollectionName,
-    /// The backlog's length limit; `None` if no rule names the collection.
+    /// The most messages that may wait for the database; `None` if no rule names the collection.
     pub messages_max: Option<u64>,
     /// The number of messages not yet written to the database.
     pub messages: u64,
@@ -56,22 +56,22 @@ pub struct BacklogView {
     pub head: Option<Sequence>,
     /// The last assigned sequence, or 0.
     pub last: Sequence,
-    /// The value of `last` when the shard started.
+    /// The last assigned sequence at the time when the shard started.
     pub recovered: Sequence,
     /// The number of messages written to the database.
     pub stored: u64,
-    /// The number of publishes that the backlog refused.
+    /// The number of publishes refused because too many messages waited for the database.
     pub refused: u64,
     /// The number of messages dropped because the backlog was full or their record was damaged.
     pub dropped: u64,
 }
 
-/// When a message entered a collection's backlog, and by which kind of ingest rule.
+/// When a message was queued for writing to a database, and which kind of ingest rule matched it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Receipt {
     /// The arrival time, in milliseconds since 1970.
     pub received_at: u64,
-    /// Whether a topic rule matched, and not only an exchange rule.
+    /// Whether an ingest rule on MQTT topics matched, and not only one on an exchange.
     pub is_by_topic: bool,
 }
 
@@ -80,7 +80,7 @@ impl Receipt {
         self.received_at << 1 | u64::from(self.is_by_topic)
     }
 
-    /// Decodes a receipt from the `expires_at` field of a backlog entry, where it is stored.
+    /// Decodes the arrival time and rule kind that a queue entry's `expires_at` field stores.
     pub fn decode(bits: u64) -> Self {
         Self {
             received_at: bits >> 1,
@@ -111,8 +111,8 @@ impl IngestState {
         !self.topics.is_empty()
     }
 
-    /// Adds to `queues`, once each, the backlogs of the collections whose topic rules match
-    /// `topic`. Returns true if any matches.
+    /// Adds to `queues`, once each, the database ingest queues whose rules match the MQTT `topic`.
+    /// Returns true if any matches.
     #[inline]
     pub(super) fn find_backlogs_by_topic(
         &self,
@@ -158,9 +158,9 @@ impl IngestState {
 }
 
 impl Shard {
-    /// Replaces all ingest rules, and declares the backlogs that are missing. The backlog of a
-    /// collection without rules stays. Call it before [`Shard::start`] too, because that publishes
-    /// MQTT wills.
+    /// Replaces all rules that copy messages to a database, and declares the missing ingest queues.
+    /// The queue of a collection without rules stays. Call it before [`Shard::start`] too, because
+    /// that publishes MQTT wills.
     pub fn set_ingest_rules(&mut self, now: u64, rules: Vec<CollectionRules>, log: &mut dyn Log) {
         self.ingest.rules = rules;
         if self.ingest.is_started {
@@ -169,8 +169,8 @@ impl Shard {
         }
     }
 
-    /// Adds one ingest rule to a started shard, without rebuilding the others. `backlog_max` is the
-    /// backlog limit that this rule sets, if any.
+    /// Adds one rule that copies messages to a database, without rebuilding the others. The shard
+    /// must be started. `backlog_max` is the rule's limit on waiting messages, if any.
     #[doc(hidden)]
     pub fn add_ingest_rule(
         &mut self,
@@ -257,7 +257,7 @@ impl Shard {
         id
     }
 
-    /// The collections that would store a message that is published to an exchange, by name.
+    /// Returns the database collections that would store a message published to an exchange.
     #[doc(hidden)]
     pub fn collections_reached(
         &self,
@@ -286,7 +286,7 @@ impl Shard {
         names
     }
 
-    /// The backlogs of all collections.
+    /// Returns the statistics of each queue of messages that wait to be written to a database.
     pub fn backlogs(&self) -> Vec<BacklogView> {
         let views = self.ingest.backlogs.iter().filter_map(|(id, backlog)| {
             let queue = self.queues.by_id.get(id)?;
@@ -306,14 +306,14 @@ impl Shard {
         views.collect()
     }
 
-    /// The collections that have a backlog.
+    /// Returns the database collections that have a queue of messages waiting to be written.
     #[doc(hidden)]
     pub fn collections(&self) -> impl Iterator<Item = &CollectionName> {
         (self.ingest.backlogs.values()).map(|backlog| &backlog.collection)
     }
 
-    /// Removes the entries up to `last` from a backlog, once they are written to the database.
-    /// Those in `damaged` could not be read, and count as dropped.
+    /// Removes the messages up to `last` from an ingest queue, once they are written to the
+    /// database. Those in `damaged` could not be read, and count as dropped.
     pub fn settle_backlog(
         &mut self,
         now: u64,
@@ -332,12 +332,12 @@ impl Shard {
             Why::Acknowledged,
         );
         self.record_without_sync(cx.log, Fact::Settled { queue, ranges, why }, true);
-        // Dead letters and delayed messages may be waiting for room in the backlog.
+        // Dead letters and delayed messages may be waiting for room in this database ingest queue.
         self.queues.schedule_queue(queue);
         self.process_pending(&mut cx);
     }
 
-    /// Deletes a collection's backlog with its messages, unless a rule names the collection.
+    /// Deletes the queue of messages for a database collection, unless an ingest rule names it.
     pub fn delete_backlog(&mut self, now: u64, collection: &CollectionName, log: &mut dyn Log) {
         let id = self.ingest.backlog_id_of(collection);
         if let Some(id) = id.filter(|id| self.ingest.rules_of(*id).is_none()) {
@@ -349,7 +349,7 @@ impl Shard {
 }
 
 impl Admitter<'_> {
-    /// Checks whether a backlog accepts a message that needs `bytes` of journal space.
+    /// Checks whether a database ingest queue accepts a message of `bytes` bytes in the journal.
     #[inline(never)]
     pub(super) fn check_backlog_admission(
         &mut self,
@@ -359,7 +359,7 @@ impl Admitter<'_> {
         admission: &mut Admission,
     ) {
         let received_at = self.settings.to_wall_clock(cx.now);
-        // A transaction or a delayed message may have been routed before its rule was deleted.
+        // A transactional or delayed message may outlive the ingest rule that routed it.
         let (Some(rules), Some(queue)) = (self.ingest.rules_of(id), self.queues.by_id.get_mut(&id))
         else {
             return;
@@ -395,8 +395,8 @@ impl Admitter<'_> {
 }
 
 impl Admission {
-    /// Removes the backlog entries of a refused publish. The publisher will retry, so no collection
-    /// may store this attempt.
+    /// Removes a refused publish from the database ingest queues. The publisher will retry, so this
+    /// attempt must not reach the database.
     pub(super) fn withdraw_from_backlogs(&mut self) {
         self.entries.retain(|entry| !entry.queue.is_backlog());
     }

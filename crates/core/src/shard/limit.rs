@@ -31,9 +31,9 @@ enum LimitState {
 #[derive(Debug, Default)]
 pub(super) struct OverLimitQueues {
     queues: BTreeMap<QueueId, LimitState>,
-    /// The entries that this call may still drop.
+    /// How many more entries the current call into the shard may drop for length limits.
     drops: usize,
-    /// The deliveries that this call may still requeue.
+    /// How many more deliveries the current call into the shard may requeue.
     requeues: usize,
 }
 
@@ -44,7 +44,7 @@ impl OverLimitQueues {
         self.requeues = REQUEUES_PER_CALL;
     }
 
-    /// Charges one requeue to the budget. Returns false if the budget is used up.
+    /// Counts one requeue against the limit for this call into the shard. False if that is reached.
     pub(super) fn try_charge_requeue(&mut self) -> bool {
         let left = self.requeues.checked_sub(1);
         self.requeues = left.unwrap_or_default();
@@ -56,12 +56,11 @@ impl OverLimitQueues {
         self.queues.insert(id, LimitState::Suspended);
     }
 
-    /// Returns the queues that are suspended, or were earlier in this call.
+    /// Returns the queues whose deliveries are, or just were, suspended by a length limit.
     pub(super) fn suspended_queues(&self) -> Vec<QueueId> {
         self.queues.keys().copied().collect()
     }
 
-    /// Whether the queue's deliveries are suspended.
     pub(super) fn is_suspended(&self, id: QueueId) -> bool {
         !self.queues.is_empty() && self.queues.get(&id) == Some(&LimitState::Suspended)
     }

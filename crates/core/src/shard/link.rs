@@ -21,7 +21,7 @@ use crate::queue::Queue;
 use crate::stream::{ReaderProtocol, Streams};
 use crate::topology::{Bindings, Topology, VIEW_PAGE_SLOTS};
 
-/// The links of each queue. No set is empty.
+/// The AMQP 1.0 links attached to each queue. No set is empty.
 #[derive(Debug, Default)]
 pub(super) struct Links {
     attached: Map<QueueId, BTreeSet<ChannelKey>>,
@@ -58,8 +58,8 @@ impl Links {
 }
 
 impl Shard {
-    /// Prepares a link for its next publish. With a delivery number, the publish is confirmed with
-    /// that number plus one as its sequence; without one it is not confirmed.
+    /// Prepares an AMQP 1.0 link for an incoming transfer. With a delivery number, the publish is
+    /// confirmed with that number plus one as its sequence; without one it is not confirmed.
     #[inline]
     pub fn expect_transfer(&mut self, key: ChannelKey, delivery: Option<u32>) {
         if let Some(channel) = self.clients.channel_mut(key) {
@@ -269,7 +269,7 @@ impl Shard {
         self.queues.schedule_queue(id);
     }
 
-    /// Notifies a queue's waiting links after the queue has dispatched or been deleted.
+    /// Notifies the AMQP 1.0 links that wait on a queue, after it has delivered or been deleted.
     #[inline(never)]
     pub(super) fn notify_links(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let Some(mut keys) = self.links.waiting.remove(&id) else {

@@ -113,28 +113,28 @@ pub struct ShardSettings {
     /// The maximum bytes of queued messages in memory. Other messages are read from the journal or
     /// the [`crate::Pager`] when they are needed.
     pub content_bytes_max: u64,
-    /// The number of entries per index page. A long queue keeps this many unpacked at each end, and
-    /// packs the entries in between.
+    /// The number of queue entries per index page. A long queue keeps this many decoded at each
+    /// end, and compactly encodes the entries in between.
     pub index_page_entries: usize,
-    /// The maximum bytes of packed index pages in memory. The excess moves to scratch space.
+    /// The most bytes of encoded queue entries in memory. The excess moves to temporary disk space.
     pub index_bytes_max: u64,
     /// Temporary disk space for the index pages of queues. With `None`, all pages stay in memory.
     pub scratch: Option<Arc<dyn Scratch>>,
-    /// Bytes of deliveries that may wait in one connection's outbox.
+    /// Bytes of deliveries that may wait in one connection's send buffer.
     pub credit_bytes: u64,
     /// Bytes of messages that one transaction may hold.
     pub transaction_bytes_max: u64,
     /// Bodies up to this size share a buffer and a journal record with their properties. Larger
     /// bodies are split into chunks of this size.
     pub chunk_bytes: usize,
-    /// Bytes of direct replies that may wait in one connection's outbox in addition to deliveries.
-    /// Further replies are dropped.
+    /// Bytes of direct replies that may wait in one connection's send buffer in addition to
+    /// deliveries. Further replies are dropped.
     pub reply_bytes_max: u64,
     /// The virtual host that has `amq.rabbitmq.event`. With `None`, no events are generated.
     pub event_virtual_host: Option<Name>,
-    /// A clock for [`RoutingCost`]. No decision depends on it.
+    /// A nanosecond clock, used only to measure the time spent on routing ([`RoutingCost`]).
     pub nanoseconds: Option<fn() -> u64>,
-    /// How far `now` is ahead of the wall-clock time that clients see and specify.
+    /// How many milliseconds the shard's clock is ahead of the wall clock that clients use.
     pub clock_lead_ms: u64,
     /// The maximum number of consumers on one channel.
     pub consumers_per_channel_max: usize,
@@ -192,11 +192,11 @@ pub struct Shard {
     sessions: session::Sessions,
     ingest: ingest::IngestState,
     streams: Streams,
-    /// The work budget of the current batch of commands.
+    /// The CPU time budget of the current batch of commands.
     budget: CpuBudget,
     links: link::Links,
     forwarded: forwarded::ForwardedIds,
-    /// See [`Shard::users_deleted_through`].
+    /// The number of the last user deletion whose MQTT sessions this shard has ended.
     users_deleted_through: u64,
     /// Durable auto-delete exchanges that have had a transient binding.
     transiently_bound: BTreeSet<ExchangeId>,
@@ -381,7 +381,7 @@ impl Shard {
     }
 
     /// Writes buffered acknowledgements, and tells the journal which records are no longer needed.
-    /// The driver calls it at the end of each batch of commands.
+    /// The I/O driver calls it at the end of each batch of commands.
     pub fn finish(&mut self, log: &mut dyn Log) {
         self.enforce_retention_limits(log);
         self.enforce_qos0_memory_limit(log);
@@ -393,7 +393,7 @@ impl Shard {
         self.budget = CpuBudget::default();
     }
 
-    /// Whether the batch has done so much work that it should end before its next command.
+    /// Whether the current batch of commands has used so much CPU time that it should end now.
     #[doc(hidden)]
     #[inline]
     pub fn is_overdrawn(&self) -> bool {
@@ -502,8 +502,8 @@ impl Shard {
         }
     }
 
-    /// Applies a fact, after writing it to the journal if `durable`. Returns its journal index, or
-    /// 0 if it was not written.
+    /// Applies a state change (a fact), after writing it to the journal if `durable`. Returns its
+    /// journal index, or 0 if it was not written.
     fn record(&mut self, cx: &mut Context<'_>, fact: Fact, durable: bool) -> u64 {
         retain_referenced_records(cx.log, &fact);
         let index = if durable {
@@ -574,7 +574,7 @@ impl Shard {
             return self.process_stream(cx, id);
         }
         // A queue with message groups keeps entries that are being read from disk among its
-        // requeued entries, so those are not packed.
+        // requeued entries, so those must not be compactly encoded.
         if queue.groups.is_none() {
             queue.index.pack_requeued();
         }

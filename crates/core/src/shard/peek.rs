@@ -69,7 +69,7 @@ pub struct QueueHead {
 }
 
 impl QueueSlice {
-    /// Unpacks the entries, in order. This may read from disk, so the shard must not be locked.
+    /// Decodes the entries, in order. This may read from disk, so the shard must not be locked.
     pub fn open(self) -> Vec<PeekedEntry> {
         let (entries, remaining) = self.slice.into_entries();
         let numbered = (1..).zip(entries);
@@ -84,7 +84,7 @@ impl QueueSlice {
 }
 
 impl PeekedEntry {
-    /// An entry for a message that is on disk and in no queue.
+    /// Builds an entry for a message that is on disk but in no queue, such as a retained message.
     pub(super) fn from_stored_item(item: Item) -> Self {
         Self {
             held: LoadedItem::new(item, None),
@@ -130,7 +130,7 @@ impl PeekedEntry {
         self.held.item.has_expired(now)
     }
 
-    /// When and how the entry was enqueued. Valid only for the backlog of a collection.
+    /// The arrival time and the kind of rule that matched. Valid only in a database ingest queue.
     pub fn receipt(&self) -> Receipt {
         Receipt::decode(self.held.item.expires_at.unwrap_or_default())
     }
@@ -183,7 +183,7 @@ impl Shard {
         })
     }
 
-    /// The [`PeekedEntry::arrival`] of the next message that enters a queue.
+    /// Returns the arrival number ([`PeekedEntry::arrival`]) of the queue's next new message.
     pub fn next_arrival(&self, queue: QueueId) -> Option<u64> {
         Some(self.queues.by_id.get(&queue)?.next_sequence)
     }
@@ -224,7 +224,7 @@ impl Shard {
         (next > from).then_some((holders, next))
     }
 
-    /// Returns the heads of a batch of queues, paginated like [`Shard::view_queues`].
+    /// Returns the first message of each queue in a batch, paginated like [`Shard::view_queues`].
     pub fn view_heads(&self, from: usize) -> Option<Vec<QueueHead>> {
         let some = self.queues.by_id.values_in_slots(from, VIEW_PAGE_SLOTS)?;
         let heads = some

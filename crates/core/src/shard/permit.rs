@@ -113,7 +113,7 @@ impl Shard {
         let Some(channel) = self.clients.channels.get_mut(&key) else {
             return;
         };
-        // The cached route includes the result of the `user_id` check.
+        // Discard the channel's cached route, which includes the result of the `user_id` check.
         channel.route = None;
         for (consumer_tag, id) in channel.consumers.clone() {
             let queue = self

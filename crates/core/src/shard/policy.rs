@@ -20,8 +20,8 @@ use crate::topology::Topology;
 /// The maximum number of queues and exchanges whose settings are recomputed in one call.
 const OBJECTS_PER_CALL: usize = 500;
 
-/// The cost of a policy pattern that needs backtracking. It can be much slower to match than
-/// others, so each one reduces the number of objects refreshed per call.
+/// The relative cost of a policy pattern that needs regex backtracking. It can be much slower to
+/// match, so each one reduces how many queues and exchanges get new policies per call.
 const BACKTRACKING_COST: usize = 8;
 const OBJECTS_PER_CALL_MIN: usize = 10;
 
@@ -61,7 +61,7 @@ impl PolicyRefresh {
             .filter(|(_, queue)| queue.role.is_visible_to_clients());
         let queues = queues.map(|(id, _)| Destination::Queue(*id));
         let mut left: Vec<_> = queues.chain(exchanges).collect();
-        // The list is popped from the end: exchanges before queues, oldest first.
+        // Popping from the end applies the policies to exchanges before queues, oldest first.
         left.sort_unstable_by(|a, b| b.cmp(a));
         *self = Self {
             remaining: left,
@@ -223,7 +223,6 @@ impl Refresher<'_> {
         self.sweep.remaining = left;
     }
 
-    /// Applies the matching policies to an exchange.
     pub(super) fn apply_policies_to_exchange(&mut self, id: ExchangeId) {
         let Some(exchange) = self.topology.exchange_by_id(id) else {
             return;

@@ -250,8 +250,8 @@ impl Shard {
         }
         if !durable {
             self.record(cx, published, false);
-            // Deliveries from the target queue wait until the removal from the source queue is
-            // committed.
+            // Deliveries from the target queue wait until the message's removal from its source
+            // queue is committed.
             let mut last =
                 combine_facts(also).map_or(0, |fact| self.record(cx, fact, is_also_durable));
             for (fact, is_durable) in dropped {
@@ -270,8 +270,8 @@ impl Shard {
         rules::confirm_waits_for(index, after)
     }
 
-    /// Writes the facts as one journal record and applies them. A single fact only removes entries,
-    /// so no reply waits for its commit and 0 is returned.
+    /// Writes state changes as one journal record and applies them. A single change only removes
+    /// entries, so no reply waits for its commit and 0 is returned.
     fn record_atomically(
         &mut self,
         cx: &mut Context<'_>,
@@ -319,8 +319,8 @@ impl Queues {
         })
     }
 
-    /// Returns the journal index that transient entries in the source queues of `facts` wait for,
-    /// since they may themselves have been moved there, for example by dead-lettering.
+    /// Returns the journal index that must be committed before the transient entries that `facts`
+    /// remove may be delivered, since they may have come from another queue, as dead letters do.
     fn source_commit_index(&self, facts: &[Fact]) -> u64 {
         let earlier = facts.iter().filter_map(|fact| {
             let Fact::Settled { queue, .. } = fact else {
@@ -347,7 +347,7 @@ impl Queues {
     }
 }
 
-/// Combines facts into one atomic fact.
+/// Combines state changes into one journal fact, so that they take effect atomically.
 fn combine_facts(mut facts: Vec<Fact>) -> Option<Fact> {
     match facts.len() {
         0 | 1 => facts.pop(),
@@ -355,8 +355,7 @@ fn combine_facts(mut facts: Vec<Fact>) -> Option<Fact> {
     }
 }
 
-/// Builds the message as queues store it, with the `BCC` header moved to its notes (internal
-/// metadata).
+/// Builds the message as queues store it, with the `BCC` header moved to its internal metadata.
 pub(super) fn build_queued_message(
     settings: &ShardSettings,
     publish: &PublishRef<'_>,

@@ -190,7 +190,7 @@ impl Shard {
         };
         let reply = Reply::QueueDeleteOk { message_count };
         cx.reply(key, nowait, self.topology_index, reply);
-        // After the reply: a client may close its connection when its consumer is cancelled.
+        // Send the cancels after the reply: a client may close its connection when it gets one.
         send_cancels(cx, self.topology_index, cancelled);
         Ok(())
     }
@@ -216,8 +216,8 @@ impl Shard {
             connection.owned.remove(&id);
         }
         if self.links.on_queue_deleted(id) || queue.role.is_stream() {
-            // The queue's links and stream clients are notified at the end of the call, after the
-            // reply.
+            // AMQP 1.0 links and stream clients of the queue are notified later in this call, after
+            // the reply.
             self.queues.schedule_queue(id);
         }
         let gone = cascade_deleted_exchanges(&self.topology, DeletedObject::Queue(id));

@@ -22,16 +22,15 @@ pub(super) struct Queues {
     pub(super) settle_batch: SettleBatch,
     /// Queues to process because their entries, consumers or deadlines changed in this call.
     pub(super) scheduled_queues: VecDeque<(QueueId, SlotIndex)>,
-    /// Streams and hidden queues of exchanges that received messages since the last
+    /// Streams, and exchanges' queues of retained or delayed messages, that grew since the last
     /// `Shard::finish`, which enforces their limits.
     pub(super) grown: Vec<QueueId>,
-    /// Messages that exchanges retained in this call while a replay was reading their retained
-    /// messages.
+    /// Messages that exchanges newly retained while a replay to a new binding was in progress.
     pub(super) arrived: Vec<(QueueId, Item, Arc<Message>)>,
     pub(super) timers: BTreeSet<(u64, QueueId)>,
     pub(super) over_limit: OverLimitQueues,
     pub(super) counters: Counters,
-    /// Whether the shard leads a replicated group; see `Shard::set_replicated`.
+    /// Whether the shard is the leader of its cluster replicas; see `Shard::set_replicated`.
     pub(super) is_replicated: bool,
 }
 

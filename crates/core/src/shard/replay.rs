@@ -16,7 +16,7 @@ use crate::queue::{Order, ScannedEntry};
 use crate::retention::{BindingMatcher, Replay, ReplayRequester, ReplayStart};
 use crate::topology::Topology;
 
-/// The number of entries that are scanned, and read from disk, together.
+/// The number of retained messages that a replay scans, and reads from disk, together.
 const ENTRIES_PER_READ: usize = 512;
 
 /// The maximum number of retained messages that a replay scans in one call into the shard.
@@ -75,8 +75,8 @@ impl Replays {
 }
 
 impl Shard {
-    /// Starts a replay for a new binding. The channel is parked until the replay completes and the
-    /// reply is sent.
+    /// Starts replaying retained messages to a new binding. The channel is blocked until the replay
+    /// completes and the reply is sent.
     pub(super) fn start_replay(
         &mut self,
         cx: &mut Context<'_>,
@@ -142,7 +142,7 @@ impl Shard {
         for id in self.replays.ids() {
             self.advance_replay(cx, id);
             if !self.replays.running.contains_key(&id) {
-                // The replay has completed, so its channel is unparked.
+                // The replay has completed, so its channel is no longer blocked.
                 self.resume_channels_where(
                     cx,
                     |_, waiting| matches!(waiting, BlockedOn::Replay(of) if *of == id),
@@ -202,7 +202,8 @@ impl Shard {
                 && let Some(mut entries) = replay.waits_for.take()
             {
                 if attach_messages(&mut entries, messages) {
-                    // Drop the entries that cannot be read, unless another replay is using the store.
+                    // Drop the unreadable retained messages, unless another replay of this exchange
+                    // runs.
                     let store = self.queues.by_id.get(&replay.store);
                     if store.and_then(|queue| Some(queue.role.retention_state()?.readers))
                         == Some(1)

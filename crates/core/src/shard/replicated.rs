@@ -1,4 +1,4 @@
-//! What a shard does differently as the leader of a replicated group.
+//! What a shard does differently as the leader of its replicas in a cluster.
 
 use menzil_model::fact::Chunks;
 use menzil_model::{ConnectionId, ExchangeId, Properties, QueueId};
@@ -75,8 +75,8 @@ impl Clients {
 
 impl Queues {
     /// Whether a new journal record must contain the entry's message instead of referring to its
-    /// existing record: the message is paged out, or the entry is transient and so keeps no record
-    /// on a follower.
+    /// existing record: the message is paged out, or the entry is transient, so that followers may
+    /// have freed its record.
     pub(super) fn must_copy_message(&self, item: &Item) -> bool {
         item.is_paged_out() || self.is_replicated && item.is_on_disk() && !item.durable
     }

@@ -26,7 +26,7 @@ pub(super) fn is_reply_name(name: &[u8]) -> bool {
 }
 
 impl Dispatcher<'_> {
-    /// Like `send_replies`, for a borrowed publish and the reply consumers in its route.
+    /// Sends a borrowed publish to the direct reply-to consumers in its route.
     pub(super) fn send_routed_replies(
         &mut self,
         cx: &mut Context<'_>,
@@ -124,7 +124,6 @@ impl Clients {
         }
     }
 
-    /// Whether a reply consumer with that name exists.
     pub(super) fn has_reply_consumer(&self, name: &Name) -> bool {
         self.reply_consumers.contains_key(name)
     }

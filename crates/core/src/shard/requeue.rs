@@ -14,11 +14,11 @@ use crate::headers::{DeadLetterReason, death};
 use crate::memory::SlotIndex;
 use crate::queue::{DeferredRequeue, DelayedRetry, Item, Queue, RetryKind};
 
-/// The maximum number of entries whose retry delay ends in one call.
+/// The most entries that become ready after their retry delay in one call into the shard.
 const RETRIES_READY_PER_CALL: usize = 1000;
 
-/// Size limits for the headers that consumers add. When a queue reaches its limit, stale
-/// annotations are removed, and the rest must fit in half of the limit.
+/// Size limits for the headers that consumers add. When a queue reaches its limit, those of settled
+/// messages are removed, and the rest must fit in half of the limit.
 const ANNOTATION_BYTES_MAX: u64 = 4 << 10;
 const QUEUE_ANNOTATION_BYTES_MAX: u64 = 16 << 20;
 
@@ -145,7 +145,7 @@ impl Queues {
         self.schedule_queue_at(id, slot);
     }
 
-    /// Continues a queue's deferred requeues within this call's budget. Returns false if more
+    /// Continues a queue's deferred requeues, up to the limit for one call. Returns false if more
     /// remain.
     pub(super) fn continue_requeues(
         &mut self,
@@ -256,7 +256,7 @@ pub(super) fn counted_properties(item: &Item, message: &Message) -> Option<Vec<u
     (item.acquired > 0).then(|| with_delivery_count_headers(item, message, None))
 }
 
-/// Like [`counted_properties`], plus the headers that consumers have added.
+/// Returns a delivery's properties, with delivery counts and headers that consumers added.
 #[inline]
 pub(super) fn delivered_properties(
     queue: &Queue,

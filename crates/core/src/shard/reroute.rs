@@ -179,7 +179,7 @@ impl Router<'_> {
         Ok(self.route_republished(exchange, (message, &properties), 0, targets))
     }
 
-    /// Routes a message that the broker itself republishes, such as a dead letter. The hidden
+    /// Routes a message that the broker itself republishes, such as a dead letter. The internal
     /// queues in which exchanges retain messages are not included in the targets.
     pub(super) fn route_republished(
         &self,

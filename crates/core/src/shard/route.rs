@@ -17,7 +17,7 @@ use crate::topology::{
     RouteDependency, Routed, RoutingKeys, Targets, Topology, TrieScratch, strip_bcc,
 };
 
-/// The parts of a shard that determine which queues, sessions and groups a message reaches.
+/// The parts of a shard that determine which queues and MQTT subscribers a message reaches.
 pub(super) struct Router<'a> {
     pub(super) topology: &'a Topology,
     pub(super) queues: &'a Queues,
@@ -168,7 +168,7 @@ impl Router<'_> {
                 && self
                     .mqtt_recipients(targets, (keys, properties), &mut TrieScratch::default())
                     .is_empty();
-            // Restore the delayed route, because the caller uses `targets` to find subscribers.
+            // Route with the delay again: the caller uses `targets` to find MQTT subscribers.
             let _routed = topology.route_delayed(exchange, keys, properties, targets);
             if is_nowhere {
                 return RouteDependency::Chance;
@@ -181,8 +181,8 @@ impl Router<'_> {
 }
 
 impl Queues {
-    /// Resolves the target queues' slots and summarizes their settings. With a single target, the
-    /// result can be stored in the route cache.
+    /// Looks up the target queues and notes whether any has limits, a TTL or durability. With a
+    /// single target, the result can be stored in the route cache.
     fn summarize_targets(&self, route: &mut Route) -> CachedRoute {
         let mut known = CachedRoute {
             exchange: route.exchange,

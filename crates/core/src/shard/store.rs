@@ -1,4 +1,4 @@
-//! Stores, the hidden queues in which exchanges retain or delay messages: their creation and
+//! The internal queues (stores) in which exchanges retain or delay messages: their creation and
 //! retention limits.
 
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use crate::queue::{Queue, first_sequence_at_time};
 use crate::retention::Retention;
 use crate::topology::Topology;
 
-/// The maximum number of entries dropped from an exchange's retention store in one call.
+/// The most messages retained by an exchange that are dropped in one call into the shard.
 const DROPPED_PER_CALL: usize = 4096;
 
 impl Shard {
-    /// Enforces the limits of the streams and hidden queues of exchanges that received messages. No
+    /// Enforces the retention limits of the streams and exchanges that stored new messages. No
     /// reply waits for this, so it runs once per batch of commands.
     pub(super) fn enforce_retention_limits(&mut self, log: &mut dyn Log) {
         let mut left = Vec::new();
@@ -100,7 +100,7 @@ impl Queues {
         over.max(young).unwrap_or(Sequence(0))
     }
 
-    /// Creates the hidden queues for delayed and retained messages that an exchange's declaration
+    /// Creates the internal queues for delayed and retained messages that an exchange's declaration
     /// requires.
     pub(super) fn create_exchange_stores(
         &mut self,
@@ -128,9 +128,9 @@ impl Queues {
         self.add_queue(queue);
     }
 
-    /// Creates the hidden retention queue of an exchange if a journal fact refers to it and it is
-    /// missing. A policy created it and may have been cleared since, so its limits are computed
-    /// after recovery.
+    /// Creates the internal queue for an exchange's retained messages, if the journal refers to it
+    /// and it is missing. A policy created it and may have been cleared since, so its limits are
+    /// set after recovery.
     pub(super) fn ensure_retention_store(
         &mut self,
         settings: &ShardSettings,
@@ -151,7 +151,7 @@ impl Queues {
     }
 
     /// Sets an exchange's retention limits; excess messages are then dropped. With `None`, its
-    /// hidden retention queue is emptied but not deleted.
+    /// queue of retained messages is emptied but not deleted.
     pub(super) fn set_retention_limits(
         &mut self,
         settings: &ShardSettings,

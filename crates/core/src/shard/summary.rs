@@ -41,9 +41,9 @@ pub struct Summary {
     pub consumers: u64,
     /// Bytes of message content in memory that is also in the journal.
     pub content_bytes: u64,
-    /// Bytes of the queues' packed index pages that are in memory.
+    /// Bytes of compactly encoded queue entries (index pages) in memory.
     pub index_bytes: u64,
-    /// Bytes of the queues' packed index pages that are in temporary disk space.
+    /// Bytes of compactly encoded queue entries (index pages) in temporary disk space.
     pub index_scratch_bytes: u64,
 }
 
@@ -56,7 +56,7 @@ pub struct QueueSummary {
     pub durable: bool,
     /// Entries that are ready for delivery.
     pub ready: u64,
-    /// Unacknowledged entries, including those in `delayed` and `dying`.
+    /// Unacknowledged entries, including those that wait for a retry or to be dead-lettered.
     pub unsettled: u64,
     /// Requeued entries that wait for their retry delay to end.
     pub delayed: u64,
@@ -151,8 +151,7 @@ impl Shard {
         &self.topology
     }
 
-    /// Returns the statistics of every queue, sorted by name. The hidden queues of exchanges are
-    /// excluded.
+    /// Returns the statistics of every queue, sorted by name, except exchanges' internal queues.
     pub fn queues(&self) -> Vec<QueueSummary> {
         let mut queues = Vec::new();
         let mut from = 0;

@@ -1,4 +1,4 @@
-//! The limits and defaults of a virtual host. The driver stores them and sets them after each
+//! The limits and defaults of a virtual host. The server stores them and sets them after each
 //! start.
 
 use menzil_model::table::write_value;

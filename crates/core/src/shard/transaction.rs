@@ -14,7 +14,7 @@ use crate::delivery::{
     ChannelMode, HeldPublish, Settlement, Transaction, UncommittedSettlement, sequences_to_ranges,
 };
 
-/// The estimated size of each queue entry or acknowledgement in a transaction.
+/// The estimated journal size in bytes of each queue entry or acknowledgement in a transaction.
 const HELD_ENTRY_BYTES: u64 = 64;
 
 /// An upper bound for the size of a transaction's journal record; `None` if it stores no message,
@@ -89,7 +89,7 @@ impl Shard {
         Ok(())
     }
 
-    /// Writes the transaction's durable facts as one record, and applies its transient facts
+    /// Applies a transaction's state changes: the durable ones as one journal record, the others
     /// separately.
     fn record_transaction(
         &mut self,
@@ -135,8 +135,8 @@ impl Shard {
                 dropped.push(fact);
             }
         }
-        // Apply the transient facts only now: an entry that is both enqueued and in `pending` would
-        // count twice against a length limit.
+        // Apply the transient changes only now: an entry that is both enqueued and in `pending`
+        // would count twice against a length limit.
         for fact in volatile {
             self.record(cx, fact, false);
         }
@@ -217,7 +217,7 @@ impl Queues {
 
     /// Whether the acknowledgement or rejection is part of the transaction's journal record.
     /// Dead-lettering happens later, once the message is in memory; requeues and stream deliveries
-    /// produce no fact here.
+    /// are not journaled here.
     fn is_in_transaction_record(&self, held: &UncommittedSettlement) -> bool {
         let delivery = &held.delivery;
         let queue = self.by_id.get_by_slot(delivery.queue_slot, delivery.queue);
@@ -292,7 +292,7 @@ impl Clients {
         else {
             return Ok(());
         };
-        // Each future entry takes some memory and some space in the record.
+        // Each queue entry that the commit will create takes memory and journal space.
         let entries = publish.targets.len() + publish.sessions.len() + publish.groups.len();
         let entries = entries as u64 * HELD_ENTRY_BYTES;
         transaction.bytes += publish.message.total_bytes() + entries;

@@ -14,7 +14,7 @@ use crate::statistics::{Consumed, Publishes};
 use crate::stream::{StreamSummary, Streams};
 use crate::topology::VIEW_PAGE_SLOTS;
 
-/// A snapshot of a named queue. MQTT sessions and the hidden queues of exchanges have none.
+/// A snapshot of a named queue. MQTT sessions and exchanges' internal queues have none.
 #[derive(Clone, Debug)]
 pub struct QueueView {
     /// The queue's declaration.

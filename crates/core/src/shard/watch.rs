@@ -48,15 +48,15 @@ pub(super) struct MonitoringState {
     pub(super) is_tracing: bool,
     /// Whether memory or disk use is near its watermark.
     is_near_watermark: bool,
-    /// The lowest backlog of each queue at the time of a publish, since `is_near_watermark` was set.
+    /// The smallest size of each queue at a publish, since memory or disk use neared its watermark.
     floors: Map<QueueId, u64>,
     retained_floor: u64,
     /// The bytes by which backlogs have grown since the last call of [`Shard::take_growth_bytes`].
     growth_bytes: u64,
     costs: Map<ExchangeId, RoutingCost>,
     cost_of_all: RoutingCost,
-    /// The traffic counters of deleted objects, by the range of slots that they occupied; see
-    /// [`Shard::traffic`].
+    /// The traffic counters of deleted queues, exchanges and channels, by their range of table
+    /// slots; see [`Shard::traffic`].
     pub(super) deleted: Map<usize, Traffic>,
     /// The connection whose command is being executed.
     pub(super) actor: Option<ConnectionId>,
@@ -92,7 +92,7 @@ impl Shard {
         self.watch.routing_changes
     }
 
-    /// Returns the number of index pages written to and read from scratch space.
+    /// Returns the number of queue index pages written to and read from temporary disk space.
     pub fn index_pages_moved(&self) -> (u64, u64) {
         self.queues.page_budget.scratch_writes_and_reads()
     }

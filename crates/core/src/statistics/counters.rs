@@ -93,7 +93,7 @@ pub struct Counters {
 }
 
 impl Counters {
-    /// Deliveries and acknowledgements by their kinds.
+    /// Returns the delivery and acknowledgement counts, under RabbitMQ's names.
     pub fn consumed(&self) -> Consumed {
         Consumed {
             redeliver: self.redelivered,

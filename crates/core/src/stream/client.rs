@@ -16,7 +16,7 @@ pub(crate) struct Client {
     /// The size limit of the chunks that are delivered on this connection.
     pub(crate) chunk_bytes: u64,
     pub(crate) last_correlation: u32,
-    /// Rotates the order in which subscriptions use the connection's flow-control credit.
+    /// A counter that rotates which subscription first uses the connection's flow-control credit.
     pub(crate) rotation: usize,
 }
 

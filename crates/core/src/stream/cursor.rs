@@ -38,7 +38,7 @@ struct ReadAheadEntry {
     message: Option<Arc<Message>>,
 }
 
-/// The entry at a cursor.
+/// The stream entry at a reader's position, with its message in memory.
 pub(crate) struct LoadedEntry<'a> {
     pub(crate) message: &'a Arc<Message>,
     /// The entry's first offset; `end` is the offset after its last message.

@@ -13,7 +13,7 @@ use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 /// The most bytes that one decompression step produces. This does not apply to Zstandard.
 const STEP_BYTES: u64 = 64 << 10;
 
-/// The CPU cost of creating a decoder, in the steps of [`crate::budget`].
+/// The CPU cost of creating a decoder, in steps (1 to 2 ns) of [`crate::budget`].
 const START_STEPS: u64 = 16 << 10;
 
 /// The most gzip input for one step. It is limited because a few bytes can make the decoder rebuild
@@ -43,7 +43,7 @@ pub(crate) struct Decompression {
     decoder: Option<Decoder>,
     records: Vec<u8>,
     size: usize,
-    /// The CPU cost that `step` has not returned yet, in the steps of [`crate::budget`].
+    /// The CPU cost of decompression not yet reported to the caller, in steps of [`crate::budget`].
     steps: u64,
 }
 
@@ -145,9 +145,9 @@ impl Decompression {
     }
 }
 
-/// Creates a Zstandard decoder. It produces nothing until its window is full, and `size` bytes of
-/// output need no larger window than that, so a larger window in the header is reduced (RFC 8878
-/// §3.1.1.1).
+/// Creates a Zstandard decoder. A decoder produces nothing until its window is full, and `size`
+/// bytes of output need no larger window than that, so a larger window in the header is reduced
+/// (RFC 8878 §3.1.1.1).
 fn new_zstd_decoder(data: &[u8], size: u32) -> Option<Decoder> {
     const SINGLE_SEGMENT: u8 = 0x20;
     let log = (size.checked_next_power_of_two()?.ilog2()).max(ZSTD_BLOCK_LOG);

@@ -32,7 +32,7 @@ pub(crate) struct DecompressionCache {
 
 #[derive(Debug)]
 struct CachedBatch {
-    /// The stream, and the offset of the first message.
+    /// The stream, and the offset of the batch's first message.
     key: (QueueId, u64),
     bytes: u64,
     records: DecompressedRecords,

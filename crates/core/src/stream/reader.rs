@@ -27,8 +27,7 @@ pub(crate) struct Streams {
     /// Streams whose readers can accept more messages, and are served again in the next call into
     /// the shard.
     pub(crate) unfinished: BTreeSet<QueueId>,
-    /// The stream that most recently used up the shard's CPU budget. It is served last the next
-    /// time.
+    /// The stream whose readers last used up the shard's CPU budget. It is served last next time.
     pub(crate) last_busy: Option<QueueId>,
     pub(crate) decompressed: DecompressionCache,
     /// The connections of the stream protocol.
@@ -41,10 +40,10 @@ pub(crate) struct Streams {
 #[derive(Debug, Default)]
 pub(crate) struct ReaderRotation {
     pub(crate) waiting: VecDeque<ConsumerId>,
-    /// Named consumers whose offset may have to be stored. This is done without waiting for their
-    /// round-robin turn.
+    /// Named consumers whose acknowledged offset may have to be stored. This does not wait for
+    /// their round-robin turn.
     pub(crate) changed: Vec<ConsumerId>,
-    /// The stream's end offset when all of its readers were last added to `waiting`.
+    /// The stream's end offset when all of its readers were last scheduled for delivery.
     pub(crate) end: u64,
 }
 
@@ -63,7 +62,7 @@ impl Streams {
         self.get_mut(stream, id);
     }
 
-    /// Returns a reader, and queues it to be served because the caller may change it.
+    /// Returns a reader, and schedules it for delivery because the caller may change it.
     pub(crate) fn get_mut(&mut self, stream: QueueId, id: ConsumerId) -> Option<&mut Reader> {
         let reader = self.readers.get_mut(&stream)?.get_mut(&id)?;
         let is_named =

@@ -1,5 +1,5 @@
-//! The tail of each stream: its newest small entries, kept in memory until they can be rewritten as
-//! one journal record, which is faster to read.
+//! Stream defragmentation. The tail of each stream is its newest small entries, kept in memory
+//! until they can be rewritten as one journal record, which is faster to read.
 //!
 //! Invariant: the entries of a tail are consecutive, and no disk read has been requested for any of
 //! them. So no read is in progress when their old records are released.
@@ -12,23 +12,22 @@ use menzil_model::{Message, QueueId};
 use super::BatchBuilder;
 use crate::queue::Item;
 
-/// The largest message that is rewritten with others. A larger one is cheap enough to read on its
-/// own.
+/// The largest stream message that is defragmented (rewritten together with its neighbours). A
+/// larger one is cheap enough to read on its own.
 const MESSAGE_BYTES_MAX: u64 = 1 << 10;
 
-/// A stream's buffered entries are ready to be rewritten once there are this many, or they take
-/// `BYTES` of memory.
+/// A stream's newest entries are rewritten as one journal record once there are this many, or they
+/// take `BYTES` of memory.
 const ENTRIES: usize = 64;
 const BYTES: u64 = 24 << 10;
 
-/// The memory limit for the buffered entries of all streams of a shard.
+/// The memory limit for the entries that await defragmentation, over all streams of a shard.
 const TOTAL_BYTES_MAX: u64 = 8 << 20;
 
-/// Entries are worth rewriting together if they are on average at least this many journal records
-/// apart.
+/// Stream entries are defragmented if they are on average at least this many journal records apart.
 const RECORDS_APART: u64 = 4;
 
-/// Entries that arrive at this rate or less are worth rewriting together, because each has its own
+/// Stream entries that arrive at this rate or less are defragmented, because each has its own
 /// journal commit and padding.
 const ENTRIES_PER_MS: u64 = 8;
 
@@ -53,8 +52,8 @@ pub(crate) struct RewriteBuffer {
 }
 
 impl RewriteBuffers {
-    /// Buffers an entry whose first offset is `start`. An entry without a message in memory
-    /// discards the stream's buffered entries.
+    /// Buffers a stream entry, whose first offset is `start`, for defragmentation. An entry without
+    /// a message in memory discards the stream's buffered entries.
     pub(crate) fn add(
         &mut self,
         id: QueueId,
@@ -86,8 +85,8 @@ impl RewriteBuffers {
         }
     }
 
-    /// Drops the buffered entries of the stream after `id`, wrapping around, so that idle streams
-    /// cannot keep the memory.
+    /// Drops the defragmentation buffer of the next stream after `id`, wrapping around, so that
+    /// idle streams cannot keep the memory.
     fn evict_next_stream(&mut self, id: QueueId) {
         let mut circle = self.all.range(id..).skip(1).chain(&self.all);
         if let Some(other) = circle.next().map(|(other, _)| *other) {
@@ -95,8 +94,8 @@ impl RewriteBuffers {
         }
     }
 
-    /// Starts buffering for a stream. Takes its buffered entries once there are enough, and returns
-    /// them if they are scattered over the journal.
+    /// Returns a stream's newest entries for rewriting, once enough are buffered and if they are
+    /// scattered over the journal. Starts buffering for a new stream.
     pub(crate) fn take_entries_to_rewrite(&mut self, id: QueueId) -> Option<RewriteBuffer> {
         let tail = self.all.entry(id).or_default();
         (tail.entries.len() >= ENTRIES || tail.bytes >= BYTES).then_some(())?;

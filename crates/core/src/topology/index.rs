@@ -14,9 +14,9 @@ use super::trie::{self, TopicSyntax, Trie};
 /// A binding's entry in an index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct IndexEntry {
-    /// The slot of the binding.
+    /// The binding's slot in the topology's table of bindings.
     pub(crate) binding: usize,
-    /// The slot of the destination node.
+    /// The slot of the destination queue or exchange in the topology's table of nodes.
     pub(crate) node: usize,
     /// The id of the destination.
     pub(crate) destination: Destination,
@@ -43,7 +43,7 @@ pub(crate) enum BindingIndex {
 /// A filter that excludes deleted destinations from routing.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DestinationFilter<'a> {
-    /// `None` if no destination needs to be excluded.
+    /// The topology's nodes, to look up deletions; `None` if no destination needs to be excluded.
     nodes: Option<&'a Slab<TopologyNode>>,
 }
 

@@ -88,7 +88,7 @@ pub(crate) struct BindingsSnapshot(SlabSnapshot<BindingRecord>);
 
 impl BindingsSnapshot {
     /// Returns the bindings from `sources` to destinations accepted by `is_wanted`, each with its
-    /// rank for restoring (see [`Topology::ranked_bindings_from`]).
+    /// position in the order of restoring (see [`Topology::ranked_bindings_from`]).
     pub(crate) fn bindings_between<'a>(
         &'a self,
         sources: &'a Map<ExchangeId, &ExchangeDefinition>,
@@ -143,7 +143,6 @@ impl Topology {
         self.generation
     }
 
-    /// Invalidates all cached routes.
     pub(crate) fn invalidate_routes(&mut self) {
         self.generation += 1;
     }
@@ -374,7 +373,6 @@ impl Topology {
         })
     }
 
-    /// Takes a snapshot of all bindings.
     pub(crate) fn snapshot_bindings(&self) -> BindingsSnapshot {
         BindingsSnapshot(self.bindings.snapshot())
     }

@@ -17,7 +17,7 @@ pub(crate) struct TopologyNode {
     pub(crate) outgoing: DenseList<usize>,
     /// The slots of the incoming bindings.
     pub(crate) incoming: DenseList<usize>,
-    /// Whether the node is deleted and awaiting cleanup.
+    /// Whether the queue or exchange is deleted, but its bindings are not freed yet.
     pub(crate) is_deleted: bool,
     /// The number of outgoing bindings whose destination is deleted.
     pub(crate) dead_outgoing: usize,
@@ -41,9 +41,9 @@ pub(crate) struct Exchange {
     pub(crate) index: BindingIndex,
     /// The alternate exchange, from the `alternate-exchange` argument or a policy.
     pub(crate) alternate: Option<Name>,
-    /// The hidden queue for retained messages.
+    /// The internal queue that holds the messages which the exchange retains for later bindings.
     pub(crate) store: Option<QueueId>,
-    /// The hidden queue for delayed messages.
+    /// The internal queue that holds the exchange's delayed messages.
     pub(crate) delays: Option<QueueId>,
     pub(crate) publishes: Publishes,
     /// Whether only the broker publishes to this exchange. See [`is_broker_only`].

@@ -121,8 +121,7 @@ impl WeightedDestinations {
     }
 }
 
-/// The destination with the highest pseudo-random number (draw) for a key, among those of one
-/// weight.
+/// The destination with the highest rendezvous hash for a key, among those of one weight.
 #[derive(Clone, Copy, Debug)]
 struct RendezvousScore {
     number: u64,
@@ -133,8 +132,8 @@ struct RendezvousScore {
 }
 
 impl RendezvousScore {
-    /// Whether this draw beats `other`. The lower `distance` per unit of weight wins, so a draw of
-    /// weight w wins as often as the best of w draws would.
+    /// Whether this destination scores higher than `other`. The lower `distance` per unit of weight
+    /// wins, so a destination of weight w wins as often as the best of w of weight 1 would.
     fn beats(&self, other: &Self, names: impl Fn(usize, usize) -> Ordering) -> bool {
         if !self.has_other_weights {
             return true;

@@ -6,7 +6,6 @@
 pub(crate) struct SplitMix(u64);
 
 impl SplitMix {
-    /// Creates a generator from a seed.
     pub(crate) fn from_seed(seed: u64) -> Self {
         Self(seed)
     }

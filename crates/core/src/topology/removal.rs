@@ -106,7 +106,7 @@ impl Topology {
                 (Some(&mut self.exchange_names), Some(name))
             }
         };
-        // A newer queue or exchange may already have the name.
+        // A newer queue or exchange may already have the deleted one's name.
         if let (Some(names), Some(name)) = (names, name)
             && names.get(name) == Some(&number)
         {
@@ -119,7 +119,7 @@ impl Topology {
         self.cleanup_with_budget(DELETE_BUDGET);
     }
 
-    /// Adds the incoming bindings of a deleted node to the counts of dead bindings, which await
+    /// Counts the bindings to a deleted queue or exchange as dead: they no longer route, and await
     /// cleanup.
     fn count_incoming_as_dead(&mut self, number: usize) {
         let Some(point) = self.nodes.get(number) else {

@@ -44,7 +44,7 @@ pub(crate) struct SingleDestinationIndex {
     /// Maps a destination's slot in the topology to its slot in `members`. A name may appear twice
     /// while a deleted queue with that name awaits cleanup.
     member_slots: Map<usize, usize>,
-    /// The slots in `members`, sorted by destination kind and name. Not used for consistent
+    /// The destinations' slots in `members`, sorted by kind and name. Not used for consistent
     /// hashing.
     order: Vec<usize>,
     /// The destinations, grouped by weight. Used only for consistent hashing.

@@ -143,7 +143,6 @@ impl<T: Copy> SubsetIndex<T> {
         child
     }
 
-    /// Returns the number of values.
     pub(crate) fn len(&self) -> usize {
         self.nodes.iter().map(|(_, node)| node.values.len()).sum()
     }

@@ -1,5 +1,5 @@
-//! Ingest rules on exchanges (taps). Each rule copies matching messages to a collection's backlog,
-//! the hidden queue of messages that await ingestion.
+//! Ingest rules on exchanges (taps). Each rule copies matching messages to an ingest queue, an
+//! internal queue of messages that wait to be written to a database collection.
 //!
 //! A rule refers to its exchange by name, so it applies whenever an exchange of that name exists.
 //! It is not a binding: it does not keep a message from an alternate exchange, or an exchange from
@@ -12,7 +12,7 @@ use super::index::BindingIndex;
 use super::node::Exchange;
 use super::{TopicSyntax, Topology, Trie, TrieScratch};
 
-/// The ingest rules: maps an exchange name and a binding key to the backlog queues of collections.
+/// Maps an exchange name and a binding key to the queues of messages to be written to a database.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct IngestRouteIndex(Map<Name, Trie<Vec<QueueId>>>);
 
@@ -34,8 +34,8 @@ impl IngestRouteIndex {
         self.0.contains_key(&exchange.definition.name)
     }
 
-    /// Adds to `queues` the backlog queue of every ingest rule on `exchange` that matches `keys`,
-    /// without duplicates.
+    /// Adds to `queues`, without duplicates, the database ingest queue of every rule on `exchange`
+    /// that matches `keys`.
     pub(super) fn collect_matching_backlogs(
         &self,
         exchange: &Exchange,
@@ -62,9 +62,9 @@ impl IngestRouteIndex {
 }
 
 impl Topology {
-    /// Adds ingest rules, given as pairs of exchange name and binding key. Cached routes are
-    /// invalidated even if `bindings` is empty, because the collection may have a rule on MQTT
-    /// topics.
+    /// Adds rules that copy messages to a database, as pairs of exchange name and binding key.
+    /// Cached routes are invalidated even if `bindings` is empty, because there may be a rule on
+    /// MQTT topics.
     pub(crate) fn add_ingest_rules(&mut self, bindings: &[(Name, Name)], backlog: QueueId) {
         for (exchange, binding_key) in bindings {
             self.taps.add(exchange, binding_key, backlog);
@@ -72,14 +72,14 @@ impl Topology {
         self.invalidate_routes();
     }
 
-    /// Replaces all ingest rules on exchanges.
+    /// Replaces all rules that copy messages from exchanges to a database.
     pub(crate) fn replace_ingest_rules(&mut self, taps: IngestRouteIndex) {
         self.taps = taps;
         self.invalidate_routes();
     }
 }
 
-/// Appends each backlog queue to `queues`, unless it is already there.
+/// Appends each database ingest queue to `queues`, unless it is already there.
 pub(crate) fn add_missing_backlogs(queues: &mut Vec<QueueId>, backlogs: &[QueueId]) {
     for backlog in backlogs {
         if !queues.contains(backlog) {

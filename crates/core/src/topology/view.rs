@@ -8,8 +8,8 @@ use super::node::{NodeRole, TopologyNode};
 use crate::api::Object;
 use crate::statistics::Publishes;
 
-/// The number of slab slots that one `view_*` call scans for a page, so that it blocks the shard
-/// only briefly.
+/// The number of table slots that one `view_*` call scans for a page of results, so that it blocks
+/// the shard only briefly.
 pub const VIEW_PAGE_SLOTS: usize = 1000;
 
 /// An exchange.
@@ -47,7 +47,7 @@ pub enum Bindings {
     To(Object),
 }
 
-/// The slot of an exchange, valid until the topology's generation changes.
+/// The position of an exchange in the topology's table, valid until the topology changes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ExchangeSlot(u32);
 

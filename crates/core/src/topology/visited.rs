@@ -10,12 +10,10 @@ pub(crate) struct VisitedSet {
 }
 
 impl VisitedSet {
-    /// Empties the set.
     pub(crate) fn clear(&mut self) {
         self.round += 1;
     }
 
-    /// Whether the set contains `number`.
     pub(crate) fn has(&self, number: usize) -> bool {
         self.seen.get(number) == Some(&self.round)
     }

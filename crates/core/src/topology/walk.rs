@@ -65,9 +65,9 @@ struct ReachedDestinations {
     /// The slots of the reached nodes.
     visited: VisitedSet,
     queues: Vec<QueueId>,
-    /// The hidden queues of the visited exchanges that retain messages, without duplicates.
+    /// The internal queues in which the visited exchanges retain messages for replay, each once.
     stores: Vec<QueueId>,
-    /// The hidden queues of the delayed exchanges that must hold the message, without duplicates.
+    /// The internal queues in which delayed exchanges must hold the message, each once.
     delays: Vec<QueueId>,
     /// The slots of the exchanges, in the order first reached.
     exchanges: Vec<usize>,
@@ -80,17 +80,17 @@ impl Targets {
     }
 
     /// Returns the queues that the last routed message reached, each once, in the order first
-    /// reached. They include the unnamed backlog queues of collections.
+    /// reached. They include the internal queues of messages to be written to a database.
     pub fn queues(&self) -> &[QueueId] {
         &self.reached.queues
     }
 
-    /// Returns the hidden queues of the exchanges that must retain the last message.
+    /// Returns the internal queues in which exchanges must retain the last message for replay.
     pub fn stores(&self) -> &[QueueId] {
         &self.reached.stores
     }
 
-    /// Returns the hidden queues of the exchanges that must delay the last message.
+    /// Returns the internal queues in which delayed exchanges must hold the last routed message.
     pub fn delays(&self) -> &[QueueId] {
         &self.reached.delays
     }

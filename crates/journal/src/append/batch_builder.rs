@@ -1,4 +1,4 @@
-//! Splits the in-flight records into batches, and computes their checksums for their final offsets.
+//! Splits the records of a commit into batches, and computes their checksums for their offsets.
 //!
 //! This module does no I/O. Invariant: a batch takes whole records in order, as many as fit in the
 //! segment and in [`BATCH_BYTES_MAX`], and every record in it has its checksums.
@@ -40,7 +40,7 @@ pub(crate) struct BatchBuilder {
     runs: Vec<(ShardId, ShardRecords)>,
     used: usize,
     shards: Map<ShardId, usize>,
-    /// The position in `runs` of the shard of the most recently added record.
+    /// The position in `runs`, the per-shard lists, of the shard whose record was added last.
     recent: usize,
     pub(crate) records: u32,
     pub(crate) length: u64,
@@ -125,7 +125,7 @@ impl BatchBuilder {
         used.map(|(shard, run)| (*shard, run))
     }
 
-    /// Returns the shard's position in `runs`, adding an element if necessary.
+    /// Returns the position of the shard's record list in `runs`, adding a list if necessary.
     fn find_or_add_shard(&mut self, shard: ShardId) -> usize {
         let used = self.runs.get(..self.used);
         let recent = used.and_then(|runs| runs.get(self.recent));
@@ -199,5 +199,5 @@ impl BatchBuilder {
 const BATCH_BYTES_MAX: u64 = 2 << 20;
 const ZEROS: [u8; 4096] = [0; 4096];
 const _: () = assert!(PAGE == 4096, "the zeros fill a page");
-/// The maximum number of elements of `BatchBuilder::records_by_shard` kept for reuse between batches.
+/// The most per-shard record lists whose allocations are kept for reuse between batches.
 const SHARD_BUFFERS_KEPT: usize = 64;

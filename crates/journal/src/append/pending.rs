@@ -139,7 +139,7 @@ pub(crate) struct RecordBuffer {
     /// The end offset of the last complete record in the last used chunk.
     tail: usize,
     runs: Vec<BufferedShardRecords>,
-    /// The position of each shard in `runs`.
+    /// For each shard, the position of its record list in `runs`.
     shards: Map<ShardId, usize>,
     recent: usize,
     bytes: u64,
@@ -265,7 +265,7 @@ impl RecordBuffer {
         header.size()
     }
 
-    /// Adds the record to the sparse index, unless a record shortly before it is indexed.
+    /// Adds the record's location to the sparse index, unless a record shortly before it is there.
     fn index_record(&mut self, position: Position, chunk: usize, offset: usize) {
         let recent = self.runs.get(self.recent);
         if recent.is_none_or(|run| run.shard != position.shard) {

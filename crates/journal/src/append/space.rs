@@ -4,9 +4,9 @@
 //! is the last prepared segment, absorbs that error. Invariant: while `has_room` returns true,
 //! appends fit without using the reserve.
 //!
-//! Once the reserve is used up, the log continues in the *short segment*, a small file that is also
-//! allocated in advance. A checkpoint then frees the reserve segment if it has no live records, and
-//! the log returns to it.
+//! Once the reserve is used up, the log continues in the *emergency segment*, a small file that is
+//! also allocated in advance. A checkpoint then frees the reserve segment if it has no live
+//! records, and the log returns to it.
 //!
 //! ```text
 //! active: │ written │ left │   prepared: │ segment │ … │   last prepared: │ reserve │
@@ -35,7 +35,7 @@ pub(crate) struct SegmentSpace {
     prepared: AtomicU64,
     reserve: AtomicU64,
     unwritten: AtomicU64,
-    /// The bytes held by all [`Reservation`]s.
+    /// The free bytes that callers have set aside with a [`Reservation`].
     promised: AtomicU64,
     full: AtomicBool,
     short: AtomicBool,
@@ -55,22 +55,21 @@ impl SegmentSpace {
         self.full.store(space == Space::Full, Ordering::Release);
     }
 
-    /// Sets the bytes left in the active segment. The short segment (the last resort on a full
-    /// disk) counts as having none, so that it gets no messages: a live message would prevent its
-    /// reuse.
+    /// Sets the bytes left in the active segment. The emergency segment, used on a full disk,
+    /// counts as having none, so that it gets no messages: a live message would prevent its reuse.
     pub(crate) fn set_active_bytes_left(&self, bytes: u64, is_short: bool) {
         self.short.store(is_short, Ordering::Release);
         let bytes = if is_short { 0 } else { bytes };
         self.active.store(bytes, Ordering::Release);
     }
 
-    /// Whether the log is being written to the short segment, the last resort on a full disk.
+    /// Whether the log is being written to the small emergency segment, because the disk is full.
     pub(crate) fn is_in_short_segment(&self) -> bool {
         self.short.load(Ordering::Acquire)
     }
 
-    /// Records whether the `log-reserve` file, which becomes the short segment on a full disk, is
-    /// missing because it is in use or could not be allocated.
+    /// Records whether the `log-reserve` file, which becomes the emergency segment on a full disk,
+    /// is missing because it is in use or could not be allocated.
     pub(crate) fn set_log_reserve_missing(&self, is_missing: bool) {
         self.short_reserve_missing
             .store(is_missing, Ordering::Release);
@@ -83,7 +82,6 @@ impl SegmentSpace {
                 || self.unwritten_bytes() > self.free_bytes())
     }
 
-    /// Bytes left in the active segment.
     pub(crate) fn active_bytes_left(&self) -> u64 {
         self.active.load(Ordering::Acquire)
     }
@@ -120,12 +118,12 @@ impl SegmentSpace {
         }
         let space_needed = space_needed(bytes);
         if space_needed > segment_bytes - SECTOR {
-            // The record will get its own segment, whose space is only allocated then.
+            // An oversized record gets its own segment, which is allocated only when it is needed.
             return self.space() == Space::Ample;
         }
         let left = self.active.load(Ordering::Acquire) + self.prepared.load(Ordering::Acquire);
-        // Reservations count only on a full disk. Otherwise their holders can prepare more
-        // segments.
+        // Space reserved by other callers counts only on a full disk; otherwise they can allocate
+        // more.
         let promised = if self.space() == Space::Full {
             self.reserved_bytes()
         } else {
@@ -144,8 +142,8 @@ impl SegmentSpace {
             && self.unwritten_bytes() + self.reserved_bytes() + space_needed <= left
     }
 
-    /// Reserves the room that [`fits_in_prepared`](Self::fits) requires for `bytes`, so that later callers
-    /// cannot use it.
+    /// Reserves space for `bytes` in the preallocated segments, as
+    /// [`fits_in_prepared`](Self::fits_in_prepared) counts it, so that later callers cannot use it.
     pub(crate) fn reserve_bytes(&self, bytes: u64) -> Reservation<'_> {
         let bytes = bytes.saturating_add(bytes / 4);
         self.promised.fetch_add(bytes, Ordering::AcqRel);

@@ -48,7 +48,7 @@ struct UnsentRange<F> {
     file: Arc<F>,
     length: u64,
     range: Range<u64>,
-    /// The first batch number of the oldest segment that must be kept while this range is sent.
+    /// While this range is sent, segments from this batch number on must not be reused.
     floor: u64,
 }
 
@@ -109,7 +109,7 @@ impl<D: Disk> Sender<'_, D> {
         }
         if !std::mem::replace(&mut self.has_sent_format, true) {
             self.unpin_segments_before(0)?;
-            // A backup has a manifest in place of an inventory.
+            // A backup has a manifest instead of the journal's list of required files.
             let data = format_text(FORMAT_WITHOUT_INVENTORY).into_bytes();
             let format = Chunk {
                 name: FORMAT.to_owned(),
@@ -129,7 +129,7 @@ impl<D: Disk> Sender<'_, D> {
             return Ok(Next::Last(last.encode()));
         };
         let chunk = extent.read_next_chunk()?;
-        // Check after the read: if the segment is still pinned for this backup, it was not reused
+        // Check after the read: if the backup still protects the segment, it was not reused
         // meanwhile.
         self.unpin_segments_before(extent.floor)?;
         if !extent.range.is_empty() {

@@ -34,7 +34,7 @@ pub enum Until {
 pub struct Span {
     /// The valid times for [`Until::Time`], if any.
     pub seconds: Option<RangeInclusive<u32>>,
-    /// The valid indexes for [`Until::DeliveryPosition`], for each shard that has any.
+    /// The valid record indexes for [`Until::Position`], for each shard that has any.
     pub indexes: BTreeMap<ShardId, RangeInclusive<u64>>,
 }
 
@@ -52,7 +52,7 @@ pub(super) struct RestorePointSearch {
     current: Option<BatchHeader>,
     /// The restore point after the last batch scanned.
     last: Option<BatchHeader>,
-    /// The latest valid restore point, which [`Until::Before`] selects for the next record.
+    /// The latest valid restore point, used if the next record is the one in [`Until::Before`].
     latest: Option<BatchHeader>,
     found: Option<BatchHeader>,
     /// The latest batch timestamp so far. It is a maximum because the clock may have been set back.

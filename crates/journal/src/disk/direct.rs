@@ -116,7 +116,7 @@ pub(crate) struct FileVersion {
 pub(crate) struct DirectReadSource<'a> {
     pub(crate) direct: &'a File,
     pub(crate) version: FileVersion,
-    /// The offset at which appends start. Earlier bytes cannot change unless `version` does.
+    /// The offset at which appends start. Earlier bytes change only with the file's `version`.
     pub(crate) stable: u64,
     pub(crate) history: &'a ReadHistory,
 }
@@ -259,7 +259,7 @@ impl Block {
         self.contains(version, offset) || self.ends_at(version, offset)
     }
 
-    /// Discards the bytes from `stable` on, which may have changed since they were read.
+    /// Discards the cached bytes from offset `stable` on, which may have changed on disk.
     fn truncate_at(&mut self, stable: u64) {
         let length = to_usize(stable.saturating_sub(self.start));
         self.length = self.length.min(length);
@@ -304,7 +304,6 @@ mod tests {
     use crate::disk::os::OsDisk;
     use crate::disk::{Disk as _, DiskFile as _};
 
-    /// A pseudo-random number generator.
     struct Random(u64);
 
     impl Random {

@@ -90,7 +90,7 @@ impl BatchHeader {
         Self::decode_from_slice(header, offset, segment, salt)
     }
 
-    /// As [`decode_without_body`](Self::decode_prefix), for a slice that starts with the header.
+    /// Decodes a batch header from a slice that starts with it and need not include the body.
     pub(crate) fn decode_from_slice(
         header: &[u8],
         offset: u64,
@@ -148,7 +148,7 @@ pub(crate) fn starts_with_magic(bytes: &[u8]) -> bool {
     bytes.starts_with(&MAGIC)
 }
 
-/// A set of record classes.
+/// A set of record classes (kinds of record, such as message or topology).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(crate) struct RecordClassSet(u16);
 
@@ -164,7 +164,7 @@ impl RecordClassSet {
         self.0 & (1 << (class as u8)) != 0
     }
 
-    /// Returns the class to assume for a lost record of a batch with these classes. Topology takes
+    /// Guesses the class (kind) of a lost record from the classes in its batch. Topology takes
     /// precedence; otherwise `hint`, from the damaged header, is used if the batch has that class.
     pub(crate) fn assume_lost_class(self, hint: Option<Class>) -> Class {
         if self.contains(Class::Topology) {

@@ -31,7 +31,7 @@ pub(crate) struct Inventory {
     listed: Option<BTreeSet<FileName>>,
     generation: u64,
     files: [InventoryFileState; 2],
-    /// Whether the format file says that the directory has an inventory.
+    /// Whether the `format` file says that the directory has a list of required files.
     is_required: bool,
 }
 
@@ -90,7 +90,7 @@ impl Inventory {
         self.listed.as_ref()
     }
 
-    /// Whether the directory had an inventory that cannot be read any more.
+    /// Whether the directory had a list of required files that cannot be read any more.
     pub(crate) fn is_lost(&self) -> bool {
         self.listed.is_none() && (self.is_required || self.files != [InventoryFileState::Absent; 2])
     }

@@ -159,7 +159,7 @@ pub const MANIFEST: &str = "backup-manifest";
 pub(crate) const INVENTORIES: [&str; 2] = ["inventory", "inventory.copy"];
 /// The file that reserves space for one step of space reclamation on a full disk.
 pub(crate) const RECLAMATION_RESERVE: &str = "evacuation-reserve";
-/// The file that reserves space for the short segment: on a full disk, the log continues there
+/// The file that reserves space for the emergency segment: on a full disk, the log continues there
 /// while a checkpoint frees the previous segment.
 pub(crate) const LOG_RESERVE: &str = "log-reserve";
 /// The files that reserve space for checkpoints on a full disk. The journal keeps one more than it

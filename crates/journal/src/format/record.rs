@@ -26,7 +26,7 @@ pub(crate) const HEADER: usize = 32;
 /// The flag of a placeholder for records that a repair dropped. Its payload starts with the number
 /// (u64) of consecutive indexes that it covers. Without a payload it covers one.
 pub(crate) const DROPPED: u8 = 1;
-/// The flag of a record that only fills a hole left by a repair. It has no position.
+/// The flag of a record that only fills the space of damaged bytes after a repair. It has no index.
 pub(crate) const FILLER: u8 = 2;
 
 /// A record that was read: its header and its payload.
@@ -50,7 +50,7 @@ impl RecordHeader {
         align_to_8(HEADER_BYTES + u64::from(self.length))
     }
 
-    /// Encodes the header without its checksums, which `seal` adds once the record's file offset is
+    /// Encodes the header without its checksums, which are added once the record's file offset is
     /// known.
     pub(crate) fn encode(&self, references: u32) -> [u8; HEADER] {
         let mut bytes = [0; HEADER];

@@ -28,7 +28,7 @@ pub(crate) struct FileIndex {
     pub(crate) end: u64,
     pub(crate) first_number: u64,
     pub(crate) last_number: u64,
-    /// The segment that holds the batch before this file's first batch.
+    /// The number of the segment that holds the batch written just before this file's first batch.
     pub(crate) previous: u64,
     pub(crate) runs: BTreeMap<ShardId, ShardRecords>,
 }
@@ -42,13 +42,13 @@ pub(crate) struct ShardRecords {
     pub(crate) records: u32,
     pub(crate) points: Vec<SparseIndexEntry>,
     /// Only in a cold (compacted) file: each record's index minus the previous record's, or 0 for a
-    /// record that is in `points`.
+    /// record that has its own entry in the sparse index.
     pub(crate) deltas: Vec<u8>,
     pub(crate) references: ReferenceCounts,
     /// The approximate size of the referenced records, or `None` while the file is being written.
     /// It is maintained incrementally, because recounting is slow.
     pub(crate) sealed_live_bytes: Option<u64>,
-    /// Whether an installed checkpoint of the shard needs none of these records.
+    /// Whether the shard's current checkpoint needs none of these records, so they may be freed.
     pub(crate) free: bool,
 }
 
@@ -90,7 +90,6 @@ impl FileIndex {
             .sum()
     }
 
-    /// Returns the total size of all records.
     pub(crate) fn record_bytes(&self) -> u64 {
         let points = self.runs.values().flat_map(|run| &run.points);
         points.map(|point| u64::from(point.bytes)).sum()
@@ -214,7 +213,6 @@ impl ShardRecords {
         self.references = references;
     }
 
-    /// Sets all reference counts to zero.
     pub(crate) fn clear_references(&mut self) {
         self.references.reset_counts();
         self.sealed_live_bytes = self.sealed_live_bytes.map(|_| 0);
@@ -228,8 +226,8 @@ impl ShardRecords {
         self.references.shrink_to_fit();
     }
 
-    /// Returns the record's rank (its ordinal among the shard's records in this file), or `None` if
-    /// it is absent.
+    /// Returns the record's ordinal among the shard's records in this file, or `None` if it is
+    /// absent.
     pub(crate) fn ordinal_of(&self, index: u64) -> Option<u32> {
         let at = self.entry_at_or_before(index)?;
         let point = self.points.get(at)?;
@@ -265,7 +263,7 @@ impl ShardRecords {
         Some((u64::from(self.points.get(at)?.offset)..end, last))
     }
 
-    /// Iterates over the index and rank (ordinal in this file) of each record from `first` to
+    /// Iterates over the journal index and the ordinal in this file of each record from `first` to
     /// `last`.
     pub(crate) fn indexes_and_ordinals(
         &self,
@@ -403,8 +401,8 @@ impl ShardRecords {
         needed
     }
 
-    /// Calls `each` for every index from `first` to `last`, with the rank (ordinal in this file)
-    /// and approximate size of its record, if there is one.
+    /// Calls `each` for every index from `first` to `last`, with the ordinal in this file and
+    /// approximate size of its record, if there is one.
     fn for_each_index(
         &mut self,
         first: u64,

@@ -22,8 +22,8 @@ impl BackupPins {
         self.last_id
     }
 
-    /// Limits a backup's pin to the segments from batch number `floor` on. Returns false if the pin
-    /// was revoked because the disk was full.
+    /// Lets the segments before batch number `floor` be reused, because the backup has copied them.
+    /// Returns false if the backup's protection was revoked because the disk was full.
     pub(crate) fn advance_pin(&mut self, pin: u64, floor: u64) -> bool {
         self.floors.get_mut(&pin).map(|own| *own = floor).is_some()
     }

@@ -80,7 +80,6 @@ impl ReferenceCounts {
         }
     }
 
-    /// Sets every count to zero.
     pub(crate) fn reset_counts(&mut self) {
         self.bytes.fill(0);
         self.large.clear();
@@ -94,7 +93,7 @@ impl ReferenceCounts {
         self.live = 0;
     }
 
-    /// Returns how many records in this range of ranks (ordinals in the file) have references.
+    /// Returns how many records in this range of ordinals in the file have references.
     pub(crate) fn count_live_in(&self, ranks: std::ops::Range<u32>) -> u64 {
         if self.live == 0 {
             return 0;

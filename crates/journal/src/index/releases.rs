@@ -79,7 +79,7 @@ impl ReferenceChangeQueue {
         self.runs.push(change);
     }
 
-    /// Restores changes that could not be applied yet.
+    /// Puts reference count changes that could not be applied yet back in the queue.
     pub(crate) fn put_back(&mut self, runs: Vec<ReferenceChange>) {
         self.runs = runs;
     }

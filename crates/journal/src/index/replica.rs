@@ -14,12 +14,11 @@ impl<F> LocationIndex<F> {
         }
     }
 
-    /// Whether `protect_log_from` protects any of these records of the shard from being freed.
+    /// Whether any of these records of the shard must be kept for replication (`protect_log_from`).
     pub(crate) fn is_log_protected(&self, shard: ShardId, run: &ShardRecords) -> bool {
         (self.kept_from.get(&shard)).is_some_and(|first| run.last >= *first)
     }
 
-    /// Whether any file has records of the shard.
     pub(crate) fn has_shard_records(&self, shard: ShardId) -> bool {
         let shard_files = self.shards.get(&shard);
         shard_files
@@ -47,7 +46,7 @@ impl<F> LocationIndex<F> {
         }
     }
 
-    /// As [`LocationIndex::resolve_duplicates`], for the cold (compacted) files of one shard.
+    /// Counts each of a shard's duplicated records only in its newest cold (compacted) file.
     pub(crate) fn resolve_duplicates_of(&mut self, shard: ShardId) {
         let shard_files = self.shards.get(&shard);
         for file in shard_files

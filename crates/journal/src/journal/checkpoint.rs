@@ -84,7 +84,7 @@ impl Freeze {
     }
 }
 
-/// Returns `freeze` with its record index replaced. The simulation uses this to inject a bug.
+/// Returns the checkpoint position with another record index, to inject a bug in a simulation.
 pub fn freeze_at(freeze: Freeze, index: u64) -> Freeze {
     Freeze { index, ..freeze }
 }

@@ -49,7 +49,7 @@ struct PreparerState<F> {
     ready: VecDeque<Segment<F>>,
     /// The file numbers of the freed segments kept for reuse.
     spares: Vec<u64>,
-    /// The number of segments that the writer has taken since the last `trim_spares`.
+    /// The number of segments that the writer has used since spare files were last trimmed.
     taken: usize,
     /// The numbers of the completed segments whose sidecar (index file) is not written yet.
     sealed: Vec<u64>,
@@ -119,8 +119,8 @@ impl<D: Disk> Journal<D> {
                     drop(state);
                     self.notify_space_available();
                     if self.room.is_in_short_segment() {
-                        // Wake the writer, so that it moves from the short segment (the last resort
-                        // on a full disk) to the new one.
+                        // Wake the writer, so that it moves from the emergency segment, used on a
+                        // full disk, to the new one.
                         locked(&self.pending).commit_requested = true;
                         self.wake.notify_all();
                     }
@@ -161,9 +161,9 @@ impl<D: Disk> Journal<D> {
         Ok(Space::Ample)
     }
 
-    /// Returns the number of segments that the preparer thread should have ready. The last one is
-    /// deferred until half of the active segment is used: by then a freed segment may be available
-    /// for reuse, whose blocks are cheaper to write.
+    /// Returns the number of segments to have preallocated. The last one is deferred until half of
+    /// the active segment is used: by then a freed segment may be available for reuse, whose blocks
+    /// are cheaper to write.
     fn prepared_segments_target(&self) -> usize {
         let count = self.options.prepared_segments;
         if self.room.active_bytes_left() > self.options.segment_bytes / 2 {
@@ -321,8 +321,8 @@ impl<D: Disk> Journal<D> {
     /// As [`make_room`](Self::make_room), and reserves the room for the caller. Returns `None` if
     /// the disk has no room.
     pub fn reserve_room(&self, bytes: u64) -> Option<Reservation<'_>> {
-        // Allocate the space before reserving it, so that a failed attempt does not block other
-        // callers.
+        // Allocate the disk space before setting it aside, so that a failed attempt does not block
+        // other callers.
         let reservation = self
             .make_room(bytes)
             .then(|| self.room.reserve_bytes(bytes))?;
@@ -353,8 +353,8 @@ impl<D: Disk> Journal<D> {
         if since >= SAMPLE_RECORDS_MIN {
             let each = bytes.saturating_sub(estimate).div_ceil(since);
             let known = self.checkpoint_record_bytes.load(Ordering::Relaxed);
-            // Queues that are being drained can hide the checkpoint growth per record, so lower its
-            // estimate only slowly.
+            // Queues that are being drained shrink the checkpoint and so hide its growth per
+            // record; lower that estimate only slowly.
             let kept = known - known / 64;
             self.checkpoint_record_bytes
                 .store(each.max(kept), Ordering::Relaxed);
@@ -503,7 +503,7 @@ impl<D: Disk> Journal<D> {
         !locked(&self.preparer.state).ready.is_empty()
     }
 
-    /// Adds the prepared segments that recovery found to the available room.
+    /// Adds the preallocated segments that recovery found to the journal's free space.
     pub(crate) fn recount_prepared_space(&self) {
         self.update_prepared_space(&locked(&self.preparer.state));
     }
@@ -566,8 +566,8 @@ impl<D: Disk> Journal<D> {
         })
     }
 
-    /// Turns the `log-reserve` file into a short segment, the last resort on a full disk. Returns
-    /// `None` if the file is missing or too small.
+    /// Turns the `log-reserve` file into a small emergency segment for a full disk. Returns `None`
+    /// if the file is missing or too small.
     fn make_segment_from_log_reserve(&self, length: u64) -> io::Result<Option<Segment<D::File>>> {
         let kept = match self.disk.open(LOG_RESERVE).and_then(|file| file.len()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),

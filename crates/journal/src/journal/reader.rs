@@ -193,8 +193,7 @@ impl<D: Disk> Journal<D> {
         }
     }
 
-    /// Records move from the pending buffer to the in-flight buffer to disk, so search in that
-    /// order.
+    /// Records move from the append buffer to the write buffer to disk, so search in that order.
     fn read_uncommitted(&self, position: Position) -> Option<Vec<u8>> {
         let pending = locked(&self.pending)
             .buffer
@@ -273,7 +272,7 @@ fn record_gone_errors<T>(
 struct ReadGroup<F> {
     segment: Segment<F>,
     extent: Range<u64>,
-    /// The last record index known to start in `extent`. Records up to it need no further lookup.
+    /// The last record known to start in the byte range to read. Records up to it need no lookup.
     last_index_in_range: u64,
     wanted: Vec<(usize, Position)>,
 }
@@ -467,8 +466,8 @@ pub(crate) fn limit_read_range(extent: &Range<u64>) -> Range<u64> {
     start..(start + POINT_DISTANCE_MAX + record::HEADER_BYTES).min(end)
 }
 
-/// Returns the last record index known to start in the byte range to be read, or 0 if `bounded`
-/// shortens that range.
+/// Returns the last record index known to start in the byte range to be read, or 0 if
+/// `limit_read_range` shortens that range.
 fn last_index_in_range<F>(location: &Location<F>) -> u64 {
     if limit_read_range(&location.extent) == location.extent {
         location.last
@@ -481,8 +480,8 @@ fn clone_error(error: &std::io::Error) -> std::io::Error {
     std::io::Error::new(error.kind(), error.to_string())
 }
 
-/// The minimum number of requested records for reading their whole byte range at once. With fewer,
-/// the unwanted records at both ends of the range would outweigh the requested ones.
+/// The minimum number of requested records for which the whole byte range is read at once. With
+/// fewer, the unwanted records at both ends of the range would outweigh the requested ones.
 const DENSE_RECORDS_MIN: usize = 128;
 const GROUP_BYTES_MAX: u64 = 256 << 10;
 /// The maximum number of attempts when files are freed between the lookup and the read.

@@ -136,7 +136,7 @@ impl<D: Disk> Journal<D> {
         self.schedule_reserve_check();
         match done {
             Err(error) if is_disk_full(&error) || error.kind() == io::ErrorKind::NotFound => {
-                // Reclamation cannot proceed, so reset its backlog to zero. Otherwise publishers
+                // Compaction cannot proceed, so report no reclaimable bytes. Otherwise publishers
                 // would stay throttled.
                 self.debt.store(0, Ordering::Relaxed);
                 self.notify_space_available();
@@ -430,7 +430,7 @@ fn reclaimable_files<F>(
         .collect()
 }
 
-/// The unreferenced space, in segments, that is tolerated before it counts as reclamation backlog.
+/// The garbage, in segments, that is tolerated before it counts as a backlog for compaction.
 const TOLERATED_SEGMENTS: u64 = 2;
 const FILES_PER_STEP_MAX: usize = 64;
 const SMALL_FILES_MAX: usize = 8;

@@ -72,7 +72,7 @@ impl<D: Disk> Journal<D> {
             || self.free_bytes().is_none_or(|free| bytes <= free / 2)
     }
 
-    /// Writes a checkpoint into space that was reserved for it, when the disk is full.
+    /// Writes a checkpoint into a file that was preallocated for it, when the disk is full.
     pub(crate) fn write_checkpoint_in_reserve(
         &self,
         name: &str,

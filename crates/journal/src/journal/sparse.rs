@@ -46,8 +46,8 @@ pub(crate) struct RecordOffsetCache {
 struct CachedRecordOffsets {
     /// The offset within the extent and the size of each of the shard's records, in `RECORD_ALIGNMENT`.
     records: Box<[(u16, u16)]>,
-    /// The number of reads until these offsets are evicted. By then every record has probably been
-    /// read.
+    /// The number of reads until these cached offsets are evicted; by then all their records were
+    /// probably read.
     reads_left: usize,
 }
 
@@ -248,8 +248,8 @@ impl<F: DiskFile> RecordExtent<F> {
         (self.segment.id, self.bytes.start)
     }
 
-    /// Calculates the record's byte range, assuming that the extent's records are contiguous and of
-    /// equal size.
+    /// Calculates the record's byte range, assuming that its neighbours are contiguous and of equal
+    /// size.
     fn predict_record_range(&self) -> Option<Range<u64>> {
         let size = u64::from(self.record_bytes.checked_div(self.records)?);
         let is_even = self.record_bytes.is_multiple_of(self.records);
@@ -257,8 +257,8 @@ impl<F: DiskFile> RecordExtent<F> {
         (is_even && size.is_multiple_of(RECORD_ALIGNMENT)).then_some(start..start + size)
     }
 
-    /// Reads the extent into `buffer` up to the shard's last record, and returns the records'
-    /// offsets and sizes.
+    /// Reads a range of records into `buffer` up to the shard's last one, and returns their offsets
+    /// and sizes.
     fn scan_record_offsets(&self, shard: ShardId, buffer: &mut Vec<u8>) -> Vec<(u16, u16)> {
         let mut records = Vec::with_capacity(self.records as usize);
         let (start, mut at) = (self.bytes.start, 0);
@@ -287,8 +287,8 @@ impl<F: DiskFile> RecordExtent<F> {
         records
     }
 
-    /// Appends the next piece of the extent to `buffer`. Returns false at the end, or if the read
-    /// fails.
+    /// Appends the next part of the byte range to `buffer`. Returns false at its end, or if the
+    /// read fails.
     fn read_next_piece(&self, buffer: &mut Vec<u8>) -> bool {
         let have = buffer.len();
         let length = to_usize(self.bytes.end - self.bytes.start).min(have + PIECE_BYTES);
@@ -306,7 +306,7 @@ fn record_byte_range<F>(records: &[(u16, u16)], extent: &RecordExtent<F>) -> Opt
 }
 
 impl RecordOffsetCache {
-    /// Returns a record's cached byte range. Evicts the extent's offsets after the expected number
+    /// Returns a record's cached byte range. Evicts it and its neighbours after the expected number
     /// of reads.
     fn take_record_range<F: DiskFile>(&self, extent: &RecordExtent<F>) -> Option<Range<u64>> {
         let mut all = locked(&self.layouts);

@@ -51,7 +51,7 @@ pub(crate) struct Writer<F> {
     pub(crate) builder: BatchBuilder,
     /// A moving average of the length of batches.
     pub(crate) typical_bytes: u64,
-    /// `Some` while the records taken for the current commit need further batches.
+    /// `Some` while the current commit has records left that need further batches.
     pub(crate) progress: Option<FlushProgress>,
 }
 
@@ -185,7 +185,7 @@ impl<D: Disk> Journal<D> {
         self.write_batch(writer, target).map(drop)
     }
 
-    /// Reserves space for a full disk again, from what checkpoints have freed, without waiting for
+    /// Reserves emergency disk space again, from what checkpoints have freed, without waiting for
     /// the journal's threads. See [`is_reserve_exhausted`](Self::is_reserve_exhausted).
     pub fn renew_reserve(&self) -> Result<(), StorageError> {
         self.prepare()?;
@@ -193,8 +193,8 @@ impl<D: Disk> Journal<D> {
         left.map_err(|error| self.fail(error))
     }
 
-    /// Switches from the short segment (the last resort on a full disk) to a regular one as soon as
-    /// that is prepared, so that the short one can be reused.
+    /// Switches from the emergency segment, used on a full disk, to a regular one as soon as that
+    /// is prepared, so that the emergency segment can be reused.
     fn leave_short_segment(&self, writer: &mut Writer<D::File>) -> Result<(), StorageError> {
         if self.room.is_in_short_segment() && self.has_prepared_segment() {
             self.roll_segment(writer, 0)?;
@@ -214,7 +214,7 @@ impl<D: Disk> Journal<D> {
         Ok((commit.records > 0).then_some(commit))
     }
 
-    /// Writes the next batch from the in-flight buffer, or else from the pending records.
+    /// Writes the next batch of the current commit, or else starts one with the pending records.
     fn commit_batch(
         &self,
         writer: &mut Writer<D::File>,

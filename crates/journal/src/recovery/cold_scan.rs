@@ -93,7 +93,7 @@ pub(crate) fn rebuild_file_index<F: DiskFile>(
                 visitor.quarantined(position, class, damage);
                 found
             }
-            // Which records were lost is determined later, when the recovered state refers to them.
+            // Which records were lost is determined later, when the recovered queues refer to them.
             ScanEvent::Missing(missing) => {
                 let line = format!("{name} has lost records: {}", missing.damage);
                 return report.segments_damaged.push(line);

@@ -83,8 +83,8 @@ impl ContinuityChecker {
         }
         let end = position.index.saturating_add(found.span).saturating_sub(1);
         self.last.insert(position.shard, end);
-        // Segments below the checkpoint may have been freed, so a gap there counts only if damage
-        // explains it.
+        // Segments before the checkpoint may have been freed, so missing records there count as
+        // lost only if damage explains them.
         let base = seen.unwrap_or(0).max(covered.min(position.index - 1));
         for last in [seen.unwrap_or(base), base] {
             let count = (position.index - 1).saturating_sub(last);
@@ -181,7 +181,7 @@ impl ContinuityChecker {
 
     /// Attributes `count` missing records to damage: first to damaged headers that identify them,
     /// then to the earliest damage that is not known to affect other records. If several damaged
-    /// places are involved, the topology class takes precedence.
+    /// places are involved, the records are assumed to be topology if any may be.
     fn attribute_gap_to_damage(&mut self, first: Position, count: u64) -> Option<(Class, Damage)> {
         // If a batch header is damaged, its record count is unknown, so it can account for one gap
         // of any size.
@@ -254,8 +254,8 @@ fn count_identified_in_range(missing: &MissingRecords, first: Position, count: u
     named.count() as u64
 }
 
-/// Returns how many records the damage may have destroyed, excluding those identified as outside
-/// the range.
+/// Returns how many records the damage may have destroyed, except those known to be outside the
+/// range.
 fn count_possibly_in_range(missing: &MissingRecords, first: Position, count: u64) -> u64 {
     let hints = missing.hints.iter();
     let others = hints.filter(|hint| hint.is_corrected && !is_hint_in_range(hint, first, count));

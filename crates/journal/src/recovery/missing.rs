@@ -115,7 +115,7 @@ pub(crate) fn missing_required_files<F>(listing: &DirectoryListing<F>) -> Vec<Fi
     let is_replaced = |name: &FileName| {
         name.as_checkpoint().is_some_and(|(shard, index)| {
             current.get(&shard).is_some_and(|newest| index <= *newest)
-                // The log walk determines whether the log can replace a damaged checkpoint.
+                // The scan of the log decides whether its records can replace a damaged checkpoint.
                 || listing.checkpoints.damaged.contains(&(shard, index))
         })
     };

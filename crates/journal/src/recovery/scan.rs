@@ -92,7 +92,7 @@ impl ScannedRecord {
         self.header.flags & DROPPED != 0
     }
 
-    /// Whether this record only fills a hole left by a repair.
+    /// Whether this record only fills the space of damaged bytes after a repair.
     pub(crate) fn is_filler(&self) -> bool {
         self.header.flags & FILLER != 0
     }
@@ -102,7 +102,7 @@ impl ScannedRecord {
 #[derive(Clone, Debug)]
 pub(crate) struct MissingRecords {
     pub(crate) damage: Damage,
-    /// The classes that the records may have had.
+    /// The classes (kinds, such as message or topology) that the lost records may have had.
     pub(crate) classes: RecordClassSet,
     /// The number of records, if their batch header is intact.
     pub(crate) count: Option<u64>,
@@ -371,7 +371,7 @@ impl Scanner<'_> {
     }
 }
 
-/// Returns the class of a missing record if known, and otherwise the most critical one possible.
+/// Returns the class (kind) of a missing record if known, and otherwise the most critical possible.
 pub(crate) fn assumed_class(missing: &MissingRecords) -> Class {
     match missing.hints.as_slice() {
         [hint] if hint.is_corrected && missing.count == Some(1) => hint.header.class,

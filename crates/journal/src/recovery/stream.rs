@@ -106,7 +106,7 @@ impl ReadWindow {
 
 impl<F: DiskFile> SegmentFile<F> {
     /// Continues `scan` over the intact batches, and passes each record on with its payload.
-    /// Returns whether the log of this segment ends there, with no trace of a later write.
+    /// Returns whether the segment's data ends there, with no trace of a later write.
     pub(crate) fn stream_intact_batches(
         &self,
         scan: &mut ScanSummary,
@@ -125,7 +125,7 @@ impl<F: DiskFile> SegmentFile<F> {
         thread::scope(|scope| {
             let reader = scope.spawn(move || {
                 self.read_verified_batches(start, written, |window| {
-                    // The receiver is gone only after a panic, which the scope passes on.
+                    // The channel closes only after a panic, which the thread scope propagates.
                     drop(verified.send(window));
                     to_reuse.try_recv().unwrap_or_else(|_| ReadWindow::new())
                 })

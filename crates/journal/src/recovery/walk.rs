@@ -171,7 +171,7 @@ impl LogWalk {
         last.is_some()
     }
 
-    /// Whether all records of the segment lie below the checkpoints of their shards.
+    /// Whether checkpoints of their shards already include all records of the segment.
     fn is_covered_by_checkpoints(&self, contents: &FileIndex) -> bool {
         let mut runs = contents.runs.iter();
         runs.all(|(shard, run)| run.last <= self.continuity.checkpoint_index(*shard))
@@ -379,7 +379,7 @@ impl LogWalk {
             damage,
         });
         if class == Class::Topology {
-            // The checkpoint already includes the effect of a record that it covers.
+            // Do not replay a record before the checkpoint, which already includes its effect.
             if position.index <= self.continuity.checkpoint_index(position.shard) {
                 return Ok(());
             }

@@ -388,7 +388,7 @@ impl<F> SegmentPatch<'_, F> {
         }
     }
 
-    /// Assigns a lost range to a damaged region that keeps the shard's records in index order.
+    /// Chooses the damaged region for the placeholder of lost records, keeping them in index order.
     fn assign_to_damaged_region(
         &self,
         run: LostRange,

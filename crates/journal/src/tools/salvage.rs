@@ -228,7 +228,7 @@ fn write_gap_placeholders<'a, D: Disk>(
     walk: &LogWalk,
     gaps: impl Iterator<Item = &'a RecordGap>,
 ) -> io::Result<Vec<String>> {
-    // For each segment, the last unused batch number before it.
+    // For each segment, the last unused batch number before it, for a placeholder segment.
     let mut unused = BTreeMap::new();
     let (mut free, mut before) = (None, 0);
     for (segment_file, contents) in listing.used.iter().zip(&walk.contents) {
@@ -240,7 +240,7 @@ fn write_gap_placeholders<'a, D: Disk>(
     }
     let mut gap_segments: BTreeMap<u64, Vec<&RecordGap>> = BTreeMap::new();
     for gap in gaps {
-        // The placeholder must come after the earlier records of its shard.
+        // The placeholder for lost records must come after the earlier records of its shard.
         let has_earlier = |file: &&FileIndex| {
             let run = file.runs.get(&gap.shard);
             run.is_some_and(|run| run.first < gap.first)

@@ -18,7 +18,7 @@ pub struct TopicNotes<'a> {
     pub qos: u8,
     /// The topic name.
     pub topic: &'a [u8],
-    /// The rest of the message's notes: metadata for AMQP, such as dead-letter history.
+    /// The rest of the message's internal metadata: the AMQP part, such as dead-letter history.
     pub others: &'a [u8],
     /// The MQTT properties as on the wire, without their length.
     pub properties: &'a [u8],
@@ -46,7 +46,7 @@ impl<'a> TopicNotes<'a> {
         out.put(self.properties);
     }
 
-    /// Parses a message's notes; `None` if they contain no MQTT metadata.
+    /// Parses a message's internal metadata; `None` if it has no MQTT part.
     pub fn read(notes: &'a [u8]) -> Option<Self> {
         let mut reader = Reader::new(notes);
         let first = reader.u8().ok().filter(|first| first & TOPIC_MARKER != 0)?;

@@ -9,7 +9,7 @@ impl Options {
     /// QoS 0 with Retain As Published.
     pub(crate) const RETAIN_AS_PUBLISHED: Self = Self(8);
 
-    /// No Local and Retain As Published, which the subscriptions of a bridge have.
+    /// No Local and Retain As Published, the options that an MQTT bridge subscribes with.
     pub const BRIDGE: Self = Self(4 | 8);
 
     /// Marks a subscription that was suspended (its permission was lost) and that the client then

@@ -165,19 +165,19 @@ impl Copy<'_> {
 /// An outgoing PUBLISH that owns its message, unlike a [`Copy`].
 #[derive(Clone, Debug)]
 pub struct OwnedCopy {
-    /// As in [`Copy`].
+    /// The packet identifier; 0 for QoS 0.
     pub packet_id: u16,
-    /// As in [`Copy`].
+    /// Quality of service.
     pub qos: u8,
-    /// As in [`Copy`].
+    /// The DUP flag: the message may have been sent before.
     pub dup: bool,
-    /// As in [`Copy`].
+    /// The retain flag.
     pub retain: bool,
-    /// As in [`Copy`].
+    /// The subscription identifiers.
     pub ids: Box<[u32]>,
-    /// As in [`Copy`].
+    /// The remaining message expiry interval, in seconds.
     pub expiry: Option<u32>,
-    /// As in [`Copy`].
+    /// The message to send.
     pub message: Arc<Message>,
 }
 

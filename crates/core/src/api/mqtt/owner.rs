@@ -22,7 +22,7 @@ pub enum SessionOwner {
     User(Name),
     /// A client identified by this name in its TLS certificate, without a user account.
     Certificate(Name),
-    /// Any other user. Version 0.1.0 stored every owner in this form.
+    /// Any other user, stored as the bare name. Version 0.1.0 stored every owner in this form.
     Unmarked(Name),
 }
 
@@ -33,8 +33,8 @@ const CERTIFICATE: u8 = 0xFD;
 const UNVERIFIED: u8 = 0xFC;
 
 impl SessionOwner {
-    /// The owner of the local sessions of bridges, which no topic rule restricts. No user has the
-    /// empty name.
+    /// The owner of MQTT bridges' local sessions, which no topic permission restricts. No user has
+    /// the empty name.
     pub fn bridge() -> Self {
         Self::User(Name::empty())
     }
@@ -86,7 +86,7 @@ impl SessionOwner {
     }
 
     /// Returns the unauthenticated user name that an anonymous client sent, if it selects topic
-    /// rules.
+    /// permissions.
     pub fn unverified_name(&self) -> Option<&Name> {
         match self {
             Self::Unverified { given, .. } => Some(given),
@@ -94,7 +94,7 @@ impl SessionOwner {
         }
     }
 
-    /// Whether a client of `other` may resume a session of this owner.
+    /// Whether a client that logged in as `other` may resume a session of this owner.
     pub fn admits(&self, other: &Self) -> bool {
         let is_unmarked = matches!(self, Self::Unmarked(_));
         self.encode() == other.encode()

@@ -82,7 +82,7 @@ pub struct SessionOpen {
     pub receive_max: u16,
     /// The will message.
     pub will: Option<Box<Will>>,
-    /// One of [`crate::SessionSettings::other_exchanges`], to use instead of the default.
+    /// An exchange from [`crate::SessionSettings::other_exchanges`] to use instead of the default.
     pub exchange: Option<Name>,
     /// The client's topic permissions; `None` allows everything.
     pub rights: Option<Arc<TopicRights>>,
@@ -110,7 +110,7 @@ pub struct TopicPublish<'a> {
     pub retain: bool,
     /// Topic name.
     pub topic: &'a [u8],
-    /// As in [`TopicNotes::properties`].
+    /// The MQTT properties as on the wire, without their length.
     pub properties: &'a [u8],
     /// Message expiry interval in seconds.
     pub expiry: Option<u32>,

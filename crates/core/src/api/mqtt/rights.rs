@@ -29,7 +29,7 @@ impl TopicRights {
         self.allows(&self.write, topic)
     }
 
-    /// The first filter that denies that topic.
+    /// Returns the first deny filter that matches the topic.
     pub fn denying(&self, topic: &[u8]) -> Option<&Bytes> {
         let mut filters = self.denied.iter().map(|(filter, _)| filter);
         filters.find(|filter| matches(filter, topic))

@@ -39,7 +39,7 @@ pub struct StreamEntry<'a> {
 }
 
 impl<'a> StreamEntry<'a> {
-    /// Reads an entry without looking into its data.
+    /// Reads one message or sub-entry batch, without parsing its content.
     #[inline]
     pub fn read(reader: &mut Reader<'a>) -> Result<Self, Truncated> {
         let start = reader.rest();
@@ -154,7 +154,7 @@ impl<'a> BatchBuilder<'a> {
         }
     }
 
-    /// Adds the entries of a stored batch, unless it has filter values or is not a batch.
+    /// Adds the messages of a stored batch, unless it has filter values or is not a batch.
     pub(crate) fn add_stored_batch(&mut self, message: &'a Message) -> Option<()> {
         let batch = Batch::from_message(message).filter(|batch| batch.filter_values.is_empty())?;
         let mut reader = Reader::new(message.inline_body());

@@ -13,7 +13,7 @@ use super::batch::{Batch, StreamEntry, contiguous_body};
 pub struct Chunk {
     /// The number of the receiving subscription.
     pub subscription: u8,
-    /// When its first message was appended, in milliseconds since 1970.
+    /// When the chunk's first message was appended, in milliseconds since 1970.
     pub time_ms: u64,
     /// The first offset of the stream's newest entry, and the journal index at which that entry is
     /// committed.
@@ -27,7 +27,7 @@ pub struct Chunk {
     pub(crate) from: u64,
 }
 
-/// What [`Chunk::write`] has written.
+/// The first offset and the counts of the messages that [`Chunk::write`] has encoded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChunkContent {
     /// The offset of the first message.

@@ -60,7 +60,7 @@ pub enum StreamAction<'a> {
         subscription: u8,
         credit: u16,
     },
-    /// The answer to a [`StreamOutput::Update`].
+    /// The client's answer to a single active consumer update ([`StreamOutput::Update`]).
     Updated {
         correlation: u32,
         start: Option<StartOffset>,
@@ -114,7 +114,7 @@ pub enum StreamAction<'a> {
 pub enum StreamError {
     /// There is no such stream or super stream.
     NoStream,
-    /// The name is taken.
+    /// A stream with this name already exists.
     StreamExists,
     /// The connection has no such publisher.
     NoPublisher,
@@ -153,7 +153,7 @@ pub enum StreamReply {
     Number(u64),
     /// The partitions of a super stream.
     Streams(Vec<Name>),
-    /// Each stream that was asked for, and why it cannot be used, if so.
+    /// Each requested stream, with an error if it cannot be used.
     Metadata(Vec<(Bytes, Option<StreamError>)>),
     /// The stream's first offset, the first offset of its newest entry, and its last offset; `None`
     /// if it has no messages.

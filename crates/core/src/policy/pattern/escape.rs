@@ -5,7 +5,7 @@ use super::set::ByteSet;
 use super::translate::{ParseResult, PatternFragment, RECURSION, Translator};
 
 impl Translator<'_> {
-    /// Reads an escape after its backslash.
+    /// Translates an escape sequence whose backslash was just read.
     pub(super) fn translate_escape(&mut self) -> ParseResult<PatternFragment> {
         if let Some(group) = self.parse_backreference_number() {
             return self.translate_backreference(group);

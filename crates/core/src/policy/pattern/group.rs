@@ -12,7 +12,7 @@ pub(super) struct CaptureGroup<'a> {
 }
 
 impl<'a> Translator<'a> {
-    /// Reads a group after its `(`.
+    /// Translates a regex group whose `(` was just read.
     pub(super) fn translate_group(&mut self) -> ParseResult<PatternFragment> {
         if self.rest.starts_with(b"*") {
             return Err("verbs and options of the form (*NAME) are not supported".into());

@@ -3,7 +3,6 @@
 
 use super::engine::INNER_NEWLINE;
 
-/// A set of bytes.
 #[derive(Clone, Copy)]
 pub(super) struct ByteSet([bool; 256]);
 
@@ -62,7 +61,7 @@ impl ByteSet {
         Self::from_ranges(LETTERS).union(&Self::from_ranges(b"09__"))
     }
 
-    /// The set of an escape such as `\d` or `\D`.
+    /// Returns the bytes that an escape such as `\d` or `\D` matches.
     pub(super) fn from_escape_letter(letter: u8) -> Option<Self> {
         let set = match letter.to_ascii_lowercase() {
             b'd' => Self::from_ranges(b"09"),
@@ -75,12 +74,12 @@ impl ByteSet {
         Some(set.negated_if(letter.is_ascii_uppercase()))
     }
 
-    /// The set of `[:name:]`.
+    /// Returns the bytes that the POSIX class `[:name:]` matches.
     pub(super) fn from_posix_class(name: &[u8], is_caseless: bool) -> Option<Self> {
         Some(match name {
             b"alnum" => Self::from_ranges(LETTERS).union(&Self::from_ranges(b"09")),
             b"alpha" => Self::from_ranges(LETTERS),
-            // Erlang's tables count all of Latin-1.
+            // Erlang's `re` includes the Latin-1 characters above 127 in this class.
             b"ascii" => Self::ALL,
             b"blank" => Self::from_ranges(b"\t\t  "),
             b"cntrl" => Self::from_ranges(CONTROL),
@@ -100,7 +99,7 @@ impl ByteSet {
         })
     }
 
-    /// The set of `\p{name}`.
+    /// Returns the bytes that the Unicode property `\p{name}` matches.
     pub(super) fn from_unicode_property(name: &[u8]) -> Option<Self> {
         match name {
             b"" => None,

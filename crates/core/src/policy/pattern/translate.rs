@@ -179,8 +179,8 @@ impl<'a> Translator<'a> {
         let is_possessive = self.consume_unless_quoted(b"+");
         let is_lazy = !is_possessive && self.consume_unless_quoted(b"?") != self.flags.is_lazy;
         if is_leading_set && !is_possessive {
-            // Repeat a leading set only `min` times: the search tries every start position anyway,
-            // and a leading `.*` would make it quadratic.
+            // Repeat a leading character class only `min` times: the search tries every start
+            // position anyway, and a leading `.*` would make it quadratic.
             max = Some(min);
         }
         let max = max.map(|max| max.to_string()).unwrap_or_default();

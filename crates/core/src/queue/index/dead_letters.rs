@@ -46,8 +46,8 @@ pub(crate) enum DeadLetterContent {
 }
 
 impl Index {
-    /// Marks the entries in `ranges` as unacknowledged, without a consumer. They must be ready,
-    /// except during recovery. Returns the sequences found, in order.
+    /// Takes the entries in `ranges` for dead-lettering: they become unacknowledged, without a
+    /// consumer. They must be ready, except during recovery. Returns the sequences found, in order.
     pub(crate) fn take_for_dead_letter(&mut self, ranges: &[Range]) -> Vec<Sequence> {
         let mut taken = TakenEntries {
             durable: self.durable,

@@ -8,8 +8,8 @@ use menzil_model::fact::{Range, Returned};
 use super::Index;
 use crate::queue::item::{Item, LoadedItem};
 
-/// Entries that wait for a delayed retry. They still expire on time. Invariant: all collections
-/// describe the same entries.
+/// Entries that wait for a delayed retry. They still expire on time. Invariant: all fields describe
+/// the same entries.
 #[derive(Debug, Default)]
 pub(super) struct DelayedRetries {
     entries: BTreeMap<Sequence, (u64, LoadedItem)>,
@@ -58,7 +58,6 @@ impl DelayedRetries {
 }
 
 impl Index {
-    /// Returns an unacknowledged entry.
     pub(crate) fn unacked_item(&self, sequence: Sequence) -> Option<&Item> {
         self.unsettled.get(sequence).map(|loaded| &loaded.item)
     }
@@ -188,7 +187,7 @@ impl Index {
         }
     }
 
-    /// The delivery counts of entries that are not in a page, for a checkpoint.
+    /// The delivery counts of entries that are not in an index page, for a checkpoint.
     pub(crate) fn snapshot_delivery_counts(&self) -> Vec<Returned> {
         let ready = self.requeued.values().chain(&self.head).chain(&self.tail);
         let mut all: Vec<Returned> = (ready.chain(self.unsettled.iter()))

@@ -12,7 +12,7 @@ pub(super) struct ExpiryBound {
     first: u64,
     /// The latest expiry time of all inserted entries.
     last: u64,
-    /// Entries expire in queue order.
+    /// Whether the entries expire in queue order.
     in_order: bool,
 }
 
@@ -44,8 +44,8 @@ impl ExpiryBound {
         self.in_order &= expires_at.is_none();
     }
 
-    /// Updates the bound for a requeued entry. Requeued entries are kept in a separate map, so
-    /// `group_records_by_shard` is not affected.
+    /// Updates the earliest expiry time for a requeued entry. Requeued entries are kept in a
+    /// separate map, so `in_order` is not affected.
     pub(super) fn record_requeue(&mut self, expires_at: Option<u64>) {
         self.first = self.first.min(expires_at.unwrap_or(NEVER));
     }

@@ -21,7 +21,7 @@ pub(crate) enum ContentState {
     OnDisk,
 }
 
-/// The progress of read-ahead.
+/// The progress of reading a queue's next messages from disk before they are delivered.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ReadAhead {
     /// The number of reads in progress.
@@ -33,7 +33,6 @@ pub(super) struct ReadAhead {
 }
 
 impl ReadAhead {
-    /// Records a delivery.
     pub(super) fn record_delivery(&mut self) {
         self.undelivered = self.undelivered.saturating_sub(1);
     }
@@ -166,8 +165,8 @@ impl Index {
         wanted
     }
 
-    /// Unpacks pages, and a packed tail, until the head has `count` entries. The head stays within
-    /// two read batches plus one page.
+    /// Decodes index pages and the newest entries until `count` entries are in the list of next
+    /// entries (the head). That list stays within two disk read batches plus one page.
     fn unpack_pages_into_head(&mut self, count: usize) {
         let most = 2 * self.entries_per_page().max(super::insertion::HEAD_ENTRIES);
         while self.head.len() < count.min(most) {
@@ -215,7 +214,7 @@ pub(super) fn find_entry_mut(
     sequence: Sequence,
 ) -> Option<&mut LoadedItem> {
     let first = list.front()?.sequence();
-    // If there are no gaps, the index is the difference between the sequences.
+    // If the sequences are consecutive, the position is the distance from the first one.
     let likely = usize::try_from(sequence.0.checked_sub(first.0)?).ok()?;
     let at = match list.get(likely) {
         Some(loaded) if loaded.sequence() == sequence => likely,

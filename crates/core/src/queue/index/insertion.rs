@@ -17,34 +17,34 @@ use super::Index;
 use crate::queue::item::LoadedItem;
 use crate::queue::page::{Page, PageForm};
 
-/// The maximum total number of entries in pages that are kept unpacked for insertions, excluding
-/// the most recent such page.
+/// The most queue entries in index pages that stay decoded for insertions, excluding the most
+/// recently used page.
 const OPEN_ENTRIES_MAX: u64 = 2048;
 
-/// The maximum number of pages that are kept unpacked for insertions.
+/// The most index pages that stay decoded, so that entries can be inserted cheaply.
 const OPEN_PAGES_MAX: usize = 32;
 
-/// A packed page buffers inserted entries up to the page size divided by this number. The buffer
-/// stays in memory even if no more entries arrive.
+/// An encoded index page buffers inserted entries up to the page size divided by this number. The
+/// buffer stays in memory even if no more entries arrive.
 const BUFFER_DIVISOR: usize = 8;
 
-/// The minimum capacity of a page's insertion buffer.
+/// The minimum number of inserted entries that an encoded index page buffers.
 const BUFFER_ENTRIES_MIN: usize = 2;
 
-/// The number of entries that the head may have to hold, whatever the page size: enough for two
-/// read batches.
+/// The number of entries at the front of a queue that may stay decoded, whatever the page size:
+/// enough for two disk read batches.
 pub(super) const HEAD_ENTRIES: usize = 512;
 
-/// A page that was unpacked for insertions. It may since have been removed or packed again.
+/// An index page that was decoded to insert entries. It may since have been removed or re-encoded.
 #[derive(Clone, Copy, Debug)]
 struct UnpackedPage {
-    /// The last entry of the page.
+    /// The last entry of the index page.
     last: Sequence,
     /// The most recently inserted entry.
     newest: Sequence,
 }
 
-/// The pages that are kept unpacked for insertions, least recently used first.
+/// The index pages that stay decoded for insertions, least recently used first.
 #[derive(Debug, Default)]
 pub(super) struct UnpackedPages(Vec<UnpackedPage>);
 
@@ -77,7 +77,7 @@ impl Index {
         }
     }
 
-    /// Packs the end of an oversized head into pages, keeping the entries that are delivered soon.
+    /// If too many entries at the front of the queue are decoded, encodes the later ones.
     fn split_oversized_head(&mut self) {
         let keep = 2 * self.entries_per_page().max(HEAD_ENTRIES);
         if self.head.len() < 2 * keep {
@@ -86,7 +86,7 @@ impl Index {
         while self.head.len() > keep {
             let at = keep.max(self.head.len() - self.entries_per_page());
             let mut entries: Vec<LoadedItem> = self.head.split_off(at).into();
-            // Cancel pending disk reads: their results cannot be attached to entries inside a page.
+            // Cancel pending disk reads: an entry in an encoded index page cannot hold its message.
             for loaded in &mut entries {
                 loaded.is_loading = false;
             }
@@ -97,8 +97,8 @@ impl Index {
         self.head.shrink_to(2 * keep);
     }
 
-    /// Inserts an entry into page `at`. If the entry precedes that page, and the previous page is
-    /// unpacked and has room, appends it to the previous page instead.
+    /// Inserts a queue entry into index page `at`. If the entry precedes that page, and the
+    /// previous page is decoded and has room, appends it to the previous page instead.
     fn insert_into_page(&mut self, at: usize, loaded: LoadedItem) {
         let (entries_max, sequence) = (2 * self.entries_per_page(), loaded.sequence());
         let beside_max = (self.entries_per_page() / BUFFER_DIVISOR).max(BUFFER_ENTRIES_MIN);
@@ -143,8 +143,8 @@ impl Index {
         self.opened = Some(opened);
     }
 
-    /// Splits a page after `cut` entries, packs one part and leaves the other unpacked. Returns the
-    /// last sequence of the unpacked part.
+    /// Splits an index page after `cut` entries, encodes one part and leaves the other decoded.
+    /// Returns the last sequence of the decoded part.
     fn split_page(&mut self, at: usize, cut: usize, closes_front: bool) -> Option<Sequence> {
         let page = self.pages.get_mut(at)?;
         let mut front = page.take_entries(self.durable);
@@ -166,7 +166,7 @@ impl Index {
         Some(open)
     }
 
-    /// Packs the least recently used of the unpacked pages until the limits allow unpacking
+    /// Re-encodes the least recently used decoded index pages, until the limits allow decoding
     /// another. Page positions do not change.
     fn repack_oldest_pages(&mut self, opened: &mut Vec<UnpackedPage>) {
         let count_of = |spot: &UnpackedPage| {
@@ -187,7 +187,7 @@ impl Index {
         }
     }
 
-    /// Checks the limits on unpacked pages, page sizes and insertion buffers; for tests.
+    /// Checks the limits on decoded index pages, page sizes and insertion buffers; for tests.
     pub(super) fn check_pages(&self) {
         let is_open = |page: &&Page| match &page.form {
             PageForm::Packed(_) => false,
@@ -209,7 +209,7 @@ impl Index {
     }
 }
 
-/// Returns the position of the unpacked page that ends with `last`.
+/// Returns the position of the decoded index page whose last entry is `last`.
 fn find_unpacked_page(pages: &VecDeque<Page>, last: Sequence) -> Option<usize> {
     let at = pages.partition_point(|page| page.last < last);
     let page = pages.get(at).filter(|page| page.last == last)?;
@@ -227,7 +227,7 @@ impl Page {
         matches!(self.form, PageForm::Plain(_))
     }
 
-    /// Returns the number of entries of an unpacked page up to and including `sequence`.
+    /// Returns the number of entries in a decoded index page up to and including `sequence`.
     fn count_up_to(&self, sequence: Sequence) -> usize {
         match &self.form {
             PageForm::Packed(_) => 0,
@@ -237,7 +237,7 @@ impl Page {
         }
     }
 
-    /// Whether the page is packed and its insertion buffer can take the entry.
+    /// Whether the index page is encoded and can buffer the entry without being decoded.
     fn can_buffer_entry(&self, loaded: &LoadedItem, most: usize) -> bool {
         match &self.form {
             PageForm::Packed(page) => {
@@ -249,7 +249,7 @@ impl Page {
         }
     }
 
-    /// Adds an entry to the page's insertion buffer.
+    /// Buffers an inserted entry, so that the index page need not be decoded.
     fn buffer_entry(&mut self, loaded: &LoadedItem) {
         self.add_to_totals(loaded);
         if let PageForm::Packed(page) = &mut self.form {
@@ -269,8 +269,7 @@ impl Page {
         self.last = self.last.max(loaded.sequence());
     }
 
-    /// Converts the page to a plain list and inserts an entry. Returns the entry's index in the
-    /// list.
+    /// Decodes the index page into a list and inserts an entry. Returns the entry's position in it.
     fn insert(&mut self, loaded: LoadedItem, durable: bool) -> usize {
         self.add_to_totals(&loaded);
         self.unpack_in_place(durable);

@@ -15,8 +15,8 @@ impl Index {
         self.transient_bytes & self.pageable_mask
     }
 
-    /// Inserts an entry that is too far from the head to keep its message in memory, and pages the
-    /// message out to disk. If the pager has no room, the message stays in memory.
+    /// Inserts an entry that is too far back in the queue to keep its message in memory, and pages
+    /// the message out to disk. If there is no disk space, the message stays in memory.
     #[cold]
     pub(super) fn insert_and_page_out(&mut self, item: Item, content: Option<Arc<Message>>) {
         let mut loaded = LoadedItem::new(item, content);
@@ -25,7 +25,7 @@ impl Index {
     }
 
     /// Pages out all messages, except the last one delivered, which is probably still being sent,
-    /// and with `keeps_next` the next one to be delivered. False if the pager ran out of room.
+    /// and with `keeps_next` the next one to be delivered. False if disk space ran out.
     pub(crate) fn page_out(&mut self, keeps_next: bool) -> bool {
         if self.pageable_bytes() == 0 {
             return true;

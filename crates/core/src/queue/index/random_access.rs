@@ -1,7 +1,7 @@
 //! Access to ready entries at any position, for queues that skip some entries.
 //!
-//! Entries near the head are reached by unpacking pages into the head. Entries further back are
-//! moved from their page to the map of requeued entries, so that the pages before them stay packed.
+//! Entries near the front are reached by decoding their index pages. Later entries are moved from
+//! their page to the map of requeued entries, so that the pages before them stay encoded.
 
 use std::sync::Arc;
 
@@ -13,16 +13,16 @@ use super::{Index, LoadedItem};
 use crate::api::FetchRequest;
 use crate::queue::item::Item;
 
-/// The size of the head, in pages, at which no more pages are unpacked into it.
+/// The most index pages at the front of a queue that are decoded to reach an entry.
 const HEAD_PAGES_MAX: usize = 8;
 
-/// The number of entries that may be held outside their pages, for random access, before they are
-/// packed again.
+/// The number of entries that may be taken out of their index pages for random access, before they
+/// are encoded again.
 const UNPACKED_MAX: usize = 4096;
 
 impl Index {
-    /// Returns the first ready entry in the range. If the entry is in a page, it is taken out so
-    /// that it can be accessed directly.
+    /// Returns the first ready entry in the range. An entry in an encoded index page is taken out
+    /// of it, so that it can be accessed directly.
     pub(crate) fn first_ready_in_range(
         &mut self,
         Range { first, last }: Range,
@@ -43,8 +43,8 @@ impl Index {
         found.min().filter(|found| *found <= last)
     }
 
-    /// Moves the entries in `first..=last` from the first page that has any into the `requeued`
-    /// map, unless that map already has an earlier entry of the range.
+    /// Moves the entries in `first..=last` from the first index page that has any into the
+    /// `requeued` map, unless that map already has an earlier entry of the range.
     fn unpack_range(&mut self, first: Sequence, last: Sequence) {
         let at = self.pages.partition_point(|page| page.last < first);
         if at == self.pages.len() && self.last_ordered_sequence() >= Some(first) {
@@ -64,14 +64,14 @@ impl Index {
         self.requeued.extend(taken);
     }
 
-    /// Returns the entries that were taken out for random access to their pages, if there are many.
+    /// Puts entries that were taken out for random access back into index pages, if there are many.
     pub(crate) fn repack_excess_entries(&mut self) {
         if self.requeued.len() > UNPACKED_MAX.max(4 * self.entries_per_page()) {
             self.pack_requeued();
         }
     }
 
-    /// The first ready entries of these ranges, in order.
+    /// Returns the first ready entries in these sequence ranges, in order.
     pub(crate) fn ready_in_ranges(&mut self, ranges: &[Range], most: usize) -> Vec<Sequence> {
         let mut run = Vec::new();
         for mut range in ranges.iter().copied() {
@@ -99,7 +99,7 @@ impl Index {
         Some((loaded.item, loaded.content.as_deref(), body))
     }
 
-    /// Like [`Index::take_head`], for any ready entry.
+    /// Marks any ready entry as unacknowledged and returns it, like [`Index::take_head`].
     pub(crate) fn take_for_delivery(
         &mut self,
         sequence: Sequence,
@@ -109,7 +109,7 @@ impl Index {
         Some(self.mark_unacked(loaded))
     }
 
-    /// Like [`Index::request_reads`], for the given entries.
+    /// Returns the disk reads for the messages of the given entries, and marks them as requested.
     pub(crate) fn request_reads_for(
         &mut self,
         sequences: &[Sequence],
@@ -146,7 +146,7 @@ impl Index {
         returned.or_else(|| find_entry_mut(&mut self.head, sequence))
     }
 
-    /// Unpacks pages into the head until the head includes `sequence` or reaches its size limit.
+    /// Decodes the queue's first entries, up to `sequence` or the limit on decoded entries.
     fn extend_head_to(&mut self, sequence: Sequence) {
         while (self.head.back()).is_none_or(|last| last.sequence() < sequence)
             && self.head.len() < HEAD_PAGES_MAX * self.entries_per_page()
@@ -154,7 +154,7 @@ impl Index {
         {}
     }
 
-    /// Appends the next page, or the tail, to the head. Returns false if nothing follows the head.
+    /// Decodes the next block of entries into the list of next entries. False if none follow.
     fn extend_head_by_one_page(&mut self) -> bool {
         if let Some(page) = self.pages.pop_front() {
             page.append_to(&mut self.head, self.durable);

@@ -19,7 +19,7 @@ pub(crate) trait RemovalSink {
     fn loaded_entry(&mut self, loaded: &LoadedItem) {
         self.entry(&loaded.item);
     }
-    /// Called for a page that was removed whole.
+    /// Called for a whole index page of removed entries.
     fn page(&mut self, page: Page);
 }
 
@@ -123,8 +123,8 @@ impl Index {
         taken
     }
 
-    /// Removes every entry in the ascending ranges. Pages that are entirely within a range are
-    /// removed without unpacking.
+    /// Removes every entry in the ascending ranges. Index pages that are entirely within a range
+    /// are removed without decoding.
     pub(crate) fn remove_ranges(&mut self, ranges: &[Range], gone: &mut impl RemovalSink) {
         if let [Range { first, last }] = ranges
             && first == last
@@ -152,7 +152,6 @@ impl Index {
         self.refill_head();
     }
 
-    /// Removes every entry.
     pub(crate) fn clear(&mut self, gone: &mut impl RemovalSink) {
         let all = Range {
             first: Sequence(0),
@@ -161,8 +160,8 @@ impl Index {
         self.remove_ranges(&[all], gone);
     }
 
-    /// Prepares the packed tail of the queue for a removal: turns it into a page if the ranges
-    /// cover all of it, or unpacks it if they may cover a part.
+    /// Prepares the queue's newest encoded entries for a removal: makes them an index page if the
+    /// ranges cover all of them, or decodes them if the ranges may cover a part.
     fn prepare_tail_for_removal(&mut self, ranges: &[Range]) {
         let first = self.packed_tail.entries().next();
         let (Some(first), Some(last)) = (first, self.packed_tail.last()) else {

@@ -10,11 +10,11 @@ use super::Index;
 use crate::queue::item::LoadedItem;
 use crate::queue::page::Page;
 
-/// The maximum number of requeued entries that are merged with a page at once.
+/// The maximum number of requeued entries that are merged into an index page at once.
 const MERGED_AT_ONCE: usize = 8192;
 
 impl Index {
-    /// Merges the requeued entries back into the queue's pages if there are enough to fill one.
+    /// Merges the requeued entries back into the index pages if there are enough to fill one.
     #[inline]
     pub(crate) fn pack_requeued(&mut self) {
         if self.requeued.len() >= self.entries_per_page() {
@@ -54,9 +54,9 @@ impl Index {
         self.refill_head();
     }
 
-    /// Inserts sorted entries as pages of equal size before the page `at`.
+    /// Inserts sorted queue entries as index pages of equal size before the page `at`.
     fn insert_pages(&mut self, at: usize, mut entries: Vec<LoadedItem>) {
-        // Cancel pending disk reads: their results cannot be attached to entries inside a page.
+        // Cancel pending disk reads: an entry in an encoded index page cannot hold its message.
         for loaded in &mut entries {
             loaded.is_loading = false;
         }

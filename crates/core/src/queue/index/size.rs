@@ -20,8 +20,8 @@ impl Index {
         index + self.content_bytes + self.transient_bytes
     }
 
-    /// Estimates the memory of packed pages from a sample. Unpacked pages count as 0 here, because
-    /// their entries are included in the memory of their messages.
+    /// Estimates the memory of encoded index pages from a sample. Decoded pages count as 0 here,
+    /// because their entries are included in the memory of their messages.
     fn page_bytes(&self) -> u64 {
         let step = self.pages.len().div_ceil(PAGES_SAMPLED).max(1);
         let some = self.pages.iter().step_by(step);

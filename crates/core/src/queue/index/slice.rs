@@ -1,7 +1,7 @@
 //! Snapshots of consecutive entries, for browsing a queue without changing it.
 //!
-//! A packed page may be in scratch space. A [`EntriesSnapshot`] therefore only shares the pages that it
-//! needs, and they are unpacked after the shard is unlocked.
+//! An encoded index page may be on disk. An [`EntriesSnapshot`] therefore only shares the pages
+//! that it needs, and they are decoded after the shard is unlocked.
 
 use menzil_model::Sequence;
 
@@ -26,12 +26,12 @@ pub enum EntryState {
 pub(crate) struct EntriesSnapshot {
     first: Sequence,
     count: usize,
-    /// The entries that are not in `pages`, each with the time at which its retry delay ends, if it
+    /// The entries that are not in the encoded `pages`, each with the end of its retry delay, if it
     /// has one.
     entries: Vec<(LoadedItem, Option<u64>)>,
     pages: Vec<Page>,
-    /// The number of entries from `first` to the end of the queue, plus those that precede `first`
-    /// in the first of `pages`.
+    /// The number of entries from `first` to the end of the queue, plus those before `first` in the
+    /// snapshot's first index page.
     remaining: u64,
     durable: bool,
     recovered: DeliveredBeforeCrash,
@@ -39,7 +39,7 @@ pub(crate) struct EntriesSnapshot {
 
 impl EntriesSnapshot {
     /// Returns the entries of the snapshot in order, and the number of entries that the queue had
-    /// from the first of them onward. It may read pages from disk.
+    /// from the first of them onward. It may read index pages from disk.
     pub(crate) fn into_entries(self) -> (Vec<(LoadedItem, Option<u64>)>, u64) {
         let (mut entries, mut remaining) = (self.entries, self.remaining);
         let paged = self.pages.into_iter();

@@ -427,7 +427,7 @@ fn entries_inserted_out_of_order_are_packed() {
     }
 }
 
-/// The main cost of an insertion in the middle is unpacking and repacking a page.
+/// The main cost of inserting in the middle of a queue is decoding and re-encoding an index page.
 #[test]
 fn first_insertions_into_a_page_do_not_unpack_it() {
     let mut index = Index::new(64, true, PageBudget::new(None, u64::MAX));

@@ -1,4 +1,4 @@
-//! The retained messages that a replay will add to one queue, in order: pages of references to
+//! The retained messages that a replay will add to one queue, in order: encoded references to
 //! journal records, and messages that exist only in memory.
 
 use std::collections::VecDeque;
@@ -21,7 +21,7 @@ pub(crate) struct MemoryOnlyMessage {
 /// Consecutive matching messages that are either all in the journal or all in memory only.
 #[derive(Debug)]
 pub(crate) enum MatchedMessages {
-    /// A page of references to journal records, with sequences from 1, and their count.
+    /// Encoded references to messages in the journal, numbered from 1, and their count.
     Stored(StoredPage, u64),
     /// Messages that exist only in memory.
     Volatile(Vec<MemoryOnlyMessage>),
@@ -30,9 +30,9 @@ pub(crate) enum MatchedMessages {
 /// The retained messages that a replay has matched for one queue, in order.
 #[derive(Debug, Default)]
 pub(crate) struct ReplayMatches {
-    /// The matching messages that are already sealed (packed into pages).
+    /// The earlier matching messages, already compactly encoded.
     runs: VecDeque<MatchedMessages>,
-    /// The latest matching messages, which are not packed into pages yet.
+    /// The latest matching messages, which are not compactly encoded yet.
     open: VecDeque<(Item, Option<Arc<Message>>)>,
     count: u64,
 }
@@ -54,7 +54,7 @@ impl ReplayMatches {
         }
     }
 
-    /// Packs the latest matching messages if there are enough to fill a page.
+    /// Compactly encodes the latest matching messages if there are enough to fill an index page.
     pub(crate) fn pack_if_page_is_full(
         &mut self,
         page_entries: usize,
@@ -66,7 +66,7 @@ impl ReplayMatches {
         }
     }
 
-    /// Packs all remaining matching messages into pages.
+    /// Compactly encodes all remaining matching messages.
     pub(crate) fn pack_remaining(
         &mut self,
         page_entries: usize,
@@ -157,7 +157,7 @@ impl ReplayMatches {
         gone
     }
 
-    /// Returns the matches that [`Self::pack_remaining`] has packed, in order.
+    /// Returns the matching messages in order, as [`Self::pack_remaining`] has encoded them.
     pub(crate) fn into_packed_matches(self) -> impl Iterator<Item = MatchedMessages> {
         self.runs.into_iter()
     }

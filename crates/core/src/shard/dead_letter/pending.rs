@@ -20,7 +20,6 @@ const READ_MESSAGES_MAX: usize = 512;
 pub(super) const RETRY_DELAY_MS: u64 = 1000;
 
 impl Queues {
-    /// Marks an unacknowledged entry for dead-lettering.
     pub(in crate::shard) fn mark_for_dead_letter(
         &mut self,
         (id, slot): (QueueId, SlotIndex),
@@ -61,7 +60,7 @@ impl Queues {
         }
     }
 
-    /// Applies the journal fact `Dying`, which marks entries for dead-lettering.
+    /// Applies the journal record that marks entries as waiting to be dead-lettered.
     pub(in crate::shard) fn apply_pending_dead_letters(
         &mut self,
         id: QueueId,

@@ -32,7 +32,7 @@ pub(in crate::shard) struct DeadLetterState {
     /// The number of messages that the current call may still dead-letter.
     moves: u32,
     bytes: u64,
-    /// Queues whose remaining work continues in the next call into the shard.
+    /// Queues with dead-lettering work left over for the next call into the shard.
     unfinished: Vec<QueueId>,
     pub(super) refused: VecDeque<RefusedPublish>,
     pub(super) refused_bytes: u64,
@@ -47,8 +47,8 @@ pub(in crate::shard) struct DeadLetterState {
 struct BlockedSource {
     by: QueueId,
     source: QueueId,
-    /// The bytes of room needed before a retry. Without this check, a queue that refuses its own
-    /// dead letters would wake itself forever.
+    /// The bytes of room that the target queue needs before a retry. Without this check, a queue
+    /// that refuses its own dead letters would trigger retries forever.
     weight: u64,
 }
 
@@ -75,7 +75,7 @@ struct HeldNack {
 }
 
 impl DeadLetterState {
-    /// Drops the held nacks of a closed channel.
+    /// Drops the deferred publisher nacks of a closed channel.
     pub(in crate::shard) fn drop_held_nacks(&mut self, channel: ChannelKey) {
         self.held_nacks.retain(|_, held| held.channel != channel);
     }
@@ -85,7 +85,7 @@ impl DeadLetterState {
         !self.unfinished.is_empty() || !self.refused.is_empty()
     }
 
-    /// Whether the queue has work left for the next call.
+    /// Whether the queue has dead-lettering work left for the next call into the shard.
     pub(in crate::shard) fn has_unfinished_work(&self, id: QueueId) -> bool {
         self.unfinished.contains(&id)
     }
@@ -99,13 +99,13 @@ impl DeadLetterState {
         self.bytes = self.bytes.saturating_sub(message.total_bytes());
     }
 
-    /// Resets the budget for a new call into the shard.
+    /// Resets how many messages and bytes may be dead-lettered, for a new call into the shard.
     pub(in crate::shard) fn reset_budget(&mut self) {
         self.moves = DEAD_LETTERS_PER_CALL;
         self.bytes = DEAD_LETTER_BYTES_PER_CALL;
     }
 
-    /// Schedules the queue's remaining work for the next call.
+    /// Schedules the queue's remaining dead-lettering for the next call into the shard.
     pub(in crate::shard) fn resume_in_next_call(&mut self, id: QueueId) {
         if !self.unfinished.contains(&id) {
             self.unfinished.push(id);
@@ -153,7 +153,7 @@ impl DeadLetterState {
         !self.waiting.is_empty()
     }
 
-    /// Counts one dead-letter copy as written or dropped, and sends the nack after the last one.
+    /// Counts a dead letter of a refused publish as done, and sends the nack after the last one.
     pub(super) fn complete_refused_copy(
         &mut self,
         cx: &mut Context<'_>,
@@ -210,8 +210,7 @@ impl DeadLetterState {
                 "a nack is held for a closed channel"
             );
         }
-        // `waiting` and `unfinished` may name deleted queues, which are skipped when they are
-        // reached.
+        // `waiting` and `unfinished` may name deleted queues, which are skipped later.
         let blocked: Set<_> = self
             .waiting
             .iter()
@@ -247,7 +246,7 @@ impl DeadLetterState {
         }
     }
 
-    /// Like `schedule_refused_copies`, for a refused dead letter or delayed message.
+    /// Schedules dead-lettering of a dead letter or delayed message that target queues refused.
     pub(in crate::shard) fn schedule_refused_republish(
         &mut self,
         queues: &mut Queues,
@@ -260,8 +259,8 @@ impl DeadLetterState {
         self.schedule_refused_copies(queues, watch, &admission.dead_letters, message, nack_id);
     }
 
-    /// Schedules a refused message for the dead-letter exchange of each queue in `by`. The held
-    /// nack `nack_id`, if any, also waits for these copies.
+    /// Schedules a refused message for the dead-letter exchange of each queue in `by`. The deferred
+    /// publisher nack `nack_id`, if any, waits for these dead letters.
     fn schedule_refused_copies(
         &mut self,
         queues: &mut Queues,
@@ -318,7 +317,7 @@ impl DeadLetterState {
         self.complete_refused_copy(cx, queues, Some(id), 0);
     }
 
-    /// Takes the queues that the previous call left unfinished.
+    /// Takes the queues whose dead-lettering the previous call into the shard left unfinished.
     pub(in crate::shard) fn take_unfinished(&mut self) -> Vec<QueueId> {
         std::mem::take(&mut self.unfinished)
     }

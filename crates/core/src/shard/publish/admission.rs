@@ -29,7 +29,7 @@ pub(in crate::shard) struct PendingEntries {
     by_queue: Map<QueueId, PendingQueueEntries>,
     pub(super) order: SmallVec<[QueueId; 2]>,
     keys: PendingDeduplicationKeys,
-    /// The existing chunk records of the message's large body, if any.
+    /// The journal records that already hold the chunks of the message's large body, if any.
     pub(in crate::shard) chunks: Chunks,
 }
 
@@ -92,8 +92,8 @@ pub(in crate::shard) struct Admission {
     pub(in crate::shard) is_disk_full: bool,
     /// The queues in which the message is a duplicate.
     pub(in crate::shard) duplicates: Duplicates,
-    /// Facts written in the same journal record as the message, such as its MQTT retained state or
-    /// packet identifier.
+    /// Other state changes written in the message's journal record, such as its MQTT retained state
+    /// or packet identifier.
     pub(in crate::shard) companions: Vec<Fact>,
     /// Whether the message should have become an MQTT retained message but there was no room.
     pub(in crate::shard) is_not_retained: bool,
@@ -105,7 +105,7 @@ impl Admission {
         !self.refused_by.is_empty() || self.is_not_retained
     }
 
-    /// Whether the message, or a fact in `companions`, must be written to the journal.
+    /// Whether the message, or a state change that accompanies it, must be written to the journal.
     pub(in crate::shard) fn needs_journal_record(&self) -> bool {
         self.has_durable_entry() || !self.companions.is_empty()
     }
@@ -115,15 +115,14 @@ impl Admission {
         rules::is_stored(&self.entries)
     }
 
-    /// Whether the publish changes anything: it creates a queue entry or has a fact in
-    /// `companions`.
+    /// Whether the publish changes anything: it creates a queue entry or changes MQTT state.
     pub(in crate::shard) fn is_accepted(&self) -> bool {
         !self.entries.is_empty() || !self.companions.is_empty()
     }
 
-    /// Builds the message's `Published` fact, which will be at position `part` in its journal
-    /// record, and returns it with `companions`. `chunks` are the existing records of a large body;
-    /// if empty, they are written now.
+    /// Builds the journal fact for the published message, which will be at position `part` in its
+    /// record, and returns it with the accompanying facts. `chunks` are the existing records of a
+    /// large body; if empty, they are written now.
     pub(in crate::shard) fn into_facts(
         mut self,
         cx: &mut Context<'_>,
@@ -157,8 +156,8 @@ impl Admission {
         (published, self.companions)
     }
 
-    /// Whether a queue other than the hidden queue of an exchange accepts the message or already
-    /// has it.
+    /// Whether a queue accepts the message or already has it, not counting exchanges that retain or
+    /// delay it.
     pub(in crate::shard) fn reaches_a_queue(&self) -> bool {
         let mut entries = self.entries.iter();
         !self.duplicates.is_empty() || entries.any(|entry| !entry.queue.is_store())

@@ -45,7 +45,7 @@ pub(in crate::shard) fn write_or_share_chunks(
     }
 }
 
-/// Like [`write_chunks`], but adds references to existing chunk records.
+/// Like [`write_chunks`], but reuses the body chunks that are already in the journal.
 fn share_chunks(
     cx: &mut Context<'_>,
     message: &Message,

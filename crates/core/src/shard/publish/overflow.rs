@@ -27,8 +27,8 @@ impl Queues {
             && self.immediate_capacity(clients, id) <= count
     }
 
-    /// Builds the facts for the entries that length limits drop because of `pending`, each with
-    /// whether it is durable.
+    /// Builds the journal facts that drop the oldest entries to make room for the `pending` ones,
+    /// each with whether it is durable.
     pub(in crate::shard) fn overflow_facts(
         &self,
         clients: &Clients,

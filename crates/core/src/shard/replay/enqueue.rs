@@ -76,8 +76,8 @@ impl Shard {
         Ok(())
     }
 
-    /// Applies a replay's fact about a transient binding or message. A transient message that
-    /// enters a quorum queue gets its own journal record, and the reply to the bind waits for it.
+    /// Applies the replay of a transient binding or message. A transient message that enters a
+    /// quorum queue gets its own journal record, and the reply to the bind waits for it.
     fn record_transient_replay_fact(&mut self, cx: &mut Context<'_>, mut fact: Fact) {
         let mut durable = false;
         if let Fact::Published(published) = &mut fact
@@ -158,7 +158,7 @@ impl Queues {
     }
 }
 
-/// The totals of the replayed entries already accepted for one queue.
+/// The count and size of the replayed messages that one queue has accepted so far.
 #[derive(Clone, Copy, Debug)]
 struct QueueTotals {
     queue: QueueId,

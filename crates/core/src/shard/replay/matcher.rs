@@ -50,8 +50,8 @@ impl ReplayMatcher<'_> {
             self.match_entries(cx, replay, entries);
             return;
         }
-        // The replay keeps copied messages in memory until it completes, so smaller reads would
-        // save no memory.
+        // The replay keeps copied messages in memory until it completes, so smaller disk reads
+        // would save no memory.
         let run_bytes = if has_copies {
             READ_BATCH_BYTES_MAX
         } else {
@@ -130,7 +130,7 @@ impl ReplayMatcher<'_> {
             None if must_copy => Vec::new(),
             None => match (&replay.probe, replay.binding.destination) {
                 (None, Destination::Queue(queue)) => vec![queue],
-                // The record of the message is gone.
+                // The message's journal record could not be read.
                 _ => Vec::new(),
             },
         };
@@ -183,7 +183,7 @@ impl ReplayMatcher<'_> {
                 let targets = &mut *self.targets;
                 let _routed = self.topology.route(exchange, &keys, &properties, targets);
                 let queues = targets.queues().iter().chain(targets.stores());
-                // An ingest rule stores messages when they are published, not again in a replay.
+                // Messages are copied to a database when published, not again when replayed.
                 queues.copied().filter(|id| !id.is_backlog()).collect()
             }
         }

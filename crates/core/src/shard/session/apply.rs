@@ -81,9 +81,9 @@ impl Shard {
             }
             SessionChange::PacketReceived { packet_id } => {
                 if let Some(session) = self.queues.session_by_id(id) {
-                    // The map holds the record's journal index, where 0 means "not in the journal".
-                    // A fact restored from a checkpoint has index 0 but is committed, so store at
-                    // least 1.
+                    // The map holds the journal index of the received QoS 2 message, where 0 means
+                    // "not in the journal". One restored from a checkpoint has index 0 but is
+                    // committed, so store at least 1.
                     session.received.insert(packet_id, origin.index.max(1));
                 }
             }

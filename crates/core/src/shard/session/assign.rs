@@ -167,7 +167,7 @@ impl Shard {
         Some(here)
     }
 
-    /// Assigns an entry to a member without writing the assignment to the journal. After a crash, a
+    /// Assigns a shared subscription's entry to a member without journaling that. After a crash, a
     /// durable entry is ready in the shared subscription's queue again.
     fn assign_without_journaling(
         &mut self,
@@ -229,7 +229,7 @@ impl Shard {
         self.queues.schedule_queue_at(session, place);
     }
 
-    /// Writes all durable assignments to the journal as one record.
+    /// Journals, as one record, which member got each durable message of a shared subscription.
     fn record_assignments(
         &mut self,
         cx: &mut Context<'_>,
@@ -392,8 +392,8 @@ impl Queues {
             && (passes || fits && out + waiting < u64::from(client.receive_max))
     }
 
-    /// Returns the fact that marks the only assigned entry as delivered, if that entry is sure to
-    /// be sent in this call. It shares the assignment's journal record.
+    /// Returns the journal fact that marks a shared subscription's only assigned message as
+    /// delivered, if it is sure to be sent at once. It goes in the same record as the assignment.
     fn delivering_fact_for_assignment(
         &self,
         session: QueueId,

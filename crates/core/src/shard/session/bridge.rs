@@ -40,13 +40,13 @@ impl ExchangeRoutingBuffers {
 pub(in super::super) struct Subscribers {
     pub(in super::super) sessions: Vec<SessionTarget>,
     pub(in super::super) groups: Vec<(QueueId, SlotIndex)>,
-    /// The backlog queues of the collections whose topic rules match the message's topic.
+    /// The database ingest queues whose rules match the message's topic.
     pub(in super::super) backlogs: Vec<QueueId>,
     /// The message's MQTT metadata, as encoded `TopicNotes`; empty if its routing key is not a
     /// valid topic or has no recipient.
     pub(in super::super) notes: Vec<u8>,
     pub(in super::super) retains: bool,
-    /// The work spent on matching Redis clients' patterns, in steps of [`crate::budget`].
+    /// The CPU time spent on matching Redis clients' glob patterns, in steps of [`crate::budget`].
     pattern_steps: u64,
 }
 
@@ -110,7 +110,7 @@ impl Shard {
         self.budget.spend(found.pattern_steps);
         for backlog in found.backlogs {
             if !route.queues().any(|queue| queue == backlog) {
-                // Insert at the front, because the hidden queues of exchanges must stay last.
+                // Insert at the front: the queues of retained and delayed messages must stay last.
                 route.targets.insert(0, (backlog, SlotIndex::default()));
             }
         }
@@ -195,8 +195,8 @@ impl Router<'_> {
                 &mut found.groups,
             );
             if self.sessions.has_patterns {
-                // A routing key is so short that matching it against one session's patterns cannot
-                // exceed the shard's work budget.
+                // A routing key is so short that matching it against one session's Redis glob
+                // patterns cannot exceed the shard's CPU budget.
                 found.pattern_steps = self.queues.match_patterns(topic, &mut route);
             }
         }

@@ -371,8 +371,8 @@ pub(super) fn seconds_left(expires_at: u64, now: u64) -> u32 {
     u32::try_from(left).unwrap_or(u32::MAX)
 }
 
-/// Returns the sequence after the last entry that can be delivered now, so that one record marks
-/// all those entries as delivered and no others.
+/// Returns the sequence after the last entry that can be delivered now, so that one journal record
+/// marks exactly those entries as delivered.
 fn deliverable_range_end(queue: &Queue, link: &SessionConnection, mut credit: i64) -> Sequence {
     let session = queue.role.session();
     let out = session.map_or(0, |session| session.in_flight.len());
@@ -395,8 +395,8 @@ fn deliverable_range_end(queue: &Queue, link: &SessionConnection, mut credit: i6
         }
         let bytes = item.extent.total_bytes + DELIVERY_OVERHEAD_BYTES;
         credit = credit.saturating_sub(i64::try_from(bytes).unwrap_or(i64::MAX));
-        // Only durable entries extend the range: after a crash, a new entry can reuse the sequence
-        // of one that was not in the journal.
+        // Only durable entries are marked as delivered: after a crash, a new entry can reuse the
+        // sequence of one that was not in the journal.
         last = last.max(item.durable.then_some(item.sequence));
     }
     last.map_or(Sequence(0), |last| Sequence(last.0 + 1))

@@ -162,8 +162,8 @@ impl Sessions {
 }
 
 impl Queues {
-    /// Splits the sessions of a route in two: those to which a QoS 0 PUBLISH is sent at once, ahead
-    /// of their queued entries, and the others.
+    /// Splits a route's MQTT sessions in two: those to which a QoS 0 PUBLISH is sent at once, ahead
+    /// of their queued messages, and the others.
     pub(super) fn split_by_immediate_delivery(
         &self,
         clients: &Clients,

@@ -223,7 +223,7 @@ fn summary_of(queue: &Queue) -> Option<SessionSummary> {
     })
 }
 
-/// Limits the search for retained messages during one hold of the shard's lock.
+/// Limits the work of one search for retained messages, because the shard is locked meanwhile.
 const RETAINED_PAGE_BUDGET: SearchBudget = SearchBudget {
     topics: 256,
     bytes: 256 << 10,

@@ -130,7 +130,7 @@ pub(super) struct Sessions {
     bridge: bridge::ExchangeRoutingBuffers,
     /// Whether any session has had Redis patterns since startup.
     has_patterns: bool,
-    /// Whether any session has had topic rules since startup.
+    /// Whether any session has had per-topic permissions since startup.
     has_rules: bool,
     pub(super) qos0: qos0::Qos0Backlogs,
 }
@@ -198,7 +198,6 @@ impl Shard {
 }
 
 impl Clients {
-    /// Returns the session of a connection.
     fn session_of(&self, connection: ConnectionId) -> Option<(QueueId, SlotIndex)> {
         self.connections.get(&connection)?.session
     }

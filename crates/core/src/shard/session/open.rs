@@ -13,7 +13,7 @@ use crate::mqtt::{EndReason, SessionConnection, SessionOpen, SessionOutput, Sess
 /// The expiry interval of a session that never expires.
 pub(super) const NEVER_EXPIRES: u32 = u32::MAX;
 
-/// A will up to this size fits in the checkpoint space reserved for its session.
+/// A will up to this size fits in the disk space that each session reserves for checkpoints.
 const SMALL_WILL_BYTES: u64 = 512;
 
 impl Shard {
@@ -48,7 +48,7 @@ impl Shard {
             }
             self.take_over_session(cx, id, open.clean_start || is_foreign);
         }
-        // The session may have ended with its previous connection.
+        // Closing the previous connection may have ended the session.
         let existing = self.sessions.clients.get(&open.client_id).copied();
         let present = existing.and_then(|id| Some((id, self.queues.by_id.slot_of(&id)?)));
         let at = match present {
@@ -109,8 +109,8 @@ impl Shard {
     ) -> ((QueueId, SlotIndex), u64) {
         let state = self.settings.sessions.initial_state(open);
         if let Some(queue) = self.queues.by_id.get_by_slot_mut(at.1, at.0) {
-            // Checkpoints omit `revoked_below`, so treat every queued entry as possibly belonging
-            // to a suspended subscription.
+            // Checkpoints do not record which queued messages predate a loss of permission
+            // (`revoked_below`), so assume that any of them may.
             let end = queue.sequence_for_new_message(0, 0, 0);
             let session = queue.role.session_mut();
             if let Some(session) = session.filter(|one| one.subscriptions.has_suspended()) {
@@ -202,7 +202,7 @@ impl Shard {
         let will = state.will.take_if(|_| is_due || is_over);
         self.handle_shared_member_disconnect(cx, at.0);
         if let Some(will) = will {
-            // Publish before the will's removal is recorded, or a crash in between would lose it.
+            // Publish the will before journaling its removal, or a crash in between would lose it.
             self.publish_will(cx, at.0, &will, is_interrupted);
         }
         if is_over {
@@ -322,7 +322,7 @@ impl Shard {
 }
 
 impl Sessions {
-    /// Whether this CONNECT would take over the session of an MQTT bridge. The driver normally
+    /// Whether this CONNECT would take over the session of an MQTT bridge. The server normally
     /// refuses such a client first, with a reason; this check covers a bridge that started since.
     fn would_replace_bridge(&self, queues: &Queues, open: &SessionOpen) -> bool {
         let queue = self.queue_of_client(queues, &open.client_id);

@@ -20,8 +20,8 @@ use crate::mqtt::{DeliveryFlags, Member, SessionConnection};
 use crate::queue::session_sequence;
 
 impl Shard {
-    /// Sends messages from the session's next shared subscription, ahead of the session's own
-    /// backlog. The backlog gets a turn after the last shared subscription.
+    /// Sends messages from the session's next shared subscription, ahead of the messages in its own
+    /// queue. That queue is served after the last shared subscription.
     pub(super) fn serve_next_shared_subscription(
         &mut self,
         cx: &mut Context<'_>,
@@ -35,8 +35,8 @@ impl Shard {
         let Some(session) = session.filter(|session| session.subscriptions.has_shared()) else {
             return;
         };
-        // Send nothing out of order if the session's backlog is short, its client is full, or
-        // entries that were assigned to it earlier are still unsent.
+        // Send nothing out of order if the session's own queue is short, its client cannot accept
+        // more, or shared messages assigned to it earlier are still unsent.
         if queue.index.ready_count() < ASSIGNED_READY_MAX
             || session.is_window_full(client)
             || !self.clients.session_has_credit(client)

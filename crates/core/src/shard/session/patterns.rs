@@ -13,11 +13,11 @@ use super::super::{DiscardReason, Shard};
 use crate::budget::CpuBudget;
 use crate::mqtt::{Glob, SessionTarget, TopicPublish, TopicRoute};
 
-/// The work, in steps of [`crate::budget`], that one session's patterns may always use for a
-/// message. It is about the cost of a delivery.
+/// The CPU time, in steps of [`crate::budget`], that one session's Redis glob patterns may always
+/// use for a message. It is about the cost of a delivery.
 const GUARANTEED_STEPS: u64 = 1024;
 
-/// The cost of comparing a topic with the prefix of a pattern, in steps of [`crate::budget`].
+/// The CPU cost of comparing a topic with a glob's literal prefix, in steps of [`crate::budget`].
 const PREFIX_STEPS: u64 = 8;
 
 impl Shard {
@@ -53,8 +53,8 @@ impl Shard {
 }
 
 impl Queues {
-    /// Like [`Self::match_patterns`], but within the shard's work budget. If the budget is too
-    /// small for all sessions, those that need more than an equal share of it miss the message.
+    /// Like [`Self::match_patterns`], but within the shard's CPU budget. If that is too small for
+    /// the globs of all sessions, those that need more than an equal share of it miss the message.
     #[inline(never)]
     pub(super) fn match_patterns_in_budget(
         &mut self,
@@ -85,8 +85,8 @@ impl Queues {
         budget.spend(steps);
     }
 
-    /// Removes from a route the sessions whose patterns exclude the topic. Returns the work done,
-    /// in steps of [`crate::budget`].
+    /// Removes from a route the sessions whose Redis glob patterns exclude the topic. Returns the
+    /// CPU time used, in steps of [`crate::budget`].
     pub(super) fn match_patterns(&self, topic: &[u8], route: &mut TopicRoute) -> u64 {
         let mut all_steps = 0;
         route.sessions.retain(|target| {
@@ -97,8 +97,8 @@ impl Queues {
             let steps = session.pattern_matching_cost(topic) + patterns * PREFIX_STEPS;
             let is_admitted = session.redis_patterns_match(topic);
             all_steps += steps;
-            // Charge this work again for each message: the Redis connection repeats the matching to
-            // tell its client which patterns matched.
+            // Count this CPU time again for each message: the Redis connection repeats the matching
+            // to tell its client which patterns matched.
             route.pattern_steps += if is_admitted { steps } else { 0 };
             is_admitted
         });

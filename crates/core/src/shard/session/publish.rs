@@ -535,8 +535,8 @@ impl Sessions {
 }
 
 impl HeldPublish {
-    /// Builds the pending form of a PUBLISH, addressed to these sessions and to the queues and
-    /// shared subscriptions of its route.
+    /// Builds a routed but not yet enqueued message from a PUBLISH, addressed to these sessions and
+    /// to the queues and shared subscriptions of its route.
     pub(super) fn from_mqtt_publish(
         message: Arc<Message>,
         publish: &TopicPublish<'_>,

@@ -25,13 +25,13 @@ const ENTRY_BYTES: u64 = 256;
 /// bytes queued since the previous enforcement.
 const TRIM_BYTES_MAX: u64 = 4 << 20;
 
-/// A backlog counts as stalled after this many batches of commands queue QoS 0 messages while it
-/// delivers nothing.
+/// A queue of QoS 0 messages counts as stalled if it grows in this many batches of commands without
+/// delivering anything.
 const STALLED_AFTER_BATCHES: u64 = 3;
 
-/// A new backlog up to this size loses no messages until it is old enough to count as stalled. All
-/// such backlogs together hold only the messages of a few batches of commands, however many
-/// sessions share them.
+/// A queue whose QoS 0 backlog is new and at most this large loses no messages to the memory limit
+/// until it counts as stalled. All such backlogs together hold only the messages of a few batches
+/// of commands, however many sessions share them.
 const NEW_BACKLOG_BYTES_MAX: u64 = 512 << 10;
 
 /// The queued QoS 0 messages of a shard.
@@ -47,13 +47,13 @@ pub(in super::super) struct Qos0Backlogs {
     /// stalls.
     batch: u64,
     has_batch_added: bool,
-    /// Bytes in small, new backlogs that the last enforcement of the limit spared. They do not
-    /// count against the limit until another QoS 0 message is queued.
+    /// Bytes of QoS 0 messages in small, new backlogs, which were not dropped when the memory limit
+    /// was last enforced. They do not count against it until another QoS 0 message is queued.
     spared_bytes: u64,
     /// True while messages are dropped for the QoS 0 memory limit, so that the discard is reported
     /// with that reason.
     pub(in super::super) is_dropping: bool,
-    /// Bytes withheld from the delivery credit of every MQTT connection, to keep its outbox
+    /// Bytes subtracted from every MQTT connection's flow-control credit, to keep its send buffer
     /// smaller.
     reserved_credit: u64,
 }
@@ -63,9 +63,9 @@ struct Qos0Backlog {
     /// The size of the queued QoS 0 messages. An upper bound, because expiry and the queue's own
     /// limits remove entries without updating it.
     bytes: u64,
-    /// Entries up to and including this sequence are not counted in the backlog.
+    /// Entries up to and including this sequence are not counted in the size of the QoS 0 backlog.
     after: Sequence,
-    /// The queue's last [`delivery_progress_count`] value, and the number of the batch in which it changed.
+    /// Detects stalls: the last [`delivery_progress_count`], and the batch in which it changed.
     progress: (u64, u64),
     /// The number of the batch of commands in which the backlog was last empty.
     began: u64,
@@ -138,7 +138,7 @@ impl Shard {
         self.sessions.qos0.bytes_max = Some(bytes_max);
     }
 
-    /// Limits the bytes that wait in the outbox of each MQTT connection to less than
+    /// Limits the bytes that wait in the send buffer of each MQTT connection to less than
     /// [`crate::ShardSettings::credit_bytes`].
     pub fn set_session_credit(
         &mut self,
@@ -211,8 +211,8 @@ impl Shard {
         // Aim below the limit, so that the next message does not trigger dropping again.
         let wanted = bytes_max - (bytes_max / 16).min(TRIM_BYTES_MAX);
         let room = wanted.max(bytes.saturating_sub(dropped_max));
-        // Reserve up to a quarter of the room for stalled backlogs, so that a client that only
-        // pauses does not lose everything to one that reads slowly.
+        // Reserve up to a quarter of the QoS 0 memory for stalled clients, so that a client that
+        // only pauses does not lose everything to one that reads slowly.
         let reserved = stalled_bytes.min(room / 4);
         let unused = self.trim_backlogs_to_fair_share(log, moving, room - reserved);
         self.trim_backlogs_to_fair_share(log, stalled, reserved + unused);

@@ -41,7 +41,7 @@ pub struct SessionClient {
     pub connection: Option<ConnectionId>,
 }
 
-/// Says whether a client may read a topic filter or write a topic name; `None` if not yet known.
+/// Tells whether a client may read a topic filter or write a topic name; `None` if not yet known.
 pub type Permitted<'a> = &'a mut dyn FnMut(Right, &[u8]) -> Option<bool>;
 
 impl Shard {
@@ -55,7 +55,7 @@ impl Shard {
         self.clients.session_of(connection).map(|(id, _)| id)
     }
 
-    /// The client of that session.
+    /// Returns the client identifier, owner and connection of a session.
     pub fn session_client(&self, id: QueueId) -> Option<SessionClient> {
         let session = self.queues.by_id.get(&id)?.role.session()?;
         Some(SessionClient {
@@ -106,7 +106,7 @@ impl Shard {
         self.record(&mut Context { now, log, effects }, fact, is_written);
     }
 
-    /// Suspends and resumes a session's subscriptions, and removes a will that is not permitted.
+    /// Rechecks a session's permissions: suspends or resumes subscriptions, drops a forbidden will.
     pub fn review_permissions(
         &mut self,
         now: u64,
@@ -131,7 +131,7 @@ impl Shard {
         self.process_pending(&mut cx);
     }
 
-    /// Sets the topic rules of a session; with `None` it may read and write every topic.
+    /// Sets a session's per-topic permissions; with `None` it may read and write every topic.
     pub fn review_rules(
         &mut self,
         now: u64,
@@ -146,7 +146,7 @@ impl Shard {
         }
     }
 
-    /// [`Shard::review_permissions`] for the session of that connection.
+    /// Rechecks the permissions of this connection's session; see [`Shard::review_permissions`].
     pub fn review_session(
         &mut self,
         now: u64,
@@ -234,8 +234,8 @@ impl Shard {
         self.process_pending(&mut cx);
     }
 
-    /// Sets the topic rules of a session. Its suspended shared subscriptions resume only if
-    /// `may_resume`, because a connection that still has the old rules would withhold their
+    /// Sets a session's per-topic permissions. Shared subscriptions that it was denied resume only
+    /// if `may_resume`, because a connection that still has the old rules would withhold their
     /// messages.
     pub(super) fn set_session_topic_rules(
         &mut self,
@@ -327,8 +327,8 @@ impl Shard {
 }
 
 impl Sessions {
-    /// Removes from a route the sessions whose topic rules exclude the topic, and the shared
-    /// subscriptions without a permitted member.
+    /// Removes from a route the sessions that may not read the topic, and the shared subscriptions
+    /// without a permitted member.
     #[inline]
     pub(super) fn remove_forbidden_recipients(
         &self,
@@ -354,9 +354,9 @@ impl Sessions {
 }
 
 impl Queues {
-    /// Returns the session change that ends a subscription. While the session has queued messages,
-    /// a suspended subscription is only marked as withdrawn, so that the client cannot get messages
-    /// that it may not read by unsubscribing.
+    /// Returns the session change that ends a subscription. One that lost its permission is only
+    /// marked as withdrawn while the session has queued messages, so that the client cannot get
+    /// messages that it may not read by unsubscribing.
     pub(super) fn change_for_unsubscribe(
         &self,
         at: (QueueId, SlotIndex),

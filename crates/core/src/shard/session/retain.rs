@@ -27,7 +27,7 @@ use crate::shard::watch::MonitoringState;
 /// The size of a retained message in a checkpoint, without its topic.
 const RETAINED_OVERHEAD_BYTES: u64 = 40;
 
-/// A session's queue is filled with retained messages up to this many ready entries.
+/// Retained messages are added to a session's queue until it has this many ready entries.
 const RETAINED_READY_MAX: u64 = 256;
 
 /// The most lookups (seeks) in the index of retained topics that all searches together may make in
@@ -43,7 +43,7 @@ pub(super) struct RetainedSearchLimiter {
     /// The time of the last search in milliseconds, and the index lookups made in that millisecond.
     spent: (u64, usize),
     /// Sessions whose search for retained messages was paused by the rate limit. The timer resumes
-    /// them in turn, starting after `last`.
+    /// them round-robin, starting after `last`.
     waiting: BTreeSet<QueueId>,
     last: Option<QueueId>,
 }

@@ -151,7 +151,7 @@ impl Shard {
             .schedule_shared_queue(&mut self.queues, filter);
     }
 
-    /// Handles the suspension or resumption of a session's membership of a shared subscription.
+    /// Handles a session's loss or recovery of the permission to read a shared subscription.
     pub(super) fn handle_shared_member_change(
         &mut self,
         cx: &mut Context<'_>,
@@ -438,8 +438,8 @@ impl Queues {
         };
         for lent in entries {
             if !queue.index.is_unacked(lent.there) {
-                // The journal does not record that a redelivery delay ended, so after a restart the
-                // entry may be delayed again.
+                // The journal does not record that a retry delay ended, so after a restart the
+                // entry may be waiting for a retry again.
                 queue.index.end_retry_delay(lent.there);
                 queue.index.take_for_delivery(lent.there);
             }
@@ -497,8 +497,8 @@ impl Queues {
         }
     }
 
-    /// Settles an assigned entry in its shared subscription's queue. This needs its own journal
-    /// record only if the assignment was not durable; otherwise the session's record implies it.
+    /// Settles a member's message in its shared subscription's queue. This needs its own journal
+    /// record only if the assignment was not journaled; otherwise the session's record implies it.
     pub(in super::super) fn settle_in_shared_queue(
         &mut self,
         assignment: SharedEntryAssignment,

@@ -1,6 +1,6 @@
 //! Delivery to the readers of a stream. Each has its own cursor, so none waits for another to read.
-//! They share the shard's work budget in turn: a reader that uses it up goes to the end of the
-//! line.
+//! They share the shard's CPU budget round-robin: a reader that uses it up goes to the end of the
+//! order.
 //!
 //! Invariant: a delivery waits for the commit of its entry, so no reader sees an offset that a
 //! crash could give to another message.
@@ -27,11 +27,11 @@ use crate::stream::{
 /// The protocol counts the entries of a chunk in 16 bits.
 const CHUNK_ENTRIES_MAX: u64 = 65_535;
 
-/// The cost of visiting a reader or an entry without a delivery, in steps of [`crate::budget`].
+/// The CPU cost of checking a reader or an entry without delivering, in steps of [`crate::budget`].
 const VISIT_STEPS: u64 = 32;
 
-/// The cost of converting a message that is then not delivered, in steps of [`crate::budget`]. A
-/// cost for its bytes is added if a filter expression rejects it.
+/// The CPU cost of converting a message that is then not delivered, in steps of [`crate::budget`].
+/// A cost for its bytes is added if a filter expression rejects it.
 const CONVERSION_STEPS: u64 = 256;
 
 /// Why delivery to a reader stopped.
@@ -41,7 +41,7 @@ enum StopReason {
     Starved,
     /// The reader has no credit or prefetch capacity left.
     Full,
-    /// The shard's work budget is used up; delivery continues in a later call.
+    /// The shard's CPU budget is used up; delivery continues in a later call.
     Postponed,
 }
 
@@ -105,7 +105,7 @@ impl Shard {
         }
     }
 
-    /// Serves each waiting reader once, as long as the shard's work budget lasts.
+    /// Serves each waiting reader once, as long as the shard's CPU budget lasts.
     fn serve_waiting_readers(
         &mut self,
         cx: &mut Context<'_>,
@@ -152,8 +152,8 @@ impl Shard {
                 break;
             }
         }
-        // Visits without a delivery are charged after the loop. Otherwise a long line of readers
-        // without credit would use up the budget in every call.
+        // The CPU time for readers that got nothing is charged after the loop. Otherwise many
+        // readers without credit would use up the budget in every call.
         self.budget.spend(idle_visits * VISIT_STEPS);
         if self.budget.is_spent() {
             self.streams.last_busy = Some(source.id);
@@ -204,7 +204,7 @@ impl StreamDispatcher<'_> {
         if stop == StopReason::Postponed {
             self.streams.unfinished.insert(source.id);
         } else if stop == StopReason::Full && reader.cursor.next >= source.end {
-            // The reader stops being served, so free the entries that it has consumed now.
+            // Delivery to this reader pauses here, so free the entries that it has consumed.
             reader.cursor.peek(source.first);
         }
         let missed = std::mem::take(&mut reader.cursor.missed);

@@ -9,8 +9,8 @@ use crate::shard::queues::Queues;
 use crate::stream::{ActiveConsumerState, ReaderProtocol, Streams};
 
 impl Streams {
-    /// Asserts that readers, rotations and stream protocol clients agree with each other and with
-    /// the queues, connections and consumers that they refer to.
+    /// Asserts that readers, round-robin lists and stream protocol clients agree with each other
+    /// and with the queues, connections and consumers that they refer to.
     pub(in crate::shard) fn check_invariants(&self, queues: &Queues, clients: &Clients) {
         for queue in queues.by_id.values() {
             if let Some(stream) = queue.role.stream() {
@@ -33,8 +33,8 @@ impl Streams {
         self.check_clients(queues, clients);
     }
 
-    /// Asserts that a reader is in the stream's waiting line once if `is_in_rotation` is set, and
-    /// otherwise not at all. The line may also list removed readers, which are skipped.
+    /// Asserts that a reader is in the stream's round-robin list once if `is_in_rotation` is set,
+    /// and otherwise not at all. The list may also have removed readers, which are skipped.
     fn check_reader_rotation(&self, stream: QueueId) {
         let rotation = self.rotations.get(&stream);
         assert!(rotation.is_some(), "a stream has readers but no rotation");

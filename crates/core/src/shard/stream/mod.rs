@@ -74,7 +74,7 @@ impl Shard {
         Some(self.record(cx, Fact::Group(facts.collect()), true))
     }
 
-    /// Serves readers and schedules retention, at the end of a call that changed the stream.
+    /// Delivers to a stream's readers and schedules retention, after the stream has changed.
     pub(super) fn process_stream(&mut self, cx: &mut Context<'_>, id: QueueId) {
         self.serve_readers(cx, id);
         self.rewrite_scattered_entries(cx, id);
@@ -158,7 +158,7 @@ impl Streams {
         };
         let start = queue.end_offset();
         if item.sequence.0 <= start {
-            // The entry is not new: it was rewritten to lie next to its neighbours in the journal.
+            // The entry is not new: it was rewritten to defragment the stream in the journal.
             return queue.index.insert(item, None, 0);
         }
         if let Some(stream) = queue.role.stream_mut() {
@@ -202,7 +202,6 @@ impl Queues {
 }
 
 impl Queues {
-    /// Looks up a stream by name.
     pub(in crate::shard) fn stream_id(&self, topology: &Topology, name: &[u8]) -> Option<QueueId> {
         topology.queue(name).filter(|id| self.stream(*id).is_some())
     }
@@ -245,7 +244,7 @@ impl Streams {
     }
 }
 
-/// Returns the fact that removes the messages before the offset `end`.
+/// Returns the journal fact that removes the messages before the offset `end`.
 fn truncation_fact(queue: QueueId, end: Sequence, why: Why) -> Fact {
     let ranges = Ranges::from_slice(&[Range {
         first: Sequence(0),

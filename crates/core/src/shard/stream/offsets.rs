@@ -46,8 +46,8 @@ impl Shard {
                 .add(Warning::OffsetNotStored { stream, name });
             return false;
         }
-        // `Regrouped` at the end of the stream rewrites no entries. It only records where the
-        // stream ends, in a form that version 0.2.0 ignores.
+        // An empty `Regrouped` (defragmentation) record at the end of the stream only notes where
+        // the stream ends, in a form that version 0.2.0 ignores.
         let from = queue.end_offset();
         let mut changes = vec![StreamChange::Regrouped { from }];
         if offset.is_none() && stream.owners.contains_key(&name) {

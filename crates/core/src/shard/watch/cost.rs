@@ -31,7 +31,7 @@ impl Shard {
         self.watch.cost_of_all
     }
 
-    /// Calls `walk`, which routes a message from the exchange, and counts the cost.
+    /// Calls `walk`, which routes a message from the exchange, and adds its cost to the statistics.
     #[inline]
     pub(in super::super) fn measure_routing<T>(
         &mut self,

@@ -33,7 +33,7 @@ pub enum DiscardSource {
     Exchange(Name),
     /// The retained message of a topic, by topic name.
     Topic(Bytes),
-    /// A collection, by name.
+    /// A database collection that stores messages, by name.
     Collection(Name),
     /// The remaining sources, combined because there are too many to report individually.
     Others,
@@ -79,19 +79,19 @@ pub enum DiscardReason {
     DelayedUnroutable,
     /// A consumer of direct replies does not read them.
     ReplyBacklog,
-    /// Too many messages wait to be stored in a collection.
+    /// Too many messages wait to be written to a database collection.
     IngestBacklog,
     /// Messages were removed from a stream before a reader had received them.
     StreamRetention,
     /// A consumer of a stream skipped a sub-entry batch that cannot be decoded.
     StreamUndecodable,
-    /// Matching a message against a Redis client's patterns would have exceeded the client's share
-    /// of the work budget.
+    /// Matching a message against a Redis client's glob patterns would have exceeded the client's
+    /// share of CPU time.
     PatternWork,
 }
 
 impl DiscardReason {
-    /// What happened, and the setting or argument that controls it, if there is one.
+    /// Describes why messages were discarded, with the setting or argument that controls it.
     pub fn describe(self) -> (&'static str, Option<&'static str>) {
         match self {
             Self::SessionMessages => (

@@ -9,13 +9,13 @@ use crate::topology::VIEW_PAGE_SLOTS;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct QueueFlow {
-    /// Its identifier.
+    /// The queue's identifier.
     pub id: QueueId,
-    /// Its name.
+    /// The queue's name.
     pub name: Name,
     /// Ready and unacknowledged messages.
     pub messages: u64,
-    /// Its consumers.
+    /// The number of consumers.
     pub consumers: u64,
     /// Whether a message entered or was delivered since the process started.
     pub has_traffic: bool,

@@ -17,7 +17,7 @@ pub const UNROUTABLE_KEYS_MAX: usize = 50;
 /// This many keys with the highest counts are never replaced, so that a flood of distinct keys
 /// cannot hide a key that lost many messages.
 const PROTECTED_KEYS: usize = 10;
-/// The weights of all keys are halved each time this many messages have been counted.
+/// The weights that rank routing keys are halved each time this many messages have been counted.
 const DECAY_MESSAGES: u32 = 1024;
 
 /// A routing key that matched no binding.
@@ -76,8 +76,8 @@ impl FrequentKeys {
         }
     }
 
-    /// Returns the index of the entry for a new key: a new entry, or the unprotected one with the
-    /// lowest weight if the table is full.
+    /// Returns the table position for a new routing key: a free one or, if the table is full, that
+    /// of the lowest-ranked key that may be replaced.
     fn index_for_new_key(&mut self) -> usize {
         if self.entries.len() < UNROUTABLE_KEYS_MAX {
             self.sort_by_count();

@@ -54,7 +54,7 @@ impl MonitoringState {
     }
 }
 
-/// Returns whether the size `held` is more than `SLACK_BYTES` above `floor`, the smallest size seen
+/// Whether a queue's size `held` is more than `SLACK_BYTES` above `floor`, the smallest size seen
 /// so far. Updates `floor` first.
 fn is_growing(held: u64, floor: &mut u64) -> bool {
     *floor = held.min(*floor);

@@ -1,4 +1,4 @@
-//! Event and trace messages that the broker publishes. A shard collects them; the driver adds
+//! Event and trace messages that the broker publishes. A shard collects them; the I/O driver adds
 //! connection details and publishes them, events usually in another shard.
 
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub(in super::super) const EVENT_EXCHANGE: &str = "amq.rabbitmq.event";
 /// An event or trace message that is waiting to be published.
 #[derive(Clone, Debug)]
 pub struct Notice {
-    /// Which exchange it is for.
+    /// Whether the message is for the event exchange or the trace exchange.
     pub kind: NoticeKind,
     /// The routing key, such as `queue.created` or `publish.orders`.
     pub routing_key: Name,
@@ -30,7 +30,7 @@ pub struct Notice {
     pub body: Vec<Bytes>,
 }
 
-/// See [`Notice::kind`].
+/// The exchange to which the broker publishes an event or trace message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NoticeKind {
     /// `amq.rabbitmq.event`

@@ -10,7 +10,7 @@ use crate::shard::ConsumerView;
 pub struct ConsumerProgress {
     /// The consumer's identifier, which is unique in the shard and never reused.
     pub id: u64,
-    /// Its unacknowledged deliveries.
+    /// The number of the consumer's unacknowledged deliveries.
     pub unsettled: u64,
     /// A number that changes whenever the consumer receives messages; 0 before its first delivery.
     pub last_turn: u64,
@@ -20,11 +20,11 @@ pub struct ConsumerProgress {
     pub channel_acks: u64,
     /// Ready messages in its queue, or its lag in a stream.
     pub queue_ready: u64,
-    /// It is the only consumer on its channel.
+    /// Whether this is the only consumer on its channel.
     pub is_alone: bool,
-    /// It uses automatic acknowledgement.
+    /// Whether the consumer uses automatic acknowledgement.
     pub no_ack: bool,
-    /// Its prefetch limit or its socket is full.
+    /// Whether the consumer has reached its prefetch limit or its socket is full.
     pub is_blocked: bool,
     /// Another consumer is the single active one.
     pub is_standby: bool,

@@ -17,13 +17,13 @@ const PROPERTIES_BYTES_MAX: usize = 2048;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UnroutableSample {
-    /// When it was routed, in milliseconds since 1970.
+    /// When the message was routed, in milliseconds since 1970.
     pub at: u64,
-    /// Its routing key.
+    /// The message's routing key.
     pub key: Name,
-    /// What happened to it.
+    /// Whether the message was dropped, returned or captured in a queue.
     pub fate: UnroutableFate,
-    /// Its encoded properties; `None` if they are larger than 2 KiB.
+    /// The message's encoded properties; `None` if they are larger than 2 KiB.
     pub properties: Option<Vec<u8>>,
     /// At most the first KiB of its body.
     pub body_head: Vec<u8>,

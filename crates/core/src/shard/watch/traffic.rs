@@ -36,8 +36,8 @@ impl Shard {
 }
 
 impl MonitoringState {
-    /// Returns the totals that keep the counters of a queue, exchange or channel when it is deleted
-    /// from this slot of its table.
+    /// Returns the totals to which the counters of a queue, exchange or channel are added when it
+    /// is deleted from this slot of its table.
     pub(in super::super) fn deleted_totals_for_slot(&mut self, slot: usize) -> &mut Traffic {
         self.deleted.entry(slot / VIEW_PAGE_SLOTS).or_default()
     }

@@ -16,7 +16,7 @@ use crate::shard::clients::Clients;
 use crate::shard::watch::MonitoringState;
 use crate::topology::Topology;
 
-/// A message that reaches only a queue whose name has this prefix is counted as captured.
+/// The name prefix of capture queues, which collect unroutable messages for inspection.
 pub const CAPTURE_PREFIX: &str = "menzil.unroutable.";
 /// The most exchanges whose unroutable messages are tracked in one virtual host. A new one replaces
 /// the least recently used.
@@ -30,11 +30,11 @@ pub const UNROUTABLE_WINDOW_MS: u64 = 5000;
 /// What happened to an unroutable message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnroutableFate {
-    /// It was discarded.
+    /// The message was discarded.
     Dropped,
-    /// It was mandatory, and was returned to its publisher.
+    /// The message was mandatory, and was returned to its publisher.
     Returned,
-    /// It went to a capture queue; see [`CAPTURE_PREFIX`].
+    /// The message went to a queue that collects unroutable messages; see [`CAPTURE_PREFIX`].
     Captured,
 }
 
@@ -46,7 +46,7 @@ pub struct UnroutableCounts {
     pub dropped: u64,
     /// Returned to the publisher.
     pub returned: u64,
-    /// Sent to a capture queue.
+    /// Sent to a queue that collects unroutable messages.
     pub captured: u64,
 }
 
@@ -226,9 +226,8 @@ impl Shard {
         table.map_or_else(Vec::new, |table| table.samples.view())
     }
 
-    /// Records a message as unroutable if it reaches only a capture queue (see `CAPTURE_PREFIX`). A
-    /// capture queue has a length limit, so its messages never take a fast path that skips this
-    /// call.
+    /// Records a message as unroutable if it reaches only a queue that collects such messages
+    /// (`CAPTURE_PREFIX`). That queue has a length limit, so no fast path skips this call.
     #[inline]
     pub(in super::super) fn record_if_captured(
         &mut self,
@@ -280,7 +279,7 @@ impl MonitoringState {
                 Body::Parts(parts) => parts.first().map(|part| &**part).unwrap_or_default(),
             },
             body_bytes: publish.body_bytes(),
-            // The HTTP API only reports `routed: false`, and discards the returned message.
+            // An HTTP publish only reports `routed: false`, and discards the returned message.
             fate: if publish.mandatory && (is_link || !from.is_in_process()) {
                 UnroutableFate::Returned
             } else {

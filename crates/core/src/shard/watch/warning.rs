@@ -1,4 +1,4 @@
-//! Warnings about declarations and policies, which the driver writes to the log.
+//! Warnings about declarations and policies, which the I/O driver writes to the log.
 
 use menzil_model::{Fact, Name, Table};
 

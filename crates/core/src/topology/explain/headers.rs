@@ -111,6 +111,6 @@ fn canonical_bytes(value: Value<'_>, side: ValueSource) -> Vec<u8> {
 
 const COST_DIFFERENT_VALUE: u32 = 2;
 const COST_MISSING_HEADER: u32 = 3;
-/// Added to a near miss's cost, so that it ranks lower, if none of the binding's conditions holds.
+/// A penalty that ranks an almost matching binding lower if none of its conditions holds.
 const COST_NOTHING_MATCHED: u32 = 2;
 const COST_SUM_MAX: u32 = 3;

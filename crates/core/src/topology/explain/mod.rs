@@ -218,8 +218,8 @@ struct ExplainTraversal<'a, 'k, 'p> {
     properties: &'a Properties<'p>,
     scratch: BindingMatchBuffers,
     budget: ComparisonBudget,
-    /// The nodes to visit, each with its slot, how it was reached, and whether the message was
-    /// already delayed.
+    /// The queues and exchanges to visit, each with its slot, how it was reached, and whether the
+    /// message was already delayed.
     to_visit: Vec<(usize, Arrival, bool)>,
     /// The message's `x-delay`, in milliseconds.
     delay: Option<u64>,

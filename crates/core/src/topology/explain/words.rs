@@ -54,7 +54,7 @@ pub(super) fn near_miss(
     let is_many = |word: &[u8]| has_wildcards && word == b"#";
     let is_one = |word: &[u8]| has_wildcards && word == b"*";
     let is_literal = |word: &[u8]| !is_many(word) && !is_one(word);
-    // At least one literal word must remain after the edit, or every key would be a near miss.
+    // At least one literal word must remain after the edit, or every key would almost match.
     let literals = pattern.iter().filter(|word| is_literal(word)).count();
     let manies = pattern.iter().filter(|word| is_many(word)).count();
     let (least, most) = (
@@ -151,7 +151,7 @@ fn is_clearly_different(pattern: &[u8], key: &[u8]) -> bool {
     first.is_some_and(differs) && last.is_some_and(differs)
 }
 
-/// Updates a row of the edit table with the edits that skip one extra word in the key.
+/// Extends a row of the edit distance table with the edits that skip one extra word in the key.
 fn skip_extra_word(
     row: &mut [(bool, Option<WordEdit>)],
     at: usize,
