@@ -45,7 +45,7 @@ impl CpuBudget {
     }
 
     /// Returns the CPU time, in steps of 1 to 2 ns, left for work that cannot wait.
-    pub(crate) fn remaining(&self) -> u64 {
+    pub(crate) fn remaining_steps(&self) -> u64 {
         STEPS_MAX.saturating_sub(self.spent)
     }
 }

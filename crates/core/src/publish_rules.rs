@@ -25,14 +25,14 @@ pub(crate) fn accepts_all(id: QueueId, queue: &Queue) -> bool {
         && queue.groups.is_none()
         && !id.is_backlog()
         && !queue.role.is_stream()
-        && !queue.delays()
+        && !queue.holds_delayed_messages()
 }
 
 /// Whether a message of this size exceeds the queue's length limits. `pending` is the number and
 /// total size of the entries that are accepted but not yet enqueued.
 #[inline]
 pub(crate) fn exceeds_limit(queue: &Queue, pending: (u64, u64), weight: u64) -> bool {
-    queue.would_exceed_limit(pending.0 + 1, pending.1 + weight)
+    queue.would_exceed_length_limit(pending.0 + 1, pending.1 + weight)
 }
 
 /// Whether an MQTT session or shared subscription is full and cannot drop older messages.
@@ -84,7 +84,7 @@ pub(crate) fn is_stored(entries: &[Entry]) -> bool {
 #[inline]
 pub(crate) fn write_settles(settles: &mut SettleBatch, log: &mut dyn Log, is_confirmed: bool) {
     if is_confirmed {
-        settles.write(log);
+        settles.write_to_journal(log);
     } else {
         settles.write_unless_only_auto_acks(log);
     }

@@ -15,10 +15,10 @@ use crate::memory::Scratch;
 
 /// An in-memory implementation of [`Scratch`], the temporary disk space for queue entries.
 #[derive(Debug, Default)]
-pub struct MemoryScratch(Mutex<Pages>);
+pub struct MemoryScratch(Mutex<StoredIndexPages>);
 
 #[derive(Debug, Default)]
-struct Pages {
+struct StoredIndexPages {
     pages: BTreeMap<u64, Packed>,
     next: u64,
 }

@@ -26,7 +26,7 @@ use crate::index::sidecar;
 use crate::layout::{round_up_to_sector, to_u32, to_usize, write_field};
 
 /// A cold (compacted) file that is being written.
-pub(crate) struct ColdFile<F> {
+pub(crate) struct CompactedFileWriter<F> {
     segment: Segment<F>,
     contents: FileIndex,
     /// The batch being assembled.
@@ -36,13 +36,13 @@ pub(crate) struct ColdFile<F> {
     batches: u64,
 }
 
-impl<F: DiskFile> ColdFile<F> {
+impl<F: DiskFile> CompactedFileWriter<F> {
     pub(crate) fn record_count(&self) -> u64 {
         self.contents.record_count()
     }
 
     /// Adds a record. Records must be added in ascending order.
-    pub(crate) fn push(&mut self, (header, payload): &Record) -> io::Result<()> {
+    pub(crate) fn push_record(&mut self, (header, payload): &Record) -> io::Result<()> {
         let size = header.size();
         if self.records > 0 && self.batch.len() as u64 + size > BATCH_BYTES {
             self.write_batch()?;
@@ -60,7 +60,7 @@ impl<F: DiskFile> ColdFile<F> {
         self.classes.insert(header.class);
         self.records += 1;
         let run = self.contents.runs.entry(header.position.shard).or_default();
-        run.push_nonconsecutive(header.position.index, to_u32(to_usize(offset)), size, 0);
+        run.push_nonconsecutive_record(header.position.index, to_u32(to_usize(offset)), size, 0);
         Ok(())
     }
 
@@ -97,11 +97,11 @@ impl<F: DiskFile> ColdFile<F> {
 
 /// Creates the cold (compacted) file `id`. If `reserved`, it uses the space set aside for
 /// reclamation on a full disk.
-pub(crate) fn create_cold_file<D: Disk>(
+pub(crate) fn create_compacted_file<D: Disk>(
     disk: &D,
     id: u64,
     reserved: bool,
-) -> io::Result<ColdFile<D::File>> {
+) -> io::Result<CompactedFileWriter<D::File>> {
     let temporary = temporary_name(&FileName::Cold(id).to_string());
     let file = if reserved {
         disk.rename(RECLAMATION_RESERVE, &temporary)?;
@@ -122,7 +122,7 @@ pub(crate) fn create_cold_file<D: Disk>(
         length: 0,
         file: Arc::new(file),
     };
-    let cold = ColdFile {
+    let cold = CompactedFileWriter {
         segment,
         contents: FileIndex {
             end: segment::HEADER_BYTES,
@@ -136,16 +136,16 @@ pub(crate) fn create_cold_file<D: Disk>(
     match cold.segment.file.write_at(&header.encode(), 0) {
         Ok(()) => Ok(cold),
         Err(error) => {
-            discard_cold_file(disk, &cold);
+            discard_compacted_file(disk, &cold);
             Err(error)
         }
     }
 }
 
 /// Makes the file durable under its final name.
-pub(crate) fn finish_cold_file<D: Disk>(
+pub(crate) fn finish_compacted_file<D: Disk>(
     disk: &D,
-    cold: &mut ColdFile<D::File>,
+    cold: &mut CompactedFileWriter<D::File>,
 ) -> io::Result<(Segment<D::File>, FileIndex)> {
     cold.write_batch()?;
     cold.segment.file.sync_data()?;
@@ -164,7 +164,7 @@ pub(crate) fn finish_cold_file<D: Disk>(
 }
 
 /// Removes an unfinished cold (compacted) file. If that fails, the next `Journal::open` removes it.
-pub(crate) fn discard_cold_file<D: Disk>(disk: &D, cold: &ColdFile<D::File>) {
+pub(crate) fn discard_compacted_file<D: Disk>(disk: &D, cold: &CompactedFileWriter<D::File>) {
     let name = FileName::Cold(cold.segment.id);
     drop(disk.remove(&temporary_name(&name.to_string())));
     let sidecar = FileName::Sidecar(cold.segment.id);

@@ -88,11 +88,11 @@ pub(crate) struct AtomicCounters {
 impl AtomicCounters {
     pub(crate) fn count_batch(&self, records: u64, bytes: u64, took: Duration) {
         let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        add(&self.syncs, 1);
-        add(&self.batches, 1);
-        add(&self.records, records);
-        add(&self.bytes, bytes);
-        add(&self.commit_us, took_us);
+        add_to_counter(&self.syncs, 1);
+        add_to_counter(&self.batches, 1);
+        add_to_counter(&self.records, records);
+        add_to_counter(&self.bytes, bytes);
+        add_to_counter(&self.commit_us, took_us);
         add_to_histogram(&self.batch_records, &BATCH_RECORDS_BOUNDS, records);
         add_to_histogram(&self.commit_time, &COMMIT_BOUNDS_US, took_us);
         self.batch_records_max.fetch_max(records, Ordering::Relaxed);
@@ -100,40 +100,40 @@ impl AtomicCounters {
     }
 
     pub(crate) fn count_prepared_segment(&self) {
-        add(&self.segments_prepared, 1);
+        add_to_counter(&self.segments_prepared, 1);
     }
 
     pub(crate) fn count_recycled_segment(&self) {
-        add(&self.segments_recycled, 1);
+        add_to_counter(&self.segments_recycled, 1);
     }
 
     pub(crate) fn count_zeroed_bytes(&self, bytes: u64) {
-        add(&self.zero_bytes, bytes);
+        add_to_counter(&self.zero_bytes, bytes);
     }
 
     pub(crate) fn count_checkpoint(&self, bytes: u64) {
-        add(&self.checkpoints, 1);
-        add(&self.checkpoint_bytes, bytes);
+        add_to_counter(&self.checkpoints, 1);
+        add_to_counter(&self.checkpoint_bytes, bytes);
     }
 
     /// Counts a cold (compacted) file written by space reclamation.
     pub(crate) fn count_reclaimed_records(&self, records: u64, bytes: u64) {
-        add(&self.cold_files, 1);
-        add(&self.records_evacuated, records);
-        add(&self.evacuation_bytes, bytes);
+        add_to_counter(&self.cold_files, 1);
+        add_to_counter(&self.records_evacuated, records);
+        add_to_counter(&self.evacuation_bytes, bytes);
     }
 
     pub(crate) fn count_reclaimed_files(&self, files: u64) {
-        add(&self.segments_evacuated, files);
+        add_to_counter(&self.segments_evacuated, files);
     }
 
     pub(crate) fn count_read(&self, records: u64, bytes: u64) {
-        add(&self.reads, records);
-        add(&self.read_bytes, bytes);
+        add_to_counter(&self.reads, records);
+        add_to_counter(&self.read_bytes, bytes);
     }
 
-    pub(crate) fn count_unknown_references(&self, references: u64) {
-        add(&self.released_unknown, references);
+    pub(crate) fn count_invalid_reference_changes(&self, references: u64) {
+        add_to_counter(&self.released_unknown, references);
     }
 
     pub(crate) fn snapshot(&self) -> Counters {
@@ -164,13 +164,13 @@ impl AtomicCounters {
     }
 }
 
-fn add(count: &AtomicU64, more: u64) {
+fn add_to_counter(count: &AtomicU64, more: u64) {
     count.fetch_add(more, Ordering::Relaxed);
 }
 
 fn add_to_histogram(counts: &[AtomicU64; 8], bounds: &[u64; 7], value: u64) {
     let bucket = bounds.partition_point(|bound| *bound < value);
     if let Some(count) = counts.get(bucket) {
-        add(count, 1);
+        add_to_counter(count, 1);
     }
 }

@@ -23,15 +23,15 @@ use menzil_model::{Map, Position, ShardId};
 
 use crate::format::segment::Segment;
 use crate::index::contents::{FileIndex, ShardRecords};
-use crate::index::pins::BackupPins;
-use crate::index::releases::{Direction, ReferenceChange};
+use crate::index::pins::BackupSegmentPins;
+use crate::index::releases::{ReferenceChange, ReferenceDirection};
 
 /// The locations and reference counts of all readable records.
 #[derive(Debug)]
 pub(crate) struct LocationIndex<F> {
     files: BTreeMap<u64, FileEntry<F>>,
     shards: Map<ShardId, ShardFiles>,
-    pub(crate) pins: BackupPins,
+    pub(crate) pins: BackupSegmentPins,
     /// For each shard, the first index that [`Journal::keep_log`](crate::Journal::keep_log)
     /// protects.
     kept_from: Map<ShardId, u64>,
@@ -91,7 +91,7 @@ pub struct SegmentUse {
 
 /// The location of a record.
 #[derive(Debug)]
-pub(crate) struct Location<F> {
+pub(crate) struct RecordLocation<F> {
     pub(crate) segment: Segment<F>,
     /// The byte range to read. It starts at or shortly before the record, and ends at a later
     /// record or the end of the data.
@@ -106,7 +106,7 @@ impl<F> Default for LocationIndex<F> {
         Self {
             files: BTreeMap::new(),
             shards: Map::default(),
-            pins: BackupPins::default(),
+            pins: BackupSegmentPins::default(),
             kept_from: Map::default(),
         }
     }
@@ -180,7 +180,7 @@ impl<F> LocationIndex<F> {
         }
     }
 
-    pub(crate) fn entry(&self, file: u64) -> Option<&FileEntry<F>> {
+    pub(crate) fn file_entry(&self, file: u64) -> Option<&FileEntry<F>> {
         self.files.get(&file)
     }
 
@@ -191,17 +191,17 @@ impl<F> LocationIndex<F> {
             .rfind(|entry| entry.kind == FileKind::Open)
     }
 
-    pub(crate) fn entries(&self) -> impl Iterator<Item = &FileEntry<F>> {
+    pub(crate) fn file_entries(&self) -> impl Iterator<Item = &FileEntry<F>> {
         self.files.values()
     }
 
     /// Returns the location of a record. Space reclamation may have left two identical copies;
     /// either may be returned.
-    pub(crate) fn find(&self, position: Position) -> Option<Location<F>> {
+    pub(crate) fn find_record(&self, position: Position) -> Option<RecordLocation<F>> {
         let shard_files = self.shards.get(&position.shard)?;
         shard_files
-            .candidate_files(position.index)
-            .find_map(|file| self.files.get(&file)?.location(position))
+            .files_that_may_hold_record(position.index)
+            .find_map(|file| self.files.get(&file)?.record_location(position))
     }
 
     /// Applies reference changes in order. Returns the number of references that could not be
@@ -210,11 +210,15 @@ impl<F> LocationIndex<F> {
         let mut unknown = 0;
         let mut missed = Vec::new();
         for release in releases {
-            self.change_references_in_log(release, &mut missed);
+            self.change_references_in_segments(release, &mut missed);
             for (index, count) in missed.drain(..) {
                 unknown += u64::from(match release.direction {
-                    Direction::Down => self.release_in_cold_files(release.shard, index, count),
-                    Direction::Up => self.retain_in_cold_files(release.shard, index, count),
+                    ReferenceDirection::Down => {
+                        self.release_refs_in_compacted_files(release.shard, index, count)
+                    }
+                    ReferenceDirection::Up => {
+                        self.retain_refs_in_compacted_files(release.shard, index, count)
+                    }
                 });
             }
         }
@@ -249,8 +253,8 @@ impl<F> LocationIndex<F> {
             let (from, to) = (first.max(run.first), last.min(run.last));
             // A record that a repair dropped from the log may still have a copy in a cold
             // (compacted) file.
-            needed +=
-                run.add_log_references(from, to, count, &mut |hole| elsewhere.push((hole, hole)));
+            needed += run
+                .add_segment_references(from, to, count, &mut |hole| elsewhere.push((hole, hole)));
             next = next.max(run.last.saturating_add(1));
         }
         if next <= last {
@@ -258,14 +262,14 @@ impl<F> LocationIndex<F> {
         }
         let cold = shard_files.cold.clone();
         for (first, last) in elsewhere {
-            needed += self.add_references_in_cold_files(shard, &cold, first, last, count);
+            needed += self.add_refs_in_compacted_files(shard, &cold, first, last, count);
         }
         needed
     }
 
     /// Moves the references of each duplicated record to the newest cold (compacted) file that has
     /// it. Duplicates remain if the journal stopped before the source file was freed.
-    pub(crate) fn resolve_duplicates(&mut self) {
+    pub(crate) fn resolve_duplicate_records(&mut self) {
         let cold: Vec<u64> = self
             .files
             .values()
@@ -273,13 +277,13 @@ impl<F> LocationIndex<F> {
             .map(|entry| entry.segment.id)
             .collect();
         for file in cold.into_iter().rev() {
-            self.move_references_to(file);
+            self.move_references_to_file(file);
         }
     }
 
     /// Moves the references of all records in a cold (compacted) file from their other copies to
     /// that file, except from copies in newer cold files.
-    pub(crate) fn move_references_to(&mut self, file: u64) {
+    pub(crate) fn move_references_to_file(&mut self, file: u64) {
         let Some(entry) = self.files.get(&file) else {
             return;
         };
@@ -288,14 +292,14 @@ impl<F> LocationIndex<F> {
             let Some(shard_files) = self.shards.get(shard) else {
                 continue;
             };
-            for (index, rank) in run.indexes_and_ordinals(0, u64::MAX) {
-                let is_newer = |other: u64| other > file && self.is_cold_file(other);
-                let others = shard_files.candidate_files(index);
+            for (index, rank) in run.record_indexes_and_ordinals(0, u64::MAX) {
+                let is_newer = |other: u64| other > file && self.is_compacted_file(other);
+                let others = shard_files.files_that_may_hold_record(index);
                 let others = others.filter(|other| *other != file && !is_newer(*other));
                 for other in others {
                     let run = self.files.get(&other);
                     let run = run.and_then(|entry| entry.contents.runs.get(shard));
-                    let found = run.and_then(|run| Some((run, run.ordinal_of(index)?)));
+                    let found = run.and_then(|run| Some((run, run.ordinal_in_file(index)?)));
                     if let Some((run, old)) =
                         found.filter(|(run, old)| run.references.count_of(*old) > 0)
                     {
@@ -313,7 +317,7 @@ impl<F> LocationIndex<F> {
         }
         for (shard, index, rank, other, old, count) in moved {
             if let Some(run) = self.shard_records_mut(other, shard) {
-                run.take_record_references(index, old, count);
+                run.remove_record_references(index, old, count);
             }
             if let Some(run) = self.shard_records_mut(file, shard) {
                 run.add_record_references(index, rank, count);
@@ -323,7 +327,7 @@ impl<F> LocationIndex<F> {
 
     /// Sets whether compaction is still moving reference counts from the old files to this one,
     /// which protects it from being freed.
-    pub(crate) fn set_receiving_references(&mut self, file: u64, filling: bool) {
+    pub(crate) fn set_compaction_target(&mut self, file: u64, filling: bool) {
         if let Some(entry) = self.files.get_mut(&file) {
             entry.filling = filling;
         }
@@ -334,15 +338,15 @@ impl<F> LocationIndex<F> {
         let Some(run) = self.shard_records_mut(source, shard) else {
             return;
         };
-        let Some(rank) = run.ordinal_of(index) else {
+        let Some(rank) = run.ordinal_in_file(index) else {
             return;
         };
-        let count = run.take_record_references(index, rank, u32::MAX);
+        let count = run.remove_record_references(index, rank, u32::MAX);
         if count == 0 {
             return;
         }
         if let Some(run) = self.shard_records_mut(target, shard)
-            && let Some(rank) = run.ordinal_of(index)
+            && let Some(rank) = run.ordinal_in_file(index)
         {
             run.add_record_references(index, rank, count);
         }
@@ -353,17 +357,17 @@ impl<F> LocationIndex<F> {
     pub(crate) fn unneeded_files(&self, shard: ShardId, index: u64) -> Vec<u64> {
         let unneeded = |entry: &&FileEntry<F>| {
             let run = entry.contents.runs.get(&shard);
-            entry.is_final()
-                && run.is_some_and(|run| !run.free && self.is_unneeded(shard, run, index))
+            entry.is_immutable()
+                && run.is_some_and(|run| !run.free && self.are_records_unneeded(shard, run, index))
         };
         let files = self.files.values().filter(unneeded);
         files.map(|entry| entry.segment.id).collect()
     }
 
-    fn is_unneeded(&self, shard: ShardId, run: &ShardRecords, index: u64) -> bool {
+    fn are_records_unneeded(&self, shard: ShardId, run: &ShardRecords, index: u64) -> bool {
         run.references.live_record_count() == 0
             && run.last <= index
-            && !self.is_log_protected(shard, run)
+            && !self.must_keep_records(shard, run)
     }
 
     /// Records that the shard's checkpoint no longer needs these files.
@@ -384,9 +388,9 @@ impl<F> LocationIndex<F> {
     pub(crate) fn unneeded_bytes(&self, index: impl Fn(ShardId) -> u64) -> u64 {
         let is_unneeded = |entry: &&FileEntry<F>| {
             let gone = |(shard, run): (&ShardId, &ShardRecords)| {
-                run.free || self.is_unneeded(*shard, run, index(*shard))
+                run.free || self.are_records_unneeded(*shard, run, index(*shard))
             };
-            entry.is_final() && entry.contents.runs.iter().all(gone)
+            entry.is_immutable() && entry.contents.runs.iter().all(gone)
         };
         let unneeded = self.files.values().filter(is_unneeded);
         unneeded.map(|entry| entry.segment.length).sum()
@@ -399,7 +403,7 @@ impl<F> LocationIndex<F> {
             .values()
             .filter(|entry| entry.is_unneeded_by_all_shards())
         {
-            self.pins.revoke_pins_on(entry);
+            self.pins.revoke_pins_on_file(entry);
         }
     }
 
@@ -414,7 +418,7 @@ impl<F> LocationIndex<F> {
     }
 
     pub(crate) fn file_usage(&self) -> Vec<SegmentUse> {
-        self.files.values().map(FileEntry::usage).collect()
+        self.files.values().map(FileEntry::space_usage).collect()
     }
 
     /// Returns the memory use of the index in bytes.
@@ -444,7 +448,7 @@ impl<F> LocationIndex<F> {
         Some(entry)
     }
 
-    fn is_cold_file(&self, file: u64) -> bool {
+    fn is_compacted_file(&self, file: u64) -> bool {
         let entry = self.files.get(&file);
         entry.is_some_and(|entry| entry.kind == FileKind::Cold)
     }
@@ -453,7 +457,7 @@ impl<F> LocationIndex<F> {
         self.files.get_mut(&file)?.contents.runs.get_mut(&shard)
     }
 
-    fn change_references_in_log(
+    fn change_references_in_segments(
         &mut self,
         release: &ReferenceChange,
         missed: &mut Vec<(u64, u32)>,
@@ -481,15 +485,15 @@ impl<F> LocationIndex<F> {
             let end = last.min(run.last);
             let mut missed = |index, count| missed.push((index, count));
             match direction {
-                Direction::Down => run.release_references(next, end, count, &mut missed),
-                Direction::Up => run.retain_references(next, end, count, &mut missed),
+                ReferenceDirection::Down => run.release_references(next, end, count, &mut missed),
+                ReferenceDirection::Up => run.add_references_if_live(next, end, count, &mut missed),
             }
             next = next.max(end.saturating_add(1));
         }
         missed.extend((next..=last).map(|index| (index, count)));
     }
 
-    fn release_in_cold_files(&mut self, shard: ShardId, index: u64, count: u32) -> u32 {
+    fn release_refs_in_compacted_files(&mut self, shard: ShardId, index: u64, count: u32) -> u32 {
         let mut left = count;
         let Some(shard_files) = self.shards.get(&shard) else {
             return left;
@@ -500,9 +504,9 @@ impl<F> LocationIndex<F> {
                 continue;
             };
             if left > 0
-                && let Some(rank) = run.ordinal_of(index)
+                && let Some(rank) = run.ordinal_in_file(index)
             {
-                left -= run.take_record_references(index, rank, left);
+                left -= run.remove_record_references(index, rank, left);
             }
         }
         left
@@ -510,7 +514,7 @@ impl<F> LocationIndex<F> {
 
     /// Adds references to an already referenced record in a cold (compacted) file. Returns the
     /// number that could not be added.
-    fn retain_in_cold_files(&mut self, shard: ShardId, index: u64, count: u32) -> u32 {
+    fn retain_refs_in_compacted_files(&mut self, shard: ShardId, index: u64, count: u32) -> u32 {
         let Some(shard_files) = self.shards.get(&shard) else {
             return count;
         };
@@ -519,7 +523,7 @@ impl<F> LocationIndex<F> {
             let Some(run) = entry.and_then(|entry| entry.contents.runs.get_mut(&shard)) else {
                 continue;
             };
-            if let Some(rank) = run.ordinal_of(index)
+            if let Some(rank) = run.ordinal_in_file(index)
                 && run.references.count_of(rank) > 0
             {
                 run.add_record_references(index, rank, count);
@@ -531,7 +535,7 @@ impl<F> LocationIndex<F> {
 
     /// As [`add_references`](Self::add_references), for cold (compacted) files. A duplicated record
     /// is counted in the newest file.
-    fn add_references_in_cold_files(
+    fn add_refs_in_compacted_files(
         &mut self,
         shard: ShardId,
         cold: &[u64],
@@ -549,10 +553,10 @@ impl<F> LocationIndex<F> {
                     cold.iter().take(n).any(|newer| {
                         let run = self.files.get(newer);
                         let run = run.and_then(|entry| entry.contents.runs.get(&shard));
-                        run.is_some_and(|run| run.ordinal_of(index).is_some())
+                        run.is_some_and(|run| run.ordinal_in_file(index).is_some())
                     })
                 };
-                needed += run.add_cold_references(first, last, count, &is_newer);
+                needed += run.add_compacted_file_references(first, last, count, &is_newer);
             }
             self.files.insert(*file, entry);
         }
@@ -571,7 +575,7 @@ impl ShardFiles {
     }
 
     /// Returns the files that may contain the record.
-    fn candidate_files(&self, index: u64) -> impl Iterator<Item = u64> + '_ {
+    fn files_that_may_hold_record(&self, index: u64) -> impl Iterator<Item = u64> + '_ {
         let in_log = self.log.range(..=index).next_back();
         let in_log = in_log.map(|(_, file)| *file);
         in_log.into_iter().chain(self.cold.iter().copied())
@@ -590,10 +594,10 @@ impl ShardFiles {
 }
 
 impl<F> FileEntry<F> {
-    fn location(&self, position: Position) -> Option<Location<F>> {
+    fn record_location(&self, position: Position) -> Option<RecordLocation<F>> {
         let run = self.contents.runs.get(&position.shard)?;
         let (extent, last) = run.byte_range_of(position.index, self.contents.end)?;
-        Some(Location {
+        Some(RecordLocation {
             segment: self.segment.clone(),
             extent,
             last,
@@ -602,15 +606,15 @@ impl<F> FileEntry<F> {
 
     /// Whether the file is no longer written and receives no references from other files, so that
     /// its unreferenced records stay unreferenced.
-    fn is_final(&self) -> bool {
+    fn is_immutable(&self) -> bool {
         self.kind != FileKind::Open && !self.filling
     }
 
     fn is_unneeded_by_all_shards(&self) -> bool {
-        self.is_final() && self.contents.runs.values().all(|run| run.free)
+        self.is_immutable() && self.contents.runs.values().all(|run| run.free)
     }
 
-    pub(crate) fn usage(&self) -> SegmentUse {
+    pub(crate) fn space_usage(&self) -> SegmentUse {
         SegmentUse {
             segment: self.segment.id,
             length: self.segment.length,

@@ -24,14 +24,14 @@ use std::sync::{RwLockReadGuard, RwLockWriteGuard};
 use menzil_model::{Class, Map, Position, ShardId};
 
 use crate::append::marks::{CommitProgress, Marks};
-use crate::append::pending::{PendingAppends, RecordBuffer, RecordSpec};
+use crate::append::pending::{PendingAppends, RecordBuffer, RecordProperties};
 use crate::append::space::{SegmentSpace, Space};
 use crate::counters::{AtomicCounters, Counters};
 use crate::disk::Disk;
 use crate::error::StorageError;
-use crate::format::inventory::Inventory;
+use crate::format::inventory::FileInventory;
 use crate::format::names::FileName;
-use crate::index::releases::{Direction, ReferenceChange};
+use crate::index::releases::{ReferenceChange, ReferenceDirection};
 use crate::index::{LocationIndex, SegmentUse};
 use crate::journal::preparer::SegmentPreparer;
 use crate::journal::reclamation::Reclamation;
@@ -59,7 +59,7 @@ pub struct Journal<D: Disk> {
     /// The record index of each shard's newest checkpoint.
     pub(crate) checkpoints: Mutex<Map<ShardId, u64>>,
     /// The list of required files. No other lock is taken while this one is held.
-    pub(crate) inventory: Mutex<Inventory>,
+    pub(crate) inventory: Mutex<FileInventory>,
     /// Whether the caller has restored the reference counts after opening.
     pub(crate) needs_known: AtomicBool,
     pub(crate) marks: CommitProgress,
@@ -123,7 +123,7 @@ impl<D: Disk> Journal<D> {
     /// appends.
     pub fn batch(&self) -> Batch<'_> {
         Batch {
-            pending: Some(locked(&self.pending)),
+            pending: Some(lock_mutex(&self.pending)),
             wake: &self.wake,
             marks: &self.marks,
             room: &self.room,
@@ -137,7 +137,7 @@ impl<D: Disk> Journal<D> {
     /// Asks the writer to commit all pending records without delay, including those that no caller
     /// waits for.
     pub fn request_commit(&self) {
-        let mut pending = locked(&self.pending);
+        let mut pending = lock_mutex(&self.pending);
         pending.commit_requested |= !pending.buffer.is_empty();
         if pending.commit_requested && pending.should_wake_writer() {
             drop(pending);
@@ -158,7 +158,7 @@ impl<D: Disk> Journal<D> {
     /// Declares that all references have been restored with [`need`](Self::need). Until then, no
     /// file is freed or reclaimed.
     pub fn needs_known(&self) {
-        write_lock(&self.locations).resolve_duplicates();
+        write_lock(&self.locations).resolve_duplicate_records();
         self.needs_known.store(true, Ordering::Release);
     }
 
@@ -185,7 +185,7 @@ impl<D: Disk> Journal<D> {
 
     /// Whether the disk has space for new segment files.
     pub fn space(&self) -> Space {
-        self.room.space()
+        self.room.disk_space_state()
     }
 
     /// Whether payloads of this total size can be appended without using the space reserved for a
@@ -200,13 +200,13 @@ impl<D: Disk> Journal<D> {
     /// Whether this many bytes fit in the prepared segments, without
     /// [`make_room`](Self::make_room).
     pub fn fits(&self, bytes: u64) -> bool {
-        self.room.fits_in_prepared(bytes)
+        self.room.fits_in_prepared_segments(bytes)
     }
 
     /// As [`has_room`](Self::has_room), but also counts the space reserved for a full disk. Use it
     /// for records that lead to freeing space, such as acknowledgements.
     pub fn has_reserve(&self, bytes: u64) -> bool {
-        self.failure.get().is_none() && self.room.has_room_with_reserve(bytes)
+        self.failure.get().is_none() && self.room.has_room_including_reserve(bytes)
     }
 
     /// Whether the disk is full and the space reserved for that case is used up too. Little more
@@ -239,7 +239,7 @@ impl<D: Disk> Journal<D> {
 
     /// Ends [`run`](Self::run) once everything pending is committed.
     pub fn close(&self) {
-        locked(&self.pending).closed = true;
+        lock_mutex(&self.pending).closed = true;
         self.wake.notify_all();
     }
 
@@ -275,17 +275,17 @@ impl<D: Disk> Journal<D> {
 
     /// Durably updates the inventory (the list of required files). Any error must stop the journal,
     /// so none is reported as a full disk.
-    pub(crate) fn update_inventory(
+    pub(crate) fn update_file_inventory(
         &self,
         change: impl FnOnce(&mut BTreeSet<FileName>),
     ) -> io::Result<()> {
-        let stored = locked(&self.inventory).update(&self.disk, change);
+        let stored = lock_mutex(&self.inventory).update(&self.disk, change);
         stored.map_err(|error| io::Error::other(format!("writing the inventory: {error}")))
     }
 
     /// Adds a new file to the inventory (the list of required files).
-    pub(crate) fn add_to_inventory(&self, name: FileName) -> io::Result<()> {
-        self.update_inventory(|names| {
+    pub(crate) fn add_to_file_inventory(&self, name: FileName) -> io::Result<()> {
+        self.update_file_inventory(|names| {
             names.insert(name);
         })
     }
@@ -297,10 +297,10 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Marks the journal as failed, and returns the first error recorded.
-    pub(crate) fn fail(&self, error: StorageError) -> StorageError {
+    pub(crate) fn mark_failed(&self, error: StorageError) -> StorageError {
         let failure = self.failure.get_or_init(|| error).clone();
         // Take the lock, or a writer that is about to wait could miss the notification.
-        drop(locked(&self.pending));
+        drop(lock_mutex(&self.pending));
         self.wake.notify_all();
         failure
     }
@@ -344,7 +344,7 @@ impl Batch<'_> {
         references: u32,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> Position {
-        let position = self.push(shard, class, references, encode);
+        let position = self.push_record(shard, class, references, encode);
         if let Some(pending) = self.pending.as_mut() {
             pending.awaited += 1;
         }
@@ -358,7 +358,7 @@ impl Batch<'_> {
         class: Class,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> Position {
-        self.push(shard, class, 0, encode)
+        self.push_record(shard, class, 0, encode)
     }
 
     /// As [`append`](Self::append), but the record does not trigger a commit unless
@@ -371,7 +371,7 @@ impl Batch<'_> {
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> Position {
         self.deferred += 1;
-        self.push(shard, class, references, encode)
+        self.push_record(shard, class, references, encode)
     }
 
     /// Records that a caller is waiting for a pending record, so that it is committed without
@@ -393,7 +393,7 @@ impl Batch<'_> {
             first: index,
             records: 1,
             count,
-            direction: Direction::Down,
+            direction: ReferenceDirection::Down,
         });
     }
 
@@ -404,7 +404,7 @@ impl Batch<'_> {
             first,
             records,
             count: 1,
-            direction: Direction::Down,
+            direction: ReferenceDirection::Down,
         });
     }
 
@@ -417,7 +417,7 @@ impl Batch<'_> {
             first,
             records,
             count: 1,
-            direction: Direction::Up,
+            direction: ReferenceDirection::Up,
         });
     }
 
@@ -427,7 +427,7 @@ impl Batch<'_> {
         }
     }
 
-    fn push(
+    fn push_record(
         &mut self,
         shard: ShardId,
         class: Class,
@@ -437,7 +437,7 @@ impl Batch<'_> {
         let Some(pending) = self.pending.as_mut() else {
             return Position { shard, index: 0 };
         };
-        let spec = RecordSpec {
+        let spec = RecordProperties {
             shard,
             class,
             references,
@@ -455,7 +455,7 @@ impl Drop for Batch<'_> {
             return;
         };
         if self.bytes > 0 || self.is_awaited {
-            self.room.add_unwritten(self.bytes);
+            self.room.add_unwritten_bytes(self.bytes);
         } else if pending.releases.len() < REFERENCE_CHANGES_MAX {
             return;
         } else {
@@ -474,7 +474,7 @@ const REFERENCE_CHANGES_MAX: usize = 16 << 10;
 
 // Poisoning is ignored: a panic under one of these locks leaves consistent data (see `pending`).
 
-pub(crate) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock_mutex<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

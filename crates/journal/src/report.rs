@@ -151,7 +151,7 @@ pub struct Report {
 
 impl Report {
     /// Adds a cold (compacted) file and its records to the report.
-    pub(crate) fn add_cold_file(&mut self, contents: &FileIndex) {
+    pub(crate) fn add_compacted_file(&mut self, contents: &FileIndex) {
         self.cold_files += 1;
         self.cold_records += contents.record_count();
         self.add_record_indexes(contents);
@@ -161,7 +161,7 @@ impl Report {
     pub(crate) fn add_record_indexes(&mut self, contents: &FileIndex) {
         for (shard, run) in &contents.runs {
             let held = self.held.entry(*shard).or_default();
-            for (index, _) in run.indexes_and_ordinals(0, u64::MAX) {
+            for (index, _) in run.record_indexes_and_ordinals(0, u64::MAX) {
                 match held.last_mut() {
                     Some(last) if *last.end() + 1 == index => *last = *last.start()..=index,
                     _ => held.push(index..=index),

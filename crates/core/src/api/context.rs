@@ -19,30 +19,40 @@ pub(crate) struct Context<'a> {
 }
 
 impl Context<'_> {
-    pub(crate) fn send(&mut self, to: ChannelKey, after: u64, output: Output) {
+    pub(crate) fn send_to_channel(&mut self, to: ChannelKey, after: u64, output: Output) {
         self.effects.effect(Effect::Channel { to, after, output });
     }
 
     /// Replies to a request, unless `nowait` is set.
-    pub(crate) fn reply(&mut self, to: ChannelKey, nowait: bool, after: u64, reply: Reply) {
+    pub(crate) fn send_reply(&mut self, to: ChannelKey, nowait: bool, after: u64, reply: Reply) {
         if !nowait {
-            self.send(to, after, Output::Reply(reply));
+            self.send_to_channel(to, after, Output::Reply(reply));
         }
     }
 
-    pub(crate) fn send_link(&mut self, to: ChannelKey, after: u64, output: LinkOutput) {
-        self.send(to, after, Output::Link(Box::new(output)));
+    pub(crate) fn send_to_amqp1_link(&mut self, to: ChannelKey, after: u64, output: LinkOutput) {
+        self.send_to_channel(to, after, Output::Link(Box::new(output)));
     }
 
-    pub(crate) fn send_session(&mut self, to: ConnectionId, after: u64, output: SessionOutput) {
+    pub(crate) fn send_to_mqtt_client(
+        &mut self,
+        to: ConnectionId,
+        after: u64,
+        output: SessionOutput,
+    ) {
         self.effects.effect(Effect::Session { to, after, output });
     }
 
-    pub(crate) fn send_stream(&mut self, to: ConnectionId, after: u64, output: StreamOutput) {
+    pub(crate) fn send_to_stream_client(
+        &mut self,
+        to: ConnectionId,
+        after: u64,
+        output: StreamOutput,
+    ) {
         self.effects.effect(Effect::Stream { to, after, output });
     }
 
-    pub(crate) fn send_connection(&mut self, to: ConnectionId, after: u64, o: ConnectionOutput) {
+    pub(crate) fn send_to_connection(&mut self, to: ConnectionId, after: u64, o: ConnectionOutput) {
         self.effects.effect(Effect::Connection {
             to,
             after,

@@ -124,10 +124,12 @@ pub(crate) fn redeliveries_after_crash_max(prefetch: u16) -> u32 {
 /// Computes the ID of a shovel or federation link by hashing its [`MessageId::source`] with these
 /// names.
 pub fn link_id(source: u64, names: &[&[u8]]) -> u64 {
-    names.iter().fold(source, |seed, name| hash(seed, name))
+    names
+        .iter()
+        .fold(source, |seed, name| hash_with_seed(seed, name))
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "half of a hash")]
-pub(crate) fn hash(seed: u64, bytes: &[u8]) -> u64 {
+pub(crate) fn hash_with_seed(seed: u64, bytes: &[u8]) -> u64 {
     XxHash3_128::oneshot_with_seed(seed, bytes) as u64
 }

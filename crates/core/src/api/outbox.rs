@@ -20,7 +20,7 @@ pub struct Outbox {
     pending_bytes: usize,
     /// The total number of bytes sent.
     sent_bytes_total: u64,
-    credits: VecDeque<PendingCredit>,
+    credits: VecDeque<PendingFlowCredit>,
 }
 
 /// Bytes moved out of a connection's [`Outbox`] for sending, so that other threads can write to the
@@ -73,7 +73,7 @@ impl SendBuffer {
 /// The flow-control credit of some deliveries, which is returned once the output up to position
 /// `end` has been sent.
 #[derive(Clone, Copy, Debug)]
-struct PendingCredit {
+struct PendingFlowCredit {
     start: u64,
     end: u64,
     bytes: u64,
@@ -111,7 +111,9 @@ impl Outbox {
                 last.end = end;
                 last.bytes += bytes;
             }
-            _ => self.credits.push_back(PendingCredit { start, end, bytes }),
+            _ => self
+                .credits
+                .push_back(PendingFlowCredit { start, end, bytes }),
         }
     }
 
@@ -153,7 +155,7 @@ impl Outbox {
             self.parts.pop_front();
         }
         if self.parts.is_empty() {
-            self.discard_sent_tail_bytes();
+            self.discard_sent_bytes();
         }
         let mut credit = 0;
         while let Some(first) = self.credits.front() {
@@ -166,7 +168,7 @@ impl Outbox {
         credit
     }
 
-    fn discard_sent_tail_bytes(&mut self) {
+    fn discard_sent_bytes(&mut self) {
         if self.sent >= self.tail.len() {
             self.tail.clear();
             self.sent = 0;

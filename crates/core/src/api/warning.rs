@@ -51,7 +51,7 @@ impl Warnings {
         }
     }
 
-    pub(crate) fn take(&mut self) -> Vec<Warning> {
+    pub(crate) fn take_all(&mut self) -> Vec<Warning> {
         std::mem::take(&mut self.0)
     }
 }

@@ -11,7 +11,7 @@ use crate::api::{Object, Refusal};
 
 /// The kind of object that has the arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ArgumentOwner {
+pub(crate) enum ArgumentObjectKind {
     Queue,
     Exchange,
     Binding,
@@ -19,19 +19,19 @@ pub(crate) enum ArgumentOwner {
 }
 
 /// A group of arguments with a common prefix.
-struct ArgumentFamily {
+struct ArgumentPrefixGroup {
     prefix: &'static [u8],
     /// The argument names for each kind of object.
-    known: &'static [(ArgumentOwner, &'static [&'static str])],
+    known: &'static [(ArgumentObjectKind, &'static [&'static str])],
     /// The list of accepted arguments, for error messages.
     accepted_text: &'static str,
 }
 
-const FAMILIES: [ArgumentFamily; 8] = [
-    ArgumentFamily {
+const FAMILIES: [ArgumentPrefixGroup; 8] = [
+    ArgumentPrefixGroup {
         prefix: b"x-deduplication",
         known: &[(
-            ArgumentOwner::Queue,
+            ArgumentObjectKind::Queue,
             &[
                 DEDUPLICATION,
                 "x-deduplication-header",
@@ -42,51 +42,54 @@ const FAMILIES: [ArgumentFamily; 8] = [
         accepted_text: "queues accept x-deduplication, x-deduplication-header, x-deduplication-size and \
                x-deduplication-age",
     },
-    ArgumentFamily {
+    ArgumentPrefixGroup {
         prefix: b"x-group",
-        known: &[(ArgumentOwner::Queue, &["x-group-header"])],
+        known: &[(ArgumentObjectKind::Queue, &["x-group-header"])],
         accepted_text: "queues accept x-group-header",
     },
-    ArgumentFamily {
+    ArgumentPrefixGroup {
         prefix: b"atomic",
-        known: &[(ArgumentOwner::Exchange, &["atomic-routing"])],
+        known: &[(ArgumentObjectKind::Exchange, &["atomic-routing"])],
         accepted_text: "exchanges accept atomic-routing",
     },
-    ArgumentFamily {
+    ArgumentPrefixGroup {
         prefix: b"x-empty-match",
-        known: &[(ArgumentOwner::Exchange, &["x-empty-matches-any"])],
+        known: &[(ArgumentObjectKind::Exchange, &["x-empty-matches-any"])],
         accepted_text: "exchanges accept x-empty-matches-any",
     },
-    ArgumentFamily {
+    ArgumentPrefixGroup {
         prefix: b"x-max-w",
-        known: &[(ArgumentOwner::Exchange, &["x-max-weight"])],
+        known: &[(ArgumentObjectKind::Exchange, &["x-max-weight"])],
         accepted_text: "exchanges accept x-max-weight",
     },
-    ArgumentFamily {
+    ArgumentPrefixGroup {
         prefix: b"x-retain",
         known: &[(
-            ArgumentOwner::Exchange,
+            ArgumentObjectKind::Exchange,
             &["x-retain-messages", "x-retain-bytes", "x-retain-age"],
         )],
         accepted_text: "exchanges accept x-retain-messages, x-retain-bytes and x-retain-age",
     },
-    ArgumentFamily {
+    ArgumentPrefixGroup {
         prefix: b"x-replay",
-        known: &[(ArgumentOwner::Binding, &["x-replay-from"])],
+        known: &[(ArgumentObjectKind::Binding, &["x-replay-from"])],
         accepted_text: "bindings accept x-replay-from",
     },
-    ArgumentFamily {
+    ArgumentPrefixGroup {
         prefix: b"x-delayed",
         known: &[
             (
-                ArgumentOwner::Queue,
+                ArgumentObjectKind::Queue,
                 &[
                     "x-delayed-retry-type",
                     "x-delayed-retry-min",
                     "x-delayed-retry-max",
                 ],
             ),
-            (ArgumentOwner::Exchange, &["x-delayed", "x-delayed-type"]),
+            (
+                ArgumentObjectKind::Exchange,
+                &["x-delayed", "x-delayed-type"],
+            ),
         ],
         accepted_text: "queues accept x-delayed-retry-type, -min and -max; exchanges accept x-delayed and \
                x-delayed-type",
@@ -96,9 +99,9 @@ const FAMILIES: [ArgumentFamily; 8] = [
 const DEDUPLICATION: &str = "x-deduplication";
 
 /// RabbitMQ's arguments that are often passed to the wrong kind of object.
-const STANDARD_ARGUMENTS: [(ArgumentOwner, &[&str]); 2] = [
+const STANDARD_ARGUMENTS: [(ArgumentObjectKind, &[&str]); 2] = [
     (
-        ArgumentOwner::Exchange,
+        ArgumentObjectKind::Exchange,
         &[
             "alternate-exchange",
             "hash-header",
@@ -107,7 +110,7 @@ const STANDARD_ARGUMENTS: [(ArgumentOwner, &[&str]); 2] = [
         ],
     ),
     (
-        ArgumentOwner::Queue,
+        ArgumentObjectKind::Queue,
         &[
             "x-dead-letter-exchange",
             "x-dead-letter-routing-key",
@@ -125,14 +128,14 @@ const STANDARD_ARGUMENTS: [(ArgumentOwner, &[&str]); 2] = [
 /// Returns the names of the arguments that belong to another kind of object, such as a queue
 /// argument on an exchange, and so have no effect.
 pub(crate) fn misplaced_arguments(
-    holder: ArgumentOwner,
+    holder: ArgumentObjectKind,
     table: &Table,
 ) -> impl Iterator<Item = &[u8]> {
     let names = table.fields().map(|(name, _)| name);
-    names.filter(move |name| argument_owner(name).is_some_and(|other| other != holder))
+    names.filter(move |name| object_kind_of_argument(name).is_some_and(|other| other != holder))
 }
 
-fn argument_owner(name: &[u8]) -> Option<ArgumentOwner> {
+fn object_kind_of_argument(name: &[u8]) -> Option<ArgumentObjectKind> {
     let mut all = FAMILIES
         .iter()
         .flat_map(|family| family.known)
@@ -144,7 +147,7 @@ fn argument_owner(name: &[u8]) -> Option<ArgumentOwner> {
 /// Refuses unknown arguments that share a prefix with one of Menzil's extensions. Call it only for
 /// a new object, so that an existing one is not refused later.
 pub(crate) fn check_extension_arguments(
-    holder: ArgumentOwner,
+    holder: ArgumentObjectKind,
     table: &Table,
     object: &Object,
 ) -> Result<(), Refusal> {
@@ -152,7 +155,7 @@ pub(crate) fn check_extension_arguments(
         let Some(family) = FAMILIES.iter().find(|one| name.starts_with(one.prefix)) else {
             continue;
         };
-        if argument_owner(name).is_none() {
+        if object_kind_of_argument(name).is_none() {
             return Err(Refusal::UnknownArgument {
                 object: object.clone(),
                 argument: Name::cut(name),
@@ -160,7 +163,7 @@ pub(crate) fn check_extension_arguments(
             });
         }
     }
-    if holder == ArgumentOwner::Queue {
+    if holder == ArgumentObjectKind::Queue {
         check_deduplication_enabled(table, object)?;
     }
     Ok(())
@@ -201,15 +204,19 @@ mod tests {
     use super::*;
     use menzil_model::TableBuilder;
 
-    fn table(names: &[&str]) -> Table {
+    fn table_with_flags(names: &[&str]) -> Table {
         let fields = names.iter().fold(TableBuilder::new(), |table, name| {
             table.field(name, Value::Bool(true))
         });
         fields.build()
     }
 
-    fn check(holder: ArgumentOwner, names: &[&str]) -> Result<(), Refusal> {
-        check_extension_arguments(holder, &table(names), &Object::Queue(Name::from("q")))
+    fn check_argument_names(holder: ArgumentObjectKind, names: &[&str]) -> Result<(), Refusal> {
+        check_extension_arguments(
+            holder,
+            &table_with_flags(names),
+            &Object::Queue(Name::from("q")),
+        )
     }
 
     #[test]
@@ -223,15 +230,23 @@ mod tests {
                     } else {
                         &[*name]
                     };
-                    assert_eq!(check(*holder, names), Ok(()), "{name}");
+                    assert_eq!(check_argument_names(*holder, names), Ok(()), "{name}");
                     assert_eq!(
-                        misplaced_arguments(*holder, &table(names)).count(),
+                        misplaced_arguments(*holder, &table_with_flags(names)).count(),
                         0,
                         "{name}"
                     );
-                    assert_eq!(check(ArgumentOwner::Consumer, &[name]), Ok(()), "{name}");
                     assert_eq!(
-                        misplaced_arguments(ArgumentOwner::Consumer, &table(&[name])).count(),
+                        check_argument_names(ArgumentObjectKind::Consumer, &[name]),
+                        Ok(()),
+                        "{name}"
+                    );
+                    assert_eq!(
+                        misplaced_arguments(
+                            ArgumentObjectKind::Consumer,
+                            &table_with_flags(&[name])
+                        )
+                        .count(),
                         1,
                         "{name}"
                     );
@@ -243,21 +258,21 @@ mod tests {
     #[test]
     fn misspelled_arguments_are_refused_with_the_accepted_names() {
         for (holder, name) in [
-            (ArgumentOwner::Queue, "x-deduplication-heder"),
-            (ArgumentOwner::Queue, "x-group-heading"),
-            (ArgumentOwner::Queue, "x-delayed-retry-mim"),
-            (ArgumentOwner::Queue, "x-retain-message"),
-            (ArgumentOwner::Exchange, "x-retain-message"),
-            (ArgumentOwner::Exchange, "x-delayed-typ"),
-            (ArgumentOwner::Exchange, "atomic-routng"),
-            (ArgumentOwner::Exchange, "x-max-weigth"),
-            (ArgumentOwner::Exchange, "x-empty-match-any"),
-            (ArgumentOwner::Binding, "x-replay-form"),
-            (ArgumentOwner::Consumer, "x-replay-form"),
+            (ArgumentObjectKind::Queue, "x-deduplication-heder"),
+            (ArgumentObjectKind::Queue, "x-group-heading"),
+            (ArgumentObjectKind::Queue, "x-delayed-retry-mim"),
+            (ArgumentObjectKind::Queue, "x-retain-message"),
+            (ArgumentObjectKind::Exchange, "x-retain-message"),
+            (ArgumentObjectKind::Exchange, "x-delayed-typ"),
+            (ArgumentObjectKind::Exchange, "atomic-routng"),
+            (ArgumentObjectKind::Exchange, "x-max-weigth"),
+            (ArgumentObjectKind::Exchange, "x-empty-match-any"),
+            (ArgumentObjectKind::Binding, "x-replay-form"),
+            (ArgumentObjectKind::Consumer, "x-replay-form"),
         ] {
             let Err(Refusal::UnknownArgument {
                 argument, known, ..
-            }) = check(holder, &[name])
+            }) = check_argument_names(holder, &[name])
             else {
                 panic!("{name} was accepted")
             };
@@ -270,7 +285,10 @@ mod tests {
             "deduplication",
             "x-delay",
         ] {
-            assert_eq!(check(ArgumentOwner::Queue, &[name]), Ok(()));
+            assert_eq!(
+                check_argument_names(ArgumentObjectKind::Queue, &[name]),
+                Ok(())
+            );
         }
     }
 
@@ -278,15 +296,15 @@ mod tests {
     fn deduplication_options_require_x_deduplication() {
         let Err(Refusal::InvalidArgument {
             argument, reason, ..
-        }) = check(ArgumentOwner::Queue, &["x-deduplication-age"])
+        }) = check_argument_names(ArgumentObjectKind::Queue, &["x-deduplication-age"])
         else {
             panic!("it was accepted")
         };
         assert_eq!(argument, Name::from("x-deduplication-age"));
         assert!(reason.contains("x-deduplication=true"), "{reason}");
         assert_eq!(
-            check(
-                ArgumentOwner::Queue,
+            check_argument_names(
+                ArgumentObjectKind::Queue,
                 &["x-deduplication-age", DEDUPLICATION]
             ),
             Ok(())

@@ -16,7 +16,7 @@ impl<'a> ArgumentParser<'a> {
         Self { object, table }
     }
 
-    pub(crate) fn object(&self) -> Object {
+    pub(crate) fn declared_object(&self) -> Object {
         self.object.clone()
     }
 
@@ -26,18 +26,18 @@ impl<'a> ArgumentParser<'a> {
         reason: impl Into<String>,
     ) -> Refusal {
         Refusal::InvalidArgument {
-            object: self.object(),
+            object: self.declared_object(),
             argument: Name::from(argument),
             reason: reason.into(),
         }
     }
 
-    pub(crate) fn find(&self, argument: &'static str) -> Option<Value<'a>> {
+    pub(crate) fn find_argument(&self, argument: &'static str) -> Option<Value<'a>> {
         self.table.find(argument.as_bytes())
     }
 
     pub(crate) fn read_integer(&self, argument: &'static str) -> Result<Option<i128>, Refusal> {
-        let Some(value) = self.find(argument) else {
+        let Some(value) = self.find_argument(argument) else {
             return Ok(None);
         };
         let number = value.as_integer();
@@ -90,29 +90,29 @@ impl<'a> ArgumentParser<'a> {
 
     /// Reads a Menzil-specific argument with `read`. If that fails, the error quotes `wanted`, a
     /// description of the valid values.
-    pub(crate) fn read_extension<T>(
+    pub(crate) fn read_extension_argument<T>(
         &self,
         argument: &'static str,
         read: impl FnOnce(Value<'a>) -> Option<T>,
         wanted: &str,
     ) -> Result<Option<T>, Refusal> {
-        let Some(value) = self.find(argument) else {
+        let Some(value) = self.find_argument(argument) else {
             return Ok(None);
         };
         let found = read(value).map(Some);
-        found.ok_or_else(|| invalid_argument(self.object(), argument, value, wanted))
+        found.ok_or_else(|| invalid_argument(self.declared_object(), argument, value, wanted))
     }
 
     /// Reads a Menzil-specific argument that is a positive integer.
-    pub(crate) fn read_extension_count(
+    pub(crate) fn read_positive_count(
         &self,
         argument: &'static str,
     ) -> Result<Option<u64>, Refusal> {
         let read = |value: Value<'_>| integer_in_range(value, 1, u64::MAX);
-        self.read_extension(argument, read, "a positive integer")
+        self.read_extension_argument(argument, read, "a positive integer")
     }
 
-    pub(crate) fn read_extension_flag(&self, argument: &'static str) -> Result<bool, Refusal> {
+    pub(crate) fn read_boolean_extension(&self, argument: &'static str) -> Result<bool, Refusal> {
         let read = |value: Value<'_>| {
             if let Value::Bool(flag) = value {
                 Some(flag)
@@ -121,7 +121,7 @@ impl<'a> ArgumentParser<'a> {
             }
         };
         Ok(self
-            .read_extension(argument, read, "true or false")?
+            .read_extension_argument(argument, read, "true or false")?
             .unwrap_or_default())
     }
 
@@ -136,7 +136,7 @@ impl<'a> ArgumentParser<'a> {
                 None
             }
         };
-        self.read_extension(argument, read, "a header name of 1 to 255 bytes")
+        self.read_extension_argument(argument, read, "a header name of 1 to 255 bytes")
     }
 
     /// Reads a duration in milliseconds, of at least `first`, from an argument that RabbitMQ does
@@ -147,7 +147,7 @@ impl<'a> ArgumentParser<'a> {
         first: u64,
     ) -> Result<Option<u64>, Refusal> {
         let wanted = format!("milliseconds from {first} to {TTL_MAX}");
-        self.read_extension(
+        self.read_extension_argument(
             argument,
             |value| integer_in_range(value, first, TTL_MAX),
             &wanted,
@@ -163,7 +163,7 @@ impl<'a> ArgumentParser<'a> {
             "milliseconds from 1 to {TTL_MAX}, or an interval such as 30s, 12h or 7D \
              (units s m h D M Y)"
         );
-        self.read_extension(argument, parse_duration_value, &wanted)
+        self.read_extension_argument(argument, parse_duration_value, &wanted)
     }
 
     fn unacceptable_type_error(&self, argument: &'static str, value: &Value<'_>) -> Refusal {
@@ -174,7 +174,7 @@ impl<'a> ArgumentParser<'a> {
     }
 
     pub(crate) fn read_string(&self, argument: &'static str) -> Result<Option<&'a [u8]>, Refusal> {
-        match self.find(argument) {
+        match self.find_argument(argument) {
             None => Ok(None),
             Some(Value::LongString(text)) => Ok(Some(text)),
             Some(other) => Err(self.unacceptable_type_error(argument, &other)),
@@ -205,7 +205,7 @@ impl<'a> ArgumentParser<'a> {
     }
 
     pub(crate) fn read_flag(&self, argument: &'static str) -> Result<bool, Refusal> {
-        match self.find(argument) {
+        match self.find_argument(argument) {
             None => Ok(false),
             Some(Value::Bool(flag)) => Ok(flag),
             Some(other) => Err(self.unacceptable_type_error(argument, &other)),

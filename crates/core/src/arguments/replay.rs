@@ -67,7 +67,7 @@ mod tests {
 
     const NOW: u64 = 10_000_000;
 
-    fn read(value: Value<'_>, keeps: bool) -> Result<Option<ReplayStart>, String> {
+    fn parse_replay_start(value: Value<'_>, keeps: bool) -> Result<Option<ReplayStart>, String> {
         let exchange = ExchangeDefinition {
             id: ExchangeId(3),
             name: Name::from("x"),
@@ -102,7 +102,11 @@ mod tests {
             (Value::LongString(b"10s"), ReplayStart::Time(NOW - 10_000)),
             (Value::LongString(b"9Y"), ReplayStart::Time(0)),
         ] {
-            assert_eq!(read(value, true), Ok(Some(expected)), "{value:?}");
+            assert_eq!(
+                parse_replay_start(value, true),
+                Ok(Some(expected)),
+                "{value:?}"
+            );
         }
         for (value, given) in [
             (Value::LongString(b"next"), "\"next\""),
@@ -113,9 +117,9 @@ mod tests {
             (Value::F64(1.0), "1.0"),
         ] {
             let words = format!("must be {VALID_VALUES}, got {given}");
-            assert_eq!(read(value, true), Err(words), "{value:?}");
+            assert_eq!(parse_replay_start(value, true), Err(words), "{value:?}");
         }
-        let nothing = read(Value::LongString(b"first"), false);
+        let nothing = parse_replay_start(Value::LongString(b"first"), false);
         assert_eq!(nothing, Err(NO_RETENTION_ERROR.to_owned()));
     }
 }

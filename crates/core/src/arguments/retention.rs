@@ -59,13 +59,13 @@ impl Retention {
         }
         let arguments = ArgumentParser::new(object(), table);
         let mut retention = Self {
-            length_max: arguments.read_extension_count("x-retain-messages")?,
-            bytes_max: arguments.read_extension_count("x-retain-bytes")?,
+            length_max: arguments.read_positive_count("x-retain-messages")?,
+            bytes_max: arguments.read_positive_count("x-retain-bytes")?,
             age_max: arguments.read_extension_interval("x-retain-age")?,
             is_history,
         };
         if is_history {
-            let length = history_length(table)?;
+            let length = recent_history_length(table)?;
             let retained = retention.length_max.unwrap_or(length);
             retention.length_max = Some(retained.min(length));
         }
@@ -76,7 +76,7 @@ impl Retention {
 
 /// Reads `x-recent-history-length`. As in RabbitMQ, it must be positive and of a signed integer
 /// type.
-fn history_length(table: &Table) -> Result<u64, Refusal> {
+fn recent_history_length(table: &Table) -> Result<u64, Refusal> {
     let Some(value) = table.find(b"x-recent-history-length") else {
         return Ok(HISTORY_LENGTH);
     };
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
     use menzil_model::{Name, TableBuilder};
 
-    fn read(
+    fn parse_retention(
         kind: ExchangeKind,
         name: &str,
         value: Value<'_>,
@@ -110,20 +110,22 @@ mod tests {
     #[test]
     fn retention_is_parsed_from_arguments() {
         use ExchangeKind::{Fanout, RecentHistory};
-        let nothing = read(Fanout, "x-other", Value::I32(5));
+        let nothing = parse_retention(Fanout, "x-other", Value::I32(5));
         assert_eq!(nothing, Ok(None));
-        let ignored = read(Fanout, "x-recent-history-length", Value::LongString(b"5"));
+        let ignored = parse_retention(Fanout, "x-recent-history-length", Value::LongString(b"5"));
         assert_eq!(ignored, Ok(None));
-        let history = read(RecentHistory, "x-other", Value::I32(5))
+        let history = parse_retention(RecentHistory, "x-other", Value::I32(5))
             .unwrap()
             .unwrap();
         assert_eq!((history.length_max, history.is_history), (Some(20), true));
-        let history = read(RecentHistory, "x-recent-history-length", Value::I8(5));
+        let history = parse_retention(RecentHistory, "x-recent-history-length", Value::I8(5));
         assert_eq!(history.unwrap().unwrap().length_max, Some(5));
-        let lower = read(RecentHistory, "x-retain-messages", Value::I8(5));
+        let lower = parse_retention(RecentHistory, "x-retain-messages", Value::I8(5));
         assert_eq!(lower.unwrap().unwrap().length_max, Some(5));
         for age in [Value::I64(7_200_000), Value::LongString(b"2h")] {
-            let aged = read(Fanout, "x-retain-age", age).unwrap().unwrap();
+            let aged = parse_retention(Fanout, "x-retain-age", age)
+                .unwrap()
+                .unwrap();
             assert_eq!(aged.age_max, Some(7_200_000));
         }
     }
@@ -147,7 +149,7 @@ mod tests {
                 argument: named,
                 reason,
                 ..
-            }) = read(Fanout, argument, value)
+            }) = parse_retention(Fanout, argument, value)
             else {
                 panic!("{argument} {value:?}")
             };
@@ -160,7 +162,7 @@ mod tests {
             (Value::U8(5), "5"),
             (Value::LongString(b"5"), "<<\"5\">>"),
         ] {
-            let refused = read(RecentHistory, "x-recent-history-length", value);
+            let refused = parse_retention(RecentHistory, "x-recent-history-length", value);
             let value = text.to_owned();
             assert_eq!(refused, Err(Refusal::InvalidHistoryLength { value }));
         }

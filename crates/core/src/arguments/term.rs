@@ -11,7 +11,7 @@ pub(crate) struct ErlangTerm<'a>(pub(crate) Value<'a>);
 
 impl fmt::Display for ErlangTerm<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_term(f, self.0, 0)
+        write_erlang_term(f, self.0, 0)
     }
 }
 
@@ -32,31 +32,31 @@ pub(crate) fn display_value(value: Value<'_>) -> String {
 
 const DISPLAY_CHARS_MAX: usize = 80;
 
-fn write_term(f: &mut fmt::Formatter<'_>, value: Value<'_>, depth: usize) -> fmt::Result {
+fn write_erlang_term(f: &mut fmt::Formatter<'_>, value: Value<'_>, depth: usize) -> fmt::Result {
     match value {
         Value::Bool(flag) => write!(f, "{flag}"),
         // `Debug` prints `1.0` rather than `1`, as Erlang does.
         Value::F32(number) => write!(f, "{:?}", f64::from(number)),
         Value::F64(number) => write!(f, "{number:?}"),
         Value::Decimal(places, number) => write!(f, "{{{places},{number}}}"),
-        Value::LongString(bytes) | Value::Binary(bytes) => write_binary(f, bytes),
+        Value::LongString(bytes) | Value::Binary(bytes) => write_erlang_binary(f, bytes),
         Value::Timestamp(seconds) => write!(f, "{seconds}"),
         Value::Void => f.write_str("undefined"),
         Value::Array(items) => {
-            write_list(f, items.take_while(|_| depth < NESTING_MAX), |f, item| {
+            write_erlang_list(f, items.take_while(|_| depth < NESTING_MAX), |f, item| {
                 write!(f, "{{{},", item.type_name())?;
-                write_term(f, item, depth + 1)?;
+                write_erlang_term(f, item, depth + 1)?;
                 f.write_str("}")
             })
         }
-        Value::Table(fields) => write_list(
+        Value::Table(fields) => write_erlang_list(
             f,
             fields.take_while(|_| depth < NESTING_MAX),
             |f, (name, value)| {
                 f.write_str("{")?;
-                write_binary(f, name)?;
+                write_erlang_binary(f, name)?;
                 write!(f, ",{},", value.type_name())?;
-                write_term(f, value, depth + 1)?;
+                write_erlang_term(f, value, depth + 1)?;
                 f.write_str("}")
             },
         ),
@@ -70,7 +70,7 @@ fn write_term(f: &mut fmt::Formatter<'_>, value: Value<'_>, depth: usize) -> fmt
     }
 }
 
-fn write_list<T>(
+fn write_erlang_list<T>(
     f: &mut fmt::Formatter<'_>,
     items: impl Iterator<Item = T>,
     mut write: impl FnMut(&mut fmt::Formatter<'_>, T) -> fmt::Result,
@@ -86,7 +86,7 @@ fn write_list<T>(
 }
 
 /// Writes a binary as a string if all of it is printable, and as byte values otherwise.
-fn write_binary(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
+fn write_erlang_binary(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result {
     if bytes.is_empty() {
         return f.write_str("<<>>");
     }

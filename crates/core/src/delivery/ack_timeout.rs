@@ -13,7 +13,7 @@ use menzil_model::DeliveryTag;
 pub(crate) struct AckTimeout {
     /// The timeout in milliseconds.
     limit: u64,
-    slices: VecDeque<DeliveryTimeSlice>,
+    slices: VecDeque<DeliveryTimeBucket>,
     /// The timeout is registered in the shard's timers, or is about to be.
     pub(crate) is_armed: bool,
     /// The deadline under which this timeout is registered in the shard's timers.
@@ -22,7 +22,7 @@ pub(crate) struct AckTimeout {
 
 /// Deliveries that were sent at about the same time.
 #[derive(Clone, Copy, Debug)]
-struct DeliveryTimeSlice {
+struct DeliveryTimeBucket {
     first: DeliveryTag,
     since: u64,
     until: u64,
@@ -39,7 +39,7 @@ impl AckTimeout {
         }
     }
 
-    pub(crate) fn limit(&self) -> u64 {
+    pub(crate) fn timeout_ms(&self) -> u64 {
         self.limit
     }
 
@@ -50,7 +50,7 @@ impl AckTimeout {
                 last.until = now;
                 last.unacked += 1;
             }
-            _ => self.slices.push_back(DeliveryTimeSlice {
+            _ => self.slices.push_back(DeliveryTimeBucket {
                 first: tag,
                 since: now,
                 until: now,

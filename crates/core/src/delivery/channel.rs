@@ -6,9 +6,9 @@ use std::sync::Arc;
 use menzil_model::{DeliveryTag, Message, Name, QueueId};
 
 use super::ConsumerId;
-use super::deliveries::{Deliveries, Delivery};
-use super::get_timeouts::GetTimeouts;
-use super::ids::PendingPublishIds;
+use super::deliveries::{Delivery, UnackedDeliveries};
+use super::get_timeouts::BasicGetAckTimeouts;
+use super::ids::AnnouncedMessageIds;
 use crate::api::Request;
 use crate::memory::SlotIndex;
 use crate::mqtt::SessionTarget;
@@ -19,7 +19,7 @@ use crate::statistics::{Consumed, DeliveryCounters, Publishes};
 #[derive(Debug, Default)]
 pub(crate) struct Channel {
     pub(crate) consumers: BTreeMap<Name, ConsumerId>,
-    pub(crate) deliveries: Deliveries,
+    pub(crate) deliveries: UnackedDeliveries,
     /// The last delivery tag assigned.
     pub(crate) last_tag: u64,
     /// The prefetch count for new consumers, and the minimum for existing ones; 0 means unlimited.
@@ -33,9 +33,9 @@ pub(crate) struct Channel {
     pub(crate) reserved: Vec<QueueId>,
     pub(crate) mode: ChannelMode,
     /// `Some` if the channel is an AMQP 1.0 link.
-    pub(crate) link: Option<Box<Link>>,
+    pub(crate) link: Option<Box<Amqp1LinkState>>,
     /// `Some` once the client has sent [`Request::Identify`].
-    pub(crate) publish_ids: Option<Box<PendingPublishIds>>,
+    pub(crate) publish_ids: Option<Box<AnnouncedMessageIds>>,
     /// The channel has had a shovel or federation consumer, so closing it does not count as a
     /// failed delivery.
     pub(crate) forwards: bool,
@@ -46,9 +46,9 @@ pub(crate) struct Channel {
     /// The route of the last publish; most publishers repeat it.
     pub(crate) route: Option<Box<Route>>,
     /// The channel's direct reply-to consumer.
-    pub(crate) replies: Option<Box<ReplyConsumer>>,
+    pub(crate) replies: Option<Box<DirectReplyConsumer>>,
     /// Acknowledgement timeouts for `basic.get`, for queues that have one.
-    pub(crate) get_timeouts: Option<Box<GetTimeouts>>,
+    pub(crate) get_timeouts: Option<Box<BasicGetAckTimeouts>>,
     /// A request that waits for a disk read or a message replay, and the requests queued behind it.
     pub(crate) blocked: Option<BlockedRequests>,
     pub(crate) publishes: Publishes,
@@ -59,7 +59,7 @@ pub(crate) struct Channel {
 
 /// The additional state of a channel that is an AMQP 1.0 link.
 #[derive(Debug, Default)]
-pub(crate) struct Link {
+pub(crate) struct Amqp1LinkState {
     /// The last delivery tag that the link credit covers.
     pub(crate) tag_max: u64,
     /// The queue that the link is attached to.
@@ -77,7 +77,7 @@ pub(crate) struct Link {
 
 /// A consumer of direct replies.
 #[derive(Debug)]
-pub(crate) struct ReplyConsumer {
+pub(crate) struct DirectReplyConsumer {
     pub(crate) consumer_tag: Name,
     /// The address to which replies are published.
     pub(crate) name: Name,
@@ -98,7 +98,7 @@ pub(crate) enum ChannelMode {
 /// The uncommitted publishes and settlements of a transaction.
 #[derive(Debug, Default)]
 pub(crate) struct Transaction {
-    pub(crate) publishes: Vec<HeldPublish>,
+    pub(crate) publishes: Vec<RoutedPublish>,
     pub(crate) settles: Vec<UncommittedSettlement>,
     /// The total size of the uncommitted messages, in bytes.
     pub(crate) bytes: u64,
@@ -106,7 +106,7 @@ pub(crate) struct Transaction {
 
 /// A published message with the queues and sessions that it was routed to.
 #[derive(Debug)]
-pub(crate) struct HeldPublish {
+pub(crate) struct RoutedPublish {
     pub(crate) message: Arc<Message>,
     pub(crate) persistent: bool,
     pub(crate) ttl: Option<u64>,
@@ -128,7 +128,7 @@ pub(crate) struct HeldPublish {
     pub(crate) is_moved: bool,
 }
 
-impl HeldPublish {
+impl RoutedPublish {
     pub(crate) fn has_no_recipients(&self) -> bool {
         self.targets.is_empty() && self.sessions.is_empty() && self.groups.is_empty()
     }
@@ -156,7 +156,7 @@ pub(crate) enum Settlement {
 
 /// The operation that a blocked channel waits for.
 #[derive(Debug)]
-pub(crate) enum BlockedOn {
+pub(crate) enum ChannelBlockReason {
     /// The disk read of the message for a `basic.get`.
     Get { queue: QueueId, no_ack: bool },
     /// The replay of retained messages to a new binding, by its number.
@@ -166,7 +166,7 @@ pub(crate) enum BlockedOn {
 /// A request in progress, and the channel's later requests that wait behind it.
 #[derive(Debug)]
 pub(crate) struct BlockedRequests {
-    pub(crate) waiting: BlockedOn,
+    pub(crate) waiting: ChannelBlockReason,
     pub(crate) queued: VecDeque<Request>,
     /// The total size of the publishes in `queued`.
     pub(crate) queued_bytes: u64,
@@ -182,7 +182,7 @@ impl Channel {
     }
 
     /// Returns the next delivery tag (AMQP 0-9-1 §1.8.3.13: from 1, per channel).
-    pub(crate) fn next_tag(&mut self) -> DeliveryTag {
+    pub(crate) fn next_delivery_tag(&mut self) -> DeliveryTag {
         self.last_tag += 1;
         DeliveryTag(self.last_tag)
     }

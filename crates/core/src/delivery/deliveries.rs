@@ -24,7 +24,7 @@ pub(crate) struct Delivery {
 impl Delivery {
     /// Replaces the delivery with a placeholder whose settlement has no effect. Returns the
     /// original.
-    pub(crate) fn replace_with_placeholder(&mut self) -> Self {
+    pub(crate) fn take_leaving_placeholder(&mut self) -> Self {
         let void = Self {
             tag: self.tag,
             queue: NO_QUEUE,
@@ -48,7 +48,7 @@ impl Delivery {
 
 /// A channel's unacknowledged deliveries, sorted by tag.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Deliveries {
+pub(crate) struct UnackedDeliveries {
     slots: VecDeque<(DeliveryTag, Option<Delivery>)>,
     live: usize,
 }
@@ -64,7 +64,7 @@ const GAPS_MAX: usize = 64;
 /// largest prefetch count.
 const CAPACITY_KEPT: usize = 1 << 16;
 
-impl Deliveries {
+impl UnackedDeliveries {
     pub(crate) fn len(&self) -> usize {
         self.live
     }
@@ -96,7 +96,7 @@ impl Deliveries {
             self.live -= 1;
             let is_live = matches!(self.slots.front(), Some((_, Some(_))));
             if !is_live || self.slots.len() > 2 * self.live + GAPS_MAX {
-                self.remove_settled_slots();
+                self.remove_settled_deliveries();
             }
             return delivery;
         }
@@ -108,12 +108,12 @@ impl Deliveries {
         let slot = self.slots.get_mut(at).filter(|(other, _)| *other == tag)?;
         let delivery = slot.1.take()?;
         self.live -= 1;
-        self.remove_settled_slots();
+        self.remove_settled_deliveries();
         Some(delivery)
     }
 
     /// Removes and returns all deliveries up to and including `tag`, in order.
-    pub(crate) fn take_up_to(&mut self, tag: DeliveryTag) -> Vec<Delivery> {
+    pub(crate) fn take_up_to_tag(&mut self, tag: DeliveryTag) -> Vec<Delivery> {
         let end = self.slots.partition_point(|(other, _)| *other <= tag);
         let taken: Vec<_> = self
             .slots
@@ -121,7 +121,7 @@ impl Deliveries {
             .filter_map(|(_, delivery)| delivery)
             .collect();
         self.live -= taken.len();
-        self.remove_settled_slots();
+        self.remove_settled_deliveries();
         if self.slots.capacity() > CAPACITY_KEPT.max(16 * self.slots.len()) {
             self.slots.shrink_to(2 * self.slots.len());
         }
@@ -129,13 +129,13 @@ impl Deliveries {
     }
 
     /// Replaces the matching deliveries with placeholders, and returns the originals in order.
-    pub(crate) fn replace_with_placeholders(
+    pub(crate) fn take_leaving_placeholders(
         &mut self,
         is_wanted: impl Fn(&Delivery) -> bool,
     ) -> Vec<Delivery> {
         let live = self.slots.iter_mut().filter_map(|(_, slot)| slot.as_mut());
         let wanted = live.filter(|delivery| is_wanted(delivery));
-        wanted.map(Delivery::replace_with_placeholder).collect()
+        wanted.map(Delivery::take_leaving_placeholder).collect()
     }
 
     pub(crate) fn take_all(&mut self) -> Vec<Delivery> {
@@ -166,7 +166,7 @@ impl Deliveries {
             .filter_map(|(_, delivery)| delivery.as_ref())
     }
 
-    fn remove_settled_slots(&mut self) {
+    fn remove_settled_deliveries(&mut self) {
         while matches!(self.slots.front(), Some((_, None))) {
             self.slots.pop_front();
         }
@@ -182,7 +182,7 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
-    fn delivery(tag: u64) -> Delivery {
+    fn delivery_with_tag(tag: u64) -> Delivery {
         Delivery {
             tag: DeliveryTag(tag),
             queue: QueueId(1),
@@ -195,14 +195,14 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_as_a_sorted_map(steps in prop::collection::vec((0..4_u8, 1..40_u64), 0..300)) {
-            let mut deliveries = Deliveries::default();
+            let mut deliveries = UnackedDeliveries::default();
             let mut model = BTreeMap::new();
             let mut next = 1;
             for (step, tag) in steps {
                 match step {
                     0 => {
-                        deliveries.insert(delivery(next));
-                        model.insert(next, delivery(next));
+                        deliveries.insert(delivery_with_tag(next));
+                        model.insert(next, delivery_with_tag(next));
                         next += 1;
                     }
                     1 => prop_assert_eq!(deliveries.take(DeliveryTag(tag)), model.remove(&tag)),
@@ -211,12 +211,12 @@ mod tests {
                         let taken: Vec<_> = std::mem::replace(&mut model, rest)
                             .into_values()
                             .collect();
-                        prop_assert_eq!(deliveries.take_up_to(DeliveryTag(tag)), taken);
+                        prop_assert_eq!(deliveries.take_up_to_tag(DeliveryTag(tag)), taken);
                     }
                     _ => {
                         if tag < next && !model.contains_key(&tag) {
-                            deliveries.insert(delivery(tag));
-                            model.insert(tag, delivery(tag));
+                            deliveries.insert(delivery_with_tag(tag));
+                            model.insert(tag, delivery_with_tag(tag));
                         }
                     }
                 }

@@ -8,13 +8,13 @@ use super::ack_timeout::AckTimeout;
 
 /// A channel's `basic.get` timeouts. Invariant: each listed queue has an unacknowledged message.
 #[derive(Debug, Default)]
-pub(crate) struct GetTimeouts {
+pub(crate) struct BasicGetAckTimeouts {
     timeouts: BTreeMap<QueueId, AckTimeout>,
     /// The deadline registered in the shard's timers.
     pub(crate) timer: Option<u64>,
 }
 
-impl GetTimeouts {
+impl BasicGetAckTimeouts {
     /// Records a delivery; `limit` is in milliseconds. Tags must ascend.
     pub(crate) fn record_delivery(
         &mut self,
@@ -38,7 +38,7 @@ impl GetTimeouts {
     }
 
     /// Removes the timeouts of deleted queues.
-    pub(crate) fn retain(&mut self, is_there: impl Fn(&QueueId) -> bool) {
+    pub(crate) fn retain_queues(&mut self, is_there: impl Fn(&QueueId) -> bool) {
         self.timeouts.retain(|queue, _| is_there(queue));
     }
 
@@ -46,7 +46,7 @@ impl GetTimeouts {
     pub(crate) fn deadline(&self) -> Option<(u64, u64)> {
         let watches = self.timeouts.values();
         watches
-            .filter_map(|timeout| Some((timeout.deadline()?, timeout.limit())))
+            .filter_map(|timeout| Some((timeout.deadline()?, timeout.timeout_ms())))
             .min()
     }
 }

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use menzil_model::{Message, Name};
 
-use crate::api::forwarding::{MessageId, RESENT, hash};
-use crate::queue::Item;
+use crate::api::forwarding::{MessageId, RESENT, hash_with_seed};
+use crate::queue::QueueItem;
 
 /// The number of leading body bytes that are hashed into a shovel's message identifier.
 const HASHED_BYTES: usize = 256;
@@ -21,13 +21,13 @@ pub(crate) struct MessageIdGenerator {
     /// then be reused.
     pub(crate) transient_seed: u64,
     /// One epoch for each time that the shard was started, oldest first.
-    pub(crate) epochs: Arc<[MessageIdEpoch]>,
+    pub(crate) epochs: Arc<[RestartEpoch]>,
 }
 
 /// The journal records written between one start of a shard and the next. A journal that was
 /// restored, repaired or truncated reuses indexes, sequences and offsets, but in another epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct MessageIdEpoch {
+pub(crate) struct RestartEpoch {
     /// The last journal index before the epoch.
     pub(crate) after: u64,
     pub(crate) seed: u64,
@@ -35,11 +35,11 @@ pub(crate) struct MessageIdEpoch {
 
 impl MessageIdGenerator {
     /// Returns the message identifier of a delivery from a queue, encoded as a consumer tag.
-    pub(crate) fn id_tag_for_queue_entry(&self, item: &Item, message: &Message) -> Name {
+    pub(crate) fn message_id_for_queue_entry(&self, item: &QueueItem, message: &Message) -> Name {
         let (stored, seed) = if item.is_journaled() {
             (
                 item.origin.index,
-                self.hash_seed_at_index(item.origin.index),
+                self.hash_seed_at_journal_index(item.origin.index),
             )
         } else {
             (self.transient_seed, 0)
@@ -50,19 +50,19 @@ impl MessageIdGenerator {
 
     /// Returns the message identifier of a delivery from a stream, encoded as a consumer tag.
     /// Rewriting small entries as one record changes their journal index, but not their epoch.
-    pub(crate) fn id_tag_for_stream_offset(
+    pub(crate) fn message_id_for_stream_offset(
         &self,
         offset: u64,
         index: u64,
         message: &Message,
     ) -> Name {
-        (self.compute_message_id((offset, 0), self.hash_seed_at_index(index), message))
+        (self.compute_message_id((offset, 0), self.hash_seed_at_journal_index(index), message))
             .to_consumer_tag(true)
     }
 
     /// Returns the hash seed of the shard's run (epoch) that wrote this journal index. It is 0
     /// before the first epoch, so that those records keep their identifiers of version 0.2.0.
-    fn hash_seed_at_index(&self, index: u64) -> u64 {
+    fn hash_seed_at_journal_index(&self, index: u64) -> u64 {
         let started = self.epochs.partition_point(|epoch| epoch.after < index);
         let epoch = started.checked_sub(1).and_then(|at| self.epochs.get(at));
         epoch.map_or(0, |epoch| epoch.seed)
@@ -90,7 +90,7 @@ impl MessageIdGenerator {
         }
         MessageId {
             source: self.source,
-            number: hash(seed, input.get(..length).unwrap_or_default()) & !RESENT,
+            number: hash_with_seed(seed, input.get(..length).unwrap_or_default()) & !RESENT,
         }
     }
 }
@@ -98,7 +98,7 @@ impl MessageIdGenerator {
 /// The message identifiers that a shovel or federation link announced for the channel's next
 /// publishes.
 #[derive(Debug)]
-pub(crate) struct PendingPublishIds {
+pub(crate) struct AnnouncedMessageIds {
     pub(crate) link: u64,
     pub(crate) keep: u32,
     pub(crate) ids: VecDeque<u64>,
@@ -106,16 +106,16 @@ pub(crate) struct PendingPublishIds {
 
 /// The message identifier of one publish from a shovel or federation link, for duplicate detection.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PublishId {
+pub(crate) struct ForwardedMessageId {
     pub(crate) link: u64,
     pub(crate) keep: u32,
     pub(crate) number: u64,
     pub(crate) is_resent: bool,
 }
 
-impl PendingPublishIds {
-    pub(crate) fn next(&mut self) -> Option<PublishId> {
-        self.ids.pop_front().map(|id| PublishId {
+impl AnnouncedMessageIds {
+    pub(crate) fn take_next_id(&mut self) -> Option<ForwardedMessageId> {
+        self.ids.pop_front().map(|id| ForwardedMessageId {
             link: self.link,
             keep: self.keep,
             number: id & !RESENT,

@@ -10,9 +10,9 @@ mod ids;
 pub(crate) use crate::queue::{ConsumerId, ConsumerRef, SettleBatch, sequences_to_ranges};
 pub(crate) use ack_timeout::AckTimeout;
 pub(crate) use channel::{
-    BlockedOn, BlockedRequests, Channel, ChannelMode, HeldPublish, Link, ReplyConsumer, Settlement,
-    Transaction, UncommittedSettlement,
+    Amqp1LinkState, BlockedRequests, Channel, ChannelBlockReason, ChannelMode, DirectReplyConsumer,
+    RoutedPublish, Settlement, Transaction, UncommittedSettlement,
 };
 pub(crate) use consumer::Consumer;
 pub(crate) use deliveries::Delivery;
-pub(crate) use ids::{MessageIdEpoch, MessageIdGenerator, PendingPublishIds, PublishId};
+pub(crate) use ids::{AnnouncedMessageIds, ForwardedMessageId, MessageIdGenerator, RestartEpoch};

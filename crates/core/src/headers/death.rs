@@ -120,7 +120,7 @@ pub(crate) struct DeadLetterMetadata<'a> {
 }
 
 impl<'a> DeadLetterMetadata<'a> {
-    pub(crate) fn of(message: &'a Message) -> Self {
+    pub(crate) fn from_message(message: &'a Message) -> Self {
         let notes = match TopicNotes::read(message.notes()) {
             Some(of_topic) => of_topic.others,
             None => message.notes(),
@@ -130,7 +130,7 @@ impl<'a> DeadLetterMetadata<'a> {
                 let (keys, left) = if *flags & PENDING_QUEUES == 0 {
                     (rest, &[][..])
                 } else {
-                    split_pending_queues(rest).unwrap_or_default()
+                    split_keys_and_queue_ids(rest).unwrap_or_default()
                 };
                 Self {
                     has_broker_history: *flags & BROKER_HISTORY != 0,
@@ -146,7 +146,7 @@ impl<'a> DeadLetterMetadata<'a> {
 
     /// Returns the target queues that have yet to receive this dead letter. Empty if it has not
     /// been routed yet.
-    pub(crate) fn pending_queues(&self) -> impl Iterator<Item = QueueId> + use<'a> {
+    pub(crate) fn pending_target_queues(&self) -> impl Iterator<Item = QueueId> + use<'a> {
         let (ids, _) = self.pending_queue_ids.as_chunks();
         ids.iter().map(|id| QueueId(u64::from_be_bytes(*id)))
     }
@@ -154,7 +154,7 @@ impl<'a> DeadLetterMetadata<'a> {
     /// Encodes this metadata with `queues` as the target queues that have yet to receive the dead
     /// letter. The caller must keep the list within 64 KiB.
     pub(crate) fn encode_with_pending_queues(&self, queues: &[QueueId]) -> Vec<u8> {
-        let mut notes = Self::encode(self.flags() | PENDING_QUEUES, self.keys);
+        let mut notes = Self::encode(self.encode_flags() | PENDING_QUEUES, self.keys);
         notes.put(&KEYS_END);
         for queue in queues {
             notes.put(&queue.0.to_be_bytes());
@@ -167,13 +167,13 @@ impl<'a> DeadLetterMetadata<'a> {
     /// Encodes this metadata without the list of target queues that have yet to receive the dead
     /// letter.
     pub(crate) fn encode_without_pending_queues(&self) -> Vec<u8> {
-        match self.flags() {
+        match self.encode_flags() {
             0 if self.keys.is_empty() => Vec::new(),
             flags => Self::encode(flags, self.keys),
         }
     }
 
-    fn flags(&self) -> u8 {
+    fn encode_flags(&self) -> u8 {
         let history = if self.has_broker_history {
             BROKER_HISTORY
         } else {
@@ -197,7 +197,7 @@ impl<'a> DeadLetterMetadata<'a> {
 
     /// Whether the message was dead-lettered before, but its `x-death` history was omitted because
     /// the headers were too large.
-    pub(crate) fn is_history_omitted(&self) -> bool {
+    pub(crate) fn is_x_death_omitted(&self) -> bool {
         self.is_lost
     }
 
@@ -209,7 +209,7 @@ impl<'a> DeadLetterMetadata<'a> {
 }
 
 /// Splits dead-letter metadata (`keys, KEYS_END, ids, id count`) into `BCC` keys and queue ids.
-fn split_pending_queues(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_keys_and_queue_ids(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (rest, count) = bytes.split_last_chunk()?;
     let ids_bytes = usize::from(u16::from_be_bytes(*count)) * size_of::<u64>();
     let (rest, ids) = rest.split_at_checked(rest.len().checked_sub(ids_bytes)?)?;
@@ -247,18 +247,19 @@ pub(super) fn as_long_string(value: Value<'_>) -> Option<&[u8]> {
 }
 
 /// Whether the message is a firehose trace, even if it has been dead-lettered since.
-pub(crate) fn is_trace(message: &Message) -> bool {
-    message.exchange() == TRACE_EXCHANGE.as_bytes() || DeadLetterMetadata::of(message).is_trace
+pub(crate) fn is_firehose_trace(message: &Message) -> bool {
+    message.exchange() == TRACE_EXCHANGE.as_bytes()
+        || DeadLetterMetadata::from_message(message).is_trace
 }
 
 /// Builds the dead-lettered copy of a message.
 pub(crate) fn build_dead_letter(message: &Message, death: &DeadLetterEvent<'_>) -> Message {
     let mut properties = Properties::of_stored(message.properties());
-    let notes = DeadLetterMetadata::of(message);
+    let notes = DeadLetterMetadata::from_message(message);
     let counts = notes.has_broker_history || death.trusts_client_headers;
     properties.expiration = None;
     let (mut flags, mut written) = (BROKER_HISTORY, Vec::new());
-    if is_trace(message) {
+    if is_firehose_trace(message) {
         flags |= TRACE;
     }
     for remembered in [DEATHS_MAX, 1, 0] {
@@ -280,7 +281,7 @@ pub(crate) fn build_dead_letter(message: &Message, death: &DeadLetterEvent<'_>) 
         Some(key) => (key.as_bytes(), &[][..]),
         None => (message.routing_key(), notes.keys),
     };
-    with_envelope(message, death.exchange.as_bytes(), key, &written)
+    with_routing_and_properties(message, death.exchange.as_bytes(), key, &written)
         .with_notes(&DeadLetterMetadata::encode(flags, keys))
 }
 
@@ -291,7 +292,7 @@ pub(crate) fn fits_in_frame(properties: &[u8]) -> bool {
 
 /// Returns a copy of the message with a new exchange, routing key and properties, and without its
 /// notes (internal metadata).
-pub(crate) fn with_envelope(
+pub(crate) fn with_routing_and_properties(
     message: &Message,
     exchange: &[u8],
     key: &[u8],
@@ -328,7 +329,7 @@ fn build_dead_letter_headers(
         write_value(&mut ours, Value::LongString(value));
     };
     let reason = death.reason.header_value();
-    if remembered > 0 && !(counts && has_first_death(&properties)) {
+    if remembered > 0 && !(counts && has_first_death_header(&properties)) {
         put("x-first-death-reason", reason);
         put("x-first-death-queue", death.queue.as_bytes());
         put("x-first-death-exchange", message.exchange());
@@ -342,7 +343,7 @@ fn build_dead_letter_headers(
     merge_tables(&ours, properties.headers.unwrap_or_default(), without)
 }
 
-fn has_first_death(properties: &Properties<'_>) -> bool {
+fn has_first_death_header(properties: &Properties<'_>) -> bool {
     let mut fields = properties.header_fields();
     fields.any(|(name, _)| name == b"x-first-death-reason")
 }
@@ -511,7 +512,7 @@ mod tests {
         whole
     }
 
-    fn message(headers: Option<&Table>, expiration: Option<&[u8]>) -> Message {
+    fn message_with_headers(headers: Option<&Table>, expiration: Option<&[u8]>) -> Message {
         let properties = Properties {
             headers: headers.map(Table::as_bytes),
             expiration,
@@ -523,7 +524,7 @@ mod tests {
         Message::copied(b"orders", b"key", &bytes, b"body")
     }
 
-    fn death<'a>(
+    fn dead_letter_event<'a>(
         queue: &'a Name,
         reason: DeadLetterReason,
         exchange: &'a Name,
@@ -582,11 +583,11 @@ mod tests {
             .field("b", Value::LongString(b"2"))
             .field("b", Value::LongString(b"3"))
             .build();
-        let message = message(Some(&table), Some(b"0100"));
+        let message = message_with_headers(Some(&table), Some(b"0100"));
         let (queue, exchange) = (Name::from("work"), Name::from("dlx"));
         let letter = build_dead_letter(
             &message,
-            &death(&queue, DeadLetterReason::Rejected, &exchange),
+            &dead_letter_event(&queue, DeadLetterReason::Rejected, &exchange),
         );
         assert_eq!(
             headers_as_text(&letter),
@@ -617,7 +618,7 @@ mod tests {
     #[test]
     fn deaths_of_one_queue_and_reason_are_counted_and_come_first() {
         let (work, retry, exchange) = (Name::from("work"), Name::from("retry"), Name::from("dlx"));
-        let mut dead = message(None, None);
+        let mut dead = message_with_headers(None, None);
         for (queue, reason, now) in [
             (&work, DeadLetterReason::Rejected, 1_000),
             (&retry, DeadLetterReason::Expired, 2_000),
@@ -625,7 +626,7 @@ mod tests {
         ] {
             let death = DeadLetterEvent {
                 now,
-                ..death(queue, reason, &exchange)
+                ..dead_letter_event(queue, reason, &exchange)
             };
             dead = build_dead_letter(&dead, &death);
         }
@@ -653,13 +654,13 @@ mod tests {
     #[test]
     fn a_loop_without_a_rejection_is_a_cycle() {
         let (one, two, exchange) = (Name::from("one"), Name::from("two"), Name::from("dlx"));
-        let mut message = message(None, None);
+        let mut message = message_with_headers(None, None);
         for (queue, reason) in [
             (&one, DeadLetterReason::Rejected),
             (&two, DeadLetterReason::MaxLength),
             (&one, DeadLetterReason::Expired),
         ] {
-            message = build_dead_letter(&message, &death(queue, reason, &exchange));
+            message = build_dead_letter(&message, &dead_letter_event(queue, reason, &exchange));
         }
         let properties = Properties::parse(message.properties()).unwrap();
         assert!(is_dead_letter_cycle(&properties, &one) && is_dead_letter_cycle(&properties, &two));
@@ -669,20 +670,20 @@ mod tests {
     fn client_x_death_headers_count_only_if_enabled() {
         let (queue, exchange) = (Name::from("work"), Name::from("dlx"));
         let once = build_dead_letter(
-            &message(None, None),
-            &death(&queue, DeadLetterReason::Rejected, &exchange),
+            &message_with_headers(None, None),
+            &dead_letter_event(&queue, DeadLetterReason::Rejected, &exchange),
         );
         // A client that republishes a message copies its headers, but not the broker's internal
         // metadata.
         let carried = once.with_notes(b"");
         let anew = build_dead_letter(
             &carried,
-            &death(&queue, DeadLetterReason::Rejected, &exchange),
+            &dead_letter_event(&queue, DeadLetterReason::Rejected, &exchange),
         );
         assert!(headers_as_text(&anew)[0].contains("count:1l"));
         let death = DeadLetterEvent {
             trusts_client_headers: true,
-            ..death(&queue, DeadLetterReason::Rejected, &exchange)
+            ..dead_letter_event(&queue, DeadLetterReason::Rejected, &exchange)
         };
         assert!(headers_as_text(&build_dead_letter(&carried, &death))[0].contains("count:2l"));
     }
@@ -692,22 +693,30 @@ mod tests {
         let (queue, exchange, key) = (Name::from("q"), Name::from("dlx"), Name::from("new"));
         let mut notes = Vec::new();
         notes.put_long_string(b"hidden");
-        let message = message(None, None).with_notes(&DeadLetterMetadata::encode(0, &notes));
+        let message =
+            message_with_headers(None, None).with_notes(&DeadLetterMetadata::encode(0, &notes));
         let kept = build_dead_letter(
             &message,
-            &death(&queue, DeadLetterReason::Expired, &exchange),
+            &dead_letter_event(&queue, DeadLetterReason::Expired, &exchange),
         );
         assert_eq!(
-            DeadLetterMetadata::of(&kept).bcc_keys().collect::<Vec<_>>(),
+            DeadLetterMetadata::from_message(&kept)
+                .bcc_keys()
+                .collect::<Vec<_>>(),
             [b"hidden"]
         );
         let death = DeadLetterEvent {
             routing_key: Some(&key),
-            ..death(&queue, DeadLetterReason::Expired, &exchange)
+            ..dead_letter_event(&queue, DeadLetterReason::Expired, &exchange)
         };
         let renamed = build_dead_letter(&message, &death);
         assert_eq!(renamed.routing_key(), b"new");
-        assert_eq!(DeadLetterMetadata::of(&renamed).bcc_keys().count(), 0);
+        assert_eq!(
+            DeadLetterMetadata::from_message(&renamed)
+                .bcc_keys()
+                .count(),
+            0
+        );
     }
 
     #[test]
@@ -717,28 +726,28 @@ mod tests {
         let table = TableBuilder::new()
             .field("k", Value::LongString(&huge))
             .build();
-        let message = message(Some(&table), None);
+        let message = message_with_headers(Some(&table), None);
         let letter = build_dead_letter(
             &message,
-            &death(&queue, DeadLetterReason::Expired, &exchange),
+            &dead_letter_event(&queue, DeadLetterReason::Expired, &exchange),
         );
         assert_eq!(headers_as_text(&letter).len(), 1);
         assert!(letter.properties().len() <= PROPERTIES_BYTES_MAX);
         assert!(
-            DeadLetterMetadata::of(&letter).is_history_omitted()
-                && !DeadLetterMetadata::of(&message).is_history_omitted()
+            DeadLetterMetadata::from_message(&letter).is_x_death_omitted()
+                && !DeadLetterMetadata::from_message(&message).is_x_death_omitted()
         );
     }
 
     #[test]
     fn a_history_is_bounded_and_forgets_the_oldest() {
         let exchange = Name::from("dlx");
-        let mut message = message(None, None);
+        let mut message = message_with_headers(None, None);
         for number in 0..1_100 {
             let queue = Name::cut(format!("a queue, number {number}").as_bytes());
             message = build_dead_letter(
                 &message,
-                &death(&queue, DeadLetterReason::Expired, &exchange),
+                &dead_letter_event(&queue, DeadLetterReason::Expired, &exchange),
             );
         }
         let properties = Properties::parse(message.properties()).unwrap();

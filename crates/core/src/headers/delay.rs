@@ -18,7 +18,7 @@ const HEADER: &[u8] = b"x-delay";
 const DELAY_MAX: i128 = 4_294_967_295;
 
 /// Returns the delay, or `None` if the message has no valid positive `x-delay`.
-pub(crate) fn delay_of(properties: &Properties<'_>) -> Option<u64> {
+pub(crate) fn message_delay_ms(properties: &Properties<'_>) -> Option<u64> {
     let delay = parse_delay_header(properties.headers?)?;
     (1..=DELAY_MAX).contains(&delay).then_some(())?;
     u64::try_from(delay).ok()
@@ -47,7 +47,7 @@ fn truncate_float(number: f64) -> Option<i128> {
 
 /// Returns the properties with `x-delay` negated, for a message whose delay has ended. Returns
 /// `None` if there is nothing to change.
-pub(crate) fn negate_delay(properties: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn negate_delay_header(properties: &[u8]) -> Option<Vec<u8>> {
     let headers = Properties::of_stored(properties).headers?;
     let delay = i64::try_from(-parse_delay_header(headers)?).ok()?;
     rewrite_headers(properties, |name, field, out| {
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
     use menzil_model::TableBuilder;
 
-    fn properties(fields: &[(&str, Value<'_>)]) -> Vec<u8> {
+    fn properties_with_headers(fields: &[(&str, Value<'_>)]) -> Vec<u8> {
         let mut table = TableBuilder::new();
         for (name, value) in fields {
             table = table.field(name, *value);
@@ -112,9 +112,9 @@ mod tests {
         bytes
     }
 
-    fn delay(value: Value<'_>) -> Option<u64> {
-        let bytes = properties(&[("x-delay", value)]);
-        delay_of(&Properties::parse(&bytes).unwrap())
+    fn delay_for_header_value(value: Value<'_>) -> Option<u64> {
+        let bytes = properties_with_headers(&[("x-delay", value)]);
+        message_delay_ms(&Properties::parse(&bytes).unwrap())
     }
 
     #[test]
@@ -136,27 +136,27 @@ mod tests {
             (Value::Bool(true), None),
             (Value::Void, None),
         ] {
-            assert_eq!(delay(value), expected, "{value:?}");
+            assert_eq!(delay_for_header_value(value), expected, "{value:?}");
         }
-        assert_eq!(delay_of(&Properties::default()), None);
+        assert_eq!(message_delay_ms(&Properties::default()), None);
     }
 
     #[test]
     fn release_negates_the_delay_and_keeps_other_headers() {
-        let before = properties(&[
+        let before = properties_with_headers(&[
             ("a", Value::Bool(true)),
             ("x-delay", Value::LongString(b"3000")),
             ("b", Value::I32(7)),
         ]);
-        let after = properties(&[
+        let after = properties_with_headers(&[
             ("a", Value::Bool(true)),
             ("x-delay", Value::I32(-3000)),
             ("b", Value::I32(7)),
         ]);
-        assert_eq!(negate_delay(&before).unwrap(), after);
-        assert_eq!(delay_of(&Properties::parse(&after).unwrap()), None);
-        let long = properties(&[("x-delay", Value::I64(4_000_000_000))]);
-        let after = properties(&[("x-delay", Value::I64(-4_000_000_000))]);
-        assert_eq!(negate_delay(&long).unwrap(), after);
+        assert_eq!(negate_delay_header(&before).unwrap(), after);
+        assert_eq!(message_delay_ms(&Properties::parse(&after).unwrap()), None);
+        let long = properties_with_headers(&[("x-delay", Value::I64(4_000_000_000))]);
+        let after = properties_with_headers(&[("x-delay", Value::I64(-4_000_000_000))]);
+        assert_eq!(negate_delay_header(&long).unwrap(), after);
     }
 }

@@ -38,7 +38,7 @@ impl<'a> LastDeath<'a> {
     pub fn of(message: &'a Message) -> Option<Self> {
         let properties = Properties::of_stored(message.properties());
         let fields = death::x_death_entries(&properties).next()?;
-        let name = |field| death::find_string_field(fields, field).filter(fits_in_name);
+        let name = |field| death::find_string_field(fields, field).filter(fits_in_short_string);
         let (mut time, mut keys) = (None, Vec::new());
         for field in fields {
             match field {
@@ -46,7 +46,7 @@ impl<'a> LastDeath<'a> {
                 (b"routing-keys", Value::Array(items)) => {
                     keys = items
                         .filter_map(death::as_long_string)
-                        .filter(fits_in_name)
+                        .filter(fits_in_short_string)
                         .collect();
                 }
                 _ => {}
@@ -59,7 +59,7 @@ impl<'a> LastDeath<'a> {
             exchange: name(b"exchange")?,
             routing_key,
             time,
-            is_from_client: !DeadLetterMetadata::of(message).is_dead_letter(),
+            is_from_client: !DeadLetterMetadata::from_message(message).is_dead_letter(),
             replays: replay_count_of(&properties).unwrap_or(0),
             cc_keys: copies.to_vec(),
         })
@@ -68,18 +68,24 @@ impl<'a> LastDeath<'a> {
     /// Returns the dead letter with its earlier exchange and routing keys, and with
     /// `x-replay-count` incremented. Headers are added only if they fit in a frame.
     pub fn restore(&self, dead_letter: &Message) -> Message {
-        let written = death::with_headers(dead_letter.properties(), &self.replay_headers());
+        let written = death::with_headers(dead_letter.properties(), &self.encode_replay_headers());
         let properties = if death::fits_in_frame(&written) {
             &written
         } else {
             dead_letter.properties()
         };
-        let message =
-            death::with_envelope(dead_letter, self.exchange, self.routing_key, properties);
-        message.with_notes(&DeadLetterMetadata::of(dead_letter).encode_without_pending_queues())
+        let message = death::with_routing_and_properties(
+            dead_letter,
+            self.exchange,
+            self.routing_key,
+            properties,
+        );
+        message.with_notes(
+            &DeadLetterMetadata::from_message(dead_letter).encode_without_pending_queues(),
+        )
     }
 
-    fn replay_headers(&self) -> Vec<u8> {
+    fn encode_replay_headers(&self) -> Vec<u8> {
         let mut headers = Vec::new();
         headers.put_short_string(REPLAY_COUNT);
         write_value(&mut headers, Value::I64(i64::from(self.replays) + 1));
@@ -104,6 +110,6 @@ fn replay_count_of(properties: &Properties<'_>) -> Option<u32> {
     u32::try_from(count.as_integer()?).ok()
 }
 
-fn fits_in_name(bytes: &&[u8]) -> bool {
+fn fits_in_short_string(bytes: &&[u8]) -> bool {
     bytes.len() <= Name::BYTES_MAX
 }

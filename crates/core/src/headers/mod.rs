@@ -7,8 +7,8 @@ mod rewrite;
 
 pub(crate) use death::{
     DeadLetterEvent, DeadLetterMetadata, DeadLetterReason, TRACE_EXCHANGE, encode_bcc_metadata,
-    is_trace,
+    is_firehose_trace,
 };
-pub(crate) use delay::{check_delayed_exchange, delay_of, negate_delay};
+pub(crate) use delay::{check_delayed_exchange, message_delay_ms, negate_delay_header};
 pub use last_death::LastDeath;
 pub(crate) use rewrite::rewrite_headers;

@@ -11,7 +11,7 @@ pub(crate) fn rewrite_headers(
     mut write: impl FnMut(&[u8], &[u8], &mut Vec<u8>),
 ) -> Option<Vec<u8>> {
     let headers = Properties::of_stored(properties).headers?;
-    let start = headers_start(properties)?;
+    let start = headers_table_offset(properties)?;
     let mut out = Vec::with_capacity(properties.len());
     out.put(properties.get(..start)?);
     out.put_u32(0);
@@ -33,7 +33,7 @@ pub(crate) fn rewrite_headers(
 
 /// Returns the offset of the headers table's length field, which follows the flags, `content-type`
 /// and `content-encoding` (AMQP 0-9-1 §4.2.6.1).
-fn headers_start(properties: &[u8]) -> Option<usize> {
+fn headers_table_offset(properties: &[u8]) -> Option<usize> {
     let mut reader = Reader::new(Properties::split(properties).1);
     let flags = reader.u16().ok()?;
     for flag in [CONTENT_TYPE, CONTENT_ENCODING] {

@@ -69,7 +69,7 @@ impl MessagePool {
     }
 
     /// Removes and returns at most `count` pooled messages.
-    pub(crate) fn take(&mut self, count: usize) -> Vec<Arc<Message>> {
+    pub(crate) fn take_pooled_messages(&mut self, count: usize) -> Vec<Arc<Message>> {
         let kept = self.messages.len().saturating_sub(count);
         self.messages.split_off(kept)
     }
@@ -79,7 +79,7 @@ impl MessagePool {
 mod tests {
     use super::*;
 
-    fn publish(body: &[u8]) -> PublishRef<'_> {
+    fn publish_with_body(body: &[u8]) -> PublishRef<'_> {
         PublishRef {
             exchange: b"x",
             routing_key: b"key",
@@ -92,13 +92,13 @@ mod tests {
     #[test]
     fn reuses_an_allocation_only_when_unshared() {
         let mut pool = MessagePool::default();
-        let first = pool.build_message(&publish(b"one"));
+        let first = pool.build_message(&publish_with_body(b"one"));
         let at = Arc::as_ptr(&first);
         pool.recycle(Some(Arc::clone(&first)));
-        let second = pool.build_message(&publish(b"two"));
+        let second = pool.build_message(&publish_with_body(b"two"));
         assert_eq!(first.inline_body(), b"one", "it is held here still");
         pool.recycle(Some(first));
-        let third = pool.build_message(&publish(b"three"));
+        let third = pool.build_message(&publish_with_body(b"three"));
         assert_eq!(
             (Arc::as_ptr(&third), third.inline_body()),
             (at, &b"three"[..])
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn pool_size_is_limited() {
         let mut pool = MessagePool::default();
-        let long = |length| Some(Arc::new(publish(&vec![7; length]).message(9999)));
+        let long = |length| Some(Arc::new(publish_with_body(&vec![7; length]).message(9999)));
         for _ in 0..2 * LONG_MESSAGES_MAX {
             pool.recycle(long(5000));
             pool.recycle(long(1000));
@@ -119,8 +119,11 @@ mod tests {
             pool.recycle(long(1));
         }
         assert_eq!(pool.messages.len(), SHORT_MESSAGES_MAX);
-        assert_eq!(pool.take(7).len(), 7);
-        drop(pool.build_message(&publish(b"x")));
-        assert_eq!(pool.take(usize::MAX).len(), SHORT_MESSAGES_MAX - 8);
+        assert_eq!(pool.take_pooled_messages(7).len(), 7);
+        drop(pool.build_message(&publish_with_body(b"x")));
+        assert_eq!(
+            pool.take_pooled_messages(usize::MAX).len(),
+            SHORT_MESSAGES_MAX - 8
+        );
     }
 }

@@ -13,7 +13,7 @@ use menzil_model::fact::{Origin, Packed};
 use crate::api::is_paged;
 
 /// Removes from encoded queue entries those whose messages are paged out; `None` if none remain.
-pub(crate) fn without_paged_out_entries(page: Packed) -> Option<Packed> {
+pub(crate) fn drop_paged_out_entries(page: Packed) -> Option<Packed> {
     let mut has_paged = false;
     page.needs(&mut |first, _| has_paged |= is_paged(first));
     if !has_paged {
@@ -25,7 +25,8 @@ pub(crate) fn without_paged_out_entries(page: Packed) -> Option<Packed> {
 /// Stores the messages of one shard for as long as the process runs. It is called while the shard
 /// is locked, so it must not wait for the disk. Dropping it frees everything that it stores.
 ///
-/// The shard asks for a message with [`crate::Effect::Fetch`]; see [`crate::FetchRequest::is_paged`].
+/// The shard asks for a message with [`crate::Effect::Fetch`]; see
+/// [`crate::FetchRequest::is_paged`].
 pub trait Pager: fmt::Debug + Send + Sync {
     /// Whether [`Pager::store`] is likely to succeed.
     fn has_room(&self) -> bool;

@@ -39,7 +39,7 @@ pub trait Scratch: fmt::Debug + Send + Sync {
 
 /// Decides which pages of a shard's queue entries stay in memory and which go to disk.
 #[derive(Debug, Default)]
-pub(crate) struct PageBudget {
+pub(crate) struct IndexMemoryBudget {
     scratch: Option<Arc<dyn Scratch>>,
     pager: Option<Box<dyn Pager>>,
     bytes_max: u64,
@@ -49,7 +49,7 @@ pub(crate) struct PageBudget {
     loaded: AtomicU64,
 }
 
-impl PageBudget {
+impl IndexMemoryBudget {
     pub(crate) fn new(scratch: Option<Arc<dyn Scratch>>, bytes_max: u64) -> Arc<Self> {
         Arc::new(Self {
             pager: scratch.as_ref().and_then(|scratch| scratch.pager()),
@@ -60,18 +60,18 @@ impl PageBudget {
     }
 
     /// Returns the temporary disk storage for messages that are not in the journal.
-    pub(crate) fn pager(&self) -> Option<&dyn Pager> {
+    pub(crate) fn message_pager(&self) -> Option<&dyn Pager> {
         self.pager.as_deref()
     }
 
     /// Whether there is temporary disk storage for messages, and it has room.
-    pub(crate) fn can_page_out(&self) -> bool {
-        self.pager().is_some_and(Pager::has_room)
+    pub(crate) fn can_page_out_messages(&self) -> bool {
+        self.message_pager().is_some_and(Pager::has_room)
     }
 
     /// Stores a page of queue entries. Once the memory budget is used up, new pages go to disk,
     /// because they are at the end of their queue and are needed last.
-    pub(crate) fn store_page(self: &Arc<Self>, packed: Packed) -> StoredPage {
+    pub(crate) fn store_index_page(self: &Arc<Self>, packed: Packed) -> StoredIndexPage {
         let bytes = packed.as_bytes().len() as u64;
         let is_over = self.memory_bytes.load(Ordering::Relaxed) + bytes > self.bytes_max;
         let is_worth_it = bytes >= SPILL_BYTES_MIN || self.bytes_max == 0;
@@ -80,7 +80,7 @@ impl PageBudget {
             let address = scratch.store(packed.as_bytes())?;
             self.stored.fetch_add(1, Ordering::Relaxed);
             let scratch = Arc::clone(scratch);
-            Some(PageLocation::Spilled {
+            Some(IndexPageLocation::Spilled {
                 scratch,
                 address,
                 bytes,
@@ -88,17 +88,17 @@ impl PageBudget {
         });
         let (sum, at) = match spilled {
             Some(spilled) => (&self.scratch_bytes, spilled),
-            None => (&self.memory_bytes, PageLocation::Memory(packed)),
+            None => (&self.memory_bytes, IndexPageLocation::Memory(packed)),
         };
         sum.fetch_add(bytes, Ordering::Relaxed);
-        StoredPage(Arc::new(PageAllocation {
+        StoredIndexPage(Arc::new(IndexPageAllocation {
             budget: Arc::clone(self),
             location: at,
         }))
     }
 
     /// Returns the number of index pages written to and read from temporary disk space.
-    pub(crate) fn scratch_writes_and_reads(&self) -> (u64, u64) {
+    pub(crate) fn disk_write_and_read_counts(&self) -> (u64, u64) {
         (
             self.stored.load(Ordering::Relaxed),
             self.loaded.load(Ordering::Relaxed),
@@ -111,23 +111,23 @@ impl PageBudget {
     }
 
     /// Returns the size of the queue index pages in temporary disk space.
-    pub(crate) fn bytes_in_scratch(&self) -> u64 {
+    pub(crate) fn bytes_on_disk(&self) -> u64 {
         self.scratch_bytes.load(Ordering::Relaxed)
     }
 }
 
 /// A page of queue entries, in memory or on disk. Cheap to clone; dropping the last clone frees it.
 #[derive(Clone, Debug)]
-pub(crate) struct StoredPage(Arc<PageAllocation>);
+pub(crate) struct StoredIndexPage(Arc<IndexPageAllocation>);
 
 #[derive(Debug)]
-struct PageAllocation {
-    budget: Arc<PageBudget>,
-    location: PageLocation,
+struct IndexPageAllocation {
+    budget: Arc<IndexMemoryBudget>,
+    location: IndexPageLocation,
 }
 
 #[derive(Debug)]
-enum PageLocation {
+enum IndexPageLocation {
     Memory(Packed),
     Spilled {
         scratch: Arc<dyn Scratch>,
@@ -136,12 +136,12 @@ enum PageLocation {
     },
 }
 
-impl StoredPage {
+impl StoredIndexPage {
     /// Returns the encoded queue entries, reading them from disk if necessary.
-    pub(crate) fn load_packed(&self) -> Packed {
+    pub(crate) fn load_encoded_entries(&self) -> Packed {
         match &self.0.location {
-            PageLocation::Memory(packed) => packed.clone(),
-            PageLocation::Spilled {
+            IndexPageLocation::Memory(packed) => packed.clone(),
+            IndexPageLocation::Spilled {
                 scratch,
                 address,
                 bytes,
@@ -153,20 +153,20 @@ impl StoredPage {
     }
 
     pub(crate) fn is_in_memory(&self) -> bool {
-        matches!(self.0.location, PageLocation::Memory(_))
+        matches!(self.0.location, IndexPageLocation::Memory(_))
     }
 
     /// Returns the size of the encoded queue entries, whether in memory or on disk.
-    pub(crate) fn bytes(&self) -> u64 {
+    pub(crate) fn size_bytes(&self) -> u64 {
         match &self.0.location {
-            PageLocation::Memory(packed) => packed.as_bytes().len() as u64,
-            PageLocation::Spilled { bytes, .. } => *bytes,
+            IndexPageLocation::Memory(packed) => packed.as_bytes().len() as u64,
+            IndexPageLocation::Spilled { bytes, .. } => *bytes,
         }
     }
 
     /// Starts reading the queue entries from disk, because they will be needed soon.
-    pub(crate) fn prefetch(&self) {
-        if let PageLocation::Spilled {
+    pub(crate) fn prefetch_from_disk(&self) {
+        if let IndexPageLocation::Spilled {
             scratch,
             address,
             bytes,
@@ -177,14 +177,14 @@ impl StoredPage {
     }
 }
 
-impl Drop for PageAllocation {
+impl Drop for IndexPageAllocation {
     fn drop(&mut self) {
         match &self.location {
-            PageLocation::Memory(packed) => {
+            IndexPageLocation::Memory(packed) => {
                 let bytes = packed.as_bytes().len() as u64;
                 self.budget.memory_bytes.fetch_sub(bytes, Ordering::Relaxed);
             }
-            PageLocation::Spilled {
+            IndexPageLocation::Spilled {
                 scratch,
                 address,
                 bytes,

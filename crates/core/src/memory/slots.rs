@@ -13,7 +13,7 @@ pub(crate) struct SlotIndex(u32);
 
 /// A map with lookup by key or by slot index.
 #[derive(Debug)]
-pub(crate) struct Slots<K, V> {
+pub(crate) struct SlotMap<K, V> {
     indexes: Map<K, SlotIndex>,
     items: Vec<Option<(K, Box<V>)>>,
     free: Vec<SlotIndex>,
@@ -40,7 +40,7 @@ impl ChangeTracker {
     }
 }
 
-impl<K, V> Default for Slots<K, V> {
+impl<K, V> Default for SlotMap<K, V> {
     fn default() -> Self {
         Self {
             indexes: Map::default(),
@@ -51,7 +51,7 @@ impl<K, V> Default for Slots<K, V> {
     }
 }
 
-impl<K: Copy + Eq + Hash, V> Slots<K, V> {
+impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
     pub(crate) fn slot_of(&self, key: &K) -> Option<SlotIndex> {
         self.indexes.get(key).copied()
     }
@@ -65,7 +65,7 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
         }
     }
 
-    /// Like [`Slots::get_by_slot`], but returns a mutable reference.
+    /// Like [`SlotMap::get_by_slot`], but returns a mutable reference.
     #[inline]
     pub(crate) fn get_by_slot_mut(&mut self, index: SlotIndex, key: K) -> Option<&mut V> {
         self.record_change(index);
@@ -87,7 +87,7 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
     }
 
     /// Returns the item with this key, and its slot index.
-    pub(crate) fn get_indexed(&self, key: &K) -> Option<(usize, &V)> {
+    pub(crate) fn get_with_slot(&self, key: &K) -> Option<(usize, &V)> {
         let index = self.slot_of(key)?;
         Some((index.0 as usize, self.get_by_slot(index, *key)?))
     }
@@ -142,7 +142,7 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
         Some(self.entries_in_slots(from, count)?.map(|(_, item)| item))
     }
 
-    /// Like [`Slots::values_in_slots`], with the keys.
+    /// Like [`SlotMap::values_in_slots`], with the keys.
     pub(crate) fn entries_in_slots(
         &self,
         from: usize,
@@ -158,12 +158,12 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
         self.tracker = Some(Box::default());
     }
 
-    pub(crate) fn stop_tracking(&mut self) {
+    pub(crate) fn stop_tracking_changes(&mut self) {
         self.tracker = None;
     }
 
     /// Returns the next slot to copy, with its item if any, and marks the slot as copied.
-    pub(crate) fn next_uncopied(&mut self) -> Option<(usize, Option<&V>)> {
+    pub(crate) fn next_slot_to_copy(&mut self) -> Option<(usize, Option<&V>)> {
         let watch = self.tracker.as_mut()?;
         let at = if watch.is_copied.len() < self.items.len() {
             watch.is_copied.push(true);
@@ -178,7 +178,7 @@ impl<K: Copy + Eq + Hash, V> Slots<K, V> {
     }
 
     /// Returns the number of slots that the incremental copy has yet to visit.
-    pub(crate) fn uncopied_count(&self) -> usize {
+    pub(crate) fn slots_left_to_copy(&self) -> usize {
         self.tracker.as_ref().map_or(0, |watch| {
             self.items.len() - watch.is_copied.len() + watch.changed.len()
         })
@@ -205,7 +205,7 @@ mod tests {
 
     #[test]
     fn stale_index_does_not_match_a_reused_slot() {
-        let mut slots = Slots::default();
+        let mut slots = SlotMap::default();
         let index = slots.insert(7_u64, 'a');
         assert_eq!(slots.get_by_slot(index, 7), Some(&'a'));
         assert_eq!(slots.remove(&7), Some('a'));
@@ -221,15 +221,15 @@ mod tests {
         fn incremental_copy_matches_the_map(
             steps in prop::collection::vec((0..4_u8, 0..12_u64, any::<u16>()), 0..99),
         ) {
-            let (mut slots, mut copy) = (Slots::default(), Vec::new());
-            let take = |slots: &mut Slots<u64, u16>, copy: &mut Vec<Option<u16>>| {
-                let left = slots.uncopied_count();
-                let Some((at, item)) = slots.next_uncopied() else {
+            let (mut slots, mut copy) = (SlotMap::default(), Vec::new());
+            let take = |slots: &mut SlotMap<u64, u16>, copy: &mut Vec<Option<u16>>| {
+                let left = slots.slots_left_to_copy();
+                let Some((at, item)) = slots.next_slot_to_copy() else {
                     return false;
                 };
                 copy.resize(copy.len().max(at + 1), None);
                 copy[at] = item.copied();
-                assert_eq!(slots.uncopied_count(), left - 1);
+                assert_eq!(slots.slots_left_to_copy(), left - 1);
                 true
             };
             slots.track_changes();
@@ -248,7 +248,7 @@ mod tests {
 
         #[test]
         fn behaves_as_a_map(steps in prop::collection::vec((0..3_u8, 0..12_u64, any::<u16>()), 0..99)) {
-            let (mut slots, mut map) = (Slots::default(), std::collections::BTreeMap::new());
+            let (mut slots, mut map) = (SlotMap::default(), std::collections::BTreeMap::new());
             for (step, key, value) in steps {
                 if step == 0 {
                     prop_assert_eq!(slots.remove(&key), map.remove(&key));

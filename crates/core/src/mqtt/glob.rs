@@ -56,7 +56,7 @@ impl Glob {
                 }
             };
         }
-        glob.filter = glob.covering_filter().into();
+        glob.filter = glob.covering_topic_filter().into();
         Some(glob)
     }
 
@@ -94,7 +94,7 @@ impl Glob {
         states & self.last != 0
     }
 
-    fn covering_filter(&self) -> Vec<u8> {
+    fn covering_topic_filter(&self) -> Vec<u8> {
         if !self.has_wildcard() {
             return self.prefix.clone();
         }

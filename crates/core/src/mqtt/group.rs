@@ -31,7 +31,7 @@ const HASH_BYTES: usize = 17;
 /// For an entry that a shared subscription assigned to a session, its position in the shared
 /// subscription's queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct SharedEntryAssignment {
+pub(crate) struct SharedMessageAssignment {
     pub(crate) group: QueueId,
     pub(crate) group_sequence: Sequence,
     /// Whether the assignment is in the journal, so that one record settles the entry in both
@@ -41,7 +41,7 @@ pub(crate) struct SharedEntryAssignment {
 
 /// A session that shares the subscription.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Member {
+pub(crate) struct GroupMember {
     pub(crate) slot: SlotIndex,
     pub(crate) options: Options,
     pub(crate) durable: bool,
@@ -53,7 +53,7 @@ pub(crate) struct Member {
 #[derive(Debug, Default)]
 pub(crate) struct SharedSubscriptionGroup {
     pub(crate) queue: Option<QueueId>,
-    members: BTreeMap<QueueId, Member>,
+    members: BTreeMap<QueueId, GroupMember>,
     /// The connected members, in round-robin order.
     rotation: VecDeque<QueueId>,
     durable: usize,
@@ -97,7 +97,7 @@ impl SharedSubscriptionGroup {
     }
 
     /// Returns the connected members, in round-robin order.
-    pub(crate) fn connected_members(&self) -> impl Iterator<Item = (QueueId, Member)> + '_ {
+    pub(crate) fn connected_members(&self) -> impl Iterator<Item = (QueueId, GroupMember)> + '_ {
         let members = self.rotation.iter();
         members.filter_map(|id| Some((*id, *self.members.get(id)?)))
     }
@@ -114,7 +114,7 @@ impl SharedSubscriptionGroup {
         }
     }
 
-    fn remove(&mut self, id: QueueId) -> Option<Member> {
+    fn remove(&mut self, id: QueueId) -> Option<GroupMember> {
         let member = self.members.remove(&id)?;
         self.durable -= usize::from(member.durable);
         self.suspended -= usize::from(member.is_suspended);
@@ -144,7 +144,7 @@ impl SharedSubscriptions {
     }
 
     /// Looks up a shared subscription's queue by name.
-    pub(crate) fn queue(&self, name: &[u8]) -> Option<QueueId> {
+    pub(crate) fn queue_by_name(&self, name: &[u8]) -> Option<QueueId> {
         self.by_name.get(name).copied()
     }
 
@@ -167,7 +167,7 @@ impl SharedSubscriptions {
 
     /// Makes every shared subscription keep its queued messages even without members, because after
     /// a restart it is not known why the members left.
-    pub(crate) fn keep_backlogs(&mut self) {
+    pub(crate) fn keep_all_queued_messages(&mut self) {
         for group in self.by_filter.values_mut() {
             group.keeps_backlog = true;
         }
@@ -186,7 +186,13 @@ impl SharedSubscriptions {
     }
 
     /// Adds a session as a member, replacing its previous membership.
-    pub(crate) fn join(&mut self, filter: &Bytes, id: QueueId, member: Member, has_client: bool) {
+    pub(crate) fn add_member(
+        &mut self,
+        filter: &Bytes,
+        id: QueueId,
+        member: GroupMember,
+        has_client: bool,
+    ) {
         let group = self.by_filter.entry(filter.clone()).or_default();
         group.remove(id);
         group.members.insert(id, member);
@@ -194,14 +200,14 @@ impl SharedSubscriptions {
         group.suspended += usize::from(member.is_suspended);
         group.acknowledging += usize::from(member.options.qos() > 0);
         if member.is_suspended {
-            self.member_disconnected(filter, id);
+            self.mark_member_disconnected(filter, id);
         } else if has_client {
-            self.member_connected(filter, id);
+            self.mark_member_connected(filter, id);
         }
     }
 
     /// Removes a session from a shared subscription.
-    pub(crate) fn leave(&mut self, filter: &[u8], id: QueueId) {
+    pub(crate) fn remove_member(&mut self, filter: &[u8], id: QueueId) {
         self.update_and_remove_if_unused(filter, |group| {
             if let Some(member) = group.remove(id) {
                 group.keeps_backlog = member.is_suspended;
@@ -211,7 +217,7 @@ impl SharedSubscriptions {
     }
 
     /// Adds a connected member to the round-robin order.
-    pub(crate) fn member_connected(&mut self, filter: &[u8], id: QueueId) {
+    pub(crate) fn mark_member_connected(&mut self, filter: &[u8], id: QueueId) {
         self.update_and_remove_if_unused(filter, |group| {
             if !group.is_suspended(id) && !group.rotation.contains(&id) {
                 group.rotation.push_back(id);
@@ -220,7 +226,7 @@ impl SharedSubscriptions {
     }
 
     /// Removes a member from the round-robin order.
-    pub(crate) fn member_disconnected(&mut self, filter: &[u8], id: QueueId) {
+    pub(crate) fn mark_member_disconnected(&mut self, filter: &[u8], id: QueueId) {
         self.update_and_remove_if_unused(filter, |group| {
             group.rotation.retain(|other| *other != id);
         });

@@ -18,7 +18,7 @@ use super::SESSION_FLAG_BITS;
 /// The in-flight entries of a session.
 #[derive(Debug, Default)]
 pub(crate) struct InFlightWindow {
-    unacked: VecDeque<InFlight>,
+    unacked: VecDeque<InFlightMessage>,
     /// The total size of the in-flight messages.
     bytes: u64,
     shifts: Vec<Shift>,
@@ -28,7 +28,7 @@ pub(crate) struct InFlightWindow {
 
 /// An unacknowledged QoS 1 or 2 delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct InFlight {
+pub(crate) struct InFlightMessage {
     pub(crate) sequence: Sequence,
     bytes: u32,
     packet_id: u16,
@@ -41,7 +41,7 @@ impl InFlightWindow {
         self.unacked.len()
     }
 
-    pub(crate) fn bytes(&self) -> u64 {
+    pub(crate) fn total_bytes(&self) -> u64 {
         self.bytes
     }
 
@@ -50,8 +50,8 @@ impl InFlightWindow {
     pub(crate) fn record_sent(&mut self, sequence: Sequence, bytes: u64, is_released: bool) -> u16 {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         self.bytes += u64::from(bytes);
-        let packet_id = packet_id(sequence, self.packet_id_offset_at(sequence));
-        let one = InFlight {
+        let packet_id = packet_id_for_sequence(sequence, self.packet_id_offset_at(sequence));
+        let one = InFlightMessage {
             sequence,
             bytes,
             packet_id,
@@ -66,7 +66,7 @@ impl InFlightWindow {
     }
 
     #[cold]
-    fn insert(&mut self, one: InFlight) {
+    fn insert(&mut self, one: InFlightMessage) {
         let at = self
             .unacked
             .partition_point(|out| out.sequence < one.sequence);
@@ -84,13 +84,16 @@ impl InFlightWindow {
 
     /// Returns the journal index that must be committed before a delivery is sent, so that its
     /// packet identifier survives a crash.
-    pub(crate) fn required_journal_index(&self) -> u64 {
+    pub(crate) fn journal_index_to_await(&self) -> u64 {
         self.shifts_index
     }
 
     /// Returns the position and the entry with this packet identifier.
     #[inline]
-    pub(crate) fn find(&mut self, packet_id: u16) -> Option<(usize, &mut InFlight)> {
+    pub(crate) fn find_by_packet_id(
+        &mut self,
+        packet_id: u16,
+    ) -> Option<(usize, &mut InFlightMessage)> {
         let mut out = self.unacked.iter_mut().enumerate();
         out.find(|(_, one)| one.packet_id == packet_id)
     }
@@ -107,7 +110,7 @@ impl InFlightWindow {
     }
 
     /// Removes and returns all entries, when the client disconnects.
-    pub(crate) fn take(&mut self) -> VecDeque<InFlight> {
+    pub(crate) fn take_all(&mut self) -> VecDeque<InFlightMessage> {
         self.bytes = 0;
         std::mem::take(&mut self.unacked)
     }
@@ -133,7 +136,7 @@ impl InFlightWindow {
             && self.shifts.last().is_none_or(|last| last.from <= first)
             && !self.has_entry_after(sequence);
         !is_one_round && {
-            let wanted = packet_id(sequence, self.packet_id_offset_at(sequence));
+            let wanted = packet_id_for_sequence(sequence, self.packet_id_offset_at(sequence));
             self.unacked.iter().any(|one| one.packet_id == wanted)
         }
     }
@@ -144,7 +147,7 @@ impl InFlightWindow {
         let busy: BTreeSet<u16> = self.unacked.iter().map(|one| one.packet_id).collect();
         let now = self.packet_id_offset_at(from);
         let mut round = (now..u16::MAX).chain(0..now);
-        let by = round.find(|by| !busy.contains(&packet_id(from, *by)));
+        let by = round.find(|by| !busy.contains(&packet_id_for_sequence(from, *by)));
         let ends = self.shifts.iter().skip(1).map(|next| next.from);
         (self.shifts.iter().zip(ends.chain([from])))
             .filter(|(shift, end)| self.has_entry_in_range(&(shift.from..*end)))
@@ -178,7 +181,7 @@ impl InFlightWindow {
             assert!(is_out(one.sequence));
             assert_eq!(
                 one.packet_id,
-                packet_id(one.sequence, self.packet_id_offset_at(one.sequence))
+                packet_id_for_sequence(one.sequence, self.packet_id_offset_at(one.sequence))
             );
             assert!(
                 packets.insert(one.packet_id),
@@ -193,7 +196,7 @@ fn sequence_without_flags(sequence: Sequence) -> u64 {
     sequence.0 >> SESSION_FLAG_BITS
 }
 
-fn packet_id(sequence: Sequence, shift: u16) -> u16 {
+fn packet_id_for_sequence(sequence: Sequence, shift: u16) -> u16 {
     // Queue entries are counted from 1, and the first must get packet identifier 1.
     let number = sequence_without_flags(sequence) + u64::from(shift) + PACKET_IDS - 1;
     u16::try_from(number % PACKET_IDS).unwrap_or(0) + 1
@@ -207,7 +210,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::queue::session_sequence;
+    use crate::queue::mqtt_session_sequence;
 
     proptest! {
         #[test]
@@ -220,7 +223,7 @@ mod tests {
             let (mut flight, mut counter) = (InFlightWindow::default(), 0);
             for (gap, answered) in steps {
                 counter += gap;
-                let sequence = session_sequence(counter, 1);
+                let sequence = mqtt_session_sequence(counter, 1);
                 if flight.is_packet_id_in_use(sequence) {
                     flight.set_packet_id_offsets(flight.offsets_for_free_packet_id(sequence), 0);
                     prop_assert!(flight.packet_id_offsets().len() <= flight.len() + 1);

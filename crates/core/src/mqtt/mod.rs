@@ -25,16 +25,18 @@ pub(crate) use crate::api::mqtt::{
     split_shared_filter,
 };
 pub(crate) use group::{
-    GROUP_ARGUMENT, GROUP_PREFIX, Member, SharedEntryAssignment, SharedSubscriptionGroup,
+    GROUP_ARGUMENT, GROUP_PREFIX, GroupMember, SharedMessageAssignment, SharedSubscriptionGroup,
     SharedSubscriptions, shared_filter_of_queue, shared_queue_name,
 };
-pub(crate) use in_flight::InFlight;
+pub(crate) use in_flight::InFlightMessage;
 pub(crate) use properties::{
     PublisherIdentity, RETAIN_HEADER, as_valid_mqtt_string, from_amqp, to_amqp,
 };
-pub(crate) use retained::{RetainedPage, RetainedTopics, SearchBudget, SearchResult};
+pub(crate) use retained::{
+    RetainedSearchBudget, RetainedSearchResult, RetainedTopics, SortedTopicBlock,
+};
 pub(crate) use session::{
-    DeliveryFlags, RetainedCursor, SESSION_FLAG_BITS, Session, SessionConnection,
+    DeliveryFlags, RetainedDeliveryCursor, SESSION_FLAG_BITS, Session, SessionConnection,
 };
 pub(crate) use snapshot::{SessionSnapshot, session_checkpoint_bytes};
 pub(crate) use subscriptions::{SubscriptionIds, SubscriptionSettings};

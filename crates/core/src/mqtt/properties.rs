@@ -54,7 +54,7 @@ struct MqttProperties<'a> {
 
 impl<'a> MqttProperties<'a> {
     /// Parses properties that were validated on receipt, and stops at the first unknown one.
-    fn read(properties: &'a [u8]) -> Self {
+    fn parse(properties: &'a [u8]) -> Self {
         let mut read = Self::default();
         let mut reader = Reader::new(properties);
         while read.read_property(&mut reader).is_some() {}
@@ -109,7 +109,7 @@ pub(crate) fn to_amqp(
     translation: Translation,
     sender: Option<PublisherIdentity<'_>>,
 ) -> Vec<u8> {
-    let forwarded = MqttProperties::read(properties);
+    let forwarded = MqttProperties::parse(properties);
     let is_short = |value: &[u8]| value.len() <= Name::BYTES_MAX;
     let is_text = |value: &[u8]| std::str::from_utf8(value).is_ok_and(|text| !text.contains('\0'));
     let content_type = forwarded.content_type.filter(|value| value.is_ascii());
@@ -365,7 +365,7 @@ mod tests {
         let names: Vec<_> = read.header_fields().map(|(name, _)| name).collect();
         assert_eq!(names, [&b"k"[..], b"l", RESPONSE_HEADER]);
         let back = from_amqp(&read, Translation::Reversible, b"amq.topic");
-        let forwarded = MqttProperties::read(&back);
+        let forwarded = MqttProperties::parse(&back);
         assert_eq!(forwarded.response_topic, Some(&b"a/b.c"[..]));
         assert_eq!(forwarded.correlation_data, Some(&b"id-7"[..]));
         let user: [(&[u8], &[u8]); 3] = [(b"k", b"1"), (b"k", b"3"), (b"l", b"2")];
@@ -384,7 +384,7 @@ mod tests {
         assert_eq!(read.delivery_mode, Some(1));
         let forwarded = from_amqp(&read, Translation::Reversible, b"amq.topic");
         assert_eq!(
-            MqttProperties::read(&forwarded).correlation_data,
+            MqttProperties::parse(&forwarded).correlation_data,
             Some(&[0xff, 0][..])
         );
     }
@@ -403,7 +403,7 @@ mod tests {
         };
         let out = from_amqp(&properties, Translation::Reversible, b"amq.topic");
         let user: [(&[u8], &[u8]); 2] = [(b"n", b"-5"), (b"b", b"true")];
-        assert_eq!(MqttProperties::read(&out).user, user);
+        assert_eq!(MqttProperties::parse(&out).user, user);
     }
 
     proptest! {

@@ -16,23 +16,23 @@ use menzil_model::fact::Kept;
 const PAGE_TOPICS_MAX: usize = 256;
 
 /// A topic with its levels separated by U+0000.
-type Key = Box<[u8]>;
+type TopicSortKey = Box<[u8]>;
 
 /// A block of the sorted list of retained topics.
-pub(crate) type RetainedPage = Arc<Vec<(Key, Kept)>>;
+pub(crate) type SortedTopicBlock = Arc<Vec<(TopicSortKey, Kept)>>;
 
 /// A sorted map from topics to their retained messages.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RetainedTopics {
     /// The blocks of sorted topics, keyed by their first topic; none is empty.
-    pages: BTreeMap<Key, RetainedPage>,
+    pages: BTreeMap<TopicSortKey, SortedTopicBlock>,
     count: usize,
     bytes: u64,
 }
 
 /// The remaining limits of a search for retained messages. A search always advances by at least one
 /// topic.
-pub(crate) struct SearchBudget {
+pub(crate) struct RetainedSearchBudget {
     pub(crate) topics: usize,
     /// The total size of the messages that the search may still return.
     pub(crate) bytes: u64,
@@ -42,13 +42,13 @@ pub(crate) struct SearchBudget {
 }
 
 /// The result of a search.
-pub(crate) struct SearchResult {
+pub(crate) struct RetainedSearchResult {
     pub(crate) found: Vec<(Vec<u8>, Kept)>,
     /// The topic after which the search continues; `None` at the end.
     pub(crate) resume_after: Option<Vec<u8>>,
 }
 
-fn topic_to_sort_key(topic: &[u8]) -> Key {
+fn topic_to_sort_key(topic: &[u8]) -> TopicSortKey {
     topic
         .iter()
         .map(|byte| if *byte == b'/' { 0 } else { *byte })
@@ -67,19 +67,19 @@ impl RetainedTopics {
     }
 
     /// Returns the total length of the topic names.
-    pub(crate) fn bytes(&self) -> u64 {
+    pub(crate) fn topic_name_bytes(&self) -> u64 {
         self.bytes
     }
 
     pub(crate) fn get(&self, topic: &[u8]) -> Option<Kept> {
         let key = topic_to_sort_key(topic);
-        let (_, piece) = self.page_containing(&key)?;
+        let (_, piece) = self.block_containing(&key)?;
         let at = piece.binary_search_by(|(other, _)| other.cmp(&key)).ok()?;
         piece.get(at).map(|(_, kept)| *kept)
     }
 
     /// Returns the block of the sorted topic list that would contain a key.
-    fn page_containing(&self, key: &[u8]) -> Option<(&Key, &RetainedPage)> {
+    fn block_containing(&self, key: &[u8]) -> Option<(&TopicSortKey, &SortedTopicBlock)> {
         let until = (Bound::Unbounded, Bound::Included(key));
         self.pages.range::<[u8], _>(until).next_back()
     }
@@ -88,7 +88,7 @@ impl RetainedTopics {
     pub(crate) fn set(&mut self, topic: &[u8], kept: Kept) -> Option<Kept> {
         let key = topic_to_sort_key(topic);
         let first = self
-            .page_containing(&key)
+            .block_containing(&key)
             .or_else(|| self.pages.first_key_value());
         let Some(first) = first.map(|(first, _)| first.clone()) else {
             self.count_inserted_topic(&key);
@@ -124,9 +124,9 @@ impl RetainedTopics {
     }
 
     /// Removes and returns a topic's retained message.
-    pub(crate) fn clear(&mut self, topic: &[u8]) -> Option<Kept> {
+    pub(crate) fn remove_topic(&mut self, topic: &[u8]) -> Option<Kept> {
         let key = topic_to_sort_key(topic);
-        let first = self.page_containing(&key)?.0.clone();
+        let first = self.block_containing(&key)?.0.clone();
         let piece = self.pages.get(&first)?;
         let at = piece.binary_search_by(|(other, _)| other.cmp(&key)).ok()?;
         let mut piece = self.pages.remove(&first)?;
@@ -141,12 +141,12 @@ impl RetainedTopics {
 
     /// Finds the topics after `behind` that match a filter, in order. A wildcard in the first level
     /// does not match topics that begin with `$`.
-    pub(crate) fn find(
+    pub(crate) fn find_matching_topics(
         &self,
         filter: &[u8],
         behind: Option<&[u8]>,
-        left: &mut SearchBudget,
-    ) -> SearchResult {
+        left: &mut RetainedSearchBudget,
+    ) -> RetainedSearchResult {
         let levels: Vec<&[u8]> = filter.split(|byte| *byte == b'/').collect();
         let behind = behind.map(topic_to_sort_key);
         let mut from = match &behind {
@@ -159,7 +159,7 @@ impl RetainedTopics {
                 break None;
             };
             match next_search_step(&levels, key) {
-                SearchStep::Match => {
+                TopicSearchStep::Match => {
                     let fits = left.topics > 0 && kept.extent.total_bytes <= left.bytes;
                     if !fits && let Some((last, _)) = found.last() {
                         break Some(last.clone());
@@ -169,15 +169,15 @@ impl RetainedTopics {
                     found.push((sort_key_to_topic(key), kept));
                     from = Bound::Excluded(key.to_vec());
                 }
-                SearchStep::Seek(_) if left.seeks == 0 => break Some(sort_key_to_topic(key)),
-                SearchStep::Seek(to) => {
+                TopicSearchStep::Seek(_) if left.seeks == 0 => break Some(sort_key_to_topic(key)),
+                TopicSearchStep::Seek(to) => {
                     left.seeks -= 1;
                     from = Bound::Included(to);
                 }
-                SearchStep::End => break None,
+                TopicSearchStep::End => break None,
             }
         };
-        SearchResult {
+        RetainedSearchResult {
             found,
             resume_after: behind,
         }
@@ -191,7 +191,7 @@ impl RetainedTopics {
             Bound::Unbounded => (&[][..], true),
         };
         let is_before = |other: &[u8]| if is_in { other < key } else { other <= key };
-        let in_piece = self.page_containing(key).and_then(|(_, piece)| {
+        let in_piece = self.block_containing(key).and_then(|(_, piece)| {
             let at = piece.partition_point(|(other, _)| is_before(other));
             piece.get(at)
         });
@@ -204,12 +204,12 @@ impl RetainedTopics {
     }
 
     /// Returns a snapshot of all retained topics, as shared blocks.
-    pub(crate) fn snapshot(&self) -> Vec<RetainedPage> {
+    pub(crate) fn snapshot(&self) -> Vec<SortedTopicBlock> {
         self.pages.values().map(Arc::clone).collect()
     }
 
-    pub(crate) fn topics_in_page(
-        piece: &RetainedPage,
+    pub(crate) fn topics_in_block(
+        piece: &SortedTopicBlock,
     ) -> impl Iterator<Item = (Vec<u8>, Kept)> + '_ {
         piece
             .iter()
@@ -232,7 +232,7 @@ impl RetainedTopics {
 }
 
 /// What a search for retained topics does next, after comparing one topic with the filter.
-enum SearchStep {
+enum TopicSearchStep {
     /// The topic matches.
     Match,
     /// Seek to this key; no topic before it matches.
@@ -242,21 +242,21 @@ enum SearchStep {
 }
 
 /// Compares a topic with a filter, and says where the next match can be.
-fn next_search_step(filter: &[&[u8]], key: &[u8]) -> SearchStep {
+fn next_search_step(filter: &[&[u8]], key: &[u8]) -> TopicSearchStep {
     let is_hidden = key.first() == Some(&b'$') && matches!(filter.first(), Some(&b"+" | &b"#"));
     if is_hidden {
         // Skip all topics that begin with `$`.
-        return SearchStep::Seek(vec![b'$' + 1]);
+        return TopicSearchStep::Seek(vec![b'$' + 1]);
     }
     let levels: Vec<&[u8]> = key.split(|byte| *byte == 0).collect();
     let path = |count: usize| levels.get(..count).unwrap_or_default().join(&0);
     for (number, wanted) in filter.iter().enumerate() {
         if *wanted == b"#" {
-            return SearchStep::Match;
+            return TopicSearchStep::Match;
         }
         let Some(level) = levels.get(number) else {
             // The topic has too few levels. Its descendants come next in sort order.
-            return seek_descendants(filter, key, number);
+            return seek_to_subtopics(filter, key, number);
         };
         if *wanted == b"+" || wanted == level {
             continue;
@@ -267,21 +267,21 @@ fn next_search_step(filter: &[&[u8]], key: &[u8]) -> SearchStep {
         }
         if *level < *wanted {
             to.extend_from_slice(wanted);
-            return SearchStep::Seek(to);
+            return TopicSearchStep::Seek(to);
         }
-        return seek_next_wildcard_name(filter, &levels, number);
+        return seek_next_wildcard_match(filter, &levels, number);
     }
     if levels.len() == filter.len() {
-        return SearchStep::Match;
+        return TopicSearchStep::Match;
     }
     // The topic has too many levels, as do all others below the matched prefix.
     let mut to = path(filter.len());
     to.push(1);
-    SearchStep::Seek(to)
+    TopicSearchStep::Seek(to)
 }
 
 /// Seeks to the descendants of a topic that has fewer levels than the filter.
-fn seek_descendants(filter: &[&[u8]], key: &[u8], number: usize) -> SearchStep {
+fn seek_to_subtopics(filter: &[&[u8]], key: &[u8], number: usize) -> TopicSearchStep {
     let mut to = key.to_vec();
     to.push(0);
     if let Some(wanted) = filter
@@ -290,20 +290,20 @@ fn seek_descendants(filter: &[&[u8]], key: &[u8], number: usize) -> SearchStep {
     {
         to.extend_from_slice(wanted);
     }
-    SearchStep::Seek(to)
+    TopicSearchStep::Seek(to)
 }
 
 /// Handles a topic whose level `number` sorts after that level of the filter: seeks to the next
 /// name at the nearest `+` level above it.
-fn seek_next_wildcard_name(filter: &[&[u8]], levels: &[&[u8]], number: usize) -> SearchStep {
+fn seek_next_wildcard_match(filter: &[&[u8]], levels: &[&[u8]], number: usize) -> TopicSearchStep {
     let above = filter.get(..number).unwrap_or_default();
     let Some(any) = above.iter().rposition(|wanted| *wanted == b"+") else {
-        return SearchStep::End;
+        return TopicSearchStep::End;
     };
     let mut to = levels.get(..=any).unwrap_or_default().join(&0);
     // This key sorts after all subtopics of the level's name and before its next sibling.
     to.push(1);
-    SearchStep::Seek(to)
+    TopicSearchStep::Seek(to)
 }
 
 #[cfg(test)]
@@ -313,21 +313,21 @@ mod tests {
     use menzil_model::fact::Origin;
     use proptest::prelude::*;
 
-    fn retained_at_index(index: u64) -> Kept {
+    fn retained_message_at_index(index: u64) -> Kept {
         Kept {
             origin: Origin { index, part: 0 },
             ..Kept::default()
         }
     }
 
-    fn topics() -> impl Strategy<Value = String> {
+    fn topics_strategy() -> impl Strategy<Value = String> {
         let level = prop::sample::select(vec!["a", "b", "ab", "", "a\u{1}", "$x", "\u{7f}"]);
         prop::collection::vec(level, 1..5)
             .prop_map(|levels| levels.join("/"))
             .prop_filter("a topic has a character", |topic| !topic.is_empty())
     }
 
-    fn filters() -> impl Strategy<Value = String> {
+    fn filters_strategy() -> impl Strategy<Value = String> {
         let level = prop::sample::select(vec!["a", "b", "", "+", "$x", "c"]);
         (prop::collection::vec(level, 0..5), any::<bool>()).prop_map(|(mut levels, all)| {
             if all || levels.is_empty() {
@@ -340,8 +340,8 @@ mod tests {
     proptest! {
         #[test]
         fn search_agrees_with_reference_model(
-            steps in prop::collection::vec((topics(), any::<bool>()), 0..400),
-            filter in filters(),
+            steps in prop::collection::vec((topics_strategy(), any::<bool>()), 0..400),
+            filter in filters_strategy(),
             most in 1..9_usize,
             leaps in 0..9_usize,
         ) {
@@ -351,18 +351,18 @@ mod tests {
                 let topic = topic.as_bytes();
                 let before = model.remove(topic);
                 if *is_set {
-                    prop_assert_eq!(retained.set(topic, retained_at_index(number)), before);
-                    model.insert(topic.to_vec(), retained_at_index(number));
+                    prop_assert_eq!(retained.set(topic, retained_message_at_index(number)), before);
+                    model.insert(topic.to_vec(), retained_message_at_index(number));
                 } else {
-                    prop_assert_eq!(retained.clear(topic), before);
+                    prop_assert_eq!(retained.remove_topic(topic), before);
                 }
                 prop_assert_eq!(retained.get(topic), model.get(topic).copied());
             }
             retained.check_invariants();
             let (mut all, mut last) = (Vec::new(), None);
             loop {
-                let mut left = SearchBudget { topics: most, bytes: 0, seeks: leaps };
-                let SearchResult { found, resume_after: behind } = retained.find(filter.as_bytes(), last.as_deref(), &mut left);
+                let mut left = RetainedSearchBudget { topics: most, bytes: 0, seeks: leaps };
+                let RetainedSearchResult { found, resume_after: behind } = retained.find_matching_topics(filter.as_bytes(), last.as_deref(), &mut left);
                 prop_assert!(found.len() <= most);
                 prop_assert!(behind.is_none() || found.len() == most || left.seeks == 0);
                 all.extend(found);
@@ -384,18 +384,18 @@ mod tests {
         for number in 0..5000_u64 {
             retained.set(
                 format!("t/{}", number * 7919 % 5000).as_bytes(),
-                retained_at_index(number + 1),
+                retained_message_at_index(number + 1),
             );
         }
         let shared = retained.snapshot();
         for number in 0..5000 {
-            retained.clear(format!("t/{number}").as_bytes());
+            retained.remove_topic(format!("t/{number}").as_bytes());
         }
         assert_eq!(retained.len(), 0);
         retained.check_invariants();
         let count: usize = shared
             .iter()
-            .map(|piece| RetainedTopics::topics_in_page(piece).count())
+            .map(|piece| RetainedTopics::topics_in_block(piece).count())
             .sum();
         assert_eq!(count, 5000);
     }

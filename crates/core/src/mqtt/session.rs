@@ -9,7 +9,7 @@ use menzil_model::fact::SessionState;
 use menzil_model::{ConnectionId, Name, QueueId, Sequence};
 
 use super::glob::Glob;
-use super::group::SharedEntryAssignment;
+use super::group::SharedMessageAssignment;
 use super::in_flight::InFlightWindow;
 use super::subscriptions::{SubscriptionIds, Subscriptions};
 use super::topic_route::TopicRoute;
@@ -36,7 +36,7 @@ pub(crate) struct DeliveryFlags {
 
 impl DeliveryFlags {
     /// Encodes the flags as the low bits of a sequence.
-    pub(crate) fn bits(self) -> u8 {
+    pub(crate) fn to_bits(self) -> u8 {
         self.qos & 3
             | u8::from(self.retain) << 2
             | u8::from(self.sent) << 3
@@ -70,7 +70,7 @@ pub(crate) struct SessionConnection {
 
 /// The progress of sending retained messages to a new subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct RetainedCursor {
+pub(crate) struct RetainedDeliveryCursor {
     pub(crate) options: Options,
     /// The last topic that was searched; empty at the start.
     pub(crate) resume_after: Bytes,
@@ -96,11 +96,11 @@ pub(crate) struct Session {
     pub(crate) connection: Option<SessionConnection>,
     pub(crate) subscriptions: Subscriptions,
     /// The entries that shared subscriptions have assigned to the session.
-    pub(crate) assigned: BTreeMap<Sequence, SharedEntryAssignment>,
+    pub(crate) assigned: BTreeMap<Sequence, SharedMessageAssignment>,
     /// The queue of the shared subscription that most recently assigned an entry to the session.
     pub(crate) last_group: QueueId,
     /// Retained messages still to be sent, by subscription filter.
-    pub(crate) retained_cursors: BTreeMap<Bytes, RetainedCursor>,
+    pub(crate) retained_cursors: BTreeMap<Bytes, RetainedDeliveryCursor>,
     /// The sequences of queued retained messages, with the identifier of the subscription that
     /// requested them. They are lost at a restart.
     retained_ids: Vec<(std::ops::Range<Sequence>, u32)>,
@@ -151,19 +151,19 @@ impl Session {
     /// Whether the QoS 1 or 2 entry with this sequence can be sent now.
     #[inline]
     pub(crate) fn can_send_entry(&self, link: &SessionConnection, sequence: Sequence) -> bool {
-        !self.is_window_full(link) && !self.in_flight.is_packet_id_in_use(sequence)
+        !self.is_in_flight_limit_reached(link) && !self.in_flight.is_packet_id_in_use(sequence)
     }
 
     /// Whether the client has reached its limit of in-flight messages or bytes.
     #[inline]
-    pub(crate) fn is_window_full(&self, link: &SessionConnection) -> bool {
+    pub(crate) fn is_in_flight_limit_reached(&self, link: &SessionConnection) -> bool {
         self.in_flight.len() >= usize::from(link.receive_max)
-            || self.in_flight.bytes() >= u64::from(link.bytes_max)
+            || self.in_flight.total_bytes() >= u64::from(link.bytes_max)
     }
 
     /// Records a queued message. If it has QoS 0, later QoS 0 messages must not overtake it.
     #[inline]
-    pub(crate) fn record_enqueued(&mut self, sequence: Sequence) {
+    pub(crate) fn record_enqueued_message(&mut self, sequence: Sequence) {
         if DeliveryFlags::from_sequence(sequence).qos == 0 {
             self.ordered_until = sequence;
         }
@@ -182,7 +182,7 @@ impl Session {
 
     /// Records which sequences hold the retained messages for a subscription, so that they are sent
     /// with its identifier. `head` is a lower bound for the queue's ready entries.
-    pub(crate) fn record_retained_range(
+    pub(crate) fn record_retained_deliveries(
         &mut self,
         sequences: std::ops::Range<Sequence>,
         filter: &[u8],
@@ -191,7 +191,7 @@ impl Session {
         let flight = &self.in_flight;
         self.retained_ids
             .retain(|(sequences, _)| sequences.end > head || flight.has_entry_in_range(sequences));
-        if self.subscriptions.has_ids() && !sequences.is_empty() {
+        if self.subscriptions.has_subscription_ids() && !sequences.is_empty() {
             let id = self.subscriptions.get(filter).map_or(0, |one| one.id);
             self.retained_ids.push((sequences, id));
         }
@@ -238,16 +238,19 @@ impl Session {
     }
 
     /// Returns the filters of the session's shared subscriptions.
-    pub(crate) fn shared_filters(&self) -> Vec<Bytes> {
-        self.subscriptions.shared_filters().cloned().collect()
+    pub(crate) fn shared_subscription_filters(&self) -> Vec<Bytes> {
+        self.subscriptions
+            .shared_subscription_filters()
+            .cloned()
+            .collect()
     }
 
     /// Forgets the messages that left the session's queue. Returns those that came from shared
     /// subscriptions.
-    pub(crate) fn remove_entries(
+    pub(crate) fn forget_removed_entries(
         &mut self,
         ranges: &[Range],
-    ) -> Vec<(Sequence, SharedEntryAssignment)> {
+    ) -> Vec<(Sequence, SharedMessageAssignment)> {
         let mut gone = Vec::new();
         for range in ranges {
             let range = range.first..=range.last;

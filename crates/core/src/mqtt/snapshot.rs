@@ -6,7 +6,7 @@ use bytes::Bytes;
 use menzil_model::fact::{Lent, SessionChange, SessionState, Shift, Subscription};
 use menzil_model::{Fact, Name, QueueId, Sequence};
 
-use super::session::{RetainedCursor, Session};
+use super::session::{RetainedDeliveryCursor, Session};
 
 /// A snapshot of a session for a checkpoint.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub(crate) struct SessionSnapshot {
     received: Vec<u16>,
     released: Vec<Sequence>,
     shifts: Vec<Shift>,
-    retained_cursors: Vec<(Bytes, RetainedCursor)>,
+    retained_cursors: Vec<(Bytes, RetainedDeliveryCursor)>,
     /// The entries that shared subscriptions assigned to the session, by the shared subscription's
     /// queue.
     assigned: BTreeMap<QueueId, Vec<Lent>>,
@@ -27,7 +27,7 @@ pub(crate) struct SessionSnapshot {
 
 impl SessionSnapshot {
     /// Takes a snapshot. If the session ends with its connection, only its will is durable.
-    pub(crate) fn of(session: &Session, durable: bool) -> Self {
+    pub(crate) fn from_session(session: &Session, durable: bool) -> Self {
         let subscriptions = session.subscriptions.iter();
         let subscriptions = subscriptions.map(|(filter, subscribed)| Subscription {
             filter: filter.clone(),
@@ -64,7 +64,7 @@ impl SessionSnapshot {
         }
     }
 
-    pub(crate) fn write(self, session: QueueId, sink: &mut dyn FnMut(&Fact)) {
+    pub(crate) fn write_to_checkpoint(self, session: QueueId, sink: &mut dyn FnMut(&Fact)) {
         let mut put = |change| sink(&Fact::Session { session, change });
         put(SessionChange::Opened {
             client_id: self.client_id,
@@ -97,7 +97,7 @@ impl SessionSnapshot {
 
     /// Returns the journal records for the entries that shared subscriptions assigned to the
     /// session. They must be written after the queues of those subscriptions.
-    pub(crate) fn take_shared_entry_records(&mut self, session: QueueId) -> Vec<Fact> {
+    pub(crate) fn take_shared_assignment_records(&mut self, session: QueueId) -> Vec<Fact> {
         let lent = std::mem::take(&mut self.assigned).into_iter();
         let fact = |(group, entries)| Fact::Session {
             session,

@@ -38,15 +38,15 @@ impl Subscriptions {
         self.iter().map(|(filter, _)| filter)
     }
 
-    pub(crate) fn shared_filters(&self) -> impl Iterator<Item = &Bytes> {
-        let filters = narrow_by_prefix(&self.by_filter, 0, SHARE_PREFIX)
+    pub(crate) fn shared_subscription_filters(&self) -> impl Iterator<Item = &Bytes> {
+        let filters = narrow_filters_by_prefix(&self.by_filter, 0, SHARE_PREFIX)
             .iter()
             .map(|(filter, _)| filter);
         filters.filter(|filter| split_shared_filter(filter).is_some())
     }
 
     pub(crate) fn get(&self, filter: &[u8]) -> Option<SubscriptionSettings> {
-        let (_, subscribed) = self.by_filter.get(self.find(filter).ok()?)?;
+        let (_, subscribed) = self.by_filter.get(self.position_of_filter(filter).ok()?)?;
         Some(*subscribed)
     }
 
@@ -56,7 +56,7 @@ impl Subscriptions {
         if self.by_filter.is_empty() {
             self.by_filter.reserve_exact(1);
         }
-        let (Ok(at) | Err(at)) = self.find(&filter);
+        let (Ok(at) | Err(at)) = self.position_of_filter(&filter);
         self.shared_count += usize::from(split_shared_filter(&filter).is_some());
         self.by_filter.insert(at, (filter, subscribed));
         self.id_count += usize::from(subscribed.id != 0);
@@ -64,7 +64,7 @@ impl Subscriptions {
 
     /// Removes a subscription. Returns false if it does not exist.
     pub(crate) fn remove(&mut self, filter: &[u8]) -> bool {
-        let Ok(at) = self.find(filter) else {
+        let Ok(at) = self.position_of_filter(filter) else {
             return false;
         };
         let (_, subscribed) = self.by_filter.remove(at);
@@ -74,7 +74,7 @@ impl Subscriptions {
     }
 
     /// Whether any subscription is suspended because the client lost the permission for it.
-    pub(crate) fn has_suspended(&self) -> bool {
+    pub(crate) fn has_suspended_subscription(&self) -> bool {
         self.iter().any(|(_, one)| one.options.is_suspended())
     }
 
@@ -90,12 +90,12 @@ impl Subscriptions {
     }
 
     #[inline]
-    pub(crate) fn has_shared(&self) -> bool {
+    pub(crate) fn has_shared_subscription(&self) -> bool {
         self.shared_count > 0
     }
 
     #[inline]
-    pub(crate) fn has_ids(&self) -> bool {
+    pub(crate) fn has_subscription_ids(&self) -> bool {
         self.id_count > 0
     }
 
@@ -118,7 +118,7 @@ impl Subscriptions {
         while let Some((some, at, left)) = open.pop() {
             let takes_wildcards = at > 0 || !topic.starts_with(b"$");
             if takes_wildcards {
-                note(narrow_by_prefix(some, at, b"#"), at + 1);
+                note(narrow_filters_by_prefix(some, at, b"#"), at + 1);
             }
             let Some(left) = left else { continue };
             let mut parts = left.splitn(2, |byte| *byte == b'/');
@@ -127,11 +127,11 @@ impl Subscriptions {
                 .into_iter()
                 .chain(takes_wildcards.then_some(&b"+"[..]))
             {
-                let (some, end) = (narrow_by_prefix(some, at, word), at + word.len());
+                let (some, end) = (narrow_filters_by_prefix(some, at, word), at + word.len());
                 if left.is_none() {
                     note(some, end);
                 }
-                let deeper = narrow_by_prefix(some, end, b"/");
+                let deeper = narrow_filters_by_prefix(some, end, b"/");
                 if !deeper.is_empty() {
                     open.push((deeper, end + 1, left));
                 }
@@ -141,14 +141,18 @@ impl Subscriptions {
         ids
     }
 
-    fn find(&self, filter: &[u8]) -> Result<usize, usize> {
+    fn position_of_filter(&self, filter: &[u8]) -> Result<usize, usize> {
         self.by_filter
             .binary_search_by(|(other, _)| other.as_ref().cmp(filter))
     }
 }
 
 /// Narrows filters that share their first `at` bytes to those that continue with `text`.
-fn narrow_by_prefix<'a, T>(some: &'a [(Bytes, T)], at: usize, text: &[u8]) -> &'a [(Bytes, T)] {
+fn narrow_filters_by_prefix<'a, T>(
+    some: &'a [(Bytes, T)],
+    at: usize,
+    text: &[u8],
+) -> &'a [(Bytes, T)] {
     let order = |filter: &Bytes| filter.iter().skip(at).take(text.len()).cmp(text);
     let first = some.partition_point(|(filter, _)| order(filter).is_lt());
     let end = some.partition_point(|(filter, _)| order(filter).is_le());

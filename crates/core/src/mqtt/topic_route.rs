@@ -52,7 +52,7 @@ pub(crate) struct TopicRoute {
 impl TopicRoute {
     /// Whether the route is still valid, and is for this topic, QoS and properties.
     #[inline]
-    pub(crate) fn is_valid_for(&self, generation: u64, notes: &TopicNotes<'_>) -> bool {
+    pub(crate) fn is_valid_for_publish(&self, generation: u64, notes: &TopicNotes<'_>) -> bool {
         let properties = self.notes.get(self.properties_at..).unwrap_or_default();
         self.generation == generation
             && self.qos == notes.qos
@@ -86,7 +86,7 @@ impl TopicRoute {
         self.pattern_steps = 0;
     }
 
-    pub(crate) fn add(&mut self, found: TopicMatch) {
+    pub(crate) fn add_recipient(&mut self, found: TopicMatch) {
         match found {
             TopicMatch::Session(subscriber) => self.sessions.push(SessionTarget {
                 session: subscriber.session,

@@ -71,7 +71,7 @@ impl SubscriptionTree {
 
     /// Adds a subscription, replacing the session's previous one with this filter.
     pub(crate) fn subscribe(&mut self, filter: &[u8], subscriber: Subscriber) {
-        let Some(of_filter) = self.filters.entry(filter) else {
+        let Some(of_filter) = self.filters.get_or_insert_default(filter) else {
             return;
         };
         let sessions = &mut of_filter.sessions;
@@ -104,7 +104,7 @@ impl SubscriptionTree {
     }
 
     pub(crate) fn add_shared_subscription(&mut self, filter: &[u8], group: (QueueId, SlotIndex)) {
-        let Some(of_filter) = self.filters.entry(filter) else {
+        let Some(of_filter) = self.filters.get_or_insert_default(filter) else {
             return;
         };
         let groups = &mut of_filter.groups;
@@ -135,7 +135,7 @@ impl SubscriptionTree {
 
     /// Finds all subscribers of a topic; a session is reported once per matching filter. Wildcards
     /// in the first level do not match a topic that begins with `$` (MQTT-4.7.2-1).
-    pub(crate) fn find(
+    pub(crate) fn for_each_subscriber(
         &self,
         topic: &[u8],
         scratch: &mut TrieScratch,
@@ -151,7 +151,7 @@ impl SubscriptionTree {
         };
         if topic.first() == Some(&b'$') {
             self.filters
-                .matches_literal_first(topic, scratch, &mut each);
+                .matches_no_leading_wildcard(topic, scratch, &mut each);
         } else {
             self.filters.matches(topic, scratch, &mut each);
         }
@@ -171,7 +171,7 @@ mod tests {
     use crate::api::mqtt::matches;
     use proptest::prelude::*;
 
-    fn subscriber(session: u64) -> Subscriber {
+    fn subscriber_for_session(session: u64) -> Subscriber {
         Subscriber {
             session: QueueId(session),
             slot: SlotIndex::default(),
@@ -211,28 +211,28 @@ mod tests {
         }
     }
 
-    fn path(levels: &'static [&'static str]) -> impl Strategy<Value = String> {
+    fn topic_strategy(levels: &'static [&'static str]) -> impl Strategy<Value = String> {
         prop::collection::vec(prop::sample::select(levels), 1..5)
             .prop_map(|levels| levels.join("/"))
             .prop_filter("it has a character", |path| !path.is_empty())
     }
 
-    fn filter() -> impl Strategy<Value = String> {
-        (path(&["a", "b", "", "+", "$x"]), any::<bool>())
+    fn filter_strategy() -> impl Strategy<Value = String> {
+        (topic_strategy(&["a", "b", "", "+", "$x"]), any::<bool>())
             .prop_map(|(path, all)| if all { format!("{path}/#") } else { path })
     }
 
     proptest! {
         #[test]
         fn tree_agrees_with_reference_model(
-            filters in prop::collection::vec((filter(), 0..6_u64), 0..40),
+            filters in prop::collection::vec((filter_strategy(), 0..6_u64), 0..40),
             gone in prop::collection::vec(any::<prop::sample::Index>(), 0..20),
-            topics in prop::collection::vec(path(&["a", "b", "", "$x"]), 1..8),
+            topics in prop::collection::vec(topic_strategy(&["a", "b", "", "$x"]), 1..8),
         ) {
             let mut tree = SubscriptionTree::default();
             let mut model = std::collections::BTreeSet::new();
             for (filter, session) in &filters {
-                tree.subscribe(filter.as_bytes(), subscriber(*session));
+                tree.subscribe(filter.as_bytes(), subscriber_for_session(*session));
                 model.insert((filter.clone(), *session));
             }
             for index in gone {
@@ -245,7 +245,7 @@ mod tests {
             prop_assert_eq!(tree.len(), model.len());
             for topic in topics {
                 let mut found = Vec::new();
-                tree.find(topic.as_bytes(), &mut TrieScratch::default(), |one| found.push(one));
+                tree.for_each_subscriber(topic.as_bytes(), &mut TrieScratch::default(), |one| found.push(one));
                 let mut found: Vec<_> = found.into_iter().map(|one| match one {
                     TopicMatch::Session(subscriber) => subscriber.session.0,
                     TopicMatch::Group(id, _) => id.0,

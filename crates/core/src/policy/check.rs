@@ -173,7 +173,7 @@ impl PolicyRequest<'_> {
         let table = fields
             .iter()
             .fold(TableBuilder::new(), |table, (name, value)| {
-                let known = PolicyKey::find(name).map_or("", |key| key.name);
+                let known = PolicyKey::find_by_name(name).map_or("", |key| key.name);
                 table.field(known, *value)
             });
         let table = table.build();
@@ -188,7 +188,7 @@ impl PolicyRequest<'_> {
 
     fn check_definition_keys(&self, fields: &[(&[u8], Value<'_>)]) -> Result<(), PolicyError> {
         let is_known = |key: &PolicyKey| !self.is_operator || key.operator.is_some();
-        let find = |name: &[u8]| PolicyKey::find(name).filter(|key| is_known(key));
+        let find = |name: &[u8]| PolicyKey::find_by_name(name).filter(|key| is_known(key));
         let known = || {
             fields
                 .iter()

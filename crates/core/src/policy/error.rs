@@ -69,14 +69,14 @@ pub(super) fn describe_value(value: Value<'_>) -> String {
 
 fn unknown_key_message(name: &[u8], is_operator: bool) -> String {
     let shown = Escaped(name);
-    if is_operator && PolicyKey::find(name).is_some() {
+    if is_operator && PolicyKey::find_by_name(name).is_some() {
         return format!(
             "{shown} is not allowed in an operator policy: set it in a policy without --operator"
         );
     }
     // The user may have written the queue argument instead of the policy key.
     let bare = name.strip_prefix(b"x-").unwrap_or(name);
-    let of_argument = PolicyKey::find(bare).filter(|_| bare.len() < name.len());
+    let of_argument = PolicyKey::find_by_name(bare).filter(|_| bare.len() < name.len());
     let meant = of_argument.or_else(|| {
         KEYS.iter()
             .find(|key| is_typo_of(key.name.as_bytes(), name))

@@ -48,7 +48,7 @@ pub(crate) enum MergeRule {
 impl MergeRule {
     /// Whether `own` wins over `imposed`: an argument over a policy, or a policy over an operator
     /// policy.
-    pub(crate) fn own_value_wins(
+    pub(crate) fn base_value_wins_over_override(
         self,
         own: Value<'_>,
         imposed: Value<'_>,
@@ -70,7 +70,7 @@ impl MergeRule {
 }
 
 impl PolicyKey {
-    pub(crate) fn find(name: &[u8]) -> Option<&'static Self> {
+    pub(crate) fn find_by_name(name: &[u8]) -> Option<&'static Self> {
         KEYS.iter().find(|key| key.name.as_bytes() == name)
     }
 
@@ -81,7 +81,10 @@ impl PolicyKey {
         policy: Value<'_>,
         subject: ObjectKind,
     ) -> bool {
-        subject != ObjectKind::Stream && self.argument.own_value_wins(argument, policy, subject)
+        subject != ObjectKind::Stream
+            && self
+                .argument
+                .base_value_wins_over_override(argument, policy, subject)
     }
 
     /// Whether this kind of queue or exchange supports the key. As in RabbitMQ, a policy with an
@@ -124,7 +127,7 @@ impl PolicyKey {
     }
 
     /// Returns the equivalent exchange argument, if the key affects exchanges.
-    pub(crate) fn exchange_argument(&self) -> Option<&'static str> {
+    pub(crate) fn exchange_argument_name(&self) -> Option<&'static str> {
         match self.name {
             "alternate-exchange" => Some("alternate-exchange"),
             RETAIN_MESSAGES => Some("x-retain-messages"),
@@ -219,7 +222,7 @@ fn is_valid_max_age(value: Value<'_>) -> bool {
         && matches!(unit, b"Y" | b"M" | b"D" | b"h" | b"m" | b"s")
 }
 
-const fn policy_key(
+const fn new_policy_key(
     name: &'static str,
     accepts: fn(Value<'_>) -> bool,
     wrong: &'static str,
@@ -265,7 +268,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
     const MILLISECONDS: &str = "a non-negative integer (milliseconds)";
     const SOME_MILLISECONDS: &str = "a positive integer (milliseconds)";
     [
-        policy_key(
+        new_policy_key(
             LAYERED,
             |value| matches!(value, Value::Bool(_)),
             "is not a valid layered value",
@@ -273,7 +276,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             Some(Imposed),
             Imposed,
         ),
-        policy_key(
+        new_policy_key(
             "alternate-exchange",
             is_valid_name,
             "is not a valid alternate exchange name",
@@ -281,7 +284,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             None,
             Own,
         ),
-        policy_key(
+        new_policy_key(
             "consumer-disconnected-timeout",
             is_non_negative,
             "is not a valid consumer disconnected timeout",
@@ -289,7 +292,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             None,
             Lower,
         ),
-        policy_key(
+        new_policy_key(
             "consumer-timeout",
             is_non_negative,
             "is not a valid consumer timeout",
@@ -297,7 +300,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             None,
             Lower,
         ),
-        policy_key(
+        new_policy_key(
             "dead-letter-exchange",
             is_valid_name,
             "is not a valid dead letter exchange name",
@@ -305,7 +308,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             None,
             Own,
         ),
-        policy_key(
+        new_policy_key(
             "dead-letter-routing-key",
             is_valid_name,
             "is not a valid dead letter routing key",
@@ -313,7 +316,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             None,
             Own,
         ),
-        policy_key(
+        new_policy_key(
             "dead-letter-strategy",
             |value| {
                 as_string(value)
@@ -325,7 +328,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             None,
             Own,
         ),
-        policy_key(
+        new_policy_key(
             RETAIN_MESSAGES,
             is_positive,
             "is not a valid number of messages to retain: must be a positive integer",
@@ -333,7 +336,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             Some(Lower),
             Lower,
         ),
-        policy_key(
+        new_policy_key(
             RETAIN_BYTES,
             is_positive,
             "is not a valid number of bytes to retain: must be a positive integer",
@@ -341,7 +344,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             Some(Lower),
             Lower,
         ),
-        policy_key(
+        new_policy_key(
             RETAIN_AGE,
             |value| parse_duration_value(value).is_some(),
             "is not a valid age to retain: must be milliseconds or an interval such as 12h or 7D",
@@ -349,7 +352,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             Some(Lower),
             Lower,
         ),
-        policy_key(
+        new_policy_key(
             "message-ttl",
             is_non_negative,
             "is not a valid message TTL",
@@ -357,7 +360,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             Some(Lower),
             Lower,
         ),
-        policy_key(
+        new_policy_key(
             "expires",
             is_positive,
             "is not a valid queue expiry",
@@ -365,7 +368,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             Some(Lower),
             Lower,
         ),
-        policy_key(
+        new_policy_key(
             "max-length",
             is_non_negative,
             "is not a valid maximum length",
@@ -373,7 +376,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             Some(Lower),
             Lower,
         ),
-        policy_key(
+        new_policy_key(
             "max-length-bytes",
             is_non_negative,
             "is not a valid maximum length in bytes",
@@ -381,7 +384,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             Some(Lower),
             Lower,
         ),
-        policy_key(
+        new_policy_key(
             "max-in-memory-length",
             is_non_negative,
             BYTES,
@@ -389,7 +392,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             Some(Lower),
             Lower,
         ),
-        policy_key(
+        new_policy_key(
             "max-in-memory-bytes",
             is_non_negative,
             BYTES,
@@ -397,7 +400,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             Some(Lower),
             Lower,
         ),
-        policy_key(
+        new_policy_key(
             "queue-mode",
             |value| is_one_of(value, &["default", "lazy"]),
             "is not a valid queue-mode value",
@@ -405,7 +408,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             None,
             Own,
         ),
-        policy_key(
+        new_policy_key(
             "queue-version",
             |value| matches!(value.as_integer(), Some(1 | 2)),
             "is not a valid queue-version value",
@@ -413,7 +416,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             Some(Imposed),
             Own,
         ),
-        policy_key(
+        new_policy_key(
             "overflow",
             |value| as_string(value).and_then(Overflow::from_name).is_some(),
             "is not a valid overflow value",
@@ -421,7 +424,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             Some(Imposed),
             ByType,
         ),
-        policy_key(
+        new_policy_key(
             "delivery-limit",
             |value| value.as_integer().is_some(),
             "is not a valid delivery limit",
@@ -429,7 +432,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             Some(Limit),
             Limit,
         ),
-        policy_key(
+        new_policy_key(
             "max-age",
             is_valid_max_age,
             "is not a valid max age",
@@ -437,7 +440,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             None,
             Imposed,
         ),
-        policy_key(
+        new_policy_key(
             "queue-leader-locator",
             |value| {
                 is_one_of(
@@ -450,7 +453,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             None,
             Own,
         ),
-        policy_key(
+        new_policy_key(
             "queue-master-locator",
             |value| {
                 is_one_of(
@@ -469,7 +472,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             None,
             Own,
         ),
-        policy_key(
+        new_policy_key(
             "federation-upstream",
             |value| as_string(value).is_some(),
             "is not a valid federation upstream name",
@@ -477,7 +480,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             None,
             Imposed,
         ),
-        policy_key(
+        new_policy_key(
             "federation-upstream-set",
             |value| as_string(value).is_some(),
             "is not a valid federation upstream set name",
@@ -485,7 +488,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             None,
             Imposed,
         ),
-        policy_key(
+        new_policy_key(
             "federation-upstream-pattern",
             |value| as_string(value).is_some(),
             "is not a valid federation upstream pattern name",
@@ -493,7 +496,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             None,
             Imposed,
         ),
-        policy_key(
+        new_policy_key(
             "initial-cluster-size",
             is_non_negative,
             "is not a valid cluster size",
@@ -501,7 +504,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             None,
             Imposed,
         ),
-        policy_key(
+        new_policy_key(
             "stream-max-segment-size-bytes",
             |value| as_unsigned(value).is_some_and(|bytes| bytes <= 3_000_000_000),
             "is not a valid segment size",
@@ -509,7 +512,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             None,
             Imposed,
         ),
-        policy_key(
+        new_policy_key(
             "stream-filter-size-bytes",
             |value| as_unsigned(value).is_some_and(|bytes| (16..=255).contains(&bytes)),
             "is not a valid filter size. Valid range is 16-255",
@@ -517,7 +520,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             None,
             Imposed,
         ),
-        policy_key(
+        new_policy_key(
             "target-group-size",
             is_positive,
             "is not a valid qq target count value",
@@ -525,7 +528,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             Some(Higher),
             Imposed,
         ),
-        policy_key(
+        new_policy_key(
             "member-placement-tag",
             |value| as_string(value).is_some_and(|tag| !tag.is_empty()),
             "is not a valid member-placement-tag value. Must be a non-empty string",
@@ -533,7 +536,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             Some(Imposed),
             Own,
         ),
-        policy_key(
+        new_policy_key(
             "delayed-retry-type",
             |value| as_string(value).and_then(RetryKind::from_name).is_some(),
             "is not a valid delayed retry type. Must be one of: all, failed, returned, disabled",
@@ -541,7 +544,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             Some(Imposed),
             Imposed,
         ),
-        policy_key(
+        new_policy_key(
             "delayed-retry-min",
             is_positive,
             "is not a valid delayed retry minimum delay. Must be a positive integer",
@@ -549,7 +552,7 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             Some(Higher),
             Lower,
         ),
-        policy_key(
+        new_policy_key(
             "delayed-retry-max",
             is_positive,
             "is not a valid delayed retry maximum delay. Must be a positive integer",

@@ -79,7 +79,7 @@ impl Policy {
     fn new(definition: PolicyDefinition) -> Self {
         let keys = || {
             let fields = definition.definition.fields();
-            fields.filter_map(|(name, _)| PolicyKey::find(name))
+            fields.filter_map(|(name, _)| PolicyKey::find_by_name(name))
         };
         let suits = [
             ObjectKind::Exchange,
@@ -99,7 +99,7 @@ impl Policy {
     }
 
     /// Returns the sort key: highest priority first, then by name.
-    fn precedence_key(&self) -> (std::cmp::Reverse<i64>, &Name) {
+    fn precedence_sort_key(&self) -> (std::cmp::Reverse<i64>, &Name) {
         let definition = &self.definition;
         (std::cmp::Reverse(definition.priority), &definition.name)
     }
@@ -145,8 +145,8 @@ impl Policies {
         self.remove(&definition.name, definition.is_operator);
         let list = self.policies_of_kind_mut(definition.is_operator);
         let policy = Policy::new(definition);
-        let position =
-            list.partition_point(|other| other.precedence_key() < policy.precedence_key());
+        let position = list
+            .partition_point(|other| other.precedence_sort_key() < policy.precedence_sort_key());
         list.insert(position, policy);
     }
 
@@ -202,8 +202,8 @@ impl Policies {
         name: &[u8],
         warnings: &mut Warnings,
     ) -> Vec<EffectiveValue<'_>> {
-        let mut given = layered_policy_values(&self.ordinary, subject, name, warnings);
-        for imposed in layered_policy_values(&self.operators, subject, name, warnings) {
+        let mut given = values_with_inheritance(&self.ordinary, subject, name, warnings);
+        for imposed in values_with_inheritance(&self.operators, subject, name, warnings) {
             let own = given
                 .iter_mut()
                 .find(|own| std::ptr::eq(own.key, imposed.key));
@@ -211,7 +211,7 @@ impl Policies {
                 None => given.push(imposed),
                 Some(own) => {
                     let merge = own.key.operator.unwrap_or(keys::MergeRule::Imposed);
-                    if !merge.own_value_wins(own.value, imposed.value, subject) {
+                    if !merge.base_value_wins_over_override(own.value, imposed.value, subject) {
                         *own = imposed;
                     }
                 }
@@ -223,7 +223,7 @@ impl Policies {
 
 /// Returns the values of the first matching policy. If it has `layered` set, unset keys are
 /// inherited from the next matching policy.
-fn layered_policy_values<'a>(
+fn values_with_inheritance<'a>(
     policies: &'a [Policy],
     subject: ObjectKind,
     name: &[u8],
@@ -243,7 +243,7 @@ fn layered_policy_values<'a>(
             continue;
         }
         for (name, value) in policy.definition.definition.fields() {
-            let Some(key) = PolicyKey::find(name).filter(|key| key.name != LAYERED) else {
+            let Some(key) = PolicyKey::find_by_name(name).filter(|key| key.name != LAYERED) else {
                 continue;
             };
             if !given.iter().any(|other| std::ptr::eq(other.key, key)) {

@@ -66,7 +66,7 @@ impl Pattern {
     /// compile, it matches no name.
     pub fn stored(pattern: &[u8]) -> Self {
         let compiled = Self::new(pattern).ok();
-        let compiled = compiled.or_else(|| legacy::compile(pattern, false));
+        let compiled = compiled.or_else(|| legacy::compile_legacy_pattern(pattern, false));
         compiled.unwrap_or(Self::Never)
     }
 
@@ -79,7 +79,7 @@ impl Pattern {
             // `(?R)` is recursion in PCRE but a flag in the syntax of Menzil 0.1.0, so do not fall
             // back to that syntax.
             Err(why) if decode_latin1(pattern).contains("(?R)") => Err(why),
-            Err(why) => legacy::compile(pattern, is_caseless).ok_or(why),
+            Err(why) => legacy::compile_legacy_pattern(pattern, is_caseless).ok_or(why),
         }
     }
 

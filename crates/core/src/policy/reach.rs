@@ -21,14 +21,14 @@ impl Reach {
         let policy = Policy::new(definition.clone());
         let fields = || {
             let fields = definition.definition.fields();
-            fields.filter_map(|(name, value)| Some((PolicyKey::find(name)?, value)))
+            fields.filter_map(|(name, value)| Some((PolicyKey::find_by_name(name)?, value)))
         };
         let of_queues = fields().any(|(key, value)| {
             let mut requested = RequestedSettings::default();
             key.apply_to_settings(value, &mut requested);
             requested != RequestedSettings::default()
         });
-        let of_exchanges = fields().any(|(key, _)| key.exchange_argument().is_some());
+        let of_exchanges = fields().any(|(key, _)| key.exchange_argument_name().is_some());
         let mut queues = [
             ObjectKind::ClassicQueue,
             ObjectKind::QuorumQueue,

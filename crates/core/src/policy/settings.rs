@@ -22,7 +22,8 @@ pub(crate) fn effective_queue_settings(queue: &QueueDefinition, policies: &Polic
     queue_settings_with_warnings(queue, policies, &mut Warnings::default())
 }
 
-/// As [`effective_queue_settings`], with a warning for each policy pattern that exceeds the backtracking limit.
+/// As [`effective_queue_settings`], with a warning for each policy pattern that exceeds the
+/// backtracking limit.
 pub(crate) fn queue_settings_with_warnings(
     queue: &QueueDefinition,
     policies: &Policies,

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::{ObjectKind, Policies, PolicyRequest, Reach, effective_queue_settings};
 use crate::queue::{Overflow, RetryKind, Settings};
 
-fn table(fields: &[(&str, Value<'_>)]) -> Table {
+fn table_from_fields(fields: &[(&str, Value<'_>)]) -> Table {
     let fields = fields.iter();
     fields
         .fold(TableBuilder::new(), |table, (name, value)| {
@@ -16,11 +16,11 @@ fn table(fields: &[(&str, Value<'_>)]) -> Table {
         .build()
 }
 
-fn text(text: &str) -> Value<'_> {
+fn string_value(text: &str) -> Value<'_> {
     Value::LongString(text.as_bytes())
 }
 
-fn policy(name: &'static str, pattern: &str, definition: Table) -> PolicyDefinition {
+fn policy_definition(name: &'static str, pattern: &str, definition: Table) -> PolicyDefinition {
     PolicyDefinition {
         name: Name::from(name),
         is_operator: false,
@@ -31,7 +31,7 @@ fn policy(name: &'static str, pattern: &str, definition: Table) -> PolicyDefinit
     }
 }
 
-fn queue(name: &'static str, arguments: Table) -> QueueDefinition {
+fn queue_definition(name: &'static str, arguments: Table) -> QueueDefinition {
     QueueDefinition {
         id: QueueId(1),
         name: Name::from(name),
@@ -43,11 +43,11 @@ fn queue(name: &'static str, arguments: Table) -> QueueDefinition {
 }
 
 fn validation_errors(is_operator: bool, definition: &[(&str, Value<'_>)]) -> Vec<String> {
-    let content = table(definition);
+    let content = table_from_fields(definition);
     PolicyRequest {
         name: b"p",
         is_operator,
-        pattern: Some(text("^a")),
+        pattern: Some(string_value("^a")),
         apply_to: None,
         priority: None,
         definition: Some(Value::Table(content.fields())),
@@ -77,7 +77,7 @@ fn values_are_refused_with_rabbitmqs_texts() {
         ),
         (
             "consumer-disconnected-timeout",
-            text("a"),
+            string_value("a"),
             "<<\"a\">> is not a valid consumer disconnected timeout",
         ),
         (
@@ -92,14 +92,14 @@ fn values_are_refused_with_rabbitmqs_texts() {
         ),
         (
             "dead-letter-strategy",
-            text("twice"),
+            string_value("twice"),
             "<<\"twice\">> is not a valid dead letter strategy",
         ),
         ("message-ttl", n(-1), "-1 is not a valid message TTL"),
         ("expires", n(0), "0 is not a valid queue expiry"),
         (
             "max-length",
-            text("5"),
+            string_value("5"),
             "<<\"5\">> is not a valid maximum length",
         ),
         (
@@ -114,7 +114,7 @@ fn values_are_refused_with_rabbitmqs_texts() {
         ),
         (
             "queue-mode",
-            text("odd"),
+            string_value("odd"),
             "<<\"odd\">> is not a valid queue-mode value",
         ),
         (
@@ -124,7 +124,7 @@ fn values_are_refused_with_rabbitmqs_texts() {
         ),
         (
             "overflow",
-            text("spill"),
+            string_value("spill"),
             "<<\"spill\">> is not a valid overflow value",
         ),
         (
@@ -132,10 +132,14 @@ fn values_are_refused_with_rabbitmqs_texts() {
             Value::F64(1.5),
             "1.5 is not a valid delivery limit",
         ),
-        ("max-age", text("0D"), "<<\"0D\">> is not a valid max age"),
+        (
+            "max-age",
+            string_value("0D"),
+            "<<\"0D\">> is not a valid max age",
+        ),
         (
             "queue-leader-locator",
-            text("min-masters"),
+            string_value("min-masters"),
             "<<\"min-masters\">> is not a valid queue leader locator value",
         ),
         (
@@ -160,12 +164,12 @@ fn values_are_refused_with_rabbitmqs_texts() {
         ),
         (
             "member-placement-tag",
-            text(""),
+            string_value(""),
             "<<>> is not a valid member-placement-tag value. Must be a non-empty string",
         ),
         (
             "delayed-retry-type",
-            text("odd"),
+            string_value("odd"),
             "<<\"odd\">> is not a valid delayed retry type. Must be one of: all, failed, returned, disabled",
         ),
         (
@@ -188,14 +192,14 @@ fn an_invalid_policy_is_refused_entirely() {
             &[
                 ("max-priority", Value::I64(5)),
                 ("max-length", Value::I64(5)),
-                ("odd", text("x"))
+                ("odd", string_value("x"))
             ]
         ),
         ["[{<<\"max-priority\">>,5},{<<\"odd\">>,<<\"x\">>}] are not recognised policy settings"]
     );
     // Operator policies do not accept this key.
     assert_eq!(
-        validation_errors(true, &[("dead-letter-exchange", text("x"))]),
+        validation_errors(true, &[("dead-letter-exchange", string_value("x"))]),
         ["[{<<\"dead-letter-exchange\">>,<<\"x\">>}] are not recognised policy settings"]
     );
     assert_eq!(
@@ -203,7 +207,7 @@ fn an_invalid_policy_is_refused_entirely() {
         [""; 0]
     );
     assert_eq!(
-        validation_errors(false, &[("delayed-retry-type", text("all"))]),
+        validation_errors(false, &[("delayed-retry-type", string_value("all"))]),
         ["delayed-retry-min is required when delayed-retry-type is all"]
     );
     assert_eq!(
@@ -220,8 +224,8 @@ fn an_invalid_policy_is_refused_entirely() {
         name: b"p",
         is_operator: true,
         pattern: Some(Value::I64(5)),
-        apply_to: Some(text("dogs")),
-        priority: Some(text("high")),
+        apply_to: Some(string_value("dogs")),
+        priority: Some(string_value("high")),
         definition: None,
     };
     assert_eq!(
@@ -234,9 +238,9 @@ fn an_invalid_policy_is_refused_entirely() {
         ]
     );
     let long = "a".repeat(1025);
-    let expires = table(&[("expires", Value::I64(1))]);
+    let expires = table_from_fields(&[("expires", Value::I64(1))]);
     let patterns = PolicyRequest {
-        pattern: Some(text(&long)),
+        pattern: Some(string_value(&long)),
         apply_to: None,
         priority: None,
         definition: Some(Value::Table(expires.fields())),
@@ -251,21 +255,21 @@ fn an_invalid_policy_is_refused_entirely() {
 #[test]
 fn one_policy_applies_the_highest_and_then_the_first_by_name() {
     let mut policies = Policies::default();
-    let length = |max| table(&[("max-length", Value::I64(max))]);
+    let length = |max| table_from_fields(&[("max-length", Value::I64(max))]);
     let at = |mut policy: PolicyDefinition, priority| {
         policy.priority = priority;
         policy
     };
-    policies.set(at(policy("b", "", length(1)), 0));
-    policies.set(at(policy("a", "", length(2)), 0));
-    policies.set(at(policy("c", "", length(3)), -5));
+    policies.set(at(policy_definition("b", "", length(1)), 0));
+    policies.set(at(policy_definition("a", "", length(2)), 0));
+    policies.set(at(policy_definition("c", "", length(3)), -5));
     let length_max = |policies: &Policies| {
-        effective_queue_settings(&queue("q", Table::empty()), policies).length_max
+        effective_queue_settings(&queue_definition("q", Table::empty()), policies).length_max
     };
     assert_eq!(length_max(&policies), Some(2));
-    policies.set(at(policy("c", "", length(3)), 1));
+    policies.set(at(policy_definition("c", "", length(3)), 1));
     assert_eq!(length_max(&policies), Some(3));
-    policies.set(at(policy("d", "^z", length(4)), 9));
+    policies.set(at(policy_definition("d", "^z", length(4)), 9));
     assert_eq!(length_max(&policies), Some(3));
     policies.remove(&Name::from("c"), false);
     policies.remove(&Name::from("a"), true);
@@ -275,13 +279,19 @@ fn one_policy_applies_the_highest_and_then_the_first_by_name() {
 #[test]
 fn a_policy_with_keys_of_another_type_does_not_apply() {
     let mut policies = Policies::default();
-    policies.set(policy(
+    policies.set(policy_definition(
         "p",
         "",
-        table(&[("queue-mode", text("lazy")), ("max-length", Value::I64(1))]),
+        table_from_fields(&[
+            ("queue-mode", string_value("lazy")),
+            ("max-length", Value::I64(1)),
+        ]),
     ));
-    let classic = queue("q", Table::empty());
-    let quorum = queue("q", table(&[("x-queue-type", text("quorum"))]));
+    let classic = queue_definition("q", Table::empty());
+    let quorum = queue_definition(
+        "q",
+        table_from_fields(&[("x-queue-type", string_value("quorum"))]),
+    );
     assert_eq!(
         effective_queue_settings(&classic, &policies).length_max,
         Some(1)
@@ -290,10 +300,10 @@ fn a_policy_with_keys_of_another_type_does_not_apply() {
         effective_queue_settings(&quorum, &policies).length_max,
         None
     );
-    policies.set(policy(
+    policies.set(policy_definition(
         "p",
         "",
-        table(&[
+        table_from_fields(&[
             ("target-group-size", Value::I64(3)),
             ("max-length", Value::I64(1)),
         ]),
@@ -307,10 +317,10 @@ fn a_policy_with_keys_of_another_type_does_not_apply() {
         Some(1)
     );
     // Menzil supports `delivery-limit` on classic queues, so the policy applies.
-    policies.set(policy(
+    policies.set(policy_definition(
         "p",
         "",
-        table(&[
+        table_from_fields(&[
             ("delivery-limit", Value::I64(3)),
             ("max-length", Value::I64(1)),
         ]),
@@ -331,12 +341,12 @@ struct ModelPolicy {
     apply_to: ApplyTo,
     priority: i64,
     layered: bool,
-    values: ModelValues,
+    values: ModelPolicyValues,
 }
 
 /// The values set by arguments or by a policy.
 #[derive(Clone, Copy, Debug, Default)]
-struct ModelValues {
+struct ModelPolicyValues {
     max_length: Option<i64>,
     message_ttl: Option<i64>,
     expires: Option<i64>,
@@ -346,8 +356,8 @@ struct ModelValues {
     retry_min: Option<i64>,
 }
 
-impl ModelValues {
-    fn fields(&self) -> Vec<(&'static str, Value<'static>)> {
+impl ModelPolicyValues {
+    fn to_table_fields(&self) -> Vec<(&'static str, Value<'static>)> {
         let n = |value: Option<i64>| value.map(Value::I64);
         let t = |value: Option<&'static str>| value.map(|text| Value::LongString(text.as_bytes()));
         let overflow = self.overflow.map(|overflow| match overflow {
@@ -370,7 +380,7 @@ impl ModelValues {
     }
 
     /// Fills unset values from `other`.
-    fn or(self, other: Self) -> Self {
+    fn with_defaults_from(self, other: Self) -> Self {
         Self {
             max_length: self.max_length.or(other.max_length),
             message_ttl: self.message_ttl.or(other.message_ttl),
@@ -395,12 +405,12 @@ fn stricter_limit(a: i64, b: i64) -> i64 {
 }
 
 /// Returns the values of the winning policy, including those inherited from lower ones.
-fn winning_values(
+fn winning_policy_values(
     said: &[ModelPolicy],
     is_operator: bool,
     queue: &str,
     is_quorum: bool,
-) -> ModelValues {
+) -> ModelPolicyValues {
     let mut matching: Vec<&ModelPolicy> = said
         .iter()
         .filter(|one| one.is_operator == is_operator && queue.starts_with(one.prefix))
@@ -412,9 +422,9 @@ fn winning_values(
         })
         .collect();
     matching.sort_by_key(|one| (-one.priority, one.name));
-    let mut values = ModelValues::default();
+    let mut values = ModelPolicyValues::default();
     for one in matching {
-        values = values.or(one.values);
+        values = values.with_defaults_from(one.values);
         if !one.layered {
             break;
         }
@@ -425,13 +435,13 @@ fn winning_values(
 /// The reference model: the documented precedence rules, one line per key.
 fn reference_settings(
     said: &[ModelPolicy],
-    arguments: &ModelValues,
+    arguments: &ModelPolicyValues,
     name: &str,
     is_quorum: bool,
 ) -> Settings {
-    let own = winning_values(said, false, name, is_quorum);
-    let operator = winning_values(said, true, name, is_quorum);
-    let policy = ModelValues {
+    let own = winning_policy_values(said, false, name, is_quorum);
+    let operator = winning_policy_values(said, true, name, is_quorum);
+    let policy = ModelPolicyValues {
         max_length: combine_options(own.max_length, operator.max_length, i64::min),
         message_ttl: combine_options(own.message_ttl, operator.message_ttl, i64::min),
         expires: combine_options(own.expires, operator.expires, i64::min),
@@ -482,7 +492,7 @@ fn reference_settings(
     }
 }
 
-fn values_strategy() -> impl Strategy<Value = ModelValues> {
+fn values_strategy() -> impl Strategy<Value = ModelPolicyValues> {
     let number = || prop::option::weighted(0.4, 1..5_i64);
     (
         number(),
@@ -498,7 +508,7 @@ fn values_strategy() -> impl Strategy<Value = ModelValues> {
     )
         .prop_map(
             |(max_length, message_ttl, expires, delivery_limit, overflow, exchange, retry_min)| {
-                ModelValues {
+                ModelPolicyValues {
                     max_length,
                     message_ttl,
                     expires,
@@ -511,7 +521,7 @@ fn values_strategy() -> impl Strategy<Value = ModelValues> {
         )
 }
 
-fn model_policy() -> impl Strategy<Value = ModelPolicy> {
+fn model_policy_strategy() -> impl Strategy<Value = ModelPolicy> {
     (
         prop::sample::select(vec!["a", "b", "c", "d", "e"]),
         any::<bool>(),
@@ -549,7 +559,7 @@ fn model_policy() -> impl Strategy<Value = ModelPolicy> {
 proptest! {
     #[test]
     fn settings_match_the_reference_model(
-        said in prop::collection::vec(model_policy(), 0..8),
+        said in prop::collection::vec(model_policy_strategy(), 0..8),
         arguments in values_strategy(),
         is_quorum: bool,
     ) {
@@ -557,7 +567,7 @@ proptest! {
         let mut living: Vec<ModelPolicy> = Vec::new();
         for one in said {
             living.retain(|other| (other.name, other.is_operator) != (one.name, one.is_operator));
-            let mut fields = one.values.fields();
+            let mut fields = one.values.to_table_fields();
             fields.push(("layered", Value::Bool(one.layered)));
             policies.set(PolicyDefinition {
                 name: Name::from(one.name),
@@ -565,21 +575,21 @@ proptest! {
                 pattern: format!("^{}", one.prefix).into_bytes(),
                 apply_to: one.apply_to,
                 priority: one.priority,
-                definition: table(&fields),
+                definition: table_from_fields(&fields),
             });
             living.push(one);
         }
         let fields: Vec<(String, Value<'_>)> = arguments
-            .fields()
+            .to_table_fields()
             .into_iter()
             .map(|(name, value)| (format!("x-{name}"), value))
             .collect();
         let mut fields: Vec<(&str, Value<'_>)> =
             fields.iter().map(|(name, value)| (name.as_str(), *value)).collect();
         if is_quorum {
-            fields.push(("x-queue-type", text("quorum")));
+            fields.push(("x-queue-type", string_value("quorum")));
         }
-        let queue = queue("q12", table(&fields));
+        let queue = queue_definition("q12", table_from_fields(&fields));
         let settings = effective_queue_settings(&queue, &policies);
         prop_assert_eq!(settings, reference_settings(&living, &arguments, "q12", is_quorum));
         let subject = ObjectKind::of_queue(&queue);
@@ -601,21 +611,25 @@ proptest! {
 #[test]
 fn retries_follow_the_policys_type_and_the_lower_times() {
     let mut policies = Policies::default();
-    policies.set(policy(
+    policies.set(policy_definition(
         "p",
         "",
-        table(&[
-            ("delayed-retry-type", text("failed")),
+        table_from_fields(&[
+            ("delayed-retry-type", string_value("failed")),
             ("delayed-retry-min", Value::I64(50)),
             ("delayed-retry-max", Value::I64(70)),
         ]),
     ));
     let arguments = [
-        ("x-delayed-retry-type", text("all")),
+        ("x-delayed-retry-type", string_value("all")),
         ("x-delayed-retry-min", Value::I32(10)),
         ("x-delayed-retry-max", Value::I32(90)),
     ];
-    let retry = effective_queue_settings(&queue("q", table(&arguments)), &policies).delayed_retry;
+    let retry = effective_queue_settings(
+        &queue_definition("q", table_from_fields(&arguments)),
+        &policies,
+    )
+    .delayed_retry;
     assert_eq!(
         (retry.kind, retry.min, retry.max),
         (RetryKind::Failed, 10, Some(70))
@@ -624,29 +638,34 @@ fn retries_follow_the_policys_type_and_the_lower_times() {
 
 #[test]
 fn a_policy_reaches_the_object_kinds_that_use_its_keys() {
-    let length = || table(&[("max-length", Value::I32(5))]);
+    let length = || table_from_fields(&[("max-length", Value::I32(5))]);
     for (apply_to, definition, exchanges, queues) in [
         (ApplyTo::All, length(), false, true),
         (ApplyTo::QuorumQueues, length(), false, true),
         (ApplyTo::Exchanges, length(), false, false),
         (ApplyTo::Streams, length(), false, false),
-        (ApplyTo::All, table(&[("max-age", text("7D"))]), false, true),
         (
             ApplyTo::All,
-            table(&[("queue-mode", text("lazy"))]),
+            table_from_fields(&[("max-age", string_value("7D"))]),
             false,
             true,
         ),
         (
             ApplyTo::All,
-            table(&[("alternate-exchange", text("a"))]),
+            table_from_fields(&[("queue-mode", string_value("lazy"))]),
+            false,
+            true,
+        ),
+        (
+            ApplyTo::All,
+            table_from_fields(&[("alternate-exchange", string_value("a"))]),
             true,
             false,
         ),
         (
             ApplyTo::All,
-            table(&[
-                ("alternate-exchange", text("a")),
+            table_from_fields(&[
+                ("alternate-exchange", string_value("a")),
                 ("expires", Value::I32(7)),
             ]),
             true,
@@ -655,12 +674,15 @@ fn a_policy_reaches_the_object_kinds_that_use_its_keys() {
         // A queue type that does not support one key gets none of the keys.
         (
             ApplyTo::All,
-            table(&[("max-age", text("7D")), ("max-length", Value::I32(5))]),
+            table_from_fields(&[
+                ("max-age", string_value("7D")),
+                ("max-length", Value::I32(5)),
+            ]),
             false,
             false,
         ),
     ] {
-        let mut policy = policy("p", "", definition);
+        let mut policy = policy_definition("p", "", definition);
         policy.apply_to = apply_to;
         let reach = Reach { exchanges, queues };
         assert_eq!(Reach::of(&policy), reach, "{policy:?}");

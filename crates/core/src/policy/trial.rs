@@ -68,7 +68,7 @@ impl PolicyTrial {
         let after = other
             .into_iter()
             .chain(candidate)
-            .min_by_key(|one| one.precedence_key());
+            .min_by_key(|one| one.precedence_sort_key());
         PolicyOutcome {
             matches: candidate.is_some(),
             before: before.map(|one| &one.definition.name),

@@ -35,7 +35,7 @@ impl Queue {
         self.annotations.as_ref().map_or(0, |all| all.bytes)
     }
 
-    pub(crate) fn annotate(&mut self, sequence: Sequence, headers: Table) {
+    pub(crate) fn add_message_annotations(&mut self, sequence: Sequence, headers: Table) {
         if self
             .annotations
             .as_ref()

@@ -3,7 +3,7 @@
 use menzil_model::{Name, Table};
 
 use crate::api::{Object, Refusal};
-use crate::arguments::{ArgumentOwner, ArgumentParser, check_extension_arguments};
+use crate::arguments::{ArgumentObjectKind, ArgumentParser, check_extension_arguments};
 
 /// The parsed arguments of a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -48,7 +48,7 @@ impl ConsumeArguments {
             });
         }
         check_extension_arguments(
-            ArgumentOwner::Consumer,
+            ArgumentObjectKind::Consumer,
             table,
             &Object::Queue(queue.clone()),
         )?;
@@ -69,7 +69,7 @@ mod tests {
         ConsumeArguments::parse(&Name::from("q"), &table, "classic")
     }
 
-    fn reason(result: Result<ConsumeArguments, Refusal>) -> String {
+    fn refusal_reason(result: Result<ConsumeArguments, Refusal>) -> String {
         match result {
             Err(Refusal::InvalidArgument { reason, .. }) => reason,
             other => panic!("{other:?}"),
@@ -93,7 +93,7 @@ mod tests {
             (Value::F64(1.0), "\"expected integer, got double\""),
             (Value::Void, "\"expected integer, got void\""),
         ] {
-            assert_eq!(reason(parse("x-priority", value)), text);
+            assert_eq!(refusal_reason(parse("x-priority", value)), text);
         }
     }
 
@@ -101,7 +101,10 @@ mod tests {
     fn a_timeout_is_not_negative() {
         let name = "x-consumer-timeout";
         assert_eq!(parse(name, Value::I32(0)).unwrap().timeout, Some(0));
-        assert_eq!(reason(parse(name, Value::I32(-1))), "{value_negative,-1}");
+        assert_eq!(
+            refusal_reason(parse(name, Value::I32(-1))),
+            "{value_negative,-1}"
+        );
     }
 
     #[test]

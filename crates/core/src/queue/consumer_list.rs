@@ -41,13 +41,13 @@ struct PriorityLevel {
 /// The consumers of a queue with `x-single-active-consumer`.
 #[derive(Debug, Default)]
 struct SingleActiveConsumers {
-    active: Option<RankedConsumer>,
+    active: Option<ConsumerWithPriority>,
     /// The inactive consumers, in the order in which they become active.
-    waiting: Vec<RankedConsumer>,
+    waiting: Vec<ConsumerWithPriority>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct RankedConsumer {
+struct ConsumerWithPriority {
     priority: i64,
     recipient: ConsumerRef,
 }
@@ -55,7 +55,7 @@ struct RankedConsumer {
 impl ConsumerList {
     /// Creates an empty list. `single_active` is the queue's `x-single-active-consumer` argument.
     /// `groups` says that the queue has message groups, in which case
-    /// [`ConsumerList::has_dispatch_rules`] is always true.
+    /// [`ConsumerList::needs_special_dispatch`] is always true.
     pub(crate) fn new(single_active: bool, groups: bool) -> Self {
         let special = (single_active || groups).then(|| {
             Box::new(DispatchRules {
@@ -90,7 +90,7 @@ impl ConsumerList {
     }
 
     /// Whether only one consumer may take entries at a time.
-    pub(crate) fn is_single_active(&self) -> bool {
+    pub(crate) fn is_single_active_consumer(&self) -> bool {
         self.single_active_state().is_some()
     }
 
@@ -100,7 +100,7 @@ impl ConsumerList {
 
     pub(crate) fn add(&mut self, added: ConsumerRef, priority: i64) {
         if priority != 0 && self.rules.is_none() {
-            let ranks = PriorityLevel::default_levels(self.eligible.len());
+            let ranks = PriorityLevel::default_priority_levels(self.eligible.len());
             self.rules = Some(Box::new(DispatchRules {
                 levels: ranks,
                 ..DispatchRules::default()
@@ -109,7 +109,7 @@ impl ConsumerList {
         match &mut self.rules {
             None => self.eligible.push_back(added),
             Some(special) => match &mut special.single {
-                Some(single) => single.add_waiting_consumer(RankedConsumer {
+                Some(single) => single.add_waiting_consumer(ConsumerWithPriority {
                     priority,
                     recipient: added,
                 }),
@@ -141,7 +141,7 @@ impl ConsumerList {
     pub(crate) fn take_all(&mut self) -> Vec<ConsumerRef> {
         let all = self.iter_all().collect();
         let groups = self.rules.as_ref().is_some_and(|special| special.groups);
-        *self = Self::new(self.is_single_active(), groups);
+        *self = Self::new(self.is_single_active_consumer(), groups);
         all
     }
 
@@ -163,30 +163,30 @@ impl ConsumerList {
     /// Moves the consumer at `at`, which was just served, to the end of its priority level,
     /// together with the skipped consumers before it.
     #[inline]
-    pub(crate) fn rotate_past(&mut self, at: usize) {
+    pub(crate) fn advance_round_robin_past(&mut self, at: usize) {
         if self.eligible.len() > 1 {
-            self.rotate(at, 1);
+            self.rotate_round_robin(at, 1);
         }
     }
 
     /// Makes the consumer at `at` the next to be served in its priority level.
     #[inline]
-    pub(crate) fn rotate_to(&mut self, at: usize) {
-        self.rotate(at, 0);
+    pub(crate) fn advance_round_robin_to(&mut self, at: usize) {
+        self.rotate_round_robin(at, 0);
     }
 
     #[inline(never)]
-    fn rotate(&mut self, at: usize, past: usize) {
+    fn rotate_round_robin(&mut self, at: usize, past: usize) {
         match &self.rules {
             None => self.eligible.rotate_left(at + past),
-            Some(special) => special.rotate(&mut self.eligible, at, past),
+            Some(special) => special.rotate_priority_level(&mut self.eligible, at, past),
         }
     }
 
     /// Whether dispatch needs more than round-robin, because of consumer priorities, a single
     /// active consumer or message groups.
     #[inline]
-    pub(crate) fn has_dispatch_rules(&self) -> bool {
+    pub(crate) fn needs_special_dispatch(&self) -> bool {
         self.rules.is_some()
     }
 
@@ -217,7 +217,8 @@ impl ConsumerList {
             return;
         };
         if let Some(single) = &special.single {
-            let key = |one: &RankedConsumer| (-i128::from(one.priority), one.recipient.consumer);
+            let key =
+                |one: &ConsumerWithPriority| (-i128::from(one.priority), one.recipient.consumer);
             assert!(single.waiting.is_sorted_by_key(key));
             assert!(self.eligible.len() <= 1);
             let active = single.active.map(|active| active.recipient);
@@ -238,7 +239,7 @@ impl ConsumerList {
 
 impl PriorityLevel {
     /// Returns a single priority level for `count` consumers with the default priority.
-    fn default_levels(count: usize) -> Vec<Self> {
+    fn default_priority_levels(count: usize) -> Vec<Self> {
         let all = Self { priority: 0, count };
         (count > 0).then_some(all).into_iter().collect()
     }
@@ -277,7 +278,7 @@ impl DispatchRules {
 
     /// Rotates the priority level of the consumer at `at` so that it is first (`past` = 0) or last
     /// (`past` = 1).
-    fn rotate(&self, open: &mut VecDeque<ConsumerRef>, at: usize, past: usize) {
+    fn rotate_priority_level(&self, open: &mut VecDeque<ConsumerRef>, at: usize, past: usize) {
         if self.levels.len() <= 1 {
             open.rotate_left(at + past);
             return;
@@ -297,7 +298,7 @@ impl DispatchRules {
 }
 
 impl SingleActiveConsumers {
-    fn add_waiting_consumer(&mut self, candidate: RankedConsumer) {
+    fn add_waiting_consumer(&mut self, candidate: ConsumerWithPriority) {
         let position = (self.waiting).partition_point(|other| {
             let (theirs, own) = (other.recipient.consumer, candidate.recipient.consumer);
             other.priority > candidate.priority
@@ -315,7 +316,7 @@ impl SingleActiveConsumers {
     fn elect_active_consumer(
         &mut self,
         holds: impl Fn(ConsumerRef) -> bool,
-    ) -> Option<RankedConsumer> {
+    ) -> Option<ConsumerWithPriority> {
         let next = self.waiting.first().copied();
         match (self.active, next) {
             (Some(active), Some(next)) if next.priority > active.priority => {
@@ -363,11 +364,11 @@ mod tests {
             line.add(consumer_ref(number), priority);
         }
         assert_eq!(eligible_consumer_ids(&line), [3, 5, 1, 2, 4]);
-        line.rotate_past(0);
+        line.advance_round_robin_past(0);
         assert_eq!(eligible_consumer_ids(&line), [5, 3, 1, 2, 4]);
-        line.rotate_past(2);
+        line.advance_round_robin_past(2);
         assert_eq!(eligible_consumer_ids(&line), [5, 3, 2, 1, 4]);
-        line.rotate_to(3);
+        line.advance_round_robin_to(3);
         assert_eq!(eligible_consumer_ids(&line), [5, 3, 1, 2, 4]);
         for number in [3, 5, 4] {
             line.remove(ConsumerId(number));
@@ -433,7 +434,7 @@ mod tests {
                         line.remove(ConsumerId(gone));
                     }
                     _ if !model.is_empty() => {
-                        line.rotate_past(at);
+                        line.advance_round_robin_past(at);
                         let rank = model[at].0;
                         for (past, one) in (0..).zip(model[..=at].iter_mut().filter(|o| o.0 == rank)) {
                             one.1 = turns * 100 + past;

@@ -11,7 +11,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use menzil_model::QueueId;
 
-use super::{Index, Item, Queue};
+use super::{Queue, QueueIndex, QueueItem};
 use crate::memory::READ_BATCH_BYTES_MAX;
 
 /// The memory accounting of one queue.
@@ -27,7 +27,7 @@ pub(crate) struct QueueMemory {
 }
 
 impl QueueMemory {
-    pub(crate) fn mark_used(&mut self) {
+    pub(crate) fn mark_recently_used(&mut self) {
         self.is_recently_used = true;
     }
 
@@ -35,18 +35,18 @@ impl QueueMemory {
     /// messages that exist only in memory is ignored up to `UNCOUNTED_BYTES_MAX`, so that most
     /// publishes cost only this comparison.
     #[inline]
-    pub(crate) fn needs_remeasuring(&self, index: &Index) -> bool {
+    pub(crate) fn is_usage_stale(&self, index: &QueueIndex) -> bool {
         index.pageable_bytes() > self.bytes + self.pinned + UNCOUNTED_BYTES_MAX
     }
 
     /// Whether paging out the queue's messages would free some memory.
-    pub(crate) fn has_pageable_messages(&self, index: &Index) -> bool {
+    pub(crate) fn has_pageable_messages(&self, index: &QueueIndex) -> bool {
         index.pageable_bytes() > self.pinned
     }
 
     /// Returns the bytes that the queue contributes to the shard's total message memory.
     #[inline]
-    pub(crate) fn measure_bytes(&mut self, index: &Index) -> u64 {
+    pub(crate) fn measure_bytes(&mut self, index: &QueueIndex) -> u64 {
         let pageable = index.pageable_bytes();
         self.pinned = self.pinned.min(pageable);
         index.evictable_bytes() + pageable - self.pinned
@@ -55,7 +55,7 @@ impl QueueMemory {
 
 /// The message memory of a shard: the total, the limit and the eviction list.
 #[derive(Debug, Default)]
-pub(crate) struct ContentMemory {
+pub(crate) struct MessageMemory {
     bytes: u64,
     bytes_max: u64,
     eviction_list: VecDeque<QueueId>,
@@ -67,7 +67,7 @@ pub(crate) struct ContentMemory {
     retry_at: Option<u64>,
 }
 
-impl ContentMemory {
+impl MessageMemory {
     pub(crate) fn new(bytes_max: u64) -> Self {
         Self {
             bytes_max,
@@ -81,7 +81,7 @@ impl ContentMemory {
     }
 
     /// Returns the memory used by messages, in bytes.
-    pub(crate) fn bytes(&self) -> u64 {
+    pub(crate) fn used_bytes(&self) -> u64 {
         self.bytes
     }
 
@@ -105,15 +105,16 @@ impl ContentMemory {
     pub(crate) fn memory_limit_for_entry(
         &self,
         queue: &Queue,
-        item: &Item,
+        item: &QueueItem,
         has_consumers: bool,
     ) -> u64 {
         self.queue_memory_limit((!item.is_on_disk() || has_consumers) && !queue.settings.is_lazy)
     }
 
-    /// Moves a queue's memory-only messages to temporary disk space; see [`Index::page_out`].
-    pub(crate) fn page_out(&mut self, id: QueueId, queue: &mut Queue, keeps_next: bool) {
-        if !queue.index.page_out(keeps_next) {
+    /// Moves a queue's memory-only messages to temporary disk space; see
+    /// [`QueueIndex::page_out_messages`].
+    pub(crate) fn page_out_messages(&mut self, id: QueueId, queue: &mut Queue, keeps_next: bool) {
+        if !queue.index.page_out_messages(keeps_next) {
             self.refused.insert(id);
             self.retry_at.get_or_insert(0);
         }
@@ -127,7 +128,7 @@ impl ContentMemory {
 
     /// Removes and returns the queues that could not be paged out for lack of disk space, if their
     /// retry is due.
-    pub(crate) fn take_page_out_retries(&mut self, now: u64) -> BTreeSet<QueueId> {
+    pub(crate) fn take_queues_to_retry_paging(&mut self, now: u64) -> BTreeSet<QueueId> {
         if self.retry_at.is_none_or(|at| at > now) {
             return BTreeSet::new();
         }
@@ -136,7 +137,7 @@ impl ContentMemory {
     }
 
     /// Returns how many bytes a queue may read from disk at once.
-    pub(crate) fn read_batch_bytes(&self) -> u64 {
+    pub(crate) fn disk_read_batch_bytes(&self) -> u64 {
         let (half, others) = (self.bytes_max / 2, self.eviction_list.len().max(1) as u64);
         (half / others).clamp(half.min(READ_BATCH_BYTES_MIN), READ_BATCH_BYTES_MAX)
     }
@@ -169,7 +170,7 @@ impl ContentMemory {
     }
 
     /// Records that a deleted queue was removed from the list of queues to evict messages from.
-    pub(crate) fn record_deleted_queue_unlisted(&mut self) {
+    pub(crate) fn decrement_deleted_queue_count(&mut self) {
         self.deleted_count = self.deleted_count.saturating_sub(1);
     }
 
@@ -243,13 +244,13 @@ mod tests {
 
     #[test]
     fn deleted_queues_do_not_fill_the_eviction_list() {
-        let mut memory = ContentMemory::new(1 << 20);
+        let mut memory = MessageMemory::new(1 << 20);
         for id in 0..10_000 {
             let mut holding = QueueMemory::default();
             memory.record_usage(QueueId(id), &mut holding, 100);
             memory.remove_queue(holding, |_| false);
         }
-        assert_eq!(memory.bytes(), 0);
+        assert_eq!(memory.used_bytes(), 0);
         assert!(memory.eviction_list_len() <= 2 * DELETED_QUEUES_MAX);
     }
 }

@@ -1,7 +1,7 @@
 //! The message counters of a queue.
 
 use super::Queue;
-use super::item::Item;
+use super::item::QueueItem;
 use crate::statistics::{Consumed, Counters};
 
 /// Event counts of a queue since the process started. Entries replayed during recovery are not
@@ -57,7 +57,7 @@ impl QueueCounters {
 
 impl Queue {
     /// Returns the queue's counts of deliveries and acknowledgements.
-    pub(crate) fn consumption_counts(&self) -> Consumed {
+    pub(crate) fn delivery_and_ack_counts(&self) -> Consumed {
         (self.delivery_counters).counts_by_kind(self.counters.delivered, self.counters.acknowledged)
     }
 
@@ -76,8 +76,8 @@ impl Queue {
     }
 
     #[inline]
-    pub(crate) fn count_delivery(&mut self, item: &Item, shard: &mut Counters) {
-        self.content.mark_used();
+    pub(crate) fn count_delivery(&mut self, item: &QueueItem, shard: &mut Counters) {
+        self.content.mark_recently_used();
         self.counters.delivered += 1;
         shard.delivered += 1;
         if item.redelivered {

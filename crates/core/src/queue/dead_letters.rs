@@ -4,7 +4,7 @@
 //! with its reason, so that it waits again after a restart. Most entries are dead-lettered at once,
 //! and only that transfer is written.
 //!
-//! Entries that a target queue refused wait in [`TargetWaitLists`], in the order in which they
+//! Entries that a target queue refused wait in [`RefusedMessageLists`], in the order in which they
 //! became dead letters. A full target queue blocks only the later dead letters for that queue.
 //!
 //! The number of waiting entries is limited. Entries that expire or exceed a length limit stay
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use menzil_model::{QueueId, Sequence};
 
-use super::TargetWaitLists;
+use super::RefusedMessageLists;
 use crate::headers::DeadLetterReason;
 
 /// The pending dead letters of one queue.
@@ -30,7 +30,7 @@ pub(crate) struct PendingDeadLetters {
     /// Entries that a target queue refused, keyed by their insertion number.
     refused: BTreeMap<Sequence, (Sequence, DeadLetterReason)>,
     /// For each target queue, the insertion numbers of the dead letters that it refused.
-    overdue: TargetWaitLists,
+    overdue: RefusedMessageLists,
 }
 
 /// The next entry to dead-letter.
@@ -59,7 +59,7 @@ impl PendingDeadLetters {
 
     /// Whether no dead letter can be added until a target queue accepts one that it refused
     /// earlier.
-    pub(crate) fn is_blocked_by_targets(&self) -> bool {
+    pub(crate) fn is_blocked_by_full_targets(&self) -> bool {
         self.overdue.is_full()
     }
 
@@ -72,18 +72,18 @@ impl PendingDeadLetters {
         self.unrecorded += 1;
         // Retry the dead letters that wait for a route or for disk space: no event signals either,
         // and they must go before this one.
-        self.overdue.retry_target_now(NO_QUEUE);
+        self.overdue.retry_target_queue_now(NO_QUEUE);
     }
 
     /// Adds an entry that the journal already records as waiting to be dead-lettered.
-    pub(crate) fn push_journaled(&mut self, sequence: Sequence, reason: DeadLetterReason) {
+    pub(crate) fn push_already_journaled(&mut self, sequence: Sequence, reason: DeadLetterReason) {
         debug_assert_eq!(self.unrecorded, 0, "those that are written come first");
         self.untried.push_back((sequence, reason));
     }
 
     /// If a target queue has refused earlier dead letters, returns the pending ones that are not
     /// yet in the journal. The caller must write them to it.
-    pub(crate) fn take_unjournaled_if_blocked(
+    pub(crate) fn take_to_journal_if_blocked(
         &mut self,
     ) -> impl Iterator<Item = (Sequence, DeadLetterReason)> + '_ {
         let noted = if self.refused.is_empty() {
@@ -96,7 +96,7 @@ impl PendingDeadLetters {
 
     /// Returns the pending dead letters that are not yet in the journal. The caller must write them
     /// to it.
-    pub(crate) fn take_unjournaled(
+    pub(crate) fn take_entries_to_journal(
         &mut self,
     ) -> impl Iterator<Item = (Sequence, DeadLetterReason)> + '_ {
         let noted = self.mark_all_journaled();
@@ -129,7 +129,7 @@ impl PendingDeadLetters {
     pub(crate) fn next_attempt(&self, now: u64) -> Option<DeadLetterAttempt> {
         let (line, number, entry) = match self.overdue.next_due_retry(now) {
             Some((by, number)) => (Some(by), number, self.refused.get(&number)),
-            None if self.overdue.is_reading() => return None,
+            None if self.overdue.is_reading_from_disk() => return None,
             None => (None, Sequence(self.next_number), self.untried.front()),
         };
         entry.map(|&(sequence, reason)| DeadLetterAttempt {
@@ -142,55 +142,55 @@ impl PendingDeadLetters {
 
     /// Returns the target queues that this dead letter must wait for to stay in order. The result
     /// is empty unless an earlier dead letter waits for one of `targets`.
-    pub(crate) fn blocking_targets(
+    pub(crate) fn blocking_target_queues(
         &self,
         attempt: DeadLetterAttempt,
         targets: &[QueueId],
     ) -> Vec<QueueId> {
-        self.overdue.blocking_targets(attempt.number, targets)
+        self.overdue.blocking_target_queues(attempt.number, targets)
     }
 
     pub(crate) fn remove(&mut self, attempt: DeadLetterAttempt) {
         if attempt.waits_for.is_some() {
             self.refused.remove(&attempt.number);
-            self.overdue.set_awaited_queues(attempt.number, &[], 0);
+            self.overdue.set_queues_to_wait_for(attempt.number, &[], 0);
         } else {
-            self.pop_untried();
+            self.pop_unattempted_entry();
         }
     }
 
-    fn pop_untried(&mut self) {
+    fn pop_unattempted_entry(&mut self) {
         self.untried.pop_front();
         self.unrecorded = self.unrecorded.min(self.untried.len());
         self.next_number += 1;
     }
 
     /// Whether the journal does not yet record that this entry waits to be dead-lettered.
-    pub(crate) fn is_unjournaled(&self, attempt: DeadLetterAttempt) -> bool {
+    pub(crate) fn is_missing_from_journal(&self, attempt: DeadLetterAttempt) -> bool {
         attempt.waits_for.is_none() && self.unrecorded == self.untried.len()
     }
 
     /// Makes a dead letter wait for the target queues `by`, or for a route or disk space if `by` is
     /// empty, with a retry at time `at`. Returns the entries whose messages need not stay in
     /// memory.
-    pub(crate) fn postpone(
+    pub(crate) fn postpone_attempt(
         &mut self,
         attempt: DeadLetterAttempt,
         by: &[QueueId],
         at: u64,
     ) -> Vec<Sequence> {
         let by = if by.is_empty() { &[NO_QUEUE] } else { by };
-        self.overdue.set_awaited_queues(attempt.number, by, at);
+        self.overdue.set_queues_to_wait_for(attempt.number, by, at);
         match attempt.waits_for {
             Some(line) if by.contains(&line) => {
                 let numbers = self.overdue.postpone_retry(line, at);
-                return self.sequences_of(&numbers);
+                return self.sequences_of_refused(&numbers);
             }
             Some(_) => {}
             None => {
                 let entry = (attempt.sequence, attempt.reason);
                 self.refused.insert(attempt.number, entry);
-                self.pop_untried();
+                self.pop_unattempted_entry();
             }
         }
         vec![attempt.sequence]
@@ -198,41 +198,41 @@ impl PendingDeadLetters {
 
     /// Returns this dead letter and the following ones whose messages should be read from disk with
     /// it.
-    pub(crate) fn entries_to_read(&self, attempt: DeadLetterAttempt) -> Vec<Sequence> {
+    pub(crate) fn entries_to_read_from_disk(&self, attempt: DeadLetterAttempt) -> Vec<Sequence> {
         match attempt.waits_for {
-            Some(by) => self.sequences_of(&self.overdue.entries_to_read(by)),
+            Some(by) => self.sequences_of_refused(&self.overdue.entries_to_read_from_disk(by)),
             None => (self.untried.iter().take(Self::MAX).map(|entry| entry.0)).collect(),
         }
     }
 
-    fn sequences_of(&self, numbers: &[Sequence]) -> Vec<Sequence> {
+    fn sequences_of_refused(&self, numbers: &[Sequence]) -> Vec<Sequence> {
         let entries = numbers.iter().filter_map(|number| self.refused.get(number));
         entries.map(|(sequence, _)| *sequence).collect()
     }
 
     /// Records that the dead letter's message is being read from disk. Returns true if the dead
     /// letters for another target queue may be retried meanwhile.
-    pub(crate) fn record_read_started(&mut self, attempt: DeadLetterAttempt, at: u64) -> bool {
+    pub(crate) fn record_disk_read_started(&mut self, attempt: DeadLetterAttempt, at: u64) -> bool {
         if let Some(by) = attempt.waits_for {
-            self.overdue.record_read_started(by, at);
+            self.overdue.record_disk_read_started(by, at);
         }
         attempt.waits_for.is_some()
     }
 
     /// Schedules an immediate retry of the refused dead letters that waited for a disk read.
-    pub(crate) fn read_completed(&mut self) {
-        self.overdue.read_completed();
+    pub(crate) fn record_disk_read_completed(&mut self) {
+        self.overdue.record_disk_read_completed();
     }
 
     /// Returns when refused dead letters are next retried, in milliseconds since 1970.
-    pub(crate) fn retry_at(&self) -> Option<u64> {
+    pub(crate) fn next_retry_at(&self) -> Option<u64> {
         self.overdue.next_retry_at()
     }
 
     /// Schedules an immediate retry of the dead letters for target queue `by`, because it has room
     /// again.
-    pub(crate) fn retry_target_now(&mut self, by: QueueId) {
-        self.overdue.retry_target_now(by);
+    pub(crate) fn retry_target_queue_now(&mut self, by: QueueId) {
+        self.overdue.retry_target_queue_now(by);
     }
 }
 
@@ -242,7 +242,7 @@ mod tests {
 
     /// Tries every due entry and returns the accepted ones. Entries below 50 go to queue 1, the
     /// others to queue 2.
-    fn try_all(
+    fn attempt_all_dead_letters(
         pending: &mut PendingDeadLetters,
         now: u64,
         has_room: impl Fn(u64) -> bool,
@@ -250,12 +250,13 @@ mod tests {
         let mut taken = Vec::new();
         while let Some(attempt) = pending.next_attempt(now) {
             let target = [QueueId(1 + attempt.sequence.0 / 50)];
-            if pending.blocking_targets(attempt, &target).is_empty() && has_room(attempt.sequence.0)
+            if pending.blocking_target_queues(attempt, &target).is_empty()
+                && has_room(attempt.sequence.0)
             {
                 taken.push(attempt.sequence.0);
                 pending.remove(attempt);
             } else {
-                pending.postpone(attempt, &target, now + 10);
+                pending.postpone_attempt(attempt, &target, now + 10);
             }
         }
         taken
@@ -274,10 +275,13 @@ mod tests {
         for rounds in 0..8 {
             let mut pending = with_expired_entries(100);
             for round in 0..rounds {
-                assert!(try_all(&mut pending, round * 10, |_| false).is_empty());
+                assert!(attempt_all_dead_letters(&mut pending, round * 10, |_| false).is_empty());
             }
             let all: Vec<u64> = (0..100).collect();
-            assert_eq!(try_all(&mut pending, rounds * 10, |_| true), all);
+            assert_eq!(
+                attempt_all_dead_letters(&mut pending, rounds * 10, |_| true),
+                all
+            );
             assert_eq!(pending.len(), 0);
         }
     }
@@ -285,11 +289,11 @@ mod tests {
     #[test]
     fn a_full_queue_does_not_block_other_targets() {
         let mut pending = with_expired_entries(100);
-        let taken = try_all(&mut pending, 0, |sequence| sequence > 0);
+        let taken = attempt_all_dead_letters(&mut pending, 0, |sequence| sequence > 0);
         assert_eq!(taken, (50..100).collect::<Vec<u64>>());
         assert_eq!(pending.len(), 50);
         assert_eq!(
-            try_all(&mut pending, 1000, |_| true),
+            attempt_all_dead_letters(&mut pending, 1000, |_| true),
             (0..50).collect::<Vec<u64>>()
         );
     }

@@ -18,12 +18,12 @@ impl Queue {
     }
 
     /// Whether the queue has, or may need, a timer.
-    pub(crate) fn has_deadlines(&self) -> bool {
+    pub(crate) fn needs_timer(&self) -> bool {
         self.timer.is_some()
             || self.settings.expires.is_some()
             || self.next_expiry().is_some()
             || self.role.retention_state().is_some()
-            || self.delays()
+            || self.holds_delayed_messages()
             || self.pending_dead_letters.is_some()
             || self.index.has_delayed_retries()
             || (self.role.session()).is_some_and(|session| session.due_at.is_some())
@@ -37,12 +37,12 @@ impl Queue {
         }
         // In a stream and in a database ingest queue, `expires_at` holds the arrival time (in the
         // latter as an encoded `Receipt`), not an expiry.
-        let is_expiry = || !self.role.is_collection_backlog() && !self.role.is_stream();
+        let is_expiry = || !self.role.is_database_ingest_queue() && !self.role.is_stream();
         self.index.next_expiry().filter(|_| is_expiry())
     }
 
     /// Whether a new binding is replaying the retained messages in this queue.
-    pub(crate) fn has_replay_readers(&self) -> bool {
+    pub(crate) fn is_being_replayed(&self) -> bool {
         self.role
             .retention_state()
             .is_some_and(|store| store.readers > 0)
@@ -70,7 +70,7 @@ impl Queue {
     }
 
     /// Returns when the queue's next timer is due.
-    pub(crate) fn deadline(&self) -> Option<u64> {
+    pub(crate) fn next_timer_deadline(&self) -> Option<u64> {
         let lease = match self.settings.expires {
             Some(time)
                 if self.consumers.has_no_consumers()
@@ -82,8 +82,8 @@ impl Queue {
         };
         let (expiry, retry) = match self.pending_dead_letters.as_deref() {
             // Nothing expires until there is room for more pending dead letters.
-            Some(dying) if dying.remaining_capacity() == 0 => (None, dying.retry_at()),
-            Some(dying) => (self.next_expiry(), dying.retry_at()),
+            Some(dying) if dying.remaining_capacity() == 0 => (None, dying.next_retry_at()),
+            Some(dying) => (self.next_expiry(), dying.next_retry_at()),
             None => (self.next_expiry(), None),
         };
         let times = [
@@ -91,8 +91,8 @@ impl Queue {
             expiry,
             retry,
             self.retention_deadline(),
-            self.due_at(),
-            self.overdue_retry_at(),
+            self.next_delayed_message_due_at(),
+            self.delayed_message_retry_at(),
             self.index.next_retry_at(),
             self.role.session().and_then(|session| session.due_at),
         ];

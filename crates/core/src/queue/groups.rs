@@ -27,7 +27,7 @@ use menzil_model::fact::Range;
 use menzil_model::{FixedHasher, Map, Message, Name, Properties, Sequence, Value};
 
 use super::ConsumerId;
-use crate::topology::{ValueSource, put_canonical};
+use crate::topology::{ValueSource, put_canonical_value};
 
 /// The number of waiting entries that are listed individually before message groups keep only
 /// sequence ranges. Entries that are requeued or have a higher priority may double that.
@@ -80,12 +80,13 @@ struct MessageGroupState {
     skipped: VecDeque<Range>,
     /// Entries that wait for a delayed retry. They block the group's later entries.
     delayed: BTreeSet<Sequence>,
-    /// The group's next deliverable entry, as listed in `MessageGroups::free` or `MessageGroups::assigned`.
-    listed: Option<GroupHead>,
+    /// The group's next deliverable entry, as listed in `MessageGroups::free` or
+    /// `MessageGroups::assigned`.
+    listed: Option<NextGroupMessage>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct GroupHead {
+struct NextGroupMessage {
     first: Sequence,
     /// The consumer that holds the message group; `None` if any consumer may take it.
     holder: Option<ConsumerId>,
@@ -131,7 +132,7 @@ impl MessageGroups {
     }
 
     /// Returns the message group of a message, from its group header.
-    pub(crate) fn group_of(&self, message: &Message) -> MessageGroupKey {
+    pub(crate) fn group_key_of_message(&self, message: &Message) -> MessageGroupKey {
         let properties = Properties::of_stored(message.properties());
         let mut fields = properties.header_fields();
         let (_, value) = fields.find(|(name, _)| *name == self.header.as_bytes())?;
@@ -139,7 +140,7 @@ impl MessageGroups {
             return None;
         }
         let mut bytes = Vec::new();
-        put_canonical(&mut bytes, value, ValueSource::Message);
+        put_canonical_value(&mut bytes, value, ValueSource::Message);
         let mut hasher = self.hasher.build_hasher();
         hasher.write(&bytes);
         Some(hasher.finish())
@@ -162,18 +163,19 @@ impl MessageGroups {
             let (sequence, group) = firsts.first()?;
             Some((*sequence, *group, Some(*consumer)))
         });
-        self.dispatch_step_for(assigned.chain(free).min())
+        self.dispatch_step_for_entry(assigned.chain(free).min())
     }
 
-    /// Like [`MessageGroups::next_dispatch_step`], but considers only message groups that no consumer holds.
-    pub(crate) fn next_step_for_unassigned(&self) -> GroupDispatchStep {
+    /// Like [`MessageGroups::next_dispatch_step`], but considers only message groups that no
+    /// consumer holds.
+    pub(crate) fn next_unassigned_group_step(&self) -> GroupDispatchStep {
         let free = self.free.first();
-        self.dispatch_step_for(free.map(|(sequence, group)| (*sequence, *group, None)))
+        self.dispatch_step_for_entry(free.map(|(sequence, group)| (*sequence, *group, None)))
     }
 
     /// Returns the dispatch step for a candidate entry. An earlier entry whose message group is not
     /// known yet may belong to the same group, so it is scanned first.
-    fn dispatch_step_for(
+    fn dispatch_step_for_entry(
         &self,
         ready: Option<(Sequence, MessageGroupKey, Option<ConsumerId>)>,
     ) -> GroupDispatchStep {
@@ -234,7 +236,7 @@ impl MessageGroups {
         self.unseen.remove(&sequence);
         if sequence.0 >= self.seen_below {
             self.seen_below = sequence.0 + 1;
-            if self.try_add_to_skipped_range(sequence, group) {
+            if self.try_extend_waiting_range(sequence, group) {
                 return true;
             }
         }
@@ -243,7 +245,7 @@ impl MessageGroups {
 
     /// Tracks a waiting entry in its message group's sequence ranges instead of individually, if
     /// the group already has ranges or too many entries are tracked. Returns whether it did.
-    fn try_add_to_skipped_range(&mut self, sequence: Sequence, group: MessageGroupKey) -> bool {
+    fn try_extend_waiting_range(&mut self, sequence: Sequence, group: MessageGroupKey) -> bool {
         let Some(state) = self.states.get_mut(&group) else {
             return false;
         };
@@ -266,13 +268,17 @@ impl MessageGroups {
                 self.range_count += 1;
             }
         }
-        self.update_group_head(group);
+        self.update_next_group_message(group);
         true
     }
 
     /// Returns up to `most` of the sequence ranges that contain the group's further waiting
     /// entries, in order.
-    pub(crate) fn skipped_ranges_of(&self, group: MessageGroupKey, most: usize) -> Vec<Range> {
+    pub(crate) fn waiting_ranges_of_group(
+        &self,
+        group: MessageGroupKey,
+        most: usize,
+    ) -> Vec<Range> {
         let state = self.states.get(&group).into_iter();
         let ranges = state.flat_map(|state| state.skipped.iter().copied());
         ranges.take(most).collect()
@@ -280,7 +286,7 @@ impl MessageGroups {
 
     /// Records the result of searching a message group's first range of waiting entries. `found` is
     /// the first ready entry in that range, if any, with the group that it belongs to.
-    pub(crate) fn record_skipped_range_scan(
+    pub(crate) fn record_waiting_range_scan(
         &mut self,
         group: MessageGroupKey,
         found: Option<(Sequence, MessageGroupKey)>,
@@ -306,7 +312,7 @@ impl MessageGroups {
                 self.unseen.remove(&sequence);
                 self.add_waiting_entry(sequence, group);
             }
-            None => self.update_group_head(group),
+            None => self.update_next_group_message(group),
         }
     }
 
@@ -316,7 +322,7 @@ impl MessageGroups {
         let is_free = state.unacked == 0 && state.delayed.is_empty();
         let is_behind = !is_free || !state.waiting.is_empty();
         state.waiting.insert(sequence);
-        self.update_group_head(group);
+        self.update_next_group_message(group);
         group.is_some() && is_behind
     }
 
@@ -336,7 +342,7 @@ impl MessageGroups {
         let state = self.states.entry(group).or_default();
         state.unacked += 1;
         state.holder = holder;
-        self.update_group_head(group);
+        self.update_next_group_message(group);
     }
 
     /// Records that an unacknowledged entry was settled.
@@ -350,7 +356,7 @@ impl MessageGroups {
         if let Some(state) = self.states.get_mut(&group) {
             state.unacked = state.unacked.saturating_sub(1);
         }
-        self.update_group_head(group);
+        self.update_next_group_message(group);
     }
 
     /// Returns the group of an unacknowledged entry.
@@ -370,7 +376,7 @@ impl MessageGroups {
             self.delayed.insert(sequence, group);
             let state = self.states.entry(group).or_default();
             state.delayed.insert(sequence);
-            self.update_group_head(group);
+            self.update_next_group_message(group);
         }
         self.record_settlement(sequence);
     }
@@ -381,7 +387,7 @@ impl MessageGroups {
         if let Some(state) = self.states.get_mut(&group) {
             state.delayed.remove(&sequence);
         }
-        self.update_group_head(group);
+        self.update_next_group_message(group);
         Some(group)
     }
 
@@ -407,7 +413,7 @@ impl MessageGroups {
     }
 
     /// Records that the entries in these ranges were removed.
-    pub(crate) fn remove_ranges(&mut self, ranges: &[Range]) {
+    pub(crate) fn remove_entries_in_ranges(&mut self, ranges: &[Range]) {
         for Range { first, last } in ranges {
             let waiting = self.waiting.range(*first..=*last);
             for sequence in waiting.map(|(sequence, _)| *sequence).collect::<Vec<_>>() {
@@ -446,12 +452,12 @@ impl MessageGroups {
         if let Some(state) = self.states.get_mut(&group) {
             state.waiting.remove(&sequence);
         }
-        self.update_group_head(group);
+        self.update_next_group_message(group);
     }
 
     /// Lists the group's next deliverable entry in `assigned` if a consumer holds the group, and
     /// otherwise in `free`.
-    fn update_group_head(&mut self, group: MessageGroupKey) {
+    fn update_next_group_message(&mut self, group: MessageGroupKey) {
         let Some(state) = self.states.get_mut(&group) else {
             return;
         };
@@ -462,11 +468,11 @@ impl MessageGroups {
         let first = first.filter(|first| delayed.is_none_or(|delayed| **first < delayed));
         let listed = match (first, state.unacked, state.holder) {
             (None, ..) | (Some(_), 1.., None) => None,
-            (Some(first), 0, _) => Some(GroupHead {
+            (Some(first), 0, _) => Some(NextGroupMessage {
                 first: *first,
                 holder: None,
             }),
-            (Some(first), 1.., holder) => Some(GroupHead {
+            (Some(first), 1.., holder) => Some(NextGroupMessage {
                 first: *first,
                 holder,
             }),
@@ -517,11 +523,11 @@ impl MessageGroups {
             self.unseen.remove(&last);
             self.remove_waiting_entry(last);
             self.seen_below = last.0;
-            self.truncate_skipped_ranges(last);
+            self.truncate_waiting_ranges(last);
         }
     }
 
-    fn truncate_skipped_ranges(&mut self, from: Sequence) {
+    fn truncate_waiting_ranges(&mut self, from: Sequence) {
         if self.last_skipped.is_none_or(|(last, _)| last < from) {
             return;
         }
@@ -541,7 +547,7 @@ impl MessageGroups {
         }
         self.last_skipped = last;
         for group in changed {
-            self.update_group_head(group);
+            self.update_next_group_message(group);
         }
     }
 

@@ -1,7 +1,7 @@
 //! The redelivered flags and delivery counts of an encoded page of queue entries. They are equal
 //! for many consecutive entries, so they are run-length encoded.
 
-use super::item::Item;
+use super::item::QueueItem;
 
 /// The run-length encoded redelivered flags and delivery counts of a page of entries. Invariant:
 /// the runs cover the page's entries, in order.
@@ -16,7 +16,7 @@ struct EntryDeliveryCounts {
 }
 
 impl EntryDeliveryCounts {
-    fn from_item(item: &Item) -> Self {
+    fn from_item(item: &QueueItem) -> Self {
         Self {
             redelivered: item.redelivered,
             failed: item.failed,
@@ -27,7 +27,7 @@ impl EntryDeliveryCounts {
 
 impl DeliveryHistory {
     /// Encodes the delivery history of these entries. Returns `None` if none was delivered before.
-    pub(crate) fn from_items<'a>(items: impl Iterator<Item = &'a Item>) -> Option<Self> {
+    pub(crate) fn from_items<'a>(items: impl Iterator<Item = &'a QueueItem>) -> Option<Self> {
         let mut runs: Vec<(u32, EntryDeliveryCounts)> = Vec::new();
         for deliveries in items.map(EntryDeliveryCounts::from_item) {
             match runs.last_mut() {
@@ -42,12 +42,12 @@ impl DeliveryHistory {
     }
 
     /// Returns a function that sets the redelivered flag and delivery counts of each entry in turn.
-    pub(crate) fn item_restorer(&self) -> impl FnMut(Item) -> Item {
+    pub(crate) fn delivery_count_restorer(&self) -> impl FnMut(QueueItem) -> QueueItem {
         let runs = self.0.iter();
         let mut each = runs.flat_map(|(count, run)| (0..*count).map(move |_| *run));
         move |item| {
             let run = each.next().unwrap_or_default();
-            Item {
+            QueueItem {
                 redelivered: run.redelivered,
                 failed: run.failed,
                 acquired: run.acquired,

@@ -37,16 +37,16 @@ use std::sync::Arc;
 use menzil_model::fact::{Packed, PackedSummary, Packing, Range, Ranges};
 use menzil_model::{Message, Sequence};
 
-use super::item::{ENTRY_OVERHEAD_BYTES, Item, LoadedItem};
+use super::item::{ENTRY_OVERHEAD_BYTES, LoadedItem, QueueItem};
 use super::order::first_sequence_of_priority;
 use super::packed_page::ENTRY_PACKED_BYTES;
-use super::page::{Page, PageForm};
-use super::unsettled::Unsettled;
-use crate::memory::PageBudget;
+use super::page::{IndexPage, IndexPageContent};
+use super::unsettled::UnackedEntries;
+use crate::memory::IndexMemoryBudget;
 
-pub(crate) use dead_letters::DeadLetterContent;
-pub(crate) use fetch::{ContentState, ReadLimits};
-pub(crate) use removal::RemovalSink;
+pub(crate) use dead_letters::DeadLetterLoadState;
+pub(crate) use fetch::{DiskReadLimits, MessageLoadState};
+pub(crate) use removal::RemovedEntryVisitor;
 pub(crate) use scan::ScannedEntry;
 pub(crate) use slice::EntriesSnapshot;
 pub use slice::EntryState;
@@ -63,7 +63,7 @@ const IDLE_TAIL_BYTES: usize = 64;
 /// The entries of one queue. The fields that an insertion reads come first, for cache locality.
 #[derive(Debug)]
 #[repr(C, align(64))]
-pub(crate) struct Index {
+pub(crate) struct QueueIndex {
     ready_count: u64,
     ready_bytes: u64,
     ready_total_bytes: u64,
@@ -76,21 +76,21 @@ pub(crate) struct Index {
     retains_delivered: bool,
     /// The newest entries of the queue, compactly encoded. If there are any, `tail` is empty.
     packed_tail: Packing,
-    expiry: expiry::ExpiryBound,
+    expiry: expiry::EarliestExpiry,
     /// Memory used by messages that exist only in memory.
     transient_bytes: u64,
     /// A mask for memory-only byte counts: all ones if messages can be paged out to disk, else 0.
     pageable_mask: u64,
     head: VecDeque<LoadedItem>,
-    pages: VecDeque<Page>,
+    pages: VecDeque<IndexPage>,
     tail: VecDeque<LoadedItem>,
     requeued: BTreeMap<Sequence, LoadedItem>,
-    unsettled: Unsettled,
+    unsettled: UnackedEntries,
     /// The entries that may have been delivered before a crash.
     recovered: DeliveredBeforeCrash,
     fetching: fetch::ReadAhead,
-    page_budget: Arc<PageBudget>,
-    opened: Option<Box<insertion::UnpackedPages>>,
+    page_budget: Arc<IndexMemoryBudget>,
+    opened: Option<Box<insertion::DecodedIndexPages>>,
     /// Requeued entries that wait for a delayed retry.
     delayed: Option<Box<delayed::DelayedRetries>>,
 }
@@ -113,12 +113,12 @@ struct DeliveredBeforeCrash {
 impl DeliveredBeforeCrash {
     #[inline]
     fn was_delivered(&self, sequence: Sequence) -> bool {
-        sequence.0 < self.below && self.is_below_priority_bound(sequence)
+        sequence.0 < self.below && self.was_delivered_at_its_priority(sequence)
             || sequence.0 & self.sent_bits != 0 && sequence.0 < self.end
     }
 
     #[cold]
-    fn is_below_priority_bound(&self, sequence: Sequence) -> bool {
+    fn was_delivered_at_its_priority(&self, sequence: Sequence) -> bool {
         let Some(classes) = &self.classes else {
             return true;
         };
@@ -130,27 +130,31 @@ impl DeliveredBeforeCrash {
     }
 }
 
-impl Index {
-    pub(crate) fn new(page_entries: usize, durable: bool, page_budget: Arc<PageBudget>) -> Self {
+impl QueueIndex {
+    pub(crate) fn new(
+        page_entries: usize,
+        durable: bool,
+        page_budget: Arc<IndexMemoryBudget>,
+    ) -> Self {
         Self {
             page_entries: u32::try_from(page_entries.max(1)).unwrap_or(u32::MAX),
             durable,
             retains_delivered: false,
-            pageable_mask: page_budget.pager().map_or(0, |_| u64::MAX),
+            pageable_mask: page_budget.message_pager().map_or(0, |_| u64::MAX),
             page_budget,
             head: VecDeque::new(),
             pages: VecDeque::new(),
             tail: VecDeque::new(),
             packed_tail: Packing::default(),
             requeued: BTreeMap::new(),
-            unsettled: Unsettled::default(),
+            unsettled: UnackedEntries::default(),
             ready_count: 0,
             ready_bytes: 0,
             ready_total_bytes: 0,
             content_bytes: 0,
             transient_bytes: 0,
             recovered: DeliveredBeforeCrash::default(),
-            expiry: expiry::ExpiryBound::default(),
+            expiry: expiry::EarliestExpiry::default(),
             fetching: fetch::ReadAhead::default(),
             opened: None,
             delayed: None,
@@ -169,17 +173,18 @@ impl Index {
     }
 
     /// Whether the entry is exempt from expiry and limits because it was delivered.
-    pub(crate) fn is_exempt_from_expiry(&self, item: &Item) -> bool {
+    pub(crate) fn is_exempt_from_expiry(&self, item: &QueueItem) -> bool {
         self.retains_delivered && (item.redelivered || self.recovered.was_delivered(item.sequence))
     }
 
     /// Returns when the entry expires.
-    pub(crate) fn expiry_of(&self, item: &Item) -> Option<u64> {
+    pub(crate) fn expiry_of(&self, item: &QueueItem) -> Option<u64> {
         item.expires_at
             .filter(|_| !self.is_exempt_from_expiry(item))
     }
 
-    /// Loads the fields that an insertion needs into the CPU cache; see [`super::Queue::prefetch_cache_lines`].
+    /// Loads the fields that an insertion needs into the CPU cache; see
+    /// [`super::Queue::prefetch_cache_lines`].
     #[inline]
     pub(crate) fn prefetch_cache_lines(&self) -> u64 {
         let last = self.packed_tail.last().map_or(0, |last| last.0);
@@ -201,7 +206,7 @@ impl Index {
     }
 
     #[inline]
-    fn entries_per_page(&self) -> usize {
+    fn entries_per_index_page(&self) -> usize {
         self.page_entries as usize
     }
 
@@ -228,10 +233,10 @@ impl Index {
     /// Returns the approximate size of the index in a checkpoint.
     pub(crate) fn checkpoint_bytes(&self) -> u64 {
         let pages = self.pages.iter().map(|page| match &page.form {
-            PageForm::Packed(page) => {
-                page.bytes() + page.entries_with_delivery_count() * ENTRY_PACKED_BYTES
+            IndexPageContent::Packed(page) => {
+                page.size_bytes() + page.entries_with_delivery_count() * ENTRY_PACKED_BYTES
             }
-            PageForm::Plain(entries) => entries.len() as u64 * ENTRY_PACKED_BYTES,
+            IndexPageContent::Plain(entries) => entries.len() as u64 * ENTRY_PACKED_BYTES,
         });
         let plain = self.head.len() + self.tail.len() + self.requeued.len();
         let plain = plain as u64 + self.unsettled.len() + 2 * self.delayed_count();
@@ -248,19 +253,19 @@ impl Index {
     /// Inserts an entry in order, almost always at the end. Its message stays in memory if it is
     /// the next to be delivered, or if the whole queue then uses at most `reach` bytes of memory.
     /// Otherwise it is read back before delivery, and paged out now if it is not in the journal.
-    pub(crate) fn insert(&mut self, item: Item, content: Option<Arc<Message>>, reach: u64) {
-        self.insert_with(item, reach, || content);
+    pub(crate) fn insert(&mut self, item: QueueItem, content: Option<Arc<Message>>, reach: u64) {
+        self.insert_with_lazy_message(item, reach, || content);
     }
 
-    /// Like [`Index::insert`], but calls `content` to build the message only if it stays in memory
-    /// or is paged out.
+    /// Like [`QueueIndex::insert`], but calls `content` to build the message only if it stays in
+    /// memory or is paged out.
     ///
     /// The common case is fully inlined, so that the entry is written once, at its final address.
     /// Copying an entry just after writing it field by field stalls the processor on each store.
     #[inline]
-    pub(crate) fn insert_with(
+    pub(crate) fn insert_with_lazy_message(
         &mut self,
-        item: Item,
+        item: QueueItem,
         reach: u64,
         content: impl FnOnce() -> Option<Arc<Message>>,
     ) {
@@ -276,7 +281,7 @@ impl Index {
 
     #[expect(clippy::inline_always, reason = "see `insert_with`")]
     #[inline(always)]
-    fn insert_entry(&mut self, item: Item, content: Option<Arc<Message>>) {
+    fn insert_entry(&mut self, item: QueueItem, content: Option<Arc<Message>>) {
         self.ready_count += 1;
         self.ready_bytes += item.extent.body_bytes;
         self.ready_total_bytes += item.extent.total_bytes;
@@ -286,9 +291,9 @@ impl Index {
         } else if content.is_some() {
             self.content_bytes += item.message_memory_bytes();
         }
-        match self.last_ordered_sequence() {
+        match self.last_ready_sequence() {
             Some(last) if last >= item.sequence => {
-                self.expiry.record_out_of_order(item.expires_at);
+                self.expiry.record_out_of_order_insert(item.expires_at);
                 self.insert_out_of_order(LoadedItem::new(item, content));
             }
             _ => self.push_back(item, content),
@@ -297,7 +302,7 @@ impl Index {
 
     /// Returns the memory that the messages of all ready entries and of `item` would use.
     #[inline]
-    fn memory_bytes_with_entry(&self, item: &Item) -> u64 {
+    fn memory_bytes_with_entry(&self, item: &QueueItem) -> u64 {
         self.ready_count * ENTRY_OVERHEAD_BYTES
             + self.ready_total_bytes
             + item.message_memory_bytes()
@@ -311,77 +316,80 @@ impl Index {
 
     /// Returns the highest sequence among the ready entries, ignoring requeued ones.
     #[inline]
-    fn last_ordered_sequence(&self) -> Option<Sequence> {
+    fn last_ready_sequence(&self) -> Option<Sequence> {
         let last = (self.packed_tail.last()).or_else(|| self.tail.back().map(LoadedItem::sequence));
         last.or_else(|| self.pages.back().map(|page| page.last))
             .or_else(|| self.head.back().map(LoadedItem::sequence))
     }
 
     #[inline]
-    fn push_back(&mut self, item: Item, content: Option<Arc<Message>>) {
-        let is_packable = content.is_none() && item.is_packable();
+    fn push_back(&mut self, item: QueueItem, content: Option<Arc<Message>>) {
+        let is_packable = content.is_none() && item.can_be_stored_compactly();
         if is_packable && !self.packed_tail.is_empty() {
             self.packed_tail.add(&item.to_stored_entry());
-            if self.packed_tail.len() >= self.entries_per_page() {
-                self.move_tail_to_pages();
+            if self.packed_tail.len() >= self.entries_per_index_page() {
+                self.move_tail_to_index_pages();
             }
             return;
         }
         let room = if is_packable {
             1
         } else {
-            self.entries_per_page()
+            self.entries_per_index_page()
         };
-        if self.pages.is_empty() && self.tail_len() == 0 && self.head.len() < room {
+        if self.pages.is_empty() && self.tail_entry_count() == 0 && self.head.len() < room {
             self.head.push_back(LoadedItem::new(item, content));
         } else if is_packable && self.tail.is_empty() {
             self.packed_tail.add(&item.to_stored_entry());
         } else {
-            self.unpack_tail();
+            self.decode_tail_entries();
             self.tail.push_back(LoadedItem::new(item, content));
         }
-        if self.tail_len() >= self.entries_per_page() {
-            self.move_tail_to_pages();
+        if self.tail_entry_count() >= self.entries_per_index_page() {
+            self.move_tail_to_index_pages();
         }
         if self.head.is_empty() {
-            self.refill_head();
+            self.refill_head_buffer();
         }
     }
 
-    fn tail_len(&self) -> usize {
+    fn tail_entry_count(&self) -> usize {
         self.packed_tail.len() + self.tail.len()
     }
 
     #[cold]
-    fn move_tail_to_pages(&mut self) {
+    fn move_tail_to_index_pages(&mut self) {
         if let Some(packed) = self.packed_tail.pack() {
             let summary = packed.summary();
-            self.pages
-                .push_back(Page::from_packed(packed, summary, &self.page_budget));
+            self.pages.push_back(IndexPage::from_encoded_entries(
+                packed,
+                summary,
+                &self.page_budget,
+            ));
             self.packed_tail.clear();
         }
         let entries = std::mem::take(&mut self.tail);
         self.pages
-            .extend(Page::from_entries(entries.into(), &self.page_budget));
+            .extend(IndexPage::from_entries(entries.into(), &self.page_budget));
     }
 
     /// Decodes the queue's newest entries into a plain list, so that they can be modified.
-    fn unpack_tail(&mut self) {
+    fn decode_tail_entries(&mut self) {
         let entries = self.packed_tail.entries();
         let entries = entries
-            .map(|entry| LoadedItem::new(Item::from_stored_entry(entry, self.durable), None));
+            .map(|entry| LoadedItem::new(QueueItem::from_stored_entry(entry, self.durable), None));
         self.tail.extend(entries);
         self.packed_tail.clear();
     }
 
     /// Edits the queue entries in one index page, and removes the page if none are left.
-    fn edit_page(&mut self, at: usize, edit: impl FnOnce(&mut Vec<LoadedItem>)) {
+    fn edit_index_page(&mut self, at: usize, edit: impl FnOnce(&mut Vec<LoadedItem>)) {
         let Some(page) = self.pages.get_mut(at) else {
             return;
         };
         let mut entries = page.take_entries(self.durable);
         edit(&mut entries);
-        match Page::from_entries(entries, &self.page_budget) {
+        match IndexPage::from_entries(entries, &self.page_budget) {
             Some(sealed) => *page = sealed,
             None => {
                 self.pages.remove(at);
@@ -390,15 +398,15 @@ impl Index {
     }
 
     /// Refills the empty list of next entries (the head) with the entries that follow it.
-    fn refill_head(&mut self) {
+    fn refill_head_buffer(&mut self) {
         while self.head.is_empty() {
             if let Some(page) = self.pages.pop_front() {
                 self.head = page.into_entries(self.durable).into();
                 if let Some(later) = self.pages.get(PAGES_AHEAD) {
-                    later.prefetch();
+                    later.prefetch_from_disk();
                 }
             } else if !self.packed_tail.is_empty() {
-                self.unpack_tail_into_head();
+                self.decode_tail_into_head();
             } else if self.tail.is_empty() {
                 break;
             } else {
@@ -406,7 +414,7 @@ impl Index {
             }
         }
         if self.ready_count == 0 {
-            self.expiry = expiry::ExpiryBound::default();
+            self.expiry = expiry::EarliestExpiry::default();
             if self.unsettled.len() == 0 {
                 self.release_buffers();
             }
@@ -415,10 +423,10 @@ impl Index {
 
     /// Decodes the queue's newest entries and appends them to the list of next entries (the head).
     /// There must be no index pages between the two.
-    fn unpack_tail_into_head(&mut self) {
+    fn decode_tail_into_head(&mut self) {
         let entries = self.packed_tail.entries();
         let entries = entries
-            .map(|entry| LoadedItem::new(Item::from_stored_entry(entry, self.durable), None));
+            .map(|entry| LoadedItem::new(QueueItem::from_stored_entry(entry, self.durable), None));
         self.head.extend(entries);
         self.packed_tail.clear();
     }
@@ -452,7 +460,7 @@ impl Index {
     }
 
     /// Returns the next entry to deliver.
-    pub(crate) fn head(&self) -> Option<&Item> {
+    pub(crate) fn head(&self) -> Option<&QueueItem> {
         self.next_entry().map(|loaded| &loaded.item)
     }
 
@@ -462,7 +470,7 @@ impl Index {
     }
 
     /// Whether the entry exists and is ready.
-    pub(crate) fn has_ready(&self, sequence: Sequence) -> bool {
+    pub(crate) fn has_ready_entry(&self, sequence: Sequence) -> bool {
         let before = Sequence(sequence.0.saturating_sub(1));
         let next = self.ready_items_after(before).next();
         next.is_some_and(|item| item.sequence == sequence)
@@ -470,16 +478,16 @@ impl Index {
 
     /// Whether the entry is ready or unacknowledged.
     pub(crate) fn has_ready_or_unacked(&self, sequence: Sequence) -> bool {
-        self.is_unacked(sequence) || self.has_ready(sequence)
+        self.is_unacked(sequence) || self.has_ready_entry(sequence)
     }
 
     /// Iterates over the unacknowledged entries, in no particular order.
-    pub(crate) fn unacked_items(&self) -> impl Iterator<Item = &Item> {
+    pub(crate) fn unacked_items(&self) -> impl Iterator<Item = &QueueItem> {
         self.unsettled.iter().map(|loaded| &loaded.item)
     }
 
     /// Iterates in order over the ready entries after a sequence, except requeued ones.
-    pub(crate) fn ready_items_after(&self, after: Sequence) -> impl Iterator<Item = Item> {
+    pub(crate) fn ready_items_after(&self, after: Sequence) -> impl Iterator<Item = QueueItem> {
         let first = self.pages.partition_point(|page| page.last <= after);
         let pages = self.pages.iter().skip(first);
         let head = self
@@ -487,17 +495,17 @@ impl Index {
             .partition_point(|loaded| loaded.sequence() <= after);
         (self.head.iter().skip(head).map(|loaded| loaded.item))
             .chain(pages.flat_map(|page| page.items(self.durable)))
-            .chain(self.packed_tail_items())
+            .chain(self.decoded_tail_items())
             .chain(self.tail.iter().map(|loaded| loaded.item))
             .skip_while(move |item| item.sequence <= after)
     }
 
     /// Iterates over the ready entries in delivery order.
-    pub(crate) fn ready_items(&self) -> impl Iterator<Item = Item> {
+    pub(crate) fn ready_items(&self) -> impl Iterator<Item = QueueItem> {
         let pages = self.pages.iter();
         let mut front = (self.head.iter().map(|loaded| loaded.item))
             .chain(pages.flat_map(|page| page.items(self.durable)))
-            .chain(self.packed_tail_items())
+            .chain(self.decoded_tail_items())
             .chain(self.tail.iter().map(|loaded| loaded.item))
             .peekable();
         let mut returned = self.requeued.values().map(|loaded| loaded.item).peekable();
@@ -508,13 +516,13 @@ impl Index {
         })
     }
 
-    fn packed_tail_items(&self) -> impl Iterator<Item = Item> {
+    fn decoded_tail_items(&self) -> impl Iterator<Item = QueueItem> {
         let entries = self.packed_tail.entries();
-        entries.map(|entry| Item::from_stored_entry(entry, self.durable))
+        entries.map(|entry| QueueItem::from_stored_entry(entry, self.durable))
     }
 
     /// Iterates over all entries, in no particular order.
-    pub(crate) fn items(&self) -> impl Iterator<Item = Item> {
+    pub(crate) fn all_items(&self) -> impl Iterator<Item = QueueItem> {
         self.ready_items()
             .chain(self.unsettled.iter().map(|loaded| loaded.item))
             .chain(
@@ -526,8 +534,8 @@ impl Index {
 
     /// Marks the next entry as unacknowledged and returns it with its message. A message that
     /// cannot be read again from disk stays in the index for a possible requeue; see
-    /// [`Index::unacked_message`].
-    pub(crate) fn take_head(&mut self) -> Option<(Item, Option<Arc<Message>>)> {
+    /// [`QueueIndex::unacked_message`].
+    pub(crate) fn take_head(&mut self) -> Option<(QueueItem, Option<Arc<Message>>)> {
         let is_returned = match (self.head.front(), self.requeued.first_key_value()) {
             (Some(front), Some((returned, _))) => *returned < front.sequence(),
             (front, _) => front.is_none(),
@@ -541,10 +549,10 @@ impl Index {
     }
 
     #[inline]
-    fn mark_unacked(&mut self, mut loaded: LoadedItem) -> (Item, Option<Arc<Message>>) {
+    fn mark_unacked(&mut self, mut loaded: LoadedItem) -> (QueueItem, Option<Arc<Message>>) {
         self.subtract_from_totals(&loaded);
         if self.head.is_empty() {
-            self.refill_head();
+            self.refill_head_buffer();
         }
         let content = loaded.take_evictable_message();
         if content.is_some() {
@@ -566,7 +574,7 @@ impl Index {
     /// Inserts an entry that is delivered immediately. `content` is needed if the message is not on
     /// disk.
     #[inline]
-    pub(crate) fn insert_unacked(&mut self, item: Item, content: Option<Arc<Message>>) {
+    pub(crate) fn insert_unacked(&mut self, item: QueueItem, content: Option<Arc<Message>>) {
         if !item.is_on_disk() {
             self.transient_bytes += item.message_memory_bytes();
         } else if content.is_some() {
@@ -586,11 +594,12 @@ impl Index {
         let Some(loaded) = self.unsettled.remove(sequence) else {
             return false;
         };
-        self.make_ready(loaded);
+        self.make_entry_ready(loaded);
         true
     }
 
-    /// Like [`Index::requeue`], for an entry that was never sent: it is not marked as redelivered.
+    /// Like [`QueueIndex::requeue`], for an entry that was never sent: it is not marked as
+    /// redelivered.
     pub(crate) fn requeue_unsent(&mut self, sequence: Sequence) -> bool {
         let Some(mut loaded) = self.unsettled.remove(sequence) else {
             return false;
@@ -614,7 +623,11 @@ impl Index {
 
     /// Caches an already available message in its ready entry, to save a disk read, if the entry is
     /// near the front of the queue.
-    pub(crate) fn attach_message(&mut self, sequence: Sequence, content: Option<Arc<Message>>) {
+    pub(crate) fn cache_message_in_entry(
+        &mut self,
+        sequence: Sequence,
+        content: Option<Arc<Message>>,
+    ) {
         let found = fetch::find_entry_mut(&mut self.head, sequence);
         if let Some(loaded) = found.filter(|loaded| loaded.content.is_none()) {
             loaded.content = content;
@@ -623,13 +636,13 @@ impl Index {
     }
 
     /// Returns ranges that cover every ready entry and no unacknowledged or delayed entry.
-    pub(crate) fn ready_ranges(&self) -> Ranges {
+    pub(crate) fn ready_sequence_ranges(&self) -> Ranges {
         let mut ranges = Ranges::new();
         let Some(head) = self.head() else {
             return ranges;
         };
         let returned = self.requeued.last_key_value().map(|(last, _)| *last);
-        let Some(last) = self.last_ordered_sequence().max(returned) else {
+        let Some(last) = self.last_ready_sequence().max(returned) else {
             return ranges;
         };
         let delayed = self.delayed.iter().flat_map(|delayed| delayed.iter());
@@ -656,7 +669,7 @@ impl Index {
 
     /// Records which entries may have been delivered before a crash. `below` has an exclusive upper
     /// bound for each priority, in ascending order. Entries before `end` also count if their
-    /// sequence has one of the flags in `sent_on_arrival_mask`.
+    /// sequence has one of the flags in `sent_bits`.
     pub(crate) fn set_delivered_before_crash(&mut self, below: Vec<u64>, sent_bits: u64, end: u64) {
         let last = below.last().copied().unwrap_or_default();
         let is_one_class = first_sequence_of_priority(Sequence(last)) == 0;
@@ -666,7 +679,7 @@ impl Index {
             end,
             classes: (!is_one_class).then(|| below.into()),
         };
-        self.pack_requeued();
+        self.compact_requeued_entries();
     }
 
     pub(crate) fn is_unacked(&self, sequence: Sequence) -> bool {
@@ -680,17 +693,17 @@ impl Index {
     }
 
     /// Loads a page of entries from a checkpoint.
-    pub(crate) fn load_checkpoint_page(&mut self, packed: Packed, summary: PackedSummary) {
+    pub(crate) fn load_entries_from_checkpoint(&mut self, packed: Packed, summary: PackedSummary) {
         let is_last = self
-            .last_ordered_sequence()
+            .last_ready_sequence()
             .is_some_and(|last| last < summary.first);
         if !is_last {
             for entry in packed.entries() {
-                self.insert(Item::from_stored_entry(entry, self.durable), None, 0);
+                self.insert(QueueItem::from_stored_entry(entry, self.durable), None, 0);
             }
             return;
         }
-        let page = Page::from_packed(packed, summary, &self.page_budget);
+        let page = IndexPage::from_encoded_entries(packed, summary, &self.page_budget);
         self.ready_count += page.count;
         self.ready_bytes += page.body_bytes;
         self.ready_total_bytes += page.total_bytes;
@@ -699,25 +712,27 @@ impl Index {
                 self.expiry.record_insert(item.expires_at);
             }
         }
-        self.move_tail_to_pages();
+        self.move_tail_to_index_pages();
         self.pages.push_back(page);
     }
 
     /// Returns the durable entries for a checkpoint: the shared index pages, the decoded entries in
     /// order, and the newest entries in encoded form.
-    pub(crate) fn snapshot_for_checkpoint(&self) -> (Vec<PageForm>, Vec<Item>, Packing) {
+    pub(crate) fn snapshot_for_checkpoint(
+        &self,
+    ) -> (Vec<IndexPageContent>, Vec<QueueItem>, Packing) {
         if !self.durable {
             return (Vec::new(), Vec::new(), Packing::default());
         }
-        let plain = self.unpacked_entries().map(|loaded| loaded.item);
-        let mut plain: Vec<Item> = plain.filter(|item| item.durable).collect();
+        let plain = self.entries_held_in_memory().map(|loaded| loaded.item);
+        let mut plain: Vec<QueueItem> = plain.filter(|item| item.durable).collect();
         plain.sort_unstable_by_key(|item| item.sequence);
         let pages = self.pages.iter().map(|page| page.form.clone()).collect();
         (pages, plain, self.packed_tail.clone())
     }
 
     /// Iterates over the entries, in any state, that are not compactly encoded.
-    fn unpacked_entries(&self) -> impl Iterator<Item = &LoadedItem> {
+    fn entries_held_in_memory(&self) -> impl Iterator<Item = &LoadedItem> {
         (self.head.iter())
             .chain(&self.tail)
             .chain(self.requeued.values())
@@ -727,30 +742,30 @@ impl Index {
 
     /// Calls `each` with the first index and the count of each run of consecutive journal records
     /// that entries reference, once for each reference.
-    pub(crate) fn for_each_referenced_record(&self, each: &mut dyn FnMut(u64, u64)) {
+    pub(crate) fn for_each_journal_reference(&self, each: &mut dyn FnMut(u64, u64)) {
         for page in &self.pages {
             match &page.form {
-                PageForm::Packed(page) => {
-                    page.for_each_referenced_record(each);
+                IndexPageContent::Packed(page) => {
+                    page.for_each_journal_reference(each);
                 }
-                PageForm::Plain(entries) => {
+                IndexPageContent::Plain(entries) => {
                     entries
                         .iter()
-                        .for_each(|loaded| for_each_record_of_entry(&loaded.item, each));
+                        .for_each(|loaded| for_each_journal_record_of(&loaded.item, each));
                 }
             }
         }
-        for item in self.packed_tail_items() {
-            for_each_record_of_entry(&item, each);
+        for item in self.decoded_tail_items() {
+            for_each_journal_record_of(&item, each);
         }
-        for loaded in self.unpacked_entries() {
-            for_each_record_of_entry(&loaded.item, each);
+        for loaded in self.entries_held_in_memory() {
+            for_each_journal_record_of(&loaded.item, each);
         }
     }
 
     /// Checks the cached totals and the order against the entries; for tests.
     pub(crate) fn check_invariants(&self) {
-        let ready: Vec<Item> = self.ready_items().collect();
+        let ready: Vec<QueueItem> = self.ready_items().collect();
         assert_eq!(self.ready_count, ready.len() as u64);
         let bytes: u64 = ready.iter().map(|item| item.extent.body_bytes).sum();
         assert_eq!(self.ready_bytes, bytes);
@@ -763,10 +778,10 @@ impl Index {
             expires_first.is_none_or(|at| self.next_expiry().is_some_and(|bound| bound <= at)),
             "an entry would expire late"
         );
-        assert!(!self.head.is_empty() || self.pages.is_empty() && self.tail_len() == 0);
+        assert!(!self.head.is_empty() || self.pages.is_empty() && self.tail_entry_count() == 0);
         assert!(self.tail.is_empty() || self.packed_tail.is_empty());
         let plain: u64 = self
-            .unpacked_entries()
+            .entries_held_in_memory()
             .map(LoadedItem::evictable_bytes)
             .sum();
         let in_pages: u64 = self.pages.iter().map(|page| page.content_bytes).sum();
@@ -775,10 +790,10 @@ impl Index {
             plain + in_pages,
             "content bytes are off"
         );
-        self.check_pages();
-        self.check_sizes();
+        self.check_index_page_invariants();
+        self.check_byte_totals();
         for page in &self.pages {
-            let items: Vec<Item> = page.items(self.durable).collect();
+            let items: Vec<QueueItem> = page.items(self.durable).collect();
             assert_eq!(page.count, items.len() as u64);
             assert_eq!(Some(page.first), items.first().map(|item| item.sequence));
             assert_eq!(Some(page.last), items.last().map(|item| item.sequence));
@@ -796,7 +811,7 @@ impl Index {
 const TAIL_OVERHEAD_BYTES: u64 = 80;
 
 /// Calls `each` with the journal records that one entry references.
-pub(crate) fn for_each_record_of_entry(item: &Item, each: &mut dyn FnMut(u64, u64)) {
+pub(crate) fn for_each_journal_record_of(item: &QueueItem, each: &mut dyn FnMut(u64, u64)) {
     if !item.is_journaled() {
         return;
     }

@@ -6,14 +6,14 @@ use menzil_model::fact::{Chunks, Entry, Extent, Origin, Returned, StoredEntry};
 use menzil_model::{Message, Sequence};
 
 use crate::api::{FetchRequest, is_paged};
-use crate::memory::PageBudget;
+use crate::memory::IndexMemoryBudget;
 
 /// The memory overhead of an entry and its message, apart from the message's own bytes.
 pub(super) const ENTRY_OVERHEAD_BYTES: u64 = 250;
 
 /// A queue entry, without its message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Item {
+pub(crate) struct QueueItem {
     pub(crate) sequence: Sequence,
     /// The message's location in the journal or in temporary disk space; index 0 if only in memory.
     pub(crate) origin: Origin,
@@ -32,7 +32,7 @@ pub(crate) struct Item {
     pub(crate) acquired: u16,
 }
 
-impl Item {
+impl QueueItem {
     /// Creates an entry for the message stored at `origin`.
     #[inline]
     pub(crate) fn from_entry(entry: &Entry, origin: Origin, extent: Extent) -> Self {
@@ -92,7 +92,7 @@ impl Item {
     }
 
     /// Returns the request to read the entry's message from disk.
-    pub(crate) fn fetch_request(&self) -> FetchRequest {
+    pub(crate) fn disk_read_request(&self) -> FetchRequest {
         FetchRequest {
             sequence: self.sequence,
             origin: self.origin,
@@ -107,7 +107,7 @@ impl Item {
 
     /// Whether the entry may be compactly encoded once its message has left memory.
     #[inline]
-    pub(crate) fn is_packable(&self) -> bool {
+    pub(crate) fn can_be_stored_compactly(&self) -> bool {
         self.is_on_disk() && !self.stays_unpacked
     }
 
@@ -143,7 +143,7 @@ impl Item {
 /// An entry with its message, if that is in memory.
 #[derive(Clone, Debug)]
 pub(crate) struct LoadedItem {
-    pub(crate) item: Item,
+    pub(crate) item: QueueItem,
     /// Always present if the message cannot be read from disk.
     pub(crate) content: Option<Arc<Message>>,
     /// A read of the message is in progress.
@@ -152,7 +152,7 @@ pub(crate) struct LoadedItem {
 
 impl LoadedItem {
     #[inline]
-    pub(crate) fn new(item: Item, content: Option<Arc<Message>>) -> Self {
+    pub(crate) fn new(item: QueueItem, content: Option<Arc<Message>>) -> Self {
         Self {
             item,
             content,
@@ -175,7 +175,7 @@ impl LoadedItem {
     }
 
     /// Evicts the message if it can be read again. Returns the memory freed.
-    pub(crate) fn evict(&mut self) -> u64 {
+    pub(crate) fn evict_message(&mut self) -> u64 {
         match self.take_evictable_message() {
             Some(_) => self.item.message_memory_bytes(),
             None => 0,
@@ -183,14 +183,15 @@ impl LoadedItem {
     }
 
     /// Writes a memory-only message to temporary disk space. Returns the memory that this frees.
-    pub(crate) fn page_out(&mut self, page_budget: &PageBudget) -> u64 {
+    pub(crate) fn page_out_message(&mut self, page_budget: &IndexMemoryBudget) -> u64 {
         let message = self.content.as_ref().filter(|_| !self.item.is_on_disk());
-        let Some(origin) = message.and_then(|message| page_budget.pager()?.store(message)) else {
+        let Some(origin) = message.and_then(|message| page_budget.message_pager()?.store(message))
+        else {
             return 0;
         };
         self.item.origin = origin;
         self.item.extent.chunks = Chunks::default();
-        self.evict()
+        self.evict_message()
     }
 
     /// Removes and returns the in-memory message, if it can be read again from disk.

@@ -14,12 +14,12 @@ pub(crate) fn deduplication_key_of(header: Option<&Name>, properties: &[u8]) -> 
         Some(header) => {
             let mut fields = Fields::of(properties.headers?);
             let (_, value) = fields.find(|(name, _)| *name == header.as_bytes())?;
-            key_of_value(value)
+            deduplication_key_of_value(value)
         }
     }
 }
 
-fn key_of_value(value: Value<'_>) -> Option<MessageKey> {
+fn deduplication_key_of_value(value: Value<'_>) -> Option<MessageKey> {
     Some(match value {
         Value::Void => return None,
         Value::Bool(flag) => hash_typed_value(b't', &[u8::from(flag)]),
@@ -55,7 +55,10 @@ mod tests {
 
     use super::*;
 
-    fn key(header: Option<&'static str>, value: Option<Value<'_>>) -> Option<MessageKey> {
+    fn deduplication_key_for(
+        header: Option<&'static str>,
+        value: Option<Value<'_>>,
+    ) -> Option<MessageKey> {
         let table = TableBuilder::new().field("other", Value::U8(1));
         let table = match value {
             Some(value) => table.field("id", value),
@@ -95,27 +98,33 @@ mod tests {
             Value::Binary(b"\x01"),
             Value::I64(2),
         ];
-        let keys: Vec<_> = values.iter().map(|v| key(Some("id"), Some(*v))).collect();
+        let keys: Vec<_> = values
+            .iter()
+            .map(|v| deduplication_key_for(Some("id"), Some(*v)))
+            .collect();
         for (at, one) in keys.iter().enumerate() {
             assert!(one.is_some(), "{:?}", values[at]);
-            assert_eq!(*one, key(Some("id"), Some(values[at])));
+            assert_eq!(*one, deduplication_key_for(Some("id"), Some(values[at])));
             assert!(!keys[..at].contains(one), "{:?}", values[at]);
         }
     }
 
     #[test]
     fn key_defaults_to_the_message_id() {
-        assert_eq!(key(None, None), key(None, Some(Value::U8(1))));
         assert_eq!(
-            key(None, None),
-            key(Some("id"), Some(Value::LongString(b"one")))
+            deduplication_key_for(None, None),
+            deduplication_key_for(None, Some(Value::U8(1)))
+        );
+        assert_eq!(
+            deduplication_key_for(None, None),
+            deduplication_key_for(Some("id"), Some(Value::LongString(b"one")))
         );
     }
 
     #[test]
     fn a_missing_value_gives_no_key() {
-        assert_eq!(key(Some("id"), None), None);
-        assert_eq!(key(Some("id"), Some(Value::Void)), None);
+        assert_eq!(deduplication_key_for(Some("id"), None), None);
+        assert_eq!(deduplication_key_for(Some("id"), Some(Value::Void)), None);
         assert_eq!(deduplication_key_of(None, &[0, 0]), None);
         assert_eq!(deduplication_key_of(Some(&Name::from("id")), &[0, 0]), None);
         assert_eq!(deduplication_key_of(None, b"bad"), None);
@@ -124,8 +133,9 @@ mod tests {
     /// Keys are stored in the journal, so their values must never change.
     #[test]
     fn key_values_are_stable() {
-        let text = key(Some("id"), Some(Value::LongString(b"order-4711"))).unwrap();
-        let number = key(Some("id"), Some(Value::I64(4711))).unwrap();
+        let text =
+            deduplication_key_for(Some("id"), Some(Value::LongString(b"order-4711"))).unwrap();
+        let number = deduplication_key_for(Some("id"), Some(Value::I64(4711))).unwrap();
         assert_eq!(
             format!("{:032x}", text.0),
             "8d979b9d660d667185dd8a5b1d030278"

@@ -1,7 +1,7 @@
 //! The fraction of time during which ready entries waited for a queue's consumers. It is updated
 //! when a wait begins or ends, not for every message.
 
-use super::{ContentState, Queue};
+use super::{MessageLoadState, Queue};
 
 /// An exponential moving average of the fraction of time during which ready messages waited for
 /// consumers.
@@ -16,7 +16,7 @@ pub(crate) struct ConsumerLag {
 impl ConsumerLag {
     /// Returns the fraction of time during which messages waited for consumers, from 0 to 1. Recent
     /// time has more weight.
-    pub(crate) fn waiting_fraction_at(&self, now: u64) -> f64 {
+    pub(crate) fn waiting_time_fraction_at(&self, now: u64) -> f64 {
         let elapsed = u32::try_from(now.saturating_sub(self.since)).unwrap_or(u32::MAX);
         if elapsed == 0 {
             return self.share;
@@ -25,11 +25,11 @@ impl ConsumerLag {
         present + (self.share - present) * (-f64::from(elapsed) / HALF_LIFE_MS).exp2()
     }
 
-    fn toggle_waiting(&mut self, now: u64) {
+    fn toggle_waiting_state(&mut self, now: u64) {
         *self = Self {
             is_waiting: !self.is_waiting,
             since: now,
-            share: self.waiting_fraction_at(now),
+            share: self.waiting_time_fraction_at(now),
         };
     }
 }
@@ -42,10 +42,10 @@ impl Queue {
         let is_waiting = !self.consumers.has_no_consumers()
             && matches!(
                 self.index.head_with_load_state(),
-                Some((_, ContentState::InMemory | ContentState::OnDisk))
+                Some((_, MessageLoadState::InMemory | MessageLoadState::OnDisk))
             );
         if is_waiting != self.lag.as_deref().is_some_and(|lag| lag.is_waiting) {
-            self.lag.get_or_insert_default().toggle_waiting(now);
+            self.lag.get_or_insert_default().toggle_waiting_state(now);
         }
     }
 }
@@ -60,10 +60,10 @@ mod tests {
     fn lag_is_the_fraction_of_recent_time_spent_waiting() {
         let mut lag = ConsumerLag::default();
         for now in (0..60_000).step_by(40) {
-            lag.toggle_waiting(now);
-            lag.toggle_waiting(now + 10);
+            lag.toggle_waiting_state(now);
+            lag.toggle_waiting_state(now + 10);
         }
-        assert!((lag.waiting_fraction_at(60_000) - 0.25).abs() < 0.01);
-        assert!((lag.waiting_fraction_at(65_000) - 0.125).abs() < 0.01);
+        assert!((lag.waiting_time_fraction_at(60_000) - 0.25).abs() < 0.01);
+        assert!((lag.waiting_time_fraction_at(65_000) - 0.125).abs() < 0.01);
     }
 }

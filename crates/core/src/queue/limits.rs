@@ -3,8 +3,8 @@
 use menzil_model::Message;
 
 use super::Queue;
-use super::item::Item;
-use super::order::Order;
+use super::item::QueueItem;
+use super::order::DeliveryOrder;
 use super::settings::Overflow;
 
 impl Queue {
@@ -17,7 +17,7 @@ impl Queue {
     /// than its payload.
     #[inline]
     fn size_for_byte_limit(&self, body_bytes: u64, total_bytes: u64) -> u64 {
-        if matches!(self.order, Order::Session) {
+        if matches!(self.order, DeliveryOrder::Session) {
             total_bytes
         } else {
             body_bytes
@@ -32,7 +32,7 @@ impl Queue {
 
     /// Returns the size of an entry that counts against the queue's byte limit; see
     /// [`Queue::size_for_byte_limit`].
-    pub(crate) fn entry_size_for_limit(&self, item: &Item) -> u64 {
+    pub(crate) fn entry_size_for_limit(&self, item: &QueueItem) -> u64 {
         self.size_for_byte_limit(item.extent.body_bytes, item.extent.total_bytes)
     }
 
@@ -44,16 +44,17 @@ impl Queue {
     }
 
     /// Whether `pending` more entries with a total of `pending_bytes` would exceed a length limit.
-    pub(crate) fn would_exceed_limit(&self, pending: u64, pending_bytes: u64) -> bool {
+    pub(crate) fn would_exceed_length_limit(&self, pending: u64, pending_bytes: u64) -> bool {
         let count = self.index.ready_count() + pending;
         let bytes = self.ready_size_for_limit() + pending_bytes;
-        self.settings.exceeds_limit(count, bytes)
+        self.settings.exceeds_length_limit(count, bytes)
     }
 
     /// Whether an MQTT session or shared subscription drops older entries for a message of this
     /// size. It does not if the message alone exceeds the limit.
     pub(crate) fn drops_oldest_to_fit(&self, bytes: u64) -> bool {
-        self.settings.overflow == Overflow::DropHead && !self.settings.exceeds_limit(1, bytes)
+        self.settings.overflow == Overflow::DropHead
+            && !self.settings.exceeds_length_limit(1, bytes)
     }
 
     /// Whether the queue drops its oldest entries when it exceeds a length limit.

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use menzil_model::Sequence;
 
-use super::order::{Order, first_sequence_of_priority};
+use super::order::{DeliveryOrder, first_sequence_of_priority};
 
 /// The most entries that one journal record marks as possibly delivered before they are sent. The
 /// first record covers one entry and each further one twice as many, so a crash flags few entries
@@ -19,7 +19,7 @@ const DELIVERING_AHEAD: u64 = 4096;
 /// The watermark below which entries count as possibly delivered after a crash: its last two
 /// journaled values, each with its journal index, and the position of the actual deliveries.
 #[derive(Clone, Copy, Debug, Default)]
-struct DeliveredBound {
+struct DeliveryWatermark {
     below: u64,
     index: u64,
     earlier_below: u64,
@@ -31,10 +31,10 @@ struct DeliveredBound {
     ahead: u64,
 }
 
-impl DeliveredBound {
-    fn set_journaled_bound(&mut self, below: u64, index: u64) {
+impl DeliveryWatermark {
+    fn set_journaled_watermark(&mut self, below: u64, index: u64) {
         self.ahead = if below > self.below {
-            self.next_lookahead()
+            self.next_lookahead_count()
         } else {
             0
         };
@@ -45,18 +45,18 @@ impl DeliveredBound {
     }
 
     #[inline]
-    fn next_bound_to_journal(&self, sequence: Sequence) -> Option<Sequence> {
+    fn next_watermark_to_journal(&self, sequence: Sequence) -> Option<Sequence> {
         (sequence.0 + self.ahead / 2 >= self.below)
-            .then(|| Sequence(sequence.0 + self.next_lookahead()))
+            .then(|| Sequence(sequence.0 + self.next_lookahead_count()))
     }
 
-    fn next_lookahead(&self) -> u64 {
+    fn next_lookahead_count(&self) -> u64 {
         (2 * self.ahead).clamp(1, DELIVERING_AHEAD)
     }
 
     /// Returns the new bound for the journal that marks only entries up to `sequence` as delivered.
     #[inline]
-    fn exact_bound_to_journal(&self, sequence: Sequence) -> Option<Sequence> {
+    fn exact_watermark_to_journal(&self, sequence: Sequence) -> Option<Sequence> {
         (sequence.0 >= self.below).then_some(Sequence(sequence.0 + 1))
     }
 
@@ -70,7 +70,7 @@ impl DeliveredBound {
         }
     }
 
-    fn exact_bound_if_lower(&self) -> Option<Sequence> {
+    fn actual_watermark_if_lower(&self) -> Option<Sequence> {
         (self.delivered_below < self.below).then_some(Sequence(self.delivered_below))
     }
 
@@ -86,63 +86,66 @@ impl DeliveredBound {
 /// The bounds below which a queue's entries may have been delivered: a single one, or one for each
 /// priority that had deliveries.
 #[derive(Debug, Default)]
-pub(crate) struct DeliveredBounds {
-    one: DeliveredBound,
-    classes: Option<Box<BoundsByPriority>>,
+pub(crate) struct DeliveryWatermarks {
+    one: DeliveryWatermark,
+    classes: Option<Box<WatermarksByPriority>>,
     /// The journal records only actual deliveries, and marks no entries as delivered in advance.
     is_exact: bool,
 }
 
 /// The delivery watermark of each priority, keyed by the lowest sequence of that priority.
 #[derive(Debug, Default)]
-struct BoundsByPriority(BTreeMap<u64, DeliveredBound>);
+struct WatermarksByPriority(BTreeMap<u64, DeliveryWatermark>);
 
-impl DeliveredBounds {
-    pub(crate) fn new(order: Order) -> Self {
+impl DeliveryWatermarks {
+    pub(crate) fn new(order: DeliveryOrder) -> Self {
         Self {
-            one: DeliveredBound::default(),
+            one: DeliveryWatermark::default(),
             classes: match order {
-                Order::Arrival | Order::Time | Order::Due | Order::Session => None,
-                Order::Priority(_) => Some(Box::default()),
+                DeliveryOrder::Arrival
+                | DeliveryOrder::Time
+                | DeliveryOrder::Due
+                | DeliveryOrder::Session => None,
+                DeliveryOrder::Priority(_) => Some(Box::default()),
             },
-            is_exact: order == Order::Session,
+            is_exact: order == DeliveryOrder::Session,
         }
     }
 
     /// Applies the journal record at `index`, which marks entries before `below` as possibly
     /// delivered.
-    pub(crate) fn set_journaled_bound(&mut self, below: Sequence, index: u64) {
-        self.bound_for_sequence_mut(below)
-            .set_journaled_bound(below.0, index);
+    pub(crate) fn set_journaled_watermark(&mut self, below: Sequence, index: u64) {
+        self.watermark_for_sequence_mut(below)
+            .set_journaled_watermark(below.0, index);
     }
 
     /// Returns the new bound of possibly delivered entries to write to the journal, if `sequence`
     /// is beyond or close to the bound that was last written.
     #[inline]
-    pub(crate) fn next_bound_to_journal(&self, sequence: Sequence) -> Option<Sequence> {
+    pub(crate) fn next_watermark_to_journal(&self, sequence: Sequence) -> Option<Sequence> {
         match &self.classes {
-            None if self.is_exact => self.one.exact_bound_to_journal(sequence),
-            None => self.one.next_bound_to_journal(sequence),
+            None if self.is_exact => self.one.exact_watermark_to_journal(sequence),
+            None => self.one.next_watermark_to_journal(sequence),
             Some(classes) => match classes.0.get(&first_sequence_of_priority(sequence)) {
-                None => DeliveredBound::default().next_bound_to_journal(sequence),
-                Some(mark) => mark.next_bound_to_journal(sequence),
+                None => DeliveryWatermark::default().next_watermark_to_journal(sequence),
+                Some(mark) => mark.next_watermark_to_journal(sequence),
             },
         }
     }
 
     /// Makes the next journal record for this entry's priority mark the maximum number of entries
     /// as possibly delivered in advance.
-    pub(crate) fn use_max_lookahead(&mut self, sequence: Sequence) {
-        self.bound_for_sequence_mut(sequence).ahead = DELIVERING_AHEAD;
+    pub(crate) fn maximize_watermark_lookahead(&mut self, sequence: Sequence) {
+        self.watermark_for_sequence_mut(sequence).ahead = DELIVERING_AHEAD;
     }
 
     /// Marks an entry as possibly delivered by the journal record at `index`, which also enqueued
-    /// or assigned it. The result does not depend on `DeliveredBound::ahead`, which recovery does
-    /// not restore.
+    /// or assigned it. The result does not depend on `DeliveryWatermark::ahead`, which recovery
+    /// does not restore.
     pub(crate) fn mark_possibly_delivered(&mut self, sequence: Sequence, index: u64) {
-        let mark = self.bound_for_sequence_mut(sequence);
+        let mark = self.watermark_for_sequence_mut(sequence);
         if sequence.0 + DELIVERING_AHEAD / 2 >= mark.below {
-            mark.set_journaled_bound(sequence.0 + DELIVERING_AHEAD, index);
+            mark.set_journaled_watermark(sequence.0 + DELIVERING_AHEAD, index);
         }
     }
 
@@ -150,38 +153,38 @@ impl DeliveredBounds {
     /// before the delivery is sent.
     #[inline]
     pub(crate) fn record_delivery(&mut self, sequence: Sequence) -> u64 {
-        self.bound_for_sequence_mut(sequence)
+        self.watermark_for_sequence_mut(sequence)
             .record_delivery(sequence)
     }
 
     #[inline]
-    fn bound_for_sequence_mut(&mut self, sequence: Sequence) -> &mut DeliveredBound {
+    fn watermark_for_sequence_mut(&mut self, sequence: Sequence) -> &mut DeliveryWatermark {
         match &mut self.classes {
             None => &mut self.one,
             Some(classes) => {
                 let start = first_sequence_of_priority(sequence);
-                classes.0.entry(start).or_insert_with(|| DeliveredBound {
+                classes.0.entry(start).or_insert_with(|| DeliveryWatermark {
                     below: start,
                     delivered_below: start,
-                    ..DeliveredBound::default()
+                    ..DeliveryWatermark::default()
                 })
             }
         }
     }
 
     /// Returns, for each priority, the first sequence that was certainly not delivered.
-    pub(crate) fn journaled_bounds(&self) -> impl Iterator<Item = Sequence> + '_ {
-        self.iter_bounds().map(|mark| Sequence(mark.below))
+    pub(crate) fn journaled_watermarks(&self) -> impl Iterator<Item = Sequence> + '_ {
+        self.iter_watermarks().map(|mark| Sequence(mark.below))
     }
 
     /// Returns the end of the actual deliveries for each priority in which the journal marks more
     /// entries as possibly delivered than were sent.
-    pub(crate) fn exact_bounds_if_lower(&self) -> impl Iterator<Item = Sequence> + '_ {
-        self.iter_bounds()
-            .filter_map(DeliveredBound::exact_bound_if_lower)
+    pub(crate) fn actual_watermarks_if_lower(&self) -> impl Iterator<Item = Sequence> + '_ {
+        self.iter_watermarks()
+            .filter_map(DeliveryWatermark::actual_watermark_if_lower)
     }
 
-    fn iter_bounds(&self) -> impl Iterator<Item = &DeliveredBound> {
+    fn iter_watermarks(&self) -> impl Iterator<Item = &DeliveryWatermark> {
         let one = self.classes.is_none().then_some(&self.one);
         one.into_iter()
             .chain(self.classes.iter().flat_map(|classes| classes.0.values()))
@@ -199,7 +202,7 @@ impl DeliveredBounds {
                 }
             }
         }
-        self.iter_bounds()
+        self.iter_watermarks()
             .map(|mark| mark.delivered_below)
             .collect()
     }

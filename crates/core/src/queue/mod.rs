@@ -38,44 +38,46 @@ use menzil_model::fact::{ExchangeDefinition, QueueDefinition, Ranges, Why};
 use menzil_model::{ConnectionId, QueueId, Sequence, StorePurpose, Table};
 
 use crate::arguments::Retention;
-use crate::memory::PageBudget;
+use crate::memory::IndexMemoryBudget;
 use crate::mqtt::Session;
 use crate::statistics::DeliveryCounters;
 use content_memory::QueueMemory;
-use mark::DeliveredBounds;
-use moved::DeliveryCommitBarrier;
+use mark::DeliveryWatermarks;
+use moved::DeliveryCommitWait;
 use role::RetentionState;
-use settle_batch::append_to_keyed_ranges;
+use settle_batch::append_to_ranges_by_key;
 use stream::Stream;
 
 pub(crate) use consume_arguments::ConsumeArguments;
 pub(crate) use consumer_id::{ConsumerId, ConsumerRef};
 pub(crate) use consumer_list::ConsumerList;
-pub(crate) use content_memory::ContentMemory;
+pub(crate) use content_memory::MessageMemory;
 pub use counters::QueueCounters;
 pub(crate) use dead_letters::{DeadLetterAttempt, PendingDeadLetters};
 pub(crate) use groups::{GroupDispatchStep, MessageGroupKey, MessageGroups};
 pub use index::EntryState;
 pub(crate) use index::{
-    ContentState, DeadLetterContent, EntriesSnapshot, Index, ReadLimits, RemovalSink, ScannedEntry,
-    for_each_record_of_entry,
+    DeadLetterLoadState, DiskReadLimits, EntriesSnapshot, MessageLoadState, QueueIndex,
+    RemovedEntryVisitor, ScannedEntry, for_each_journal_record_of,
 };
-pub(crate) use item::{Item, LoadedItem};
+pub(crate) use item::{LoadedItem, QueueItem};
 pub(crate) use key::deduplication_key_of;
 pub(crate) use lag::ConsumerLag;
-pub(crate) use order::{Order, first_sequence_at_time, session_sequence, time_of_sequence};
-pub(crate) use overdue::TargetWaitLists;
-pub(crate) use packed_page::PackedPage;
-pub(crate) use page::{Page, PageForm};
-pub(crate) use releases::{ReferencesToRelease, RemovalCounter};
+pub(crate) use order::{
+    DeliveryOrder, first_sequence_at_time, mqtt_session_sequence, time_of_sequence,
+};
+pub(crate) use overdue::RefusedMessageLists;
+pub(crate) use packed_page::EncodedIndexPage;
+pub(crate) use page::{IndexPage, IndexPageContent};
+pub(crate) use releases::{JournalReferencesToRelease, RemovedEntryCounter};
 pub(crate) use requeuing::{DeferredRequeue, DeferredRequeues};
-pub(crate) use role::Role;
+pub(crate) use role::QueueRole;
 pub(crate) use settings::{
     DeadLetterSettings, DelayedRetry, Overflow, RequestedSettings, RetryKind, Settings,
-    equivalence_arguments, queue_type,
+    arguments_compared_on_redeclare, queue_type,
 };
 pub(crate) use settle_batch::{SettleBatch, sequences_to_ranges};
-pub(crate) use settlement::{SettleContext, sequences_with_any_mqtt_flags};
+pub(crate) use settlement::{SettleContext, sequence_range_ignoring_flags};
 pub(crate) use window::{DeduplicationEntry, DeduplicationSnapshot, DeduplicationWindows};
 
 /// A queue with its entries, consumers and settings.
@@ -94,9 +96,9 @@ pub(crate) struct Queue {
     /// `Some` if the queue has message groups.
     pub(crate) groups: Option<Box<MessageGroups>>,
     pub(crate) counters: QueueCounters,
-    pub(crate) mark: DeliveredBounds,
-    pub(crate) order: Order,
-    pub(crate) index: Index,
+    pub(crate) mark: DeliveryWatermarks,
+    pub(crate) order: DeliveryOrder,
+    pub(crate) index: QueueIndex,
     pub(crate) delivery_counters: DeliveryCounters,
     /// The number of entries that were recovered at process start. `counters.entered` does not
     /// include them.
@@ -119,13 +121,13 @@ pub(crate) struct Queue {
     pub(crate) requeuing: Option<Box<DeferredRequeues>>,
     /// If the queue holds an exchange's delayed messages: the due ones that a target queue refused.
     /// They are held as unacknowledged, without a consumer.
-    pub(crate) overdue: Option<Box<TargetWaitLists>>,
+    pub(crate) overdue: Option<Box<RefusedMessageLists>>,
     /// The deduplication keys, once the queue has stored any.
     pub(crate) windows: Option<Box<DeduplicationWindows>>,
-    pub(crate) role: Role,
+    pub(crate) role: QueueRole,
     /// The journal indexes that deliveries must wait for if their messages were moved here from
     /// another queue, as by dead-lettering.
-    pub(crate) moved: DeliveryCommitBarrier,
+    pub(crate) moved: DeliveryCommitWait,
     /// How much of the time messages wait for consumers. `None` until one has had to wait.
     pub(crate) lag: Option<Box<ConsumerLag>>,
     pub(crate) annotations: Option<Box<annotations::Annotations>>,
@@ -136,22 +138,22 @@ impl Queue {
         definition: QueueDefinition,
         settings: Arc<Settings>,
         page_entries: usize,
-        page_budget: Arc<PageBudget>,
+        page_budget: Arc<IndexMemoryBudget>,
     ) -> Self {
-        let order = Order::for_max_priority(settings.priority_max);
+        let order = DeliveryOrder::for_max_priority(settings.priority_max);
         let role = if definition.id.is_backlog() {
-            Role::CollectionBacklog
+            QueueRole::CollectionBacklog
         } else if settings.stream.is_some() {
-            Role::Stream(Box::default())
+            QueueRole::Stream(Box::default())
         } else {
-            Role::Classic
+            QueueRole::Classic
         };
         Self {
-            index: Index::new(page_entries, definition.durable, page_budget),
+            index: QueueIndex::new(page_entries, definition.durable, page_budget),
             definition,
             content: QueueMemory::default(),
             next_sequence: 1,
-            mark: DeliveredBounds::new(order),
+            mark: DeliveryWatermarks::new(order),
             order,
             owner: None,
             consumers: ConsumerList::new(
@@ -175,7 +177,7 @@ impl Queue {
             role,
             settings,
             windows: None,
-            moved: DeliveryCommitBarrier::default(),
+            moved: DeliveryCommitWait::default(),
             lag: None,
         }
     }
@@ -186,12 +188,12 @@ impl Queue {
         settings: Arc<Settings>,
         filter: Bytes,
         page_entries: usize,
-        page_budget: Arc<PageBudget>,
+        page_budget: Arc<IndexMemoryBudget>,
     ) -> Self {
         Self {
-            order: Order::Session,
-            mark: DeliveredBounds::new(Order::Session),
-            role: Role::SharedSubscription(Box::new(filter)),
+            order: DeliveryOrder::Session,
+            mark: DeliveryWatermarks::new(DeliveryOrder::Session),
+            role: QueueRole::SharedSubscription(Box::new(filter)),
             ..Self::new(definition, settings, page_entries, page_budget)
         }
     }
@@ -202,12 +204,12 @@ impl Queue {
         settings: Arc<Settings>,
         session: Session,
         page_entries: usize,
-        page_budget: Arc<PageBudget>,
+        page_budget: Arc<IndexMemoryBudget>,
     ) -> Self {
         let mut queue = Self {
-            order: Order::Session,
-            mark: DeliveredBounds::new(Order::Session),
-            role: Role::Session(Box::new(session)),
+            order: DeliveryOrder::Session,
+            mark: DeliveryWatermarks::new(DeliveryOrder::Session),
+            role: QueueRole::Session(Box::new(session)),
             ..Self::new(definition, settings, page_entries, page_budget)
         };
         queue.index.exempt_delivered_from_expiry();
@@ -219,16 +221,16 @@ impl Queue {
         exchange: &ExchangeDefinition,
         retention: Retention,
         page_entries: usize,
-        page_budget: Arc<PageBudget>,
+        page_budget: Arc<IndexMemoryBudget>,
     ) -> Self {
-        let definition = hidden_queue_definition(exchange, StorePurpose::Retention);
+        let definition = internal_queue_definition(exchange, StorePurpose::Retention);
         let store = RetentionState {
             retention,
             readers: 0,
         };
         Self {
-            order: Order::Time,
-            role: Role::RetentionStore(Box::new(store)),
+            order: DeliveryOrder::Time,
+            role: QueueRole::RetentionStore(Box::new(store)),
             ..Self::new(definition, Arc::default(), page_entries, page_budget)
         }
     }
@@ -237,12 +239,12 @@ impl Queue {
     pub(crate) fn for_delayed_messages(
         exchange: &ExchangeDefinition,
         page_entries: usize,
-        page_budget: Arc<PageBudget>,
+        page_budget: Arc<IndexMemoryBudget>,
     ) -> Self {
-        let definition = hidden_queue_definition(exchange, StorePurpose::Delay);
+        let definition = internal_queue_definition(exchange, StorePurpose::Delay);
         Self {
-            order: Order::Due,
-            role: Role::DelayStore,
+            order: DeliveryOrder::Due,
+            role: QueueRole::DelayStore,
             ..Self::new(definition, Arc::default(), page_entries, page_budget)
         }
     }
@@ -300,15 +302,15 @@ impl Queue {
         pending: u64,
     ) -> Sequence {
         match self.order {
-            Order::Arrival => Sequence(self.next_sequence + pending),
-            Order::Priority(max) => {
+            DeliveryOrder::Arrival => Sequence(self.next_sequence + pending),
+            DeliveryOrder::Priority(max) => {
                 order::priority_sequence(priority.min(max), self.next_sequence + pending)
             }
-            Order::Time => {
+            DeliveryOrder::Time => {
                 Sequence(self.next_sequence.max(first_sequence_at_time(now).0) + pending)
             }
-            Order::Due => self.sequence_for_due_time(now, self.next_sequence + pending),
-            Order::Session => session_sequence(self.next_sequence + pending, priority),
+            DeliveryOrder::Due => self.sequence_for_due_time(now, self.next_sequence + pending),
+            DeliveryOrder::Session => mqtt_session_sequence(self.next_sequence + pending, priority),
         }
     }
 
@@ -316,7 +318,7 @@ impl Queue {
     /// are possible only after the counter in its low bits has wrapped.
     fn sequence_for_due_time(&self, due_at: u64, counter: u64) -> Sequence {
         let may_be_taken = counter > order::TIME_COUNTER_MASK;
-        let mut candidates = order::due_time_sequence_candidates(due_at, counter);
+        let mut candidates = order::candidate_sequences_for_time(due_at, counter);
         let free = candidates
             .find(|sequence| !may_be_taken || !self.index.has_ready_or_unacked(*sequence));
         free.unwrap_or_else(|| first_sequence_at_time(due_at))
@@ -324,7 +326,7 @@ impl Queue {
 
     /// Returns the memory allowance for a delayed message. Only the message that is due next stays
     /// in memory; the others can be read again in time.
-    pub(crate) fn memory_limit_for_delayed(&self, sequence: Sequence) -> u64 {
+    pub(crate) fn delayed_message_memory_limit(&self, sequence: Sequence) -> u64 {
         let head = self.index.head();
         if head.is_some_and(|head| sequence < head.sequence) {
             u64::MAX
@@ -359,8 +361,8 @@ impl Queue {
         let next = self.order.first_sequence_for_counter(self.next_sequence);
         let below = self.mark.finish_recovery(next);
         self.index
-            .set_delivered_before_crash(below, self.order.sent_on_arrival_mask(), next);
-        let end = self.end_offset();
+            .set_delivered_before_crash(below, self.order.sent_on_arrival_flag_mask(), next);
+        let end = self.stream_end_offset();
         if let Some(stream) = self.role.stream_mut() {
             stream.forwarded_below = end;
         }
@@ -391,13 +393,13 @@ impl Queue {
     }
 
     /// The offset of the next message of a stream.
-    pub(crate) fn end_offset(&self) -> u64 {
+    pub(crate) fn stream_end_offset(&self) -> u64 {
         self.next_sequence.saturating_sub(1)
     }
 
     /// Messages that wait for a consumer, or that a stream retains.
     pub(crate) fn ready_count(&self) -> u64 {
-        let retained = |stream: &Stream| self.end_offset().saturating_sub(stream.first);
+        let retained = |stream: &Stream| self.stream_end_offset().saturating_sub(stream.first);
         self.role
             .stream()
             .map_or_else(|| self.index.ready_count(), retained)
@@ -406,13 +408,13 @@ impl Queue {
     /// Whether this is a quorum queue with a single active consumer. As in RabbitMQ, such a queue
     /// refuses `basic.get` and ignores a consumer's `exclusive` flag.
     pub(crate) fn is_single_active_quorum(&self) -> bool {
-        self.consumers.is_single_active() && self.settings.is_quorum
+        self.consumers.is_single_active_consumer() && self.settings.is_quorum
     }
 
     /// Keeps a transient entry of a replicated shard out of the compact encoding, which would make
     /// it durable. If it became durable on the leader alone, checkpoints and later journal facts
     /// would refer to a record that followers have freed.
-    pub(crate) fn keep_entry_transient(&self, item: &mut Item) {
+    pub(crate) fn mark_entry_non_durable(&self, item: &mut QueueItem) {
         item.stays_unpacked = !item.durable && item.is_journaled() && self.is_durable();
     }
 
@@ -428,13 +430,13 @@ impl Queue {
     /// Records the delivery of an entry. Returns the journal index that must be committed before
     /// the delivery is sent, or 0 if there is none.
     #[inline]
-    pub(crate) fn record_delivery(&mut self, item: &Item) -> u64 {
+    pub(crate) fn record_delivery(&mut self, item: &QueueItem) -> u64 {
         let marked = if item.durable {
             self.mark.record_delivery(item.sequence)
         } else {
             0
         };
-        marked.max(self.moved.required_commit_index(item))
+        marked.max(self.moved.commit_index_for_delivery(item))
     }
 
     pub(crate) fn has_dead_letter_exchange(&self) -> bool {
@@ -457,14 +459,14 @@ impl Queue {
             .flat_map(PendingDeadLetters::journaled_entries);
         for (sequence, reason) in noted {
             if self.index.is_unacked_and_durable(sequence) {
-                append_to_keyed_ranges(&mut runs, reason.to_removal_reason(), sequence);
+                append_to_ranges_by_key(&mut runs, reason.to_removal_reason(), sequence);
             }
         }
         runs
     }
 
     /// Returns how many more entries may be marked for dead-lettering.
-    pub(crate) fn dead_letter_capacity(&self) -> usize {
+    pub(crate) fn remaining_dead_letter_slots(&self) -> usize {
         self.pending_dead_letters.as_deref().map_or(
             PendingDeadLetters::MAX,
             PendingDeadLetters::remaining_capacity,
@@ -491,16 +493,16 @@ impl Queue {
             let index = &self.index;
             groups.check_invariants(ready, |at| index.is_unacked(at), |at| index.is_delayed(at));
         }
-        for item in self.index.items() {
+        for item in self.index.all_items() {
             let counter = self.order.arrival_counter_of(item.sequence);
-            assert!(counter < self.next_sequence || self.delays());
+            assert!(counter < self.next_sequence || self.holds_delayed_messages());
             assert!(self.definition.durable || !item.durable);
         }
     }
 }
 
 /// Returns the definition of the internal queue for an exchange's delayed or retained messages.
-fn hidden_queue_definition(
+fn internal_queue_definition(
     exchange: &ExchangeDefinition,
     purpose: StorePurpose,
 ) -> QueueDefinition {

@@ -6,12 +6,12 @@
 //! lost in a crash does not reappear, so its delivery need not wait, except in a replicated shard:
 //! there every delivery waits for the records of its message and its entry.
 
-use super::item::Item;
+use super::item::QueueItem;
 
 /// The journal indexes that must be committed before messages moved here from other queues, as by
 /// dead-lettering, are delivered. Entries from earlier records may also wait, each for its own.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct DeliveryCommitBarrier {
+pub(crate) struct DeliveryCommitWait {
     /// The journal index of the last record that moved a message, such as a dead letter, here as a
     /// durable entry; it is its `origin`. `u64::MAX` in a replicated shard, where all entries wait.
     durable: u64,
@@ -21,21 +21,21 @@ pub(crate) struct DeliveryCommitBarrier {
     transient: u64,
 }
 
-impl DeliveryCommitBarrier {
+impl DeliveryCommitWait {
     /// Makes every later delivery wait until the journal record of its message is committed.
-    pub(crate) fn require_commit_for_all_entries(&mut self) {
+    pub(crate) fn hold_deliveries_until_commit(&mut self) {
         self.durable = u64::MAX;
     }
 
     /// Makes deliveries wait for the journal record at `index`, with which a replicated shard added
     /// entries that refer to already stored messages.
-    pub(crate) fn require_commit_of_added_entries(&mut self, index: u64) {
-        self.require_commit_of_transfer(false, index);
+    pub(crate) fn wait_for_enqueue_commit(&mut self, index: u64) {
+        self.wait_for_queue_move_commit(false, index);
     }
 
     /// Notes the journal index of the record that moved a message here from another queue, so that
     /// its delivery waits for the commit. `durable` says whether the new entry is in the journal.
-    pub(crate) fn require_commit_of_transfer(&mut self, durable: bool, index: u64) {
+    pub(crate) fn wait_for_queue_move_commit(&mut self, durable: bool, index: u64) {
         let last = if durable {
             &mut self.durable
         } else {
@@ -45,13 +45,13 @@ impl DeliveryCommitBarrier {
     }
 
     /// Returns the journal index that must be committed before a transient entry is delivered.
-    pub(crate) fn index_for_transient_entries(&self) -> u64 {
+    pub(crate) fn commit_index_for_transient(&self) -> u64 {
         self.transient
     }
 
     /// Returns the journal index that must be committed before this entry is delivered.
     #[inline]
-    pub(crate) fn required_commit_index(&self, item: &Item) -> u64 {
+    pub(crate) fn commit_index_for_delivery(&self, item: &QueueItem) -> u64 {
         if self.durable == u64::MAX && item.is_journaled() {
             item.origin.index.max(self.transient)
         } else if !item.durable {

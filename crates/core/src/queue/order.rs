@@ -16,7 +16,7 @@ use crate::mqtt::SESSION_FLAG_BITS;
 
 /// The order in which a queue delivers its entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Order {
+pub(crate) enum DeliveryOrder {
     /// First in, first out.
     #[default]
     Arrival,
@@ -51,7 +51,7 @@ const CANDIDATES_PER_MILLISECOND: u64 = 64;
 /// messages of a transaction get adjacent ones.
 const CANDIDATE_STEP: u64 = 65_521;
 
-impl Order {
+impl DeliveryOrder {
     /// Returns the order of a queue with this maximum priority.
     pub(crate) fn for_max_priority(max: u8) -> Self {
         match max {
@@ -97,7 +97,7 @@ impl Order {
     }
 
     /// Returns the sequence bits that mark an entry as sent immediately on arrival.
-    pub(crate) fn sent_on_arrival_mask(self) -> u64 {
+    pub(crate) fn sent_on_arrival_flag_mask(self) -> u64 {
         match self {
             Self::Arrival | Self::Time | Self::Priority(_) | Self::Due => 0,
             Self::Session => SENT_ON_ARRIVAL,
@@ -106,13 +106,13 @@ impl Order {
 }
 
 /// Returns the sequence of an MQTT session entry with this counter and these flags.
-pub(crate) fn session_sequence(counter: u64, flags: u8) -> Sequence {
+pub(crate) fn mqtt_session_sequence(counter: u64, flags: u8) -> Sequence {
     Sequence(counter << SESSION_FLAG_BITS | u64::from(flags) & ((1 << SESSION_FLAG_BITS) - 1))
 }
 
 /// Returns candidate sequences for a message due at `time`. The first is almost always free, but
 /// the 22-bit counter wraps around.
-pub(crate) fn due_time_sequence_candidates(
+pub(crate) fn candidate_sequences_for_time(
     time: u64,
     counter: u64,
 ) -> impl Iterator<Item = Sequence> {
@@ -160,7 +160,7 @@ mod tests {
             let key = |(priority, counter): (u8, u64)| (u8::MAX - priority, counter);
             let sequence = |(priority, counter)| priority_sequence(priority, counter);
             prop_assert_eq!(sequence(a).cmp(&sequence(b)), key(a).cmp(&key(b)));
-            prop_assert_eq!(Order::for_max_priority(9).arrival_counter_of(sequence(a)), a.1);
+            prop_assert_eq!(DeliveryOrder::for_max_priority(9).arrival_counter_of(sequence(a)), a.1);
             prop_assert_eq!(first_sequence_of_priority(sequence(a)), sequence((a.0, 0)).0);
         }
     }
@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn without_priorities_the_counter_is_the_sequence() {
         assert_eq!(
-            Order::for_max_priority(0).arrival_counter_of(Sequence(77)),
+            DeliveryOrder::for_max_priority(0).arrival_counter_of(Sequence(77)),
             77
         );
     }

@@ -17,8 +17,8 @@ use menzil_model::{QueueId, Sequence};
 /// Dead letters or delayed messages that target queues refused, in one ordered wait list for each
 /// target queue.
 #[derive(Debug, Default)]
-pub(crate) struct TargetWaitLists {
-    lists: BTreeMap<QueueId, WaitList>,
+pub(crate) struct RefusedMessageLists {
+    lists: BTreeMap<QueueId, RefusedMessageList>,
     times: BTreeSet<(u64, QueueId)>,
     waits: BTreeSet<(Sequence, QueueId)>,
     /// The target queues whose waiting messages are being read from disk.
@@ -26,7 +26,7 @@ pub(crate) struct TargetWaitLists {
 }
 
 #[derive(Debug)]
-struct WaitList {
+struct RefusedMessageList {
     entries: BTreeSet<Sequence>,
     try_at: u64,
     /// The number of waiting messages to read from disk at once.
@@ -40,7 +40,7 @@ const COUNT_MAX: usize = 65_536;
 /// The maximum number of refused messages for one target queue that are read from disk at once.
 const READ_BATCH_MAX: usize = 256;
 
-impl TargetWaitLists {
+impl RefusedMessageLists {
     /// Returns how many more refused messages may be held, over all target queues.
     pub(crate) fn remaining_capacity(&self) -> usize {
         COUNT_MAX.saturating_sub(self.waits.len())
@@ -53,10 +53,14 @@ impl TargetWaitLists {
     /// Returns the target queues that a message must wait for if it has to reach all of `targets`
     /// or none. If an earlier message waits for any target, these are all targets with waiting
     /// messages; otherwise there are none.
-    pub(crate) fn blocking_targets(&self, sequence: Sequence, targets: &[QueueId]) -> Vec<QueueId> {
+    pub(crate) fn blocking_target_queues(
+        &self,
+        sequence: Sequence,
+        targets: &[QueueId],
+    ) -> Vec<QueueId> {
         if !targets
             .iter()
-            .any(|by| self.has_earlier_message(*by, sequence))
+            .any(|by| self.has_earlier_waiting_message(*by, sequence))
         {
             return Vec::new();
         }
@@ -65,14 +69,14 @@ impl TargetWaitLists {
     }
 
     /// Whether a message before `sequence` is waiting for room in target queue `by`.
-    pub(crate) fn has_earlier_message(&self, by: QueueId, sequence: Sequence) -> bool {
+    pub(crate) fn has_earlier_waiting_message(&self, by: QueueId, sequence: Sequence) -> bool {
         let first = self.lists.get(&by).and_then(|line| line.entries.first());
         first.is_some_and(|first| *first < sequence)
     }
 
     /// Makes the message wait for exactly these target queues; an empty slice removes it. A queue
     /// that had no waiting messages is retried at `next_retry_at`.
-    pub(crate) fn set_awaited_queues(
+    pub(crate) fn set_queues_to_wait_for(
         &mut self,
         sequence: Sequence,
         queues: &[QueueId],
@@ -87,7 +91,7 @@ impl TargetWaitLists {
         for by in queues {
             let line = self.lists.entry(*by).or_insert_with(|| {
                 self.times.insert((try_at, *by));
-                WaitList {
+                RefusedMessageList {
                     entries: BTreeSet::new(),
                     try_at,
                     read_batch_size: 1,
@@ -111,7 +115,7 @@ impl TargetWaitLists {
         } else {
             // Retry this target queue now: its next waiting message may have been blocked only by
             // the removed one.
-            self.retry_target_now(by);
+            self.retry_target_queue_now(by);
         }
     }
 
@@ -131,7 +135,7 @@ impl TargetWaitLists {
     /// Postpones the retry for target queue `by`, which refused its first waiting message again.
     /// Returns the entries whose messages may have been read into memory.
     pub(crate) fn postpone_retry(&mut self, by: QueueId, try_at: u64) -> Vec<Sequence> {
-        let read = self.entries_to_read(by);
+        let read = self.entries_to_read_from_disk(by);
         self.set_retry_time(by, try_at);
         if let Some(line) = self.lists.get_mut(&by) {
             line.read_batch_size = 1;
@@ -140,7 +144,7 @@ impl TargetWaitLists {
     }
 
     /// Returns the next batch of entries that wait for target queue `by`, to be read from disk.
-    pub(crate) fn entries_to_read(&self, by: QueueId) -> Vec<Sequence> {
+    pub(crate) fn entries_to_read_from_disk(&self, by: QueueId) -> Vec<Sequence> {
         let line = self.lists.get(&by);
         let run = line.map(|line| line.entries.iter().copied().take(line.read_batch_size));
         run.into_iter().flatten().collect()
@@ -148,7 +152,7 @@ impl TargetWaitLists {
 
     /// Records that the first message waiting for target queue `by` is being read from disk. It is
     /// retried when the read completes, or at `next_retry_at`.
-    pub(crate) fn record_read_started(&mut self, by: QueueId, try_at: u64) {
+    pub(crate) fn record_disk_read_started(&mut self, by: QueueId, try_at: u64) {
         self.set_retry_time(by, try_at);
         if !self.read.contains(&by) {
             self.read.push(by);
@@ -156,21 +160,21 @@ impl TargetWaitLists {
     }
 
     /// Whether a refused message is being read from disk to be offered to its target queue again.
-    pub(crate) fn is_reading(&self) -> bool {
+    pub(crate) fn is_reading_from_disk(&self) -> bool {
         !self.read.is_empty()
     }
 
     /// Schedules an immediate retry for the target queues whose waiting messages were being read
     /// from disk.
-    pub(crate) fn read_completed(&mut self) {
+    pub(crate) fn record_disk_read_completed(&mut self) {
         for by in std::mem::take(&mut self.read) {
-            self.retry_target_now(by);
+            self.retry_target_queue_now(by);
         }
     }
 
     /// Schedules an immediate retry of the messages that wait for target queue `by`, because it has
     /// room again.
-    pub(crate) fn retry_target_now(&mut self, by: QueueId) {
+    pub(crate) fn retry_target_queue_now(&mut self, by: QueueId) {
         self.set_retry_time(by, 0);
     }
 
@@ -191,8 +195,8 @@ mod tests {
     const B: QueueId = QueueId(2);
 
     /// Tries every due message and returns the accepted ones.
-    fn try_all(
-        overdue: &mut TargetWaitLists,
+    fn retry_all_due_messages(
+        overdue: &mut RefusedMessageLists,
         now: u64,
         takes: impl Fn(QueueId, u64) -> bool,
     ) -> Vec<u64> {
@@ -200,7 +204,7 @@ mod tests {
         while let Some((by, sequence)) = overdue.next_due_retry(now) {
             if takes(by, sequence.0) {
                 taken.push(sequence.0);
-                overdue.set_awaited_queues(sequence, &[], 0);
+                overdue.set_queues_to_wait_for(sequence, &[], 0);
             } else {
                 overdue.postpone_retry(by, now + 10);
             }
@@ -210,23 +214,26 @@ mod tests {
 
     #[test]
     fn each_queue_has_its_own_ordered_wait_list() {
-        let mut overdue = TargetWaitLists::default();
+        let mut overdue = RefusedMessageLists::default();
         for sequence in [5, 1, 3] {
-            overdue.set_awaited_queues(Sequence(sequence), &[A], 10);
-            overdue.set_awaited_queues(Sequence(sequence + 1), &[B], 10);
+            overdue.set_queues_to_wait_for(Sequence(sequence), &[A], 10);
+            overdue.set_queues_to_wait_for(Sequence(sequence + 1), &[B], 10);
         }
         assert_eq!(overdue.next_retry_at(), Some(10));
-        assert!(try_all(&mut overdue, 9, |_, _| true).is_empty());
-        assert_eq!(try_all(&mut overdue, 10, |by, _| by == B), [2, 4, 6]);
-        assert_eq!(overdue.next_retry_at(), Some(20));
-        overdue.retry_target_now(B);
-        overdue.retry_target_now(A);
+        assert!(retry_all_due_messages(&mut overdue, 9, |_, _| true).is_empty());
         assert_eq!(
-            try_all(&mut overdue, 11, |_, sequence| sequence < 4),
+            retry_all_due_messages(&mut overdue, 10, |by, _| by == B),
+            [2, 4, 6]
+        );
+        assert_eq!(overdue.next_retry_at(), Some(20));
+        overdue.retry_target_queue_now(B);
+        overdue.retry_target_queue_now(A);
+        assert_eq!(
+            retry_all_due_messages(&mut overdue, 11, |_, sequence| sequence < 4),
             [1, 3]
         );
         assert_eq!(overdue.remaining_capacity(), COUNT_MAX - 1);
-        overdue.set_awaited_queues(Sequence(5), &[], 0);
+        overdue.set_queues_to_wait_for(Sequence(5), &[], 0);
         assert_eq!(
             (overdue.next_retry_at(), overdue.remaining_capacity()),
             (None, COUNT_MAX)
@@ -235,21 +242,21 @@ mod tests {
 
     #[test]
     fn read_batches_grow_while_messages_are_accepted() {
-        let mut overdue = TargetWaitLists::default();
+        let mut overdue = RefusedMessageLists::default();
         for sequence in 0..100 {
-            overdue.set_awaited_queues(Sequence(sequence), &[A], 10);
+            overdue.set_queues_to_wait_for(Sequence(sequence), &[A], 10);
         }
         let mut runs = Vec::new();
         for sequence in 0..4 {
-            runs.push(overdue.entries_to_read(A).len());
-            overdue.set_awaited_queues(Sequence(sequence), &[], 0);
+            runs.push(overdue.entries_to_read_from_disk(A).len());
+            overdue.set_queues_to_wait_for(Sequence(sequence), &[], 0);
         }
         assert_eq!(runs, [1, 2, 4, 8]);
         assert_eq!(overdue.postpone_retry(A, 20).len(), 16);
-        assert_eq!(overdue.entries_to_read(A), [Sequence(4)]);
-        overdue.record_read_started(A, 30);
+        assert_eq!(overdue.entries_to_read_from_disk(A), [Sequence(4)]);
+        overdue.record_disk_read_started(A, 30);
         assert_eq!(overdue.next_due_retry(29), None);
-        overdue.read_completed();
+        overdue.record_disk_read_completed();
         assert_eq!(overdue.next_due_retry(0), Some((A, Sequence(4))));
     }
 }

@@ -9,10 +9,10 @@ use std::sync::Arc;
 use menzil_model::fact::{Packed, Packing, StoredEntry};
 
 use super::history::DeliveryHistory;
-use super::index::for_each_record_of_entry;
-use super::item::Item;
+use super::index::for_each_journal_record_of;
+use super::item::QueueItem;
 use crate::api::is_paged;
-use crate::memory::{PageBudget, StoredPage};
+use crate::memory::{IndexMemoryBudget, StoredIndexPage};
 
 /// The usual upper bound on the encoded size of a queue entry.
 pub(crate) const ENTRY_PACKED_BYTES: u64 = 24;
@@ -22,21 +22,21 @@ const PAGE_OVERHEAD_BYTES: u64 = 16;
 
 /// An encoded block of queue entries, with later insertions and delivery counts. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct PackedPage {
-    page: StoredPage,
+pub(crate) struct EncodedIndexPage {
+    page: StoredIndexPage,
     /// Entries inserted since the page was encoded, in insertion order. Shared with checkpoints.
     added: Option<Arc<Packing>>,
     history: Option<Arc<DeliveryHistory>>,
 }
 
-impl PackedPage {
+impl EncodedIndexPage {
     pub(crate) fn new(
         packed: Packed,
         history: Option<DeliveryHistory>,
-        page_budget: &Arc<PageBudget>,
+        page_budget: &Arc<IndexMemoryBudget>,
     ) -> Self {
         Self {
-            page: page_budget.store_page(packed),
+            page: page_budget.store_index_page(packed),
             added: None,
             history: history.map(Arc::new),
         }
@@ -56,25 +56,25 @@ impl PackedPage {
     }
 
     /// Buffers an inserted queue entry, so that the page need not be encoded again.
-    pub(crate) fn add(&mut self, entry: &StoredEntry) {
+    pub(crate) fn buffer_insertion(&mut self, entry: &StoredEntry) {
         Arc::make_mut(self.added.get_or_insert_default()).add(entry);
     }
 
     /// Returns the number of queue entries inserted since the page was encoded.
-    pub(crate) fn buffered_entry_count(&self) -> usize {
+    pub(crate) fn buffered_insertion_count(&self) -> usize {
         self.added.as_ref().map_or(0, |added| added.len())
     }
 
-    fn buffered_entries(&self) -> impl Iterator<Item = StoredEntry> {
+    fn buffered_insertions(&self) -> impl Iterator<Item = StoredEntry> {
         self.added.iter().flat_map(|added| added.entries())
     }
 
     /// Calls `each` with all entries, in order.
-    pub(crate) fn for_each(&self, mut each: impl FnMut(StoredEntry)) {
-        let mut added: Vec<StoredEntry> = self.buffered_entries().collect();
+    pub(crate) fn for_each_entry(&self, mut each: impl FnMut(StoredEntry)) {
+        let mut added: Vec<StoredEntry> = self.buffered_insertions().collect();
         added.sort_unstable_by_key(|entry| entry.sequence);
         let mut added = added.into_iter().peekable();
-        for entry in self.page.load_packed().entries() {
+        for entry in self.page.load_encoded_entries().entries() {
             while let Some(before) = added.next_if(|added| added.sequence < entry.sequence) {
                 each(before);
             }
@@ -83,63 +83,63 @@ impl PackedPage {
         added.for_each(each);
     }
 
-    /// Like [`PackedPage::for_each`], with each entry's redelivered flag and delivery counts.
-    /// `durable` says whether the queue is durable.
-    pub(crate) fn for_each_item(&self, durable: bool, mut each: impl FnMut(Item)) {
+    /// Like [`EncodedIndexPage::for_each_entry`], with each entry's redelivered flag and delivery
+    /// counts. `durable` says whether the queue is durable.
+    pub(crate) fn for_each_item(&self, durable: bool, mut each: impl FnMut(QueueItem)) {
         let Some(history) = &self.history else {
-            return self.for_each(|entry| each(Item::from_stored_entry(entry, durable)));
+            return self.for_each_entry(|entry| each(QueueItem::from_stored_entry(entry, durable)));
         };
-        let mut restore = history.item_restorer();
-        self.for_each(|entry| each(restore(Item::from_stored_entry(entry, durable))));
+        let mut restore = history.delivery_count_restorer();
+        self.for_each_entry(|entry| each(restore(QueueItem::from_stored_entry(entry, durable))));
     }
 
     /// Encodes all queue entries of the page together, including the buffered insertions.
-    pub(crate) fn to_packed(&self) -> Option<Packed> {
+    pub(crate) fn encode_all_entries(&self) -> Option<Packed> {
         if self.added.is_none() {
-            return Some(self.page.load_packed());
+            return Some(self.page.load_encoded_entries());
         }
         let mut entries = Vec::new();
-        self.for_each(|entry| entries.push(entry));
+        self.for_each_entry(|entry| entries.push(entry));
         Packed::pack(entries.into_iter())
     }
 
     /// Calls `each` with the first index and the count of the journal records that the entries
     /// reference, in no particular order. Returns whether any entry's message is paged out instead.
-    pub(crate) fn for_each_referenced_record(&self, each: &mut dyn FnMut(u64, u64)) -> bool {
+    pub(crate) fn for_each_journal_reference(&self, each: &mut dyn FnMut(u64, u64)) -> bool {
         let mut has_paged = false;
-        self.page.load_packed().needs(&mut |first, count| {
+        self.page.load_encoded_entries().needs(&mut |first, count| {
             if is_paged(first) {
                 has_paged = true;
             } else {
                 each(first, count);
             }
         });
-        for entry in self.buffered_entries() {
+        for entry in self.buffered_insertions() {
             has_paged |= is_paged(entry.origin.index);
-            for_each_record_of_entry(&Item::from_stored_entry(entry, true), each);
+            for_each_journal_record_of(&QueueItem::from_stored_entry(entry, true), each);
         }
         has_paged
     }
 
     /// Returns the approximate size of the encoded entries in bytes, including buffered insertions,
     /// whether in memory or on disk.
-    pub(crate) fn bytes(&self) -> u64 {
-        let added = self.buffered_entry_count() as u64;
-        self.page.bytes() + PAGE_OVERHEAD_BYTES + added * ENTRY_PACKED_BYTES
+    pub(crate) fn size_bytes(&self) -> u64 {
+        let added = self.buffered_insertion_count() as u64;
+        self.page.size_bytes() + PAGE_OVERHEAD_BYTES + added * ENTRY_PACKED_BYTES
     }
 
     /// Returns the approximate number of bytes in memory.
     pub(crate) fn bytes_in_memory(&self) -> u64 {
-        self.bytes()
+        self.size_bytes()
             - if self.page.is_in_memory() {
                 0
             } else {
-                self.page.bytes()
+                self.page.size_bytes()
             }
     }
 
     /// Starts reading the encoded entries from disk, because they will be needed soon.
-    pub(crate) fn prefetch(&self) {
-        self.page.prefetch();
+    pub(crate) fn prefetch_from_disk(&self) {
+        self.page.prefetch_from_disk();
     }
 }

@@ -11,13 +11,13 @@ use menzil_model::Sequence;
 use menzil_model::fact::{Packed, PackedSummary};
 
 use super::history::DeliveryHistory;
-use super::item::{Item, LoadedItem};
-use super::packed_page::PackedPage;
-use crate::memory::PageBudget;
+use super::item::{LoadedItem, QueueItem};
+use super::packed_page::EncodedIndexPage;
+use crate::memory::IndexMemoryBudget;
 
 /// A block of consecutive entries of a queue, with their count and sizes.
 #[derive(Clone, Debug)]
-pub(crate) struct Page {
+pub(crate) struct IndexPage {
     pub(crate) first: Sequence,
     pub(crate) last: Sequence,
     pub(crate) count: u64,
@@ -28,23 +28,23 @@ pub(crate) struct Page {
     pub(crate) content_bytes: u64,
     /// Memory used by messages that exist only in memory.
     pub(crate) transient_bytes: u64,
-    pub(crate) form: PageForm,
+    pub(crate) form: IndexPageContent,
 }
 
 /// How an index page stores its queue entries.
 #[derive(Clone, Debug)]
-pub(crate) enum PageForm {
+pub(crate) enum IndexPageContent {
     /// A compact encoding, used when all messages are on disk and none is in memory.
-    Packed(PackedPage),
+    Packed(EncodedIndexPage),
     /// A plain list, in which entries may have their message in memory.
     Plain(Arc<Vec<LoadedItem>>),
 }
 
-impl PageForm {
+impl IndexPageContent {
     /// The durable entries that have a delivery count, in order.
-    pub(crate) fn items_with_delivery_count(&self) -> Vec<Item> {
+    pub(crate) fn items_with_delivery_count(&self) -> Vec<QueueItem> {
         let mut items = Vec::new();
-        let mut add = |item: Item| items.extend(item.has_delivery_counts().then_some(item));
+        let mut add = |item: QueueItem| items.extend(item.has_delivery_counts().then_some(item));
         match self {
             Self::Packed(page) if page.entries_with_delivery_count() == 0 => {}
             Self::Packed(page) => page.for_each_item(true, add),
@@ -54,26 +54,26 @@ impl PageForm {
     }
 }
 
-impl Page {
+impl IndexPage {
     /// Builds an index page from queue entries, encoded if possible; `None` if there are none.
     pub(crate) fn from_entries(
         entries: Vec<LoadedItem>,
-        page_budget: &Arc<PageBudget>,
+        page_budget: &Arc<IndexMemoryBudget>,
     ) -> Option<Self> {
-        if entries.iter().all(Self::is_packable) {
+        if entries.iter().all(Self::can_be_stored_compactly) {
             let packed = Packed::pack(entries.iter().map(|loaded| loaded.item.to_stored_entry()))?;
             let summary = packed.summary();
             let history = DeliveryHistory::from_items(entries.iter().map(|loaded| &loaded.item));
-            return Some(Self::from_packed_page(
-                PackedPage::new(packed, history, page_budget),
+            return Some(Self::from_encoded_page(
+                EncodedIndexPage::new(packed, history, page_budget),
                 summary,
             ));
         }
-        Self::new_unpacked(entries)
+        Self::new_decoded(entries)
     }
 
     /// Builds an index page that holds its entries in a plain list; `None` if there are none.
-    pub(crate) fn new_unpacked(entries: Vec<LoadedItem>) -> Option<Self> {
+    pub(crate) fn new_decoded(entries: Vec<LoadedItem>) -> Option<Self> {
         Some(Self {
             first: entries.first()?.sequence(),
             last: entries.last()?.sequence(),
@@ -83,25 +83,25 @@ impl Page {
             expires_first: entries.iter().filter_map(|e| e.item.expires_at).min(),
             content_bytes: entries.iter().map(LoadedItem::evictable_bytes).sum(),
             transient_bytes: entries.iter().map(|e| e.item.memory_only_bytes()).sum(),
-            form: PageForm::Plain(Arc::new(entries)),
+            form: IndexPageContent::Plain(Arc::new(entries)),
         })
     }
 
     /// Whether the message is only on disk, and its entry may be compactly encoded.
-    pub(crate) fn is_packable(loaded: &LoadedItem) -> bool {
-        loaded.content.is_none() && loaded.item.is_packable()
+    pub(crate) fn can_be_stored_compactly(loaded: &LoadedItem) -> bool {
+        loaded.content.is_none() && loaded.item.can_be_stored_compactly()
     }
 
     /// Builds an index page from queue entries that are already encoded, as in a checkpoint.
-    pub(crate) fn from_packed(
+    pub(crate) fn from_encoded_entries(
         packed: Packed,
         summary: PackedSummary,
-        page_budget: &Arc<PageBudget>,
+        page_budget: &Arc<IndexMemoryBudget>,
     ) -> Self {
-        Self::from_packed_page(PackedPage::new(packed, None, page_budget), summary)
+        Self::from_encoded_page(EncodedIndexPage::new(packed, None, page_budget), summary)
     }
 
-    fn from_packed_page(page: PackedPage, summary: PackedSummary) -> Self {
+    fn from_encoded_page(page: EncodedIndexPage, summary: PackedSummary) -> Self {
         Self {
             first: summary.first,
             last: summary.last,
@@ -111,7 +111,7 @@ impl Page {
             expires_first: summary.expires_first,
             content_bytes: 0,
             transient_bytes: 0,
-            form: PageForm::Packed(page),
+            form: IndexPageContent::Packed(page),
         }
     }
 
@@ -124,41 +124,41 @@ impl Page {
     pub(crate) fn take_entries(&mut self, durable: bool) -> Vec<LoadedItem> {
         let count = usize::try_from(self.count).unwrap_or_default();
         match &mut self.form {
-            PageForm::Packed(page) => {
+            IndexPageContent::Packed(page) => {
                 let mut entries = Vec::with_capacity(count);
                 page.for_each_item(durable, |item| entries.push(LoadedItem::new(item, None)));
                 entries
             }
-            PageForm::Plain(entries) => Arc::unwrap_or_clone(std::mem::take(entries)),
+            IndexPageContent::Plain(entries) => Arc::unwrap_or_clone(std::mem::take(entries)),
         }
     }
 
-    pub(crate) fn append_to(self, list: &mut VecDeque<LoadedItem>, durable: bool) {
+    pub(crate) fn append_entries_to(self, list: &mut VecDeque<LoadedItem>, durable: bool) {
         list.reserve(usize::try_from(self.count).unwrap_or_default());
         match self.form {
-            PageForm::Packed(page) => {
+            IndexPageContent::Packed(page) => {
                 page.for_each_item(durable, |item| list.push_back(LoadedItem::new(item, None)));
             }
-            PageForm::Plain(entries) => list.extend(Arc::unwrap_or_clone(entries)),
+            IndexPageContent::Plain(entries) => list.extend(Arc::unwrap_or_clone(entries)),
         }
     }
 
     /// Iterates over copies of the entries.
-    pub(crate) fn items(&self, durable: bool) -> Box<dyn Iterator<Item = Item> + '_> {
+    pub(crate) fn items(&self, durable: bool) -> Box<dyn Iterator<Item = QueueItem> + '_> {
         match &self.form {
-            PageForm::Packed(page) => {
+            IndexPageContent::Packed(page) => {
                 let mut items = Vec::new();
                 page.for_each_item(durable, |item| items.push(item));
                 Box::new(items.into_iter())
             }
-            PageForm::Plain(entries) => Box::new(entries.iter().map(|loaded| loaded.item)),
+            IndexPageContent::Plain(entries) => Box::new(entries.iter().map(|loaded| loaded.item)),
         }
     }
 
     /// Starts reading the page's entries from disk, because they will be needed soon.
-    pub(crate) fn prefetch(&self) {
-        if let PageForm::Packed(page) = &self.form {
-            page.prefetch();
+    pub(crate) fn prefetch_from_disk(&self) {
+        if let IndexPageContent::Packed(page) = &self.form {
+            page.prefetch_from_disk();
         }
     }
 }

@@ -6,9 +6,12 @@ use std::collections::VecDeque;
 
 use menzil_model::fact::{Origin, StoredEntry};
 
-use super::{Item, PackedPage, Page, PageForm, RemovalSink, for_each_record_of_entry};
+use super::{
+    EncodedIndexPage, IndexPage, IndexPageContent, QueueItem, RemovedEntryVisitor,
+    for_each_journal_record_of,
+};
 use crate::api::{Log, is_paged};
-use crate::memory::PageBudget;
+use crate::memory::IndexMemoryBudget;
 
 /// The most index pages of purged entries whose references to journal records are released in one
 /// batch.
@@ -21,27 +24,27 @@ const PAGED_AT_ONCE: usize = 16_384;
 /// References to journal records and paged-out messages that removed entries held and that are
 /// still to be released, so that the disk space can be reclaimed.
 #[derive(Debug, Default)]
-pub(crate) struct ReferencesToRelease {
+pub(crate) struct JournalReferencesToRelease {
     /// The shard has finished recovery and is in service. Before that, references to journal
     /// records are not released.
     active: bool,
     /// Ranges of journal records whose reference counts are each to be decremented by one: the
     /// first index and the count.
     runs: Vec<(u64, u64)>,
-    pages: VecDeque<PackedPage>,
+    pages: VecDeque<EncodedIndexPage>,
     /// Paged-out messages whose reference counts are each to be decremented by one.
     paged: Vec<Origin>,
 }
 
-impl ReferencesToRelease {
+impl JournalReferencesToRelease {
     /// Starts releasing the references that removed entries hold to journal records.
-    pub(crate) fn start_releasing_records(&mut self) {
+    pub(crate) fn enable_reference_release(&mut self) {
         self.active = true;
     }
 
     /// Schedules the release of one reference to each of the `count` journal records starting at
     /// index `first`.
-    fn add_record_range(&mut self, first: u64, count: u64) {
+    fn add_journal_record_range(&mut self, first: u64, count: u64) {
         match self.runs.last_mut() {
             Some(last) if last.0 + last.1 == first => last.1 += count,
             _ => self.runs.push((first, count)),
@@ -51,37 +54,41 @@ impl ReferencesToRelease {
     /// Schedules the decrement of the reference count that a removed entry held on its stored
     /// message.
     #[inline]
-    pub(crate) fn add_removed_entry(&mut self, item: &Item) {
+    pub(crate) fn add_removed_entry(&mut self, item: &QueueItem) {
         if !item.is_on_disk() {
             return;
         }
         if item.is_paged_out() {
             self.paged.push(item.origin);
         } else if self.active {
-            for_each_record_of_entry(item, &mut |first, count| {
-                self.add_record_range(first, count);
+            for_each_journal_record_of(item, &mut |first, count| {
+                self.add_journal_record_range(first, count);
             });
         }
     }
 
-    fn add_removed_page(&mut self, page: Page) {
+    fn add_removed_index_page(&mut self, page: IndexPage) {
         match page.form {
-            PageForm::Packed(page) if self.active => self.pages.push_back(page),
-            PageForm::Packed(_) => {}
-            PageForm::Plain(entries) => entries
+            IndexPageContent::Packed(page) if self.active => self.pages.push_back(page),
+            IndexPageContent::Packed(_) => {}
+            IndexPageContent::Plain(entries) => entries
                 .iter()
                 .for_each(|loaded| self.add_removed_entry(&loaded.item)),
         }
     }
 
     /// Whether purged entries remain whose references to stored messages a later
-    /// [`ReferencesToRelease::release_next_batch`] must release.
-    pub(crate) fn has_pending(&self) -> bool {
+    /// [`JournalReferencesToRelease::release_next_batch`] must release.
+    pub(crate) fn has_pending_releases(&self) -> bool {
         !self.pages.is_empty()
     }
 
     /// Releases the next batch of references to journal records and paged-out messages.
-    pub(crate) fn release_next_batch(&mut self, log: &mut dyn Log, page_budget: &PageBudget) {
+    pub(crate) fn release_next_batch(
+        &mut self,
+        log: &mut dyn Log,
+        page_budget: &IndexMemoryBudget,
+    ) {
         let mut release = |first, count| match count {
             1 => log.release(first, 1),
             _ => log.release_run(first, count),
@@ -93,8 +100,8 @@ impl ReferencesToRelease {
             let Some(page) = self.pages.pop_front() else {
                 break;
             };
-            if page.for_each_referenced_record(&mut release) {
-                page.for_each(|StoredEntry { origin, .. }| {
+            if page.for_each_journal_reference(&mut release) {
+                page.for_each_entry(|StoredEntry { origin, .. }| {
                     self.paged.extend(is_paged(origin.index).then_some(origin));
                 });
                 if self.paged.len() >= PAGED_AT_ONCE {
@@ -103,7 +110,7 @@ impl ReferencesToRelease {
             }
         }
         if !self.paged.is_empty()
-            && let Some(pager) = page_budget.pager()
+            && let Some(pager) = page_budget.message_pager()
         {
             pager.release(&std::mem::take(&mut self.paged));
         }
@@ -115,19 +122,19 @@ impl ReferencesToRelease {
 
 /// Counts the entries removed from one queue and schedules the release of their references to
 /// stored messages.
-pub(crate) struct RemovalCounter<'a> {
+pub(crate) struct RemovedEntryCounter<'a> {
     pub(crate) count: u64,
-    pub(crate) releases: &'a mut ReferencesToRelease,
+    pub(crate) releases: &'a mut JournalReferencesToRelease,
 }
 
-impl RemovalSink for RemovalCounter<'_> {
-    fn entry(&mut self, item: &Item) {
+impl RemovedEntryVisitor for RemovedEntryCounter<'_> {
+    fn on_entry_removed(&mut self, item: &QueueItem) {
         self.count += 1;
         self.releases.add_removed_entry(item);
     }
 
-    fn page(&mut self, page: Page) {
+    fn on_index_page_removed(&mut self, page: IndexPage) {
         self.count += page.count;
-        self.releases.add_removed_page(page);
+        self.releases.add_removed_index_page(page);
     }
 }

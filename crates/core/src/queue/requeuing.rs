@@ -33,7 +33,7 @@ impl Queue {
     }
 
     /// Takes the next deferred requeue, with the time at which it was requested.
-    pub(crate) fn next_requeue(&mut self) -> Option<(DeferredRequeue, u64)> {
+    pub(crate) fn take_next_deferred_requeue(&mut self) -> Option<(DeferredRequeue, u64)> {
         let returning = self.requeuing.as_deref_mut()?;
         let next = returning
             .requeues

@@ -8,7 +8,7 @@ use crate::mqtt::Session;
 
 /// What a queue is used for. The role is set when the queue is created, and never changes.
 #[derive(Debug)]
-pub(crate) enum Role {
+pub(crate) enum QueueRole {
     /// A classic or quorum queue.
     Classic,
     /// The messages of an MQTT session.
@@ -33,7 +33,7 @@ pub(crate) struct RetentionState {
     pub(crate) readers: usize,
 }
 
-impl Role {
+impl QueueRole {
     /// Whether the queue is visible to AMQP clients, policies and management listings.
     pub(crate) fn is_visible_to_clients(&self) -> bool {
         matches!(
@@ -47,11 +47,11 @@ impl Role {
         matches!(self, Self::Stream(_))
     }
 
-    pub(crate) fn is_hidden_exchange_queue(&self) -> bool {
+    pub(crate) fn is_delay_or_retention_queue(&self) -> bool {
         matches!(self, Self::RetentionStore(_) | Self::DelayStore)
     }
 
-    pub(crate) fn is_collection_backlog(&self) -> bool {
+    pub(crate) fn is_database_ingest_queue(&self) -> bool {
         matches!(self, Self::CollectionBacklog)
     }
 

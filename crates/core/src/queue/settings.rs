@@ -147,7 +147,7 @@ impl Settings {
     }
 
     /// Whether this count or size of ready entries exceeds a length limit.
-    pub(crate) fn exceeds_limit(&self, count: u64, bytes: u64) -> bool {
+    pub(crate) fn exceeds_length_limit(&self, count: u64, bytes: u64) -> bool {
         self.length_max.is_some_and(|max| count > max)
             || self.bytes_max.is_some_and(|max| bytes > max)
     }
@@ -155,7 +155,7 @@ impl Settings {
 
 /// Arguments that take part in redeclare equivalence, in the order in which RabbitMQ compares
 /// them on queues of that type.
-pub(crate) fn equivalence_arguments(queue_type: &str) -> &'static [&'static str] {
+pub(crate) fn arguments_compared_on_redeclare(queue_type: &str) -> &'static [&'static str] {
     if queue_type == "stream" {
         return &[
             "x-max-length-bytes",

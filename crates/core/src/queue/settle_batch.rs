@@ -42,7 +42,7 @@ impl SettleBatch {
     }
 
     /// Records that a client settled all entries in a range.
-    pub(crate) fn add_range(&mut self, queue: QueueId, range: Range, why: Why) {
+    pub(crate) fn add_settled_range(&mut self, queue: QueueId, range: Range, why: Why) {
         self.has_client_request = true;
         if let Some((last_queue, last_why, ranges)) = self.runs.last_mut()
             && (*last_queue, *last_why) == (queue, why)
@@ -58,7 +58,7 @@ impl SettleBatch {
         self.add_settlement(queue, sequence, Why::Acknowledged);
     }
 
-    pub(crate) fn add_requeued(&mut self, queue: QueueId, returned: Returned) {
+    pub(crate) fn add_requeued_entry(&mut self, queue: QueueId, returned: Returned) {
         self.has_client_request = true;
         match self.requeued.last_mut() {
             Some((last, entries)) if *last == queue && entries.len() < RANGES_MAX => {
@@ -71,14 +71,14 @@ impl SettleBatch {
     /// Records that an entry waits to be dead-lettered, after those recorded earlier.
     pub(crate) fn add_dead_letter(&mut self, queue: QueueId, sequence: Sequence, why: Why) {
         self.has_client_request = true;
-        append_to_keyed_ranges(&mut self.dead_letters, (queue, why), sequence);
+        append_to_ranges_by_key(&mut self.dead_letters, (queue, why), sequence);
     }
 
     fn add_settlement(&mut self, queue: QueueId, sequence: Sequence, why: Why) {
         let recent = self.runs.len().saturating_sub(RUNS_SEARCHED_MAX);
         let mut runs = self.runs.iter_mut().skip(recent);
         if let Some((_, _, ranges)) = runs.find(|(q, w, _)| *q == queue && *w == why)
-            && try_append(ranges, sequence)
+            && try_append_sequence(ranges, sequence)
         {
             return;
         }
@@ -89,11 +89,11 @@ impl SettleBatch {
     /// Writes the batch if it contains a change that a client requested.
     pub(crate) fn write_unless_only_auto_acks(&mut self, log: &mut dyn Log) {
         if self.has_client_request {
-            self.write(log);
+            self.write_to_journal(log);
         }
     }
 
-    pub(crate) fn write(&mut self, log: &mut dyn Log) {
+    pub(crate) fn write_to_journal(&mut self, log: &mut dyn Log) {
         self.has_client_request = false;
         for (queue, entries) in self.requeued.drain(..) {
             self.written = log.append_lazy(&Fact::Returned { queue, entries });
@@ -109,14 +109,14 @@ impl SettleBatch {
 
 /// Appends `sequence` to the last element of `runs` if that has the key `of`, or else starts a new
 /// element. This preserves insertion order.
-pub(crate) fn append_to_keyed_ranges<T: PartialEq>(
+pub(crate) fn append_to_ranges_by_key<T: PartialEq>(
     runs: &mut Vec<(T, Ranges)>,
     of: T,
     sequence: Sequence,
 ) {
     if let Some((last_of, ranges)) = runs.last_mut()
         && *last_of == of
-        && try_append(ranges, sequence)
+        && try_append_sequence(ranges, sequence)
     {
         return;
     }
@@ -126,7 +126,7 @@ pub(crate) fn append_to_keyed_ranges<T: PartialEq>(
 /// Appends `sequence` to ascending ranges. Returns false if it is out of order or the ranges are
 /// full.
 #[inline]
-fn try_append(ranges: &mut Ranges, sequence: Sequence) -> bool {
+fn try_append_sequence(ranges: &mut Ranges, sequence: Sequence) -> bool {
     try_append_range(ranges, single_range(sequence))
 }
 

@@ -4,14 +4,14 @@ use menzil_model::Sequence;
 use menzil_model::fact::{Range, Returned, Why};
 
 use super::Queue;
-use super::releases::ReferencesToRelease;
+use super::releases::JournalReferencesToRelease;
 use super::settle_batch::SettleBatch;
 use crate::memory::MessagePool;
 use crate::mqtt::SESSION_FLAG_BITS;
 
 /// The parts of the shard that must be updated when an entry is settled.
 pub(crate) struct SettleContext<'a> {
-    pub(crate) releases: &'a mut ReferencesToRelease,
+    pub(crate) releases: &'a mut JournalReferencesToRelease,
     pub(crate) pool: &'a mut MessagePool,
     pub(crate) settle_batch: &'a mut SettleBatch,
 }
@@ -34,7 +34,7 @@ impl Queue {
 
     /// Like [`Queue::acknowledge`], for an MQTT session. Consecutive entries are journaled as one
     /// range, although the QoS flags in their sequence numbers leave gaps between them.
-    pub(crate) fn acknowledge_in_session(
+    pub(crate) fn acknowledge_in_mqtt_session(
         &mut self,
         sequence: Sequence,
         settled: &mut SettleContext<'_>,
@@ -42,9 +42,9 @@ impl Queue {
         let durable = self.settle(sequence, settled);
         if durable == Some(true) {
             let id = self.definition.id;
-            settled.settle_batch.add_range(
+            settled.settle_batch.add_settled_range(
                 id,
-                sequences_with_any_mqtt_flags(sequence),
+                sequence_range_ignoring_flags(sequence),
                 Why::Acknowledged,
             );
         }
@@ -73,14 +73,14 @@ impl Queue {
     fn settle(&mut self, sequence: Sequence, settled: &mut SettleContext<'_>) -> Option<bool> {
         let (releases, pool) = (&mut *settled.releases, &mut *settled.pool);
         let durable = self.index.settle(sequence, releases, pool)?;
-        self.record_group_settlement(sequence);
+        self.settle_in_message_group(sequence);
         self.counters.acknowledged += 1;
         Some(durable)
     }
 
     /// Updates the message groups after an unacknowledged entry was settled.
     #[inline]
-    pub(crate) fn record_group_settlement(&mut self, sequence: Sequence) {
+    pub(crate) fn settle_in_message_group(&mut self, sequence: Sequence) {
         if let Some(groups) = &mut self.groups {
             groups.record_settlement(sequence);
         }
@@ -133,7 +133,7 @@ impl Queue {
 
 /// Returns the range of sequence numbers that differ from this MQTT session entry's only in the low
 /// bits for QoS and flags. Only one of them is in use.
-pub(crate) fn sequences_with_any_mqtt_flags(sequence: Sequence) -> Range {
+pub(crate) fn sequence_range_ignoring_flags(sequence: Sequence) -> Range {
     let flags = (1 << SESSION_FLAG_BITS) - 1;
     Range {
         first: Sequence(sequence.0 & !flags),

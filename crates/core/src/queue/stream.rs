@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use menzil_model::Name;
 use menzil_model::fact::{LastPublish, StreamChange};
 
-use crate::api::forwarding::{hash, is_link_name};
+use crate::api::forwarding::{hash_with_seed, is_link_name};
 
 /// The maximum number of named publishers, named consumers, or shovel and federation links that one
 /// stream remembers.
@@ -45,7 +45,7 @@ pub(crate) struct Stream {
 }
 
 impl Stream {
-    pub(crate) fn apply(&mut self, index: u64, change: StreamChange) {
+    pub(crate) fn apply_change(&mut self, index: u64, change: StreamChange) {
         self.index = self.index.max(index);
         match change {
             StreamChange::Offsets { first, last_entry } => {
@@ -54,7 +54,7 @@ impl Stream {
             StreamChange::Publisher { name, last } => {
                 insert_or_remove(&mut self.publishers, name, last);
             }
-            StreamChange::Consumer { name, offset } => match link_name_from_owner_key(&name) {
+            StreamChange::Consumer { name, offset } => match parse_offset_owner_key(&name) {
                 Some(link) => insert_or_remove(&mut self.owners, link, offset),
                 None => insert_or_remove(&mut self.consumers, name, offset),
             },
@@ -64,7 +64,7 @@ impl Stream {
 
     /// Returns the changes that restore this state from a checkpoint. They are applied after the
     /// stream's entries.
-    pub(crate) fn into_changes(self) -> impl Iterator<Item = StreamChange> {
+    pub(crate) fn into_checkpoint_changes(self) -> impl Iterator<Item = StreamChange> {
         let (first, last_entry) = (self.first, self.last_entry);
         let publishers =
             (self.publishers.into_iter()).map(|(name, last)| StreamChange::Publisher {
@@ -75,8 +75,8 @@ impl Stream {
             name,
             offset: Some(offset),
         });
-        let owners =
-            (self.owners.into_iter()).map(|(link, owner)| offset_owner_change(&link, Some(owner)));
+        let owners = (self.owners.into_iter())
+            .map(|(link, owner)| set_offset_owner_change(&link, Some(owner)));
         [StreamChange::Offsets { first, last_entry }]
             .into_iter()
             .chain(publishers)
@@ -94,12 +94,12 @@ impl Stream {
 
 /// Returns the hash that identifies a user as the owner of a stored stream offset.
 pub(crate) fn offset_owner_hash(user: &Name) -> u64 {
-    hash(0, user.as_bytes())
+    hash_with_seed(0, user.as_bytes())
 }
 
 /// Returns the change that sets or removes the user who owns the stored offset of a shovel or
 /// federation link.
-pub(crate) fn offset_owner_change(link: &Name, owner: Option<u64>) -> StreamChange {
+pub(crate) fn set_offset_owner_change(link: &Name, owner: Option<u64>) -> StreamChange {
     StreamChange::Consumer {
         name: Name::cut(&[OWNER_PREFIX, link.as_bytes()].concat()),
         offset: owner,
@@ -108,7 +108,7 @@ pub(crate) fn offset_owner_change(link: &Name, owner: Option<u64>) -> StreamChan
 
 /// Returns the shovel or federation link's name, if this is the pseudo-consumer name under which
 /// the owner of its stream offset is stored.
-pub(crate) fn link_name_from_owner_key(name: &Name) -> Option<Name> {
+pub(crate) fn parse_offset_owner_key(name: &Name) -> Option<Name> {
     let link = name.as_bytes().strip_prefix(OWNER_PREFIX)?;
     is_link_name(link).then(|| Name::cut(link))
 }

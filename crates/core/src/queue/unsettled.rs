@@ -18,14 +18,14 @@ const SLACK: usize = 32;
 
 /// Unacknowledged entries, by sequence.
 #[derive(Debug, Default)]
-pub(crate) struct Unsettled {
+pub(crate) struct UnackedEntries {
     slots: VecDeque<(Sequence, Option<LoadedItem>)>,
     live: usize,
     body_bytes: u64,
     late: BTreeMap<Sequence, LoadedItem>,
 }
 
-impl Unsettled {
+impl UnackedEntries {
     pub(crate) fn len(&self) -> u64 {
         (self.live + self.late.len()) as u64
     }
@@ -53,7 +53,7 @@ impl Unsettled {
     }
 
     pub(crate) fn get(&self, sequence: Sequence) -> Option<&LoadedItem> {
-        let at = self.position(sequence);
+        let at = self.position_of(sequence);
         self.slots
             .get(at)
             .filter(|(other, _)| *other == sequence)
@@ -62,14 +62,14 @@ impl Unsettled {
     }
 
     pub(crate) fn get_mut(&mut self, sequence: Sequence) -> Option<&mut LoadedItem> {
-        let at = self.position(sequence);
+        let at = self.position_of(sequence);
         let slot = self.slots.get_mut(at);
         slot.filter(|(other, _)| *other == sequence)
             .and_then(|(_, loaded)| loaded.as_mut())
             .or_else(|| self.late.get_mut(&sequence))
     }
 
-    fn position(&self, sequence: Sequence) -> usize {
+    fn position_of(&self, sequence: Sequence) -> usize {
         match (self.slots.front(), self.slots.back()) {
             (Some((first, _)), _) if *first == sequence => 0,
             (_, Some((last, _))) if *last == sequence => self.slots.len() - 1,
@@ -79,7 +79,7 @@ impl Unsettled {
 
     /// Calls a closure on an entry in place, then removes the entry.
     #[inline]
-    pub(crate) fn remove_with<R>(
+    pub(crate) fn inspect_and_remove<R>(
         &mut self,
         sequence: Sequence,
         visit: impl FnOnce(&mut LoadedItem) -> R,
@@ -95,7 +95,7 @@ impl Unsettled {
             self.live -= 1;
             let is_live = matches!(self.slots.front(), Some((_, Some(_))));
             if !is_live || self.slots.len() > 2 * self.live + SLACK {
-                self.remove_gaps();
+                self.remove_empty_slots();
             }
             return Some(seen);
         }
@@ -103,7 +103,7 @@ impl Unsettled {
     }
 
     pub(crate) fn remove(&mut self, sequence: Sequence) -> Option<LoadedItem> {
-        let at = self.position(sequence);
+        let at = self.position_of(sequence);
         let slot = self
             .slots
             .get_mut(at)
@@ -111,7 +111,7 @@ impl Unsettled {
         if let Some(loaded) = slot.and_then(|(_, loaded)| loaded.take()) {
             self.live -= 1;
             self.body_bytes -= loaded.item.extent.body_bytes;
-            self.remove_gaps();
+            self.remove_empty_slots();
             return Some(loaded);
         }
         self.remove_out_of_order_entry(sequence)
@@ -143,10 +143,10 @@ impl Unsettled {
                     .for_each(&mut removed);
             }
         }
-        self.remove_gaps();
+        self.remove_empty_slots();
     }
 
-    fn remove_gaps(&mut self) {
+    fn remove_empty_slots(&mut self) {
         while matches!(self.slots.front(), Some((_, None))) {
             self.slots.pop_front();
         }
@@ -179,7 +179,7 @@ impl Unsettled {
     }
 
     /// Iterates over all entries, roughly from the most recently delivered to the oldest.
-    pub(crate) fn newest_first(&mut self) -> impl Iterator<Item = &mut LoadedItem> {
+    pub(crate) fn iter_newest_first(&mut self) -> impl Iterator<Item = &mut LoadedItem> {
         let slots = self
             .slots
             .iter_mut()
@@ -189,14 +189,14 @@ impl Unsettled {
 
     /// Returns the entries from sequence `first` onward as two ordered iterators: those delivered
     /// in order, and those redelivered after later ones.
-    pub(crate) fn starting_at(
+    pub(crate) fn iter_from(
         &self,
         first: Sequence,
     ) -> (
         impl Iterator<Item = &LoadedItem>,
         impl Iterator<Item = &LoadedItem>,
     ) {
-        let slots = self.slots.range(self.position(first)..);
+        let slots = self.slots.range(self.position_of(first)..);
         let late = self.late.range(first..).map(|(_, loaded)| loaded);
         (slots.filter_map(|(_, loaded)| loaded.as_ref()), late)
     }

@@ -43,7 +43,7 @@ impl DeduplicationWindows {
     }
 
     /// Returns the window for durable or for transient messages.
-    pub(crate) fn for_durability(&self, durable: bool) -> &DeduplicationWindow {
+    pub(crate) fn window_for_durability(&self, durable: bool) -> &DeduplicationWindow {
         if durable {
             &self.durable
         } else {
@@ -98,16 +98,16 @@ impl DeduplicationWindow {
         now: u64,
         rule: &Deduplication,
     ) -> Option<&DeduplicationEntry> {
-        let number = self.latest_key_number(key)?;
-        let seen = self.entry_by_number(number)?;
-        let is_among_last = self.next_key_number() - number + pending <= rule.size;
+        let number = self.latest_arrival_number(key)?;
+        let seen = self.entry_by_arrival_number(number)?;
+        let is_among_last = self.next_arrival_number() - number + pending <= rule.size;
         let is_young = now < seen.at.saturating_add(rule.age);
         (is_among_last && is_young).then_some(seen)
     }
 
     /// Adds a key, and removes keys that can no longer match.
     pub(crate) fn add(&mut self, seen: DeduplicationEntry, rule: &Deduplication) {
-        let number = self.next_key_number();
+        let number = self.next_arrival_number();
         if self.tail.len() == BLOCK_KEYS {
             let piece = std::mem::take(&mut self.tail);
             self.blocks.push_back(Arc::new(piece));
@@ -119,19 +119,21 @@ impl DeduplicationWindow {
         self.tail.push(seen);
         self.add_to_hash_table(seen.key, number);
         while self.len() > rule.size {
-            self.remove_first();
+            self.remove_oldest_key();
         }
         for _ in 0..EXPIRED_PER_ADD_MAX {
-            let first = self.entry_by_number(self.first).map(|first| first.at);
+            let first = self
+                .entry_by_arrival_number(self.first)
+                .map(|first| first.at);
             if first.is_none_or(|at| seen.at < at.saturating_add(rule.age)) {
                 break;
             }
-            self.remove_first();
+            self.remove_oldest_key();
         }
     }
 
     pub(crate) fn len(&self) -> u64 {
-        self.next_key_number() - self.first
+        self.next_arrival_number() - self.first
     }
 
     /// Returns a snapshot of the window, for a checkpoint.
@@ -144,12 +146,12 @@ impl DeduplicationWindow {
         }
     }
 
-    fn next_key_number(&self) -> u64 {
+    fn next_arrival_number(&self) -> u64 {
         let full = self.blocks.len() * BLOCK_KEYS;
         self.start + (full + self.tail.len()) as u64
     }
 
-    fn entry_by_number(&self, number: u64) -> Option<&DeduplicationEntry> {
+    fn entry_by_arrival_number(&self, number: u64) -> Option<&DeduplicationEntry> {
         let position = usize::try_from(number.checked_sub(self.start)?).ok()?;
         let (piece, within) = (position / BLOCK_KEYS, position % BLOCK_KEYS);
         match self.blocks.get(piece) {
@@ -159,22 +161,22 @@ impl DeduplicationWindow {
         }
     }
 
-    fn latest_key_number(&self, key: MessageKey) -> Option<u64> {
+    fn latest_arrival_number(&self, key: MessageKey) -> Option<u64> {
         let (part, hash) = partition_and_hash(key, self.numbers.len());
         let numbers = self.numbers.get(part)?;
         let is_it = |low: &u32| {
-            self.entry_by_number(self.expand_key_number(*low))
+            self.entry_by_arrival_number(self.widen_arrival_number(*low))
                 .is_some_and(|seen| seen.key == key)
         };
         numbers
             .find(hash, is_it)
-            .map(|low| self.expand_key_number(*low))
+            .map(|low| self.widen_arrival_number(*low))
     }
 
     /// Reconstructs a key's 64-bit arrival number from the low 32 bits in the hash table: the first
     /// number at or after `first` that has these bits.
-    fn expand_key_number(&self, low: u32) -> u64 {
-        self.first + u64::from(low.wrapping_sub(low_bits(self.first)))
+    fn widen_arrival_number(&self, low: u32) -> u64 {
+        self.first + u64::from(low.wrapping_sub(low_32_bits(self.first)))
     }
 
     fn add_to_hash_table(&mut self, key: MessageKey, number: u64) {
@@ -183,29 +185,29 @@ impl DeduplicationWindow {
             return;
         };
         let key_at = |low: &u32| {
-            self.entry_by_number(self.expand_key_number(*low))
+            self.entry_by_arrival_number(self.widen_arrival_number(*low))
                 .map(|seen| seen.key)
         };
         if let Some(low) = numbers.find_mut(hash, |low| key_at(low) == Some(key)) {
-            *low = low_bits(number);
+            *low = low_32_bits(number);
         } else {
             let hash_at = |low: &u32| key_at(low).map_or(0, hash_of);
-            numbers.insert_unique(hash, low_bits(number), hash_at);
+            numbers.insert_unique(hash, low_32_bits(number), hash_at);
         }
         if let Some(table) = self.numbers.get_mut(part) {
             *table = numbers;
         }
     }
 
-    fn remove_first(&mut self) {
+    fn remove_oldest_key(&mut self) {
         let number = self.first;
-        let Some(key) = self.entry_by_number(number).map(|seen| seen.key) else {
+        let Some(key) = self.entry_by_arrival_number(number).map(|seen| seen.key) else {
             return;
         };
         let (part, hash) = partition_and_hash(key, self.numbers.len());
         if let Some(numbers) = self.numbers.get_mut(part)
             // If the key arrived again later, the hash table must keep that occurrence.
-            && let Ok(occupied) = numbers.find_entry(hash, |low| *low == low_bits(number))
+            && let Ok(occupied) = numbers.find_entry(hash, |low| *low == low_32_bits(number))
         {
             occupied.remove();
         }
@@ -222,14 +224,14 @@ impl DeduplicationWindow {
     pub(crate) fn check_invariants(&self) {
         let noted: usize = self.numbers.iter().map(HashTable::len).sum();
         assert!(noted as u64 <= self.len(), "keys are noted twice");
-        assert!(self.first >= self.start && self.first <= self.next_key_number());
+        assert!(self.first >= self.start && self.first <= self.next_arrival_number());
         for low in self.numbers.iter().flatten() {
-            let number = self.expand_key_number(*low);
-            let seen = self.entry_by_number(number);
+            let number = self.widen_arrival_number(*low);
+            let seen = self.entry_by_arrival_number(number);
             assert!(seen.is_some(), "key {number} is not there");
             let key = seen.map(|seen| seen.key);
             assert_eq!(
-                key.and_then(|key| self.latest_key_number(key)),
+                key.and_then(|key| self.latest_arrival_number(key)),
                 Some(number)
             );
         }
@@ -247,7 +249,7 @@ fn hash_of(key: MessageKey) -> u64 {
     u64::try_from(key.0 >> 64).unwrap_or_default()
 }
 
-fn low_bits(number: u64) -> u32 {
+fn low_32_bits(number: u64) -> u32 {
     u32::try_from(number & u64::from(u32::MAX)).unwrap_or_default()
 }
 
@@ -289,7 +291,7 @@ mod tests {
 
     use super::*;
 
-    fn rule(size: u64, age: u64) -> Deduplication {
+    fn deduplication_settings(size: u64, age: u64) -> Deduplication {
         Deduplication {
             header: None,
             size,
@@ -297,13 +299,13 @@ mod tests {
         }
     }
 
-    fn spread(number: u64) -> MessageKey {
+    fn key_from_number(number: u64) -> MessageKey {
         MessageKey(u128::from(number).wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835))
     }
 
-    fn seen(number: u64, at: u64) -> DeduplicationEntry {
+    fn entry_from_number(number: u64, at: u64) -> DeduplicationEntry {
         DeduplicationEntry {
-            key: spread(number),
+            key: key_from_number(number),
             at,
             index: at,
         }
@@ -318,17 +320,17 @@ mod tests {
             keys in 1_u64..2000,
             steps in prop::collection::vec((any::<u64>(), 0_u64..3, 0_u64..3), 1..2500),
         ) {
-            let rule = rule(size, age);
+            let rule = deduplication_settings(size, age);
             let (mut window, mut list, mut now) = (DeduplicationWindow::new(size), Vec::new(), 1000);
             for (at, (number, later, pending)) in steps.into_iter().enumerate() {
                 now += later;
                 let number = number % keys;
-                let found = window.find(spread(number), pending, now, &rule).copied();
+                let found = window.find(key_from_number(number), pending, now, &rule).copied();
                 let among = list.iter().rev().take(usize::try_from(size - pending.min(size)).unwrap());
-                let last = among.copied().find(|one: &DeduplicationEntry| one.key == spread(number));
+                let last = among.copied().find(|one: &DeduplicationEntry| one.key == key_from_number(number));
                 prop_assert_eq!(found, last.filter(|one| now < one.at + age), "step {}", at);
-                window.add(seen(number, now), &rule);
-                list.push(seen(number, now));
+                window.add(entry_from_number(number, now), &rule);
+                list.push(entry_from_number(number, now));
                 prop_assert!(window.len() <= size);
                 if at % 100 == 0 {
                     window.check_invariants();
@@ -347,10 +349,10 @@ mod tests {
     #[test]
     fn a_key_takes_at_most_48_bytes() {
         for size in [10_000, 123_456, 1 << 18] {
-            let rule = rule(size, u64::MAX);
+            let rule = deduplication_settings(size, u64::MAX);
             let mut window = DeduplicationWindow::new(size);
             for number in 0..2 * size + 1000 {
-                window.add(seen(number, number), &rule);
+                window.add(entry_from_number(number, number), &rule);
             }
             assert_eq!(window.len(), size);
             let pieces = window.blocks.iter().map(|piece| piece.capacity());
@@ -368,13 +370,13 @@ mod tests {
 
     #[test]
     fn expired_keys_free_their_memory() {
-        let rule = rule(100_000, 10);
+        let rule = deduplication_settings(100_000, 10);
         let mut window = DeduplicationWindow::new(rule.size);
         for number in 0..50_000 {
-            window.add(seen(number, 0), &rule);
+            window.add(entry_from_number(number, 0), &rule);
         }
         for number in 0..20_000 {
-            window.add(seen(number, 10 + number), &rule);
+            window.add(entry_from_number(number, 10 + number), &rule);
         }
         assert_eq!(window.len(), 10);
         assert!(window.blocks.len() <= 1);

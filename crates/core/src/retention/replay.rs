@@ -69,7 +69,7 @@ pub(crate) struct Replay {
 
 impl ReplayRequester {
     /// Returns a requester that needs no reply, for a binding imported from a definitions file.
-    pub(crate) fn without_client() -> Self {
+    pub(crate) fn without_client_channel() -> Self {
         Self {
             channel: None,
             nowait: true,

@@ -66,8 +66,8 @@ pub(crate) struct Route {
 impl Route {
     /// Whether this route is valid for the publish.
     #[inline]
-    pub(crate) fn is_valid_for(&self, generation: u64, publish: &PublishRef<'_>) -> bool {
-        let (properties, exchange, routing_key) = self.envelope_parts();
+    pub(crate) fn is_valid_for_publish(&self, generation: u64, publish: &PublishRef<'_>) -> bool {
+        let (properties, exchange, routing_key) = self.properties_exchange_and_key();
         self.generation == generation
             && routing_key == publish.routing_key
             && properties == publish.properties
@@ -76,7 +76,7 @@ impl Route {
 
     /// Splits `envelope` into properties, exchange and routing key.
     #[inline]
-    fn envelope_parts(&self) -> (&[u8], &[u8], &[u8]) {
+    fn properties_exchange_and_key(&self) -> (&[u8], &[u8], &[u8]) {
         let properties_end = self.properties_bytes.min(self.envelope.len());
         let (properties, rest) = self.envelope.split_at(properties_end);
         let (exchange, routing_key) = rest.split_at(self.exchange_bytes.min(rest.len()));
@@ -85,8 +85,8 @@ impl Route {
 
     /// Whether the publish has the same properties as the last one, so that they need no parsing.
     #[inline]
-    pub(crate) fn has_properties_of(&self, publish: &PublishRef<'_>) -> bool {
-        let (properties, ..) = self.envelope_parts();
+    pub(crate) fn has_same_properties(&self, publish: &PublishRef<'_>) -> bool {
+        let (properties, ..) = self.properties_exchange_and_key();
         self.number != 0 && properties == publish.properties
     }
 
@@ -99,7 +99,7 @@ impl Route {
         generation: u64,
         publish: &PublishRef<'_>,
     ) -> bool {
-        let same_properties = self.has_properties_of(publish);
+        let same_properties = self.has_same_properties(publish);
         self.number = number;
         self.generation = generation;
         self.targets.clear();
@@ -110,7 +110,7 @@ impl Route {
         self.notes.clear();
         self.retains = false;
         self.is_fast_path = false;
-        let (_, exchange, _) = self.envelope_parts();
+        let (_, exchange, _) = self.properties_exchange_and_key();
         if same_properties && exchange == publish.exchange {
             let prefix = self.properties_bytes + self.exchange_bytes;
             self.envelope.truncate(prefix);
@@ -139,13 +139,13 @@ impl Route {
             + self.replies.len()
     }
 
-    pub(crate) fn queues(&self) -> impl Iterator<Item = QueueId> + '_ {
+    pub(crate) fn target_queues(&self) -> impl Iterator<Item = QueueId> + '_ {
         self.targets.iter().map(|(queue, _)| *queue)
     }
 
     /// Finishes the route by deciding whether the fast path applies.
     #[inline]
-    pub(crate) fn decide_fast_path(&mut self) {
+    pub(crate) fn update_fast_path_eligibility(&mut self) {
         self.is_fast_path = self.is_unlimited
             && self.reply_to_properties.is_none()
             && self.stored_properties.is_none()
@@ -156,17 +156,17 @@ impl Route {
 
     /// Fills in the route from a cache entry.
     #[inline]
-    pub(crate) fn fill_from(&mut self, cached: CachedRoute) {
+    pub(crate) fn fill_from_cached_route(&mut self, cached: CachedRoute) {
         self.targets.push((cached.queue, cached.slot));
         self.exchange = cached.exchange;
         self.atomic = cached.atomic;
         self.is_unlimited = cached.is_unlimited;
-        self.is_durable = cached.journals_message(self.persistent);
+        self.is_durable = cached.writes_message_to_journal(self.persistent);
         self.has_ttl_or_order = self.ttl.is_some() || cached.has_ttl_or_order;
     }
 
     /// Prevents reuse of the route, because an identical publish may be routed differently.
-    pub(crate) fn prevent_reuse(&mut self) {
+    pub(crate) fn mark_uncacheable(&mut self) {
         self.generation = NEVER;
     }
 

@@ -41,7 +41,7 @@ pub(crate) struct CachedRoute {
 impl CachedRoute {
     /// Whether a message with this delivery mode is written to the journal.
     #[inline]
-    pub(crate) fn journals_message(&self, is_persistent: bool) -> bool {
+    pub(crate) fn writes_message_to_journal(&self, is_persistent: bool) -> bool {
         publish_rules::is_persistent(is_persistent && self.is_durable, || self.is_quorum)
     }
 }
@@ -50,7 +50,7 @@ impl CachedRoute {
 #[derive(Debug, Default)]
 pub(crate) struct RouteCache {
     /// The hash buckets, each a group of slots. Their number is zero or a power of two.
-    groups: Vec<[Slot; GROUP_SLOTS]>,
+    groups: Vec<[RouteCacheSlot; GROUP_SLOTS]>,
     /// For each slot, a part of its key's hash.
     tags: Vec<[u16; GROUP_SLOTS]>,
     /// Valid routes evicted since the table last grew.
@@ -61,7 +61,7 @@ pub(crate) struct RouteCache {
 /// One cached route. The fields that most lookups read fit in one cache line.
 #[derive(Clone, Copy, Debug)]
 #[repr(C, align(64))]
-struct Slot {
+struct RouteCacheSlot {
     generation: u64,
     /// `None` if the slot is vacant.
     cached: Option<CachedRoute>,
@@ -71,7 +71,7 @@ struct Slot {
     text: [u8; TEXT_BYTES_MAX],
 }
 
-impl Slot {
+impl RouteCacheSlot {
     const VACANT: Self = Self {
         generation: 0,
         cached: None,
@@ -80,7 +80,11 @@ impl Slot {
         text: [0; TEXT_BYTES_MAX],
     };
 
-    fn new(generation: u64, (exchange, routing_key): Key<'_>, cached: CachedRoute) -> Option<Self> {
+    fn new(
+        generation: u64,
+        (exchange, routing_key): RouteCacheKey<'_>,
+        cached: CachedRoute,
+    ) -> Option<Self> {
         let mut text = [0; TEXT_BYTES_MAX];
         let (first, rest) = text.split_at_mut_checked(exchange.len())?;
         first.copy_from_slice(exchange);
@@ -96,7 +100,7 @@ impl Slot {
     }
 
     #[inline]
-    fn has_key(&self, (exchange, routing_key): Key<'_>) -> bool {
+    fn has_key(&self, (exchange, routing_key): RouteCacheKey<'_>) -> bool {
         usize::from(self.exchange_bytes) == exchange.len()
             && usize::from(self.routing_key_bytes) == routing_key.len()
             && (self.text.strip_prefix(exchange)).is_some_and(|rest| rest.starts_with(routing_key))
@@ -104,13 +108,13 @@ impl Slot {
 }
 
 /// Exchange and routing key.
-type Key<'a> = (&'a [u8], &'a [u8]);
+type RouteCacheKey<'a> = (&'a [u8], &'a [u8]);
 
 impl RouteCache {
     /// The cached route, if it is still valid.
     #[inline]
-    pub(crate) fn find(&self, generation: u64, key: Key<'_>) -> Option<CachedRoute> {
-        let (at, tag) = self.set_index_and_hash_tag(key)?;
+    pub(crate) fn find(&self, generation: u64, key: RouteCacheKey<'_>) -> Option<CachedRoute> {
+        let (at, tag) = self.bucket_and_tag_of_key(key)?;
         let (group, tags) = (self.groups.get(at)?, self.tags.get(at)?);
         let mut slots = group.iter().zip(tags);
         let (slot, _) = slots.find(|(slot, other)| **other == tag && slot.has_key(key))?;
@@ -126,10 +130,14 @@ impl RouteCache {
     /// Prefetches the slots of several keys into the processor's cache, and calls `each` with their
     /// routes. Keys are not compared, so the routes are only hints for further prefetching.
     #[inline]
-    pub(crate) fn prefetch(&self, keys: &[Key<'_>], each: impl FnMut(CachedRoute)) {
+    pub(crate) fn prefetch_into_cpu_cache(
+        &self,
+        keys: &[RouteCacheKey<'_>],
+        each: impl FnMut(CachedRoute),
+    ) {
         let mut slots = [None; KEYS_AT_ONCE];
         for (found, key) in slots.iter_mut().zip(keys) {
-            *found = self.set_index_and_hash_tag(*key).and_then(|(at, tag)| {
+            *found = self.bucket_and_tag_of_key(*key).and_then(|(at, tag)| {
                 let (group, tags) = (self.groups.get(at)?, self.tags.get(at)?);
                 group.get(tags.iter().position(|other| *other == tag)?)
             });
@@ -139,15 +147,15 @@ impl RouteCache {
     }
 
     /// Caches a route, unless its key is too long.
-    pub(crate) fn insert(&mut self, generation: u64, key: Key<'_>, cached: CachedRoute) {
-        let Some(slot) = Slot::new(generation, key, cached) else {
+    pub(crate) fn insert(&mut self, generation: u64, key: RouteCacheKey<'_>, cached: CachedRoute) {
+        let Some(slot) = RouteCacheSlot::new(generation, key, cached) else {
             return;
         };
         let may_grow = self.groups.len() < GROUPS_MAX;
         if self.groups.is_empty() || may_grow && self.evictions > self.groups.len() {
             self.grow();
         }
-        let Some((at, tag)) = self.set_index_and_hash_tag(key) else {
+        let Some((at, tag)) = self.bucket_and_tag_of_key(key) else {
             return;
         };
         let (Some(group), Some(tags)) = (self.groups.get_mut(at), self.tags.get_mut(at)) else {
@@ -167,7 +175,7 @@ impl RouteCache {
     /// Doubles the table and empties it. Routes that are still in use will be cached again.
     fn grow(&mut self) {
         let count = (2 * self.groups.len()).clamp(GROUPS_MIN, GROUPS_MAX);
-        self.groups = vec![[Slot::VACANT; GROUP_SLOTS]; count];
+        self.groups = vec![[RouteCacheSlot::VACANT; GROUP_SLOTS]; count];
         self.tags = vec![[0; GROUP_SLOTS]; count];
         self.evictions = 0;
     }
@@ -175,7 +183,10 @@ impl RouteCache {
     /// Returns the index of the key's group of slots, and the hash tag that identifies the key
     /// within it.
     #[inline]
-    fn set_index_and_hash_tag(&self, (exchange, routing_key): Key<'_>) -> Option<(usize, u16)> {
+    fn bucket_and_tag_of_key(
+        &self,
+        (exchange, routing_key): RouteCacheKey<'_>,
+    ) -> Option<(usize, u16)> {
         let mut hasher = self.hasher.build_hasher();
         hasher.write(exchange);
         hasher.write(routing_key);
@@ -217,7 +228,7 @@ mod tests {
 
     #[test]
     fn a_slot_is_two_cache_lines() {
-        assert_eq!(size_of::<Slot>(), 128);
+        assert_eq!(size_of::<RouteCacheSlot>(), 128);
     }
 
     #[test]

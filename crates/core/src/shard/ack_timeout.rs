@@ -5,7 +5,7 @@ use menzil_model::{DeliveryTag, QueueId};
 
 use super::expire::EXPIRED_PER_CALL;
 use super::method::NO_METHOD;
-use super::settle::Settler;
+use super::settle::DeliverySettler;
 use super::{Clients, Queues, Shard};
 use crate::api::{ChannelKey, Context, Output, Refusal};
 use crate::delivery::{ChannelMode, Consumer, ConsumerId, Delivery, Settlement};
@@ -70,12 +70,12 @@ impl Shard {
                 (self.clients.consumers.get(&first)).and_then(|late| late.ack_timeout.as_ref());
             let refusal = Refusal::ConsumerTimeout {
                 channel: key.channel,
-                timeout: watch.map_or(0, |watch| watch.limit()),
+                timeout: watch.map_or(0, |watch| watch.timeout_ms()),
             };
             self.refuse_request(cx, key, refusal, NO_METHOD);
             return;
         }
-        let mut back = channel.deliveries.replace_with_placeholders(is_late);
+        let mut back = channel.deliveries.take_leaving_placeholders(is_late);
         if let ChannelMode::Transaction(transaction) = &mut channel.mode {
             let settles = transaction
                 .settles
@@ -84,7 +84,7 @@ impl Shard {
             back.extend(
                 settles
                     .filter(|held| is_late(held))
-                    .map(Delivery::replace_with_placeholder),
+                    .map(Delivery::take_leaving_placeholder),
             );
         }
         channel.consumer_unacked -= back.len() as u64;
@@ -92,12 +92,12 @@ impl Shard {
             if let Some(consumer) = self.clients.consumers.get(id) {
                 let consumer_tag = consumer.tag.clone();
                 let output = Output::Cancelled { consumer_tag };
-                cx.send(consumer.channel, self.topology_index, output);
+                cx.send_to_channel(consumer.channel, self.topology_index, output);
                 self.remove_consumer(cx, *id);
             }
         }
         for delivery in back {
-            self.settler()
+            self.delivery_settler()
                 .apply_settlement(cx, &delivery, Settlement::Requeue);
         }
         self.clients.schedule_channel_queues(&mut self.queues, key);
@@ -105,7 +105,7 @@ impl Shard {
 
     /// Closes a bounded number of channels whose `basic.get` deliveries have timed out, since there
     /// is no consumer to cancel.
-    pub(super) fn time_out_gets(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn time_out_unacked_basic_gets(&mut self, cx: &mut Context<'_>) {
         let due = (self.clients.channel_timers.iter()).take_while(|(at, _)| *at <= cx.now);
         let due: Vec<(u64, ChannelKey)> = due.take(EXPIRED_PER_CALL).copied().collect();
         for (at, key) in due {
@@ -115,7 +115,7 @@ impl Shard {
                 continue;
             };
             gets.timer = None;
-            gets.retain(|queue| self.queues.by_id.contains_key(queue));
+            gets.retain_queues(|queue| self.queues.by_id.contains_key(queue));
             match gets.deadline() {
                 None => {}
                 Some((at, timeout)) if at <= cx.now => {
@@ -134,7 +134,7 @@ impl Shard {
     }
 }
 
-impl Settler<'_> {
+impl DeliverySettler<'_> {
     /// Removes a consumer and its timer from the shard.
     pub(super) fn take_consumer(&mut self, id: ConsumerId) -> Option<Consumer> {
         let consumer = self.clients.consumers.remove(&id)?;
@@ -167,7 +167,7 @@ impl Clients {
     }
 
     /// Starts the acknowledgement timeout for a `basic.get`, if the queue has one.
-    pub(super) fn start_get_timer(
+    pub(super) fn start_basic_get_ack_timer(
         &mut self,
         queues: &Queues,
         now: u64,

@@ -15,7 +15,7 @@ use crate::memory::SlotIndex;
 use crate::mqtt::shared_filter_of_queue;
 use crate::policy::queue_settings_with_warnings;
 use crate::publish_rules as rules;
-use crate::queue::{DeduplicationEntry, Item, Queue, RemovalCounter};
+use crate::queue::{DeduplicationEntry, Queue, QueueItem, RemovedEntryCounter};
 use crate::stream::Streams;
 use crate::topology::Topology;
 
@@ -25,11 +25,11 @@ impl Shard {
     /// records, in order.
     pub fn apply(&mut self, index: u64, fact: Fact) {
         let Fact::Group(facts) = fact else {
-            self.apply_single_fact(Origin { index, part: 0 }, fact);
+            self.apply_state_change(Origin { index, part: 0 }, fact);
             return;
         };
         for (part, fact) in (0..).zip(facts) {
-            self.apply_single_fact(Origin { index, part }, fact);
+            self.apply_state_change(Origin { index, part }, fact);
         }
     }
 
@@ -39,10 +39,10 @@ impl Shard {
         self.queues.is_replicated = is_replicated;
     }
 
-    pub(super) fn apply_single_fact(&mut self, origin: Origin, fact: Fact) {
+    pub(super) fn apply_state_change(&mut self, origin: Origin, fact: Fact) {
         match fact {
             Fact::VirtualHostCreated { ref name } => {
-                if is_shard_reset_by(&self.name, &fact) {
+                if resets_virtual_host(&self.name, &fact) {
                     self.reset();
                 }
                 self.name = name.clone();
@@ -52,10 +52,10 @@ impl Shard {
                 self.next_exchange = self.next_exchange.max(exchange.id.0 + 1);
                 let id = exchange.id;
                 self.queues
-                    .create_exchange_stores(&self.settings, &exchange);
+                    .create_internal_queues(&self.settings, &exchange);
                 self.topology.declare_exchange(exchange);
                 if !self.policies.is_empty() {
-                    self.refresher().apply_policies_to_exchange(id);
+                    self.policy_applier().apply_policies_to_exchange(id);
                 }
             }
             Fact::ExchangeDeleted { id } => {
@@ -92,15 +92,15 @@ impl Shard {
                 value,
             } => {
                 let marked =
-                    auto_delete::transiently_bound_exchange(&self.topology, &section, &key);
+                    auto_delete::parse_transient_binding_marker(&self.topology, &section, &key);
                 self.transiently_bound.extend(marked);
                 if let Some(number) =
-                    deleted_users::parse_deletion_number(&section, value.as_deref())
+                    deleted_users::parse_user_deletion_marker(&section, value.as_deref())
                 {
                     self.users_deleted_through = number;
                 }
             }
-            Fact::Published(published) => self.queues.apply_published(
+            Fact::Published(published) => self.queues.apply_published_message(
                 &self.settings,
                 &self.topology,
                 &mut self.sweep,
@@ -109,20 +109,21 @@ impl Shard {
                 published,
             ),
             Fact::Page { queue, entries } | Fact::Copied { queue, entries } => {
-                self.queues.ensure_retention_store(
+                self.queues.ensure_retention_queue(
                     &self.settings,
                     &self.topology,
                     &mut self.sweep,
                     queue,
                 );
-                self.queues.apply_index_page(origin.index, queue, entries);
+                self.queues.restore_index_page(origin.index, queue, entries);
             }
             Fact::Seen { queue, keys } => self.queues.apply_deduplication_keys(queue, &keys),
-            Fact::Identity(identity) => self.forwarded.set_identity(identity),
+            Fact::Identity(identity) => self.forwarded.set_source_identity(identity),
             Fact::Forwarded { link, keep, ids } => {
-                self.forwarded.add(origin.index, link, keep, &ids);
+                self.forwarded
+                    .add_message_ids(origin.index, link, keep, &ids);
             }
-            Fact::Settled { queue, ranges, why } => self.queues.apply_settled(
+            Fact::Settled { queue, ranges, why } => self.queues.apply_settled_entries(
                 &mut self.watch,
                 &self.sessions,
                 &self.settings,
@@ -131,7 +132,8 @@ impl Shard {
                 why,
             ),
             Fact::Delivering { queue, below } => {
-                self.queues.apply_delivery_mark(origin.index, queue, below);
+                self.queues
+                    .apply_delivery_watermark(origin.index, queue, below);
             }
             Fact::Returned { queue, entries } => {
                 if let Some(queue) = self.queues.by_id.get_mut(&queue) {
@@ -149,7 +151,7 @@ impl Shard {
                 headers,
             } => {
                 if let Some(queue) = self.queues.by_id.get_mut(&queue) {
-                    queue.annotate(sequence, headers);
+                    queue.add_message_annotations(sequence, headers);
                 }
             }
             Fact::Session { session, change } => self.apply_session_change(origin, session, change),
@@ -166,7 +168,7 @@ impl Shard {
                 self.next_queue = self.next_queue.max(queue);
             }
             Fact::QueueState { queue, next, below } => {
-                self.queues.ensure_retention_store(
+                self.queues.ensure_retention_queue(
                     &self.settings,
                     &self.topology,
                     &mut self.sweep,
@@ -174,7 +176,7 @@ impl Shard {
                 );
                 if let Some(queue) = self.queues.by_id.get_mut(&queue) {
                     queue.next_sequence = next.0;
-                    queue.mark.set_journaled_bound(below, 0);
+                    queue.mark.set_journaled_watermark(below, 0);
                 }
             }
         }
@@ -187,7 +189,7 @@ impl Shard {
         }
         self.next_queue = self.next_queue.max(id.number() + 1);
         if id.is_backlog() {
-            self.ingest.register_backlog(&definition);
+            self.ingest.register_ingest_queue(&definition);
             let (entries, page_budget) = (
                 self.settings.index_page_entries,
                 Arc::clone(&self.queues.page_budget),
@@ -232,14 +234,16 @@ impl Shard {
     }
 
     pub(super) fn apply_queue_deleted(&mut self, id: QueueId) {
-        if let Some((slot, queue)) = self.queues.by_id.get_indexed(&id) {
-            self.watch.deleted_totals_for_slot(slot).add_queue(queue);
+        if let Some((slot, queue)) = self.queues.by_id.get_with_slot(&id) {
+            self.watch
+                .deleted_totals_for_slot(slot)
+                .add_queue_counters(queue);
         }
         let Some(mut queue) = self.queues.by_id.remove(&id) else {
             return;
         };
         self.topology.delete_queue(id);
-        self.ingest.unregister_backlog(id);
+        self.ingest.unregister_ingest_queue(id);
         if let Some(filter) = queue.role.shared_subscription_filter() {
             self.sessions
                 .apply_shared_queue_deleted(&mut self.topology, &queue.definition, filter);
@@ -249,7 +253,7 @@ impl Shard {
                 self.queues.settle_in_shared_queue(link, Why::Purged);
             }
         }
-        self.queues.over_limit.forget(id);
+        self.queues.over_limit.forget_queue(id);
         self.watch.forget_queue(id);
         if let Some(at) = queue.timer {
             self.queues.timers.remove(&(at, id));
@@ -257,7 +261,7 @@ impl Shard {
         self.queues
             .content
             .remove_queue(queue.content, |id| self.queues.by_id.contains_key(id));
-        queue.index.clear(&mut RemovalCounter {
+        queue.index.clear(&mut RemovedEntryCounter {
             count: 0,
             releases: &mut self.queues.releases,
         });
@@ -283,7 +287,7 @@ impl Queues {
     }
 
     /// Settles one entry that is delivered in automatic acknowledgement mode.
-    pub(super) fn settle_auto_acked(&mut self, at: (QueueId, SlotIndex), sequence: Sequence) {
+    pub(super) fn settle_auto_acked_entry(&mut self, at: (QueueId, SlotIndex), sequence: Sequence) {
         if self.settle_entry(at, sequence, Why::Acknowledged) {
             self.settle_batch.add_auto_ack(at.0, sequence);
         }
@@ -300,7 +304,7 @@ impl Queues {
         else {
             return false;
         };
-        queue.record_group_settlement(sequence);
+        queue.settle_in_message_group(sequence);
         let frees_group = queue.groups.is_some();
         match why {
             Why::Acknowledged => {
@@ -317,27 +321,27 @@ impl Queues {
             }
         }
         if frees_group {
-            self.schedule_queue_at(at.0, at.1);
+            self.schedule_queue_at_slot(at.0, at.1);
         }
         durable
     }
 
-    fn apply_delivery_mark(&mut self, index: u64, queue: QueueId, below: Sequence) {
+    fn apply_delivery_watermark(&mut self, index: u64, queue: QueueId, below: Sequence) {
         let Some(queue) = self.by_id.get_mut(&queue) else {
             return;
         };
-        queue.mark.set_journaled_bound(below, index);
+        queue.mark.set_journaled_watermark(below, index);
     }
 
-    fn apply_index_page(&mut self, index: u64, queue: QueueId, entries: Packed) {
+    fn restore_index_page(&mut self, index: u64, queue: QueueId, entries: Packed) {
         let Some(queue) = self.by_id.get_mut(&queue) else {
             return;
         };
         if self.is_replicated {
-            queue.moved.require_commit_of_added_entries(index);
+            queue.moved.wait_for_enqueue_commit(index);
         }
         let summary = entries.summary();
-        if !queue.delays() {
+        if !queue.holds_delayed_messages() {
             queue.advance_sequence_past(summary.last);
         }
         if let Some(session) = queue.role.session_mut() {
@@ -352,10 +356,10 @@ impl Queues {
             let entries = entries.entries();
             entries.for_each(|entry| groups.record_insert(entry.sequence));
         }
-        queue.index.load_checkpoint_page(entries, summary);
+        queue.index.load_entries_from_checkpoint(entries, summary);
     }
 
-    fn apply_published(
+    fn apply_published_message(
         &mut self,
         settings: &ShardSettings,
         topology: &Topology,
@@ -374,16 +378,16 @@ impl Queues {
         let origin = if stored { origin } else { Origin::default() };
         let last = entries.len().saturating_sub(1);
         for (at, entry) in entries.iter().enumerate() {
-            let mut item = Item::from_entry(entry, origin, extent);
+            let mut item = QueueItem::from_entry(entry, origin, extent);
             if entry.queue.is_store() {
-                self.ensure_retention_store(settings, topology, sweep, entry.queue);
+                self.ensure_retention_queue(settings, topology, sweep, entry.queue);
             }
             let Some(queue) = self.by_id.get_mut(&entry.queue) else {
                 self.releases.add_removed_entry(&item);
                 continue;
             };
             if self.is_replicated {
-                queue.keep_entry_transient(&mut item);
+                queue.mark_entry_non_durable(&mut item);
             }
             let key = keys.as_deref().and_then(|keys| keys.in_queue(entry.queue));
             if let (Some(keys), Some(key)) = (keys.as_deref(), key) {
@@ -409,8 +413,8 @@ impl Queues {
             } else {
                 message.clone()
             };
-            let reach = if queue.delays() && item.is_on_disk() {
-                queue.memory_limit_for_delayed(item.sequence)
+            let reach = if queue.holds_delayed_messages() && item.is_on_disk() {
+                queue.delayed_message_memory_limit(item.sequence)
             } else {
                 self.content.memory_limit_for_entry(
                     queue,
@@ -419,9 +423,9 @@ impl Queues {
                 )
             };
             if let Some(session) = queue.role.session_mut() {
-                session.record_enqueued(item.sequence);
+                session.record_enqueued_message(item.sequence);
             }
-            if queue.has_replay_readers()
+            if queue.is_being_replayed()
                 && let Some(message) = &content
             {
                 self.arrived.push((entry.queue, item, Arc::clone(message)));
@@ -433,7 +437,7 @@ impl Queues {
         }
     }
 
-    fn apply_settled(
+    fn apply_settled_entries(
         &mut self,
         watch: &mut MonitoringState,
         sessions: &Sessions,
@@ -445,15 +449,15 @@ impl Queues {
         let Some(queue) = self.by_id.get_mut(&queue) else {
             return;
         };
-        let mut gone = RemovalCounter {
+        let mut gone = RemovedEntryCounter {
             count: 0,
             releases: &mut self.releases,
         };
-        queue.index.remove_ranges(ranges, &mut gone);
+        queue.index.remove_sequence_ranges(ranges, &mut gone);
         let mut count = gone.count;
         let id = queue.definition.id;
-        let mut is_store = queue.role.is_hidden_exchange_queue()
-            || queue.role.is_collection_backlog() && why == Why::Acknowledged;
+        let mut is_store = queue.role.is_delay_or_retention_queue()
+            || queue.role.is_database_ingest_queue() && why == Why::Acknowledged;
         if let (
             Some(stream),
             [
@@ -468,9 +472,9 @@ impl Queues {
             stream.first += count;
         }
         let session = queue.role.session_mut();
-        let lent = session.map(|session| session.remove_entries(ranges));
+        let lent = session.map(|session| session.forget_removed_entries(ranges));
         if let Some(groups) = &mut queue.groups {
-            groups.remove_ranges(ranges);
+            groups.remove_entries_in_ranges(ranges);
         }
         let is_session_limit = why == Why::Overflow
             && (lent.is_some() || queue.role.shared_subscription_filter().is_some());
@@ -498,7 +502,7 @@ impl Queues {
 }
 
 /// Whether applying this journal fact clears all state of the virtual host named `current`.
-pub(super) fn is_shard_reset_by(current: &Name, fact: &Fact) -> bool {
+pub(super) fn resets_virtual_host(current: &Name, fact: &Fact) -> bool {
     // A journal repair may have lost the record of a virtual host's deletion. A new virtual host
     // with another name must not inherit the old state.
     let is_other = |name: &Name| !current.is_empty() && current != name;

@@ -20,7 +20,7 @@ impl Shard {
             && !self.transiently_bound.contains(&source)
             && cx.log.has_room(0)
         {
-            self.record(cx, transient_binding_fact(source), true);
+            self.journal_and_apply(cx, transient_binding_marker(source), true);
         }
     }
 
@@ -35,7 +35,7 @@ impl Shard {
     }
 }
 
-pub(super) fn transient_binding_fact(exchange: ExchangeId) -> Fact {
+pub(super) fn transient_binding_marker(exchange: ExchangeId) -> Fact {
     Fact::Catalogued {
         section: Name::from(SECTION),
         key: vec![Name::cut(exchange.to_string().as_bytes())],
@@ -43,9 +43,9 @@ pub(super) fn transient_binding_fact(exchange: ExchangeId) -> Fact {
     }
 }
 
-/// If this journal key was written by [`transient_binding_fact`], returns the auto-delete exchange
-/// that it names, provided the exchange still exists.
-pub(super) fn transiently_bound_exchange(
+/// If this journal key was written by [`transient_binding_marker`], returns the auto-delete
+/// exchange that it names, provided the exchange still exists.
+pub(super) fn parse_transient_binding_marker(
     topology: &Topology,
     section: &Name,
     key: &[Name],

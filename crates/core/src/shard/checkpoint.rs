@@ -13,9 +13,9 @@ use menzil_model::{ExchangeId, Fact, Map, Name, QueueId, Sequence, Set};
 use super::forwarded::ForwardedIdsSnapshot;
 use super::{Queues, Shard};
 use crate::api::Log;
-use crate::memory::without_paged_out_entries;
-use crate::mqtt::{RetainedPage, RetainedTopics, SessionSnapshot, session_checkpoint_bytes};
-use crate::queue::{DeduplicationSnapshot, Item, PageForm, Queue};
+use crate::memory::drop_paged_out_entries;
+use crate::mqtt::{RetainedTopics, SessionSnapshot, SortedTopicBlock, session_checkpoint_bytes};
+use crate::queue::{DeduplicationSnapshot, IndexPageContent, Queue, QueueItem};
 use crate::stream::Stream;
 use crate::topology::BindingsSnapshot;
 
@@ -31,7 +31,7 @@ pub struct Frozen {
     exchanges: Vec<ExchangeDefinition>,
     queues: Vec<Option<QueueSnapshot>>,
     bindings: BindingsSnapshot,
-    retained: Vec<RetainedPage>,
+    retained: Vec<SortedTopicBlock>,
     forwarded: ForwardedIdsSnapshot,
     page_entries: usize,
 }
@@ -51,8 +51,8 @@ struct QueueSnapshot {
     /// For each class of entries, such as a priority, the sequence below which entries may have
     /// been delivered.
     below: Vec<Sequence>,
-    pages: Vec<PageForm>,
-    plain: Vec<Item>,
+    pages: Vec<IndexPageContent>,
+    plain: Vec<QueueItem>,
     packed_tail: Packing,
     requeued: Vec<Returned>,
     pending_dead_letters: Vec<(Why, Ranges)>,
@@ -71,11 +71,11 @@ impl Frozen {
             queue: self.next_queue,
         });
         if self.users_deleted_through > 0 {
-            sink(&super::deleted_users::user_deletion_fact(
+            sink(&super::deleted_users::user_deletion_marker(
                 self.users_deleted_through,
             ));
         }
-        self.forwarded.write(sink);
+        self.forwarded.write_to_checkpoint(sink);
         // Policies come first, because exchanges and queues need them when they are declared.
         for policy in self.policies {
             sink(&Fact::PolicySet(policy));
@@ -85,7 +85,7 @@ impl Frozen {
             sink(&Fact::ExchangeDeclared(exchange.clone()));
         }
         for exchange in self.transiently_bound {
-            sink(&super::auto_delete::transient_binding_fact(exchange));
+            sink(&super::auto_delete::transient_binding_marker(exchange));
         }
         let mut queues: Vec<_> = self.queues.into_iter().flatten().collect();
         queues.sort_unstable_by_key(|queue| queue.definition.id);
@@ -95,7 +95,7 @@ impl Frozen {
         let mut lent = Vec::new();
         for mut queue in queues {
             if let Some(session) = &mut queue.session {
-                lent.extend(session.take_shared_entry_records(queue.definition.id));
+                lent.extend(session.take_shared_assignment_records(queue.definition.id));
             }
             queue.write(self.page_entries, sink);
         }
@@ -103,7 +103,7 @@ impl Frozen {
         for (topic, kept) in self
             .retained
             .iter()
-            .flat_map(RetainedTopics::topics_in_page)
+            .flat_map(RetainedTopics::topics_in_block)
         {
             let (topic, kept) = (topic.into(), Some(kept));
             sink(&Fact::Retained { topic, kept });
@@ -114,7 +114,7 @@ impl Frozen {
         };
         let mut bindings: Vec<_> = self
             .bindings
-            .bindings_between(&exchanges, is_durable)
+            .bindings_between_objects(&exchanges, is_durable)
             .collect();
         bindings.sort_unstable_by(|a, b| binding_sort_key(a).cmp(&binding_sort_key(b)));
         for (_, binding) in bindings {
@@ -125,7 +125,7 @@ impl Frozen {
 
 impl QueueSnapshot {
     /// Copies a queue. Returns `None` if the queue does not survive a restart.
-    fn of(queue: &Queue) -> Option<Self> {
+    fn from_queue(queue: &Queue) -> Option<Self> {
         let session = queue.role.session();
         let outlives_it = session.is_some_and(|session| session.state.will.is_some());
         let (pages, plain, packed_tail) = if queue.definition.durable {
@@ -136,7 +136,7 @@ impl QueueSnapshot {
         (queue.definition.durable || outlives_it).then(|| Self {
             definition: queue.definition.clone(),
             next: Sequence(queue.next_sequence),
-            below: queue.mark.journaled_bounds().collect(),
+            below: queue.mark.journaled_watermarks().collect(),
             pages,
             plain,
             packed_tail,
@@ -149,7 +149,8 @@ impl QueueSnapshot {
                 .map(|all| all.by_entry.clone())
                 .unwrap_or_default(),
             stream: queue.role.stream().cloned().map(Box::new),
-            session: session.map(|session| SessionSnapshot::of(session, queue.definition.durable)),
+            session: session
+                .map(|session| SessionSnapshot::from_session(session, queue.definition.durable)),
         })
     }
 
@@ -160,7 +161,7 @@ impl QueueSnapshot {
         // An exchange's declaration recreates its queues of delayed and retained messages.
         match self.session {
             Some(session) => {
-                session.write(queue, sink);
+                session.write_to_checkpoint(queue, sink);
                 if !self.definition.durable {
                     return;
                 }
@@ -185,7 +186,7 @@ impl QueueSnapshot {
         let mut pages = self
             .pages
             .iter()
-            .filter_map(pack_durable_entries)
+            .filter_map(encode_durable_entries)
             .peekable();
         let first = pages.peek().map(|page| page.summary().first);
         let split = first.map_or(self.plain.len(), |first| {
@@ -205,7 +206,7 @@ impl QueueSnapshot {
                 plain.iter().map(|item| item.to_stored_entry()),
             ));
         }
-        put(self.packed_tail.pack().and_then(without_paged_out_entries));
+        put(self.packed_tail.pack().and_then(drop_paged_out_entries));
         write_delivery_counts(queue, self.requeued, &self.pages, sink);
         for (why, ranges) in self.pending_dead_letters {
             sink(&Fact::Dying { queue, why, ranges });
@@ -220,7 +221,7 @@ impl QueueSnapshot {
         for change in self
             .stream
             .into_iter()
-            .flat_map(|stream| stream.into_changes())
+            .flat_map(|stream| stream.into_checkpoint_changes())
         {
             sink(&Fact::Stream { queue, change });
         }
@@ -235,11 +236,13 @@ impl QueueSnapshot {
 fn write_delivery_counts(
     queue: QueueId,
     plain: Vec<Returned>,
-    pages: &[PageForm],
+    pages: &[IndexPageContent],
     sink: &mut dyn FnMut(&Fact),
 ) {
     let mut plain = plain.into_iter().peekable();
-    let packed = pages.iter().flat_map(PageForm::items_with_delivery_count);
+    let packed = pages
+        .iter()
+        .flat_map(IndexPageContent::items_with_delivery_count);
     let mut packed = packed.map(|item| item.to_requeue_record(None)).peekable();
     let mut all = std::iter::from_fn(|| {
         let next = packed.peek().map(|next| next.sequence);
@@ -255,10 +258,12 @@ fn write_delivery_counts(
     }
 }
 
-fn pack_durable_entries(page: &PageForm) -> Option<Packed> {
+fn encode_durable_entries(page: &IndexPageContent) -> Option<Packed> {
     match page {
-        PageForm::Packed(page) => page.to_packed().and_then(without_paged_out_entries),
-        PageForm::Plain(entries) => {
+        IndexPageContent::Packed(page) => {
+            page.encode_all_entries().and_then(drop_paged_out_entries)
+        }
+        IndexPageContent::Plain(entries) => {
             let durable = entries.iter().filter(|held| held.item.durable);
             let stored: Vec<StoredEntry> =
                 durable.map(|held| held.item.to_stored_entry()).collect();
@@ -273,7 +278,13 @@ const REQUEUED_PER_FACT: usize = 1000;
 impl Shard {
     /// Takes a snapshot of the durable state at the log's last index. Call [`Shard::finish`] first.
     pub fn freeze(&self) -> Frozen {
-        self.build_snapshot(self.queues.by_id.values().map(QueueSnapshot::of).collect())
+        self.build_snapshot(
+            self.queues
+                .by_id
+                .values()
+                .map(QueueSnapshot::from_queue)
+                .collect(),
+        )
     }
 
     /// Begins an incremental checkpoint. Call [`Shard::copy_queues`] while it returns true, with
@@ -287,20 +298,20 @@ impl Shard {
     /// snapshot.
     pub fn copy_queues(&mut self, draft: &mut Draft) -> bool {
         for _ in 0..QUEUES_PER_COPY {
-            if !self.queues.copy_next_queue_to_draft(draft) {
+            if !self.queues.snapshot_next_queue(draft) {
                 return false;
             }
         }
         draft.batches += 1;
         // Limit the number of batches, because queues may change as fast as they are copied.
         let turns_max = 2 * self.queues.by_id.slot_count() / QUEUES_PER_COPY;
-        self.queues.by_id.uncopied_count() > QUEUES_PER_COPY && draft.batches <= turns_max
+        self.queues.by_id.slots_left_to_copy() > QUEUES_PER_COPY && draft.batches <= turns_max
     }
 
     /// Like [`Shard::freeze`], but reuses the unchanged queues that `draft` has already copied.
     pub fn freeze_draft(&mut self, mut draft: Draft) -> Frozen {
-        while self.queues.copy_next_queue_to_draft(&mut draft) {}
-        self.queues.by_id.stop_tracking();
+        while self.queues.snapshot_next_queue(&mut draft) {}
+        self.queues.by_id.stop_tracking_changes();
         self.build_snapshot(draft.queues)
     }
 
@@ -317,7 +328,7 @@ impl Shard {
             queues,
             bindings: self.topology.snapshot_bindings(),
             retained: self.sessions.snapshot_retained(),
-            forwarded: self.forwarded.freeze(),
+            forwarded: self.forwarded.snapshot(),
             page_entries: self.settings.index_page_entries.max(1),
         }
     }
@@ -331,7 +342,7 @@ impl Shard {
         for queue in self.queues.by_id.values() {
             queue
                 .index
-                .for_each_referenced_record(&mut |first, count| each(first, count, 1));
+                .for_each_journal_reference(&mut |first, count| each(first, count, 1));
         }
         self.sessions
             .for_each_retained_record(&mut |first, count| each(first, count, 1));
@@ -386,24 +397,24 @@ impl Shard {
     pub fn stop(&mut self, log: &mut dyn Log) {
         // Deferred requeues are completed first, so that their delivery counts are written.
         for id in self.queues.over_limit.suspended_queues() {
-            self.queues.finish_requeues(&mut self.watch, id);
+            self.queues.finish_deferred_requeues(&mut self.watch, id);
         }
-        self.queues.record_pending_dead_letters();
+        self.queues.journal_all_dead_letters();
         self.finish(log);
         for id in self.queues.durable_queues() {
-            self.write_exact_delivery_marks(id, log);
+            self.journal_delivery_watermarks(id, log);
         }
     }
 
     /// Records exactly how far a queue has delivered. Normally the journal's delivery watermarks
     /// run ahead of the deliveries, and a restart flags every entry below them as redelivered.
-    pub(super) fn write_exact_delivery_marks(&mut self, id: QueueId, log: &mut dyn Log) {
+    pub(super) fn journal_delivery_watermarks(&mut self, id: QueueId, log: &mut dyn Log) {
         let queue = self
             .queues
             .by_id
             .get(&id)
             .filter(|one| one.definition.durable);
-        let exact = queue.map(|queue| queue.mark.exact_bounds_if_lower().collect::<Vec<_>>());
+        let exact = queue.map(|queue| queue.mark.actual_watermarks_if_lower().collect::<Vec<_>>());
         for below in exact.unwrap_or_default() {
             let fact = Fact::Delivering { queue: id, below };
             let index = log.append_lazy(&fact);
@@ -413,11 +424,11 @@ impl Shard {
 }
 
 impl Queues {
-    fn copy_next_queue_to_draft(&mut self, draft: &mut Draft) -> bool {
-        let Some((at, queue)) = self.by_id.next_uncopied() else {
+    fn snapshot_next_queue(&mut self, draft: &mut Draft) -> bool {
+        let Some((at, queue)) = self.by_id.next_slot_to_copy() else {
             return false;
         };
-        let copy = queue.and_then(QueueSnapshot::of);
+        let copy = queue.and_then(QueueSnapshot::from_queue);
         match draft.queues.get_mut(at) {
             Some(frozen) => *frozen = copy,
             None => draft.queues.push(copy),

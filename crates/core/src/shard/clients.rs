@@ -7,15 +7,15 @@ use menzil_model::{ChannelId, ConnectionId, Map, Name, QueueId};
 use super::fairness::CreditReservation;
 use crate::api::ChannelKey;
 use crate::delivery::{Channel, Consumer, ConsumerId};
-use crate::memory::{SlotIndex, Slots};
+use crate::memory::{SlotIndex, SlotMap};
 
 #[derive(Debug)]
 pub(super) struct Clients {
-    pub(super) connections: Slots<ConnectionId, Connection>,
-    pub(super) channels: Slots<ChannelKey, Channel>,
+    pub(super) connections: SlotMap<ConnectionId, Connection>,
+    pub(super) channels: SlotMap<ChannelKey, Channel>,
     /// The slot of the last channel looked up. Most commands in a batch use the same channel.
     pub(super) last_channel: Option<(ChannelKey, SlotIndex)>,
-    pub(super) consumers: Slots<ConsumerId, Consumer>,
+    pub(super) consumers: SlotMap<ConsumerId, Consumer>,
     pub(super) next_consumer: u64,
     /// The channels that consume direct replies, by reply-to name.
     pub(super) reply_consumers: Map<Name, ChannelKey>,
@@ -34,10 +34,10 @@ pub(super) struct Clients {
 impl Clients {
     pub(super) fn new() -> Self {
         Self {
-            connections: Slots::default(),
-            channels: Slots::default(),
+            connections: SlotMap::default(),
+            channels: SlotMap::default(),
             last_channel: None,
-            consumers: Slots::default(),
+            consumers: SlotMap::default(),
             next_consumer: 1,
             reply_consumers: Map::default(),
             parked: Vec::new(),
@@ -74,7 +74,7 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Deducts outgoing bytes from the connection's flow-control credit.
-    pub(super) fn spend_credit(&mut self, bytes: u64) {
+    pub(super) fn spend_flow_credit(&mut self, bytes: u64) {
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         self.credit = self.credit.saturating_sub(bytes);
     }

@@ -35,7 +35,7 @@ impl Shard {
     pub fn record_undelivered(&mut self, log: &mut dyn Log) {
         for queue in self.queues.durable_queues() {
             if log.has_room(0) {
-                self.write_exact_delivery_marks(queue, log);
+                self.journal_delivery_watermarks(queue, log);
             }
         }
     }
@@ -48,15 +48,15 @@ impl Shard {
                 connection,
                 channel,
             };
-            self.flush_parked_requests(cx, key);
+            self.flush_blocked_channel_requests(cx, key);
         }
         self.drop_connection(cx, connection);
-        cx.send_connection(connection, self.topology_index, ConnectionOutput::Closed);
+        cx.send_to_connection(connection, self.topology_index, ConnectionOutput::Closed);
     }
 
     /// Executes the requests that are queued on a blocked channel that is being closed. Pending
     /// `basic.get` requests are dropped, but a replay of retained messages continues.
-    pub(super) fn flush_parked_requests(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
+    pub(super) fn flush_blocked_channel_requests(&mut self, cx: &mut Context<'_>, key: ChannelKey) {
         let Some(parked) = self
             .clients
             .channels
@@ -66,10 +66,10 @@ impl Shard {
             return;
         };
         self.clients.parked.retain(|other| *other != key);
-        self.replays.detach(&parked);
+        self.replays.detach_closed_channel(&parked);
         for request in parked.queued {
             if !matches!(request, Request::Get { .. }) {
-                self.execute_or_queue_request(cx, key, request);
+                self.execute_or_defer_request(cx, key, request);
             }
         }
     }
@@ -107,7 +107,7 @@ impl Shard {
         self.queues.counters.channels_opened += 1;
         self.clients.last_channel = None;
         self.clients.channels.insert(key, Channel::default());
-        cx.reply(key, false, 0, Reply::ChannelOpened);
+        cx.send_reply(key, false, 0, Reply::ChannelOpened);
         self.watch
             .emit_channel_event(&self.settings, "channel.created", key);
     }
@@ -120,10 +120,10 @@ impl Shard {
         for consumer in consumers {
             self.remove_consumer(cx, consumer);
         }
-        if let Some((slot, channel)) = self.clients.channels.get_indexed(&key) {
+        if let Some((slot, channel)) = self.clients.channels.get_with_slot(&key) {
             self.watch
                 .deleted_totals_for_slot(slot)
-                .add_channel(channel);
+                .add_channel_counters(channel);
         }
         let Some(channel) = self.clients.channels.remove(&key) else {
             return;
@@ -133,7 +133,7 @@ impl Shard {
         }
         self.clients.parked.retain(|parked| *parked != key);
         self.queues.counters.channels_closed += 1;
-        self.dead_letter_state.drop_held_nacks(key);
+        self.dead_letter_state.drop_deferred_nacks(key);
         self.watch
             .emit_channel_event(&self.settings, "channel.closed", key);
         if let Some(at) = channel.get_timeouts.as_ref().and_then(|gets| gets.timer) {
@@ -143,37 +143,39 @@ impl Shard {
             self.clients.reply_consumers.remove(&replies.name);
         }
         if let Some(parked) = &channel.blocked {
-            self.replays.detach(parked);
+            self.replays.detach_closed_channel(parked);
         }
         let releases = channel.forwards
             || channel.link.as_ref().is_some_and(|link| link.releases)
-            || self.clients.is_interrupted(key.connection);
+            || self.clients.is_closed_by_broker(key.connection);
         let verdict = if releases {
             Settlement::Requeue
         } else {
             Settlement::Fail
         };
         for delivery in channel.deliveries.iter() {
-            self.settler().apply_settlement(cx, delivery, verdict);
+            self.delivery_settler()
+                .apply_settlement(cx, delivery, verdict);
         }
         if let Some(link) = &channel.link
             && let Some((id, _)) = link.queue
         {
-            self.links.forget(id, key);
+            self.links.detach_link(id, key);
             if link.is_temporary {
                 self.delete_queue(cx, id);
             }
         }
         if let ChannelMode::Transaction(transaction) = channel.mode {
             for held in transaction.settles {
-                self.settler().apply_settlement(cx, &held.delivery, verdict);
+                self.delivery_settler()
+                    .apply_settlement(cx, &held.delivery, verdict);
             }
         }
     }
 }
 
 impl Clients {
-    pub(super) fn is_interrupted(&self, connection: ConnectionId) -> bool {
+    pub(super) fn is_closed_by_broker(&self, connection: ConnectionId) -> bool {
         (self.connections.get(&connection)).is_some_and(|connection| connection.is_interrupted)
     }
 

@@ -2,18 +2,18 @@
 
 use menzil_model::{Name, QueueId};
 
-use super::settle::Settler;
+use super::settle::DeliverySettler;
 use super::{Clients, Queues, Shard};
 use crate::api::{
     ChannelKey, Consume, Context, DIRECT_REPLY_TO, Object, Output, Refusal, Reply, forwarding,
     generated_name,
 };
-use crate::arguments::ArgumentOwner;
+use crate::arguments::ArgumentObjectKind;
 use crate::delivery::{AckTimeout, Consumer, ConsumerId, ConsumerRef};
 use crate::queue::ConsumeArguments;
 
 impl Shard {
-    pub(super) fn consume(
+    pub(super) fn handle_basic_consume(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -22,7 +22,7 @@ impl Shard {
         let Some(channel) = self.clients.channels.get(&key) else {
             return Ok(());
         };
-        let queue = self.clients.queue_name(key, &consume.queue)?;
+        let queue = self.clients.resolve_queue_name(key, &consume.queue)?;
         let consumer_tag = &consume.consumer_tag;
         if !consumer_tag.is_empty() && channel.consumers.contains_key(consumer_tag) {
             return Err(Refusal::ConsumerTagInUse(consumer_tag.clone()));
@@ -37,15 +37,15 @@ impl Shard {
         if queue.as_bytes() == DIRECT_REPLY_TO {
             return self
                 .clients
-                .consume_replies(cx, self.topology_index, key, consume);
+                .add_direct_reply_consumer(cx, self.topology_index, key, consume);
         }
         if self.clients.has_reply_consumer(&queue) {
             return Err(Refusal::ReplyQueueConsumer(queue));
         }
-        self.consume_queue(cx, key, &queue, consume)
+        self.add_queue_consumer(cx, key, &queue, consume)
     }
 
-    fn consume_queue(
+    fn add_queue_consumer(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -88,7 +88,8 @@ impl Shard {
             })
             .transpose()?;
         let exclusive = exclusive && !queue.is_single_active_quorum() && reading.is_none();
-        let is_refused = queue.consumers.is_single_active() || !queue.consumers.has_no_consumers();
+        let is_refused =
+            queue.consumers.is_single_active_consumer() || !queue.consumers.has_no_consumers();
         if queue.exclusive_consumer || (exclusive && is_refused) {
             return Err(Refusal::ExclusiveUse(name));
         }
@@ -105,14 +106,14 @@ impl Shard {
             return Ok(());
         };
         self.watch.warn_of_misplaced_arguments(
-            ArgumentOwner::Consumer,
+            ArgumentObjectKind::Consumer,
             &arguments,
             &Object::Queue(name),
         );
         let has_ids = arguments.find(forwarding::ARGUMENT.as_bytes()).is_some();
         let reader = reading.as_ref().and_then(|one| one.name.as_ref());
-        let ids =
-            has_ids.then(|| Box::new(self.create_id_source(cx, (id, reader), consume.entropy)));
+        let ids = has_ids
+            .then(|| Box::new(self.create_message_id_generator(cx, (id, reader), consume.entropy)));
         let consumer = Consumer {
             channel: key,
             channel_slot,
@@ -154,9 +155,9 @@ impl Shard {
                 arguments,
             );
         } else if durable {
-            self.advance_delivery_mark(cx, id, head);
+            self.advance_delivery_watermark(cx, id, head);
         }
-        cx.reply(
+        cx.send_reply(
             key,
             nowait,
             self.topology_index,
@@ -166,7 +167,7 @@ impl Shard {
         Ok(())
     }
 
-    pub(super) fn cancel(
+    pub(super) fn handle_basic_cancel(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -180,7 +181,7 @@ impl Shard {
         {
             self.remove_consumer(cx, consumer);
         }
-        cx.reply(
+        cx.send_reply(
             key,
             nowait,
             self.topology_index,
@@ -190,13 +191,15 @@ impl Shard {
 
     /// Removes a consumer. An auto-delete queue is deleted with its last consumer.
     pub(super) fn remove_consumer(&mut self, cx: &mut Context<'_>, id: ConsumerId) {
-        let Some(consumer) = self.settler().take_consumer(id) else {
+        let Some(consumer) = self.delivery_settler().take_consumer(id) else {
             return;
         };
         if let Some(channel) = self.clients.channels.get_mut(&consumer.channel) {
             channel.consumers.remove(&consumer.tag);
         }
-        let is_interrupted = self.clients.is_interrupted(consumer.channel.connection);
+        let is_interrupted = self
+            .clients
+            .is_closed_by_broker(consumer.channel.connection);
         let Some(queue) = self.queues.by_id.get_mut(&consumer.queue) else {
             return;
         };
@@ -213,15 +216,15 @@ impl Shard {
                 self.delete_queue(cx, consumer.queue);
                 return;
             }
-            if queue.mark.exact_bounds_if_lower().next().is_some() && cx.log.has_room(0) {
-                self.write_exact_delivery_marks(consumer.queue, cx.log);
+            if queue.mark.actual_watermarks_if_lower().next().is_some() && cx.log.has_room(0) {
+                self.journal_delivery_watermarks(consumer.queue, cx.log);
             }
         }
         self.queues.schedule_queue(consumer.queue);
     }
 }
 
-impl Settler<'_> {
+impl DeliverySettler<'_> {
     /// Removes the consumers of a queue that is about to be deleted. Returns the consumers whose
     /// connections support `basic.cancel` notifications.
     pub(super) fn take_consumers(&mut self, id: QueueId) -> Vec<Consumer> {
@@ -275,7 +278,7 @@ impl Clients {
                 self.raise_prefetch(queues, key, prefetch);
             }
         }
-        cx.reply(key, false, 0, Reply::QosOk);
+        cx.send_reply(key, false, 0, Reply::QosOk);
         Ok(())
     }
 
@@ -300,10 +303,14 @@ fn is_higher_prefetch(limit: u64, other: u64) -> bool {
 }
 
 /// Sends `basic.cancel` to the consumers of a deleted queue, once the deletion is committed.
-pub(super) fn send_cancels(cx: &mut Context<'_>, topology_index: u64, cancelled: Vec<Consumer>) {
+pub(super) fn send_cancel_notifications(
+    cx: &mut Context<'_>,
+    topology_index: u64,
+    cancelled: Vec<Consumer>,
+) {
     for consumer in cancelled {
         let consumer_tag = consumer.tag;
         let output = Output::Cancelled { consumer_tag };
-        cx.send(consumer.channel, topology_index, output);
+        cx.send_to_channel(consumer.channel, topology_index, output);
     }
 }

@@ -1,10 +1,10 @@
 //! Dead-lettering: moving messages from a queue to its dead-letter exchange.
 //!
 //! Each move is one record, so the dead letter enters its target queues and the entry leaves its
-//! source queue atomically. Entries wait in [`PendingDeadLetters`], unacknowledged but held by no consumer,
-//! until their message is in memory. Both the number of waiting entries and the moves per call are
-//! limited. If a move pushes another queue over its limit, a later move handles that, so there is
-//! no recursion.
+//! source queue atomically. Entries wait in [`PendingDeadLetters`], unacknowledged but held by no
+//! consumer, until their message is in memory. Both the number of waiting entries and the moves per
+//! call are limited. If a move pushes another queue over its limit, a later move handles that, so
+//! there is no recursion.
 
 mod pending;
 mod state;
@@ -14,15 +14,17 @@ use std::sync::Arc;
 use menzil_model::fact::{Range, Ranges};
 use menzil_model::{Fact, Message, QueueId};
 
-use super::publish::{Admission, PendingEntries};
+use super::publish::{AdmissionResult, PendingEntries};
 use super::reroute::republished_properties;
-use super::route::{Router, is_atomic};
+use super::route::{Router, has_atomic_routing};
 use super::{DiscardReason, Shard};
 use crate::api::Context;
-use crate::delivery::HeldPublish;
-use crate::headers::{DeadLetterEvent, DeadLetterMetadata, DeadLetterReason, death, delay_of};
+use crate::delivery::RoutedPublish;
+use crate::headers::{
+    DeadLetterEvent, DeadLetterMetadata, DeadLetterReason, death, message_delay_ms,
+};
 use crate::memory::SlotIndex;
-use crate::queue::{DeadLetterAttempt, DeadLetterContent, DeadLetterSettings, Overflow};
+use crate::queue::{DeadLetterAttempt, DeadLetterLoadState, DeadLetterSettings, Overflow};
 use crate::topology::Targets;
 use pending::RETRY_DELAY_MS;
 use state::RefusedPublish;
@@ -32,7 +34,7 @@ pub(super) use state::DeadLetterState;
 /// The result of routing a dead letter.
 enum DeadLetterRoute {
     /// The target queues. With `atomic`, all or none of them get the message.
-    Queues { held: HeldPublish, atomic: bool },
+    Queues { held: RoutedPublish, atomic: bool },
     /// The exchange does not exist, or no binding matches.
     Unroutable,
     /// Every target queue would form a dead-letter cycle.
@@ -56,9 +58,9 @@ impl Shard {
         id: QueueId,
         slot: SlotIndex,
     ) -> bool {
-        let mut moved = self.queues.dead_letter_overflow(id, slot);
+        let mut moved = self.queues.dead_letter_excess_entries(id, slot);
         if let Some(pending_letters) = self.queues.pending_dead_letters_mut(id, slot) {
-            pending_letters.read_completed();
+            pending_letters.record_disk_read_completed();
         }
         loop {
             let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) else {
@@ -73,16 +75,16 @@ impl Shard {
             let Some(attempt) = pending_letters.next_attempt(cx.now) else {
                 return moved;
             };
-            if !self.dead_letter_state.has_budget() {
-                self.dead_letter_state.resume_in_next_call(id);
+            if !self.dead_letter_state.has_work_budget() {
+                self.dead_letter_state.defer_queue_work(id);
                 return false;
             }
-            match queue.index.dead_letter_content(attempt.sequence) {
-                DeadLetterContent::Removed => pending_letters.remove(attempt),
-                remains @ (DeadLetterContent::Loading | DeadLetterContent::OnDisk) => {
+            match queue.index.dead_letter_load_state(attempt.sequence) {
+                DeadLetterLoadState::Removed => pending_letters.remove(attempt),
+                remains @ (DeadLetterLoadState::Loading | DeadLetterLoadState::OnDisk) => {
                     let continues =
-                        pending_letters.record_read_started(attempt, cx.now + RETRY_DELAY_MS);
-                    if matches!(remains, DeadLetterContent::OnDisk) {
+                        pending_letters.record_disk_read_started(attempt, cx.now + RETRY_DELAY_MS);
+                    if matches!(remains, DeadLetterLoadState::OnDisk) {
                         self.queues
                             .fetch_pending_dead_letters(cx, (id, slot), attempt);
                     }
@@ -90,8 +92,8 @@ impl Shard {
                         return moved;
                     }
                 }
-                DeadLetterContent::InMemory(message) => {
-                    self.dead_letter_state.charge_budget(&message);
+                DeadLetterLoadState::InMemory(message) => {
+                    self.dead_letter_state.charge_work_budget(&message);
                     match self.dead_letter_entry(cx, (id, slot), attempt, &message) {
                         DeadLetterResult::Done => {
                             self.queues.remove_pending_dead_letter((id, slot), attempt);
@@ -105,7 +107,7 @@ impl Shard {
                                     .by_id
                                     .get(&by)
                                     .map(|by| by.message_size_for_limit(&message));
-                                self.dead_letter_state.wait_for_capacity(
+                                self.dead_letter_state.wait_for_target_capacity(
                                     by,
                                     id,
                                     weight.unwrap_or_default(),
@@ -139,7 +141,7 @@ impl Shard {
             .unacked_item(sequence)
             .filter(|item| item.is_on_disk());
         let chunks = item
-            .map(|item| self.queues.chunks_to_share(item))
+            .map(|item| self.queues.reusable_body_chunks(item))
             .unwrap_or_default();
         let letters = queue.settings.dead_letters.as_deref();
         // An entry dropped by a length limit cannot wait in its queue.
@@ -164,17 +166,17 @@ impl Shard {
                     .pending_dead_letters_mut(id, slot)
                     .filter(|_| waits);
                 let by = pending_letters.map(|pending_letters| {
-                    pending_letters.blocking_targets(attempt, &held.targets)
+                    pending_letters.blocking_target_queues(attempt, &held.targets)
                 });
                 if let Some(by) = by.filter(|by| !by.is_empty()) {
                     return DeadLetterResult::Refused(by);
                 }
                 let mut pending = PendingEntries::default();
                 pending.chunks = chunks;
-                self.make_room_in_targets(cx, &held.targets);
-                let admission = self
-                    .admitter()
-                    .check_admission(cx, &held, atomic, &mut pending);
+                self.make_room_in_target_queues(cx, &held.targets);
+                let admission =
+                    self.admission_checker()
+                        .check_admission(cx, &held, atomic, &mut pending);
                 (held, admission, pending)
             }
             DeadLetterRoute::Unroutable | DeadLetterRoute::Cycle if is_strict => {
@@ -182,7 +184,7 @@ impl Shard {
             }
             route @ (DeadLetterRoute::Unroutable | DeadLetterRoute::Cycle) => {
                 self.queues.drop_dead_letter(&mut self.watch, id, &route);
-                self.record_without_sync(cx.log, settled, is_durable);
+                self.journal_without_fsync(cx.log, settled, is_durable);
                 return DeadLetterResult::Done;
             }
         };
@@ -213,7 +215,7 @@ impl Shard {
     /// Makes room in the target queues of a dead letter or delayed message: delivers entries that
     /// were enqueued or requeued in this call, and removes those that have expired or exceed the
     /// limit.
-    pub(super) fn make_room_in_targets(&mut self, cx: &mut Context<'_>, targets: &[QueueId]) {
+    pub(super) fn make_room_in_target_queues(&mut self, cx: &mut Context<'_>, targets: &[QueueId]) {
         for id in targets {
             let Some(slot) = self.queues.by_id.slot_of(id) else {
                 continue;
@@ -225,36 +227,40 @@ impl Shard {
                 if self.queues.over_limit.is_suspended(*id) {
                     self.trim_to_length_limit(cx, *id, slot);
                     // Any resulting dead letters are moved when the queue is next processed.
-                    self.queues.schedule_queue_at(*id, slot);
+                    self.queues.schedule_queue_at_slot(*id, slot);
                 }
                 self.dispatch(cx, *id, slot);
                 self.expire_due_entries(cx, *id);
-                if self.queues.dead_letter_overflow(*id, slot) {
-                    self.queues.schedule_queue_at(*id, slot);
+                if self.queues.dead_letter_excess_entries(*id, slot) {
+                    self.queues.schedule_queue_at_slot(*id, slot);
                 }
             }
         }
     }
 
     /// Dead-letters one refused publish. Returns false if there is none or the work limit is hit.
-    pub(super) fn dead_letter_next_refused(&mut self, cx: &mut Context<'_>) -> bool {
-        if !self.dead_letter_state.has_budget() {
+    pub(super) fn dead_letter_refused_publish(&mut self, cx: &mut Context<'_>) -> bool {
+        if !self.dead_letter_state.has_work_budget() {
             return false;
         }
         let Some(refused) = self.dead_letter_state.refused.pop_front() else {
             return false;
         };
         self.dead_letter_state.refused_bytes -= refused.message.total_bytes();
-        self.dead_letter_state.charge_budget(&refused.message);
-        let index = self.dead_letter_refused_copy(cx, &refused);
-        self.dead_letter_state
-            .complete_refused_copy(cx, &mut self.queues, refused.nack_id, index);
+        self.dead_letter_state.charge_work_budget(&refused.message);
+        let index = self.write_refused_dead_letter(cx, &refused);
+        self.dead_letter_state.complete_dead_letter_copy(
+            cx,
+            &mut self.queues,
+            refused.nack_id,
+            index,
+        );
         true
     }
 
     /// Writes the dead-letter copy of a refused publish. Returns its record's index, or 0 if it has
     /// none.
-    fn dead_letter_refused_copy(&mut self, cx: &mut Context<'_>, refused: &RefusedPublish) -> u64 {
+    fn write_refused_dead_letter(&mut self, cx: &mut Context<'_>, refused: &RefusedPublish) -> u64 {
         let (id, message) = (refused.by, (&*refused.message, refused.was_durable));
         let route = self.with_router(|router, targets| {
             router.route_dead_letter(cx, id, DeadLetterReason::MaxLength, message, targets)
@@ -264,9 +270,9 @@ impl Shard {
             return 0;
         };
         let mut pending = PendingEntries::default();
-        self.make_room_in_targets(cx, &held.targets);
+        self.make_room_in_target_queues(cx, &held.targets);
         let admission = self
-            .admitter()
+            .admission_checker()
             .check_admission(cx, &held, atomic, &mut pending);
         if !admission.refused_by.is_empty() {
             self.queues.counters.dead_letters_refused += 1;
@@ -290,7 +296,7 @@ impl Shard {
         cx: &mut Context<'_>,
         source: QueueId,
         dead_letter: Arc<Message>,
-        admission: Admission,
+        admission: AdmissionResult,
         pending: &PendingEntries,
         also: (Vec<Fact>, bool),
     ) -> u64 {
@@ -338,15 +344,19 @@ impl Router<'_> {
         };
         let dead_letter = Arc::new(death::build_dead_letter(message, &death));
         let properties = republished_properties(dead_letter.properties(), was_durable);
-        let delay = delay_of(&properties).unwrap_or_default();
-        let mut held =
-            self.route_republished(definition.id, (&dead_letter, &properties), delay, targets);
+        let delay = message_delay_ms(&properties).unwrap_or_default();
+        let mut held = self.route_republished_message(
+            definition.id,
+            (&dead_letter, &properties),
+            delay,
+            targets,
+        );
         if held.has_no_recipients() {
             return DeadLetterRoute::Unroutable;
         }
         if reason != DeadLetterReason::Rejected {
             // A message that has lost its dead-letter history could cycle forever.
-            if DeadLetterMetadata::of(message).is_history_omitted() {
+            if DeadLetterMetadata::from_message(message).is_x_death_omitted() {
                 return DeadLetterRoute::Cycle;
             }
             let is_onward = |id: &QueueId| {
@@ -368,7 +378,7 @@ impl Router<'_> {
         // The internal queues in which exchanges retain messages are added last: an unroutable dead
         // letter may be retried, and must not be retained on each attempt.
         held.targets.extend_from_slice(targets.stores());
-        let atomic = is_atomic(&definition.arguments);
+        let atomic = has_atomic_routing(&definition.arguments);
         DeadLetterRoute::Queues { held, atomic }
     }
 }

@@ -6,18 +6,18 @@ use menzil_model::{Map, QueueId};
 use smallvec::SmallVec;
 
 use super::Queues;
-use crate::delivery::HeldPublish;
+use crate::delivery::RoutedPublish;
 use crate::queue::deduplication_key_of;
 
 /// The queues in which a message is a duplicate.
 #[derive(Debug, Default)]
-pub(super) struct Duplicates {
+pub(super) struct QueuesWithDuplicate {
     queues: SmallVec<[QueueId; 1]>,
     /// The journal index at whose commit the originals of these duplicates are on disk.
     pub(super) after: u64,
 }
 
-impl Duplicates {
+impl QueuesWithDuplicate {
     pub(super) fn add(&mut self, queue: QueueId, after: u64) {
         self.queues.push(queue);
         self.after = self.after.max(after);
@@ -30,10 +30,10 @@ impl Duplicates {
 
 /// Deduplication keys of messages that are accepted but not yet enqueued, by queue and durability.
 #[derive(Debug, Default)]
-pub(super) struct PendingDeduplicationKeys(Map<(QueueId, bool), KeyPositions>);
+pub(super) struct PendingDeduplicationKeys(Map<(QueueId, bool), DeduplicationKeyPositions>);
 
 #[derive(Debug, Default)]
-struct KeyPositions {
+struct DeduplicationKeyPositions {
     count: u64,
     /// The position of each key's last occurrence among the pending messages, counted from 0.
     last: Map<MessageKey, u64>,
@@ -52,7 +52,7 @@ impl Queues {
     pub(super) fn deduplication_key(
         &self,
         queue: QueueId,
-        held: &HeldPublish,
+        held: &RoutedPublish,
     ) -> Option<MessageKey> {
         let rule = self.by_id.get(&queue)?.settings.deduplication.as_deref()?;
         if held.is_moved {
@@ -64,7 +64,7 @@ impl Queues {
     /// Returns the journal index of the original if the queue has stored this key before. A durable
     /// message is never a duplicate of a transient one, because its confirm promises that it is on
     /// disk.
-    pub(super) fn find_original(
+    pub(super) fn find_original_of_duplicate(
         &self,
         now: u64,
         (id, key): (QueueId, MessageKey),
@@ -81,14 +81,14 @@ impl Queues {
                 // The original message is in the same transaction, whose commit is awaited anyway.
                 return Some(0);
             }
-            let window = queue.windows.as_ref()?.for_durability(is_durable);
+            let window = queue.windows.as_ref()?.window_for_durability(is_durable);
             window.find(key, count, now, rule).map(|seen| seen.index)
         };
         among(true).or_else(|| if durable { None } else { among(false) })
     }
 
     /// Updates the counters for duplicates that were not stored.
-    pub(super) fn count_duplicates(&mut self, duplicates: &Duplicates) {
+    pub(super) fn count_duplicates(&mut self, duplicates: &QueuesWithDuplicate) {
         for id in &duplicates.queues {
             self.counters.deduplicated += 1;
             if let Some(queue) = self.by_id.get_mut(id) {

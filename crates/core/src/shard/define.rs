@@ -8,9 +8,10 @@ use menzil_model::fact::{Destination, ExchangeDefinition, PolicyDefinition};
 use menzil_model::{ExchangeId, Map, Name, QueueId, Set, Table};
 
 use super::exchange::{
-    binding_between, check_new_exchange, check_same_exchange, definition_of, source_and_destination,
+    build_exchange_binding, build_exchange_definition, check_equivalent_exchange,
+    check_new_exchange, source_and_destination,
 };
-use super::queue::{check_new_queue, check_same_queue, new_definition};
+use super::queue::{build_queue_definition, check_equivalent_settings, check_new_queue};
 use super::{Queues, Shard, VirtualHostOptions};
 use crate::api::{
     Context, Effects, ExchangeBind, ExchangeDeclare, Log, Object, QueueBind, QueueDeclare, Refusal,
@@ -148,11 +149,11 @@ impl Shard {
                 }
                 Definition::ExchangeBinding(bind) => {
                     let target =
-                        find_existing_or_planned(&self.topology, &planned, &bind.destination);
+                        find_existing_or_new_exchange(&self.topology, &planned, &bind.destination);
                     target.and_then(|target| {
                         let to = Destination::Exchange(target.id);
                         let source =
-                            find_existing_or_planned(&self.topology, &planned, &bind.source)?;
+                            find_existing_or_new_exchange(&self.topology, &planned, &bind.source)?;
                         check_replay_arguments(&policies, source, &bind.arguments)?;
                         check_binding(source, to, bind.routing_key.as_bytes(), &bind.arguments)
                     })
@@ -163,8 +164,11 @@ impl Shard {
                     match queue {
                         None => Err(Refusal::NotFound(Object::Queue(bind.queue.clone()))),
                         Some(id) => {
-                            let source =
-                                find_existing_or_planned(&self.topology, &planned, &bind.exchange);
+                            let source = find_existing_or_new_exchange(
+                                &self.topology,
+                                &planned,
+                                &bind.exchange,
+                            );
                             let (to, key) = (Destination::Queue(id), bind.routing_key.as_bytes());
                             source.and_then(|source| {
                                 check_replay_arguments(&policies, source, &bind.arguments)?;
@@ -239,7 +243,7 @@ impl Shard {
             Definition::Queue(declare) => topology.queue(declare.queue.as_bytes()).is_some(),
             Definition::ExchangeBinding(bind) => source_and_destination(&self.topology, bind)
                 .is_ok_and(|[source, destination]| {
-                    topology.has_binding(&binding_between(source, destination, bind).0)
+                    topology.has_binding(&build_exchange_binding(source, destination, bind).0)
                 }),
             Definition::QueueBinding(bind) => topology
                 .queue(bind.queue.as_bytes())
@@ -288,8 +292,12 @@ impl Shard {
             }
             Definition::ExchangeBinding(bind) => {
                 let [source, destination] = source_and_destination(&self.topology, bind)?;
-                let bound = binding_between(source, destination, bind);
-                self.add_binding_and_replay(&mut cx, bound, ReplayRequester::without_client())?;
+                let bound = build_exchange_binding(source, destination, bind);
+                self.add_binding_and_replay(
+                    &mut cx,
+                    bound,
+                    ReplayRequester::without_client_channel(),
+                )?;
                 self.replays.binding_count(&self.topology) > bindings
             }
             Definition::QueueBinding(bind) => {
@@ -303,12 +311,12 @@ impl Shard {
                 self.add_binding_and_replay(
                     &mut cx,
                     (binding, durable),
-                    ReplayRequester::without_client(),
+                    ReplayRequester::without_client_channel(),
                 )?;
                 self.replays.binding_count(&self.topology) > bindings
             }
         };
-        self.process_pending(&mut cx);
+        self.process_pending_work(&mut cx);
         Ok(is_new)
     }
 }
@@ -322,11 +330,11 @@ fn check_imported_exchange(
     let name = declare.exchange.as_bytes();
     let there = topology.exchange(name);
     if let Some(current) = there.or_else(|| planned.exchange(name)) {
-        return check_same_exchange(current, declare);
+        return check_equivalent_exchange(current, declare);
     }
     let kind = check_new_exchange(declare)?;
     let id = ExchangeId(number as u64);
-    planned.declare_exchange(definition_of(id, kind, declare));
+    planned.declare_exchange(build_exchange_definition(id, kind, declare));
     Ok(())
 }
 
@@ -342,18 +350,18 @@ fn check_imported_queue(
         if queue.owner.is_some() {
             return Err(Refusal::Locked(declare.queue.clone()));
         }
-        return check_same_queue(&queue.definition, declare);
+        return check_equivalent_settings(&queue.definition, declare);
     }
     check_new_queue(declare)?;
     let id = QueueId(number as u64);
     if let Some(before) = before {
-        return check_same_queue(&new_definition(id, before), declare);
+        return check_equivalent_settings(&build_queue_definition(id, before), declare);
     }
     planned.declare_queue_name(declare.queue.clone(), id);
     Ok(())
 }
 
-fn find_existing_or_planned<'a>(
+fn find_existing_or_new_exchange<'a>(
     topology: &'a Topology,
     planned: &'a Topology,
     name: &Name,

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use menzil_model::fact::{Entries, ExchangeDefinition, Origin, Why};
 use menzil_model::{Message, Name, QueueId, Sequence, StorePurpose};
 
-use super::due::entry_settled_fact;
+use super::due::build_settlement_record;
 use super::{Queues, Shard, ShardSettings};
 use crate::api::{Context, Effects, Log};
-use crate::queue::{Item, Queue, Role, time_of_sequence};
+use crate::queue::{Queue, QueueItem, QueueRole, time_of_sequence};
 use crate::topology::Topology;
 
 /// The maximum number of refused or unroutable delayed messages kept for reporting.
@@ -65,31 +65,31 @@ pub struct UnroutableDelayed {
 impl Queue {
     /// Whether this is the internal queue that holds an exchange's delayed messages.
     #[inline]
-    pub(crate) fn delays(&self) -> bool {
-        matches!(self.role, Role::DelayStore)
+    pub(crate) fn holds_delayed_messages(&self) -> bool {
+        matches!(self.role, QueueRole::DelayStore)
     }
 }
 
 /// The state of delayed delivery. The messages themselves are in a queue of each exchange.
 #[derive(Debug, Default)]
-pub(super) struct Delays {
+pub(super) struct DelayedMessageState {
     /// Unroutable or refused delayed messages, kept for reporting.
     unroutable: Vec<UnroutableDelayed>,
 }
 
-impl Delays {
+impl DelayedMessageState {
     /// Keeps an unroutable or refused delayed message for a later report, up to a limit.
-    pub(super) fn sample_undelivered(
+    pub(super) fn sample_undeliverable_message(
         &mut self,
         queues: &Queues,
         store: QueueId,
-        item: Item,
+        item: QueueItem,
         message: &Message,
         refused: bool,
     ) {
         if self.unroutable.len() < UNROUTABLE_DELAYED_MAX {
             self.unroutable.push(UnroutableDelayed {
-                exchange: queues.exchange_of_store(store),
+                exchange: queues.exchange_of_delay_queue(store),
                 routing_key: Name::cut(message.routing_key()),
                 due_at: time_of_sequence(item.sequence),
                 body_bytes: item.extent.body_bytes,
@@ -109,14 +109,14 @@ impl Delays {
                 .by_id
                 .get(&QueueId::store_of(exchange.id, StorePurpose::Delay));
             assert!(
-                store.is_some_and(Queue::delays),
+                store.is_some_and(Queue::holds_delayed_messages),
                 "exchange {} has no delay store",
                 exchange.name
             );
         }
         for queue in queues.by_id.values() {
             let name = &queue.definition.name;
-            if !queue.delays() {
+            if !queue.holds_delayed_messages() {
                 assert!(
                     queue.overdue.is_none(),
                     "queue {name} has overdue messages but is not a delay store"
@@ -130,7 +130,7 @@ impl Delays {
             // Among an exchange's delayed messages, only due ones that a queue refused are
             // unacknowledged.
             assert!(
-                queue.index.unsettled_count() == 0 || queue.overdue_retry_at().is_some(),
+                queue.index.unsettled_count() == 0 || queue.delayed_message_retry_at().is_some(),
                 "the overdue messages of {name} have no retry time"
             );
             // A cancelled delayed message stays listed as refused until its next retry.
@@ -157,7 +157,11 @@ impl Shard {
 
     /// Returns the statistics of each exchange that delays messages, sorted by exchange name.
     pub fn delays(&self) -> Vec<DelaySummary> {
-        let stores = self.queues.by_id.values().filter(|queue| queue.delays());
+        let stores = self
+            .queues
+            .by_id
+            .values()
+            .filter(|queue| queue.holds_delayed_messages());
         let mut all: Vec<_> = stores
             .map(|queue| DelaySummary {
                 exchange: queue.definition.name.clone(),
@@ -179,8 +183,10 @@ impl Shard {
         after: Sequence,
         count: usize,
     ) -> Option<Vec<Delay>> {
-        let (_, queue) = self.queues.delay_store(&self.topology, exchange)?;
-        let delay = |item: &Item, refused| Delay {
+        let (_, queue) = self
+            .queues
+            .delay_queue_of_exchange(&self.topology, exchange)?;
+        let delay = |item: &QueueItem, refused| Delay {
             id: item.sequence,
             due_at: time_of_sequence(item.sequence),
             body_bytes: item.extent.body_bytes,
@@ -211,7 +217,10 @@ impl Shard {
         effects: &mut dyn Effects,
     ) -> bool {
         let mut cx = Context { now, log, effects };
-        let Some((id, queue)) = self.queues.delay_store(&self.topology, exchange) else {
+        let Some((id, queue)) = self
+            .queues
+            .delay_queue_of_exchange(&self.topology, exchange)
+        else {
             return false;
         };
         if !queue.index.has_ready_or_unacked(number) {
@@ -219,9 +228,13 @@ impl Shard {
         }
         let durable = queue.is_durable();
         self.queues.counters.delays_cancelled += 1;
-        self.record_without_sync(cx.log, entry_settled_fact(id, number, Why::Purged), durable);
+        self.journal_without_fsync(
+            cx.log,
+            build_settlement_record(id, number, Why::Purged),
+            durable,
+        );
         self.queues.schedule_queue(id);
-        self.process_pending(&mut cx);
+        self.process_pending_work(&mut cx);
         self.finish(cx.log);
         true
     }
@@ -229,20 +242,23 @@ impl Shard {
 
 impl Queues {
     /// Counts the entries that are added to exchanges' queues of delayed messages.
-    pub(super) fn count_delayed(&mut self, entries: &Entries) {
+    pub(super) fn count_delayed_messages(&mut self, entries: &Entries) {
         for entry in entries.iter().filter(|entry| entry.queue.is_store()) {
-            let delays = self.by_id.get(&entry.queue).is_some_and(Queue::delays);
+            let delays = self
+                .by_id
+                .get(&entry.queue)
+                .is_some_and(Queue::holds_delayed_messages);
             self.counters.delayed += u64::from(delays);
         }
     }
 
-    pub(super) fn exchange_of_store(&self, id: QueueId) -> Name {
+    pub(super) fn exchange_of_delay_queue(&self, id: QueueId) -> Name {
         let queue = self.by_id.get(&id);
         queue.map_or_else(Name::empty, |queue| queue.definition.name.clone())
     }
 
     /// Creates the internal queue in which a delayed-message exchange holds its messages.
-    pub(super) fn create_delay_store(
+    pub(super) fn create_delay_queue(
         &mut self,
         settings: &ShardSettings,
         exchange: &ExchangeDefinition,
@@ -256,7 +272,11 @@ impl Queues {
         }
     }
 
-    fn delay_store(&self, topology: &Topology, exchange: &[u8]) -> Option<(QueueId, &Queue)> {
+    fn delay_queue_of_exchange(
+        &self,
+        topology: &Topology,
+        exchange: &[u8],
+    ) -> Option<(QueueId, &Queue)> {
         let exchange = topology.exchange(exchange)?;
         let id = QueueId::store_of(exchange.id, StorePurpose::Delay);
         Some((id, self.by_id.get(&id)?))

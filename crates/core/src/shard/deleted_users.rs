@@ -28,15 +28,15 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        self.record(
+        self.journal_and_apply(
             &mut Context { now, log, effects },
-            user_deletion_fact(number),
+            user_deletion_marker(number),
             true,
         );
     }
 }
 
-pub(super) fn user_deletion_fact(number: u64) -> Fact {
+pub(super) fn user_deletion_marker(number: u64) -> Fact {
     Fact::Catalogued {
         section: Name::from(SECTION),
         key: Vec::new(),
@@ -44,8 +44,9 @@ pub(super) fn user_deletion_fact(number: u64) -> Fact {
     }
 }
 
-/// Decodes the number that [`user_deletion_fact`] stored under this key; `None` for any other key.
-pub(super) fn parse_deletion_number(section: &Name, value: Option<&[u8]>) -> Option<u64> {
+/// Decodes the number that [`user_deletion_marker`] stored under this key; `None` for any other
+/// key.
+pub(super) fn parse_user_deletion_marker(section: &Name, value: Option<&[u8]>) -> Option<u64> {
     let digits = value.filter(|_| section.as_bytes() == SECTION.as_bytes())?;
     str::from_utf8(digits).ok()?.parse().ok()
 }

@@ -4,34 +4,37 @@ use std::sync::Arc;
 
 use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
 
-use super::requeue::delivered_properties;
+use super::requeue::properties_for_delivery;
 use super::watch::MonitoringState;
 use super::{Clients, Connection, Queues, Shard, ShardSettings};
 use crate::api::forwarding::SYNC_PERIOD;
 use crate::api::{ChannelKey, Context, Delivering, DeliveryContent, credit_bytes};
 use crate::delivery::{Channel, Consumer, ConsumerId, ConsumerRef, Delivery};
-use crate::memory::{SlotIndex, Slots};
-use crate::queue::{ContentState, Item, MessageGroupKey, Queue, SettleContext};
+use crate::memory::{SlotIndex, SlotMap};
+use crate::queue::{MessageGroupKey, MessageLoadState, Queue, QueueItem, SettleContext};
 use crate::statistics::Counters;
 
 /// The consumers, channels and connections needed to choose the recipient of a delivery.
 pub(super) struct ConsumerLookup<'a, 'b> {
-    pub(super) consumers: &'a Slots<ConsumerId, Consumer>,
-    pub(super) connections: &'b Slots<ConnectionId, Connection>,
-    pub(super) channels: &'b Slots<ChannelKey, Channel>,
+    pub(super) consumers: &'a SlotMap<ConsumerId, Consumer>,
+    pub(super) connections: &'b SlotMap<ConnectionId, Connection>,
+    pub(super) channels: &'b SlotMap<ChannelKey, Channel>,
 }
 
 impl<'a> ConsumerLookup<'a, '_> {
     /// Returns the queue's first consumer with capacity, and its position in the round-robin order.
     #[inline]
-    pub(super) fn find(&self, queue: &Queue) -> Option<(usize, ConsumerRef, &'a Consumer)> {
+    pub(super) fn find_available_consumer(
+        &self,
+        queue: &Queue,
+    ) -> Option<(usize, ConsumerRef, &'a Consumer)> {
         let mut at = 0;
         loop {
             let recipient = *queue.consumers.eligible_consumers().get(at)?;
             if let Some(consumer) = self
                 .consumers
                 .get_by_slot(recipient.slot, recipient.consumer)
-                && self.can_take(consumer)
+                && self.can_accept_delivery(consumer)
             {
                 return Some((at, recipient, consumer));
             }
@@ -42,7 +45,7 @@ impl<'a> ConsumerLookup<'a, '_> {
     /// Whether the consumer's prefetch, its channel's prefetch and its connection's credit allow
     /// another delivery.
     #[inline]
-    pub(super) fn can_take(&self, consumer: &Consumer) -> bool {
+    pub(super) fn can_accept_delivery(&self, consumer: &Consumer) -> bool {
         let (key, connection) = (consumer.channel, consumer.connection_slot);
         let connection = self.connections.get_by_slot(connection, key.connection);
         let channel = self.channels.get_by_slot(consumer.channel_slot, key);
@@ -53,7 +56,7 @@ impl<'a> ConsumerLookup<'a, '_> {
 }
 
 /// The reason why a queue stopped delivering.
-enum DispatchStop {
+enum DispatchStopReason {
     /// No message is available in memory, or no consumer has capacity.
     End,
     /// The queue uses message groups, which have their own dispatch.
@@ -69,22 +72,22 @@ enum DispatchStop {
 impl Queue {
     /// Returns the reason why the head entry cannot be delivered immediately, if any.
     #[inline]
-    fn dispatch_stop_reason(&self, now: u64) -> Option<DispatchStop> {
+    fn dispatch_stop_reason(&self, now: u64) -> Option<DispatchStopReason> {
         let Some((head, body)) = self.index.head_with_load_state() else {
-            return Some(DispatchStop::End);
+            return Some(DispatchStopReason::End);
         };
         if head.has_expired(now) {
-            return Some(DispatchStop::Expired);
+            return Some(DispatchStopReason::Expired);
         }
         match body {
-            ContentState::InMemory if self.index.needs_read_ahead() => {
-                Some(DispatchStop::Fetch { waits: false })
+            MessageLoadState::InMemory if self.index.needs_read_ahead() => {
+                Some(DispatchStopReason::Fetch { waits: false })
             }
-            ContentState::InMemory => (head.durable
-                && self.mark.next_bound_to_journal(head.sequence).is_some())
-            .then_some(DispatchStop::AdvanceMark(head.sequence)),
-            ContentState::OnDisk => Some(DispatchStop::Fetch { waits: true }),
-            ContentState::Loading => Some(DispatchStop::End),
+            MessageLoadState::InMemory => (head.durable
+                && self.mark.next_watermark_to_journal(head.sequence).is_some())
+            .then_some(DispatchStopReason::AdvanceMark(head.sequence)),
+            MessageLoadState::OnDisk => Some(DispatchStopReason::Fetch { waits: true }),
+            MessageLoadState::Loading => Some(DispatchStopReason::End),
         }
     }
 }
@@ -110,9 +113,9 @@ impl<'a> DeliveryTarget<'a> {
     #[inline]
     fn find(
         recipient: ConsumerRef,
-        consumers: &'a mut Slots<ConsumerId, Consumer>,
-        connections: &'a mut Slots<ConnectionId, Connection>,
-        channels: &'a mut Slots<ChannelKey, Channel>,
+        consumers: &'a mut SlotMap<ConsumerId, Consumer>,
+        connections: &'a mut SlotMap<ConnectionId, Connection>,
+        channels: &'a mut SlotMap<ChannelKey, Channel>,
     ) -> Option<Self> {
         let consumer = consumers.get_by_slot_mut(recipient.slot, recipient.consumer)?;
         let key = consumer.channel;
@@ -127,9 +130,10 @@ impl<'a> DeliveryTarget<'a> {
         })
     }
 
-    /// Whether the consumer has capacity; the same check as [`ConsumerLookup::can_take`].
+    /// Whether the consumer has capacity; the same check as
+    /// [`ConsumerLookup::can_accept_delivery`].
     #[inline]
-    fn can_take(&self) -> bool {
+    fn can_accept_delivery(&self) -> bool {
         self.consumer.has_prefetch_room()
             && self.connection.credit > 0
             && self.channel.has_prefetch_room()
@@ -155,21 +159,21 @@ impl<'a> DeliveryTarget<'a> {
         cx: &mut Context<'_>,
         (queue, slot): (&mut Queue, SlotIndex),
         outcome: &mut DeliveryContext<'_>,
-        (item, content): (Item, Option<Arc<Message>>),
+        (item, content): (QueueItem, Option<Arc<Message>>),
     ) {
         queue.count_delivery(&item, outcome.counters);
         let mut after = queue.record_delivery(&item);
-        let tag = self.channel.next_tag();
+        let tag = self.channel.next_delivery_tag();
         let held = || queue.index.unacked_message(item.sequence);
         if let Some(message) = content.as_ref().or_else(held) {
-            self.connection.spend_credit(credit_bytes(message));
+            self.connection.spend_flow_credit(credit_bytes(message));
             if outcome.watch.is_tracing {
                 let (to, from) = (self.consumer.channel, &queue.definition.name);
                 outcome
                     .watch
                     .trace_delivery(to, from, message, item.redelivered);
             }
-            let properties = delivered_properties(queue, &item, message);
+            let properties = properties_for_delivery(queue, &item, message);
             let id;
             let consumer_tag = match &self.consumer.ids {
                 None => &self.consumer.tag,
@@ -182,7 +186,7 @@ impl<'a> DeliveryTarget<'a> {
                     if tag.0 % SYNC_PERIOD == 1 {
                         after = after.max(outcome.settled.settle_batch.written);
                     }
-                    id = ids.id_tag_for_queue_entry(&item, message);
+                    id = ids.message_id_for_queue_entry(&item, message);
                     &id
                 }
             };
@@ -221,8 +225,8 @@ impl<'a> DeliveryTarget<'a> {
     }
 }
 
-/// The parts of a shard that deliver messages to consumers. It cannot call `Shard::record`, which
-/// journals and applies changes.
+/// The parts of a shard that deliver messages to consumers. It cannot call
+/// `Shard::journal_and_apply`, which journals and applies changes.
 pub(super) struct Dispatcher<'a> {
     pub(super) queues: &'a mut Queues,
     pub(super) clients: &'a mut Clients,
@@ -237,19 +241,23 @@ impl Shard {
             return;
         }
         loop {
-            match self.dispatcher().dispatch_ready(cx, id, slot) {
-                DispatchStop::End => return,
-                DispatchStop::Grouped => return self.dispatch_grouped(cx, id, slot),
-                DispatchStop::Expired => {
+            match self.dispatcher().dispatch_ready_messages(cx, id, slot) {
+                DispatchStopReason::End => return,
+                DispatchStopReason::Grouped => return self.dispatch_message_groups(cx, id, slot),
+                DispatchStopReason::Expired => {
                     if !self.expire_due_entries(cx, id) {
                         return;
                     }
                 }
-                DispatchStop::AdvanceMark(sequence) => self.advance_delivery_mark(cx, id, sequence),
-                DispatchStop::Fetch { waits } => {
+                DispatchStopReason::AdvanceMark(sequence) => {
+                    self.advance_delivery_watermark(cx, id, sequence)
+                }
+                DispatchStopReason::Fetch { waits } => {
                     self.queues.fetch_next_messages(cx, id);
                     if waits {
-                        return self.clients.reserve_credit_for_head(&self.queues, id, slot);
+                        return self
+                            .clients
+                            .reserve_credit_for_next_entry(&self.queues, id, slot);
                     }
                 }
             }
@@ -264,7 +272,7 @@ impl Shard {
         cx: &mut Context<'_>,
         (id, slot): (QueueId, SlotIndex),
         which: Option<(Sequence, MessageGroupKey)>,
-    ) -> Option<(Item, u64, Option<Arc<Message>>)> {
+    ) -> Option<(QueueItem, u64, Option<Arc<Message>>)> {
         let queue = self.queues.by_id.get_by_slot_mut(slot, id)?;
         let item = match which {
             None => queue.index.head().copied(),
@@ -274,8 +282,8 @@ impl Shard {
                 .map(|(item, ..)| item),
         };
         let (sequence, durable) = item.map(|item| (item.sequence, item.durable))?;
-        if durable && queue.mark.next_bound_to_journal(sequence).is_some() {
-            self.advance_delivery_mark(cx, id, sequence);
+        if durable && queue.mark.next_watermark_to_journal(sequence).is_some() {
+            self.advance_delivery_watermark(cx, id, sequence);
         }
         let queue = self.queues.by_id.get_by_slot_mut(slot, id)?;
         let (item, content) = match which {
@@ -291,7 +299,7 @@ impl Shard {
 
     /// Advances the queue's delivery watermark when `sequence` comes close to it. After a crash,
     /// entries below the watermark are flagged as redelivered.
-    pub(super) fn advance_delivery_mark(
+    pub(super) fn advance_delivery_watermark(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
@@ -303,10 +311,10 @@ impl Shard {
         // Mark as many entries as possible as delivered in advance, so that consumers that keep up
         // do not wait for a disk sync before each of their first messages.
         if !queue.consumers.has_no_consumers() && queue.index.ready_count() <= 1 {
-            queue.mark.use_max_lookahead(sequence);
+            queue.mark.maximize_watermark_lookahead(sequence);
         }
-        if let Some(below) = queue.mark.next_bound_to_journal(sequence) {
-            self.record(cx, Fact::Delivering { queue: id, below }, true);
+        if let Some(below) = queue.mark.next_watermark_to_journal(sequence) {
+            self.journal_and_apply(cx, Fact::Delivering { queue: id, below }, true);
         }
     }
 
@@ -324,49 +332,49 @@ impl Shard {
 impl Dispatcher<'_> {
     /// Delivers entries and returns the reason for stopping. For consecutive deliveries to a
     /// queue's only consumer, the consumer, channel and connection are looked up once.
-    fn dispatch_ready(
+    fn dispatch_ready_messages(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
         slot: SlotIndex,
-    ) -> DispatchStop {
+    ) -> DispatchStopReason {
         let Some(queue) = self
             .queues
             .by_id
             .get_by_slot_mut(slot, id)
             .filter(|one| !one.role.is_stream())
         else {
-            return DispatchStop::End;
+            return DispatchStopReason::End;
         };
-        if queue.consumers.has_dispatch_rules() {
+        if queue.consumers.needs_special_dispatch() {
             let consumers = &self.clients.consumers;
             queue.consumers.elect_active_consumer(|recipient| {
                 let consumer = consumers.get_by_slot(recipient.slot, recipient.consumer);
                 consumer.is_some_and(|consumer| consumer.unsettled > 0)
             });
             if queue.groups.is_some() {
-                return DispatchStop::Grouped;
+                return DispatchStopReason::Grouped;
             }
         }
         while !queue.consumers.eligible_consumers().is_empty() {
             let halt = queue.dispatch_stop_reason(cx.now);
-            if let Some(DispatchStop::End | DispatchStop::Expired) = halt {
-                return halt.unwrap_or(DispatchStop::End);
+            if let Some(DispatchStopReason::End | DispatchStopReason::Expired) = halt {
+                return halt.unwrap_or(DispatchStopReason::End);
             }
             let lookup = ConsumerLookup {
                 consumers: &self.clients.consumers,
                 connections: &self.clients.connections,
                 channels: &self.clients.channels,
             };
-            let Some((at, recipient, _)) = lookup.find(queue) else {
-                return DispatchStop::End;
+            let Some((at, recipient, _)) = lookup.find_available_consumer(queue) else {
+                return DispatchStopReason::End;
             };
             if let Some(halt) = halt {
                 // This consumer stays first in the round-robin order.
-                queue.consumers.rotate_to(at);
+                queue.consumers.advance_round_robin_to(at);
                 return halt;
             }
-            queue.consumers.rotate_past(at);
+            queue.consumers.advance_round_robin_past(at);
             let is_alone = queue.consumers.eligible_consumers().len() == 1;
             let Some(mut receiver) = DeliveryTarget::find(
                 recipient,
@@ -374,7 +382,7 @@ impl Dispatcher<'_> {
                 &mut self.clients.connections,
                 &mut self.clients.channels,
             ) else {
-                return DispatchStop::End;
+                return DispatchStopReason::End;
             };
             let mut outcome = DeliveryContext {
                 counters: &mut self.queues.counters,
@@ -388,7 +396,7 @@ impl Dispatcher<'_> {
             };
             loop {
                 receiver.deliver(cx, (queue, slot), &mut outcome);
-                if !is_alone || !receiver.can_take() {
+                if !is_alone || !receiver.can_accept_delivery() {
                     break;
                 }
                 if let Some(halt) = queue.dispatch_stop_reason(cx.now) {
@@ -396,11 +404,11 @@ impl Dispatcher<'_> {
                 }
             }
         }
-        DispatchStop::End
+        DispatchStopReason::End
     }
 
     /// Delivers an in-memory entry of a message group to a consumer. Returns false on failure.
-    pub(super) fn deliver_grouped(
+    pub(super) fn deliver_message_of_group(
         &mut self,
         cx: &mut Context<'_>,
         (id, slot): (QueueId, SlotIndex),
@@ -442,8 +450,8 @@ impl Dispatcher<'_> {
 
 impl Clients {
     /// Whether the consumer has capacity for another delivery.
-    pub(super) fn can_take(&self, consumer: &Consumer) -> bool {
-        self.consumer_lookup().can_take(consumer)
+    pub(super) fn can_accept_delivery(&self, consumer: &Consumer) -> bool {
+        self.consumer_lookup().can_accept_delivery(consumer)
     }
 
     pub(super) fn consumer_lookup(&self) -> ConsumerLookup<'_, '_> {
@@ -455,25 +463,25 @@ impl Clients {
     }
 
     /// Deducts a message's size from the connection's flow-control credit.
-    pub(super) fn charge_credit(&mut self, connection: ConnectionId, message: &Message) {
+    pub(super) fn charge_flow_credit(&mut self, connection: ConnectionId, message: &Message) {
         if let Some(connection) = self.connections.get_mut(&connection) {
-            connection.spend_credit(credit_bytes(message));
+            connection.spend_flow_credit(credit_bytes(message));
         }
     }
 
     /// Reserves flow-control credit and prefetch for the next consumer while the queue's next
     /// message is read from disk.
-    fn reserve_credit_for_head(&mut self, queues: &Queues, id: QueueId, slot: SlotIndex) {
+    fn reserve_credit_for_next_entry(&mut self, queues: &Queues, id: QueueId, slot: SlotIndex) {
         if let Some(queue) = queues.by_id.get_by_slot(slot, id)
-            && let Some((head, ContentState::Loading)) = queue.index.head_with_load_state()
-            && let Some((_, recipient, _)) = self.consumer_lookup().find(queue)
+            && let Some((head, MessageLoadState::Loading)) = queue.index.head_with_load_state()
+            && let Some((_, recipient, _)) = self.consumer_lookup().find_available_consumer(queue)
         {
             self.reserve_credit_for_consumer(queues, recipient, head.extent.total_bytes);
         }
     }
 
     /// Registers a delivery as unacknowledged by its consumer.
-    pub(super) fn track_unacked(
+    pub(super) fn track_unacked_delivery(
         &mut self,
         queues: &mut Queues,
         now: u64,
@@ -490,7 +498,7 @@ impl Clients {
         let (slot, key) = (consumer.channel_slot, consumer.channel);
         if is_unarmed {
             self.pending_ack_timers.push(recipient.consumer);
-            queues.schedule_queue_at(delivery.queue, delivery.queue_slot);
+            queues.schedule_queue_at_slot(delivery.queue, delivery.queue_slot);
         }
         if let Some(channel) = self.channels.get_by_slot_mut(slot, key) {
             channel.consumer_unacked += 1;

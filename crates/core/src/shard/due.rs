@@ -5,8 +5,8 @@
 //! call is bounded; [`Shard::deadline`] reports when more is due.
 //!
 //! A message that a queue refuses stays in the store as unacknowledged and is retried: see
-//! [`TargetWaitLists`]. Later messages for that queue wait behind it. If other queues accepted it,
-//! the record that moves it to them also puts it back at its sequence in the store, with the
+//! [`RefusedMessageLists`]. Later messages for that queue wait behind it. If other queues accepted
+//! it, the record that moves it to them also puts it back at its sequence in the store, with the
 //! remaining queues in its internal metadata, so that no queue gets it twice or out of order. An
 //! exchange with `atomic-routing` sends it to all queues or none. Routing pauses when too many
 //! refused messages wait.
@@ -17,21 +17,21 @@ use menzil_model::fact::{Entry, Published, Range, Ranges, Why};
 use menzil_model::{Fact, Message, Name, QueueId, Sequence};
 
 use super::dead_letter::DeadLetterState;
-use super::publish::{Admission, PendingEntries, write_or_share_chunks};
+use super::publish::{AdmissionResult, PendingEntries, write_or_reuse_body_chunks};
 use super::reroute::republished_properties;
-use super::route::{Router, is_atomic};
+use super::route::{Router, has_atomic_routing};
 use super::session::{Subscribers, with_mqtt_metadata};
 use super::{Queues, Shard};
 use crate::api::Context;
 use crate::arguments::parse_expiration;
-use crate::delivery::HeldPublish;
-use crate::headers::{DeadLetterMetadata, negate_delay};
+use crate::delivery::RoutedPublish;
+use crate::headers::{DeadLetterMetadata, negate_delay_header};
 use crate::publish_rules as rules;
 use crate::queue::{
-    ContentState, DeadLetterContent, Item, Queue, ReadLimits, TargetWaitLists,
+    DeadLetterLoadState, DiskReadLimits, MessageLoadState, Queue, QueueItem, RefusedMessageLists,
     first_sequence_at_time, time_of_sequence,
 };
-use crate::topology::{RoutingKeys, Targets, TrieScratch, add_missing_backlogs};
+use crate::topology::{RoutingKeys, Targets, TrieScratch, add_missing_ingest_queues};
 
 /// The most delayed messages, and their bytes, that are routed in one call into the shard.
 const ROUTED_PER_CALL: usize = 512;
@@ -48,14 +48,14 @@ const RETRY_DELAY_MS: u64 = 1000;
 const NOTES_BYTES_MAX: usize = u16::MAX as usize;
 
 /// How many more due delayed messages, and bytes, the current call into the shard may route.
-struct DueRoutingBudget {
+struct DelayedRoutingBudget {
     messages: usize,
     bytes: u64,
 }
 
-impl DueRoutingBudget {
+impl DelayedRoutingBudget {
     /// Charges a message to the budget, if it fits. The first message may exceed the byte limit.
-    fn try_charge(&mut self, message: &Message) -> bool {
+    fn try_charge_message(&mut self, message: &Message) -> bool {
         let bytes = message.total_bytes();
         let is_first = self.messages == ROUTED_PER_CALL;
         if self.messages == 0 || (bytes > self.bytes && !is_first) {
@@ -68,7 +68,7 @@ impl DueRoutingBudget {
 }
 
 /// The result of routing a due message.
-enum DueRoutingResult {
+enum DelayedRoutingResult {
     /// The message was removed from the exchange's delayed messages.
     Removed,
     /// The message stays among the exchange's delayed messages until these queues accept it.
@@ -78,8 +78,8 @@ enum DueRoutingResult {
 }
 
 /// The target queues of a delayed message that is due.
-struct DueRoute {
-    held: HeldPublish,
+struct DelayedMessageRoute {
+    held: RoutedPublish,
     /// Whether all target queues or none must get the message.
     atomic: bool,
     /// Whether other queues accepted the message in an earlier attempt.
@@ -89,26 +89,26 @@ struct DueRoute {
 impl Queue {
     /// Returns when the exchange's next delayed message must be read from disk or, once read,
     /// routed.
-    pub(crate) fn due_at(&self) -> Option<u64> {
-        if !self.delays() {
+    pub(crate) fn next_delayed_message_due_at(&self) -> Option<u64> {
+        if !self.holds_delayed_messages() {
             return None;
         }
         let overdue = self.overdue.as_deref();
-        if overdue.is_some_and(TargetWaitLists::is_full) {
+        if overdue.is_some_and(RefusedMessageLists::is_full) {
             return None;
         }
         let (head, body) = self.index.head_with_load_state()?;
         let due_at = time_of_sequence(head.sequence);
         let at = match body {
-            ContentState::InMemory => due_at,
-            ContentState::OnDisk => due_at.saturating_sub(READ_AHEAD_MS),
-            ContentState::Loading => return None,
+            MessageLoadState::InMemory => due_at,
+            MessageLoadState::OnDisk => due_at.saturating_sub(READ_AHEAD_MS),
+            MessageLoadState::Loading => return None,
         };
         Some(at.max(self.unused_since))
     }
 
     /// Returns when the delayed messages that target queues refused must be retried.
-    pub(crate) fn overdue_retry_at(&self) -> Option<u64> {
+    pub(crate) fn delayed_message_retry_at(&self) -> Option<u64> {
         let at = self.overdue.as_deref()?.next_retry_at()?;
         Some(at.max(self.unused_since))
     }
@@ -118,24 +118,24 @@ impl Shard {
     /// Routes an exchange's delayed messages that are due, and requests a disk read of those that
     /// are due soon.
     pub(super) fn route_due_messages(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        let mut budget = DueRoutingBudget {
+        let mut budget = DelayedRoutingBudget {
             messages: ROUTED_PER_CALL,
             bytes: ROUTED_BYTES_PER_CALL,
         };
         let queue = self.queues.by_id.get(&id);
         if queue.is_some_and(|queue| queue.unused_since <= cx.now)
-            && self.retry_overdue_messages(cx, id, &mut budget)
+            && self.retry_refused_delayed_messages(cx, id, &mut budget)
         {
             self.route_newly_due_messages(cx, id, &mut budget);
         }
     }
 
     /// Retries refused messages. Returns false if retries remain that must precede newer messages.
-    fn retry_overdue_messages(
+    fn retry_refused_delayed_messages(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
-        budget: &mut DueRoutingBudget,
+        budget: &mut DelayedRoutingBudget,
     ) -> bool {
         loop {
             let Some(queue) = self.queues.by_id.get_mut(&id) else {
@@ -150,44 +150,49 @@ impl Shard {
                 }
                 return true;
             };
-            let message = match queue.index.dead_letter_content(sequence) {
-                DeadLetterContent::InMemory(message) => message,
-                DeadLetterContent::Loading => {
-                    overdue.record_read_started(by, cx.now + RETRY_DELAY_MS);
+            let message = match queue.index.dead_letter_load_state(sequence) {
+                DeadLetterLoadState::InMemory(message) => message,
+                DeadLetterLoadState::Loading => {
+                    overdue.record_disk_read_started(by, cx.now + RETRY_DELAY_MS);
                     continue;
                 }
-                DeadLetterContent::OnDisk => {
-                    overdue.record_read_started(by, cx.now + RETRY_DELAY_MS);
-                    self.queues.fetch_overdue(cx, id, by);
+                DeadLetterLoadState::OnDisk => {
+                    overdue.record_disk_read_started(by, cx.now + RETRY_DELAY_MS);
+                    self.queues.fetch_refused_messages(cx, id, by);
                     continue;
                 }
                 // The delayed message was cancelled.
-                DeadLetterContent::Removed => {
-                    overdue.set_awaited_queues(sequence, &[], 0);
+                DeadLetterLoadState::Removed => {
+                    overdue.set_queues_to_wait_for(sequence, &[], 0);
                     continue;
                 }
             };
             let Some(item) = queue.index.unacked_item(sequence).copied() else {
                 return false;
             };
-            if !budget.try_charge(&message) {
+            if !budget.try_charge_message(&message) {
                 return false;
             }
             match self.route_due_message(cx, id, item, &message) {
-                DueRoutingResult::Removed => {
-                    if let Some(overdue) = self.queues.overdue_mut(id) {
-                        overdue.set_awaited_queues(sequence, &[], 0);
+                DelayedRoutingResult::Removed => {
+                    if let Some(overdue) = self.queues.refused_delayed_messages_mut(id) {
+                        overdue.set_queues_to_wait_for(sequence, &[], 0);
                     }
                 }
-                DueRoutingResult::Refused(left) => {
-                    self.queues
-                        .mark_overdue(cx, &mut self.dead_letter_state, id, sequence, &left);
+                DelayedRoutingResult::Refused(left) => {
+                    self.queues.hold_refused_message(
+                        cx,
+                        &mut self.dead_letter_state,
+                        id,
+                        sequence,
+                        &left,
+                    );
                     if left.contains(&by) {
-                        self.queues.postpone_overdue(cx, id, by);
+                        self.queues.postpone_refused_messages(cx, id, by);
                     }
                 }
-                DueRoutingResult::DiskFull => {
-                    self.queues.wait_for_disk(cx, id);
+                DelayedRoutingResult::DiskFull => {
+                    self.queues.wait_for_disk_space(cx, id);
                     return false;
                 }
             }
@@ -198,7 +203,7 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
-        budget: &mut DueRoutingBudget,
+        budget: &mut DelayedRoutingBudget,
     ) {
         loop {
             let Some(queue) = self.queues.by_id.get(&id) else {
@@ -207,7 +212,7 @@ impl Shard {
             if queue
                 .overdue
                 .as_deref()
-                .is_some_and(TargetWaitLists::is_full)
+                .is_some_and(RefusedMessageLists::is_full)
             {
                 return;
             }
@@ -216,14 +221,14 @@ impl Shard {
             };
             let (item, due_at) = (*item, time_of_sequence(item.sequence));
             match body {
-                ContentState::Loading => return,
-                ContentState::OnDisk => {
+                MessageLoadState::Loading => return,
+                MessageLoadState::OnDisk => {
                     if due_at <= cx.now.saturating_add(READ_AHEAD_MS) {
                         self.queues.fetch_next_messages(cx, id);
                     }
                     return;
                 }
-                ContentState::InMemory => {}
+                MessageLoadState::InMemory => {}
             }
             if queue.index.needs_read_ahead() {
                 self.queues.fetch_next_messages(cx, id);
@@ -236,22 +241,27 @@ impl Shard {
             let Some(message) = content.filter(|_| due_at <= cx.now).cloned() else {
                 return;
             };
-            if !budget.try_charge(&message) {
+            if !budget.try_charge_message(&message) {
                 return;
             }
             match self.route_due_message(cx, id, item, &message) {
-                DueRoutingResult::Removed => {}
-                DueRoutingResult::Refused(left) => {
-                    if DeadLetterMetadata::of(&message)
-                        .pending_queues()
+                DelayedRoutingResult::Removed => {}
+                DelayedRoutingResult::Refused(left) => {
+                    if DeadLetterMetadata::from_message(&message)
+                        .pending_target_queues()
                         .next()
                         .is_none()
                     {
                         self.queues.counters.delays_refused += 1;
-                        self.delays
-                            .sample_undelivered(&self.queues, id, item, &message, true);
+                        self.delays.sample_undeliverable_message(
+                            &self.queues,
+                            id,
+                            item,
+                            &message,
+                            true,
+                        );
                     }
-                    self.queues.mark_overdue(
+                    self.queues.hold_refused_message(
                         cx,
                         &mut self.dead_letter_state,
                         id,
@@ -259,8 +269,8 @@ impl Shard {
                         &left,
                     );
                 }
-                DueRoutingResult::DiskFull => {
-                    self.queues.wait_for_disk(cx, id);
+                DelayedRoutingResult::DiskFull => {
+                    self.queues.wait_for_disk_space(cx, id);
                     return;
                 }
             }
@@ -272,46 +282,50 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
-        item: Item,
+        item: QueueItem,
         message: &Arc<Message>,
-    ) -> DueRoutingResult {
+    ) -> DelayedRoutingResult {
         let route = self.with_router(|router, targets| {
-            router.find_due_route(id, item.durable, message, targets)
+            router.route_delayed_message(id, item.durable, message, targets)
         });
         let Some(mut route) = route else {
             self.drop_unroutable_delayed(cx, id, item, message);
-            return DueRoutingResult::Removed;
+            return DelayedRoutingResult::Removed;
         };
         let is_persistent = self.queues.is_persistent(&route.held);
         if !rules::fits_on_disk(cx.log, is_persistent, message.total_bytes()) {
-            return DueRoutingResult::DiskFull;
+            return DelayedRoutingResult::DiskFull;
         }
         let target_count = route.held.targets.len();
         let mut left = self
             .queues
-            .take_blocked_targets(id, item.sequence, &mut route);
+            .take_blocked_target_queues(id, item.sequence, &mut route);
         if !left.is_empty() && (route.atomic || route.held.targets.is_empty()) {
-            return DueRoutingResult::Refused(left);
+            return DelayedRoutingResult::Refused(left);
         }
         let held = &route.held;
         let mut pending = PendingEntries::default();
-        self.make_room_in_targets(cx, &held.targets);
-        let admission = self
-            .admitter()
-            .check_admission(cx, held, route.atomic, &mut pending);
-        left.extend(self.queues.remaining_queues(&admission, route.atomic));
-        let notes = DeadLetterMetadata::of(&held.message).encode_with_pending_queues(&left);
+        self.make_room_in_target_queues(cx, &held.targets);
+        let admission =
+            self.admission_checker()
+                .check_admission(cx, held, route.atomic, &mut pending);
+        left.extend(
+            self.queues
+                .remaining_target_queues(&admission, route.atomic),
+        );
+        let notes =
+            DeadLetterMetadata::from_message(&held.message).encode_with_pending_queues(&left);
         let stays = route.atomic
             || left.len() == target_count
             || notes.len() > NOTES_BYTES_MAX
             || !cx.log.has_room(2 * message.total_bytes());
         if !left.is_empty() && stays {
-            return DueRoutingResult::Refused(left);
+            return DelayedRoutingResult::Refused(left);
         }
         self.queues.counters.routed +=
             u64::from(!route.is_remainder && admission.reaches_a_queue());
         self.record_if_captured(cx.now, None, held);
-        pending.chunks = self.queues.chunks_to_share(&item);
+        pending.chunks = self.queues.reusable_body_chunks(&item);
         self.dead_letter_state.schedule_refused_republish(
             &mut self.queues,
             &mut self.watch,
@@ -319,7 +333,7 @@ impl Shard {
             held,
             None,
         );
-        let gone = entry_settled_fact(id, item.sequence, Why::Acknowledged);
+        let gone = build_settlement_record(id, item.sequence, Why::Acknowledged);
         let also = if left.is_empty() {
             self.queues.counters.undelayed += 1;
             (vec![gone], item.durable)
@@ -329,17 +343,17 @@ impl Shard {
             let mut queues = left.iter().filter_map(|id| self.queues.by_id.get(id));
             if item.durable && !queues.all(Queue::is_durable) {
                 let (exchange, queue) = (self.next_exchange, self.next_queue);
-                self.record(cx, Fact::Numbering { exchange, queue }, true);
+                self.journal_and_apply(cx, Fact::Numbering { exchange, queue }, true);
             }
             let rest = route.held.message.as_ref().clone().with_notes(&notes);
-            let (rest, durable) = self.queues.keep_for_retry_fact(cx, (id, item), rest);
+            let (rest, durable) = self.queues.build_retry_record(cx, (id, item), rest);
             (vec![gone, rest], item.durable || durable)
         };
         self.enqueue_message(cx, route.held.message, admission, &pending, also);
         if left.is_empty() {
-            DueRoutingResult::Removed
+            DelayedRoutingResult::Removed
         } else {
-            DueRoutingResult::Refused(left)
+            DelayedRoutingResult::Refused(left)
         }
     }
 
@@ -348,20 +362,20 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
-        item: Item,
+        item: QueueItem,
         message: &Message,
     ) {
         self.queues.counters.undelayed += 1;
         // A message that some queues accepted is not unroutable: its remaining queues were deleted.
-        if DeadLetterMetadata::of(message)
-            .pending_queues()
+        if DeadLetterMetadata::from_message(message)
+            .pending_target_queues()
             .next()
             .is_none()
         {
             self.queues.counters.unroutable_delayed += 1;
             self.delays
-                .sample_undelivered(&self.queues, id, item, message, false);
-            let exchange = self.queues.exchange_of_store(id);
+                .sample_undeliverable_message(&self.queues, id, item, message, false);
+            let exchange = self.queues.exchange_of_delay_queue(id);
             self.watch.record_unroutable_delayed(
                 &self.clients,
                 &self.topology,
@@ -374,32 +388,32 @@ impl Shard {
             self.watch
                 .record_discard_from(source, super::DiscardReason::DelayedUnroutable, 1);
         }
-        let settled = entry_settled_fact(id, item.sequence, Why::Acknowledged);
-        self.record_without_sync(cx.log, settled, item.durable);
+        let settled = build_settlement_record(id, item.sequence, Why::Acknowledged);
+        self.journal_without_fsync(cx.log, settled, item.durable);
     }
 }
 
 impl Router<'_> {
     /// Negates a due message's `x-delay` header and routes it. Returns `None` if it has no
     /// destination.
-    fn find_due_route(
+    fn route_delayed_message(
         &self,
         id: QueueId,
         is_durable: bool,
         message: &Message,
         targets: &mut Targets,
-    ) -> Option<DueRoute> {
+    ) -> Option<DelayedMessageRoute> {
         let (exchange, _) = id.store()?;
-        let notes = DeadLetterMetadata::of(message);
-        let is_rest = notes.pending_queues().next().is_some();
+        let notes = DeadLetterMetadata::from_message(message);
+        let is_rest = notes.pending_target_queues().next().is_some();
         // On a retry for the remaining queues, the `x-delay` header is already negated.
-        let rewritten = negate_delay(message.properties()).filter(|_| !is_rest);
+        let rewritten = negate_delay_header(message.properties()).filter(|_| !is_rest);
         let properties = rewritten.as_deref();
         let properties = properties.unwrap_or_else(|| message.properties());
         let properties = republished_properties(properties, is_durable);
         let mut found = Subscribers::default();
         let queues = if is_rest {
-            let queues = notes.pending_queues();
+            let queues = notes.pending_target_queues();
             queues
                 .filter(|id| self.queues.by_id.contains_key(id))
                 .collect()
@@ -411,7 +425,7 @@ impl Router<'_> {
             found =
                 self.mqtt_recipients(targets, (&keys, &properties), &mut TrieScratch::default());
             let mut queues = [targets.queues(), targets.stores()].concat();
-            add_missing_backlogs(&mut queues, &found.backlogs);
+            add_missing_ingest_queues(&mut queues, &found.backlogs);
 
             queues
         };
@@ -434,8 +448,8 @@ impl Router<'_> {
             None => message.clone(),
         };
         let definition = self.topology.exchange_by_id(exchange);
-        Some(DueRoute {
-            held: HeldPublish {
+        Some(DelayedMessageRoute {
+            held: RoutedPublish {
                 message: Arc::new(with_mqtt_metadata(message, &found.notes)),
                 persistent: properties.is_persistent(),
                 ttl: ttl.unwrap_or_default(),
@@ -451,20 +465,20 @@ impl Router<'_> {
                 is_moved: notes.is_dead_letter(),
                 replies: Vec::new(),
             },
-            atomic: definition.is_some_and(|definition| is_atomic(&definition.arguments)),
+            atomic: definition.is_some_and(|definition| has_atomic_routing(&definition.arguments)),
             is_remainder: is_rest,
         })
     }
 }
 
 impl Queues {
-    fn overdue_mut(&mut self, id: QueueId) -> Option<&mut TargetWaitLists> {
+    fn refused_delayed_messages_mut(&mut self, id: QueueId) -> Option<&mut RefusedMessageLists> {
         self.by_id.get_mut(&id)?.overdue.as_deref_mut()
     }
 
     /// Postpones the due messages that wait for room in the queue `by`, which refused the first one
     /// again.
-    fn postpone_overdue(&mut self, cx: &Context<'_>, id: QueueId, by: QueueId) {
+    fn postpone_refused_messages(&mut self, cx: &Context<'_>, id: QueueId, by: QueueId) {
         if let Some(queue) = self.by_id.get_mut(&id)
             && let Some(overdue) = queue.overdue.as_deref_mut()
         {
@@ -474,17 +488,17 @@ impl Queues {
         }
     }
 
-    fn wait_for_disk(&mut self, cx: &Context<'_>, id: QueueId) {
+    fn wait_for_disk_space(&mut self, cx: &Context<'_>, id: QueueId) {
         if let Some(queue) = self.by_id.get_mut(&id) {
             queue.unused_since = cx.now + RETRY_DELAY_MS;
         }
     }
 
     /// Requests a disk read of the next due messages that wait for room in the queue `by`.
-    fn fetch_overdue(&mut self, cx: &mut Context<'_>, id: QueueId, by: QueueId) {
-        let max = ReadLimits {
+    fn fetch_refused_messages(&mut self, cx: &mut Context<'_>, id: QueueId, by: QueueId) {
+        let max = DiskReadLimits {
             messages: ROUTED_PER_CALL,
-            bytes: self.content.read_batch_bytes(),
+            bytes: self.content.disk_read_batch_bytes(),
             below: Sequence(u64::MAX),
         };
         let Some(queue) = self.by_id.get_mut(&id) else {
@@ -493,19 +507,19 @@ impl Queues {
         let run = queue
             .overdue
             .as_deref()
-            .map(|overdue| overdue.entries_to_read(by));
+            .map(|overdue| overdue.entries_to_read_from_disk(by));
         let run = run.unwrap_or_default().into_iter();
-        let wanted = queue.index.request_dead_letter_reads(run, max);
+        let wanted = queue.index.plan_dead_letter_disk_reads(run, max);
         self.request_disk_read(cx, id, wanted);
     }
 
     /// Removes from the route, and returns, the target queues that have yet to accept an earlier
     /// due message.
-    fn take_blocked_targets(
+    fn take_blocked_target_queues(
         &self,
         id: QueueId,
         sequence: Sequence,
-        route: &mut DueRoute,
+        route: &mut DelayedMessageRoute,
     ) -> Vec<QueueId> {
         let queue = self.by_id.get(&id);
         let Some(overdue) = queue.and_then(|queue| queue.overdue.as_deref()) else {
@@ -513,14 +527,14 @@ impl Queues {
         };
         let targets = &mut route.held.targets;
         if route.atomic {
-            return overdue.blocking_targets(sequence, targets);
+            return overdue.blocking_target_queues(sequence, targets);
         }
-        (targets.extract_if(.., |by| overdue.has_earlier_message(*by, sequence))).collect()
+        (targets.extract_if(.., |by| overdue.has_earlier_waiting_message(*by, sequence))).collect()
     }
 
     /// Returns the queues that must still get the message. A queue that refused it and dead-letters
     /// it is excluded, unless routing is atomic.
-    fn remaining_queues(&self, admission: &Admission, atomic: bool) -> Vec<QueueId> {
+    fn remaining_target_queues(&self, admission: &AdmissionResult, atomic: bool) -> Vec<QueueId> {
         let refused = admission.refused_by.iter().copied();
         let is_left = |id: &QueueId| {
             let queue = self.by_id.get(id);
@@ -533,16 +547,20 @@ impl Queues {
 
     /// Builds the journal fact that keeps a delayed message at its position, for a retry to the
     /// queues that have not accepted it. Also returns whether the fact is durable.
-    fn keep_for_retry_fact(
+    fn build_retry_record(
         &self,
         cx: &mut Context<'_>,
-        (id, item): (QueueId, Item),
+        (id, item): (QueueId, QueueItem),
         message: Message,
     ) -> (Fact, bool) {
         let queue = self.by_id.get(&id);
         let durable = queue.is_some_and(Queue::is_durable);
-        let extent =
-            write_or_share_chunks(cx, &message, self.chunks_to_share(&item), durable.into());
+        let extent = write_or_reuse_body_chunks(
+            cx,
+            &message,
+            self.reusable_body_chunks(&item),
+            durable.into(),
+        );
         let entry = Entry {
             queue: id,
             sequence: item.sequence,
@@ -559,7 +577,7 @@ impl Queues {
     }
 
     /// Moves a refused message out of the ready entries, so that it does not block later ones.
-    fn mark_overdue(
+    fn hold_refused_message(
         &mut self,
         cx: &Context<'_>,
         dead_letter_state: &mut DeadLetterState,
@@ -575,9 +593,9 @@ impl Queues {
         }
         queue.index.evict_dead_letter_message(sequence);
         let overdue = queue.overdue.get_or_insert_default();
-        overdue.set_awaited_queues(sequence, left, cx.now + RETRY_DELAY_MS);
+        overdue.set_queues_to_wait_for(sequence, left, cx.now + RETRY_DELAY_MS);
         for by in left {
-            dead_letter_state.wait_for_capacity(*by, id, 0);
+            dead_letter_state.wait_for_target_capacity(*by, id, 0);
         }
     }
 }
@@ -589,7 +607,7 @@ fn single_range(sequence: Sequence) -> Range {
     }
 }
 
-pub(super) fn entry_settled_fact(queue: QueueId, sequence: Sequence, why: Why) -> Fact {
+pub(super) fn build_settlement_record(queue: QueueId, sequence: Sequence, why: Why) -> Fact {
     Fact::Settled {
         queue,
         ranges: Ranges::from_slice(&[single_range(sequence)]),
@@ -598,6 +616,6 @@ pub(super) fn entry_settled_fact(queue: QueueId, sequence: Sequence, why: Why) -
 }
 
 /// Returns the sequence of the first delayed message that is due too late to be read from disk now.
-pub(super) fn read_ahead_limit(now: u64) -> Sequence {
+pub(super) fn read_ahead_end_sequence(now: u64) -> Sequence {
     first_sequence_at_time(now.saturating_add(READ_AHEAD_MS + 1))
 }

@@ -96,16 +96,18 @@ impl Shard {
         let mut settings = match object {
             Object::Queue(name) => {
                 let queue = self.queues.by_id.get(&self.queue_id(name.as_bytes())?)?;
-                effective_of_queue(&self.policies, name, &queue.definition)
+                effective_settings_of_queue(&self.policies, name, &queue.definition)
             }
-            Object::Exchange(name) => effective_of_exchange(&self.policies, &self.topology, name)?,
+            Object::Exchange(name) => {
+                effective_settings_of_exchange(&self.policies, &self.topology, name)?
+            }
         };
         settings.sort_by(|a, b| a.key.cmp(&b.key));
         Some(Effective { settings })
     }
 }
 
-fn effective_of_queue(
+fn effective_settings_of_queue(
     policies: &Policies,
     name: &Name,
     definition: &QueueDefinition,
@@ -134,7 +136,7 @@ fn effective_of_queue(
     of_arguments.chain(of_policies).collect()
 }
 
-fn effective_of_exchange(
+fn effective_settings_of_exchange(
     policies: &Policies,
     topology: &Topology,
     name: &Name,
@@ -146,7 +148,7 @@ fn effective_of_exchange(
         policies.effective_values(ObjectKind::Exchange, name.as_bytes())
     };
     given.retain(|given| {
-        given.key.exchange_argument().is_some_and(|argument| {
+        given.key.exchange_argument_name().is_some_and(|argument| {
             let own = arguments.find(argument.as_bytes());
             let keeps = |own| {
                 let subject = ObjectKind::Exchange;
@@ -158,7 +160,7 @@ fn effective_of_exchange(
         })
     });
     let is_beaten = |name: &[u8]| {
-        let arguments = given.iter().map(|given| given.key.exchange_argument());
+        let arguments = given.iter().map(|given| given.key.exchange_argument_name());
         let mut arguments = arguments.flatten();
         arguments.any(|argument| argument.as_bytes() == name)
     };

@@ -8,13 +8,15 @@ use super::replay::replay_start_of;
 use super::watch::EVENT_EXCHANGE;
 use crate::api::{ChannelKey, Context, ExchangeBind, ExchangeDeclare, Log, Object, Refusal, Reply};
 use crate::arguments::{
-    ArgumentOwner, RedeclaredObject, check_extension_arguments, compare_argument, compare_flag,
-    compare_text, invalid_argument,
+    ArgumentObjectKind, RedeclaredObject, check_extension_arguments, compare_argument,
+    compare_flag, compare_text, invalid_argument,
 };
 use crate::headers::check_delayed_exchange;
 use crate::retention::{ReplayRequester, Retention};
 use crate::statistics::Counters;
-use crate::topology::{EMPTY_MATCHES_ANY, Topology, check_binding, check_exchange, is_broker_only};
+use crate::topology::{
+    EMPTY_MATCHES_ANY, Topology, check_binding, check_exchange, only_broker_may_publish,
+};
 
 /// Exchange types of RabbitMQ or its common plugins that this broker does not support.
 const UNSUPPORTED_KINDS: [&str; 2] = ["x-jms-topic", "x-message-deduplication"];
@@ -39,7 +41,7 @@ impl Shard {
         self.queues.counters = Counters::default();
         self.watch.deleted.clear();
         self.take_discards();
-        self.queues.releases.start_releasing_records();
+        self.queues.releases.enable_reference_release();
         self.targets.seed(now);
         let mut effects = Vec::new();
         let mut cx = Context {
@@ -48,7 +50,7 @@ impl Shard {
             effects: &mut effects,
         };
         if self.name.is_empty() {
-            self.record(
+            self.journal_and_apply(
                 &mut cx,
                 Fact::VirtualHostCreated { name: name.clone() },
                 true,
@@ -69,20 +71,20 @@ impl Shard {
                 internal,
                 arguments: Table::empty(),
             };
-            self.record(&mut cx, Fact::ExchangeDeclared(definition), true);
+            self.journal_and_apply(&mut cx, Fact::ExchangeDeclared(definition), true);
         }
         self.delete_unbound_exchanges(&mut cx);
-        self.begin_forwarding_epoch(&mut cx);
-        self.start_ingest(&mut cx);
-        self.refresher().recover_policies(now);
+        self.begin_message_id_epoch(&mut cx);
+        self.start_database_ingest(&mut cx);
+        self.policy_applier().apply_policies_after_recovery(now);
         let mut ids: Vec<_> = self.queues.by_id.keys().copied().collect();
         ids.sort_unstable();
         for id in ids {
             if let Some(queue) = self.queues.by_id.get_mut(&id) {
                 queue.reset_counters();
-                if queue.delays() {
+                if queue.holds_delayed_messages() {
                     // Leave disk reads to the timer: read requests are discarded during startup.
-                    self.queues.reset_timer(id);
+                    self.queues.reset_queue_timer(id);
                     continue;
                 }
                 queue.finish_recovery(now);
@@ -116,12 +118,12 @@ impl Shard {
             }
         } else {
             match self.topology.exchange(name.as_bytes()) {
-                Some(current) => check_same_exchange(current, declare)?,
+                Some(current) => check_equivalent_exchange(current, declare)?,
                 None => self.create_exchange(cx, declare)?,
             }
         }
         let after = self.topology_index;
-        cx.reply(key, declare.nowait, after, Reply::ExchangeDeclareOk);
+        cx.send_reply(key, declare.nowait, after, Reply::ExchangeDeclareOk);
         Ok(())
     }
 
@@ -131,9 +133,9 @@ impl Shard {
         declare: &ExchangeDeclare,
     ) -> Result<(), Refusal> {
         let kind = check_new_exchange(declare)?;
-        let definition = definition_of(ExchangeId(self.next_exchange), kind, declare);
+        let definition = build_exchange_definition(ExchangeId(self.next_exchange), kind, declare);
         ensure_disk_space(cx, declare.durable, &declare.arguments)?;
-        self.record(cx, Fact::ExchangeDeclared(definition), declare.durable);
+        self.journal_and_apply(cx, Fact::ExchangeDeclared(definition), declare.durable);
         self.watch.routing_changes.0 += 1;
         Ok(())
     }
@@ -161,7 +163,7 @@ impl Shard {
             self.record_cascading_deletion(cx, None, &gone);
             self.watch.routing_changes.1 += 1;
         }
-        cx.reply(key, nowait, self.topology_index, Reply::ExchangeDeleteOk);
+        cx.send_reply(key, nowait, self.topology_index, Reply::ExchangeDeleteOk);
         Ok(())
     }
 
@@ -172,12 +174,12 @@ impl Shard {
         bind: &ExchangeBind,
     ) -> Result<(), Refusal> {
         let [source, destination] = source_and_destination(&self.topology, bind)?;
-        if is_broker_only(&destination.name) {
+        if only_broker_may_publish(&destination.name) {
             return Err(Refusal::InternalExchange(destination.name.clone()));
         }
         let to = Destination::Exchange(destination.id);
         check_binding(source, to, bind.routing_key.as_bytes(), &bind.arguments)?;
-        let bound = binding_between(source, destination, bind);
+        let bound = build_exchange_binding(source, destination, bind);
         let requester = ReplayRequester {
             channel: Some(key),
             nowait: bind.nowait,
@@ -197,11 +199,11 @@ impl Shard {
             Err(refusal @ Refusal::DefaultExchange) => return Err(refusal),
             Err(_) => {}
             Ok([source, destination]) => {
-                let (binding, durable) = binding_between(source, destination, bind);
+                let (binding, durable) = build_exchange_binding(source, destination, bind);
                 self.remove_binding(cx, binding, durable);
             }
         }
-        cx.reply(
+        cx.send_reply(
             key,
             bind.nowait,
             self.topology_index,
@@ -219,7 +221,8 @@ impl Shard {
     ) -> Result<(), Refusal> {
         if !self.sweep.is_up_to_date() {
             // A policy that enables retention may not have been applied to this exchange yet.
-            self.refresher().apply_policies_to_exchange(binding.source);
+            self.policy_applier()
+                .apply_policies_to_exchange(binding.source);
         }
         let from = replay_start_of(&self.topology, &self.settings, &binding, cx.now)?;
         if !self.topology.has_binding(&binding) {
@@ -232,9 +235,9 @@ impl Shard {
             if !durable {
                 self.record_transient_binding(cx, binding.source);
             }
-            self.record(cx, Fact::Bound(binding), durable);
+            self.journal_and_apply(cx, Fact::Bound(binding), durable);
         }
-        self.answer_bind(cx, &requester, Ok(()));
+        self.send_bind_reply(cx, &requester, Ok(()));
         Ok(())
     }
 
@@ -272,11 +275,11 @@ impl Shard {
         }
         match (facts.pop(), facts.is_empty()) {
             (Some(only), true) => {
-                self.record(cx, only, durable);
+                self.journal_and_apply(cx, only, durable);
             }
             (Some(last), false) => {
                 facts.push(last);
-                self.record(cx, Fact::Group(facts), durable);
+                self.journal_and_apply(cx, Fact::Group(facts), durable);
             }
             (None, _) => {}
         }
@@ -295,7 +298,7 @@ pub(super) enum DeletedObject {
 }
 
 /// Builds an exchange definition from a declaration.
-pub(super) fn definition_of(
+pub(super) fn build_exchange_definition(
     id: ExchangeId,
     kind: ExchangeKind,
     declare: &ExchangeDeclare,
@@ -312,7 +315,7 @@ pub(super) fn definition_of(
 }
 
 /// Builds an exchange-to-exchange binding, and returns whether it is durable.
-pub(super) fn binding_between(
+pub(super) fn build_exchange_binding(
     source: &ExchangeDefinition,
     destination: &ExchangeDefinition,
     bind: &ExchangeBind,
@@ -348,7 +351,7 @@ pub(super) fn check_new_exchange(declare: &ExchangeDeclare) -> Result<ExchangeKi
         return Err(Refusal::ReservedPrefix(object));
     }
     check_arguments(&declare.arguments, &object)?;
-    check_extension_arguments(ArgumentOwner::Exchange, &declare.arguments, &object)?;
+    check_extension_arguments(ArgumentObjectKind::Exchange, &declare.arguments, &object)?;
     let routes_as = check_delayed_exchange(kind, &declare.arguments, &object)?;
     check_exchange(routes_as, &declare.arguments, &object)?;
     Retention::from_arguments(kind, &declare.arguments, || object.clone())?;
@@ -410,7 +413,7 @@ const EQUIVALENCE_ARGUMENTS: [&str; 8] = [
 
 /// Checks that a redeclaration is equivalent to the existing exchange. RabbitMQ compares the type,
 /// the flags and, among the arguments, only the alternate exchange.
-pub(super) fn check_same_exchange(
+pub(super) fn check_equivalent_exchange(
     current: &ExchangeDefinition,
     declare: &ExchangeDeclare,
 ) -> Result<(), Refusal> {

@@ -7,12 +7,12 @@ use super::{Queues, Shard, ShardSettings};
 use crate::api::{Context, Effects, Log};
 use crate::delivery::sequences_to_ranges;
 use crate::headers::DeadLetterReason;
-use crate::queue::{Item, Queue};
+use crate::queue::{Queue, QueueItem};
 
 /// The maximum number of entries or consumers that expire in one call into the shard.
 pub(super) const EXPIRED_PER_CALL: usize = 1000;
 
-impl Item {
+impl QueueItem {
     /// Whether the entry's TTL has passed. In the millisecond of expiry a first delivery is still
     /// allowed, so that a TTL of 0 reaches a waiting consumer, but a redelivery is not.
     #[inline]
@@ -24,7 +24,7 @@ impl Item {
 impl Shard {
     /// Returns when [`Shard::expire`] must next be called, in milliseconds since 1970.
     pub fn deadline(&self) -> Option<u64> {
-        if self.queues.releases.has_pending()
+        if self.queues.releases.has_pending_releases()
             || self.dead_letter_state.has_pending_work()
             || self.topology.has_pending_cleanup()
             || !self.queues.grown.is_empty()
@@ -48,10 +48,10 @@ impl Shard {
     pub fn depends_on_time(&self) -> bool {
         self.sessions.retained_deadline().is_some()
             || self.queues.by_id.values().any(|queue| {
-                queue.index.next_expiry().is_some() && !queue.role.is_collection_backlog()
+                queue.index.next_expiry().is_some() && !queue.role.is_database_ingest_queue()
                     || queue.index.delayed_count() > 0
                     || queue.durable_dedup_key_count() > 0
-                    || queue.role.is_hidden_exchange_queue() && queue.index.len() > 0
+                    || queue.role.is_delay_or_retention_queue() && queue.index.len() > 0
             })
     }
 
@@ -85,34 +85,40 @@ impl Shard {
             if self.queues.is_queue_expired(queue, now) {
                 self.delete_queue(&mut cx, queue);
             } else {
-                self.queues.reset_timer(queue);
+                self.queues.reset_queue_timer(queue);
             }
         }
-        for stream in self.streams.take_streams_to_serve() {
+        for stream in self.streams.take_streams_to_dispatch() {
             self.queues.schedule_queue(stream);
         }
         self.time_out_consumers(&mut cx);
-        self.time_out_gets(&mut cx);
+        self.time_out_unacked_basic_gets(&mut cx);
         self.expire_retained(&mut cx);
         self.resume_retained_searches(&mut cx);
-        for queue in self.dead_letter_state.take_unfinished() {
-            self.resume_parked_gets(&mut cx, queue);
+        for queue in self.dead_letter_state.take_unfinished_queues() {
+            self.resume_blocked_basic_gets(&mut cx, queue);
             self.queues.schedule_queue(queue);
         }
-        self.queues.retry_paging(now);
+        self.queues.retry_paging_out(now);
         self.advance_replays(&mut cx);
-        self.process_pending(&mut cx);
+        self.process_pending_work(&mut cx);
         self.finish(cx.log);
     }
 
     /// Expires ready entries whose TTL has passed. Returns true if any did, since the new head may
     /// be deliverable.
     pub(super) fn expire_due_entries(&mut self, cx: &mut Context<'_>, id: QueueId) -> bool {
-        if id.is_store() && self.queues.by_id.get(&id).is_some_and(Queue::delays) {
+        if id.is_store()
+            && self
+                .queues
+                .by_id
+                .get(&id)
+                .is_some_and(Queue::holds_delayed_messages)
+        {
             self.route_due_messages(cx, id);
             return false;
         }
-        let has_aged = id.is_store() && self.drop_expired_retained(cx.log, id, cx.now);
+        let has_aged = id.is_store() && self.drop_expired_retained_messages(cx.log, id, cx.now);
         self.expire_ready_entries(cx, id) || has_aged
     }
 
@@ -124,7 +130,7 @@ impl Shard {
             return false;
         }
         let room = if queue.has_dead_letter_exchange() {
-            queue.dead_letter_capacity()
+            queue.remaining_dead_letter_slots()
         } else {
             EXPIRED_PER_CALL
         };
@@ -137,12 +143,12 @@ impl Shard {
         }
         if queue.has_dead_letter_exchange() {
             self.queues
-                .mark_ready_for_dead_letter(id, expired, DeadLetterReason::Expired);
+                .mark_ready_entries_as_dead(id, expired, DeadLetterReason::Expired);
             return true;
         }
         let durable = queue.definition.durable;
         let ranges = sequences_to_ranges(expired);
-        self.record_without_sync(
+        self.journal_without_fsync(
             cx.log,
             Fact::Settled {
                 queue: id,
@@ -154,11 +160,11 @@ impl Shard {
         true
     }
 
-    /// Like [`Shard::record`], but does not request a disk sync. For facts that no reply waits for,
-    /// such as the removal of entries.
-    pub(super) fn record_without_sync(&mut self, log: &mut dyn Log, fact: Fact, durable: bool) {
+    /// Like [`Shard::journal_and_apply`], but does not request a disk sync. For facts that no reply
+    /// waits for, such as the removal of entries.
+    pub(super) fn journal_without_fsync(&mut self, log: &mut dyn Log, fact: Fact, durable: bool) {
         if durable {
-            self.queues.settle_batch.write(log);
+            self.queues.settle_batch.write_to_journal(log);
             log.append_lazy(&fact);
         }
         self.apply(0, fact);
@@ -192,11 +198,11 @@ impl Queues {
     }
 
     /// Updates the queue's deadline in the shard's timers.
-    pub(super) fn reset_timer(&mut self, id: QueueId) {
+    pub(super) fn reset_queue_timer(&mut self, id: QueueId) {
         let Some(queue) = self.by_id.get_mut(&id) else {
             return;
         };
-        let deadline = queue.deadline();
+        let deadline = queue.next_timer_deadline();
         if queue.timer == deadline {
             return;
         }

@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 use super::{Clients, Queues, Shard};
 use crate::api::{ChannelKey, Context, DELIVERY_OVERHEAD_BYTES};
-use crate::delivery::{BlockedOn, Consumer, ConsumerRef};
+use crate::delivery::{ChannelBlockReason, Consumer, ConsumerRef};
 
 /// Connection credit and channel prefetch reserved for a queue while its next messages are read
 /// from disk.
@@ -26,7 +26,7 @@ pub(super) struct CreditReservation {
 
 impl Shard {
     /// Returns flow-control credit to a connection, as when output was written to its socket.
-    pub(super) fn add_credit(&mut self, cx: &mut Context<'_>, id: ConnectionId, bytes: i64) {
+    pub(super) fn add_flow_credit(&mut self, cx: &mut Context<'_>, id: ConnectionId, bytes: i64) {
         let Some(connection) = self.clients.connections.get_mut(&id) else {
             return;
         };
@@ -37,14 +37,16 @@ impl Shard {
             return;
         }
         if let Some((session, slot)) = connection.session {
-            self.queues.schedule_queue_at(session, slot);
+            self.queues.schedule_queue_at_slot(session, slot);
         }
         self.queues
-            .schedule_in_order(service_order(self.clients.consumers_of_connection(id)));
+            .schedule_queues_in_order(least_recently_served_queues(
+                self.clients.consumers_of_connection(id),
+            ));
         self.streams
             .schedule_stream_subscriptions(&mut self.queues, id);
-        self.resume_channels_where(cx, |key, waiting| {
-            key.connection == id && matches!(waiting, BlockedOn::Get { .. })
+        self.resume_blocked_channels_if(cx, |key, waiting| {
+            key.connection == id && matches!(waiting, ChannelBlockReason::Get { .. })
         });
     }
 
@@ -53,7 +55,7 @@ impl Shard {
     pub(super) fn dispatch_with_reserved_credit(&mut self, cx: &mut Context<'_>, id: QueueId) {
         if !self.queues.by_id.contains_key(&id) {
             // The queue was deleted during the read, and a `basic.get` may still wait for it.
-            self.resume_parked_gets(cx, id);
+            self.resume_blocked_basic_gets(cx, id);
         }
         let Some(reservation) = self.clients.reservations.remove(&id) else {
             return;
@@ -77,13 +79,13 @@ impl Shard {
         if let Some(slot) = self.queues.by_id.slot_of(&id) {
             self.dispatch(cx, id, slot);
         }
-        self.resume_parked_gets(cx, id);
+        self.resume_blocked_basic_gets(cx, id);
         if was_full {
             self.clients.schedule_channel_queues(&mut self.queues, key);
         }
         if let Some(connection) = self.clients.connections.get_mut(&key.connection) {
             let unused = std::mem::replace(&mut connection.credit, rest);
-            self.add_credit(cx, key.connection, unused);
+            self.add_flow_credit(cx, key.connection, unused);
         }
     }
 }
@@ -91,7 +93,7 @@ impl Shard {
 impl Queues {
     /// Schedules the queues ahead of those already scheduled, which would otherwise use up the
     /// freed credit or prefetch.
-    fn schedule_in_order(&mut self, turns: ServiceOrder) {
+    fn schedule_queues_in_order(&mut self, turns: QueueDispatchOrder) {
         for (id, _) in turns.into_iter().rev() {
             if let Some(slot) = self.by_id.slot_of(&id) {
                 self.scheduled_queues.push_front((id, slot));
@@ -120,7 +122,8 @@ impl Clients {
 
     /// Schedules every queue that the channel consumes from, the least recently served first.
     pub(super) fn schedule_channel_queues(&self, queues: &mut Queues, key: ChannelKey) {
-        queues.schedule_in_order(service_order(self.consumers_of_channel(key)));
+        queues
+            .schedule_queues_in_order(least_recently_served_queues(self.consumers_of_channel(key)));
     }
 
     /// Reserves connection credit and channel prefetch for a consumer whose next message, of
@@ -138,7 +141,7 @@ impl Clients {
             return;
         };
         let (id, key) = (consumer.queue, consumer.channel);
-        if self.reserve_credit(queues, id, key, next_bytes)
+        if self.reserve_flow_credit(queues, id, key, next_bytes)
             && let Some(channel) = self.channels.get_mut(&key)
             && channel.prefetch_channel != 0
         {
@@ -148,7 +151,7 @@ impl Clients {
 
     /// Reserves connection credit for the messages of one disk read. Returns false if the queue
     /// already has a reservation, or no other queue competes for the connection.
-    pub(super) fn reserve_credit(
+    pub(super) fn reserve_flow_credit(
         &mut self,
         queues: &Queues,
         id: QueueId,
@@ -165,10 +168,10 @@ impl Clients {
         };
         let index = &queue.index;
         let ready_bytes = index.ready_total_bytes() + index.ready_count() * DELIVERY_OVERHEAD_BYTES;
-        let credit_bytes = (queues.content.read_batch_bytes().min(ready_bytes))
+        let credit_bytes = (queues.content.disk_read_batch_bytes().min(ready_bytes))
             .min(u64::try_from(connection.credit).unwrap_or(0))
             .max(next_bytes + DELIVERY_OVERHEAD_BYTES);
-        connection.spend_credit(credit_bytes);
+        connection.spend_flow_credit(credit_bytes);
         let reservation = CreditReservation {
             channel: key,
             credit_bytes,
@@ -179,12 +182,14 @@ impl Clients {
 }
 
 /// Queues, each with a counter that tells when it last delivered on the connection.
-type ServiceOrder = SmallVec<[(QueueId, u64); 8]>;
+type QueueDispatchOrder = SmallVec<[(QueueId, u64); 8]>;
 
 /// The queues of these consumers, the least recently served first. A queue counts by its most
 /// recently served consumer, because one that never gets a message would keep it first for ever.
-fn service_order<'a>(consumers: impl Iterator<Item = &'a Consumer>) -> ServiceOrder {
-    let mut turns: ServiceOrder = consumers.map(|one| (one.queue, one.last_served)).collect();
+fn least_recently_served_queues<'a>(
+    consumers: impl Iterator<Item = &'a Consumer>,
+) -> QueueDispatchOrder {
+    let mut turns: QueueDispatchOrder = consumers.map(|one| (one.queue, one.last_served)).collect();
     turns.sort_unstable_by_key(|(queue, turn)| (*queue, Reverse(*turn)));
     turns.dedup_by_key(|(queue, _)| *queue);
     turns.sort_unstable_by_key(|(queue, turn)| (*turn, *queue));

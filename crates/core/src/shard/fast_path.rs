@@ -18,11 +18,11 @@ use crate::api::{
 use crate::delivery::{ChannelMode, ConsumerRef, Delivery};
 use crate::memory::{MessagePool, SlotIndex};
 use crate::publish_rules as rules;
-use crate::queue::Item;
+use crate::queue::QueueItem;
 use crate::routing::Route;
 
 /// A publish on the fast path.
-struct FastPublish<'a> {
+struct FastPathPublish<'a> {
     publish: &'a PublishRef<'a>,
     route: &'a Route,
     body: &'a [u8],
@@ -33,10 +33,10 @@ struct FastPublish<'a> {
     message: Option<Arc<Message>>,
 }
 
-impl<'a> FastPublish<'a> {
+impl<'a> FastPathPublish<'a> {
     /// Returns `None` if the body is not contiguous or is too large for one record.
     #[inline]
-    fn of(publish: &'a PublishRef<'a>, route: &'a Route, chunk_bytes: usize) -> Option<Self> {
+    fn try_new(publish: &'a PublishRef<'a>, route: &'a Route, chunk_bytes: usize) -> Option<Self> {
         let body = match publish.body {
             Body::Whole(body) if body.len() <= chunk_bytes => body,
             Body::Whole(_) | Body::Parts(_) => return None,
@@ -56,7 +56,7 @@ impl<'a> FastPublish<'a> {
         })
     }
 
-    fn message(&mut self, pool: &mut MessagePool) -> Arc<Message> {
+    fn shared_message(&mut self, pool: &mut MessagePool) -> Arc<Message> {
         // With a single target queue, caching the message would only add a reference count update.
         if self.route.targets.len() == 1 {
             return pool.build_message(self.publish);
@@ -66,8 +66,8 @@ impl<'a> FastPublish<'a> {
     }
 
     #[inline]
-    fn item(&self, entry: &Entry) -> Item {
-        Item::from_entry(entry, self.origin, self.extent)
+    fn queue_item(&self, entry: &Entry) -> QueueItem {
+        QueueItem::from_entry(entry, self.origin, self.extent)
     }
 }
 
@@ -76,7 +76,7 @@ impl Shard {
     /// exchange and routing key. Returns false, without publishing, if the fast path does not
     /// apply.
     #[inline]
-    pub(super) fn publish_fast_cached(
+    pub(super) fn try_publish_via_cached_route(
         &mut self,
         cx: &mut Context<'_>,
         (key, slot): (ChannelKey, SlotIndex),
@@ -97,8 +97,8 @@ impl Shard {
         let Some(last) = &mut open.route else {
             return false;
         };
-        if !last.is_valid_for(generation, publish) {
-            if !last.is_plain || !last.has_properties_of(publish) {
+        if !last.is_valid_for_publish(generation, publish) {
+            if !last.is_plain || !last.has_same_properties(publish) {
                 return false;
             }
             let address = (publish.exchange, publish.routing_key);
@@ -107,8 +107,8 @@ impl Shard {
             };
             self.next_route += 1;
             last.reset_for_publish(self.next_route, generation, publish);
-            last.fill_from(cached);
-            last.decide_fast_path();
+            last.fill_from_cached_route(cached);
+            last.update_fast_path_eligibility();
         }
         if !last.is_fast_path {
             return false;
@@ -118,7 +118,7 @@ impl Shard {
         };
         let is_published = self
             .dispatcher()
-            .publish_fast(cx, key, publish, &route, confirm);
+            .try_publish_on_fast_path(cx, key, publish, &route, confirm);
         self.queues.counters.published += u64::from(is_published);
         if let Some(open) = self.clients.channels.get_by_slot_mut(slot, key) {
             if is_published {
@@ -139,7 +139,7 @@ impl Dispatcher<'_> {
     /// Publishes an unmodified message to queues that cannot refuse it. Returns false, without
     /// publishing, if the message needs the admission checks of the slow path.
     #[inline]
-    pub(super) fn publish_fast(
+    pub(super) fn try_publish_on_fast_path(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -147,13 +147,14 @@ impl Dispatcher<'_> {
         route: &Route,
         confirm: Option<u64>,
     ) -> bool {
-        let Some(mut fast) = FastPublish::of(publish, route, self.settings.chunk_bytes) else {
+        let Some(mut fast) = FastPathPublish::try_new(publish, route, self.settings.chunk_bytes)
+        else {
             return false;
         };
         if route.is_durable
             && !self
                 .queues
-                .append_fast_publish(cx, &mut fast, confirm.is_some())
+                .journal_fast_path_publish(cx, &mut fast, confirm.is_some())
         {
             return false;
         }
@@ -171,13 +172,13 @@ impl Dispatcher<'_> {
     fn deliver_or_enqueue(
         &mut self,
         cx: &mut Context<'_>,
-        fast: &mut FastPublish<'_>,
+        fast: &mut FastPathPublish<'_>,
         target: (QueueId, SlotIndex),
     ) {
         if !self.deliver_directly(cx, fast, target)
-            && let Some(entry) = self.queues.entry_for(cx, target, fast.route)
+            && let Some(entry) = self.queues.queue_entry_for_route(cx, target, fast.route)
         {
-            self.queues.enqueue_fast(fast, target, &entry);
+            self.queues.enqueue_on_fast_path(fast, target, &entry);
         }
     }
 
@@ -186,7 +187,7 @@ impl Dispatcher<'_> {
     fn deliver_directly(
         &mut self,
         cx: &mut Context<'_>,
-        fast: &mut FastPublish<'_>,
+        fast: &mut FastPathPublish<'_>,
         (id, slot): (QueueId, SlotIndex),
     ) -> bool {
         let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) else {
@@ -203,7 +204,7 @@ impl Dispatcher<'_> {
         let durable = rules::is_entry_durable(queue, fast.origin.index != 0);
         // If the journal must first record that the entry may be delivered, enqueue the message and
         // dispatch it normally.
-        if durable && queue.mark.next_bound_to_journal(sequence).is_some() {
+        if durable && queue.mark.next_watermark_to_journal(sequence).is_some() {
             return false;
         }
         let lookup = ConsumerLookup {
@@ -211,13 +212,13 @@ impl Dispatcher<'_> {
             connections: &self.clients.connections,
             channels: &self.clients.channels,
         };
-        let Some((at, recipient, consumer)) = lookup.find(queue) else {
+        let Some((at, recipient, consumer)) = lookup.find_available_consumer(queue) else {
             return false;
         };
         if consumer.ids.is_some() {
             return false;
         }
-        queue.consumers.rotate_past(at);
+        queue.consumers.advance_round_robin_past(at);
         let to = consumer.channel;
         let Some(channel) = self
             .clients
@@ -226,7 +227,7 @@ impl Dispatcher<'_> {
         else {
             return false;
         };
-        let delivery_tag = channel.next_tag();
+        let delivery_tag = channel.next_delivery_tag();
         let mark = if durable {
             queue.mark.record_delivery(sequence)
         } else {
@@ -243,7 +244,7 @@ impl Dispatcher<'_> {
             .connections
             .get_by_slot_mut(connection, to.connection)
         {
-            connection.spend_credit(fast.extent.total_bytes + DELIVERY_OVERHEAD_BYTES);
+            connection.spend_flow_credit(fast.extent.total_bytes + DELIVERY_OVERHEAD_BYTES);
         }
         if self.watch.is_tracing {
             let message = fast.publish.message(self.settings.chunk_bytes);
@@ -279,7 +280,9 @@ impl Dispatcher<'_> {
             durable,
         };
         if consumer.no_ack {
-            self.queues.releases.add_removed_entry(&fast.item(&entry));
+            self.queues
+                .releases
+                .add_removed_entry(&fast.queue_item(&entry));
             if durable {
                 self.queues.settle_batch.add_auto_ack(id, sequence);
             }
@@ -294,18 +297,18 @@ impl Dispatcher<'_> {
     fn track_direct_delivery(
         &mut self,
         now: u64,
-        fast: &mut FastPublish<'_>,
+        fast: &mut FastPathPublish<'_>,
         (id, slot): (QueueId, SlotIndex),
         entry: &Entry,
         (recipient, tag): (ConsumerRef, DeliveryTag),
     ) {
-        let item = fast.item(entry);
-        let message = (!item.is_on_disk()).then(|| fast.message(&mut self.queues.pool));
+        let item = fast.queue_item(entry);
+        let message = (!item.is_on_disk()).then(|| fast.shared_message(&mut self.queues.pool));
         if let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) {
-            queue.content.mark_used();
+            queue.content.mark_recently_used();
             queue.index.insert_unacked(item, message);
-            if queue.content.needs_remeasuring(&queue.index) {
-                self.queues.update_content_memory(id, slot);
+            if queue.content.is_usage_stale(&queue.index) {
+                self.queues.update_message_memory_usage(id, slot);
             }
         }
         let delivery = Delivery {
@@ -316,16 +319,16 @@ impl Dispatcher<'_> {
             consumer: Some(recipient),
         };
         self.clients
-            .track_unacked(self.queues, now, recipient, delivery);
+            .track_unacked_delivery(self.queues, now, recipient, delivery);
     }
 }
 
 impl Queues {
     /// Writes the message to the journal. Returns false if the disk is full.
-    fn append_fast_publish(
+    fn journal_fast_path_publish(
         &mut self,
         cx: &mut Context<'_>,
-        fast: &mut FastPublish<'_>,
+        fast: &mut FastPathPublish<'_>,
         is_confirmed: bool,
     ) -> bool {
         if !rules::fits_on_disk(cx.log, true, fast.extent.total_bytes) {
@@ -334,7 +337,7 @@ impl Queues {
         let (publish, route) = (fast.publish, fast.route);
         let targets = route.targets.iter();
         let entries: Entries = targets
-            .filter_map(|target| self.entry_for(cx, *target, route))
+            .filter_map(|target| self.queue_entry_for_route(cx, *target, route))
             .collect();
         let published = PublishedRef {
             exchange: publish.exchange,
@@ -351,9 +354,9 @@ impl Queues {
         true
     }
 
-    fn enqueue_fast(
+    fn enqueue_on_fast_path(
         &mut self,
-        fast: &mut FastPublish<'_>,
+        fast: &mut FastPathPublish<'_>,
         (id, slot): (QueueId, SlotIndex),
         entry: &Entry,
     ) {
@@ -367,31 +370,31 @@ impl Queues {
             queue.next_sequence = entry.sequence.0 + 1;
         }
         queue.counters.entered += 1;
-        let item = fast.item(entry);
+        let item = fast.queue_item(entry);
         let reach =
             self.content
                 .memory_limit_for_entry(queue, &item, !queue.consumers.has_no_consumers());
         queue
             .index
-            .insert_with(item, reach, || Some(fast.message(&mut self.pool)));
-        if queue.has_replay_readers() {
-            let message = fast.message(&mut self.pool);
+            .insert_with_lazy_message(item, reach, || Some(fast.shared_message(&mut self.pool)));
+        if queue.is_being_replayed() {
+            let message = fast.shared_message(&mut self.pool);
             self.arrived.push((id, item, message));
         }
         // A message with a higher priority may overtake the messages that are being read from disk.
         let is_behind = had_ready && queue.settings.priority_max == 0;
-        if is_behind && entry.expires_at.is_none() && !queue.role.is_hidden_exchange_queue() {
+        if is_behind && entry.expires_at.is_none() && !queue.role.is_delay_or_retention_queue() {
             // No dispatch is needed: a consumer with capacity would already have emptied the queue.
-            if item.is_on_disk() || queue.content.needs_remeasuring(&queue.index) {
-                self.update_content_memory(id, slot);
+            if item.is_on_disk() || queue.content.is_usage_stale(&queue.index) {
+                self.update_message_memory_usage(id, slot);
             }
         } else {
-            self.schedule_queue_at(id, slot);
+            self.schedule_queue_at_slot(id, slot);
         }
     }
 
     /// Builds the entry for appending a message with this route to the queue.
-    pub(super) fn entry_for(
+    pub(super) fn queue_entry_for_route(
         &self,
         cx: &Context<'_>,
         (id, slot): (QueueId, SlotIndex),

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use menzil_model::fact::{Range, Ranges, Why};
 use menzil_model::{Fact, Message, QueueId, Sequence, StorePurpose};
 
-use super::due::read_ahead_limit;
+use super::due::read_ahead_end_sequence;
 use super::{Queues, Shard};
 use crate::api::{Context, Effect, FetchRequest};
 use crate::memory::SlotIndex;
-use crate::queue::{ContentState, Queue, ReadLimits};
+use crate::queue::{DiskReadLimits, MessageLoadState, Queue};
 
 /// The maximum number of messages in one disk read.
 pub(super) const READ_MESSAGES_MAX: usize = 512;
@@ -32,7 +32,7 @@ impl Shard {
     ) {
         self.queues.counters.fetched += messages.len() as u64;
         if matches!(id.store(), Some((_, StorePurpose::Retention))) {
-            self.fetched_for_replay(cx, id, &messages);
+            self.handle_replay_disk_read(cx, id, &messages);
             self.advance_replays(cx);
             return;
         }
@@ -42,14 +42,14 @@ impl Shard {
         if queue.role.is_stream() {
             return self.handle_stream_read_result(cx, id, &messages);
         }
-        queue.index.read_completed();
+        queue.index.record_disk_read_completed();
         if let Some(overdue) = queue.overdue.as_deref_mut() {
-            overdue.read_completed();
+            overdue.record_disk_read_completed();
         }
         let mut damaged = Vec::new();
         for (sequence, message) in messages {
             let is_lost = message.is_none();
-            if queue.index.attach_fetched_message(sequence, message) && is_lost {
+            if queue.index.store_fetched_message(sequence, message) && is_lost {
                 damaged.push(sequence);
             }
         }
@@ -58,7 +58,7 @@ impl Shard {
             self.drop_damaged_entry(cx, id, sequence);
         }
         self.queues.schedule_queue(id);
-        self.resume_parked_gets(cx, id);
+        self.resume_blocked_basic_gets(cx, id);
     }
 
     /// Drops and counts an entry whose record cannot be read. Other queues drop their entries for
@@ -83,12 +83,12 @@ impl Shard {
             ranges: Ranges::from_slice(&[range]),
             why: Why::Damaged,
         };
-        self.record(cx, fact, durable);
+        self.journal_and_apply(cx, fact, durable);
     }
 
     /// Bytes of the queued messages in memory that count against the limit.
     pub fn content_bytes(&self) -> u64 {
-        self.queues.content.bytes()
+        self.queues.content.used_bytes()
     }
 
     /// Replaces [`super::ShardSettings::content_bytes_max`], and frees what is over the new limit.
@@ -104,7 +104,7 @@ impl Queues {
     /// Whether the queue's next message is in memory. Requests a disk read if it is not, or if few
     /// prefetched messages remain.
     #[inline]
-    pub(super) fn ensure_head_loaded(
+    pub(super) fn ensure_next_message_loaded(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
@@ -114,14 +114,14 @@ impl Queues {
             return false;
         };
         match queue.index.head_with_load_state().map(|(_, body)| body) {
-            Some(ContentState::InMemory) => {
+            Some(MessageLoadState::InMemory) => {
                 if queue.index.needs_read_ahead() {
                     self.fetch_next_messages(cx, id);
                 }
                 true
             }
-            Some(ContentState::Loading) | None => false,
-            Some(ContentState::OnDisk) => {
+            Some(MessageLoadState::Loading) | None => false,
+            Some(MessageLoadState::OnDisk) => {
                 self.fetch_next_messages(cx, id);
                 false
             }
@@ -129,13 +129,13 @@ impl Queues {
     }
 
     pub(super) fn fetch_next_messages(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        let bytes = self.content.read_batch_bytes();
+        let bytes = self.content.disk_read_batch_bytes();
         let messages = usize::try_from(bytes / READ_BYTES_PER_MESSAGE).unwrap_or(usize::MAX);
-        let max = ReadLimits {
+        let max = DiskReadLimits {
             messages: messages.clamp(READ_MESSAGES_MIN, READ_MESSAGES_MAX),
             bytes,
             below: if matches!(id.store(), Some((_, StorePurpose::Delay))) {
-                read_ahead_limit(cx.now)
+                read_ahead_end_sequence(cx.now)
             } else {
                 Sequence(u64::MAX)
             },
@@ -143,7 +143,7 @@ impl Queues {
         let Some(queue) = self.by_id.get_mut(&id) else {
             return;
         };
-        let wanted = queue.index.request_reads(max);
+        let wanted = queue.index.plan_disk_reads(max);
         self.request_disk_read(cx, id, wanted);
     }
 
@@ -155,7 +155,7 @@ impl Queues {
         wanted: Vec<FetchRequest>,
     ) {
         if !wanted.is_empty() {
-            let spare = self.pool.take(wanted.len());
+            let spare = self.pool.take_pooled_messages(wanted.len());
             cx.effects.effect(Effect::Fetch {
                 queue: id,
                 wanted,
@@ -166,7 +166,7 @@ impl Queues {
 
     /// Updates the queue's memory accounting, and evicts messages if the shard exceeds its limit.
     #[inline]
-    pub(super) fn update_content_memory(&mut self, id: QueueId, slot: SlotIndex) {
+    pub(super) fn update_message_memory_usage(&mut self, id: QueueId, slot: SlotIndex) {
         if let Some(queue) = self.by_id.get_by_slot_mut(slot, id) {
             let bytes = queue.content.measure_bytes(&queue.index);
             self.content.record_usage(id, &mut queue.content, bytes);
@@ -187,7 +187,7 @@ impl Queues {
                 return;
             };
             let Some(queue) = self.by_id.get_mut(&next) else {
-                self.content.record_deleted_queue_unlisted();
+                self.content.decrement_deleted_queue_count();
                 continue;
             };
             if next == id {
@@ -195,7 +195,7 @@ impl Queues {
             } else if !self.content.skip_if_recently_used(next, &mut queue.content) {
                 queue.index.evict_all_messages();
                 if queue.content.has_pageable_messages(&queue.index) {
-                    self.content.page_out(next, queue, false);
+                    self.content.page_out_messages(next, queue, false);
                 }
                 let bytes = queue.content.measure_bytes(&queue.index);
                 self.content
@@ -207,15 +207,15 @@ impl Queues {
                 && queue.index.pageable_bytes() > PAGE_OUT_BYTES_MIN
         };
         if self.content.is_over_limit() && self.by_id.get(&id).is_some_and(is_large) {
-            self.page_out(id);
+            self.page_out_messages(id);
         }
     }
 
     /// Pages out the messages of a queue, except one that a consumer is about to take.
-    fn page_out(&mut self, id: QueueId) {
+    fn page_out_messages(&mut self, id: QueueId) {
         if let Some(queue) = self.by_id.get_mut(&id) {
             self.content
-                .page_out(id, queue, queue.has_consumer_or_mqtt_client());
+                .page_out_messages(id, queue, queue.has_consumer_or_mqtt_client());
             let bytes = queue.content.measure_bytes(&queue.index);
             self.content.record_usage(id, &mut queue.content, bytes);
         }
@@ -223,9 +223,9 @@ impl Queues {
 
     /// Retries paging out messages for which there was no disk space, so that a memory alarm ends
     /// once the disk has room again.
-    pub(super) fn retry_paging(&mut self, now: u64) {
-        for id in self.content.take_page_out_retries(now) {
-            self.page_out(id);
+    pub(super) fn retry_paging_out(&mut self, now: u64) {
+        for id in self.content.take_queues_to_retry_paging(now) {
+            self.page_out_messages(id);
         }
     }
 }

@@ -9,9 +9,11 @@ use menzil_model::{Fact, Map, Name, QueueId, Set};
 use smallvec::smallvec;
 
 use super::{Clients, Shard};
-use crate::api::forwarding::{IDS_MAX, Identify, RESENT, hash, redeliveries_after_crash_max};
+use crate::api::forwarding::{
+    IDS_MAX, Identify, RESENT, hash_with_seed, redeliveries_after_crash_max,
+};
 use crate::api::{ChannelKey, Context, Refusal};
-use crate::delivery::{MessageIdEpoch, MessageIdGenerator, PendingPublishIds, PublishId};
+use crate::delivery::{AnnouncedMessageIds, ForwardedMessageId, MessageIdGenerator, RestartEpoch};
 
 /// Limits on the shovel and federation links, and their message identifiers, that are remembered
 /// for duplicate detection. Beyond either, the least recently used link is forgotten.
@@ -33,15 +35,15 @@ pub(super) struct ForwardedIds {
     identity: Option<u64>,
     /// A hash seed for the identifiers of transient messages, which changes at every restart.
     transient_seed: Option<u64>,
-    epochs: Vec<MessageIdEpoch>,
-    windows: Map<u64, LinkIdWindow>,
+    epochs: Vec<RestartEpoch>,
+    windows: Map<u64, RecentForwardedIds>,
     total: usize,
     /// A logical clock that advances with each addition, for least-recently-used eviction.
     clock: u64,
 }
 
 #[derive(Debug, Default)]
-struct LinkIdWindow {
+struct RecentForwardedIds {
     /// The identifiers of one link's forwarded messages, oldest first. Shared with checkpoints.
     ids: Arc<VecDeque<u64>>,
     keep: u32,
@@ -56,14 +58,14 @@ struct LinkIdWindow {
 #[derive(Debug)]
 pub(super) struct ForwardedIdsSnapshot {
     identity: Option<u64>,
-    epochs: Vec<MessageIdEpoch>,
+    epochs: Vec<RestartEpoch>,
     /// For each link: the time of last use, the link's id, how many identifiers it keeps, and the
     /// identifiers.
     windows: Vec<(u64, u64, u32, Arc<VecDeque<u64>>)>,
 }
 
-impl PublishId {
-    pub(super) fn to_fact(self) -> Fact {
+impl ForwardedMessageId {
+    pub(super) fn to_journal_record(self) -> Fact {
         Fact::Forwarded {
             link: self.link,
             keep: self.keep,
@@ -72,8 +74,8 @@ impl PublishId {
     }
 }
 
-impl MessageIdEpoch {
-    fn to_fact(self) -> Fact {
+impl RestartEpoch {
+    fn to_journal_record(self) -> Fact {
         Fact::Forwarded {
             link: EPOCHS_LINK,
             keep: 2 * EPOCHS_MAX,
@@ -83,13 +85,13 @@ impl MessageIdEpoch {
 }
 
 impl ForwardedIds {
-    pub(super) fn set_identity(&mut self, identity: u64) {
+    pub(super) fn set_source_identity(&mut self, identity: u64) {
         self.identity = Some(identity);
     }
 
     /// If a forwarded message is already stored, returns the journal index that its confirm must
     /// wait for. Only a resend searches the link's identifiers, so a linear search is enough.
-    pub(super) fn find_original(&self, id: PublishId) -> Option<u64> {
+    pub(super) fn find_original_of_resend(&self, id: ForwardedMessageId) -> Option<u64> {
         let window = self.windows.get(&id.link)?;
         let mut newest_first = window.ids.iter().rev();
         let is_known = window.resent.contains(&id.number)
@@ -100,9 +102,9 @@ impl ForwardedIds {
     /// Remembers the identifier of an accepted forwarded message whose confirm waits for the
     /// journal index `index`. If the message `is_written` to the journal, call this after it is
     /// enqueued.
-    pub(super) fn remember_id(&mut self, id: PublishId, is_written: bool, index: u64) {
+    pub(super) fn remember_id(&mut self, id: ForwardedMessageId, is_written: bool, index: u64) {
         if !is_written {
-            self.add(index, id.link, id.keep, &[id.number | TRANSIENT_BIT]);
+            self.add_message_ids(index, id.link, id.keep, &[id.number | TRANSIENT_BIT]);
         }
         if id.is_resent
             && let Some(window) = self.windows.get_mut(&id.link)
@@ -111,9 +113,9 @@ impl ForwardedIds {
         }
     }
 
-    pub(super) fn add(&mut self, index: u64, link: u64, keep: u32, added: &[u64]) {
+    pub(super) fn add_message_ids(&mut self, index: u64, link: u64, keep: u32, added: &[u64]) {
         if link == EPOCHS_LINK {
-            return self.add_epochs(added);
+            return self.add_restart_epochs(added);
         }
         self.clock += 1;
         let window = self.windows.entry(link).or_default();
@@ -142,16 +144,16 @@ impl ForwardedIds {
         }
     }
 
-    fn add_epochs(&mut self, numbers: &[u64]) {
+    fn add_restart_epochs(&mut self, numbers: &[u64]) {
         for &[after, seed] in numbers.as_chunks().0 {
             let after = after >> 1;
-            self.epochs.push(MessageIdEpoch { after, seed });
+            self.epochs.push(RestartEpoch { after, seed });
         }
         let excess = self.epochs.len().saturating_sub(EPOCHS_MAX as usize);
         self.epochs.drain(..excess);
     }
 
-    pub(super) fn freeze(&self) -> ForwardedIdsSnapshot {
+    pub(super) fn snapshot(&self) -> ForwardedIdsSnapshot {
         let windows = self.windows.iter();
         ForwardedIdsSnapshot {
             identity: self.identity,
@@ -168,12 +170,12 @@ impl ForwardedIds {
 }
 
 impl ForwardedIdsSnapshot {
-    pub(super) fn write(mut self, sink: &mut dyn FnMut(&Fact)) {
+    pub(super) fn write_to_checkpoint(mut self, sink: &mut dyn FnMut(&Fact)) {
         if let Some(identity) = self.identity {
             sink(&Fact::Identity(identity));
         }
         for epoch in self.epochs {
-            sink(&epoch.to_fact());
+            sink(&epoch.to_journal_record());
         }
         self.windows.sort_unstable_by_key(|(used_at, ..)| *used_at);
         for (_, link, keep, ids) in self.windows {
@@ -190,11 +192,11 @@ impl Shard {
     /// Begins a new epoch (hash seed) for message identifiers, unless no shovel or federation link
     /// has ever read from this shard. Call it at each start, before anything is published. The
     /// shard's identity is recorded again to obtain a current journal index.
-    pub(super) fn begin_forwarding_epoch(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn begin_message_id_epoch(&mut self, cx: &mut Context<'_>) {
         if let Some(identity) = self.forwarded.identity {
-            let after = self.record(cx, Fact::Identity(identity), true);
-            let seed = hash(after, &cx.now.to_be_bytes()) & !TRANSIENT_BIT;
-            self.record(cx, MessageIdEpoch { after, seed }.to_fact(), true);
+            let after = self.journal_and_apply(cx, Fact::Identity(identity), true);
+            let seed = hash_with_seed(after, &cx.now.to_be_bytes()) & !TRANSIENT_BIT;
+            self.journal_and_apply(cx, RestartEpoch { after, seed }.to_journal_record(), true);
         }
     }
 
@@ -202,20 +204,20 @@ impl Shard {
     /// link. The consumer's reply must wait for the commit of the last topology change. Each named
     /// reader of a stream gets different identifiers, so that a new reader can read the stream
     /// again.
-    pub(super) fn create_id_source(
+    pub(super) fn create_message_id_generator(
         &mut self,
         cx: &mut Context<'_>,
         (queue, reader): (QueueId, Option<&Name>),
         entropy: u128,
     ) -> MessageIdGenerator {
-        let random = hash(cx.now, &entropy.to_be_bytes());
+        let random = hash_with_seed(cx.now, &entropy.to_be_bytes());
         if self.forwarded.identity.is_none() {
-            self.record(cx, Fact::Identity(random), true);
+            self.journal_and_apply(cx, Fact::Identity(random), true);
         }
         let identity = self.forwarded.identity.unwrap_or(random);
-        let source = hash(identity, &queue.0.to_be_bytes());
+        let source = hash_with_seed(identity, &queue.0.to_be_bytes());
         MessageIdGenerator {
-            source: reader.map_or(source, |name| hash(source, name.as_bytes())),
+            source: reader.map_or(source, |name| hash_with_seed(source, name.as_bytes())),
             transient_seed: *self.forwarded.transient_seed.get_or_insert(random),
             epochs: self.forwarded.epochs.as_slice().into(),
         }
@@ -223,7 +225,7 @@ impl Shard {
 }
 
 impl Clients {
-    pub(super) fn set_publish_ids(
+    pub(super) fn set_announced_message_ids(
         &mut self,
         key: ChannelKey,
         identify: Identify,
@@ -235,7 +237,7 @@ impl Clients {
             });
         }
         if let Some(channel) = self.channel(key) {
-            channel.publish_ids = Some(Box::new(PendingPublishIds {
+            channel.publish_ids = Some(Box::new(AnnouncedMessageIds {
                 // Remap the link id that stores the shard's restarts, so that no client writes
                 // them.
                 link: identify.link ^ u64::from(identify.link == EPOCHS_LINK),
@@ -251,8 +253,8 @@ impl Clients {
 mod tests {
     use super::*;
 
-    fn resent_id(link: u64, number: u64) -> PublishId {
-        PublishId {
+    fn resent_message_id(link: u64, number: u64) -> ForwardedMessageId {
+        ForwardedMessageId {
             link,
             keep: 3,
             number,
@@ -264,9 +266,12 @@ mod tests {
     fn a_window_keeps_the_newest_identifiers() {
         let mut all = ForwardedIds::default();
         for number in [2, 4, 6, 8] {
-            all.remember_id(resent_id(1, number), false, 0);
+            all.remember_id(resent_message_id(1, number), false, 0);
         }
-        let known = [2, 4, 6, 8].map(|number| all.find_original(resent_id(1, number)).is_some());
+        let known = [2, 4, 6, 8].map(|number| {
+            all.find_original_of_resend(resent_message_id(1, number))
+                .is_some()
+        });
         assert_eq!(known, [false, true, true, true]);
         assert_eq!((all.total, all.windows[&1].resent.len()), (3, 3));
     }
@@ -275,11 +280,12 @@ mod tests {
     fn the_least_recently_used_link_is_evicted() {
         let mut all = ForwardedIds::default();
         for link in (0..LINKS_MAX as u64).chain([0, u64::MAX]) {
-            all.add(7, link, 3, &[2]);
+            all.add_message_ids(7, link, 3, &[2]);
         }
-        let known = [0, 1, 2, u64::MAX].map(|link| all.find_original(resent_id(link, 2)));
+        let known =
+            [0, 1, 2, u64::MAX].map(|link| all.find_original_of_resend(resent_message_id(link, 2)));
         assert_eq!(known, [Some(7), None, Some(7), Some(7)]);
-        all.add(8, 0, u32::MAX, &vec![4; TOTAL_IDS_MAX - 3]);
+        all.add_message_ids(8, 0, u32::MAX, &vec![4; TOTAL_IDS_MAX - 3]);
         assert_eq!((all.total, all.windows.len()), (TOTAL_IDS_MAX, 2));
     }
 }

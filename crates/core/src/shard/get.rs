@@ -5,16 +5,16 @@
 use bytes::Bytes;
 use menzil_model::{ConnectionId, Name, QueueId};
 
-use super::groups::GroupSearch;
-use super::requeue::delivered_properties;
+use super::groups::MessageGroupSearchResult;
+use super::requeue::properties_for_delivery;
 use super::{Clients, Queues, Shard};
 use crate::api::{ChannelKey, Context, Output, Refusal, Reply};
-use crate::delivery::{BlockedOn, BlockedRequests, Delivery};
-use crate::queue::ContentState;
+use crate::delivery::{BlockedRequests, ChannelBlockReason, Delivery};
+use crate::queue::MessageLoadState;
 use crate::statistics::DeliveryCounters;
 
 impl Shard {
-    pub(super) fn get(
+    pub(super) fn handle_basic_get(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -36,16 +36,22 @@ impl Shard {
         }
         self.expire_due_entries(cx, id);
         self.queues.schedule_queue(id);
-        self.answer_get(cx, key, id, no_ack);
+        self.answer_basic_get(cx, key, id, no_ack);
         Ok(())
     }
 
-    fn answer_get(&mut self, cx: &mut Context<'_>, key: ChannelKey, id: QueueId, no_ack: bool) {
+    fn answer_basic_get(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        id: QueueId,
+        no_ack: bool,
+    ) {
         if let Some(slot) = self.queues.by_id.slot_of(&id)
             && !self.trim_to_length_limit(cx, id, slot)
         {
             self.clients
-                .park_channel(key, BlockedOn::Get { queue: id, no_ack });
+                .block_channel(key, ChannelBlockReason::Get { queue: id, no_ack });
             return;
         }
         let has_head = self
@@ -58,14 +64,14 @@ impl Shard {
             return;
         }
         // An expired first message must not be delivered while it awaits dead-lettering.
-        match self.queues.is_expired_head_blocked(cx.now, id) {
+        match self.queues.is_expired_head_stuck(cx.now, id) {
             Some(true) => {
                 self.clients.send_get_empty(cx, &mut self.queues, key, id);
                 return;
             }
             Some(false) => {
                 self.clients
-                    .park_channel(key, BlockedOn::Get { queue: id, no_ack });
+                    .block_channel(key, ChannelBlockReason::Get { queue: id, no_ack });
                 return;
             }
             None => {}
@@ -78,7 +84,7 @@ impl Shard {
             .is_some_and(|c| c.credit > 0);
         if !has_credit {
             self.clients
-                .park_channel(key, BlockedOn::Get { queue: id, no_ack });
+                .block_channel(key, ChannelBlockReason::Get { queue: id, no_ack });
             return;
         }
         let Some(slot) = self.queues.by_id.slot_of(&id) else {
@@ -87,19 +93,19 @@ impl Shard {
         let is_grouped =
             (self.queues.by_id.get_by_slot(slot, id)).is_some_and(|queue| queue.groups.is_some());
         let which = if is_grouped {
-            match self.find_entry_of_free_group(cx, id, slot) {
-                GroupSearch::Nothing => {
+            match self.find_entry_of_unassigned_group(cx, id, slot) {
+                MessageGroupSearchResult::Nothing => {
                     self.clients.send_get_empty(cx, &mut self.queues, key, id);
                     return;
                 }
-                GroupSearch::Pending => {
+                MessageGroupSearchResult::Pending => {
                     self.clients
-                        .park_channel(key, BlockedOn::Get { queue: id, no_ack });
+                        .block_channel(key, ChannelBlockReason::Get { queue: id, no_ack });
                     return;
                 }
-                GroupSearch::Entry(sequence, group) => Some((sequence, group)),
+                MessageGroupSearchResult::Entry(sequence, group) => Some((sequence, group)),
             }
-        } else if self.queues.ensure_head_loaded(cx, id, slot) {
+        } else if self.queues.ensure_next_message_loaded(cx, id, slot) {
             None
         } else {
             let head = self
@@ -107,12 +113,12 @@ impl Shard {
                 .by_id
                 .get_by_slot(slot, id)
                 .and_then(|queue| queue.index.head_with_load_state());
-            if let Some((head, ContentState::Loading)) = head {
+            if let Some((head, MessageLoadState::Loading)) = head {
                 self.clients
-                    .reserve_credit(&self.queues, id, key, head.extent.total_bytes);
+                    .reserve_flow_credit(&self.queues, id, key, head.extent.total_bytes);
             }
             self.clients
-                .park_channel(key, BlockedOn::Get { queue: id, no_ack });
+                .block_channel(key, ChannelBlockReason::Get { queue: id, no_ack });
             return;
         };
         let Some((item, after, content)) = self.take_for_delivery(cx, (id, slot), which) else {
@@ -130,11 +136,11 @@ impl Shard {
                 .trace_delivery(key, &queue.definition.name, &message, item.redelivered);
         }
         let ready = queue.index.ready_count();
-        self.clients.charge_credit(key.connection, &message);
+        self.clients.charge_flow_credit(key.connection, &message);
         let Some(channel) = self.clients.channels.get_mut(&key) else {
             return;
         };
-        let delivery_tag = channel.next_tag();
+        let delivery_tag = channel.next_delivery_tag();
         channel.delivery_counters.redelivered += u64::from(item.redelivered);
         if !no_ack {
             channel.deliveries.insert(Delivery {
@@ -145,25 +151,26 @@ impl Shard {
                 consumer: None,
             });
             self.clients
-                .start_get_timer(&self.queues, cx.now, key, (id, delivery_tag));
+                .start_basic_get_ack_timer(&self.queues, cx.now, key, (id, delivery_tag));
         }
         let output = Output::GetOk {
             delivery_tag,
             redelivered: item.redelivered,
             message_count: u32::try_from(ready).unwrap_or(u32::MAX),
             properties: (self.queues.by_id.get(&id))
-                .and_then(|queue| delivered_properties(queue, &item, &message))
+                .and_then(|queue| properties_for_delivery(queue, &item, &message))
                 .map(Bytes::from),
             message,
         };
-        cx.send(key, after, output);
+        cx.send_to_channel(key, after, output);
         if no_ack {
-            self.queues.settle_auto_acked((id, slot), item.sequence);
+            self.queues
+                .settle_auto_acked_entry((id, slot), item.sequence);
             self.clients
-                .count_get(&mut self.queues, key, id, |manners| manners.get_no_ack += 1);
+                .count_basic_get(&mut self.queues, key, id, |manners| manners.get_no_ack += 1);
         } else {
             self.clients
-                .count_get(&mut self.queues, key, id, |manners| manners.get += 1);
+                .count_basic_get(&mut self.queues, key, id, |manners| manners.get += 1);
         }
     }
 
@@ -174,22 +181,22 @@ impl Shard {
     pub fn parked_bytes(&self, connection: ConnectionId) -> Option<u64> {
         // This is called after every publish, and usually no channel is blocked.
         self.clients.parked.first()?;
-        self.clients.parked_bytes(connection)
+        self.clients.blocked_publish_bytes(connection)
     }
 
     /// Resumes the channels whose `basic.get` waits for the queue `of`.
-    pub(super) fn resume_parked_gets(&mut self, cx: &mut Context<'_>, of: QueueId) {
-        self.resume_channels_where(
+    pub(super) fn resume_blocked_basic_gets(&mut self, cx: &mut Context<'_>, of: QueueId) {
+        self.resume_blocked_channels_if(
             cx,
-            |_, waiting| matches!(waiting, BlockedOn::Get { queue, .. } if *queue == of),
+            |_, waiting| matches!(waiting, ChannelBlockReason::Get { queue, .. } if *queue == of),
         );
     }
 
     /// Unblocks the channels that match the predicate and executes their queued requests.
-    pub(super) fn resume_channels_where(
+    pub(super) fn resume_blocked_channels_if(
         &mut self,
         cx: &mut Context<'_>,
-        goes_on: impl Fn(&ChannelKey, &BlockedOn) -> bool,
+        goes_on: impl Fn(&ChannelKey, &ChannelBlockReason) -> bool,
     ) {
         let goes_on = |key: &&ChannelKey| {
             let channel = self.clients.channels.get(key);
@@ -213,11 +220,11 @@ impl Shard {
             else {
                 continue;
             };
-            if let BlockedOn::Get { queue, no_ack } = parked.waiting {
-                self.answer_get(cx, key, queue, no_ack);
+            if let ChannelBlockReason::Get { queue, no_ack } = parked.waiting {
+                self.answer_basic_get(cx, key, queue, no_ack);
             }
             for request in parked.queued {
-                self.execute_or_queue_request(cx, key, request);
+                self.execute_or_defer_request(cx, key, request);
             }
         }
     }
@@ -227,7 +234,7 @@ impl Queues {
     /// Returns `Some` if the queue's first message has expired but too many dead letters are
     /// pending to add it. The value is true if a full target queue blocks those, so that the wait
     /// may be long.
-    fn is_expired_head_blocked(&self, now: u64, id: QueueId) -> Option<bool> {
+    fn is_expired_head_stuck(&self, now: u64, id: QueueId) -> Option<bool> {
         let queue = self.by_id.get(&id)?;
         let is_over = |at: u64| at <= now;
         let pending_letters = queue
@@ -235,13 +242,13 @@ impl Queues {
             .as_deref()
             .filter(|pending_letters| pending_letters.remaining_capacity() == 0)?;
         let is_expired = queue.index.head()?.expires_at.is_some_and(is_over);
-        is_expired.then(|| pending_letters.is_blocked_by_targets())
+        is_expired.then(|| pending_letters.is_blocked_by_full_targets())
     }
 }
 
 impl Clients {
     #[cold]
-    fn parked_bytes(&self, connection: ConnectionId) -> Option<u64> {
+    fn blocked_publish_bytes(&self, connection: ConnectionId) -> Option<u64> {
         (self.parked.iter())
             .filter(|key| key.connection == connection)
             .filter_map(|key| self.channels.get(key)?.blocked.as_ref())
@@ -249,7 +256,7 @@ impl Clients {
             .reduce(|sum, bytes| sum + bytes)
     }
 
-    pub(super) fn park_channel(&mut self, key: ChannelKey, waiting: BlockedOn) {
+    pub(super) fn block_channel(&mut self, key: ChannelKey, waiting: ChannelBlockReason) {
         let Some(channel) = self.channels.get_mut(&key) else {
             return;
         };
@@ -268,11 +275,11 @@ impl Clients {
         key: ChannelKey,
         id: QueueId,
     ) {
-        self.count_get(queues, key, id, |manners| manners.get_empty += 1);
-        cx.reply(key, false, 0, Reply::GetEmpty);
+        self.count_basic_get(queues, key, id, |manners| manners.get_empty += 1);
+        cx.send_reply(key, false, 0, Reply::GetEmpty);
     }
 
-    fn count_get(
+    fn count_basic_get(
         &mut self,
         queues: &mut Queues,
         key: ChannelKey,

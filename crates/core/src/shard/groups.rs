@@ -10,7 +10,7 @@ use super::{Clients, Queues, Shard};
 use crate::api::Context;
 use crate::delivery::{ConsumerId, ConsumerRef};
 use crate::memory::SlotIndex;
-use crate::queue::{ContentState, GroupDispatchStep, MessageGroupKey, ReadLimits};
+use crate::queue::{DiskReadLimits, GroupDispatchStep, MessageGroupKey, MessageLoadState};
 
 /// The maximum number of one group's messages in a disk read.
 const GROUP_READ_MESSAGES_MAX: usize = 64;
@@ -19,7 +19,7 @@ const GROUP_READ_MESSAGES_MAX: usize = 64;
 const SCANNED_PER_DELIVERY: usize = 2048;
 
 /// The result of a search for a deliverable entry.
-pub(super) enum GroupSearch {
+pub(super) enum MessageGroupSearchResult {
     /// No entry is deliverable.
     Nothing,
     /// A message must be read from disk first, or the search reached its limit and resumes later.
@@ -31,20 +31,28 @@ pub(super) enum GroupSearch {
 impl Shard {
     /// Delivers until no entry is eligible, no consumer has capacity, or a message is not in
     /// memory.
-    pub(super) fn dispatch_grouped(&mut self, cx: &mut Context<'_>, id: QueueId, slot: SlotIndex) {
+    pub(super) fn dispatch_message_groups(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        slot: SlotIndex,
+    ) {
         let at = (id, slot);
-        let next = |queues: &Queues, clients: &Clients| queues.next_group_step(clients, id, slot);
-        while let (GroupSearch::Entry(sequence, group), holder) = self
+        let next =
+            |queues: &Queues, clients: &Clients| queues.next_group_dispatch_step(clients, id, slot);
+        while let (MessageGroupSearchResult::Entry(sequence, group), holder) = self
             .queues
             .find_deliverable_entry(cx, &mut self.clients, &mut self.dead_letter_state, at, next)
         {
-            let continues = if self.queues.has_expired(cx.now, id, slot, sequence) {
+            let continues = if self.queues.has_entry_expired(cx.now, id, slot, sequence) {
                 self.expire_due_entries(cx, id)
-            } else if self.prepare_grouped_entry(cx, at, sequence, group) {
-                let recipient = self.queues.recipient_for(&self.clients, id, slot, holder);
+            } else if self.prepare_entry_for_delivery(cx, at, sequence, group) {
+                let recipient =
+                    self.queues
+                        .choose_consumer_for_entry(&self.clients, id, slot, holder);
                 recipient.is_some_and(|recipient| {
                     self.dispatcher()
-                        .deliver_grouped(cx, at, (sequence, group), recipient)
+                        .deliver_message_of_group(cx, at, (sequence, group), recipient)
                 })
             } else {
                 self.queues
@@ -58,12 +66,12 @@ impl Shard {
     }
 
     /// Finds, for `basic.get`, the first entry whose message group is not assigned to a consumer.
-    pub(super) fn find_entry_of_free_group(
+    pub(super) fn find_entry_of_unassigned_group(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
         slot: SlotIndex,
-    ) -> GroupSearch {
+    ) -> MessageGroupSearchResult {
         let next = |queues: &Queues, _: &Clients| {
             Some(
                 queues
@@ -71,7 +79,7 @@ impl Shard {
                     .get_by_slot(slot, id)?
                     .groups
                     .as_deref()?
-                    .next_step_for_unassigned(),
+                    .next_unassigned_group_step(),
             )
         };
         match self
@@ -85,17 +93,19 @@ impl Shard {
             )
             .0
         {
-            GroupSearch::Entry(sequence, group)
-                if !self.prepare_grouped_entry(cx, (id, slot), sequence, group) =>
+            MessageGroupSearchResult::Entry(sequence, group)
+                if !self.prepare_entry_for_delivery(cx, (id, slot), sequence, group) =>
             {
-                GroupSearch::Pending
+                MessageGroupSearchResult::Pending
             }
-            found @ (GroupSearch::Entry(..) | GroupSearch::Pending | GroupSearch::Nothing) => found,
+            found @ (MessageGroupSearchResult::Entry(..)
+            | MessageGroupSearchResult::Pending
+            | MessageGroupSearchResult::Nothing) => found,
         }
     }
 
     /// Prepares the entry for delivery. Returns false if its message must be read from disk first.
-    fn prepare_grouped_entry(
+    fn prepare_entry_for_delivery(
         &mut self,
         cx: &mut Context<'_>,
         (id, slot): (QueueId, SlotIndex),
@@ -109,46 +119,52 @@ impl Shard {
             return false;
         };
         match body {
-            ContentState::InMemory => {}
-            ContentState::Loading => return false,
-            ContentState::OnDisk => {
+            MessageLoadState::InMemory => {}
+            MessageLoadState::Loading => return false,
+            MessageLoadState::OnDisk => {
                 let groups = queue.groups.as_deref();
                 let run = groups.map(|groups| {
                     groups.waiting_entries_from(sequence, group, GROUP_READ_MESSAGES_MAX)
                 });
                 self.queues
-                    .fetch_sequences(cx, id, slot, &run.unwrap_or_default());
+                    .fetch_messages_from_disk(cx, id, slot, &run.unwrap_or_default());
                 return false;
             }
         }
-        if item.durable && queue.mark.next_bound_to_journal(sequence).is_some() {
-            self.advance_delivery_mark(cx, id, sequence);
+        if item.durable && queue.mark.next_watermark_to_journal(sequence).is_some() {
+            self.advance_delivery_watermark(cx, id, sequence);
         }
         true
     }
 }
 
 impl Queues {
-    fn has_expired(&mut self, now: u64, id: QueueId, slot: SlotIndex, sequence: Sequence) -> bool {
+    fn has_entry_expired(
+        &mut self,
+        now: u64,
+        id: QueueId,
+        slot: SlotIndex,
+        sequence: Sequence,
+    ) -> bool {
         let queue = self.by_id.get_by_slot_mut(slot, id);
         let entry = queue.and_then(|queue| queue.index.ready_entry_with_message(sequence));
         entry.is_some_and(|(item, ..)| item.has_expired(now))
     }
 
-    fn fetch_sequences(
+    fn fetch_messages_from_disk(
         &mut self,
         cx: &mut Context<'_>,
         id: QueueId,
         slot: SlotIndex,
         run: &[Sequence],
     ) {
-        let max = ReadLimits {
+        let max = DiskReadLimits {
             messages: READ_MESSAGES_MAX,
-            bytes: self.content.read_batch_bytes(),
+            bytes: self.content.disk_read_batch_bytes(),
             below: Sequence(u64::MAX),
         };
         let queue = self.by_id.get_by_slot_mut(slot, id);
-        let wanted = queue.map(|queue| queue.index.request_reads_for(run, max));
+        let wanted = queue.map(|queue| queue.index.plan_disk_reads_for(run, max));
         self.request_disk_read(cx, id, wanted.unwrap_or_default());
     }
 
@@ -161,34 +177,34 @@ impl Queues {
         dead_letter_state: &mut DeadLetterState,
         at: (QueueId, SlotIndex),
         next: impl Fn(&Self, &Clients) -> Option<GroupDispatchStep>,
-    ) -> (GroupSearch, Option<ConsumerId>) {
+    ) -> (MessageGroupSearchResult, Option<ConsumerId>) {
         for _ in 0..SCANNED_PER_DELIVERY {
             let end = match next(self, clients) {
-                None => Some(GroupSearch::Nothing),
+                None => Some(MessageGroupSearchResult::Nothing),
                 Some(GroupDispatchStep::Deliver {
                     sequence,
                     group,
                     holder,
-                }) => return (GroupSearch::Entry(sequence, group), holder),
+                }) => return (MessageGroupSearchResult::Entry(sequence, group), holder),
                 Some(GroupDispatchStep::Scan(range)) => {
-                    self.scan_next_entry_group(cx, clients, at, range)
+                    self.read_group_of_next_entry(cx, clients, at, range)
                 }
                 Some(GroupDispatchStep::Resume {
                     range,
                     group,
                     holder,
-                }) => self.scan_skipped_group_entry(cx, clients, at, range, (group, holder)),
+                }) => self.find_next_entry_of_group(cx, clients, at, range, (group, holder)),
             };
             if let Some(found) = end {
                 return (found, None);
             }
         }
-        dead_letter_state.resume_in_next_call(at.0);
-        (GroupSearch::Pending, None)
+        dead_letter_state.defer_queue_work(at.0);
+        (MessageGroupSearchResult::Pending, None)
     }
 
     /// Returns the next step in finding a deliverable entry; `None` if no consumer has capacity.
-    fn next_group_step(
+    fn next_group_dispatch_step(
         &self,
         clients: &Clients,
         id: QueueId,
@@ -196,22 +212,22 @@ impl Queues {
     ) -> Option<GroupDispatchStep> {
         let queue = self.by_id.get_by_slot(slot, id)?;
         let lookup = clients.consumer_lookup();
-        lookup.find(queue)?;
+        lookup.find_available_consumer(queue)?;
         let is_in_line = |consumer| {
             let mut line = queue.consumers.eligible_consumers().iter();
-            !queue.consumers.is_single_active()
+            !queue.consumers.is_single_active_consumer()
                 || line.any(|recipient| recipient.consumer == consumer)
         };
         let groups = queue.groups.as_deref()?;
         Some(groups.next_dispatch_step(|consumer| {
             let state = clients.consumers.get(&consumer);
-            state.is_some_and(|state| lookup.can_take(state)) && is_in_line(consumer)
+            state.is_some_and(|state| lookup.can_accept_delivery(state)) && is_in_line(consumer)
         }))
     }
 
     /// Chooses the consumer for an entry: the one that its message group is assigned to, or else
     /// the next with capacity.
-    fn recipient_for(
+    fn choose_consumer_for_entry(
         &mut self,
         clients: &Clients,
         id: QueueId,
@@ -224,8 +240,8 @@ impl Queues {
         }
         let queue = self.by_id.get_by_slot_mut(slot, id)?;
         let lookup = clients.consumer_lookup();
-        let (at, recipient, _) = lookup.find(queue)?;
-        queue.consumers.rotate_past(at);
+        let (at, recipient, _) = lookup.find_available_consumer(queue)?;
+        queue.consumers.advance_round_robin_past(at);
         Some(recipient)
     }
 
@@ -239,15 +255,16 @@ impl Queues {
         holder: Option<ConsumerId>,
     ) {
         let queue = self.by_id.get_by_slot_mut(slot, id);
-        let Some((item, _, ContentState::Loading)) =
+        let Some((item, _, MessageLoadState::Loading)) =
             queue.and_then(|queue| queue.index.ready_entry_with_message(sequence))
         else {
             return;
         };
         let recipient = match holder {
-            Some(_) => self.recipient_for(clients, id, slot, holder),
-            None => (self.by_id.get_by_slot(slot, id))
-                .and_then(|queue| Some(clients.consumer_lookup().find(queue)?.1)),
+            Some(_) => self.choose_consumer_for_entry(clients, id, slot, holder),
+            None => (self.by_id.get_by_slot(slot, id)).and_then(|queue| {
+                Some(clients.consumer_lookup().find_available_consumer(queue)?.1)
+            }),
         };
         if let Some(recipient) = recipient {
             clients.reserve_credit_for_consumer(self, recipient, item.extent.total_bytes);
@@ -256,25 +273,25 @@ impl Queues {
 
     /// Determines the message group of the first ready entry in the range. Returns a result if the
     /// search for a deliverable entry must stop.
-    fn scan_next_entry_group(
+    fn read_group_of_next_entry(
         &mut self,
         cx: &mut Context<'_>,
         clients: &mut Clients,
         at: (QueueId, SlotIndex),
         range: Range,
-    ) -> Option<GroupSearch> {
+    ) -> Option<MessageGroupSearchResult> {
         let reach = self.content.queue_memory_limit(true);
         let Some(queue) = self.by_id.get_by_slot_mut(at.1, at.0) else {
-            return Some(GroupSearch::Nothing);
+            return Some(MessageGroupSearchResult::Nothing);
         };
-        queue.index.repack_excess_entries();
+        queue.index.reencode_excess_entries();
         let entry = (queue.index.first_ready_in_range(range))
             .and_then(|found| queue.index.ready_entry_with_message(found));
         let (Some((item, message, body)), Some(groups)) = (entry, &mut queue.groups) else {
-            return Some(GroupSearch::Nothing);
+            return Some(MessageGroupSearchResult::Nothing);
         };
         if let Some(message) = message {
-            let group = groups.group_of(message);
+            let group = groups.group_key_of_message(message);
             if groups.record_entry_group(item.sequence, group)
                 && queue.index.evictable_bytes() > reach
             {
@@ -282,54 +299,56 @@ impl Queues {
             }
             return None;
         }
-        if let ContentState::OnDisk = body {
-            let run = queue.index.ready_in_ranges(&[range], READ_MESSAGES_MAX);
-            self.fetch_sequences(cx, at.0, at.1, &run);
+        if let MessageLoadState::OnDisk = body {
+            let run = queue
+                .index
+                .ready_entries_in_ranges(&[range], READ_MESSAGES_MAX);
+            self.fetch_messages_from_disk(cx, at.0, at.1, &run);
         }
         self.reserve_credit_for_entry(clients, at, item.sequence, None);
-        Some(GroupSearch::Pending)
+        Some(MessageGroupSearchResult::Pending)
     }
 
     /// Searches a range of waiting entries for the next one that belongs to the message group
     /// `group`.
-    fn scan_skipped_group_entry(
+    fn find_next_entry_of_group(
         &mut self,
         cx: &mut Context<'_>,
         clients: &mut Clients,
         at: (QueueId, SlotIndex),
         range: Range,
         (group, holder): (MessageGroupKey, Option<ConsumerId>),
-    ) -> Option<GroupSearch> {
+    ) -> Option<MessageGroupSearchResult> {
         let reach = self.content.queue_memory_limit(true);
         let Some(queue) = self.by_id.get_by_slot_mut(at.1, at.0) else {
-            return Some(GroupSearch::Nothing);
+            return Some(MessageGroupSearchResult::Nothing);
         };
         let Some(groups) = &mut queue.groups else {
-            return Some(GroupSearch::Nothing);
+            return Some(MessageGroupSearchResult::Nothing);
         };
-        queue.index.repack_excess_entries();
+        queue.index.reencode_excess_entries();
         let entry = (queue.index.first_ready_in_range(range))
             .and_then(|found| queue.index.ready_entry_with_message(found));
         let Some((item, message, body)) = entry else {
-            groups.record_skipped_range_scan(group, None);
+            groups.record_waiting_range_scan(group, None);
             return None;
         };
         if let Some(message) = message {
-            let own = groups.group_of(message);
-            groups.record_skipped_range_scan(group, Some((item.sequence, own)));
+            let own = groups.group_key_of_message(message);
+            groups.record_waiting_range_scan(group, Some((item.sequence, own)));
             if own != group && queue.index.evictable_bytes() > reach {
                 queue.index.evict_message(item.sequence);
             }
             return None;
         }
-        if let ContentState::OnDisk = body {
-            let ranges = groups.skipped_ranges_of(group, GROUP_READ_MESSAGES_MAX);
+        if let MessageLoadState::OnDisk = body {
+            let ranges = groups.waiting_ranges_of_group(group, GROUP_READ_MESSAGES_MAX);
             let run = queue
                 .index
-                .ready_in_ranges(&ranges, GROUP_READ_MESSAGES_MAX);
-            self.fetch_sequences(cx, at.0, at.1, &run);
+                .ready_entries_in_ranges(&ranges, GROUP_READ_MESSAGES_MAX);
+            self.fetch_messages_from_disk(cx, at.0, at.1, &run);
         }
         self.reserve_credit_for_entry(clients, at, item.sequence, holder);
-        Some(GroupSearch::Pending)
+        Some(MessageGroupSearchResult::Pending)
     }
 }

@@ -16,14 +16,16 @@ use bytes::Bytes;
 use menzil_model::fact::{Entry, QueueDefinition, Range, Ranges, Why};
 use menzil_model::{CollectionName, Fact, Name, Properties, QueueId, Sequence, Table};
 
-use super::publish::{Admission, Admitter, PendingEntries};
+use super::publish::{AdmissionChecker, AdmissionResult, PendingEntries};
 use super::{DiscardReason, DiscardSource, Shard};
 use crate::api::{Context, Log};
-use crate::delivery::HeldPublish;
+use crate::delivery::RoutedPublish;
 use crate::memory::SlotIndex;
 use crate::mqtt::{SubscriptionTree, TopicMatch, TopicNotes, matches};
 use crate::publish_rules;
-use crate::topology::{IngestRouteIndex, RoutingKeys, Targets, TrieScratch, add_missing_backlogs};
+use crate::topology::{
+    IngestRouteIndex, RoutingKeys, Targets, TrieScratch, add_missing_ingest_queues,
+};
 
 /// All ingest rules of one database collection: which messages it stores, and its backlog limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,22 +92,22 @@ impl Receipt {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct IngestState {
+pub(super) struct DatabaseIngestState {
     rules: Vec<CollectionRules>,
-    backlogs: BTreeMap<QueueId, Backlog>,
+    backlogs: BTreeMap<QueueId, DatabaseIngestQueue>,
     topics: SubscriptionTree,
     is_started: bool,
 }
 
 #[derive(Debug)]
-struct Backlog {
+struct DatabaseIngestQueue {
     collection: CollectionName,
-    /// The index of the collection's rules in [`IngestState::rules`].
+    /// The index of the collection's rules in [`DatabaseIngestState::rules`].
     rules: Option<usize>,
     recovered: Sequence,
 }
 
-impl IngestState {
+impl DatabaseIngestState {
     #[inline]
     pub(super) fn has_topic_rules(&self) -> bool {
         !self.topics.is_empty()
@@ -114,7 +116,7 @@ impl IngestState {
     /// Adds to `queues`, once each, the database ingest queues whose rules match the MQTT `topic`.
     /// Returns true if any matches.
     #[inline]
-    pub(super) fn find_backlogs_by_topic(
+    pub(super) fn find_ingest_queues_by_topic(
         &self,
         topic: &[u8],
         scratch: &mut TrieScratch,
@@ -122,19 +124,19 @@ impl IngestState {
     ) -> bool {
         let mut any = false;
         if self.has_topic_rules() {
-            self.topics.find(topic, scratch, |found| {
+            self.topics.for_each_subscriber(topic, scratch, |found| {
                 if let TopicMatch::Group(backlog, _) = found {
                     any = true;
-                    add_missing_backlogs(queues, &[backlog]);
+                    add_missing_ingest_queues(queues, &[backlog]);
                 }
             });
         }
         any
     }
 
-    pub(super) fn register_backlog(&mut self, queue: &QueueDefinition) {
+    pub(super) fn register_ingest_queue(&mut self, queue: &QueueDefinition) {
         if let Ok(collection) = queue.name.to_string().parse() {
-            let backlog = Backlog {
+            let backlog = DatabaseIngestQueue {
                 collection,
                 rules: None,
                 recovered: Sequence(0),
@@ -143,16 +145,16 @@ impl IngestState {
         }
     }
 
-    pub(super) fn unregister_backlog(&mut self, id: QueueId) {
+    pub(super) fn unregister_ingest_queue(&mut self, id: QueueId) {
         self.backlogs.remove(&id);
     }
 
-    fn backlog_id_of(&self, collection: &CollectionName) -> Option<QueueId> {
+    fn ingest_queue_of_collection(&self, collection: &CollectionName) -> Option<QueueId> {
         let mut all = self.backlogs.iter();
         all.find_map(|(id, backlog)| (backlog.collection == *collection).then_some(*id))
     }
 
-    fn rules_of(&self, id: QueueId) -> Option<&CollectionRules> {
+    fn ingest_rules_of_queue(&self, id: QueueId) -> Option<&CollectionRules> {
         self.rules.get(self.backlogs.get(&id)?.rules?)
     }
 }
@@ -179,9 +181,9 @@ impl Shard {
         log: &mut dyn Log,
     ) {
         let effects = &mut Vec::new();
-        let id = self.ingest.backlog_id_of(&rule.collection);
+        let id = self.ingest.ingest_queue_of_collection(&rule.collection);
         let id = id.unwrap_or_else(|| {
-            self.declare_backlog(&mut Context { now, log, effects }, &rule.collection)
+            self.declare_ingest_queue(&mut Context { now, log, effects }, &rule.collection)
         });
         for filter in &rule.topics {
             self.ingest
@@ -204,7 +206,7 @@ impl Shard {
         }
     }
 
-    pub(super) fn start_ingest(&mut self, cx: &mut Context<'_>) {
+    pub(super) fn start_database_ingest(&mut self, cx: &mut Context<'_>) {
         self.ingest.is_started = true;
         for (id, backlog) in &mut self.ingest.backlogs {
             let next = self
@@ -228,7 +230,7 @@ impl Shard {
         let all = std::mem::take(&mut self.ingest.rules);
         for (position, rules) in all.iter().enumerate() {
             let id = ids.get(rules.collection.as_str()).copied();
-            let id = id.unwrap_or_else(|| self.declare_backlog(cx, &rules.collection));
+            let id = id.unwrap_or_else(|| self.declare_ingest_queue(cx, &rules.collection));
             if let Some(backlog) = self.ingest.backlogs.get_mut(&id) {
                 backlog.rules = Some(position);
             }
@@ -236,14 +238,18 @@ impl Shard {
                 topics.add_shared_subscription(filter, (id, SlotIndex::default()));
             }
             for (exchange, binding_key) in &rules.bindings {
-                taps.add(exchange, binding_key, id);
+                taps.add_rule(exchange, binding_key, id);
             }
         }
         (self.ingest.rules, self.ingest.topics) = (all, topics);
         self.topology.replace_ingest_rules(taps);
     }
 
-    fn declare_backlog(&mut self, cx: &mut Context<'_>, collection: &CollectionName) -> QueueId {
+    fn declare_ingest_queue(
+        &mut self,
+        cx: &mut Context<'_>,
+        collection: &CollectionName,
+    ) -> QueueId {
         let id = QueueId::backlog(self.next_queue);
         let definition = QueueDefinition {
             id,
@@ -253,7 +259,7 @@ impl Shard {
             auto_delete: false,
             arguments: Table::empty(),
         };
-        self.record(cx, Fact::QueueDeclared(definition), true);
+        self.journal_and_apply(cx, Fact::QueueDeclared(definition), true);
         id
     }
 
@@ -293,7 +299,10 @@ impl Shard {
             Some(BacklogView {
                 id: *id,
                 collection: backlog.collection.clone(),
-                messages_max: self.ingest.rules_of(*id).map(|rules| rules.backlog_max),
+                messages_max: self
+                    .ingest
+                    .ingest_rules_of_queue(*id)
+                    .map(|rules| rules.backlog_max),
                 messages: queue.index.len(),
                 head: queue.index.head().map(|item| item.sequence),
                 last: Sequence(queue.next_sequence - 1),
@@ -331,37 +340,39 @@ impl Shard {
             Ranges::from_slice(&[Range { first, last }]),
             Why::Acknowledged,
         );
-        self.record_without_sync(cx.log, Fact::Settled { queue, ranges, why }, true);
+        self.journal_without_fsync(cx.log, Fact::Settled { queue, ranges, why }, true);
         // Dead letters and delayed messages may be waiting for room in this database ingest queue.
         self.queues.schedule_queue(queue);
-        self.process_pending(&mut cx);
+        self.process_pending_work(&mut cx);
     }
 
     /// Deletes the queue of messages for a database collection, unless an ingest rule names it.
     pub fn delete_backlog(&mut self, now: u64, collection: &CollectionName, log: &mut dyn Log) {
-        let id = self.ingest.backlog_id_of(collection);
-        if let Some(id) = id.filter(|id| self.ingest.rules_of(*id).is_none()) {
+        let id = self.ingest.ingest_queue_of_collection(collection);
+        if let Some(id) = id.filter(|id| self.ingest.ingest_rules_of_queue(*id).is_none()) {
             let effects = &mut Vec::new();
             let mut cx = Context { now, log, effects };
-            self.record(&mut cx, Fact::QueueDeleted { id }, true);
+            self.journal_and_apply(&mut cx, Fact::QueueDeleted { id }, true);
         }
     }
 }
 
-impl Admitter<'_> {
+impl AdmissionChecker<'_> {
     /// Checks whether a database ingest queue accepts a message of `bytes` bytes in the journal.
     #[inline(never)]
-    pub(super) fn check_backlog_admission(
+    pub(super) fn check_ingest_queue_accepts(
         &mut self,
         cx: &Context<'_>,
-        (id, held): (QueueId, &HeldPublish),
+        (id, held): (QueueId, &RoutedPublish),
         (pending, bytes): (&PendingEntries, u64),
-        admission: &mut Admission,
+        admission: &mut AdmissionResult,
     ) {
         let received_at = self.settings.to_wall_clock(cx.now);
         // A transactional or delayed message may outlive the ingest rule that routed it.
-        let (Some(rules), Some(queue)) = (self.ingest.rules_of(id), self.queues.by_id.get_mut(&id))
-        else {
+        let (Some(rules), Some(queue)) = (
+            self.ingest.ingest_rules_of_queue(id),
+            self.queues.by_id.get_mut(&id),
+        ) else {
             return;
         };
         let (behind, _) = pending.count_and_size_of(id);
@@ -394,10 +405,10 @@ impl Admitter<'_> {
     }
 }
 
-impl Admission {
+impl AdmissionResult {
     /// Removes a refused publish from the database ingest queues. The publisher will retry, so this
     /// attempt must not reach the database.
-    pub(super) fn withdraw_from_backlogs(&mut self) {
+    pub(super) fn remove_ingest_queue_entries(&mut self) {
         self.entries.retain(|entry| !entry.queue.is_backlog());
     }
 }

@@ -19,7 +19,7 @@ const REQUEUES_PER_CALL: usize = 2048;
 
 /// The state of a queue whose limit is being enforced after a requeue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LimitState {
+enum LengthLimitState {
     /// Deliveries are suspended: the queue is over its limit, or requeueing is still in progress.
     Suspended,
     /// The queue is within its limit again. Waiting `basic.get` requests resume when it is next
@@ -30,7 +30,7 @@ enum LimitState {
 /// Queues that are over their length limit, or were earlier in the current call into the shard.
 #[derive(Debug, Default)]
 pub(super) struct OverLimitQueues {
-    queues: BTreeMap<QueueId, LimitState>,
+    queues: BTreeMap<QueueId, LengthLimitState>,
     /// How many more entries the current call into the shard may drop for length limits.
     drops: usize,
     /// How many more deliveries the current call into the shard may requeue.
@@ -39,21 +39,21 @@ pub(super) struct OverLimitQueues {
 
 impl OverLimitQueues {
     /// Resets the number of drops and requeues allowed, for a new call into the shard.
-    pub(super) fn reset_budget(&mut self) {
+    pub(super) fn reset_work_budget(&mut self) {
         self.drops = DROPPED_PER_CALL;
         self.requeues = REQUEUES_PER_CALL;
     }
 
     /// Counts one requeue against the limit for this call into the shard. False if that is reached.
-    pub(super) fn try_charge_requeue(&mut self) -> bool {
+    pub(super) fn try_spend_requeue_budget(&mut self) -> bool {
         let left = self.requeues.checked_sub(1);
         self.requeues = left.unwrap_or_default();
         left.is_some()
     }
 
     /// Suspends the queue's deliveries until [`Shard::trim_to_length_limit`] completes.
-    pub(super) fn suspend(&mut self, id: QueueId) {
-        self.queues.insert(id, LimitState::Suspended);
+    pub(super) fn suspend_deliveries(&mut self, id: QueueId) {
+        self.queues.insert(id, LengthLimitState::Suspended);
     }
 
     /// Returns the queues whose deliveries are, or just were, suspended by a length limit.
@@ -62,17 +62,17 @@ impl OverLimitQueues {
     }
 
     pub(super) fn is_suspended(&self, id: QueueId) -> bool {
-        !self.queues.is_empty() && self.queues.get(&id) == Some(&LimitState::Suspended)
+        !self.queues.is_empty() && self.queues.get(&id) == Some(&LengthLimitState::Suspended)
     }
 
     /// Whether the queue's deliveries are suspended, or have not yet resumed after its excess
     /// entries were removed.
-    pub(super) fn is_suspended_or_trimmed(&self, id: QueueId) -> bool {
+    pub(super) fn has_not_resumed_deliveries(&self, id: QueueId) -> bool {
         !self.queues.is_empty() && self.queues.contains_key(&id)
     }
 
     /// Stops tracking a queue that was deleted or has resumed.
-    pub(super) fn forget(&mut self, id: QueueId) {
+    pub(super) fn forget_queue(&mut self, id: QueueId) {
         self.queues.remove(&id);
     }
 }
@@ -89,8 +89,11 @@ impl Shard {
         if !self.queues.over_limit.is_suspended(id) {
             return true;
         }
-        if !self.queues.continue_requeues(&mut self.watch, id, slot) {
-            self.dead_letter_state.resume_in_next_call(id);
+        if !self
+            .queues
+            .continue_deferred_requeues(&mut self.watch, id, slot)
+        {
+            self.dead_letter_state.defer_queue_work(id);
             return false;
         }
         self.expire_due_entries(cx, id);
@@ -98,7 +101,7 @@ impl Shard {
             return true;
         };
         if queue.has_dead_letter_exchange() {
-            self.queues.dead_letter_overflow(id, slot);
+            self.queues.dead_letter_excess_entries(id, slot);
         } else {
             let before = queue.index.ready_count();
             self.drop_overflow(cx, id, self.queues.over_limit.drops);
@@ -108,14 +111,14 @@ impl Shard {
             self.queues.over_limit.drops = self.queues.over_limit.drops.saturating_sub(dropped);
         }
         let queue = self.queues.by_id.get_by_slot(slot, id);
-        let is_done = queue.is_none_or(|queue| !queue.needs_trim());
+        let is_done = queue.is_none_or(|queue| !queue.needs_trim_to_length_limit());
         if is_done {
             self.queues
                 .over_limit
                 .queues
-                .insert(id, LimitState::Trimmed);
+                .insert(id, LengthLimitState::Trimmed);
         } else if !self.queues.has_dead_letter_exchange((id, slot)) {
-            self.dead_letter_state.resume_in_next_call(id);
+            self.dead_letter_state.defer_queue_work(id);
         }
         is_done
     }
@@ -133,7 +136,7 @@ impl Shard {
                 ranges,
                 why: Why::Overflow,
             };
-            self.record(cx, fact, durable);
+            self.journal_and_apply(cx, fact, durable);
         }
     }
 }
@@ -142,10 +145,10 @@ impl Queues {
     /// Suspends the queue's deliveries if requeued entries have pushed it over its limit.
     pub(super) fn suspend_if_over_limit(&mut self, id: QueueId, slot: SlotIndex) {
         let queue = self.by_id.get_by_slot(slot, id);
-        if queue
-            .is_some_and(|queue| queue.drops_head_on_overflow() && queue.would_exceed_limit(0, 0))
-        {
-            self.over_limit.suspend(id);
+        if queue.is_some_and(|queue| {
+            queue.drops_head_on_overflow() && queue.would_exceed_length_limit(0, 0)
+        }) {
+            self.over_limit.suspend_deliveries(id);
         }
     }
 }
@@ -153,13 +156,13 @@ impl Queues {
 impl Queue {
     /// Whether the queue is over its limit and can be trimmed. It cannot be while its pending dead
     /// letters are at their limit and blocked by a queue that refuses them.
-    fn needs_trim(&self) -> bool {
+    fn needs_trim_to_length_limit(&self) -> bool {
         let waits = |queue: &Self| {
             let pending_letters = queue.pending_dead_letters.as_deref();
-            pending_letters.is_some_and(PendingDeadLetters::is_blocked_by_targets)
+            pending_letters.is_some_and(PendingDeadLetters::is_blocked_by_full_targets)
         };
         self.drops_head_on_overflow()
-            && self.would_exceed_limit(0, 0)
+            && self.would_exceed_length_limit(0, 0)
             && !(self.has_dead_letter_exchange() && waits(self))
     }
 }

@@ -10,26 +10,26 @@ use menzil_model::{Map, Name, QueueId, Table};
 
 use super::dead_letter::DeadLetterState;
 use super::method::NO_METHOD;
-use super::publish::Admission;
+use super::publish::AdmissionResult;
 use super::{Clients, Queues, Shard};
 use crate::api::{
     ChannelKey, Consume, Context, LinkOutput, LinkRequest, Object, QueueDeclare, QueueInfo,
     Refusal, Terminus,
 };
-use crate::delivery::{Channel, ChannelMode, Link};
+use crate::delivery::{Amqp1LinkState, Channel, ChannelMode};
 use crate::queue::Queue;
 use crate::stream::{ReaderProtocol, Streams};
 use crate::topology::{Bindings, Topology, VIEW_PAGE_SLOTS};
 
 /// The AMQP 1.0 links attached to each queue. No set is empty.
 #[derive(Debug, Default)]
-pub(super) struct Links {
+pub(super) struct Amqp1Links {
     attached: Map<QueueId, BTreeSet<ChannelKey>>,
     /// The links that may need a notification when their queue changes.
     waiting: Map<QueueId, BTreeSet<ChannelKey>>,
 }
 
-impl Links {
+impl Amqp1Links {
     #[inline]
     pub(super) fn has_waiting_links(&self) -> bool {
         !self.waiting.is_empty()
@@ -45,7 +45,7 @@ impl Links {
     }
 
     /// Detaches the link on channel `key` from its queue.
-    pub(super) fn forget(&mut self, id: QueueId, key: ChannelKey) {
+    pub(super) fn detach_link(&mut self, id: QueueId, key: ChannelKey) {
         for links in [&mut self.attached, &mut self.waiting] {
             if links
                 .get_mut(&id)
@@ -69,7 +69,7 @@ impl Shard {
         }
     }
 
-    pub(super) fn link_request(
+    pub(super) fn handle_link_request(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -80,7 +80,7 @@ impl Shard {
                 terminus,
                 is_temporary,
             } => {
-                let attached = self.attach(cx, key, *terminus, is_temporary)?;
+                let attached = self.attach_link(cx, key, *terminus, is_temporary)?;
                 (self.topology_index, attached)
             }
             LinkRequest::Credit {
@@ -88,13 +88,13 @@ impl Shard {
                 drains,
                 echoes,
             } => {
-                self.set_credit(cx, key, credit, (drains, echoes));
+                self.set_link_credit(cx, key, credit, (drains, echoes));
                 return Ok(());
             }
             LinkRequest::Annotate {
                 delivery_tag,
                 headers,
-            } => return self.annotate(cx, key, delivery_tag, &headers),
+            } => return self.annotate_delivery(cx, key, delivery_tag, &headers),
             LinkRequest::Release => {
                 if let Some(link) = self.clients.link_mut(key) {
                     link.releases = true;
@@ -102,7 +102,7 @@ impl Shard {
                 return Ok(());
             }
             LinkRequest::Sync => {
-                self.queues.settle_batch.write(cx.log);
+                self.queues.settle_batch.write_to_journal(cx.log);
                 (self.queues.settle_batch.written, LinkOutput::Synced)
             }
             LinkRequest::DeclareQueue(declare) => {
@@ -115,7 +115,7 @@ impl Shard {
                 key,
             } => (
                 self.topology_index,
-                LinkOutput::Bindings(binding_arguments(
+                LinkOutput::Bindings(arguments_of_matching_bindings(
                     &self.topology,
                     &source,
                     destination,
@@ -123,11 +123,11 @@ impl Shard {
                 )),
             ),
         };
-        cx.send_link(key, after, output);
+        cx.send_to_amqp1_link(key, after, output);
         Ok(())
     }
 
-    fn attach(
+    fn attach_link(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -135,9 +135,9 @@ impl Shard {
         is_temporary: bool,
     ) -> Result<LinkOutput, Refusal> {
         if let Some(channel) = self.clients.channels.get_mut(&key) {
-            channel.link = Some(Box::new(Link {
+            channel.link = Some(Box::new(Amqp1LinkState {
                 is_temporary,
-                ..Link::default()
+                ..Amqp1LinkState::default()
             }));
         }
         let mut is_stream = false;
@@ -210,7 +210,7 @@ impl Shard {
         consume: Consume,
         selector: Selector,
     ) -> Result<(), Refusal> {
-        self.consume(cx, key, consume)?;
+        self.handle_basic_consume(cx, key, consume)?;
         let id = self
             .clients
             .channels
@@ -218,7 +218,7 @@ impl Shard {
             .and_then(|channel| channel.consumers.values().next());
         let reader = id.and_then(|id| {
             self.streams
-                .get_mut(self.clients.consumers.get(id)?.queue, *id)
+                .get_and_schedule_reader(self.clients.consumers.get(id)?.queue, *id)
         });
         if let Some(ReaderProtocol::Consumer {
             selector: current, ..
@@ -229,7 +229,7 @@ impl Shard {
         Ok(())
     }
 
-    fn set_credit(
+    fn set_link_credit(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -262,7 +262,7 @@ impl Shard {
                 .queues
                 .by_id
                 .get(&id)
-                .is_some_and(|queue| queue.consumers.is_single_active())
+                .is_some_and(|queue| queue.consumers.is_single_active_consumer())
         {
             self.links.waiting.entry(id).or_default().insert(key);
         }
@@ -271,7 +271,7 @@ impl Shard {
 
     /// Notifies the AMQP 1.0 links that wait on a queue, after it has delivered or been deleted.
     #[inline(never)]
-    pub(super) fn notify_links(&mut self, cx: &mut Context<'_>, id: QueueId) {
+    pub(super) fn notify_waiting_links(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let Some(mut keys) = self.links.waiting.remove(&id) else {
             return;
         };
@@ -330,13 +330,13 @@ impl Shard {
 }
 
 impl Clients {
-    pub(super) fn is_link(&self, key: ChannelKey) -> bool {
+    pub(super) fn is_amqp1_link(&self, key: ChannelKey) -> bool {
         self.channels
             .get(&key)
             .is_some_and(|channel| channel.link.is_some())
     }
 
-    fn link_mut(&mut self, key: ChannelKey) -> Option<&mut Link> {
+    fn link_mut(&mut self, key: ChannelKey) -> Option<&mut Amqp1LinkState> {
         self.channel_mut(key)?.link.as_deref_mut()
     }
 
@@ -350,7 +350,7 @@ impl Clients {
         key: ChannelKey,
     ) -> bool {
         let supply = self
-            .link_availability(queues, streams, dead_letter_state, key)
+            .messages_available_to_link(queues, streams, dead_letter_state, key)
             .unwrap_or_default();
         let Some(Channel {
             link: Some(link),
@@ -369,7 +369,7 @@ impl Clients {
             .filter(|is_active| link.is_active.replace(*is_active) != Some(*is_active));
         let echoes = std::mem::take(&mut link.echoes) && !link.drains;
         if is_drained || echoes || is_active.is_some() {
-            cx.send_link(
+            cx.send_to_amqp1_link(
                 key,
                 0,
                 LinkOutput::Flow {
@@ -382,20 +382,20 @@ impl Clients {
         link.drains || supply.is_active.is_some()
     }
 
-    fn link_availability(
+    fn messages_available_to_link(
         &self,
         queues: &Queues,
         streams: &Streams,
         dead_letter_state: &DeadLetterState,
         key: ChannelKey,
-    ) -> Option<Availability> {
+    ) -> Option<AvailableMessages> {
         let id = *self.channels.get(&key)?.consumers.values().next()?;
         let consumer = self.consumers.get(&id)?;
         let queue = queues.by_id.get(&consumer.queue)?;
         let readers = streams.readers.get(&consumer.queue);
         if let Some(reader) = readers.and_then(|readers| readers.get(&id)) {
-            let available = queue.end_offset().saturating_sub(reader.cursor.next);
-            return Some(Availability {
+            let available = queue.stream_end_offset().saturating_sub(reader.cursor.next);
+            return Some(AvailableMessages {
                 available,
                 has_more: available > 0,
                 is_active: None,
@@ -406,7 +406,10 @@ impl Clients {
             .eligible_consumers()
             .front()
             .is_some_and(|recipient| recipient.consumer == id);
-        let is_active = queue.consumers.is_single_active().then_some(is_first);
+        let is_active = queue
+            .consumers
+            .is_single_active_consumer()
+            .then_some(is_first);
         let available = if is_active == Some(false) {
             0
         } else {
@@ -415,11 +418,11 @@ impl Clients {
         // Ready messages in message groups that are assigned to other consumers are not available
         // to this one.
         let is_held = queue.groups.is_some()
-            && self.can_take(consumer)
-            && !(queue.index.is_reading()
+            && self.can_accept_delivery(consumer)
+            && !(queue.index.is_reading_from_disk()
                 || queues.over_limit.is_suspended(consumer.queue)
                 || dead_letter_state.has_unfinished_work(consumer.queue));
-        Some(Availability {
+        Some(AvailableMessages {
             available,
             has_more: available > 0 && !is_held,
             is_active,
@@ -433,15 +436,15 @@ impl Clients {
         queues: &Queues,
         key: ChannelKey,
         confirm: Option<u64>,
-        admission: &Admission,
+        admission: &AdmissionResult,
     ) {
-        if let Some(sequence) = confirm.filter(|_| self.is_link(key)) {
+        if let Some(sequence) = confirm.filter(|_| self.is_amqp1_link(key)) {
             let first = admission
                 .refused_by
                 .first()
                 .and_then(|id| queues.by_id.get(id));
             let queue = first.map_or_else(Name::empty, |queue| queue.definition.name.clone());
-            cx.send_link(
+            cx.send_to_amqp1_link(
                 key,
                 0,
                 LinkOutput::Rejected {
@@ -456,7 +459,7 @@ impl Clients {
 
 /// The messages that a queue has available for one consumer.
 #[derive(Default)]
-struct Availability {
+struct AvailableMessages {
     available: u64,
     /// Whether the consumer would get a message after a disk read or once its socket drains.
     has_more: bool,
@@ -477,7 +480,7 @@ fn temporary_queue_declaration(name: &Name) -> QueueDeclare {
     }
 }
 
-fn binding_arguments(
+fn arguments_of_matching_bindings(
     topology: &Topology,
     source: &Name,
     destination: Object,

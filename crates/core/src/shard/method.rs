@@ -12,7 +12,7 @@ pub(super) const ACK: (u16, u16) = (60, 80);
 pub(super) const NO_METHOD: (u16, u16) = (0, 0);
 
 /// Class and method number of a request, for the refusal that answers it.
-pub(super) fn method_of(request: &Request) -> (u16, u16) {
+pub(super) fn amqp_method_id_of(request: &Request) -> (u16, u16) {
     match request {
         Request::ExchangeDeclare(_) => (40, 10),
         Request::ExchangeDelete { .. } => (40, 20),

@@ -2,8 +2,8 @@
 //!
 //! A fact is one change of state, as the journal records it. The `apply` module applies facts; the
 //! other modules make decisions. A deciding function reads the state, creates facts, and passes
-//! them to [`Shard::record`], which writes and applies them. It changes volatile state, such as
-//! consumers and unacknowledged deliveries, directly.
+//! them to [`Shard::journal_and_apply`], which writes and applies them. It changes volatile state,
+//! such as consumers and unacknowledged deliveries, directly.
 //!
 //! Invariant: between commands no queue has both a ready entry and a consumer with capacity, unless
 //! the entry's message is being read from disk.
@@ -67,7 +67,7 @@ use menzil_model::{DeliveryTag, ExchangeId, Fact, Name, QueueId};
 
 use self::clients::{Clients, Connection};
 use self::fairness::saturating_i64;
-use self::method::{ACK, PUBLISH, method_of};
+use self::method::{ACK, PUBLISH, amqp_method_id_of};
 use self::queues::Queues;
 use crate::api::{
     ChannelKey, Command, Context, Effects, LinkOutput, Log, Output, PublishRef, Refusal, Reply,
@@ -179,7 +179,7 @@ pub struct Shard {
     next_route: u64,
     route_cache: RouteCache,
     replays: replay::Replays,
-    delays: delays::Delays,
+    delays: delays::DelayedMessageState,
 
     policies: Policies,
     sweep: policy::PolicyRefresh,
@@ -190,11 +190,11 @@ pub struct Shard {
     topology_index: u64,
     targets: Targets,
     sessions: session::Sessions,
-    ingest: ingest::IngestState,
+    ingest: ingest::DatabaseIngestState,
     streams: Streams,
     /// The CPU time budget of the current batch of commands.
     budget: CpuBudget,
-    links: link::Links,
+    links: link::Amqp1Links,
     forwarded: forwarded::ForwardedIds,
     /// The number of the last user deletion whose MQTT sessions this shard has ended.
     users_deleted_through: u64,
@@ -217,7 +217,7 @@ impl Shard {
             next_route: 0,
             route_cache: RouteCache::default(),
             replays: replay::Replays::default(),
-            delays: delays::Delays::default(),
+            delays: delays::DelayedMessageState::default(),
 
             policies: Policies::default(),
             sweep: policy::PolicyRefresh::default(),
@@ -226,10 +226,10 @@ impl Shard {
             topology_index: 0,
             targets: Targets::default(),
             sessions: session::Sessions::default(),
-            ingest: ingest::IngestState::default(),
+            ingest: ingest::DatabaseIngestState::default(),
             streams: Streams::default(),
             budget: CpuBudget::default(),
-            links: link::Links::default(),
+            links: link::Amqp1Links::default(),
             forwarded: forwarded::ForwardedIds::default(),
             users_deleted_through: 0,
             transiently_bound: BTreeSet::new(),
@@ -254,10 +254,10 @@ impl Shard {
         let mut cx = Context { now, log, effects };
         match command {
             Command::Request { channel, request } => {
-                self.execute_or_queue_request(&mut cx, channel, request);
+                self.execute_or_defer_request(&mut cx, channel, request);
             }
             Command::Drained { connection, bytes } => {
-                self.add_credit(&mut cx, connection, saturating_i64(bytes));
+                self.add_flow_credit(&mut cx, connection, saturating_i64(bytes));
             }
             Command::Fetched { queue, messages } => {
                 self.handle_fetched_messages(&mut cx, queue, messages);
@@ -280,13 +280,13 @@ impl Shard {
             }
             Command::ChannelOpened(key) => self.open_channel(&mut cx, key),
             Command::ChannelClosed(key) => {
-                self.flush_parked_requests(&mut cx, key);
+                self.flush_blocked_channel_requests(&mut cx, key);
                 self.close_channel(&mut cx, key);
                 let after = self.topology_index;
-                cx.reply(key, false, after, Reply::ChannelClosed);
+                cx.send_reply(key, false, after, Reply::ChannelClosed);
             }
         }
-        self.process_pending(&mut cx);
+        self.process_pending_work(&mut cx);
     }
 
     /// Like [`Shard::execute`] with [`Request::Publish`], for a borrowed message.
@@ -300,17 +300,17 @@ impl Shard {
     ) {
         let mut cx = Context { now, log, effects };
         if let Some(slot) = self.clients.channel_slot(channel)
-            && (self.watch.observes_publishes()
-                || !self.publish_fast_cached(&mut cx, (channel, slot), publish))
+            && (self.watch.must_observe_publishes()
+                || !self.try_publish_via_cached_route(&mut cx, (channel, slot), publish))
         {
-            self.publish_slow(&mut cx, (channel, slot), publish);
+            self.publish_on_slow_path(&mut cx, (channel, slot), publish);
         }
-        self.process_pending(&mut cx);
+        self.process_pending_work(&mut cx);
     }
 
     /// Handles a publish that could not take the fast path with a cached route.
     #[inline(never)]
-    fn publish_slow(
+    fn publish_on_slow_path(
         &mut self,
         cx: &mut Context<'_>,
         (key, slot): (ChannelKey, SlotIndex),
@@ -319,7 +319,7 @@ impl Shard {
         match self.clients.channels.get_by_slot(slot, key) {
             None => {}
             Some(open) if open.blocked.is_some() => {
-                self.execute_or_queue_request(cx, key, Request::Publish(publish.to_owned()));
+                self.execute_or_defer_request(cx, key, Request::Publish(publish.to_owned()));
             }
             Some(_) => {
                 if let Err(refusal) = self.publish(cx, (key, slot), publish) {
@@ -329,8 +329,8 @@ impl Shard {
         }
     }
 
-    /// Whether [`Shard::prefetch_routes`] is worthwhile: so many routes are in use that their data does not
-    /// fit in the CPU cache.
+    /// Whether [`Shard::prefetch_routes`] is worthwhile: so many routes are in use that their data
+    /// does not fit in the CPU cache.
     pub fn should_prefetch(&self) -> bool {
         self.route_cache.exceeds_cpu_cache()
     }
@@ -339,7 +339,7 @@ impl Shard {
     /// exchange and routing key of each publish.
     pub fn prefetch_routes(&self, keys: &[(&[u8], &[u8])]) {
         let mut sum = 0;
-        self.route_cache.prefetch(keys, |cached| {
+        self.route_cache.prefetch_into_cpu_cache(keys, |cached| {
             let queue = self.queues.by_id.get_by_slot(cached.slot, cached.queue);
             sum ^= queue.map_or(0, Queue::prefetch_cache_lines);
         });
@@ -365,19 +365,21 @@ impl Shard {
                         delivery_tag: *delivery_tag,
                         multiple: false,
                     };
-                    self.execute_or_queue_request(&mut cx, channel, request);
+                    self.execute_or_defer_request(&mut cx, channel, request);
                 }
             }
             Some(_) => {
-                let done = self
-                    .settler()
-                    .acknowledge_tags(&mut cx, channel, delivery_tags);
+                let done = self.delivery_settler().acknowledge_delivery_tags(
+                    &mut cx,
+                    channel,
+                    delivery_tags,
+                );
                 if let Err(refusal) = done {
                     self.refuse_request(&mut cx, channel, refusal, ACK);
                 }
             }
         }
-        self.process_pending(&mut cx);
+        self.process_pending_work(&mut cx);
     }
 
     /// Writes buffered acknowledgements, and tells the journal which records are no longer needed.
@@ -385,7 +387,7 @@ impl Shard {
     pub fn finish(&mut self, log: &mut dyn Log) {
         self.enforce_retention_limits(log);
         self.enforce_qos0_memory_limit(log);
-        self.queues.settle_batch.write(log);
+        self.queues.settle_batch.write_to_journal(log);
         self.queues
             .releases
             .release_next_batch(log, &self.queues.page_budget);
@@ -400,7 +402,7 @@ impl Shard {
         self.budget.should_end_command_batch()
     }
 
-    fn execute_or_queue_request(
+    fn execute_or_defer_request(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -419,7 +421,7 @@ impl Shard {
             parked.queued.push_back(request);
             return;
         }
-        let method = method_of(&request);
+        let method = amqp_method_id_of(&request);
         let before = self.watch.actor.replace(key.connection);
         if let Err(refusal) = self.handle_request(cx, key, request) {
             self.refuse_request(cx, key, refusal, method);
@@ -441,26 +443,36 @@ impl Shard {
             Request::Ack {
                 delivery_tag,
                 multiple,
-            } => {
-                self.settler()
-                    .settle_tags(cx, key, delivery_tag, multiple, Settlement::Acknowledge)
-            }
+            } => self.delivery_settler().settle_delivery_tags(
+                cx,
+                key,
+                delivery_tag,
+                multiple,
+                Settlement::Acknowledge,
+            ),
             Request::Reject {
                 delivery_tag,
                 multiple,
                 requeue,
                 method,
-            } => self
-                .settler()
-                .reject(cx, key, delivery_tag, multiple, requeue, method),
-            Request::Recover { requeue, reply } => self.settler().recover(cx, key, requeue, reply),
-            Request::Get { queue, no_ack } => self.get(cx, key, &queue, no_ack),
-            Request::Consume(consume) => self.consume(cx, key, consume),
+            } => self.delivery_settler().reject_deliveries(
+                cx,
+                key,
+                delivery_tag,
+                multiple,
+                requeue,
+                method,
+            ),
+            Request::Recover { requeue, reply } => self
+                .delivery_settler()
+                .handle_basic_recover(cx, key, requeue, reply),
+            Request::Get { queue, no_ack } => self.handle_basic_get(cx, key, &queue, no_ack),
+            Request::Consume(consume) => self.handle_basic_consume(cx, key, consume),
             Request::Cancel {
                 consumer_tag,
                 nowait,
             } => {
-                self.cancel(cx, key, consumer_tag, nowait);
+                self.handle_basic_cancel(cx, key, consumer_tag, nowait);
                 Ok(())
             }
             Request::Qos {
@@ -486,29 +498,31 @@ impl Shard {
             Request::QueueDeclare(declare) => self.declare_queue(cx, key, declare),
             Request::QueueBind(bind) => self.bind_queue(cx, key, &bind),
             Request::QueueUnbind(bind) => self.unbind_queue(cx, key, &bind),
-            Request::QueuePurge { queue, nowait } => self.purge(cx, key, &queue, nowait),
+            Request::QueuePurge { queue, nowait } => self.purge_queue(cx, key, &queue, nowait),
             Request::QueueDelete {
                 queue,
                 if_unused,
                 if_empty,
                 nowait,
             } => self.delete_queue_by_name(cx, key, &queue, if_unused, if_empty, nowait),
-            Request::ConfirmSelect { nowait } => self.clients.select_confirm(cx, key, nowait),
-            Request::TxSelect => self.clients.select_transaction(cx, key),
+            Request::ConfirmSelect { nowait } => {
+                self.clients.enable_publisher_confirms(cx, key, nowait)
+            }
+            Request::TxSelect => self.clients.enable_transactions(cx, key),
             Request::TxCommit => self.commit_transaction(cx, key),
             Request::TxRollback => self.clients.roll_back_transaction(cx, key),
-            Request::Link(request) => self.link_request(cx, key, request),
-            Request::Identify(identify) => self.clients.set_publish_ids(key, identify),
+            Request::Link(request) => self.handle_link_request(cx, key, request),
+            Request::Identify(identify) => self.clients.set_announced_message_ids(key, identify),
         }
     }
 
     /// Applies a state change (a fact), after writing it to the journal if `durable`. Returns its
     /// journal index, or 0 if it was not written.
-    fn record(&mut self, cx: &mut Context<'_>, fact: Fact, durable: bool) -> u64 {
-        retain_referenced_records(cx.log, &fact);
+    fn journal_and_apply(&mut self, cx: &mut Context<'_>, fact: Fact, durable: bool) -> u64 {
+        add_journal_record_references(cx.log, &fact);
         let index = if durable {
-            self.queues.settle_batch.write(cx.log);
-            cx.log.append(&fact, count_record_references(&fact))
+            self.queues.settle_batch.write_to_journal(cx.log);
+            cx.log.append(&fact, count_journal_references(&fact))
         } else {
             0
         };
@@ -526,15 +540,15 @@ impl Shard {
 
     /// Processes the scheduled queues: delivers, expires and dead-letters until no work is due.
     #[inline]
-    fn process_pending(&mut self, cx: &mut Context<'_>) {
-        self.queues.over_limit.reset_budget();
-        self.dead_letter_state.reset_budget();
+    fn process_pending_work(&mut self, cx: &mut Context<'_>) {
+        self.queues.over_limit.reset_work_budget();
+        self.dead_letter_state.reset_work_budget();
         // Usually there is no work: a message delivered on the fast path schedules no queue.
         if !self.queues.scheduled_queues.is_empty()
             || !self.queues.arrived.is_empty()
             || self.dead_letter_state.has_pending_work()
         {
-            self.replay_matcher().match_newly_retained(cx);
+            self.replay_matcher().match_newly_retained_messages(cx);
             self.process_scheduled_queues(cx);
         }
     }
@@ -544,11 +558,11 @@ impl Shard {
             while let Some((id, slot)) = self.queues.scheduled_queues.pop_front() {
                 self.process_queue(cx, id, slot);
                 if self.links.has_waiting_links() {
-                    self.notify_links(cx, id);
+                    self.notify_waiting_links(cx, id);
                 }
             }
             self.disconnect_sessions_over_limit(cx);
-            if !self.dead_letter_next_refused(cx) && self.queues.scheduled_queues.is_empty() {
+            if !self.dead_letter_refused_publish(cx) && self.queues.scheduled_queues.is_empty() {
                 return;
             }
         }
@@ -556,11 +570,11 @@ impl Shard {
 
     fn process_queue(&mut self, cx: &mut Context<'_>, id: QueueId, slot: SlotIndex) {
         self.queues.end_retry_delays(cx.now, id, slot);
-        if self.queues.over_limit.is_suspended_or_trimmed(id)
+        if self.queues.over_limit.has_not_resumed_deliveries(id)
             && self.trim_to_length_limit(cx, id, slot)
         {
-            self.queues.over_limit.forget(id);
-            self.resume_parked_gets(cx, id);
+            self.queues.over_limit.forget_queue(id);
+            self.resume_blocked_basic_gets(cx, id);
         }
         self.dispatch(cx, id, slot);
         self.dispatch_shared_subscription(cx, id, slot);
@@ -576,13 +590,13 @@ impl Shard {
         // A queue with message groups keeps entries that are being read from disk among its
         // requeued entries, so those must not be compactly encoded.
         if queue.groups.is_none() {
-            queue.index.pack_requeued();
+            queue.index.compact_requeued_entries();
         }
         queue.update_consumer_lag(cx.now);
-        if queue.role.is_hidden_exchange_queue() && self.queues.grown.last() != Some(&id) {
+        if queue.role.is_delay_or_retention_queue() && self.queues.grown.last() != Some(&id) {
             self.queues.grown.push(id);
         }
-        if queue.has_deadlines() || queue.has_dead_letter_exchange() {
+        if queue.needs_timer() || queue.has_dead_letter_exchange() {
             if self.expire_due_entries(cx, id) {
                 self.dispatch(cx, id, slot);
                 self.dispatch_shared_subscription(cx, id, slot);
@@ -592,17 +606,17 @@ impl Shard {
                 }
             }
             let has_moved = self.move_dead_letters(cx, id, slot);
-            self.queues.record_waiting_dead_letters(id, slot);
+            self.queues.journal_blocked_dead_letters(id, slot);
             if has_moved {
-                self.resume_parked_gets(cx, id);
-                self.queues.schedule_queue_at(id, slot);
+                self.resume_blocked_basic_gets(cx, id);
+                self.queues.schedule_queue_at_slot(id, slot);
             }
-            self.queues.reset_timer(id);
+            self.queues.reset_queue_timer(id);
         }
-        self.queues.update_content_memory(id, slot);
-        if self.dead_letter_state.has_blocked_sources() {
+        self.queues.update_message_memory_usage(id, slot);
+        if self.dead_letter_state.has_blocked_source_queues() {
             self.dead_letter_state
-                .wake_blocked_sources(&mut self.queues, id);
+                .wake_blocked_source_queues(&mut self.queues, id);
         }
         self.clients.start_ack_timers();
     }
@@ -616,16 +630,16 @@ impl Shard {
         method: (u16, u16),
     ) {
         self.queues.counters.refusals += 1;
-        let is_link = self.clients.is_link(key);
+        let is_link = self.clients.is_amqp1_link(key);
         if is_link && method == PUBLISH {
-            return cx.send_link(
+            return cx.send_to_amqp1_link(
                 key,
                 self.topology_index,
                 LinkOutput::PublishRefused(refusal),
             );
         }
         let hard = refusal.is_hard() && !is_link;
-        cx.send(
+        cx.send_to_channel(
             key,
             self.topology_index,
             Output::Refused { refusal, method },
@@ -642,12 +656,12 @@ impl Queues {
     /// Schedules a queue for processing at the end of the current call into the shard.
     fn schedule_queue(&mut self, queue: QueueId) {
         if let Some(slot) = self.by_id.slot_of(&queue) {
-            self.schedule_queue_at(queue, slot);
+            self.schedule_queue_at_slot(queue, slot);
         }
     }
 
     /// Like `Queues::schedule_queue`, for a queue whose slot is known.
-    fn schedule_queue_at(&mut self, queue: QueueId, slot: SlotIndex) {
+    fn schedule_queue_at_slot(&mut self, queue: QueueId, slot: SlotIndex) {
         if self.scheduled_queues.back() != Some(&(queue, slot)) {
             self.scheduled_queues.push_back((queue, slot));
         }
@@ -676,7 +690,7 @@ impl Clients {
         Some(slot)
     }
 
-    fn select_confirm(
+    fn enable_publisher_confirms(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -690,14 +704,14 @@ impl Clients {
             ChannelMode::Confirm { .. } => {}
             ChannelMode::Plain => channel.mode = ChannelMode::Confirm { last: 0 },
         }
-        cx.reply(key, nowait, 0, Reply::ConfirmSelectOk);
+        cx.send_reply(key, nowait, 0, Reply::ConfirmSelectOk);
         Ok(())
     }
 }
 
 /// Counts the queue entries and retained MQTT messages that will refer to the fact's journal
 /// record.
-fn count_record_references(fact: &Fact) -> u32 {
+fn count_journal_references(fact: &Fact) -> u32 {
     let mut entries = 0;
     for part in fact.parts() {
         if let Fact::Published(published) = part
@@ -714,7 +728,7 @@ fn count_record_references(fact: &Fact) -> u32 {
 
 /// Increments the reference counts of the existing journal records that the fact's entries refer
 /// to.
-fn retain_referenced_records(log: &mut dyn Log, fact: &Fact) {
+fn add_journal_record_references(log: &mut dyn Log, fact: &Fact) {
     for part in fact.parts() {
         if let Fact::Copied { entries, .. } = part {
             entries.needs(&mut |first, count| log.retain_run(first, count));

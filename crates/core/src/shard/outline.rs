@@ -35,7 +35,7 @@ impl Outline {
         let names: Map<_, _> = exchanges.chain(queues).collect();
         let named = self
             .bindings
-            .bindings_between(&sources, |_| true)
+            .bindings_between_objects(&sources, |_| true)
             .filter_map(|ranked| {
                 let source = &sources.get(&ranked.1.source)?.name;
                 Some((source, *names.get(&ranked.1.destination)?, ranked))

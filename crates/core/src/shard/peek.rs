@@ -8,11 +8,11 @@ use std::sync::Arc;
 use menzil_model::fact::{Destination, ExchangeKind};
 use menzil_model::{Message, Name, Properties, QueueId, Sequence};
 
-use super::requeue::counted_properties;
+use super::requeue::properties_with_delivery_count;
 use super::{Receipt, Shard};
 use crate::api::{ChannelKey, FetchRequest};
 use crate::mqtt::DeliveryFlags;
-use crate::queue::{EntriesSnapshot, EntryState, Item, LoadedItem, Order};
+use crate::queue::{DeliveryOrder, EntriesSnapshot, EntryState, LoadedItem, QueueItem};
 use crate::topology::{RoutingKeys, Targets, VIEW_PAGE_SLOTS};
 
 /// The maximum number of deliveries searched in one call, while the shard is locked.
@@ -25,14 +25,14 @@ const BINDINGS_MAX: usize = 1000;
 #[derive(Debug)]
 pub struct QueueSlice {
     slice: EntriesSnapshot,
-    order: Order,
+    order: DeliveryOrder,
 }
 
 /// A copy of an entry.
 #[derive(Clone, Debug)]
 pub struct PeekedEntry {
     held: LoadedItem,
-    order: Order,
+    order: DeliveryOrder,
     /// When the entry's retry delay ends, in milliseconds since 1970.
     pub retry_at: Option<u64>,
     /// The number of later entries in the same state. Exact for ready entries; otherwise at least 1
@@ -85,10 +85,10 @@ impl QueueSlice {
 
 impl PeekedEntry {
     /// Builds an entry for a message that is on disk but in no queue, such as a retained message.
-    pub(super) fn from_stored_item(item: Item) -> Self {
+    pub(super) fn from_stored_item(item: QueueItem) -> Self {
         Self {
             held: LoadedItem::new(item, None),
-            order: Order::Arrival,
+            order: DeliveryOrder::Arrival,
             retry_at: None,
             behind: 0,
         }
@@ -106,7 +106,7 @@ impl PeekedEntry {
 
     /// Whether the queue is ordered by priority, so that earlier arrivals can be behind this entry.
     pub fn has_priority(&self) -> bool {
-        matches!(self.order, Order::Priority(_))
+        matches!(self.order, DeliveryOrder::Priority(_))
     }
 
     /// Whether the entry survives a restart.
@@ -116,7 +116,7 @@ impl PeekedEntry {
 
     /// The delivery QoS, if the entry is in the queue of an MQTT session.
     pub fn qos(&self) -> Option<u8> {
-        matches!(self.order, Order::Session)
+        matches!(self.order, DeliveryOrder::Session)
             .then(|| DeliveryFlags::from_sequence(self.sequence()).qos)
     }
 
@@ -153,12 +153,12 @@ impl PeekedEntry {
     /// The message's location on disk, or `None` if it is only in memory.
     pub fn stored(&self) -> Option<FetchRequest> {
         let item = &self.held.item;
-        item.is_on_disk().then(|| item.fetch_request())
+        item.is_on_disk().then(|| item.disk_read_request())
     }
 
     /// The message's properties with the delivery count headers that a consumer would get, if any.
     pub fn counted_properties(&self, message: &Message) -> Option<Vec<u8>> {
-        counted_properties(&self.held.item, message)
+        properties_with_delivery_count(&self.held.item, message)
     }
 }
 

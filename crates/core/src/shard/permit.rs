@@ -9,7 +9,7 @@ use menzil_model::fact::ExchangeKind;
 use menzil_model::{ConnectionId, Name, Properties, Table, Value};
 
 use super::Shard;
-use super::method::{PUBLISH, method_of};
+use super::method::{PUBLISH, amqp_method_id_of};
 use super::queue::generate_name_if_empty;
 use crate::api::Right::{self, Configure, Read, Write};
 use crate::api::forwarding::{ARGUMENT, is_forwarding_object_name};
@@ -64,11 +64,16 @@ impl Shard {
         effects: &mut dyn Effects,
     ) {
         let mut cx = Context { now, log, effects };
-        self.flush_parked_requests(&mut cx, key);
+        self.flush_blocked_channel_requests(&mut cx, key);
         if self.clients.channels.contains_key(&key) {
-            self.refuse_request(&mut cx, key, refusal, request.map_or(PUBLISH, method_of));
+            self.refuse_request(
+                &mut cx,
+                key,
+                refusal,
+                request.map_or(PUBLISH, amqp_method_id_of),
+            );
         }
-        self.process_pending(&mut cx);
+        self.process_pending_work(&mut cx);
     }
 
     /// Applies changed permissions to a connection. Cancels the consumers of queues that the user
@@ -100,7 +105,7 @@ impl Shard {
         }
         self.streams
             .recheck_stream_permissions(self.topology_index, &mut cx, connection, may);
-        self.process_pending(&mut cx);
+        self.process_pending_work(&mut cx);
     }
 
     fn recheck_channel_permissions(
@@ -127,7 +132,7 @@ impl Shard {
                 is_permitted: may,
             };
             let Some(Err(refusal)) =
-                queue.map(|queue| requester.check_queue(&queue.definition.name, Read))
+                queue.map(|queue| requester.check_queue_permission(&queue.definition.name, Read))
             else {
                 continue;
             };
@@ -136,7 +141,7 @@ impl Shard {
                 return;
             }
             self.remove_consumer(cx, id);
-            cx.send(key, self.topology_index, Output::Cancelled { consumer_tag });
+            cx.send_to_channel(key, self.topology_index, Output::Cancelled { consumer_tag });
         }
     }
 }
@@ -154,20 +159,20 @@ impl PermissionChecker<'_> {
             Request::ExchangeDeclare(declare) => self.check_exchange_declare(declare),
             Request::ExchangeDelete { exchange, .. } => match exchange.as_bytes() {
                 name if name.is_empty() || name.starts_with(b"amq.") => Ok(()),
-                name => self.check_exchange(name, Configure),
+                name => self.check_exchange_permission(name, Configure),
             },
             Request::ExchangeBind(bind) | Request::ExchangeUnbind(bind) => {
                 let destination = bind.destination.as_bytes();
-                self.check_exchange(destination, Write)?;
+                self.check_exchange_permission(destination, Write)?;
                 if is_forwarding_object_name(destination) {
-                    self.check_exchange(destination, Configure)?;
+                    self.check_exchange_permission(destination, Configure)?;
                 }
                 self.check_binding_source(&bind.source, &bind.routing_key)
             }
             Request::QueueDeclare(declare) => self.check_queue_declare(declare),
             Request::QueueBind(bind) | Request::QueueUnbind(bind) => {
                 let queue = self.resolve_queue_name(&bind.queue)?;
-                self.check_queue_contents(&queue, Write)?;
+                self.check_queue_message_access(&queue, Write)?;
                 let names_itself = bind.queue.is_empty() && bind.routing_key.is_empty();
                 self.check_binding_source(
                     &bind.exchange,
@@ -179,10 +184,10 @@ impl PermissionChecker<'_> {
                 )
             }
             Request::QueueDelete { queue, .. } => {
-                self.check_queue(&self.resolve_queue_name(queue)?, Configure)
+                self.check_queue_permission(&self.resolve_queue_name(queue)?, Configure)
             }
             Request::QueuePurge { queue, .. } | Request::Get { queue, .. } => {
-                self.check_queue_contents(&self.resolve_queue_name(queue)?, Read)
+                self.check_queue_message_access(&self.resolve_queue_name(queue)?, Read)
             }
             Request::Consume(consume) if consume.queue.as_bytes() != DIRECT_REPLY_TO => self
                 .check_consume(
@@ -212,8 +217,12 @@ impl PermissionChecker<'_> {
             } => {
                 let queue = match &**terminus {
                     Terminus::Unbound => return Ok(()),
-                    Terminus::Exchange(name) => return self.check_exchange(name.as_bytes(), Write),
-                    Terminus::Queue(queue) => self.check_exchange(b"", Write).map(|()| queue)?,
+                    Terminus::Exchange(name) => {
+                        return self.check_exchange_permission(name.as_bytes(), Write);
+                    }
+                    Terminus::Queue(queue) => {
+                        self.check_exchange_permission(b"", Write).map(|()| queue)?
+                    }
                     Terminus::Source(consume, _) if consume.queue.as_bytes() == DIRECT_REPLY_TO => {
                         return Ok(());
                     }
@@ -223,7 +232,7 @@ impl PermissionChecker<'_> {
                     }
                 };
                 if *is_temporary {
-                    self.check_queue(queue, Configure)
+                    self.check_queue_permission(queue, Configure)
                 } else {
                     Ok(())
                 }
@@ -235,8 +244,10 @@ impl PermissionChecker<'_> {
                 key,
             } => {
                 match destination {
-                    Object::Queue(name) => self.check_queue(name, Write)?,
-                    Object::Exchange(name) => self.check_exchange(name.as_bytes(), Write)?,
+                    Object::Queue(name) => self.check_queue_permission(name, Write)?,
+                    Object::Exchange(name) => {
+                        self.check_exchange_permission(name.as_bytes(), Write)?
+                    }
                 }
                 self.check_binding_source(source, key)
             }
@@ -248,14 +259,14 @@ impl PermissionChecker<'_> {
     }
 
     fn check_publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Refusal> {
-        self.check_exchange(publish.exchange, Write)?;
-        if !self.needs_topic_check(publish.exchange) {
+        self.check_exchange_permission(publish.exchange, Write)?;
+        if !self.needs_topic_permission_check(publish.exchange) {
             return Ok(());
         }
         let properties = Properties::of_stored(publish.properties);
         let keys = RoutingKeys::new(publish.routing_key, &properties)?;
         keys.iter()
-            .try_for_each(|key| self.check_topic(publish.exchange, key, Write))
+            .try_for_each(|key| self.check_topic_permission(publish.exchange, key, Write))
     }
 
     fn check_exchange_declare(&mut self, declare: &ExchangeDeclare) -> Result<(), Refusal> {
@@ -264,13 +275,13 @@ impl PermissionChecker<'_> {
             return Ok(());
         }
         if declare.passive {
-            return check_any_permission(|right| self.check_exchange(name, right));
+            return check_any_permission(|right| self.check_exchange_permission(name, right));
         }
-        self.check_exchange(name, Configure)?;
-        if self.is_channel_parked() || self.shard.topology.exchange(name).is_none() {
-            for alternate in string_values(&declare.arguments, b"alternate-exchange") {
-                self.check_exchange(name, Read)?;
-                self.check_exchange(alternate, Write)?;
+        self.check_exchange_permission(name, Configure)?;
+        if self.is_channel_blocked() || self.shard.topology.exchange(name).is_none() {
+            for alternate in string_values_of_argument(&declare.arguments, b"alternate-exchange") {
+                self.check_exchange_permission(name, Read)?;
+                self.check_exchange_permission(alternate, Write)?;
             }
         }
         Ok(())
@@ -280,15 +291,16 @@ impl PermissionChecker<'_> {
         if declare.queue.as_bytes().starts_with(DIRECT_REPLY_TO) {
             return Ok(());
         }
-        let name = declared_name(declare)?;
+        let name = name_of_declared_queue(declare)?;
         if declare.passive {
-            return check_any_permission(|right| self.check_queue(&name, right));
+            return check_any_permission(|right| self.check_queue_permission(&name, right));
         }
-        self.check_queue(&name, Configure)?;
-        if self.is_channel_parked() || self.shard.queue_id(name.as_bytes()).is_none() {
-            for exchange in string_values(&declare.arguments, b"x-dead-letter-exchange") {
-                self.check_queue(&name, Read)?;
-                self.check_exchange(exchange, Write)?;
+        self.check_queue_permission(&name, Configure)?;
+        if self.is_channel_blocked() || self.shard.queue_id(name.as_bytes()).is_none() {
+            for exchange in string_values_of_argument(&declare.arguments, b"x-dead-letter-exchange")
+            {
+                self.check_queue_permission(&name, Read)?;
+                self.check_exchange_permission(exchange, Write)?;
             }
         }
         Ok(())
@@ -298,7 +310,7 @@ impl PermissionChecker<'_> {
     /// user's shovel or federation link moves that link's offset, so it also requires the configure
     /// permission.
     fn check_consume(&mut self, queue: &Name, arguments: &Table) -> Result<(), Refusal> {
-        self.check_queue_contents(queue, Read)?;
+        self.check_queue_message_access(queue, Read)?;
         if let Some(Value::LongString(link)) = arguments.find(ARGUMENT.as_bytes())
             && !self.key.connection.is_in_process()
             && self.shard.queues.is_offset_of_other_user(
@@ -309,17 +321,17 @@ impl PermissionChecker<'_> {
                 &Name::cut(link),
             )
         {
-            self.check_queue(queue, Configure)?;
+            self.check_queue_permission(queue, Configure)?;
         }
         Ok(())
     }
 
     /// Checks access to a queue. A shovel's or federation link's own queue also requires the
     /// configure permission.
-    fn check_queue_contents(&mut self, name: &Name, right: Right) -> Result<(), Refusal> {
-        self.check_queue(name, right)?;
+    fn check_queue_message_access(&mut self, name: &Name, right: Right) -> Result<(), Refusal> {
+        self.check_queue_permission(name, right)?;
         if is_forwarding_object_name(name.as_bytes()) {
-            self.check_queue(name, Configure)?;
+            self.check_queue_permission(name, Configure)?;
         }
         Ok(())
     }
@@ -329,9 +341,9 @@ impl PermissionChecker<'_> {
         if exchange.is_empty() {
             return Ok(());
         }
-        self.check_exchange(exchange.as_bytes(), Read)?;
-        if self.needs_topic_check(exchange.as_bytes()) {
-            self.check_topic(exchange.as_bytes(), binding_key.as_bytes(), Read)?;
+        self.check_exchange_permission(exchange.as_bytes(), Read)?;
+        if self.needs_topic_permission_check(exchange.as_bytes()) {
+            self.check_topic_permission(exchange.as_bytes(), binding_key.as_bytes(), Read)?;
         }
         Ok(())
     }
@@ -347,13 +359,13 @@ impl PermissionChecker<'_> {
         let parked = channel.and_then(|channel| channel.blocked.as_ref());
         for request in parked.iter().flat_map(|parked| parked.queued.iter().rev()) {
             if let Request::QueueDeclare(declare) = request {
-                return declared_name(declare);
+                return name_of_declared_queue(declare);
             }
         }
-        self.shard.clients.queue_name(self.key, name)
+        self.shard.clients.resolve_queue_name(self.key, name)
     }
 
-    fn is_channel_parked(&self) -> bool {
+    fn is_channel_blocked(&self) -> bool {
         self.shard
             .clients
             .channels
@@ -361,20 +373,20 @@ impl PermissionChecker<'_> {
             .is_some_and(|channel| channel.blocked.is_some())
     }
 
-    fn needs_topic_check(&self, exchange: &[u8]) -> bool {
+    fn needs_topic_permission_check(&self, exchange: &[u8]) -> bool {
         let found = self.shard.topology.exchange(exchange);
         found.is_some_and(|found| found.kind == ExchangeKind::Topic)
-            || !exchange.is_empty() && self.is_channel_parked()
+            || !exchange.is_empty() && self.is_channel_blocked()
     }
 
-    fn check_queue(&mut self, name: &Name, right: Right) -> Result<(), Refusal> {
+    fn check_queue_permission(&mut self, name: &Name, right: Right) -> Result<(), Refusal> {
         if (self.is_permitted)(Subject::Queue(name.as_bytes(), right)) {
             return Ok(());
         }
-        Err(self.refusal(right, Object::Queue(name.clone()), None))
+        Err(self.access_refusal(right, Object::Queue(name.clone()), None))
     }
 
-    fn check_exchange(&mut self, name: &[u8], right: Right) -> Result<(), Refusal> {
+    fn check_exchange_permission(&mut self, name: &[u8], right: Right) -> Result<(), Refusal> {
         if (self.is_permitted)(Subject::exchange(name, right)) {
             return Ok(());
         }
@@ -383,10 +395,15 @@ impl PermissionChecker<'_> {
         } else {
             Name::cut(name)
         };
-        Err(self.refusal(right, Object::Exchange(name), None))
+        Err(self.access_refusal(right, Object::Exchange(name), None))
     }
 
-    fn check_topic(&mut self, exchange: &[u8], key: &[u8], right: Right) -> Result<(), Refusal> {
+    fn check_topic_permission(
+        &mut self,
+        exchange: &[u8],
+        key: &[u8],
+        right: Right,
+    ) -> Result<(), Refusal> {
         if (self.is_permitted)(Subject::Topic {
             exchange,
             key,
@@ -394,14 +411,14 @@ impl PermissionChecker<'_> {
         }) {
             return Ok(());
         }
-        Err(self.refusal(
+        Err(self.access_refusal(
             right,
             Object::Exchange(Name::cut(exchange)),
             Some(Name::cut(key)),
         ))
     }
 
-    fn refusal(&self, right: Right, object: Object, topic: Option<Name>) -> Refusal {
+    fn access_refusal(&self, right: Right, object: Object, topic: Option<Name>) -> Refusal {
         let connection = self.shard.clients.connections.get(&self.key.connection);
         let user = connection.map_or_else(Name::empty, |one| one.user.clone());
         Refusal::Access {
@@ -420,7 +437,7 @@ fn check_any_permission(mut ask: impl FnMut(Right) -> Result<(), Refusal>) -> Re
         .or_else(|_| ask(Configure))
 }
 
-fn declared_name(declare: &QueueDeclare) -> Result<Name, Refusal> {
+fn name_of_declared_queue(declare: &QueueDeclare) -> Result<Name, Refusal> {
     let mut named = declare.clone();
     if !declare.passive {
         generate_name_if_empty(&mut named)?;
@@ -429,7 +446,10 @@ fn declared_name(declare: &QueueDeclare) -> Result<Name, Refusal> {
 }
 
 /// Returns every string value of an argument, because a table may repeat a key.
-fn string_values<'a>(arguments: &'a Table, wanted: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+fn string_values_of_argument<'a>(
+    arguments: &'a Table,
+    wanted: &'a [u8],
+) -> impl Iterator<Item = &'a [u8]> {
     arguments.fields().filter_map(move |field| match field {
         (key, Value::LongString(text)) if key == wanted => Some(text),
         _ => None,

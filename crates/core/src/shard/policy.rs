@@ -52,7 +52,7 @@ impl PolicyRefresh {
         self.remaining.is_empty() && !self.is_due
     }
 
-    fn list_objects(&mut self, topology: &Topology, queues: &Queues) {
+    fn list_objects_to_refresh(&mut self, topology: &Topology, queues: &Queues) {
         let exchanges = topology.exchanges().map(|exchange| exchange.id);
         let exchanges = exchanges.map(Destination::Exchange);
         let queues = queues
@@ -71,7 +71,7 @@ impl PolicyRefresh {
 }
 
 /// The parts of a shard that apply the policies to exchanges and queues.
-pub(super) struct Refresher<'a> {
+pub(super) struct PolicyApplier<'a> {
     queues: &'a mut Queues,
     topology: &'a mut Topology,
     sweep: &'a mut PolicyRefresh,
@@ -82,8 +82,8 @@ pub(super) struct Refresher<'a> {
 
 impl Shard {
     #[inline]
-    pub(super) fn refresher(&mut self) -> Refresher<'_> {
-        Refresher {
+    pub(super) fn policy_applier(&mut self) -> PolicyApplier<'_> {
+        PolicyApplier {
             queues: &mut self.queues,
             topology: &mut self.topology,
             sweep: &mut self.sweep,
@@ -115,8 +115,9 @@ impl Shard {
         }
         let mut cx = Context { now, log, effects };
         ensure_disk_space(&mut cx, true, &policy.definition)?;
-        let index = self.record(&mut cx, Fact::PolicySet(policy), true);
-        self.sweep.list_objects(&self.topology, &self.queues);
+        let index = self.journal_and_apply(&mut cx, Fact::PolicySet(policy), true);
+        self.sweep
+            .list_objects_to_refresh(&self.topology, &self.queues);
         Ok(index)
     }
 
@@ -133,8 +134,10 @@ impl Shard {
         self.policies.find(name, is_operator)?;
         let mut cx = Context { now, log, effects };
         let (name, is_operator) = (name.clone(), is_operator);
-        let index = self.record(&mut cx, Fact::PolicyCleared { name, is_operator }, true);
-        self.sweep.list_objects(&self.topology, &self.queues);
+        let index =
+            self.journal_and_apply(&mut cx, Fact::PolicyCleared { name, is_operator }, true);
+        self.sweep
+            .list_objects_to_refresh(&self.topology, &self.queues);
         Some(index)
     }
 
@@ -156,10 +159,12 @@ impl Shard {
         if self.sweep.is_done() {
             return;
         }
-        for _ in 0..objects_per_call(&self.policies) {
+        for _ in 0..policy_refresh_batch_size(&self.policies) {
             match self.sweep.remaining.pop() {
                 None => break,
-                Some(Destination::Exchange(id)) => self.refresher().apply_policies_to_exchange(id),
+                Some(Destination::Exchange(id)) => {
+                    self.policy_applier().apply_policies_to_exchange(id)
+                }
                 Some(Destination::Queue(id)) => {
                     any |= self.queues.apply_policies_to_queue(
                         &self.policies,
@@ -188,12 +193,13 @@ impl Shard {
     }
 }
 
-impl Refresher<'_> {
+impl PolicyApplier<'_> {
     /// Applies the current policies to at most `count` queues and exchanges, without enforcing
     /// their limits.
     pub(super) fn refresh_object_settings(&mut self, now: u64, count: usize) {
         if self.sweep.is_due {
-            self.sweep.list_objects(self.topology, self.queues);
+            self.sweep
+                .list_objects_to_refresh(self.topology, self.queues);
         }
         for _ in 0..count {
             match self.sweep.remaining.pop() {
@@ -209,14 +215,14 @@ impl Refresher<'_> {
 
     /// Applies the policies to all queues and exchanges after recovery, before any client is
     /// served.
-    pub(super) fn recover_policies(&mut self, now: u64) {
+    pub(super) fn apply_policies_after_recovery(&mut self, now: u64) {
         self.refresh_object_settings(now, usize::MAX);
         // Queues may be over their length limits: unacknowledged entries are ready again, and a
         // crash may have interrupted the enforcement of a limit.
         let over = self.queues.by_id.iter().filter(|(_, queue)| {
-            !queue.role.is_hidden_exchange_queue()
+            !queue.role.is_delay_or_retention_queue()
                 && queue.settings.overflow == Overflow::DropHead
-                && queue.would_exceed_limit(0, 0)
+                && queue.would_exceed_length_limit(0, 0)
         });
         let mut left: Vec<_> = over.map(|(id, _)| Destination::Queue(*id)).collect();
         left.sort_unstable_by(|a, b| b.cmp(a));
@@ -279,7 +285,7 @@ impl Queues {
 }
 
 /// Returns how many queues and exchanges one call applies the policies to.
-pub(super) fn objects_per_call(policies: &Policies) -> usize {
+pub(super) fn policy_refresh_batch_size(policies: &Policies) -> usize {
     let cost = 1 + BACKTRACKING_COST * policies.backtracking_pattern_count();
     (OBJECTS_PER_CALL / cost).max(OBJECTS_PER_CALL_MIN)
 }

@@ -12,14 +12,14 @@ use menzil_model::{Fact, Message};
 use super::session::with_mqtt_metadata;
 use super::{Queues, Shard, ShardSettings};
 use crate::api::{ChannelKey, Context, Output, PublishRef, Refusal};
-use crate::delivery::{ChannelMode, HeldPublish, PendingPublishIds, PublishId};
+use crate::delivery::{AnnouncedMessageIds, ChannelMode, ForwardedMessageId, RoutedPublish};
 use crate::headers::encode_bcc_metadata;
 use crate::memory::SlotIndex;
 use crate::publish_rules as rules;
 use crate::routing::Route;
 
-pub(super) use admission::{Admission, Admitter, PendingEntries};
-pub(super) use chunks::write_or_share_chunks;
+pub(super) use admission::{AdmissionChecker, AdmissionResult, PendingEntries};
+pub(super) use chunks::write_or_reuse_body_chunks;
 
 impl Shard {
     pub(super) fn publish(
@@ -28,18 +28,18 @@ impl Shard {
         channel: (ChannelKey, SlotIndex),
         publish: &PublishRef<'_>,
     ) -> Result<(), Refusal> {
-        let route = self.route_of(channel, publish)?;
+        let route = self.cached_or_new_route(channel, publish)?;
         self.queues.counters.published += 1;
-        if self.watch.observes_publishes() {
+        if self.watch.must_observe_publishes() {
             self.watch
                 .observe_publish(&self.queues, &self.settings, channel.0, publish, &route);
         }
-        let done = self.publish_routed(cx, channel, publish, &route);
+        let done = self.publish_along_route(cx, channel, publish, &route);
         self.clients.cache_route_in_channel(channel, route);
         done
     }
 
-    fn publish_routed(
+    fn publish_along_route(
         &mut self,
         cx: &mut Context<'_>,
         (key, slot): (ChannelKey, SlotIndex),
@@ -67,9 +67,9 @@ impl Shard {
         let id = channel
             .publish_ids
             .as_deref_mut()
-            .and_then(PendingPublishIds::next);
+            .and_then(AnnouncedMessageIds::take_next_id);
         let allows_fast_path = !transactional && id.is_none();
-        if let Some(after) = id.and_then(|id| self.forwarded.find_original(id)) {
+        if let Some(after) = id.and_then(|id| self.forwarded.find_original_of_resend(id)) {
             self.queues.counters.deduplicated += 1;
             self.queues.send_confirm(cx, key, confirm, after, true);
             return Ok(());
@@ -78,7 +78,7 @@ impl Shard {
             && route.is_fast_path
             && self
                 .dispatcher()
-                .publish_fast(cx, key, publish, route, confirm)
+                .try_publish_on_fast_path(cx, key, publish, route, confirm)
         {
             return Ok(());
         }
@@ -94,8 +94,11 @@ impl Shard {
             }
         };
         let is_reply = !route.replies.is_empty();
-        let is_answered =
-            is_reply && (transactional || self.dispatcher().send_routed_replies(cx, kept, route));
+        let is_answered = is_reply
+            && (transactional
+                || self
+                    .dispatcher()
+                    .send_direct_replies_on_route(cx, kept, route));
         let unroutable = route.is_unroutable() && !is_answered;
         if unroutable && !is_kept {
             self.queues.counters.unroutable_dropped += u64::from(!publish.mandatory);
@@ -111,7 +114,7 @@ impl Shard {
         if unroutable && publish.mandatory && !transactional {
             self.queues.counters.unroutable_returned += 1;
             let message = Arc::new(publish.message(self.settings.chunk_bytes));
-            cx.send(key, 0, Output::Return { message });
+            cx.send_to_channel(key, 0, Output::Return { message });
             // A `basic.return` does not identify its publish, so a shovel or federation link needs
             // a nack to know which one to resend.
             if id.is_some() {
@@ -134,7 +137,7 @@ impl Shard {
             && is_alike
             && self
                 .dispatcher()
-                .publish_fast(cx, key, kept, route, confirm)
+                .try_publish_on_fast_path(cx, key, kept, route, confirm)
         {
             return Ok(());
         }
@@ -144,12 +147,12 @@ impl Shard {
             build_queued_message(&self.settings, kept, route)
         };
         let message = Arc::new(message);
-        let held = HeldPublish {
+        let held = RoutedPublish {
             message,
             persistent: route.persistent,
             ttl: route.ttl,
             priority: route.priority,
-            targets: route.queues().collect(),
+            targets: route.target_queues().collect(),
             sessions: route.sessions.clone(),
             groups: route.groups.clone(),
             retain: route.retains,
@@ -160,7 +163,9 @@ impl Shard {
         };
         self.record_if_captured(cx.now, Some(key.connection), &held);
         if transactional {
-            return self.clients.hold_publish(&self.settings, key, held);
+            return self
+                .clients
+                .buffer_publish_until_commit(&self.settings, key, held);
         }
         self.enqueue_and_confirm(cx, (key, confirm), held, route.atomic, id);
         Ok(())
@@ -172,23 +177,26 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         (key, confirm): (ChannelKey, Option<u64>),
-        held: HeldPublish,
+        held: RoutedPublish,
         is_atomic: bool,
-        id: Option<PublishId>,
+        id: Option<ForwardedMessageId>,
     ) {
         let mut pending = PendingEntries::default();
-        let mut admission =
-            self.admitter()
-                .check_admission(cx, &held, is_atomic || id.is_some(), &mut pending);
+        let mut admission = self.admission_checker().check_admission(
+            cx,
+            &held,
+            is_atomic || id.is_some(),
+            &mut pending,
+        );
         if confirm.is_some() && admission.is_refused() {
-            admission.withdraw_from_backlogs();
+            admission.remove_ingest_queue_entries();
         }
         self.queues.counters.routed += u64::from(admission.reaches_a_queue());
         let nothing = (Vec::new(), false);
         if !admission.is_refused() {
             let is_written = admission.needs_journal_record();
             if let (Some(id), true) = (id, is_written) {
-                admission.companions.push(id.to_fact());
+                admission.companions.push(id.to_journal_record());
             }
             let index = self.enqueue_message(cx, held.message, admission, &pending, nothing);
             if let Some(id) = id {
@@ -225,39 +233,46 @@ impl Shard {
         &mut self,
         cx: &mut Context<'_>,
         message: Arc<Message>,
-        admission: Admission,
+        admission: AdmissionResult,
         pending: &PendingEntries,
         (also, is_also_durable): (Vec<Fact>, bool),
     ) -> u64 {
         self.queues.count_duplicates(&admission.duplicates);
         let after = admission.duplicates.after;
         if !admission.is_accepted() {
-            let index = self.record_atomically(cx, also, is_also_durable);
+            let index = self.journal_and_apply_atomically(cx, also, is_also_durable);
             return rules::confirm_waits_for(index, after);
         }
         let entries = &admission.entries;
         for entry in entries {
             self.queues.schedule_queue(entry.queue);
         }
-        self.queues.count_delayed(entries);
+        self.queues.count_delayed_messages(entries);
         let durable = admission.needs_journal_record();
-        let moved =
-            (!also.is_empty()).then(|| (entries.clone(), self.queues.source_commit_index(&also)));
-        let dropped = self.queues.overflow_facts(&self.clients, pending);
-        let (published, companions) = admission.into_facts(cx, message, pending.chunks, 0);
+        let moved = (!also.is_empty()).then(|| {
+            (
+                entries.clone(),
+                self.queues.source_queue_commit_index(&also),
+            )
+        });
+        let dropped = self
+            .queues
+            .build_overflow_drop_records(&self.clients, pending);
+        let (published, companions) =
+            admission.into_journal_records(cx, message, pending.chunks, 0);
         if dropped.is_empty() && also.is_empty() && companions.is_empty() {
-            return rules::confirm_waits_for(self.record(cx, published, durable), after);
+            return rules::confirm_waits_for(self.journal_and_apply(cx, published, durable), after);
         }
         if !durable {
-            self.record(cx, published, false);
+            self.journal_and_apply(cx, published, false);
             // Deliveries from the target queue wait until the message's removal from its source
             // queue is committed.
-            let mut last =
-                combine_facts(also).map_or(0, |fact| self.record(cx, fact, is_also_durable));
+            let mut last = combine_into_atomic_record(also)
+                .map_or(0, |fact| self.journal_and_apply(cx, fact, is_also_durable));
             for (fact, is_durable) in dropped {
-                last = self.record(cx, fact, is_durable).max(last);
+                last = self.journal_and_apply(cx, fact, is_durable).max(last);
             }
-            self.queues.hold_until_move_committed(moved, last);
+            self.queues.hold_deliveries_until_commit(moved, last);
             return rules::confirm_waits_for(0, after);
         }
         let mut group = Vec::with_capacity(1 + companions.len() + also.len() + dropped.len());
@@ -265,14 +280,14 @@ impl Shard {
         group.extend(companions);
         group.extend(also);
         group.extend(dropped.into_iter().map(|(fact, _)| fact));
-        let index = self.record(cx, Fact::Group(group), true);
-        self.queues.hold_until_move_committed(moved, index);
+        let index = self.journal_and_apply(cx, Fact::Group(group), true);
+        self.queues.hold_deliveries_until_commit(moved, index);
         rules::confirm_waits_for(index, after)
     }
 
     /// Writes state changes as one journal record and applies them. A single change only removes
     /// entries, so no reply waits for its commit and 0 is returned.
-    fn record_atomically(
+    fn journal_and_apply_atomically(
         &mut self,
         cx: &mut Context<'_>,
         mut facts: Vec<Fact>,
@@ -281,12 +296,12 @@ impl Shard {
         match facts.pop() {
             None => 0,
             Some(fact) if facts.is_empty() => {
-                self.record_without_sync(cx.log, fact, durable);
+                self.journal_without_fsync(cx.log, fact, durable);
                 0
             }
             Some(last) => {
                 facts.push(last);
-                self.record(cx, Fact::Group(facts), durable)
+                self.journal_and_apply(cx, Fact::Group(facts), durable)
             }
         }
     }
@@ -312,7 +327,7 @@ impl Queues {
     }
 
     /// Whether durable queues write the message to the journal.
-    pub(super) fn is_persistent(&self, held: &HeldPublish) -> bool {
+    pub(super) fn is_persistent(&self, held: &RoutedPublish) -> bool {
         let mut queues = held.targets.iter().filter_map(|id| self.by_id.get(id));
         rules::is_persistent(held.persistent, || {
             queues.any(|queue| queue.settings.persists_all_messages())
@@ -321,19 +336,19 @@ impl Queues {
 
     /// Returns the journal index that must be committed before the transient entries that `facts`
     /// remove may be delivered, since they may have come from another queue, as dead letters do.
-    fn source_commit_index(&self, facts: &[Fact]) -> u64 {
+    fn source_queue_commit_index(&self, facts: &[Fact]) -> u64 {
         let earlier = facts.iter().filter_map(|fact| {
             let Fact::Settled { queue, .. } = fact else {
                 return None;
             };
-            Some(self.by_id.get(queue)?.moved.index_for_transient_entries())
+            Some(self.by_id.get(queue)?.moved.commit_index_for_transient())
         });
         earlier.max().unwrap_or_default()
     }
 
     /// Makes deliveries of entries that were moved from another queue wait until the journal record
     /// of the move, at `index`, is committed. `index` is 0 if the move was not written.
-    fn hold_until_move_committed(&mut self, moved: Option<(Entries, u64)>, index: u64) {
+    fn hold_deliveries_until_commit(&mut self, moved: Option<(Entries, u64)>, index: u64) {
         let Some((entries, earlier)) = moved else {
             return;
         };
@@ -341,14 +356,14 @@ impl Queues {
             if let Some(queue) = self.by_id.get_mut(&entry.queue) {
                 queue
                     .moved
-                    .require_commit_of_transfer(entry.durable, index.max(earlier));
+                    .wait_for_queue_move_commit(entry.durable, index.max(earlier));
             }
         }
     }
 }
 
 /// Combines state changes into one journal fact, so that they take effect atomically.
-fn combine_facts(mut facts: Vec<Fact>) -> Option<Fact> {
+fn combine_into_atomic_record(mut facts: Vec<Fact>) -> Option<Fact> {
     match facts.len() {
         0 | 1 => facts.pop(),
         2.. => Some(Fact::Group(facts)),

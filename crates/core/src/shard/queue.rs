@@ -3,20 +3,20 @@
 use menzil_model::fact::{Binding, Destination, ExchangeDefinition, QueueDefinition, Why};
 use menzil_model::{Fact, Name, QueueId, Table, Value};
 
-use super::consume::send_cancels;
+use super::consume::send_cancel_notifications;
 use super::exchange::{DeletedObject, cascade_deleted_exchanges, ensure_disk_space};
-use super::reply::is_reply_name;
+use super::reply::is_direct_reply_name;
 use super::{Clients, Queues, Shard};
 use crate::api::{
     ChannelKey, Context, DIRECT_REPLY_TO, Object, QueueBind, QueueDeclare, Refusal, Reply,
     generated_name,
 };
 use crate::arguments::{
-    ArgumentOwner, RedeclaredObject, check_extension_arguments, compare_argument, compare_flag,
+    ArgumentObjectKind, RedeclaredObject, check_extension_arguments, compare_argument, compare_flag,
 };
 use crate::delivery::Consumer;
 use crate::mqtt::GROUP_PREFIX;
-use crate::queue::{Queue, Settings, equivalence_arguments, queue_type};
+use crate::queue::{Queue, Settings, arguments_compared_on_redeclare, queue_type};
 use crate::retention::ReplayRequester;
 use crate::topology::{Topology, check_binding};
 
@@ -27,10 +27,11 @@ impl Shard {
         key: ChannelKey,
         name: &Name,
     ) -> Result<(QueueId, Name), Refusal> {
-        self.find_queue_by_exact_name(key, self.clients.queue_name(key, name)?)
+        self.find_queue_by_exact_name(key, self.clients.resolve_queue_name(key, name)?)
     }
 
-    /// Like [`Shard::find_accessible_queue`], but an empty name is taken literally and matches no queue.
+    /// Like [`Shard::find_accessible_queue`], but an empty name is taken literally and matches no
+    /// queue.
     fn find_queue_by_exact_name(
         &self,
         key: ChannelKey,
@@ -60,7 +61,7 @@ impl Shard {
     ) -> Result<(), Refusal> {
         let nowait = declare.nowait;
         if declare.queue.as_bytes().starts_with(DIRECT_REPLY_TO) {
-            return self.clients.declare_reply_name(
+            return self.clients.declare_direct_reply_queue(
                 cx,
                 self.topology_index,
                 key,
@@ -86,7 +87,7 @@ impl Shard {
         });
         self.queues.schedule_queue(id);
         self.clients
-            .answer_declare(cx, self.topology_index, key, nowait, (name, counts));
+            .send_queue_declare_ok(cx, self.topology_index, key, nowait, (name, counts));
         Ok(())
     }
 
@@ -145,10 +146,10 @@ impl Shard {
     ) -> Result<QueueId, Refusal> {
         check_new_queue(declare)?;
         let id = QueueId(self.next_queue);
-        let definition = new_definition(id, declare);
+        let definition = build_queue_definition(id, declare);
         let durable = definition.durable;
         ensure_disk_space(cx, durable, &declare.arguments)?;
-        self.record(cx, Fact::QueueDeclared(definition), durable);
+        self.journal_and_apply(cx, Fact::QueueDeclared(definition), durable);
         self.queues.counters.queues_created += 1;
         if let Some(queue) = self.queues.by_id.get_mut(&id) {
             queue.unused_since = cx.now;
@@ -189,16 +190,16 @@ impl Shard {
             Err(refusal) => return Err(refusal),
         };
         let reply = Reply::QueueDeleteOk { message_count };
-        cx.reply(key, nowait, self.topology_index, reply);
+        cx.send_reply(key, nowait, self.topology_index, reply);
         // Send the cancels after the reply: a client may close its connection when it gets one.
-        send_cancels(cx, self.topology_index, cancelled);
+        send_cancel_notifications(cx, self.topology_index, cancelled);
         Ok(())
     }
 
     /// Deletes a queue and cancels its consumers.
     pub(super) fn delete_queue(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let cancelled = self.remove_queue(cx, id);
-        send_cancels(cx, self.topology_index, cancelled);
+        send_cancel_notifications(cx, self.topology_index, cancelled);
     }
 
     /// Deletes a queue with its bindings, its entries, and the auto-delete exchanges that it
@@ -221,12 +222,12 @@ impl Shard {
             self.queues.schedule_queue(id);
         }
         let gone = cascade_deleted_exchanges(&self.topology, DeletedObject::Queue(id));
-        let cancelled = self.settler().take_consumers(id);
+        let cancelled = self.delivery_settler().take_consumers(id);
         self.record_cascading_deletion(cx, Some((Fact::QueueDeleted { id }, durable)), &gone);
         cancelled
     }
 
-    pub(super) fn purge(
+    pub(super) fn purge_queue(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -235,18 +236,21 @@ impl Shard {
     ) -> Result<(), Refusal> {
         if self.clients.has_reply_consumer(name) {
             let reply = Reply::QueuePurgeOk { message_count: 0 };
-            cx.reply(key, nowait, 0, reply);
+            cx.send_reply(key, nowait, 0, reply);
             return Ok(());
         }
         let (id, name) = self.find_accessible_queue(key, name)?;
-        self.queues.finish_requeues(&mut self.watch, id);
+        self.queues.finish_deferred_requeues(&mut self.watch, id);
         let Some(queue) = self.queues.by_id.get(&id) else {
             return Ok(());
         };
         if queue.role.is_stream() {
             return Err(Refusal::StreamPurge(name));
         }
-        let (ranges, message_count) = (queue.index.ready_ranges(), queue.index.ready_count());
+        let (ranges, message_count) = (
+            queue.index.ready_sequence_ranges(),
+            queue.index.ready_count(),
+        );
         let durable = queue.definition.durable;
         let mut after = self.topology_index;
         if message_count > 0 {
@@ -255,10 +259,10 @@ impl Shard {
                 ranges,
                 why: Why::Purged,
             };
-            after = after.max(self.record(cx, fact, durable));
+            after = after.max(self.journal_and_apply(cx, fact, durable));
         }
         self.queues.schedule_queue(id);
-        cx.reply(
+        cx.send_reply(
             key,
             nowait,
             after,
@@ -275,7 +279,7 @@ impl Shard {
         key: ChannelKey,
         bind: &QueueBind,
     ) -> Result<(), Refusal> {
-        let name = self.clients.bound_queue_name(key, bind)?;
+        let name = self.clients.resolve_binding_queue_name(key, bind)?;
         if self.topology.exchange(bind.exchange.as_bytes()).is_none() {
             return Err(Refusal::NotFound(Object::Exchange(bind.exchange.clone())));
         }
@@ -310,7 +314,7 @@ impl Shard {
         key: ChannelKey,
         bind: &QueueBind,
     ) -> Result<(), Refusal> {
-        let name = self.clients.bound_queue_name(key, bind)?;
+        let name = self.clients.resolve_binding_queue_name(key, bind)?;
         // As in RabbitMQ, unbinding what does not exist succeeds even if another connection owns
         // the queue. Only the owner may remove a binding that exists.
         if let Some(id) = self.topology.queue(name.as_bytes())
@@ -322,7 +326,7 @@ impl Shard {
             self.find_queue_by_exact_name(key, name)?;
             self.remove_binding(cx, binding, durable);
         }
-        cx.reply(key, false, self.topology_index, Reply::QueueUnbindOk);
+        cx.send_reply(key, false, self.topology_index, Reply::QueueUnbindOk);
         Ok(())
     }
 }
@@ -358,7 +362,7 @@ impl Queues {
 
 impl Clients {
     /// Resolves a queue name. An empty name means the last queue declared on the channel.
-    pub(super) fn queue_name(&self, key: ChannelKey, name: &Name) -> Result<Name, Refusal> {
+    pub(super) fn resolve_queue_name(&self, key: ChannelKey, name: &Name) -> Result<Name, Refusal> {
         if !name.is_empty() {
             return Ok(name.clone());
         }
@@ -370,9 +374,13 @@ impl Clients {
 
     /// Resolves the queue name of a bind or unbind. Refuses reply-to names and the default
     /// exchange.
-    fn bound_queue_name(&self, key: ChannelKey, bind: &QueueBind) -> Result<Name, Refusal> {
-        let name = self.queue_name(key, &bind.queue)?;
-        if is_reply_name(name.as_bytes()) {
+    fn resolve_binding_queue_name(
+        &self,
+        key: ChannelKey,
+        bind: &QueueBind,
+    ) -> Result<Name, Refusal> {
+        let name = self.resolve_queue_name(key, &bind.queue)?;
+        if is_direct_reply_name(name.as_bytes()) {
             return Err(Refusal::ReplyQueueBinding);
         }
         if bind.exchange.is_empty() {
@@ -382,7 +390,7 @@ impl Clients {
     }
 
     /// Remembers the channel's last declared queue and sends `queue.declare-ok` with its counts.
-    fn answer_declare(
+    fn send_queue_declare_ok(
         &mut self,
         cx: &mut Context<'_>,
         topology_index: u64,
@@ -399,13 +407,13 @@ impl Clients {
                 message_count,
                 consumer_count,
             };
-            cx.reply(key, nowait, topology_index, reply);
+            cx.send_reply(key, nowait, topology_index, reply);
         }
     }
 
     /// Answers the declaration of a direct reply-to name, which succeeds if its consumer exists. No
     /// queue is created.
-    fn declare_reply_name(
+    fn declare_direct_reply_queue(
         &mut self,
         cx: &mut Context<'_>,
         topology_index: u64,
@@ -416,14 +424,14 @@ impl Clients {
         if name.as_bytes() != DIRECT_REPLY_TO && !self.has_reply_consumer(&name) {
             return Err(Refusal::NotFound(Object::Queue(name)));
         }
-        self.answer_declare(cx, topology_index, key, nowait, (name, Some((0, 1))));
+        self.send_queue_declare_ok(cx, topology_index, key, nowait, (name, Some((0, 1))));
         Ok(())
     }
 }
 
 /// Generates a queue name if the client gave none. Returns whether it did.
 pub(super) fn generate_name_if_empty(declare: &mut QueueDeclare) -> Result<bool, Refusal> {
-    let prefix = take_name_prefix(&mut declare.arguments);
+    let prefix = take_name_prefix_argument(&mut declare.arguments);
     if !declare.queue.is_empty() {
         return Ok(false);
     }
@@ -441,7 +449,7 @@ pub(super) fn generate_name_if_empty(declare: &mut QueueDeclare) -> Result<bool,
 
 /// Removes and returns `x-name-prefix`, which only affects generated names. As in RabbitMQ, an
 /// empty or non-string value is ignored.
-fn take_name_prefix(arguments: &mut Table) -> Option<Vec<u8>> {
+fn take_name_prefix_argument(arguments: &mut Table) -> Option<Vec<u8>> {
     let name = b"x-name-prefix";
     let mut prefix = None;
     if let Value::LongString(text) = arguments.find(name)?
@@ -471,11 +479,11 @@ fn check_equivalent(queue: &Queue, key: ChannelKey, declare: &QueueDeclare) -> R
     if owner_differs {
         return Err(Refusal::Locked(current.name.clone()));
     }
-    check_same_queue(current, declare)
+    check_equivalent_settings(current, declare)
 }
 
 /// Checks that a redeclaration is equivalent to the existing queue, ignoring ownership.
-pub(super) fn check_same_queue(
+pub(super) fn check_equivalent_settings(
     current: &QueueDefinition,
     declare: &QueueDeclare,
 ) -> Result<(), Refusal> {
@@ -484,7 +492,7 @@ pub(super) fn check_same_queue(
     let durable = declare.durable && !declare.exclusive;
     compare_flag(of, "durable", durable, current.durable)?;
     compare_flag(of, "auto_delete", declare.auto_delete, current.auto_delete)?;
-    for &argument in equivalence_arguments(queue_type(&current.arguments)) {
+    for &argument in arguments_compared_on_redeclare(queue_type(&current.arguments)) {
         let default = (argument == "x-queue-type").then_some(Value::LongString(b"classic"));
         compare_argument(
             of,
@@ -498,7 +506,7 @@ pub(super) fn check_same_queue(
 }
 
 /// Builds a queue definition from a declaration.
-pub(super) fn new_definition(id: QueueId, declare: &QueueDeclare) -> QueueDefinition {
+pub(super) fn build_queue_definition(id: QueueId, declare: &QueueDeclare) -> QueueDefinition {
     QueueDefinition {
         id,
         name: declare.queue.clone(),
@@ -521,7 +529,7 @@ pub(super) fn check_new_queue(declare: &QueueDeclare) -> Result<(), Refusal> {
         check_quorum_or_stream_flags(&declare.queue, declare)?;
     }
     let object = Object::Queue(declare.queue.clone());
-    check_extension_arguments(ArgumentOwner::Queue, &declare.arguments, &object)
+    check_extension_arguments(ArgumentObjectKind::Queue, &declare.arguments, &object)
 }
 
 /// Refuses the flags that RabbitMQ does not allow for a quorum queue or a stream.

@@ -8,16 +8,16 @@ use menzil_model::{Message, QueueId};
 use super::ShardSettings;
 use super::limit::OverLimitQueues;
 use crate::delivery::SettleBatch;
-use crate::memory::{MessagePool, PageBudget, SlotIndex, Slots};
-use crate::queue::{ContentMemory, Item, Queue, ReferencesToRelease};
+use crate::memory::{IndexMemoryBudget, MessagePool, SlotIndex, SlotMap};
+use crate::queue::{JournalReferencesToRelease, MessageMemory, Queue, QueueItem};
 use crate::statistics::Counters;
 
 #[derive(Debug)]
 pub(super) struct Queues {
-    pub(super) by_id: Slots<QueueId, Queue>,
-    pub(super) content: ContentMemory,
-    pub(super) releases: ReferencesToRelease,
-    pub(super) page_budget: Arc<PageBudget>,
+    pub(super) by_id: SlotMap<QueueId, Queue>,
+    pub(super) content: MessageMemory,
+    pub(super) releases: JournalReferencesToRelease,
+    pub(super) page_budget: Arc<IndexMemoryBudget>,
     pub(super) pool: MessagePool,
     pub(super) settle_batch: SettleBatch,
     /// Queues to process because their entries, consumers or deadlines changed in this call.
@@ -26,7 +26,7 @@ pub(super) struct Queues {
     /// `Shard::finish`, which enforces their limits.
     pub(super) grown: Vec<QueueId>,
     /// Messages that exchanges newly retained while a replay to a new binding was in progress.
-    pub(super) arrived: Vec<(QueueId, Item, Arc<Message>)>,
+    pub(super) arrived: Vec<(QueueId, QueueItem, Arc<Message>)>,
     pub(super) timers: BTreeSet<(u64, QueueId)>,
     pub(super) over_limit: OverLimitQueues,
     pub(super) counters: Counters,
@@ -36,12 +36,13 @@ pub(super) struct Queues {
 
 impl Queues {
     pub(super) fn new(settings: &ShardSettings) -> Self {
-        let content = ContentMemory::new(settings.content_bytes_max);
-        let page_budget = PageBudget::new(settings.scratch.clone(), settings.index_bytes_max);
+        let content = MessageMemory::new(settings.content_bytes_max);
+        let page_budget =
+            IndexMemoryBudget::new(settings.scratch.clone(), settings.index_bytes_max);
         Self {
-            by_id: Slots::default(),
+            by_id: SlotMap::default(),
             content,
-            releases: ReferencesToRelease::default(),
+            releases: JournalReferencesToRelease::default(),
             page_budget,
             pool: MessagePool::default(),
             settle_batch: SettleBatch::default(),

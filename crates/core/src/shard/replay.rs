@@ -11,8 +11,8 @@ use menzil_model::{Message, Name, QueueId, Sequence, StorePurpose};
 
 use super::{Queues, Shard, ShardSettings};
 use crate::api::{Context, Object, Refusal};
-use crate::delivery::{BlockedOn, BlockedRequests};
-use crate::queue::{Order, ScannedEntry};
+use crate::delivery::{BlockedRequests, ChannelBlockReason};
+use crate::queue::{DeliveryOrder, ScannedEntry};
 use crate::retention::{BindingMatcher, Replay, ReplayRequester, ReplayStart};
 use crate::topology::Topology;
 
@@ -52,8 +52,8 @@ impl Replays {
     }
 
     /// Detaches a closed channel from its replay, which then completes without a reply.
-    pub(super) fn detach(&mut self, parked: &BlockedRequests) {
-        if let BlockedOn::Replay(id) = parked.waiting
+    pub(super) fn detach_closed_channel(&mut self, parked: &BlockedRequests) {
+        if let ChannelBlockReason::Replay(id) = parked.waiting
             && let Some(replay) = self.running.get_mut(&id)
         {
             replay.requester.channel = None;
@@ -84,24 +84,28 @@ impl Shard {
         from: ReplayStart,
         requester: ReplayRequester,
     ) {
-        let name_of = |destination| match self.queues.object_of(&self.topology, destination) {
+        let name_of = |destination| match self
+            .queues
+            .destination_to_object(&self.topology, destination)
+        {
             Object::Queue(name) | Object::Exchange(name) => name,
         };
         let Some(source) = self.topology.exchange_by_id(binding.source) else {
             return;
         };
-        let store = retention_store_of(source);
+        let store = retention_queue_of(source);
         let probe = BindingMatcher::new(&self.topology, source, &binding, name_of);
         let ends = [
             Object::Exchange(source.name.clone()),
-            self.queues.object_of(&self.topology, binding.destination),
+            self.queues
+                .destination_to_object(&self.topology, binding.destination),
         ];
         let reads = probe.is_some()
             || match binding.destination {
                 Destination::Exchange(_) => true,
                 Destination::Queue(id) => {
                     let queue = self.queues.by_id.get(&id);
-                    queue.is_some_and(|queue| matches!(queue.order, Order::Priority(_)))
+                    queue.is_some_and(|queue| matches!(queue.order, DeliveryOrder::Priority(_)))
                 }
             };
         let first = self.queues.first_retained_sequence(store, cx.now);
@@ -133,7 +137,8 @@ impl Shard {
         let id = self.replays.add(replay);
         self.advance_replay(cx, id);
         if let Some(key) = channel.filter(|_| self.replays.running.contains_key(&id)) {
-            self.clients.park_channel(key, BlockedOn::Replay(id));
+            self.clients
+                .block_channel(key, ChannelBlockReason::Replay(id));
         }
     }
 
@@ -143,23 +148,23 @@ impl Shard {
             self.advance_replay(cx, id);
             if !self.replays.running.contains_key(&id) {
                 // The replay has completed, so its channel is no longer blocked.
-                self.resume_channels_where(
+                self.resume_blocked_channels_if(
                     cx,
-                    |_, waiting| matches!(waiting, BlockedOn::Replay(of) if *of == id),
+                    |_, waiting| matches!(waiting, ChannelBlockReason::Replay(of) if *of == id),
                 );
             }
         }
     }
 
     fn advance_replay(&mut self, cx: &mut Context<'_>, id: u64) {
-        self.replay_matcher().match_newly_retained(cx);
+        self.replay_matcher().match_newly_retained_messages(cx);
         let Some(mut replay) = self.replays.running.remove(&id) else {
             return;
         };
         let mut left = ENTRIES_PER_CALL;
         while replay.waits_for.is_none() {
             let Some(queue) = self.queues.by_id.get(&replay.store) else {
-                self.answer_bind(
+                self.send_bind_reply(
                     cx,
                     &replay.requester,
                     Err(Refusal::NotFound(source_exchange_of(&replay))),
@@ -168,8 +173,8 @@ impl Shard {
             };
             let mut entries = match replay.backward_scan {
                 Some((_, 0)) => Vec::new(),
-                Some((below, _)) => queue.index.scan_before(below, ENTRIES_PER_READ),
-                None => queue.index.scan_from(replay.next, ENTRIES_PER_READ),
+                Some((below, _)) => queue.index.scan_entries_before(below, ENTRIES_PER_READ),
+                None => queue.index.scan_entries_from(replay.next, ENTRIES_PER_READ),
             };
             let wanted = replay.first..replay.end;
             entries.retain(|entry| wanted.contains(&entry.item.sequence));
@@ -182,13 +187,13 @@ impl Shard {
             }
             left = left.saturating_sub(entries.len());
             self.replay_matcher()
-                .match_or_fetch(cx, &mut replay, entries);
+                .match_or_fetch_messages(cx, &mut replay, entries);
         }
         self.replays.running.insert(id, replay);
     }
 
     /// Passes the messages of a completed disk read to their replay. Missing messages are skipped.
-    pub(super) fn fetched_for_replay(
+    pub(super) fn handle_replay_disk_read(
         &mut self,
         cx: &mut Context<'_>,
         store: QueueId,
@@ -201,7 +206,7 @@ impl Shard {
             if replay.store == store
                 && let Some(mut entries) = replay.waits_for.take()
             {
-                if attach_messages(&mut entries, messages) {
+                if attach_fetched_messages(&mut entries, messages) {
                     // Drop the unreadable retained messages, unless another replay of this exchange
                     // runs.
                     let store = self.queues.by_id.get(&replay.store);
@@ -227,13 +232,13 @@ impl Shard {
         let page = self.settings.index_page_entries.max(1);
         let before = replay.backward_scan.is_some();
         for found in replay.found.values_mut() {
-            found.pack_remaining(page, &self.queues.page_budget, before);
+            found.encode_remaining_matches(page, &self.queues.page_budget, before);
         }
         for (key, mut found) in std::mem::take(&mut replay.live) {
-            found.pack_remaining(page, &self.queues.page_budget, false);
+            found.encode_remaining_matches(page, &self.queues.page_budget, false);
             replay.found.entry(key).or_default().append(found);
         }
-        let done = self.enqueue_replayed(cx, &mut replay);
+        let done = self.enqueue_replayed_messages(cx, &mut replay);
         if let Some(queue) = self.queues.by_id.get_mut(&replay.store)
             && let Some(store) = queue.role.retention_state_mut()
         {
@@ -243,10 +248,10 @@ impl Shard {
             }
         }
         self.queues.schedule_queue(replay.store);
-        self.answer_bind(cx, &replay.requester, done);
+        self.send_bind_reply(cx, &replay.requester, done);
     }
 
-    pub(super) fn answer_bind(
+    pub(super) fn send_bind_reply(
         &mut self,
         cx: &mut Context<'_>,
         requester: &ReplayRequester,
@@ -254,7 +259,7 @@ impl Shard {
     ) {
         let Some(key) = requester.channel else { return };
         match done {
-            Ok(()) => cx.reply(
+            Ok(()) => cx.send_reply(
                 key,
                 requester.nowait,
                 self.topology_index,
@@ -266,7 +271,7 @@ impl Shard {
 }
 
 impl Queues {
-    fn object_of(&self, topology: &Topology, destination: Destination) -> Object {
+    fn destination_to_object(&self, topology: &Topology, destination: Destination) -> Object {
         match destination {
             Destination::Queue(id) => {
                 let queue = self.by_id.get(&id);
@@ -282,7 +287,7 @@ impl Queues {
     }
 }
 
-fn retention_store_of(exchange: &ExchangeDefinition) -> QueueId {
+fn retention_queue_of(exchange: &ExchangeDefinition) -> QueueId {
     QueueId::store_of(exchange.id, StorePurpose::Retention)
 }
 
@@ -292,7 +297,7 @@ fn source_exchange_of(replay: &Replay) -> Object {
 }
 
 /// Attaches fetched messages to their entries. Returns false if they belong to another request.
-fn attach_messages(
+fn attach_fetched_messages(
     entries: &mut [ScannedEntry],
     messages: &[(Sequence, Option<Arc<Message>>)],
 ) -> bool {

@@ -5,8 +5,8 @@ use menzil_model::{ConnectionId, ExchangeId, Properties, QueueId};
 
 use super::route::Router;
 use super::{Clients, Queues, Shard};
-use crate::queue::{Item, Queue};
-use crate::topology::{IsLocal, Routed, RoutingKeys, Targets};
+use crate::queue::{Queue, QueueItem};
+use crate::topology::{HasLocalConsumer, Routed, RoutingKeys, Targets};
 
 impl Shard {
     /// Makes the shard the leader of a replicated group. Call it before [`Shard::start`].
@@ -19,7 +19,7 @@ impl Shard {
         let ids: Vec<_> = self.queues.by_id.keys().copied().collect();
         for id in ids {
             if let Some(queue) = self.queues.by_id.get_mut(&id) {
-                queue.moved.require_commit_for_all_entries();
+                queue.moved.hold_deliveries_until_commit();
             }
         }
     }
@@ -42,11 +42,13 @@ impl Router<'_> {
         is_delayed: bool,
         targets: &mut Targets,
     ) -> Routed {
-        let is_local = self.clients.has_local_consumer_fn(self.queues, publisher);
+        let is_local = self
+            .clients
+            .local_consumer_predicate(self.queues, publisher);
         let is_local = self
             .queues
             .is_replicated
-            .then_some::<IsLocal<'_>>(&is_local);
+            .then_some::<HasLocalConsumer<'_>>(&is_local);
         self.topology
             .route_client_publish(request, is_delayed, is_local, targets)
     }
@@ -54,7 +56,7 @@ impl Router<'_> {
 
 impl Clients {
     /// Returns a predicate for whether a queue has a consumer on the publisher's node.
-    fn has_local_consumer_fn(
+    fn local_consumer_predicate(
         &self,
         queues: &Queues,
         publisher: Option<ConnectionId>,
@@ -77,14 +79,14 @@ impl Queues {
     /// Whether a new journal record must contain the entry's message instead of referring to its
     /// existing record: the message is paged out, or the entry is transient, so that followers may
     /// have freed its record.
-    pub(super) fn must_copy_message(&self, item: &Item) -> bool {
+    pub(super) fn must_copy_message_to_journal(&self, item: &QueueItem) -> bool {
         item.is_paged_out() || self.is_replicated && item.is_on_disk() && !item.durable
     }
 
     /// Returns the body chunks that a new journal record may refer to when the entry's message
     /// moves to another queue.
-    pub(super) fn chunks_to_share(&self, item: &Item) -> Chunks {
-        if self.must_copy_message(item) {
+    pub(super) fn reusable_body_chunks(&self, item: &QueueItem) -> Chunks {
+        if self.must_copy_message_to_journal(item) {
             Chunks::default()
         } else {
             item.extent.chunks
@@ -94,7 +96,7 @@ impl Queues {
     /// Adds a new queue of any kind.
     pub(super) fn add_queue(&mut self, mut queue: Queue) {
         if self.is_replicated {
-            queue.moved.require_commit_for_all_entries();
+            queue.moved.hold_deliveries_until_commit();
         }
         self.by_id.insert(queue.definition.id, queue);
     }

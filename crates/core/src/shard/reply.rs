@@ -14,20 +14,20 @@ use crate::api::{
     Body, ChannelKey, Consume, Context, DIRECT_REPLY_TO, Delivering, DeliveryContent, PublishRef,
     Refusal, Reply, generated_name,
 };
-use crate::delivery::ReplyConsumer;
+use crate::delivery::DirectReplyConsumer;
 use crate::routing::Route;
 
 /// The prefix of generated reply-to names.
 const PREFIX: &str = "amq.rabbitmq.reply-to.";
 
 /// Whether the name is a direct reply-to name instead of a queue name.
-pub(super) fn is_reply_name(name: &[u8]) -> bool {
+pub(super) fn is_direct_reply_name(name: &[u8]) -> bool {
     name.starts_with(PREFIX.as_bytes())
 }
 
 impl Dispatcher<'_> {
     /// Sends a borrowed publish to the direct reply-to consumers in its route.
-    pub(super) fn send_routed_replies(
+    pub(super) fn send_direct_replies_on_route(
         &mut self,
         cx: &mut Context<'_>,
         publish: &PublishRef<'_>,
@@ -51,11 +51,11 @@ impl Dispatcher<'_> {
                 DeliveryContent::Stored(&message)
             }
         };
-        self.send_replies(cx, &route.replies, content)
+        self.send_direct_replies(cx, &route.replies, content)
     }
 
     /// Sends a message to the named reply consumers. Returns false if none received it.
-    pub(super) fn send_replies(
+    pub(super) fn send_direct_replies(
         &mut self,
         cx: &mut Context<'_>,
         names: &[Name],
@@ -63,12 +63,12 @@ impl Dispatcher<'_> {
     ) -> bool {
         let mut is_sent = false;
         for name in names {
-            is_sent |= self.send_reply(cx, name, content).is_some();
+            is_sent |= self.send_direct_reply(cx, name, content).is_some();
         }
         is_sent
     }
 
-    fn send_reply(
+    fn send_direct_reply(
         &mut self,
         cx: &mut Context<'_>,
         name: &Name,
@@ -90,7 +90,7 @@ impl Dispatcher<'_> {
             return None;
         }
         let channel = self.clients.channels.get_mut(&to)?;
-        let delivery_tag = channel.next_tag();
+        let delivery_tag = channel.next_delivery_tag();
         let replies = channel.replies.as_deref()?;
         let delivering = Delivering {
             to,
@@ -101,7 +101,7 @@ impl Dispatcher<'_> {
             properties: None,
             content,
         };
-        connection.spend_credit(delivering.credit_bytes());
+        connection.spend_flow_credit(delivering.credit_bytes());
         cx.effects.deliver(&delivering);
         channel.delivery_counters.no_ack += 1;
         self.queues.counters.manners.no_ack += 1;
@@ -130,7 +130,7 @@ impl Clients {
 
     /// Returns the properties with `reply_to` replaced by the channel's generated name, or `None`
     /// if the publish does not use direct reply-to.
-    pub(super) fn with_reply_name(
+    pub(super) fn rewrite_reply_to_property(
         &self,
         key: ChannelKey,
         properties: &Properties<'_>,
@@ -155,7 +155,7 @@ impl Clients {
         keys: impl Iterator<Item = &'a [u8]>,
         route: &mut Route,
     ) {
-        for key in keys.filter(|key| is_reply_name(key)) {
+        for key in keys.filter(|key| is_direct_reply_name(key)) {
             if let Some(name) = Name::new(key).filter(|name| self.has_reply_consumer(name))
                 && !route.replies.contains(&name)
             {
@@ -165,7 +165,7 @@ impl Clients {
     }
 
     /// Handles `basic.consume` of the pseudo-queue. The caller has checked that the tag is unused.
-    pub(super) fn consume_replies(
+    pub(super) fn add_direct_reply_consumer(
         &mut self,
         cx: &mut Context<'_>,
         topology_index: u64,
@@ -188,12 +188,12 @@ impl Clients {
         };
         let name = generated_name(PREFIX, consume.reply_entropy);
         self.reply_consumers.insert(name.clone(), key);
-        channel.replies = Some(Box::new(ReplyConsumer {
+        channel.replies = Some(Box::new(DirectReplyConsumer {
             consumer_tag: consumer_tag.clone(),
             name,
         }));
         let reply = Reply::ConsumeOk { consumer_tag };
-        cx.reply(key, consume.nowait, topology_index, reply);
+        cx.send_reply(key, consume.nowait, topology_index, reply);
         Ok(())
     }
 }

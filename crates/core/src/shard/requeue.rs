@@ -12,7 +12,7 @@ use crate::api::{ChannelKey, Context, Refusal};
 use crate::delivery::Delivery;
 use crate::headers::{DeadLetterReason, death};
 use crate::memory::SlotIndex;
-use crate::queue::{DeferredRequeue, DelayedRetry, Item, Queue, RetryKind};
+use crate::queue::{DeferredRequeue, DelayedRetry, Queue, QueueItem, RetryKind};
 
 /// The most entries that become ready after their retry delay in one call into the shard.
 const RETRIES_READY_PER_CALL: usize = 1000;
@@ -24,7 +24,7 @@ const QUEUE_ANNOTATION_BYTES_MAX: u64 = 16 << 20;
 
 impl DelayedRetry {
     /// Returns the retry delay of a requeued entry, which grows with each failure.
-    fn delay(&self, failed: u16, has_failed: bool) -> Option<u64> {
+    fn retry_delay_ms(&self, failed: u16, has_failed: bool) -> Option<u64> {
         let waits = match self.kind {
             RetryKind::Disabled => false,
             RetryKind::All => true,
@@ -38,7 +38,7 @@ impl DelayedRetry {
 
 impl Shard {
     /// Adds headers to an unacknowledged entry. As in RabbitMQ, only quorum queues keep them.
-    pub(super) fn annotate(
+    pub(super) fn annotate_delivery(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -86,7 +86,7 @@ impl Shard {
             return Err(Refusal::NoRoom);
         }
         let headers = Table::new(merged.into()).unwrap_or_default();
-        self.record_without_sync(
+        self.journal_without_fsync(
             cx.log,
             Fact::Annotated {
                 queue: id,
@@ -136,18 +136,18 @@ impl Queues {
             queue.defer_requeue(one, now);
             return;
         }
-        if self.over_limit.try_charge_requeue() {
+        if self.over_limit.try_spend_requeue_budget() {
             self.requeue_entry(watch, now, (id, slot), one);
         } else {
             queue.defer_requeue(one, now);
-            self.over_limit.suspend(id);
+            self.over_limit.suspend_deliveries(id);
         }
-        self.schedule_queue_at(id, slot);
+        self.schedule_queue_at_slot(id, slot);
     }
 
     /// Continues a queue's deferred requeues, up to the limit for one call. Returns false if more
     /// remain.
-    pub(super) fn continue_requeues(
+    pub(super) fn continue_deferred_requeues(
         &mut self,
         watch: &mut MonitoringState,
         id: QueueId,
@@ -156,11 +156,11 @@ impl Queues {
         while let Some(queue) = self.by_id.get_by_slot_mut(slot, id)
             && queue.requeuing.is_some()
         {
-            if !self.over_limit.try_charge_requeue() {
-                queue.index.pack_requeued();
+            if !self.over_limit.try_spend_requeue_budget() {
+                queue.index.compact_requeued_entries();
                 return false;
             }
-            if let Some((one, at)) = queue.next_requeue() {
+            if let Some((one, at)) = queue.take_next_deferred_requeue() {
                 self.requeue_entry(watch, at, (id, slot), one);
             }
         }
@@ -168,14 +168,14 @@ impl Queues {
     }
 
     /// Completes all deferred requeues of a queue.
-    pub(super) fn finish_requeues(&mut self, watch: &mut MonitoringState, id: QueueId) {
+    pub(super) fn finish_deferred_requeues(&mut self, watch: &mut MonitoringState, id: QueueId) {
         let Some(slot) = self.by_id.slot_of(&id) else {
             return;
         };
         while let Some(queue) = self.by_id.get_by_slot_mut(slot, id)
-            && let Some((one, at)) = queue.next_requeue()
+            && let Some((one, at)) = queue.take_next_deferred_requeue()
         {
-            queue.index.pack_requeued();
+            queue.index.compact_requeued_entries();
             self.requeue_entry(watch, at, (id, slot), one);
         }
     }
@@ -231,7 +231,10 @@ impl Queues {
             }
             return false;
         }
-        let delay = queue.settings.delayed_retry.delay(failed, has_failed);
+        let delay = queue
+            .settings
+            .delayed_retry
+            .retry_delay_ms(failed, has_failed);
         let returned = Returned {
             sequence,
             failed,
@@ -243,7 +246,7 @@ impl Queues {
             },
         };
         if item.durable {
-            self.settle_batch.add_requeued(id, returned);
+            self.settle_batch.add_requeued_entry(id, returned);
         }
         queue.apply_requeue(&returned)
     }
@@ -252,15 +255,18 @@ impl Queues {
 /// Returns the properties with delivery count headers, or `None` if the entry was never requeued or
 /// its queue does not count deliveries.
 #[inline]
-pub(super) fn counted_properties(item: &Item, message: &Message) -> Option<Vec<u8>> {
+pub(super) fn properties_with_delivery_count(
+    item: &QueueItem,
+    message: &Message,
+) -> Option<Vec<u8>> {
     (item.acquired > 0).then(|| with_delivery_count_headers(item, message, None))
 }
 
 /// Returns a delivery's properties, with delivery counts and headers that consumers added.
 #[inline]
-pub(super) fn delivered_properties(
+pub(super) fn properties_for_delivery(
     queue: &Queue,
-    item: &Item,
+    item: &QueueItem,
     message: &Message,
 ) -> Option<Vec<u8>> {
     (item.acquired > 0)
@@ -278,7 +284,7 @@ pub(super) fn with_annotations(
         queue.annotations_of(sequence)?.as_bytes(),
     );
     let changed = || {
-        death::with_envelope(
+        death::with_routing_and_properties(
             message,
             message.exchange(),
             message.routing_key(),
@@ -290,7 +296,7 @@ pub(super) fn with_annotations(
 
 #[cold]
 fn with_delivery_count_headers(
-    item: &Item,
+    item: &QueueItem,
     message: &Message,
     annotations: Option<&Table>,
 ) -> Vec<u8> {

@@ -15,10 +15,10 @@ use super::route::Router;
 use super::session::with_mqtt_metadata;
 use crate::api::{ChannelKey, Context, Effects, Log};
 use crate::arguments::parse_expiration;
-use crate::delivery::{Delivery, HeldPublish, sequences_to_ranges};
+use crate::delivery::{Delivery, RoutedPublish, sequences_to_ranges};
 use crate::headers::DeadLetterMetadata;
-use crate::queue::Item;
-use crate::topology::{RoutingKeys, Targets, Topology, TrieScratch, add_missing_backlogs};
+use crate::queue::QueueItem;
+use crate::topology::{RoutingKeys, Targets, Topology, TrieScratch, add_missing_ingest_queues};
 
 /// The reason why a message could not be moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,12 +64,12 @@ impl Shard {
         } else if let Some(open) = self.clients.channel(key) {
             open.deliveries.insert(delivery);
         }
-        self.process_pending(&mut cx);
+        self.process_pending_work(&mut cx);
         moved
     }
 
-    /// Replaces a ready entry by `message` in the queue `origin`, or in the queues that its exchange
-    /// routes it to. `None` if the entry is not ready or has expired.
+    /// Replaces a ready entry by `message` in the queue `origin`, or in the queues that its
+    /// exchange routes it to. `None` if the entry is not ready or has expired.
     pub fn replay_dead_letter(
         &mut self,
         now: u64,
@@ -85,7 +85,7 @@ impl Shard {
             .by_id
             .get(&source)
             .filter(|one| !one.role.is_stream())?;
-        let item = queue.index.find_ready(sequence);
+        let item = queue.index.find_ready_entry(sequence);
         let item = item.filter(|item| !item.has_expired(now))?;
         let held = match target {
             ReplayTarget::Queue => route_to_queue(&self.topology, origin, message, &item),
@@ -96,15 +96,15 @@ impl Shard {
             // A full queue with `drop-head` would make room by discarding another message.
             let is_full = |id: &QueueId| {
                 self.queues
-                    .is_full(&self.clients, *id, &PendingEntries::default(), message)
+                    .is_queue_full(&self.clients, *id, &PendingEntries::default(), message)
             };
             if held.targets.iter().any(is_full) {
                 return Err(MoveError::Refused);
             }
-            self.move_entry(&mut cx, (source, &item), held)
+            self.move_entry_to_queues(&mut cx, (source, &item), held)
         });
         self.queues.schedule_queue(source);
-        self.process_pending(&mut cx);
+        self.process_pending_work(&mut cx);
         Some(moved)
     }
 
@@ -119,15 +119,15 @@ impl Shard {
         let item = item.ok_or(MoveError::Unroutable)?;
         let held =
             self.with_router(|router, targets| router.route_via_exchange(message, &item, targets))?;
-        self.move_entry(cx, (delivery.queue, &item), held)
+        self.move_entry_to_queues(cx, (delivery.queue, &item), held)
     }
 
     /// Settles an entry and puts its message into all of the targets, in one record.
-    fn move_entry(
+    fn move_entry_to_queues(
         &mut self,
         cx: &mut Context<'_>,
-        (source, item): (QueueId, &Item),
-        mut held: HeldPublish,
+        (source, item): (QueueId, &QueueItem),
+        mut held: RoutedPublish,
     ) -> Result<(), MoveError> {
         if held.has_no_recipients() || held.targets.contains(&source) {
             return Err(MoveError::Unroutable);
@@ -138,10 +138,10 @@ impl Shard {
             .and_then(|text| parse_expiration(text).ok());
         let mut pending = PendingEntries::default();
         if item.is_on_disk() {
-            pending.chunks = self.queues.chunks_to_share(item);
+            pending.chunks = self.queues.reusable_body_chunks(item);
         }
         let admission = self
-            .admitter()
+            .admission_checker()
             .check_admission(cx, &held, true, &mut pending);
         if admission.is_refused() {
             return Err(MoveError::Refused);
@@ -169,29 +169,29 @@ impl Router<'_> {
     fn route_via_exchange(
         &self,
         message: &Arc<Message>,
-        item: &Item,
+        item: &QueueItem,
         targets: &mut Targets,
-    ) -> Result<HeldPublish, MoveError> {
+    ) -> Result<RoutedPublish, MoveError> {
         let exchange = self.topology.exchange(message.exchange());
         let exchange = exchange.ok_or(MoveError::Unroutable)?.id;
         let properties = republished_properties(message.properties(), item.durable);
 
-        Ok(self.route_republished(exchange, (message, &properties), 0, targets))
+        Ok(self.route_republished_message(exchange, (message, &properties), 0, targets))
     }
 
     /// Routes a message that the broker itself republishes, such as a dead letter. The internal
     /// queues in which exchanges retain messages are not included in the targets.
-    pub(super) fn route_republished(
+    pub(super) fn route_republished_message(
         &self,
         exchange: ExchangeId,
         (message, properties): (&Arc<Message>, &Properties<'_>),
         delay: u64,
         targets: &mut Targets,
-    ) -> HeldPublish {
+    ) -> RoutedPublish {
         // An invalid `CC` or `BCC` header was already refused when the message was published.
         let keys = RoutingKeys::new(message.routing_key(), properties)
             .unwrap_or_else(|_| RoutingKeys::one(message.routing_key()))
-            .with_extra_keys(DeadLetterMetadata::of(message).bcc_keys());
+            .with_extra_keys(DeadLetterMetadata::from_message(message).bcc_keys());
         let _routed = if delay > 0 {
             (self.topology).route_delayed(exchange, &keys, properties, targets)
         } else {
@@ -204,8 +204,8 @@ impl Router<'_> {
             Arc::new(with_mqtt_metadata(message.as_ref().clone(), &found.notes))
         };
         let mut queues = [targets.queues(), targets.delays()].concat();
-        add_missing_backlogs(&mut queues, &found.backlogs);
-        HeldPublish {
+        add_missing_ingest_queues(&mut queues, &found.backlogs);
+        RoutedPublish {
             sessions: found.sessions,
             groups: found.groups,
             delay,
@@ -229,8 +229,8 @@ fn republish_to_queues(
     targets: Vec<QueueId>,
     message: Arc<Message>,
     properties: &Properties<'_>,
-) -> HeldPublish {
-    HeldPublish {
+) -> RoutedPublish {
+    RoutedPublish {
         message,
         persistent: properties.is_persistent(),
         ttl: None,
@@ -250,8 +250,8 @@ fn route_to_queue(
     topology: &Topology,
     name: &Name,
     message: &Arc<Message>,
-    item: &Item,
-) -> Result<HeldPublish, MoveError> {
+    item: &QueueItem,
+) -> Result<RoutedPublish, MoveError> {
     let queue = topology.queue(name.as_bytes());
     let properties = republished_properties(message.properties(), item.durable);
     let targets = vec![queue.ok_or(MoveError::Unroutable)?];

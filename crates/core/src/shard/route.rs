@@ -3,15 +3,15 @@
 use menzil_model::{ExchangeId, Name, Properties, QueueId};
 use smallvec::SmallVec;
 
-use super::ingest::IngestState;
+use super::ingest::DatabaseIngestState;
 use super::session::Sessions;
 use super::{Clients, Queues, Shard, ShardSettings};
 use crate::api::{ChannelKey, Object, PublishRef, Refusal};
 use crate::arguments::parse_expiration;
-use crate::headers::delay_of;
+use crate::headers::message_delay_ms;
 use crate::memory::SlotIndex;
 use crate::publish_rules as rules;
-use crate::queue::Order;
+use crate::queue::DeliveryOrder;
 use crate::routing::{CachedRoute, Route, RouteCache};
 use crate::topology::{
     RouteDependency, Routed, RoutingKeys, Targets, Topology, TrieScratch, strip_bcc,
@@ -23,7 +23,7 @@ pub(super) struct Router<'a> {
     pub(super) queues: &'a Queues,
     pub(super) clients: &'a Clients,
     pub(super) sessions: &'a Sessions,
-    pub(super) ingest: &'a IngestState,
+    pub(super) ingest: &'a DatabaseIngestState,
     pub(super) settings: &'a ShardSettings,
 }
 
@@ -42,7 +42,7 @@ impl Shard {
 
     /// Takes the channel's last route if it is valid for this publish, and otherwise computes a new
     /// one.
-    pub(super) fn route_of(
+    pub(super) fn cached_or_new_route(
         &mut self,
         (key, slot): (ChannelKey, SlotIndex),
         publish: &PublishRef<'_>,
@@ -50,7 +50,7 @@ impl Shard {
         let open = self.clients.channels.get_by_slot_mut(slot, key);
         let generation = self.topology.generation();
         let mut route = match open.and_then(|open| open.route.take()) {
-            Some(route) if route.is_valid_for(generation, publish) => return Ok(route),
+            Some(route) if route.is_valid_for_publish(generation, publish) => return Ok(route),
             last => last.unwrap_or_default(),
         };
         self.next_route += 1;
@@ -61,7 +61,7 @@ impl Shard {
         {
             self.find_route(key, publish, &mut route)?;
         }
-        route.decide_fast_path();
+        route.update_fast_path_eligibility();
         Ok(route)
     }
 
@@ -79,17 +79,17 @@ impl Shard {
             return Err(Refusal::InternalExchange(Name::cut(publish.exchange)));
         }
         route.exchange = slot;
-        route.atomic = is_atomic(&exchange.arguments);
+        route.atomic = has_atomic_routing(&exchange.arguments);
         let exchange = exchange.id;
         let properties = Properties::of_stored(publish.properties);
-        let named = self.clients.with_reply_name(key, &properties)?;
+        let named = self.clients.rewrite_reply_to_property(key, &properties)?;
         route.ttl = properties.expiration.map(parse_expiration).transpose()?;
         route.persistent = properties.is_persistent();
         route.priority = properties.priority.unwrap_or_default();
         route.is_plain = properties.headers.is_none();
         let keys = RoutingKeys::new(publish.routing_key, &properties)?;
         if let Some(given) = properties.user_id {
-            self.clients.check_user(key, given)?;
+            self.clients.check_user_id_property(key, given)?;
         }
         let as_named = named.as_deref().unwrap_or(publish.properties);
         route.stored_properties = properties.headers.and_then(|_| strip_bcc(as_named));
@@ -103,16 +103,16 @@ impl Shard {
         let mut targets = std::mem::take(&mut self.targets);
         let request = (exchange, &keys, &properties);
         let grounds = self.measure_routing(exchange, &mut targets, |router, targets| {
-            router.find_targets(request, (key, publish.mandatory), route, targets)
+            router.find_target_queues(request, (key, publish.mandatory), route, targets)
         });
         self.add_mqtt_recipients_to_route(&targets, (&keys, &properties), route);
         self.targets = targets;
-        let known = self.queues.summarize_targets(route);
+        let known = self.queues.summarize_target_queues(route);
         route.is_unlimited = known.is_unlimited;
-        route.is_durable = known.journals_message(route.persistent);
+        route.is_durable = known.writes_message_to_journal(route.persistent);
         route.has_ttl_or_order = known.has_ttl_or_order || route.ttl.is_some();
         match (grounds, route.targets.as_slice()) {
-            (RouteDependency::Chance, _) => route.prevent_reuse(),
+            (RouteDependency::Chance, _) => route.mark_uncacheable(),
             (RouteDependency::Keys, [_])
                 if route.is_plain && route.stores == 0 && route.notes.is_empty() =>
             {
@@ -140,14 +140,14 @@ impl Shard {
 impl Router<'_> {
     /// Finds the target queues in the topology. Returns which parts of the publish the result
     /// depends on, which decides whether the route can be cached.
-    fn find_targets(
+    fn find_target_queues(
         &self,
         (exchange, keys, properties): (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
         (from, mandatory): (ChannelKey, bool),
         route: &mut Route,
         targets: &mut Targets,
     ) -> RouteDependency {
-        route.delay = delay_of(properties).unwrap_or_default();
+        route.delay = message_delay_ms(properties).unwrap_or_default();
         let topology = self.topology;
         let request = (exchange, keys, properties);
         let _routed =
@@ -183,7 +183,7 @@ impl Router<'_> {
 impl Queues {
     /// Looks up the target queues and notes whether any has limits, a TTL or durability. With a
     /// single target, the result can be stored in the route cache.
-    fn summarize_targets(&self, route: &mut Route) -> CachedRoute {
+    fn summarize_target_queues(&self, route: &mut Route) -> CachedRoute {
         let mut known = CachedRoute {
             exchange: route.exchange,
             queue: QueueId(0),
@@ -206,7 +206,7 @@ impl Queues {
             known.is_durable |= queue.is_durable();
             known.is_quorum |= queue.settings.persists_all_messages();
             known.has_ttl_or_order |= queue.settings.message_ttl.is_some();
-            known.has_ttl_or_order |= queue.order != Order::Arrival;
+            known.has_ttl_or_order |= queue.order != DeliveryOrder::Arrival;
         }
         known
     }
@@ -227,7 +227,7 @@ impl Clients {
     }
 
     /// Checks that the `user_id` property names the connection's user, unless it may impersonate.
-    fn check_user(&self, key: ChannelKey, given: &[u8]) -> Result<(), Refusal> {
+    fn check_user_id_property(&self, key: ChannelKey, given: &[u8]) -> Result<(), Refusal> {
         match self
             .connections
             .get(&key.connection)
@@ -243,7 +243,7 @@ impl Clients {
     }
 }
 
-pub(super) fn is_atomic(arguments: &menzil_model::Table) -> bool {
+pub(super) fn has_atomic_routing(arguments: &menzil_model::Table) -> bool {
     matches!(
         arguments.find(b"atomic-routing"),
         Some(menzil_model::Value::Bool(true))
@@ -260,5 +260,7 @@ fn find_cached_route(
 ) -> bool {
     let generation = topology.generation();
     let cached = route_cache.find(generation, (publish.exchange, publish.routing_key));
-    cached.map(|cached| route.fill_from(cached)).is_some()
+    cached
+        .map(|cached| route.fill_from_cached_route(cached))
+        .is_some()
 }

@@ -13,7 +13,7 @@ use crate::queue::{Queue, SettleContext};
 use crate::stream::Streams;
 
 /// The parts of a shard that settle deliveries and remove consumers.
-pub(super) struct Settler<'a> {
+pub(super) struct DeliverySettler<'a> {
     pub(super) queues: &'a mut Queues,
     pub(super) clients: &'a mut Clients,
     pub(super) streams: &'a mut Streams,
@@ -23,8 +23,8 @@ pub(super) struct Settler<'a> {
 
 impl Shard {
     #[inline]
-    pub(super) fn settler(&mut self) -> Settler<'_> {
-        Settler {
+    pub(super) fn delivery_settler(&mut self) -> DeliverySettler<'_> {
+        DeliverySettler {
             queues: &mut self.queues,
             clients: &mut self.clients,
             streams: &mut self.streams,
@@ -34,10 +34,10 @@ impl Shard {
     }
 }
 
-impl Settler<'_> {
+impl DeliverySettler<'_> {
     /// Acknowledges deliveries in order, stopping at the first unknown tag. The queue and consumer
     /// are usually the same, so they are looked up only when they change.
-    pub(super) fn acknowledge_tags(
+    pub(super) fn acknowledge_delivery_tags(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -54,7 +54,7 @@ impl Settler<'_> {
             || matches!(channel.mode, ChannelMode::Transaction(_))
         {
             for tag in tags {
-                self.settle_tags(cx, key, *tag, false, Settlement::Acknowledge)?;
+                self.settle_delivery_tags(cx, key, *tag, false, Settlement::Acknowledge)?;
             }
             return Ok(());
         }
@@ -108,7 +108,8 @@ impl Settler<'_> {
             };
             let frees_group = queue.is_some_and(|queue| queue.groups.is_some());
             if consumer.is_some() || frees_group {
-                self.queues.schedule_queue_at(first.queue, first.queue_slot);
+                self.queues
+                    .schedule_queue_at_slot(first.queue, first.queue_slot);
             }
             if let Some(refusal) = refusal {
                 return Err(refusal);
@@ -117,7 +118,7 @@ impl Settler<'_> {
         Ok(())
     }
 
-    pub(super) fn reject(
+    pub(super) fn reject_deliveries(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -131,11 +132,11 @@ impl Settler<'_> {
             Rejection::Reject => Settlement::Fail,
             Rejection::Nack => Settlement::Requeue,
         };
-        self.settle_tags(cx, key, tag, multiple, verdict)
+        self.settle_delivery_tags(cx, key, tag, multiple, verdict)
     }
 
     /// Settles one delivery or, with `multiple`, all deliveries up to `tag`.
-    pub(super) fn settle_tags(
+    pub(super) fn settle_delivery_tags(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -152,24 +153,24 @@ impl Settler<'_> {
         let unknown = Refusal::UnknownDeliveryTag(tag);
         if !multiple {
             let delivery = channel.deliveries.take(tag).ok_or(unknown)?;
-            self.settle_or_hold(cx, (key, slot), &delivery, verdict);
+            self.settle_or_defer_to_commit(cx, (key, slot), &delivery, verdict);
             return Ok(());
         }
         let deliveries = if tag.0 == 0 {
             channel.deliveries.take_all()
         } else if channel.deliveries.contains(tag) {
-            channel.deliveries.take_up_to(tag)
+            channel.deliveries.take_up_to_tag(tag)
         } else {
             return Err(unknown);
         };
         for delivery in &deliveries {
-            self.settle_or_hold(cx, (key, slot), delivery, verdict);
+            self.settle_or_defer_to_commit(cx, (key, slot), delivery, verdict);
         }
         Ok(())
     }
 
     /// Settles a delivery or, in a transaction, holds the outcome until the commit.
-    fn settle_or_hold(
+    fn settle_or_defer_to_commit(
         &mut self,
         cx: &mut Context<'_>,
         (key, slot): (ChannelKey, SlotIndex),
@@ -225,7 +226,7 @@ impl Settler<'_> {
         }
     }
 
-    pub(super) fn recover(
+    pub(super) fn handle_basic_recover(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -246,7 +247,7 @@ impl Settler<'_> {
                 .release_prefetch(self.queues, (key, slot), &delivery);
             self.apply_settlement(cx, &delivery, Settlement::Requeue);
         }
-        cx.reply(key, !reply, 0, Reply::RecoverOk);
+        cx.send_reply(key, !reply, 0, Reply::RecoverOk);
         Ok(())
     }
 }
@@ -279,7 +280,7 @@ impl Clients {
             .get_by_slot_mut(recipient.slot, recipient.consumer)
         {
             consumer.record_settlement(delivery.tag);
-            queues.schedule_queue_at(delivery.queue, delivery.queue_slot);
+            queues.schedule_queue_at_slot(delivery.queue, delivery.queue_slot);
         }
     }
 }

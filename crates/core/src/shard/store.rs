@@ -22,7 +22,9 @@ impl Shard {
     pub(super) fn enforce_retention_limits(&mut self, log: &mut dyn Log) {
         let mut left = Vec::new();
         for id in std::mem::take(&mut self.queues.grown) {
-            if self.drop_excess_retained(log, id) || self.enforce_stream_size_limit(log, id) {
+            if self.drop_excess_retained_messages(log, id)
+                || self.enforce_stream_size_limit(log, id)
+            {
                 left.push(id);
             }
         }
@@ -31,12 +33,12 @@ impl Shard {
 
     /// Drops a batch of the messages that exceed an exchange's retention limits. Returns true if
     /// more remain.
-    fn drop_excess_retained(&mut self, log: &mut dyn Log, id: QueueId) -> bool {
+    fn drop_excess_retained_messages(&mut self, log: &mut dyn Log, id: QueueId) -> bool {
         let Some(queue) = self
             .queues
             .by_id
             .get(&id)
-            .filter(|queue| !queue.has_replay_readers())
+            .filter(|queue| !queue.is_being_replayed())
         else {
             return false;
         };
@@ -50,7 +52,7 @@ impl Shard {
 
     /// Drops the messages that an exchange has retained for longer than its maximum age. Returns
     /// true if there were any.
-    pub(super) fn drop_expired_retained(
+    pub(super) fn drop_expired_retained_messages(
         &mut self,
         log: &mut dyn Log,
         id: QueueId,
@@ -60,11 +62,11 @@ impl Shard {
             .queues
             .by_id
             .get(&id)
-            .filter(|queue| !queue.has_replay_readers())
+            .filter(|queue| !queue.is_being_replayed())
         else {
             return false;
         };
-        let Some(first) = first_sequence_within_age(queue, now) else {
+        let Some(first) = first_sequence_within_max_age(queue, now) else {
             return false;
         };
         let has_aged = (queue.index.head()).is_some_and(|item| item.sequence < first);
@@ -85,7 +87,7 @@ impl Shard {
             why,
         };
         let durable = self.queues.by_id.get(&id).is_some_and(Queue::is_durable);
-        self.record_without_sync(log, fact, durable);
+        self.journal_without_fsync(log, fact, durable);
     }
 }
 
@@ -96,24 +98,24 @@ impl Queues {
             return Sequence(0);
         };
         let over = last_sequence_over_limit(queue, usize::MAX).map(|last| Sequence(last.0 + 1));
-        let young = first_sequence_within_age(queue, now);
+        let young = first_sequence_within_max_age(queue, now);
         over.max(young).unwrap_or(Sequence(0))
     }
 
     /// Creates the internal queues for delayed and retained messages that an exchange's declaration
     /// requires.
-    pub(super) fn create_exchange_stores(
+    pub(super) fn create_internal_queues(
         &mut self,
         settings: &ShardSettings,
         exchange: &ExchangeDefinition,
     ) {
-        self.create_delay_store(settings, exchange);
+        self.create_delay_queue(settings, exchange);
         if let Some(retention) = Retention::of_exchange(exchange) {
-            self.create_retention_store(settings, exchange, retention);
+            self.create_retention_queue(settings, exchange, retention);
         }
     }
 
-    fn create_retention_store(
+    fn create_retention_queue(
         &mut self,
         settings: &ShardSettings,
         exchange: &ExchangeDefinition,
@@ -131,7 +133,7 @@ impl Queues {
     /// Creates the internal queue for an exchange's retained messages, if the journal refers to it
     /// and it is missing. A policy created it and may have been cleared since, so its limits are
     /// set after recovery.
-    pub(super) fn ensure_retention_store(
+    pub(super) fn ensure_retention_queue(
         &mut self,
         settings: &ShardSettings,
         topology: &Topology,
@@ -145,7 +147,7 @@ impl Queues {
             return;
         }
         if let Some(exchange) = topology.exchange_by_id(exchange).cloned() {
-            self.create_retention_store(settings, &exchange, Retention::ALL);
+            self.create_retention_queue(settings, &exchange, Retention::ALL);
             sweep.start();
         }
     }
@@ -162,7 +164,7 @@ impl Queues {
         let id = QueueId::store_of(exchange.id, StorePurpose::Retention);
         match (self.by_id.get_mut(&id), retention) {
             (None, None) => {}
-            (None, Some(retention)) => self.create_retention_store(settings, exchange, retention),
+            (None, Some(retention)) => self.create_retention_queue(settings, exchange, retention),
             (Some(queue), retention) => {
                 let retention = retention.unwrap_or(Retention::NOTHING);
                 if let Some(store) = queue.role.retention_state_mut()
@@ -204,7 +206,7 @@ fn last_sequence_over_limit(queue: &Queue, at_once: usize) -> Option<Sequence> {
 
 /// Returns the first sequence within the exchange's maximum retention age. An entry of exactly that
 /// age has expired.
-fn first_sequence_within_age(queue: &Queue, now: u64) -> Option<Sequence> {
+fn first_sequence_within_max_age(queue: &Queue, now: u64) -> Option<Sequence> {
     let age_max = queue.role.retention_state()?.retention.age_max?;
     Some(first_sequence_at_time(now.saturating_sub(age_max) + 1))
 }

@@ -4,7 +4,7 @@ use menzil_model::{Map, Name, Set};
 
 use super::{Clients, Queues, Shard};
 use crate::policy::effective_queue_settings;
-use crate::queue::{Queue, QueueCounters, Role};
+use crate::queue::{Queue, QueueCounters, QueueRole};
 use crate::statistics::Counters;
 use crate::topology::Topology;
 
@@ -96,9 +96,9 @@ impl Shard {
             consumers: self.clients.consumers.len() as u64,
             subscriptions: self.subscription_count(),
             retained_topics: self.retained_count(),
-            content_bytes: self.queues.content.bytes(),
+            content_bytes: self.queues.content.used_bytes(),
             index_bytes: self.queues.page_budget.bytes_in_memory(),
-            index_scratch_bytes: self.queues.page_budget.bytes_in_scratch(),
+            index_scratch_bytes: self.queues.page_budget.bytes_on_disk(),
             ..Summary::default()
         }
     }
@@ -118,20 +118,20 @@ impl Shard {
         for queue in some {
             let messages = queue.index.len();
             match &queue.role {
-                Role::Session(session) => {
+                QueueRole::Session(session) => {
                     summary.sessions += 1;
                     summary.sessions_connected += u64::from(session.connection.is_some());
                     summary.session_messages += messages;
                 }
-                Role::Classic | Role::SharedSubscription(_) | Role::Stream(_) => {
+                QueueRole::Classic | QueueRole::SharedSubscription(_) | QueueRole::Stream(_) => {
                     summary.queues += 1;
                     let one = summary_of(queue, self.streams.consumer_count(queue));
                     summary.messages += one.ready + one.unsettled;
                     queues.push(one);
                 }
-                Role::RetentionStore(_) => summary.retained += messages,
-                Role::DelayStore => summary.delayed += messages,
-                Role::CollectionBacklog => {}
+                QueueRole::RetentionStore(_) => summary.retained += messages,
+                QueueRole::DelayStore => summary.delayed += messages,
+                QueueRole::CollectionBacklog => {}
             }
         }
         true
@@ -230,7 +230,7 @@ impl Clients {
         let unsettled: u64 = queues
             .by_id
             .values()
-            .filter(|queue| !queue.delays() && queue.role.session().is_none())
+            .filter(|queue| !queue.holds_delayed_messages() && queue.role.session().is_none())
             .map(|q| {
                 q.index.unsettled_count()
                     - q.pending_dead_letter_count()
@@ -271,14 +271,14 @@ impl Clients {
             let stuck = queue.groups.is_none()
                 && matches!(
                     queue.index.head_with_load_state(),
-                    Some((_, crate::queue::ContentState::InMemory))
+                    Some((_, crate::queue::MessageLoadState::InMemory))
                 )
                 && queue
                     .consumers
                     .eligible_consumers()
                     .iter()
                     .filter_map(|recipient| self.consumers.get(&recipient.consumer))
-                    .any(|consumer| self.can_take(consumer));
+                    .any(|consumer| self.can_accept_delivery(consumer));
             assert!(
                 !stuck,
                 "queue {} has an entry and a taker",

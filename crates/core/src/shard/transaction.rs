@@ -7,11 +7,11 @@ use std::sync::Arc;
 use menzil_model::fact::{Chunks, Ranges, Why};
 use menzil_model::{ConnectionId, Fact, Map, QueueId, Sequence};
 
-use super::publish::{Admission, PendingEntries};
+use super::publish::{AdmissionResult, PendingEntries};
 use super::{Clients, Queues, Shard, ShardSettings};
 use crate::api::{ChannelKey, Context, DeliveryContent, Output, Refusal, Reply};
 use crate::delivery::{
-    ChannelMode, HeldPublish, Settlement, Transaction, UncommittedSettlement, sequences_to_ranges,
+    ChannelMode, RoutedPublish, Settlement, Transaction, UncommittedSettlement, sequences_to_ranges,
 };
 
 /// The estimated journal size in bytes of each queue entry or acknowledgement in a transaction.
@@ -19,7 +19,10 @@ const HELD_ENTRY_BYTES: u64 = 64;
 
 /// An upper bound for the size of a transaction's journal record; `None` if it stores no message,
 /// because acknowledgements are never refused.
-fn record_bytes_max(transaction: &Transaction, admissions: &[Admission]) -> Option<u64> {
+fn max_transaction_record_bytes(
+    transaction: &Transaction,
+    admissions: &[AdmissionResult],
+) -> Option<u64> {
     let publishes = transaction.publishes.iter().zip(admissions);
     let written = publishes.filter(|(_, admission)| admission.needs_journal_record());
     let bytes = written.map(|(held, admission)| {
@@ -37,11 +40,11 @@ impl Shard {
         key: ChannelKey,
     ) -> Result<(), Refusal> {
         let transaction = self.clients.take_transaction(key)?;
-        let mut pending = PendingEntries::of_transaction();
+        let mut pending = PendingEntries::for_transaction();
         let mut admissions = Vec::new();
         for held in &transaction.publishes {
             let admission = self
-                .admitter()
+                .admission_checker()
                 .check_admission(cx, held, false, &mut pending);
             if admission.is_refused() {
                 self.queues.counters.refused += 1;
@@ -50,16 +53,16 @@ impl Shard {
             }
             admissions.push(admission);
         }
-        let bytes = record_bytes_max(&transaction, &admissions);
+        let bytes = max_transaction_record_bytes(&transaction, &admissions);
         if bytes.is_some_and(|bytes| !cx.log.has_room_for_record(bytes)) {
             self.queues.counters.refused += 1;
             self.clients.restore_unacked_deliveries(key, &transaction);
             return Err(Refusal::TransactionRefused);
         }
-        let index = self.record_transaction(cx, &transaction, admissions, &pending);
+        let index = self.journal_transaction(cx, &transaction, admissions, &pending);
         for held in transaction.publishes.iter().filter(|held| held.unroutable) {
             self.queues.counters.unroutable_returned += 1;
-            cx.send(
+            cx.send_to_channel(
                 key,
                 0,
                 Output::Return {
@@ -68,7 +71,7 @@ impl Shard {
             );
         }
         for held in &transaction.publishes {
-            self.dispatcher().send_replies(
+            self.dispatcher().send_direct_replies(
                 cx,
                 &held.replies,
                 DeliveryContent::Stored(&held.message),
@@ -80,22 +83,22 @@ impl Shard {
                     .release_prefetch(&mut self.queues, (key, slot), &held.delivery);
             }
             self.queues.schedule_queue(held.delivery.queue);
-            if !self.queues.is_in_transaction_record(held) {
-                self.settler()
+            if !self.queues.is_journaled_with_transaction(held) {
+                self.delivery_settler()
                     .apply_settlement(cx, &held.delivery, held.verdict);
             }
         }
-        cx.reply(key, false, index, Reply::TxCommitOk);
+        cx.send_reply(key, false, index, Reply::TxCommitOk);
         Ok(())
     }
 
     /// Applies a transaction's state changes: the durable ones as one journal record, the others
     /// separately.
-    fn record_transaction(
+    fn journal_transaction(
         &mut self,
         cx: &mut Context<'_>,
         transaction: &Transaction,
-        admissions: Vec<Admission>,
+        admissions: Vec<AdmissionResult>,
         pending: &PendingEntries,
     ) -> u64 {
         let mut durable = Vec::new();
@@ -111,11 +114,11 @@ impl Shard {
             for entry in &admission.entries {
                 self.queues.schedule_queue(entry.queue);
             }
-            self.queues.count_delayed(&admission.entries);
+            self.queues.count_delayed_messages(&admission.entries);
             let is_written = admission.needs_journal_record();
             let message = Arc::clone(&held.message);
             let (fact, companions) =
-                admission.into_facts(cx, message, Chunks::default(), durable.len());
+                admission.into_journal_records(cx, message, Chunks::default(), durable.len());
             if is_written {
                 durable.push(fact);
                 durable.extend(companions);
@@ -124,11 +127,14 @@ impl Shard {
             }
         }
         self.queues
-            .build_settle_facts(transaction, &mut durable, &mut volatile);
+            .build_settlement_records(transaction, &mut durable, &mut volatile);
         // Entries dropped by a length limit go in the same record as the messages that displace
         // them.
         let mut dropped = Vec::new();
-        for (fact, is_durable) in self.queues.overflow_facts(&self.clients, pending) {
+        for (fact, is_durable) in self
+            .queues
+            .build_overflow_drop_records(&self.clients, pending)
+        {
             if is_durable {
                 durable.push(fact);
             } else {
@@ -138,14 +144,14 @@ impl Shard {
         // Apply the transient changes only now: an entry that is both enqueued and in `pending`
         // would count twice against a length limit.
         for fact in volatile {
-            self.record(cx, fact, false);
+            self.journal_and_apply(cx, fact, false);
         }
         let mut index = after;
         if !durable.is_empty() {
-            index = self.record(cx, Fact::Group(durable), true);
+            index = self.journal_and_apply(cx, Fact::Group(durable), true);
         }
         for fact in dropped {
-            self.record(cx, fact, false);
+            self.journal_and_apply(cx, fact, false);
         }
         index
     }
@@ -171,7 +177,7 @@ impl Shard {
 impl Queues {
     /// Builds the journal facts for the transaction's acknowledgements and rejections, one for each
     /// queue and reason.
-    fn build_settle_facts(
+    fn build_settlement_records(
         &mut self,
         transaction: &Transaction,
         durable: &mut Vec<Fact>,
@@ -182,7 +188,7 @@ impl Queues {
         for held in transaction
             .settles
             .iter()
-            .filter(|held| self.is_in_transaction_record(held))
+            .filter(|held| self.is_journaled_with_transaction(held))
         {
             let delivery = held.delivery;
             let Some(queue) = self.by_id.get(&delivery.queue) else {
@@ -218,7 +224,7 @@ impl Queues {
     /// Whether the acknowledgement or rejection is part of the transaction's journal record.
     /// Dead-lettering happens later, once the message is in memory; requeues and stream deliveries
     /// are not journaled here.
-    fn is_in_transaction_record(&self, held: &UncommittedSettlement) -> bool {
+    fn is_journaled_with_transaction(&self, held: &UncommittedSettlement) -> bool {
         let delivery = &held.delivery;
         let queue = self.by_id.get_by_slot(delivery.queue_slot, delivery.queue);
         match held.verdict {
@@ -233,7 +239,7 @@ impl Queues {
 }
 
 impl Clients {
-    pub(super) fn select_transaction(
+    pub(super) fn enable_transactions(
         &mut self,
         cx: &mut Context<'_>,
         key: ChannelKey,
@@ -246,7 +252,7 @@ impl Clients {
             ChannelMode::Transaction(_) => {}
             ChannelMode::Plain => channel.mode = ChannelMode::Transaction(Transaction::default()),
         }
-        cx.reply(key, false, 0, Reply::TxSelectOk);
+        cx.send_reply(key, false, 0, Reply::TxSelectOk);
         Ok(())
     }
 
@@ -276,16 +282,16 @@ impl Clients {
     ) -> Result<(), Refusal> {
         let transaction = self.take_transaction(key)?;
         self.restore_unacked_deliveries(key, &transaction);
-        cx.reply(key, false, 0, Reply::TxRollbackOk);
+        cx.send_reply(key, false, 0, Reply::TxRollbackOk);
         Ok(())
     }
 
     /// Buffers a routed publish until the commit.
-    pub(super) fn hold_publish(
+    pub(super) fn buffer_publish_until_commit(
         &mut self,
         settings: &ShardSettings,
         key: ChannelKey,
-        publish: HeldPublish,
+        publish: RoutedPublish,
     ) -> Result<(), Refusal> {
         let bytes_max = settings.transaction_bytes_max;
         let Some(ChannelMode::Transaction(transaction)) = self.channel(key).map(|c| &mut c.mode)

@@ -67,7 +67,9 @@ impl QueueView {
         if self.consumers == 0 {
             return 0.0;
         }
-        let lag = self.lag.map_or(0.0, |lag| lag.waiting_fraction_at(now));
+        let lag = self
+            .lag
+            .map_or(0.0, |lag| lag.waiting_time_fraction_at(now));
         ((1.0 - lag) * 1000.0).round() / 1000.0
     }
 }
@@ -144,7 +146,7 @@ impl Shard {
         let mut consumers =
             eligible.filter_map(|recipient| self.clients.consumers.get(&recipient.consumer));
         queue.message_count() == 0
-            && consumers.any(|one| one.priority >= 0 && self.clients.can_take(one))
+            && consumers.any(|one| one.priority >= 0 && self.clients.can_accept_delivery(one))
     }
 
     /// Returns a snapshot of the queue with that identifier.
@@ -244,10 +246,16 @@ impl Clients {
             queue: queue.definition.name.clone(),
             no_ack: consumer.no_ack,
             exclusive: consumer.exclusive,
-            single_active: queue.consumers.is_single_active().then_some(is_first),
+            single_active: queue
+                .consumers
+                .is_single_active_consumer()
+                .then_some(is_first),
             prefetch: consumer.prefetch,
-            is_blocked: !self.can_take(consumer),
-            timeout_ms: consumer.ack_timeout.as_ref().map(|watch| watch.limit()),
+            is_blocked: !self.can_accept_delivery(consumer),
+            timeout_ms: consumer
+                .ack_timeout
+                .as_ref()
+                .map(|watch| watch.timeout_ms()),
             arguments: consumer.arguments.clone(),
         })
     }
@@ -290,6 +298,6 @@ fn queue_view(streams: &Streams, settings: &ShardSettings, queue: &Queue) -> Que
         settings: Arc::clone(&queue.settings),
         consumers: streams.consumer_count(queue),
         counters: queue.counters,
-        consumed: queue.consumption_counts(),
+        consumed: queue.delivery_and_ack_counts(),
     }
 }

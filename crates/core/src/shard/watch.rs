@@ -72,7 +72,7 @@ pub(super) struct MonitoringState {
 impl MonitoringState {
     /// Whether every publish must be observed, for tracing or to measure the growth of backlogs.
     #[inline]
-    pub(super) fn observes_publishes(&self) -> bool {
+    pub(super) fn must_observe_publishes(&self) -> bool {
         self.is_tracing | self.is_near_watermark
     }
 
@@ -94,7 +94,7 @@ impl Shard {
 
     /// Returns the number of queue index pages written to and read from temporary disk space.
     pub fn index_pages_moved(&self) -> (u64, u64) {
-        self.queues.page_budget.scratch_writes_and_reads()
+        self.queues.page_budget.disk_write_and_read_counts()
     }
 }
 
@@ -113,7 +113,7 @@ impl MonitoringState {
             let groups = route.groups.iter().map(|(queue, _)| *queue);
             self.count_queue_growth(
                 queues,
-                route.queues().chain(sessions).chain(groups),
+                route.target_queues().chain(sessions).chain(groups),
                 publish.total_bytes(),
             );
         }
@@ -123,7 +123,7 @@ impl MonitoringState {
                 queues,
                 (from.connection, from.channel.number()),
                 &message,
-                route.queues(),
+                route.target_queues(),
             );
         }
     }
@@ -131,7 +131,7 @@ impl MonitoringState {
 
 impl MonitoringState {
     #[cold]
-    pub(super) fn observe_topic_publish(
+    pub(super) fn observe_mqtt_publish(
         &mut self,
         queues: &Queues,
         sessions: &Sessions,
@@ -150,7 +150,7 @@ impl MonitoringState {
                 publish.payload_bytes(),
             );
             if publish.retain {
-                self.count_retained_growth(sessions, publish.payload_bytes());
+                self.count_retained_message_growth(sessions, publish.payload_bytes());
             }
         }
         if self.is_tracing {

@@ -4,14 +4,14 @@ use menzil_model::table::write_value;
 use menzil_model::wire::Writer as _;
 use menzil_model::{Name, Table, TableBuilder, Value};
 
-use super::{Filter, Pairs, StartOffset, StreamError};
+use super::{Pairs, StartOffset, StreamError, StreamFilter};
 use crate::api::{Object, Refusal, forwarding};
 use crate::arguments::{interval_to_milliseconds, invalid_argument};
 
 /// The arguments of `basic.consume` that only streams have.
 pub(crate) struct StreamConsumerArguments {
     pub(crate) start: StartOffset,
-    pub(crate) filter: Option<Filter>,
+    pub(crate) filter: Option<StreamFilter>,
     /// The name under which acknowledged offsets are stored.
     pub(crate) name: Option<Name>,
 }
@@ -19,7 +19,7 @@ pub(crate) struct StreamConsumerArguments {
 impl StreamConsumerArguments {
     /// Parses the arguments. `now` is the wall-clock time, from which an interval counts back.
     pub(crate) fn parse(stream: &Name, table: &Table, now: u64) -> Result<Self, Refusal> {
-        let read = Arguments { stream, table };
+        let read = StreamArgumentReader { stream, table };
         let start = read.get("x-stream-offset", OFFSET_FORMS, |value| {
             parse_start_offset(value, now)
         })?;
@@ -46,7 +46,7 @@ impl StreamConsumerArguments {
         let name = name(CONSUMER_NAME)?.or(name(forwarding::ARGUMENT)?);
         Ok(Self {
             start: start.unwrap_or(StartOffset::Next),
-            filter: values.and_then(|values| Filter::new(values, unfiltered == Some(true))),
+            filter: values.and_then(|values| StreamFilter::new(values, unfiltered == Some(true))),
             name,
         })
     }
@@ -58,12 +58,12 @@ const NOT_OF_A_LINK: &str = "a name that is not reserved for a shovel or a feder
 const OFFSET_FORMS: &str = "first, last, next, an offset, a timestamp, or an interval such as \
                             30s, 12h or 7D (units s m h D M Y)";
 
-struct Arguments<'a> {
+struct StreamArgumentReader<'a> {
     stream: &'a Name,
     table: &'a Table,
 }
 
-impl<'a> Arguments<'a> {
+impl<'a> StreamArgumentReader<'a> {
     fn get<T>(
         &self,
         name: &'static str,
@@ -113,7 +113,7 @@ fn as_string_list(value: Value<'_>) -> Option<Vec<&[u8]>> {
 
 /// Converts the arguments of a `Create` command to queue arguments. Unknown ones are ignored, as in
 /// RabbitMQ.
-pub(crate) fn queue_arguments(arguments: &Pairs<'_>) -> Result<Table, StreamError> {
+pub(crate) fn to_queue_arguments(arguments: &Pairs<'_>) -> Result<Table, StreamError> {
     let mut table = TableBuilder::new().field("x-queue-type", Value::LongString(b"stream"));
     for (argument, is_number) in CREATE_ARGUMENTS {
         let is_meant = |key: &[u8]| argument.as_bytes().strip_prefix(b"x-") == Some(key);

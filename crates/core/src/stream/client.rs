@@ -8,8 +8,8 @@ use crate::queue::ConsumerId;
 
 /// A connection's publishers and subscriptions. Their one-byte numbers limit each to 256.
 #[derive(Debug, Default)]
-pub(crate) struct Client {
-    pub(crate) publishers: BTreeMap<u8, Publisher>,
+pub(crate) struct StreamClient {
+    pub(crate) publishers: BTreeMap<u8, StreamPublisher>,
     pub(crate) subscriptions: BTreeMap<u8, (QueueId, ConsumerId)>,
     /// The names of the streams in use, kept so that a deletion can be reported.
     pub(crate) streams: BTreeMap<QueueId, Name>,
@@ -21,7 +21,7 @@ pub(crate) struct Client {
 }
 
 #[derive(Debug)]
-pub(crate) struct Publisher {
+pub(crate) struct StreamPublisher {
     pub(crate) stream: QueueId,
     /// The publisher's name; empty without deduplication.
     pub(crate) name: Name,
@@ -33,7 +33,7 @@ pub(crate) struct Publisher {
     pub(crate) errored: u64,
 }
 
-impl Client {
+impl StreamClient {
     /// Forgets a stream's name if no publisher or subscription of the connection uses the stream.
     pub(crate) fn forget_stream_if_unused(&mut self, stream: QueueId) {
         let is_used = self.publishers.values().any(|one| one.stream == stream)

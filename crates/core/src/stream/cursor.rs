@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use menzil_model::{Message, Sequence};
 
-use super::Batch;
+use super::BatchMetadata;
 use crate::api::FetchRequest;
-use crate::queue::{Index, Item};
+use crate::queue::{QueueIndex, QueueItem};
 
 /// A reader's position and read-ahead window.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ struct ReadAheadEntry {
 }
 
 /// The stream entry at a reader's position, with its message in memory.
-pub(crate) struct LoadedEntry<'a> {
+pub(crate) struct EntryAtCursor<'a> {
     pub(crate) message: &'a Arc<Message>,
     /// The entry's first offset; `end` is the offset after its last message.
     pub(crate) start: u64,
@@ -66,12 +66,12 @@ impl Cursor {
     pub(crate) fn buffer_appended_entry(
         &mut self,
         start: u64,
-        item: &Item,
+        item: &QueueItem,
         message: &Arc<Message>,
         run_bytes: u64,
     ) {
         if self.loaded == start && self.window_bytes < run_bytes {
-            self.push(item, Some(Arc::clone(message)));
+            self.push_read_ahead_entry(item, Some(Arc::clone(message)));
         }
     }
 
@@ -79,7 +79,7 @@ impl Cursor {
     /// `disk_read_bytes` are already in memory.
     pub(crate) fn request_read_ahead(
         &mut self,
-        index: &Index,
+        index: &QueueIndex,
         end: u64,
         run_bytes: u64,
     ) -> Vec<FetchRequest> {
@@ -89,8 +89,8 @@ impl Cursor {
         }
         let bytes_max = self.window_bytes + run_bytes;
         for item in index.ready_items_after(Sequence(self.loaded)) {
-            self.push(&item, None);
-            wanted.push(item.fetch_request());
+            self.push_read_ahead_entry(&item, None);
+            wanted.push(item.disk_read_request());
             if self.window_bytes >= bytes_max {
                 break;
             }
@@ -99,7 +99,7 @@ impl Cursor {
         wanted
     }
 
-    fn push(&mut self, item: &Item, message: Option<Arc<Message>>) {
+    fn push_read_ahead_entry(&mut self, item: &QueueItem, message: Option<Arc<Message>>) {
         self.loaded = item.sequence.0;
         self.window_bytes += item.message_memory_bytes();
         self.window.push_back(ReadAheadEntry {
@@ -137,7 +137,7 @@ impl Cursor {
 
     /// The entry with the next message, if it is in memory. The position moves past messages
     /// that are gone; `first` is the first retained offset.
-    pub(crate) fn peek(&mut self, first: u64) -> Option<LoadedEntry<'_>> {
+    pub(crate) fn peek(&mut self, first: u64) -> Option<EntryAtCursor<'_>> {
         let is_done = |slot: &mut ReadAheadEntry| {
             !slot.is_requested && (slot.end <= self.next || slot.message.is_none())
         };
@@ -150,11 +150,11 @@ impl Cursor {
             return None;
         };
         let message = slot.message.as_ref()?;
-        let messages = Batch::from_message(message).map_or(1, |batch| batch.messages);
+        let messages = BatchMetadata::from_message(message).map_or(1, |batch| batch.messages);
         let start = slot.end.saturating_sub(messages);
         self.missed += start.saturating_sub(self.next);
         self.next = self.next.max(start);
-        Some(LoadedEntry {
+        Some(EntryAtCursor {
             message,
             start,
             end: slot.end,

@@ -48,7 +48,7 @@ pub(crate) struct Decompression {
 }
 
 enum Decoder {
-    Gzip(Box<GzDecoder<LimitedInput>>),
+    Gzip(Box<GzDecoder<ByteLimitedReader>>),
     /// Snappy and LZ4, whose work is proportional to their output.
     Framed(Box<dyn Read + Send + Sync>),
     Zstd(Box<FrameDecoder>, io::Cursor<Vec<u8>>),
@@ -56,7 +56,7 @@ enum Decoder {
 
 /// Compressed input that returns `WouldBlock` once `allowed` bytes are consumed, which pauses the
 /// decoder.
-struct LimitedInput {
+struct ByteLimitedReader {
     data: Bytes,
     allowed: usize,
 }
@@ -66,7 +66,7 @@ impl CompressedBatch {
     pub(crate) fn decompress(&self) -> Bytes {
         let mut decompression = Decompression::new(self);
         loop {
-            if let (_, Some(records)) = decompression.step() {
+            if let (_, Some(records)) = decompression.decompress_next_part() {
                 return records;
             }
         }
@@ -78,7 +78,7 @@ impl Decompression {
         let (data, mut steps) = (batch.data.clone(), START_STEPS);
         let decoder = match batch.kind {
             1 => {
-                let input = LimitedInput { data, allowed: 0 };
+                let input = ByteLimitedReader { data, allowed: 0 };
                 Some(Decoder::Gzip(Box::new(GzDecoder::new(input))))
             }
             2 => {
@@ -105,8 +105,8 @@ impl Decompression {
 
     /// Decompresses the next part. Returns its CPU cost and, after the last part, the whole output,
     /// which is empty if the data is corrupt.
-    pub(crate) fn step(&mut self) -> (u64, Option<Bytes>) {
-        let has_ended = self.decode();
+    pub(crate) fn decompress_next_part(&mut self) -> (u64, Option<Bytes>) {
+        let has_ended = self.decode_next_part();
         let mut finished = || {
             self.records.truncate(self.size);
             Bytes::from(std::mem::take(&mut self.records))
@@ -116,7 +116,7 @@ impl Decompression {
     }
 
     /// Decodes the next part. Returns whether it was the last, or `None` if the data is corrupt.
-    fn decode(&mut self) -> Option<bool> {
+    fn decode_next_part(&mut self) -> Option<bool> {
         let (records, missing) = (&mut self.records, self.size);
         let wanted = STEP_BYTES.min(missing.saturating_sub(records.len()) as u64);
         let before = records.len();
@@ -163,7 +163,7 @@ fn new_zstd_decoder(data: &[u8], size: u32) -> Option<Decoder> {
     Some(Decoder::Zstd(Box::new(decoder), input))
 }
 
-impl Read for LimitedInput {
+impl Read for ByteLimitedReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.fill_buf()?.read(buffer)?;
         self.consume(count);
@@ -171,7 +171,7 @@ impl Read for LimitedInput {
     }
 }
 
-impl BufRead for LimitedInput {
+impl BufRead for ByteLimitedReader {
     fn fill_buf(&mut self) -> io::Result<&[u8]> {
         if self.allowed == 0 {
             return Err(io::ErrorKind::WouldBlock.into());
@@ -233,7 +233,11 @@ mod tests {
         let records: Vec<_> = numbers.collect();
         for kind in 1..=4 {
             let whole = compress(kind, &records);
-            assert_eq!(Decompression::new(&whole).step().1, None, "{kind}");
+            assert_eq!(
+                Decompression::new(&whole).decompress_next_part().1,
+                None,
+                "{kind}"
+            );
             for size in [0, 13, 64 << 10, whole.size, whole.size + 1] {
                 let declared = CompressedBatch {
                     size,
@@ -255,7 +259,7 @@ mod tests {
             data: [&header, empty_blocks.as_slice()].concat().into(),
             ..compress(1, b"x")
         });
-        let steps = std::iter::repeat_with(|| decompression.step());
+        let steps = std::iter::repeat_with(|| decompression.decompress_next_part());
         assert!(steps.take_while(|(_, records)| records.is_none()).count() > 20);
     }
 }

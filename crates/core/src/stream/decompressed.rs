@@ -49,7 +49,7 @@ pub(crate) struct CachedBatchHandle {
 }
 
 impl CachedBatchHandle {
-    pub(crate) fn unpin(&mut self) {
+    pub(crate) fn allow_eviction(&mut self) {
         self.pin = None;
     }
 }
@@ -127,7 +127,7 @@ impl DecompressionCache {
         while let Some((records, decompression)) = &mut self.running
             && !must_pause(budget)
         {
-            let (steps, result) = decompression.step();
+            let (steps, result) = decompression.decompress_next_part();
             budget.spend(steps);
             if let Some(result) = result {
                 records.get_or_init(|| result);

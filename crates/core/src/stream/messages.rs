@@ -9,7 +9,7 @@ use menzil_model::{Message, Name, Properties, QueueId, Value};
 
 use super::decompress::CompressedBatch;
 use super::decompressed::{CachedBatchHandle, DecompressionCache};
-use crate::api::stream::{Batch, StreamEntry, contiguous_body};
+use crate::api::stream::{BatchMetadata, StreamEntry, contiguous_body};
 use crate::budget::CpuBudget;
 
 /// The CPU cost of skipping an entry or a message, in the steps of [`crate::budget`].
@@ -42,7 +42,7 @@ impl StreamMessages {
     /// Iterates over the messages of `entry` from the offset `from` on. `end` is the offset after
     /// the entry's last message.
     pub fn new(stream: &Name, entry: &Arc<Message>, from: u64, end: u64) -> Self {
-        let batch = Batch::from_message(entry);
+        let batch = BatchMetadata::from_message(entry);
         Self {
             stream: stream.clone(),
             single: batch.is_none().then(|| Arc::clone(entry)),
@@ -77,9 +77,9 @@ impl StreamMessages {
 
     /// Lets the decompression cache evict the current sub-entry batch, until the next
     /// [`StreamMessages::prepare_decompressed_batch`].
-    pub(crate) fn unpin_decompressed_batch(&mut self) {
+    pub(crate) fn release_decompressed_batch(&mut self) {
         if let Some((_, claim)) = &mut self.compressed {
-            claim.unpin();
+            claim.allow_eviction();
             self.records = None;
         }
     }

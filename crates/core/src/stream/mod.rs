@@ -14,22 +14,22 @@ mod tail;
 mod view;
 
 pub(crate) use crate::api::stream::{
-    Batch, BatchBuilder, Chunk, Pairs, StartOffset, StreamAction, StreamError, StreamOutput,
-    StreamPublish, StreamReply,
+    BatchBuilder, BatchMetadata, Chunk, Pairs, StartOffset, StreamAction, StreamError,
+    StreamOutput, StreamPublish, StreamReply,
 };
 pub(crate) use crate::queue::stream::{
-    BEFORE_FIRST, NAMES_MAX, Stream, link_name_from_owner_key, offset_owner_change,
-    offset_owner_hash,
+    BEFORE_FIRST, NAMES_MAX, Stream, offset_owner_hash, parse_offset_owner_key,
+    set_offset_owner_change,
 };
 pub use arguments::table_of;
-pub(crate) use arguments::{StreamConsumerArguments, queue_arguments};
-pub(crate) use client::{Client, Publisher};
-pub(crate) use cursor::{Cursor, LoadedEntry};
+pub(crate) use arguments::{StreamConsumerArguments, to_queue_arguments};
+pub(crate) use client::{StreamClient, StreamPublisher};
+pub(crate) use cursor::{Cursor, EntryAtCursor};
 pub use messages::StreamMessages;
 pub(crate) use messages::properties_with_offset;
 pub(crate) use reader::{
-    ActiveConsumerState, ConsumerOffsetTracker, Filter, Reader, ReaderProtocol, ReaderRotation,
-    Streams, Subscription,
+    ActiveConsumerState, ConsumerOffsetTracker, Reader, ReaderProtocol, ReaderRoundRobin,
+    StreamFilter, Streams, Subscription,
 };
-pub(crate) use tail::RewriteBuffers;
+pub(crate) use tail::DefragmentationBuffers;
 pub use view::{PublisherView, ReaderKind, ReaderView, StreamRun, StreamSummary, StreamView};

@@ -5,7 +5,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use menzil_model::{ConnectionId, Map, Message, Name, Properties, QueueId, Table, Value};
 
 use super::decompressed::DecompressionCache;
-use super::{BEFORE_FIRST, Batch, Client, Cursor, RewriteBuffers, StartOffset, StreamMessages};
+use super::{
+    BEFORE_FIRST, BatchMetadata, Cursor, DefragmentationBuffers, StartOffset, StreamClient,
+    StreamMessages,
+};
 use crate::memory::READ_BATCH_BYTES_MAX;
 use crate::queue::{ConsumerId, ConsumerRef};
 
@@ -23,7 +26,7 @@ pub(crate) struct Streams {
     pub(crate) readers: Map<QueueId, BTreeMap<ConsumerId, Reader>>,
     reader_count: u64,
     /// For each stream in `readers`, the readers that wait to be served.
-    pub(crate) rotations: Map<QueueId, ReaderRotation>,
+    pub(crate) rotations: Map<QueueId, ReaderRoundRobin>,
     /// Streams whose readers can accept more messages, and are served again in the next call into
     /// the shard.
     pub(crate) unfinished: BTreeSet<QueueId>,
@@ -31,14 +34,14 @@ pub(crate) struct Streams {
     pub(crate) last_busy: Option<QueueId>,
     pub(crate) decompressed: DecompressionCache,
     /// The connections of the stream protocol.
-    pub(crate) clients: BTreeMap<ConnectionId, Client>,
-    pub(crate) tails: RewriteBuffers,
+    pub(crate) clients: BTreeMap<ConnectionId, StreamClient>,
+    pub(crate) tails: DefragmentationBuffers,
 }
 
 /// The readers of one stream that may have work, in round-robin order. A reader at the end of the
 /// stream is left out until the stream grows.
 #[derive(Debug, Default)]
-pub(crate) struct ReaderRotation {
+pub(crate) struct ReaderRoundRobin {
     pub(crate) waiting: VecDeque<ConsumerId>,
     /// Named consumers whose acknowledged offset may have to be stored. This does not wait for
     /// their round-robin turn.
@@ -47,7 +50,7 @@ pub(crate) struct ReaderRotation {
     pub(crate) end: u64,
 }
 
-impl ReaderRotation {
+impl ReaderRoundRobin {
     pub(crate) fn enqueue_reader(&mut self, id: ConsumerId, reader: &mut Reader) {
         if !std::mem::replace(&mut reader.is_in_rotation, true) {
             self.waiting.push_back(id);
@@ -56,14 +59,18 @@ impl ReaderRotation {
 }
 
 impl Streams {
-    pub(crate) fn add(&mut self, stream: QueueId, id: ConsumerId, reader: Reader) {
+    pub(crate) fn add_reader(&mut self, stream: QueueId, id: ConsumerId, reader: Reader) {
         self.reader_count += 1;
         self.readers.entry(stream).or_default().insert(id, reader);
-        self.get_mut(stream, id);
+        self.get_and_schedule_reader(stream, id);
     }
 
     /// Returns a reader, and schedules it for delivery because the caller may change it.
-    pub(crate) fn get_mut(&mut self, stream: QueueId, id: ConsumerId) -> Option<&mut Reader> {
+    pub(crate) fn get_and_schedule_reader(
+        &mut self,
+        stream: QueueId,
+        id: ConsumerId,
+    ) -> Option<&mut Reader> {
         let reader = self.readers.get_mut(&stream)?.get_mut(&id)?;
         let is_named =
             matches!(&reader.role, ReaderProtocol::Consumer { progress, .. } if progress.is_some());
@@ -78,7 +85,7 @@ impl Streams {
     }
 
     /// Takes the streams whose readers can accept more messages, in round-robin order.
-    pub(crate) fn take_streams_to_serve(&mut self) -> Vec<QueueId> {
+    pub(crate) fn take_streams_to_dispatch(&mut self) -> Vec<QueueId> {
         let mut all = Vec::from_iter(std::mem::take(&mut self.unfinished));
         let served = all.partition_point(|stream| Some(*stream) <= self.last_busy);
         all.rotate_left(served);
@@ -86,7 +93,7 @@ impl Streams {
     }
 
     /// The bytes that a reader may keep in memory while it cannot accept a message.
-    pub(crate) fn idle_read_ahead_bytes_max(&self) -> u64 {
+    pub(crate) fn idle_reader_buffer_bytes_max(&self) -> u64 {
         IDLE_BYTES_MAX / self.reader_count.max(1)
     }
 
@@ -97,7 +104,7 @@ impl Streams {
         self.readers.get(&stream).into_iter().flatten()
     }
 
-    pub(crate) fn remove(&mut self, stream: QueueId, id: ConsumerId) -> Option<Reader> {
+    pub(crate) fn remove_reader(&mut self, stream: QueueId, id: ConsumerId) -> Option<Reader> {
         let readers = self.readers.get_mut(&stream)?;
         let reader = readers.remove(&id)?;
         if readers.is_empty() {
@@ -108,7 +115,7 @@ impl Streams {
         Some(reader)
     }
 
-    pub(crate) fn remove_all(&mut self, stream: QueueId) {
+    pub(crate) fn remove_stream_readers(&mut self, stream: QueueId) {
         self.tails.remove(stream);
         self.rotations.remove(&stream);
         let readers = self.readers.remove(&stream).unwrap_or_default();
@@ -127,7 +134,7 @@ impl Streams {
 #[derive(Debug)]
 pub(crate) struct Reader {
     pub(crate) cursor: Cursor,
-    pub(crate) filter: Option<Filter>,
+    pub(crate) filter: Option<StreamFilter>,
     pub(crate) delivered: u64,
     pub(crate) role: ReaderProtocol,
     pub(crate) is_in_rotation: bool,
@@ -157,7 +164,7 @@ pub(crate) enum ReaderProtocol {
 
 impl Reader {
     /// Skips the messages before `offset`, including any that were already read ahead.
-    pub(crate) fn skip_to(&mut self, offset: u64) {
+    pub(crate) fn skip_to_offset(&mut self, offset: u64) {
         if self.cursor.next < offset {
             self.cursor.next = offset;
             if let ReaderProtocol::Consumer { messages, .. } = &mut self.role {
@@ -271,12 +278,12 @@ pub(crate) enum ActiveConsumerState {
 
 /// The filter values that a reader wants.
 #[derive(Debug)]
-pub(crate) struct Filter {
+pub(crate) struct StreamFilter {
     values: BTreeSet<Box<[u8]>>,
     matches_unfiltered: bool,
 }
 
-impl Filter {
+impl StreamFilter {
     /// Creates a filter; `None` if `values` is empty.
     pub(crate) fn new(values: Vec<&[u8]>, matches_unfiltered: bool) -> Option<Self> {
         let values: BTreeSet<_> = values.into_iter().map(Box::from).collect();
@@ -288,7 +295,7 @@ impl Filter {
 
     /// Whether a stream entry passes the filter. A batch passes if any of its messages does.
     pub(crate) fn matches(&self, entry: &Message) -> bool {
-        if let Some(batch) = Batch::from_message(entry) {
+        if let Some(batch) = BatchMetadata::from_message(entry) {
             return batch.has_unfiltered && self.matches_unfiltered
                 || batch
                     .filter_values()

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use menzil_model::{Message, QueueId};
 
 use super::BatchBuilder;
-use crate::queue::Item;
+use crate::queue::QueueItem;
 
 /// The largest stream message that is defragmented (rewritten together with its neighbours). A
 /// larger one is cheap enough to read on its own.
@@ -38,27 +38,27 @@ const MERGED_MS: u64 = 1000;
 /// The newest small entries of each stream, buffered to be rewritten as one journal record. A
 /// replication follower has none.
 #[derive(Debug, Default)]
-pub(crate) struct RewriteBuffers {
-    all: BTreeMap<QueueId, RewriteBuffer>,
+pub(crate) struct DefragmentationBuffers {
+    all: BTreeMap<QueueId, DefragmentationBuffer>,
     bytes: u64,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct RewriteBuffer {
+pub(crate) struct DefragmentationBuffer {
     /// The first offset of the first entry.
     pub(crate) start: u64,
-    pub(crate) entries: Vec<(Item, Arc<Message>)>,
+    pub(crate) entries: Vec<(QueueItem, Arc<Message>)>,
     bytes: u64,
 }
 
-impl RewriteBuffers {
+impl DefragmentationBuffers {
     /// Buffers a stream entry, whose first offset is `start`, for defragmentation. An entry without
     /// a message in memory discards the stream's buffered entries.
     pub(crate) fn add(
         &mut self,
         id: QueueId,
         start: u64,
-        item: Item,
+        item: QueueItem,
         message: Option<&Arc<Message>>,
     ) {
         let is_small =
@@ -81,13 +81,13 @@ impl RewriteBuffers {
             self.bytes += item.message_memory_bytes();
         }
         if self.bytes > TOTAL_BYTES_MAX {
-            self.evict_next_stream(id);
+            self.evict_buffer_of_next_stream(id);
         }
     }
 
     /// Drops the defragmentation buffer of the next stream after `id`, wrapping around, so that
     /// idle streams cannot keep the memory.
-    fn evict_next_stream(&mut self, id: QueueId) {
+    fn evict_buffer_of_next_stream(&mut self, id: QueueId) {
         let mut circle = self.all.range(id..).skip(1).chain(&self.all);
         if let Some(other) = circle.next().map(|(other, _)| *other) {
             self.remove(other);
@@ -96,10 +96,14 @@ impl RewriteBuffers {
 
     /// Returns a stream's newest entries for rewriting, once enough are buffered and if they are
     /// scattered over the journal. Starts buffering for a new stream.
-    pub(crate) fn take_entries_to_rewrite(&mut self, id: QueueId) -> Option<RewriteBuffer> {
+    pub(crate) fn take_entries_to_defragment(
+        &mut self,
+        id: QueueId,
+    ) -> Option<DefragmentationBuffer> {
         let tail = self.all.entry(id).or_default();
         (tail.entries.len() >= ENTRIES || tail.bytes >= BYTES).then_some(())?;
-        self.take(id).filter(RewriteBuffer::is_scattered_in_journal)
+        self.take(id)
+            .filter(DefragmentationBuffer::is_fragmented_in_journal)
     }
 
     /// Drops the stream's buffered entries if they overlap a disk read of the entries up to the
@@ -115,14 +119,14 @@ impl RewriteBuffers {
         self.all.remove(&id);
     }
 
-    fn take(&mut self, id: QueueId) -> Option<RewriteBuffer> {
+    fn take(&mut self, id: QueueId) -> Option<DefragmentationBuffer> {
         let tail = std::mem::take(self.all.get_mut(&id)?);
         self.bytes -= tail.bytes;
         Some(tail)
     }
 }
 
-impl RewriteBuffer {
+impl DefragmentationBuffer {
     /// Returns the offset after the last buffered message.
     pub(crate) fn end_offset(&self) -> u64 {
         self.entries.last().map_or(0, |(item, _)| item.sequence.0)
@@ -130,7 +134,7 @@ impl RewriteBuffer {
 
     /// Returns the buffered entries, with adjacent batches merged up to `bytes_max`. A merged batch
     /// has the timestamp of its last part.
-    pub(crate) fn merged_entries(&self, bytes_max: usize) -> Vec<(Item, Arc<Message>)> {
+    pub(crate) fn merged_entries(&self, bytes_max: usize) -> Vec<(QueueItem, Arc<Message>)> {
         let (mut all, mut rest) = (Vec::new(), self.entries.as_slice());
         while let Some((first, _)) = rest.first() {
             let until = first.expires_at.map(|at| at.saturating_add(MERGED_MS));
@@ -151,12 +155,12 @@ impl RewriteBuffer {
         all
     }
 
-    fn is_scattered_in_journal(&self) -> bool {
+    fn is_fragmented_in_journal(&self) -> bool {
         let (Some((first, _)), Some((last, _))) = (self.entries.first(), self.entries.last())
         else {
             return false;
         };
-        let time = |item: &Item| item.expires_at.unwrap_or_default();
+        let time = |item: &QueueItem| item.expires_at.unwrap_or_default();
         let count = self.entries.len() as u64;
         last.origin.index.saturating_sub(first.origin.index) >= RECORDS_APART * count
             || time(last).saturating_sub(time(first)) * ENTRIES_PER_MS >= count

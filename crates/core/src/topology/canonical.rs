@@ -22,7 +22,7 @@ pub(crate) enum ValueSource {
 
 /// Appends the canonical encoding of a value. Callers handle `Void` separately: in a binding it
 /// tests for presence, and in a message it equals nothing.
-pub(crate) fn put_canonical(out: &mut Vec<u8>, value: Value<'_>, side: ValueSource) {
+pub(crate) fn put_canonical_value(out: &mut Vec<u8>, value: Value<'_>, side: ValueSource) {
     match value {
         Value::Timestamp(seconds) => {
             let scale = match side {
@@ -31,9 +31,11 @@ pub(crate) fn put_canonical(out: &mut Vec<u8>, value: Value<'_>, side: ValueSour
             };
             put_integer(out, i128::from(seconds) * scale);
         }
-        Value::F32(number) => put_tagged(out, b'f', &f64::from(number).to_bits().to_be_bytes()),
-        Value::F64(number) => put_tagged(out, b'f', &number.to_bits().to_be_bytes()),
-        Value::LongString(bytes) | Value::Binary(bytes) => put_tagged(out, b's', bytes),
+        Value::F32(number) => {
+            put_with_type_tag(out, b'f', &f64::from(number).to_bits().to_be_bytes())
+        }
+        Value::F64(number) => put_with_type_tag(out, b'f', &number.to_bits().to_be_bytes()),
+        Value::LongString(bytes) | Value::Binary(bytes) => put_with_type_tag(out, b's', bytes),
         Value::Array(items) => put_array(out, items, 0),
         // RabbitMQ represents both an empty table and an empty array as the empty list.
         Value::Table(fields) if fields.rest().is_empty() => out.put_u8(b'A'),
@@ -51,7 +53,7 @@ pub(crate) fn put_canonical(out: &mut Vec<u8>, value: Value<'_>, side: ValueSour
 }
 
 fn put_integer(out: &mut Vec<u8>, number: i128) {
-    put_tagged(out, b'i', &number.to_be_bytes());
+    put_with_type_tag(out, b'i', &number.to_be_bytes());
 }
 
 /// Appends a value nested in an array or table, including its type.
@@ -59,12 +61,12 @@ fn put_nested_value(out: &mut Vec<u8>, value: Value<'_>, depth: usize) {
     match value {
         Value::Array(items) => put_array(out, items, depth + 1),
         Value::Table(fields) => {
-            let start = begin_length_prefixed(out, b'F');
+            let start = begin_length_prefixed_value(out, b'F');
             for (name, value) in fields.take_while(|_| depth < NESTING_MAX) {
                 out.put_short_string(name);
                 put_nested_value(out, value, depth + 1);
             }
-            end_length_prefixed(out, start);
+            end_length_prefixed_value(out, start);
         }
         Value::Bool(_)
         | Value::I8(_)
@@ -89,28 +91,28 @@ fn put_array(out: &mut Vec<u8>, items: Items<'_>, depth: usize) {
         out.put_u8(b'A');
         return;
     }
-    let start = begin_length_prefixed(out, b'A');
+    let start = begin_length_prefixed_value(out, b'A');
     for item in items.take_while(|_| depth < NESTING_MAX) {
         put_nested_value(out, item, depth + 1);
     }
-    end_length_prefixed(out, start);
+    end_length_prefixed_value(out, start);
 }
 
 /// Writes a tag and a length placeholder. Returns the offset of the content.
-fn begin_length_prefixed(out: &mut Vec<u8>, tag: u8) -> usize {
+fn begin_length_prefixed_value(out: &mut Vec<u8>, tag: u8) -> usize {
     out.put_u8(tag);
     out.put_u64(0);
     out.len()
 }
 
-fn end_length_prefixed(out: &mut [u8], start: usize) {
+fn end_length_prefixed_value(out: &mut [u8], start: usize) {
     let length = (out.len() - start) as u64;
     if let Some(room) = out.get_mut(start - 8..start) {
         room.copy_from_slice(&length.to_be_bytes());
     }
 }
 
-fn put_tagged(out: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
+fn put_with_type_tag(out: &mut Vec<u8>, tag: u8, bytes: &[u8]) {
     out.put_u8(tag);
     out.put(bytes);
 }
@@ -124,8 +126,8 @@ mod tests {
 
     fn values_match(binding: Value<'_>, message: Value<'_>) -> bool {
         let (mut left, mut right) = (Vec::new(), Vec::new());
-        put_canonical(&mut left, binding, ValueSource::Binding);
-        put_canonical(&mut right, message, ValueSource::Message);
+        put_canonical_value(&mut left, binding, ValueSource::Binding);
+        put_canonical_value(&mut right, message, ValueSource::Message);
         left == right
     }
 

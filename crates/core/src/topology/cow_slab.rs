@@ -7,12 +7,12 @@ use super::slab::Slab;
 /// A copy-on-write slab.
 #[derive(Clone, Debug)]
 pub(crate) struct CowSlab<T> {
-    blocks: Vec<Block<T>>,
+    blocks: Vec<CowBlock<T>>,
     /// Tracks which slots are in use.
     numbers: Slab<()>,
 }
 
-type Block<T> = Arc<Vec<Option<T>>>;
+type CowBlock<T> = Arc<Vec<Option<T>>>;
 
 /// Items per block. The first write to a block after a snapshot copies this many.
 const BLOCK_ITEMS: usize = if cfg!(test) { 2 } else { 32 };
@@ -83,7 +83,7 @@ impl<T: Clone> CowSlab<T> {
 
 /// A read-only view of a [`CowSlab`]'s items at one moment.
 #[derive(Clone, Debug)]
-pub(crate) struct SlabSnapshot<T>(Vec<Block<T>>);
+pub(crate) struct SlabSnapshot<T>(Vec<CowBlock<T>>);
 
 impl<T> SlabSnapshot<T> {
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {

@@ -7,7 +7,9 @@ use menzil_model::{Name, Table, Value};
 use super::weight::{check_binding_key, check_hash_arguments};
 use crate::api::{Object, Refusal};
 use crate::arguments::ErlangTerm;
-use crate::arguments::{ArgumentOwner, ReplayStart, check_extension_arguments, invalid_argument};
+use crate::arguments::{
+    ArgumentObjectKind, ReplayStart, check_extension_arguments, invalid_argument,
+};
 
 /// How many of a binding's conditions must hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,7 +67,7 @@ impl<'a> HeaderCriteria<'a> {
 /// as in ApsaraMQ.
 pub(crate) const EMPTY_MATCHES_ANY: &str = "x-empty-matches-any";
 
-pub(crate) fn empty_matches_any(exchange: &ExchangeDefinition) -> bool {
+pub(crate) fn empty_string_matches_any(exchange: &ExchangeDefinition) -> bool {
     let value = exchange.arguments.find(EMPTY_MATCHES_ANY.as_bytes());
     matches!(value, Some(Value::Bool(true)))
 }
@@ -135,7 +137,7 @@ fn check_binding_extensions(
         return Ok(());
     }
     let object = Object::Exchange(exchange.name.clone());
-    check_extension_arguments(ArgumentOwner::Binding, arguments, &object)
+    check_extension_arguments(ArgumentObjectKind::Binding, arguments, &object)
 }
 
 fn check_x_match(arguments: &Table) -> Result<(), Refusal> {

@@ -10,10 +10,10 @@ use menzil_model::fact::ExchangeDefinition;
 use menzil_model::table::Fields;
 use menzil_model::{Map, Table, Value};
 
-use super::canonical::{ValueSource, put_canonical};
+use super::canonical::{ValueSource, put_canonical_value};
 use super::carbon_copy::BCC;
-use super::criteria::{HeaderCriteria, MatchMode, empty_matches_any};
-use super::index::IndexEntry;
+use super::criteria::{HeaderCriteria, MatchMode, empty_string_matches_any};
+use super::index::BindingIndexEntry;
 use super::slab::Slab;
 use super::subset::{self, SubsetIndex};
 
@@ -23,7 +23,7 @@ pub(crate) struct HeadersIndex {
     names: Map<Box<[u8]>, HeaderConditions>,
     names_created: u64,
     conditions: Slab<Condition>,
-    all: SubsetIndex<IndexEntry>,
+    all: SubsetIndex<BindingIndexEntry>,
     empty_matches_any: bool,
 }
 
@@ -41,14 +41,14 @@ struct Condition {
     /// The number of bindings with this condition.
     uses: usize,
     /// The `any` bindings with this condition, keyed by binding slot.
-    any: Map<usize, IndexEntry>,
+    any: Map<usize, BindingIndexEntry>,
 }
 
 /// Buffers for matching, reused between calls.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HeadersMatchBuffers {
     value: Vec<u8>,
-    fields: Vec<TestedHeader>,
+    fields: Vec<HeaderToMatch>,
     satisfied: Vec<usize>,
     subsets: subset::SubsetSearchBuffers,
     /// The total number of bindings and trie nodes examined, for measuring the cost of routing.
@@ -57,7 +57,7 @@ pub(crate) struct HeadersMatchBuffers {
 
 /// A message header that at least one binding tests.
 #[derive(Clone, Copy, Debug)]
-struct TestedHeader {
+struct HeaderToMatch {
     header: u64,
     position: usize,
     present: Option<usize>,
@@ -67,13 +67,13 @@ struct TestedHeader {
 impl HeadersIndex {
     pub(crate) fn new(exchange: &ExchangeDefinition) -> Self {
         Self {
-            empty_matches_any: empty_matches_any(exchange),
+            empty_matches_any: empty_string_matches_any(exchange),
             ..Self::default()
         }
     }
 
     /// Adds a binding and returns its position in the index, which is needed to remove it.
-    pub(crate) fn insert(&mut self, arguments: &Table, end: IndexEntry) -> usize {
+    pub(crate) fn insert(&mut self, arguments: &Table, end: BindingIndexEntry) -> usize {
         let criteria = HeaderCriteria::from_arguments(arguments, self.empty_matches_any);
         let mut set = Vec::new();
         for (name, value) in criteria.conditions() {
@@ -101,9 +101,9 @@ impl HeadersIndex {
         arguments: &Table,
         binding: usize,
         position: usize,
-    ) -> Option<IndexEntry> {
+    ) -> Option<BindingIndexEntry> {
         let criteria = HeaderCriteria::from_arguments(arguments, self.empty_matches_any);
-        let set = self.condition_set(&criteria);
+        let set = self.condition_ids_of_binding(&criteria);
         let moved = match criteria.mode {
             MatchMode::All => self.all.remove(&set, position),
             MatchMode::Any => None,
@@ -152,7 +152,7 @@ impl HeadersIndex {
     }
 
     /// Returns the condition numbers of an existing binding, in ascending order.
-    fn condition_set(&self, criteria: &HeaderCriteria<'_>) -> Vec<usize> {
+    fn condition_ids_of_binding(&self, criteria: &HeaderCriteria<'_>) -> Vec<usize> {
         let mut set: Vec<usize> = criteria
             .conditions()
             .filter_map(|(name, value)| self.find_condition(name, value))
@@ -188,7 +188,7 @@ impl HeadersIndex {
         &self,
         headers: Fields<'_>,
         scratch: &mut HeadersMatchBuffers,
-        mut found: impl FnMut(IndexEntry),
+        mut found: impl FnMut(BindingIndexEntry),
     ) {
         self.find_satisfied_conditions(headers, scratch);
         for number in &scratch.satisfied {
@@ -225,10 +225,10 @@ impl HeadersIndex {
             let equal = if header.values.is_empty() || matches!(value, Value::Void) {
                 None
             } else {
-                put_canonical(canonical, value, ValueSource::Message);
+                put_canonical_value(canonical, value, ValueSource::Message);
                 header.values.get(canonical.as_slice()).copied()
             };
-            fields.push(TestedHeader {
+            fields.push(HeaderToMatch {
                 header: header.number,
                 position,
                 present: header.present,
@@ -244,9 +244,14 @@ impl HeadersIndex {
     }
 
     /// Whether the binding is indexed at the expected position.
-    pub(crate) fn contains(&self, arguments: &Table, end: IndexEntry, position: usize) -> bool {
+    pub(crate) fn contains(
+        &self,
+        arguments: &Table,
+        end: BindingIndexEntry,
+        position: usize,
+    ) -> bool {
         let criteria = HeaderCriteria::from_arguments(arguments, self.empty_matches_any);
-        let set = self.condition_set(&criteria);
+        let set = self.condition_ids_of_binding(&criteria);
         match criteria.mode {
             MatchMode::All => self.all.get(&set, position) == Some(end),
             MatchMode::Any => set.iter().all(|number| {
@@ -265,7 +270,7 @@ impl HeadersIndex {
         let mut any = 0;
         for arguments in bindings {
             let criteria = HeaderCriteria::from_arguments(arguments, self.empty_matches_any);
-            let set = self.condition_set(&criteria);
+            let set = self.condition_ids_of_binding(&criteria);
             match criteria.mode {
                 MatchMode::All => all += 1,
                 MatchMode::Any => any += set.len(),
@@ -296,6 +301,6 @@ fn required_value(value: Value<'_>) -> Option<Box<[u8]>> {
         return None;
     }
     let mut canonical = Vec::new();
-    put_canonical(&mut canonical, value, ValueSource::Binding);
+    put_canonical_value(&mut canonical, value, ValueSource::Binding);
     Some(canonical.into_boxed_slice())
 }

@@ -13,7 +13,7 @@ use super::trie::{self, TopicSyntax, Trie};
 
 /// A binding's entry in an index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct IndexEntry {
+pub(crate) struct BindingIndexEntry {
     /// The binding's slot in the topology's table of bindings.
     pub(crate) binding: usize,
     /// The slot of the destination queue or exchange in the topology's table of nodes.
@@ -29,11 +29,11 @@ pub(crate) enum BindingIndex {
     /// The default exchange, which has no bindings and routes to queues by name.
     Default,
     /// Indexed by binding key.
-    Direct(Map<Name, DenseList<IndexEntry>>),
+    Direct(Map<Name, DenseList<BindingIndexEntry>>),
     /// A plain list, because every binding matches.
-    Fanout(DenseList<IndexEntry>),
+    Fanout(DenseList<BindingIndexEntry>),
     /// Indexed by topic pattern.
-    Topic(Trie<DenseList<IndexEntry>>),
+    Topic(Trie<DenseList<BindingIndexEntry>>),
     /// Indexed by header conditions.
     Headers(HeadersIndex),
     /// Hash and random exchanges, which choose one destination.
@@ -52,7 +52,7 @@ impl<'a> DestinationFilter<'a> {
     pub(crate) const EVERYTHING: Self = Self { nodes: None };
 
     /// Accepts only destinations that are currently declared.
-    pub(crate) fn declared_only(points: &'a Slab<TopologyNode>) -> Self {
+    pub(crate) fn declared_destinations_only(points: &'a Slab<TopologyNode>) -> Self {
         Self {
             nodes: Some(points),
         }
@@ -63,7 +63,7 @@ impl<'a> DestinationFilter<'a> {
     }
 
     #[inline]
-    pub(crate) fn accepts(self, point: usize) -> bool {
+    pub(crate) fn accepts_destination(self, point: usize) -> bool {
         self.nodes
             .is_none_or(|points| points.get(point).is_some_and(TopologyNode::is_declared))
     }
@@ -72,7 +72,7 @@ impl<'a> DestinationFilter<'a> {
 /// Buffers for matching, reused between calls.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BindingMatchBuffers {
-    pub(crate) trie: trie::Scratch,
+    pub(crate) trie: trie::TrieMatchBuffers,
     pub(crate) headers: headers::HeadersMatchBuffers,
     pub(crate) single: single::SelectionState,
 }
@@ -125,7 +125,7 @@ impl BindingIndex {
     pub(crate) fn insert(
         &mut self,
         binding: &Binding,
-        end: IndexEntry,
+        end: BindingIndexEntry,
         (name, age): (&Name, u64),
     ) -> usize {
         match self {
@@ -133,7 +133,7 @@ impl BindingIndex {
             Self::Direct(keys) => keys.entry(binding.key.clone()).or_default().push(end),
             Self::Fanout(ends) => ends.push(end),
             Self::Topic(trie) => trie
-                .entry(binding.key.as_bytes())
+                .get_or_insert_default(binding.key.as_bytes())
                 .map(|ends| ends.push(end))
                 .unwrap_or_default(),
             Self::Headers(headers) => headers.insert(&binding.arguments, end),
@@ -148,9 +148,9 @@ impl BindingIndex {
     pub(crate) fn remove(
         &mut self,
         binding: &Binding,
-        end: IndexEntry,
+        end: BindingIndexEntry,
         position: usize,
-    ) -> Option<IndexEntry> {
+    ) -> Option<BindingIndexEntry> {
         match self {
             Self::Default => None,
             Self::Direct(keys) => {
@@ -187,10 +187,10 @@ impl BindingIndex {
         properties: &Properties<'_>,
         living: DestinationFilter<'_>,
         scratch: &mut BindingMatchBuffers,
-        mut found: impl FnMut(IndexEntry),
+        mut found: impl FnMut(BindingIndexEntry),
     ) {
-        let mut found = |end: IndexEntry| {
-            if living.accepts(end.node) {
+        let mut found = |end: BindingIndexEntry| {
+            if living.accepts_destination(end.node) {
                 found(end);
             }
         };
@@ -224,8 +224,8 @@ impl BindingIndex {
     }
 
     /// Panics unless the index holds exactly the given bindings, each at its recorded position.
-    pub(crate) fn check_invariants(&self, bindings: &[(&Binding, IndexEntry, usize)]) {
-        let count_entries = |ends: &DenseList<IndexEntry>| {
+    pub(crate) fn check_invariants(&self, bindings: &[(&Binding, BindingIndexEntry, usize)]) {
+        let count_entries = |ends: &DenseList<BindingIndexEntry>| {
             assert!(!ends.is_empty(), "a key without bindings is forgotten");
             ends.len()
         };
@@ -255,8 +255,8 @@ impl BindingIndex {
         }
     }
 
-    fn contains(&self, binding: &Binding, end: IndexEntry, position: usize) -> bool {
-        let is_at_position = |ends: &DenseList<IndexEntry>| ends.get(position) == Some(end);
+    fn contains(&self, binding: &Binding, end: BindingIndexEntry, position: usize) -> bool {
+        let is_at_position = |ends: &DenseList<BindingIndexEntry>| ends.get(position) == Some(end);
         match self {
             Self::Default => true,
             Self::Direct(keys) => keys.get(&binding.key).is_some_and(is_at_position),

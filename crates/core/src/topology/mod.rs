@@ -38,16 +38,16 @@ mod weight;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use canonical::{ValueSource, put_canonical};
+pub(crate) use canonical::{ValueSource, put_canonical_value};
 pub use carbon_copy::{RoutingKeys, strip_bcc};
 pub(crate) use criteria::EMPTY_MATCHES_ANY;
 pub use criteria::{check_binding, check_exchange};
-pub(crate) use node::is_broker_only;
-pub(crate) use taps::{IngestRouteIndex, add_missing_backlogs};
-pub(crate) use trie::{Scratch as TrieScratch, TopicSyntax, Trie};
+pub(crate) use node::only_broker_may_publish;
+pub(crate) use taps::{IngestRouteIndex, add_missing_ingest_queues};
+pub(crate) use trie::{TopicSyntax, Trie, TrieMatchBuffers as TrieScratch};
 pub(crate) use view::ExchangeSlot;
 pub use view::{BindingView, Bindings, ExchangeView, VIEW_PAGE_SLOTS};
-pub(crate) use walk::IsLocal;
+pub(crate) use walk::HasLocalConsumer;
 pub use walk::{RouteDependency, Routed, Targets};
 
 use bytes::Bytes;
@@ -58,7 +58,7 @@ use menzil_model::{ExchangeId, Map, Name, QueueId, Table};
 
 use self::binding_slots::BindingSlots;
 use self::cow_slab::{CowSlab, SlabSnapshot};
-use self::index::{IndexEntry, binding_order_matters};
+use self::index::{BindingIndexEntry, binding_order_matters};
 use self::node::{Exchange, NodeRole, TopologyNode};
 use self::removal::PendingCleanup;
 use self::slab::Slab;
@@ -89,7 +89,7 @@ pub(crate) struct BindingsSnapshot(SlabSnapshot<BindingRecord>);
 impl BindingsSnapshot {
     /// Returns the bindings from `sources` to destinations accepted by `is_wanted`, each with its
     /// position in the order of restoring (see [`Topology::ranked_bindings_from`]).
-    pub(crate) fn bindings_between<'a>(
+    pub(crate) fn bindings_between_objects<'a>(
         &'a self,
         sources: &'a Map<ExchangeId, &ExchangeDefinition>,
         is_wanted: impl Fn(&Destination) -> bool + 'a,
@@ -127,8 +127,8 @@ struct BindingRecord {
 
 impl BindingRecord {
     /// Returns the index entry for this binding, given its slot.
-    fn index_entry(&self, number: usize) -> IndexEntry {
-        IndexEntry {
+    fn index_entry(&self, number: usize) -> BindingIndexEntry {
+        BindingIndexEntry {
             binding: number,
             node: self.target,
             destination: self.binding.destination,
@@ -190,7 +190,7 @@ impl Topology {
 
     /// Whether an exchange retains the messages that it routes.
     pub(crate) fn retains_messages(&self, id: ExchangeId) -> bool {
-        let point = self.node(Destination::Exchange(id));
+        let point = self.find_node(Destination::Exchange(id));
         let exchange = point.and_then(TopologyNode::exchange);
         exchange.is_some_and(|exchange| exchange.store.is_some())
     }
@@ -203,13 +203,13 @@ impl Topology {
 
     /// Looks up an exchange by id.
     pub fn exchange_by_id(&self, id: ExchangeId) -> Option<&ExchangeDefinition> {
-        let point = self.node(Destination::Exchange(id))?;
+        let point = self.find_node(Destination::Exchange(id))?;
         point.exchange().map(|exchange| &exchange.definition)
     }
 
     /// Returns the name of the alternate exchange, as set by an argument or a policy.
     pub fn alternate_of(&self, id: ExchangeId) -> Option<&Name> {
-        let point = self.node(Destination::Exchange(id))?;
+        let point = self.find_node(Destination::Exchange(id))?;
         point.exchange()?.alternate.as_ref()
     }
 
@@ -302,7 +302,7 @@ impl Topology {
         {
             record.incoming = point.incoming.push(number);
         }
-        self.activate_binding(number);
+        self.index_binding_if_declared(number);
         true
     }
 
@@ -330,19 +330,22 @@ impl Topology {
 
     /// Returns the number of bindings from the exchange.
     pub fn count_from(&self, id: ExchangeId) -> usize {
-        self.node(Destination::Exchange(id))
-            .map_or(0, TopologyNode::outgoing_count)
+        self.find_node(Destination::Exchange(id))
+            .map_or(0, TopologyNode::outgoing_binding_count)
     }
 
     /// Whether the exchange could route or retain any message.
     pub(crate) fn can_route(&self, id: ExchangeId) -> bool {
-        self.node(Destination::Exchange(id)).is_some_and(|point| {
-            let exchange = point.exchange();
-            point.outgoing_count() > 0
-                || exchange.is_some_and(|one| {
-                    one.alternate.is_some() || one.store.is_some() || self.taps.has_rules_for(one)
-                })
-        })
+        self.find_node(Destination::Exchange(id))
+            .is_some_and(|point| {
+                let exchange = point.exchange();
+                point.outgoing_binding_count() > 0
+                    || exchange.is_some_and(|one| {
+                        one.alternate.is_some()
+                            || one.store.is_some()
+                            || self.taps.has_rules_for_exchange(one)
+                    })
+            })
     }
 
     /// Returns the total size of all binding arguments.
@@ -358,14 +361,14 @@ impl Topology {
     /// Returns the bindings from the exchange, each with a rank. For hash and random exchanges, the
     /// rank is the creation order, in which the bindings must be restored. Otherwise it is 0.
     pub fn ranked_bindings_from(&self, id: ExchangeId) -> impl Iterator<Item = (u64, &Binding)> {
-        let point = self.node(Destination::Exchange(id));
+        let point = self.find_node(Destination::Exchange(id));
         let exchange = point.and_then(TopologyNode::exchange);
         let is_ordered =
             exchange.is_some_and(|exchange| binding_order_matters(&exchange.definition));
         let numbers = point.into_iter().flat_map(|point| point.outgoing.iter());
         numbers.filter_map(move |number| {
             let record = self.bindings.get(number)?;
-            self.binding(number)?;
+            self.binding_at_slot(number)?;
             Some((
                 if is_ordered { record.creation_order } else { 0 },
                 &record.binding,
@@ -385,20 +388,20 @@ impl Topology {
 
     /// Returns the bindings to a queue or exchange.
     pub fn bindings_to(&self, destination: Destination) -> impl Iterator<Item = &Binding> {
-        let point = self.node(destination);
+        let point = self.find_node(destination);
         let numbers = point.into_iter().flat_map(|point| point.incoming.iter());
-        numbers.filter_map(|number| self.binding(number))
+        numbers.filter_map(|number| self.binding_at_slot(number))
     }
 
     /// Returns the binding in a slot, unless its source or destination is deleted.
-    fn binding(&self, number: usize) -> Option<&Binding> {
+    fn binding_at_slot(&self, number: usize) -> Option<&Binding> {
         let record = self.bindings.get(number)?;
         (!self.is_binding_dead(number)).then_some(&record.binding)
     }
 
     /// Adds a binding to its exchange's routing index if both its source and its destination are
     /// declared.
-    fn activate_binding(&mut self, number: usize) {
+    fn index_binding_if_declared(&mut self, number: usize) {
         let Some(record) = self.bindings.get_mut(number) else {
             return;
         };
@@ -425,7 +428,7 @@ impl Topology {
 
 /// Nodes of the routing graph, which are queues and exchanges.
 impl Topology {
-    fn node(&self, destination: Destination) -> Option<&TopologyNode> {
+    fn find_node(&self, destination: Destination) -> Option<&TopologyNode> {
         self.nodes.get(*self.node_slots.get(&destination)?)
     }
 
@@ -451,7 +454,7 @@ impl Topology {
         point.role = role;
         self.generation += 1;
         for binding in self.binding_slots_of_node(number) {
-            self.activate_binding(binding);
+            self.index_binding_if_declared(binding);
         }
         true
     }

@@ -46,12 +46,12 @@ pub(crate) struct Exchange {
     /// The internal queue that holds the exchange's delayed messages.
     pub(crate) delays: Option<QueueId>,
     pub(crate) publishes: Publishes,
-    /// Whether only the broker publishes to this exchange. See [`is_broker_only`].
+    /// Whether only the broker publishes to this exchange. See [`only_broker_may_publish`].
     pub(crate) is_broker_only: bool,
 }
 
 /// Whether only the broker publishes to the named exchange, as for the event and trace exchanges.
-pub(crate) fn is_broker_only(exchange: &Name) -> bool {
+pub(crate) fn only_broker_may_publish(exchange: &Name) -> bool {
     exchange.as_bytes().starts_with(b"amq.rabbitmq.")
 }
 
@@ -78,7 +78,7 @@ impl TopologyNode {
     }
 
     /// Returns the number of outgoing bindings whose destination is not deleted.
-    pub(crate) fn outgoing_count(&self) -> usize {
+    pub(crate) fn outgoing_binding_count(&self) -> usize {
         self.outgoing.len() - self.dead_outgoing
     }
 
@@ -113,7 +113,7 @@ impl TopologyNode {
 
 impl Exchange {
     /// Whether this is an `x-recent-history` exchange.
-    pub(crate) fn is_recent_history(&self) -> bool {
+    pub(crate) fn is_recent_history_exchange(&self) -> bool {
         self.definition.kind == ExchangeKind::RecentHistory
     }
 
@@ -124,7 +124,7 @@ impl Exchange {
         let delays =
             (definition.delays()).then(|| QueueId::store_of(definition.id, StorePurpose::Delay));
         let mut exchange = Self {
-            is_broker_only: is_broker_only(&definition.name),
+            is_broker_only: only_broker_may_publish(&definition.name),
             definition,
             publishes: Publishes::default(),
             index,

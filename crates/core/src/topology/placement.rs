@@ -113,7 +113,7 @@ impl WeightedDestinations {
                 weight: *weight,
                 has_other_weights: self.by_weight.len() > 1,
             };
-            if best.is_none_or(|best| draw.beats(&best, &names)) {
+            if best.is_none_or(|best| draw.scores_higher_than(&best, &names)) {
                 best = Some(draw);
             }
         }
@@ -134,7 +134,7 @@ struct RendezvousScore {
 impl RendezvousScore {
     /// Whether this destination scores higher than `other`. The lower `distance` per unit of weight
     /// wins, so a destination of weight w wins as often as the best of w of weight 1 would.
-    fn beats(&self, other: &Self, names: impl Fn(usize, usize) -> Ordering) -> bool {
+    fn scores_higher_than(&self, other: &Self, names: impl Fn(usize, usize) -> Ordering) -> bool {
         if !self.has_other_weights {
             return true;
         }

@@ -11,7 +11,7 @@ impl SplitMix {
     }
 
     /// Returns a uniformly distributed number below `count`, or 0 if `count` is 0.
-    pub(crate) fn next_below(&mut self, count: usize) -> usize {
+    pub(crate) fn next_random_below(&mut self, count: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -30,21 +30,23 @@ mod tests {
         let mut chance = SplitMix::from_seed(7);
         let mut counts = [0_u32; 5];
         for _ in 0..50_000 {
-            counts[chance.next_below(5)] += 1;
+            counts[chance.next_random_below(5)] += 1;
         }
         assert!(
             counts.iter().all(|count| (9_600..10_400).contains(count)),
             "{counts:?}"
         );
-        assert_eq!(chance.next_below(0), 0);
-        assert_eq!(chance.next_below(1), 0);
+        assert_eq!(chance.next_random_below(0), 0);
+        assert_eq!(chance.next_random_below(1), 0);
     }
 
     #[test]
     fn the_same_seed_gives_the_same_sequence() {
         let numbers = |seed| {
             let mut chance = SplitMix::from_seed(seed);
-            (0..20).map(|_| chance.next_below(1000)).collect::<Vec<_>>()
+            (0..20)
+                .map(|_| chance.next_random_below(1000))
+                .collect::<Vec<_>>()
         };
         assert_eq!(numbers(3), numbers(3));
         assert_ne!(numbers(3), numbers(4));

@@ -13,8 +13,8 @@ use super::Topology;
 use super::index::DestinationFilter;
 use super::node::{NodeRole, TopologyNode};
 
-/// How much one cleanup step may free, in units of [`binding_cleanup_cost`]. It is small in tests, so that they
-/// exercise partly finished cleanups.
+/// How much one cleanup step may free, in units of [`binding_cleanup_cost`]. It is small in tests,
+/// so that they exercise partly finished cleanups.
 const CLEANUP_STEP_BUDGET: usize = if cfg!(test) { 3 } else { 500 };
 
 /// Returns the cost of freeing a binding, in units of about 1.5 microseconds. Long patterns and
@@ -24,7 +24,8 @@ fn binding_cleanup_cost(binding: &Binding) -> usize {
     1 + (key.len() + arguments.len()) / BYTES_PER_COST_UNIT
 }
 
-/// How much is freed immediately when a queue or exchange is deleted, in units of [`binding_cleanup_cost`].
+/// How much is freed immediately when a queue or exchange is deleted, in units of
+/// [`binding_cleanup_cost`].
 const DELETE_BUDGET: usize = if cfg!(test) { 2 } else { 16 };
 
 /// The bytes of key or arguments that cost about as much to free as an empty binding.
@@ -74,7 +75,7 @@ impl Topology {
     /// Returns the filter that excludes deleted destinations.
     pub(super) fn destination_filter(&self) -> DestinationFilter<'_> {
         if self.has_pending_cleanup() {
-            DestinationFilter::declared_only(&self.nodes)
+            DestinationFilter::declared_destinations_only(&self.nodes)
         } else {
             DestinationFilter::EVERYTHING
         }
@@ -97,7 +98,7 @@ impl Topology {
         };
         self.generation += 1;
         point.is_deleted = true;
-        self.removal.dead_bindings += point.outgoing_count();
+        self.removal.dead_bindings += point.outgoing_binding_count();
         let (names, name) = match &point.role {
             NodeRole::Undeclared => (None, None),
             NodeRole::Queue(name) => (Some(&mut self.queue_names), Some(name)),
@@ -112,7 +113,7 @@ impl Topology {
         {
             names.remove(name);
         }
-        self.count_incoming_as_dead(number);
+        self.count_incoming_dead_bindings(number);
         self.removal.deleted_nodes.push_back(number);
         // The budget is small, because one command may delete any number of queues and exchanges.
         // One with few bindings is still freed at once.
@@ -121,7 +122,7 @@ impl Topology {
 
     /// Counts the bindings to a deleted queue or exchange as dead: they no longer route, and await
     /// cleanup.
-    fn count_incoming_as_dead(&mut self, number: usize) {
+    fn count_incoming_dead_bindings(&mut self, number: usize) {
         let Some(point) = self.nodes.get(number) else {
             return;
         };

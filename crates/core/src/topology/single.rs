@@ -12,18 +12,18 @@ use menzil_model::wire::Writer as _;
 use menzil_model::{Map, Name, Properties, Table, Value};
 use smallvec::SmallVec;
 
-use super::canonical::{ValueSource, put_canonical};
+use super::canonical::{ValueSource, put_canonical_value};
 use super::carbon_copy::RoutingKeys;
 use super::explain::{Choice, ChosenBy};
-use super::index::{DestinationFilter, IndexEntry};
+use super::index::{BindingIndexEntry, DestinationFilter};
 use super::placement::{
     HashDestinationKind, MISSING_VALUE_HASH, WeightedDestination, WeightedDestinations,
     hash_of_destination, hash_of_key, hash_of_keys,
 };
 use super::random::SplitMix;
 use super::slab::Slab;
-use super::walk::IsLocal;
-use super::weight::{HashProperty, HashSource, parse_weight, weight_max};
+use super::walk::HasLocalConsumer;
+use super::weight::{HashProperty, HashSource, max_binding_weight, parse_weight};
 
 /// How the destination is selected.
 #[derive(Clone, Debug)]
@@ -54,7 +54,7 @@ pub(crate) struct SingleDestinationIndex {
 /// A queue or exchange that is bound to the hash or random exchange.
 #[derive(Clone, Debug)]
 struct BoundDestination {
-    end: IndexEntry,
+    end: BindingIndexEntry,
     kind: HashDestinationKind,
     name: Name,
     /// The bindings to this destination, oldest first.
@@ -89,7 +89,7 @@ impl SingleDestinationIndex {
     pub(crate) fn for_consistent_hash(arguments: &Table) -> Self {
         Self::new(SelectionRule::Consistent {
             on: HashSource::from_arguments(arguments),
-            weight_max: weight_max(arguments),
+            weight_max: max_binding_weight(arguments),
         })
     }
 
@@ -114,7 +114,13 @@ impl SingleDestinationIndex {
     }
 
     /// Adds a binding, given its destination's name and its creation order.
-    pub(crate) fn insert(&mut self, binding: &Binding, end: IndexEntry, name: &Name, age: u64) {
+    pub(crate) fn insert(
+        &mut self,
+        binding: &Binding,
+        end: BindingIndexEntry,
+        name: &Name,
+        age: u64,
+    ) {
         let Some(weight) = self.weight_of(binding) else {
             return;
         };
@@ -150,7 +156,7 @@ impl SingleDestinationIndex {
         }
     }
 
-    fn add_destination(&mut self, end: IndexEntry, name: &Name) -> usize {
+    fn add_destination(&mut self, end: BindingIndexEntry, name: &Name) -> usize {
         let kind = match end.destination {
             Destination::Queue(_) => HashDestinationKind::Queue,
             Destination::Exchange(_) => HashDestinationKind::Exchange,
@@ -180,7 +186,7 @@ impl SingleDestinationIndex {
     fn compare_by_name(&self, left: usize, right: usize) -> Ordering {
         let key = |number| {
             let member = self.members.get(number)?;
-            let IndexEntry {
+            let BindingIndexEntry {
                 destination,
                 node: point,
                 ..
@@ -253,13 +259,14 @@ impl SingleDestinationIndex {
         properties: &Properties<'_>,
         living: DestinationFilter<'_>,
         scratch: &mut SelectionState,
-    ) -> Option<IndexEntry> {
+    ) -> Option<BindingIndexEntry> {
         let number = match &self.rule {
             SelectionRule::Consistent { on, .. } => {
                 let key = hash_of_message(on, keys, properties, scratch);
                 let there = |number| {
                     living.accepts_all()
-                        || (self.members.get(number)).is_some_and(|m| living.accepts(m.end.node))
+                        || (self.members.get(number))
+                            .is_some_and(|m| living.accepts_destination(m.end.node))
                 };
                 self.placement
                     .select_destination(key, there, |left, right| {
@@ -268,21 +275,21 @@ impl SingleDestinationIndex {
             }
             SelectionRule::Modulus => {
                 let hash = hash_of_keys(keys.iter());
-                self.select_by_position(living, scratch, |count, _| {
+                self.select_destination_by_position(living, scratch, |count, _| {
                     let count = u64::try_from(count).ok()?;
                     usize::try_from(hash.checked_rem(count)?).ok()
                 })?
             }
             SelectionRule::Random => {
-                self.select_by_position(living, scratch, |count, scratch| {
+                self.select_destination_by_position(living, scratch, |count, scratch| {
                     scratch.used_random |= count > 1;
-                    Some(scratch.rng.next_below(count))
+                    Some(scratch.rng.next_random_below(count))
                 })?
             }
         };
         let member = self.members.get(number)?;
         let binding = member.bindings.first()?.number;
-        Some(IndexEntry {
+        Some(BindingIndexEntry {
             binding,
             ..member.end
         })
@@ -292,27 +299,27 @@ impl SingleDestinationIndex {
     /// `None` if there is none.
     pub(crate) fn choose_local_queue(
         &self,
-        is_local: IsLocal<'_>,
+        is_local: HasLocalConsumer<'_>,
         living: DestinationFilter<'_>,
         scratch: &mut SelectionState,
-    ) -> Option<IndexEntry> {
+    ) -> Option<BindingIndexEntry> {
         // The route must not be cached: it depends on the publisher and on the consumers.
         scratch.used_random |= self.order.len() > 1;
         let is_candidate =
             |number: &usize| {
                 self.members.get(*number).is_some_and(|BoundDestination { end, .. }| {
-                living.accepts(end.node)
+                living.accepts_destination(end.node)
                     && matches!(end.destination, Destination::Queue(queue) if is_local(queue))
             })
             };
         scratch.candidates.clear();
         (scratch.candidates).extend(self.order.iter().copied().filter(is_candidate));
-        let position = scratch.rng.next_below(scratch.candidates.len());
+        let position = scratch.rng.next_random_below(scratch.candidates.len());
         Some(self.members.get(*scratch.candidates.get(position)?)?.end)
     }
 
     /// Describes how a message's destination is chosen.
-    pub(crate) fn describe_choice(&self, properties: &Properties<'_>) -> Choice {
+    pub(crate) fn describe_destination_choice(&self, properties: &Properties<'_>) -> Choice {
         let by = match &self.rule {
             SelectionRule::Consistent { on, .. } => match on {
                 HashSource::RoutingKey => ChosenBy::RoutingKey,
@@ -345,20 +352,22 @@ impl SingleDestinationIndex {
     pub(crate) fn live_destinations<'a>(
         &'a self,
         living: DestinationFilter<'a>,
-    ) -> impl Iterator<Item = IndexEntry> + 'a {
+    ) -> impl Iterator<Item = BindingIndexEntry> + 'a {
         let members = self.members.iter().map(|(_, member)| member);
         members.filter_map(move |member| {
             let binding = member.bindings.first()?.number;
-            living.accepts(member.end.node).then_some(IndexEntry {
-                binding,
-                ..member.end
-            })
+            living
+                .accepts_destination(member.end.node)
+                .then_some(BindingIndexEntry {
+                    binding,
+                    ..member.end
+                })
         })
     }
 
     /// Calls `choose` with the number of destinations that are not deleted, and returns the slot of
     /// the one at the position that it picks.
-    fn select_by_position(
+    fn select_destination_by_position(
         &self,
         living: DestinationFilter<'_>,
         scratch: &mut SelectionState,
@@ -373,7 +382,7 @@ impl SingleDestinationIndex {
         there.clear();
         there.extend(members.filter(|number| {
             let member = self.members.get(*number);
-            member.is_some_and(|member| living.accepts(member.end.node))
+            member.is_some_and(|member| living.accepts_destination(member.end.node))
         }));
         let position = choose(there.len(), scratch);
         let number = position.and_then(|position| there.get(position).copied());
@@ -381,7 +390,7 @@ impl SingleDestinationIndex {
         number
     }
 
-    pub(crate) fn contains(&self, binding: &Binding, end: IndexEntry) -> bool {
+    pub(crate) fn contains(&self, binding: &Binding, end: BindingIndexEntry) -> bool {
         let at = self.member_slots.get(&end.node);
         let member = at.and_then(|at| self.members.get(*at));
         let is_listed = member.is_some_and(|member| {
@@ -458,7 +467,7 @@ fn hash_of_header(fields: Fields<'_>, name: &[u8], canonical: &mut Vec<u8>) -> u
             canonical.clear();
             // The prefix distinguishes the value from a string that looks like its encoding.
             canonical.put_u8(0);
-            put_canonical(canonical, value, ValueSource::Message);
+            put_canonical_value(canonical, value, ValueSource::Message);
             hash_of_key(canonical)
         }
     }

@@ -17,10 +17,10 @@ use super::{TopicSyntax, Topology, Trie, TrieScratch};
 pub(crate) struct IngestRouteIndex(Map<Name, Trie<Vec<QueueId>>>);
 
 impl IngestRouteIndex {
-    pub(crate) fn add(&mut self, exchange: &Name, binding_key: &Name, backlog: QueueId) {
+    pub(crate) fn add_rule(&mut self, exchange: &Name, binding_key: &Name, backlog: QueueId) {
         let keys = self.0.entry(exchange.clone());
         let keys = keys.or_insert_with(|| Trie::new(TopicSyntax::AMQP));
-        if let Some(backlogs) = keys.entry(binding_key.as_bytes()) {
+        if let Some(backlogs) = keys.get_or_insert_default(binding_key.as_bytes()) {
             backlogs.push(backlog);
         }
     }
@@ -30,13 +30,13 @@ impl IngestRouteIndex {
         self.0.is_empty()
     }
 
-    pub(super) fn has_rules_for(&self, exchange: &Exchange) -> bool {
+    pub(super) fn has_rules_for_exchange(&self, exchange: &Exchange) -> bool {
         self.0.contains_key(&exchange.definition.name)
     }
 
     /// Adds to `queues`, without duplicates, the database ingest queue of every rule on `exchange`
     /// that matches `keys`.
-    pub(super) fn collect_matching_backlogs(
+    pub(super) fn collect_matching_ingest_queues(
         &self,
         exchange: &Exchange,
         keys: &RoutingKeys<'_>,
@@ -46,7 +46,7 @@ impl IngestRouteIndex {
         let Some(rules) = self.0.get(&exchange.definition.name) else {
             return;
         };
-        let mut add = |backlogs: &Vec<QueueId>| add_missing_backlogs(queues, backlogs);
+        let mut add = |backlogs: &Vec<QueueId>| add_missing_ingest_queues(queues, backlogs);
         match exchange.index {
             BindingIndex::Default | BindingIndex::Direct(_) | BindingIndex::Topic(_) => {
                 for key in keys.iter() {
@@ -67,7 +67,7 @@ impl Topology {
     /// MQTT topics.
     pub(crate) fn add_ingest_rules(&mut self, bindings: &[(Name, Name)], backlog: QueueId) {
         for (exchange, binding_key) in bindings {
-            self.taps.add(exchange, binding_key, backlog);
+            self.taps.add_rule(exchange, binding_key, backlog);
         }
         self.invalidate_routes();
     }
@@ -80,7 +80,7 @@ impl Topology {
 }
 
 /// Appends each database ingest queue to `queues`, unless it is already there.
-pub(crate) fn add_missing_backlogs(queues: &mut Vec<QueueId>, backlogs: &[QueueId]) {
+pub(crate) fn add_missing_ingest_queues(queues: &mut Vec<QueueId>, backlogs: &[QueueId]) {
     for backlog in backlogs {
         if !queues.contains(backlog) {
             queues.push(*backlog);

@@ -33,7 +33,7 @@ impl TopicSyntax {
 
     /// The words of a key or pattern. An empty one has no words; otherwise there is one word
     /// more than separators, and words may be empty.
-    fn words<'a>(&self, text: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+    fn split_words<'a>(&self, text: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
         let separator = self.separator;
         text.split(move |byte| *byte == separator)
             .skip(usize::from(text.is_empty()))
@@ -76,7 +76,7 @@ impl<V> Node<V> {
 
 /// Buffers for matching, reused between calls.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Scratch {
+pub(crate) struct TrieMatchBuffers {
     here: Vec<usize>,
     next: Vec<usize>,
     /// The multi-word wildcard nodes that are already in `next`, to avoid duplicates. Other nodes
@@ -98,10 +98,10 @@ impl<V: Default> Trie<V> {
     }
 
     /// Returns the value of a pattern, inserting a default if needed.
-    pub(crate) fn entry(&mut self, pattern: &[u8]) -> Option<&mut V> {
+    pub(crate) fn get_or_insert_default(&mut self, pattern: &[u8]) -> Option<&mut V> {
         let syntax = self.syntax;
         let mut here = self.root;
-        for word in syntax.words(pattern) {
+        for word in syntax.split_words(pattern) {
             here = match self.child(here, word) {
                 Some(child) => child,
                 None => self.add_child(here, word)?,
@@ -126,7 +126,7 @@ impl<V: Default> Trie<V> {
     pub(crate) fn remove(&mut self, pattern: &[u8]) -> Option<V> {
         let mut path = Vec::new();
         let mut here = self.root;
-        for word in self.syntax.words(pattern) {
+        for word in self.syntax.split_words(pattern) {
             path.push((here, word));
             here = self.child(here, word)?;
         }
@@ -143,7 +143,7 @@ impl<V: Default> Trie<V> {
 
     fn find_node(&self, pattern: &[u8]) -> Option<usize> {
         self.syntax
-            .words(pattern)
+            .split_words(pattern)
             .try_fold(self.root, |here, word| self.child(here, word))
     }
 
@@ -189,31 +189,31 @@ impl<V: Default> Trie<V> {
     pub(crate) fn matches<'a>(
         &'a self,
         key: &[u8],
-        scratch: &mut Scratch,
+        scratch: &mut TrieMatchBuffers,
         found: impl FnMut(&'a V),
     ) {
         scratch.next.clear();
         scratch.marks.clear();
         self.add_reachable_node(self.root, scratch);
-        for word in self.syntax.words(key) {
+        for word in self.syntax.split_words(key) {
             if scratch.next.is_empty() {
                 return;
             }
-            self.advance_by_word(word, scratch);
+            self.advance_match_by_word(word, scratch);
         }
         self.report_matches(scratch, found);
     }
 
     /// As [`Trie::matches`], except that no wildcard may match the key's first word.
-    pub(crate) fn matches_literal_first<'a>(
+    pub(crate) fn matches_no_leading_wildcard<'a>(
         &'a self,
         key: &[u8],
-        scratch: &mut Scratch,
+        scratch: &mut TrieMatchBuffers,
         found: impl FnMut(&'a V),
     ) {
         scratch.next.clear();
         scratch.marks.clear();
-        let mut words = self.syntax.words(key);
+        let mut words = self.syntax.split_words(key);
         let root = self.nodes.get(self.root);
         let first = words.next().zip(root);
         if let Some(child) = first.and_then(|(word, root)| root.words.get(word)) {
@@ -224,12 +224,12 @@ impl<V: Default> Trie<V> {
             if scratch.next.is_empty() {
                 return;
             }
-            self.advance_by_word(word, scratch);
+            self.advance_match_by_word(word, scratch);
         }
         self.report_matches(scratch, found);
     }
 
-    fn report_matches<'a>(&'a self, scratch: &Scratch, mut found: impl FnMut(&'a V)) {
+    fn report_matches<'a>(&'a self, scratch: &TrieMatchBuffers, mut found: impl FnMut(&'a V)) {
         for node in &scratch.next {
             if let Some(value) = self.nodes.get(*node).and_then(|node| node.value.as_ref()) {
                 found(value);
@@ -238,7 +238,7 @@ impl<V: Default> Trie<V> {
     }
 
     /// Advances the set of reachable nodes by one word.
-    fn advance_by_word(&self, word: &[u8], scratch: &mut Scratch) {
+    fn advance_match_by_word(&self, word: &[u8], scratch: &mut TrieMatchBuffers) {
         std::mem::swap(&mut scratch.here, &mut scratch.next);
         scratch.next.clear();
         scratch.marks.clear();
@@ -263,11 +263,11 @@ impl<V: Default> Trie<V> {
 
     /// Adds a node to the reachable set, together with the multi-word wildcards that directly
     /// follow it, which can match zero words.
-    fn add_reachable_node(&self, node: usize, scratch: &mut Scratch) {
+    fn add_reachable_node(&self, node: usize, scratch: &mut TrieMatchBuffers) {
         let mut next = Some(node);
         while let Some(here) = next
             && let Some(node) = self.nodes.get(here)
-            && (!node.repeats || scratch.marks.add(here))
+            && (!node.repeats || scratch.marks.insert(here))
         {
             scratch.next.push(here);
             next = node.many;
@@ -321,10 +321,14 @@ mod tests {
     }
 
     fn words(text: &[u8]) -> Vec<&[u8]> {
-        TopicSyntax::AMQP.words(text).collect()
+        TopicSyntax::AMQP.split_words(text).collect()
     }
 
-    fn matches_in_trie(trie: &Trie<Vec<usize>>, key: &[u8], scratch: &mut Scratch) -> Vec<usize> {
+    fn matches_in_trie(
+        trie: &Trie<Vec<usize>>,
+        key: &[u8],
+        scratch: &mut TrieMatchBuffers,
+    ) -> Vec<usize> {
         let mut found = Vec::new();
         trie.matches(key, scratch, |value| found.extend(value));
         found.sort_unstable();
@@ -341,7 +345,7 @@ mod tests {
     fn trie_of(patterns: &[Vec<u8>]) -> Trie<Vec<usize>> {
         let mut trie: Trie<Vec<usize>> = Trie::new(TopicSyntax::AMQP);
         for (number, pattern) in patterns.iter().enumerate() {
-            trie.entry(pattern).unwrap().push(number);
+            trie.get_or_insert_default(pattern).unwrap().push(number);
         }
         trie.check_invariants();
         trie
@@ -367,7 +371,7 @@ mod tests {
     fn every_pattern_and_key_up_to_four_words_matches_as_defined() {
         let patterns = all_keys_up_to(&["a", "b", "", "*", "#"], 4);
         let trie = trie_of(&patterns);
-        let mut scratch = Scratch::default();
+        let mut scratch = TrieMatchBuffers::default();
         for key in all_keys_up_to(&["a", "b", "", "*", "#"], 4) {
             assert_eq!(
                 matches_in_trie(&trie, &key, &mut scratch),
@@ -397,7 +401,7 @@ mod tests {
             let pattern = "#.a.".repeat(count - 1) + "#.a.#";
             let key = vec!["a"; 2 * count].join(".");
             let trie = trie_of(&[pattern.into_bytes()]);
-            let mut scratch = Scratch::default();
+            let mut scratch = TrieMatchBuffers::default();
             assert_eq!(matches_in_trie(&trie, key.as_bytes(), &mut scratch), [0]);
             let bound = 2 * count * trie.nodes.len();
             assert!(
@@ -427,7 +431,7 @@ mod tests {
                 .collect();
             patterns.push(b"stock.*.x".to_vec());
             let trie = trie_of(&patterns);
-            let mut scratch = Scratch::default();
+            let mut scratch = TrieMatchBuffers::default();
             assert_eq!(matches_in_trie(&trie, b"stock.a.x", &mut scratch), [count]);
             visits.push(scratch.visits);
         }
@@ -446,9 +450,11 @@ mod tests {
             .iter()
             .enumerate()
         {
-            trie.entry(filter.as_bytes()).unwrap().push(number);
+            trie.get_or_insert_default(filter.as_bytes())
+                .unwrap()
+                .push(number);
         }
-        let mut scratch = Scratch::default();
+        let mut scratch = TrieMatchBuffers::default();
         assert_eq!(
             matches_in_trie(&trie, b"sport/tennis/player", &mut scratch),
             [0, 1]
@@ -481,7 +487,7 @@ mod tests {
                     *gone = b"never.".repeat(40);
                 }
             }
-            let mut scratch = Scratch::default();
+            let mut scratch = TrieMatchBuffers::default();
             for key in &keys {
                 prop_assert_eq!(matches_in_trie(&trie, key, &mut scratch), matches_in_model(&left, key));
             }

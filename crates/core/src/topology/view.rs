@@ -79,7 +79,7 @@ impl Topology {
 
     /// Returns the publish counters for the page of exchanges that [`Topology::view_exchanges`]
     /// returns.
-    pub(crate) fn publish_counters_page(
+    pub(crate) fn publish_counters_paginated(
         &self,
         from: usize,
     ) -> Option<impl Iterator<Item = Publishes>> {
@@ -126,13 +126,13 @@ impl Topology {
         let exchange = point.exchange()?;
         Some(ExchangeView {
             definition: exchange.definition.clone(),
-            bindings: point.outgoing_count() as u64,
+            bindings: point.outgoing_binding_count() as u64,
             publishes: exchange.publishes,
         })
     }
 
     pub(super) fn binding_view(&self, number: usize) -> Option<BindingView> {
-        let (binding, record) = (self.binding(number)?, self.bindings.get(number)?);
+        let (binding, record) = (self.binding_at_slot(number)?, self.bindings.get(number)?);
         Some(BindingView {
             source: self.nodes.get(record.source)?.name()?.clone(),
             destination: match &self.nodes.get(record.target)?.role {

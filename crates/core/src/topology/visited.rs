@@ -14,13 +14,13 @@ impl VisitedSet {
         self.round += 1;
     }
 
-    pub(crate) fn has(&self, number: usize) -> bool {
+    pub(crate) fn contains(&self, number: usize) -> bool {
         self.seen.get(number) == Some(&self.round)
     }
 
     /// Inserts a number. Returns true if it was not already present.
     #[inline]
-    pub(crate) fn add(&mut self, number: usize) -> bool {
+    pub(crate) fn insert(&mut self, number: usize) -> bool {
         if number >= self.seen.len() {
             self.seen.resize(number + 1, 0);
         }
@@ -43,9 +43,9 @@ mod tests {
         let mut marks = VisitedSet::default();
         for _ in 0..3 {
             marks.clear();
-            assert!(marks.add(5));
-            assert!(marks.add(0));
-            assert!(!marks.add(5));
+            assert!(marks.insert(5));
+            assert!(marks.insert(0));
+            assert!(!marks.insert(5));
         }
     }
 }

@@ -11,7 +11,7 @@ use menzil_model::fact::{Destination, ExchangeKind};
 use menzil_model::{ExchangeId, Properties, QueueId, StorePurpose, Value};
 
 use super::carbon_copy::RoutingKeys;
-use super::index::{BindingIndex, BindingMatchBuffers, IndexEntry};
+use super::index::{BindingIndex, BindingIndexEntry, BindingMatchBuffers};
 use super::node::{Exchange, TopologyNode};
 use super::random::SplitMix;
 use super::visited::VisitedSet;
@@ -39,7 +39,7 @@ pub enum RouteDependency {
 }
 
 /// A predicate for whether a queue has a consumer on the publisher's cluster node.
-pub(crate) type IsLocal<'a> = &'a dyn Fn(QueueId) -> bool;
+pub(crate) type HasLocalConsumer<'a> = &'a dyn Fn(QueueId) -> bool;
 
 /// The result of routing a message, with working buffers. The caller reuses it between publishes,
 /// so that routing does not allocate.
@@ -96,7 +96,7 @@ impl Targets {
     }
 
     /// Returns the slots of the exchanges that the last message visited, in order.
-    pub(super) fn exchanges(&self) -> &[usize] {
+    pub(super) fn visited_exchanges(&self) -> &[usize] {
         &self.reached.exchanges
     }
 
@@ -111,7 +111,7 @@ impl Targets {
             let exchange = topology.nodes.get(point).and_then(TopologyNode::exchange);
             exchange.is_some_and(|exchange| !exchange.is_broker_only)
         };
-        point.is_some_and(|point| self.reached.visited.has(*point) && routes(*point))
+        point.is_some_and(|point| self.reached.visited.contains(*point) && routes(*point))
             && !self
                 .delays()
                 .contains(&QueueId::store_of(exchange, StorePurpose::Delay))
@@ -149,7 +149,7 @@ impl ReachedDestinations {
     }
 
     fn add(&mut self, point: usize, destination: Destination) {
-        if self.visited.add(point) {
+        if self.visited.insert(point) {
             match destination {
                 Destination::Queue(queue) => self.queues.push(queue),
                 Destination::Exchange(_) => self.exchanges.push(point),
@@ -198,7 +198,7 @@ impl Topology {
         &self,
         message: (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
         is_delayed: bool,
-        is_local: Option<IsLocal<'_>>,
+        is_local: Option<HasLocalConsumer<'_>>,
         targets: &mut Targets,
     ) -> Routed {
         let walk = if is_delayed {
@@ -214,7 +214,7 @@ impl Topology {
         (from, keys, properties): (ExchangeId, &RoutingKeys<'_>, &Properties<'_>),
         targets: &mut Targets,
         walk: RouteMode,
-        is_local: Option<IsLocal<'_>>,
+        is_local: Option<HasLocalConsumer<'_>>,
     ) -> Routed {
         let Targets { reached, scratch } = targets;
         reached.clear();
@@ -236,7 +236,13 @@ impl Topology {
             match exchange.delays.filter(|_| walk == RouteMode::Delayed) {
                 Some(store) => reached.delays.push(store),
                 None => {
-                    self.route_exchange(exchange, (keys, properties), is_local, reached, scratch);
+                    self.route_through_exchange(
+                        exchange,
+                        (keys, properties),
+                        is_local,
+                        reached,
+                        scratch,
+                    );
                 }
             }
         }
@@ -249,11 +255,11 @@ impl Topology {
 
     /// Adds an exchange's matching destinations to `reached`, or its alternate exchange if none
     /// matches.
-    fn route_exchange(
+    fn route_through_exchange(
         &self,
         exchange: &Exchange,
         (keys, properties): (&RoutingKeys<'_>, &Properties<'_>),
-        is_local: Option<IsLocal<'_>>,
+        is_local: Option<HasLocalConsumer<'_>>,
         reached: &mut ReachedDestinations,
         scratch: &mut BindingMatchBuffers,
     ) {
@@ -264,12 +270,12 @@ impl Topology {
             return;
         }
         if let Some(store) = exchange.store
-            && !(exchange.is_recent_history() && skips_recent_history(properties))
+            && !(exchange.is_recent_history_exchange() && has_no_store_header(properties))
         {
             reached.stores.push(store);
         }
         if !self.taps.is_empty() {
-            (self.taps).collect_matching_backlogs(
+            (self.taps).collect_matching_ingest_queues(
                 exchange,
                 keys,
                 &mut scratch.trie,
@@ -295,10 +301,16 @@ impl Topology {
         } else {
             let living = self.destination_filter();
             let index = &exchange.index;
-            index.for_each_match(keys, properties, living, scratch, |end: IndexEntry| {
-                any = true;
-                reached.add(end.node, end.destination);
-            });
+            index.for_each_match(
+                keys,
+                properties,
+                living,
+                scratch,
+                |end: BindingIndexEntry| {
+                    any = true;
+                    reached.add(end.node, end.destination);
+                },
+            );
         }
         if !any
             && let Some(name) = &exchange.alternate
@@ -316,7 +328,7 @@ impl Topology {
 }
 
 /// Whether the message has `x-recent-history-no-store` set to true.
-fn skips_recent_history(properties: &Properties<'_>) -> bool {
+fn has_no_store_header(properties: &Properties<'_>) -> bool {
     let mut headers = properties.header_fields();
     headers.any(|(name, value)| name == NO_STORE && matches!(value, Value::Bool(true)))
 }

@@ -95,7 +95,7 @@ pub(crate) fn check_hash_arguments(arguments: &Table, object: &Object) -> Result
 }
 
 /// Returns `x-max-weight` or its default. Higher weights are clamped to it.
-pub(crate) fn weight_max(arguments: &Table) -> u16 {
+pub(crate) fn max_binding_weight(arguments: &Table) -> u16 {
     let given = arguments
         .find(MAX_WEIGHT_ARGUMENT.as_bytes())
         .and_then(parse_max_weight);
@@ -224,8 +224,8 @@ mod tests {
     #[test]
     fn the_highest_weight_may_be_lowered() {
         let with = |value| TableBuilder::new().field("x-max-weight", value);
-        assert_eq!(weight_max(&Table::empty()), 10_000);
-        assert_eq!(weight_max(&with(Value::I8(20)).build()), 20);
+        assert_eq!(max_binding_weight(&Table::empty()), 10_000);
+        assert_eq!(max_binding_weight(&with(Value::I8(20)).build()), 20);
         assert_eq!(check_arguments(with(Value::I64(10_000))), Ok(()));
         for value in [
             Value::I32(0),

@@ -59,7 +59,7 @@ impl BatchBuilder {
     }
 
     /// Fills the batch with as many records as fit, starting at the cursor.
-    pub(crate) fn fill_from(
+    pub(crate) fn fill_from_buffer(
         &mut self,
         buffer: &mut RecordBuffer,
         cursor: &mut BufferCursor,
@@ -145,7 +145,7 @@ impl BatchBuilder {
         self.recent
     }
 
-    pub(crate) fn header(
+    pub(crate) fn build_header(
         &self,
         target: WriteTarget,
         number: u64,

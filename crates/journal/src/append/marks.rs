@@ -26,11 +26,11 @@ impl Marks {
         self.committed.load(Ordering::Acquire)
     }
 
-    pub(crate) fn set_appended(&self, index: u64) {
+    pub(crate) fn set_appended_index(&self, index: u64) {
         self.appended.store(index, Ordering::Release);
     }
 
-    pub(crate) fn set_committed(&self, index: u64) {
+    pub(crate) fn set_committed_index(&self, index: u64) {
         debug_assert!(self.committed() <= index && index <= self.appended());
         self.committed.store(index, Ordering::Release);
     }
@@ -66,7 +66,7 @@ impl CommitProgress {
     /// Sets the shard's appended and committed indexes to the last index that recovery found.
     pub(crate) fn set_recovered_index(&self, shard: ShardId, index: u64) {
         let marks = self.get_or_create(shard);
-        marks.set_appended(index);
-        marks.set_committed(index);
+        marks.set_appended_index(index);
+        marks.set_committed_index(index);
     }
 }

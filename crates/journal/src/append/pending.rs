@@ -32,13 +32,13 @@ pub(crate) struct PendingAppends {
     pub(crate) awaited: u64,
     /// Whether to commit at once, even if no caller is waiting for a record.
     pub(crate) commit_requested: bool,
-    pub(crate) waiting: WriterWait,
+    pub(crate) waiting: WriterWaitCondition,
     pub(crate) closed: bool,
 }
 
 /// The condition that the writer thread is waiting for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum WriterWait {
+pub(crate) enum WriterWaitCondition {
     /// The writer is not waiting.
     #[default]
     No,
@@ -60,7 +60,7 @@ struct ShardIndexCounter {
 
 /// The properties of a record to append.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct RecordSpec {
+pub(crate) struct RecordProperties {
     pub(crate) shard: ShardId,
     pub(crate) class: Class,
     /// The initial reference count.
@@ -74,7 +74,7 @@ impl PendingAppends {
     pub(crate) fn append(
         &mut self,
         all: &CommitProgress,
-        spec: RecordSpec,
+        spec: RecordProperties,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> (Position, u64) {
         let slot = self.find_or_add_shard(all, spec.shard);
@@ -86,7 +86,7 @@ impl PendingAppends {
         let bytes = self.buffer.push(position, spec, encode);
         if let Some(next) = self.shards.get_mut(slot) {
             next.index += 1;
-            next.marks.set_appended(index);
+            next.marks.set_appended_index(index);
         }
         (position, bytes)
     }
@@ -99,13 +99,17 @@ impl PendingAppends {
     /// Whether the waiting writer must be woken for the records just appended.
     pub(crate) fn should_wake_writer(&mut self) -> bool {
         let wake = match self.waiting {
-            WriterWait::No => false,
-            WriterWait::Idle => true,
-            WriterWait::Lazy { bytes } => self.should_commit_now() || self.buffer.bytes >= bytes,
-            WriterWait::GroupCommit { awaited } => self.awaited >= awaited || self.commit_requested,
+            WriterWaitCondition::No => false,
+            WriterWaitCondition::Idle => true,
+            WriterWaitCondition::Lazy { bytes } => {
+                self.should_commit_now() || self.buffer.bytes >= bytes
+            }
+            WriterWaitCondition::GroupCommit { awaited } => {
+                self.awaited >= awaited || self.commit_requested
+            }
         };
         if wake {
-            self.waiting = WriterWait::No;
+            self.waiting = WriterWaitCondition::No;
         }
         wake
     }
@@ -228,7 +232,7 @@ impl RecordBuffer {
     fn push(
         &mut self,
         position: Position,
-        spec: RecordSpec,
+        spec: RecordProperties,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
         let number = self.chunk_for_next_record();
@@ -260,13 +264,13 @@ impl RecordBuffer {
         let padding = start + to_usize(header.size()) - chunk.len();
         chunk.extend_from_slice(PADDING.get(..padding).unwrap_or_default());
         self.tail = chunk.len();
-        self.index_record(position, number, start);
+        self.add_to_sparse_index(position, number, start);
         self.bytes += header.size();
         header.size()
     }
 
     /// Adds the record's location to the sparse index, unless a record shortly before it is there.
-    fn index_record(&mut self, position: Position, chunk: usize, offset: usize) {
+    fn add_to_sparse_index(&mut self, position: Position, chunk: usize, offset: usize) {
         let recent = self.runs.get(self.recent);
         if recent.is_none_or(|run| run.shard != position.shard) {
             let runs = &mut self.runs;
@@ -324,8 +328,8 @@ const INDEX_INTERVAL: u64 = 32;
 mod tests {
     use super::*;
 
-    fn spec(shard: u32) -> RecordSpec {
-        RecordSpec {
+    fn record_properties(shard: u32) -> RecordProperties {
+        RecordProperties {
             shard: ShardId(shard),
             class: Class::Message,
             references: 0,
@@ -340,7 +344,7 @@ mod tests {
         payload: &[u8],
     ) -> Position {
         let encode = |bytes: &mut Vec<u8>| bytes.extend_from_slice(payload);
-        pending.append(marks, spec(shard), encode).0
+        pending.append(marks, record_properties(shard), encode).0
     }
 
     #[test]
@@ -372,7 +376,7 @@ mod tests {
         let (mut pending, marks) = (PendingAppends::default(), CommitProgress::default());
         append(&mut pending, &marks, 1, b"before");
         let panicked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            pending.append(&marks, spec(1), |bytes| {
+            pending.append(&marks, record_properties(1), |bytes| {
                 bytes.extend_from_slice(b"half");
                 panic!("planned");
             })
@@ -388,22 +392,22 @@ mod tests {
         let (mut pending, marks) = (PendingAppends::default(), CommitProgress::default());
         append(&mut pending, &marks, 1, b"settled");
         assert!(!pending.should_wake_writer(), "the writer is not waiting");
-        pending.waiting = WriterWait::Idle;
+        pending.waiting = WriterWaitCondition::Idle;
         assert!(pending.should_wake_writer());
         let bytes = pending.buffer.bytes() + 1;
-        pending.waiting = WriterWait::Lazy { bytes };
+        pending.waiting = WriterWaitCondition::Lazy { bytes };
         assert!(!pending.should_wake_writer());
         append(&mut pending, &marks, 1, b"settled");
         assert!(pending.should_wake_writer(), "the byte limit is reached");
-        pending.waiting = WriterWait::Lazy { bytes: 1 << 20 };
+        pending.waiting = WriterWaitCondition::Lazy { bytes: 1 << 20 };
         pending.awaited = 1;
         assert!(pending.should_wake_writer(), "a record is awaited");
-        pending.waiting = WriterWait::GroupCommit { awaited: 3 };
+        pending.waiting = WriterWaitCondition::GroupCommit { awaited: 3 };
         pending.awaited = 2;
         assert!(!pending.should_wake_writer());
         pending.awaited = 3;
         assert!(pending.should_wake_writer());
-        assert_eq!(pending.waiting, WriterWait::No);
+        assert_eq!(pending.waiting, WriterWaitCondition::No);
     }
 
     #[test]

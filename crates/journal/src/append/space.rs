@@ -43,7 +43,7 @@ pub(crate) struct SegmentSpace {
 }
 
 impl SegmentSpace {
-    pub(crate) fn space(&self) -> Space {
+    pub(crate) fn disk_space_state(&self) -> Space {
         if self.full.load(Ordering::Acquire) {
             Space::Full
         } else {
@@ -51,44 +51,44 @@ impl SegmentSpace {
         }
     }
 
-    pub(crate) fn set_space(&self, space: Space) {
+    pub(crate) fn set_disk_space_state(&self, space: Space) {
         self.full.store(space == Space::Full, Ordering::Release);
     }
 
     /// Sets the bytes left in the active segment. The emergency segment, used on a full disk,
     /// counts as having none, so that it gets no messages: a live message would prevent its reuse.
-    pub(crate) fn set_active_bytes_left(&self, bytes: u64, is_short: bool) {
+    pub(crate) fn set_active_segment_bytes_left(&self, bytes: u64, is_short: bool) {
         self.short.store(is_short, Ordering::Release);
         let bytes = if is_short { 0 } else { bytes };
         self.active.store(bytes, Ordering::Release);
     }
 
     /// Whether the log is being written to the small emergency segment, because the disk is full.
-    pub(crate) fn is_in_short_segment(&self) -> bool {
+    pub(crate) fn is_in_emergency_segment(&self) -> bool {
         self.short.load(Ordering::Acquire)
     }
 
     /// Records whether the `log-reserve` file, which becomes the emergency segment on a full disk,
     /// is missing because it is in use or could not be allocated.
-    pub(crate) fn set_log_reserve_missing(&self, is_missing: bool) {
+    pub(crate) fn set_log_reserve_file_missing(&self, is_missing: bool) {
         self.short_reserve_missing
             .store(is_missing, Ordering::Release);
     }
 
     /// Whether the disk is full and the space reserved for that case is used up too.
     pub(crate) fn is_reserve_exhausted(&self) -> bool {
-        self.space() == Space::Full
+        self.disk_space_state() == Space::Full
             && (self.short_reserve_missing.load(Ordering::Acquire)
                 || self.unwritten_bytes() > self.free_bytes())
     }
 
-    pub(crate) fn active_bytes_left(&self) -> u64 {
+    pub(crate) fn active_segment_bytes_left(&self) -> u64 {
         self.active.load(Ordering::Acquire)
     }
 
     /// Sets the lengths of the prepared segments, in order. The last one is reserved for a full
     /// disk.
-    pub(crate) fn set_prepared_lengths(&self, lengths: impl Iterator<Item = u64>) {
+    pub(crate) fn set_prepared_segment_lengths(&self, lengths: impl Iterator<Item = u64>) {
         let (mut sum, mut last) = (0, 0);
         for length in lengths {
             sum += last;
@@ -98,11 +98,11 @@ impl SegmentSpace {
         self.reserve.store(last, Ordering::Release);
     }
 
-    pub(crate) fn add_unwritten(&self, bytes: u64) {
+    pub(crate) fn add_unwritten_bytes(&self, bytes: u64) {
         self.unwritten.fetch_add(bytes, Ordering::AcqRel);
     }
 
-    pub(crate) fn subtract_unwritten(&self, bytes: u64) {
+    pub(crate) fn subtract_unwritten_bytes(&self, bytes: u64) {
         self.unwritten.fetch_sub(bytes, Ordering::AcqRel);
     }
 
@@ -116,15 +116,15 @@ impl SegmentSpace {
         if self.reserve.load(Ordering::Acquire) == 0 {
             return false;
         }
-        let space_needed = space_needed(bytes);
+        let space_needed = disk_space_for_payload(bytes);
         if space_needed > segment_bytes - SECTOR {
             // An oversized record gets its own segment, which is allocated only when it is needed.
-            return self.space() == Space::Ample;
+            return self.disk_space_state() == Space::Ample;
         }
         let left = self.active.load(Ordering::Acquire) + self.prepared.load(Ordering::Acquire);
         // Space reserved by other callers counts only on a full disk; otherwise they can allocate
         // more.
-        let promised = if self.space() == Space::Full {
+        let promised = if self.disk_space_state() == Space::Full {
             self.reserved_bytes()
         } else {
             0
@@ -134,16 +134,17 @@ impl SegmentSpace {
 
     /// Whether records of this total size, none longer than a segment, fit without the segment
     /// reserved for a full disk.
-    pub(crate) fn fits_in_prepared(&self, bytes: u64) -> bool {
+    pub(crate) fn fits_in_prepared_segments(&self, bytes: u64) -> bool {
         // Add a quarter for the space wasted at the end of each segment when a record does not fit.
-        let space_needed = space_needed(bytes.saturating_add(bytes / 4));
+        let space_needed = disk_space_for_payload(bytes.saturating_add(bytes / 4));
         let left = self.active.load(Ordering::Acquire) + self.prepared.load(Ordering::Acquire);
         self.reserve.load(Ordering::Acquire) > 0
             && self.unwritten_bytes() + self.reserved_bytes() + space_needed <= left
     }
 
     /// Reserves space for `bytes` in the preallocated segments, as
-    /// [`fits_in_prepared`](Self::fits_in_prepared) counts it, so that later callers cannot use it.
+    /// [`fits_in_prepared_segments`](Self::fits_in_prepared_segments) counts it, so that later
+    /// callers cannot use it.
     pub(crate) fn reserve_bytes(&self, bytes: u64) -> Reservation<'_> {
         let bytes = bytes.saturating_add(bytes / 4);
         self.promised.fetch_add(bytes, Ordering::AcqRel);
@@ -162,8 +163,8 @@ impl SegmentSpace {
     }
 
     /// As [`has_room`](Self::has_room), but also counts the segment reserved for a full disk.
-    pub(crate) fn has_room_with_reserve(&self, bytes: u64) -> bool {
-        self.unwritten_bytes() + space_needed(bytes) <= self.free_bytes()
+    pub(crate) fn has_room_including_reserve(&self, bytes: u64) -> bool {
+        self.unwritten_bytes() + disk_space_for_payload(bytes) <= self.free_bytes()
     }
 }
 
@@ -182,7 +183,7 @@ impl Drop for Reservation<'_> {
 }
 
 /// Returns the maximum disk space of a payload that is alone in its batch.
-fn space_needed(bytes: u64) -> u64 {
+fn disk_space_for_payload(bytes: u64) -> u64 {
     align_to_8(
         bytes
             .saturating_add(record::HEADER_BYTES + batch::HEADER_BYTES + SECTOR)

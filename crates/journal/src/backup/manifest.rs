@@ -18,7 +18,7 @@ pub(super) struct Manifest {
 
 impl Manifest {
     /// Checks that the directory is empty, and marks it as an unfinished backup.
-    pub(super) fn write_unfinished<D: Disk>(disk: &D) -> Result<(), BackupError> {
+    pub(super) fn mark_backup_unfinished<D: Disk>(disk: &D) -> Result<(), BackupError> {
         let counts = |name: &String| name != "lost+found" && !name.starts_with('.');
         match disk.list()?.into_iter().find(counts) {
             Some(name) => Err(BackupError::NotEmpty(name)),

@@ -24,7 +24,7 @@ pub struct Receiver<'a, D: Disk> {
 impl<'a, D: Disk> Receiver<'a, D> {
     /// Starts a backup in a directory, which must be empty.
     pub fn new(disk: &'a D) -> Result<Self, BackupError> {
-        Manifest::write_unfinished(disk)?;
+        Manifest::mark_backup_unfinished(disk)?;
         Ok(Self {
             disk,
             current: None,
@@ -44,10 +44,10 @@ impl<'a, D: Disk> Receiver<'a, D> {
                 break chunk.offset;
             }
             bytes += chunk.data.len() as u64;
-            self.write(&chunk)?;
+            self.write_chunk(&chunk)?;
         };
         if bytes > 0 {
-            self.sync()?;
+            self.sync_current_file()?;
             self.disk.sync_folder()?;
             Manifest {
                 files: self.files,
@@ -63,10 +63,10 @@ impl<'a, D: Disk> Receiver<'a, D> {
         self.is_finished
     }
 
-    fn write(&mut self, chunk: &Chunk) -> Result<(), BackupError> {
+    fn write_chunk(&mut self, chunk: &Chunk) -> Result<(), BackupError> {
         if chunk.offset == 0 {
-            self.sync()?;
-            let file = create_sparse(self.disk, &chunk.name, chunk.length)?;
+            self.sync_current_file()?;
+            let file = create_sparse_file(self.disk, &chunk.name, chunk.length)?;
             self.files += usize::from(chunk.name != FORMAT);
             self.current = Some((chunk.name.clone(), file));
         }
@@ -78,7 +78,7 @@ impl<'a, D: Disk> Receiver<'a, D> {
         }
     }
 
-    fn sync(&self) -> io::Result<()> {
+    fn sync_current_file(&self) -> io::Result<()> {
         self.current
             .as_ref()
             .map_or(Ok(()), |(_, file)| file.sync_data())
@@ -86,7 +86,7 @@ impl<'a, D: Disk> Receiver<'a, D> {
 }
 
 /// Creates a file of `length` zero bytes, sparse if the file system supports that.
-fn create_sparse<D: Disk>(disk: &D, name: &str, length: u64) -> io::Result<D::File> {
+fn create_sparse_file<D: Disk>(disk: &D, name: &str, length: u64) -> io::Result<D::File> {
     let file = disk.create(name)?;
     if let Some(last) = length.checked_sub(1) {
         file.write_at(&[0], last)?;

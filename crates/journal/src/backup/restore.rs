@@ -33,7 +33,7 @@ pub fn restore_with<D: Disk>(
 ) -> Result<Option<u32>, BackupError> {
     let (listing, search) = search_restore_points(backup, until)?;
     let cut = search.into_restore_point()?;
-    Manifest::write_unfinished(target)?;
+    Manifest::mark_backup_unfinished(target)?;
     let copy =
         |name: &str| write_and_sync(&target.create(name)?, &[&read_all(&backup.open(name)?)?]);
     copy(FORMAT)?;

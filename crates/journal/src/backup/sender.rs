@@ -12,11 +12,11 @@ use super::chunk::{Chunk, DATA_BYTES_MAX, FINISHED};
 use crate::disk::{Disk, DiskFile};
 use crate::format::checkpoint_file;
 use crate::format::names::{FORMAT, FileName};
-use crate::format::version::{FORMAT_WITHOUT_INVENTORY, format_text};
+use crate::format::version::{FORMAT_WITHOUT_INVENTORY, format_file_content};
 use crate::index::pins;
 use crate::index::{FileEntry, FileKind};
 use crate::journal::preparer::file_name;
-use crate::journal::{Journal, locked, read_lock, write_lock};
+use crate::journal::{Journal, lock_mutex, read_lock, write_lock};
 use crate::layout::to_usize;
 
 /// A backup in progress. Until it is dropped, the segments that it has not read are kept, unless
@@ -24,7 +24,7 @@ use crate::layout::to_usize;
 pub struct Sender<'a, D: Disk> {
     journal: &'a Journal<D>,
     pin: u64,
-    extents: VecDeque<UnsentRange<D::File>>,
+    extents: VecDeque<UnsentFileRange<D::File>>,
     has_sent_format: bool,
     is_in_round: bool,
     /// The end of the log when the current or most recent round (incremental transfer) began.
@@ -43,7 +43,7 @@ pub enum Next {
 
 /// A byte range of a file that is still to be sent.
 #[derive(Debug)]
-struct UnsentRange<F> {
+struct UnsentFileRange<F> {
     name: String,
     file: Arc<F>,
     length: u64,
@@ -64,7 +64,7 @@ impl<D: Disk> Journal<D> {
     /// Starts a backup that includes at least everything committed so far.
     pub fn backup(&self) -> Result<Sender<'_, D>, BackupError> {
         // The lock blocks new checkpoints, so no file that the current checkpoints need is removed.
-        let checkpoints = locked(&self.checkpoints);
+        let checkpoints = lock_mutex(&self.checkpoints);
         let mut extents = VecDeque::new();
         for (shard, index) in checkpoints.iter() {
             let files = FileName::checkpoint_files(*shard, *index);
@@ -77,7 +77,7 @@ impl<D: Disk> Journal<D> {
                 Arc::new(self.disk.open(&source.to_string())?),
             );
             let length = file.len()?;
-            extents.push_back(UnsentRange {
+            extents.push_back(UnsentFileRange {
                 name,
                 file,
                 length,
@@ -87,12 +87,12 @@ impl<D: Disk> Journal<D> {
         }
         let mut locations = write_lock(&self.locations);
         let cold = locations
-            .entries()
+            .file_entries()
             .filter(|entry| entry.kind == FileKind::Cold);
-        extents.extend(cold.map(|entry| UnsentRange::from_file(entry, 0, 0)));
+        extents.extend(cold.map(|entry| UnsentFileRange::from_file(entry, 0, 0)));
         Ok(Sender {
             journal: self,
-            pin: locations.pins.add(),
+            pin: locations.pins.add_pin(),
             extents,
             has_sent_format: false,
             is_in_round: false,
@@ -105,12 +105,12 @@ impl<D: Disk> Sender<'_, D> {
     /// Reads the next chunk, of about 1 MiB at most.
     pub fn read(&mut self) -> Result<Next, BackupError> {
         if !self.is_in_round {
-            self.queue_new_segment_data();
+            self.enqueue_unsent_segment_data();
         }
         if !std::mem::replace(&mut self.has_sent_format, true) {
             self.unpin_segments_before(0)?;
             // A backup has a manifest instead of the journal's list of required files.
-            let data = format_text(FORMAT_WITHOUT_INVENTORY).into_bytes();
+            let data = format_file_content(FORMAT_WITHOUT_INVENTORY).into_bytes();
             let format = Chunk {
                 name: FORMAT.to_owned(),
                 length: data.len() as u64,
@@ -149,12 +149,12 @@ impl<D: Disk> Sender<'_, D> {
         last.encode()
     }
 
-    fn queue_new_segment_data(&mut self) {
+    fn enqueue_unsent_segment_data(&mut self) {
         self.is_in_round = true;
         let locations = read_lock(&self.journal.locations);
         let is_due =
-            |entry: &&FileEntry<D::File>| pins::is_segment_from_batch(self.end.floor, entry);
-        let mut segments: Vec<_> = locations.entries().filter(is_due).collect();
+            |entry: &&FileEntry<D::File>| pins::segment_starts_at_or_after(self.end.floor, entry);
+        let mut segments: Vec<_> = locations.file_entries().filter(is_due).collect();
         segments.sort_by_key(|entry| entry.contents.first_number);
         for entry in segments {
             let (floor, offset) = (entry.contents.first_number, entry.contents.end);
@@ -165,7 +165,7 @@ impl<D: Disk> Sender<'_, D> {
             };
             if start < offset {
                 self.extents
-                    .push_back(UnsentRange::from_file(entry, start, floor));
+                    .push_back(UnsentFileRange::from_file(entry, start, floor));
             }
             self.end = LogEnd {
                 floor,
@@ -189,7 +189,7 @@ impl<D: Disk> Drop for Sender<'_, D> {
     }
 }
 
-impl<F: DiskFile> UnsentRange<F> {
+impl<F: DiskFile> UnsentFileRange<F> {
     fn from_file(entry: &FileEntry<F>, start: u64, floor: u64) -> Self {
         Self {
             name: file_name(entry.segment.id, entry.kind).to_string(),

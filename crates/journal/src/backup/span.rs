@@ -120,7 +120,7 @@ impl RestorePointSearch {
             .last
             .is_none_or(|last| last.number + 1 != header.number)
         {
-            self.discard_earlier_points();
+            self.discard_earlier_restore_points();
         } else if self.seconds > 0 && header.seconds > self.seconds {
             let between = self.seconds + 1..=header.seconds;
             if matches!(self.until, Until::Time(time) if between.contains(&time)) {
@@ -150,7 +150,7 @@ impl RestorePointSearch {
         }
         current.length = to_u32(to_usize(length));
         current.count += 1;
-        if found.is_filler() {
+        if found.is_filler_record() {
             return;
         }
         let Position { shard, index } = found.position();
@@ -159,7 +159,7 @@ impl RestorePointSearch {
             .get(&shard)
             .is_some_and(|covered| index <= *covered)
         {
-            self.discard_earlier_points();
+            self.discard_earlier_restore_points();
         }
         if self.until == Until::Position(found.position()) {
             self.found = self.current;
@@ -172,7 +172,7 @@ impl RestorePointSearch {
     }
 
     /// Discards all restore points before the current one.
-    fn discard_earlier_points(&mut self) {
+    fn discard_earlier_restore_points(&mut self) {
         self.latest = None;
         self.found = None;
         self.span = Span::default();

@@ -13,7 +13,7 @@ use crate::layout::{PAGE, to_usize};
 
 /// Opens a second handle of the file for direct I/O. Returns `None` if that is not supported.
 #[cfg(target_os = "linux")]
-pub(crate) fn reopen(file: &File) -> Option<File> {
+pub(crate) fn reopen_for_direct_io(file: &File) -> Option<File> {
     use std::os::fd::AsRawFd as _;
     use std::os::unix::fs::OpenOptionsExt as _;
 
@@ -35,20 +35,20 @@ pub(crate) fn reopen(file: &File) -> Option<File> {
 
 /// Direct I/O is used only on Linux.
 #[cfg(not(target_os = "linux"))]
-pub(crate) fn reopen(_file: &File) -> Option<File> {
+pub(crate) fn reopen_for_direct_io(_file: &File) -> Option<File> {
     None
 }
 
 /// The regions of a file that were read with direct I/O. A second read of a region suggests several
 /// readers, so it goes through the page cache for the benefit of the next one.
 #[derive(Debug, Default)]
-pub(crate) struct ReadHistory {
+pub(crate) struct ReadRegionTracker {
     regions: Mutex<Vec<bool>>,
 }
 
-impl ReadHistory {
+impl ReadRegionTracker {
     fn was_read(&self, offset: u64) -> bool {
-        let regions = self.regions();
+        let regions = self.lock_regions();
         regions
             .get(to_usize(offset / REGION_BYTES))
             .is_some_and(|was_read| *was_read)
@@ -59,7 +59,7 @@ impl ReadHistory {
             to_usize(start.div_ceil(REGION_BYTES)),
             to_usize(end / REGION_BYTES),
         );
-        let mut regions = self.regions();
+        let mut regions = self.lock_regions();
         if regions.len() < after {
             regions.resize(after, false);
         }
@@ -68,7 +68,7 @@ impl ReadHistory {
         }
     }
 
-    fn regions(&self) -> MutexGuard<'_, Vec<bool>> {
+    fn lock_regions(&self) -> MutexGuard<'_, Vec<bool>> {
         self.regions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -118,17 +118,17 @@ pub(crate) struct DirectReadSource<'a> {
     pub(crate) version: FileVersion,
     /// The offset at which appends start. Earlier bytes change only with the file's `version`.
     pub(crate) stable: u64,
-    pub(crate) history: &'a ReadHistory,
+    pub(crate) history: &'a ReadRegionTracker,
 }
 
 /// A cache of the most recently read blocks, for sequential readers.
 #[derive(Debug, Default)]
 pub(crate) struct BlockCache {
-    cached: Mutex<Vec<Block>>,
+    cached: Mutex<Vec<CachedBlock>>,
 }
 
 #[derive(Debug)]
-struct Block {
+struct CachedBlock {
     version: FileVersion,
     start: u64,
     length: usize,
@@ -158,7 +158,7 @@ impl BlockCache {
                 let is_sequential = block.ends_at(version, offset);
                 let start = offset - offset % PAGE;
                 let wanted = to_usize(offset - start).saturating_add(rest.len());
-                block.load(
+                block.load_from_file(
                     source,
                     start,
                     if is_sequential { BLOCK_BYTES } else { wanted },
@@ -186,7 +186,7 @@ impl BlockCache {
         let current = cached
             .iter()
             .find(|block| block.contains_or_ends_at(version, offset));
-        let Some(next) = current.map(Block::end) else {
+        let Some(next) = current.map(CachedBlock::end) else {
             return;
         };
         let is_cached = cached.iter().any(|block| block.contains(version, next));
@@ -198,8 +198,8 @@ impl BlockCache {
         if source.history.was_read(next + REGION_BYTES) {
             return;
         }
-        let mut block = self.new_or_evicted_block(version);
-        if block.load(source, next, BLOCK_BYTES).is_ok() {
+        let mut block = self.allocate_or_evict_block(version);
+        if block.load_from_file(source, next, BLOCK_BYTES).is_ok() {
             block.truncate_at(source.stable);
             self.lock_blocks().push(block);
         }
@@ -207,7 +207,7 @@ impl BlockCache {
 
     /// Takes the block that contains `offset` out of the cache. Failing that, takes a block to
     /// reuse: one that ends at `offset`, or the oldest.
-    fn take_block(&self, version: FileVersion, offset: u64) -> Block {
+    fn take_block(&self, version: FileVersion, offset: u64) -> CachedBlock {
         let mut cached = self.lock_blocks();
         let has = cached
             .iter()
@@ -221,15 +221,15 @@ impl BlockCache {
             return cached.remove(at);
         }
         drop(cached);
-        self.new_or_evicted_block(version)
+        self.allocate_or_evict_block(version)
     }
 
-    fn new_or_evicted_block(&self, version: FileVersion) -> Block {
+    fn allocate_or_evict_block(&self, version: FileVersion) -> CachedBlock {
         let mut cached = self.lock_blocks();
         if cached.len() >= BLOCKS_MAX {
             return cached.remove(0);
         }
-        Block {
+        CachedBlock {
             version,
             start: 0,
             length: 0,
@@ -237,12 +237,12 @@ impl BlockCache {
         }
     }
 
-    fn lock_blocks(&self) -> MutexGuard<'_, Vec<Block>> {
+    fn lock_blocks(&self) -> MutexGuard<'_, Vec<CachedBlock>> {
         self.cached.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Block {
+impl CachedBlock {
     fn end(&self) -> u64 {
         self.start + self.length as u64
     }
@@ -270,7 +270,12 @@ impl Block {
         self.memory.bytes().get(at..self.length).unwrap_or_default()
     }
 
-    fn load(&mut self, source: DirectReadSource<'_>, start: u64, wanted: usize) -> io::Result<()> {
+    fn load_from_file(
+        &mut self,
+        source: DirectReadSource<'_>,
+        start: u64,
+        wanted: usize,
+    ) -> io::Result<()> {
         let wanted = wanted.next_multiple_of(to_usize(PAGE)).min(BLOCK_BYTES);
         self.length = 0;
         self.version = source.version;
@@ -304,10 +309,10 @@ mod tests {
     use crate::disk::os::OsDisk;
     use crate::disk::{Disk as _, DiskFile as _};
 
-    struct Random(u64);
+    struct TestRng(u64);
 
-    impl Random {
-        fn below(&mut self, bound: u64) -> u64 {
+    impl TestRng {
+        fn next_below(&mut self, bound: u64) -> u64 {
             self.0 = self
                 .0
                 .wrapping_mul(6_364_136_223_846_793_005)
@@ -326,22 +331,22 @@ mod tests {
         for file in &files {
             file.zero_fill(length as u64).unwrap();
         }
-        let mut random = Random(7);
+        let mut random = TestRng(7);
         let mut next_offset = 0;
         for _ in 0..600 {
-            let which = usize::from(random.below(4) == 0);
+            let which = usize::from(random.next_below(4) == 0);
             let (file, model) = (&files[which], &mut models[which]);
-            let bits = random.below(12);
-            let sectors = 1 + random.below(1 << bits);
+            let bits = random.next_below(12);
+            let sectors = 1 + random.next_below(1 << bits);
             let room = (length as u64 / 512) - sectors;
             let (at, count) = (
-                random.below(room + 1) as usize * 512,
+                random.next_below(room + 1) as usize * 512,
                 sectors as usize * 512,
             );
-            match random.below(8) {
+            match random.next_below(8) {
                 0 => {
                     let bytes: Vec<u8> = (0..count).map(|n| (n as u64 + random.0) as u8).collect();
-                    let (head, tail) = bytes.split_at(random.below(count as u64) as usize);
+                    let (head, tail) = bytes.split_at(random.next_below(count as u64) as usize);
                     let slices = [IoSlice::new(head), IoSlice::new(tail)];
                     file.write_sectors_at(&slices, at as u64).unwrap();
                     file.sync_data().unwrap();

@@ -39,7 +39,7 @@ impl MemoryDisk {
     /// number below `n`. Open handles and locks become invalid, and scheduled failures are
     /// cancelled.
     pub fn crash(&self, choose: &mut dyn FnMut(u64) -> u64) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         // File systems that order directory changes keep a prefix; others keep any subset.
         let ordered = choose(2) == 0;
         let survive = to_usize(choose(state.changes.len() as u64 + 1));
@@ -54,7 +54,7 @@ impl MemoryDisk {
         }
         state.names = state.durable.clone();
         for inode in state.inodes.values_mut() {
-            inode.crash(choose);
+            inode.simulate_crash(choose);
         }
         state.restart();
     }
@@ -62,48 +62,48 @@ impl MemoryDisk {
     /// Simulates killing the process: unsynced bytes stay readable and unsynced. Open handles and
     /// locks become invalid.
     pub fn kill(&self) {
-        self.state().restart();
+        self.lock_state().restart();
     }
 
     /// The `nth` sync of a file from now on (1 is the next) fails and so do all after it,
     /// until the disk is restarted by [`crash`](Self::crash) or [`kill`](Self::kill).
     pub fn fail_sync(&self, nth: u64) {
-        self.state().syncs_left = Some(nth.saturating_sub(1));
+        self.lock_state().syncs_left = Some(nth.saturating_sub(1));
     }
 
     /// As [`fail_sync`](Self::fail_sync), for writes.
     pub fn fail_write(&self, nth: u64) {
-        self.state().writes_left = Some(nth.saturating_sub(1));
+        self.lock_state().writes_left = Some(nth.saturating_sub(1));
     }
 
     /// Makes every call fail after `operations` more modifying calls, until the disk is restarted.
     pub fn power_off_after(&self, operations: u64) {
-        self.state().operations_left = Some(operations);
+        self.lock_state().operations_left = Some(operations);
     }
 
     /// Limits the total size of all files. `None` removes the limit.
     pub fn set_capacity(&self, bytes: Option<u64>) {
-        self.state().capacity = bytes;
+        self.lock_state().capacity = bytes;
     }
 
     /// Pads batches to whole sectors, as with direct I/O. The default is whole pages.
     pub fn pad_to_sectors(&self) {
-        self.state().pads_to_sectors = true;
+        self.lock_state().pads_to_sectors = true;
     }
 
     /// Returns the total size of all files.
     pub fn used(&self) -> u64 {
-        self.state().used()
+        self.lock_state().used_bytes()
     }
 
     /// Returns the number of successful file syncs.
     pub fn syncs(&self) -> u64 {
-        self.state().syncs
+        self.lock_state().syncs
     }
 
     /// The current bytes of a file.
     pub fn bytes(&self, name: &str) -> Option<Vec<u8>> {
-        let state = self.state();
+        let state = self.lock_state();
         let inode = state
             .names
             .get(name)
@@ -113,7 +113,7 @@ impl MemoryDisk {
 
     /// Replaces the contents of a file durably. Tests use this to inject damage.
     pub fn set_bytes(&self, name: &str, bytes: &[u8]) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         let id = state.names.get(name).copied().unwrap_or_else(|| {
             let id = state.new_inode();
             state.names.insert(name.to_owned(), id);
@@ -131,14 +131,14 @@ impl MemoryDisk {
     /// Returns an independent copy of the disk, without open handles or locks.
     #[must_use]
     pub fn fork(&self) -> Self {
-        let mut state = self.state().clone();
+        let mut state = self.lock_state().clone();
         state.restart();
         Self {
             state: Arc::new(Mutex::new(state)),
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, MemoryDiskState> {
+    fn lock_state(&self) -> MutexGuard<'_, MemoryDiskState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -148,16 +148,16 @@ impl Disk for MemoryDisk {
     type Lock = MemoryLock;
 
     fn create(&self, name: &str) -> io::Result<MemoryFile> {
-        let mut state = self.state();
-        state.count_operation()?;
+        let mut state = self.lock_state();
+        state.count_down_to_power_failure()?;
         if state
             .capacity
-            .is_some_and(|capacity| state.used() >= capacity)
+            .is_some_and(|capacity| state.used_bytes() >= capacity)
         {
             return Err(io::ErrorKind::StorageFull.into());
         }
         let inode = state.new_inode();
-        state.change_directory(DirectoryChange::Link(name.to_owned(), inode));
+        state.apply_directory_change(DirectoryChange::Link(name.to_owned(), inode));
         Ok(MemoryFile {
             disk: self.clone(),
             inode,
@@ -166,8 +166,8 @@ impl Disk for MemoryDisk {
     }
 
     fn open(&self, name: &str) -> io::Result<MemoryFile> {
-        let state = self.state();
-        state.check_power()?;
+        let state = self.lock_state();
+        state.fail_if_powered_off()?;
         let inode = *state.names.get(name).ok_or(io::ErrorKind::NotFound)?;
         Ok(MemoryFile {
             disk: self.clone(),
@@ -177,24 +177,24 @@ impl Disk for MemoryDisk {
     }
 
     fn list(&self) -> io::Result<Vec<String>> {
-        let state = self.state();
-        state.check_power()?;
+        let state = self.lock_state();
+        state.fail_if_powered_off()?;
         Ok(state.names.keys().cloned().collect())
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        let mut state = self.state();
-        state.count_operation()?;
+        let mut state = self.lock_state();
+        state.count_down_to_power_failure()?;
         state.names.get(name).ok_or(io::ErrorKind::NotFound)?;
-        state.change_directory(DirectoryChange::Remove(name.to_owned()));
+        state.apply_directory_change(DirectoryChange::Remove(name.to_owned()));
         Ok(())
     }
 
     fn rename(&self, source: &str, target: &str) -> io::Result<()> {
-        let mut state = self.state();
-        state.count_operation()?;
+        let mut state = self.lock_state();
+        state.count_down_to_power_failure()?;
         let inode = *state.names.get(source).ok_or(io::ErrorKind::NotFound)?;
-        state.change_directory(DirectoryChange::Rename(
+        state.apply_directory_change(DirectoryChange::Rename(
             source.to_owned(),
             target.to_owned(),
             inode,
@@ -203,16 +203,16 @@ impl Disk for MemoryDisk {
     }
 
     fn sync_folder(&self) -> io::Result<()> {
-        let mut state = self.state();
-        state.count_operation()?;
+        let mut state = self.lock_state();
+        state.count_down_to_power_failure()?;
         state.changes.clear();
         state.durable = state.names.clone();
         Ok(())
     }
 
     fn lock(&self, name: &str) -> io::Result<MemoryLock> {
-        let mut state = self.state();
-        state.check_power()?;
+        let mut state = self.lock_state();
+        state.fail_if_powered_off()?;
         if state.locks.insert(name.to_owned()) {
             let generation = state.generation;
             Ok(MemoryLock {
@@ -226,7 +226,7 @@ impl Disk for MemoryDisk {
     }
 
     fn entropy(&self) -> u64 {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         state.entropy = state.entropy.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (state.entropy ^ (state.entropy >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -243,8 +243,8 @@ pub struct MemoryFile {
 }
 
 impl MemoryFile {
-    fn state(&self) -> io::Result<MutexGuard<'_, MemoryDiskState>> {
-        let state = self.disk.state();
+    fn lock_state(&self) -> io::Result<MutexGuard<'_, MemoryDiskState>> {
+        let state = self.disk.lock_state();
         if state.generation != self.generation {
             return Err(io::Error::other("the handle is from before a crash"));
         }
@@ -254,9 +254,9 @@ impl MemoryFile {
 
 impl DiskFile for MemoryFile {
     fn write_vectored_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
-        let mut state = self.state()?;
+        let mut state = self.lock_state()?;
         // A write that is interrupted by a power failure may partly reach the disk.
-        let powered = state.count_operation();
+        let powered = state.count_down_to_power_failure();
         let counted = count_down_to_failure(&mut state.writes_left, "planned write failure");
         let mut offset = offset;
         for slice in slices {
@@ -268,7 +268,7 @@ impl DiskFile for MemoryFile {
     }
 
     fn padding(&self) -> u64 {
-        if self.disk.state().pads_to_sectors {
+        if self.disk.lock_state().pads_to_sectors {
             SECTOR
         } else {
             PAGE
@@ -276,8 +276,8 @@ impl DiskFile for MemoryFile {
     }
 
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-        let mut state = self.state()?;
-        state.check_power()?;
+        let mut state = self.lock_state()?;
+        state.fail_if_powered_off()?;
         let start = to_usize(offset);
         let current = &state.inode(self.inode)?.current;
         let source = current.get(start..start.saturating_add(bytes.len()));
@@ -286,8 +286,8 @@ impl DiskFile for MemoryFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut state = self.state()?;
-        state.count_operation()?;
+        let mut state = self.lock_state()?;
+        state.count_down_to_power_failure()?;
         count_down_to_failure(&mut state.syncs_left, "planned sync failure")?;
         state.syncs += 1;
         state.inode(self.inode)?.sync();
@@ -295,21 +295,21 @@ impl DiskFile for MemoryFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        let mut state = self.state()?;
-        state.check_power()?;
+        let mut state = self.lock_state()?;
+        state.fail_if_powered_off()?;
         Ok(state.inode(self.inode)?.current.len() as u64)
     }
 
     fn truncate(&self, length: u64) -> io::Result<()> {
-        let mut state = self.state()?;
-        state.count_operation()?;
+        let mut state = self.lock_state()?;
+        state.count_down_to_power_failure()?;
         state.inode(self.inode)?.current.truncate(to_usize(length));
         Ok(())
     }
 
     fn zero_fill(&self, length: u64) -> io::Result<()> {
-        let mut state = self.state()?;
-        state.count_operation()?;
+        let mut state = self.lock_state()?;
+        state.count_down_to_power_failure()?;
         let grown = state.grow_file(self.inode, length);
         let inode = state.inode(self.inode)?;
         let zeros = vec![0; inode.current.len().min(to_usize(length))];
@@ -328,7 +328,7 @@ pub struct MemoryLock {
 
 impl Drop for MemoryLock {
     fn drop(&mut self) {
-        let mut state = self.disk.state();
+        let mut state = self.disk.lock_state();
         if state.generation == self.generation {
             state.locks.remove(&self.name);
         }
@@ -360,24 +360,24 @@ impl MemoryDiskState {
         self.syncs_left = None;
         self.writes_left = None;
         self.operations_left = None;
-        self.remove_unlinked();
+        self.remove_unlinked_inodes();
     }
 
     /// Removes the inodes that have no name. Their handles are already invalid.
-    fn remove_unlinked(&mut self) {
+    fn remove_unlinked_inodes(&mut self) {
         let mut known: BTreeSet<u64> = self.names.values().copied().collect();
         known.extend(self.durable.values());
         self.inodes.retain(|inode, _| known.contains(inode));
     }
 
-    fn check_power(&self) -> io::Result<()> {
+    fn fail_if_powered_off(&self) -> io::Result<()> {
         match self.operations_left {
             Some(0) => Err(io::Error::other("the power is off")),
             _ => Ok(()),
         }
     }
 
-    fn count_operation(&mut self) -> io::Result<()> {
+    fn count_down_to_power_failure(&mut self) -> io::Result<()> {
         count_down_to_failure(&mut self.operations_left, "the power is off")
     }
 
@@ -393,12 +393,12 @@ impl MemoryDiskState {
             .ok_or_else(|| io::ErrorKind::NotFound.into())
     }
 
-    fn change_directory(&mut self, change: DirectoryChange) {
+    fn apply_directory_change(&mut self, change: DirectoryChange) {
         change.apply(&mut self.names);
         self.changes.push(change);
     }
 
-    fn used(&self) -> u64 {
+    fn used_bytes(&self) -> u64 {
         let lengths = self
             .names
             .values()
@@ -408,7 +408,7 @@ impl MemoryDiskState {
 
     /// Extends the file to at least `length`, as far as the capacity allows.
     fn grow_file(&mut self, id: u64, length: u64) -> io::Result<()> {
-        let used = self.used();
+        let used = self.used_bytes();
         let free = self
             .capacity
             .map_or(u64::MAX, |capacity| capacity.saturating_sub(used));
@@ -490,7 +490,7 @@ impl Inode {
         }
     }
 
-    fn crash(&mut self, choose: &mut dyn FnMut(u64) -> u64) {
+    fn simulate_crash(&mut self, choose: &mut dyn FnMut(u64) -> u64) {
         if self.current.len() != self.durable.len() && choose(2) == 0 {
             self.durable.resize(self.current.len(), 0);
         }

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use rustix::fs::{FlockOperation, flock};
 
 use crate::disk::direct::{
-    self, AlignedBuffer, BlockCache, DirectReadSource, FileVersion, ReadHistory,
+    self, AlignedBuffer, BlockCache, DirectReadSource, FileVersion, ReadRegionTracker,
 };
 use crate::disk::{Disk, DiskFile};
 use crate::layout::{PAGE, SECTOR, to_usize};
@@ -80,7 +80,7 @@ impl OsDisk {
             changes: AtomicU64::new(0),
             end: AtomicU64::new(u64::MAX),
             direct: OnceLock::new(),
-            history: ReadHistory::default(),
+            history: ReadRegionTracker::default(),
             shared: Arc::clone(&self.shared),
         }
     }
@@ -175,13 +175,15 @@ pub struct OsFile {
     end: AtomicU64,
     /// The handle for direct I/O, opened on first use.
     direct: OnceLock<Option<File>>,
-    history: ReadHistory,
+    history: ReadRegionTracker,
     shared: Arc<SharedBuffers>,
 }
 
 impl OsFile {
     fn direct_io_handle(&self) -> Option<&File> {
-        let direct = self.direct.get_or_init(|| direct::reopen(&self.file));
+        let direct = self
+            .direct
+            .get_or_init(|| direct::reopen_for_direct_io(&self.file));
         direct.as_ref()
     }
 
@@ -201,16 +203,20 @@ impl OsFile {
         })
     }
 
-    fn track_overwrite<T>(&self, write: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    fn overwrite_invalidating_cache<T>(
+        &self,
+        write: impl FnOnce() -> io::Result<T>,
+    ) -> io::Result<T> {
         self.changes.fetch_add(1, Ordering::SeqCst);
         let done = write();
         self.changes.fetch_add(1, Ordering::SeqCst);
         done
     }
 
-    /// Runs a write to the log. Unlike [`track_overwrite`](Self::track_overwrite), an append keeps
-    /// cached blocks valid.
-    fn track_append(
+    /// Runs a write to the log. Unlike
+    /// [`overwrite_invalidating_cache`](Self::overwrite_invalidating_cache), an append keeps cached
+    /// blocks valid.
+    fn append_preserving_cache(
         &self,
         offset: u64,
         length: u64,
@@ -219,7 +225,7 @@ impl OsFile {
         if offset < self.end.load(Ordering::SeqCst) {
             // This write may change cached bytes, so invalidate them. The first write to a file
             // also takes this branch, because `end` starts at `u64::MAX`.
-            self.track_overwrite(|| {
+            self.overwrite_invalidating_cache(|| {
                 self.end.store(offset, Ordering::SeqCst);
                 write()
             })?;
@@ -304,17 +310,17 @@ impl OsFile {
 
 impl DiskFile for OsFile {
     fn write_vectored_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
-        self.track_overwrite(|| self.write_buffered(slices, offset))
+        self.overwrite_invalidating_cache(|| self.write_buffered(slices, offset))
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.track_overwrite(|| self.file.write_all_at(bytes, offset))
+        self.overwrite_invalidating_cache(|| self.file.write_all_at(bytes, offset))
     }
 
     fn write_sectors_at(&self, slices: &[IoSlice<'_>], offset: u64) -> io::Result<()> {
         let length: u64 = slices.iter().map(|slice| slice.len() as u64).sum();
         let are_sectors = (offset | length).is_multiple_of(SECTOR);
-        self.track_append(offset, length, || match self.direct_io_handle() {
+        self.append_preserving_cache(offset, length, || match self.direct_io_handle() {
             Some(direct) if are_sectors => match self.write_direct(direct, slices, offset) {
                 // The direct write was rejected and wrote nothing, so fall back to buffered I/O.
                 Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
@@ -381,7 +387,7 @@ impl DiskFile for OsFile {
     fn forget(&self, _offset: u64) {}
 
     fn truncate(&self, length: u64) -> io::Result<()> {
-        self.track_overwrite(|| self.file.set_len(length))
+        self.overwrite_invalidating_cache(|| self.file.set_len(length))
     }
 
     #[cfg(target_os = "linux")]
@@ -390,7 +396,7 @@ impl DiskFile for OsFile {
         use rustix::io::{Errno, retry_on_intr};
 
         let allocate = || fallocate(&self.file, FallocateFlags::empty(), 0, length);
-        match self.track_overwrite(|| Ok(retry_on_intr(allocate)))? {
+        match self.overwrite_invalidating_cache(|| Ok(retry_on_intr(allocate)))? {
             Ok(()) => Ok(0),
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => {
                 self.zero_fill(length).map(|()| length)
@@ -420,7 +426,7 @@ impl DiskFile for OsFile {
             .direct_io_handle()
             .filter(|_| length.is_multiple_of(SECTOR));
         let file = direct.unwrap_or(&self.file);
-        self.track_overwrite(|| {
+        self.overwrite_invalidating_cache(|| {
             let mut offset = 0;
             while offset < length {
                 let part = to_usize((length - offset).min(ZEROS_BYTES));

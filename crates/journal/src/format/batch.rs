@@ -166,7 +166,7 @@ impl RecordClassSet {
 
     /// Guesses the class (kind) of a lost record from the classes in its batch. Topology takes
     /// precedence; otherwise `hint`, from the damaged header, is used if the batch has that class.
-    pub(crate) fn assume_lost_class(self, hint: Option<Class>) -> Class {
+    pub(crate) fn guess_class_of_lost_record(self, hint: Option<Class>) -> Class {
         if self.contains(Class::Topology) {
             return Class::Topology;
         }

@@ -21,12 +21,12 @@ use std::io;
 
 use crate::disk::{Disk, DiskFile, is_disk_full, read_all};
 use crate::format::names::{FORMAT, FileName, INVENTORIES, write_atomic};
-use crate::format::version::{FORMAT_VERSION, format_text};
+use crate::format::version::{FORMAT_VERSION, format_file_content};
 use crate::layout::{PAGE, SECTOR, checksum, to_u32, to_usize, u32_at, u64_at, write_field};
 
 /// The list of required files, and the state of its two copies on disk.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Inventory {
+pub(crate) struct FileInventory {
     /// The names of the required files, or `None` if neither copy of the inventory can be read.
     listed: Option<BTreeSet<FileName>>,
     generation: u64,
@@ -47,7 +47,7 @@ enum InventoryFileState {
     Intact(u64),
 }
 
-impl Inventory {
+impl FileInventory {
     /// Reads both copies of the inventory and uses the newer one.
     pub(crate) fn read<D: Disk>(disk: &D, is_required: bool) -> io::Result<Self> {
         let mut inventory = Self {
@@ -91,12 +91,12 @@ impl Inventory {
     }
 
     /// Whether the directory had a list of required files that cannot be read any more.
-    pub(crate) fn is_lost(&self) -> bool {
+    pub(crate) fn is_unreadable(&self) -> bool {
         self.listed.is_none() && (self.is_required || self.files != [InventoryFileState::Absent; 2])
     }
 
     /// Returns an error message for each copy of the inventory that is missing or damaged.
-    pub(crate) fn problems(&self) -> Vec<String> {
+    pub(crate) fn problem_descriptions(&self) -> Vec<String> {
         let problem = |(name, state): (&str, InventoryFileState)| match state {
             InventoryFileState::Absent if self.is_required => Some(format!("{name} is missing")),
             InventoryFileState::Damaged => Some(format!("{name} is damaged")),
@@ -111,7 +111,7 @@ impl Inventory {
 
     /// Replaces the list of required files with `names`. Use it for the first write after
     /// [`read`](Self::read).
-    pub(crate) fn write_initial<D: Disk>(
+    pub(crate) fn write_initial_list<D: Disk>(
         &mut self,
         disk: &D,
         names: BTreeSet<FileName>,
@@ -159,7 +159,7 @@ impl Inventory {
                 *state = InventoryFileState::Torn;
                 overwrite(&disk.open(name)?, &bytes)?;
             } else {
-                let headroom = vec![0; to_usize(file_length_for(&bytes)) - bytes.len()];
+                let headroom = vec![0; to_usize(preallocated_file_length(&bytes)) - bytes.len()];
                 match write_atomic(disk, name, &[&bytes, &headroom]) {
                     Err(error) if is_disk_full(&error) => continue,
                     created => created?,
@@ -171,7 +171,7 @@ impl Inventory {
             // Raise the format version. Only one byte changes, so the write is atomic and needs no
             // space.
             let format = disk.open(FORMAT)?;
-            format.write_at(format_text(FORMAT_VERSION).as_bytes(), 0)?;
+            format.write_at(format_file_content(FORMAT_VERSION).as_bytes(), 0)?;
             format.sync_data()?;
             self.is_required = true;
         }
@@ -182,7 +182,7 @@ impl Inventory {
 /// Overwrites an inventory file. While the disk has space, it also extends the file for future
 /// growth.
 fn overwrite(file: &impl DiskFile, bytes: &[u8]) -> io::Result<()> {
-    let (length, wanted) = (file.len()?, file_length_for(bytes));
+    let (length, wanted) = (file.len()?, preallocated_file_length(bytes));
     if length < wanted {
         match file.write_at(&vec![0; to_usize(wanted - length)], length) {
             Err(error) if is_disk_full(&error) && bytes.len() as u64 <= length => {}
@@ -195,7 +195,7 @@ fn overwrite(file: &impl DiskFile, bytes: &[u8]) -> io::Result<()> {
 
 /// Returns the file length to allocate for an encoded inventory, with room for about 200 more
 /// names.
-fn file_length_for(bytes: &[u8]) -> u64 {
+fn preallocated_file_length(bytes: &[u8]) -> u64 {
     (bytes.len() as u64).next_multiple_of(PAGE) + PAGE
 }
 
@@ -255,15 +255,18 @@ const CRC: usize = 508;
 mod tests {
     use super::*;
 
-    fn segments(ids: std::ops::Range<u64>) -> BTreeSet<FileName> {
+    fn segment_file_names(ids: std::ops::Range<u64>) -> BTreeSet<FileName> {
         ids.map(FileName::Segment).collect()
     }
 
     #[test]
     fn every_flipped_byte_is_damage() {
-        let bytes = encode(7, &segments(0..60));
-        assert_eq!(decode(&bytes), Ok((7, segments(0..60))));
-        assert_eq!(decode(&encode(1, &segments(0..0))), Ok((1, segments(0..0))));
+        let bytes = encode(7, &segment_file_names(0..60));
+        assert_eq!(decode(&bytes), Ok((7, segment_file_names(0..60))));
+        assert_eq!(
+            decode(&encode(1, &segment_file_names(0..0))),
+            Ok((1, segment_file_names(0..0)))
+        );
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
             damaged[at] ^= 1;
@@ -277,7 +280,10 @@ mod tests {
 
     #[test]
     fn an_interrupted_update_is_not_damage() {
-        let (mut old, new) = (encode(7, &segments(0..40)), encode(8, &segments(1..61)));
+        let (mut old, new) = (
+            encode(7, &segment_file_names(0..40)),
+            encode(8, &segment_file_names(1..61)),
+        );
         old.resize(new.len(), 0);
         for written in 1..7 {
             let sector = |at: usize| {
@@ -286,7 +292,8 @@ mod tests {
             };
             let found = decode(&[sector(0), sector(1), sector(2)].concat());
             assert!(
-                found == Err(InventoryFileState::Torn) || found == Ok((7, segments(0..40))),
+                found == Err(InventoryFileState::Torn)
+                    || found == Ok((7, segment_file_names(0..40))),
                 "{written:03b}"
             );
         }

@@ -84,7 +84,7 @@ impl RecordHeader {
 
     /// As [`decode_unchecked`](Self::decode_unchecked), but checks the magic number.
     #[inline]
-    pub(crate) fn decode_if_magic(record: &[u8]) -> Option<Self> {
+    pub(crate) fn decode_if_magic_matches(record: &[u8]) -> Option<Self> {
         (record.get(6..8)? == MAGIC).then_some(())?;
         Self::decode_unchecked(record)
     }
@@ -100,7 +100,7 @@ impl RecordHeader {
     /// Decodes and verifies the header at the start of `record`, whose offset in the file is
     /// `offset`.
     pub(crate) fn decode_verified(record: &[u8], offset: u64, salt: u64) -> Option<Self> {
-        let header = Self::decode_if_magic(record)?;
+        let header = Self::decode_if_magic_matches(record)?;
         let stored = u32_at(record, HEADER_CRC)?;
         (header_crc(record.first_chunk()?, offset, salt) == stored).then_some(header)
     }
@@ -153,7 +153,7 @@ pub(crate) fn write_header_checksum(record: &mut [u8], offset: u64, salt: u64) -
 
 /// Returns the number of record indexes that the record stands for: one, unless it is a placeholder
 /// that a repair wrote for several lost records.
-pub(crate) fn index_count(header: &RecordHeader, payload: &[u8]) -> u64 {
+pub(crate) fn covered_index_count(header: &RecordHeader, payload: &[u8]) -> u64 {
     if header.flags & DROPPED == 0 {
         1
     } else {

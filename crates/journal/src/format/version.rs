@@ -1,7 +1,7 @@
 //! The `format` file, which holds the format version of a data directory.
 
 /// The content of the format file.
-pub(crate) fn format_text(version: u64) -> String {
+pub(crate) fn format_file_content(version: u64) -> String {
     format!("{FORMAT_NAME}{version}\n")
 }
 

@@ -71,7 +71,7 @@ impl FileIndex {
     }
 
     /// Adds `count` indexes whose records a repair dropped.
-    pub(crate) fn push_dropped(&mut self, position: Position, count: u64) {
+    pub(crate) fn push_lost_record_placeholder(&mut self, position: Position, count: u64) {
         let run = self.runs.entry(position.shard).or_default();
         if run.is_empty() {
             run.first = position.index;
@@ -123,7 +123,7 @@ impl ShardRecords {
         }
         let size = u32::try_from(size).unwrap_or(u32::MAX);
         match self.points.last_mut() {
-            Some(point) if point.can_cover_consecutive(index, self.records, offset, size) => {
+            Some(point) if point.can_include_next_record(index, self.records, offset, size) => {
                 point.bytes = point.bytes.saturating_add(size);
             }
             _ => self.points.push(SparseIndexEntry {
@@ -140,7 +140,7 @@ impl ShardRecords {
 
     /// Adds the shard's next record in a cold (compacted) file. Its index must be higher than the
     /// previous one, but need not be consecutive.
-    pub(crate) fn push_nonconsecutive(
+    pub(crate) fn push_nonconsecutive_record(
         &mut self,
         index: u64,
         offset: u32,
@@ -153,7 +153,7 @@ impl ShardRecords {
         let size = u32::try_from(size).unwrap_or(u32::MAX);
         let delta = u8::try_from(index.saturating_sub(self.last)).ok();
         match (self.points.last_mut(), delta) {
-            (Some(point), Some(delta)) if point.can_cover(self.records, offset, size) => {
+            (Some(point), Some(delta)) if point.can_include_record(self.records, offset, size) => {
                 point.bytes = point.bytes.saturating_add(size);
                 self.deltas.push(delta);
             }
@@ -183,7 +183,7 @@ impl ShardRecords {
             match self.points.last_mut() {
                 Some(last)
                     if point.index == end
-                        && last.can_cover_consecutive(
+                        && last.can_include_next_record(
                             point.index,
                             rank,
                             point.offset,
@@ -194,7 +194,7 @@ impl ShardRecords {
                 }
                 _ => self.points.push(SparseIndexEntry { rank, ..*point }),
             }
-            end = point.index + u64::from(batch.records_covered_by(point));
+            end = point.index + u64::from(batch.records_in_sparse_entry(point));
         }
         self.last = batch.last;
         self.records += batch.records;
@@ -228,10 +228,10 @@ impl ShardRecords {
 
     /// Returns the record's ordinal among the shard's records in this file, or `None` if it is
     /// absent.
-    pub(crate) fn ordinal_of(&self, index: u64) -> Option<u32> {
-        let at = self.entry_at_or_before(index)?;
+    pub(crate) fn ordinal_in_file(&self, index: u64) -> Option<u32> {
+        let at = self.sparse_entry_at_or_before(index)?;
         let point = self.points.get(at)?;
-        let end = self.end_ordinal(at);
+        let end = self.end_ordinal_of_sparse_entry(at);
         if self.deltas.is_empty() {
             let rank = u64::from(point.rank) + (index - point.index);
             return u32::try_from(rank).ok().filter(|rank| *rank < end);
@@ -251,12 +251,12 @@ impl ShardRecords {
     /// Returns the byte range of the file that contains the record, and the last index up to which
     /// the following records are in that range too.
     pub(crate) fn byte_range_of(&self, index: u64, end: u64) -> Option<(Range<u64>, u64)> {
-        let rank = self.ordinal_of(index)?;
-        let at = self.entry_at_or_before(index)?;
+        let rank = self.ordinal_in_file(index)?;
+        let at = self.sparse_entry_at_or_before(index)?;
         let next = self.points.get(at + 1);
         let end = next.map_or(end, |next| u64::from(next.offset));
         let last = if self.deltas.is_empty() {
-            index + u64::from(self.end_ordinal(at) - rank - 1)
+            index + u64::from(self.end_ordinal_of_sparse_entry(at) - rank - 1)
         } else {
             index
         };
@@ -265,19 +265,19 @@ impl ShardRecords {
 
     /// Iterates over the journal index and the ordinal in this file of each record from `first` to
     /// `last`.
-    pub(crate) fn indexes_and_ordinals(
+    pub(crate) fn record_indexes_and_ordinals(
         &self,
         first: u64,
         last: u64,
     ) -> impl Iterator<Item = (u64, u32)> + '_ {
-        let from = self.entry_at_or_before(first).unwrap_or(0);
+        let from = self.sparse_entry_at_or_before(first).unwrap_or(0);
         let points = self.points.get(from..).unwrap_or_default();
         let groups = (from..).zip(points);
         let groups = groups.take_while(move |(_, point)| point.index <= last);
         groups
             .flat_map(move |(at, point)| {
                 let mut index = point.index;
-                (point.rank..self.end_ordinal(at)).map(move |rank| {
+                (point.rank..self.end_ordinal_of_sparse_entry(at)).map(move |rank| {
                     if rank > point.rank {
                         index += self
                             .deltas
@@ -300,7 +300,7 @@ impl ShardRecords {
         missed: &mut dyn FnMut(u64, u32),
     ) {
         let mut gone = 0;
-        self.for_each_index(first, last, |references, index, rank, average_bytes| {
+        self.for_each_record_index(first, last, |references, index, rank, average_bytes| {
             let taken = rank.map_or(0, |rank| references.subtract(rank, count));
             if taken < count {
                 missed(index, count - taken);
@@ -316,7 +316,7 @@ impl ShardRecords {
 
     /// Adds `count` references to each record from `first` to `last` that already has some, and
     /// calls `missed` for the other indexes.
-    pub(crate) fn retain_references(
+    pub(crate) fn add_references_if_live(
         &mut self,
         first: u64,
         last: u64,
@@ -324,7 +324,7 @@ impl ShardRecords {
         missed: &mut dyn FnMut(u64, u32),
     ) {
         let records = self.records;
-        self.for_each_index(first, last, |references, index, rank, _| {
+        self.for_each_record_index(first, last, |references, index, rank, _| {
             match rank.filter(|rank| references.count_of(*rank) > 0) {
                 Some(rank) => references.add(rank, count, records),
                 None => missed(index, count),
@@ -333,11 +333,11 @@ impl ShardRecords {
     }
 
     /// Removes up to `count` references from one record. Returns the number removed.
-    pub(crate) fn take_record_references(&mut self, index: u64, rank: u32, count: u32) -> u32 {
+    pub(crate) fn remove_record_references(&mut self, index: u64, rank: u32, count: u32) -> u32 {
         let taken = self.references.subtract(rank, count);
         if taken > 0 && self.references.count_of(rank) == 0 {
             let average_bytes =
-                self.average_record_bytes(self.entry_at_or_before(index).unwrap_or(0));
+                self.average_record_bytes(self.sparse_entry_at_or_before(index).unwrap_or(0));
             if let Some(bytes) = &mut self.sealed_live_bytes {
                 *bytes = bytes.saturating_sub(average_bytes);
             }
@@ -349,7 +349,7 @@ impl ShardRecords {
     pub(crate) fn add_record_references(&mut self, index: u64, rank: u32, count: u32) {
         if self.references.count_of(rank) == 0 {
             let average_bytes =
-                self.average_record_bytes(self.entry_at_or_before(index).unwrap_or(0));
+                self.average_record_bytes(self.sparse_entry_at_or_before(index).unwrap_or(0));
             if let Some(bytes) = &mut self.sealed_live_bytes {
                 *bytes += average_bytes;
             }
@@ -359,7 +359,7 @@ impl ShardRecords {
 
     /// Adds references to the records from `first` to `last` in a segment. Returns the number of
     /// records found, and calls `missed` for the other indexes.
-    pub(crate) fn add_log_references(
+    pub(crate) fn add_segment_references(
         &mut self,
         first: u64,
         last: u64,
@@ -367,7 +367,7 @@ impl ShardRecords {
         missed: &mut dyn FnMut(u64),
     ) -> u64 {
         let (mut needed, mut more, records) = (0, 0, self.records);
-        self.for_each_index(first, last, |references, index, rank, average_bytes| {
+        self.for_each_record_index(first, last, |references, index, rank, average_bytes| {
             let Some(rank) = rank else {
                 return missed(index);
             };
@@ -383,9 +383,9 @@ impl ShardRecords {
         needed
     }
 
-    /// As [`add_log_references`](Self::add_log_references), for a cold (compacted) file, which may
-    /// hold only a few of the records in the range.
-    pub(crate) fn add_cold_references(
+    /// As [`add_segment_references`](Self::add_segment_references), for a cold (compacted) file,
+    /// which may hold only a few of the records in the range.
+    pub(crate) fn add_compacted_file_references(
         &mut self,
         first: u64,
         last: u64,
@@ -393,7 +393,7 @@ impl ShardRecords {
         except: &dyn Fn(u64) -> bool,
     ) -> u64 {
         let mut needed = 0;
-        let ranks: Vec<(u64, u32)> = self.indexes_and_ordinals(first, last).collect();
+        let ranks: Vec<(u64, u32)> = self.record_indexes_and_ordinals(first, last).collect();
         for (index, rank) in ranks.into_iter().filter(|(index, _)| !except(*index)) {
             self.add_record_references(index, rank, count);
             needed += 1;
@@ -403,7 +403,7 @@ impl ShardRecords {
 
     /// Calls `each` for every index from `first` to `last`, with the ordinal in this file and
     /// approximate size of its record, if there is one.
-    fn for_each_index(
+    fn for_each_record_index(
         &mut self,
         first: u64,
         last: u64,
@@ -411,16 +411,16 @@ impl ShardRecords {
     ) {
         let mut index = first;
         while index <= last {
-            let Some(rank) = self.ordinal_of(index) else {
+            let Some(rank) = self.ordinal_in_file(index) else {
                 each(&mut self.references, index, None, 0);
                 index += 1;
                 continue;
             };
-            let at = self.entry_at_or_before(index).unwrap_or(0);
+            let at = self.sparse_entry_at_or_before(index).unwrap_or(0);
             // In a log segment, the records up to the next entry of the sparse index have
             // consecutive indexes, so one lookup serves them all.
             let end = if self.deltas.is_empty() {
-                self.end_ordinal(at)
+                self.end_ordinal_of_sparse_entry(at)
             } else {
                 rank + 1
             };
@@ -447,8 +447,8 @@ impl ShardRecords {
         }
         let groups = self.points.iter().enumerate();
         let live = |(at, point): (usize, &SparseIndexEntry)| {
-            let ranks = point.rank..self.end_ordinal(at);
-            self.average_record_bytes(at) * self.references.count_live_in(ranks)
+            let ranks = point.rank..self.end_ordinal_of_sparse_entry(at);
+            self.average_record_bytes(at) * self.references.count_referenced_in_range(ranks)
         };
         groups.map(live).sum()
     }
@@ -458,10 +458,11 @@ impl ShardRecords {
         let Some(first) = self.points.get(point) else {
             return 0;
         };
-        u64::from(first.bytes) / u64::from(self.end_ordinal(point) - first.rank).max(1)
+        u64::from(first.bytes)
+            / u64::from(self.end_ordinal_of_sparse_entry(point) - first.rank).max(1)
     }
 
-    fn entry_at_or_before(&self, index: u64) -> Option<usize> {
+    fn sparse_entry_at_or_before(&self, index: u64) -> Option<usize> {
         if index > self.last {
             return None;
         }
@@ -470,13 +471,13 @@ impl ShardRecords {
             .checked_sub(1)
     }
 
-    fn end_ordinal(&self, point: usize) -> u32 {
+    fn end_ordinal_of_sparse_entry(&self, point: usize) -> u32 {
         self.points
             .get(point + 1)
             .map_or(self.records, |next| next.rank)
     }
 
-    fn records_covered_by(&self, point: &SparseIndexEntry) -> u32 {
+    fn records_in_sparse_entry(&self, point: &SparseIndexEntry) -> u32 {
         let next = self
             .points
             .partition_point(|other| other.rank <= point.rank);
@@ -489,13 +490,14 @@ impl SparseIndexEntry {
     /// Whether this entry of the sparse index can also cover the given record: it is near enough,
     /// and no record index in between is missing.
     #[inline]
-    fn can_cover_consecutive(&self, index: u64, rank: u32, offset: u32, bytes: u32) -> bool {
-        self.index + u64::from(rank - self.rank) == index && self.can_cover(rank, offset, bytes)
+    fn can_include_next_record(&self, index: u64, rank: u32, offset: u32, bytes: u32) -> bool {
+        self.index + u64::from(rank - self.rank) == index
+            && self.can_include_record(rank, offset, bytes)
     }
 
     /// Whether a record is near and small enough to share this entry of the sparse index.
     #[inline]
-    fn can_cover(&self, rank: u32, offset: u32, bytes: u32) -> bool {
+    fn can_include_record(&self, rank: u32, offset: u32, bytes: u32) -> bool {
         let records = rank - self.rank;
         let is_large = bytes >= OWN_POINT_BYTES || records == 1 && self.bytes >= OWN_POINT_BYTES;
         records < POINT_RECORDS_MAX && offset - self.offset < BATCH_DISTANCE_MAX && !is_large
@@ -514,7 +516,7 @@ pub(crate) const POINT_DISTANCE_MAX: u64 = 2 * BATCH_DISTANCE_MAX as u64;
 const OWN_POINT_BYTES: u32 = 4 << 10;
 
 /// Returns the maximum number of sparse index entries that a shard can have in a file of this size.
-pub(crate) fn sparse_entries_max(file_bytes: u64) -> u32 {
+pub(crate) fn max_sparse_index_entries(file_bytes: u64) -> u32 {
     to_u32(usize::try_from(file_bytes / crate::format::record::HEADER_BYTES).unwrap_or(usize::MAX))
 }
 
@@ -537,14 +539,14 @@ mod tests {
         for index in 0..700 {
             let rank = all.iter().position(|other| *other == index);
             assert_eq!(
-                run.ordinal_of(index).map(|rank| rank as usize),
+                run.ordinal_in_file(index).map(|rank| rank as usize),
                 rank,
                 "{index}"
             );
             assert_eq!(run.byte_range_of(index, end).is_some(), rank.is_some());
         }
         let ranks: Vec<u64> = run
-            .indexes_and_ordinals(190, 312)
+            .record_indexes_and_ordinals(190, 312)
             .map(|(index, _)| index)
             .collect();
         let expected: Vec<u64> = (190..200).chain(300..310).chain(311..313).collect();
@@ -560,13 +562,13 @@ mod tests {
         let shard = ShardId(1);
         let position = |index| Position { shard, index };
         let mut contents = FileIndex::default();
-        contents.push_dropped(position(5), 2);
+        contents.push_lost_record_placeholder(position(5), 2);
         let offset = |index: u64| u32::try_from(512 + index * 64).unwrap();
         let there = [7, 8, 12, 13, 20];
         for (index, gone) in [(7, 0), (8, 3), (12, 0), (13, 6), (20, 4)] {
             contents.push(position(index), offset(index), 64);
             if gone > 0 {
-                contents.push_dropped(position(index + 1), gone);
+                contents.push_lost_record_placeholder(position(index + 1), gone);
             }
         }
         let mut run = contents.runs.remove(&shard).unwrap();
@@ -578,19 +580,19 @@ mod tests {
         for index in 0..40 {
             let rank = all.iter().position(|other| *other == index);
             assert_eq!(
-                run.ordinal_of(index).map(|rank| rank as usize),
+                run.ordinal_in_file(index).map(|rank| rank as usize),
                 rank,
                 "{index}"
             );
         }
         let ranks: Vec<u64> = run
-            .indexes_and_ordinals(0, 40)
+            .record_indexes_and_ordinals(0, 40)
             .map(|(index, _)| index)
             .collect();
         assert_eq!(ranks, all);
         assert!(run.has_dropped_records());
         let mut missed = Vec::new();
-        let needed = run.add_log_references(5, 26, 2, &mut |index| missed.push(index));
+        let needed = run.add_segment_references(5, 26, 2, &mut |index| missed.push(index));
         assert_eq!((needed, run.references.live_record_count()), (7, 7));
         assert_eq!(
             missed,
@@ -613,7 +615,7 @@ mod tests {
         }
         assert!(parts.points.len() < 10, "{} marks", parts.points.len());
         for index in 1..=280 {
-            assert_eq!(parts.ordinal_of(index), whole.ordinal_of(index));
+            assert_eq!(parts.ordinal_in_file(index), whole.ordinal_in_file(index));
         }
         assert_eq!(parts.live_bytes(), 28_000);
         assert_eq!(parts.references, whole.references);
@@ -624,18 +626,18 @@ mod tests {
         let mut run = ShardRecords::default();
         let indexes: Vec<u64> = (1..400_u64).map(|n| n * n).collect();
         for (n, index) in (0..).zip(&indexes) {
-            run.push_nonconsecutive(*index, 512 + n * 64, 64, 1);
+            run.push_nonconsecutive_record(*index, 512 + n * 64, 64, 1);
         }
         for index in 0..2000 {
             let rank = indexes.iter().position(|other| *other == index);
             assert_eq!(
-                run.ordinal_of(index).map(|rank| rank as usize),
+                run.ordinal_in_file(index).map(|rank| rank as usize),
                 rank,
                 "{index}"
             );
         }
         let all: Vec<u64> = run
-            .indexes_and_ordinals(0, u64::MAX)
+            .record_indexes_and_ordinals(0, u64::MAX)
             .map(|(index, _)| index)
             .collect();
         assert_eq!(all, indexes);

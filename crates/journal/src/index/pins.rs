@@ -8,15 +8,15 @@ use std::collections::BTreeMap;
 use crate::index::{FileEntry, FileKind};
 
 #[derive(Debug, Default)]
-pub(crate) struct BackupPins {
+pub(crate) struct BackupSegmentPins {
     /// For each backup, the number of the first batch of the oldest segment that it needs.
     floors: BTreeMap<u64, u64>,
     last_id: u64,
 }
 
-impl BackupPins {
+impl BackupSegmentPins {
     /// Protects all segments from reuse for a new backup, and returns the id of that pin.
-    pub(crate) fn add(&mut self) -> u64 {
+    pub(crate) fn add_pin(&mut self) -> u64 {
         self.last_id += 1;
         self.floors.insert(self.last_id, 0);
         self.last_id
@@ -35,15 +35,15 @@ impl BackupPins {
     pub(crate) fn is_pinned<F>(&self, entry: &FileEntry<F>) -> bool {
         self.floors
             .values()
-            .any(|floor| is_segment_from_batch(*floor, entry))
+            .any(|floor| segment_starts_at_or_after(*floor, entry))
     }
 
-    pub(crate) fn revoke_pins_on<F>(&mut self, entry: &FileEntry<F>) {
+    pub(crate) fn revoke_pins_on_file<F>(&mut self, entry: &FileEntry<F>) {
         self.floors
-            .retain(|_, floor| !is_segment_from_batch(*floor, entry));
+            .retain(|_, floor| !segment_starts_at_or_after(*floor, entry));
     }
 }
 
-pub(crate) fn is_segment_from_batch<F>(floor: u64, entry: &FileEntry<F>) -> bool {
+pub(crate) fn segment_starts_at_or_after<F>(floor: u64, entry: &FileEntry<F>) -> bool {
     entry.kind != FileKind::Cold && entry.contents.first_number >= floor
 }

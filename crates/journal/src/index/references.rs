@@ -94,7 +94,7 @@ impl ReferenceCounts {
     }
 
     /// Returns how many records in this range of ordinals in the file have references.
-    pub(crate) fn count_live_in(&self, ranks: std::ops::Range<u32>) -> u64 {
+    pub(crate) fn count_referenced_in_range(&self, ranks: std::ops::Range<u32>) -> u64 {
         if self.live == 0 {
             return 0;
         }
@@ -147,7 +147,7 @@ mod tests {
         for (rank, count) in (0..).zip(counts.iter().chain(&counts)) {
             assert_eq!(twice.count_of(rank), *count, "rank {rank}");
         }
-        assert_eq!(twice.count_live_in(3..8), 4);
+        assert_eq!(twice.count_referenced_in_range(3..8), 4);
         for (rank, count) in (0..6).zip(counts) {
             assert_eq!(references.subtract(rank, 1), count.min(1));
             assert_eq!(references.count_of(rank), count.saturating_sub(1));

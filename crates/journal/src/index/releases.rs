@@ -8,7 +8,7 @@ use menzil_model::ShardId;
 
 /// The direction of a reference count change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Direction {
+pub(crate) enum ReferenceDirection {
     /// References are removed.
     Down,
     /// References are added to a record that already has some.
@@ -22,7 +22,7 @@ pub(crate) struct ReferenceChange {
     pub(crate) first: u64,
     pub(crate) records: u64,
     pub(crate) count: u32,
-    pub(crate) direction: Direction,
+    pub(crate) direction: ReferenceDirection,
 }
 
 impl ReferenceChange {
@@ -31,7 +31,7 @@ impl ReferenceChange {
     }
 
     /// Splits the change in two: for the records up to index `committed`, and for those after it.
-    pub(crate) fn split_at_committed(self, committed: u64) -> (Option<Self>, Option<Self>) {
+    pub(crate) fn split_at_committed_index(self, committed: u64) -> (Option<Self>, Option<Self>) {
         let within = (committed + 1).saturating_sub(self.first).min(self.records);
         let before = Self {
             records: within,
@@ -94,7 +94,7 @@ impl ReferenceChangeQueue {
         self.runs.len()
     }
 
-    pub(crate) fn take(&mut self) -> Vec<ReferenceChange> {
+    pub(crate) fn take_all(&mut self) -> Vec<ReferenceChange> {
         std::mem::take(&mut self.runs)
     }
 }
@@ -114,12 +114,12 @@ mod tests {
             direction,
         };
         for (index, count) in [(5, 1), (6, 1), (6, 1), (7, 2), (7, 1), (9, 1), (9, 0)] {
-            releases.push(one(1, index, count, Direction::Down));
+            releases.push(one(1, index, count, ReferenceDirection::Down));
         }
-        releases.push(one(2, 10, 1, Direction::Down));
-        releases.push(one(2, 11, 1, Direction::Up));
+        releases.push(one(2, 10, 1, ReferenceDirection::Down));
+        releases.push(one(2, 11, 1, ReferenceDirection::Up));
         let runs: Vec<_> = releases
-            .take()
+            .take_all()
             .iter()
             .map(|run| (run.shard.0, run.first, run.records, run.count))
             .collect();
@@ -142,10 +142,10 @@ mod tests {
             first: 5,
             records: 4,
             count: 2,
-            direction: Direction::Up,
+            direction: ReferenceDirection::Up,
         };
         for committed in 0..12 {
-            let (before, after) = run.split_at_committed(committed);
+            let (before, after) = run.split_at_committed_index(committed);
             let indexes = [before, after].map(|part| {
                 let part = part.map(|part| part.first..part.first + part.records);
                 part.into_iter().flatten().collect::<Vec<u64>>()

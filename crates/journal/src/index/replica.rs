@@ -6,7 +6,7 @@ use super::LocationIndex;
 use crate::index::contents::ShardRecords;
 
 impl<F> LocationIndex<F> {
-    pub(crate) fn protect_log_from(&mut self, shard: ShardId, first: u64) {
+    pub(crate) fn keep_records_from_index(&mut self, shard: ShardId, first: u64) {
         if first == u64::MAX {
             self.kept_from.remove(&shard);
         } else {
@@ -14,8 +14,9 @@ impl<F> LocationIndex<F> {
         }
     }
 
-    /// Whether any of these records of the shard must be kept for replication (`protect_log_from`).
-    pub(crate) fn is_log_protected(&self, shard: ShardId, run: &ShardRecords) -> bool {
+    /// Whether any of these records of the shard must be kept for replication
+    /// (`keep_records_from_index`).
+    pub(crate) fn must_keep_records(&self, shard: ShardId, run: &ShardRecords) -> bool {
         (self.kept_from.get(&shard)).is_some_and(|first| run.last >= *first)
     }
 
@@ -31,7 +32,7 @@ impl<F> LocationIndex<F> {
         let (mut held, mut needed) = (0, 0);
         for entry in self.files.values() {
             if let Some(run) = entry.contents.runs.get(&shard) {
-                let points = run.points.iter().filter(|_| entry.is_final());
+                let points = run.points.iter().filter(|_| entry.is_immutable());
                 held += points.map(|point| u64::from(point.bytes)).sum::<u64>();
                 needed += run.live_bytes();
             }
@@ -47,13 +48,13 @@ impl<F> LocationIndex<F> {
     }
 
     /// Counts each of a shard's duplicated records only in its newest cold (compacted) file.
-    pub(crate) fn resolve_duplicates_of(&mut self, shard: ShardId) {
+    pub(crate) fn resolve_shard_duplicates(&mut self, shard: ShardId) {
         let shard_files = self.shards.get(&shard);
         for file in shard_files
             .map(|shard_files| shard_files.cold.clone())
             .unwrap_or_default()
         {
-            self.move_references_to(file);
+            self.move_references_to_file(file);
         }
     }
 }

@@ -14,13 +14,13 @@
 use menzil_model::ShardId;
 
 use crate::format::names::FileName;
-use crate::index::contents::{FileIndex, ShardRecords, SparseIndexEntry, sparse_entries_max};
+use crate::index::contents::{FileIndex, ShardRecords, SparseIndexEntry, max_sparse_index_entries};
 use crate::layout::{byte_range, checksum, to_u32, u32_at, u64_at};
 
 pub(crate) fn encode(segment: u64, salt: u64, contents: &FileIndex) -> Vec<u8> {
     let mut bytes = Vec::new();
     bytes.extend_from_slice(&MAGIC);
-    bytes.extend_from_slice(&version(contents).to_le_bytes());
+    bytes.extend_from_slice(&format_version_for(contents).to_le_bytes());
     for field in [
         segment,
         salt,
@@ -75,17 +75,18 @@ pub(crate) fn decode(
     };
     let mut at = 64;
     for _ in 0..u64_at(bytes, 56)? {
-        let (shard, run, end) = decode_shard_records(bytes, at, sparse_entries_max(segment_bytes))?;
+        let (shard, run, end) =
+            decode_shard_records(bytes, at, max_sparse_index_entries(segment_bytes))?;
         contents.runs.insert(shard, run);
         at = end;
     }
     let version = u32_at(bytes, 4)?;
-    (at == body as u64 && version == self::version(&contents)).then_some(contents)
+    (at == body as u64 && version == format_version_for(&contents)).then_some(contents)
 }
 
 /// Decodes the sidecar (index file) of a missing segment or cold file. Returns that file's name and
 /// record index.
-pub(crate) fn decode_for_missing_file(bytes: &[u8], id: u64) -> Option<(FileName, FileIndex)> {
+pub(crate) fn decode_orphaned_index_file(bytes: &[u8], id: u64) -> Option<(FileName, FileIndex)> {
     let contents = decode(bytes, id, u64_at(bytes, 16)?, u32::MAX.into())?;
     let is_cold = contents.runs.values().any(|run| !run.deltas.is_empty());
     let name = if is_cold {
@@ -96,7 +97,7 @@ pub(crate) fn decode_for_missing_file(bytes: &[u8], id: u64) -> Option<(FileName
     Some((name(id), contents))
 }
 
-fn version(contents: &FileIndex) -> u32 {
+fn format_version_for(contents: &FileIndex) -> u32 {
     if contents
         .runs
         .values()
@@ -165,8 +166,8 @@ mod tests {
             contents.push(Position { shard, index }, offset, 64);
         }
         let mut cold = ShardRecords::default();
-        cold.push_nonconsecutive(70, 900, 64, 0);
-        cold.push_nonconsecutive(90, 964, 64, 0);
+        cold.push_nonconsecutive_record(70, 900, 64, 0);
+        cold.push_nonconsecutive_record(90, 964, 64, 0);
         contents.runs.insert(ShardId(9), cold);
         contents
             .runs
@@ -190,7 +191,7 @@ mod tests {
             index,
         };
         contents.push(position(1), 512, 64);
-        contents.push_dropped(position(2), 1);
+        contents.push_lost_record_placeholder(position(2), 1);
         contents.push(position(3), 640, 64);
         let mut bytes = encode(4, 77, &contents);
         assert!(decode(&bytes, 4, 77, 1 << 16).is_some());

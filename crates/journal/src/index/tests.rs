@@ -4,7 +4,7 @@ use super::*;
 
 const SHARD: ShardId = ShardId(1);
 
-fn segment(id: u64) -> Segment<()> {
+fn test_segment(id: u64) -> Segment<()> {
     Segment {
         id,
         salt: id,
@@ -29,20 +29,20 @@ fn file_index(run: ShardRecords) -> FileIndex {
     }
 }
 
-fn release(first: u64, records: u64) -> ReferenceChange {
+fn reference_decrement(first: u64, records: u64) -> ReferenceChange {
     ReferenceChange {
         shard: SHARD,
         first,
         records,
         count: 1,
-        direction: Direction::Down,
+        direction: ReferenceDirection::Down,
     }
 }
 
-fn retain(first: u64, records: u64) -> ReferenceChange {
+fn reference_increment(first: u64, records: u64) -> ReferenceChange {
     ReferenceChange {
-        direction: Direction::Up,
-        ..release(first, records)
+        direction: ReferenceDirection::Up,
+        ..reference_decrement(first, records)
     }
 }
 
@@ -50,13 +50,19 @@ fn retain(first: u64, records: u64) -> ReferenceChange {
 fn a_file_without_live_records_is_freed_after_a_checkpoint() {
     let mut locations = LocationIndex::default();
     let batch = shard_records(1..11, 1);
-    locations.add_committed_batch(&segment(4), [(SHARD, &batch)].into_iter(), 1, 0, 1024);
+    locations.add_committed_batch(&test_segment(4), [(SHARD, &batch)].into_iter(), 1, 0, 1024);
     locations.seal_segment(4);
-    assert_eq!(locations.apply_reference_changes(&[release(1, 9)]), 0);
+    assert_eq!(
+        locations.apply_reference_changes(&[reference_decrement(1, 9)]),
+        0
+    );
     assert!(locations.unneeded_files(SHARD, 100).is_empty());
     let usage = locations.file_usage();
     assert_eq!((usage[0].live_records, usage[0].live_bytes), (1, 64));
-    assert_eq!(locations.apply_reference_changes(&[release(10, 1)]), 0);
+    assert_eq!(
+        locations.apply_reference_changes(&[reference_decrement(10, 1)]),
+        0
+    );
     assert!(
         locations.unneeded_files(SHARD, 9).is_empty(),
         "the file has a record after the index"
@@ -75,15 +81,15 @@ fn a_file_without_live_records_is_freed_after_a_checkpoint() {
 fn moved_records_are_counted_only_in_their_cold_file() {
     let mut locations = LocationIndex::default();
     locations.add_file(
-        segment(4),
+        test_segment(4),
         file_index(shard_records(1..11, 2)),
         FileKind::Sealed,
     );
     let mut cold = ShardRecords::default();
-    cold.push_nonconsecutive(3, 512, 64, 0);
-    cold.push_nonconsecutive(7, 576, 64, 0);
-    locations.add_file(segment(5), file_index(cold), FileKind::Cold);
-    locations.move_references_to(5);
+    cold.push_nonconsecutive_record(3, 512, 64, 0);
+    cold.push_nonconsecutive_record(7, 576, 64, 0);
+    locations.add_file(test_segment(5), file_index(cold), FileKind::Cold);
+    locations.move_references_to_file(5);
     let live = |locations: &LocationIndex<()>| -> Vec<u64> {
         locations
             .file_usage()
@@ -93,30 +99,34 @@ fn moved_records_are_counted_only_in_their_cold_file() {
     };
     assert_eq!(live(&locations), [8, 2]);
     assert_eq!(
-        locations.apply_reference_changes(&[release(1, 10), release(1, 10)]),
+        locations
+            .apply_reference_changes(&[reference_decrement(1, 10), reference_decrement(1, 10)]),
         0
     );
     assert_eq!(live(&locations), [0, 0]);
-    assert_eq!(locations.apply_reference_changes(&[release(3, 1)]), 1);
+    assert_eq!(
+        locations.apply_reference_changes(&[reference_decrement(3, 1)]),
+        1
+    );
 }
 
 #[test]
 fn references_to_duplicated_records_are_counted_once() {
     let mut locations = LocationIndex::default();
     locations.add_file(
-        segment(4),
+        test_segment(4),
         file_index(shard_records(5..11, 0)),
         FileKind::Sealed,
     );
     for (file, indexes) in [(6, vec![2, 6]), (7, vec![2, 3])] {
         let mut cold = ShardRecords::default();
         for (n, index) in (0..).zip(indexes) {
-            cold.push_nonconsecutive(index, 512 + 64 * n, 64, 0);
+            cold.push_nonconsecutive_record(index, 512 + 64 * n, 64, 0);
         }
-        locations.add_file(segment(file), file_index(cold), FileKind::Cold);
+        locations.add_file(test_segment(file), file_index(cold), FileKind::Cold);
     }
     assert_eq!(locations.add_references(SHARD, 1, 8, 1), 2 + 4);
-    locations.resolve_duplicates();
+    locations.resolve_duplicate_records();
     let live: Vec<u64> = locations
         .file_usage()
         .iter()
@@ -124,7 +134,7 @@ fn references_to_duplicated_records_are_counted_once() {
         .collect();
     assert_eq!(live, [3, 1, 2]);
     assert_eq!(
-        locations.apply_reference_changes(&[release(2, 2), release(5, 4)]),
+        locations.apply_reference_changes(&[reference_decrement(2, 2), reference_decrement(5, 4)]),
         0
     );
 }
@@ -133,13 +143,13 @@ fn references_to_duplicated_records_are_counted_once() {
 fn retains_apply_in_order_to_the_file_that_holds_the_references() {
     let mut locations = LocationIndex::default();
     let batch = shard_records(1..11, 1);
-    locations.add_committed_batch(&segment(4), [(SHARD, &batch)].into_iter(), 1, 0, 1024);
+    locations.add_committed_batch(&test_segment(4), [(SHARD, &batch)].into_iter(), 1, 0, 1024);
     locations.seal_segment(4);
     let mut cold = ShardRecords::default();
-    cold.push_nonconsecutive(3, 512, 64, 0);
-    locations.add_file(segment(5), file_index(cold), FileKind::Cold);
-    locations.move_references_to(5);
-    let change = [retain(1, 10), release(1, 10)];
+    cold.push_nonconsecutive_record(3, 512, 64, 0);
+    locations.add_file(test_segment(5), file_index(cold), FileKind::Cold);
+    locations.move_references_to_file(5);
+    let change = [reference_increment(1, 10), reference_decrement(1, 10)];
     assert_eq!(locations.apply_reference_changes(&change), 0);
     let live = |locations: &LocationIndex<()>| {
         let uses = locations.file_usage();
@@ -152,10 +162,13 @@ fn retains_apply_in_order_to_the_file_that_holds_the_references() {
         [9, 1],
         "a moved record is counted in its cold file"
     );
-    assert_eq!(locations.apply_reference_changes(&[release(1, 10)]), 0);
+    assert_eq!(
+        locations.apply_reference_changes(&[reference_decrement(1, 10)]),
+        0
+    );
     assert_eq!(live(&locations), [0, 0]);
     assert_eq!(
-        locations.apply_reference_changes(&[retain(3, 1), retain(20, 1)]),
+        locations.apply_reference_changes(&[reference_increment(3, 1), reference_increment(20, 1)]),
         2
     );
     assert_eq!(live(&locations), [0, 0], "a dead record cannot be retained");

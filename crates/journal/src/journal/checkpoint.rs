@@ -17,7 +17,7 @@ use crate::error::StorageError;
 use crate::format::checkpoint_file;
 use crate::format::names::{FileName, write_atomic};
 use crate::journal::preparer::directory_error;
-use crate::journal::{Journal, locked, read_lock, write_lock};
+use crate::journal::{Journal, lock_mutex, read_lock, write_lock};
 
 /// The reason why a checkpoint was not installed. The previous checkpoint stays current.
 #[derive(Debug)]
@@ -95,7 +95,7 @@ impl<D: Disk> Journal<D> {
     /// [`install_checkpoint`](Self::install_checkpoint).
     pub fn freeze(&self, shard: ShardId) -> Freeze {
         let index = self.appended(shard);
-        self.apply_committed_releases();
+        self.apply_committed_ref_changes();
         let unneeded = if self.needs_known.load(Ordering::Acquire) {
             read_lock(&self.locations).unneeded_files(shard, index)
         } else {
@@ -129,7 +129,7 @@ impl<D: Disk> Journal<D> {
         if committed < index {
             return Err(CheckpointError::NotCommitted { index, committed });
         }
-        let mut checkpoints = locked(&self.checkpoints);
+        let mut checkpoints = lock_mutex(&self.checkpoints);
         let current = checkpoints.get(&shard).copied();
         if let Some(current) = current.filter(|current| index < *current) {
             return Err(CheckpointError::Older { current });
@@ -143,21 +143,21 @@ impl<D: Disk> Journal<D> {
         let [first, copy] = FileName::checkpoint_files(shard, index);
         let has_copy = !is_new && matches!(checkpoint_file::read(&self.disk, copy), Ok(Some(_)))
             || self
-                .write_second_copy(copy, payload)
+                .write_second_checkpoint_copy(copy, payload)
                 .map_err(CheckpointError::Io)?;
-        self.update_inventory(|names| {
+        self.update_file_inventory(|names| {
             names.retain(|name| !is_older_checkpoint(*name, shard, index));
             names.insert(first);
             names.extend(has_copy.then_some(copy));
         })
-        .map_err(|error| self.fail(directory_error("installing a checkpoint", error)))
+        .map_err(|error| self.mark_failed(directory_error("installing a checkpoint", error)))
         .map_err(CheckpointError::Storage)?;
         checkpoints.insert(shard, index);
         drop(checkpoints);
         let bytes = payload.iter().map(|part| part.len() as u64).sum();
         self.counts.count_checkpoint(bytes);
-        self.schedule_reserve_check();
-        self.wake_reclamation();
+        self.schedule_reserve_file_check();
+        self.wake_reclamation_thread();
         let mut locations = write_lock(&self.locations);
         locations.mark_files_unneeded(shard, &unneeded);
         if self.space() == Space::Full {
@@ -167,7 +167,7 @@ impl<D: Disk> Journal<D> {
         drop(locations);
         self.remove_older_checkpoints(shard, index)
             .and_then(|()| self.recycle_files(dead))
-            .map_err(|error| self.fail(directory_error("recycling segments", error)))
+            .map_err(|error| self.mark_failed(directory_error("recycling segments", error)))
             .map_err(CheckpointError::Storage)
     }
 
@@ -181,12 +181,12 @@ impl<D: Disk> Journal<D> {
 
     /// Applies the queued reference count changes of committed records, so that the next checkpoint
     /// can free their files.
-    fn apply_committed_releases(&self) {
-        let mut pending = locked(&self.pending);
-        let releases = pending.releases.take();
+    fn apply_committed_ref_changes(&self) {
+        let mut pending = lock_mutex(&self.pending);
+        let releases = pending.releases.take_all();
         let (mut counted, mut later) = (Vec::new(), Vec::new());
         for release in releases {
-            let (now, then) = release.split_at_committed(self.committed(release.shard));
+            let (now, then) = release.split_at_committed_index(self.committed(release.shard));
             counted.extend(now);
             later.extend(then);
         }
@@ -225,7 +225,9 @@ impl<D: Disk> Journal<D> {
             .chain(payload.iter().copied())
             .collect();
         let written = match write_atomic(&self.disk, &name, &parts) {
-            Err(error) if is_disk_full(&error) => self.write_checkpoint_in_reserve(&name, &parts),
+            Err(error) if is_disk_full(&error) => {
+                self.write_checkpoint_to_reserve_file(&name, &parts)
+            }
             written => written,
         };
         written.map_err(|error| {
@@ -239,7 +241,11 @@ impl<D: Disk> Journal<D> {
 
     /// Writes the second copy of a checkpoint. Returns false if that would take space that the next
     /// checkpoints need; a later checkpoint tries again.
-    pub(crate) fn write_second_copy(&self, name: FileName, payload: &[&[u8]]) -> io::Result<bool> {
+    pub(crate) fn write_second_checkpoint_copy(
+        &self,
+        name: FileName,
+        payload: &[&[u8]],
+    ) -> io::Result<bool> {
         let bytes: u64 = payload.iter().map(|part| part.len() as u64).sum();
         let wanted = bytes + self.checkpoint_reserved.load(Ordering::Relaxed);
         let is_short =
@@ -265,6 +271,6 @@ impl<D: Disk> Journal<D> {
 
 /// Whether the file belongs to an earlier checkpoint of the shard.
 fn is_older_checkpoint(name: FileName, shard: ShardId, index: u64) -> bool {
-    name.as_checkpoint()
+    name.checkpoint_shard_and_index()
         .is_some_and(|(of, at)| of == shard && at < index)
 }

@@ -8,11 +8,11 @@ use std::sync::PoisonError;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::append::pending::WriterWait;
+use crate::append::pending::WriterWaitCondition;
 use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::journal::writer::Commit;
-use crate::journal::{Journal, locked};
+use crate::journal::{Journal, lock_mutex};
 
 /// The reason why the writer's wait ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +33,12 @@ impl GroupCommit {
     /// Predicts the next group commit. Publishers that were just confirmed are likely to send as
     /// much again. Waiting lets them share a sync with the records that arrived meanwhile, instead
     /// of the two sets alternating. The wait is at most half the duration of the last commit.
-    fn predict_next(commit: &Commit, waiting: u64, took: Duration, now: Instant) -> Option<Self> {
+    fn predict_next_commit(
+        commit: &Commit,
+        waiting: u64,
+        took: Duration,
+        now: Instant,
+    ) -> Option<Self> {
         let awaited = commit.awaited + waiting;
         let is_worth_it = awaited >= GROUP_RECORDS_MIN && commit.bytes <= GROUP_BYTES_MAX;
         is_worth_it.then(|| Self {
@@ -56,7 +61,7 @@ impl<D: Disk> Journal<D> {
         self.start_segment_preparer();
         self.start_reclamation();
         thread::scope(|scope| {
-            let _stop = StopGuard(self);
+            let _stop = ThreadStopGuard(self);
             scope.spawn(|| self.run_segment_preparer());
             scope.spawn(|| self.reclaim_until_stopped());
             let (mut group, mut has_more) = (None, false);
@@ -67,8 +72,9 @@ impl<D: Disk> Journal<D> {
                 (group, has_more) = (None, is_partial);
                 if commit.records > 0 {
                     on_commit(&commit);
-                    let waiting = locked(&self.pending).awaited;
-                    group = GroupCommit::predict_next(&commit, waiting, took, Instant::now());
+                    let waiting = lock_mutex(&self.pending).awaited;
+                    group =
+                        GroupCommit::predict_next_commit(&commit, waiting, took, Instant::now());
                 }
             }
             if let Some(commit) = self.step()? {
@@ -85,7 +91,7 @@ impl<D: Disk> Journal<D> {
     }
 
     fn wait_for_work(&self, deadline: Option<Instant>, group: Option<GroupCommit>) -> WakeReason {
-        let mut pending = locked(&self.pending);
+        let mut pending = lock_mutex(&self.pending);
         let mut lazy_until: Option<Instant> = None;
         loop {
             if pending.commit_requested || self.failure.get().is_some() {
@@ -112,11 +118,13 @@ impl<D: Disk> Journal<D> {
                 return WakeReason::TimedOut;
             }
             pending.waiting = match (group, lazy_until) {
-                (Some(GroupCommit { awaited, .. }), _) => WriterWait::GroupCommit { awaited },
-                (None, Some(_)) => WriterWait::Lazy {
+                (Some(GroupCommit { awaited, .. }), _) => {
+                    WriterWaitCondition::GroupCommit { awaited }
+                }
+                (None, Some(_)) => WriterWaitCondition::Lazy {
                     bytes: self.options.lazy_bytes_max,
                 },
-                (None, None) => WriterWait::Idle,
+                (None, None) => WriterWaitCondition::Idle,
             };
             let group_deadline = group.map(|group| group.until);
             let untils = [group_deadline, lazy_until, deadline];
@@ -130,7 +138,7 @@ impl<D: Disk> Journal<D> {
                     wait.map_or_else(|error| error.into_inner().0, |(pending, _)| pending)
                 }
             };
-            pending.waiting = WriterWait::No;
+            pending.waiting = WriterWaitCondition::No;
         }
     }
 }
@@ -147,9 +155,9 @@ const GROUP_BYTES_MAX: u64 = 1 << 20;
 const GROUP_DELAY_MAX: Duration = Duration::from_millis(1);
 
 /// Stops the background threads however the writer exits, so that the thread scope can end.
-struct StopGuard<'a, D: Disk>(&'a Journal<D>);
+struct ThreadStopGuard<'a, D: Disk>(&'a Journal<D>);
 
-impl<D: Disk> Drop for StopGuard<'_, D> {
+impl<D: Disk> Drop for ThreadStopGuard<'_, D> {
     fn drop(&mut self) {
         self.0.stop_segment_preparer();
         self.0.stop_reclamation();
@@ -160,7 +168,7 @@ impl<D: Disk> Drop for StopGuard<'_, D> {
 mod tests {
     use super::*;
 
-    fn commit(awaited: u64, bytes: u64) -> Commit {
+    fn commit_result(awaited: u64, bytes: u64) -> Commit {
         Commit {
             awaited,
             bytes,
@@ -172,7 +180,12 @@ mod tests {
     fn a_commit_is_delayed_only_for_many_small_awaited_records() {
         let (took, now) = (Duration::from_micros(200), Instant::now());
         let expected = |awaited, waiting, bytes| {
-            let group = GroupCommit::predict_next(&commit(awaited, bytes), waiting, took, now);
+            let group = GroupCommit::predict_next_commit(
+                &commit_result(awaited, bytes),
+                waiting,
+                took,
+                now,
+            );
             group.map(|group| group.awaited)
         };
         assert_eq!(expected(1, 0, 512), None);
@@ -185,13 +198,14 @@ mod tests {
     fn the_delay_is_at_most_half_the_duration_of_the_last_commit() {
         let now = Instant::now();
         let until = |took| {
-            let group = GroupCommit::predict_next(&commit(100, 512), 0, took, now);
+            let group = GroupCommit::predict_next_commit(&commit_result(100, 512), 0, took, now);
             group.map(|group| group.until - now)
         };
         let short = Duration::from_micros(150);
         assert_eq!(until(2 * short), Some(short));
         assert_eq!(until(Duration::from_secs(1)), Some(GROUP_DELAY_MAX));
-        let group = GroupCommit::predict_next(&commit(100, 512), 0, 2 * short, now).unwrap();
+        let group =
+            GroupCommit::predict_next_commit(&commit_result(100, 512), 0, 2 * short, now).unwrap();
         assert!(!group.is_due(1, now));
         assert!(group.is_due(88, now));
         assert!(group.is_due(1, now + short));

@@ -28,37 +28,38 @@ use crate::index::{FileKind, LocationIndex};
 use crate::journal::preparer::SegmentPreparer;
 use crate::journal::reclamation::Reclamation;
 use crate::journal::writer::{ActiveSegment, Writer};
-use crate::journal::{Journal, locked};
+use crate::journal::{Journal, lock_mutex};
 use crate::layout::to_usize;
 use crate::options::Options;
 use crate::recovery::cold_scan;
 use crate::recovery::listing::{
-    DirectoryListing, FoundCheckpoints, SegmentFile, ensure_locked, list_files, lock_or_create,
+    DirectoryListing, FoundCheckpoints, SegmentFile, ensure_locked, list_files,
+    lock_or_create_journal,
 };
 use crate::recovery::missing;
 use crate::recovery::replay::Replay;
-use crate::recovery::segment_checks::unused_with_damaged_header;
-use crate::recovery::walk::LogWalk;
+use crate::recovery::segment_checks::damaged_unused_segments;
+use crate::recovery::walk::FullLogScan;
 use crate::report::{OpenReport, TornTail};
 
 impl<D: Disk> Journal<D> {
     /// Opens the data directory, creates any missing files, and replays its contents.
     pub fn open(disk: D, options: Options, replay: &mut dyn Replay) -> Result<Self, OpenError> {
         let options = options.clamp_to_valid_ranges();
-        let lock = lock_or_create(&disk)?;
+        let lock = lock_or_create_journal(&disk)?;
         // A killed process may have left unsynced names. Sync them before any change that depends
         // on them, such as removing the files that they replace.
         disk.sync_folder()
             .map_err(OpenError::io("syncing the data directory"))?;
         let mut listing = list_files(&disk)?;
-        let mut walk = LogWalk::new(&listing, false);
+        let mut walk = FullLogScan::new(&listing, false);
         walk.fail_on_file_problems(missing::required_file_problems(&listing)?)?;
         walk.replay_checkpoints(&listing, replay)?;
         let mut visitor = replay;
         let walked = walk.run(&listing, &mut visitor);
         walked.map_err(|error| missing::identify_missing_file(&listing, error))?;
         walk.check_last_segment(&listing)?;
-        let cold = cold_scan::load_cold_files(&listing, &mut visitor, &mut walk.report)?;
+        let cold = cold_scan::load_compacted_files(&listing, &mut visitor, &mut walk.report)?;
         let contents: Vec<_> = cold.iter().map(|file| &file.contents).collect();
         walk.fail_on_file_problems(missing::infer_missing_files(
             &listing, &walk, &contents, visitor,
@@ -70,21 +71,21 @@ impl<D: Disk> Journal<D> {
             let name = FileName::Segment(segment_file.segment.id).to_string();
             truncate_torn_tail(segment_file, walk.report.torn).map_err(OpenError::io(name))?;
         }
-        let mut report = open_report(&listing, &walk);
-        let warnings = missing::warnings(&listing, &walk);
+        let mut report = build_open_report(&listing, &walk);
+        let warnings = missing::recovery_warnings(&listing, &walk);
         for name in &listing.temporaries {
             disk.remove(name).map_err(OpenError::io(name))?;
         }
         let required = listing.required_files(|unused| is_reusable_segment(unused, &options));
         let mut inventory = std::mem::take(&mut listing.inventory);
         inventory
-            .write_initial(&disk, required)
+            .write_initial_list(&disk, required)
             .map_err(OpenError::io("writing the inventory"))?;
         let (ready, spares) = remove_obsolete_files(&disk, &listing, &options, &mut report)
             .map_err(OpenError::io("cleaning up the data directory"))?;
 
         let marks = CommitProgress::default();
-        for (shard, index) in walk.last_indexes() {
+        for (shard, index) in walk.last_record_indexes() {
             marks.set_recovered_index(shard, index);
         }
         let active = last
@@ -150,7 +151,7 @@ impl<D: Disk> Journal<D> {
         let mut written = Vec::new();
         for (shard, index, payload) in &found.newest {
             for name in FileName::checkpoint_files(*shard, *index) {
-                let write = || self.write_second_copy(name, &[payload]);
+                let write = || self.write_second_checkpoint_copy(name, &[payload]);
                 if found.bad_copies.contains(&name)
                     && write().map_err(OpenError::io(name.to_string()))?
                 {
@@ -158,7 +159,7 @@ impl<D: Disk> Journal<D> {
                 }
             }
         }
-        self.update_inventory(|names| names.extend(written))
+        self.update_file_inventory(|names| names.extend(written))
             .map_err(OpenError::io("restoring checkpoints"))
     }
 
@@ -171,10 +172,10 @@ impl<D: Disk> Journal<D> {
                 .and_then(|()| self.disk.sync_folder())
                 .map_err(OpenError::io("cleaning up the data directory"))?;
         }
-        let mut writer = locked(&self.writer);
-        self.recount_prepared_space();
+        let mut writer = lock_mutex(&self.writer);
+        self.recount_preallocated_space();
         match &writer.active {
-            Some(active) => self.room.set_active_bytes_left(
+            Some(active) => self.room.set_active_segment_bytes_left(
                 active.bytes_left(),
                 active.is_below_configured_size(&self.options),
             ),
@@ -184,7 +185,7 @@ impl<D: Disk> Journal<D> {
         }
         let space = self.prepare_segments_up_to(1)?;
         self.write_end_marker(&mut writer)?;
-        self.room.set_space(space);
+        self.room.set_disk_space_state(space);
         debug_assert!(matches!(space, Space::Ample | Space::Full));
         Ok(())
     }
@@ -205,10 +206,10 @@ fn truncate_torn_tail<F: DiskFile>(
     file.sync_data()
 }
 
-fn open_report<F: DiskFile>(listing: &DirectoryListing<F>, walk: &LogWalk) -> OpenReport {
+fn build_open_report<F: DiskFile>(listing: &DirectoryListing<F>, walk: &FullLogScan) -> OpenReport {
     let found = walk.report.clone();
     let mut harmless = found.harmless;
-    harmless.extend(unused_with_damaged_header(listing));
+    harmless.extend(damaged_unused_segments(listing));
     OpenReport {
         segments: found.segments,
         segments_read: walk.segments_read,
@@ -255,8 +256,8 @@ fn remove_obsolete_files<D: Disk>(
         }
     }
     // The removal of the last segment's sidecar (index file) must be durable before unused segments
-    // are removed. Otherwise `segment_without_successor` would report a missing segment after a
-    // crash.
+    // are removed. Otherwise `segment_with_missing_successor` would report a missing segment after
+    // a crash.
     disk.sync_folder()?;
     let mut ready = VecDeque::new();
     for segment_file in &listing.unused {
@@ -291,7 +292,7 @@ fn remove_obsolete_files<D: Disk>(
 
 /// Returns the number of the last segment that has a batch, or 0 if none. A segment is empty if a
 /// crash interrupted its first batch.
-fn last_nonempty_segment<F>(listing: &DirectoryListing<F>, walk: &LogWalk) -> u64 {
+fn last_nonempty_segment<F>(listing: &DirectoryListing<F>, walk: &FullLogScan) -> u64 {
     let used = listing.used.iter().zip(&walk.contents).rev();
     let mut with_batches = used.filter(|(_, contents)| contents.end > segment::HEADER_BYTES);
     with_batches
@@ -303,7 +304,7 @@ fn last_nonempty_segment<F>(listing: &DirectoryListing<F>, walk: &LogWalk) -> u6
 /// sidecar (index file).
 fn build_location_index<F>(
     listing: DirectoryListing<F>,
-    walk: LogWalk,
+    walk: FullLogScan,
 ) -> (LocationIndex<F>, Vec<u64>) {
     let mut locations = LocationIndex::default();
     let mut sealed = Vec::new();

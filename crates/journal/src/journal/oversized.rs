@@ -13,7 +13,7 @@ use crate::format::names::FileName;
 use crate::format::record;
 use crate::format::segment::{self, Segment};
 use crate::journal::preparer::directory_error;
-use crate::journal::{Journal, locked};
+use crate::journal::{Journal, lock_mutex};
 use crate::layout::PAGE;
 
 /// A segment prepared for an oversized record that has not been written yet.
@@ -35,9 +35,9 @@ impl<D: Disk> Journal<D> {
         if !self.is_longer_than_segment(bytes) {
             return true;
         }
-        let _busy = locked(&self.preparer.busy);
-        let made = self.remove_unused_oversized().and_then(|()| {
-            let length = segment_length_for(bytes);
+        let _busy = lock_mutex(&self.preparer.busy);
+        let made = self.remove_unused_large_segments().and_then(|()| {
+            let length = segment_length_for_payload(bytes);
             while self.free_bytes().is_some_and(|free| free < length) {
                 if !self.remove_spare_segment() {
                     return Err(io::ErrorKind::StorageFull.into());
@@ -48,7 +48,7 @@ impl<D: Disk> Journal<D> {
         match made {
             Ok(segment) => {
                 let after = self.appended(shard);
-                locked(&self.preparer.oversized).push(OversizedSegment {
+                lock_mutex(&self.preparer.oversized).push(OversizedSegment {
                     segment,
                     shard,
                     after,
@@ -57,7 +57,7 @@ impl<D: Disk> Journal<D> {
             }
             Err(error) => {
                 if !is_disk_full(&error) {
-                    self.fail(directory_error("preparing a segment", error));
+                    self.mark_failed(directory_error("preparing a segment", error));
                 }
                 false
             }
@@ -66,7 +66,7 @@ impl<D: Disk> Journal<D> {
 
     /// Whether a record with a payload of that many bytes needs a segment of its own.
     pub fn is_longer_than_segment(&self, bytes: u64) -> bool {
-        segment_length_for(bytes) > self.options.segment_bytes
+        segment_length_for_payload(bytes) > self.options.segment_bytes
     }
 
     /// Takes the shortest oversized segment of at least `length`, leaving longer ones for longer
@@ -75,7 +75,7 @@ impl<D: Disk> Journal<D> {
         if length <= self.options.segment_bytes {
             return None;
         }
-        let mut waiting = locked(&self.preparer.oversized);
+        let mut waiting = lock_mutex(&self.preparer.oversized);
         let lengths = waiting
             .iter()
             .map(|oversized| oversized.segment.length)
@@ -86,8 +86,8 @@ impl<D: Disk> Journal<D> {
 
     /// Removes the oversized segments whose records fitted into a regular segment after all: the
     /// shard has committed a later record, and no oversized record is pending.
-    pub(crate) fn remove_unused_oversized(&self) -> io::Result<()> {
-        let mut waiting = locked(&self.preparer.oversized);
+    pub(crate) fn remove_unused_large_segments(&self) -> io::Result<()> {
+        let mut waiting = lock_mutex(&self.preparer.oversized);
         let is_due = |oversized: &mut OversizedSegment<D::File>| {
             oversized.after < self.committed(oversized.shard)
                 && !self.is_longer_than_segment(self.room.unwritten_bytes())
@@ -98,7 +98,7 @@ impl<D: Disk> Journal<D> {
             .collect();
         drop(waiting);
         for name in unused {
-            self.update_inventory(|names| {
+            self.update_file_inventory(|names| {
                 names.remove(&name);
             })?;
             self.disk.remove(&name.to_string())?;
@@ -108,7 +108,7 @@ impl<D: Disk> Journal<D> {
 }
 
 /// The length of a segment for one record with a payload of that many bytes.
-fn segment_length_for(bytes: u64) -> u64 {
+fn segment_length_for_payload(bytes: u64) -> u64 {
     let headers = segment::HEADER_BYTES + batch::HEADER_BYTES + record::HEADER_BYTES;
     (headers + bytes.min(1 << 40)).next_multiple_of(PAGE)
 }

@@ -26,7 +26,7 @@ use crate::index::{FileEntry, FileKind};
 use crate::journal::oversized::OversizedSegment;
 use crate::journal::reserve;
 use crate::journal::writer::ActiveSegment;
-use crate::journal::{Journal, locked, read_lock};
+use crate::journal::{Journal, lock_mutex, read_lock};
 use crate::layout::PAGE;
 
 /// The segments allocated in advance, and the outstanding work of the thread that allocates them.
@@ -94,79 +94,81 @@ impl<D: Disk> Journal<D> {
     }
 
     pub(crate) fn prepare_segments_up_to(&self, count: usize) -> Result<Space, StorageError> {
-        let _busy = locked(&self.preparer.busy);
+        let _busy = lock_mutex(&self.preparer.busy);
         self.check_not_failed()?;
         self.write_index_files();
-        if locked(&self.preparer.state).reserve_due {
+        if lock_mutex(&self.preparer.state).reserve_due {
             // Allocate the `log-reserve` file before the segments, because it is small. A failure
             // is handled below.
-            drop(reserve::ensure_log_reserve(self));
+            drop(reserve::ensure_log_reserve_file(self));
         }
-        while locked(&self.preparer.state).ready.len() < count {
+        while lock_mutex(&self.preparer.state).ready.len() < count {
             // First reserve the checkpoint space that the new segment's records will need, because
             // a small disk may fill before the caller next estimates the checkpoint size. The
             // segment reserved for a full disk is exempt: it holds no messages.
-            let is_reserve = self.room.is_in_short_segment() && !self.has_prepared_segment();
+            let is_reserve = self.room.is_in_emergency_segment() && !self.has_prepared_segment();
             if !is_reserve && self.grow_checkpoint_reserve_files() == Space::Full {
-                self.room.set_space(Space::Full);
+                self.room.set_disk_space_state(Space::Full);
                 return Ok(Space::Full);
             }
             match self.make_segment(self.options.segment_bytes) {
                 Ok(segment) => {
-                    let mut state = locked(&self.preparer.state);
+                    let mut state = lock_mutex(&self.preparer.state);
                     state.ready.push_back(segment);
-                    self.update_prepared_space(&state);
+                    self.update_preallocated_space(&state);
                     drop(state);
                     self.notify_space_available();
-                    if self.room.is_in_short_segment() {
+                    if self.room.is_in_emergency_segment() {
                         // Wake the writer, so that it moves from the emergency segment, used on a
                         // full disk, to the new one.
-                        locked(&self.pending).commit_requested = true;
+                        lock_mutex(&self.pending).commit_requested = true;
                         self.wake.notify_all();
                     }
                 }
                 Err(error) if is_disk_full(&error) => {
-                    self.room.set_space(Space::Full);
+                    self.room.set_disk_space_state(Space::Full);
                     return Ok(Space::Full);
                 }
-                Err(error) => return Err(self.fail(directory_error("preparing a segment", error))),
+                Err(error) => {
+                    return Err(self.mark_failed(directory_error("preparing a segment", error)));
+                }
             }
         }
-        if locked(&self.preparer.state).reserve_due {
+        if lock_mutex(&self.preparer.state).reserve_due {
             if self.grow_checkpoint_reserve_files() == Space::Full {
-                self.room.set_space(Space::Full);
+                self.room.set_disk_space_state(Space::Full);
                 return Ok(Space::Full);
             }
             let keep = || {
-                reserve::ensure_log_reserve(self)?;
-                reserve::ensure_reclamation_reserve(self)
+                reserve::ensure_log_reserve_file(self)?;
+                reserve::ensure_reclamation_reserve_file(self)
             };
             while let Err(error) = keep() {
                 if !is_disk_full(&error) {
-                    return Err(self.fail(directory_error("reserving disk space", error)));
+                    return Err(self.mark_failed(directory_error("reserving disk space", error)));
                 }
                 if self.remove_spare_segment() {
                     continue;
                 }
                 if self.expected_checkpoint_bytes() > 0 {
-                    locked(&self.preparer.state).reserve_due = true;
-                    self.room.set_space(Space::Full);
+                    lock_mutex(&self.preparer.state).reserve_due = true;
+                    self.room.set_disk_space_state(Space::Full);
                     return Ok(Space::Full);
                 }
                 break;
             }
-            locked(&self.preparer.state).reserve_due = false;
+            lock_mutex(&self.preparer.state).reserve_due = false;
         }
-        self.room.set_space(Space::Ample);
+        self.room.set_disk_space_state(Space::Ample);
         Ok(Space::Ample)
     }
 
     /// Returns the number of segments to have preallocated. The last one is deferred until half of
     /// the active segment is used: by then a freed segment may be available for reuse, whose blocks
     /// are cheaper to write.
-    fn prepared_segments_target(&self) -> usize {
+    fn target_prepared_segment_count(&self) -> usize {
         let count = self.options.prepared_segments;
-        if self.room.active_bytes_left() > self.options.segment_bytes / 2 {
+        if self.room.active_segment_bytes_left() > self.options.segment_bytes / 2 {
             count.saturating_sub(1).max(1)
         } else {
             count
@@ -178,11 +180,11 @@ impl<D: Disk> Journal<D> {
     pub(crate) fn update_active_segment_space(&self, active: &ActiveSegment<D::File>, before: u64) {
         let left = active.bytes_left();
         self.room
-            .set_active_bytes_left(left, active.is_below_configured_size(&self.options));
+            .set_active_segment_bytes_left(left, active.is_below_configured_size(&self.options));
         let half = self.options.segment_bytes / 2;
         if left <= half && half < before {
             // Take the lock, or a thread that is about to wait could miss the notification.
-            drop(locked(&self.preparer.state));
+            drop(lock_mutex(&self.preparer.state));
             self.preparer.wake.notify_one();
         }
     }
@@ -190,7 +192,7 @@ impl<D: Disk> Journal<D> {
     /// Removes one spare file (a freed segment kept for reuse) to free disk space. Returns false if
     /// there is none.
     pub(crate) fn remove_spare_segment(&self) -> bool {
-        let Some(id) = locked(&self.preparer.state).spares.pop() else {
+        let Some(id) = lock_mutex(&self.preparer.state).spares.pop() else {
             return false;
         };
         // If the removal fails, the next open finds the file again.
@@ -203,32 +205,34 @@ impl<D: Disk> Journal<D> {
     /// checkpoints if it is too large.
     pub fn trim_spares(&self) -> Result<(), StorageError> {
         let used = {
-            let mut state = locked(&self.preparer.state);
+            let mut state = lock_mutex(&self.preparer.state);
             // If no segment is prepared, keep one spare file to replace the segment reserved for a
             // full disk.
             std::mem::take(&mut state.taken).max(state.ready.is_empty().into())
         };
-        let busy = locked(&self.preparer.busy);
+        let busy = lock_mutex(&self.preparer.busy);
         // Ignore a failure: if there is no space to create a smaller reserve file, the existing one
         // stays.
-        drop(reserve::ensure_checkpoint_reserves(self, true));
+        drop(reserve::ensure_checkpoint_reserve_files(self, true));
         drop(busy);
-        self.remove_unused_oversized()
-            .map_err(|error| self.fail(directory_error("removing a segment", error)))?;
+        self.remove_unused_large_segments()
+            .map_err(|error| self.mark_failed(directory_error("removing a segment", error)))?;
         let mut removed = false;
-        while locked(&self.preparer.state).spares.len() > used {
+        while lock_mutex(&self.preparer.state).spares.len() > used {
             removed |= self.remove_spare_segment();
         }
         if removed {
             let synced = self.disk.sync_folder();
-            synced.map_err(|error| self.fail(directory_error("removing spare segments", error)))?;
+            synced.map_err(|error| {
+                self.mark_failed(directory_error("removing spare segments", error))
+            })?;
         }
         Ok(())
     }
 
     /// Allocates an unused file number.
     pub(crate) fn next_file_id(&self) -> u64 {
-        let mut state = locked(&self.preparer.state);
+        let mut state = lock_mutex(&self.preparer.state);
         state.next_id += 1;
         state.next_id - 1
     }
@@ -261,7 +265,7 @@ impl<D: Disk> Journal<D> {
 
     fn may_wait_for_space(&self) -> bool {
         self.preparer.background.load(Ordering::Acquire)
-            && !locked(&self.pending).closed
+            && !lock_mutex(&self.pending).closed
             && self.preparer.waits_left.fetch_sub(1, Ordering::Relaxed) > 0
     }
 
@@ -269,7 +273,7 @@ impl<D: Disk> Journal<D> {
         if let Some(segment) = self.pop_prepared_segment(length) {
             return Ok(segment);
         }
-        let _busy = locked(&self.preparer.busy);
+        let _busy = lock_mutex(&self.preparer.busy);
         if let Some(segment) = self.pop_prepared_segment(length) {
             return Ok(segment);
         }
@@ -280,8 +284,8 @@ impl<D: Disk> Journal<D> {
             if !is_disk_full(&error) {
                 return Err(error);
             }
-            self.room.set_space(Space::Full);
-            self.make_segment_from_log_reserve(length)?.ok_or(error)
+            self.room.set_disk_space_state(Space::Full);
+            self.make_segment_from_reserve_file(length)?.ok_or(error)
         });
         made.map_err(|error| {
             if is_disk_full(&error) {
@@ -295,9 +299,9 @@ impl<D: Disk> Journal<D> {
     /// Puts a segment that the writer took but did not use back at the front of the prepared
     /// segments.
     pub(crate) fn return_unused_segment(&self, segment: Segment<D::File>) {
-        let mut state = locked(&self.preparer.state);
+        let mut state = lock_mutex(&self.preparer.state);
         state.ready.push_front(segment);
-        self.update_prepared_space(&state);
+        self.update_preallocated_space(&state);
     }
 
     /// Prepares enough segments for payloads of this total size, on the calling thread. Returns
@@ -306,8 +310,8 @@ impl<D: Disk> Journal<D> {
         loop {
             // Hold the lock, or a segment that the writer is just taking could count as neither
             // prepared nor active.
-            let state = locked(&self.preparer.state);
-            if self.room.fits_in_prepared(bytes) {
+            let state = lock_mutex(&self.preparer.state);
+            if self.room.fits_in_prepared_segments(bytes) {
                 return true;
             }
             let ready = state.ready.len();
@@ -332,7 +336,7 @@ impl<D: Disk> Journal<D> {
     /// Enlarges the files that reserve space for checkpoints, if necessary. Without space for a
     /// checkpoint, a full disk could never be freed.
     fn grow_checkpoint_reserve_files(&self) -> Space {
-        match reserve::ensure_checkpoint_reserves(self, false) {
+        match reserve::ensure_checkpoint_reserve_files(self, false) {
             Err(error) if is_disk_full(&error) && self.expected_checkpoint_bytes() > 0 => {
                 Space::Full
             }
@@ -367,7 +371,7 @@ impl<D: Disk> Journal<D> {
             return;
         }
         self.checkpoint_bytes.store(bytes.max(1), Ordering::Relaxed);
-        self.schedule_reserve_check();
+        self.schedule_reserve_file_check();
     }
 
     /// Returns the expected size of the next checkpoints once all prepared segments are filled, or
@@ -389,14 +393,14 @@ impl<D: Disk> Journal<D> {
 
     /// Asks the preparer thread to check the files that reserve space for a full disk, because one
     /// was used or must grow.
-    pub(crate) fn schedule_reserve_check(&self) {
-        locked(&self.preparer.state).reserve_due = true;
+    pub(crate) fn schedule_reserve_file_check(&self) {
+        lock_mutex(&self.preparer.state).reserve_due = true;
         self.preparer.wake.notify_one();
     }
 
     /// Asks the preparer thread to write the sidecar (index file) of a segment.
     pub(crate) fn schedule_index_file_write(&self, segment: u64) {
-        locked(&self.preparer.state).sealed.push(segment);
+        lock_mutex(&self.preparer.state).sealed.push(segment);
         self.preparer.wake.notify_one();
     }
 
@@ -405,13 +409,13 @@ impl<D: Disk> Journal<D> {
         if dead.is_empty() {
             return Ok(());
         }
-        self.update_inventory(|names| {
+        self.update_file_inventory(|names| {
             for entry in &dead {
                 names.remove(&file_name(entry.segment.id, entry.kind));
             }
         })?;
         let mut spares = Vec::new();
-        let kept = locked(&self.preparer.state).spares.len();
+        let kept = lock_mutex(&self.preparer.state).spares.len();
         for FileEntry { segment, kind, .. } in dead {
             let Segment { id, length, .. } = segment;
             let name = file_name(id, kind).to_string();
@@ -422,13 +426,13 @@ impl<D: Disk> Journal<D> {
             } else if length == self.options.log_reserve_bytes && kind != FileKind::Cold {
                 // Rename the file: if it were removed, another process could take the space first.
                 self.disk.rename(&name, LOG_RESERVE)?;
-                self.schedule_reserve_check();
+                self.schedule_reserve_file_check();
             } else {
                 self.disk.remove(&name)?;
             }
             // Ignore a failure: the next `Journal::open` removes index files that have no segment.
             drop(self.disk.remove(&FileName::Sidecar(id).to_string()));
-            locked(&self.preparer.state)
+            lock_mutex(&self.preparer.state)
                 .sealed
                 .retain(|sealed| *sealed != id);
             self.counts.count_recycled_segment();
@@ -436,7 +440,7 @@ impl<D: Disk> Journal<D> {
         // Sync the renames before the files are reused. Otherwise a crash could restore a segment's
         // old name with new contents.
         self.disk.sync_folder()?;
-        locked(&self.preparer.state).spares.extend(spares);
+        lock_mutex(&self.preparer.state).spares.extend(spares);
         self.preparer.wake.notify_one();
         Ok(())
     }
@@ -444,13 +448,14 @@ impl<D: Disk> Journal<D> {
     /// Runs the preparer thread until it is stopped or the journal fails.
     pub(crate) fn run_segment_preparer(&self) {
         loop {
-            let Ok(space) = self.prepare_segments_up_to(self.prepared_segments_target()) else {
+            let Ok(space) = self.prepare_segments_up_to(self.target_prepared_segment_count())
+            else {
                 return;
             };
-            let state = locked(&self.preparer.state);
+            let state = lock_mutex(&self.preparer.state);
             let idle = |state: &mut PreparerState<D::File>| {
                 !state.stop
-                    && state.ready.len() >= self.prepared_segments_target()
+                    && state.ready.len() >= self.target_prepared_segment_count()
                     && state.sealed.is_empty()
                     && !state.reserve_due
             };
@@ -471,18 +476,18 @@ impl<D: Disk> Journal<D> {
     }
 
     pub(crate) fn start_segment_preparer(&self) {
-        locked(&self.preparer.state).stop = false;
+        lock_mutex(&self.preparer.state).stop = false;
         self.preparer.background.store(true, Ordering::Release);
     }
 
     pub(crate) fn stop_segment_preparer(&self) {
-        locked(&self.preparer.state).stop = true;
+        lock_mutex(&self.preparer.state).stop = true;
         self.preparer.background.store(false, Ordering::Release);
         self.preparer.wake.notify_all();
     }
 
     fn pop_prepared_segment(&self, length: u64) -> Option<Segment<D::File>> {
-        let mut state = locked(&self.preparer.state);
+        let mut state = lock_mutex(&self.preparer.state);
         let segment = if let Some(oversized) = self.take_oversized_segment(length) {
             oversized
         } else {
@@ -491,34 +496,34 @@ impl<D: Disk> Journal<D> {
             state.ready.remove(at)?
         };
         state.taken += 1;
-        self.update_prepared_space(&state);
+        self.update_preallocated_space(&state);
         let left = segment.length.saturating_sub(HEADER_BYTES);
         self.room
-            .set_active_bytes_left(left, segment.length < self.options.segment_bytes);
+            .set_active_segment_bytes_left(left, segment.length < self.options.segment_bytes);
         self.preparer.wake.notify_one();
         Some(segment)
     }
 
     pub(crate) fn has_prepared_segment(&self) -> bool {
-        !locked(&self.preparer.state).ready.is_empty()
+        !lock_mutex(&self.preparer.state).ready.is_empty()
     }
 
     /// Adds the preallocated segments that recovery found to the journal's free space.
-    pub(crate) fn recount_prepared_space(&self) {
-        self.update_prepared_space(&locked(&self.preparer.state));
+    pub(crate) fn recount_preallocated_space(&self) {
+        self.update_preallocated_space(&lock_mutex(&self.preparer.state));
     }
 
-    fn update_prepared_space(&self, state: &PreparerState<D::File>) {
+    fn update_preallocated_space(&self, state: &PreparerState<D::File>) {
         self.room
-            .set_prepared_lengths(state.ready.iter().map(|segment| segment.length));
+            .set_prepared_segment_lengths(state.ready.iter().map(|segment| segment.length));
     }
 
     /// Writes the outstanding sidecars (index files). If a write fails, the next `Journal::open`
     /// rebuilds that sidecar.
     fn write_index_files(&self) {
-        for id in std::mem::take(&mut locked(&self.preparer.state).sealed) {
+        for id in std::mem::take(&mut lock_mutex(&self.preparer.state).sealed) {
             let encoded = read_lock(&self.locations)
-                .entry(id)
+                .file_entry(id)
                 .map(|entry| sidecar::encode(id, entry.segment.salt, &entry.contents));
             if let Some(bytes) = encoded {
                 drop(write_atomic(
@@ -533,7 +538,7 @@ impl<D: Disk> Journal<D> {
     /// Creates a segment of this length, by reusing a freed segment file or allocating a new one.
     pub(crate) fn make_segment(&self, length: u64) -> io::Result<Segment<D::File>> {
         let (id, spare) = {
-            let mut state = locked(&self.preparer.state);
+            let mut state = lock_mutex(&self.preparer.state);
             state.next_id += 1;
             let spare = if length == self.options.segment_bytes {
                 state.spares.pop()
@@ -554,7 +559,7 @@ impl<D: Disk> Journal<D> {
             None => self.allocate_segment_file(header),
         };
         if let (Err(_), Some(spare)) = (&made, spare) {
-            locked(&self.preparer.state).spares.push(spare);
+            lock_mutex(&self.preparer.state).spares.push(spare);
         }
         let file = Arc::new(made?);
         self.counts.count_prepared_segment();
@@ -568,7 +573,7 @@ impl<D: Disk> Journal<D> {
 
     /// Turns the `log-reserve` file into a small emergency segment for a full disk. Returns `None`
     /// if the file is missing or too small.
-    fn make_segment_from_log_reserve(&self, length: u64) -> io::Result<Option<Segment<D::File>>> {
+    fn make_segment_from_reserve_file(&self, length: u64) -> io::Result<Option<Segment<D::File>>> {
         let kept = match self.disk.open(LOG_RESERVE).and_then(|file| file.len()) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             kept => kept?,
@@ -584,9 +589,9 @@ impl<D: Disk> Journal<D> {
             cold: false,
         };
         let file = Arc::new(self.reuse_segment_file(LOG_RESERVE, header)?);
-        self.room.set_log_reserve_missing(true);
+        self.room.set_log_reserve_file_missing(true);
         self.counts.count_prepared_segment();
-        self.schedule_reserve_check();
+        self.schedule_reserve_file_check();
         Ok(Some(Segment {
             id: header.id,
             salt: header.salt,
@@ -631,7 +636,7 @@ impl<D: Disk> Journal<D> {
         self.disk
             .rename(source, &FileName::Segment(header.id).to_string())?;
         self.disk.sync_folder()?;
-        self.add_to_inventory(FileName::Segment(header.id))?;
+        self.add_to_file_inventory(FileName::Segment(header.id))?;
         Ok(file)
     }
 }

@@ -14,10 +14,10 @@ use crate::error::ReadError;
 use crate::format::batch;
 use crate::format::record::{self, DROPPED, Record, RecordHeader};
 use crate::format::segment::Segment;
-use crate::index::Location;
+use crate::index::RecordLocation;
 use crate::index::contents::POINT_DISTANCE_MAX;
-use crate::journal::sparse::are_indexes_dense;
-use crate::journal::{Journal, locked, read_lock};
+use crate::journal::sparse::are_record_indexes_dense;
+use crate::journal::{Journal, lock_mutex, read_lock};
 use crate::layout::{PAGE, SECTOR, checksum, to_usize};
 
 type ReadResult = Result<Record, ReadError>;
@@ -45,7 +45,7 @@ impl<D: Disk> Journal<D> {
         records: impl IntoIterator<Item = RecordIndex>,
     ) -> Vec<Result<Vec<u8>, ReadError>> {
         let indexes: Vec<u64> = records.into_iter().map(|record| record.0).collect();
-        let mut read: Vec<_> = record_gone_errors(shard, &indexes).collect();
+        let mut read: Vec<_> = record_not_found_errors(shard, &indexes).collect();
         self.visit_payloads_by_index(shard, &indexes, &mut |at, payload| {
             if let Some(read) = read.get_mut(at) {
                 *read = payload.map(<[u8]>::to_vec);
@@ -70,7 +70,7 @@ impl<D: Disk> Journal<D> {
     /// Prefetches the data that follows a record, on the calling thread.
     #[doc(hidden)]
     pub fn prefetch_after(&self, shard: ShardId, RecordIndex(index): RecordIndex) {
-        let location = read_lock(&self.locations).find(Position { shard, index });
+        let location = read_lock(&self.locations).find_record(Position { shard, index });
         if let Some(location) = location {
             location.segment.file.read_ahead(location.extent.end);
         }
@@ -127,7 +127,7 @@ impl<D: Disk> Journal<D> {
         });
         for (at, index) in (on_disk.len()..).zip(rest) {
             let index = *index;
-            if let Some(payload) = self.read_uncommitted(Position { shard, index }) {
+            if let Some(payload) = self.read_uncommitted_record(Position { shard, index }) {
                 each(at, Ok(&payload));
                 continue;
             }
@@ -140,7 +140,7 @@ impl<D: Disk> Journal<D> {
 
     /// Reads committed records with their headers.
     pub(crate) fn read_records(&self, shard: ShardId, indexes: &[u64]) -> Vec<ReadResult> {
-        let mut read: Vec<ReadResult> = record_gone_errors(shard, indexes).collect();
+        let mut read: Vec<ReadResult> = record_not_found_errors(shard, indexes).collect();
         self.visit_records(shard, indexes, &mut |at, record| {
             if let Some(read) = read.get_mut(at) {
                 *read = record.map(|(header, payload)| (header, payload.to_vec()));
@@ -151,7 +151,7 @@ impl<D: Disk> Journal<D> {
 
     fn visit_records(&self, shard: ShardId, indexes: &[u64], each: &mut RecordCallback<'_>) {
         let mut wanted: Vec<(usize, u64)> =
-            if indexes.len() >= DENSE_RECORDS_MIN && are_indexes_dense(indexes) {
+            if indexes.len() >= DENSE_RECORDS_MIN && are_record_indexes_dense(indexes) {
                 (0..).zip(indexes.iter().copied()).collect()
             } else {
                 self.read_scattered_records(shard, indexes, each)
@@ -174,10 +174,10 @@ impl<D: Disk> Journal<D> {
                     continue;
                 };
                 let locations = read_lock(&self.locations);
-                let is_there = locations.entry(segment).is_some();
+                let is_there = locations.file_entry(segment).is_some();
                 // Retry if the file was freed during the read: the record may have moved.
                 let again = !is_there && attempt < ATTEMPTS_MAX;
-                let again = again && locations.find(position).is_some();
+                let again = again && locations.find_record(position).is_some();
                 drop(locations);
                 if again {
                     wanted.push((at, position.index));
@@ -194,8 +194,8 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Records move from the append buffer to the write buffer to disk, so search in that order.
-    fn read_uncommitted(&self, position: Position) -> Option<Vec<u8>> {
-        let pending = locked(&self.pending)
+    fn read_uncommitted_record(&self, position: Position) -> Option<Vec<u8>> {
+        let pending = lock_mutex(&self.pending)
             .buffer
             .find_payload(position)
             .map(<[u8]>::to_vec);
@@ -213,7 +213,7 @@ impl<D: Disk> Journal<D> {
         buffer: &mut Vec<u8>,
         each: &mut RecordCallback<'_>,
     ) {
-        let mut group: Option<ReadGroup<D::File>> = None;
+        let mut group: Option<AdjacentRecordsRead<D::File>> = None;
         for (target, index) in wanted {
             let (target, index) = (*target, *index);
             let position = Position { shard, index };
@@ -223,28 +223,30 @@ impl<D: Disk> Journal<D> {
                 group.wanted.push((target, position));
                 continue;
             }
-            let Some(location) = read_lock(&self.locations).find(position) else {
+            let Some(location) = read_lock(&self.locations).find_record(position) else {
                 each(target, Err(ReadError::Gone(position)));
                 continue;
             };
             match &mut group {
-                Some(group) if group.can_add(&location) => group.add(&location, target, position),
+                Some(group) if group.can_add_record(&location) => {
+                    group.add(&location, target, position)
+                }
                 _ => {
-                    let next = ReadGroup::new(location, target, position);
+                    let next = AdjacentRecordsRead::new(location, target, position);
                     if let Some(full) = group.replace(next) {
-                        self.read_group(&full, buffer, each);
+                        self.read_adjacent_records(&full, buffer, each);
                     }
                 }
             }
         }
         if let Some(last) = group {
-            self.read_group(&last, buffer, each);
+            self.read_adjacent_records(&last, buffer, each);
         }
     }
 
-    fn read_group(
+    fn read_adjacent_records(
         &self,
-        group: &ReadGroup<D::File>,
+        group: &AdjacentRecordsRead<D::File>,
         buffer: &mut Vec<u8>,
         each: &mut RecordCallback<'_>,
     ) {
@@ -257,7 +259,7 @@ impl<D: Disk> Journal<D> {
 }
 
 /// Returns a `Gone` error for each index, as the initial result of a read.
-fn record_gone_errors<T>(
+fn record_not_found_errors<T>(
     shard: ShardId,
     indexes: &[u64],
 ) -> impl Iterator<Item = Result<T, ReadError>> {
@@ -269,7 +271,7 @@ fn record_gone_errors<T>(
 }
 
 /// Records that are fetched with one read.
-struct ReadGroup<F> {
+struct AdjacentRecordsRead<F> {
     segment: Segment<F>,
     extent: Range<u64>,
     /// The last record known to start in the byte range to read. Records up to it need no lookup.
@@ -277,17 +279,17 @@ struct ReadGroup<F> {
     wanted: Vec<(usize, Position)>,
 }
 
-impl<F: DiskFile> ReadGroup<F> {
-    fn new(location: Location<F>, target: usize, position: Position) -> Self {
+impl<F: DiskFile> AdjacentRecordsRead<F> {
+    fn new(location: RecordLocation<F>, target: usize, position: Position) -> Self {
         Self {
-            last_index_in_range: last_index_in_range(&location),
+            last_index_in_range: last_record_index_in_range(&location),
             extent: limit_read_range(&location.extent),
             segment: location.segment,
             wanted: vec![(target, position)],
         }
     }
 
-    fn can_add(&self, location: &Location<F>) -> bool {
+    fn can_add_record(&self, location: &RecordLocation<F>) -> bool {
         let Range { start, end } = limit_read_range(&location.extent);
         self.segment.id == location.segment.id
             && start >= self.extent.start
@@ -295,9 +297,9 @@ impl<F: DiskFile> ReadGroup<F> {
             && end - self.extent.start <= GROUP_BYTES_MAX
     }
 
-    fn add(&mut self, location: &Location<F>, target: usize, position: Position) {
+    fn add(&mut self, location: &RecordLocation<F>, target: usize, position: Position) {
         self.extent.end = self.extent.end.max(limit_read_range(&location.extent).end);
-        self.last_index_in_range = last_index_in_range(location);
+        self.last_index_in_range = last_record_index_in_range(location);
         self.wanted.push((target, position));
     }
 
@@ -394,9 +396,9 @@ impl RecordCursor<'_> {
     pub(crate) fn next(&self, mut at: u64) -> Option<(u64, RecordHeader)> {
         loop {
             let rest = self.bytes.get(to_usize(at)..)?;
-            match RecordHeader::decode_if_magic(rest.get(..record::HEADER)?) {
+            match RecordHeader::decode_if_magic_matches(rest.get(..record::HEADER)?) {
                 Some(header) => return Some((at, header)),
-                None => at = self.next_offset_after_gap(at, false)?,
+                None => at = self.next_offset_after_padding(at, false)?,
             }
         }
     }
@@ -416,17 +418,18 @@ impl RecordCursor<'_> {
             let header = if verify_headers {
                 RecordHeader::decode_verified(rest, offset, self.salt)
             } else {
-                RecordHeader::decode_if_magic(rest)
+                RecordHeader::decode_if_magic_matches(rest)
             };
             let Some(header) = header else {
-                at = self.next_offset_after_gap(at, verify_headers)?;
+                at = self.next_offset_after_padding(at, verify_headers)?;
                 continue;
             };
             let is_it = header.position.shard == position.shard
                 && (header.position.index == position.index
                     || header.flags & DROPPED != 0
                         && header.position.index < position.index
-                        && position.index - header.position.index < index_count(rest, &header));
+                        && position.index - header.position.index
+                            < covered_index_count(rest, &header));
             if is_it {
                 let header = RecordHeader::decode_verified(rest, offset, self.salt)?;
                 return Some((at, header));
@@ -440,7 +443,7 @@ impl RecordCursor<'_> {
 
     /// Returns the offset at which to look for the next record: after a batch's padding and the
     /// next batch header or, if `verify_headers`, at the next aligned offset.
-    fn next_offset_after_gap(&self, at: u64, verify_headers: bool) -> Option<u64> {
+    fn next_offset_after_padding(&self, at: u64, verify_headers: bool) -> Option<u64> {
         if verify_headers {
             return (at < self.bytes.len() as u64).then_some(at + 8);
         }
@@ -453,8 +456,8 @@ impl RecordCursor<'_> {
 }
 
 /// Returns the number of indexes that the record covers.
-fn index_count(record: &[u8], header: &RecordHeader) -> u64 {
-    record::index_count(header, record::payload(record, header).unwrap_or_default())
+fn covered_index_count(record: &[u8], header: &RecordHeader) -> u64 {
+    record::covered_index_count(header, record::payload(record, header).unwrap_or_default())
 }
 
 /// Limits a long byte range to the part in which the requested record can start.
@@ -468,7 +471,7 @@ pub(crate) fn limit_read_range(extent: &Range<u64>) -> Range<u64> {
 
 /// Returns the last record index known to start in the byte range to be read, or 0 if
 /// `limit_read_range` shortens that range.
-fn last_index_in_range<F>(location: &Location<F>) -> u64 {
+fn last_record_index_in_range<F>(location: &RecordLocation<F>) -> u64 {
     if limit_read_range(&location.extent) == location.extent {
         location.last
     } else {

@@ -15,13 +15,13 @@ use std::sync::{Condvar, Mutex, PoisonError};
 
 use menzil_model::{Map, ShardId};
 
-use crate::cold::{self, ColdFile};
+use crate::cold::{self, CompactedFileWriter};
 use crate::disk::{Disk, is_disk_full};
 use crate::error::StorageError;
 use crate::format::names::FileName;
 use crate::index::{FileEntry, FileKind, LocationIndex};
 use crate::journal::preparer::directory_error;
-use crate::journal::{Journal, locked, read_lock, write_lock};
+use crate::journal::{Journal, lock_mutex, read_lock, write_lock};
 use crate::options::Options;
 
 /// The state that space reclamation keeps between steps.
@@ -36,7 +36,7 @@ pub(crate) struct Reclamation {
 impl Reclamation {
     /// Waits for a running `reclaim_step`, and blocks further ones until the result is dropped.
     pub(crate) fn suspend(&self) -> impl Sized {
-        locked(&self.state)
+        lock_mutex(&self.state)
     }
 }
 
@@ -50,9 +50,9 @@ struct ReclamationState {
 
 impl ReclamationState {
     /// Returns the files that have fewer referenced records than at the previous `reclaim_step`.
-    fn find_draining_files<F>(&mut self, locations: &LocationIndex<F>) -> BTreeSet<u64> {
+    fn find_files_losing_live_records<F>(&mut self, locations: &LocationIndex<F>) -> BTreeSet<u64> {
         let live = |entry: &FileEntry<F>| (entry.segment.id, entry.contents.live_record_count());
-        let now: BTreeMap<u64, u64> = locations.entries().map(live).collect();
+        let now: BTreeMap<u64, u64> = locations.file_entries().map(live).collect();
         let before = std::mem::replace(&mut self.needed, now);
         let if_draining = |(file, live): (&u64, &u64)| {
             let fewer = before.get(file).is_some_and(|before| live < before);
@@ -108,16 +108,16 @@ impl<D: Disk> Journal<D> {
         if !self.needs_known.load(Ordering::Acquire) {
             return Ok(None);
         }
-        let mut state = locked(&self.reclamation.state);
+        let mut state = lock_mutex(&self.reclamation.state);
         self.check_not_failed()?;
-        let draining = state.find_draining_files(&read_lock(&self.locations));
+        let draining = state.find_files_losing_live_records(&read_lock(&self.locations));
         let plan =
             self.plan_reclamation_step(&state, &draining, self.options.evacuate_bytes, false);
         if plan.record_sets.is_empty() {
             return Ok(None);
         }
         // The next checkpoint has priority for free space, because only a checkpoint frees files.
-        if !self.lacks_checkpoint_reserve() {
+        if !self.is_checkpoint_reserve_used_up() {
             match self.run_reclamation_plan(&mut state, &plan, false) {
                 Err(error) if is_disk_full(&error) => {}
                 done => return self.check_reclamation_result(done),
@@ -133,7 +133,7 @@ impl<D: Disk> Journal<D> {
         } else {
             self.run_reclamation_plan(&mut state, &plan, true)
         };
-        self.schedule_reserve_check();
+        self.schedule_reserve_file_check();
         match done {
             Err(error) if is_disk_full(&error) || error.kind() == io::ErrorKind::NotFound => {
                 // Compaction cannot proceed, so report no reclaimable bytes. Otherwise publishers
@@ -154,8 +154,8 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Wakes the reclamation thread, because a checkpoint may have made files eligible.
-    pub(crate) fn wake_reclamation(&self) {
-        locked(&self.reclamation.signal).due = true;
+    pub(crate) fn wake_reclamation_thread(&self) {
+        lock_mutex(&self.reclamation.signal).due = true;
         self.reclamation.wake.notify_one();
     }
 
@@ -164,26 +164,26 @@ impl<D: Disk> Journal<D> {
         loop {
             match self.reclaim_step() {
                 Ok(Some(_)) => {}
-                Ok(None) => self.wait_for_reclamation(),
+                Ok(None) => self.wait_for_reclamation_signal(),
                 Err(_) => return,
             }
-            if locked(&self.reclamation.signal).stop {
+            if lock_mutex(&self.reclamation.signal).stop {
                 return;
             }
         }
     }
 
     pub(crate) fn start_reclamation(&self) {
-        locked(&self.reclamation.signal).stop = false;
+        lock_mutex(&self.reclamation.signal).stop = false;
     }
 
     pub(crate) fn stop_reclamation(&self) {
-        locked(&self.reclamation.signal).stop = true;
+        lock_mutex(&self.reclamation.signal).stop = true;
         self.reclamation.wake.notify_all();
     }
 
-    fn wait_for_reclamation(&self) {
-        let signal = locked(&self.reclamation.signal);
+    fn wait_for_reclamation_signal(&self) {
+        let signal = lock_mutex(&self.reclamation.signal);
         let idle = |signal: &mut ReclamationSignal| !signal.stop && !signal.due;
         let wait = self
             .reclamation
@@ -201,7 +201,7 @@ impl<D: Disk> Journal<D> {
         match done {
             Ok(reclaimed) if reclaimed.records == 0 => Ok(None),
             Ok(reclaimed) => Ok(Some(reclaimed)),
-            Err(error) => Err(self.fail(directory_error("reclaiming disk space", error))),
+            Err(error) => Err(self.mark_failed(directory_error("reclaiming disk space", error))),
         }
     }
 
@@ -215,7 +215,7 @@ impl<D: Disk> Journal<D> {
         room: u64,
         whole: bool,
     ) -> ReclamationPlan {
-        let checkpoints = locked(&self.checkpoints).clone();
+        let checkpoints = lock_mutex(&self.checkpoints).clone();
         let locations = read_lock(&self.locations);
         let mut victims =
             reclaimable_files(&locations, &checkpoints, &self.options, &state.unreadable);
@@ -240,9 +240,9 @@ impl<D: Disk> Journal<D> {
             if whole && victim.live_bytes > room {
                 continue;
             }
-            if let Some(entry) = locations.entry(victim.file) {
+            if let Some(entry) = locations.file_entry(victim.file) {
                 plan.victims.push(victim.file);
-                select_records(entry, &mut room, &mut plan.record_sets);
+                select_records_to_copy(entry, &mut room, &mut plan.record_sets);
             }
         }
         plan.record_sets
@@ -258,27 +258,27 @@ impl<D: Disk> Journal<D> {
         plan: &ReclamationPlan,
         reserved: bool,
     ) -> io::Result<Reclaimed> {
-        let mut cold = cold::create_cold_file(&self.disk, self.next_file_id(), reserved)?;
+        let mut cold = cold::create_compacted_file(&self.disk, self.next_file_id(), reserved)?;
         let finished = self
             .copy_records(state, &plan.record_sets, &mut cold)
-            .and_then(|moved| Ok((moved, cold::finish_cold_file(&self.disk, &mut cold)?)));
+            .and_then(|moved| Ok((moved, cold::finish_compacted_file(&self.disk, &mut cold)?)));
         let (moved, (segment, contents)) = match finished {
             Ok((moved, _)) if moved.is_empty() => {
-                cold::discard_cold_file(&self.disk, &cold);
+                cold::discard_compacted_file(&self.disk, &cold);
                 return Ok(Reclaimed::default());
             }
             Ok(finished) => finished,
             Err(error) => {
-                cold::discard_cold_file(&self.disk, &cold);
+                cold::discard_compacted_file(&self.disk, &cold);
                 return Err(error);
             }
         };
-        self.add_to_inventory(FileName::Cold(segment.id))?;
+        self.add_to_file_inventory(FileName::Cold(segment.id))?;
         let (records, bytes) = (contents.record_count(), contents.end);
         let mut locations = write_lock(&self.locations);
         let file = segment.id;
         locations.add_file(segment, contents, FileKind::Cold);
-        locations.set_receiving_references(file, true);
+        locations.set_compaction_target(file, true);
         drop(locations);
         // Release the lock between chunks, because commits wait for it.
         for part in moved.chunks(MOVES_PER_LOCK) {
@@ -287,10 +287,10 @@ impl<D: Disk> Journal<D> {
                 locations.move_references(*shard, *index, *source, file);
             }
         }
-        write_lock(&self.locations).set_receiving_references(file, false);
+        write_lock(&self.locations).set_compaction_target(file, false);
         let locations = read_lock(&self.locations);
         let is_done = |victim: &&u64| {
-            let entry = locations.entry(**victim);
+            let entry = locations.file_entry(**victim);
             entry.is_some_and(|entry| entry.contents.live_record_count() == 0)
         };
         let files = plan.victims.iter().filter(is_done).count() as u64;
@@ -309,7 +309,7 @@ impl<D: Disk> Journal<D> {
         &self,
         state: &mut ReclamationState,
         record_sets: &[RecordsToCopy],
-        cold: &mut ColdFile<D::File>,
+        cold: &mut CompactedFileWriter<D::File>,
     ) -> io::Result<Vec<(ShardId, u64, u64)>> {
         let mut moved = Vec::new();
         for (shard, records) in group_records_by_shard(record_sets) {
@@ -320,7 +320,7 @@ impl<D: Disk> Journal<D> {
                         state.unreadable.insert(*file);
                         continue;
                     };
-                    cold.push(&record)?;
+                    cold.push_record(&record)?;
                     moved.push((shard, *index, *file));
                 }
             }
@@ -349,7 +349,11 @@ fn group_records_by_shard(record_sets: &[RecordsToCopy]) -> Vec<(ShardId, Vec<(u
 }
 
 /// Selects the referenced records of a file for copying, up to `room` bytes.
-fn select_records<F>(entry: &FileEntry<F>, room: &mut u64, record_sets: &mut Vec<RecordsToCopy>) {
+fn select_records_to_copy<F>(
+    entry: &FileEntry<F>,
+    room: &mut u64,
+    record_sets: &mut Vec<RecordsToCopy>,
+) {
     for (shard, run) in &entry.contents.runs {
         let live = run.references.live_record_count();
         if live == 0 || *room == 0 {
@@ -358,7 +362,7 @@ fn select_records<F>(entry: &FileEntry<F>, room: &mut u64, record_sets: &mut Vec
         let bytes_each = (run.live_bytes() / live).max(1);
         let most = usize::try_from((*room).div_ceil(bytes_each)).unwrap_or(usize::MAX);
         let needed = run
-            .indexes_and_ordinals(0, u64::MAX)
+            .record_indexes_and_ordinals(0, u64::MAX)
             .filter(|(_, rank)| run.references.count_of(*rank) > 0);
         let indexes: Vec<u64> = needed.map(|(index, _)| index).take(most).collect();
         *room = room.saturating_sub(bytes_each * indexes.len() as u64);
@@ -371,7 +375,7 @@ fn select_records<F>(entry: &FileEntry<F>, room: &mut u64, record_sets: &mut Vec
 }
 
 fn live_bytes<F>(locations: &LocationIndex<F>) -> u64 {
-    let files = locations.entries();
+    let files = locations.file_entries();
     files.map(|entry| entry.contents.live_bytes()).sum()
 }
 
@@ -391,10 +395,10 @@ fn reclaimable_files<F>(
             && runs.all(|(shard, run)| {
                 let checkpoint = checkpoints.get(shard);
                 checkpoint.is_some_and(|index| run.last <= *index)
-                    && !locations.is_log_protected(*shard, run)
+                    && !locations.must_keep_records(*shard, run)
             })
     };
-    let newest = locations.entries().map(|entry| entry.segment.id).max();
+    let newest = locations.file_entries().map(|entry| entry.segment.id).max();
     let old = newest
         .unwrap_or(0)
         .saturating_sub(options.evacuate_age_segments);
@@ -402,7 +406,7 @@ fn reclaimable_files<F>(
         entry.kind == FileKind::Cold && entry.segment.length < options.segment_bytes / 8
     };
     let small = locations
-        .entries()
+        .file_entries()
         .filter(|entry| is_small(entry) && entry.contents.live_record_count() > 0)
         .count();
     let victim = |entry: &FileEntry<F>| {
@@ -424,7 +428,7 @@ fn reclaimable_files<F>(
         (is_dead || small > SMALL_FILES_MAX && is_small(entry)).then_some(victim)
     };
     locations
-        .entries()
+        .file_entries()
         .filter(covered)
         .filter_map(victim)
         .collect()

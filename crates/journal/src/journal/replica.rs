@@ -15,10 +15,10 @@ use crate::format::checkpoint_file;
 use crate::format::names::FileName;
 use crate::format::record::RecordHeader;
 use crate::index::FileKind;
-use crate::index::releases::{Direction, ReferenceChange};
+use crate::index::releases::{ReferenceChange, ReferenceDirection};
 use crate::journal::checkpoint::Freeze;
 use crate::journal::preparer::directory_error;
-use crate::journal::{Journal, locked, read_lock, write_lock};
+use crate::journal::{Journal, lock_mutex, read_lock, write_lock};
 use crate::layout::{checksum, to_u32};
 
 /// The disk space of a shard's records, in bytes.
@@ -48,9 +48,9 @@ impl<D: Disk> Journal<D> {
             records,
             count: u32::try_from(change.unsigned_abs()).unwrap_or(u32::MAX),
             direction: if change < 0 {
-                Direction::Down
+                ReferenceDirection::Down
             } else {
-                Direction::Up
+                ReferenceDirection::Up
             },
         }]);
     }
@@ -62,7 +62,7 @@ impl<D: Disk> Journal<D> {
         let _evacuation = self.reclamation.suspend();
         write_lock(&self.locations).clear_references(shard);
         let counted = count();
-        write_lock(&self.locations).resolve_duplicates_of(shard);
+        write_lock(&self.locations).resolve_shard_duplicates(shard);
         counted
     }
 
@@ -70,9 +70,9 @@ impl<D: Disk> Journal<D> {
     /// order. This reads every count, so use it only for consistency checks.
     pub fn references(&self, shard: ShardId) -> Vec<(u64, u32)> {
         let mut counts = Vec::new();
-        for entry in read_lock(&self.locations).entries() {
+        for entry in read_lock(&self.locations).file_entries() {
             if let Some(run) = entry.contents.runs.get(&shard) {
-                let all = run.indexes_and_ordinals(0, u64::MAX);
+                let all = run.record_indexes_and_ordinals(0, u64::MAX);
                 let all = all.map(|(index, rank)| (index, run.references.count_of(rank)));
                 counts.extend(all.filter(|(_, count)| *count > 0));
             }
@@ -84,7 +84,7 @@ impl<D: Disk> Journal<D> {
     /// Keeps the shard's records from index `first` on in the log, even if checkpoints cover them.
     /// With 0, none of its records is moved or freed; `u64::MAX` removes the protection.
     pub fn keep_log(&self, shard: ShardId, first: u64) {
-        write_lock(&self.locations).protect_log_from(shard, first);
+        write_lock(&self.locations).keep_records_from_index(shard, first);
     }
 
     /// As [`Journal::freeze`], for a checkpoint of the state after record `index` rather than the
@@ -99,12 +99,12 @@ impl<D: Disk> Journal<D> {
 
     /// The index of the shard's current checkpoint.
     pub fn checkpoint_index(&self, shard: ShardId) -> Option<u64> {
-        locked(&self.checkpoints).get(&shard).copied()
+        lock_mutex(&self.checkpoints).get(&shard).copied()
     }
 
     /// The index and payload of the shard's current checkpoint.
     pub fn read_checkpoint(&self, shard: ShardId) -> io::Result<Option<(u64, Vec<u8>)>> {
-        let checkpoints = locked(&self.checkpoints);
+        let checkpoints = lock_mutex(&self.checkpoints);
         let Some(index) = checkpoints.get(&shard).copied() else {
             return Ok(None);
         };
@@ -125,7 +125,7 @@ impl<D: Disk> Journal<D> {
     /// Stores records that the shard's checkpoint refers to in a new cold (compacted) file, with
     /// reference counts of zero. Their indexes must be ascending.
     pub fn import(&self, shard: ShardId, records: Vec<(u64, Vec<u8>)>) -> io::Result<()> {
-        let mut file = cold::create_cold_file(&self.disk, self.next_file_id(), false)?;
+        let mut file = cold::create_compacted_file(&self.disk, self.next_file_id(), false)?;
         let pushed = records.into_iter().try_for_each(|(index, payload)| {
             let header = RecordHeader {
                 position: Position { shard, index },
@@ -135,14 +135,14 @@ impl<D: Disk> Journal<D> {
                 length: to_u32(payload.len()),
                 payload_crc: checksum(&payload),
             };
-            file.push(&(header, payload))
+            file.push_record(&(header, payload))
         });
-        let finished = pushed.and_then(|()| cold::finish_cold_file(&self.disk, &mut file));
+        let finished = pushed.and_then(|()| cold::finish_compacted_file(&self.disk, &mut file));
         let (segment, contents) =
-            finished.inspect_err(|_| cold::discard_cold_file(&self.disk, &file))?;
-        if let Err(error) = self.add_to_inventory(FileName::Cold(segment.id)) {
+            finished.inspect_err(|_| cold::discard_compacted_file(&self.disk, &file))?;
+        if let Err(error) = self.add_to_file_inventory(FileName::Cold(segment.id)) {
             return Err(io::Error::other(
-                self.fail(directory_error("importing records", error)),
+                self.mark_failed(directory_error("importing records", error)),
             ));
         }
         write_lock(&self.locations).add_file(segment, contents, FileKind::Cold);
@@ -152,7 +152,7 @@ impl<D: Disk> Journal<D> {
     /// Removes the checkpoint of a shard that will never be written again, unless a file still has
     /// records of it. Returns whether the shard is gone. Do not install checkpoints meanwhile.
     pub fn remove_shard(&self, shard: ShardId) -> Result<bool, StorageError> {
-        let mut checkpoints = locked(&self.checkpoints);
+        let mut checkpoints = lock_mutex(&self.checkpoints);
         if self.committed(shard) < self.appended(shard)
             || read_lock(&self.locations).has_shard_records(shard)
         {
@@ -160,9 +160,11 @@ impl<D: Disk> Journal<D> {
         }
         if let Some(index) = checkpoints.remove(&shard) {
             let files = FileName::checkpoint_files(shard, index);
-            self.update_inventory(|names| names.retain(|name| !files.contains(name)))
+            self.update_file_inventory(|names| names.retain(|name| !files.contains(name)))
                 .and_then(|()| self.remove_older_checkpoints(shard, u64::MAX))
-                .map_err(|error| self.fail(directory_error("removing a checkpoint", error)))?;
+                .map_err(|error| {
+                    self.mark_failed(directory_error("removing a checkpoint", error))
+                })?;
         }
         Ok(true)
     }

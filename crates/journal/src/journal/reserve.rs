@@ -20,7 +20,7 @@ use crate::format::names::{
     CHECKPOINT_RESERVES, FileName, LOG_RESERVE, RECLAMATION_RESERVE, temporary_name,
     write_and_sync, write_atomic,
 };
-use crate::journal::{Journal, locked};
+use crate::journal::{Journal, lock_mutex};
 use crate::layout::PAGE;
 
 /// If the disk has this much free space, and `AMPLE_FACTOR` times the size of the checkpoints, the
@@ -44,7 +44,7 @@ impl<D: Disk> Journal<D> {
         }
         self.checkpoint_added.fetch_add(bytes, Ordering::Relaxed);
         if !is_reserved {
-            self.schedule_reserve_check();
+            self.schedule_reserve_file_check();
         }
         true
     }
@@ -55,12 +55,12 @@ impl<D: Disk> Journal<D> {
         if self.space() == Space::Full {
             return false;
         }
-        let _busy = locked(&self.preparer.busy);
+        let _busy = lock_mutex(&self.preparer.busy);
         self.checkpoint_added.fetch_add(bytes, Ordering::Relaxed);
-        let is_reserved = ensure_checkpoint_reserves(self, false).is_ok();
+        let is_reserved = ensure_checkpoint_reserve_files(self, false).is_ok();
         if !is_reserved {
-            self.room.set_space(Space::Full);
-            self.schedule_reserve_check();
+            self.room.set_disk_space_state(Space::Full);
+            self.schedule_reserve_file_check();
         }
         is_reserved
     }
@@ -73,14 +73,14 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Writes a checkpoint into a file that was preallocated for it, when the disk is full.
-    pub(crate) fn write_checkpoint_in_reserve(
+    pub(crate) fn write_checkpoint_to_reserve_file(
         &self,
         name: &str,
         parts: &[&[u8]],
     ) -> io::Result<()> {
         // Block the preparer thread, whose attempt to allocate a segment briefly takes all free
         // space.
-        let _busy = locked(&self.preparer.busy);
+        let _busy = lock_mutex(&self.preparer.busy);
         let bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
         let lacks_space = |written: &io::Result<()>| written.as_ref().is_err_and(is_disk_full);
         let reserves = self.checkpoint_reserve_files();
@@ -136,7 +136,7 @@ impl<D: Disk> Journal<D> {
         // Check again under the lock, because the preparer thread may be enlarging the reserve
         // file. The first check avoids waiting for that thread in the common case.
         if smaller().is_some() {
-            let _busy = locked(&self.preparer.busy);
+            let _busy = lock_mutex(&self.preparer.busy);
             if let Some(reserve) = smaller() {
                 return self.disk.rename(name, reserve);
             }
@@ -145,7 +145,7 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Whether all files that reserve space for checkpoints have been used up.
-    pub(crate) fn lacks_checkpoint_reserve(&self) -> bool {
+    pub(crate) fn is_checkpoint_reserve_used_up(&self) -> bool {
         let longest = self.checkpoint_reserve_files().pop();
         longest.is_some_and(|(length, _)| length < self.options.checkpoint_reserve_bytes)
     }
@@ -172,16 +172,16 @@ impl<D: Disk> Journal<D> {
 
 /// Ensures that the `log-reserve` file exists, in which the log continues as a last resort on a
 /// full disk.
-pub(crate) fn ensure_log_reserve<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
+pub(crate) fn ensure_log_reserve_file<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
     let wanted = journal.options.log_reserve_bytes;
     let kept = ensure_reserve_file(journal, LOG_RESERVE, wanted..=wanted, wanted);
-    journal.room.set_log_reserve_missing(kept.is_err());
+    journal.room.set_log_reserve_file_missing(kept.is_err());
     kept
 }
 
 /// Ensures that the file exists that reserves space for one step of space reclamation on a full
 /// disk.
-pub(crate) fn ensure_reclamation_reserve<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
+pub(crate) fn ensure_reclamation_reserve_file<D: Disk>(journal: &Journal<D>) -> io::Result<()> {
     let wanted = journal.options.evacuation_reserve_bytes;
     let made = wanted.next_multiple_of(PAGE);
     ensure_reserve_file(journal, RECLAMATION_RESERVE, wanted..=u64::MAX, made)
@@ -191,7 +191,7 @@ pub(crate) fn ensure_reclamation_reserve<D: Disk>(journal: &Journal<D>) -> io::R
 /// checkpoint size or, without an estimate, twice the size of the largest checkpoint. If `trim`,
 /// also shrinks reserves that are much larger. Sizes are whole pages, so that zeros can be written
 /// with direct I/O.
-pub(crate) fn ensure_checkpoint_reserves<D: Disk>(
+pub(crate) fn ensure_checkpoint_reserve_files<D: Disk>(
     journal: &Journal<D>,
     trim: bool,
 ) -> io::Result<()> {

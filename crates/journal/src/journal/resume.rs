@@ -57,7 +57,7 @@ impl<D: Disk> Journal<D> {
             if active.is_some_and(|one| (one.segment.id, one.offset) == (point.segment, point.end))
             {
                 self.write_end_marker(&mut writer)
-                    .map_err(|error| self.fail(error))?;
+                    .map_err(|error| self.mark_failed(error))?;
             }
         }
         self.resumed_at.store(point.bytes, Ordering::Relaxed);

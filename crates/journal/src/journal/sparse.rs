@@ -16,7 +16,7 @@ use crate::disk::{Disk, DiskFile};
 use crate::format::record::{self, DROPPED, RecordHeader};
 use crate::format::segment::Segment;
 use crate::journal::reader::{RecordCallback, RecordCursor, limit_read_range};
-use crate::journal::{Journal, locked, read_lock};
+use crate::journal::{Journal, lock_mutex, read_lock};
 use crate::layout::{byte_range, checksum, to_usize};
 
 /// The maximum number of extents (ranges of up to 64 records) whose record offsets are cached:
@@ -44,7 +44,8 @@ pub(crate) struct RecordOffsetCache {
 
 #[derive(Debug)]
 struct CachedRecordOffsets {
-    /// The offset within the extent and the size of each of the shard's records, in `RECORD_ALIGNMENT`.
+    /// The offset within the extent and the size of each of the shard's records, in
+    /// `RECORD_ALIGNMENT`.
     records: Box<[(u16, u16)]>,
     /// The number of reads until these cached offsets are evicted; by then all their records were
     /// probably read.
@@ -63,14 +64,14 @@ struct RecordExtent<F> {
 }
 
 /// A request for one record.
-struct RecordRequest<F> {
+struct RecordReadRequest<F> {
     target: usize,
     position: Position,
     extent: RecordExtent<F>,
 }
 
 /// Whether ascending indexes are so close that reading all between them wastes little.
-pub(crate) fn are_indexes_dense(indexes: &[u64]) -> bool {
+pub(crate) fn are_record_indexes_dense(indexes: &[u64]) -> bool {
     let (Some(first), Some(last)) = (indexes.first(), indexes.last()) else {
         return true;
     };
@@ -89,8 +90,8 @@ impl<D: Disk> Journal<D> {
         let (mut wanted, mut left) = (Vec::with_capacity(indexes.len()), Vec::new());
         for (target, &index) in indexes.iter().enumerate() {
             let position = Position { shard, index };
-            match self.extent_of(position) {
-                Some(extent) => wanted.push(RecordRequest {
+            match self.file_extent_of_record(position) {
+                Some(extent) => wanted.push(RecordReadRequest {
                     target,
                     position,
                     extent,
@@ -107,10 +108,10 @@ impl<D: Disk> Journal<D> {
         left
     }
 
-    fn extent_of(&self, position: Position) -> Option<RecordExtent<D::File>> {
+    fn file_extent_of_record(&self, position: Position) -> Option<RecordExtent<D::File>> {
         let locations = read_lock(&self.locations);
-        let location = locations.find(position)?;
-        let contents = &locations.entry(location.segment.id)?.contents;
+        let location = locations.find_record(position)?;
+        let contents = &locations.file_entry(location.segment.id)?.contents;
         let run = contents.runs.get(&position.shard)?;
         let after = run
             .points
@@ -120,7 +121,7 @@ impl<D: Disk> Journal<D> {
         Some(RecordExtent {
             segment: location.segment,
             bytes: limit_read_range(&location.extent),
-            nth: run.ordinal_of(position.index)? - point.rank,
+            nth: run.ordinal_in_file(position.index)? - point.rank,
             records: end - point.rank,
             record_bytes: point.bytes,
         })
@@ -130,14 +131,14 @@ impl<D: Disk> Journal<D> {
     /// order.
     fn read_at_predicted_offsets(
         &self,
-        wanted: Vec<RecordRequest<D::File>>,
+        wanted: Vec<RecordReadRequest<D::File>>,
         buffer: &mut Vec<u8>,
         each: &mut RecordCallback<'_>,
-    ) -> Vec<RecordRequest<D::File>> {
+    ) -> Vec<RecordReadRequest<D::File>> {
         let (mut guessed, mut missed) = (Vec::with_capacity(wanted.len()), Vec::new());
         for one in wanted {
-            match (self.offsets.take_record_range(&one.extent))
-                .or_else(|| one.extent.predict_record_range())
+            match (self.offsets.take_cached_byte_range(&one.extent))
+                .or_else(|| one.extent.predict_record_byte_range())
             {
                 Some(bytes) => guessed.push((one, bytes)),
                 None => missed.push(one),
@@ -173,11 +174,11 @@ impl<D: Disk> Journal<D> {
 
     /// Evicts the cached record offsets of freed files. This runs once for each new segment that is
     /// read.
-    fn evict_freed_file_offsets(&self, segment: u64) {
+    fn evict_offsets_of_deleted_files(&self, segment: u64) {
         if self.offsets.newest.fetch_max(segment, Ordering::Relaxed) < segment {
-            let mut all = locked(&self.offsets.layouts);
+            let mut all = lock_mutex(&self.offsets.layouts);
             let locations = read_lock(&self.locations);
-            all.retain(|(segment, _), _| locations.entry(*segment).is_some());
+            all.retain(|(segment, _), _| locations.file_entry(*segment).is_some());
         }
     }
 
@@ -185,12 +186,12 @@ impl<D: Disk> Journal<D> {
     /// other records in it.
     fn read_extent(
         &self,
-        wanted: &[RecordRequest<D::File>],
+        wanted: &[RecordReadRequest<D::File>],
         buffer: &mut Vec<u8>,
         each: &mut RecordCallback<'_>,
         left: &mut Vec<(usize, u64)>,
     ) {
-        let Some(RecordRequest {
+        let Some(RecordReadRequest {
             extent, position, ..
         }) = wanted.first()
         else {
@@ -211,7 +212,7 @@ impl<D: Disk> Journal<D> {
         self.counts.count_read(found as u64, buffer.len() as u64);
         let reads_left = records.len().saturating_sub(wanted.len());
         if reads_left > 0 {
-            self.evict_freed_file_offsets(extent.segment.id);
+            self.evict_offsets_of_deleted_files(extent.segment.id);
             let records = records.into();
             self.offsets.insert(
                 extent.cache_key(),
@@ -224,7 +225,7 @@ impl<D: Disk> Journal<D> {
     }
 }
 
-impl<F> RecordRequest<F> {
+impl<F> RecordReadRequest<F> {
     /// Passes the record to `each` if it is valid at `offset`. `bytes` holds the file from `start`
     /// on.
     fn verify_and_emit_record(
@@ -250,7 +251,7 @@ impl<F: DiskFile> RecordExtent<F> {
 
     /// Calculates the record's byte range, assuming that its neighbours are contiguous and of equal
     /// size.
-    fn predict_record_range(&self) -> Option<Range<u64>> {
+    fn predict_record_byte_range(&self) -> Option<Range<u64>> {
         let size = u64::from(self.record_bytes.checked_div(self.records)?);
         let is_even = self.record_bytes.is_multiple_of(self.records);
         let start = self.bytes.start + u64::from(self.nth) * size;
@@ -272,7 +273,7 @@ impl<F: DiskFile> RecordExtent<F> {
             let is_whole =
                 |(at, header): &(u64, RecordHeader)| at + header.size() <= buffer.len() as u64;
             let Some((offset, header)) = cursor.next(at).filter(is_whole) else {
-                if self.read_next_piece(buffer) {
+                if self.read_next_part(buffer) {
                     continue;
                 }
                 break;
@@ -289,7 +290,7 @@ impl<F: DiskFile> RecordExtent<F> {
 
     /// Appends the next part of the byte range to `buffer`. Returns false at its end, or if the
     /// read fails.
-    fn read_next_piece(&self, buffer: &mut Vec<u8>) -> bool {
+    fn read_next_part(&self, buffer: &mut Vec<u8>) -> bool {
         let have = buffer.len();
         let length = to_usize(self.bytes.end - self.bytes.start).min(have + PIECE_BYTES);
         buffer.resize(length, 0);
@@ -308,8 +309,8 @@ fn record_byte_range<F>(records: &[(u16, u16)], extent: &RecordExtent<F>) -> Opt
 impl RecordOffsetCache {
     /// Returns a record's cached byte range. Evicts it and its neighbours after the expected number
     /// of reads.
-    fn take_record_range<F: DiskFile>(&self, extent: &RecordExtent<F>) -> Option<Range<u64>> {
-        let mut all = locked(&self.layouts);
+    fn take_cached_byte_range<F: DiskFile>(&self, extent: &RecordExtent<F>) -> Option<Range<u64>> {
+        let mut all = lock_mutex(&self.layouts);
         let layout = all.get_mut(&extent.cache_key())?;
         let bytes = record_byte_range(&layout.records, extent)?;
         layout.reads_left -= 1;
@@ -325,7 +326,7 @@ impl RecordOffsetCache {
     /// Caches the record offsets of an extent. If the cache is full, an arbitrary eighth of it is
     /// evicted.
     fn insert(&self, key: (u64, u64), layout: CachedRecordOffsets) {
-        let mut all = locked(&self.layouts);
+        let mut all = lock_mutex(&self.layouts);
         if all.len() >= EXTENTS_MAX {
             let mut keeps = (0..8).cycle().map(|nth| nth > 0);
             all.retain(|_, _| keeps.next().unwrap_or_default());

@@ -23,7 +23,7 @@ use crate::error::StorageError;
 use crate::format::batch;
 use crate::format::segment::{self, Segment};
 use crate::index::releases::ReferenceChange;
-use crate::journal::{Journal, locked, read_lock, write_lock};
+use crate::journal::{Journal, lock_mutex, read_lock, write_lock};
 use crate::layout::{PAGE, SECTOR, round_up_to_sector};
 use crate::options::Options;
 
@@ -78,7 +78,7 @@ impl<F: DiskFile> ActiveSegment<F> {
     ///
     /// The first write to a block changes the file's metadata, which slows its sync. That matters
     /// only for small batches, so only they write zeros ahead for the following batches.
-    fn padded_write_end(&self, end: u64, typical_bytes: u64) -> u64 {
+    fn write_end_with_padding(&self, end: u64, typical_bytes: u64) -> u64 {
         if end <= self.written_end {
             return end.next_multiple_of(self.segment.file.padding().clamp(SECTOR, PAGE));
         }
@@ -97,7 +97,7 @@ const BATCHES_AHEAD: u64 = 512;
 const ZEROS_AHEAD_BYTES_MAX: u64 = 256 << 10;
 
 impl<F> ActiveSegment<F> {
-    fn write_target(&self) -> WriteTarget {
+    fn next_write_location(&self) -> WriteTarget {
         WriteTarget {
             segment: self.segment.id,
             salt: self.segment.salt,
@@ -132,11 +132,11 @@ impl<D: Disk> Journal<D> {
     /// waits for. Returns `None` if nothing was pending. Also prepares segments if the preparer
     /// thread is not running.
     pub fn step(&self) -> Result<Option<Commit>, StorageError> {
-        let mut writer = locked(&self.writer);
+        let mut writer = lock_mutex(&self.writer);
         self.check_not_failed()?;
         let commit = self
-            .commit_pending(&mut writer)
-            .map_err(|error| self.fail(error))?;
+            .commit_pending_records(&mut writer)
+            .map_err(|error| self.mark_failed(error))?;
         drop(writer);
         if !self.preparer.background.load(Ordering::Acquire) {
             self.prepare()?;
@@ -147,10 +147,10 @@ impl<D: Disk> Journal<D> {
     /// As [`step`](Self::step), but writes only one batch. Also returns whether records remain for
     /// a further batch.
     pub(crate) fn commit_one_batch(&self) -> Result<(Commit, bool), StorageError> {
-        let mut writer = locked(&self.writer);
+        let mut writer = lock_mutex(&self.writer);
         self.check_not_failed()?;
         let mut commit = Commit::default();
-        (self.commit_batch(&mut writer, &mut commit)).map_err(|error| self.fail(error))?;
+        (self.commit_batch(&mut writer, &mut commit)).map_err(|error| self.mark_failed(error))?;
         Ok((commit, writer.progress.is_some()))
     }
 
@@ -158,14 +158,14 @@ impl<D: Disk> Journal<D> {
     /// never committed. The marker distinguishes damage in the last batch from a write torn by a
     /// crash.
     pub fn finish(&self) -> Result<(), StorageError> {
-        let mut writer = locked(&self.writer);
+        let mut writer = lock_mutex(&self.writer);
         self.check_not_failed()?;
-        locked(&self.pending).closed = true;
-        self.commit_pending(&mut writer)
-            .map_err(|error| self.fail(error))?;
+        lock_mutex(&self.pending).closed = true;
+        self.commit_pending_records(&mut writer)
+            .map_err(|error| self.mark_failed(error))?;
         self.write_end_marker(&mut writer)
-            .map_err(|error| self.fail(error))?;
-        self.fail(StorageError::Closed);
+            .map_err(|error| self.mark_failed(error))?;
+        self.mark_failed(StorageError::Closed);
         Ok(())
     }
 
@@ -177,7 +177,7 @@ impl<D: Disk> Journal<D> {
         let Some(active) = &writer.active else {
             return Ok(());
         };
-        let target = active.write_target();
+        let target = active.next_write_location();
         if writer.previous == 0 || target.room < SECTOR {
             return Ok(());
         }
@@ -189,20 +189,23 @@ impl<D: Disk> Journal<D> {
     /// the journal's threads. See [`is_reserve_exhausted`](Self::is_reserve_exhausted).
     pub fn renew_reserve(&self) -> Result<(), StorageError> {
         self.prepare()?;
-        let left = self.leave_short_segment(&mut locked(&self.writer));
-        left.map_err(|error| self.fail(error))
+        let left = self.leave_emergency_segment(&mut lock_mutex(&self.writer));
+        left.map_err(|error| self.mark_failed(error))
     }
 
     /// Switches from the emergency segment, used on a full disk, to a regular one as soon as that
     /// is prepared, so that the emergency segment can be reused.
-    fn leave_short_segment(&self, writer: &mut Writer<D::File>) -> Result<(), StorageError> {
-        if self.room.is_in_short_segment() && self.has_prepared_segment() {
+    fn leave_emergency_segment(&self, writer: &mut Writer<D::File>) -> Result<(), StorageError> {
+        if self.room.is_in_emergency_segment() && self.has_prepared_segment() {
             self.roll_segment(writer, 0)?;
         }
         Ok(())
     }
 
-    fn commit_pending(&self, writer: &mut Writer<D::File>) -> Result<Option<Commit>, StorageError> {
+    fn commit_pending_records(
+        &self,
+        writer: &mut Writer<D::File>,
+    ) -> Result<Option<Commit>, StorageError> {
         let mut commit = Commit::default();
         while writer.progress.is_some() {
             self.commit_batch(writer, &mut commit)?;
@@ -223,18 +226,18 @@ impl<D: Disk> Journal<D> {
         let progress = if writer.progress.is_some() {
             writer.progress.take()
         } else {
-            self.leave_short_segment(writer)?;
+            self.leave_emergency_segment(writer)?;
             self.take_pending_records()?
         };
         let Some(mut progress) = progress else {
             return Ok(());
         };
         let mut target = match &writer.active {
-            Some(active) => active.write_target(),
+            Some(active) => active.next_write_location(),
             None => self.roll_segment(writer, 0)?,
         };
         loop {
-            (writer.builder).fill_from(
+            (writer.builder).fill_from_buffer(
                 &mut write_lock(&self.in_flight),
                 &mut progress.cursor,
                 target,
@@ -252,7 +255,7 @@ impl<D: Disk> Journal<D> {
         }
         commit.awaited += progress.awaited;
         let mut in_flight = write_lock(&self.in_flight);
-        self.room.subtract_unwritten(in_flight.bytes());
+        self.room.subtract_unwritten_bytes(in_flight.bytes());
         in_flight.clear();
         drop(in_flight);
         self.apply_reference_changes(&progress.releases);
@@ -263,7 +266,7 @@ impl<D: Disk> Journal<D> {
     pub(crate) fn apply_reference_changes(&self, releases: &[ReferenceChange]) {
         if !releases.is_empty() {
             let unknown = write_lock(&self.locations).apply_reference_changes(releases);
-            self.counts.count_unknown_references(unknown);
+            self.counts.count_invalid_reference_changes(unknown);
         }
     }
 
@@ -271,14 +274,14 @@ impl<D: Disk> Journal<D> {
     /// applies the queued reference count changes at once.
     fn take_pending_records(&self) -> Result<Option<FlushProgress>, StorageError> {
         let mut in_flight = write_lock(&self.in_flight);
-        let mut pending = locked(&self.pending);
+        let mut pending = lock_mutex(&self.pending);
         if pending.buffer.is_corrupted() {
             return Err(StorageError::Encoder);
         }
         pending.commit_requested = false;
         let progress = FlushProgress {
             awaited: std::mem::take(&mut pending.awaited),
-            releases: pending.releases.take(),
+            releases: pending.releases.take_all(),
             cursor: BufferCursor::default(),
         };
         if pending.buffer.is_empty() {
@@ -313,7 +316,7 @@ impl<D: Disk> Journal<D> {
             ..
         } = active.segment;
         let seconds = (self.options.clock)();
-        let header = builder.header(target, *number, *previous, seconds);
+        let header = builder.build_header(target, *number, *previous, seconds);
         let (end, next, header) = (
             header.end_offset(),
             header.next_batch_offset(),
@@ -321,7 +324,7 @@ impl<D: Disk> Journal<D> {
         );
         let in_flight = read_lock(&self.in_flight);
         *typical_bytes = (*typical_bytes * 7 + round_up_to_sector(builder.length)) / 8;
-        let write_end = active.padded_write_end(next, *typical_bytes);
+        let write_end = active.write_end_with_padding(next, *typical_bytes);
         let slices = builder.io_slices(&header, &in_flight, write_end.saturating_sub(end));
         let start = Instant::now();
         file.write_sectors_at(&slices, target.offset)
@@ -366,7 +369,9 @@ impl<D: Disk> Journal<D> {
     fn advance_committed_indexes(&self, builder: &BatchBuilder, commit: &mut Commit) {
         commit.records += u64::from(builder.records);
         for (shard, run) in builder.records_by_shard() {
-            self.marks.get_or_create(shard).set_committed(run.last);
+            self.marks
+                .get_or_create(shard)
+                .set_committed_index(run.last);
             commit.shards.insert(shard, run.last);
         }
     }
@@ -380,8 +385,8 @@ impl<D: Disk> Journal<D> {
         let length = segment::HEADER_BYTES + round_up_to_sector(batch::HEADER_BYTES + size);
         let next = self.take_prepared_segment(length)?;
         let active = ActiveSegment::new(next, segment::HEADER_BYTES);
-        let target = active.write_target();
-        self.room.set_active_bytes_left(
+        let target = active.next_write_location();
+        self.room.set_active_segment_bytes_left(
             active.bytes_left(),
             active.is_below_configured_size(&self.options),
         );

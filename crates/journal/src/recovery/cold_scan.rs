@@ -14,7 +14,7 @@ use crate::recovery::walk::LogVisitor;
 use crate::report::{Quarantined, Report};
 
 /// A cold (compacted) file and the index of its records, as loaded by recovery.
-pub(crate) struct RecoveredColdFile<F> {
+pub(crate) struct RecoveredCompactedFile<F> {
     pub(crate) segment: Segment<F>,
     pub(crate) contents: FileIndex,
     /// Whether the file was scanned, so that its sidecar (index file) must be rewritten.
@@ -37,11 +37,11 @@ pub(crate) fn is_truncated<F>(segment_file: &SegmentFile<F>) -> bool {
 
 /// Returns all cold (compacted) files with the index of their records. A file is scanned only if
 /// its sidecar (index file) is damaged or missing; damage found by the scan is reported.
-pub(crate) fn load_cold_files<F: DiskFile>(
+pub(crate) fn load_compacted_files<F: DiskFile>(
     listing: &DirectoryListing<F>,
     visitor: &mut dyn LogVisitor,
     report: &mut Report,
-) -> Result<Vec<RecoveredColdFile<F>>, OpenError> {
+) -> Result<Vec<RecoveredCompactedFile<F>>, OpenError> {
     let mut found = Vec::new();
     for segment_file in &listing.cold {
         if is_unreadable(segment_file) {
@@ -52,7 +52,7 @@ pub(crate) fn load_cold_files<F: DiskFile>(
             Some(contents) => contents.clone(),
             None => rebuild_file_index(segment_file, visitor, report)?,
         };
-        found.push(RecoveredColdFile {
+        found.push(RecoveredCompactedFile {
             segment: segment_file.segment.clone(),
             contents,
             is_rebuilt,
@@ -90,7 +90,7 @@ pub(crate) fn rebuild_file_index<F: DiskFile>(
                     class,
                     damage: *damage,
                 });
-                visitor.quarantined(position, class, damage);
+                visitor.on_damaged_record(position, class, damage);
                 found
             }
             // Which records were lost is determined later, when the recovered queues refer to them.
@@ -104,7 +104,7 @@ pub(crate) fn rebuild_file_index<F: DiskFile>(
         let offset = to_u32(to_usize(found.offset));
         let run = contents.runs.entry(found.position().shard).or_default();
         if found.position().index > run.last {
-            run.push_nonconsecutive(found.position().index, offset, found.header.size(), 0);
+            run.push_nonconsecutive_record(found.position().index, offset, found.header.size(), 0);
         }
     });
     contents.end = scan.end;

@@ -6,7 +6,9 @@
 use menzil_model::{Class, Map, Position, ShardId};
 
 use crate::damage::Damage;
-use crate::recovery::scan::{DamagedHeaderHint, MissingRecords, ScannedRecord, assumed_class};
+use crate::recovery::scan::{
+    DamagedHeaderHint, MissingRecords, ScannedRecord, assumed_record_class,
+};
 
 /// Tracks record indexes in log order.
 #[derive(Debug, Default)]
@@ -139,13 +141,13 @@ impl ContinuityChecker {
                 return Err(unidentified_loss_error(&missing));
             }
             for (shard, count) in shards {
-                let first = self.last_index(shard) + 1;
+                let first = self.last_record_index(shard) + 1;
                 self.last.insert(shard, first + count - 1);
                 let first = Position {
                     shard,
                     index: first,
                 };
-                let class = assumed_class(&missing);
+                let class = assumed_record_class(&missing);
                 lost.push(LostRecords {
                     first,
                     count,
@@ -158,7 +160,7 @@ impl ContinuityChecker {
     }
 
     /// Returns the last record index of each shard, from the log or its checkpoint.
-    pub(crate) fn last_indexes(&self) -> Map<ShardId, u64> {
+    pub(crate) fn last_record_indexes(&self) -> Map<ShardId, u64> {
         let mut last = self.last.clone();
         for (shard, index) in &self.checkpoints {
             let seen = last.entry(*shard).or_default();
@@ -171,7 +173,7 @@ impl ContinuityChecker {
         self.checkpoints.get(&shard).copied().unwrap_or(0)
     }
 
-    fn last_index(&self, shard: ShardId) -> u64 {
+    fn last_record_index(&self, shard: ShardId) -> u64 {
         self.last
             .get(&shard)
             .copied()
@@ -195,9 +197,9 @@ impl ContinuityChecker {
         let mut explained: Option<(Class, Damage)> = None;
         let mut rest = count;
         for bound in [
-            count_identified_in_range,
-            count_possibly_in_range,
-            count_all_missing,
+            count_identified_lost_records,
+            count_possibly_lost_records,
+            count_all_missing_records,
         ] {
             for missing in &mut self.missing {
                 let most = bound(missing, first, count);
@@ -207,7 +209,7 @@ impl ContinuityChecker {
                 let taken = missing
                     .count
                     .map_or(rest, |count| count.min(most).min(rest));
-                let (class, damage) = (assumed_class(missing), missing.damage);
+                let (class, damage) = (assumed_record_class(missing), missing.damage);
                 let (known_class, _) = *explained.get_or_insert((class, damage));
                 if class == Class::Topology && known_class != Class::Topology {
                     explained = Some((class, damage));
@@ -226,10 +228,10 @@ impl ContinuityChecker {
         missing: &MissingRecords,
         count: u64,
     ) -> Vec<(ShardId, u64)> {
-        let mut known = self.last_indexes();
+        let mut known = self.last_record_indexes();
         let mut shards: Vec<(ShardId, u64)> = Vec::new();
         for hint in &missing.hints {
-            let Some(shard) = guess_shard(hint, &known) else {
+            let Some(shard) = guess_shard_of_damaged_header(hint, &known) else {
                 continue;
             };
             *known.entry(shard).or_default() += 1;
@@ -248,32 +250,37 @@ impl ContinuityChecker {
 }
 
 /// Returns how many of the `count` records from `first` on are identified by the damaged headers.
-fn count_identified_in_range(missing: &MissingRecords, first: Position, count: u64) -> u64 {
+fn count_identified_lost_records(missing: &MissingRecords, first: Position, count: u64) -> u64 {
     let hints = missing.hints.iter();
-    let named = hints.filter(|hint| hint.is_corrected && is_hint_in_range(hint, first, count));
+    let named =
+        hints.filter(|hint| hint.is_corrected && is_damaged_header_in_range(hint, first, count));
     named.count() as u64
 }
 
 /// Returns how many records the damage may have destroyed, except those known to be outside the
 /// range.
-fn count_possibly_in_range(missing: &MissingRecords, first: Position, count: u64) -> u64 {
+fn count_possibly_lost_records(missing: &MissingRecords, first: Position, count: u64) -> u64 {
     let hints = missing.hints.iter();
-    let others = hints.filter(|hint| hint.is_corrected && !is_hint_in_range(hint, first, count));
-    count_all_missing(missing, first, count).saturating_sub(others.count() as u64)
+    let others =
+        hints.filter(|hint| hint.is_corrected && !is_damaged_header_in_range(hint, first, count));
+    count_all_missing_records(missing, first, count).saturating_sub(others.count() as u64)
 }
 
-fn count_all_missing(missing: &MissingRecords, _: Position, count: u64) -> u64 {
+fn count_all_missing_records(missing: &MissingRecords, _: Position, count: u64) -> u64 {
     missing.count.unwrap_or(count)
 }
 
-fn is_hint_in_range(hint: &DamagedHeaderHint, first: Position, count: u64) -> bool {
+fn is_damaged_header_in_range(hint: &DamagedHeaderHint, first: Position, count: u64) -> bool {
     let Position { shard, index } = hint.header.position;
     shard == first.shard && (first.index..first.index.saturating_add(count)).contains(&index)
 }
 
 /// Infers the shard of a damaged header. This succeeds if its index and shard are consistent, or if
 /// only one of the two is damaged and the other leaves a single candidate.
-fn guess_shard(hint: &DamagedHeaderHint, known: &Map<ShardId, u64>) -> Option<ShardId> {
+fn guess_shard_of_damaged_header(
+    hint: &DamagedHeaderHint,
+    known: &Map<ShardId, u64>,
+) -> Option<ShardId> {
     let Position { shard, index } = hint.header.position;
     let last = known.get(&shard).copied();
     if hint.is_corrected || last.is_some_and(|last| last + 1 == index) {

@@ -14,10 +14,12 @@ use crate::disk::{Disk, DiskFile, read_all};
 use crate::error::OpenError;
 use crate::format::batch::BatchHeader;
 use crate::format::checkpoint_file;
-use crate::format::inventory::Inventory;
+use crate::format::inventory::FileInventory;
 use crate::format::names::{FORMAT, FileName, LOCK, is_own_name, write_atomic};
 use crate::format::segment::{self, Segment, SegmentHeader};
-use crate::format::version::{FORMAT_NAME, FORMAT_VERSION, FORMAT_WITHOUT_INVENTORY, format_text};
+use crate::format::version::{
+    FORMAT_NAME, FORMAT_VERSION, FORMAT_WITHOUT_INVENTORY, format_file_content,
+};
 use crate::index::contents::FileIndex;
 use crate::index::sidecar;
 use crate::layout::{SECTOR, byte_range, round_up_to_sector, to_usize};
@@ -29,7 +31,7 @@ use crate::recovery::scan::Scanner;
 pub(crate) struct DirectoryListing<F> {
     /// All file names in the directory.
     pub(crate) names: BTreeSet<String>,
-    pub(crate) inventory: Inventory,
+    pub(crate) inventory: FileInventory,
     /// The record indexes of missing data files, read from the sidecars (index files) that they
     /// left behind.
     pub(crate) orphans: BTreeMap<FileName, FileIndex>,
@@ -118,9 +120,13 @@ impl<F> DirectoryListing<F> {
     }
 
     /// Returns the missing file that held this record, if its sidecar (index file) still exists.
-    pub(crate) fn missing_file_with_record(&self, shard: ShardId, index: u64) -> Option<FileName> {
+    pub(crate) fn missing_file_that_held_record(
+        &self,
+        shard: ShardId,
+        index: u64,
+    ) -> Option<FileName> {
         self.orphans.iter().rev().find_map(|(name, contents)| {
-            contents.runs.get(&shard)?.ordinal_of(index)?;
+            contents.runs.get(&shard)?.ordinal_in_file(index)?;
             Some(*name)
         })
     }
@@ -128,7 +134,7 @@ impl<F> DirectoryListing<F> {
     /// Returns the last segment if its successor is missing. A segment gets its sidecar (index
     /// file) only once the log has moved to another segment, which must then exist, even if it is
     /// empty.
-    pub(crate) fn segment_without_successor(&self) -> Option<u64> {
+    pub(crate) fn segment_with_missing_successor(&self) -> Option<u64> {
         let last = self.used.last()?;
         let is_gone =
             |id| !self.has_file(FileName::Segment(id)) && !self.has_file(FileName::Cold(id));
@@ -192,13 +198,13 @@ pub(crate) fn lock_existing_journal<D: Disk>(disk: &D) -> Result<Option<D::Lock>
 }
 
 /// As [`lock_existing_journal`], but initializes an empty directory as a journal.
-pub(crate) fn lock_or_create<D: Disk>(disk: &D) -> Result<Option<D::Lock>, OpenError> {
+pub(crate) fn lock_or_create_journal<D: Disk>(disk: &D) -> Result<Option<D::Lock>, OpenError> {
     if check_format(disk)?.is_some() {
         return lock_existing_journal(disk);
     }
     let lock = disk.lock(LOCK).map_err(lock_error)?;
     if check_format(disk)?.is_none() {
-        let text = format_text(FORMAT_WITHOUT_INVENTORY);
+        let text = format_file_content(FORMAT_WITHOUT_INVENTORY);
         write_atomic(disk, FORMAT, &[text.as_bytes()])
             .map_err(OpenError::io("writing the format file"))?;
     }
@@ -274,7 +280,7 @@ pub(crate) fn list_files<D: Disk>(disk: &D) -> Result<DirectoryListing<D::File>,
     let has_inventory = check_format(disk)? == Some(FORMAT_VERSION);
     let mut listing = DirectoryListing {
         names: names.iter().cloned().collect(),
-        inventory: Inventory::read(disk, has_inventory).map_err(OpenError::io("inventory"))?,
+        inventory: FileInventory::read(disk, has_inventory).map_err(OpenError::io("inventory"))?,
         orphans: BTreeMap::new(),
         used: Vec::new(),
         unused: Vec::new(),
@@ -332,7 +338,7 @@ pub(crate) fn list_files<D: Disk>(disk: &D) -> Result<DirectoryListing<D::File>,
             let bytes = file.and_then(|file| read_all(&file)).unwrap_or_default();
             listing
                 .orphans
-                .extend(sidecar::decode_for_missing_file(&bytes, *id));
+                .extend(sidecar::decode_orphaned_index_file(&bytes, *id));
         }
     }
     // Do not reuse the number of a required file that is missing.

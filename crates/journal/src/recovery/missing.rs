@@ -14,8 +14,8 @@ use crate::index::contents::FileIndex;
 use crate::recovery::cold_scan;
 use crate::recovery::listing::DirectoryListing;
 use crate::recovery::replay::Replay;
-use crate::recovery::segment_checks::{file_problem, has_minor_header_damage};
-use crate::recovery::walk::LogWalk;
+use crate::recovery::segment_checks::{describe_file_problem, has_minor_header_damage};
+use crate::recovery::walk::FullLogScan;
 
 /// Returns an error message for each missing or unreadable file that prevents the journal from
 /// opening.
@@ -23,8 +23,8 @@ pub(crate) fn required_file_problems<F: DiskFile>(
     listing: &DirectoryListing<F>,
 ) -> Result<Vec<String>, OpenError> {
     let mut lines = Vec::new();
-    if listing.inventory.is_lost() {
-        let problems = listing.inventory.problems().join(" and ");
+    if listing.inventory.is_unreadable() {
+        let problems = listing.inventory.problem_descriptions().join(" and ");
         lines.push(format!(
             "{problems}, so it is not known whether other files are missing"
         ));
@@ -38,7 +38,7 @@ pub(crate) fn required_file_problems<F: DiskFile>(
     for segment_file in listing.used.iter().chain(&listing.unused) {
         let name = FileName::Segment(segment_file.segment.id).to_string();
         let check = || {
-            let what = file_problem(segment_file, segment_file.number > 0)?;
+            let what = describe_file_problem(segment_file, segment_file.number > 0)?;
             let is_harmless = has_minor_header_damage(segment_file)?;
             Ok(what.filter(|_| !is_harmless))
         };
@@ -60,10 +60,10 @@ pub(crate) fn required_file_problems<F: DiskFile>(
 }
 
 /// Returns a message for each file that is missing or damaged while its second copy is intact.
-pub(crate) fn redundant_copy_problems<F>(listing: &DirectoryListing<F>) -> Vec<String> {
+pub(crate) fn describe_damaged_file_copies<F>(listing: &DirectoryListing<F>) -> Vec<String> {
     let mut lines = Vec::new();
-    if !listing.inventory.is_lost() {
-        lines = listing.inventory.problems();
+    if !listing.inventory.is_unreadable() {
+        lines = listing.inventory.problem_descriptions();
     }
     for name in &listing.checkpoints.bad_copies {
         if listing.has_file(*name) {
@@ -76,14 +76,17 @@ pub(crate) fn redundant_copy_problems<F>(listing: &DirectoryListing<F>) -> Vec<S
 }
 
 /// Returns warnings about problems that do not prevent a start.
-pub(crate) fn warnings<F>(listing: &DirectoryListing<F>, walk: &LogWalk) -> Vec<String> {
+pub(crate) fn recovery_warnings<F>(
+    listing: &DirectoryListing<F>,
+    walk: &FullLogScan,
+) -> Vec<String> {
     let line = |problem| format!("{problem}; the other copy was used");
-    let mut lines: Vec<String> = redundant_copy_problems(listing)
+    let mut lines: Vec<String> = describe_damaged_file_copies(listing)
         .into_iter()
         .map(line)
         .collect();
-    let has_catalog = walk.last_indexes().contains_key(&ShardId::CATALOG);
-    if listing.inventory.required_files().is_none() && !has_catalog && !walk.has_whole_log() {
+    let has_catalog = walk.last_record_indexes().contains_key(&ShardId::CATALOG);
+    if listing.inventory.required_files().is_none() && !has_catalog && !walk.is_log_complete() {
         lines.push(
             "the data directory has no inventory and no checkpoint-0-*; if users or \
              permissions were ever changed on this node, that file is lost and guest is enabled \
@@ -101,7 +104,7 @@ pub(crate) fn identify_missing_file<F>(
     error: OpenError,
 ) -> OpenError {
     if let OpenError::Incomplete { shard, first, .. } = error
-        && let Some(name) = listing.missing_file_with_record(shard, first)
+        && let Some(name) = listing.missing_file_that_held_record(shard, first)
     {
         let problems = vec![describe_missing_file(listing, name)];
         return OpenError::Files { problems };
@@ -113,11 +116,12 @@ pub(crate) fn identify_missing_file<F>(
 pub(crate) fn missing_required_files<F>(listing: &DirectoryListing<F>) -> Vec<FileName> {
     let current = listing.checkpoints.newest_index_by_shard();
     let is_replaced = |name: &FileName| {
-        name.as_checkpoint().is_some_and(|(shard, index)| {
-            current.get(&shard).is_some_and(|newest| index <= *newest)
+        name.checkpoint_shard_and_index()
+            .is_some_and(|(shard, index)| {
+                current.get(&shard).is_some_and(|newest| index <= *newest)
                 // The scan of the log decides whether its records can replace a damaged checkpoint.
                 || listing.checkpoints.damaged.contains(&(shard, index))
-        })
+            })
     };
     let listed = listing.inventory.required_files().into_iter().flatten();
     let absent = listed.filter(|name| !listing.has_file(**name) && !is_replaced(name));
@@ -126,7 +130,7 @@ pub(crate) fn missing_required_files<F>(listing: &DirectoryListing<F>) -> Vec<Fi
 
 /// Returns a message that names the missing file and, if known, what it held.
 pub(crate) fn describe_missing_file<F>(listing: &DirectoryListing<F>, name: FileName) -> String {
-    if let Some((shard, _)) = name.as_checkpoint() {
+    if let Some((shard, _)) = name.checkpoint_shard_and_index() {
         return format!("{name} is missing ({})", describe_shard_state(shard));
     }
     let Some(contents) = listing.orphans.get(&name) else {
@@ -139,11 +143,11 @@ pub(crate) fn describe_missing_file<F>(listing: &DirectoryListing<F>, name: File
     format!("{name} is missing (records {})", runs.join(", "))
 }
 
-/// As [`required_file_problems`], for a directory without an inventory: infers the missing files from the
-/// replayed state.
+/// As [`required_file_problems`], for a directory without an inventory: infers the missing files
+/// from the replayed state.
 pub(crate) fn infer_missing_files<F>(
     listing: &DirectoryListing<F>,
-    walk: &LogWalk,
+    walk: &FullLogScan,
     cold: &[&FileIndex],
     replay: &dyn Replay,
 ) -> Vec<String> {
@@ -151,7 +155,7 @@ pub(crate) fn infer_missing_files<F>(
         return Vec::new();
     }
     let mut shards = shards_without_checkpoint(walk, cold);
-    if !walk.has_whole_log() {
+    if !walk.is_log_complete() {
         for shard in replay.missing_shards() {
             shards.entry(shard).or_default();
         }
@@ -164,7 +168,7 @@ pub(crate) fn infer_missing_files<F>(
     };
     let mut lines: Vec<String> = shards.keys().map(line).collect();
     if lines.is_empty() {
-        lines.extend(inferred_missing_catalog(listing, walk).map(|shard| {
+        lines.extend(infer_missing_user_catalog(listing, walk).map(|shard| {
             let line = line(&shard);
             format!("{line}, or else the checkpoint of a second virtual host")
         }));
@@ -177,10 +181,10 @@ pub(crate) fn infer_missing_files<F>(
 /// records in cold (compacted) files beyond their checkpoint and log, although a record is only
 /// copied there once a checkpoint covers it.
 pub(crate) fn shards_without_checkpoint(
-    walk: &LogWalk,
+    walk: &FullLogScan,
     cold: &[&FileIndex],
 ) -> BTreeMap<ShardId, u64> {
-    let known = walk.last_indexes();
+    let known = walk.last_record_indexes();
     let mut shards: BTreeMap<ShardId, u64> = BTreeMap::new();
     for (shard, run) in cold.iter().flat_map(|contents| &contents.runs) {
         if known.get(shard).is_none_or(|last| *last < run.last) {
@@ -194,14 +198,14 @@ pub(crate) fn shards_without_checkpoint(
 /// Infers that the checkpoint of the catalog (users and permissions) is lost, which would enable
 /// `guest` again. The file `checkpoint-reserve-3` is only created once there are two shards, so if
 /// only one is left, the other is assumed to be the catalog.
-pub(crate) fn inferred_missing_catalog<F>(
+pub(crate) fn infer_missing_user_catalog<F>(
     listing: &DirectoryListing<F>,
-    walk: &LogWalk,
+    walk: &FullLogScan,
 ) -> Option<ShardId> {
     let [.., third] = CHECKPOINT_RESERVES;
-    let mut shards = walk.last_indexes();
+    let mut shards = walk.last_record_indexes();
     shards.retain(|_, last| *last > 0);
-    let is_short = shards.len() == 1 && listing.names.contains(third) && !walk.has_whole_log();
+    let is_short = shards.len() == 1 && listing.names.contains(third) && !walk.is_log_complete();
     (is_short && !shards.contains_key(&ShardId::CATALOG)).then_some(ShardId::CATALOG)
 }
 
@@ -209,7 +213,7 @@ pub(crate) fn inferred_missing_catalog<F>(
 /// Records that a repair dropped from a segment do not count.
 fn describe_missing_records<F>(
     listing: &DirectoryListing<F>,
-    walk: &LogWalk,
+    walk: &FullLogScan,
     cold: &[&FileIndex],
     replay: &dyn Replay,
 ) -> Vec<String> {
@@ -226,12 +230,12 @@ fn describe_missing_records<F>(
             let end = before.map_or(0, |(_, last)| *last);
             let has = |contents: &&FileIndex| {
                 let run = contents.runs.get(&shard);
-                run.is_some_and(|run| run.ordinal_of(index).is_some())
+                run.is_some_and(|run| run.ordinal_in_file(index).is_some())
             };
             if index <= end || cold.iter().any(has) {
                 continue;
             }
-            if let Some(name) = listing.missing_file_with_record(shard, index) {
+            if let Some(name) = listing.missing_file_that_held_record(shard, index) {
                 named.insert(name);
             } else {
                 // Report only the first missing record of each gap between segments.

@@ -32,7 +32,7 @@ pub(crate) fn decode<F: DiskFile>(
     for run in contents.runs.values_mut() {
         run.references.resize(run.records);
     }
-    let next = of.batch_at(contents.end)?;
+    let next = of.read_batch_header_at(contents.end)?;
     let is_followed = next.is_some_and(|next| next.number == contents.last_number + 1);
     Ok(is_followed.then_some(contents))
 }

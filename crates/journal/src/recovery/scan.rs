@@ -88,12 +88,12 @@ impl ScannedRecord {
     }
 
     /// Whether this is a placeholder for records that a repair dropped.
-    pub(crate) fn is_loss_placeholder(&self) -> bool {
+    pub(crate) fn is_lost_record_placeholder(&self) -> bool {
         self.header.flags & DROPPED != 0
     }
 
     /// Whether this record only fills the space of damaged bytes after a repair.
-    pub(crate) fn is_filler(&self) -> bool {
+    pub(crate) fn is_filler_record(&self) -> bool {
         self.header.flags & FILLER != 0
     }
 }
@@ -182,7 +182,7 @@ impl Scanner<'_> {
                 scan.last_number = number;
                 scan.end = end;
             } else {
-                scan.torn_bytes = self.estimate_torn_bytes(start);
+                scan.torn_bytes = self.estimate_torn_write_bytes(start);
                 return scan;
             }
         }
@@ -295,7 +295,7 @@ impl Scanner<'_> {
         let found = ScannedRecord {
             header,
             offset,
-            span: record::index_count(&header, payload),
+            span: record::covered_index_count(&header, payload),
         };
         let actual = checksum(payload);
         if actual == header.payload_crc {
@@ -354,7 +354,7 @@ impl Scanner<'_> {
     }
 
     /// Estimates how many bytes were written past the end of the log since the file was prepared.
-    fn estimate_torn_bytes(&self, end: u64) -> u64 {
+    fn estimate_torn_write_bytes(&self, end: u64) -> u64 {
         if self.fresh {
             let rest = byte_range(self.bytes, end, self.bytes.len() as u64).unwrap_or_default();
             let clean = rest
@@ -372,12 +372,12 @@ impl Scanner<'_> {
 }
 
 /// Returns the class (kind) of a missing record if known, and otherwise the most critical possible.
-pub(crate) fn assumed_class(missing: &MissingRecords) -> Class {
+pub(crate) fn assumed_record_class(missing: &MissingRecords) -> Class {
     match missing.hints.as_slice() {
         [hint] if hint.is_corrected && missing.count == Some(1) => hint.header.class,
         hints => missing
             .classes
-            .assume_lost_class(hints.first().map(|hint| hint.header.class)),
+            .guess_class_of_lost_record(hints.first().map(|hint| hint.header.class)),
     }
 }
 

@@ -15,8 +15,8 @@ use crate::layout::{to_usize, u64_at};
 use crate::recovery::listing::{DirectoryListing, SegmentFile, list_files};
 
 /// Describes a problem with the file as a whole, if there is one. The damaged header of a segment
-/// that has records is reported by `LogWalk` instead.
-pub(crate) fn file_problem<F: DiskFile>(
+/// that has records is reported by `FullLogScan` instead.
+pub(crate) fn describe_file_problem<F: DiskFile>(
     segment_file: &SegmentFile<F>,
     used: bool,
 ) -> io::Result<Option<String>> {
@@ -49,12 +49,14 @@ pub(crate) fn has_minor_header_damage<F: DiskFile>(
 }
 
 /// Returns the segment number stored in the header, if the header is intact.
-pub(crate) fn original_id<F: DiskFile>(segment_file: &SegmentFile<F>) -> io::Result<Option<u64>> {
+pub(crate) fn segment_id_in_header<F: DiskFile>(
+    segment_file: &SegmentFile<F>,
+) -> io::Result<Option<u64>> {
     read_header_bytes(segment_file).map(|head| segment_id_from_header(&head))
 }
 
 /// Returns the length stored in the header, if the header is intact and matches the file name.
-pub(crate) fn original_length<F: DiskFile>(
+pub(crate) fn segment_length_in_header<F: DiskFile>(
     segment_file: &SegmentFile<F>,
 ) -> io::Result<Option<u64>> {
     let head = read_header_bytes(segment_file)?;
@@ -86,7 +88,8 @@ pub(crate) fn restore_segment_names<D: Disk>(disk: &D) -> Result<Vec<String>, Op
             segment_file.segment.id,
             FileName::Segment(segment_file.segment.id),
         );
-        let original = original_id(segment_file).map_err(OpenError::io(name.to_string()))?;
+        let original =
+            segment_id_in_header(segment_file).map_err(OpenError::io(name.to_string()))?;
         if let Some(original) = original.filter(|original| *original != id) {
             renames.insert(original, id);
         }
@@ -129,7 +132,7 @@ pub(crate) fn restore_segment_names<D: Disk>(disk: &D) -> Result<Vec<String>, Op
 }
 
 /// Quarantines the segment files that are completely unreadable.
-pub(crate) fn quarantine_unreadable<D: Disk>(
+pub(crate) fn quarantine_unreadable_segments<D: Disk>(
     disk: &D,
     listing: &DirectoryListing<D::File>,
 ) -> Result<Vec<String>, OpenError> {
@@ -137,7 +140,7 @@ pub(crate) fn quarantine_unreadable<D: Disk>(
     for segment_file in &listing.unused {
         let name = FileName::Segment(segment_file.segment.id).to_string();
         let move_file = || -> io::Result<Option<String>> {
-            let Some(what) = file_problem(segment_file, false)? else {
+            let Some(what) = describe_file_problem(segment_file, false)? else {
                 return Ok(None);
             };
             let target = quarantine_name(disk, &name)?;
@@ -151,8 +154,8 @@ pub(crate) fn quarantine_unreadable<D: Disk>(
 }
 
 /// Accepts the loss of all segments after the last existing one, so that the log continues there.
-pub(crate) fn accept_lost_last_segments<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
-    let Some(id) = list_files(disk)?.segment_without_successor() else {
+pub(crate) fn accept_loss_of_last_segments<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
+    let Some(id) = list_files(disk)?.segment_with_missing_successor() else {
         return Ok(None);
     };
     let (name, sidecar) = (FileName::Segment(id), FileName::Sidecar(id).to_string());
@@ -164,7 +167,7 @@ pub(crate) fn accept_lost_last_segments<D: Disk>(disk: &D) -> Result<Option<Stri
 }
 
 /// Segments that were never written to and whose header has a few wrong bytes.
-pub(crate) fn unused_with_damaged_header<F: DiskFile>(
+pub(crate) fn damaged_unused_segments<F: DiskFile>(
     listing: &DirectoryListing<F>,
 ) -> impl Iterator<Item = Damage> {
     let unused = listing

@@ -65,7 +65,7 @@ impl ReadWindow {
         )
     }
 
-    fn is_intact(&self, batch: &BatchHeader) -> bool {
+    fn is_batch_intact(&self, batch: &BatchHeader) -> bool {
         let (mut offset, mut count) = (batch.offset + batch::HEADER_BYTES, 0);
         while offset < batch.end_offset() {
             let bytes = self.bytes_from(offset);
@@ -91,7 +91,7 @@ impl ReadWindow {
                 && let Some(header) = RecordHeader::decode_unchecked(self.bytes_from(offset))
             {
                 let payload = record::payload(self.bytes_from(offset), &header).unwrap_or_default();
-                let span = record::index_count(&header, payload);
+                let span = record::covered_index_count(&header, payload);
                 let found = ScannedRecord {
                     header,
                     offset,
@@ -140,7 +140,7 @@ impl<F: DiskFile> SegmentFile<F> {
     }
 
     /// The valid batch header at that offset.
-    pub(crate) fn batch_at(&self, offset: u64) -> io::Result<Option<BatchHeader>> {
+    pub(crate) fn read_batch_header_at(&self, offset: u64) -> io::Result<Option<BatchHeader>> {
         let mut window = ReadWindow::new();
         window.read(self, offset, offset + SECTOR)?;
         Ok(window.batch_header_at(self, offset))
@@ -169,7 +169,7 @@ impl<F: DiskFile> SegmentFile<F> {
                     wanted = batch.end_offset();
                     break wanted > self.segment.length;
                 }
-                if !window.is_intact(&batch) {
+                if !window.is_batch_intact(&batch) {
                     break true;
                 }
                 window.batches.push(batch);
@@ -179,13 +179,13 @@ impl<F: DiskFile> SegmentFile<F> {
                 window = exchange(window);
             }
             if is_done {
-                return self.is_unwritten_from(offset, written, window);
+                return self.is_unwritten_from_offset(offset, written, window);
             }
         }
     }
 
     /// Whether nothing was written from `offset` on since the segment was prepared.
-    fn is_unwritten_from(
+    fn is_unwritten_from_offset(
         &self,
         mut offset: u64,
         written: u64,

@@ -23,25 +23,31 @@ use crate::report::{Quarantined, Report, TornTail};
 /// Receives the records and the damage found by a pass over the log.
 pub(crate) trait LogVisitor {
     /// Receives an intact record that follows the checkpoint of its shard.
-    fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> Result<(), String>;
+    fn on_record(&mut self, position: Position, class: Class, payload: &[u8])
+    -> Result<(), String>;
     /// Reports a record that is damaged or lost.
-    fn quarantined(&mut self, position: Position, class: Class, what: &Damage);
+    fn on_damaged_record(&mut self, position: Position, class: Class, what: &Damage);
     /// Receives each scan event of a segment, in file order.
-    fn found(&mut self, _segment: u64, _event: &ScanEvent) {}
+    fn on_scan_event(&mut self, _segment: u64, _event: &ScanEvent) {}
     /// Called after a segment has been scanned.
-    fn segment(&mut self, _segment: u64, _scan: &ScanSummary) {}
+    fn on_segment_scanned(&mut self, _segment: u64, _scan: &ScanSummary) {}
     /// Reports that batches are missing at the end of a segment.
-    fn end_missing(&mut self, _missing: &MissingRecords) {}
+    fn on_segment_end_missing(&mut self, _missing: &MissingRecords) {}
     /// Receives a range of records that damage has destroyed.
-    fn lost(&mut self, _lost: &LostRecords) {}
+    fn on_records_lost(&mut self, _lost: &LostRecords) {}
 }
 
 impl LogVisitor for &mut dyn Replay {
-    fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> Result<(), String> {
+    fn on_record(
+        &mut self,
+        position: Position,
+        class: Class,
+        payload: &[u8],
+    ) -> Result<(), String> {
         (**self).record(position, class, payload)
     }
 
-    fn quarantined(&mut self, position: Position, class: Class, what: &Damage) {
+    fn on_damaged_record(&mut self, position: Position, class: Class, what: &Damage) {
         (**self).quarantined(position, class, what);
     }
 }
@@ -58,7 +64,7 @@ pub(crate) struct RecordGap {
 
 /// The state and results of one pass over the whole log.
 #[derive(Debug)]
-pub(crate) struct LogWalk {
+pub(crate) struct FullLogScan {
     continuity: ContinuityChecker,
     damaged_checkpoints: Vec<(ShardId, u64)>,
     /// Whether to read even the segments that checkpoints cover, and to continue after errors that
@@ -77,7 +83,7 @@ pub(crate) struct LogWalk {
     pub(crate) gaps: Vec<RecordGap>,
 }
 
-impl LogWalk {
+impl FullLogScan {
     pub(crate) fn new<F>(listing: &DirectoryListing<F>, lenient: bool) -> Self {
         let checkpoints = &listing.checkpoints;
         let mut report = Report {
@@ -143,8 +149,8 @@ impl LogWalk {
         &mut self,
         listing: &DirectoryListing<F>,
     ) -> Result<(), OpenError> {
-        match listing.segment_without_successor() {
-            Some(segment) => self.fail_or_report(OpenError::EndMissing { segment }),
+        match listing.segment_with_missing_successor() {
+            Some(segment) => self.fail_or_add_to_report(OpenError::EndMissing { segment }),
             None => Ok(()),
         }
     }
@@ -158,12 +164,12 @@ impl LogWalk {
     }
 
     /// Returns the last record index of each shard, from the log or its checkpoint.
-    pub(crate) fn last_indexes(&self) -> menzil_model::Map<ShardId, u64> {
-        self.continuity.last_indexes()
+    pub(crate) fn last_record_indexes(&self) -> menzil_model::Map<ShardId, u64> {
+        self.continuity.last_record_indexes()
     }
 
     /// Whether the log still has every batch since the journal was created.
-    pub(crate) fn has_whole_log(&self) -> bool {
+    pub(crate) fn is_log_complete(&self) -> bool {
         let mut written = self.contents.iter().filter(|file| file.last_number > 0);
         let last = written.try_fold(0, |last, file| {
             (file.first_number <= last + 1).then_some(file.last_number)
@@ -206,7 +212,7 @@ impl LogWalk {
         let mut bytes = std::mem::take(&mut self.buffer);
         let (is_lenient, mut outcome) = (self.lenient, Ok(()));
         let mut emit = |event: &ScanEvent, payload: &[u8]| {
-            visitor.found(id, event);
+            visitor.on_scan_event(id, event);
             if outcome.is_ok()
                 && let Err(error) =
                     self.handle_scan_event(event, id, payload, &mut contents, visitor)
@@ -259,7 +265,7 @@ impl LogWalk {
             None => {}
         }
         self.contents.push(contents);
-        visitor.segment(id, &scan);
+        visitor.on_segment_scanned(id, &scan);
         self.buffer = bytes;
         Ok(())
     }
@@ -285,12 +291,12 @@ impl LogWalk {
                 self.continuity.add_missing_records(missing.clone());
                 Ok(())
             }
-            ScanEvent::Record(found) if found.is_filler() => Ok(()),
+            ScanEvent::Record(found) if found.is_filler_record() => Ok(()),
             ScanEvent::Record(found) => {
-                self.check_sequence(found, segment, visitor)?;
-                if found.is_loss_placeholder() {
+                self.check_record_continuity(found, segment, visitor)?;
+                if found.is_lost_record_placeholder() {
                     self.report.dropped += found.span;
-                    contents.push_dropped(found.position(), found.span);
+                    contents.push_lost_record_placeholder(found.position(), found.span);
                     return Ok(());
                 }
                 let offset = to_u32(to_usize(found.offset));
@@ -298,7 +304,7 @@ impl LogWalk {
                 self.replay_record(found, segment, payload, visitor)
             }
             ScanEvent::Payload(found, damage) => {
-                self.check_sequence(found, segment, visitor)?;
+                self.check_record_continuity(found, segment, visitor)?;
                 let offset = to_u32(to_usize(found.offset));
                 contents.push(found.position(), offset, found.header.size());
                 self.quarantine_record(found.position(), found.header.class, *damage, visitor)
@@ -321,9 +327,9 @@ impl LogWalk {
         }
         self.replayed += 1;
         self.replayed_bytes += u64::from(found.header.length);
-        match visitor.record(position, found.header.class, payload) {
+        match visitor.on_record(position, found.header.class, payload) {
             Ok(()) => Ok(()),
-            Err(message) => self.fail_or_report(OpenError::Replay {
+            Err(message) => self.fail_or_add_to_report(OpenError::Replay {
                 position: Some(position),
                 message: format!("{message} ({})", FileName::Segment(segment)),
             }),
@@ -331,7 +337,7 @@ impl LogWalk {
     }
 
     /// Checks that the record is the next of its shard, and reports any records lost before it.
-    fn check_sequence(
+    fn check_record_continuity(
         &mut self,
         found: &ScannedRecord,
         segment: u64,
@@ -355,7 +361,7 @@ impl LogWalk {
         lost: &LostRecords,
         visitor: &mut dyn LogVisitor,
     ) -> Result<(), OpenError> {
-        visitor.lost(lost);
+        visitor.on_records_lost(lost);
         for index in lost.first.index..lost.first.index.saturating_add(lost.count) {
             let position = Position {
                 index,
@@ -383,14 +389,14 @@ impl LogWalk {
             if position.index <= self.continuity.checkpoint_index(position.shard) {
                 return Ok(());
             }
-            return self.fail_or_report(OpenError::CorruptTopology {
+            return self.fail_or_add_to_report(OpenError::CorruptTopology {
                 position: Some(position),
                 segment: damage.segment,
                 offset: damage.offset,
                 what: damage.to_string(),
             });
         }
-        visitor.quarantined(position, class, &damage);
+        visitor.on_damaged_record(position, class, &damage);
         Ok(())
     }
 
@@ -422,17 +428,17 @@ impl LogWalk {
                 regions: vec![(scan.end, rest)],
                 hints: Vec::new(),
             };
-            visitor.end_missing(&missing);
+            visitor.on_segment_end_missing(&missing);
             self.continuity.add_missing_records(missing);
         }
     }
 
     /// Checks that the recovered state reaches at least the index of each damaged checkpoint.
     fn check_damaged_checkpoints(&mut self) -> Result<(), OpenError> {
-        let last = self.continuity.last_indexes();
+        let last = self.continuity.last_record_indexes();
         for (shard, index) in self.damaged_checkpoints.clone() {
             if last.get(&shard).is_none_or(|last| *last < index) {
-                self.fail_or_report(corrupt_checkpoint(shard, index))?;
+                self.fail_or_add_to_report(corrupt_checkpoint_error(shard, index))?;
             }
         }
         Ok(())
@@ -459,7 +465,7 @@ impl LogWalk {
                 });
                 let damaged = |(of, _): &&(ShardId, u64)| *of == shard;
                 if let Some((_, index)) = self.damaged_checkpoints.iter().find(damaged) {
-                    corrupt_checkpoint(shard, *index)
+                    corrupt_checkpoint_error(shard, *index)
                 } else {
                     OpenError::Incomplete {
                         shard,
@@ -495,7 +501,7 @@ impl LogWalk {
                 what: format!("{damage}, and the lost records cannot be identified"),
             },
         };
-        self.fail_or_report(error)
+        self.fail_or_add_to_report(error)
     }
 
     /// Passes the newest intact checkpoints to `replay`.
@@ -506,7 +512,7 @@ impl LogWalk {
     ) -> Result<(), OpenError> {
         for (shard, index, payload) in &listing.checkpoints.newest {
             if let Err(message) = replay.checkpoint(*shard, *index, payload) {
-                self.fail_or_report(OpenError::Replay {
+                self.fail_or_add_to_report(OpenError::Replay {
                     position: None,
                     message: format!("{message} ({})", FileName::Checkpoint(*shard, *index)),
                 })?;
@@ -529,7 +535,7 @@ impl LogWalk {
 
     /// Fails with the error. In lenient mode (verify and repair), adds it to the report instead,
     /// without its advice to the operator, which depends on the command.
-    pub(crate) fn fail_or_report(&mut self, error: OpenError) -> Result<(), OpenError> {
+    pub(crate) fn fail_or_add_to_report(&mut self, error: OpenError) -> Result<(), OpenError> {
         if self.lenient {
             self.report.past_repair |= matches!(
                 error,
@@ -548,7 +554,7 @@ struct SegmentOffset {
     offset: u64,
 }
 
-fn corrupt_checkpoint(shard: ShardId, index: u64) -> OpenError {
+fn corrupt_checkpoint_error(shard: ShardId, index: u64) -> OpenError {
     OpenError::CorruptCheckpoint {
         shard,
         index,

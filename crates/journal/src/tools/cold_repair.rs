@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::cold::{create_cold_file, discard_cold_file, finish_cold_file};
+use crate::cold::{create_compacted_file, discard_compacted_file, finish_compacted_file};
 use crate::disk::Disk;
 use crate::format::names::{FileName, quarantine_name};
 use crate::format::record;
@@ -13,14 +13,14 @@ use crate::recovery::scan::ScanEvent;
 
 /// Copies the intact records of a damaged cold (compacted) file to a new one, and quarantines the
 /// old file. Returns a message for each action.
-pub(crate) fn repair_cold_file<D: Disk>(
+pub(crate) fn repair_compacted_file<D: Disk>(
     disk: &D,
     segment_file: &SegmentFile<D::File>,
     id: u64,
 ) -> io::Result<Vec<String>> {
     let old = FileName::Cold(segment_file.segment.id).to_string();
     let bytes = segment_file.read()?;
-    let mut cold = create_cold_file(disk, id, false)?;
+    let mut cold = create_compacted_file(disk, id, false)?;
     let (mut damaged, mut done, mut last) = (false, Ok(()), None);
     segment_file
         .scanner(&bytes)
@@ -28,7 +28,7 @@ pub(crate) fn repair_cold_file<D: Disk>(
             ScanEvent::Record(found) if done.is_ok() && last < Some(found.position()) => {
                 let record = byte_range(&bytes, found.offset, found.offset + found.header.size());
                 let payload = record.and_then(|record| record::payload(record, &found.header));
-                done = cold.push(&(found.header, payload.unwrap_or_default().to_vec()));
+                done = cold.push_record(&(found.header, payload.unwrap_or_default().to_vec()));
                 last = Some(found.position());
             }
             ScanEvent::Batch(_) | ScanEvent::Record(_) => {}
@@ -41,12 +41,12 @@ pub(crate) fn repair_cold_file<D: Disk>(
         && !is_unreadable(segment_file)
         && !is_truncated(segment_file)
     {
-        discard_cold_file(disk, &cold);
+        discard_compacted_file(disk, &cold);
         return Ok(Vec::new());
     }
-    let finished = done.and_then(|()| finish_cold_file(disk, &mut cold));
+    let finished = done.and_then(|()| finish_compacted_file(disk, &mut cold));
     if finished.is_err() {
-        discard_cold_file(disk, &cold);
+        discard_compacted_file(disk, &cold);
     }
     let (_, contents) = finished?;
     let target = quarantine_name(disk, &old)?;

@@ -26,7 +26,7 @@ pub fn damaged_payload<D: Disk>(disk: &D, damage: &Damage) -> Option<Vec<u8>> {
         }
         let mut bytes = vec![0; to_usize(damage.length)];
         file.read_at(&mut bytes, damage.offset).ok()?;
-        let header = RecordHeader::decode_if_magic(&bytes)
+        let header = RecordHeader::decode_if_magic_matches(&bytes)
             .filter(|header| header.payload_crc == expected)?;
         record::payload(&bytes, &header).map(<[u8]>::to_vec)
     })

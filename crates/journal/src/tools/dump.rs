@@ -143,17 +143,17 @@ fn emit_event(event: &ScanEvent, bytes: &[u8], emit: &mut dyn FnMut(&Dumped<'_>)
             length: u64::from(header.length),
             records: u64::from(header.count),
         }),
-        ScanEvent::Record(found) if found.is_filler() => {}
+        ScanEvent::Record(found) if found.is_filler_record() => {}
         ScanEvent::Record(found) => emit(&Dumped::Record {
             position: found.position(),
             class: found.header.class,
             offset: found.offset,
-            dropped: if found.is_loss_placeholder() {
+            dropped: if found.is_lost_record_placeholder() {
                 found.span
             } else {
                 0
             },
-            payload: payload(found, bytes),
+            payload: record_payload(found, bytes),
         }),
         ScanEvent::Payload(found, damage) => {
             emit(&Dumped::Damaged {
@@ -174,7 +174,7 @@ fn emit_event(event: &ScanEvent, bytes: &[u8], emit: &mut dyn FnMut(&Dumped<'_>)
     }
 }
 
-fn payload<'a>(found: &ScannedRecord, bytes: &'a [u8]) -> &'a [u8] {
+fn record_payload<'a>(found: &ScannedRecord, bytes: &'a [u8]) -> &'a [u8] {
     let record = byte_range(bytes, found.offset, found.offset + found.header.size());
     record
         .and_then(|record| record::payload(record, &found.header))

@@ -16,7 +16,7 @@ use crate::recovery::cold_scan;
 use crate::recovery::listing::{DirectoryListing, list_files, lock_existing_journal};
 use crate::recovery::replay::Replay;
 use crate::recovery::scan::ScanEvent;
-use crate::recovery::walk::{LogVisitor, LogWalk};
+use crate::recovery::walk::{FullLogScan, LogVisitor};
 
 /// The usage statistics of a data directory.
 #[derive(Debug)]
@@ -49,13 +49,13 @@ impl<D: Disk> Inspection<D> {
                 message,
             })?;
         }
-        let mut walk = LogWalk::new(&listing, true);
+        let mut walk = FullLogScan::new(&listing, true);
         let mut counting = RecordClassCounter {
             replay,
             classes: BTreeMap::new(),
         };
         walk.run(&listing, &mut counting)?;
-        let cold = cold_scan::load_cold_files(&listing, &mut counting, &mut walk.report)?;
+        let cold = cold_scan::load_compacted_files(&listing, &mut counting, &mut walk.report)?;
         let classes = counting.classes;
         let folder_bytes = total_file_bytes(disk)?;
         let (prepared, spares) = (listing.unused.len() as u64, listing.spares.len() as u64);
@@ -84,7 +84,7 @@ impl<D: Disk> Inspection<D> {
 
     /// Returns the usage of each file. Call it after all references have been added.
     pub fn files(&mut self) -> Vec<SegmentUse> {
-        self.locations.resolve_duplicates();
+        self.locations.resolve_duplicate_records();
         self.locations.file_usage()
     }
 }
@@ -96,15 +96,20 @@ struct RecordClassCounter<'a> {
 }
 
 impl LogVisitor for RecordClassCounter<'_> {
-    fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> Result<(), String> {
+    fn on_record(
+        &mut self,
+        position: Position,
+        class: Class,
+        payload: &[u8],
+    ) -> Result<(), String> {
         self.replay.record(position, class, payload)
     }
 
-    fn quarantined(&mut self, _: Position, _: Class, _: &Damage) {}
+    fn on_damaged_record(&mut self, _: Position, _: Class, _: &Damage) {}
 
-    fn found(&mut self, _: u64, event: &ScanEvent) {
+    fn on_scan_event(&mut self, _: u64, event: &ScanEvent) {
         if let ScanEvent::Record(found) = event
-            && !found.is_filler()
+            && !found.is_filler_record()
         {
             let (records, bytes) = self.classes.entry(found.header.class).or_default();
             *records += 1;
@@ -113,7 +118,7 @@ impl LogVisitor for RecordClassCounter<'_> {
     }
 }
 
-fn build_location_index<F>(listing: DirectoryListing<F>, walk: LogWalk) -> LocationIndex<F> {
+fn build_location_index<F>(listing: DirectoryListing<F>, walk: FullLogScan) -> LocationIndex<F> {
     let mut locations = LocationIndex::default();
     let mut used = listing.used.into_iter().zip(walk.contents).peekable();
     while let Some((segment_file, contents)) = used.next() {

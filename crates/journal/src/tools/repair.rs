@@ -27,11 +27,11 @@ use crate::recovery::listing::{SegmentFile, ensure_locked, list_files, lock_exis
 use crate::recovery::missing;
 use crate::recovery::resume_file;
 use crate::recovery::scan::{MissingRecords, ScanEvent, ScanSummary, ScannedRecord};
-use crate::recovery::segment_checks::{original_length, restore_segment_names};
-use crate::recovery::walk::{LogVisitor, LogWalk};
+use crate::recovery::segment_checks::{restore_segment_names, segment_length_in_header};
+use crate::recovery::walk::{FullLogScan, LogVisitor};
 use crate::report::Report;
-use crate::tools::cold_repair::repair_cold_file;
-use crate::tools::salvage::{Salvage, accept_losses};
+use crate::tools::cold_repair::repair_compacted_file;
+use crate::tools::salvage::{Salvage, accept_loss_of_missing_files};
 
 /// Quarantines damaged data and reports the lost records. The report lists the findings and the
 /// actions taken; open the directory afterwards to see whether they were sufficient. A shard that
@@ -54,7 +54,7 @@ fn repair_directory<D: Disk>(
     resume_file::remove(disk).map_err(OpenError::io(crate::format::names::RESUME))?;
     let renamed = restore_segment_names(disk)?;
     let listing = list_files(disk)?;
-    let mut walk = LogWalk::new(&listing, true);
+    let mut walk = FullLogScan::new(&listing, true);
     let mut plan = RepairPlan::default();
     walk.fail_on_file_problems(missing::required_file_problems(&listing)?)?;
     walk.run(&listing, &mut plan)?;
@@ -78,11 +78,11 @@ fn repair_directory<D: Disk>(
     }
     for (segment_file, id) in listing.cold.iter().zip(listing.next_id..) {
         let name = FileName::Cold(segment_file.segment.id).to_string();
-        let actions = repair_cold_file(disk, segment_file, id).map_err(OpenError::io(name))?;
+        let actions = repair_compacted_file(disk, segment_file, id).map_err(OpenError::io(name))?;
         report.actions.extend(actions);
     }
     report.actions.extend(describe_lost_records(&plan));
-    accept_losses(
+    accept_loss_of_missing_files(
         disk,
         &missing::missing_required_files(&listing),
         salvage,
@@ -113,17 +113,17 @@ struct SegmentDamage {
 }
 
 impl LogVisitor for RepairPlan {
-    fn record(&mut self, _: Position, _: Class, _: &[u8]) -> Result<(), String> {
+    fn on_record(&mut self, _: Position, _: Class, _: &[u8]) -> Result<(), String> {
         Ok(())
     }
 
-    fn quarantined(&mut self, _: Position, _: Class, _: &Damage) {}
+    fn on_damaged_record(&mut self, _: Position, _: Class, _: &Damage) {}
 
-    fn lost(&mut self, lost: &LostRecords) {
+    fn on_records_lost(&mut self, lost: &LostRecords) {
         self.lost.push(*lost);
     }
 
-    fn end_missing(&mut self, missing: &MissingRecords) {
+    fn on_segment_end_missing(&mut self, missing: &MissingRecords) {
         self.segments
             .entry(missing.damage.segment)
             .or_default()
@@ -131,7 +131,7 @@ impl LogVisitor for RepairPlan {
             .push(missing.clone());
     }
 
-    fn found(&mut self, segment: u64, event: &ScanEvent) {
+    fn on_scan_event(&mut self, segment: u64, event: &ScanEvent) {
         let findings = self.segments.entry(segment).or_default();
         match event {
             ScanEvent::Batch(header) => {
@@ -149,7 +149,7 @@ impl LogVisitor for RepairPlan {
         }
     }
 
-    fn segment(&mut self, segment: u64, scan: &ScanSummary) {
+    fn on_segment_scanned(&mut self, segment: u64, scan: &ScanSummary) {
         self.segments.entry(segment).or_default().end = scan.end;
     }
 }
@@ -186,7 +186,7 @@ fn repair_segment<D: Disk>(
     };
     let mut bytes = segment_file.read()?;
     let known = segment_file.contents.as_ref().map_or(0, |known| known.end);
-    let full_length = original_length(segment_file)?
+    let full_length = segment_length_in_header(segment_file)?
         .unwrap_or(0)
         .max(known)
         .max(segment_file.segment.length);
@@ -201,7 +201,7 @@ fn repair_segment<D: Disk>(
         findings,
     };
     for (found, damage) in &findings.payloads {
-        patch.replace_with_placeholder(found);
+        patch.replace_record_with_placeholder(found);
         actions.push(format!(
             "dropped {:?} record {}: {damage}",
             found.header.class,
@@ -209,7 +209,7 @@ fn repair_segment<D: Disk>(
         ));
     }
     for missing in &findings.missing {
-        let same = |lost: &&LostRecords| same_location(&lost.damage, &missing.damage);
+        let same = |lost: &&LostRecords| is_same_location(&lost.damage, &missing.damage);
         let lost: Vec<&LostRecords> = plan.lost.iter().filter(same).collect();
         if patch
             .replace_missing_records(missing, &lost, last_batch_number)
@@ -271,7 +271,7 @@ fn repair_segment<D: Disk>(
     })
 }
 
-fn same_location(one: &Damage, other: &Damage) -> bool {
+fn is_same_location(one: &Damage, other: &Damage) -> bool {
     (one.segment, one.offset) == (other.segment, other.offset)
 }
 
@@ -328,9 +328,9 @@ impl<F> SegmentPatch<'_, F> {
     }
 
     /// Replaces a record with a placeholder of the same position and length.
-    fn replace_with_placeholder(&mut self, found: &ScannedRecord) {
+    fn replace_record_with_placeholder(&mut self, found: &ScannedRecord) {
         let size = found.header.size();
-        let run = LostRange {
+        let run = LostRecordRange {
             first: found.position(),
             count: 1,
             class: found.header.class,
@@ -346,9 +346,9 @@ impl<F> SegmentPatch<'_, F> {
         lost: &[&LostRecords],
         last_batch_number: u64,
     ) -> Option<()> {
-        let runs: Vec<LostRange> = lost
+        let runs: Vec<LostRecordRange> = lost
             .iter()
-            .map(|lost| LostRange::from_lost_records(lost))
+            .map(|lost| LostRecordRange::from_lost_records(lost))
             .collect();
         match missing.damage.kind {
             DamageKind::MissingBatches => {
@@ -369,13 +369,13 @@ impl<F> SegmentPatch<'_, F> {
             | DamageKind::RecordHeader
             | DamageKind::Payload { .. }
             | DamageKind::SegmentHeader => {
-                let mut regions: Vec<(u64, u64, Vec<LostRange>)> = missing
+                let mut regions: Vec<(u64, u64, Vec<LostRecordRange>)> = missing
                     .regions
                     .iter()
                     .map(|(offset, length)| (*offset, *length, Vec::new()))
                     .collect();
                 for run in runs {
-                    self.assign_to_damaged_region(run, &mut regions)?;
+                    self.place_in_damaged_region(run, &mut regions)?;
                 }
                 for (offset, length, runs) in regions {
                     self.fill_with_placeholders(offset, length, &runs)?;
@@ -389,10 +389,10 @@ impl<F> SegmentPatch<'_, F> {
     }
 
     /// Chooses the damaged region for the placeholder of lost records, keeping them in index order.
-    fn assign_to_damaged_region(
+    fn place_in_damaged_region(
         &self,
-        run: LostRange,
-        regions: &mut [(u64, u64, Vec<LostRange>)],
+        run: LostRecordRange,
+        regions: &mut [(u64, u64, Vec<LostRecordRange>)],
     ) -> Option<()> {
         let of_shard = |header: &RecordHeader| header.position.shard == run.first.shard;
         let records = self
@@ -409,7 +409,10 @@ impl<F> SegmentPatch<'_, F> {
             }
         }
         let (.., runs) = regions.iter_mut().rev().find(|(offset, length, runs)| {
-            let needed = runs.iter().map(LostRange::placeholder_bytes).sum::<u64>()
+            let needed = runs
+                .iter()
+                .map(LostRecordRange::placeholder_bytes)
+                .sum::<u64>()
                 + run.placeholder_bytes();
             *offset >= after && *offset < before && needed <= *length
         })?;
@@ -422,7 +425,7 @@ impl<F> SegmentPatch<'_, F> {
         &mut self,
         offset: u64,
         length: u64,
-        runs: &[LostRange],
+        runs: &[LostRecordRange],
     ) -> Option<()> {
         let end = offset + length;
         let mut offset = offset;
@@ -446,7 +449,7 @@ impl<F> SegmentPatch<'_, F> {
 
     /// Writes a placeholder of `size` bytes for a range of lost records or, if `run` is `None`, a
     /// record that only fills the space.
-    fn write_placeholder(&mut self, offset: u64, size: u64, run: Option<LostRange>) {
+    fn write_placeholder(&mut self, offset: u64, size: u64, run: Option<LostRecordRange>) {
         let bytes = encode_placeholder(run, size, offset, self.segment_file.segment.salt);
         self.write(offset, &bytes);
     }
@@ -496,18 +499,18 @@ impl<F> SegmentPatch<'_, F> {
 /// Encodes a placeholder of `size` bytes, with checksums, for a range of lost records. If `run` is
 /// `None`, the record only fills the space.
 pub(crate) fn encode_placeholder(
-    run: Option<LostRange>,
+    run: Option<LostRecordRange>,
     size: u64,
     offset: u64,
     salt: u64,
 ) -> Vec<u8> {
     let length = size.saturating_sub(record::HEADER_BYTES);
-    let filler = LostRange {
+    let filler = LostRecordRange {
         first: NO_POSITION,
         count: 1,
         class: Class::Message,
     };
-    let LostRange {
+    let LostRecordRange {
         first: position,
         count,
         class,
@@ -535,13 +538,13 @@ pub(crate) fn encode_placeholder(
 
 /// Consecutive records of a shard that are lost.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct LostRange {
+pub(crate) struct LostRecordRange {
     pub(crate) first: Position,
     pub(crate) count: u64,
     pub(crate) class: Class,
 }
 
-impl LostRange {
+impl LostRecordRange {
     fn from_lost_records(lost: &LostRecords) -> Self {
         Self {
             first: lost.first,

@@ -24,9 +24,9 @@ use crate::recovery::missing;
 use crate::recovery::replay::{NoReplay, Replay};
 use crate::recovery::scan::ScanEvent;
 use crate::recovery::segment_checks;
-use crate::recovery::walk::{LogWalk, RecordGap};
+use crate::recovery::walk::{FullLogScan, RecordGap};
 use crate::report::Report;
-use crate::tools::repair::{LostRange, encode_placeholder};
+use crate::tools::repair::{LostRecordRange, encode_placeholder};
 
 /// A shard whose state cannot be recovered: it has no intact checkpoint, and the log no longer
 /// has all of its records.
@@ -51,19 +51,19 @@ pub type Salvage<'a> = dyn FnMut(&LostShard<'_>) -> io::Result<Vec<u8>> + 'a;
 
 /// Accepts the loss of the `absent` files and everything that depends on them. Without `salvage`, a
 /// directory with a lost shard is left unchanged.
-pub(crate) fn accept_losses<D: Disk>(
+pub(crate) fn accept_loss_of_missing_files<D: Disk>(
     disk: &D,
     absent: &[FileName],
     salvage: Option<&mut Salvage<'_>>,
     report: &mut Report,
 ) -> Result<(), OpenError> {
     let found = list_files(disk)?;
-    let mut walk = LogWalk::new(&found, true);
+    let mut walk = FullLogScan::new(&found, true);
     let mut visitor: &mut dyn Replay = &mut NoReplay;
     walk.run(&found, &mut visitor)?;
-    let cold = cold_scan::load_cold_files(&found, &mut visitor, &mut Report::default())?;
+    let cold = cold_scan::load_compacted_files(&found, &mut visitor, &mut Report::default())?;
     let cold: Vec<&FileIndex> = cold.iter().map(|file| &file.contents).collect();
-    let lost = lost_shards(&found, &walk, &cold);
+    let lost = find_unrecoverable_shards(&found, &walk, &cold);
     let actions = &mut report.actions;
     if let Some(salvage) = salvage {
         for (shard, index) in &lost {
@@ -75,23 +75,31 @@ pub(crate) fn accept_losses<D: Disk>(
         report.unmended.extend(lost.keys().map(line));
         return Ok(());
     }
-    actions.extend(absent.iter().map(|name| match name.as_checkpoint() {
-        Some((shard, _)) if !lost.contains_key(&shard) => {
-            format!("{name} is no longer required: the journal still has all of its records")
-        }
-        Some(_) | None => format!(
-            "accepted as lost: {}",
-            missing::describe_missing_file(&found, *name)
-        ),
-    }));
-    actions.extend(segment_checks::quarantine_unreadable(disk, &found)?);
+    actions.extend(
+        absent
+            .iter()
+            .map(|name| match name.checkpoint_shard_and_index() {
+                Some((shard, _)) if !lost.contains_key(&shard) => {
+                    format!(
+                        "{name} is no longer required: the journal still has all of its records"
+                    )
+                }
+                Some(_) | None => format!(
+                    "accepted as lost: {}",
+                    missing::describe_missing_file(&found, *name)
+                ),
+            }),
+    );
+    actions.extend(segment_checks::quarantine_unreadable_segments(
+        disk, &found,
+    )?);
     let gaps = walk
         .gaps
         .iter()
         .filter(|gap| !lost.contains_key(&gap.shard));
-    let filled = write_gap_placeholders(disk, &found, &walk, gaps);
+    let filled = write_lost_record_placeholders(disk, &found, &walk, gaps);
     actions.extend(filled.map_err(OpenError::io("replacing a missing segment"))?);
-    actions.extend(segment_checks::accept_lost_last_segments(disk)?);
+    actions.extend(segment_checks::accept_loss_of_last_segments(disk)?);
     if !found.names.contains(MANIFEST) {
         let restored = restore_checkpoints(disk, &list_files(disk)?);
         actions.extend(restored.map_err(OpenError::io("restoring checkpoints"))?);
@@ -105,23 +113,23 @@ pub(crate) fn accept_losses<D: Disk>(
 pub(crate) fn write_inventory<D: Disk>(disk: &D) -> Result<Option<String>, OpenError> {
     let mut found = list_files(disk)?;
     let names = found.required_files(|_| true);
-    let is_damaged =
-        found.inventory.required_files().is_none() || !found.inventory.problems().is_empty();
+    let is_damaged = found.inventory.required_files().is_none()
+        || !found.inventory.problem_descriptions().is_empty();
     if !is_damaged && found.inventory.required_files() == Some(&names) {
         return Ok(None);
     }
-    let written = found.inventory.write_initial(disk, names);
+    let written = found.inventory.write_initial_list(disk, names);
     written.map_err(OpenError::io("writing the inventory"))?;
     Ok(is_damaged.then(|| "the inventory was rebuilt from the existing files".to_owned()))
 }
 
 /// Returns the shards whose state cannot be recovered, each with its last known record index.
-fn lost_shards<F>(
+fn find_unrecoverable_shards<F>(
     listing: &DirectoryListing<F>,
-    walk: &LogWalk,
+    walk: &FullLogScan,
     cold: &[&FileIndex],
 ) -> BTreeMap<ShardId, u64> {
-    let known = walk.last_indexes();
+    let known = walk.last_record_indexes();
     let last = |shard: ShardId| known.get(&shard).copied().unwrap_or(0);
     let has_checkpoint = |shard| {
         listing
@@ -134,11 +142,13 @@ fn lost_shards<F>(
             .contents
             .iter()
             .filter_map(|file| file.runs.get(&shard));
-        has_checkpoint(shard) || runs.any(|run| run.ordinal_of(1).is_some())
+        has_checkpoint(shard) || runs.any(|run| run.ordinal_in_file(1).is_some())
     };
     let has_gap = |shard| walk.gaps.iter().any(|gap| gap.shard == shard);
     let absent = missing::missing_required_files(listing);
-    let unusable = absent.iter().filter_map(|name| name.as_checkpoint());
+    let unusable = absent
+        .iter()
+        .filter_map(|name| name.checkpoint_shard_and_index());
     let mut found: Vec<(ShardId, u64)> = unusable
         .chain(listing.checkpoints.damaged.iter().copied())
         .filter(|(shard, index)| last(*shard) < *index || has_gap(*shard) || !has_start(*shard))
@@ -147,7 +157,7 @@ fn lost_shards<F>(
     found.extend(without_start.map(|gap| (gap.shard, gap.last)));
     found.extend(missing::shards_without_checkpoint(walk, cold));
     if found.is_empty() && listing.inventory.required_files().is_none() {
-        found.extend(missing::inferred_missing_catalog(listing, walk).map(|shard| (shard, 1)));
+        found.extend(missing::infer_missing_user_catalog(listing, walk).map(|shard| (shard, 1)));
     }
     let mut lost = BTreeMap::new();
     for (shard, index) in found {
@@ -170,7 +180,7 @@ fn replace_lost_shard_state<D: Disk>(
         segment_file.scanner(&bytes).scan(false, &mut |event| {
             if let ScanEvent::Record(found) = event
                 && found.position().shard == shard
-                && !found.is_loss_placeholder()
+                && !found.is_lost_record_placeholder()
             {
                 let location = (
                     &segment_file.segment.file,
@@ -190,7 +200,10 @@ fn replace_lost_shard_state<D: Disk>(
     let mut actions = Vec::new();
     let mut damaged = Vec::new();
     for name in listing.damaged_checkpoint_files() {
-        if name.as_checkpoint().is_none_or(|(of, _)| of != shard) {
+        if name
+            .checkpoint_shard_and_index()
+            .is_none_or(|(of, _)| of != shard)
+        {
             continue;
         }
         let name = name.to_string();
@@ -208,7 +221,7 @@ fn replace_lost_shard_state<D: Disk>(
     let payload = salvage(&LostShard {
         shard,
         index,
-        damaged_checkpoint: checkpoint_file::unchecked_payload(&damaged),
+        damaged_checkpoint: checkpoint_file::payload_without_verifying(&damaged),
         records: &locations.keys().copied().collect::<Vec<_>>(),
         read: &read,
     })?;
@@ -222,10 +235,10 @@ fn replace_lost_shard_state<D: Disk>(
 
 /// Writes placeholders for the records of each gap, in a new segment that takes the position of the
 /// missing ones in the log.
-fn write_gap_placeholders<'a, D: Disk>(
+fn write_lost_record_placeholders<'a, D: Disk>(
     disk: &D,
     listing: &DirectoryListing<D::File>,
-    walk: &LogWalk,
+    walk: &FullLogScan,
     gaps: impl Iterator<Item = &'a RecordGap>,
 ) -> io::Result<Vec<String>> {
     // For each segment, the last unused batch number before it, for a placeholder segment.
@@ -255,7 +268,7 @@ fn write_gap_placeholders<'a, D: Disk>(
     let mut actions = Vec::new();
     let first_id = listing.next_id;
     for ((number, gaps), id) in gap_segments.into_iter().zip(first_id..) {
-        let bytes = encode_gap_segment(id, disk.entropy(), number, &gaps);
+        let bytes = encode_placeholder_segment(id, disk.entropy(), number, &gaps);
         write_atomic(disk, &FileName::Segment(id).to_string(), &[&bytes])?;
         actions.extend(gaps.iter().map(|gap| {
             let RecordGap {
@@ -268,11 +281,11 @@ fn write_gap_placeholders<'a, D: Disk>(
 }
 
 /// Encodes a segment of one batch, with a placeholder for each gap.
-fn encode_gap_segment(id: u64, salt: u64, number: u64, gaps: &[&RecordGap]) -> Vec<u8> {
+fn encode_placeholder_segment(id: u64, salt: u64, number: u64, gaps: &[&RecordGap]) -> Vec<u8> {
     let start = segment::HEADER_BYTES + batch::HEADER_BYTES;
     let mut records = Vec::new();
     for gap in gaps {
-        let run = LostRange {
+        let run = LostRecordRange {
             first: Position {
                 shard: gap.shard,
                 index: gap.first,

@@ -9,8 +9,8 @@ use crate::recovery::cold_scan;
 use crate::recovery::listing::{list_files, lock_existing_journal};
 use crate::recovery::missing;
 use crate::recovery::replay::{NoReplay, Replay};
-use crate::recovery::segment_checks::unused_with_damaged_header;
-use crate::recovery::walk::LogWalk;
+use crate::recovery::segment_checks::damaged_unused_segments;
+use crate::recovery::walk::FullLogScan;
 use crate::report::Report;
 
 /// Verifies the whole data directory. This takes the lock, so it fails while a journal is open.
@@ -23,7 +23,7 @@ pub fn verify<D: Disk>(disk: &D) -> Result<Report, OpenError> {
 pub fn verify_with<D: Disk>(disk: &D, replay: &mut dyn Replay) -> Result<Report, OpenError> {
     let _lock = lock_existing_journal(disk)?;
     let listing = list_files(disk)?;
-    let mut walk = LogWalk::new(&listing, true);
+    let mut walk = FullLogScan::new(&listing, true);
     walk.fail_on_file_problems(missing::required_file_problems(&listing)?)?;
     walk.replay_checkpoints(&listing, replay)?;
     let mut visitor = replay;
@@ -44,17 +44,17 @@ pub fn verify_with<D: Disk>(disk: &D, replay: &mut dyn Replay) -> Result<Report,
     // As in `Journal::open`, a record counts as present if its file's index lists it, even if it is
     // damaged.
     let mut no_replay: &mut dyn Replay = &mut NoReplay;
-    let known = cold_scan::load_cold_files(&listing, &mut no_replay, &mut Report::default())?;
+    let known = cold_scan::load_compacted_files(&listing, &mut no_replay, &mut Report::default())?;
     let known: Vec<_> = known.iter().map(|file| &file.contents).collect();
     walk.fail_on_file_problems(missing::infer_missing_files(
         &listing, &walk, &known, visitor,
     ))?;
     let mut report = walk.into_report();
     for contents in &cold {
-        report.add_cold_file(contents);
+        report.add_compacted_file(contents);
     }
-    report.harmless.extend(unused_with_damaged_header(&listing));
-    let replaceable = missing::redundant_copy_problems(&listing).into_iter();
+    report.harmless.extend(damaged_unused_segments(&listing));
+    let replaceable = missing::describe_damaged_file_copies(&listing).into_iter();
     let line = |problem| format!("{problem}; its second copy is intact");
     report.segments_damaged.extend(replaceable.map(line));
     Ok(report)

@@ -284,7 +284,7 @@ fn a_journal_that_waits_for_space_can_be_closed() {
     });
 }
 
-/// Options with space for a short segment.
+/// Options with space for an emergency segment.
 fn with_log_reserve() -> Options {
     Options {
         checkpoint_reserve_bytes: 32 << 10,
@@ -369,7 +369,7 @@ fn the_short_segment_survives_a_crash_on_a_full_disk() {
     }
     assert!(
         short_crashes > 0,
-        "the short segment was never active at a power failure"
+        "the emergency segment was never active at a power failure"
     );
     let journal = journal.unwrap();
     checkpoint(&journal, 1, b"state", &[]).unwrap();

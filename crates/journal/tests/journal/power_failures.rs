@@ -142,7 +142,7 @@ fn end_after_each_operation(set_up: impl Fn(&MemoryDisk)) {
     assert!(operations > 150, "{operations}");
 }
 
-/// Options for a disk that is full of live records, with a reserve and a short segment.
+/// Options for a disk that is full of live records, with a reserve and an emergency segment.
 fn full_options() -> Options {
     Options {
         segment_bytes: 16 << 10,

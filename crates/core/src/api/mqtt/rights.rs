@@ -21,12 +21,12 @@ pub struct TopicRights {
 impl TopicRights {
     /// Whether a message of that topic may be sent to the client.
     pub fn may_read(&self, topic: &[u8]) -> bool {
-        self.allows(&self.read, topic)
+        self.allows_topic(&self.read, topic)
     }
 
     /// Whether the client may publish to the topic.
     pub fn may_write(&self, topic: &[u8]) -> bool {
-        self.allows(&self.write, topic)
+        self.allows_topic(&self.write, topic)
     }
 
     /// Returns the first deny filter that matches the topic.
@@ -35,7 +35,7 @@ impl TopicRights {
         filters.find(|filter| matches(filter, topic))
     }
 
-    fn allows(&self, filters: &[Bytes], topic: &[u8]) -> bool {
+    fn allows_topic(&self, filters: &[Bytes], topic: &[u8]) -> bool {
         filters.iter().any(|filter| matches(filter, topic)) && self.denying(topic).is_none()
     }
 
@@ -46,8 +46,8 @@ impl TopicRights {
     /// from one member would be lost to the others.
     pub fn refusal(&self, filter: &[u8]) -> Option<u8> {
         let (is_shared, wanted) = (split_shared_filter(filter).is_some(), plain_filter(filter));
-        let denies = if is_shared { overlaps } else { covers };
-        let allows = if is_shared { covers } else { overlaps };
+        let denies = if is_shared { overlaps } else { filter_covers };
+        let allows = if is_shared { filter_covers } else { overlaps };
         if let Some((_, code)) = self.denied.iter().find(|(rule, _)| denies(rule, wanted)) {
             return Some(*code);
         }
@@ -57,11 +57,11 @@ impl TopicRights {
 }
 
 /// Whether every topic that matches `narrow` also matches `wide`, compared level by level.
-fn covers(wide: &[u8], narrow: &[u8]) -> bool {
+fn filter_covers(wide: &[u8], narrow: &[u8]) -> bool {
     if is_dollar_topic_excluded(narrow, wide) {
         return false;
     }
-    let (mut wide, mut narrow) = (levels(wide), levels(narrow));
+    let (mut wide, mut narrow) = (split_levels(wide), split_levels(narrow));
     loop {
         match (wide.next(), narrow.next()) {
             (Some(b"#"), _) | (None, None) => return true,
@@ -76,7 +76,7 @@ pub fn overlaps(left: &[u8], right: &[u8]) -> bool {
     if is_dollar_topic_excluded(left, right) || is_dollar_topic_excluded(right, left) {
         return false;
     }
-    let (mut left, mut right) = (levels(left), levels(right));
+    let (mut left, mut right) = (split_levels(left), split_levels(right));
     loop {
         match (left.next(), right.next()) {
             (Some(b"#"), _) | (_, Some(b"#")) | (None, None) => return true,
@@ -92,7 +92,7 @@ fn is_dollar_topic_excluded(filter: &[u8], from: &[u8]) -> bool {
     filter.starts_with(b"$") && matches!(from.first(), Some(b'+' | b'#'))
 }
 
-fn levels(filter: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn split_levels(filter: &[u8]) -> impl Iterator<Item = &[u8]> {
     filter.split(|byte| *byte == b'/')
 }
 
@@ -139,7 +139,7 @@ mod tests {
                 );
                 // `+/#` and `#` are equivalent only because every topic has at least one level.
                 let is_all = both().all(|(a, b)| *a || !*b) && (left, right) != (b"+/#", b"#");
-                assert_eq!(covers(left, right), is_all, "{wide} {narrow}");
+                assert_eq!(filter_covers(left, right), is_all, "{wide} {narrow}");
             }
         }
     }

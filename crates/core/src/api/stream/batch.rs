@@ -63,7 +63,7 @@ impl<'a> StreamEntry<'a> {
     }
 
     /// Validates the entry, and returns the reason if it cannot be stored.
-    pub(crate) fn check(&self) -> Result<(), &'static str> {
+    pub(crate) fn validate(&self) -> Result<(), &'static str> {
         match self.sub_batch {
             Some(_) if self.messages == 0 => Err("a sub-entry batch has no messages"),
             Some((compression, _)) if compression > COMPRESSION_MAX => {
@@ -90,7 +90,7 @@ pub struct StreamPublish<'a> {
 
 /// The metadata of stream protocol messages that are stored together as one message.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Batch<'a> {
+pub(crate) struct BatchMetadata<'a> {
     pub(crate) messages: u64,
     pub(crate) entries: u64,
     /// Whether some message has no filter value.
@@ -98,7 +98,7 @@ pub(crate) struct Batch<'a> {
     filter_values: &'a [u8],
 }
 
-impl<'a> Batch<'a> {
+impl<'a> BatchMetadata<'a> {
     /// Parses the batch metadata of a stored message; `None` if it was published with another
     /// protocol.
     #[inline]
@@ -156,7 +156,8 @@ impl<'a> BatchBuilder<'a> {
 
     /// Adds the messages of a stored batch, unless it has filter values or is not a batch.
     pub(crate) fn add_stored_batch(&mut self, message: &'a Message) -> Option<()> {
-        let batch = Batch::from_message(message).filter(|batch| batch.filter_values.is_empty())?;
+        let batch =
+            BatchMetadata::from_message(message).filter(|batch| batch.filter_values.is_empty())?;
         let mut reader = Reader::new(message.inline_body());
         self.entries.extend(std::iter::from_fn(|| {
             StreamEntry::read(&mut reader).ok().map(|entry| entry.bytes)

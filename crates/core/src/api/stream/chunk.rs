@@ -6,7 +6,7 @@ use std::sync::Arc;
 use menzil_model::Message;
 use menzil_model::wire::{Reader, Writer as _};
 
-use super::batch::{Batch, StreamEntry, contiguous_body};
+use super::batch::{BatchMetadata, StreamEntry, contiguous_body};
 
 /// The content of one `Deliver` frame.
 #[derive(Clone, Debug)]
@@ -46,7 +46,7 @@ impl Chunk {
             ..ChunkContent::default()
         };
         for message in &self.entries {
-            let Some(batch) = Batch::from_message(message) else {
+            let Some(batch) = BatchMetadata::from_message(message) else {
                 write_as_amqp1_entry(message, out);
                 (content.entries, content.messages) = (content.entries + 1, content.messages + 1);
                 continue;

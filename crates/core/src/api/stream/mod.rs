@@ -8,7 +8,7 @@ use menzil_model::Name;
 
 use super::Refusal;
 
-pub(crate) use batch::{Batch, BatchBuilder, contiguous_body};
+pub(crate) use batch::{BatchBuilder, BatchMetadata, contiguous_body};
 pub use batch::{StreamEntry, StreamPublish};
 pub use chunk::{Chunk, ChunkContent};
 

@@ -6,14 +6,14 @@ use super::set::ByteSet;
 use super::translate::{ParseResult, Translator};
 
 /// A member of a character class.
-pub(super) enum ClassMember {
+pub(super) enum CharacterClassMember {
     Byte(u8),
     Set(Box<ByteSet>),
 }
 
 impl Translator<'_> {
     /// Parses a character class after its `[`.
-    pub(super) fn parse_class(&mut self) -> ParseResult<ByteSet> {
+    pub(super) fn parse_character_class(&mut self) -> ParseResult<ByteSet> {
         if posix_class_name(self.rest).is_some() {
             return Err("a POSIX class must be inside a class, as in [[:alpha:]]".into());
         }
@@ -34,8 +34,8 @@ impl Translator<'_> {
     fn parse_class_range(&mut self) -> ParseResult<ByteSet> {
         let is_caseless = self.flags.is_caseless;
         let low = match self.parse_class_member()? {
-            ClassMember::Byte(byte) => byte,
-            ClassMember::Set(set) => return Ok(*set),
+            CharacterClassMember::Byte(byte) => byte,
+            CharacterClassMember::Set(set) => return Ok(*set),
         };
         let single = ByteSet::range(low, low, is_caseless);
         self.skip_quote_marks();
@@ -47,43 +47,47 @@ impl Translator<'_> {
             return Ok(single.union(&ByteSet::from_ranges(b"--")));
         }
         match self.parse_class_member()? {
-            ClassMember::Byte(high) if low <= high => Ok(ByteSet::range(low, high, is_caseless)),
-            ClassMember::Byte(_) | ClassMember::Set(_) => {
+            CharacterClassMember::Byte(high) if low <= high => {
+                Ok(ByteSet::range(low, high, is_caseless))
+            }
+            CharacterClassMember::Byte(_) | CharacterClassMember::Set(_) => {
                 Err("invalid range in a character class".into())
             }
         }
     }
 
-    fn parse_class_member(&mut self) -> ParseResult<ClassMember> {
+    fn parse_class_member(&mut self) -> ParseResult<CharacterClassMember> {
         match self
             .next_byte()
             .ok_or("a character class has no closing ]")?
         {
-            byte if self.is_quoting => Ok(ClassMember::Byte(byte)),
-            b'\\' if self.consume(b"b") => Ok(ClassMember::Byte(0x08)),
+            byte if self.is_quoting => Ok(CharacterClassMember::Byte(byte)),
+            b'\\' if self.consume_prefix(b"b") => Ok(CharacterClassMember::Byte(0x08)),
             b'\\' => self.parse_escaped_member(),
             b'[' => self.parse_posix_class(),
-            byte => Ok(ClassMember::Byte(byte)),
+            byte => Ok(CharacterClassMember::Byte(byte)),
         }
     }
 
     /// Reads `[:name:]` after its `[`. Any other `[` stands for itself.
-    fn parse_posix_class(&mut self) -> ParseResult<ClassMember> {
+    fn parse_posix_class(&mut self) -> ParseResult<CharacterClassMember> {
         let Some(name) = posix_class_name(self.rest) else {
-            return Ok(ClassMember::Byte(b'['));
+            return Ok(CharacterClassMember::Byte(b'['));
         };
-        if !self.consume(b":") {
+        if !self.consume_prefix(b":") {
             return Err("POSIX collating elements are not supported".into());
         }
         self.take_bytes(name.len() + 2);
         let bare = name.strip_prefix(b"^").unwrap_or(name);
         let set = ByteSet::from_posix_class(bare, self.flags.is_caseless)
             .ok_or_else(|| format!("unknown POSIX class {}", Escaped(name)))?;
-        Ok(ClassMember::Set(set.negated_if(bare != name).into()))
+        Ok(CharacterClassMember::Set(
+            set.negated_if(bare != name).into(),
+        ))
     }
 
     /// Parses an escape for a byte or a set of bytes, such as `\n` or `\d`, after its backslash.
-    pub(super) fn parse_escaped_member(&mut self) -> ParseResult<ClassMember> {
+    pub(super) fn parse_escaped_member(&mut self) -> ParseResult<CharacterClassMember> {
         if matches!(self.rest, [b'0'..=b'7', ..]) {
             return self.parse_character_code(8, 3);
         }
@@ -91,9 +95,9 @@ impl Translator<'_> {
             .next_byte()
             .ok_or("the pattern ends with a backslash")?;
         if let Some(set) = ByteSet::from_escape_letter(letter) {
-            return Ok(ClassMember::Set(set.into()));
+            return Ok(CharacterClassMember::Set(set.into()));
         }
-        Ok(ClassMember::Byte(match letter {
+        Ok(CharacterClassMember::Byte(match letter {
             b'a' => 0x07,
             b'e' => 0x1b,
             b'f' => 0x0c,
@@ -105,8 +109,8 @@ impl Translator<'_> {
                 let byte = byte.ok_or(r"\c must be followed by an ASCII character")?;
                 byte.to_ascii_uppercase() ^ 0x40
             }
-            b'o' if self.consume(b"{") => return self.parse_braced_code(8),
-            b'x' if self.consume(b"{") => return self.parse_braced_code(16),
+            b'o' if self.consume_prefix(b"{") => return self.parse_braced_character_code(8),
+            b'x' if self.consume_prefix(b"{") => return self.parse_braced_character_code(16),
             b'x' => return self.parse_character_code(16, 2),
             b'p' | b'P' => return self.parse_unicode_property(letter == b'P'),
             b'l' | b'L' | b'N' | b'o' | b'u' | b'U' | b'X' => {
@@ -117,30 +121,37 @@ impl Translator<'_> {
     }
 
     /// Parses the digits of an octal or hexadecimal character code. Without digits, the code is 0.
-    fn parse_character_code(&mut self, radix: u32, digits_max: usize) -> ParseResult<ClassMember> {
+    fn parse_character_code(
+        &mut self,
+        radix: u32,
+        digits_max: usize,
+    ) -> ParseResult<CharacterClassMember> {
         let number = self.parse_number(radix, digits_max).unwrap_or(0);
         let byte = u8::try_from(number).map_err(|_| "a character code must be at most 255")?;
-        Ok(ClassMember::Byte(byte))
+        Ok(CharacterClassMember::Byte(byte))
     }
 
-    fn parse_braced_code(&mut self, radix: u32) -> ParseResult<ClassMember> {
+    fn parse_braced_character_code(&mut self, radix: u32) -> ParseResult<CharacterClassMember> {
         let is_empty = self.rest.starts_with(b"}");
         let code = self.parse_character_code(radix, usize::MAX)?;
-        if is_empty || !self.consume(b"}") {
+        if is_empty || !self.consume_prefix(b"}") {
             return Err("invalid character code in braces".into());
         }
         Ok(code)
     }
 
-    fn parse_unicode_property(&mut self, is_negated: bool) -> ParseResult<ClassMember> {
-        let (is_negated, name) = if self.consume(b"{") {
-            (is_negated != self.consume(b"^"), self.read_until(b'}')?)
+    fn parse_unicode_property(&mut self, is_negated: bool) -> ParseResult<CharacterClassMember> {
+        let (is_negated, name) = if self.consume_prefix(b"{") {
+            (
+                is_negated != self.consume_prefix(b"^"),
+                self.read_until(b'}')?,
+            )
         } else {
             (is_negated, self.take_bytes(1))
         };
         let set = ByteSet::from_unicode_property(name)
             .ok_or_else(|| format!(r"the property \p{{{}}} is not supported", Escaped(name)))?;
-        Ok(ClassMember::Set(set.negated_if(is_negated).into()))
+        Ok(CharacterClassMember::Set(set.negated_if(is_negated).into()))
     }
 }
 

@@ -10,7 +10,7 @@ use std::borrow::Cow;
 
 use fancy_regex::{CompileError, Error};
 
-use super::translate::{TOO_LARGE, translate};
+use super::translate::{TOO_LARGE, translate_pcre};
 
 /// The character that replaces each newline in a name before matching, except a final one.
 pub(super) const INNER_NEWLINE: char = '\u{100}';
@@ -40,7 +40,7 @@ enum Regex {
 
 impl Engine {
     pub(super) fn new(pattern: &[u8], is_caseless: bool) -> Result<Self, String> {
-        let translated = translate(pattern, is_caseless)?;
+        let translated = translate_pcre(pattern, is_caseless)?;
         let regex = if !translated.backtracks {
             Regex::Linear(compile_linear(&translated.text, false).ok_or(TOO_LARGE)?)
         } else if translated.elements > ELEMENTS_MAX {

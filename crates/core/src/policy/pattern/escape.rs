@@ -1,6 +1,6 @@
 //! PCRE's anchors, and its escapes outside character classes.
 
-use super::class::ClassMember;
+use super::class::CharacterClassMember;
 use super::set::ByteSet;
 use super::translate::{ParseResult, PatternFragment, RECURSION, Translator};
 
@@ -32,7 +32,7 @@ impl Translator<'_> {
                     lf.to_regex_syntax(),
                     any.to_regex_syntax()
                 );
-                PatternFragment::atom(self.wrap_with_step_counter(&text))
+                PatternFragment::atom(self.wrap_with_backtrack_counter(&text))
             }
             Some(b'g') => self.translate_g_backreference()?,
             Some(b'k') => match self.next_byte() {
@@ -44,8 +44,8 @@ impl Translator<'_> {
             _ => {
                 self.rest = before;
                 match self.parse_escaped_member()? {
-                    ClassMember::Byte(byte) => self.translate_literal(byte),
-                    ClassMember::Set(set) => PatternFragment::from_byte_set(&set),
+                    CharacterClassMember::Byte(byte) => self.translate_literal(byte),
+                    CharacterClassMember::Set(set) => PatternFragment::from_byte_set(&set),
                 }
             }
         })
@@ -58,7 +58,7 @@ impl Translator<'_> {
         }
         let newline = ByteSet::from_ranges(b"\n\n").to_regex_syntax();
         PatternFragment::anchor(
-            self.wrap_with_step_counter(&format!(r"(?:\A|(?<={newline})(?!\z))")),
+            self.wrap_with_backtrack_counter(&format!(r"(?:\A|(?<={newline})(?!\z))")),
         )
     }
 
@@ -66,9 +66,9 @@ impl Translator<'_> {
     pub(super) fn translate_end_anchor(&mut self, is_multi_line: bool) -> PatternFragment {
         if is_multi_line {
             let newline = ByteSet::from_ranges(b"\n\n").to_regex_syntax();
-            PatternFragment::anchor(self.wrap_with_step_counter(&format!(r"(?={newline}|\z)")))
+            PatternFragment::anchor(self.wrap_with_backtrack_counter(&format!(r"(?={newline}|\z)")))
         } else if self.captures {
-            PatternFragment::anchor(self.wrap_with_step_counter(r"(?=\n?\z)"))
+            PatternFragment::anchor(self.wrap_with_backtrack_counter(r"(?=\n?\z)"))
         } else {
             PatternFragment::anchor("(?m:$)")
         }
@@ -79,7 +79,7 @@ impl Translator<'_> {
     fn translate_word_boundary(&mut self, after_word: &str, otherwise: &str) -> PatternFragment {
         let word = ByteSet::word_characters().to_regex_syntax();
         let text = format!("(?:(?<={word})(?{after_word}{word})|(?<!{word})(?{otherwise}{word}))");
-        PatternFragment::anchor(self.wrap_with_step_counter(&text))
+        PatternFragment::anchor(self.wrap_with_backtrack_counter(&text))
     }
 
     /// Parses a backreference such as `\1`, and returns its group number. `\1` to `\7` are always
@@ -102,11 +102,11 @@ impl Translator<'_> {
         if matches!(self.rest, [b'<' | b'\'', ..]) {
             return Err(RECURSION.into());
         }
-        let is_braced = self.consume(b"{");
-        let is_relative = self.consume(b"-");
+        let is_braced = self.consume_prefix(b"{");
+        let is_relative = self.consume_prefix(b"-");
         match self.parse_number(10, usize::MAX) {
             None if is_braced && !is_relative => self.translate_named_backreference(b'}'),
-            Some(number @ 1..) if !is_braced || self.consume(b"}") => {
+            Some(number @ 1..) if !is_braced || self.consume_prefix(b"}") => {
                 let relative = (self.groups.len() + 1).saturating_sub(number);
                 self.translate_backreference(if is_relative { relative } else { number })
             }
@@ -131,7 +131,7 @@ impl Translator<'_> {
         }
         self.has_backreference = true;
         let flag = if self.flags.is_caseless { "i" } else { "" };
-        Ok(PatternFragment::atom(self.wrap_with_step_counter(
+        Ok(PatternFragment::atom(self.wrap_with_backtrack_counter(
             &format!(r"(?{flag}:\k<{number}>)"),
         )))
     }

@@ -17,28 +17,28 @@ impl<'a> Translator<'a> {
         if self.rest.starts_with(b"*") {
             return Err("verbs and options of the form (*NAME) are not supported".into());
         }
-        if !self.consume(b"?") {
+        if !self.consume_prefix(b"?") {
             return self.translate_capture_group(None);
         }
         for kind in ["=", "!", "<=", "<!", ">"] {
-            if self.consume(kind.as_bytes()) {
+            if self.consume_prefix(kind.as_bytes()) {
                 let mut piece = self.translate_group_body(&format!("(?{kind}"), self.flags)?;
                 if self.captures {
                     // Make the group atomic, because PCRE does not backtrack into an assertion to
                     // capture something else.
                     piece.text = format!("(?>{})", piece.text);
                 }
-                piece.text = self.wrap_with_step_counter(&piece.text);
+                piece.text = self.wrap_with_backtrack_counter(&piece.text);
                 return Ok(piece);
             }
         }
         for (start, end) in [(&b"<"[..], b'>'), (b"P<", b'>'), (b"'", b'\'')] {
-            if self.consume(start) {
+            if self.consume_prefix(start) {
                 let name = self.parse_group_name(end)?;
                 return self.translate_capture_group(Some(name));
             }
         }
-        if self.consume(b"P=") {
+        if self.consume_prefix(b"P=") {
             return self.translate_named_backreference(b')');
         }
         match self.rest {
@@ -107,7 +107,7 @@ impl<'a> Translator<'a> {
         let outer = std::mem::replace(&mut self.flags, flags);
         self.depth += 1;
         let inner = self.translate_alternatives()?;
-        if !self.consume(b")") {
+        if !self.consume_prefix(b")") {
             return Err("a group has no closing )".into());
         }
         self.depth -= 1;

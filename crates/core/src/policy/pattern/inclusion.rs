@@ -12,7 +12,7 @@ use regex_automata::nfa::thompson;
 use regex_automata::util::start;
 use regex_automata::{Anchored, MatchKind};
 
-use super::translate::translate;
+use super::translate::translate_pcre;
 
 /// Maximum number of state pairs that one comparison visits.
 const PAIRS_MAX: usize = 4096;
@@ -42,12 +42,15 @@ impl Inclusion {
 }
 
 fn search_counterexample(inner: &[u8], outer: &[u8]) -> Option<Inclusion> {
-    let (inner, outer) = (translate(inner, false).ok()?, translate(outer, false).ok()?);
+    let (inner, outer) = (
+        translate_pcre(inner, false).ok()?,
+        translate_pcre(outer, false).ok()?,
+    );
     if outer.backtracks || inner.has_backreference {
         return None;
     }
     let is_exact = !inner.backtracks;
-    let mut inner = Automaton::new(&without_assertions(&inner.text))?;
+    let mut inner = Automaton::new(&strip_lookaround_assertions(&inner.text))?;
     let mut outer = Automaton::new(&outer.text)?;
     // Try letters first, so that the reported counterexample is readable.
     let others = (0..=u8::MAX).filter(|byte| *byte != b'\n' && !byte.is_ascii_lowercase());
@@ -78,7 +81,7 @@ fn search_counterexample(inner: &[u8], outer: &[u8]) -> Option<Inclusion> {
 
 /// Removes look-around and atomic grouping from a translated pattern, so that the result matches at
 /// least the same names. In a translated pattern, every parenthesis belongs to a group.
-fn without_assertions(text: &str) -> String {
+fn strip_lookaround_assertions(text: &str) -> String {
     let text = text.replace("(?>", "(?:");
     let (mut kept, mut depth) = (String::new(), 0_usize);
     for (at, character) in text.char_indices() {
@@ -143,7 +146,7 @@ mod tests {
     use super::super::Pattern;
     use super::Inclusion;
 
-    fn of(inner: &str, outer: &str) -> Inclusion {
+    fn check_inclusion(inner: &str, outer: &str) -> Inclusion {
         Inclusion::of(inner.as_bytes(), outer.as_bytes())
     }
 
@@ -156,15 +159,28 @@ mod tests {
             (r"^ada\.(?!dlq|x(y))", r"^ada\."),
             (r"^ada\..*+\b(?<!\.dlq)$", r"^ada\."),
         ] {
-            assert_eq!(of(inner, outer), Inclusion::Complete, "{inner} in {outer}");
+            assert_eq!(
+                check_inclusion(inner, outer),
+                Inclusion::Complete,
+                "{inner} in {outer}"
+            );
         }
-        assert_eq!(of("^a", "^(?!x)"), Inclusion::Unknown);
-        assert_eq!(of(r"^(?!bob\.)", r"^ada\."), Inclusion::Unknown);
+        assert_eq!(check_inclusion("^a", "^(?!x)"), Inclusion::Unknown);
+        assert_eq!(
+            check_inclusion(r"^(?!bob\.)", r"^ada\."),
+            Inclusion::Unknown
+        );
         let lacks = |name: &[u8]| Inclusion::Lacks(name.to_vec());
-        assert_eq!(of(r"ada\.", r"^ada\."), lacks(b"aada."));
-        assert_eq!(of("^ada.", r"^ada\."), lacks(b"adaa"));
-        assert_eq!(of(r"^a[\x00-\xff]", r"^a[^\xe9]"), lacks(b"a\xe9"));
-        assert_eq!(of("a.{30}$", "^[a-z]*a.{30}$|a.{30}$"), Inclusion::Unknown);
+        assert_eq!(check_inclusion(r"ada\.", r"^ada\."), lacks(b"aada."));
+        assert_eq!(check_inclusion("^ada.", r"^ada\."), lacks(b"adaa"));
+        assert_eq!(
+            check_inclusion(r"^a[\x00-\xff]", r"^a[^\xe9]"),
+            lacks(b"a\xe9")
+        );
+        assert_eq!(
+            check_inclusion("a.{30}$", "^[a-z]*a.{30}$|a.{30}$"),
+            Inclusion::Unknown
+        );
     }
 
     const PATTERN: &str = r"\^?((a|b|\.|\[ab\]|\(a\|bb\))[*+?]?){1,3}\$?";
@@ -180,7 +196,7 @@ mod tests {
         ) {
             let [first, second] = [&inner, &outer].map(|one| Pattern::new(one.as_bytes()).unwrap());
             let is_outside = |name: &String| first.is_match(name.as_bytes()) && !second.is_match(name.as_bytes());
-            prop_assert!(of(&inner, &outer) != Inclusion::Complete || !names.iter().any(is_outside));
+            prop_assert!(check_inclusion(&inner, &outer) != Inclusion::Complete || !names.iter().any(is_outside));
         }
 
         #[test]
@@ -191,7 +207,7 @@ mod tests {
         ) {
             let [first, second] = [&inner, &outer].map(|one| Pattern::new(one.as_bytes()).unwrap());
             let is_outside = |name: &[u8]| first.is_match(name) && !second.is_match(name);
-            match of(&inner, &outer) {
+            match check_inclusion(&inner, &outer) {
                 Inclusion::Complete => prop_assert!(!names.iter().any(|name| is_outside(name.as_bytes()))),
                 Inclusion::Lacks(name) => prop_assert!(is_outside(&name)),
                 Inclusion::Unknown => prop_assert!(false, "undecided"),

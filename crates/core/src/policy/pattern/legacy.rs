@@ -5,10 +5,10 @@ use super::Pattern;
 use super::engine::{compile_linear, decode_latin1};
 
 /// Compiles a pattern as 0.1.0 did. Returns `None` if 0.1.0 refused it.
-pub(super) fn compile(pattern: &[u8], is_caseless: bool) -> Option<Pattern> {
+pub(super) fn compile_legacy_pattern(pattern: &[u8], is_caseless: bool) -> Option<Pattern> {
     let compile = |text: &str| compile_linear(text, is_caseless);
     let text = decode_latin1(pattern);
-    if let Some((unwanted, rest)) = parse_negation_idiom(&text) {
+    if let Some((unwanted, rest)) = parse_negated_pattern(&text) {
         return Some(Pattern::Ahead {
             ahead: compile(&unwanted)?,
             is_wanted: false,
@@ -34,17 +34,17 @@ fn split_leading_look_ahead(text: &str) -> Option<(&str, bool, &str)> {
         Some(inner) => (inner, false),
         None => (inner.strip_prefix('=')?, true),
     };
-    let end = find_top_level(inner, ')')?;
+    let end = find_outside_groups(inner, ')')?;
     let (ahead, rest) = inner.split_at_checked(end)?;
     let rest = rest.get(1..)?;
-    find_top_level(rest, '|')
+    find_outside_groups(rest, '|')
         .is_none()
         .then_some((ahead, is_wanted, rest))
 }
 
 /// Recognizes the "does not contain" and "does not end with" idioms. Returns the expression that
 /// must not match and the one that must.
-fn parse_negation_idiom(text: &str) -> Option<(String, &'static str)> {
+fn parse_negated_pattern(text: &str) -> Option<(String, &'static str)> {
     let forms = [
         ("^((?!", ").)*$", "", "^.*$"),
         ("^(?:(?!", ").)*$", "", "^.*$"),
@@ -54,13 +54,13 @@ fn parse_negation_idiom(text: &str) -> Option<(String, &'static str)> {
     ];
     forms.into_iter().find_map(|(before, after, anchor, rest)| {
         let inner = text.strip_prefix(before)?;
-        let (unwanted, end) = inner.split_at_checked(find_top_level(inner, ')')?)?;
+        let (unwanted, end) = inner.split_at_checked(find_outside_groups(inner, ')')?)?;
         (end == after).then(|| (format!("(?:{unwanted}){anchor}"), rest))
     })
 }
 
 /// Returns the first position of `wanted` outside any group or character class.
-fn find_top_level(text: &str, wanted: char) -> Option<usize> {
+fn find_outside_groups(text: &str, wanted: char) -> Option<usize> {
     let (mut depth, mut class) = (0_u32, None);
     let mut characters = text.char_indices();
     while let Some((position, character)) = characters.next() {

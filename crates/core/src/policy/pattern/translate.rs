@@ -26,7 +26,7 @@ pub(super) struct TranslatedPattern {
     pub(super) has_backreference: bool,
 }
 
-pub(super) fn translate(pattern: &[u8], is_caseless: bool) -> ParseResult<TranslatedPattern> {
+pub(super) fn translate_pcre(pattern: &[u8], is_caseless: bool) -> ParseResult<TranslatedPattern> {
     let translated = Translator::translate_pattern(pattern, is_caseless, false)?;
     if translated.has_backreference {
         return Translator::translate_pattern(pattern, is_caseless, true);
@@ -120,7 +120,7 @@ impl<'a> Translator<'a> {
         let mut all = PatternFragment::anchor("");
         let mut is_first = true;
         loop {
-            self.skip_ignored()?;
+            self.skip_comments_and_whitespace()?;
             if self.rest.is_empty() || !self.is_quoting && self.rest.starts_with(b")") {
                 return Ok(all);
             }
@@ -148,7 +148,7 @@ impl<'a> Translator<'a> {
             byte if self.is_quoting => self.translate_literal(byte),
             b'\\' => self.translate_escape()?,
             b'(' => self.translate_group()?,
-            b'[' => PatternFragment::from_byte_set(&self.parse_class()?),
+            b'[' => PatternFragment::from_byte_set(&self.parse_character_class()?),
             b'.' => PatternFragment::any_character(self.flags.dot_matches_newline),
             b'^' => self.translate_start_anchor(),
             b'$' => self.translate_end_anchor(self.flags.is_multi_line),
@@ -166,7 +166,7 @@ impl<'a> Translator<'a> {
         atom: PatternFragment,
         is_leading_set: bool,
     ) -> ParseResult<PatternFragment> {
-        self.skip_ignored()?;
+        self.skip_comments_and_whitespace()?;
         let is_allowed = atom.is_repeatable && !self.is_quoting;
         let Some((min, mut max)) = is_allowed.then(|| self.parse_quantifier()).flatten() else {
             return Ok(atom);
@@ -175,7 +175,7 @@ impl<'a> Translator<'a> {
         if count < min || count > COUNT_MAX {
             return Err(format!("{{n,m}} requires n <= m <= {COUNT_MAX}"));
         }
-        self.skip_ignored()?;
+        self.skip_comments_and_whitespace()?;
         let is_possessive = self.consume_unless_quoted(b"+");
         let is_lazy = !is_possessive && self.consume_unless_quoted(b"?") != self.flags.is_lazy;
         if is_leading_set && !is_possessive {
@@ -196,7 +196,7 @@ impl<'a> Translator<'a> {
             text = format!("{text}{{{min},{max}}}{lazy}");
         }
         if is_possessive {
-            text = self.wrap_with_step_counter(&format!("(?>{text})"));
+            text = self.wrap_with_backtrack_counter(&format!("(?>{text})"));
         }
         Ok(PatternFragment {
             text,
@@ -223,18 +223,18 @@ impl<'a> Translator<'a> {
 
     fn parse_repeat_bounds(&mut self) -> Option<(usize, Option<usize>)> {
         let min = self.parse_number(10, usize::MAX)?;
-        let max = if self.consume(b",") {
+        let max = if self.consume_prefix(b",") {
             self.parse_number(10, usize::MAX)
         } else {
             Some(min)
         };
-        self.consume(b"}").then_some((min, max))
+        self.consume_prefix(b"}").then_some((min, max))
     }
 
     /// Whether `{n}`, `{n,}` or `{n,m}` follows. Any other brace stands for itself.
     pub(super) fn is_at_repeat_bounds(&mut self) -> bool {
         let before = self.rest;
-        let has_bounds = self.consume(b"{") && self.parse_repeat_bounds().is_some();
+        let has_bounds = self.consume_prefix(b"{") && self.parse_repeat_bounds().is_some();
         self.rest = before;
         has_bounds
     }
@@ -242,19 +242,19 @@ impl<'a> Translator<'a> {
     /// Wraps a construct that needs the backtracking engine, so that it counts toward the step
     /// limit. The engine counts only failed branches, so a branch that always fails is put first.
     /// Otherwise nested look-aheads would run without a limit.
-    pub(super) fn wrap_with_step_counter(&mut self, text: &str) -> String {
+    pub(super) fn wrap_with_backtrack_counter(&mut self, text: &str) -> String {
         self.backtracks = true;
         format!("(?:(?:(?!)|){text})")
     }
 
     /// Skips `\Q`, `\E`, comments and, under `(?x)`, white space.
-    fn skip_ignored(&mut self) -> ParseResult<()> {
+    fn skip_comments_and_whitespace(&mut self) -> ParseResult<()> {
         loop {
             self.skip_quote_marks();
             let is_extended = self.flags.is_extended && !self.is_quoting;
             if self.consume_unless_quoted(b"(?#") {
                 self.read_until(b')')?;
-            } else if is_extended && self.consume(b"#") {
+            } else if is_extended && self.consume_prefix(b"#") {
                 while self.next_byte().is_some_and(|byte| byte != b'\n') {}
             } else if is_extended && matches!(self.rest, [b'\t'..=b'\r' | b' ', ..]) {
                 self.next_byte();
@@ -266,7 +266,7 @@ impl<'a> Translator<'a> {
 
     pub(super) fn skip_quote_marks(&mut self) {
         loop {
-            if self.consume(br"\E") {
+            if self.consume_prefix(br"\E") {
                 self.is_quoting = false;
             } else if self.consume_unless_quoted(br"\Q") {
                 self.is_quoting = true;
@@ -284,7 +284,7 @@ impl<'a> Translator<'a> {
         self.rest.split_off(..count).unwrap_or_default()
     }
 
-    pub(super) fn consume(&mut self, prefix: &[u8]) -> bool {
+    pub(super) fn consume_prefix(&mut self, prefix: &[u8]) -> bool {
         let rest = self.rest.strip_prefix(prefix);
         self.rest = rest.unwrap_or(self.rest);
         rest.is_some()
@@ -292,7 +292,7 @@ impl<'a> Translator<'a> {
 
     /// Consumes `prefix` if it comes next, unless the parser is between `\Q` and `\E`.
     pub(super) fn consume_unless_quoted(&mut self, prefix: &[u8]) -> bool {
-        !self.is_quoting && self.consume(prefix)
+        !self.is_quoting && self.consume_prefix(prefix)
     }
 
     /// Reads up to and including `end`, and returns what precedes it.

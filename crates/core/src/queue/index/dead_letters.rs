@@ -6,35 +6,35 @@ use std::sync::Arc;
 use menzil_model::fact::Range;
 use menzil_model::{Message, Sequence};
 
-use super::fetch::ReadBatch;
-use super::{Index, ReadLimits, RemovalSink};
+use super::fetch::DiskReadBatch;
+use super::{DiskReadLimits, QueueIndex, RemovedEntryVisitor};
 use crate::api::FetchRequest;
-use crate::queue::item::{Item, LoadedItem};
-use crate::queue::page::Page;
+use crate::queue::item::{LoadedItem, QueueItem};
+use crate::queue::page::IndexPage;
 
 /// Collects removed ready entries, with their messages if those were in memory.
-struct TakenEntries {
+struct RemovedEntries {
     durable: bool,
     entries: Vec<LoadedItem>,
 }
 
-impl RemovalSink for TakenEntries {
-    fn entry(&mut self, item: &Item) {
+impl RemovedEntryVisitor for RemovedEntries {
+    fn on_entry_removed(&mut self, item: &QueueItem) {
         self.entries.push(LoadedItem::new(*item, None));
     }
 
-    fn loaded_entry(&mut self, loaded: &LoadedItem) {
+    fn on_loaded_entry_removed(&mut self, loaded: &LoadedItem) {
         self.entries.push(loaded.clone());
     }
 
-    fn page(&mut self, page: Page) {
+    fn on_index_page_removed(&mut self, page: IndexPage) {
         self.entries.extend(page.into_entries(self.durable));
     }
 }
 
 /// Where the message of an entry is while the entry waits to be dead-lettered or forwarded to
 /// another queue.
-pub(crate) enum DeadLetterContent {
+pub(crate) enum DeadLetterLoadState {
     /// In memory.
     InMemory(Arc<Message>),
     /// Being read from disk.
@@ -45,15 +45,15 @@ pub(crate) enum DeadLetterContent {
     Removed,
 }
 
-impl Index {
+impl QueueIndex {
     /// Takes the entries in `ranges` for dead-lettering: they become unacknowledged, without a
     /// consumer. They must be ready, except during recovery. Returns the sequences found, in order.
     pub(crate) fn take_for_dead_letter(&mut self, ranges: &[Range]) -> Vec<Sequence> {
-        let mut taken = TakenEntries {
+        let mut taken = RemovedEntries {
             durable: self.durable,
             entries: Vec::new(),
         };
-        self.remove_ranges(ranges, &mut taken);
+        self.remove_sequence_ranges(ranges, &mut taken);
         let mut sequences: Vec<Sequence> = taken.entries.iter().map(LoadedItem::sequence).collect();
         sequences.sort_unstable();
         for loaded in taken.entries {
@@ -65,25 +65,25 @@ impl Index {
     }
 
     /// Returns where the message of a pending dead letter is: in memory, on disk or being read.
-    pub(crate) fn dead_letter_content(&self, sequence: Sequence) -> DeadLetterContent {
+    pub(crate) fn dead_letter_load_state(&self, sequence: Sequence) -> DeadLetterLoadState {
         match self.unsettled.get(sequence) {
-            None => DeadLetterContent::Removed,
+            None => DeadLetterLoadState::Removed,
             Some(loaded) => match &loaded.content {
-                Some(message) => DeadLetterContent::InMemory(Arc::clone(message)),
-                None if loaded.is_loading => DeadLetterContent::Loading,
-                None => DeadLetterContent::OnDisk,
+                Some(message) => DeadLetterLoadState::InMemory(Arc::clone(message)),
+                None if loaded.is_loading => DeadLetterLoadState::Loading,
+                None => DeadLetterLoadState::OnDisk,
             },
         }
     }
 
-    /// Like [`Index::request_reads`], for entries that wait to be dead-lettered or forwarded to
-    /// another queue.
-    pub(crate) fn request_dead_letter_reads(
+    /// Like [`QueueIndex::plan_disk_reads`], for entries that wait to be dead-lettered or forwarded
+    /// to another queue.
+    pub(crate) fn plan_dead_letter_disk_reads(
         &mut self,
         dying: impl Iterator<Item = Sequence>,
-        max: ReadLimits,
+        max: DiskReadLimits,
     ) -> Vec<FetchRequest> {
-        let mut request = ReadBatch::with_limits(max);
+        let mut request = DiskReadBatch::with_limits(max);
         for sequence in dying.take(max.messages) {
             let Some(loaded) = self.unsettled.get_mut(sequence) else {
                 continue;
@@ -92,13 +92,13 @@ impl Index {
                 break;
             }
         }
-        self.record_read_started(&request.wanted);
+        self.record_disk_read_started(&request.wanted);
         request.wanted
     }
 
     /// Attaches a message that was read from disk to its pending dead letter. Returns false if no
     /// entry waits for it.
-    pub(super) fn attach_dead_letter_message(
+    pub(super) fn store_fetched_dead_letter(
         &mut self,
         sequence: Sequence,
         content: Option<Arc<Message>>,
@@ -118,7 +118,7 @@ impl Index {
     /// Drops the message of a pending dead letter from memory, if it can be read again from disk.
     pub(crate) fn evict_dead_letter_message(&mut self, sequence: Sequence) {
         if let Some(loaded) = self.unsettled.get_mut(sequence) {
-            self.content_bytes -= loaded.evict();
+            self.content_bytes -= loaded.evict_message();
         }
     }
 }

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use menzil_model::Sequence;
 use menzil_model::fact::{Range, Returned};
 
-use super::Index;
-use crate::queue::item::{Item, LoadedItem};
+use super::QueueIndex;
+use crate::queue::item::{LoadedItem, QueueItem};
 
 /// Entries that wait for a delayed retry. They still expire on time. Invariant: all fields describe
 /// the same entries.
@@ -44,7 +44,7 @@ impl DelayedRetries {
 
     /// Iterates over the delayed entries from sequence `first` onward, each with the time at which
     /// its retry delay ends.
-    pub(super) fn starting_at(&self, first: Sequence) -> impl Iterator<Item = &(u64, LoadedItem)> {
+    pub(super) fn iter_from(&self, first: Sequence) -> impl Iterator<Item = &(u64, LoadedItem)> {
         self.entries.range(first..).map(|(_, entry)| entry)
     }
 
@@ -57,8 +57,8 @@ impl DelayedRetries {
     }
 }
 
-impl Index {
-    pub(crate) fn unacked_item(&self, sequence: Sequence) -> Option<&Item> {
+impl QueueIndex {
+    pub(crate) fn unacked_item(&self, sequence: Sequence) -> Option<&QueueItem> {
         self.unsettled.get(sequence).map(|loaded| &loaded.item)
     }
 
@@ -72,7 +72,7 @@ impl Index {
             .or_else(|| {
                 let loaded = self.take_ready_entry(sequence)?;
                 self.subtract_from_totals(&loaded);
-                self.refill_head();
+                self.refill_head_buffer();
                 Some(loaded)
             });
         let Some(mut loaded) = found else {
@@ -86,12 +86,12 @@ impl Index {
                 let delayed = self.delayed.get_or_insert_default();
                 delayed.insert(at, loaded);
             }
-            None => self.make_ready(loaded),
+            None => self.make_entry_ready(loaded),
         }
         true
     }
 
-    pub(super) fn make_ready(&mut self, mut loaded: LoadedItem) {
+    pub(super) fn make_entry_ready(&mut self, mut loaded: LoadedItem) {
         loaded.item.redelivered = true;
         loaded.is_loading = false;
         self.add_to_totals(&loaded);
@@ -103,7 +103,7 @@ impl Index {
     pub(crate) fn end_retry_delay(&mut self, sequence: Sequence) {
         let delayed = self.delayed.as_deref_mut();
         if let Some(loaded) = delayed.and_then(|delayed| delayed.remove(sequence)) {
-            self.make_ready(loaded);
+            self.make_entry_ready(loaded);
         }
     }
 
@@ -127,7 +127,7 @@ impl Index {
                 Some((_, sequence)) => {
                     let sequence = *sequence;
                     if let Some(loaded) = delayed.remove(sequence) {
-                        self.make_ready(loaded);
+                        self.make_entry_ready(loaded);
                         each(sequence);
                     }
                 }
@@ -142,7 +142,7 @@ impl Index {
     }
 
     /// Returns when the first delayed entry expires.
-    pub(super) fn next_delayed_expiry(&self) -> Option<u64> {
+    pub(super) fn next_expiry_among_delayed(&self) -> Option<u64> {
         let delayed = self.delayed.as_deref()?;
         delayed.expiries.first().map(|(at, _)| *at)
     }
@@ -170,7 +170,11 @@ impl Index {
         self.delayed.as_deref().map_or(0, DelayedRetries::len)
     }
 
-    pub(super) fn remove_delayed(&mut self, ranges: &[Range], mut gone: impl FnMut(&LoadedItem)) {
+    pub(super) fn remove_delayed_entries(
+        &mut self,
+        ranges: &[Range],
+        mut gone: impl FnMut(&LoadedItem),
+    ) {
         let Some(delayed) = self.delayed.as_deref_mut() else {
             return;
         };

@@ -4,11 +4,11 @@
 
 use menzil_model::Sequence;
 
-use super::Index;
+use super::QueueIndex;
 
 /// A lower bound on when the next ready entry expires. Removing an entry does not update it.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ExpiryBound {
+pub(super) struct EarliestExpiry {
     first: u64,
     /// The latest expiry time of all inserted entries.
     last: u64,
@@ -18,7 +18,7 @@ pub(super) struct ExpiryBound {
 
 const NEVER: u64 = u64::MAX;
 
-impl Default for ExpiryBound {
+impl Default for EarliestExpiry {
     fn default() -> Self {
         Self {
             first: NEVER,
@@ -28,7 +28,7 @@ impl Default for ExpiryBound {
     }
 }
 
-impl ExpiryBound {
+impl EarliestExpiry {
     /// Updates the bound with the expiry time of an inserted entry.
     pub(super) fn record_insert(&mut self, expires_at: Option<u64>) {
         let Some(at) = expires_at else { return };
@@ -40,7 +40,7 @@ impl ExpiryBound {
     /// Records an insertion before other entries, after which queue order may differ from expiry
     /// order.
     #[cold]
-    pub(super) fn record_out_of_order(&mut self, expires_at: Option<u64>) {
+    pub(super) fn record_out_of_order_insert(&mut self, expires_at: Option<u64>) {
         self.in_order &= expires_at.is_none();
     }
 
@@ -63,7 +63,7 @@ struct ExpiryScan {
 impl ExpiryScan {
     /// Examines one entry. Returns false if the scan can stop, provided that entries expire in
     /// order.
-    fn visit(&mut self, sequence: Sequence, expires_at: Option<u64>) -> bool {
+    fn visit_entry(&mut self, sequence: Sequence, expires_at: Option<u64>) -> bool {
         match expires_at {
             Some(at) if at <= self.now && self.due.len() < self.count => {
                 self.due.push(sequence);
@@ -78,19 +78,19 @@ impl ExpiryScan {
     }
 }
 
-impl Index {
+impl QueueIndex {
     /// Returns a lower bound on when the first ready or delayed entry expires.
     pub(crate) fn next_expiry(&self) -> Option<u64> {
         let ready = (self.expiry.first != NEVER).then_some(self.expiry.first);
-        [ready, self.next_delayed_expiry()]
+        [ready, self.next_expiry_among_delayed()]
             .into_iter()
             .flatten()
             .min()
     }
 
     /// Returns up to `count` ready or delayed entries that expire at or before `now`, in no
-    /// particular order. The caller must remove them; [`Index::next_expiry`] is then exact for the
-    /// rest.
+    /// particular order. The caller must remove them; [`QueueIndex::next_expiry`] is then exact for
+    /// the rest.
     pub(crate) fn expired_entries(&mut self, now: u64, count: usize) -> Vec<Sequence> {
         let due = self.expired_delayed_entries(now, count);
         if self.expiry.first > now {
@@ -103,7 +103,7 @@ impl Index {
             next: NEVER,
         };
         for loaded in self.requeued.values() {
-            walk.visit(loaded.sequence(), self.expiry_of(&loaded.item));
+            walk.visit_entry(loaded.sequence(), self.expiry_of(&loaded.item));
         }
         self.scan_for_expired(&mut walk);
         self.expiry.first = walk.next;
@@ -113,7 +113,7 @@ impl Index {
     fn scan_for_expired(&self, walk: &mut ExpiryScan) {
         let in_order = self.expiry.in_order;
         for loaded in &self.head {
-            if !walk.visit(loaded.sequence(), self.expiry_of(&loaded.item)) && in_order {
+            if !walk.visit_entry(loaded.sequence(), self.expiry_of(&loaded.item)) && in_order {
                 return;
             }
         }
@@ -129,12 +129,12 @@ impl Index {
                 continue;
             }
             for item in page.items(self.durable) {
-                walk.visit(item.sequence, self.expiry_of(&item));
+                walk.visit_entry(item.sequence, self.expiry_of(&item));
             }
         }
-        let packed = self.packed_tail_items();
+        let packed = self.decoded_tail_items();
         for item in packed.chain(self.tail.iter().map(|loaded| loaded.item)) {
-            if !walk.visit(item.sequence, self.expiry_of(&item)) && in_order {
+            if !walk.visit_entry(item.sequence, self.expiry_of(&item)) && in_order {
                 return;
             }
         }

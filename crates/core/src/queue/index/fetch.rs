@@ -7,12 +7,12 @@ use std::sync::Arc;
 
 use menzil_model::{Message, Sequence};
 
-use super::Index;
+use super::QueueIndex;
 use crate::api::FetchRequest;
-use crate::queue::item::{Item, LoadedItem};
+use crate::queue::item::{LoadedItem, QueueItem};
 
 /// The load state of an entry's message.
-pub(crate) enum ContentState {
+pub(crate) enum MessageLoadState {
     /// In memory.
     InMemory,
     /// Being read from disk.
@@ -45,7 +45,7 @@ impl ReadAhead {
 
 /// The limits of one read batch.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct ReadLimits {
+pub(crate) struct DiskReadLimits {
     pub(crate) messages: usize,
     pub(crate) bytes: u64,
     /// Entries at or above this sequence are not read.
@@ -53,13 +53,13 @@ pub(crate) struct ReadLimits {
 }
 
 /// A read request under construction.
-pub(super) struct ReadBatch {
+pub(super) struct DiskReadBatch {
     pub(super) wanted: Vec<FetchRequest>,
     room: u64,
 }
 
-impl ReadBatch {
-    pub(super) fn with_limits(max: ReadLimits) -> Self {
+impl DiskReadBatch {
+    pub(super) fn with_limits(max: DiskReadLimits) -> Self {
         Self {
             wanted: Vec::new(),
             room: max.bytes,
@@ -78,26 +78,26 @@ impl ReadBatch {
         }
         self.room = self.room.saturating_sub(bytes);
         loaded.is_loading = true;
-        self.wanted.push(loaded.item.fetch_request());
+        self.wanted.push(loaded.item.disk_read_request());
         true
     }
 }
 
-impl Index {
+impl QueueIndex {
     /// Returns the next entry to deliver and the load state of its message.
     #[inline]
-    pub(crate) fn head_with_load_state(&self) -> Option<(&Item, ContentState)> {
+    pub(crate) fn head_with_load_state(&self) -> Option<(&QueueItem, MessageLoadState)> {
         let loaded = self.next_entry()?;
         let body = match &loaded.content {
-            Some(_) => ContentState::InMemory,
-            None if loaded.is_loading => ContentState::Loading,
-            None => ContentState::OnDisk,
+            Some(_) => MessageLoadState::InMemory,
+            None if loaded.is_loading => MessageLoadState::Loading,
+            None => MessageLoadState::OnDisk,
         };
         Some((&loaded.item, body))
     }
 
     /// Iterates over the next entries to deliver, as long as their messages are in memory.
-    pub(crate) fn next_items_in_memory(&self) -> impl Iterator<Item = &Item> {
+    pub(crate) fn next_items_in_memory(&self) -> impl Iterator<Item = &QueueItem> {
         let mut front = self.head.iter().peekable();
         let mut returned = self.requeued.values().peekable();
         let next = std::iter::from_fn(move || match (front.peek(), returned.peek()) {
@@ -110,7 +110,7 @@ impl Index {
     }
 
     /// Whether a read is in progress.
-    pub(crate) fn is_reading(&self) -> bool {
+    pub(crate) fn is_reading_from_disk(&self) -> bool {
         self.fetching.in_progress > 0
     }
 
@@ -123,7 +123,7 @@ impl Index {
 
     /// Counts a disk read as in progress, for messages that are requested outside the normal
     /// read-ahead.
-    pub(super) fn record_read_started(&mut self, wanted: &[FetchRequest]) {
+    pub(super) fn record_disk_read_started(&mut self, wanted: &[FetchRequest]) {
         self.fetching.in_progress += u32::from(!wanted.is_empty());
     }
 
@@ -132,10 +132,10 @@ impl Index {
     }
 
     /// Returns the next messages that are not in memory, in order, and marks them as requested.
-    pub(crate) fn request_reads(&mut self, max: ReadLimits) -> Vec<FetchRequest> {
+    pub(crate) fn plan_disk_reads(&mut self, max: DiskReadLimits) -> Vec<FetchRequest> {
         let ahead = usize::try_from(self.fetching.undelivered).unwrap_or(usize::MAX);
-        self.unpack_pages_into_head(ahead.saturating_add(max.messages));
-        let mut request = ReadBatch::with_limits(max);
+        self.decode_upcoming_entries(ahead.saturating_add(max.messages));
+        let mut request = DiskReadBatch::with_limits(max);
         request.wanted.reserve(self.head.len().min(max.messages));
         let mut front = self.head.iter_mut().peekable();
         let mut returned = self.requeued.values_mut().peekable();
@@ -167,27 +167,29 @@ impl Index {
 
     /// Decodes index pages and the newest entries until `count` entries are in the list of next
     /// entries (the head). That list stays within two disk read batches plus one page.
-    fn unpack_pages_into_head(&mut self, count: usize) {
-        let most = 2 * self.entries_per_page().max(super::insertion::HEAD_ENTRIES);
+    fn decode_upcoming_entries(&mut self, count: usize) {
+        let most = 2 * self
+            .entries_per_index_page()
+            .max(super::insertion::HEAD_ENTRIES);
         while self.head.len() < count.min(most) {
             let Some(page) = self.pages.pop_front() else {
-                self.unpack_tail_into_head();
+                self.decode_tail_into_head();
                 return;
             };
-            page.append_to(&mut self.head, self.durable);
+            page.append_entries_to(&mut self.head, self.durable);
             if let Some(later) = self.pages.get(super::PAGES_AHEAD) {
-                later.prefetch();
+                later.prefetch_from_disk();
             }
         }
     }
 
     /// Records that a read completed.
-    pub(crate) fn read_completed(&mut self) {
+    pub(crate) fn record_disk_read_completed(&mut self) {
         self.fetching.in_progress = self.fetching.in_progress.saturating_sub(1);
     }
 
     /// Attaches a fetched message to its entry. Returns false if no entry waits for it any more.
-    pub(crate) fn attach_fetched_message(
+    pub(crate) fn store_fetched_message(
         &mut self,
         sequence: Sequence,
         content: Option<Arc<Message>>,
@@ -197,7 +199,7 @@ impl Index {
             None => find_entry_mut(&mut self.head, sequence),
         };
         let Some(loaded) = loaded.filter(|loaded| loaded.is_loading) else {
-            return self.attach_dead_letter_message(sequence, content);
+            return self.store_fetched_dead_letter(sequence, content);
         };
         loaded.is_loading = false;
         if content.is_some() && loaded.content.is_none() {

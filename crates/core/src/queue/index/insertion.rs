@@ -13,9 +13,9 @@ use std::sync::Arc;
 
 use menzil_model::Sequence;
 
-use super::Index;
+use super::QueueIndex;
 use crate::queue::item::LoadedItem;
-use crate::queue::page::{Page, PageForm};
+use crate::queue::page::{IndexPage, IndexPageContent};
 
 /// The most queue entries in index pages that stay decoded for insertions, excluding the most
 /// recently used page.
@@ -37,7 +37,7 @@ pub(super) const HEAD_ENTRIES: usize = 512;
 
 /// An index page that was decoded to insert entries. It may since have been removed or re-encoded.
 #[derive(Clone, Copy, Debug)]
-struct UnpackedPage {
+struct DecodedIndexPage {
     /// The last entry of the index page.
     last: Sequence,
     /// The most recently inserted entry.
@@ -46,51 +46,51 @@ struct UnpackedPage {
 
 /// The index pages that stay decoded for insertions, least recently used first.
 #[derive(Debug, Default)]
-pub(super) struct UnpackedPages(Vec<UnpackedPage>);
+pub(super) struct DecodedIndexPages(Vec<DecodedIndexPage>);
 
-impl UnpackedPages {
-    fn take(&mut self, last: Sequence) -> Option<UnpackedPage> {
+impl DecodedIndexPages {
+    fn take_page_ending_at(&mut self, last: Sequence) -> Option<DecodedIndexPage> {
         let at = self.0.iter().rposition(|spot| spot.last == last)?;
         Some(self.0.remove(at))
     }
 }
 
-impl Index {
+impl QueueIndex {
     #[cold]
     pub(super) fn insert_out_of_order(&mut self, loaded: LoadedItem) {
         let sequence = loaded.sequence();
         let is_in_head = |last: &LoadedItem| last.sequence() >= sequence;
         if self.head.back().is_some_and(is_in_head) {
             insert_sorted(&mut self.head, loaded);
-            self.split_oversized_head();
+            self.split_oversized_head_buffer();
             return;
         }
         let at = self.pages.partition_point(|page| page.last < sequence);
         if at < self.pages.len() {
-            self.insert_into_page(at, loaded);
+            self.insert_into_index_page(at, loaded);
             return;
         }
-        self.unpack_tail();
+        self.decode_tail_entries();
         insert_sorted(&mut self.tail, loaded);
-        if self.tail.len() >= self.entries_per_page() {
-            self.move_tail_to_pages();
+        if self.tail.len() >= self.entries_per_index_page() {
+            self.move_tail_to_index_pages();
         }
     }
 
     /// If too many entries at the front of the queue are decoded, encodes the later ones.
-    fn split_oversized_head(&mut self) {
-        let keep = 2 * self.entries_per_page().max(HEAD_ENTRIES);
+    fn split_oversized_head_buffer(&mut self) {
+        let keep = 2 * self.entries_per_index_page().max(HEAD_ENTRIES);
         if self.head.len() < 2 * keep {
             return;
         }
         while self.head.len() > keep {
-            let at = keep.max(self.head.len() - self.entries_per_page());
+            let at = keep.max(self.head.len() - self.entries_per_index_page());
             let mut entries: Vec<LoadedItem> = self.head.split_off(at).into();
             // Cancel pending disk reads: an entry in an encoded index page cannot hold its message.
             for loaded in &mut entries {
                 loaded.is_loading = false;
             }
-            if let Some(page) = Page::from_entries(entries, &self.page_budget) {
+            if let Some(page) = IndexPage::from_entries(entries, &self.page_budget) {
                 self.pages.push_front(page);
             }
         }
@@ -99,28 +99,28 @@ impl Index {
 
     /// Inserts a queue entry into index page `at`. If the entry precedes that page, and the
     /// previous page is decoded and has room, appends it to the previous page instead.
-    fn insert_into_page(&mut self, at: usize, loaded: LoadedItem) {
-        let (entries_max, sequence) = (2 * self.entries_per_page(), loaded.sequence());
-        let beside_max = (self.entries_per_page() / BUFFER_DIVISOR).max(BUFFER_ENTRIES_MIN);
+    fn insert_into_index_page(&mut self, at: usize, loaded: LoadedItem) {
+        let (entries_max, sequence) = (2 * self.entries_per_index_page(), loaded.sequence());
+        let beside_max = (self.entries_per_index_page() / BUFFER_DIVISOR).max(BUFFER_ENTRIES_MIN);
         let is_behind = (self.pages.get(at)).is_some_and(|page| page.first > sequence);
         let before = at.checked_sub(1).filter(|_| is_behind);
         let has_room = |at: &usize| {
             let page = self.pages.get(*at);
-            page.is_some_and(|page| page.is_unpacked() && page.count < entries_max as u64)
+            page.is_some_and(|page| page.is_decoded() && page.count < entries_max as u64)
         };
         let at = before.filter(has_room).unwrap_or(at);
         let mut opened = self.opened.take().unwrap_or_default();
         let Some(page) = self.pages.get_mut(at) else {
             return;
         };
-        let known = opened.take(page.last);
+        let known = opened.take_page_ending_at(page.last);
         if known.is_none() {
-            if page.count < entries_max as u64 && page.can_buffer_entry(&loaded, beside_max) {
-                page.buffer_entry(&loaded);
+            if page.count < entries_max as u64 && page.can_buffer_insertion(&loaded, beside_max) {
+                page.buffer_insertion(&loaded);
                 self.opened = Some(opened);
                 return;
             }
-            self.repack_oldest_pages(&mut opened.0);
+            self.reencode_least_recent_pages(&mut opened.0);
         }
         let Some(page) = self.pages.get_mut(at) else {
             return;
@@ -128,15 +128,16 @@ impl Index {
         let position = page.insert(loaded, self.durable);
         let mut last = page.last;
         if page.count > entries_max as u64 {
-            let grows_here = known.is_some_and(|spot| page.count_up_to(spot.newest) == position);
+            let grows_here =
+                known.is_some_and(|spot| page.count_entries_up_to(spot.newest) == position);
             let (cut, closes_front) = if grows_here {
-                (position + 1, position + 1 >= self.entries_per_page())
+                (position + 1, position + 1 >= self.entries_per_index_page())
             } else {
-                (self.entries_per_page(), true)
+                (self.entries_per_index_page(), true)
             };
-            last = self.split_page(at, cut, closes_front).unwrap_or(last);
+            last = self.split_index_page(at, cut, closes_front).unwrap_or(last);
         }
-        opened.0.push(UnpackedPage {
+        opened.0.push(DecodedIndexPage {
             last,
             newest: sequence,
         });
@@ -145,19 +146,19 @@ impl Index {
 
     /// Splits an index page after `cut` entries, encodes one part and leaves the other decoded.
     /// Returns the last sequence of the decoded part.
-    fn split_page(&mut self, at: usize, cut: usize, closes_front: bool) -> Option<Sequence> {
+    fn split_index_page(&mut self, at: usize, cut: usize, closes_front: bool) -> Option<Sequence> {
         let page = self.pages.get_mut(at)?;
         let mut front = page.take_entries(self.durable);
         let back = front.split_off(cut);
         let (front, back) = if closes_front {
             (
-                Page::from_entries(front, &self.page_budget)?,
-                Page::new_unpacked(back)?,
+                IndexPage::from_entries(front, &self.page_budget)?,
+                IndexPage::new_decoded(back)?,
             )
         } else {
             (
-                Page::new_unpacked(front)?,
-                Page::from_entries(back, &self.page_budget)?,
+                IndexPage::new_decoded(front)?,
+                IndexPage::from_entries(back, &self.page_budget)?,
             )
         };
         let open = if closes_front { back.last } else { front.last };
@@ -168,9 +169,9 @@ impl Index {
 
     /// Re-encodes the least recently used decoded index pages, until the limits allow decoding
     /// another. Page positions do not change.
-    fn repack_oldest_pages(&mut self, opened: &mut Vec<UnpackedPage>) {
-        let count_of = |spot: &UnpackedPage| {
-            let page = find_unpacked_page(&self.pages, spot.last).and_then(|at| self.pages.get(at));
+    fn reencode_least_recent_pages(&mut self, opened: &mut Vec<DecodedIndexPage>) {
+        let count_of = |spot: &DecodedIndexPage| {
+            let page = find_decoded_page(&self.pages, spot.last).and_then(|at| self.pages.get(at));
             page.map_or(0, |page| page.count)
         };
         let mut entries: u64 = opened.iter().map(count_of).sum();
@@ -181,39 +182,41 @@ impl Index {
         });
         let closing = closing.count();
         for spot in opened.drain(..closing) {
-            if let Some(at) = find_unpacked_page(&self.pages, spot.last) {
-                self.edit_page(at, |_| {});
+            if let Some(at) = find_decoded_page(&self.pages, spot.last) {
+                self.edit_index_page(at, |_| {});
             }
         }
     }
 
     /// Checks the limits on decoded index pages, page sizes and insertion buffers; for tests.
-    pub(super) fn check_pages(&self) {
-        let is_open = |page: &&Page| match &page.form {
-            PageForm::Packed(_) => false,
-            PageForm::Plain(entries) => entries.iter().all(Page::is_packable),
+    pub(super) fn check_index_page_invariants(&self) {
+        let is_open = |page: &&IndexPage| match &page.form {
+            IndexPageContent::Packed(_) => false,
+            IndexPageContent::Plain(entries) => {
+                entries.iter().all(IndexPage::can_be_stored_compactly)
+            }
         };
         let known = self.opened.as_ref().map_or(&[][..], |opened| &opened.0);
         for page in self.pages.iter().filter(is_open) {
             assert!(known.iter().any(|spot| spot.last == page.last));
         }
         assert!(known.len() <= OPEN_PAGES_MAX);
-        let entries_max = 2 * self.entries_per_page() as u64;
+        let entries_max = 2 * self.entries_per_index_page() as u64;
         assert!(self.pages.iter().all(|page| page.count <= entries_max));
-        let beside_max = (self.entries_per_page() / BUFFER_DIVISOR).max(BUFFER_ENTRIES_MIN);
+        let beside_max = (self.entries_per_index_page() / BUFFER_DIVISOR).max(BUFFER_ENTRIES_MIN);
         for page in &self.pages {
-            if let PageForm::Packed(page) = &page.form {
-                assert!(page.buffered_entry_count() <= beside_max);
+            if let IndexPageContent::Packed(page) = &page.form {
+                assert!(page.buffered_insertion_count() <= beside_max);
             }
         }
     }
 }
 
 /// Returns the position of the decoded index page whose last entry is `last`.
-fn find_unpacked_page(pages: &VecDeque<Page>, last: Sequence) -> Option<usize> {
+fn find_decoded_page(pages: &VecDeque<IndexPage>, last: Sequence) -> Option<usize> {
     let at = pages.partition_point(|page| page.last < last);
     let page = pages.get(at).filter(|page| page.last == last)?;
-    page.is_unpacked().then_some(at)
+    page.is_decoded().then_some(at)
 }
 
 fn insert_sorted(list: &mut VecDeque<LoadedItem>, loaded: LoadedItem) {
@@ -222,38 +225,38 @@ fn insert_sorted(list: &mut VecDeque<LoadedItem>, loaded: LoadedItem) {
     list.insert(at, loaded);
 }
 
-impl Page {
-    fn is_unpacked(&self) -> bool {
-        matches!(self.form, PageForm::Plain(_))
+impl IndexPage {
+    fn is_decoded(&self) -> bool {
+        matches!(self.form, IndexPageContent::Plain(_))
     }
 
     /// Returns the number of entries in a decoded index page up to and including `sequence`.
-    fn count_up_to(&self, sequence: Sequence) -> usize {
+    fn count_entries_up_to(&self, sequence: Sequence) -> usize {
         match &self.form {
-            PageForm::Packed(_) => 0,
-            PageForm::Plain(entries) => {
+            IndexPageContent::Packed(_) => 0,
+            IndexPageContent::Plain(entries) => {
                 entries.partition_point(|loaded| loaded.sequence() <= sequence)
             }
         }
     }
 
     /// Whether the index page is encoded and can buffer the entry without being decoded.
-    fn can_buffer_entry(&self, loaded: &LoadedItem, most: usize) -> bool {
+    fn can_buffer_insertion(&self, loaded: &LoadedItem, most: usize) -> bool {
         match &self.form {
-            PageForm::Packed(page) => {
-                page.buffered_entry_count() < most
+            IndexPageContent::Packed(page) => {
+                page.buffered_insertion_count() < most
                     && !page.has_delivery_history()
-                    && Self::is_packable(loaded)
+                    && Self::can_be_stored_compactly(loaded)
             }
-            PageForm::Plain(_) => false,
+            IndexPageContent::Plain(_) => false,
         }
     }
 
     /// Buffers an inserted entry, so that the index page need not be decoded.
-    fn buffer_entry(&mut self, loaded: &LoadedItem) {
+    fn buffer_insertion(&mut self, loaded: &LoadedItem) {
         self.add_to_totals(loaded);
-        if let PageForm::Packed(page) = &mut self.form {
-            page.add(&loaded.item.to_stored_entry());
+        if let IndexPageContent::Packed(page) = &mut self.form {
+            page.buffer_insertion(&loaded.item.to_stored_entry());
         }
     }
 
@@ -272,8 +275,8 @@ impl Page {
     /// Decodes the index page into a list and inserts an entry. Returns the entry's position in it.
     fn insert(&mut self, loaded: LoadedItem, durable: bool) -> usize {
         self.add_to_totals(&loaded);
-        self.unpack_in_place(durable);
-        let PageForm::Plain(entries) = &mut self.form else {
+        self.decode_in_place(durable);
+        let IndexPageContent::Plain(entries) = &mut self.form else {
             return 0;
         };
         let entries = Arc::make_mut(entries);
@@ -283,10 +286,10 @@ impl Page {
         position
     }
 
-    fn unpack_in_place(&mut self, durable: bool) {
-        if matches!(self.form, PageForm::Packed(_)) {
+    fn decode_in_place(&mut self, durable: bool) {
+        if matches!(self.form, IndexPageContent::Packed(_)) {
             let entries = self.take_entries(durable);
-            self.form = PageForm::Plain(Arc::new(entries));
+            self.form = IndexPageContent::Plain(Arc::new(entries));
         }
     }
 }

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use menzil_model::Message;
 
-use super::Index;
-use crate::queue::item::{Item, LoadedItem};
-use crate::queue::page::Page;
+use super::QueueIndex;
+use crate::queue::item::{LoadedItem, QueueItem};
+use crate::queue::page::IndexPage;
 
-impl Index {
+impl QueueIndex {
     /// Returns the memory used by messages that exist only in memory and could be paged out.
     #[inline]
     pub(crate) fn pageable_bytes(&self) -> u64 {
@@ -18,32 +18,36 @@ impl Index {
     /// Inserts an entry that is too far back in the queue to keep its message in memory, and pages
     /// the message out to disk. If there is no disk space, the message stays in memory.
     #[cold]
-    pub(super) fn insert_and_page_out(&mut self, item: Item, content: Option<Arc<Message>>) {
+    pub(super) fn insert_and_page_out(&mut self, item: QueueItem, content: Option<Arc<Message>>) {
         let mut loaded = LoadedItem::new(item, content);
-        loaded.page_out(&self.page_budget);
+        loaded.page_out_message(&self.page_budget);
         self.insert_entry(loaded.item, loaded.content);
     }
 
     /// Pages out all messages, except the last one delivered, which is probably still being sent,
     /// and with `keeps_next` the next one to be delivered. False if disk space ran out.
-    pub(crate) fn page_out(&mut self, keeps_next: bool) -> bool {
+    pub(crate) fn page_out_messages(&mut self, keeps_next: bool) -> bool {
         if self.pageable_bytes() == 0 {
             return true;
         }
-        if !self.page_budget.can_page_out() {
+        if !self.page_budget.can_page_out_messages() {
             return false;
         }
         let next = self.head().copied().filter(|_| keeps_next);
         let last = self.unsettled.last().map(|loaded| loaded.item);
         let kept = [next, last];
-        let kept_bytes: u64 = kept.iter().flatten().map(Item::memory_only_bytes).sum();
+        let kept_bytes: u64 = kept
+            .iter()
+            .flatten()
+            .map(QueueItem::memory_only_bytes)
+            .sum();
         let kept = kept.map(|item| item.map(|item| item.sequence));
         let page_budget = Arc::clone(&self.page_budget);
         let page_out = |loaded: &mut LoadedItem| {
             if kept.contains(&Some(loaded.sequence())) {
                 0
             } else {
-                loaded.page_out(&page_budget)
+                loaded.page_out_message(&page_budget)
             }
         };
         let front = self.requeued.values_mut().chain(&mut self.head);
@@ -52,7 +56,7 @@ impl Index {
             if page.transient_bytes > 0 {
                 let mut entries = page.take_entries(self.durable);
                 self.transient_bytes -= entries.iter_mut().map(page_out).sum::<u64>();
-                if let Some(sealed) = Page::from_entries(entries, &page_budget) {
+                if let Some(sealed) = IndexPage::from_entries(entries, &page_budget) {
                     *page = sealed;
                 }
             }
@@ -61,7 +65,7 @@ impl Index {
         // The oldest unacknowledged messages were paged out earlier, so the loop can usually end
         // early.
         let delayed = self.delayed.iter_mut().flat_map(|all| all.iter_mut());
-        for loaded in self.unsettled.newest_first().chain(delayed) {
+        for loaded in self.unsettled.iter_newest_first().chain(delayed) {
             if self.transient_bytes == kept_bytes {
                 break;
             }

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use menzil_model::fact::Range;
 use menzil_model::{Message, Sequence};
 
-use super::fetch::{ContentState, ReadBatch, ReadLimits, find_entry_mut};
-use super::{Index, LoadedItem};
+use super::fetch::{DiskReadBatch, DiskReadLimits, MessageLoadState, find_entry_mut};
+use super::{LoadedItem, QueueIndex};
 use crate::api::FetchRequest;
-use crate::queue::item::Item;
+use crate::queue::item::QueueItem;
 
 /// The most index pages at the front of a queue that are decoded to reach an entry.
 const HEAD_PAGES_MAX: usize = 8;
@@ -20,7 +20,7 @@ const HEAD_PAGES_MAX: usize = 8;
 /// are encoded again.
 const UNPACKED_MAX: usize = 4096;
 
-impl Index {
+impl QueueIndex {
     /// Returns the first ready entry in the range. An entry in an encoded index page is taken out
     /// of it, so that it can be accessed directly.
     pub(crate) fn first_ready_in_range(
@@ -30,13 +30,13 @@ impl Index {
         if first > last {
             return None;
         }
-        self.extend_head_to(first);
+        self.decode_entries_up_to(first);
         let at = self
             .head
             .partition_point(|loaded| loaded.sequence() < first);
         let in_head = self.head.get(at).map(LoadedItem::sequence);
         if in_head.is_none() && !self.requeued.contains_key(&first) {
-            self.unpack_range(first, last);
+            self.decode_entries_in_range(first, last);
         }
         let returned = self.requeued.range(first..).next();
         let found = in_head.into_iter().chain(returned.map(|(at, _)| *at));
@@ -45,10 +45,10 @@ impl Index {
 
     /// Moves the entries in `first..=last` from the first index page that has any into the
     /// `requeued` map, unless that map already has an earlier entry of the range.
-    fn unpack_range(&mut self, first: Sequence, last: Sequence) {
+    fn decode_entries_in_range(&mut self, first: Sequence, last: Sequence) {
         let at = self.pages.partition_point(|page| page.last < first);
-        if at == self.pages.len() && self.last_ordered_sequence() >= Some(first) {
-            self.move_tail_to_pages();
+        if at == self.pages.len() && self.last_ready_sequence() >= Some(first) {
+            self.move_tail_to_index_pages();
         }
         let known = self.requeued.range(first..=last).next();
         let limit = known.map_or(last, |(at, _)| *at);
@@ -56,7 +56,7 @@ impl Index {
             return;
         }
         let mut taken = Vec::new();
-        self.edit_page(at, |entries| {
+        self.edit_index_page(at, |entries| {
             let inside = |loaded: &mut LoadedItem| (first..=last).contains(&loaded.sequence());
             taken.extend(entries.extract_if(.., inside));
         });
@@ -65,14 +65,18 @@ impl Index {
     }
 
     /// Puts entries that were taken out for random access back into index pages, if there are many.
-    pub(crate) fn repack_excess_entries(&mut self) {
-        if self.requeued.len() > UNPACKED_MAX.max(4 * self.entries_per_page()) {
-            self.pack_requeued();
+    pub(crate) fn reencode_excess_entries(&mut self) {
+        if self.requeued.len() > UNPACKED_MAX.max(4 * self.entries_per_index_page()) {
+            self.compact_requeued_entries();
         }
     }
 
     /// Returns the first ready entries in these sequence ranges, in order.
-    pub(crate) fn ready_in_ranges(&mut self, ranges: &[Range], most: usize) -> Vec<Sequence> {
+    pub(crate) fn ready_entries_in_ranges(
+        &mut self,
+        ranges: &[Range],
+        most: usize,
+    ) -> Vec<Sequence> {
         let mut run = Vec::new();
         for mut range in ranges.iter().copied() {
             while run.len() < most
@@ -89,33 +93,33 @@ impl Index {
     pub(crate) fn ready_entry_with_message(
         &mut self,
         sequence: Sequence,
-    ) -> Option<(Item, Option<&Message>, ContentState)> {
+    ) -> Option<(QueueItem, Option<&Message>, MessageLoadState)> {
         let loaded = self.ready_entry_mut(sequence)?;
         let body = match (&loaded.content, loaded.is_loading) {
-            (Some(_), _) => ContentState::InMemory,
-            (None, true) => ContentState::Loading,
-            (None, false) => ContentState::OnDisk,
+            (Some(_), _) => MessageLoadState::InMemory,
+            (None, true) => MessageLoadState::Loading,
+            (None, false) => MessageLoadState::OnDisk,
         };
         Some((loaded.item, loaded.content.as_deref(), body))
     }
 
-    /// Marks any ready entry as unacknowledged and returns it, like [`Index::take_head`].
+    /// Marks any ready entry as unacknowledged and returns it, like [`QueueIndex::take_head`].
     pub(crate) fn take_for_delivery(
         &mut self,
         sequence: Sequence,
-    ) -> Option<(Item, Option<Arc<Message>>)> {
-        self.extend_head_to(sequence);
+    ) -> Option<(QueueItem, Option<Arc<Message>>)> {
+        self.decode_entries_up_to(sequence);
         let loaded = self.take_ready_entry(sequence)?;
         Some(self.mark_unacked(loaded))
     }
 
     /// Returns the disk reads for the messages of the given entries, and marks them as requested.
-    pub(crate) fn request_reads_for(
+    pub(crate) fn plan_disk_reads_for(
         &mut self,
         sequences: &[Sequence],
-        max: ReadLimits,
+        max: DiskReadLimits,
     ) -> Vec<FetchRequest> {
-        let mut request = ReadBatch::with_limits(max);
+        let mut request = DiskReadBatch::with_limits(max);
         for sequence in sequences.iter().take(max.messages) {
             let Some(loaded) = self.ready_entry_mut(*sequence) else {
                 continue;
@@ -124,7 +128,7 @@ impl Index {
                 break;
             }
         }
-        self.record_read_started(&request.wanted);
+        self.record_disk_read_started(&request.wanted);
         request.wanted
     }
 
@@ -133,7 +137,7 @@ impl Index {
         let Some(loaded) = self.ready_entry_mut(sequence) else {
             return;
         };
-        let stripped = loaded.evict();
+        let stripped = loaded.evict_message();
         self.content_bytes -= stripped;
     }
 
@@ -147,21 +151,21 @@ impl Index {
     }
 
     /// Decodes the queue's first entries, up to `sequence` or the limit on decoded entries.
-    fn extend_head_to(&mut self, sequence: Sequence) {
+    fn decode_entries_up_to(&mut self, sequence: Sequence) {
         while (self.head.back()).is_none_or(|last| last.sequence() < sequence)
-            && self.head.len() < HEAD_PAGES_MAX * self.entries_per_page()
-            && self.extend_head_by_one_page()
+            && self.head.len() < HEAD_PAGES_MAX * self.entries_per_index_page()
+            && self.decode_next_index_page()
         {}
     }
 
     /// Decodes the next block of entries into the list of next entries. False if none follow.
-    fn extend_head_by_one_page(&mut self) -> bool {
+    fn decode_next_index_page(&mut self) -> bool {
         if let Some(page) = self.pages.pop_front() {
-            page.append_to(&mut self.head, self.durable);
+            page.append_entries_to(&mut self.head, self.durable);
             return true;
         }
-        let has_more = self.tail_len() > 0;
-        self.unpack_tail_into_head();
+        let has_more = self.tail_entry_count() > 0;
+        self.decode_tail_into_head();
         self.head.append(&mut self.tail);
         has_more
     }

@@ -5,30 +5,30 @@ use std::collections::VecDeque;
 use menzil_model::Sequence;
 use menzil_model::fact::Range;
 
-use super::Index;
+use super::QueueIndex;
 use crate::memory::MessagePool;
-use crate::queue::ReferencesToRelease;
-use crate::queue::item::{Item, LoadedItem};
-use crate::queue::page::Page;
+use crate::queue::JournalReferencesToRelease;
+use crate::queue::item::{LoadedItem, QueueItem};
+use crate::queue::page::IndexPage;
 
 /// Receives the entries that are removed from a queue.
-pub(crate) trait RemovalSink {
+pub(crate) trait RemovedEntryVisitor {
     /// Called for a removed entry.
-    fn entry(&mut self, item: &Item);
+    fn on_entry_removed(&mut self, item: &QueueItem);
     /// Called for a removed entry that was ready or delayed.
-    fn loaded_entry(&mut self, loaded: &LoadedItem) {
-        self.entry(&loaded.item);
+    fn on_loaded_entry_removed(&mut self, loaded: &LoadedItem) {
+        self.on_entry_removed(&loaded.item);
     }
     /// Called for a whole index page of removed entries.
-    fn page(&mut self, page: Page);
+    fn on_index_page_removed(&mut self, page: IndexPage);
 }
 
 /// A cursor over ascending ranges, for lookups with ascending sequences.
-struct RangeCursor<'a> {
+struct SequenceRangeCursor<'a> {
     rest: &'a [Range],
 }
 
-impl RangeCursor<'_> {
+impl SequenceRangeCursor<'_> {
     /// The first range that does not end before `sequence`.
     fn seek(&mut self, sequence: Sequence) -> Option<Range> {
         while let Some((range, rest)) = self.rest.split_first() {
@@ -46,13 +46,13 @@ impl RangeCursor<'_> {
     }
 }
 
-impl Index {
+impl QueueIndex {
     /// Removes an entry in any state. Usually it is the oldest or newest unacknowledged entry.
-    pub(crate) fn remove(&mut self, sequence: Sequence, gone: &mut impl RemovalSink) {
+    pub(crate) fn remove(&mut self, sequence: Sequence, gone: &mut impl RemovedEntryVisitor) {
         if let Some(loaded) = self.unsettled.remove(sequence) {
             self.content_bytes -= loaded.evictable_bytes();
             self.transient_bytes -= loaded.item.memory_only_bytes();
-            gone.entry(&loaded.item);
+            gone.on_entry_removed(&loaded.item);
             if self.is_idle() {
                 self.release_buffers();
             }
@@ -62,15 +62,15 @@ impl Index {
             self.subtract_from_totals(&loaded);
             self.content_bytes -= loaded.evictable_bytes();
             self.transient_bytes -= loaded.item.memory_only_bytes();
-            self.refill_head();
-            gone.loaded_entry(&loaded);
+            self.refill_head_buffer();
+            gone.on_loaded_entry_removed(&loaded);
             return;
         }
         let one = Range {
             first: sequence,
             last: sequence,
         };
-        self.remove_delayed(&[one], |loaded| gone.loaded_entry(loaded));
+        self.remove_delayed_entries(&[one], |loaded| gone.on_loaded_entry_removed(loaded));
     }
 
     /// Removes an unacknowledged entry. Returns whether it was durable, or `None` if it was not
@@ -79,10 +79,10 @@ impl Index {
     pub(crate) fn settle(
         &mut self,
         sequence: Sequence,
-        releases: &mut ReferencesToRelease,
+        releases: &mut JournalReferencesToRelease,
         pool: &mut MessagePool,
     ) -> Option<bool> {
-        let durable = self.unsettled.remove_with(sequence, |loaded| {
+        let durable = self.unsettled.inspect_and_remove(sequence, |loaded| {
             self.content_bytes -= loaded.evictable_bytes();
             self.transient_bytes -= loaded.item.memory_only_bytes();
             releases.add_removed_entry(&loaded.item);
@@ -108,14 +108,14 @@ impl Index {
         }
         let at = self.pages.partition_point(|page| page.last < sequence);
         let Some(page) = self.pages.get(at) else {
-            self.unpack_tail();
+            self.decode_tail_entries();
             return remove_from_sorted_list(&mut self.tail, sequence);
         };
         if page.first > sequence {
             return None;
         }
         let mut taken = None;
-        self.edit_page(at, |entries| {
+        self.edit_index_page(at, |entries| {
             if let Ok(position) = entries.binary_search_by_key(&sequence, LoadedItem::sequence) {
                 taken = Some(entries.remove(position));
             }
@@ -125,7 +125,11 @@ impl Index {
 
     /// Removes every entry in the ascending ranges. Index pages that are entirely within a range
     /// are removed without decoding.
-    pub(crate) fn remove_ranges(&mut self, ranges: &[Range], gone: &mut impl RemovalSink) {
+    pub(crate) fn remove_sequence_ranges(
+        &mut self,
+        ranges: &[Range],
+        gone: &mut impl RemovedEntryVisitor,
+    ) {
         if let [Range { first, last }] = ranges
             && first == last
         {
@@ -133,51 +137,51 @@ impl Index {
             return;
         }
         if !self.requeued.is_empty() {
-            self.remove_requeued(ranges, gone);
+            self.remove_requeued_entries(ranges, gone);
         }
-        self.remove_delayed(ranges, |loaded| gone.loaded_entry(loaded));
-        let mut left = RemovedTotals::default();
+        self.remove_delayed_entries(ranges, |loaded| gone.on_loaded_entry_removed(loaded));
+        let mut left = RemovedEntryTotals::default();
         if self.unsettled.len() > 0 {
             self.unsettled.remove_ranges(ranges, |loaded| {
                 self.content_bytes -= loaded.evictable_bytes();
                 self.transient_bytes -= loaded.item.memory_only_bytes();
-                gone.entry(&loaded.item);
+                gone.on_entry_removed(&loaded.item);
             });
         }
         remove_entries_in_ranges(&mut self.head, ranges, &mut left, gone);
-        self.prepare_tail_for_removal(ranges);
-        self.remove_from_pages(ranges, &mut left, gone);
+        self.prepare_tail_for_range_removal(ranges);
+        self.remove_from_index_pages(ranges, &mut left, gone);
         remove_entries_in_ranges(&mut self.tail, ranges, &mut left, gone);
-        self.subtract_removed(&left);
-        self.refill_head();
+        self.subtract_removed_totals(&left);
+        self.refill_head_buffer();
     }
 
-    pub(crate) fn clear(&mut self, gone: &mut impl RemovalSink) {
+    pub(crate) fn clear(&mut self, gone: &mut impl RemovedEntryVisitor) {
         let all = Range {
             first: Sequence(0),
             last: Sequence(u64::MAX),
         };
-        self.remove_ranges(&[all], gone);
+        self.remove_sequence_ranges(&[all], gone);
     }
 
     /// Prepares the queue's newest encoded entries for a removal: makes them an index page if the
     /// ranges cover all of them, or decodes them if the ranges may cover a part.
-    fn prepare_tail_for_removal(&mut self, ranges: &[Range]) {
+    fn prepare_tail_for_range_removal(&mut self, ranges: &[Range]) {
         let first = self.packed_tail.entries().next();
         let (Some(first), Some(last)) = (first, self.packed_tail.last()) else {
             return;
         };
-        let Some(range) = (RangeCursor { rest: ranges }).seek(first.sequence) else {
+        let Some(range) = (SequenceRangeCursor { rest: ranges }).seek(first.sequence) else {
             return;
         };
         if range.first <= first.sequence && last <= range.last {
-            self.move_tail_to_pages();
+            self.move_tail_to_index_pages();
         } else if range.first <= last {
-            self.unpack_tail();
+            self.decode_tail_entries();
         }
     }
 
-    fn subtract_removed(&mut self, left: &RemovedTotals) {
+    fn subtract_removed_totals(&mut self, left: &RemovedEntryTotals) {
         self.ready_count -= left.count;
         self.ready_bytes -= left.body_bytes;
         self.ready_total_bytes -= left.total_bytes;
@@ -185,28 +189,28 @@ impl Index {
         self.transient_bytes -= left.transient_bytes;
     }
 
-    fn remove_requeued(&mut self, ranges: &[Range], gone: &mut impl RemovalSink) {
-        let mut left = RemovedTotals::default();
+    fn remove_requeued_entries(&mut self, ranges: &[Range], gone: &mut impl RemovedEntryVisitor) {
+        let mut left = RemovedEntryTotals::default();
         for range in ranges {
             let inside = self.requeued.range(range.first..=range.last);
             let inside: Vec<Sequence> = inside.map(|(sequence, _)| *sequence).collect();
             for sequence in inside {
                 if let Some(loaded) = self.requeued.remove(&sequence) {
                     left.add(&loaded);
-                    gone.loaded_entry(&loaded);
+                    gone.on_loaded_entry_removed(&loaded);
                 }
             }
         }
-        self.subtract_removed(&left);
+        self.subtract_removed_totals(&left);
     }
 
-    fn remove_from_pages(
+    fn remove_from_index_pages(
         &mut self,
         ranges: &[Range],
-        left: &mut RemovedTotals,
-        gone: &mut impl RemovalSink,
+        left: &mut RemovedEntryTotals,
+        gone: &mut impl RemovedEntryVisitor,
     ) {
-        let mut cursor = RangeCursor { rest: ranges };
+        let mut cursor = SequenceRangeCursor { rest: ranges };
         let mut at = 0;
         while let Some((first, last)) = self.pages.get(at).map(|page| (page.first, page.last)) {
             let Some(range) = cursor.seek(first) else {
@@ -217,17 +221,17 @@ impl Index {
             } else if range.first <= first && last <= range.last {
                 let end = self.pages.partition_point(|page| page.last <= range.last);
                 for page in self.pages.drain(at..end) {
-                    left.add_page(&page);
-                    gone.page(page);
+                    left.add_index_page(&page);
+                    gone.on_index_page_removed(page);
                 }
             } else {
                 let pages = self.pages.len();
-                self.edit_page(at, |entries| {
+                self.edit_index_page(at, |entries| {
                     entries.retain(|loaded| {
                         let is_removed = cursor.covers(loaded.sequence());
                         if is_removed {
                             left.add(loaded);
-                            gone.loaded_entry(loaded);
+                            gone.on_loaded_entry_removed(loaded);
                         }
                         !is_removed
                     });
@@ -245,7 +249,7 @@ impl Index {
         let plain = self.head.iter_mut().chain(&mut self.tail);
         let stripped: u64 = plain
             .chain(self.requeued.values_mut())
-            .map(LoadedItem::evict)
+            .map(LoadedItem::evict_message)
             .sum();
         self.content_bytes -= stripped;
         self.fetching.record_eviction();
@@ -254,12 +258,12 @@ impl Index {
                 continue;
             }
             let mut entries = page.clone().into_entries(self.durable);
-            let stripped: u64 = entries.iter_mut().map(LoadedItem::evict).sum();
+            let stripped: u64 = entries.iter_mut().map(LoadedItem::evict_message).sum();
             if stripped == 0 {
                 continue;
             }
             self.content_bytes -= stripped;
-            if let Some(sealed) = Page::from_entries(entries, &self.page_budget) {
+            if let Some(sealed) = IndexPage::from_entries(entries, &self.page_budget) {
                 *page = sealed;
             }
         }
@@ -268,7 +272,7 @@ impl Index {
 
 /// The totals of the removed ready entries.
 #[derive(Default)]
-struct RemovedTotals {
+struct RemovedEntryTotals {
     count: u64,
     body_bytes: u64,
     total_bytes: u64,
@@ -276,7 +280,7 @@ struct RemovedTotals {
     transient_bytes: u64,
 }
 
-impl RemovedTotals {
+impl RemovedEntryTotals {
     fn add(&mut self, loaded: &LoadedItem) {
         self.count += 1;
         self.body_bytes += loaded.item.extent.body_bytes;
@@ -285,7 +289,7 @@ impl RemovedTotals {
         self.transient_bytes += loaded.item.memory_only_bytes();
     }
 
-    fn add_page(&mut self, page: &Page) {
+    fn add_index_page(&mut self, page: &IndexPage) {
         self.count += page.count;
         self.body_bytes += page.body_bytes;
         self.total_bytes += page.total_bytes;
@@ -307,13 +311,13 @@ fn remove_from_sorted_list(
 fn remove_entries_in_ranges(
     list: &mut VecDeque<LoadedItem>,
     ranges: &[Range],
-    left: &mut RemovedTotals,
-    gone: &mut impl RemovalSink,
+    left: &mut RemovedEntryTotals,
+    gone: &mut impl RemovedEntryVisitor,
 ) {
     let (Some(first), Some(last)) = (list.front(), list.back()) else {
         return;
     };
-    let mut cursor = RangeCursor { rest: ranges };
+    let mut cursor = SequenceRangeCursor { rest: ranges };
     if cursor
         .seek(first.sequence())
         .is_none_or(|range| range.first > last.sequence())
@@ -324,7 +328,7 @@ fn remove_entries_in_ranges(
         let is_removed = cursor.covers(loaded.sequence());
         if is_removed {
             left.add(loaded);
-            gone.loaded_entry(loaded);
+            gone.on_loaded_entry_removed(loaded);
         }
         !is_removed
     });

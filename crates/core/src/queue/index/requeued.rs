@@ -6,33 +6,33 @@
 
 use menzil_model::Sequence;
 
-use super::Index;
+use super::QueueIndex;
 use crate::queue::item::LoadedItem;
-use crate::queue::page::Page;
+use crate::queue::page::IndexPage;
 
 /// The maximum number of requeued entries that are merged into an index page at once.
 const MERGED_AT_ONCE: usize = 8192;
 
-impl Index {
+impl QueueIndex {
     /// Merges the requeued entries back into the index pages if there are enough to fill one.
     #[inline]
-    pub(crate) fn pack_requeued(&mut self) {
-        if self.requeued.len() >= self.entries_per_page() {
-            self.merge_requeued();
+    pub(crate) fn compact_requeued_entries(&mut self) {
+        if self.requeued.len() >= self.entries_per_index_page() {
+            self.merge_requeued_into_index();
         }
     }
 
     #[cold]
-    fn merge_requeued(&mut self) {
+    fn merge_requeued_into_index(&mut self) {
         let returned = std::mem::take(&mut self.requeued);
         let first = returned.first_key_value().map(|(first, _)| *first);
         if first < self.head.back().map(LoadedItem::sequence) {
             let head = std::mem::take(&mut self.head);
-            self.insert_pages(0, head.into());
+            self.insert_as_index_pages(0, head.into());
         }
         let last = returned.last_key_value().map(|(last, _)| *last);
         if last > self.pages.back().map(|page| page.last) {
-            self.move_tail_to_pages();
+            self.move_tail_to_index_pages();
         }
         let mut returned = returned.into_values().peekable();
         while let Some(first) = returned.peek().map(LoadedItem::sequence) {
@@ -43,29 +43,29 @@ impl Index {
             let mut entries: Vec<LoadedItem> =
                 std::iter::from_fn(next).take(MERGED_AT_ONCE).collect();
             let expires_at = entries.iter().find_map(|loaded| loaded.item.expires_at);
-            self.expiry.record_out_of_order(expires_at);
+            self.expiry.record_out_of_order_insert(expires_at);
             if let Some(page) = page {
                 entries.extend(page.into_entries(self.durable));
                 entries.sort_by_key(LoadedItem::sequence);
             }
-            self.insert_pages(at, entries);
+            self.insert_as_index_pages(at, entries);
         }
         self.unsettled.shrink();
-        self.refill_head();
+        self.refill_head_buffer();
     }
 
     /// Inserts sorted queue entries as index pages of equal size before the page `at`.
-    fn insert_pages(&mut self, at: usize, mut entries: Vec<LoadedItem>) {
+    fn insert_as_index_pages(&mut self, at: usize, mut entries: Vec<LoadedItem>) {
         // Cancel pending disk reads: an entry in an encoded index page cannot hold its message.
         for loaded in &mut entries {
             loaded.is_loading = false;
         }
-        let pages = (entries.len() / self.entries_per_page()).max(1);
+        let pages = (entries.len() / self.entries_per_index_page()).max(1);
         let size = entries.len().div_ceil(pages);
         self.pages.rotate_left(at);
         while !entries.is_empty() {
             let page = entries.split_off(entries.len().saturating_sub(size));
-            if let Some(page) = Page::from_entries(page, &self.page_budget) {
+            if let Some(page) = IndexPage::from_entries(page, &self.page_budget) {
                 self.pages.push_front(page);
             }
         }

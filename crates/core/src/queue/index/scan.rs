@@ -6,25 +6,25 @@ use std::sync::Arc;
 
 use menzil_model::{Message, Sequence};
 
-use super::Index;
-use crate::queue::item::{Item, LoadedItem};
+use super::QueueIndex;
+use crate::queue::item::{LoadedItem, QueueItem};
 
 /// An entry, and its message if that is in memory.
 #[derive(Clone, Debug)]
 pub(crate) struct ScannedEntry {
-    pub(crate) item: Item,
+    pub(crate) item: QueueItem,
     pub(crate) content: Option<Arc<Message>>,
 }
 
 impl ScannedEntry {
-    fn from_loaded(loaded: &LoadedItem) -> Self {
+    fn from_loaded_item(loaded: &LoadedItem) -> Self {
         Self {
             item: loaded.item,
             content: loaded.content.clone(),
         }
     }
 
-    fn without_message(item: Item) -> Self {
+    fn without_message(item: QueueItem) -> Self {
         Self {
             item,
             content: None,
@@ -32,9 +32,9 @@ impl ScannedEntry {
     }
 }
 
-impl Index {
+impl QueueIndex {
     /// Returns at most `count` entries from sequence `first` onward, in order.
-    pub(crate) fn scan_from(&self, first: Sequence, count: usize) -> Vec<ScannedEntry> {
+    pub(crate) fn scan_entries_from(&self, first: Sequence, count: usize) -> Vec<ScannedEntry> {
         let mut seen = Vec::new();
         let in_head = self
             .head
@@ -43,7 +43,7 @@ impl Index {
             self.head
                 .range(in_head..)
                 .take(count)
-                .map(ScannedEntry::from_loaded),
+                .map(ScannedEntry::from_loaded_item),
         );
         let first_page = self.pages.partition_point(|page| page.last < first);
         for page in self.pages.range(first_page..) {
@@ -58,15 +58,15 @@ impl Index {
                     .iter()
                     .skip(from)
                     .take(left)
-                    .map(ScannedEntry::from_loaded),
+                    .map(ScannedEntry::from_loaded_item),
             );
         }
         let left = count - seen.len();
-        if self.last_ordered_sequence().is_none_or(|last| last < first) {
+        if self.last_ready_sequence().is_none_or(|last| last < first) {
             return seen;
         }
-        let packed = self.packed_tail_items().map(ScannedEntry::without_message);
-        let tail = packed.chain(self.tail.iter().map(ScannedEntry::from_loaded));
+        let packed = self.decoded_tail_items().map(ScannedEntry::without_message);
+        let tail = packed.chain(self.tail.iter().map(ScannedEntry::from_loaded_item));
         let behind = tail.filter(|entry| entry.item.sequence >= first);
         seen.extend(behind.take(left));
         seen
@@ -87,27 +87,30 @@ impl Index {
     }
 
     /// Returns the last `count` entries before sequence `below`, in order.
-    pub(crate) fn scan_before(&self, below: Sequence, count: usize) -> Vec<ScannedEntry> {
+    pub(crate) fn scan_entries_before(&self, below: Sequence, count: usize) -> Vec<ScannedEntry> {
         let mut seen = VecDeque::new();
-        let packed = self.packed_tail_items().map(ScannedEntry::without_message);
-        let tail = packed.chain(self.tail.iter().map(ScannedEntry::from_loaded));
-        prepend_entries_below(&mut seen, tail.collect(), below, count);
+        let packed = self.decoded_tail_items().map(ScannedEntry::without_message);
+        let tail = packed.chain(self.tail.iter().map(ScannedEntry::from_loaded_item));
+        prepend_entries_before(&mut seen, tail.collect(), below, count);
         let pages = self.pages.partition_point(|page| page.first < below);
         for page in self.pages.range(..pages).rev() {
             if seen.len() >= count {
                 break;
             }
             let entries = page.clone().into_entries(self.durable);
-            prepend_entries_below(
+            prepend_entries_before(
                 &mut seen,
-                entries.iter().map(ScannedEntry::from_loaded).collect(),
+                entries.iter().map(ScannedEntry::from_loaded_item).collect(),
                 below,
                 count,
             );
         }
-        prepend_entries_below(
+        prepend_entries_before(
             &mut seen,
-            self.head.iter().map(ScannedEntry::from_loaded).collect(),
+            self.head
+                .iter()
+                .map(ScannedEntry::from_loaded_item)
+                .collect(),
             below,
             count,
         );
@@ -115,7 +118,7 @@ impl Index {
     }
 }
 
-fn prepend_entries_below(
+fn prepend_entries_before(
     seen: &mut VecDeque<ScannedEntry>,
     entries: Vec<ScannedEntry>,
     below: Sequence,

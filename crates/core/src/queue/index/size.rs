@@ -1,10 +1,10 @@
 //! Queue size statistics for operators. Each takes constant time.
 
-use super::Index;
+use super::QueueIndex;
 use crate::queue::item::LoadedItem;
-use crate::queue::page::{Page, PageForm};
+use crate::queue::page::{IndexPage, IndexPageContent};
 
-impl Index {
+impl QueueIndex {
     /// Bytes of the bodies of all entries that are not ready.
     pub(crate) fn unsettled_bytes(&self) -> u64 {
         let delayed = self.delayed.as_deref();
@@ -15,28 +15,30 @@ impl Index {
     pub(crate) fn memory_bytes(&self) -> u64 {
         let listed = self.head.capacity() + self.tail.capacity() + self.requeued.len();
         let entries = listed as u64 + self.unsettled_count() + self.delayed_count();
-        let lists = self.pages.capacity() * size_of::<Page>() + self.packed_tail.capacity();
-        let index = entries * size_of::<LoadedItem>() as u64 + lists as u64 + self.page_bytes();
+        let lists = self.pages.capacity() * size_of::<IndexPage>() + self.packed_tail.capacity();
+        let index = entries * size_of::<LoadedItem>() as u64
+            + lists as u64
+            + self.index_page_memory_bytes();
         index + self.content_bytes + self.transient_bytes
     }
 
     /// Estimates the memory of encoded index pages from a sample. Decoded pages count as 0 here,
     /// because their entries are included in the memory of their messages.
-    fn page_bytes(&self) -> u64 {
+    fn index_page_memory_bytes(&self) -> u64 {
         let step = self.pages.len().div_ceil(PAGES_SAMPLED).max(1);
         let some = self.pages.iter().step_by(step);
         let count = some.len().max(1) as u64;
         let bytes = some.map(|page| match &page.form {
-            PageForm::Packed(page) => page.bytes_in_memory(),
-            PageForm::Plain(_) => 0,
+            IndexPageContent::Packed(page) => page.bytes_in_memory(),
+            IndexPageContent::Plain(_) => 0,
         });
         bytes.sum::<u64>() * self.pages.len() as u64 / count
     }
 
     /// Checks the cached byte totals against the entries; for tests.
-    pub(super) fn check_sizes(&self) {
+    pub(super) fn check_byte_totals(&self) {
         let (mut bodies, mut transient) = (0, 0);
-        for item in self.items() {
+        for item in self.all_items() {
             bodies += item.extent.body_bytes;
             transient += item.memory_only_bytes();
         }

@@ -5,9 +5,9 @@
 
 use menzil_model::Sequence;
 
-use super::{DeliveredBeforeCrash, Index};
-use crate::queue::item::{Item, LoadedItem};
-use crate::queue::page::Page;
+use super::{DeliveredBeforeCrash, QueueIndex};
+use crate::queue::item::{LoadedItem, QueueItem};
+use crate::queue::page::IndexPage;
 
 /// The state of an entry in a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub(crate) struct EntriesSnapshot {
     /// The entries that are not in the encoded `pages`, each with the end of its retry delay, if it
     /// has one.
     entries: Vec<(LoadedItem, Option<u64>)>,
-    pages: Vec<Page>,
+    pages: Vec<IndexPage>,
     /// The number of entries from `first` to the end of the queue, plus those before `first` in the
     /// snapshot's first index page.
     remaining: u64,
@@ -59,7 +59,7 @@ impl EntriesSnapshot {
     }
 }
 
-impl Index {
+impl QueueIndex {
     /// Returns a snapshot of up to `count` entries in the given state, starting at sequence
     /// `first`. It reads nothing from disk.
     pub(crate) fn snapshot_entries(
@@ -80,12 +80,12 @@ impl Index {
         match state {
             EntryState::Ready => self.snapshot_ready_entries(&mut slice),
             EntryState::Unacknowledged => {
-                let (slots, late) = self.unsettled.starting_at(first);
+                let (slots, late) = self.unsettled.iter_from(first);
                 slice.add(slots.map(|loaded| (loaded.clone(), None)));
                 slice.add(late.map(|loaded| (loaded.clone(), None)));
             }
             EntryState::Retrying => {
-                let all = self.delayed.iter().flat_map(|all| all.starting_at(first));
+                let all = self.delayed.iter().flat_map(|all| all.iter_from(first));
                 slice.add(all.map(|(at, loaded)| (loaded.clone(), Some(*at))));
             }
         }
@@ -102,9 +102,9 @@ impl Index {
             before += at;
             slice.add(list.range(at..).map(|loaded| (loaded.clone(), None)));
         }
-        let is_before = |item: &Item| item.sequence < first;
-        before += self.packed_tail_items().take_while(is_before).count();
-        let packed = self.packed_tail_items().skip_while(is_before);
+        let is_before = |item: &QueueItem| item.sequence < first;
+        before += self.decoded_tail_items().take_while(is_before).count();
+        let packed = self.decoded_tail_items().skip_while(is_before);
         slice.add(packed.map(|item| (LoadedItem::new(item, None), None)));
 
         let at = self.pages.partition_point(|page| page.last < first);
@@ -122,7 +122,7 @@ impl Index {
     }
 
     /// Finds a ready entry at any position.
-    pub(crate) fn find_ready(&self, sequence: Sequence) -> Option<Item> {
+    pub(crate) fn find_ready_entry(&self, sequence: Sequence) -> Option<QueueItem> {
         let returned = self.requeued.get(&sequence).map(|loaded| loaded.item);
         let before = Sequence(sequence.0.saturating_sub(1));
         let found = returned.or_else(|| self.ready_items_after(before).next());

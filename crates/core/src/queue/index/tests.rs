@@ -10,12 +10,12 @@ use menzil_model::fact::{Chunks, Extent, Origin};
 use proptest::prelude::*;
 
 #[derive(Default)]
-struct Model {
-    entries: BTreeMap<u64, (Item, bool)>,
+struct ReferenceModel {
+    entries: BTreeMap<u64, (QueueItem, bool)>,
 }
 
-impl Model {
-    fn ready(&self) -> Vec<u64> {
+impl ReferenceModel {
+    fn ready_sequences(&self) -> Vec<u64> {
         self.entries
             .iter()
             .filter(|(_, (_, unacked))| !unacked)
@@ -29,19 +29,19 @@ struct RemovedSequences {
     sequences: Vec<u64>,
 }
 
-impl RemovalSink for RemovedSequences {
-    fn entry(&mut self, item: &Item) {
+impl RemovedEntryVisitor for RemovedSequences {
+    fn on_entry_removed(&mut self, item: &QueueItem) {
         self.sequences.push(item.sequence.0);
     }
 
-    fn page(&mut self, page: Page) {
+    fn on_index_page_removed(&mut self, page: IndexPage) {
         let items = page.items(true);
         self.sequences.extend(items.map(|item| item.sequence.0));
     }
 }
 
 #[derive(Clone, Debug)]
-enum Step {
+enum IndexOperation {
     Insert {
         skip: u64,
         expires_at: Option<u64>,
@@ -64,7 +64,7 @@ enum Step {
     Reload,
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn operation_strategy() -> impl Strategy<Value = IndexOperation> {
     let expires_at = prop_oneof![2 => Just(None), 1 => (0..50_u64).prop_map(Some)];
     let between = expires_at.clone();
     let size = prop_oneof![3 => Just(100_u64), 1 => 0..1000_u64];
@@ -72,26 +72,26 @@ fn step() -> impl Strategy<Value = Step> {
     let ranges = prop::collection::vec((0..12_u64, 0..20_u64), 1..4);
     prop_oneof![
         10 => insert.prop_map(|(skip, expires_at, stored, size)| {
-            Step::Insert { skip, expires_at, stored, size }
+            IndexOperation::Insert { skip, expires_at, stored, size }
         }),
-        1 => (0..90_u64, between).prop_map(|(at, expires_at)| Step::InsertBetween(at, expires_at)),
+        1 => (0..90_u64, between).prop_map(|(at, expires_at)| IndexOperation::InsertBetween(at, expires_at)),
         1 => (0..200_u64, 1..20_u64, 1..50_u64)
-            .prop_map(|(first, count, apart)| Step::InsertMany(first, count, apart)),
-        4 => Just(Step::TakeHead),
-        2 => (0..90_u64).prop_map(Step::Requeue),
-        1 => (1..4_u64).prop_map(Step::RequeueMany),
-        1 => (1..30_usize).prop_map(Step::TakeMany),
-        2 => (0..90_u64).prop_map(Step::Remove),
-        1 => ranges.prop_map(Step::RemoveRanges),
-        1 => (0..50_u64, 1..20_usize).prop_map(|(now, count)| Step::Expire(now, count)),
-        1 => Just(Step::Strip),
-        2 => (1..9_usize, any::<bool>()).prop_map(|(count, works)| Step::Fetch(count, works)),
-        1 => Just(Step::Reload),
+            .prop_map(|(first, count, apart)| IndexOperation::InsertMany(first, count, apart)),
+        4 => Just(IndexOperation::TakeHead),
+        2 => (0..90_u64).prop_map(IndexOperation::Requeue),
+        1 => (1..4_u64).prop_map(IndexOperation::RequeueMany),
+        1 => (1..30_usize).prop_map(IndexOperation::TakeMany),
+        2 => (0..90_u64).prop_map(IndexOperation::Remove),
+        1 => ranges.prop_map(IndexOperation::RemoveRanges),
+        1 => (0..50_u64, 1..20_usize).prop_map(|(now, count)| IndexOperation::Expire(now, count)),
+        1 => Just(IndexOperation::Strip),
+        2 => (1..9_usize, any::<bool>()).prop_map(|(count, works)| IndexOperation::Fetch(count, works)),
+        1 => Just(IndexOperation::Reload),
     ]
 }
 
-fn item(sequence: u64, size: u64, expires_at: Option<u64>, stored: bool) -> Item {
-    Item {
+fn test_item(sequence: u64, size: u64, expires_at: Option<u64>, stored: bool) -> QueueItem {
+    QueueItem {
         sequence: Sequence(sequence),
         origin: Origin {
             index: if stored { sequence + 7 } else { 0 },
@@ -111,13 +111,13 @@ fn item(sequence: u64, size: u64, expires_at: Option<u64>, stored: bool) -> Item
     }
 }
 
-fn message() -> Arc<Message> {
+fn empty_message() -> Arc<Message> {
     let name = Name::empty();
     Arc::new(Message::new(&name, &name, &[], Vec::new(), 0))
 }
 
 /// Builds ascending, disjoint ranges from gaps and lengths.
-fn ranges_of(steps: &[(u64, u64)]) -> Vec<Range> {
+fn ranges_from_gaps(steps: &[(u64, u64)]) -> Vec<Range> {
     let mut next = 0;
     let range = |(gap, length): &(u64, u64)| {
         let first = next + gap + 1;
@@ -131,59 +131,59 @@ fn ranges_of(steps: &[(u64, u64)]) -> Vec<Range> {
 }
 
 fn check_steps_against_model(
-    steps: Vec<Step>,
+    steps: Vec<IndexOperation>,
     page: usize,
     reach: u64,
     budget_bytes: u64,
 ) -> Result<(), TestCaseError> {
     let scratch = MemoryScratch::shared();
-    let page_budget = PageBudget::new(Some(scratch.clone()), budget_bytes);
-    let mut index = Index::new(page, true, Arc::clone(&page_budget));
-    let mut model = Model::default();
+    let page_budget = IndexMemoryBudget::new(Some(scratch.clone()), budget_bytes);
+    let mut index = QueueIndex::new(page, true, Arc::clone(&page_budget));
+    let mut model = ReferenceModel::default();
     let mut next = 1;
     for step in steps {
         match step {
-            Step::Insert {
+            IndexOperation::Insert {
                 skip,
                 expires_at,
                 stored,
                 size,
             } => {
                 next += skip;
-                let item = item(next, size, expires_at, stored);
-                index.insert(item, Some(message()), reach);
+                let item = test_item(next, size, expires_at, stored);
+                index.insert(item, Some(empty_message()), reach);
                 model.entries.insert(next, (item, false));
                 next += 1;
             }
-            Step::InsertBetween(sequence, expires_at) => {
+            IndexOperation::InsertBetween(sequence, expires_at) => {
                 if let Entry::Vacant(vacant) = model.entries.entry(sequence) {
-                    let item = item(sequence, 5, expires_at, true);
-                    index.insert(item, Some(message()), reach);
+                    let item = test_item(sequence, 5, expires_at, true);
+                    index.insert(item, Some(empty_message()), reach);
                     vacant.insert((item, false));
                     next = next.max(sequence + 1);
                 }
             }
-            Step::InsertMany(first, count, apart) => {
+            IndexOperation::InsertMany(first, count, apart) => {
                 for at in 0..count {
                     // 67 does not divide the range, so each step gives a different sequence.
                     let sequence = first + (at * apart * 67) % (count * apart);
                     if let Entry::Vacant(vacant) = model.entries.entry(sequence) {
-                        let item = item(sequence, 5, None, true);
+                        let item = test_item(sequence, 5, None, true);
                         index.insert(item, None, reach);
                         vacant.insert((item, false));
                         next = next.max(sequence + 1);
                     }
                 }
             }
-            Step::TakeHead => {
-                let head = model.ready().first().copied();
+            IndexOperation::TakeHead => {
+                let head = model.ready_sequences().first().copied();
                 let taken = index.take_head().map(|(item, _)| item.sequence.0);
                 prop_assert_eq!(taken, head);
                 if let Some(entry) = head.and_then(|head| model.entries.get_mut(&head)) {
                     entry.1 = true;
                 }
             }
-            Step::Requeue(sequence) => {
+            IndexOperation::Requeue(sequence) => {
                 let sent = model.entries.get_mut(&sequence).filter(|(_, sent)| *sent);
                 prop_assert_eq!(index.requeue(Sequence(sequence)), sent.is_some());
                 if let Some((item, sent)) = sent {
@@ -191,18 +191,18 @@ fn check_steps_against_model(
                     item.redelivered = true;
                 }
             }
-            Step::RequeueMany(every) => requeue_many(&mut index, &mut model, every),
-            Step::TakeMany(count) => take_many(&mut index, &mut model, count),
-            Step::Remove(sequence) => {
+            IndexOperation::RequeueMany(every) => requeue_many(&mut index, &mut model, every),
+            IndexOperation::TakeMany(count) => deliver_many(&mut index, &mut model, count),
+            IndexOperation::Remove(sequence) => {
                 let mut removed = RemovedSequences::default();
                 index.remove(Sequence(sequence), &mut removed);
                 let expected = model.entries.remove(&sequence).map(|_| sequence);
                 prop_assert_eq!(removed.sequences, Vec::from_iter(expected));
             }
-            Step::RemoveRanges(steps) => {
-                let ranges = ranges_of(&steps);
+            IndexOperation::RemoveRanges(steps) => {
+                let ranges = ranges_from_gaps(&steps);
                 let mut removed = RemovedSequences::default();
-                index.remove_ranges(&ranges, &mut removed);
+                index.remove_sequence_ranges(&ranges, &mut removed);
                 removed.sequences.sort_unstable();
                 let inside = |sequence: &u64| {
                     let covers = |r: &Range| (r.first.0..=r.last.0).contains(sequence);
@@ -212,13 +212,17 @@ fn check_steps_against_model(
                 model.entries.retain(|sequence, _| !inside(sequence));
                 prop_assert_eq!(removed.sequences, expected);
             }
-            Step::Expire(now, count) => expire(&mut index, &mut model, now, count)?,
-            Step::Strip => {
+            IndexOperation::Expire(now, count) => {
+                expire_and_compare(&mut index, &mut model, now, count)?
+            }
+            IndexOperation::Strip => {
                 index.evict_all_messages();
                 prop_assert_eq!(index.evictable_bytes(), 0);
             }
-            Step::Fetch(messages, works) => fetch(&mut index, messages, works)?,
-            Step::Reload => {
+            IndexOperation::Fetch(messages, works) => {
+                simulate_disk_read(&mut index, messages, works)?
+            }
+            IndexOperation::Reload => {
                 index = reload_from_checkpoint(&index)?;
                 model.entries.retain(|_, (item, _)| item.durable);
                 for (item, unacked) in model.entries.values_mut() {
@@ -228,22 +232,22 @@ fn check_steps_against_model(
         }
         index.check_invariants();
         let ready: Vec<u64> = index.ready_items().map(|item| item.sequence.0).collect();
-        prop_assert_eq!(&ready, &model.ready());
+        prop_assert_eq!(&ready, &model.ready_sequences());
         prop_assert_eq!(index.len(), model.entries.len() as u64);
         prop_assert_eq!(index.head().map(|i| i.sequence.0), ready.first().copied());
-        let mut items: Vec<Item> = index.items().collect();
+        let mut items: Vec<QueueItem> = index.all_items().collect();
         items.sort_unstable_by_key(|item| item.sequence);
-        let expected: Vec<Item> = model.entries.values().map(|(item, _)| *item).collect();
+        let expected: Vec<QueueItem> = model.entries.values().map(|(item, _)| *item).collect();
         prop_assert_eq!(items, expected);
         check_ready_ranges(&index, &model)?;
-        prop_assert_eq!(scratch.pages() > 0, page_budget.bytes_in_scratch() > 0);
+        prop_assert_eq!(scratch.pages() > 0, page_budget.bytes_on_disk() > 0);
     }
     drop(index);
     prop_assert_eq!((scratch.pages(), page_budget.bytes_in_memory()), (0, 0));
     Ok(())
 }
 
-fn take_many(index: &mut Index, model: &mut Model, count: usize) {
+fn deliver_many(index: &mut QueueIndex, model: &mut ReferenceModel, count: usize) {
     let ready = model.entries.values_mut().filter(|(_, unacked)| !unacked);
     for (item, unacked) in ready.take(count) {
         assert_eq!(index.take_head().map(|(item, _)| item), Some(*item));
@@ -251,20 +255,20 @@ fn take_many(index: &mut Index, model: &mut Model, count: usize) {
     }
 }
 
-fn requeue_many(index: &mut Index, model: &mut Model, every: u64) {
+fn requeue_many(index: &mut QueueIndex, model: &mut ReferenceModel, every: u64) {
     for (sequence, (item, unacked)) in &mut model.entries {
         if *unacked && sequence % every == 0 {
             assert!(index.requeue(item.sequence));
             (item.redelivered, *unacked) = (true, false);
         }
     }
-    index.pack_requeued();
-    assert!(index.requeued.len() < index.entries_per_page());
+    index.compact_requeued_entries();
+    assert!(index.requeued.len() < index.entries_per_index_page());
 }
 
-fn expire(
-    index: &mut Index,
-    model: &mut Model,
+fn expire_and_compare(
+    index: &mut QueueIndex,
+    model: &mut ReferenceModel,
     now: u64,
     count: usize,
 ) -> Result<(), TestCaseError> {
@@ -294,13 +298,17 @@ fn expire(
     Ok(())
 }
 
-fn fetch(index: &mut Index, messages: usize, works: bool) -> Result<(), TestCaseError> {
-    let max = ReadLimits {
+fn simulate_disk_read(
+    index: &mut QueueIndex,
+    messages: usize,
+    works: bool,
+) -> Result<(), TestCaseError> {
+    let max = DiskReadLimits {
         messages,
         bytes: 500,
         below: Sequence(u64::MAX),
     };
-    let wanted = index.request_reads(max);
+    let wanted = index.plan_disk_reads(max);
     prop_assert!(wanted.len() <= messages);
     prop_assert!(wanted.is_sorted_by(|a, b| a.sequence < b.sequence));
     if wanted.is_empty() {
@@ -308,49 +316,49 @@ fn fetch(index: &mut Index, messages: usize, works: bool) -> Result<(), TestCase
     }
     index.check_invariants();
     for wanted in &wanted {
-        prop_assert!(index.attach_fetched_message(wanted.sequence, works.then(message)));
-        prop_assert!(!index.attach_fetched_message(wanted.sequence, Some(message())));
+        prop_assert!(index.store_fetched_message(wanted.sequence, works.then(empty_message)));
+        prop_assert!(!index.store_fetched_message(wanted.sequence, Some(empty_message())));
     }
-    index.read_completed();
+    index.record_disk_read_completed();
     if works {
         prop_assert!(matches!(
             index.head_with_load_state(),
-            Some((_, ContentState::InMemory))
+            Some((_, MessageLoadState::InMemory))
         ));
     }
     Ok(())
 }
 
 /// Writes the index as a checkpoint would and loads it again.
-fn reload_from_checkpoint(index: &Index) -> Result<Index, TestCaseError> {
+fn reload_from_checkpoint(index: &QueueIndex) -> Result<QueueIndex, TestCaseError> {
     let (pages, plain, packed_tail) = index.snapshot_for_checkpoint();
-    let mut again = Index::new(
-        index.entries_per_page(),
+    let mut again = QueueIndex::new(
+        index.entries_per_index_page(),
         true,
         Arc::clone(&index.page_budget),
     );
     let mut load = |packed: Option<Packed>| {
         if let Some(packed) = packed {
             let (read, summary) = Packed::read(packed.as_bytes()).unwrap();
-            again.load_checkpoint_page(read, summary);
+            again.load_entries_from_checkpoint(read, summary);
         }
     };
     let first = pages.first().map(|form| match form {
-        PageForm::Packed(page) => page.to_packed().unwrap().summary().first,
-        PageForm::Plain(entries) => entries[0].sequence(),
+        IndexPageContent::Packed(page) => page.encode_all_entries().unwrap().summary().first,
+        IndexPageContent::Plain(entries) => entries[0].sequence(),
     });
-    let (before, after): (Vec<Item>, Vec<Item>) = plain
+    let (before, after): (Vec<QueueItem>, Vec<QueueItem>) = plain
         .iter()
         .partition(|item| first.is_none_or(|first| item.sequence < first));
-    for plain in before.chunks(index.entries_per_page()) {
+    for plain in before.chunks(index.entries_per_index_page()) {
         load(Packed::pack(
             plain.iter().map(|item| item.to_stored_entry()),
         ));
     }
     for form in pages {
         load(match form {
-            PageForm::Packed(page) => page.to_packed(),
-            PageForm::Plain(entries) => {
+            IndexPageContent::Packed(page) => page.encode_all_entries(),
+            IndexPageContent::Plain(entries) => {
                 let durable = entries.iter().filter(|loaded| loaded.item.durable);
                 let stored: Vec<_> = durable
                     .map(|loaded| loaded.item.to_stored_entry())
@@ -359,15 +367,15 @@ fn reload_from_checkpoint(index: &Index) -> Result<Index, TestCaseError> {
             }
         });
     }
-    for plain in after.chunks(index.entries_per_page()) {
+    for plain in after.chunks(index.entries_per_index_page()) {
         load(Packed::pack(
             plain.iter().map(|item| item.to_stored_entry()),
         ));
     }
     load(packed_tail.pack());
-    let needs = |index: &Index| {
+    let needs = |index: &QueueIndex| {
         let mut needs = Vec::new();
-        index.for_each_referenced_record(&mut |first, count| needs.extend(first..first + count));
+        index.for_each_journal_reference(&mut |first, count| needs.extend(first..first + count));
         needs.sort_unstable();
         needs
     };
@@ -376,8 +384,8 @@ fn reload_from_checkpoint(index: &Index) -> Result<Index, TestCaseError> {
 }
 
 /// Checks that a purge covers every ready entry and no unacknowledged one.
-fn check_ready_ranges(index: &Index, model: &Model) -> Result<(), TestCaseError> {
-    let ranges = index.ready_ranges();
+fn check_ready_ranges(index: &QueueIndex, model: &ReferenceModel) -> Result<(), TestCaseError> {
+    let ranges = index.ready_sequence_ranges();
     prop_assert!(ranges.iter().all(|range| range.first <= range.last));
     for (sequence, (_, unacked)) in &model.entries {
         let covers = |range: &Range| (range.first.0..=range.last.0).contains(sequence);
@@ -391,7 +399,7 @@ proptest! {
 
     #[test]
     fn behaves_as_a_sorted_list(
-        steps in prop::collection::vec(step(), 0..200),
+        steps in prop::collection::vec(operation_strategy(), 0..200),
         page in prop::sample::select(&[1, 2, 4, 64][..]),
         reach in prop::sample::select(&[0, 3000, u64::MAX][..]),
         budget_bytes in prop::sample::select(&[0, 60, u64::MAX][..]),
@@ -404,13 +412,13 @@ proptest! {
 #[test]
 fn entries_inserted_out_of_order_are_packed() {
     let count = 30_000_u64;
-    let page_budget = PageBudget::new(None, u64::MAX);
-    let mut index = Index::new(64, true, Arc::clone(&page_budget));
+    let page_budget = IndexMemoryBudget::new(None, u64::MAX);
+    let mut index = QueueIndex::new(64, true, Arc::clone(&page_budget));
     // Multiplying by an odd factor permutes the 32-bit numbers.
     let positions = (0..count).map(|at| at.wrapping_mul(0x9e37_79b1) & 0xffff_ffff);
     let mut model: Vec<u64> = positions.clone().map(|at| at << 10).collect();
     for (at, position) in positions.enumerate() {
-        let mut item = item(position << 10, 100, None, true);
+        let mut item = test_item(position << 10, 100, None, true);
         item.origin.index = at as u64 + 1;
         index.insert(item, None, 0);
     }
@@ -430,25 +438,25 @@ fn entries_inserted_out_of_order_are_packed() {
 /// The main cost of inserting in the middle of a queue is decoding and re-encoding an index page.
 #[test]
 fn first_insertions_into_a_page_do_not_unpack_it() {
-    let mut index = Index::new(64, true, PageBudget::new(None, u64::MAX));
+    let mut index = QueueIndex::new(64, true, IndexMemoryBudget::new(None, u64::MAX));
     for at in 0..6400 {
-        index.insert(item(100 * at, 100, None, true), None, 0);
+        index.insert(test_item(100 * at, 100, None, true), None, 0);
     }
-    let is_open = |page: &&Page| matches!(page.form, PageForm::Plain(_));
+    let is_open = |page: &&IndexPage| matches!(page.form, IndexPageContent::Plain(_));
     for beside in 1..=8 {
         let positions = (1..90).map(|page| 6400 * page + 1000 - 100 * beside + 50);
         for position in positions {
-            index.insert(item(position, 100, None, true), None, 0);
+            index.insert(test_item(position, 100, None, true), None, 0);
         }
         index.check_invariants();
         assert_eq!(index.pages.iter().filter(is_open).count(), 0);
     }
-    index.insert(item(6400 * 50 + 1, 100, None, true), None, 0);
+    index.insert(test_item(6400 * 50 + 1, 100, None, true), None, 0);
     index.check_invariants();
     assert_eq!(index.pages.iter().filter(is_open).count(), 1);
-    assert!(index.has_ready(Sequence(6400 * 50 + 250)));
+    assert!(index.has_ready_entry(Sequence(6400 * 50 + 250)));
     assert_eq!(
-        index.scan_from(Sequence(6400 * 40 + 201), 1)[0]
+        index.scan_entries_from(Sequence(6400 * 40 + 201), 1)[0]
             .item
             .sequence
             .0,
@@ -459,10 +467,10 @@ fn first_insertions_into_a_page_do_not_unpack_it() {
 /// Simulates a priority queue: entries are inserted at the end of each of a few priorities.
 #[test]
 fn insertions_at_a_few_positions_leave_full_pages() {
-    let mut index = Index::new(64, true, PageBudget::new(None, u64::MAX));
+    let mut index = QueueIndex::new(64, true, IndexMemoryBudget::new(None, u64::MAX));
     for at in 0..30_000 {
         let class = (at * 7 + at / 3) % 5;
-        index.insert(item((class << 40) + at, 100, None, true), None, 0);
+        index.insert(test_item((class << 40) + at, 100, None, true), None, 0);
     }
     index.check_invariants();
     let entries = index.len() - index.head.len() as u64;
@@ -472,9 +480,13 @@ fn insertions_at_a_few_positions_leave_full_pages() {
 
 #[test]
 fn an_idle_queue_frees_its_memory() {
-    let mut index = Index::new(256, true, PageBudget::new(None, 0));
+    let mut index = QueueIndex::new(256, true, IndexMemoryBudget::new(None, 0));
     for sequence in 1..5000 {
-        index.insert(item(sequence, 1, None, true), Some(message()), u64::MAX);
+        index.insert(
+            test_item(sequence, 1, None, true),
+            Some(empty_message()),
+            u64::MAX,
+        );
     }
     while let Some((item, _)) = index.take_head() {
         index.remove(item.sequence, &mut RemovedSequences::default());

@@ -68,7 +68,7 @@ pub(super) fn parse_queue_arguments(
 ) -> Result<RequestedSettings, Refusal> {
     let arguments = ArgumentParser::new(Object::Queue(queue.clone()), table);
     arguments.check_dead_letter_exchange()?;
-    let kind = arguments.queue_type()?;
+    let kind = arguments.read_queue_type()?;
     let mut requested = RequestedSettings {
         is_quorum: kind == "quorum",
         is_stream: kind == "stream",
@@ -87,17 +87,17 @@ impl ArgumentParser<'_> {
     /// RabbitMQ checks this argument first, and has a separate error for it.
     fn check_dead_letter_exchange(&self) -> Result<(), Refusal> {
         let argument = "x-dead-letter-exchange";
-        match self.find(argument) {
+        match self.find_argument(argument) {
             None | Some(Value::LongString(_)) => Ok(()),
             Some(other) => Err(Refusal::InvalidType {
-                object: self.object(),
+                object: self.declared_object(),
                 argument: Name::from(argument),
                 kind: other.type_name(),
             }),
         }
     }
 
-    fn queue_type(&self) -> Result<&'static str, Refusal> {
+    fn read_queue_type(&self) -> Result<&'static str, Refusal> {
         let argument = "x-queue-type";
         match self.read_string(argument)? {
             None | Some(b"" | b"undefined" | b"classic") => Ok("classic"),
@@ -116,7 +116,7 @@ impl ArgumentParser<'_> {
         requested.expires = self.read_milliseconds("x-expires", 1)?;
         requested.message_ttl = self.read_milliseconds("x-message-ttl", 0)?;
         requested.dead_letter_exchange = self.read_name("x-dead-letter-exchange")?;
-        requested.dead_letter_routing_key = self.dead_letter_routing_key(requested)?;
+        requested.dead_letter_routing_key = self.read_dead_letter_routing_key(requested)?;
         requested.at_least_once = self.read_one_of(
             "x-dead-letter-strategy",
             RequestedSettings::parse_dead_letter_strategy,
@@ -136,7 +136,7 @@ impl ArgumentParser<'_> {
         requested.overflow =
             self.read_one_of("x-overflow", Overflow::from_name, "invalid_overflow")?;
         if !requested.is_quorum {
-            self.check_version()?;
+            self.check_queue_version()?;
         }
         requested.single_active_consumer = self.read_flag("x-single-active-consumer")?;
         requested.consumer_timeout = self.read_unsigned("x-consumer-timeout", 0)?;
@@ -167,7 +167,7 @@ impl ArgumentParser<'_> {
             "value_too_large",
         )?;
         let filter_size = |value: Value<'_>| integer_in_range(value, 16, 255);
-        self.read_extension(
+        self.read_extension_argument(
             "x-stream-filter-size-bytes",
             filter_size,
             "an integer from 16 to 255",
@@ -176,7 +176,7 @@ impl ArgumentParser<'_> {
         Ok(())
     }
 
-    fn dead_letter_routing_key(
+    fn read_dead_letter_routing_key(
         &self,
         requested: &RequestedSettings,
     ) -> Result<Option<Name>, Refusal> {
@@ -188,7 +188,7 @@ impl ArgumentParser<'_> {
         Ok(routing_key)
     }
 
-    fn check_version(&self) -> Result<(), Refusal> {
+    fn check_queue_version(&self) -> Result<(), Refusal> {
         let argument = "x-queue-version";
         match self.read_unsigned(argument, 0)? {
             None | Some(2) => Ok(()),
@@ -215,7 +215,7 @@ impl ArgumentParser<'_> {
         match names.find(|name| is_foreign(name)) {
             None => Ok(()),
             Some(name) => Err(Refusal::ArgumentOfOtherType {
-                object: self.object(),
+                object: self.declared_object(),
                 argument: Name::cut(name),
                 kind,
             }),
@@ -224,13 +224,16 @@ impl ArgumentParser<'_> {
 
     /// Reads the arguments that RabbitMQ does not validate or does not know.
     fn read_extension_arguments(&self, requested: &mut RequestedSettings) -> Result<(), Refusal> {
-        requested.is_lazy = matches!(self.find("x-queue-mode"), Some(Value::LongString(b"lazy")));
-        requested.delivery_limit = self.read_extension(
+        requested.is_lazy = matches!(
+            self.find_argument("x-queue-mode"),
+            Some(Value::LongString(b"lazy"))
+        );
+        requested.delivery_limit = self.read_extension_argument(
             "x-delivery-limit",
             |value| i64::try_from(value.as_integer()?).ok(),
             "an integer (negative for no limit)",
         )?;
-        requested.retry_kind = self.read_extension(
+        requested.retry_kind = self.read_extension_argument(
             "x-delayed-retry-type",
             |value| {
                 if let Value::LongString(text) = value {
@@ -250,15 +253,15 @@ impl ArgumentParser<'_> {
             let reason = format!("must be at least x-delayed-retry-min ({min}), got {most}");
             return Err(self.invalid_argument_error(max, reason));
         }
-        requested.deduplication = self.deduplication()?;
+        requested.deduplication = self.read_deduplication_settings()?;
         requested.group_header = self.read_extension_header_name("x-group-header")?;
         Ok(())
     }
 
-    fn deduplication(&self) -> Result<Option<Box<Deduplication>>, Refusal> {
-        let is_wanted = self.read_extension_flag("x-deduplication")?;
+    fn read_deduplication_settings(&self) -> Result<Option<Box<Deduplication>>, Refusal> {
+        let is_wanted = self.read_boolean_extension("x-deduplication")?;
         let header = self.read_extension_header_name("x-deduplication-header")?;
-        let size = self.read_extension(
+        let size = self.read_extension_argument(
             "x-deduplication-size",
             |value| integer_in_range(value, 1, DEDUPLICATION_SIZE_MAX),
             "an integer from 1 to 10000000",

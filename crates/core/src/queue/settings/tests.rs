@@ -6,7 +6,7 @@ use super::arguments::parse_queue_arguments;
 use super::{DelayedRetry, Overflow, RetryKind};
 use crate::api::Refusal;
 
-fn table(fields: &[(&str, Value<'_>)]) -> Table {
+fn table_from_fields(fields: &[(&str, Value<'_>)]) -> Table {
     let mut table = TableBuilder::new();
     for (name, value) in fields {
         table = table.field(name, *value);
@@ -14,14 +14,14 @@ fn table(fields: &[(&str, Value<'_>)]) -> Table {
     table.build()
 }
 
-fn text(text: &str) -> Value<'_> {
+fn string_value(text: &str) -> Value<'_> {
     Value::LongString(text.as_bytes())
 }
 
 const QUORUM: (&str, Value<'static>) = ("x-queue-type", Value::LongString(b"quorum"));
 
-fn refusal(fields: &[(&str, Value<'_>)]) -> Refusal {
-    match parse_queue_arguments(&Name::from("q"), &table(fields)) {
+fn refusal_for_arguments(fields: &[(&str, Value<'_>)]) -> Refusal {
+    match parse_queue_arguments(&Name::from("q"), &table_from_fields(fields)) {
         Err(refusal) => refusal,
         Ok(requested) => panic!("{fields:?}: {requested:?}"),
     }
@@ -29,7 +29,7 @@ fn refusal(fields: &[(&str, Value<'_>)]) -> Refusal {
 
 #[track_caller]
 fn assert_invalid_argument(fields: &[(&str, Value<'_>)], named: &str, term: &str) {
-    let refusal = refusal(fields);
+    let refusal = refusal_for_arguments(fields);
     let Refusal::InvalidArgument {
         argument, reason, ..
     } = &refusal
@@ -44,7 +44,7 @@ fn assert_invalid_argument(fields: &[(&str, Value<'_>)], named: &str, term: &str
 
 #[track_caller]
 fn assert_wrong_queue_type(fields: &[(&str, Value<'_>)], named: &str, of: &str) {
-    let refusal = refusal(fields);
+    let refusal = refusal_for_arguments(fields);
     let Refusal::ArgumentOfOtherType { argument, kind, .. } = &refusal else {
         panic!("{refusal:?}")
     };
@@ -70,7 +70,7 @@ fn values_are_refused_with_rabbitmqs_terms() {
         ),
         (
             "x-message-ttl",
-            text("5"),
+            string_value("5"),
             "\"expected integer, got longstr\"",
         ),
         (
@@ -80,7 +80,7 @@ fn values_are_refused_with_rabbitmqs_terms() {
         ),
         (
             "x-dead-letter-routing-key",
-            text("k"),
+            string_value("k"),
             "routing_key_but_no_dlx_defined",
         ),
         (
@@ -90,7 +90,7 @@ fn values_are_refused_with_rabbitmqs_terms() {
         ),
         (
             "x-dead-letter-strategy",
-            text("twice"),
+            string_value("twice"),
             "invalid_dlx_strategy",
         ),
         ("x-max-length", n(-5), "{value_negative,-5}"),
@@ -101,19 +101,19 @@ fn values_are_refused_with_rabbitmqs_terms() {
         ),
         ("x-max-priority", n(256), "{max_value_exceeded,256}"),
         ("x-max-priority", n(-1), "{value_negative,-1}"),
-        ("x-overflow", text("spill"), "invalid_overflow"),
+        ("x-overflow", string_value("spill"), "invalid_overflow"),
         ("x-overflow", n(1), "{unacceptable_type,signedint}"),
         ("x-queue-version", n(1), "\"unsupported queue version '1'\""),
         ("x-queue-version", n(-1), "{value_negative,-1}"),
         (
             "x-single-active-consumer",
-            text("yes"),
+            string_value("yes"),
             "{unacceptable_type,longstr}",
         ),
         ("x-consumer-timeout", n(-5), "{value_negative,-5}"),
         (
             "x-queue-leader-locator",
-            text("here"),
+            string_value("here"),
             "invalid_queue_locator_arg",
         ),
         (
@@ -123,7 +123,7 @@ fn values_are_refused_with_rabbitmqs_terms() {
         ),
         (
             "x-queue-type",
-            text("odd"),
+            string_value("odd"),
             "\"unsupported queue type 'odd'\"",
         ),
         ("x-queue-type", n(1), "{unacceptable_type,signedint}"),
@@ -135,7 +135,7 @@ fn values_are_refused_with_rabbitmqs_terms() {
         ("x-max-in-memory-length", n(-5), "{value_negative,-5}"),
         (
             "x-max-in-memory-bytes",
-            text("5"),
+            string_value("5"),
             "\"expected integer, got longstr\"",
         ),
         (
@@ -149,7 +149,7 @@ fn values_are_refused_with_rabbitmqs_terms() {
         // argument.
         (
             "x-member-placement-tag",
-            text(""),
+            string_value(""),
             "invalid_member_placement_tag_arg",
         ),
         (
@@ -159,7 +159,7 @@ fn values_are_refused_with_rabbitmqs_terms() {
         ),
         (
             "x-dead-letter-strategy",
-            text("twice"),
+            string_value("twice"),
             "invalid_dlx_strategy",
         ),
     ];
@@ -173,36 +173,39 @@ fn the_first_error_in_rabbitmqs_order_is_reported() {
     let zero = Value::I32(0);
     let minus = Value::I32(-1);
     assert_invalid_argument(
-        &[("x-expires", zero), ("x-queue-type", text("odd"))],
+        &[("x-expires", zero), ("x-queue-type", string_value("odd"))],
         "x-queue-type",
         "\"unsupported queue type 'odd'\"",
     );
     assert_invalid_argument(
-        &[("x-overflow", text("spill")), ("x-max-length", minus)],
+        &[
+            ("x-overflow", string_value("spill")),
+            ("x-max-length", minus),
+        ],
         "x-max-length",
         "{value_negative,-1}",
     );
     // Arguments of other queue types are checked after all values, in the order the client sent
     // them.
     assert_invalid_argument(
-        &[("x-max-age", text("odd")), ("x-max-length", minus)],
+        &[("x-max-age", string_value("odd")), ("x-max-length", minus)],
         "x-max-length",
         "{value_negative,-1}",
     );
     assert_wrong_queue_type(
         &[
-            ("x-max-age", text("odd")),
+            ("x-max-age", string_value("odd")),
             ("x-max-in-memory-length", minus),
         ],
         "x-max-age",
         "classic",
     );
     let dead_letters = [
-        ("x-queue-type", text("odd")),
+        ("x-queue-type", string_value("odd")),
         ("x-dead-letter-exchange", Value::I32(5)),
     ];
-    let Refusal::InvalidType { argument, kind, .. } = refusal(&dead_letters) else {
-        panic!("{:?}", refusal(&dead_letters))
+    let Refusal::InvalidType { argument, kind, .. } = refusal_for_arguments(&dead_letters) else {
+        panic!("{:?}", refusal_for_arguments(&dead_letters))
     };
     assert_eq!(
         (argument, kind),
@@ -242,24 +245,24 @@ fn inapplicable_arguments_of_other_queue_types_are_refused() {
 #[test]
 fn hints_are_accepted() {
     let hints = [
-        ("x-queue-type", text("undefined")),
-        ("x-queue-mode", text("lazy")),
+        ("x-queue-type", string_value("undefined")),
+        ("x-queue-mode", string_value("lazy")),
         ("x-queue-version", Value::I8(2)),
         ("x-queue-master-locator", Value::I32(5)),
-        ("x-queue-leader-locator", text("min-masters")),
+        ("x-queue-leader-locator", string_value("min-masters")),
         ("x-unknown", Value::Void),
     ];
-    assert!(parse_queue_arguments(&Name::from("q"), &table(&hints)).is_ok());
+    assert!(parse_queue_arguments(&Name::from("q"), &table_from_fields(&hints)).is_ok());
     let hints = [
         QUORUM,
         ("x-max-in-memory-length", Value::I32(0)),
         ("x-max-in-memory-bytes", Value::I64(1 << 40)),
         ("x-quorum-initial-group-size", Value::I32(5)),
-        ("x-member-placement-tag", text("ssd")),
+        ("x-member-placement-tag", string_value("ssd")),
         ("x-consumer-disconnected-timeout", Value::I32(0)),
-        ("x-queue-leader-locator", text("balanced")),
+        ("x-queue-leader-locator", string_value("balanced")),
     ];
-    assert!(parse_queue_arguments(&Name::from("q"), &table(&hints)).is_ok());
+    assert!(parse_queue_arguments(&Name::from("q"), &table_from_fields(&hints)).is_ok());
 }
 
 #[test]
@@ -267,17 +270,17 @@ fn shared_arguments_work_on_classic_and_quorum_queues() {
     let shared = [
         ("x-max-priority", Value::I32(9)),
         ("x-delivery-limit", Value::I32(-1)),
-        ("x-dead-letter-exchange", text("")),
-        ("x-dead-letter-strategy", text("at-least-once")),
+        ("x-dead-letter-exchange", string_value("")),
+        ("x-dead-letter-strategy", string_value("at-least-once")),
         ("x-consumer-timeout", Value::I64(400_000_000_000)),
-        ("x-delayed-retry-type", text("failed")),
+        ("x-delayed-retry-type", string_value("failed")),
         ("x-delayed-retry-min", Value::I32(10)),
-        ("x-overflow", text("reject-publish-dlx")),
+        ("x-overflow", string_value("reject-publish-dlx")),
     ];
     let mut of_quorum = shared.to_vec();
     of_quorum.push(QUORUM);
     for fields in [shared.to_vec(), of_quorum] {
-        let settings = parse_queue_arguments(&Name::from("q"), &table(&fields))
+        let settings = parse_queue_arguments(&Name::from("q"), &table_from_fields(&fields))
             .unwrap()
             .resolve_defaults();
         assert_eq!(settings.priority_max, 9);
@@ -297,7 +300,8 @@ fn shared_arguments_work_on_classic_and_quorum_queues() {
 #[test]
 fn the_delivery_limit_is_off_on_classic_and_20_on_quorum() {
     let limit = |fields: &[_]| {
-        let requested = parse_queue_arguments(&Name::from("q"), &table(fields)).unwrap();
+        let requested =
+            parse_queue_arguments(&Name::from("q"), &table_from_fields(fields)).unwrap();
         requested.resolve_defaults().delivery_limit
     };
     assert_eq!(limit(&[]), None);
@@ -311,10 +315,10 @@ fn the_delivery_limit_is_off_on_classic_and_20_on_quorum() {
 #[test]
 fn retries_are_not_delayed_without_a_minimum() {
     let fields = [
-        ("x-delayed-retry-type", text("all")),
+        ("x-delayed-retry-type", string_value("all")),
         ("x-delayed-retry-max", Value::I32(5)),
     ];
-    let requested = parse_queue_arguments(&Name::from("q"), &table(&fields)).unwrap();
+    let requested = parse_queue_arguments(&Name::from("q"), &table_from_fields(&fields)).unwrap();
     assert_eq!(
         requested.resolve_defaults().delayed_retry,
         DelayedRetry::default()
@@ -337,7 +341,7 @@ fn invalid_extension_arguments_get_descriptive_errors() {
     for (argument, value, words) in [
         (
             "x-delayed-retry-type",
-            text("odd"),
+            string_value("odd"),
             "must be disabled, all, failed or returned, got \"odd\"",
         ),
         (
@@ -347,12 +351,12 @@ fn invalid_extension_arguments_get_descriptive_errors() {
         ),
         (
             "x-delivery-limit",
-            text("3"),
+            string_value("3"),
             "must be an integer (negative for no limit), got \"3\"",
         ),
         (
             "x-deduplication",
-            text("yes"),
+            string_value("yes"),
             "must be true or false, got \"yes\"",
         ),
         (
@@ -372,7 +376,7 @@ fn invalid_extension_arguments_get_descriptive_errors() {
         ),
         (
             "x-group-header",
-            text(""),
+            string_value(""),
             "must be a header name of 1 to 255 bytes, got \"\"",
         ),
     ] {

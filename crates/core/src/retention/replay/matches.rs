@@ -7,8 +7,8 @@ use std::sync::Arc;
 use menzil_model::fact::{Extent, Packed, StoredEntry};
 use menzil_model::{Message, Sequence};
 
-use crate::memory::{PageBudget, StoredPage};
-use crate::queue::Item;
+use crate::memory::{IndexMemoryBudget, StoredIndexPage};
+use crate::queue::QueueItem;
 
 /// A retained message that exists only in memory, not in the journal.
 #[derive(Clone, Debug)]
@@ -22,7 +22,7 @@ pub(crate) struct MemoryOnlyMessage {
 #[derive(Debug)]
 pub(crate) enum MatchedMessages {
     /// Encoded references to messages in the journal, numbered from 1, and their count.
-    Stored(StoredPage, u64),
+    Stored(StoredIndexPage, u64),
     /// Messages that exist only in memory.
     Volatile(Vec<MemoryOnlyMessage>),
 }
@@ -33,7 +33,7 @@ pub(crate) struct ReplayMatches {
     /// The earlier matching messages, already compactly encoded.
     runs: VecDeque<MatchedMessages>,
     /// The latest matching messages, which are not compactly encoded yet.
-    open: VecDeque<(Item, Option<Arc<Message>>)>,
+    open: VecDeque<(QueueItem, Option<Arc<Message>>)>,
     count: u64,
 }
 
@@ -44,7 +44,7 @@ impl ReplayMatches {
     }
 
     /// Appends a match, or prepends it if `before` is set. `before` must be the same in every call.
-    pub(crate) fn add(&mut self, item: Item, content: Option<Arc<Message>>, before: bool) {
+    pub(crate) fn add(&mut self, item: QueueItem, content: Option<Arc<Message>>, before: bool) {
         self.count += 1;
         let content = content.filter(|_| !item.is_journaled());
         if before {
@@ -55,30 +55,30 @@ impl ReplayMatches {
     }
 
     /// Compactly encodes the latest matching messages if there are enough to fill an index page.
-    pub(crate) fn pack_if_page_is_full(
+    pub(crate) fn encode_matches_if_batch_full(
         &mut self,
         page_entries: usize,
-        page_budget: &Arc<PageBudget>,
+        page_budget: &Arc<IndexMemoryBudget>,
         before: bool,
     ) {
         if self.open.len() >= page_entries {
-            self.pack_remaining(page_entries, page_budget, before);
+            self.encode_remaining_matches(page_entries, page_budget, before);
         }
     }
 
     /// Compactly encodes all remaining matching messages.
-    pub(crate) fn pack_remaining(
+    pub(crate) fn encode_remaining_matches(
         &mut self,
         page_entries: usize,
-        page_budget: &Arc<PageBudget>,
+        page_budget: &Arc<IndexMemoryBudget>,
         before: bool,
     ) {
         let mut pieces = Vec::new();
-        let mut stored: Vec<Item> = Vec::new();
+        let mut stored: Vec<QueueItem> = Vec::new();
         let mut volatile: Vec<MemoryOnlyMessage> = Vec::new();
         for (item, content) in std::mem::take(&mut self.open) {
             if let Some(message) = content {
-                pieces.extend(pack_into_page(&mut stored, page_budget));
+                pieces.extend(encode_as_index_page(&mut stored, page_budget));
                 volatile.push(MemoryOnlyMessage {
                     message,
                     extent: item.extent,
@@ -91,10 +91,10 @@ impl ReplayMatches {
             }
             stored.push(item);
             if stored.len() >= page_entries {
-                pieces.extend(pack_into_page(&mut stored, page_budget));
+                pieces.extend(encode_as_index_page(&mut stored, page_budget));
             }
         }
-        pieces.extend(pack_into_page(&mut stored, page_budget));
+        pieces.extend(encode_as_index_page(&mut stored, page_budget));
         if !volatile.is_empty() {
             pieces.push(MatchedMessages::Volatile(volatile));
         }
@@ -108,19 +108,20 @@ impl ReplayMatches {
         }
     }
 
-    /// Appends the matches of `other`. [`Self::pack_remaining`] must have been called on both.
+    /// Appends the matches of `other`. [`Self::encode_remaining_matches`] must have been called on
+    /// both.
     pub(crate) fn append(&mut self, other: Self) {
         self.count += other.count;
         self.runs.extend(other.runs);
     }
 
     /// Keeps the first matches, up to `count` messages and `bytes` of bodies. Returns the number
-    /// dropped. [`Self::pack_remaining`] must have been called.
+    /// dropped. [`Self::encode_remaining_matches`] must have been called.
     pub(crate) fn truncate(
         &mut self,
         count: u64,
         bytes: u64,
-        page_budget: &Arc<PageBudget>,
+        page_budget: &Arc<IndexMemoryBudget>,
     ) -> u64 {
         let (mut kept, mut count, mut bytes) = (0, count, bytes);
         let mut fits = |extent: &Extent| {
@@ -133,14 +134,14 @@ impl ReplayMatches {
         for piece in std::mem::take(&mut self.runs) {
             match piece {
                 MatchedMessages::Stored(page, _) => {
-                    let packed = page.load_packed();
+                    let packed = page.load_encoded_entries();
                     let entries = packed.entries();
                     let first: Vec<_> = entries.take_while(|entry| fits(&entry.extent)).collect();
                     let count = first.len() as u64;
                     kept += count;
                     let packed = Packed::pack(first.into_iter());
                     pieces.extend(packed.map(|packed| {
-                        MatchedMessages::Stored(page_budget.store_page(packed), count)
+                        MatchedMessages::Stored(page_budget.store_index_page(packed), count)
                     }));
                 }
                 MatchedMessages::Volatile(mut messages) => {
@@ -157,15 +158,16 @@ impl ReplayMatches {
         gone
     }
 
-    /// Returns the matching messages in order, as [`Self::pack_remaining`] has encoded them.
-    pub(crate) fn into_packed_matches(self) -> impl Iterator<Item = MatchedMessages> {
+    /// Returns the matching messages in order, as [`Self::encode_remaining_matches`] has encoded
+    /// them.
+    pub(crate) fn into_encoded_matches(self) -> impl Iterator<Item = MatchedMessages> {
         self.runs.into_iter()
     }
 }
 
-fn pack_into_page(
-    stored: &mut Vec<Item>,
-    page_budget: &Arc<PageBudget>,
+fn encode_as_index_page(
+    stored: &mut Vec<QueueItem>,
+    page_budget: &Arc<IndexMemoryBudget>,
 ) -> Option<MatchedMessages> {
     let count = stored.len() as u64;
     let numbered = (1..).zip(stored.drain(..));
@@ -174,7 +176,7 @@ fn pack_into_page(
         ..item.to_stored_entry()
     }))?;
     Some(MatchedMessages::Stored(
-        page_budget.store_page(packed),
+        page_budget.store_index_page(packed),
         count,
     ))
 }

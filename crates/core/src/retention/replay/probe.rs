@@ -20,7 +20,7 @@ pub(crate) struct BindingMatcher {
 }
 
 /// Whether every message matches every binding of an exchange of that kind.
-fn routes_to_every_binding(kind: ExchangeKind) -> bool {
+fn routes_to_all_bindings(kind: ExchangeKind) -> bool {
     match kind {
         ExchangeKind::Fanout | ExchangeKind::RecentHistory | ExchangeKind::FederationUpstream => {
             true
@@ -62,7 +62,7 @@ impl BindingMatcher {
         binding: &Binding,
         name_of: impl Fn(Destination) -> Name,
     ) -> Option<Self> {
-        if routes_to_every_binding(source.routes_as()) {
+        if routes_to_all_bindings(source.routes_as()) {
             return None;
         }
         let target = match binding.destination {

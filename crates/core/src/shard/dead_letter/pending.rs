@@ -8,7 +8,7 @@ use crate::api::Context;
 use crate::delivery::sequences_to_ranges;
 use crate::headers::DeadLetterReason;
 use crate::memory::SlotIndex;
-use crate::queue::{DeadLetterAttempt, PendingDeadLetters, ReadLimits};
+use crate::queue::{DeadLetterAttempt, DiskReadLimits, PendingDeadLetters};
 use crate::shard::watch::MonitoringState;
 use crate::shard::{DiscardReason, Queues};
 
@@ -33,13 +33,13 @@ impl Queues {
             .pending_dead_letters
             .get_or_insert_default()
             .push(sequence, why);
-        queue.record_group_settlement(sequence);
-        self.schedule_queue_at(id, slot);
+        queue.settle_in_message_group(sequence);
+        self.schedule_queue_at_slot(id, slot);
     }
 
     /// Marks ready entries for dead-lettering. The caller respects the limit on pending dead
     /// letters.
-    pub(in crate::shard) fn mark_ready_for_dead_letter(
+    pub(in crate::shard) fn mark_ready_entries_as_dead(
         &mut self,
         id: QueueId,
         mut sequences: Vec<Sequence>,
@@ -56,7 +56,7 @@ impl Queues {
         let ranges = sequences_to_ranges(sequences);
         queue.index.take_for_dead_letter(&ranges);
         if let Some(groups) = &mut queue.groups {
-            groups.remove_ranges(&ranges);
+            groups.remove_entries_in_ranges(&ranges);
         }
     }
 
@@ -75,21 +75,21 @@ impl Queues {
         };
         let sequences = queue.index.take_for_dead_letter(ranges);
         if let Some(groups) = &mut queue.groups {
-            groups.remove_ranges(ranges);
+            groups.remove_entries_in_ranges(ranges);
         }
         let pending_letters = queue.pending_dead_letters.get_or_insert_default();
         for sequence in sequences {
-            pending_letters.push_journaled(sequence, reason);
+            pending_letters.push_already_journaled(sequence, reason);
         }
     }
 
     /// Records in the journal, once per entry, which dead letters could not be moved immediately.
-    pub(in crate::shard) fn record_waiting_dead_letters(&mut self, id: QueueId, slot: SlotIndex) {
+    pub(in crate::shard) fn journal_blocked_dead_letters(&mut self, id: QueueId, slot: SlotIndex) {
         let queue = self.by_id.get_by_slot_mut(slot, id);
         if let Some(queue) = queue
             && let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut()
         {
-            for (sequence, reason) in pending_letters.take_unjournaled_if_blocked() {
+            for (sequence, reason) in pending_letters.take_to_journal_if_blocked() {
                 if queue.index.is_unacked_and_durable(sequence) {
                     self.settle_batch
                         .add_dead_letter(id, sequence, reason.to_removal_reason());
@@ -99,12 +99,12 @@ impl Queues {
     }
 
     /// Records all pending dead letters before a clean shutdown, so that they are not redelivered.
-    pub(in crate::shard) fn record_pending_dead_letters(&mut self) {
+    pub(in crate::shard) fn journal_all_dead_letters(&mut self) {
         for id in self.durable_queues() {
             if let Some(queue) = self.by_id.get_mut(&id)
                 && let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut()
             {
-                for (sequence, reason) in pending_letters.take_unjournaled() {
+                for (sequence, reason) in pending_letters.take_entries_to_journal() {
                     if queue.index.is_unacked_and_durable(sequence) {
                         self.settle_batch
                             .add_dead_letter(id, sequence, reason.to_removal_reason());
@@ -116,22 +116,26 @@ impl Queues {
 
     /// Marks entries at the head of a queue for dead-lettering while the queue exceeds its length
     /// limit. Returns true if any were marked, so that the head has changed.
-    pub(in crate::shard) fn dead_letter_overflow(&mut self, id: QueueId, slot: SlotIndex) -> bool {
+    pub(in crate::shard) fn dead_letter_excess_entries(
+        &mut self,
+        id: QueueId,
+        slot: SlotIndex,
+    ) -> bool {
         let Some(queue) = self.by_id.get_by_slot(slot, id) else {
             return false;
         };
-        let room = queue.dead_letter_capacity();
+        let room = queue.remaining_dead_letter_slots();
         if room == 0
             || !queue.has_dead_letter_exchange()
             || !queue.drops_head_on_overflow()
-            || !queue.would_exceed_limit(0, 0)
+            || !queue.would_exceed_length_limit(0, 0)
         {
             return false;
         }
         let (mut count, mut bytes) = (queue.index.ready_count(), queue.ready_size_for_limit());
         let mut gone = Vec::new();
         for item in queue.index.ready_items().take(room) {
-            if !queue.settings.exceeds_limit(count, bytes) {
+            if !queue.settings.exceeds_length_limit(count, bytes) {
                 break;
             }
             gone.push(item.sequence);
@@ -139,7 +143,7 @@ impl Queues {
             bytes -= queue.entry_size_for_limit(&item);
         }
         let sheds = !gone.is_empty();
-        self.mark_ready_for_dead_letter(id, gone, DeadLetterReason::MaxLength);
+        self.mark_ready_entries_as_dead(id, gone, DeadLetterReason::MaxLength);
         sheds
     }
 
@@ -178,7 +182,7 @@ impl Queues {
         let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut() else {
             return;
         };
-        if pending_letters.is_unjournaled(attempt)
+        if pending_letters.is_missing_from_journal(attempt)
             && queue.index.is_unacked_and_durable(attempt.sequence)
         {
             (self.settle_batch).add_dead_letter(
@@ -187,7 +191,7 @@ impl Queues {
                 attempt.reason.to_removal_reason(),
             );
         }
-        for sequence in pending_letters.postpone(attempt, by, cx.now + RETRY_DELAY_MS) {
+        for sequence in pending_letters.postpone_attempt(attempt, by, cx.now + RETRY_DELAY_MS) {
             queue.index.evict_dead_letter_message(sequence);
         }
     }
@@ -199,9 +203,9 @@ impl Queues {
         (id, slot): (QueueId, SlotIndex),
         attempt: DeadLetterAttempt,
     ) {
-        let max = ReadLimits {
+        let max = DiskReadLimits {
             messages: READ_MESSAGES_MAX,
-            bytes: self.content.read_batch_bytes(),
+            bytes: self.content.disk_read_batch_bytes(),
             below: Sequence(u64::MAX),
         };
         let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
@@ -210,9 +214,12 @@ impl Queues {
         let Some(pending_letters) = queue.pending_dead_letters.as_deref() else {
             return;
         };
-        let wanted = queue
-            .index
-            .request_dead_letter_reads(pending_letters.entries_to_read(attempt).into_iter(), max);
+        let wanted = queue.index.plan_dead_letter_disk_reads(
+            pending_letters
+                .entries_to_read_from_disk(attempt)
+                .into_iter(),
+            max,
+        );
         self.request_disk_read(cx, id, wanted);
     }
 

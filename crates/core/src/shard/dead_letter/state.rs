@@ -6,8 +6,8 @@ use std::sync::Arc;
 use menzil_model::{Message, QueueId, Set};
 
 use crate::api::{ChannelKey, Context};
-use crate::delivery::HeldPublish;
-use crate::shard::publish::Admission;
+use crate::delivery::RoutedPublish;
+use crate::shard::publish::AdmissionResult;
 use crate::shard::watch::MonitoringState;
 use crate::shard::{Clients, DiscardReason, Queues};
 
@@ -37,14 +37,14 @@ pub(in crate::shard) struct DeadLetterState {
     pub(super) refused: VecDeque<RefusedPublish>,
     pub(super) refused_bytes: u64,
     /// Publisher nacks that are held until the dead-letter copies are written.
-    held_nacks: BTreeMap<u64, HeldNack>,
+    held_nacks: BTreeMap<u64, DeferredPublisherNack>,
     next_nack_id: u64,
-    waiting: Vec<BlockedSource>,
+    waiting: Vec<BlockedSourceQueue>,
 }
 
 /// A source queue that still holds a dead letter because a target queue refused it.
 #[derive(Debug)]
-struct BlockedSource {
+struct BlockedSourceQueue {
     by: QueueId,
     source: QueueId,
     /// The bytes of room that the target queue needs before a retry. Without this check, a queue
@@ -64,7 +64,7 @@ pub(super) struct RefusedPublish {
 
 /// A publisher nack that waits until the refused message's dead-letter copies are written.
 #[derive(Debug)]
-struct HeldNack {
+struct DeferredPublisherNack {
     channel: ChannelKey,
     /// The publish sequence number.
     sequence: u64,
@@ -76,7 +76,7 @@ struct HeldNack {
 
 impl DeadLetterState {
     /// Drops the deferred publisher nacks of a closed channel.
-    pub(in crate::shard) fn drop_held_nacks(&mut self, channel: ChannelKey) {
+    pub(in crate::shard) fn drop_deferred_nacks(&mut self, channel: ChannelKey) {
         self.held_nacks.retain(|_, held| held.channel != channel);
     }
 
@@ -90,30 +90,30 @@ impl DeadLetterState {
         self.unfinished.contains(&id)
     }
 
-    pub(super) fn has_budget(&self) -> bool {
+    pub(super) fn has_work_budget(&self) -> bool {
         self.moves > 0 && self.bytes > 0
     }
 
-    pub(super) fn charge_budget(&mut self, message: &Message) {
+    pub(super) fn charge_work_budget(&mut self, message: &Message) {
         self.moves = self.moves.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(message.total_bytes());
     }
 
     /// Resets how many messages and bytes may be dead-lettered, for a new call into the shard.
-    pub(in crate::shard) fn reset_budget(&mut self) {
+    pub(in crate::shard) fn reset_work_budget(&mut self) {
         self.moves = DEAD_LETTERS_PER_CALL;
         self.bytes = DEAD_LETTER_BYTES_PER_CALL;
     }
 
     /// Schedules the queue's remaining dead-lettering for the next call into the shard.
-    pub(in crate::shard) fn resume_in_next_call(&mut self, id: QueueId) {
+    pub(in crate::shard) fn defer_queue_work(&mut self, id: QueueId) {
         if !self.unfinished.contains(&id) {
             self.unfinished.push(id);
         }
     }
 
     /// Makes `source` retry its refused messages when the queue `by` has room for `weight` bytes.
-    pub(in crate::shard) fn wait_for_capacity(
+    pub(in crate::shard) fn wait_for_target_capacity(
         &mut self,
         by: QueueId,
         source: QueueId,
@@ -124,14 +124,18 @@ impl DeadLetterState {
             .iter()
             .any(|one| (one.by, one.source) == (by, source));
         if waiting.len() < BLOCKED_SOURCES_MAX && !is_known {
-            waiting.push(BlockedSource { by, source, weight });
+            waiting.push(BlockedSourceQueue { by, source, weight });
         }
     }
 
     /// If the queue has room now, wakes the source queues whose messages it refused.
-    pub(in crate::shard) fn wake_blocked_sources(&mut self, queues: &mut Queues, id: QueueId) {
+    pub(in crate::shard) fn wake_blocked_source_queues(
+        &mut self,
+        queues: &mut Queues,
+        id: QueueId,
+    ) {
         let queue = queues.by_id.get(&id);
-        let fits = |bytes| queue.is_none_or(|queue| !queue.would_exceed_limit(1, bytes));
+        let fits = |bytes| queue.is_none_or(|queue| !queue.would_exceed_length_limit(1, bytes));
         let woken = (self.waiting).extract_if(.., |one| one.by == id && fits(one.weight));
         let woken: Vec<QueueId> = woken.map(|one| one.source).collect();
         for source in woken {
@@ -139,22 +143,22 @@ impl DeadLetterState {
                 continue;
             };
             if let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut() {
-                pending_letters.retry_target_now(id);
+                pending_letters.retry_target_queue_now(id);
             }
             if let Some(overdue) = queue.overdue.as_deref_mut() {
-                overdue.retry_target_now(id);
+                overdue.retry_target_queue_now(id);
             }
             queues.schedule_queue(source);
         }
     }
 
     /// Whether any source queue waits for room in a queue that refused its messages.
-    pub(in crate::shard) fn has_blocked_sources(&self) -> bool {
+    pub(in crate::shard) fn has_blocked_source_queues(&self) -> bool {
         !self.waiting.is_empty()
     }
 
     /// Counts a dead letter of a refused publish as done, and sends the nack after the last one.
-    pub(super) fn complete_refused_copy(
+    pub(super) fn complete_dead_letter_copy(
         &mut self,
         cx: &mut Context<'_>,
         queues: &mut Queues,
@@ -251,17 +255,17 @@ impl DeadLetterState {
         &mut self,
         queues: &mut Queues,
         watch: &mut MonitoringState,
-        admission: &Admission,
-        held: &HeldPublish,
+        admission: &AdmissionResult,
+        held: &RoutedPublish,
         nack_id: Option<u64>,
     ) {
         let message = (&held.message, held.persistent);
-        self.schedule_refused_copies(queues, watch, &admission.dead_letters, message, nack_id);
+        self.schedule_dead_letter_copies(queues, watch, &admission.dead_letters, message, nack_id);
     }
 
     /// Schedules a refused message for the dead-letter exchange of each queue in `by`. The deferred
     /// publisher nack `nack_id`, if any, waits for these dead letters.
-    fn schedule_refused_copies(
+    fn schedule_dead_letter_copies(
         &mut self,
         queues: &mut Queues,
         watch: &mut MonitoringState,
@@ -301,24 +305,24 @@ impl DeadLetterState {
         (by, message): (&[QueueId], &Arc<Message>),
     ) {
         let Some(sequence) = sequence else {
-            self.schedule_refused_copies(queues, watch, by, (message, false), None);
+            self.schedule_dead_letter_copies(queues, watch, by, (message, false), None);
             return;
         };
         let id = self.next_nack_id;
         self.next_nack_id += 1;
-        let held = HeldNack {
+        let held = DeferredPublisherNack {
             channel,
             sequence,
             after,
             copies_left: 1,
         };
         self.held_nacks.insert(id, held);
-        self.schedule_refused_copies(queues, watch, by, (message, false), Some(id));
-        self.complete_refused_copy(cx, queues, Some(id), 0);
+        self.schedule_dead_letter_copies(queues, watch, by, (message, false), Some(id));
+        self.complete_dead_letter_copy(cx, queues, Some(id), 0);
     }
 
     /// Takes the queues whose dead-lettering the previous call into the shard left unfinished.
-    pub(in crate::shard) fn take_unfinished(&mut self) -> Vec<QueueId> {
+    pub(in crate::shard) fn take_unfinished_queues(&mut self) -> Vec<QueueId> {
         std::mem::take(&mut self.unfinished)
     }
 }

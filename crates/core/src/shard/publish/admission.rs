@@ -6,13 +6,15 @@ use menzil_model::fact::{Chunks, Entries, Entry, Keys, Published};
 use menzil_model::{Fact, Map, Message, QueueId, Sequence};
 use smallvec::SmallVec;
 
-use super::chunks::write_or_share_chunks;
+use super::chunks::write_or_reuse_body_chunks;
 use crate::api::Context;
-use crate::delivery::HeldPublish;
+use crate::delivery::RoutedPublish;
 use crate::publish_rules as rules;
 use crate::queue::Overflow;
-use crate::shard::deduplicate::{Duplicates, PendingDeduplicationKeys, deduplication_keys_of};
-use crate::shard::ingest::IngestState;
+use crate::shard::deduplicate::{
+    PendingDeduplicationKeys, QueuesWithDuplicate, deduplication_keys_of,
+};
+use crate::shard::ingest::DatabaseIngestState;
 use crate::shard::session::Sessions;
 use crate::shard::watch::MonitoringState;
 use crate::shard::{Clients, Queues, Shard, ShardSettings};
@@ -42,7 +44,7 @@ struct PendingQueueEntries {
 }
 
 impl PendingEntries {
-    pub(in crate::shard) fn of_transaction() -> Self {
+    pub(in crate::shard) fn for_transaction() -> Self {
         Self {
             is_transaction: true,
             ..Self::default()
@@ -79,7 +81,7 @@ impl PendingEntries {
 
 /// The result of checking one message against its target queues.
 #[derive(Default)]
-pub(in crate::shard) struct Admission {
+pub(in crate::shard) struct AdmissionResult {
     /// The entries to create in the queues that accept the message.
     pub(in crate::shard) entries: Entries,
     /// The message's deduplication keys in the queues that accept it.
@@ -91,7 +93,7 @@ pub(in crate::shard) struct Admission {
     /// Whether a refusal was caused by a full disk instead of a queue limit.
     pub(in crate::shard) is_disk_full: bool,
     /// The queues in which the message is a duplicate.
-    pub(in crate::shard) duplicates: Duplicates,
+    pub(in crate::shard) duplicates: QueuesWithDuplicate,
     /// Other state changes written in the message's journal record, such as its MQTT retained state
     /// or packet identifier.
     pub(in crate::shard) companions: Vec<Fact>,
@@ -99,7 +101,7 @@ pub(in crate::shard) struct Admission {
     pub(in crate::shard) is_not_retained: bool,
 }
 
-impl Admission {
+impl AdmissionResult {
     /// Whether the publisher gets a nack.
     pub(in crate::shard) fn is_refused(&self) -> bool {
         !self.refused_by.is_empty() || self.is_not_retained
@@ -123,7 +125,7 @@ impl Admission {
     /// Builds the journal fact for the published message, which will be at position `part` in its
     /// record, and returns it with the accompanying facts. `chunks` are the existing records of a
     /// large body; if empty, they are written now.
-    pub(in crate::shard) fn into_facts(
+    pub(in crate::shard) fn into_journal_records(
         mut self,
         cx: &mut Context<'_>,
         message: Arc<Message>,
@@ -142,7 +144,7 @@ impl Admission {
             kept.as_mut()
         });
         let extent =
-            write_or_share_chunks(cx, &message, chunks, readers + usize::from(kept.is_some()));
+            write_or_reuse_body_chunks(cx, &message, chunks, readers + usize::from(kept.is_some()));
         if let Some(kept) = kept {
             kept.extent = extent;
             kept.origin.part = u32::try_from(part).unwrap_or(u32::MAX);
@@ -165,19 +167,19 @@ impl Admission {
 }
 
 /// The parts of a shard that decide which recipients accept a message.
-pub(in crate::shard) struct Admitter<'a> {
+pub(in crate::shard) struct AdmissionChecker<'a> {
     pub(in crate::shard) queues: &'a mut Queues,
     pub(in crate::shard) sessions: &'a mut Sessions,
     pub(in crate::shard) watch: &'a mut MonitoringState,
     pub(in crate::shard) clients: &'a Clients,
-    pub(in crate::shard) ingest: &'a IngestState,
+    pub(in crate::shard) ingest: &'a DatabaseIngestState,
     pub(in crate::shard) settings: &'a ShardSettings,
 }
 
 impl Shard {
     #[inline]
-    pub(in crate::shard) fn admitter(&mut self) -> Admitter<'_> {
-        Admitter {
+    pub(in crate::shard) fn admission_checker(&mut self) -> AdmissionChecker<'_> {
+        AdmissionChecker {
             queues: &mut self.queues,
             sessions: &mut self.sessions,
             watch: &mut self.watch,
@@ -188,22 +190,22 @@ impl Shard {
     }
 }
 
-impl Admitter<'_> {
+impl AdmissionChecker<'_> {
     /// Checks which targets accept the message. No entry is enqueued yet.
     pub(in crate::shard) fn check_admission(
         &mut self,
         cx: &mut Context<'_>,
-        held: &HeldPublish,
+        held: &RoutedPublish,
         atomic: bool,
         pending: &mut PendingEntries,
-    ) -> Admission {
-        let mut admission = Admission::default();
+    ) -> AdmissionResult {
+        let mut admission = AdmissionResult::default();
         let mut keys = SmallVec::new();
         let bytes = pending.durable_bytes + held.message.total_bytes();
         let persistent = self.queues.is_persistent(held);
         for id in &held.targets {
             if id.is_backlog() {
-                self.check_backlog_admission(cx, (*id, held), (pending, bytes), &mut admission);
+                self.check_ingest_queue_accepts(cx, (*id, held), (pending, bytes), &mut admission);
                 continue;
             }
             let Some(queue) = self.queues.by_id.get(id) else {
@@ -215,11 +217,12 @@ impl Admitter<'_> {
                 continue;
             };
             // A delayed message is stored on disk regardless of its delivery mode.
-            let durable = rules::is_entry_durable(queue, persistent || queue.delays());
+            let durable =
+                rules::is_entry_durable(queue, persistent || queue.holds_delayed_messages());
             let key = self.queues.deduplication_key(*id, held);
             let original = key.and_then(|key| {
                 self.queues
-                    .find_original(cx.now, (*id, key), durable, &pending.keys)
+                    .find_original_of_duplicate(cx.now, (*id, key), durable, &pending.keys)
             });
             if let Some(after) = original {
                 // Checked before the limits: a duplicate was already accepted and must not be
@@ -231,7 +234,7 @@ impl Admitter<'_> {
             let is_full = overflow != Overflow::DropHead
                 && self
                     .queues
-                    .is_full(self.clients, *id, pending, &held.message);
+                    .is_queue_full(self.clients, *id, pending, &held.message);
             let is_disk_full = !is_full && !rules::fits_on_disk(cx.log, durable, bytes);
             if is_full || is_disk_full {
                 admission.is_disk_full |= is_disk_full;
@@ -249,7 +252,7 @@ impl Admitter<'_> {
                 continue;
             };
             // The TTL of a delayed message starts when it is due.
-            let (at, ttl) = if queue.delays() {
+            let (at, ttl) = if queue.holds_delayed_messages() {
                 (cx.now.saturating_add(held.delay), None)
             } else {
                 (cx.now, held.ttl)
@@ -273,7 +276,7 @@ impl Admitter<'_> {
             keys.clear();
         } else {
             self.admit_to_sessions(cx, held, pending, &mut admission);
-            self.sessions.admit_retained(
+            self.sessions.admit_retained_message(
                 self.watch,
                 &self.settings.sessions,
                 cx,

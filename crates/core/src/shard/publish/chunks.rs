@@ -8,7 +8,7 @@ use crate::api::Context;
 
 /// Writes the chunks of a large body as journal records with a reference count of `references`, and
 /// returns the message's sizes and chunk locations. Writes nothing if `references` is 0.
-fn write_chunks(cx: &mut Context<'_>, message: &Message, references: usize) -> Extent {
+fn write_body_chunks(cx: &mut Context<'_>, message: &Message, references: usize) -> Extent {
     let references = u32::try_from(references).unwrap_or(u32::MAX);
     let chunks: &[Bytes] = if references > 0 {
         message.chunks()
@@ -32,21 +32,21 @@ fn write_chunks(cx: &mut Context<'_>, message: &Message, references: usize) -> E
 
 /// Returns the sizes and chunk locations for a message's journal record. Reuses the existing
 /// `chunks` of a large body, if any, and otherwise writes them.
-pub(in crate::shard) fn write_or_share_chunks(
+pub(in crate::shard) fn write_or_reuse_body_chunks(
     cx: &mut Context<'_>,
     message: &Message,
     chunks: Chunks,
     references: usize,
 ) -> Extent {
     if chunks.count > 0 && references > 0 {
-        share_chunks(cx, message, chunks, references)
+        reuse_body_chunks(cx, message, chunks, references)
     } else {
-        write_chunks(cx, message, references)
+        write_body_chunks(cx, message, references)
     }
 }
 
-/// Like [`write_chunks`], but reuses the body chunks that are already in the journal.
-fn share_chunks(
+/// Like [`write_body_chunks`], but reuses the body chunks that are already in the journal.
+fn reuse_body_chunks(
     cx: &mut Context<'_>,
     message: &Message,
     chunks: Chunks,

@@ -12,7 +12,7 @@ use crate::shard::{Clients, Queues};
 
 impl Queues {
     /// Whether the message would exceed the queue's limit and no consumer can take it immediately.
-    pub(in crate::shard) fn is_full(
+    pub(in crate::shard) fn is_queue_full(
         &self,
         clients: &Clients,
         id: QueueId,
@@ -24,12 +24,12 @@ impl Queues {
         };
         let (count, bytes) = pending.count_and_size_of(id);
         rules::exceeds_limit(queue, (count, bytes), queue.message_size_for_limit(message))
-            && self.immediate_capacity(clients, id) <= count
+            && self.immediate_consumer_capacity(clients, id) <= count
     }
 
     /// Builds the journal facts that drop the oldest entries to make room for the `pending` ones,
     /// each with whether it is durable.
-    pub(in crate::shard) fn overflow_facts(
+    pub(in crate::shard) fn build_overflow_drop_records(
         &self,
         clients: &Clients,
         pending: &PendingEntries,
@@ -61,14 +61,14 @@ impl Queues {
         // A queue that dead-letters removes its excess after the new entries are enqueued.
         if queue.settings.overflow != Overflow::DropHead
             || queue.has_dead_letter_exchange()
-            || !queue.would_exceed_limit(added.len() as u64, added_bytes)
+            || !queue.would_exceed_length_limit(added.len() as u64, added_bytes)
         {
             return None;
         }
         let mut added = added.to_vec();
         added.sort_unstable_by_key(|(sequence, _, _)| *sequence);
         // Entries that consumers take immediately do not count against the limit.
-        let taken = usize::try_from(self.immediate_capacity(clients, id))
+        let taken = usize::try_from(self.immediate_consumer_capacity(clients, id))
             .unwrap_or(usize::MAX)
             .min(added.len());
         let added = added.get(taken..).unwrap_or_default();
@@ -89,7 +89,7 @@ impl Queues {
         let mut gone = Vec::new();
         let mut durable = false;
         for (sequence, weight, is_durable) in in_order {
-            if !queue.settings.exceeds_limit(count, bytes) || gone.len() >= at_once {
+            if !queue.settings.exceeds_length_limit(count, bytes) || gone.len() >= at_once {
                 break;
             }
             gone.push(sequence);
@@ -101,7 +101,7 @@ impl Queues {
     }
 
     /// Returns how many entries the queue's consumers could take now, or 0 if it has ready entries.
-    fn immediate_capacity(&self, clients: &Clients, id: QueueId) -> u64 {
+    fn immediate_consumer_capacity(&self, clients: &Clients, id: QueueId) -> u64 {
         let Some(queue) = self.by_id.get(&id).filter(|q| q.index.ready_count() == 0) else {
             return 0;
         };
@@ -109,7 +109,7 @@ impl Queues {
             let consumer = clients
                 .consumers
                 .get_by_slot(recipient.slot, recipient.consumer)?;
-            if !clients.can_take(consumer) {
+            if !clients.can_accept_delivery(consumer) {
                 return Some(0);
             }
             let channel = clients.channels.get(&consumer.channel)?;

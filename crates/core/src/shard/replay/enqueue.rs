@@ -7,11 +7,11 @@ use crate::api::{Context, Refusal};
 use crate::publish_rules as rules;
 use crate::queue::Overflow;
 use crate::retention::{MatchedMessages, Replay, ReplayMatches};
-use crate::shard::publish::write_or_share_chunks;
+use crate::shard::publish::write_or_reuse_body_chunks;
 use crate::shard::{Queues, Shard};
 
 impl Shard {
-    pub(super) fn enqueue_replayed(
+    pub(super) fn enqueue_replayed_messages(
         &mut self,
         cx: &mut Context<'_>,
         replay: &mut Replay,
@@ -42,14 +42,14 @@ impl Shard {
         let mut queues: Vec<QueueId> = found.keys().map(|(queue, _)| *queue).collect();
         queues.dedup();
         let mut bytes = 0;
-        let mut ahead = QueueTotals::default();
+        let mut ahead = ReplayedMessageTotals::default();
         // Enqueue in delivery order: each queue's highest priority first.
         for ((queue, class), found) in found.into_iter().rev() {
-            ahead = ahead.for_queue(queue);
+            ahead = ahead.reset_if_other_queue(queue);
             let facts = (&mut written, &mut volatile);
             bytes += self
                 .queues
-                .build_replay_facts(cx.now, (&mut ahead, class), found, facts);
+                .build_replay_records(cx.now, (&mut ahead, class), found, facts);
         }
         if !rules::fits_on_disk(cx.log, !written.is_empty() || bytes > 0, bytes) {
             return Err(Refusal::NoRoom);
@@ -59,11 +59,11 @@ impl Shard {
             _ => Some(Fact::Group(written)),
         };
         if let Some(fact) = written {
-            let index = self.record(cx, fact, true);
+            let index = self.journal_and_apply(cx, fact, true);
             self.topology_index = self.topology_index.max(index);
         }
         for fact in volatile {
-            self.record_transient_replay_fact(cx, fact);
+            self.apply_transient_replay(cx, fact);
         }
         for queue in queues {
             // Consumers take replayed entries before the length limit drops the excess.
@@ -78,16 +78,16 @@ impl Shard {
 
     /// Applies the replay of a transient binding or message. A transient message that enters a
     /// quorum queue gets its own journal record, and the reply to the bind waits for it.
-    fn record_transient_replay_fact(&mut self, cx: &mut Context<'_>, mut fact: Fact) {
+    fn apply_transient_replay(&mut self, cx: &mut Context<'_>, mut fact: Fact) {
         let mut durable = false;
         if let Fact::Published(published) = &mut fact
             && let Some(message) = &published.message
             && published.entries.iter().any(|entry| entry.durable)
         {
-            published.extent = write_or_share_chunks(cx, message, Chunks::default(), 1);
+            published.extent = write_or_reuse_body_chunks(cx, message, Chunks::default(), 1);
             durable = true;
         }
-        let index = self.record(cx, fact, durable);
+        let index = self.journal_and_apply(cx, fact, durable);
         self.topology_index = self.topology_index.max(index);
     }
 }
@@ -95,10 +95,10 @@ impl Shard {
 impl Queues {
     /// Builds the journal facts that enqueue one queue's replayed entries. Returns the bytes to be
     /// written.
-    fn build_replay_facts(
+    fn build_replay_records(
         &mut self,
         now: u64,
-        (ahead, class): (&mut QueueTotals, u8),
+        (ahead, class): (&mut ReplayedMessageTotals, u8),
         mut found: ReplayMatches,
         (written, volatile): (&mut Vec<Fact>, &mut Vec<Fact>),
     ) -> u64 {
@@ -118,10 +118,10 @@ impl Queues {
         let mut next = queue.sequence_for_new_message(class, now, ahead.count);
         ahead.count += found.count();
         let mut bytes = 0;
-        for piece in found.into_packed_matches() {
+        for piece in found.into_encoded_matches() {
             match piece {
                 MatchedMessages::Stored(page, count) => {
-                    let entries = page.load_packed().shifted(next.0 - 1);
+                    let entries = page.load_encoded_entries().shifted(next.0 - 1);
                     next.0 += count;
                     bytes += entries.as_bytes().len() as u64;
                     ahead.body_bytes += entries.summary().body_bytes;
@@ -160,13 +160,13 @@ impl Queues {
 
 /// The count and size of the replayed messages that one queue has accepted so far.
 #[derive(Clone, Copy, Debug)]
-struct QueueTotals {
+struct ReplayedMessageTotals {
     queue: QueueId,
     count: u64,
     body_bytes: u64,
 }
 
-impl Default for QueueTotals {
+impl Default for ReplayedMessageTotals {
     fn default() -> Self {
         Self {
             queue: QueueId(0),
@@ -176,9 +176,9 @@ impl Default for QueueTotals {
     }
 }
 
-impl QueueTotals {
+impl ReplayedMessageTotals {
     /// Keeps the totals for the same queue, and resets them for a different one.
-    fn for_queue(self, queue: QueueId) -> Self {
+    fn reset_if_other_queue(self, queue: QueueId) -> Self {
         if self.queue == queue {
             return self;
         }

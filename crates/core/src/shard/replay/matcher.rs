@@ -8,7 +8,7 @@ use menzil_model::{Message, Properties, QueueId};
 use super::Replays;
 use crate::api::{Context, Effect, FetchRequest};
 use crate::memory::READ_BATCH_BYTES_MAX;
-use crate::queue::{Item, Order, ScannedEntry, time_of_sequence};
+use crate::queue::{DeliveryOrder, QueueItem, ScannedEntry, time_of_sequence};
 use crate::retention::{BindingMatcher, Replay};
 use crate::shard::{Queues, Shard, ShardSettings};
 use crate::topology::{RoutingKeys, Targets, Topology};
@@ -36,7 +36,7 @@ impl Shard {
 
 impl ReplayMatcher<'_> {
     /// Matches the entries against the binding, or first requests the messages needed for that.
-    pub(super) fn match_or_fetch(
+    pub(super) fn match_or_fetch_messages(
         &mut self,
         cx: &mut Context<'_>,
         replay: &mut Replay,
@@ -44,7 +44,7 @@ impl ReplayMatcher<'_> {
     ) {
         let has_copies = entries
             .iter()
-            .any(|entry| self.queues.must_copy_message(&entry.item));
+            .any(|entry| self.queues.must_copy_message_to_journal(&entry.item));
         let is_away = |entry: &ScannedEntry| entry.content.is_none();
         if !(replay.needs_content || has_copies) || !entries.iter().any(is_away) {
             self.match_entries(cx, replay, entries);
@@ -55,9 +55,9 @@ impl ReplayMatcher<'_> {
         let run_bytes = if has_copies {
             READ_BATCH_BYTES_MAX
         } else {
-            self.queues.content.read_batch_bytes()
+            self.queues.content.disk_read_batch_bytes()
         };
-        let entries = truncate_to_read_size(entries, run_bytes, replay.backward_scan.is_some());
+        let entries = truncate_to_one_disk_read(entries, run_bytes, replay.backward_scan.is_some());
         let wanted: Vec<FetchRequest> = (entries.iter().filter(|entry| is_away(entry)))
             .map(|entry| FetchRequest {
                 sequence: entry.item.sequence,
@@ -69,7 +69,7 @@ impl ReplayMatcher<'_> {
             self.match_entries(cx, replay, entries);
             return;
         }
-        let spare = self.queues.pool.take(wanted.len());
+        let spare = self.queues.pool.take_pooled_messages(wanted.len());
         cx.effects.effect(Effect::Fetch {
             queue: replay.store,
             wanted,
@@ -111,17 +111,17 @@ impl ReplayMatcher<'_> {
         side: InsertPosition,
         entry: &ScannedEntry,
     ) -> bool {
-        let Some(expires_at) = self
-            .queues
-            .replayed_expiry_of(replay.store, &entry.item, cx.now)
+        let Some(expires_at) =
+            self.queues
+                .expiry_of_replayed_entry(replay.store, &entry.item, cx.now)
         else {
             return false;
         };
-        let mut item = Item {
+        let mut item = QueueItem {
             expires_at,
             ..entry.item
         };
-        let must_copy = self.queues.must_copy_message(&item);
+        let must_copy = self.queues.must_copy_message_to_journal(&item);
         if must_copy {
             (item.origin, item.extent.chunks) = (Origin::default(), Chunks::default());
         }
@@ -141,11 +141,11 @@ impl ReplayMatcher<'_> {
             if must_copy && entry.item.is_journaled() {
                 of_queue
                     .moved
-                    .require_commit_of_transfer(false, entry.item.origin.index);
+                    .wait_for_queue_move_commit(false, entry.item.origin.index);
             }
             let own = item.expires_at.filter(|_| !of_queue.role.is_stream());
             let expires_at = [own, of_queue.expires_at(cx.now, None)];
-            let item = Item {
+            let item = QueueItem {
                 expires_at: expires_at.into_iter().flatten().min(),
                 ..item
             };
@@ -154,13 +154,13 @@ impl ReplayMatcher<'_> {
                 InsertPosition::Live => &mut replay.live,
             };
             let class = match (of_queue.order, &entry.content) {
-                (Order::Priority(max), Some(message)) => priority_of(message).min(max),
+                (DeliveryOrder::Priority(max), Some(message)) => priority_of(message).min(max),
                 _ => 0,
             };
             let found = all.entry((*queue, class)).or_default();
             let before = side == InsertPosition::Before;
             found.add(item, entry.content.clone(), before);
-            found.pack_if_page_is_full(
+            found.encode_matches_if_batch_full(
                 self.settings.index_page_entries.max(1),
                 &self.queues.page_budget,
                 before,
@@ -190,7 +190,7 @@ impl ReplayMatcher<'_> {
     }
 
     /// Matches newly retained messages against the replays that are running on their exchanges.
-    pub(in crate::shard) fn match_newly_retained(&mut self, cx: &Context<'_>) {
+    pub(in crate::shard) fn match_newly_retained_messages(&mut self, cx: &Context<'_>) {
         if self.queues.arrived.is_empty() {
             return;
         }
@@ -218,7 +218,12 @@ impl Queues {
     /// Returns the expiry time of a replayed entry: `None` if it has expired, `Some(None)` if it
     /// never expires. A recent-history exchange restarts the TTL.
     #[expect(clippy::option_option, reason = "no expiry is not expired")]
-    fn replayed_expiry_of(&self, store: QueueId, item: &Item, now: u64) -> Option<Option<u64>> {
+    fn expiry_of_replayed_entry(
+        &self,
+        store: QueueId,
+        item: &QueueItem,
+        now: u64,
+    ) -> Option<Option<u64>> {
         let Some(at) = item.expires_at else {
             return Some(None);
         };
@@ -250,7 +255,7 @@ fn priority_of(message: &Message) -> u8 {
 
 /// Truncates the entries to one disk read of `bytes_max`, keeping the first ones or, with
 /// `from_behind`, the last ones.
-fn truncate_to_read_size(
+fn truncate_to_one_disk_read(
     mut entries: Vec<ScannedEntry>,
     bytes_max: u64,
     from_behind: bool,

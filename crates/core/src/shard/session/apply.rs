@@ -11,9 +11,9 @@ use super::super::{Shard, ShardSettings};
 use super::Sessions;
 use super::open::{session_expires_at, will_due_at};
 use crate::mqtt::{
-    Options, RetainedCursor, Session, Subscriber, SubscriptionSettings, split_shared_filter,
+    Options, RetainedDeliveryCursor, Session, Subscriber, SubscriptionSettings, split_shared_filter,
 };
-use crate::queue::{Item, Overflow, Queue, Settings};
+use crate::queue::{Overflow, Queue, QueueItem, Settings};
 use crate::topology::Topology;
 
 impl Shard {
@@ -61,7 +61,7 @@ impl Shard {
                     options: Options(subscription.options),
                     id: subscription.id,
                 };
-                self.sessions.apply_subscribed(
+                self.sessions.apply_subscription_added(
                     &mut self.queues,
                     &mut self.topology,
                     id,
@@ -98,12 +98,11 @@ impl Shard {
                 }
             }
             SessionChange::Lent { group, entries } => {
-                self.queues
-                    .apply_shared_entries_assigned(id, group, &entries);
+                self.queues.apply_assignment_to_member(id, group, &entries);
             }
             SessionChange::GivenBack { entries } => {
                 self.queues
-                    .apply_shared_entries_returned(origin, id, &entries);
+                    .apply_return_to_shared_queue(origin, id, &entries);
             }
             SessionChange::RetainedBehind {
                 filter,
@@ -114,7 +113,7 @@ impl Shard {
                     let (options, behind) = (Options(options), topic);
                     session.retained_cursors.insert(
                         filter,
-                        RetainedCursor {
+                        RetainedDeliveryCursor {
                             options,
                             resume_after: behind,
                         },
@@ -164,7 +163,7 @@ impl Sessions {
                 self.retained_bytes += kept.extent.total_bytes;
                 self.retained.set(topic, kept)
             }
-            None => self.retained.clear(topic),
+            None => self.retained.remove_topic(topic),
         };
         if let Some(before) = before {
             self.retained_bytes -= before.extent.total_bytes;
@@ -255,7 +254,7 @@ impl Sessions {
         true
     }
 
-    fn apply_subscribed(
+    fn apply_subscription_added(
         &mut self,
         queues: &mut Queues,
         topology: &mut Topology,
@@ -295,15 +294,15 @@ impl Sessions {
         if split_shared_filter(filter).is_none() {
             self.tree.unsubscribe(filter, id);
         } else {
-            self.groups.leave(filter, id);
+            self.groups.remove_member(filter, id);
         }
         topology.invalidate_routes();
     }
 }
 
 /// Represents a retained message as a queue entry that references the message's journal record.
-pub(super) fn item_for_retained_message(kept: &Kept) -> Item {
-    Item {
+pub(super) fn item_for_retained_message(kept: &Kept) -> QueueItem {
+    QueueItem {
         sequence: Sequence(0),
         origin: kept.origin,
         extent: Extent { ..kept.extent },

@@ -17,14 +17,14 @@ use super::super::queues::Queues;
 use super::qos0::is_droppable_qos0;
 use super::{SessionSettings, Sessions};
 use crate::api::Context;
-use crate::delivery::HeldPublish;
+use crate::delivery::RoutedPublish;
 use crate::memory::SlotIndex;
 use crate::mqtt::{
-    DeliveryFlags, Member, SharedEntryAssignment, SharedSubscriptionGroup, TopicNotes,
+    DeliveryFlags, GroupMember, SharedMessageAssignment, SharedSubscriptionGroup, TopicNotes,
 };
 use crate::publish_rules as rules;
-use crate::queue::{Item, for_each_record_of_entry, session_sequence};
-use crate::shard::publish::Admitter;
+use crate::queue::{QueueItem, for_each_journal_record_of, mqtt_session_sequence};
+use crate::shard::publish::AdmissionChecker;
 
 pub use menzil_model::mqtt::SharedStrategy;
 
@@ -40,14 +40,14 @@ const MEMBERS_COMPARED_MAX: usize = 32;
 
 /// An entry of a shared subscription that is being assigned to a member's session.
 #[derive(Debug)]
-pub(super) struct Assignment {
+pub(super) struct MemberAssignment {
     entry: StoredEntry,
     group_sequence: Sequence,
     content: Option<Arc<Message>>,
 }
 
 /// The assignments that are yet to be written to the journal, by receiving session.
-type Assignments = BTreeMap<QueueId, Vec<Assignment>>;
+type AssignmentsByMember = BTreeMap<QueueId, Vec<MemberAssignment>>;
 
 impl Shard {
     /// Assigns a shared subscription's entries to its members, until its queue is empty or no
@@ -79,7 +79,7 @@ impl Shard {
         (id, slot): (QueueId, SlotIndex),
         filter: &Bytes,
     ) -> bool {
-        let mut assignments = Assignments::new();
+        let mut assignments = AssignmentsByMember::new();
         let mut count = 0;
         while count < ASSIGN_BATCH_MAX {
             let head = self
@@ -96,7 +96,7 @@ impl Shard {
                 }
                 break;
             }
-            let Some((at, session, member)) = self.sessions.choose_member(
+            let Some((at, session, member)) = self.sessions.choose_group_member(
                 &self.queues,
                 &self.clients,
                 &self.settings.sessions,
@@ -111,29 +111,34 @@ impl Shard {
             {
                 group.advance_round_robin_past(at);
             }
-            self.assign_head_to_member(cx, (id, slot), (session, member), Some(&mut assignments));
+            self.assign_next_message_to_member(
+                cx,
+                (id, slot),
+                (session, member),
+                Some(&mut assignments),
+            );
             count += 1;
         }
-        self.record_assignments(cx, id, assignments);
+        self.journal_member_assignments(cx, id, assignments);
         count == ASSIGN_BATCH_MAX
     }
 
     /// Assigns the first entry of a shared subscription to a member, and returns its sequence in
     /// the member's queue. A durable assignment is added to `loans` for the caller to record. If
     /// `loans` is `None`, the caller must send the entry at once, out of order.
-    pub(super) fn assign_head_to_member(
+    pub(super) fn assign_next_message_to_member(
         &mut self,
         cx: &mut Context<'_>,
         (id, place): (QueueId, SlotIndex),
-        (session, member): (QueueId, Member),
-        loans: Option<&mut Assignments>,
+        (session, member): (QueueId, GroupMember),
+        loans: Option<&mut AssignmentsByMember>,
     ) -> Option<Sequence> {
         let queue = self.queues.by_id.get_by_slot_mut(place, id)?;
         let (item, content) = queue.index.take_head()?;
         if is_droppable_qos0(&item, member.options.qos() == 0) {
             self.sessions.qos0.remove(id, &item);
         }
-        queue.content.mark_used();
+        queue.content.mark_recently_used();
         let there = item.sequence;
         let content = content.or_else(|| queue.index.unacked_message(there).cloned());
         let published = DeliveryFlags::from_sequence(there);
@@ -149,12 +154,12 @@ impl Shard {
         if let Some(session) = target.role.session_mut() {
             session.last_group = id;
         }
-        let here = session_sequence(target.next_sequence + pending, grant.bits());
+        let here = mqtt_session_sequence(target.next_sequence + pending, grant.to_bits());
         let entry = StoredEntry {
             sequence: here,
             ..item.to_stored_entry()
         };
-        let loan = Assignment {
+        let loan = MemberAssignment {
             entry,
             group_sequence: there,
             content,
@@ -174,17 +179,17 @@ impl Shard {
         cx: &mut Context<'_>,
         (group, is_durable): (QueueId, bool),
         (session, place): (QueueId, SlotIndex),
-        loan: Assignment,
+        loan: MemberAssignment,
     ) {
         let there = loan.group_sequence;
         let queue = self.queues.by_id.get(&group);
-        let due = queue.and_then(|queue| queue.mark.next_bound_to_journal(there));
+        let due = queue.and_then(|queue| queue.mark.next_watermark_to_journal(there));
         // Only QoS 1 can be redelivered: with QoS 0 or 2, the entry leaves the shared
         // subscription's queue before it is sent.
         let may_come_again =
             is_durable && DeliveryFlags::from_sequence(loan.entry.sequence).qos == 1;
         let marked = match due.filter(|_| may_come_again) {
-            Some(below) => self.record(
+            Some(below) => self.journal_and_apply(
                 cx,
                 Fact::Delivering {
                     queue: group,
@@ -194,12 +199,12 @@ impl Shard {
             ),
             None => 0,
         };
-        let mut item = Item::from_stored_entry(loan.entry, false);
-        for_each_record_of_entry(&item, &mut |first, count| cx.log.retain_run(first, count));
+        let mut item = QueueItem::from_stored_entry(loan.entry, false);
+        for_each_journal_record_of(&item, &mut |first, count| cx.log.retain_run(first, count));
         if let Some(pager) = self
             .queues
             .page_budget
-            .pager()
+            .message_pager()
             .filter(|_| item.is_paged_out())
         {
             pager.retain(item.origin);
@@ -208,33 +213,33 @@ impl Shard {
             return;
         };
         if self.queues.is_replicated {
-            queue.keep_entry_transient(&mut item);
+            queue.mark_entry_non_durable(&mut item);
         }
         if is_droppable_qos0(&item, false) {
             (self.sessions.qos0).add(queue, item.sequence, item.extent.total_bytes);
         }
-        queue.moved.require_commit_of_transfer(false, marked);
+        queue.moved.wait_for_queue_move_commit(false, marked);
         queue.advance_sequence_past(item.sequence);
         queue.counters.entered += 1;
         queue.index.insert(item, loan.content, u64::MAX);
-        let source = SharedEntryAssignment {
+        let source = SharedMessageAssignment {
             group,
             group_sequence: there,
             durable: false,
         };
         if let Some(session) = queue.role.session_mut() {
             session.assigned.insert(item.sequence, source);
-            session.record_enqueued(item.sequence);
+            session.record_enqueued_message(item.sequence);
         }
-        self.queues.schedule_queue_at(session, place);
+        self.queues.schedule_queue_at_slot(session, place);
     }
 
     /// Journals, as one record, which member got each durable message of a shared subscription.
-    fn record_assignments(
+    fn journal_member_assignments(
         &mut self,
         cx: &mut Context<'_>,
         group: QueueId,
-        assignments: Assignments,
+        assignments: AssignmentsByMember,
     ) {
         if assignments.is_empty() {
             return;
@@ -255,15 +260,15 @@ impl Shard {
                 session: queue,
                 change: SessionChange::Lent { group, entries },
             });
-            facts.extend(self.queues.delivering_fact_for_assignment(queue, batch));
+            facts.extend(self.queues.delivery_record_for_assignment(queue, batch));
         }
-        self.record(cx, Fact::Group(facts), true);
+        self.journal_and_apply(cx, Fact::Group(facts), true);
         for (session, batch) in assignments {
             if let Some(queue) = self.queues.by_id.get_mut(&session) {
                 for assignment in batch {
                     queue
                         .index
-                        .attach_message(assignment.entry.sequence, assignment.content);
+                        .cache_message_in_entry(assignment.entry.sequence, assignment.content);
                 }
             }
             self.queues.schedule_queue(session);
@@ -287,26 +292,33 @@ impl Sessions {
         let living = head.filter(|head| !head.has_expired(now));
         !queues.over_limit.is_suspended(id)
             && living.is_some_and(|head| {
-                self.choose_member(queues, clients, settings, filter, head, &Assignments::new())
-                    .is_some()
+                self.choose_group_member(
+                    queues,
+                    clients,
+                    settings,
+                    filter,
+                    head,
+                    &AssignmentsByMember::new(),
+                )
+                .is_some()
             })
     }
 
     /// Chooses the member of a shared subscription that receives the entry. Also returns the
     /// member's position in the round-robin order.
-    fn choose_member(
+    fn choose_group_member(
         &self,
         queues: &Queues,
         clients: &Clients,
         settings: &SessionSettings,
         filter: &Bytes,
-        head: &Item,
-        assignments: &Assignments,
-    ) -> Option<(usize, QueueId, Member)> {
+        head: &QueueItem,
+        assignments: &AssignmentsByMember,
+    ) -> Option<(usize, QueueId, GroupMember)> {
         let group = self.groups.get(filter)?;
         let pending = |id: &QueueId| assignments.get(id).map_or(&[][..], Vec::as_slice);
-        let has_room = |(_, (id, member)): &(usize, (QueueId, Member))| {
-            queues.has_room_to_assign(clients, (*id, member.slot), head, pending(id))
+        let has_room = |(_, (id, member)): &(usize, (QueueId, GroupMember))| {
+            queues.member_can_accept_message(clients, (*id, member.slot), head, pending(id))
         };
         let mut rotation = group.connected_members().enumerate();
         let found = match settings.shared_strategy {
@@ -334,7 +346,9 @@ impl Sessions {
         at: (QueueId, SlotIndex),
     ) {
         let session = queues.session(at);
-        let Some(member) = session.filter(|session| session.subscriptions.has_shared()) else {
+        let Some(member) =
+            session.filter(|session| session.subscriptions.has_shared_subscription())
+        else {
             return;
         };
         let assignable = |filter: &Bytes| {
@@ -345,24 +359,24 @@ impl Sessions {
         };
         let mut groups: Vec<_> = member
             .subscriptions
-            .shared_filters()
+            .shared_subscription_filters()
             .filter_map(assignable)
             .collect();
         groups.sort_unstable_by_key(|(id, _)| (*id <= member.last_group, *id));
         for (id, slot) in groups {
-            queues.schedule_queue_at(id, slot);
+            queues.schedule_queue_at_slot(id, slot);
         }
     }
 }
 
 impl Queues {
     /// Whether a session's client can accept one more message now or soon.
-    fn has_room_to_assign(
+    fn member_can_accept_message(
         &self,
         clients: &Clients,
         (id, slot): (QueueId, SlotIndex),
-        head: &Item,
-        pending: &[Assignment],
+        head: &QueueItem,
+        pending: &[MemberAssignment],
     ) -> bool {
         let Some(queue) = self.by_id.get_by_slot(slot, id) else {
             return false;
@@ -380,7 +394,7 @@ impl Queues {
             .iter()
             .map(|assignment| assignment.entry.extent.total_bytes)
             .sum();
-        let fits = session.in_flight.bytes() + queue.ready_size_for_limit() + bytes
+        let fits = session.in_flight.total_bytes() + queue.ready_size_for_limit() + bytes
             < u64::from(client.bytes_max);
         let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
         let waiting = queue.index.ready_count() + pending.len() as u64;
@@ -394,10 +408,10 @@ impl Queues {
 
     /// Returns the journal fact that marks a shared subscription's only assigned message as
     /// delivered, if it is sure to be sent at once. It goes in the same record as the assignment.
-    fn delivering_fact_for_assignment(
+    fn delivery_record_for_assignment(
         &self,
         session: QueueId,
-        assignments: &[Assignment],
+        assignments: &[MemberAssignment],
     ) -> Option<Fact> {
         let [assignment] = assignments else {
             return None;
@@ -414,13 +428,13 @@ impl Queues {
     }
 }
 
-impl Admitter<'_> {
+impl AdmissionChecker<'_> {
     /// Decides whether a shared subscription's queue accepts a message. Returns `None` if the queue
     /// is full, or for QoS 0 if no consumer is connected and `queue_qos0` is off.
     pub(super) fn admit_to_shared_subscription(
         &mut self,
         now: u64,
-        publish: &HeldPublish,
+        publish: &RoutedPublish,
         pending: &PendingEntries,
         ((id, slot), is_stored): ((QueueId, SlotIndex), bool),
     ) -> Option<Entry> {
@@ -456,7 +470,7 @@ impl Admitter<'_> {
             retain: publish.retain,
             ..DeliveryFlags::default()
         };
-        let sequence = queue.sequence_for_new_message(flags.bits(), now, before);
+        let sequence = queue.sequence_for_new_message(flags.to_bits(), now, before);
         if published.qos == 0 || is_qos0_group && !is_stored {
             (self.sessions.qos0).add(queue, sequence, publish.message.total_bytes());
         }

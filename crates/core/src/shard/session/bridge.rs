@@ -9,7 +9,7 @@ use std::borrow::Cow;
 
 use menzil_model::{Message, Name, Properties, QueueId, Value};
 
-use super::super::ingest::IngestState;
+use super::super::ingest::DatabaseIngestState;
 use super::super::queues::Queues;
 use super::super::{DiscardReason, Shard};
 use super::{SessionSettings, Sessions};
@@ -63,7 +63,10 @@ impl Shard {
         publisher: QueueId,
         publish: &TopicPublish<'_>,
     ) -> Vec<QueueId> {
-        let name = self.settings.sessions.exchange_of(&self.queues, publisher);
+        let name = self
+            .settings
+            .sessions
+            .amqp_exchange_of_session(&self.queues, publisher);
         let Some(exchange) = self.topology.exchange(name).map(|exchange| exchange.id) else {
             return Vec::new();
         };
@@ -76,7 +79,7 @@ impl Shard {
                 .record_discard(&self.queues, publisher, DiscardReason::TopicLength, 1);
             return Vec::new();
         };
-        let properties = amqp_properties(&self.queues, &self.settings.sessions, publish, None);
+        let properties = to_amqp_properties(&self.queues, &self.settings.sessions, publish, None);
         let properties = Properties::of_stored(&properties);
         let mut targets = std::mem::take(&mut self.sessions.bridge.targets);
         let keys = RoutingKeys::one(&key);
@@ -109,7 +112,7 @@ impl Shard {
         self.sessions.scratch = scratch;
         self.budget.spend(found.pattern_steps);
         for backlog in found.backlogs {
-            if !route.queues().any(|queue| queue == backlog) {
+            if !route.target_queues().any(|queue| queue == backlog) {
                 // Insert at the front: the queues of retained and delayed messages must stay last.
                 route.targets.insert(0, (backlog, SlotIndex::default()));
             }
@@ -155,32 +158,39 @@ impl Router<'_> {
         for key in keys.iter() {
             let Some(topic) = translation
                 .topic_of(key)
-                .filter(|topic| may_amqp_publish_to(topic))
+                .filter(|topic| may_amqp_publish_to_topic(topic))
             else {
                 continue;
             };
             let before = route.sessions.len() + found.groups.len();
-            self.sessions.tree.find(&topic, scratch, |one| match one {
-                TopicMatch::Session(subscriber) => route.sessions.push(SessionTarget {
-                    session: subscriber.session,
-                    slot: subscriber.slot,
-                    options: subscriber.options,
-                }),
-                TopicMatch::Group(queue, slot) => found.groups.push((queue, slot)),
-            });
+            self.sessions
+                .tree
+                .for_each_subscriber(&topic, scratch, |one| match one {
+                    TopicMatch::Session(subscriber) => route.sessions.push(SessionTarget {
+                        session: subscriber.session,
+                        slot: subscriber.slot,
+                        options: subscriber.options,
+                    }),
+                    TopicMatch::Group(queue, slot) => found.groups.push((queue, slot)),
+                });
             if !others.is_empty() {
-                let is_there =
-                    |session| has_passed(self.settings.sessions.exchange_of(self.queues, session));
+                let is_there = |session| {
+                    has_passed(
+                        self.settings
+                            .sessions
+                            .amqp_exchange_of_session(self.queues, session),
+                    )
+                };
                 route.sessions.retain(|target| is_there(target.session));
                 found.groups.retain(|(queue, _)| {
                     self.sessions
-                        .any_shared_member_matches(self.queues, *queue, is_there)
+                        .any_group_member_matches(self.queues, *queue, is_there)
                 });
             }
             let is_stored = has_passed_default
                 && self
                     .ingest
-                    .find_backlogs_by_topic(&topic, scratch, &mut found.backlogs);
+                    .find_ingest_queues_by_topic(&topic, scratch, &mut found.backlogs);
             let has_more = is_stored || route.sessions.len() + found.groups.len() > before;
             if first.is_none() && (has_more || found.retains) {
                 first = Some(topic);
@@ -197,7 +207,7 @@ impl Router<'_> {
             if self.sessions.has_patterns {
                 // A routing key is so short that matching it against one session's Redis glob
                 // patterns cannot exceed the shard's CPU budget.
-                found.pattern_steps = self.queues.match_patterns(topic, &mut route);
+                found.pattern_steps = self.queues.apply_glob_filters(topic, &mut route);
             }
         }
         found.sessions = route.sessions;
@@ -223,7 +233,7 @@ impl Router<'_> {
 
 impl SessionSettings {
     /// Returns the name of the exchange that connects the session to AMQP.
-    pub(super) fn exchange_of(&self, queues: &Queues, session: QueueId) -> &[u8] {
+    pub(super) fn amqp_exchange_of_session(&self, queues: &Queues, session: QueueId) -> &[u8] {
         let rules = self;
         let own = || {
             queues
@@ -245,7 +255,7 @@ impl SessionSettings {
 
 impl Sessions {
     /// Whether the predicate holds for any member of the shared subscription that owns `queue`.
-    fn any_shared_member_matches(
+    fn any_group_member_matches(
         &self,
         queues: &Queues,
         queue: QueueId,
@@ -256,14 +266,14 @@ impl Sessions {
     }
 
     #[inline]
-    fn has_topic_subscribers(&self, ingest: &IngestState) -> bool {
+    fn has_topic_subscribers(&self, ingest: &DatabaseIngestState) -> bool {
         !self.tree.is_empty() || ingest.has_topic_rules()
     }
 }
 
 /// Converts a PUBLISH's properties to AMQP. For routing, `publisher` is `None`, because one cached
 /// route serves all messages with the same topic and properties.
-pub(super) fn amqp_properties(
+pub(super) fn to_amqp_properties(
     queues: &Queues,
     settings: &SessionSettings,
     publish: &TopicPublish<'_>,
@@ -300,7 +310,7 @@ pub(in super::super) fn with_mqtt_metadata(message: Message, notes: &[u8]) -> Me
 }
 
 /// Whether AMQP clients may publish to the topic. `$SYS` is reserved for the broker.
-fn may_amqp_publish_to(topic: &[u8]) -> bool {
+fn may_amqp_publish_to_topic(topic: &[u8]) -> bool {
     as_valid_mqtt_string(topic).is_some() && topic != b"$SYS" && !topic.starts_with(b"$SYS/")
 }
 

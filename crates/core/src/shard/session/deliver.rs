@@ -16,10 +16,10 @@ use crate::memory::SlotIndex;
 use crate::mqtt::{
     Copy, CopyContent, DeliveryFlags, SessionConnection, SessionOutput, SubscriptionIds, TopicNotes,
 };
-use crate::queue::{ContentState, Item, Queue, SettleContext};
+use crate::queue::{MessageLoadState, Queue, QueueItem, SettleContext};
 
 /// Why the first entry (the head) of a session's queue cannot be delivered right away.
-pub(super) enum DispatchStop {
+pub(super) enum SessionStopReason {
     /// No message is available, or the client cannot accept more.
     End,
     /// The first entry of the queue has expired.
@@ -56,10 +56,10 @@ impl Shard {
         loop {
             match self
                 .queues
-                .session_delivery_obstacle(&self.clients, cx.now, &client, (id, slot))
+                .session_stop_reason(&self.clients, cx.now, &client, (id, slot))
             {
-                Some(DispatchStop::End) => {
-                    self.enqueue_more_retained(cx, (id, slot));
+                Some(SessionStopReason::End) => {
+                    self.enqueue_more_retained_messages(cx, (id, slot));
                     self.sessions.schedule_shared_subscriptions(
                         &mut self.queues,
                         &self.clients,
@@ -69,25 +69,25 @@ impl Shard {
                     );
                     return;
                 }
-                Some(DispatchStop::Expired) => {
+                Some(SessionStopReason::Expired) => {
                     if !self.expire_due_entries(cx, id) {
                         return;
                     }
                 }
-                Some(DispatchStop::Revoked) => {
-                    self.sessions.discard_revoked_head(
+                Some(SessionStopReason::Revoked) => {
+                    self.sessions.discard_unauthorized_head(
                         &mut self.queues,
                         &mut self.watch,
                         (id, slot),
                     );
                 }
-                Some(DispatchStop::Mark(below)) => {
-                    self.record(cx, Fact::Delivering { queue: id, below }, true);
+                Some(SessionStopReason::Mark(below)) => {
+                    self.journal_and_apply(cx, Fact::Delivering { queue: id, below }, true);
                 }
-                Some(DispatchStop::Renumber(head)) => {
+                Some(SessionStopReason::Renumber(head)) => {
                     self.skip_packet_ids_in_use(cx, (id, slot), head);
                 }
-                Some(DispatchStop::Fetch { waits }) => {
+                Some(SessionStopReason::Fetch { waits }) => {
                     self.queues.fetch_next_messages(cx, id);
                     if waits {
                         self.sessions.schedule_shared_subscriptions(
@@ -120,7 +120,7 @@ impl Shard {
             session: at.0,
             change: SessionChange::Renumbered { shifts },
         };
-        self.record(cx, fact, self.queues.is_session_durable(at));
+        self.journal_and_apply(cx, fact, self.queues.is_session_durable(at));
     }
 
     /// Delivers the first entry of a session's queue or, if `ahead` is set, that entry out of
@@ -170,7 +170,7 @@ impl Shard {
         let after = if marked {
             queue.record_delivery(&item)
         } else {
-            queue.moved.required_commit_index(&item)
+            queue.moved.commit_index_for_delivery(&item)
         };
         // A durable QoS 2 delivery waits for the commit of its message: if a crash lost the record,
         // another message would get the same packet identifier and the client would treat it as a
@@ -182,7 +182,7 @@ impl Shard {
                 let flight = &mut session.in_flight;
                 (
                     flight.record_sent(item.sequence, item.extent.total_bytes, is_released),
-                    after.max(flight.required_journal_index()),
+                    after.max(flight.journal_index_to_await()),
                 )
             }
             Some(_) | None => (0, after),
@@ -192,7 +192,7 @@ impl Shard {
                 packet_id,
                 is_known: true,
             };
-            cx.send_session(client.connection, 0, output);
+            cx.send_to_mqtt_client(client.connection, 0, output);
         } else {
             let unacked = || queue.index.unacked_message(item.sequence);
             if let Some(message) = content.as_ref().or_else(unacked) {
@@ -203,7 +203,7 @@ impl Shard {
                     .connections
                     .get_by_slot_mut(client.slot, client.connection)
                 {
-                    connection.spend_credit(bytes);
+                    connection.spend_flow_credit(bytes);
                 }
             }
         }
@@ -216,35 +216,35 @@ impl Shard {
 }
 
 impl Queues {
-    pub(super) fn session_delivery_obstacle(
+    pub(super) fn session_stop_reason(
         &self,
         clients: &Clients,
         now: u64,
         client: &SessionConnection,
         (id, slot): (QueueId, SlotIndex),
-    ) -> Option<DispatchStop> {
+    ) -> Option<SessionStopReason> {
         let queue = self.by_id.get_by_slot(slot, id)?;
         let session = queue.role.session()?;
         let Some((head, body)) = queue.index.head_with_load_state() else {
-            return Some(DispatchStop::End);
+            return Some(SessionStopReason::End);
         };
         let connection = clients
             .connections
             .get_by_slot(client.slot, client.connection);
         let credit = connection.map_or(0, |connection| connection.credit);
         if credit <= 0 {
-            return Some(DispatchStop::End);
+            return Some(SessionStopReason::End);
         }
         let flags = DeliveryFlags::from_sequence(head.sequence);
         if flags.qos > 0 && !session.can_send_entry(client, head.sequence) {
             // A message that the client may have seen keeps its packet identifier.
-            let waits = session.is_window_full(client)
+            let waits = session.is_in_flight_limit_reached(client)
                 || queue.index.is_exempt_from_expiry(head)
                 || session.in_flight.has_entry_after(head.sequence);
             return Some(if waits {
-                DispatchStop::End
+                SessionStopReason::End
             } else {
-                DispatchStop::Renumber(head.sequence)
+                SessionStopReason::Renumber(head.sequence)
             });
         }
         if session.released.contains(&head.sequence) {
@@ -252,34 +252,36 @@ impl Queues {
             return None;
         }
         if queue.index.expiry_of(head).is_some_and(|at| at < now) {
-            return Some(DispatchStop::Expired);
+            return Some(SessionStopReason::Expired);
         }
         match body {
-            ContentState::InMemory if queue.index.needs_read_ahead() => {
-                Some(DispatchStop::Fetch { waits: false })
+            MessageLoadState::InMemory if queue.index.needs_read_ahead() => {
+                Some(SessionStopReason::Fetch { waits: false })
             }
-            ContentState::InMemory
-                if head.sequence < session.revoked_below && is_head_revoked(queue) =>
+            MessageLoadState::InMemory
+                if head.sequence < session.revoked_below && is_head_unauthorized(queue) =>
             {
-                Some(DispatchStop::Revoked)
+                Some(SessionStopReason::Revoked)
             }
-            ContentState::InMemory => {
+            MessageLoadState::InMemory => {
                 let is_due = head.durable && flags.qos > 0 && !flags.sent;
                 let due = queue
                     .mark
-                    .next_bound_to_journal(head.sequence)
+                    .next_watermark_to_journal(head.sequence)
                     .filter(|_| is_due);
-                due.map(|_| DispatchStop::Mark(deliverable_range_end(queue, client, credit)))
+                due.map(|_| {
+                    SessionStopReason::Mark(end_of_deliverable_sequences(queue, client, credit))
+                })
             }
-            ContentState::OnDisk => Some(DispatchStop::Fetch { waits: true }),
-            ContentState::Loading => Some(DispatchStop::End),
+            MessageLoadState::OnDisk => Some(SessionStopReason::Fetch { waits: true }),
+            MessageLoadState::Loading => Some(SessionStopReason::End),
         }
     }
 }
 
 impl Sessions {
     #[cold]
-    fn discard_revoked_head(
+    fn discard_unauthorized_head(
         &mut self,
         queues: &mut Queues,
         watch: &mut MonitoringState,
@@ -297,7 +299,7 @@ impl Sessions {
         &mut self,
         queues: &mut Queues,
         (id, slot): (QueueId, SlotIndex),
-        item: &Item,
+        item: &QueueItem,
     ) {
         if is_droppable_qos0(item, false) {
             self.qos0.remove(id, item);
@@ -324,7 +326,7 @@ impl Sessions {
 /// longer read its subscription. False for entries of shared subscriptions, which are returned to
 /// the shared queue instead.
 #[cold]
-fn is_head_revoked(queue: &Queue) -> bool {
+fn is_head_unauthorized(queue: &Queue) -> bool {
     let head = queue.index.head();
     let is_own = head.is_some_and(|head| !DeliveryFlags::from_sequence(head.sequence).shared);
     let message = queue.index.head_message().filter(|_| is_own);
@@ -338,13 +340,13 @@ fn send_publish(
     cx: &mut Context<'_>,
     queue: &Queue,
     to: ConnectionId,
-    (item, packet_id, after, share_id): (&Item, u16, u64, Option<u32>),
+    (item, packet_id, after, share_id): (&QueueItem, u16, u64, Option<u32>),
     message: &Arc<Message>,
 ) -> u64 {
     let grant = DeliveryFlags::from_sequence(item.sequence);
     let ids = match queue.role.session() {
         Some(_) if grant.shared => share_id.into_iter().collect(),
-        Some(session) if session.subscriptions.has_ids() || grant.retain => {
+        Some(session) if session.subscriptions.has_subscription_ids() || grant.retain => {
             let notes = TopicNotes::read(message.notes()).unwrap_or_default();
             session.subscription_ids_for(item.sequence, notes.topic)
         }
@@ -358,7 +360,7 @@ fn send_publish(
         dup: grant.qos > 0 && item.redelivered,
         retain: grant.retain,
         ids: &ids,
-        expiry: item.expires_at.map(|at| seconds_left(at, cx.now)),
+        expiry: item.expires_at.map(|at| seconds_until_expiry(at, cx.now)),
         content: CopyContent::Stored(message),
     };
     cx.effects.deliver_copy(&copy);
@@ -366,18 +368,22 @@ fn send_publish(
 }
 
 /// Returns the remaining message expiry interval, rounded up to seconds (MQTT-3.3.2-6).
-pub(super) fn seconds_left(expires_at: u64, now: u64) -> u32 {
+pub(super) fn seconds_until_expiry(expires_at: u64, now: u64) -> u32 {
     let left = expires_at.saturating_sub(now).div_ceil(1000);
     u32::try_from(left).unwrap_or(u32::MAX)
 }
 
 /// Returns the sequence after the last entry that can be delivered now, so that one journal record
 /// marks exactly those entries as delivered.
-fn deliverable_range_end(queue: &Queue, link: &SessionConnection, mut credit: i64) -> Sequence {
+fn end_of_deliverable_sequences(
+    queue: &Queue,
+    link: &SessionConnection,
+    mut credit: i64,
+) -> Sequence {
     let session = queue.role.session();
     let out = session.map_or(0, |session| session.in_flight.len());
     let mut room = usize::from(link.receive_max).saturating_sub(out);
-    let mut bytes_out = session.map_or(0, |session| session.in_flight.bytes());
+    let mut bytes_out = session.map_or(0, |session| session.in_flight.total_bytes());
     let mut last = queue.index.head().map(|head| head.sequence);
     for item in queue
         .index

@@ -21,11 +21,11 @@ use crate::mqtt::{
     TopicPublish, TopicRoute, Verdict,
 };
 use crate::publish_rules as rules;
-use crate::queue::{Item, Queue};
+use crate::queue::{Queue, QueueItem};
 
 /// What the fast path does with a PUBLISH for one session.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum FastAction {
+pub(super) enum FastPathAction {
     /// Deliver the message with QoS 0 and keep nothing.
     Deliver(SessionConnection),
     /// Deliver the message and keep its entry as unacknowledged.
@@ -37,7 +37,7 @@ pub(super) enum FastAction {
 }
 
 /// A PUBLISH on the fast path.
-struct FastPublish<'a> {
+struct FastPathPublish<'a> {
     notes: &'a [u8],
     body: &'a [u8],
     /// The message's journal location; the index is 0 if the message is not written to the journal.
@@ -49,7 +49,7 @@ struct FastPublish<'a> {
 impl Sessions {
     /// Publishes on the fast path and acknowledges. Returns false, having changed nothing, if the
     /// general path is needed.
-    pub(super) fn publish_topic_fast(
+    pub(super) fn try_publish_on_mqtt_fast_path(
         &mut self,
         queues: &mut Queues,
         clients: &mut Clients,
@@ -67,7 +67,7 @@ impl Sessions {
         if !is_alone || has_companions {
             return false;
         }
-        let mut fast = FastPublish {
+        let mut fast = FastPathPublish {
             notes: &route.notes,
             body,
             origin: Origin::default(),
@@ -76,25 +76,25 @@ impl Sessions {
         let mut steps = std::mem::take(&mut self.steps);
         steps.clear();
         steps.extend((route.sessions.iter()).map_while(|target| {
-            queues.fast_action_for(clients, &settings.sessions, cx.now, publish, target)
+            queues.choose_fast_path_action(clients, &settings.sessions, cx.now, publish, target)
         }));
         let is_fast = steps.len() == route.sessions.len()
             && steps
                 .iter()
-                .any(|step| !matches!(step, FastAction::Dropped))
-            && (!route.has_durable || queues.write_fast_topic_publish(cx, &mut fast, &steps));
+                .any(|step| !matches!(step, FastPathAction::Dropped))
+            && (!route.has_durable || queues.journal_mqtt_fast_publish(cx, &mut fast, &steps));
         if is_fast {
             queues.counters.routed += 1;
             let verdict = (
                 Verdict::Accepted,
                 rules::confirm_waits_for(fast.origin.index, 0),
             );
-            queues.acknowledge_topic_publish(cx, publisher, publish, verdict);
+            queues.send_puback_or_pubrec(cx, publisher, publish, verdict);
             let after = rules::delivery_waits_for(fast.origin.index, 0, queues.is_replicated);
             for (target, step) in route.sessions.iter().zip(&steps) {
                 match step {
-                    FastAction::Deliver(client) => {
-                        queues.deliver_topic_directly(
+                    FastPathAction::Deliver(client) => {
+                        queues.deliver_publish_directly(
                             clients,
                             cx,
                             (publish, route),
@@ -102,9 +102,9 @@ impl Sessions {
                             (0, after),
                         );
                     }
-                    FastAction::DeliverUnacked(client, entry) => {
+                    FastPathAction::DeliverUnacked(client, entry) => {
                         let packet_id = queues.add_unacked_to_session(&mut fast, target, entry);
-                        queues.deliver_topic_directly(
+                        queues.deliver_publish_directly(
                             clients,
                             cx,
                             (publish, route),
@@ -112,10 +112,12 @@ impl Sessions {
                             (packet_id, after),
                         );
                     }
-                    FastAction::Enqueue(entry) => {
+                    FastPathAction::Enqueue(entry) => {
                         self.enqueue_in_session(queues, &mut fast, target, entry);
                     }
-                    FastAction::Dropped => queues.count_offline_drop((target.session, target.slot)),
+                    FastPathAction::Dropped => {
+                        queues.count_qos0_dropped_offline((target.session, target.slot))
+                    }
                 }
             }
         }
@@ -127,16 +129,16 @@ impl Sessions {
     fn enqueue_in_session(
         &mut self,
         queues: &mut Queues,
-        fast: &mut FastPublish<'_>,
+        fast: &mut FastPathPublish<'_>,
         target: &SessionTarget,
         entry: &Entry,
     ) {
         let Some(queue) = queues.by_id.get_by_slot_mut(target.slot, target.session) else {
             return;
         };
-        let mut item = Item::from_entry(entry, fast.origin, fast.extent());
+        let mut item = QueueItem::from_entry(entry, fast.origin, fast.message_sizes());
         if queues.is_replicated {
-            queue.keep_entry_transient(&mut item);
+            queue.mark_entry_non_durable(&mut item);
         }
         if DeliveryFlags::from_sequence(item.sequence).qos == 0 {
             (self.qos0).add(queue, item.sequence, item.extent.total_bytes);
@@ -149,14 +151,15 @@ impl Sessions {
             &item,
             queue.has_consumer_or_mqtt_client(),
         );
-        (queue.index).insert_with(item, reach, || Some(fast.message(&mut queues.pool)));
+        (queue.index)
+            .insert_with_lazy_message(item, reach, || Some(fast.shared_message(&mut queues.pool)));
         if let Some(session) = queue.role.session_mut() {
-            session.record_enqueued(item.sequence);
+            session.record_enqueued_message(item.sequence);
         }
         if is_behind && item.expires_at.is_none() {
-            queues.update_content_memory(target.session, target.slot);
+            queues.update_message_memory_usage(target.session, target.slot);
         } else {
-            queues.schedule_queue_at(target.session, target.slot);
+            queues.schedule_queue_at_slot(target.session, target.slot);
         }
     }
 }
@@ -164,7 +167,7 @@ impl Sessions {
 impl Queues {
     /// Splits a route's MQTT sessions in two: those to which a QoS 0 PUBLISH is sent at once, ahead
     /// of their queued messages, and the others.
-    pub(super) fn split_by_immediate_delivery(
+    pub(super) fn partition_immediate_recipients(
         &self,
         clients: &Clients,
         publish: &TopicPublish<'_>,
@@ -175,7 +178,7 @@ impl Queues {
         for target in &route.sessions {
             let queue = self.by_id.get_by_slot(target.slot, target.session);
             match queue.and_then(|queue| {
-                clients.connection_for_qos0_bypass(queue, delivery_flags_for(publish, target))
+                clients.connection_for_immediate_qos0(queue, delivery_flags_for(publish, target))
             }) {
                 Some(client) => overtaken.push((*target, client)),
                 None => others.push(*target),
@@ -186,24 +189,24 @@ impl Queues {
 
     /// Decides what to do with a PUBLISH for one session; `None` if the session is at its limit.
     #[inline]
-    fn fast_action_for(
+    fn choose_fast_path_action(
         &self,
         clients: &Clients,
         settings: &SessionSettings,
         now: u64,
         publish: &TopicPublish<'_>,
         target: &SessionTarget,
-    ) -> Option<FastAction> {
+    ) -> Option<FastPathAction> {
         let queue = self.by_id.get_by_slot(target.slot, target.session)?;
         let flags = delivery_flags_for(publish, target);
         let recipient = clients.connection_ready_for_delivery(
             queue,
-            queue.sequence_for_new_message(flags.bits(), now, 0),
+            queue.sequence_for_new_message(flags.to_bits(), now, 0),
         );
         let entry = |sent| Entry {
             queue: target.session,
             sequence: queue.sequence_for_new_message(
-                DeliveryFlags { sent, ..flags }.bits(),
+                DeliveryFlags { sent, ..flags }.to_bits(),
                 now,
                 0,
             ),
@@ -217,25 +220,27 @@ impl Queues {
                 settings.queue_qos0,
             )
         };
-        match recipient.or_else(|| clients.connection_for_qos0_bypass(queue, flags)) {
-            Some(client) if flags.qos == 0 => Some(FastAction::Deliver(client)),
-            Some(client) => Some(FastAction::DeliverUnacked(client, entry(true))),
-            None if is_dropped() => Some(FastAction::Dropped),
+        match recipient.or_else(|| clients.connection_for_immediate_qos0(queue, flags)) {
+            Some(client) if flags.qos == 0 => Some(FastPathAction::Deliver(client)),
+            Some(client) => Some(FastPathAction::DeliverUnacked(client, entry(true))),
+            None if is_dropped() => Some(FastPathAction::Dropped),
             None if rules::exceeds_limit(queue, (0, 0), publish.total_bytes()) => None,
-            None => Some(FastAction::Enqueue(entry(false))),
+            None => Some(FastPathAction::Enqueue(entry(false))),
         }
     }
 
     /// Writes the message to the journal if any entry is durable. Returns false on a full disk.
-    fn write_fast_topic_publish(
+    fn journal_mqtt_fast_publish(
         &mut self,
         cx: &mut Context<'_>,
-        fast: &mut FastPublish<'_>,
-        steps: &[FastAction],
+        fast: &mut FastPathPublish<'_>,
+        steps: &[FastPathAction],
     ) -> bool {
-        let entry = |step: &FastAction| match step {
-            FastAction::DeliverUnacked(_, entry) | FastAction::Enqueue(entry) => Some(*entry),
-            FastAction::Deliver(_) | FastAction::Dropped => None,
+        let entry = |step: &FastPathAction| match step {
+            FastPathAction::DeliverUnacked(_, entry) | FastPathAction::Enqueue(entry) => {
+                Some(*entry)
+            }
+            FastPathAction::Deliver(_) | FastPathAction::Dropped => None,
         };
         let entries: Entries = steps.iter().filter_map(entry).collect();
         if !rules::is_stored(&entries) {
@@ -247,7 +252,7 @@ impl Queues {
             properties: &[],
             notes: fast.notes,
             body: fast.body,
-            extent: fast.extent(),
+            extent: fast.message_sizes(),
             entries: &entries,
         };
         if !rules::fits_on_disk(cx.log, true, published.extent.total_bytes) {
@@ -264,17 +269,17 @@ impl Queues {
     #[inline]
     fn add_unacked_to_session(
         &mut self,
-        fast: &mut FastPublish<'_>,
+        fast: &mut FastPathPublish<'_>,
         target: &SessionTarget,
         entry: &Entry,
     ) -> u16 {
         let Some(queue) = self.by_id.get_by_slot_mut(target.slot, target.session) else {
             return 0;
         };
-        let item = Item::from_entry(entry, fast.origin, fast.extent());
-        let message = (!item.is_on_disk()).then(|| fast.message(&mut self.pool));
+        let item = QueueItem::from_entry(entry, fast.origin, fast.message_sizes());
+        let message = (!item.is_on_disk()).then(|| fast.shared_message(&mut self.pool));
         queue.advance_sequence_past(item.sequence);
-        queue.content.mark_used();
+        queue.content.mark_recently_used();
         queue.index.insert_unacked(item, message);
         let session = queue.role.session_mut();
         session.map_or(0, |session| {
@@ -286,7 +291,7 @@ impl Queues {
 
     /// Sends a PUBLISH to a session's client without enqueuing it.
     #[inline]
-    pub(super) fn deliver_topic_directly(
+    pub(super) fn deliver_publish_directly(
         &mut self,
         clients: &mut Clients,
         cx: &mut Context<'_>,
@@ -305,7 +310,7 @@ impl Queues {
         self.counters.manners.no_ack += u64::from(flags.qos == 0);
         self.counters.acknowledged += u64::from(flags.qos == 0);
         let ids = match queue.role.session().map(|session| &session.subscriptions) {
-            Some(subscriptions) if subscriptions.has_ids() => {
+            Some(subscriptions) if subscriptions.has_subscription_ids() => {
                 subscriptions.ids_matching_topic(publish.topic)
             }
             Some(_) | None => SubscriptionIds::new(),
@@ -329,7 +334,7 @@ impl Queues {
             .connections
             .get_by_slot_mut(client.slot, client.connection)
         {
-            connection.spend_credit(copy.credit_bytes());
+            connection.spend_flow_credit(copy.credit_bytes());
         }
     }
 }
@@ -354,7 +359,7 @@ impl Clients {
 
     /// Returns the session's connection if a QoS 0 message may overtake entries that wait only for
     /// acknowledgements. Receive Maximum does not count QoS 0 (MQTT 5.0 §4.9).
-    fn connection_for_qos0_bypass(
+    fn connection_for_immediate_qos0(
         &self,
         queue: &Queue,
         flags: DeliveryFlags,
@@ -363,7 +368,7 @@ impl Clients {
         let head = queue.index.head()?.sequence;
         session.connection.filter(|client| {
             head > session.ordered_until
-                && session.is_window_full(client)
+                && session.is_in_flight_limit_reached(client)
                 && self.session_has_credit(client)
         })
     }
@@ -375,8 +380,8 @@ impl Clients {
     }
 }
 
-impl FastPublish<'_> {
-    fn extent(&self) -> Extent {
+impl FastPathPublish<'_> {
+    fn message_sizes(&self) -> Extent {
         Extent {
             body_bytes: self.body.len() as u64,
             total_bytes: (self.notes.len() + self.body.len()) as u64,
@@ -384,7 +389,7 @@ impl FastPublish<'_> {
         }
     }
 
-    fn message(&mut self, pool: &mut MessagePool) -> Arc<Message> {
+    fn shared_message(&mut self, pool: &mut MessagePool) -> Arc<Message> {
         let made = || pool.build_mqtt_message(self.notes, self.body);
         Arc::clone(self.message.get_or_insert_with(made))
     }

@@ -11,7 +11,7 @@ use super::Sessions;
 use super::apply::item_for_retained_message;
 use super::open::session_expires_at;
 use crate::api::Context;
-use crate::mqtt::{EndReason, Options, SearchBudget, SearchResult, SessionOutput};
+use crate::mqtt::{EndReason, Options, RetainedSearchBudget, RetainedSearchResult, SessionOutput};
 use crate::queue::Queue;
 use crate::topology::VIEW_PAGE_SLOTS;
 use crate::{Effects, Log};
@@ -139,21 +139,24 @@ impl Shard {
             .and_then(|session| session.connection)
         {
             let output = SessionOutput::Ended(EndReason::Administrative);
-            cx.send_session(client.connection, 0, output);
+            cx.send_to_mqtt_client(client.connection, 0, output);
             self.disconnect_session(&mut cx, client.connection, (true, Some(0)));
         } else {
             self.end_session(&mut cx, id, true);
         }
-        self.process_pending(&mut cx);
+        self.process_pending_work(&mut cx);
     }
 
     /// Returns the next retained messages that match a valid filter, after the topic `behind`.
     pub fn view_retained(&self, filter: &[u8], behind: Option<&[u8]>) -> RetainedSlice {
         let mut left = RETAINED_PAGE_BUDGET;
-        let SearchResult {
+        let RetainedSearchResult {
             found,
             resume_after: behind,
-        } = self.sessions.retained.find(filter, behind, &mut left);
+        } = self
+            .sessions
+            .retained
+            .find_matching_topics(filter, behind, &mut left);
         let found = found.into_iter().map(|(topic, kept)| RetainedView {
             topic: topic.into(),
             qos: kept.qos,
@@ -187,7 +190,7 @@ impl Shard {
             let topics = slice.found.iter().map(|one| one.topic.clone());
             let facts = topics.map(|topic| Fact::Retained { topic, kept: None });
             let mut cx = Context { now, log, effects };
-            self.record(&mut cx, Fact::Group(facts.collect()), true);
+            self.journal_and_apply(&mut cx, Fact::Group(facts.collect()), true);
         }
         slice
     }
@@ -224,7 +227,7 @@ fn summary_of(queue: &Queue) -> Option<SessionSummary> {
 }
 
 /// Limits the work of one search for retained messages, because the shard is locked meanwhile.
-const RETAINED_PAGE_BUDGET: SearchBudget = SearchBudget {
+const RETAINED_PAGE_BUDGET: RetainedSearchBudget = RetainedSearchBudget {
     topics: 256,
     bytes: 256 << 10,
     seeks: 512,

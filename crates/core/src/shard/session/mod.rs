@@ -33,7 +33,7 @@ use super::queues::Queues;
 use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::mqtt::{
-    DeliveryFlags, InFlight, RetainedTopics, Session, SessionRequest, SharedSubscriptions,
+    DeliveryFlags, InFlightMessage, RetainedTopics, Session, SessionRequest, SharedSubscriptions,
     SubscriptionTree, Translation, split_shared_filter,
 };
 use crate::topology::TrieScratch;
@@ -111,7 +111,7 @@ pub(super) struct Sessions {
     tree: SubscriptionTree,
     scratch: TrieScratch,
     /// A buffer for the fast path's action for each session, reused between publishes.
-    steps: Vec<fast_path::FastAction>,
+    steps: Vec<fast_path::FastPathAction>,
     retained: RetainedTopics,
     searches: retain::RetainedSearchLimiter,
     /// The total size of the retained messages.
@@ -168,7 +168,8 @@ impl Shard {
                 self.unsubscribe(cx, (connection, at), packet_id, filters);
             }
             SessionRequest::Acknowledge { packet_id } => {
-                let is_qos1 = |one: &InFlight| DeliveryFlags::from_sequence(one.sequence).qos == 1;
+                let is_qos1 =
+                    |one: &InFlightMessage| DeliveryFlags::from_sequence(one.sequence).qos == 1;
                 self.settle_in_flight_packet(cx, (connection, at), packet_id, is_qos1);
             }
             SessionRequest::Received {
@@ -251,7 +252,7 @@ impl Sessions {
                 let known = connection.and_then(|connection| connection.session);
                 assert_eq!(known.map(|(known, _)| known), Some(*id));
                 if let Some(at) = known {
-                    let stop = queues.session_delivery_obstacle(clients, 0, &client, at);
+                    let stop = queues.session_stop_reason(clients, 0, &client, at);
                     assert!(stop.is_some(), "a session has an entry and a client");
                 }
             }

@@ -26,14 +26,17 @@ impl Shard {
     ) {
         if !self
             .sessions
-            .has_room_to_open(&self.queues, &self.settings.sessions, cx, open)
+            .has_disk_room_for_session(&self.queues, &self.settings.sessions, cx, open)
         {
-            cx.send_session(connection, 0, SessionOutput::Ended(EndReason::NoRoom));
+            cx.send_to_mqtt_client(connection, 0, SessionOutput::Ended(EndReason::NoRoom));
             return;
         }
-        if self.sessions.would_replace_bridge(&self.queues, open) {
+        if self
+            .sessions
+            .would_take_over_bridge_session(&self.queues, open)
+        {
             let ended = SessionOutput::Ended(EndReason::Administrative);
-            cx.send_session(connection, 0, ended);
+            cx.send_to_mqtt_client(connection, 0, ended);
             return;
         }
         self.clients
@@ -64,7 +67,7 @@ impl Shard {
         };
         if let Some(state) = self.clients.connections.get_by_slot_mut(slot, connection) {
             state.session = Some(at);
-            state.spend_credit(self.sessions.qos0.withheld_credit_bytes());
+            state.spend_flow_credit(self.sessions.qos0.withheld_flow_credit_bytes());
         }
         let bytes_max = u32::try_from(self.settings.sessions.bytes_max).unwrap_or(u32::MAX);
         if let Some(session) = self.queues.session_mut(at) {
@@ -79,11 +82,11 @@ impl Shard {
         let output = SessionOutput::Opened {
             session_present: present.is_some(),
         };
-        cx.send_session(connection, after.max(self.sessions.ended_index), output);
+        cx.send_to_mqtt_client(connection, after.max(self.sessions.ended_index), output);
         self.sessions
             .handle_shared_member_connect(&mut self.queues, at.0);
         self.queues.schedule_queue(at.0);
-        self.queues.reset_timer(at.0);
+        self.queues.reset_queue_timer(at.0);
     }
 
     /// Closes the session's connection in favour of a new one. With `ends`, also ends the session.
@@ -92,7 +95,7 @@ impl Shard {
         let link = queue.and_then(|queue| queue.role.session()?.connection);
         if let Some(link) = link {
             let output = SessionOutput::Ended(EndReason::TakenOver);
-            cx.send_session(link.connection, 0, output);
+            cx.send_to_mqtt_client(link.connection, 0, output);
             self.disconnect_session(cx, link.connection, (true, None));
         }
         if ends && self.queues.by_id.contains_key(&id) {
@@ -107,17 +110,19 @@ impl Shard {
         at: (QueueId, SlotIndex),
         open: &SessionOpen,
     ) -> ((QueueId, SlotIndex), u64) {
-        let state = self.settings.sessions.initial_state(open);
+        let state = self.settings.sessions.initial_session_state(open);
         if let Some(queue) = self.queues.by_id.get_by_slot_mut(at.1, at.0) {
             // Checkpoints do not record which queued messages predate a loss of permission
             // (`revoked_below`), so assume that any of them may.
             let end = queue.sequence_for_new_message(0, 0, 0);
             let session = queue.role.session_mut();
-            if let Some(session) = session.filter(|one| one.subscriptions.has_suspended()) {
+            if let Some(session) =
+                session.filter(|one| one.subscriptions.has_suspended_subscription())
+            {
                 session.revoked_below = end;
             }
         }
-        (at, self.record_session_state(cx, at, state))
+        (at, self.journal_session_state(cx, at, state))
     }
 
     fn create_session(
@@ -125,7 +130,7 @@ impl Shard {
         cx: &mut Context<'_>,
         open: &SessionOpen,
     ) -> Option<((QueueId, SlotIndex), u64)> {
-        let state = self.settings.sessions.initial_state(open);
+        let state = self.settings.sessions.initial_session_state(open);
         let id = QueueId(self.next_queue);
         let durable = state.expiry > 0;
         let opened = SessionChange::Opened {
@@ -140,14 +145,14 @@ impl Shard {
             session: id,
             change,
         });
-        let after = self.record(cx, Fact::Group(facts.to_vec()), is_written);
+        let after = self.journal_and_apply(cx, Fact::Group(facts.to_vec()), is_written);
         let slot = self.queues.by_id.slot_of(&id)?;
         Some(((id, slot), after))
     }
 
     /// Records a session's expiry, will and disconnect time. Returns the journal index, or 0 if
     /// nothing is written.
-    pub(super) fn record_session_state(
+    pub(super) fn journal_session_state(
         &mut self,
         cx: &mut Context<'_>,
         at: (QueueId, SlotIndex),
@@ -162,7 +167,7 @@ impl Shard {
             session: at.0,
             change: SessionChange::State(state),
         };
-        self.record(cx, fact, is_written)
+        self.journal_and_apply(cx, fact, is_written)
     }
 
     /// Handles the end of a client's connection. Without `with_will`, the will is discarded.
@@ -175,7 +180,7 @@ impl Shard {
         let Some(at) = self.clients.session_of(connection) else {
             return;
         };
-        let is_interrupted = self.clients.is_interrupted(connection);
+        let is_interrupted = self.clients.is_closed_by_broker(connection);
         self.drop_connection(cx, connection);
         let now = cx.now;
         let expiry_max = self.settings.sessions.expiry_max;
@@ -184,7 +189,7 @@ impl Shard {
         };
         session.connection = None;
         session.route = None;
-        let out = session.in_flight.take();
+        let out = session.in_flight.take_all();
         let mut state = session.state.clone();
         state.left_at = Some(now);
         if let Some(expiry) = expiry.filter(|_| state.expiry > 0) {
@@ -195,7 +200,7 @@ impl Shard {
             for one in out {
                 queue.requeue(one.sequence);
             }
-            queue.index.pack_requeued();
+            queue.index.compact_requeued_entries();
         }
         let is_over = state.expiry == 0;
         let is_due = state.will.as_ref().is_some_and(|will| will.delay == 0);
@@ -208,8 +213,8 @@ impl Shard {
         if is_over {
             self.end_session(cx, at.0, false);
         } else {
-            self.record_session_state(cx, at, state);
-            self.queues.reset_timer(at.0);
+            self.journal_session_state(cx, at, state);
+            self.queues.reset_queue_timer(at.0);
         }
     }
 
@@ -232,13 +237,13 @@ impl Shard {
         }
         // No other member may get an entry that was sent with QoS 2 (MQTT-4.8.2-5).
         self.return_to_shared_queues(cx, at, |flags, was_sent, _| !was_sent || flags.qos == 1);
-        let shares = !self.queues.shared_filters(id).is_empty();
+        let shares = !self.queues.shared_filters_of_session(id).is_empty();
         let is_written = self.queues.is_session_durable(at) || had_will;
         let fact = Fact::Session {
             session: id,
             change: SessionChange::Ended,
         };
-        let index = self.record(cx, fact, is_written);
+        let index = self.journal_and_apply(cx, fact, is_written);
         self.sessions.ended_index = self.sessions.ended_index.max(index);
         if shares {
             self.delete_unused_shared_queues(cx);
@@ -276,7 +281,7 @@ impl Shard {
                 will: None,
                 ..state.clone()
             };
-            self.record_session_state(cx, at, without);
+            self.journal_session_state(cx, at, without);
         }
     }
 
@@ -304,7 +309,7 @@ impl Shard {
                 // On a full disk the disconnect time is not written now: the next checkpoint
                 // records it, or the next start sets it again.
                 let is_written = cx.log.has_room(will_bytes);
-                self.record(
+                self.journal_and_apply(
                     cx,
                     Fact::Session {
                         session: id,
@@ -314,9 +319,9 @@ impl Shard {
                 );
             }
             self.handle_shared_member_disconnect(cx, id);
-            self.queues.reset_timer(id);
+            self.queues.reset_queue_timer(id);
         }
-        self.sessions.groups.keep_backlogs();
+        self.sessions.groups.keep_all_queued_messages();
         self.delete_unused_shared_queues(cx);
     }
 }
@@ -324,7 +329,7 @@ impl Shard {
 impl Sessions {
     /// Whether this CONNECT would take over the session of an MQTT bridge. The server normally
     /// refuses such a client first, with a reason; this check covers a bridge that started since.
-    fn would_replace_bridge(&self, queues: &Queues, open: &SessionOpen) -> bool {
+    fn would_take_over_bridge_session(&self, queues: &Queues, open: &SessionOpen) -> bool {
         let queue = self.queue_of_client(queues, &open.client_id);
         let session = queue.and_then(|queue| queue.role.session());
         session.is_some_and(|session| {
@@ -334,7 +339,7 @@ impl Sessions {
 
     /// Whether the disk has room for this CONNECT. On a full disk a client may resume its session
     /// to drain or end it, but anything that would enlarge checkpoints is refused.
-    fn has_room_to_open(
+    fn has_disk_room_for_session(
         &self,
         queues: &Queues,
         settings: &SessionSettings,
@@ -356,7 +361,7 @@ impl Sessions {
 }
 
 impl SessionSettings {
-    fn initial_state(&self, open: &SessionOpen) -> SessionState {
+    fn initial_session_state(&self, open: &SessionOpen) -> SessionState {
         SessionState {
             expiry: open.expiry.min(self.expiry_max),
             left_at: None,

@@ -16,8 +16,8 @@ use super::assign::{ASSIGNED_READY_MAX, SharedStrategy};
 use super::{SessionSettings, Sessions};
 use crate::api::Context;
 use crate::memory::SlotIndex;
-use crate::mqtt::{DeliveryFlags, Member, SessionConnection};
-use crate::queue::session_sequence;
+use crate::mqtt::{DeliveryFlags, GroupMember, SessionConnection};
+use crate::queue::mqtt_session_sequence;
 
 impl Shard {
     /// Sends messages from the session's next shared subscription, ahead of the messages in its own
@@ -32,13 +32,15 @@ impl Shard {
             return;
         };
         let session = queue.role.session();
-        let Some(session) = session.filter(|session| session.subscriptions.has_shared()) else {
+        let Some(session) =
+            session.filter(|session| session.subscriptions.has_shared_subscription())
+        else {
             return;
         };
         // Send nothing out of order if the session's own queue is short, its client cannot accept
         // more, or shared messages assigned to it earlier are still unsent.
         if queue.index.ready_count() < ASSIGNED_READY_MAX
-            || session.is_window_full(client)
+            || session.is_in_flight_limit_reached(client)
             || !self.clients.session_has_credit(client)
             || !session
                 .assigned
@@ -47,9 +49,9 @@ impl Shard {
         {
             return;
         }
-        let groups = session.subscriptions.shared_filters();
+        let groups = session.subscriptions.shared_subscription_filters();
         let groups = groups.filter_map(|filter| {
-            self.sessions.shared_queue_to_send_ahead(
+            self.sessions.shared_queue_for_early_send(
                 &self.queues,
                 &self.settings.sessions,
                 cx.now,
@@ -59,8 +61,8 @@ impl Shard {
         });
         let later = groups.filter(|((id, _), _)| *id > session.last_group);
         if let Some((group, member)) = later.min_by_key(|((id, _), _)| *id) {
-            while self.send_ahead_of_backlog(cx, client, group, (at.0, member)) {}
-            self.queues.schedule_queue_at(group.0, group.1);
+            while self.send_shared_message_early(cx, client, group, (at.0, member)) {}
+            self.queues.schedule_queue_at_slot(group.0, group.1);
         } else if let Some(session) = self.queues.session_mut(at) {
             session.last_group = QueueId(0);
         }
@@ -68,29 +70,31 @@ impl Shard {
 
     /// Sends the first entry of a shared subscription to a member, ahead of the member's own
     /// backlog. Returns false if it could not.
-    fn send_ahead_of_backlog(
+    fn send_shared_message_early(
         &mut self,
         cx: &mut Context<'_>,
         client: &SessionConnection,
         group: (QueueId, SlotIndex),
-        (id, member): (QueueId, Member),
+        (id, member): (QueueId, GroupMember),
     ) -> bool {
         let has_room = self
             .queues
             .by_id
             .get_by_slot(member.slot, id)
             .is_some_and(|queue| {
-                let next = session_sequence(queue.next_sequence, 0);
+                let next = mqtt_session_sequence(queue.next_sequence, 0);
                 (queue.role.session()).is_some_and(|session| session.can_send_entry(client, next))
             });
-        if !self.queues.may_send_ahead_of_backlog(cx.now, group, member)
-            || !self.queues.ensure_head_loaded(cx, group.0, group.1)
+        if !self
+            .queues
+            .may_send_shared_message_early(cx.now, group, member)
+            || !self.queues.ensure_next_message_loaded(cx, group.0, group.1)
             || !has_room
             || !self.clients.session_has_credit(client)
         {
             return false;
         }
-        let assigned = self.assign_head_to_member(cx, group, (id, member), None);
+        let assigned = self.assign_next_message_to_member(cx, group, (id, member), None);
         if assigned.is_some() {
             self.deliver_entry(cx, client, (id, member.slot), assigned);
         }
@@ -101,14 +105,14 @@ impl Shard {
 impl Sessions {
     /// Returns a shared subscription's queue, if its first entry may be sent to this session ahead
     /// of the session's own backlog.
-    fn shared_queue_to_send_ahead(
+    fn shared_queue_for_early_send(
         &self,
         queues: &Queues,
         settings: &SessionSettings,
         now: u64,
         filter: &Bytes,
         session: QueueId,
-    ) -> Option<((QueueId, SlotIndex), Member)> {
+    ) -> Option<((QueueId, SlotIndex), GroupMember)> {
         let group = self.groups.get(filter)?;
         let is_sticky = settings.shared_strategy == SharedStrategy::Sticky;
         let mut rotation = group
@@ -119,18 +123,18 @@ impl Sessions {
         // Skip the search for the member if the shared subscription's queue is empty.
         queues.by_id.get_by_slot(queue.1, id)?.index.head()?;
         let (_, member) = rotation.find(|(id, _)| *id == session)?;
-        (queues.may_send_ahead_of_backlog(now, queue, member)).then_some((queue, member))
+        (queues.may_send_shared_message_early(now, queue, member)).then_some((queue, member))
     }
 }
 
 impl Queues {
     /// Whether the first entry of a shared subscription may be sent to this member ahead of the
     /// member's own backlog.
-    fn may_send_ahead_of_backlog(
+    fn may_send_shared_message_early(
         &self,
         now: u64,
         (id, slot): (QueueId, SlotIndex),
-        member: Member,
+        member: GroupMember,
     ) -> bool {
         let queue = self
             .by_id

@@ -43,7 +43,7 @@ impl Shard {
         let Some(at) = self.clients.session_of(connection) else {
             return 0;
         };
-        let route = self.topic_route(at, publish);
+        let route = self.cached_or_new_topic_route(at, publish);
         let count = route.sessions.len() + route.groups.len();
         if let Some(session) = self.queues.session_mut(at) {
             session.route = Some(route);
@@ -53,10 +53,11 @@ impl Shard {
 }
 
 impl Queues {
-    /// Like [`Self::match_patterns`], but within the shard's CPU budget. If that is too small for
-    /// the globs of all sessions, those that need more than an equal share of it miss the message.
+    /// Like [`Self::apply_glob_filters`], but within the shard's CPU budget. If that is too small
+    /// for the globs of all sessions, those that need more than an equal share of it miss the
+    /// message.
     #[inline(never)]
-    pub(super) fn match_patterns_in_budget(
+    pub(super) fn apply_glob_filters_in_budget(
         &mut self,
         budget: &mut CpuBudget,
         watch: &mut MonitoringState,
@@ -70,8 +71,8 @@ impl Queues {
         let all = route.sessions.iter().map(|target| steps_of(self, target));
         let costly = all.filter(|steps| *steps > GUARANTEED_STEPS);
         let (count, steps) = costly.fold((0, 0), |(count, sum), steps| (count + 1, sum + steps));
-        if steps > budget.remaining() {
-            let share = (budget.remaining() / count).max(GUARANTEED_STEPS);
+        if steps > budget.remaining_steps() {
+            let share = (budget.remaining_steps() / count).max(GUARANTEED_STEPS);
             route.is_single_use = true;
             route.sessions.retain(|target| {
                 let fits = steps_of(self, target) <= share;
@@ -81,13 +82,13 @@ impl Queues {
                 fits
             });
         }
-        let steps = self.match_patterns(topic, route);
+        let steps = self.apply_glob_filters(topic, route);
         budget.spend(steps);
     }
 
     /// Removes from a route the sessions whose Redis glob patterns exclude the topic. Returns the
     /// CPU time used, in steps of [`crate::budget`].
-    pub(super) fn match_patterns(&self, topic: &[u8], route: &mut TopicRoute) -> u64 {
+    pub(super) fn apply_glob_filters(&self, topic: &[u8], route: &mut TopicRoute) -> u64 {
         let mut all_steps = 0;
         route.sessions.retain(|target| {
             let Some(session) = self.session((target.session, target.slot)) else {

@@ -5,20 +5,20 @@ use std::sync::Arc;
 use menzil_model::fact::{Entry, SessionChange};
 use menzil_model::{ConnectionId, Fact, Message, QueueId};
 
-use super::super::publish::{Admission, PendingEntries};
+use super::super::publish::{AdmissionResult, PendingEntries};
 use super::super::queues::Queues;
 use super::super::{Shard, ShardSettings};
 use super::Sessions;
-use super::bridge::amqp_properties;
+use super::bridge::to_amqp_properties;
 use crate::api::{Context, Effects, Log};
-use crate::delivery::HeldPublish;
+use crate::delivery::RoutedPublish;
 use crate::memory::SlotIndex;
 use crate::mqtt::{
     DeliveryFlags, EndReason, SessionOutput, SessionOwner, SessionTarget, SharedSubscriptionGroup,
     TopicMatch, TopicNotes, TopicPublish, TopicRoute, Verdict,
 };
 use crate::publish_rules as rules;
-use crate::shard::publish::Admitter;
+use crate::shard::publish::AdmissionChecker;
 
 /// The publisher of a message.
 #[derive(Clone, Copy)]
@@ -44,7 +44,7 @@ impl Shard {
         if let Some(at) = self.clients.session_of(connection) {
             self.handle_client_publish(&mut cx, (connection, at), publish);
         }
-        self.process_pending(&mut cx);
+        self.process_pending_work(&mut cx);
     }
 
     fn handle_client_publish(
@@ -60,7 +60,7 @@ impl Shard {
             };
             if let Some(after) = session.received.get(&publish.packet_id).copied() {
                 // A duplicate of a message that was already received (MQTT-4.3.3-10).
-                self.queues.acknowledge_topic_publish(
+                self.queues.send_puback_or_pubrec(
                     cx,
                     connection,
                     publish,
@@ -74,13 +74,13 @@ impl Shard {
                 && SessionOwner::decode(&session.user) != SessionOwner::bridge()
             {
                 let output = SessionOutput::Ended(EndReason::TooManyAtOnce);
-                cx.send_session(connection, 0, output);
+                cx.send_to_mqtt_client(connection, 0, output);
                 self.disconnect_session(cx, connection, (true, None));
                 return;
             }
         }
         self.queues.counters.published += 1;
-        let route = self.topic_route(at, publish);
+        let route = self.cached_or_new_topic_route(at, publish);
         self.budget.spend(route.pattern_steps);
         if let Some(exchange) = route.exchange {
             let copies = route.sessions.len() + route.queues.len() + route.groups.len();
@@ -88,8 +88,8 @@ impl Shard {
             self.topology
                 .count_publish(exchange, copies.max(publish.retain.into()), false);
         }
-        if self.watch.observes_publishes() {
-            self.watch.observe_topic_publish(
+        if self.watch.must_observe_publishes() {
+            self.watch.observe_mqtt_publish(
                 &self.queues,
                 &self.sessions,
                 &self.settings,
@@ -103,7 +103,7 @@ impl Shard {
             client: Some((at.1, connection)),
             force_persistent: false,
         };
-        let took_fast_path = self.sessions.publish_topic_fast(
+        let took_fast_path = self.sessions.try_publish_on_mqtt_fast_path(
             &mut self.queues,
             &mut self.clients,
             &self.settings,
@@ -114,7 +114,7 @@ impl Shard {
         let (verdict, after) = if took_fast_path {
             (Verdict::Accepted, 0)
         } else {
-            self.publish_topic_general(cx, publisher, publish, &route)
+            self.publish_on_mqtt_slow_path(cx, publisher, publish, &route)
         };
         if let Some(session) = self.queues.session_mut(at) {
             session.route = route.is_cacheable().then_some(route);
@@ -125,7 +125,7 @@ impl Shard {
         }
         if !took_fast_path {
             self.queues
-                .acknowledge_topic_publish(cx, connection, publish, (verdict, after));
+                .send_puback_or_pubrec(cx, connection, publish, (verdict, after));
         }
     }
 
@@ -144,11 +144,11 @@ impl Shard {
             client: None,
             force_persistent: must_last,
         };
-        self.publish_topic_general(cx, publisher, publish, &route);
+        self.publish_on_mqtt_slow_path(cx, publisher, publish, &route);
     }
 
     /// Returns the route of a PUBLISH, reusing the client's last route if it is still valid.
-    pub(super) fn topic_route(
+    pub(super) fn cached_or_new_topic_route(
         &mut self,
         at: (QueueId, SlotIndex),
         publish: &TopicPublish<'_>,
@@ -159,7 +159,7 @@ impl Shard {
             .session_mut(at)
             .and_then(|session| session.route.take());
         let mut route = match last {
-            Some(route) if route.is_valid_for(generation, &publish.notes()) => {
+            Some(route) if route.is_valid_for_publish(generation, &publish.notes()) => {
                 return route;
             }
             last => last.unwrap_or_default(),
@@ -177,9 +177,11 @@ impl Shard {
         self.next_route += 1;
         route.number = self.next_route;
         if route.exchange.is_none() || route.generation != self.topology.generation() {
-            let exchange = self
-                .topology
-                .exchange_with_slot(self.settings.sessions.exchange_of(&self.queues, publisher));
+            let exchange = self.topology.exchange_with_slot(
+                self.settings
+                    .sessions
+                    .amqp_exchange_of_session(&self.queues, publisher),
+            );
             route.exchange = exchange.map(|(_, slot)| slot);
         }
         route.reset(self.topology.generation(), &publish.notes());
@@ -187,17 +189,19 @@ impl Shard {
         let sessions = &mut self.sessions;
         route.is_bridged = !route.queues.is_empty();
         route.is_single_use = route.is_bridged && sessions.bridge.was_last_route_random();
-        (self.ingest).find_backlogs_by_topic(
+        (self.ingest).find_ingest_queues_by_topic(
             publish.topic,
             &mut sessions.scratch,
             &mut route.queues,
         );
-        sessions
-            .tree
-            .find(publish.topic, &mut sessions.scratch, |found| match found {
+        sessions.tree.for_each_subscriber(
+            publish.topic,
+            &mut sessions.scratch,
+            |found| match found {
                 TopicMatch::Session(one) if one.options.no_local() && one.session == publisher => {}
-                TopicMatch::Session(_) | TopicMatch::Group(..) => route.add(found),
-            });
+                TopicMatch::Session(_) | TopicMatch::Group(..) => route.add_recipient(found),
+            },
+        );
         route.merge_duplicate_sessions();
         self.sessions.remove_forbidden_recipients(
             &self.queues,
@@ -206,7 +210,7 @@ impl Shard {
             &mut route.groups,
         );
         if self.sessions.has_patterns {
-            self.queues.match_patterns_in_budget(
+            self.queues.apply_glob_filters_in_budget(
                 &mut self.budget,
                 &mut self.watch,
                 publish.topic,
@@ -220,7 +224,7 @@ impl Shard {
 
     /// Enqueues a message for all recipients. Returns the result for the publisher, and the journal
     /// index that the acknowledgement waits for.
-    fn publish_topic_general(
+    fn publish_on_mqtt_slow_path(
         &mut self,
         cx: &mut Context<'_>,
         publisher: Publisher,
@@ -245,7 +249,7 @@ impl Shard {
             (Vec::new(), route.sessions.clone())
         } else {
             self.queues
-                .split_by_immediate_delivery(&self.clients, publish, route)
+                .partition_immediate_recipients(&self.clients, publish, route)
         };
         let message = Arc::new(build_stored_message(
             &self.queues,
@@ -254,19 +258,19 @@ impl Shard {
             publish,
             route,
         ));
-        let mut outgoing = HeldPublish::from_mqtt_publish(message, publish, sessions, route);
+        let mut outgoing = RoutedPublish::from_mqtt_publish(message, publish, sessions, route);
         outgoing.persistent |= publisher.force_persistent;
         let mut pending = PendingEntries::default();
-        let mut admission = self
-            .admitter()
-            .check_admission(cx, &outgoing, is_atomic, &mut pending);
+        let mut admission =
+            self.admission_checker()
+                .check_admission(cx, &outgoing, is_atomic, &mut pending);
         let is_refused = admission.is_refused();
         self.queues.counters.refused += u64::from(is_refused);
         if is_refused && is_atomic {
             return (Verdict::Full, 0);
         }
         if is_refused && publish.qos > 0 && !is_will {
-            admission.withdraw_from_backlogs();
+            admission.remove_ingest_queue_entries();
         }
         let has_any = !overtaken.is_empty() || admission.reaches_a_queue();
         self.queues.counters.routed += u64::from(has_any);
@@ -285,12 +289,12 @@ impl Shard {
         // Record that the will was published, or a restart would repeat it to durable recipients.
         let is_lasting_will =
             is_will && admission.is_accepted() && (route.has_durable || !route.queues.is_empty());
-        let gone = is_lasting_will.then(|| self.queues.will_removed_fact(publisher.session));
+        let gone = is_lasting_will.then(|| self.queues.will_removal_record(publisher.session));
         let also = (Vec::from_iter(gone.flatten()), is_lasting_will);
         let after = self.enqueue_message(cx, outgoing.message, admission, &pending, also);
         let committed = rules::delivery_waits_for(after, 0, self.queues.is_replicated);
         for (target, client) in &overtaken {
-            self.queues.deliver_topic_directly(
+            self.queues.deliver_publish_directly(
                 &mut self.clients,
                 cx,
                 (publish, route),
@@ -311,23 +315,23 @@ impl Shard {
         for connection in std::mem::take(&mut self.sessions.pending_disconnects) {
             if self.clients.session_of(connection).is_some() {
                 let output = SessionOutput::Ended(EndReason::LimitReached);
-                cx.send_session(connection, 0, output);
+                cx.send_to_mqtt_client(connection, 0, output);
                 self.disconnect_session(cx, connection, (true, None));
             }
         }
     }
 }
 
-impl Admitter<'_> {
+impl AdmissionChecker<'_> {
     /// Decides which sessions and shared subscriptions accept a message; call it after deciding for
     /// the AMQP queues. The message is written to the journal if a queue stores it, or if it is
     /// persistent and a session or shared subscription is durable.
     pub(in super::super) fn admit_to_sessions(
         &mut self,
         cx: &Context<'_>,
-        outgoing: &HeldPublish,
+        outgoing: &RoutedPublish,
         pending: &PendingEntries,
-        admission: &mut Admission,
+        admission: &mut AdmissionResult,
     ) {
         let in_queues = admission.has_durable_entry();
         let bytes = pending.durable_bytes + outgoing.message.total_bytes();
@@ -376,7 +380,7 @@ impl Admitter<'_> {
     fn admit_to_session(
         &mut self,
         cx: &Context<'_>,
-        outgoing: &HeldPublish,
+        outgoing: &RoutedPublish,
         pending: &PendingEntries,
         (target, is_stored): (&SessionTarget, bool),
     ) -> Option<Entry> {
@@ -387,7 +391,7 @@ impl Admitter<'_> {
         let is_connected = session.connection.is_some();
         if rules::drops_offline(qos, is_connected, self.settings.sessions.queue_qos0) {
             self.queues
-                .count_offline_drop((target.session, target.slot));
+                .count_qos0_dropped_offline((target.session, target.slot));
             return None;
         }
         let flags = DeliveryFlags {
@@ -397,7 +401,7 @@ impl Admitter<'_> {
             shared: false,
         };
         let (before, bytes_before) = pending.count_and_size_of(target.session);
-        let next = queue.sequence_for_new_message(flags.bits(), cx.now, before);
+        let next = queue.sequence_for_new_message(flags.to_bits(), cx.now, before);
         let is_next = before == 0
             && self
                 .clients
@@ -429,7 +433,7 @@ impl Admitter<'_> {
         }
         let sent = is_next && qos > 0;
         let flags = DeliveryFlags { sent, ..flags };
-        let sequence = queue.sequence_for_new_message(flags.bits(), cx.now, before);
+        let sequence = queue.sequence_for_new_message(flags.to_bits(), cx.now, before);
         if qos == 0 {
             (self.sessions.qos0).add(queue, sequence, bytes);
         }
@@ -444,7 +448,7 @@ impl Admitter<'_> {
 
 impl Queues {
     /// Sends PUBACK or PUBREC to the publisher, unless the QoS is 0.
-    pub(super) fn acknowledge_topic_publish(
+    pub(super) fn send_puback_or_pubrec(
         &mut self,
         cx: &mut Context<'_>,
         connection: ConnectionId,
@@ -463,11 +467,11 @@ impl Queues {
             qos: publish.qos,
             verdict,
         };
-        cx.send_session(connection, after, output);
+        cx.send_to_mqtt_client(connection, after, output);
     }
 
     /// Counts a QoS 0 message that is dropped because the client is offline.
-    pub(super) fn count_offline_drop(&mut self, at: (QueueId, SlotIndex)) {
+    pub(super) fn count_qos0_dropped_offline(&mut self, at: (QueueId, SlotIndex)) {
         self.counters.session_offline_dropped += 1;
         if let Some(session) = self.session_mut(at) {
             session.dropped_offline += 1;
@@ -503,8 +507,10 @@ pub(in super::super) fn message_with_amqp_fields(
         .translation
         .key_of(publish.topic)
         .unwrap_or_default();
-    let properties = amqp_properties(queues, &settings.sessions, publish, Some(publisher));
-    let exchange = settings.sessions.exchange_of(queues, publisher);
+    let properties = to_amqp_properties(queues, &settings.sessions, publish, Some(publisher));
+    let exchange = settings
+        .sessions
+        .amqp_exchange_of_session(queues, publisher);
     publish.message_as((exchange, &key, &properties), chunk_bytes)
 }
 
@@ -534,7 +540,7 @@ impl Sessions {
     }
 }
 
-impl HeldPublish {
+impl RoutedPublish {
     /// Builds a routed but not yet enqueued message from a PUBLISH, addressed to these sessions and
     /// to the queues and shared subscriptions of its route.
     pub(super) fn from_mqtt_publish(

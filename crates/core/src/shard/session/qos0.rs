@@ -14,7 +14,7 @@ use super::super::clients::Clients;
 use super::super::queues::Queues;
 use crate::api::Context;
 use crate::mqtt::{DeliveryFlags, SharedSubscriptionGroup};
-use crate::queue::{Item, Queue, sequences_with_any_mqtt_flags};
+use crate::queue::{Queue, QueueItem, sequence_range_ignoring_flags};
 use crate::shard::fairness::saturating_i64;
 use crate::{Effects, Log};
 
@@ -72,7 +72,7 @@ struct Qos0Backlog {
 }
 
 impl Qos0Backlog {
-    fn record_progress(&mut self, queue: &Queue, batch: u64) {
+    fn record_delivery_progress(&mut self, queue: &Queue, batch: u64) {
         if self.progress.0 != delivery_progress_count(queue) {
             self.progress = (delivery_progress_count(queue), batch);
         }
@@ -83,7 +83,7 @@ impl Qos0Backlogs {
     /// Adds a queued QoS 0 message of `total_bytes` to its queue's backlog size.
     pub(super) fn add(&mut self, queue: &Queue, sequence: Sequence, total_bytes: u64) {
         let after = Sequence(
-            sequences_with_any_mqtt_flags(sequence)
+            sequence_range_ignoring_flags(sequence)
                 .first
                 .0
                 .saturating_sub(1),
@@ -95,7 +95,7 @@ impl Qos0Backlogs {
             began: self.batch,
         };
         let backlog = self.by_queue.entry(queue.definition.id).or_insert(empty);
-        backlog.record_progress(queue, self.batch);
+        backlog.record_delivery_progress(queue, self.batch);
         self.has_batch_added = true;
         if backlog.bytes == 0 {
             (backlog.after, backlog.began) = (after, self.batch);
@@ -107,7 +107,7 @@ impl Qos0Backlogs {
     }
 
     /// Subtracts a QoS 0 entry that left its queue from the queue's backlog size.
-    pub(super) fn remove(&mut self, queue: QueueId, item: &Item) {
+    pub(super) fn remove(&mut self, queue: QueueId, item: &QueueItem) {
         if let Some(backlog) = self.by_queue.get_mut(&queue)
             && item.sequence > backlog.after
         {
@@ -122,7 +122,7 @@ impl Qos0Backlogs {
         self.bytes -= self.by_queue.remove(&queue).map_or(0, |one| one.bytes);
     }
 
-    pub(super) fn withheld_credit_bytes(&self) -> u64 {
+    pub(super) fn withheld_flow_credit_bytes(&self) -> u64 {
         self.reserved_credit
     }
 }
@@ -155,12 +155,12 @@ impl Shard {
         let ids: Vec<ConnectionId> = of_sessions.map(|(id, _)| *id).collect();
         for id in ids {
             if reserved < before {
-                self.add_credit(&mut cx, id, saturating_i64(before - reserved));
+                self.add_flow_credit(&mut cx, id, saturating_i64(before - reserved));
             } else if let Some(connection) = self.clients.connections.get_mut(&id) {
-                connection.spend_credit(reserved - before);
+                connection.spend_flow_credit(reserved - before);
             }
         }
-        self.process_pending(&mut cx);
+        self.process_pending_work(&mut cx);
     }
 
     /// Drops QoS 0 messages if they exceed their limit.
@@ -188,7 +188,7 @@ impl Shard {
             };
             let held = queue.ready_size_for_limit() + queue.index.ready_count() * ENTRY_BYTES;
             backlog.bytes = backlog.bytes.min(held);
-            backlog.record_progress(queue, batch);
+            backlog.record_delivery_progress(queue, batch);
             let is_stalled = batch - backlog.progress.1 >= STALLED_AFTER_BATCHES;
             let is_new = batch - backlog.began < STALLED_AFTER_BATCHES;
             if is_new && !is_stalled && backlog.bytes <= NEW_BACKLOG_BYTES_MAX {
@@ -255,7 +255,7 @@ impl Shard {
             if !is_droppable_qos0(&item, is_qos0_group) {
                 continue;
             }
-            let range = sequences_with_any_mqtt_flags(item.sequence);
+            let range = sequence_range_ignoring_flags(item.sequence);
             match ranges.last_mut() {
                 Some(last) if last.last.0 + 1 == range.first.0 => last.last = range.last,
                 Some(_) | None => ranges.push(range),
@@ -278,10 +278,10 @@ impl Shard {
         }
         let (queue, why) = (id, Why::Overflow);
         self.sessions.qos0.is_dropping = true;
-        self.record_without_sync(log, Fact::Settled { queue, ranges, why }, durable);
+        self.journal_without_fsync(log, Fact::Settled { queue, ranges, why }, durable);
         self.sessions.qos0.is_dropping = false;
         if self.queues.can_deliver_head(&self.clients, id) {
-            self.dead_letter_state.resume_in_next_call(id);
+            self.dead_letter_state.defer_queue_work(id);
         }
     }
 }
@@ -301,7 +301,7 @@ impl Queues {
 
 /// Whether the QoS 0 memory limit may drop the entry, because it can only be delivered with QoS 0.
 /// Retained messages are exempt: they are on disk, and are queued a few at a time.
-pub(super) fn is_droppable_qos0(item: &Item, is_qos0_group: bool) -> bool {
+pub(super) fn is_droppable_qos0(item: &QueueItem, is_qos0_group: bool) -> bool {
     let grant = DeliveryFlags::from_sequence(item.sequence);
     let is_retained = grant.retain && item.is_journaled();
     !is_retained && (grant.qos == 0 || is_qos0_group && !item.durable)
@@ -312,6 +312,6 @@ fn delivery_progress_count(queue: &Queue) -> u64 {
     queue.counters.delivered + queue.counters.acknowledged
 }
 
-fn entry_memory_bytes(item: &Item) -> u64 {
+fn entry_memory_bytes(item: &QueueItem) -> u64 {
     item.extent.total_bytes + ENTRY_BYTES
 }

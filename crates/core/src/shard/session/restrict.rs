@@ -62,7 +62,11 @@ impl Shard {
             session: id,
             client_id: session.client_id.clone(),
             owner: SessionOwner::decode(&session.user),
-            exchange: Name::cut(self.settings.sessions.exchange_of(&self.queues, id)),
+            exchange: Name::cut(
+                self.settings
+                    .sessions
+                    .amqp_exchange_of_session(&self.queues, id),
+            ),
             connection: session.connection.map(|client| client.connection),
         })
     }
@@ -103,7 +107,7 @@ impl Shard {
             session: id,
             change,
         };
-        self.record(&mut Context { now, log, effects }, fact, is_written);
+        self.journal_and_apply(&mut Context { now, log, effects }, fact, is_written);
     }
 
     /// Rechecks a session's permissions: suspends or resumes subscriptions, drops a forbidden will.
@@ -128,7 +132,7 @@ impl Shard {
         self.remove_will_unless_permitted(&mut cx, at, |topic| {
             may(Right::Write, topic) != Some(false)
         });
-        self.process_pending(&mut cx);
+        self.process_pending_work(&mut cx);
     }
 
     /// Sets a session's per-topic permissions; with `None` it may read and write every topic.
@@ -142,7 +146,7 @@ impl Shard {
         let mut cx = Context { now, log, effects };
         if let Some(place) = self.queues.by_id.slot_of(&id) {
             self.set_session_topic_rules(&mut cx, (id, place), rights, true);
-            self.process_pending(&mut cx);
+            self.process_pending_work(&mut cx);
         }
     }
 
@@ -227,11 +231,11 @@ impl Shard {
         };
         if let Some(client) = session.connection {
             let output = SessionOutput::Ended(EndReason::UserDeleted);
-            cx.send_session(client.connection, 0, output);
+            cx.send_to_mqtt_client(client.connection, 0, output);
             self.disconnect_session(&mut cx, client.connection, (false, None));
         }
         self.end_session(&mut cx, id, false);
-        self.process_pending(&mut cx);
+        self.process_pending_work(&mut cx);
     }
 
     /// Sets a session's per-topic permissions. Shared subscriptions that it was denied resume only
@@ -255,7 +259,7 @@ impl Shard {
         if before != rights && session.subscriptions.len() > 0 {
             self.topology.invalidate_routes();
         }
-        for filter in self.queues.shared_filters(at.0) {
+        for filter in self.queues.shared_filters_of_session(at.0) {
             let is_suspended = self
                 .queues
                 .session(at)
@@ -298,7 +302,7 @@ impl Shard {
             return;
         };
         let (session, is_written) = (at.0, self.queues.is_session_durable(at));
-        self.record(cx, Fact::Session { session, change }, is_written);
+        self.journal_and_apply(cx, Fact::Session { session, change }, is_written);
         if split_shared_filter(&filter).is_some() {
             self.handle_shared_member_change(cx, at, &filter);
         }
@@ -320,8 +324,8 @@ impl Shard {
         {
             let mut state = session.state.clone();
             state.will = None;
-            self.record_session_state(cx, at, state);
-            self.queues.reset_timer(at.0);
+            self.journal_session_state(cx, at, state);
+            self.queues.reset_queue_timer(at.0);
         }
     }
 }
@@ -357,7 +361,7 @@ impl Queues {
     /// Returns the session change that ends a subscription. One that lost its permission is only
     /// marked as withdrawn while the session has queued messages, so that the client cannot get
     /// messages that it may not read by unsubscribing.
-    pub(super) fn change_for_unsubscribe(
+    pub(super) fn session_change_for_unsubscribe(
         &self,
         at: (QueueId, SlotIndex),
         filter: Bytes,

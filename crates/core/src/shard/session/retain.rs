@@ -9,19 +9,19 @@ use bytes::Bytes;
 use menzil_model::fact::{Kept, Packed, SessionChange, StoredEntry};
 use menzil_model::{Fact, QueueId};
 
-use super::super::publish::Admission;
+use super::super::publish::AdmissionResult;
 use super::super::{DiscardReason, DiscardSource, Shard};
 use super::apply::item_for_retained_message;
 use super::{SessionSettings, Sessions};
 use crate::api::Context;
-use crate::delivery::HeldPublish;
+use crate::delivery::RoutedPublish;
 use crate::memory::SlotIndex;
 use crate::mqtt::{
-    DeliveryFlags, Options, RetainedCursor, RetainedPage, RetainedTopics, SearchBudget,
-    SearchResult, TopicNotes, TopicPublish, split_shared_filter,
+    DeliveryFlags, Options, RetainedDeliveryCursor, RetainedSearchBudget, RetainedSearchResult,
+    RetainedTopics, SortedTopicBlock, TopicNotes, TopicPublish, split_shared_filter,
 };
 use crate::publish_rules as rules;
-use crate::queue::{for_each_record_of_entry, session_sequence};
+use crate::queue::{for_each_journal_record_of, mqtt_session_sequence};
 use crate::shard::watch::MonitoringState;
 
 /// The size of a retained message in a checkpoint, without its topic.
@@ -74,7 +74,7 @@ impl Shard {
     }
 
     /// Enqueues more retained messages if the session's queue has room.
-    pub(in super::super) fn enqueue_more_retained(
+    pub(in super::super) fn enqueue_more_retained_messages(
         &mut self,
         cx: &mut Context<'_>,
         at: (QueueId, SlotIndex),
@@ -105,7 +105,7 @@ impl Shard {
         let (filter, sending) = queue.role.session()?.retained_cursors.first_key_value()?;
         let (
             filter,
-            RetainedCursor {
+            RetainedDeliveryCursor {
                 options,
                 resume_after: behind,
             },
@@ -113,7 +113,7 @@ impl Shard {
         let bytes_ahead = self.settings.sessions.bytes_max / 2;
         let bytes = Some(queue.ready_size_for_limit()).filter(|bytes| *bytes <= bytes_ahead / 2)?;
         let searches = &mut self.sessions.searches;
-        let mut left = SearchBudget {
+        let mut left = RetainedSearchBudget {
             topics: usize::try_from(ahead - ready).unwrap_or(usize::MAX),
             bytes: bytes_ahead - bytes,
             seeks: searches.index_lookups_left(cx.now),
@@ -124,10 +124,10 @@ impl Shard {
         }
         let retained = &self.sessions.retained;
         let behind = Some(behind.as_ref()).filter(|behind| !behind.is_empty());
-        let SearchResult {
+        let RetainedSearchResult {
             found,
             resume_after: behind,
-        } = retained.find(&filter, behind, &mut left);
+        } = retained.find_matching_topics(&filter, behind, &mut left);
         searches.spent = (cx.now, SEEKS_PER_MS_MAX - left.seeks);
         let first = queue.next_sequence;
         let living = found
@@ -135,13 +135,13 @@ impl Shard {
             .filter(|(_, kept)| kept.expires_at.is_none_or(|at| at > cx.now));
         let end = first + living.clone().count() as u64;
         let (places, head) = (
-            session_sequence(first, 0)..session_sequence(end, 0),
+            mqtt_session_sequence(first, 0)..mqtt_session_sequence(end, 0),
             queue.next_delivery_sequence(),
         );
         queue
             .role
             .session_mut()?
-            .record_retained_range(places, &filter, head);
+            .record_retained_deliveries(places, &filter, head);
         let entries = (first..).zip(living).map(|(counter, (_, kept))| {
             let grant = DeliveryFlags {
                 qos: options.qos().min(kept.qos),
@@ -150,7 +150,7 @@ impl Shard {
                 shared: false,
             };
             StoredEntry {
-                sequence: session_sequence(counter, grant.bits()),
+                sequence: mqtt_session_sequence(counter, grant.to_bits()),
                 origin: kept.origin,
                 extent: kept.extent,
                 expires_at: kept.expires_at,
@@ -169,7 +169,7 @@ impl Shard {
         let queue = session;
         let mut facts = vec![Fact::Session { session, change }];
         facts.extend(entries.map(|entries| Fact::Copied { queue, entries }));
-        self.record(cx, Fact::Group(facts), durable);
+        self.journal_and_apply(cx, Fact::Group(facts), durable);
         self.queues.schedule_queue(session);
         Some(())
     }
@@ -181,7 +181,7 @@ impl Shard {
             && let Some(session) = self.sessions.searches.take_next_waiting_session()
         {
             if let Some(place) = self.queues.by_id.slot_of(&session) {
-                self.enqueue_more_retained(cx, (session, place));
+                self.enqueue_more_retained_messages(cx, (session, place));
             }
         }
     }
@@ -195,7 +195,7 @@ impl Shard {
             if at > cx.now {
                 return;
             }
-            self.record(cx, Fact::Retained { topic, kept: None }, true);
+            self.journal_and_apply(cx, Fact::Retained { topic, kept: None }, true);
         }
     }
 }
@@ -203,14 +203,14 @@ impl Shard {
 impl Sessions {
     /// Decides whether to retain a message, which needs `bytes` of journal space. An empty payload
     /// deletes the topic's retained message (MQTT-3.3.1-6).
-    pub(in super::super) fn admit_retained(
+    pub(in super::super) fn admit_retained_message(
         &mut self,
         watch: &mut MonitoringState,
         settings: &SessionSettings,
         cx: &Context<'_>,
-        publish: &HeldPublish,
+        publish: &RoutedPublish,
         bytes: u64,
-        admission: &mut Admission,
+        admission: &mut AdmissionResult,
     ) {
         let notes = publish
             .retain
@@ -246,17 +246,20 @@ impl Sessions {
     }
 
     /// Returns a snapshot of all retained messages.
-    pub(in super::super) fn snapshot_retained(&self) -> Vec<RetainedPage> {
+    pub(in super::super) fn snapshot_retained(&self) -> Vec<SortedTopicBlock> {
         self.retained.snapshot()
     }
 
     /// Calls `each` for the journal records that retained messages reference.
     pub(in super::super) fn for_each_retained_record(&self, each: &mut dyn FnMut(u64, u64)) {
         for piece in self.retained.snapshot() {
-            for (_, kept) in RetainedTopics::topics_in_page(&piece) {
-                for_each_record_of_entry(&item_for_retained_message(&kept), &mut |first, count| {
-                    each(first, count);
-                });
+            for (_, kept) in RetainedTopics::topics_in_block(&piece) {
+                for_each_journal_record_of(
+                    &item_for_retained_message(&kept),
+                    &mut |first, count| {
+                        each(first, count);
+                    },
+                );
             }
         }
     }
@@ -264,7 +267,7 @@ impl Sessions {
     /// Estimates the size of the retained messages in a checkpoint.
     pub(in super::super) fn retained_checkpoint_bytes(&self) -> u64 {
         let retained = &self.retained;
-        RETAINED_OVERHEAD_BYTES * retained.len() as u64 + retained.bytes()
+        RETAINED_OVERHEAD_BYTES * retained.len() as u64 + retained.topic_name_bytes()
     }
 
     /// Returns when the next retained message expires, or 0 if a search is waiting to resume.
@@ -296,7 +299,7 @@ impl Sessions {
 
     /// Returns the journal fact that starts sending retained messages to a new subscription, unless
     /// none can match. It must be in the same record as the subscription.
-    pub(super) fn retained_delivery_start_fact(
+    pub(super) fn retained_delivery_start_record(
         &self,
         session: QueueId,
         filter: &Bytes,
@@ -306,15 +309,15 @@ impl Sessions {
         if split_shared_filter(filter).is_some() || retained.len() == 0 {
             return None;
         }
-        let mut left = SearchBudget {
+        let mut left = RetainedSearchBudget {
             topics: 1,
             bytes: 0,
             seeks: QUICK_CHECK_SEEKS,
         };
-        let SearchResult {
+        let RetainedSearchResult {
             found,
             resume_after: behind,
-        } = retained.find(filter, None, &mut left);
+        } = retained.find_matching_topics(filter, None, &mut left);
         (!found.is_empty() || behind.is_some()).then(|| Fact::Session {
             session,
             change: SessionChange::RetainedBehind {

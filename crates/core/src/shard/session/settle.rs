@@ -7,7 +7,7 @@ use super::super::Shard;
 use super::super::queues::Queues;
 use crate::api::Context;
 use crate::memory::SlotIndex;
-use crate::mqtt::{DeliveryFlags, EndReason, InFlight, Session, SessionOutput};
+use crate::mqtt::{DeliveryFlags, EndReason, InFlightMessage, Session, SessionOutput};
 use crate::queue::SettleContext;
 
 impl Shard {
@@ -18,12 +18,12 @@ impl Shard {
         cx: &mut Context<'_>,
         (connection, at): (ConnectionId, (QueueId, SlotIndex)),
         packet_id: u16,
-        is_meant: impl FnOnce(&InFlight) -> bool,
+        is_meant: impl FnOnce(&InFlightMessage) -> bool,
     ) {
         let Some(session) = self.queues.session_mut(at) else {
             return;
         };
-        match session.in_flight.find(packet_id) {
+        match session.in_flight.find_by_packet_id(packet_id) {
             Some((found, &mut one)) if is_meant(&one) => {
                 session.in_flight.remove_at(found);
                 session.released.remove(&one.sequence);
@@ -38,7 +38,7 @@ impl Shard {
     #[cold]
     fn disconnect_for_wrong_ack(&mut self, cx: &mut Context<'_>, connection: ConnectionId) {
         let output = SessionOutput::Ended(EndReason::WrongAck);
-        cx.send_session(connection, 0, output);
+        cx.send_to_mqtt_client(connection, 0, output);
         self.disconnect_session(cx, connection, (true, None));
     }
 
@@ -54,14 +54,14 @@ impl Shard {
         let Some(session) = self.queues.session_mut(at) else {
             return;
         };
-        let Some((found, one)) = session.in_flight.find(packet_id) else {
+        let Some((found, one)) = session.in_flight.find_by_packet_id(packet_id) else {
             if !is_refused {
                 let is_known = false;
                 let output = SessionOutput::Release {
                     packet_id,
                     is_known,
                 };
-                cx.send_session(connection, 0, output);
+                cx.send_to_mqtt_client(connection, 0, output);
             }
             return;
         };
@@ -85,14 +85,14 @@ impl Shard {
                 session: at.0,
                 change: SessionChange::DeliveryReceived { sequence },
             };
-            let is_written = self.queues.is_unacked_durable(at, sequence);
-            self.record(cx, fact, is_written)
+            let is_written = self.queues.is_unacked_entry_durable(at, sequence);
+            self.journal_and_apply(cx, fact, is_written)
         };
         let output = SessionOutput::Release {
             packet_id,
             is_known: true,
         };
-        cx.send_session(connection, after, output);
+        cx.send_to_mqtt_client(connection, after, output);
     }
 
     /// Handles PUBREL, after which the packet identifier denotes a new message. PUBCOMP is sent
@@ -117,19 +117,23 @@ impl Shard {
                     change: SessionChange::PacketReleased { packet_id },
                 };
                 let is_written = self.queues.is_session_durable(at);
-                self.record(cx, fact, is_written)
+                self.journal_and_apply(cx, fact, is_written)
             }
         };
         let output = SessionOutput::Completed {
             packet_id,
             is_known: received.is_some(),
         };
-        cx.send_session(connection, after, output);
+        cx.send_to_mqtt_client(connection, after, output);
     }
 }
 
 impl Queues {
-    fn is_unacked_durable(&self, (id, slot): (QueueId, SlotIndex), sequence: Sequence) -> bool {
+    fn is_unacked_entry_durable(
+        &self,
+        (id, slot): (QueueId, SlotIndex),
+        sequence: Sequence,
+    ) -> bool {
         let queue = self.by_id.get_by_slot(slot, id);
         queue.is_some_and(|queue| queue.index.is_unacked_and_durable(sequence))
     }
@@ -144,7 +148,7 @@ impl Queues {
             pool: &mut self.pool,
             settle_batch: &mut self.settle_batch,
         };
-        if queue.acknowledge_in_session(sequence, &mut settled) {
+        if queue.acknowledge_in_mqtt_session(sequence, &mut settled) {
             self.counters.acknowledged += 1;
         }
         if DeliveryFlags::from_sequence(sequence).shared {
@@ -153,9 +157,9 @@ impl Queues {
         let Some(queue) = self.by_id.get_by_slot(slot, id) else {
             return;
         };
-        let shares = |session: &Session| session.subscriptions.has_shared();
+        let shares = |session: &Session| session.subscriptions.has_shared_subscription();
         if queue.index.ready_count() > 0 || queue.role.session().is_some_and(shares) {
-            self.schedule_queue_at(id, slot);
+            self.schedule_queue_at_slot(id, slot);
         }
     }
 }

@@ -11,10 +11,10 @@ use super::{SessionSettings, Sessions};
 use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::mqtt::{
-    DeliveryFlags, GROUP_ARGUMENT, Member, Session, SharedEntryAssignment, SharedSubscriptionGroup,
-    plain_filter, shared_queue_name, split_shared_filter,
+    DeliveryFlags, GROUP_ARGUMENT, GroupMember, Session, SharedMessageAssignment,
+    SharedSubscriptionGroup, plain_filter, shared_queue_name, split_shared_filter,
 };
-use crate::queue::{Queue, RemovalCounter, sequences_with_any_mqtt_flags};
+use crate::queue::{Queue, RemovedEntryCounter, sequence_range_ignoring_flags};
 use crate::topology::Topology;
 
 impl Shard {
@@ -26,7 +26,10 @@ impl Shard {
         facts: &[Fact],
     ) -> u64 {
         let mut made: Vec<Fact> = Vec::new();
-        let mut filters: Vec<&Bytes> = facts.iter().filter_map(shared_filter_of).collect();
+        let mut filters: Vec<&Bytes> = facts
+            .iter()
+            .filter_map(shared_subscription_filter_of)
+            .collect();
         filters.sort_unstable();
         filters.dedup();
         for filter in filters {
@@ -43,7 +46,7 @@ impl Shard {
         }
         match made.len() {
             0 => 0,
-            _ => self.record(cx, Fact::Group(made), true),
+            _ => self.journal_and_apply(cx, Fact::Group(made), true),
         }
     }
 
@@ -79,12 +82,12 @@ impl Shard {
         }
         let fact = Fact::Settled {
             queue: assignment.group,
-            ranges: [sequences_with_any_mqtt_flags(assignment.group_sequence)]
+            ranges: [sequence_range_ignoring_flags(assignment.group_sequence)]
                 .into_iter()
                 .collect(),
             why: Why::Acknowledged,
         };
-        self.record(cx, fact, true)
+        self.journal_and_apply(cx, fact, true)
     }
 
     /// Returns to their shared subscriptions the session's assigned entries that `which` selects.
@@ -125,7 +128,7 @@ impl Shard {
             session: at.0,
             change: SessionChange::GivenBack { entries },
         };
-        self.record(cx, fact, durable);
+        self.journal_and_apply(cx, fact, durable);
         groups.sort_unstable();
         groups.dedup();
         for group in groups {
@@ -206,8 +209,8 @@ impl Shard {
         let Some(slot) = self.queues.by_id.slot_of(&id) else {
             return;
         };
-        for filter in self.queues.shared_filters(id) {
-            self.sessions.groups.member_disconnected(&filter, id);
+        for filter in self.queues.shared_filters_of_session(id) {
+            self.sessions.groups.mark_member_disconnected(&filter, id);
             self.handle_shared_member_change(cx, (id, slot), &filter);
         }
         self.return_to_shared_queues(cx, (id, slot), |flags, was_sent, _| !was_sent || flags.sent);
@@ -264,7 +267,7 @@ impl Sessions {
 
     /// Looks up a shared subscription's queue by name.
     pub(in super::super) fn shared_queue_by_name(&self, name: &[u8]) -> Option<QueueId> {
-        self.groups.queue(name)
+        self.groups.queue_by_name(name)
     }
 }
 
@@ -339,14 +342,14 @@ impl Sessions {
             return;
         };
         let subscribed = session.subscriptions.get(filter);
-        let member = Member {
+        let member = GroupMember {
             slot,
             options: subscribed.map(|one| one.options).unwrap_or_default(),
             durable: queue.definition.durable,
             is_suspended: session.is_subscription_denied(filter),
         };
         let has_client = session.connection.is_some();
-        self.groups.join(filter, id, member, has_client);
+        self.groups.add_member(filter, id, member, has_client);
     }
 
     /// Returns the shared subscription that owns the queue.
@@ -365,8 +368,8 @@ impl Sessions {
 
     /// Adds a connected session to the round-robin order of each of its shared subscriptions.
     pub(super) fn handle_shared_member_connect(&mut self, queues: &mut Queues, id: QueueId) {
-        for filter in queues.shared_filters(id) {
-            self.groups.member_connected(&filter, id);
+        for filter in queues.shared_filters_of_session(id) {
+            self.groups.mark_member_connected(&filter, id);
             self.schedule_shared_queue(queues, &filter);
         }
     }
@@ -397,7 +400,12 @@ impl Sessions {
                 assert!(
                     group.is_none_or(|group| group.index.is_unacked(assignment.group_sequence))
                 );
-                assert!(queue.index.items().any(|item| item.sequence == *sequence));
+                assert!(
+                    queue
+                        .index
+                        .all_items()
+                        .any(|item| item.sequence == *sequence)
+                );
             }
         }
         for (filter, group) in self.groups.iter() {
@@ -416,7 +424,7 @@ impl Sessions {
 impl Queues {
     /// Applies the assignment of a shared subscription's entries to a session. They become
     /// unacknowledged in the shared subscription's queue.
-    pub(super) fn apply_shared_entries_assigned(
+    pub(super) fn apply_assignment_to_member(
         &mut self,
         id: QueueId,
         group: QueueId,
@@ -426,7 +434,7 @@ impl Queues {
             return;
         };
         for lent in entries {
-            let assignment = SharedEntryAssignment {
+            let assignment = SharedMessageAssignment {
                 group,
                 group_sequence: lent.there,
                 durable: true,
@@ -447,7 +455,7 @@ impl Queues {
     }
 
     /// Moves entries that were assigned to a session back to their shared subscriptions' queues.
-    pub(super) fn apply_shared_entries_returned(
+    pub(super) fn apply_return_to_shared_queue(
         &mut self,
         origin: Origin,
         id: QueueId,
@@ -463,7 +471,7 @@ impl Queues {
             else {
                 continue;
             };
-            let mut gone = RemovalCounter {
+            let mut gone = RemovedEntryCounter {
                 count: 0,
                 releases: &mut self.releases,
             };
@@ -501,7 +509,7 @@ impl Queues {
     /// record only if the assignment was not journaled; otherwise the session's record implies it.
     pub(in super::super) fn settle_in_shared_queue(
         &mut self,
-        assignment: SharedEntryAssignment,
+        assignment: SharedMessageAssignment,
         why: Why,
     ) {
         let Some(queue) = self.by_id.get_mut(&assignment.group) else {
@@ -522,9 +530,9 @@ impl Queues {
             Why::DeliveryLimit => &mut counters.limited,
         } += 1;
         if durable && !assignment.durable {
-            self.settle_batch.add_range(
+            self.settle_batch.add_settled_range(
                 assignment.group,
-                sequences_with_any_mqtt_flags(there),
+                sequence_range_ignoring_flags(there),
                 why,
             );
         }
@@ -538,7 +546,7 @@ impl Queues {
     ) -> Option<u32> {
         let session = self
             .session(at)
-            .filter(|session| session.subscriptions.has_ids())?;
+            .filter(|session| session.subscriptions.has_subscription_ids())?;
         let assignment = session.assigned.get(&sequence)?;
         let filter = self
             .by_id
@@ -549,14 +557,14 @@ impl Queues {
         Some(subscribed.id).filter(|id| *id != 0)
     }
 
-    pub(super) fn shared_filters(&self, id: QueueId) -> Vec<Bytes> {
+    pub(super) fn shared_filters_of_session(&self, id: QueueId) -> Vec<Bytes> {
         let queue = self.by_id.get(&id);
         let session = queue.and_then(|queue| queue.role.session());
-        session.map_or_else(Vec::new, Session::shared_filters)
+        session.map_or_else(Vec::new, Session::shared_subscription_filters)
     }
 }
 
-fn shared_filter_of(fact: &Fact) -> Option<&Bytes> {
+fn shared_subscription_filter_of(fact: &Fact) -> Option<&Bytes> {
     let Fact::Session {
         change: SessionChange::Subscribed(subscription),
         ..

@@ -63,7 +63,11 @@ impl Shard {
         let (mut wanted, mut of_system) = (Vec::new(), Vec::new());
         let mut bytes = 0;
         let mut shares = SharedSubscriptionQuota {
-            joined: session.subscriptions.shared_filters().cloned().collect(),
+            joined: session
+                .subscriptions
+                .shared_subscription_filters()
+                .cloned()
+                .collect(),
             to_create: BTreeSet::new(),
             to_create_max: (self.terms.queues_max)
                 .map(|limit| limit.saturating_sub(self.queue_count_for_limit() as u64)),
@@ -100,7 +104,7 @@ impl Shard {
             if handling == 0 || handling == 1 && is_new {
                 wanted.extend(
                     self.sessions
-                        .retained_delivery_start_fact(at.0, &filter, options),
+                        .retained_delivery_start_record(at.0, &filter, options),
                 );
                 of_system.extend(filter.starts_with(b"$SYS/").then(|| filter.clone()));
             }
@@ -119,17 +123,17 @@ impl Shard {
         let is_written = self.queues.is_session_durable(at);
         let after = match facts.len() {
             0 => 0,
-            _ => self.record(cx, Fact::Group(facts), is_written),
+            _ => self.journal_and_apply(cx, Fact::Group(facts), is_written),
         };
         let after = after.max(made);
         self.sessions
             .handle_shared_member_connect(&mut self.queues, at.0);
         let output = SessionOutput::Subscribed { packet_id, codes };
-        cx.send_session(connection, after, output);
+        cx.send_to_mqtt_client(connection, after, output);
         for filter in of_system {
             self.send_system_topics(cx, at, &filter);
         }
-        self.enqueue_more_retained(cx, at);
+        self.enqueue_more_retained_messages(cx, at);
     }
 
     pub(super) fn unsubscribe(
@@ -152,13 +156,13 @@ impl Shard {
             .collect();
         let fact = |filter| Fact::Session {
             session: at.0,
-            change: self.queues.change_for_unsubscribe(at, filter),
+            change: self.queues.session_change_for_unsubscribe(at, filter),
         };
         let facts: Vec<Fact> = gone.iter().cloned().map(fact).collect();
         let is_written = self.queues.is_session_durable(at);
         let after = match facts.len() {
             0 => 0,
-            _ => self.record(cx, Fact::Group(facts), is_written),
+            _ => self.journal_and_apply(cx, Fact::Group(facts), is_written),
         };
         for filter in gone {
             self.leave_shared_subscription(cx, at, &filter);
@@ -167,6 +171,6 @@ impl Shard {
             packet_id,
             were_there,
         };
-        cx.send_session(connection, after, output);
+        cx.send_to_mqtt_client(connection, after, output);
     }
 }

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use menzil_model::QueueId;
 
 use super::super::Shard;
-use super::super::publish::{Admission, PendingEntries};
+use super::super::publish::{AdmissionResult, PendingEntries};
 use super::super::summary::QUEUES_COUNTED;
 use super::publish::build_stored_message;
 use crate::api::{Body, Context, Effects, Log};
-use crate::delivery::HeldPublish;
+use crate::delivery::RoutedPublish;
 use crate::memory::SlotIndex;
 use crate::mqtt::{Options, SessionTarget, TopicPublish, TopicRoute, matches};
 use crate::publish_rules as rules;
@@ -49,18 +49,18 @@ impl Shard {
             return;
         }
         let mut route = TopicRoute::default();
-        (sessions.tree).find(topic.as_bytes(), &mut sessions.scratch, |found| {
-            route.add(found);
+        (sessions.tree).for_each_subscriber(topic.as_bytes(), &mut sessions.scratch, |found| {
+            route.add_recipient(found);
         });
         route.merge_duplicate_sessions();
-        (self.ingest).find_backlogs_by_topic(
+        (self.ingest).find_ingest_queues_by_topic(
             topic.as_bytes(),
             &mut sessions.scratch,
             &mut route.queues,
         );
         let mut cx = Context { now, log, effects };
         self.publish_system_topic(&mut cx, (topic, value), route);
-        self.process_pending(&mut cx);
+        self.process_pending_work(&mut cx);
     }
 
     /// Sends a new subscription the matching `$SYS/` topics, as retained messages.
@@ -114,9 +114,9 @@ impl Shard {
             &route,
         ));
         let sessions = std::mem::take(&mut route.sessions);
-        let outgoing = HeldPublish::from_mqtt_publish(message, &publish, sessions, &route);
-        let (pending, mut admission) = (PendingEntries::default(), Admission::default());
-        self.admitter()
+        let outgoing = RoutedPublish::from_mqtt_publish(message, &publish, sessions, &route);
+        let (pending, mut admission) = (PendingEntries::default(), AdmissionResult::default());
+        self.admission_checker()
             .admit_to_sessions(cx, &outgoing, &pending, &mut admission);
         // A `$SYS/` message never displaces a client's message.
         admission.entries.retain(|entry| {
@@ -125,7 +125,7 @@ impl Shard {
         });
         for backlog in &outgoing.targets {
             let room = (&pending, outgoing.message.total_bytes());
-            self.admitter().check_backlog_admission(
+            self.admission_checker().check_ingest_queue_accepts(
                 cx,
                 (*backlog, &outgoing),
                 room,
@@ -154,7 +154,7 @@ impl Shard {
             census.messages += queue.index.ready_count();
             census.payload_bytes += queue.index.ready_bytes();
             if let Some(session) = queue.role.session() {
-                let shared = session.subscriptions.shared_filters().count();
+                let shared = session.subscriptions.shared_subscription_filters().count();
                 census.sessions += 1;
                 census.connected += u64::from(session.connection.is_some());
                 census.subscriptions += (session.subscriptions.len() - shared) as u64;

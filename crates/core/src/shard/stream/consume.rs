@@ -37,7 +37,7 @@ impl Shard {
             self.store_offset(id, progress.name.clone(), Some(offset), log);
         }
         if let Some(taker) = *taker {
-            self.set_link_offset_owner(log, (id, &progress.name), taker);
+            self.set_forwarder_offset_owner(log, (id, &progress.name), taker);
         }
         taker.is_none() && progress.unacked.is_empty()
     }
@@ -57,7 +57,7 @@ impl Queues {
         let arguments =
             StreamConsumerArguments::parse(stream, arguments, settings.to_wall_clock(cx.now))?;
         if let Some(name) = &arguments.name {
-            self.check_link_offset_limit(topology, stream, name)?;
+            self.check_forwarder_offset_limit(topology, stream, name)?;
         }
         if channel.link.is_some() {
             Ok(arguments)
@@ -102,7 +102,7 @@ impl Streams {
             is_resumed: stored.is_some(),
         });
         let reader = Reader {
-            cursor: Cursor::new(next, queue.end_offset()),
+            cursor: Cursor::new(next, queue.stream_end_offset()),
             filter: arguments.filter,
             delivered: 0,
             is_in_rotation: false,
@@ -113,13 +113,13 @@ impl Streams {
                 progress,
             },
         };
-        self.add(id, consumer_ref.consumer, reader);
+        self.add_reader(id, consumer_ref.consumer, reader);
     }
 
     /// Cancels a stream consumer. A named consumer keeps its reader until its deliveries are
     /// settled, so that late acknowledgements still advance its stored offset.
     pub(in crate::shard) fn cancel_stream_consumer(&mut self, stream: QueueId, id: ConsumerId) {
-        let Some(reader) = self.get_mut(stream, id) else {
+        let Some(reader) = self.get_and_schedule_reader(stream, id) else {
             return;
         };
         if let ReaderProtocol::Consumer {
@@ -132,7 +132,7 @@ impl Streams {
             (*taker, *messages) = (None, None);
             reader.cursor = Cursor::new(reader.cursor.next, 0);
         } else {
-            self.remove(stream, id);
+            self.remove_reader(stream, id);
         }
     }
 
@@ -149,7 +149,11 @@ impl Streams {
         let consumer = clients.channels.get(&key)?.consumers.values().next()?;
         clients.consumers.get(consumer)?.ids.as_ref()?;
         let next = self.readers.get(&id)?.get(consumer)?.cursor.next;
-        Some(queue.end_offset().saturating_sub(next.max(stream.first)))
+        Some(
+            queue
+                .stream_end_offset()
+                .saturating_sub(next.max(stream.first)),
+        )
     }
 
     /// Settles a stream delivery, which removes and redelivers nothing. Returns false if the queue
@@ -170,7 +174,8 @@ impl Streams {
         let acknowledged = u64::from(verdict == Settlement::Acknowledge);
         queue.counters.acknowledged += acknowledged;
         queues.counters.acknowledged += acknowledged;
-        let reader = (delivery.consumer).and_then(|one| self.get_mut(delivery.queue, one.consumer));
+        let reader = (delivery.consumer)
+            .and_then(|one| self.get_and_schedule_reader(delivery.queue, one.consumer));
         if let Some(ReaderProtocol::Consumer {
             progress: Some(progress),
             ..
@@ -184,7 +189,7 @@ impl Streams {
             } else {
                 progress.has_changed = true;
             }
-            queues.schedule_queue_at(delivery.queue, delivery.queue_slot);
+            queues.schedule_queue_at_slot(delivery.queue, delivery.queue_slot);
         }
         true
     }

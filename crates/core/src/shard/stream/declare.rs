@@ -8,9 +8,9 @@ use menzil_model::{ExchangeId, Fact, Name, Properties, QueueId, Set, TableBuilde
 use super::Shard;
 use crate::api::{Context, QueueDeclare};
 use crate::shard::exchange::{DeletedObject, cascade_deleted_exchanges};
-use crate::shard::queue::{check_new_queue, check_same_queue, new_definition};
+use crate::shard::queue::{build_queue_definition, check_equivalent_settings, check_new_queue};
 use crate::shard::queues::Queues;
-use crate::stream::{Pairs, StreamError, queue_arguments};
+use crate::stream::{Pairs, StreamError, to_queue_arguments};
 use crate::topology::{RoutingKeys, Targets, Topology};
 
 /// The most partitions of a super stream, as in RabbitMQ.
@@ -35,7 +35,7 @@ impl Shard {
             .queue_id(name)
             .and_then(|id| self.queues.by_id.get(&id))
         {
-            check_same_queue(&queue.definition, &declare)?;
+            check_equivalent_settings(&queue.definition, &declare)?;
             return Err(StreamError::StreamExists);
         }
         self.terms
@@ -87,7 +87,7 @@ impl Shard {
             )?;
             let id = QueueId(self.next_queue + u64::from(order));
             bytes += PARTITION_BYTES + declare.arguments.as_bytes().len() as u64;
-            facts.push(Fact::QueueDeclared(new_definition(id, &declare)));
+            facts.push(Fact::QueueDeclared(build_queue_definition(id, &declare)));
             facts.push(Fact::Bound(Binding {
                 source,
                 destination: Destination::Queue(id),
@@ -101,7 +101,7 @@ impl Shard {
         if !cx.log.may_grow(bytes) || !cx.log.has_room_for_record(bytes) {
             return Err(StreamError::NoRoom);
         }
-        self.record(cx, Fact::Group(facts), true);
+        self.journal_and_apply(cx, Fact::Group(facts), true);
         self.queues.counters.queues_created += partitions.len() as u64;
         Ok(())
     }
@@ -193,7 +193,7 @@ fn stream_queue_declaration(
         exclusive: false,
         auto_delete: false,
         nowait: false,
-        arguments: queue_arguments(arguments)?,
+        arguments: to_queue_arguments(arguments)?,
         entropy: 0,
     };
     check_new_queue(&declare)?;

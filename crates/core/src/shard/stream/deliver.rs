@@ -20,8 +20,8 @@ use crate::shard::queues::Queues;
 use crate::shard::watch::MonitoringState;
 use crate::shard::{DiscardReason, ShardSettings};
 use crate::stream::{
-    Batch, Chunk, Cursor, Filter, LoadedEntry, Reader, ReaderProtocol, ReaderRotation,
-    StreamMessages, StreamOutput, Streams, Subscription, properties_with_offset,
+    BatchMetadata, Chunk, Cursor, EntryAtCursor, Reader, ReaderProtocol, ReaderRoundRobin,
+    StreamFilter, StreamMessages, StreamOutput, Streams, Subscription, properties_with_offset,
 };
 
 /// The protocol counts the entries of a chunk in 16 bits.
@@ -80,7 +80,7 @@ struct StreamDispatcher<'a> {
 
 impl Shard {
     /// Delivers the entries that are in memory, and requests those that the readers need next.
-    pub(super) fn serve_readers(&mut self, cx: &mut Context<'_>, id: QueueId) {
+    pub(super) fn deliver_to_stream_readers(&mut self, cx: &mut Context<'_>, id: QueueId) {
         let Some(mut readers) = self.streams.readers.get_mut(&id).map(std::mem::take) else {
             return;
         };
@@ -96,21 +96,21 @@ impl Shard {
         if self.budget.is_spent() {
             self.streams.unfinished.insert(id);
         } else if let Some(source) = self.queues.stream_snapshot(id) {
-            self.serve_waiting_readers(cx, &source, &mut line, &mut readers);
+            self.deliver_to_waiting_readers(cx, &source, &mut line, &mut readers);
         }
         self.streams.rotations.insert(id, line);
         self.streams.readers.insert(id, readers);
         for number in ended {
-            self.streams.remove(id, number);
+            self.streams.remove_reader(id, number);
         }
     }
 
     /// Serves each waiting reader once, as long as the shard's CPU budget lasts.
-    fn serve_waiting_readers(
+    fn deliver_to_waiting_readers(
         &mut self,
         cx: &mut Context<'_>,
         source: &StreamSnapshot,
-        line: &mut ReaderRotation,
+        line: &mut ReaderRoundRobin,
         readers: &mut BTreeMap<ConsumerId, Reader>,
     ) {
         if std::mem::replace(&mut line.end, source.end) != source.end {
@@ -140,7 +140,7 @@ impl Shard {
                     watch: &mut self.watch,
                     settings: &self.settings,
                 };
-                dispatcher.serve_reader(cx, source, reader);
+                dispatcher.deliver_to_reader(cx, source, reader);
                 idle_visits += u64::from(reader.delivered == delivered);
                 self.store_acknowledged_offset(cx.log, source.id, reader);
                 if reader.cursor.next < source.end {
@@ -182,7 +182,7 @@ impl Shard {
                 .queues
                 .by_id
                 .get(&id)
-                .is_some_and(|queue| queue.index.has_ready(*sequence))
+                .is_some_and(|queue| queue.index.has_ready_entry(*sequence))
             {
                 self.drop_damaged_entry(cx, id, *sequence);
             }
@@ -192,14 +192,19 @@ impl Shard {
 }
 
 impl StreamDispatcher<'_> {
-    fn serve_reader(&mut self, cx: &mut Context<'_>, source: &StreamSnapshot, reader: &mut Reader) {
+    fn deliver_to_reader(
+        &mut self,
+        cx: &mut Context<'_>,
+        source: &StreamSnapshot,
+        reader: &mut Reader,
+    ) {
         let stop = match reader.role {
             ReaderProtocol::Consumer {
                 consumer: Some(consumer_ref),
                 ..
-            } => self.serve_consumer(cx, source, reader, consumer_ref),
+            } => self.deliver_to_amqp_consumer(cx, source, reader, consumer_ref),
             ReaderProtocol::Consumer { consumer: None, .. } => StopReason::Full,
-            ReaderProtocol::Subscription(_) => self.serve_subscription(cx, source, reader),
+            ReaderProtocol::Subscription(_) => self.deliver_to_subscription(cx, source, reader),
         };
         if stop == StopReason::Postponed {
             self.streams.unfinished.insert(source.id);
@@ -216,7 +221,7 @@ impl StreamDispatcher<'_> {
                 missed,
             );
         }
-        let idle_bytes_max = self.streams.idle_read_ahead_bytes_max();
+        let idle_bytes_max = self.streams.idle_reader_buffer_bytes_max();
         if stop == StopReason::Full && reader.cursor.read_ahead_bytes() > idle_bytes_max {
             reader.drop_read_ahead(source.end);
         }
@@ -228,8 +233,8 @@ impl StreamDispatcher<'_> {
         {
             let wanted = (reader.cursor).request_read_ahead(
                 &queue.index,
-                queue.end_offset(),
-                self.streams.read_bytes_max(self.settings),
+                queue.stream_end_offset(),
+                self.streams.disk_read_bytes_max(self.settings),
             );
             if let Some(last) = wanted.last() {
                 self.streams
@@ -241,7 +246,7 @@ impl StreamDispatcher<'_> {
         reader.cursor.shrink();
     }
 
-    fn serve_consumer(
+    fn deliver_to_amqp_consumer(
         &mut self,
         cx: &mut Context<'_>,
         source: &StreamSnapshot,
@@ -269,7 +274,7 @@ impl StreamDispatcher<'_> {
                 .clients
                 .consumers
                 .get_by_slot(consumer_ref.slot, consumer_ref.consumer);
-            consumer.is_some_and(|consumer| this.clients.can_take(consumer))
+            consumer.is_some_and(|consumer| this.clients.can_accept_delivery(consumer))
         };
         let no_ack = self
             .clients
@@ -284,7 +289,7 @@ impl StreamDispatcher<'_> {
                 break StopReason::Postponed;
             }
             if messages.is_none() {
-                skip_unmatched_entries(cursor, filter.as_ref(), source.first, self.budget);
+                skip_filtered_out_entries(cursor, filter.as_ref(), source.first, self.budget);
             }
             let from = cursor.next;
             let Some(entry) = cursor.peek(source.first) else {
@@ -343,7 +348,7 @@ impl StreamDispatcher<'_> {
             self.deliver_from_stream(cx, (source.id, consumer_ref), position, &message);
         };
         if let Some(messages) = messages {
-            messages.unpin_decompressed_batch();
+            messages.release_decompressed_batch();
         }
         stop
     }
@@ -368,7 +373,7 @@ impl StreamDispatcher<'_> {
             .clients
             .channels
             .get_by_slot_mut(consumer.channel_slot, to)?
-            .next_tag();
+            .next_delivery_tag();
         let (queue, offset) = (
             self.queues.by_id.get_by_slot_mut(slot, id)?,
             position.offset,
@@ -384,7 +389,7 @@ impl StreamDispatcher<'_> {
             properties: Some(&properties_with_offset(message, offset)),
         };
         if let (Some(ids), Some(stream)) = (&consumer.ids, queue.role.stream_mut()) {
-            message_id = ids.id_tag_for_stream_offset(offset, position.index, message);
+            message_id = ids.message_id_for_stream_offset(offset, position.index, message);
             delivering.consumer_tag = &message_id;
             // The credit of an AMQP 1.0 link is not known in advance, so assume the largest
             // prefetch.
@@ -403,7 +408,7 @@ impl StreamDispatcher<'_> {
         if self.watch.is_tracing {
             (self.watch).trace_delivery(to, &queue.definition.name, message, false);
         }
-        self.clients.charge_credit(to.connection, message);
+        self.clients.charge_flow_credit(to.connection, message);
         if no_ack {
             self.queues.count_auto_acked_deliveries(id, 1);
             return Some(());
@@ -415,7 +420,7 @@ impl StreamDispatcher<'_> {
             .delivered += 1;
         self.queues.counters.delivered += 1;
         let (sequence, consumer) = (Sequence(offset), Some(consumer_ref));
-        self.clients.track_unacked(
+        self.clients.track_unacked_delivery(
             self.queues,
             cx.now,
             consumer_ref,
@@ -430,7 +435,7 @@ impl StreamDispatcher<'_> {
         Some(())
     }
 
-    fn serve_subscription(
+    fn deliver_to_subscription(
         &mut self,
         cx: &mut Context<'_>,
         source: &StreamSnapshot,
@@ -454,7 +459,7 @@ impl StreamDispatcher<'_> {
                 .get(&to)
                 .is_some_and(|one| one.credit > 0)
         {
-            skip_unmatched_entries(cursor, filter.as_ref(), source.first, self.budget);
+            skip_filtered_out_entries(cursor, filter.as_ref(), source.first, self.budget);
             let Some((chunk, after)) = self.streams.next_chunk(
                 self.settings,
                 source,
@@ -469,9 +474,9 @@ impl StreamDispatcher<'_> {
             *delivered += count;
             self.queues.count_auto_acked_deliveries(source.id, count);
             if let Some(connection) = self.clients.connections.get_mut(&to) {
-                connection.spend_credit(chunk.credit_bytes);
+                connection.spend_flow_credit(chunk.credit_bytes);
             }
-            cx.send_stream(to, after, StreamOutput::Chunk(chunk));
+            cx.send_to_stream_client(to, after, StreamOutput::Chunk(chunk));
         }
         StopReason::Full
     }
@@ -484,7 +489,7 @@ impl Queues {
             id,
             name: queue.definition.name.clone(),
             first: stream.first,
-            end: queue.end_offset(),
+            end: queue.stream_end_offset(),
             copied_index: stream.copied_index,
             last_entry: (stream.last_entry, stream.index),
         })
@@ -512,10 +517,10 @@ impl Streams {
         source: &StreamSnapshot,
         subscription: &Subscription,
         cursor: &mut Cursor,
-        filter: Option<&Filter>,
+        filter: Option<&StreamFilter>,
     ) -> Option<(Chunk, u64)> {
         let bytes_max = self.clients.get(&subscription.connection)?.chunk_bytes;
-        let LoadedEntry { start, time, .. } = cursor.peek(source.first)?;
+        let EntryAtCursor { start, time, .. } = cursor.peek(source.first)?;
         let mut chunk = Chunk {
             subscription: subscription.number,
             time_ms: settings.to_wall_clock(time),
@@ -529,7 +534,7 @@ impl Streams {
         while let Some(entry) = cursor.peek(source.first).filter(|entry| entry.start == end) {
             let bytes =
                 chunk.credit_bytes + entry.message.total_bytes() + 2 * DELIVERY_OVERHEAD_BYTES;
-            entries += Batch::from_message(entry.message).map_or(1, |batch| batch.entries);
+            entries += BatchMetadata::from_message(entry.message).map_or(1, |batch| batch.entries);
             let fits = bytes <= bytes_max && entries <= CHUNK_ENTRIES_MAX;
             if !(chunk.entries.is_empty()
                 || fits && filter.is_none_or(|one| one.matches(entry.message)))
@@ -545,9 +550,9 @@ impl Streams {
 }
 
 /// Moves the cursor to the next entry that the filter matches, among the entries in memory.
-fn skip_unmatched_entries(
+fn skip_filtered_out_entries(
     cursor: &mut Cursor,
-    filter: Option<&Filter>,
+    filter: Option<&StreamFilter>,
     first: u64,
     budget: &mut CpuBudget,
 ) {

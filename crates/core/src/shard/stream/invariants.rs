@@ -15,7 +15,7 @@ impl Streams {
         for queue in queues.by_id.values() {
             if let Some(stream) = queue.role.stream() {
                 assert!(
-                    stream.first <= queue.end_offset(),
+                    stream.first <= queue.stream_end_offset(),
                     "a stream starts after its end"
                 );
             }
@@ -24,10 +24,10 @@ impl Streams {
         for (id, readers) in &self.readers {
             assert!(!readers.is_empty(), "a stream has an empty map of readers");
             assert!(
-                is_live_or_deleted_stream(queues, *id),
+                stream_exists_or_was_deleted(queues, *id),
                 "a reader has no stream"
             );
-            self.check_reader_rotation(*id);
+            self.check_reader_round_robin(*id);
             self.check_readers(clients, *id);
         }
         self.check_clients(queues, clients);
@@ -35,7 +35,7 @@ impl Streams {
 
     /// Asserts that a reader is in the stream's round-robin list once if `is_in_rotation` is set,
     /// and otherwise not at all. The list may also have removed readers, which are skipped.
-    fn check_reader_rotation(&self, stream: QueueId) {
+    fn check_reader_round_robin(&self, stream: QueueId) {
         let rotation = self.rotations.get(&stream);
         assert!(rotation.is_some(), "a stream has readers but no rotation");
         let mut waiting = BTreeSet::new();
@@ -104,7 +104,8 @@ impl Streams {
             }
             assert_eq!(used, client.streams.keys().copied().collect());
             assert!(
-                used.iter().all(|id| is_live_or_deleted_stream(queues, *id)),
+                used.iter()
+                    .all(|id| stream_exists_or_was_deleted(queues, *id)),
                 "a client uses a deleted stream"
             );
         }
@@ -112,7 +113,7 @@ impl Streams {
 }
 
 /// Whether the stream exists, or was deleted and its clients are about to be notified.
-fn is_live_or_deleted_stream(queues: &Queues, id: QueueId) -> bool {
+fn stream_exists_or_was_deleted(queues: &Queues, id: QueueId) -> bool {
     queues.stream(id).is_some()
         || queues
             .scheduled_queues

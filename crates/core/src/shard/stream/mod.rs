@@ -17,7 +17,7 @@ use menzil_model::{Fact, Message, QueueId, Sequence};
 
 use super::Shard;
 use crate::api::{Context, Effects, Log};
-use crate::queue::{Item, Queue, RemovalCounter};
+use crate::queue::{Queue, QueueItem, RemovedEntryCounter};
 use crate::shard::ShardSettings;
 use crate::shard::queues::Queues;
 use crate::stream::{StartOffset, Stream, Streams};
@@ -36,15 +36,16 @@ impl Shard {
 
     /// Writes a stream's newest entries again as one journal record, if they are so scattered that
     /// a reader would need a disk read for each.
-    fn rewrite_scattered_entries(&mut self, cx: &mut Context<'_>, id: QueueId) -> Option<u64> {
-        let tail = self.streams.tails.take_entries_to_rewrite(id)?;
+    fn defragment_stream_entries(&mut self, cx: &mut Context<'_>, id: QueueId) -> Option<u64> {
+        let tail = self.streams.tails.take_entries_to_defragment(id)?;
         let (queue, stream) = self.queues.stream(id)?;
         let sizes = tail
             .entries
             .iter()
             .map(|(item, _)| item.message_memory_bytes());
         let bytes = sizes.sum();
-        let is_intact = tail.start >= stream.first && tail.end_offset() == queue.end_offset();
+        let is_intact =
+            tail.start >= stream.first && tail.end_offset() == queue.stream_end_offset();
         (is_intact && cx.log.may_grow(bytes) && cx.log.has_room_for_record(bytes)).then_some(())?;
         let change = StreamChange::Regrouped { from: tail.start };
         let again = tail
@@ -71,13 +72,13 @@ impl Shard {
         let facts = [Fact::Stream { queue: id, change }]
             .into_iter()
             .chain(again);
-        Some(self.record(cx, Fact::Group(facts.collect()), true))
+        Some(self.journal_and_apply(cx, Fact::Group(facts.collect()), true))
     }
 
     /// Delivers to a stream's readers and schedules retention, after the stream has changed.
     pub(super) fn process_stream(&mut self, cx: &mut Context<'_>, id: QueueId) {
-        self.serve_readers(cx, id);
-        self.rewrite_scattered_entries(cx, id);
+        self.deliver_to_stream_readers(cx, id);
+        self.defragment_stream_entries(cx, id);
         let is_over = self
             .queues
             .by_id
@@ -86,7 +87,7 @@ impl Shard {
         if is_over && !self.queues.grown.contains(&id) {
             self.queues.grown.push(id);
         }
-        self.queues.reset_timer(id);
+        self.queues.reset_queue_timer(id);
         self.clients.start_ack_timers();
     }
 
@@ -96,7 +97,7 @@ impl Shard {
         let over =
             |this: &Self, count| last_entry_to_drop_for_size(this.queues.by_id.get(&id)?, count);
         if let Some(last) = over(self, DROP_BATCH_MAX) {
-            self.record_without_sync(log, truncation_fact(id, last, Why::Overflow), true);
+            self.journal_without_fsync(log, build_truncation_record(id, last, Why::Overflow), true);
         }
         over(self, 1).is_some()
     }
@@ -108,7 +109,11 @@ impl Shard {
             queue.index.last_entry_before_time(oldest + 1)
         });
         if let Some(last) = last {
-            self.record_without_sync(cx.log, truncation_fact(id, last, Why::Expired), true);
+            self.journal_without_fsync(
+                cx.log,
+                build_truncation_record(id, last, Why::Expired),
+                true,
+            );
         }
     }
 
@@ -122,19 +127,19 @@ impl Shard {
     ) -> Option<u64> {
         let id = self.queues.stream_id(&self.topology, name)?;
         let (queue, stream) = self.queues.stream(id)?;
-        let before = before.min(queue.end_offset());
+        let before = before.min(queue.stream_end_offset());
         let count = before.saturating_sub(stream.first);
         if count > 0 {
             let mut cx = Context { now, log, effects };
-            self.record(
+            self.journal_and_apply(
                 &mut cx,
-                truncation_fact(id, Sequence(before), Why::Purged),
+                build_truncation_record(id, Sequence(before), Why::Purged),
                 true,
             );
             let readers = self.streams.readers.get_mut(&id).into_iter().flatten();
-            readers.for_each(|(_, reader)| reader.skip_to(before));
+            readers.for_each(|(_, reader)| reader.skip_to_offset(before));
             self.queues.schedule_queue(id);
-            self.process_pending(&mut cx);
+            self.process_pending_work(&mut cx);
         }
         Some(count)
     }
@@ -148,15 +153,15 @@ impl Streams {
         queues: &mut Queues,
         settings: &ShardSettings,
         id: QueueId,
-        item: Item,
+        item: QueueItem,
         message: Option<&Arc<Message>>,
         is_only_target: bool,
     ) {
-        let run_bytes = self.read_bytes_max(settings);
+        let run_bytes = self.disk_read_bytes_max(settings);
         let Some(queue) = queues.by_id.get_mut(&id) else {
             return;
         };
-        let start = queue.end_offset();
+        let start = queue.stream_end_offset();
         if item.sequence.0 <= start {
             // The entry is not new: it was rewritten to defragment the stream in the journal.
             return queue.index.insert(item, None, 0);
@@ -185,18 +190,20 @@ impl Queues {
             return;
         };
         if let StreamChange::Regrouped { from } = change
-            && from >= queue.end_offset()
+            && from >= queue.stream_end_offset()
         {
             // `from` is beyond the stream's end if the records of the last messages were damaged.
             queue.advance_sequence_past(Sequence(from));
         } else if let StreamChange::Regrouped { from } = change {
             let (first, last) = (Sequence(from.saturating_add(1)), Sequence(u64::MAX));
             let (count, releases) = (0, &mut self.releases);
-            let gone = &mut RemovalCounter { count, releases };
-            queue.index.remove_ranges(&[Range { first, last }], gone);
+            let gone = &mut RemovedEntryCounter { count, releases };
+            queue
+                .index
+                .remove_sequence_ranges(&[Range { first, last }], gone);
         }
         if let Some(stream) = queue.role.stream_mut() {
-            stream.apply(index, change);
+            stream.apply_change(index, change);
         }
     }
 }
@@ -224,7 +231,7 @@ impl Queues {
         let offset = match start {
             StartOffset::First => 0,
             StartOffset::Last => stream.last_entry,
-            StartOffset::Next => queue.end_offset(),
+            StartOffset::Next => queue.stream_end_offset(),
             StartOffset::Offset(offset) => offset,
             StartOffset::Time(at) => {
                 let at = at.saturating_add(settings.clock_lead_ms);
@@ -239,13 +246,13 @@ impl Queues {
 }
 
 impl Streams {
-    fn read_bytes_max(&self, settings: &ShardSettings) -> u64 {
+    fn disk_read_bytes_max(&self, settings: &ShardSettings) -> u64 {
         self.disk_read_bytes(settings.content_bytes_max / 2)
     }
 }
 
 /// Returns the journal fact that removes the messages before the offset `end`.
-fn truncation_fact(queue: QueueId, end: Sequence, why: Why) -> Fact {
+fn build_truncation_record(queue: QueueId, end: Sequence, why: Why) -> Fact {
     let ranges = Ranges::from_slice(&[Range {
         first: Sequence(0),
         last: end,
@@ -260,7 +267,7 @@ fn last_entry_to_drop_for_size(queue: &Queue, count: usize) -> Option<Sequence> 
     let mut bytes = queue.index.ready_total_bytes();
     (bytes > bytes_max).then_some(())?;
     let over = queue.index.ready_items().take(count).take_while(|item| {
-        let is_over = bytes > bytes_max && item.sequence.0 < queue.end_offset();
+        let is_over = bytes > bytes_max && item.sequence.0 < queue.stream_end_offset();
         bytes -= item.extent.total_bytes;
         is_over
     });

@@ -15,7 +15,7 @@ use crate::shard::clients::Clients;
 use crate::shard::queues::Queues;
 use crate::shard::watch::MonitoringState;
 use crate::stream::{
-    NAMES_MAX, Stream, link_name_from_owner_key, offset_owner_change, offset_owner_hash,
+    NAMES_MAX, Stream, offset_owner_hash, parse_offset_owner_key, set_offset_owner_change,
 };
 use crate::topology::Topology;
 
@@ -31,7 +31,7 @@ impl Shard {
         let Some((queue, stream)) = self
             .queues
             .stream(id)
-            .filter(|_| link_name_from_owner_key(&name).is_none())
+            .filter(|_| parse_offset_owner_key(&name).is_none())
         else {
             return true;
         };
@@ -48,32 +48,33 @@ impl Shard {
         }
         // An empty `Regrouped` (defragmentation) record at the end of the stream only notes where
         // the stream ends, in a form that version 0.2.0 ignores.
-        let from = queue.end_offset();
+        let from = queue.stream_end_offset();
         let mut changes = vec![StreamChange::Regrouped { from }];
         if offset.is_none() && stream.owners.contains_key(&name) {
-            changes.push(offset_owner_change(&name, None));
+            changes.push(set_offset_owner_change(&name, None));
         }
         if current.is_none()
             && !is_link_name(name.as_bytes())
-            && let Some(name) = consumer_to_evict(stream)
+            && let Some(name) = consumer_offset_to_evict(stream)
         {
-            self.watch.warn_name_evicted(&self.queues, id, &name);
+            self.watch
+                .warn_stored_position_evicted(&self.queues, id, &name);
             changes.push(StreamChange::Consumer { name, offset: None });
         }
         changes.push(StreamChange::Consumer { name, offset });
-        self.record_stream_changes(log, id, changes);
+        self.journal_stream_changes(log, id, changes);
         true
     }
 
     /// Makes the consumer's user the owner of the stored offset of a shovel or federation link.
-    pub(super) fn set_link_offset_owner(
+    pub(super) fn set_forwarder_offset_owner(
         &mut self,
         log: &mut dyn Log,
         (id, link): (QueueId, &Name),
         consumer_ref: ConsumerRef,
     ) -> Option<()> {
         is_link_name(link.as_bytes()).then_some(())?;
-        let owner = self.clients.channel_owner_hash(
+        let owner = self.clients.hash_of_channel_user(
             self.clients
                 .consumers
                 .get_by_slot(consumer_ref.slot, consumer_ref.consumer)?
@@ -81,14 +82,14 @@ impl Shard {
         )?;
         let (_, stream) = self.queues.stream(id)?;
         if stream.consumers.contains_key(link) && stream.owners.get(link) != Some(&owner) {
-            self.record_stream_changes(log, id, vec![offset_owner_change(link, Some(owner))]);
+            self.journal_stream_changes(log, id, vec![set_offset_owner_change(link, Some(owner))]);
         }
         Some(())
     }
 
     /// Writes changes to a stream as one journal record, which does not trigger a disk sync, and
     /// applies them.
-    fn record_stream_changes(
+    fn journal_stream_changes(
         &mut self,
         log: &mut dyn Log,
         queue: QueueId,
@@ -96,7 +97,7 @@ impl Shard {
     ) {
         let facts = changes.into_iter();
         let fact = Fact::Group(facts.map(|change| Fact::Stream { queue, change }).collect());
-        self.queues.settle_batch.write(log);
+        self.queues.settle_batch.write_to_journal(log);
         let index = log.append_lazy(&fact);
         self.apply(index, fact);
     }
@@ -115,14 +116,14 @@ impl Queues {
     ) -> bool {
         let found = self.stream_id(topology, stream.as_bytes());
         let owner = found.and_then(|id| self.stream(id)?.1.owners.get(link).copied());
-        owner.is_some() && owner != clients.channel_owner_hash(key)
+        owner.is_some() && owner != clients.hash_of_channel_user(key)
     }
 }
 
 impl Queues {
     /// Refuses a new shovel or federation link if the stream already stores the maximum number of
     /// link offsets, because those are never evicted.
-    pub(super) fn check_link_offset_limit(
+    pub(super) fn check_forwarder_offset_limit(
         &self,
         topology: &Topology,
         stream: &Name,
@@ -145,7 +146,7 @@ impl Queues {
 }
 
 impl Clients {
-    fn channel_owner_hash(&self, key: ChannelKey) -> Option<u64> {
+    fn hash_of_channel_user(&self, key: ChannelKey) -> Option<u64> {
         Some(offset_owner_hash(
             &self.connections.get(&key.connection)?.user,
         ))
@@ -153,7 +154,12 @@ impl Clients {
 }
 
 impl MonitoringState {
-    pub(super) fn warn_name_evicted(&mut self, queues: &Queues, id: QueueId, name: &Name) {
+    pub(super) fn warn_stored_position_evicted(
+        &mut self,
+        queues: &Queues,
+        id: QueueId,
+        name: &Name,
+    ) {
         if let Some(queue) = queues.by_id.get(&id) {
             let (stream, name) = (queue.definition.name.clone(), name.clone());
             self.warnings.add(Warning::NameForgotten { stream, name });
@@ -163,7 +169,7 @@ impl MonitoringState {
 
 /// If a stream is at its limit of stored offsets, returns the named consumer that is furthest
 /// behind.
-fn consumer_to_evict(stream: &Stream) -> Option<Name> {
+fn consumer_offset_to_evict(stream: &Stream) -> Option<Name> {
     (stream.consumers.len() >= NAMES_MAX).then_some(())?;
     let mut count = 0;
     let (oldest, _) = (stream.consumers.iter())

@@ -9,11 +9,11 @@ use menzil_model::{ConnectionId, Fact, Name, QueueId, Sequence};
 use super::Shard;
 use crate::api::{Context, Effects, Log};
 use crate::publish_rules as rules;
-use crate::shard::publish::write_or_share_chunks;
+use crate::shard::publish::write_or_reuse_body_chunks;
 use crate::shard::queues::Queues;
 use crate::shard::watch::MonitoringState;
 use crate::stream::{
-    BatchBuilder, NAMES_MAX, Publisher, StreamError, StreamOutput, StreamPublish, Streams,
+    BatchBuilder, NAMES_MAX, StreamError, StreamOutput, StreamPublish, StreamPublisher, Streams,
 };
 
 impl Shard {
@@ -38,7 +38,7 @@ impl Shard {
         while !publishes.is_empty() {
             let last_id = publisher
                 .as_ref()
-                .and_then(|one| self.queues.last_publish_id(one));
+                .and_then(|one| self.queues.last_publishing_id(one));
             let (count, result) = match &mut publisher {
                 Some(publisher) => self.append_batch(&mut cx, publisher, publishes),
                 None => (publishes.len(), Err(StreamError::NoPublisher)),
@@ -56,7 +56,7 @@ impl Shard {
             }
             let (after, error) = (*result.as_ref().unwrap_or(&0), result.err());
             last_error = error.clone().or(last_error);
-            cx.send_stream(
+            cx.send_to_stream_client(
                 connection,
                 after,
                 StreamOutput::Confirm {
@@ -70,7 +70,7 @@ impl Shard {
         {
             client.publishers.insert(number, publisher);
         }
-        self.process_pending(&mut cx);
+        self.process_pending_work(&mut cx);
         last_error
     }
 
@@ -79,19 +79,19 @@ impl Shard {
     fn append_batch(
         &mut self,
         cx: &mut Context<'_>,
-        publisher: &mut Publisher,
+        publisher: &mut StreamPublisher,
         publishes: &[StreamPublish<'_>],
     ) -> (usize, Result<u64, StreamError>) {
         let Some((_, stream)) = self.queues.stream(publisher.stream) else {
             return (publishes.len(), Err(StreamError::NoPublisher));
         };
         let is_named = !publisher.name.is_empty();
-        let mut last_id = self.queues.last_publish_id(publisher);
+        let mut last_id = self.queues.last_publishing_id(publisher);
         let (mut batch, mut count, mut first_id, mut duplicates) =
             (BatchBuilder::default(), 0, None, 0);
         for publish in publishes {
             let is_duplicate = is_named && last_id.is_some_and(|last| publish.id <= last);
-            let error = match (publish.entry.check(), publisher.gap) {
+            let error = match (publish.entry.validate(), publisher.gap) {
                 (Err(why), _) => Some(StreamError::Invalid(why)),
                 (_, Some(gap)) if publish.id > gap && !is_duplicate => Some(StreamError::NoRoom),
                 _ => None,
@@ -131,7 +131,7 @@ impl Shard {
     fn write_batch_to_journal(
         &mut self,
         cx: &mut Context<'_>,
-        publisher: &Publisher,
+        publisher: &StreamPublisher,
         batch: &BatchBuilder<'_>,
         last_id: u64,
     ) -> Result<u64, StreamError> {
@@ -145,7 +145,7 @@ impl Shard {
             .by_id
             .get(&id)
             .ok_or(StreamError::NoStream)?
-            .end_offset()
+            .stream_end_offset()
             + batch.messages;
         let last = LastPublish {
             id: last_id,
@@ -153,7 +153,7 @@ impl Shard {
         };
         let changes = self
             .queues
-            .named_publisher_changes(&mut self.watch, cx, publisher, last)?;
+            .publishing_id_updates(&mut self.watch, cx, publisher, last)?;
         let entry = Entry {
             queue: id,
             sequence: Sequence(end),
@@ -161,7 +161,7 @@ impl Shard {
             durable: true,
         };
         let published = Fact::Published(Published {
-            extent: write_or_share_chunks(cx, &message, Chunks::default(), 1),
+            extent: write_or_reuse_body_chunks(cx, &message, Chunks::default(), 1),
             message: Some(message),
             entries: [entry].into_iter().collect(),
             keys: None,
@@ -175,7 +175,10 @@ impl Shard {
             Fact::Group([published].into_iter().chain(changes).collect())
         };
         self.queues.schedule_queue(id);
-        Ok(rules::confirm_waits_for(self.record(cx, fact, true), 0))
+        Ok(rules::confirm_waits_for(
+            self.journal_and_apply(cx, fact, true),
+            0,
+        ))
     }
 }
 
@@ -187,8 +190,8 @@ impl Streams {
         (number, name): (u8, Name),
         stream: QueueId,
     ) -> Result<(), StreamError> {
-        let client = self.register_stream_use(queues, connection, stream)?;
-        let has_name = |other: &Publisher| other.stream == stream && other.name == name;
+        let client = self.register_client_on_stream(queues, connection, stream)?;
+        let has_name = |other: &StreamPublisher| other.stream == stream && other.name == name;
         if client.publishers.contains_key(&number) {
             client.forget_stream_if_unused(stream);
             return Err(StreamError::Invalid(
@@ -200,7 +203,7 @@ impl Streams {
                 "this connection has a publisher of that name for the stream",
             ));
         }
-        let publisher = Publisher {
+        let publisher = StreamPublisher {
             stream,
             name,
             gap: None,
@@ -220,18 +223,18 @@ impl Streams {
 }
 
 impl Queues {
-    fn last_publish_id(&self, publisher: &Publisher) -> Option<u64> {
+    fn last_publishing_id(&self, publisher: &StreamPublisher) -> Option<u64> {
         let (_, stream) = self.stream(publisher.stream)?;
         stream.publishers.get(&publisher.name).map(|last| last.id)
     }
 
     /// Returns the changes that record a named publisher's last publishing ID. If the stream is at
     /// its limit of publisher names, the publisher that has been idle longest is forgotten.
-    fn named_publisher_changes(
+    fn publishing_id_updates(
         &self,
         watch: &mut MonitoringState,
         cx: &Context<'_>,
-        publisher: &Publisher,
+        publisher: &StreamPublisher,
         last: LastPublish,
     ) -> Result<Vec<StreamChange>, StreamError> {
         let Some((_, stream)) = self
@@ -252,7 +255,7 @@ impl Queues {
         if is_new && stream.publishers.len() >= NAMES_MAX {
             let oldest = stream.publishers.iter().min_by_key(|(_, last)| last.offset);
             if let Some(name) = oldest.map(|(name, _)| name.clone()) {
-                watch.warn_name_evicted(self, publisher.stream, &name);
+                watch.warn_stored_position_evicted(self, publisher.stream, &name);
                 changes.push(StreamChange::Publisher { name, last: None });
             }
         }
@@ -261,7 +264,7 @@ impl Queues {
 
     fn count_stream_publishes(
         &mut self,
-        publisher: Option<&mut Publisher>,
+        publisher: Option<&mut StreamPublisher>,
         publishes: &[StreamPublish<'_>],
         is_stored: bool,
     ) {

@@ -9,7 +9,7 @@ use crate::api::forwarding::is_link_name;
 use crate::api::{Context, Effects, Log, Subject};
 use crate::shard::queues::Queues;
 use crate::stream::{
-    BEFORE_FIRST, Client, StreamAction, StreamError, StreamOutput, StreamReply, Streams,
+    BEFORE_FIRST, StreamAction, StreamClient, StreamError, StreamOutput, StreamReply, Streams,
 };
 use crate::topology::Topology;
 
@@ -34,9 +34,9 @@ impl Shard {
     pub fn open_stream_client(&mut self, connection: ConnectionId, user: Name, chunk_bytes: u64) {
         self.clients
             .open_connection(&self.settings, connection, user, false);
-        let client = Client {
+        let client = StreamClient {
             chunk_bytes,
-            ..Client::default()
+            ..StreamClient::default()
         };
         self.streams.clients.insert(connection, client);
     }
@@ -71,10 +71,11 @@ impl Shard {
             )
         };
         if is_answered {
-            let after = self
-                .topology_index
-                .max(self.queues.journal_index_for_reply(&self.topology, action));
-            cx.send_stream(connection, after, StreamOutput::Reply { tag, result });
+            let after = self.topology_index.max(
+                self.queues
+                    .commit_index_before_reply(&self.topology, action),
+            );
+            cx.send_to_stream_client(connection, after, StreamOutput::Reply { tag, result });
         }
         if let (StreamAction::Subscribe { subscription, .. }, StreamOutcome::Done) =
             (action, &outcome)
@@ -82,7 +83,7 @@ impl Shard {
             self.streams
                 .elect_active_after_subscribe(&mut cx, connection, *subscription);
         }
-        self.process_pending(&mut cx);
+        self.process_pending_work(&mut cx);
         outcome
     }
 
@@ -108,7 +109,7 @@ impl Shard {
                 self.streams.declare_publisher(
                     &self.queues,
                     connection,
-                    (publisher, parse_reference_name(name)?),
+                    (publisher, parse_client_reference(name)?),
                     find(stream)?,
                 )?;
             }
@@ -121,7 +122,7 @@ impl Shard {
                 let last = state(stream)?
                     .1
                     .publishers
-                    .get(&parse_reference_name(name)?);
+                    .get(&parse_client_reference(name)?);
                 return Ok(StreamReply::Number(last.map_or(0, |last| last.id)));
             }
             StreamAction::Subscribe {
@@ -182,18 +183,21 @@ impl Shard {
             } => {
                 self.store_offset(
                     find(stream)?,
-                    parse_reference_name(name)?,
+                    parse_client_reference(name)?,
                     Some(offset),
                     cx.log,
                 );
             }
             StreamAction::QueryOffset { name, stream } => {
-                let offset = state(stream)?.1.consumers.get(&parse_reference_name(name)?);
+                let offset = state(stream)?
+                    .1
+                    .consumers
+                    .get(&parse_client_reference(name)?);
                 let offset = offset.filter(|offset| **offset != BEFORE_FIRST);
                 return Ok(StreamReply::Number(*offset.ok_or(StreamError::NoOffset)?));
             }
             StreamAction::ResolveOffset { stream, start } => {
-                let end = state(stream)?.0.end_offset();
+                let end = state(stream)?.0.stream_end_offset();
                 return Ok(StreamReply::Number(
                     self.queues
                         .resolve_start_offset(&self.settings, find(stream)?, start)
@@ -202,7 +206,7 @@ impl Shard {
             }
             StreamAction::Stats { stream } => {
                 let (queue, stream) = state(stream)?;
-                let (first, end) = (stream.first, queue.end_offset());
+                let (first, end) = (stream.first, queue.stream_end_offset());
                 let offsets = (first < end).then(|| [first, stream.last_entry.max(first), end - 1]);
                 return Ok(StreamReply::Stats(offsets));
             }
@@ -288,7 +292,7 @@ impl Streams {
         cx: &mut Context<'_>,
         stream: QueueId,
     ) {
-        self.remove_all(stream);
+        self.remove_stream_readers(stream);
         let clients = (self.clients.iter()).filter(|(_, one)| one.streams.contains_key(&stream));
         for connection in clients.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.detach_client_from_stream(topology_index, cx, connection, stream);
@@ -312,7 +316,7 @@ impl Streams {
 impl Queues {
     /// Returns the journal index that must be committed before the reply to a request is sent, so
     /// that the reply reveals no offset that a crash could undo; 0 if it reveals none.
-    fn journal_index_for_reply(&self, topology: &Topology, action: &StreamAction<'_>) -> u64 {
+    fn commit_index_before_reply(&self, topology: &Topology, action: &StreamAction<'_>) -> u64 {
         let (StreamAction::QuerySequence { stream, .. }
         | StreamAction::QueryOffset { stream, .. }
         | StreamAction::ResolveOffset { stream, .. }
@@ -410,12 +414,12 @@ impl Queues {
 
 impl Streams {
     /// Records that a connection uses a stream, and returns the connection's stream protocol state.
-    pub(super) fn register_stream_use(
+    pub(super) fn register_client_on_stream(
         &mut self,
         queues: &Queues,
         connection: ConnectionId,
         stream: QueueId,
-    ) -> Result<&mut Client, StreamError> {
+    ) -> Result<&mut StreamClient, StreamError> {
         let both = self
             .clients
             .get_mut(&connection)
@@ -445,13 +449,13 @@ impl Streams {
         for number in subscriptions.map(|(number, _)| *number).collect::<Vec<_>>() {
             self.unsubscribe(cx, connection, number);
         }
-        cx.send_stream(connection, topology_index, StreamOutput::Unavailable(name));
+        cx.send_to_stream_client(connection, topology_index, StreamOutput::Unavailable(name));
         Some(())
     }
 }
 
 /// Parses the name of a publisher or consumer, which the stream protocol calls a reference.
-pub(super) fn parse_reference_name(name: &[u8]) -> Result<Name, StreamError> {
+pub(super) fn parse_client_reference(name: &[u8]) -> Result<Name, StreamError> {
     Name::new(name).ok_or(StreamError::Invalid(
         "the name of a publisher or consumer exceeds 255 bytes",
     ))

@@ -6,15 +6,15 @@
 
 use menzil_model::{ConnectionId, Name, QueueId};
 
-use super::request::parse_reference_name;
+use super::request::parse_client_reference;
 use crate::api::Context;
 use crate::delivery::ConsumerId;
 use crate::shard::ShardSettings;
 use crate::shard::clients::Clients;
 use crate::shard::queues::Queues;
 use crate::stream::{
-    ActiveConsumerState, Cursor, Filter, Pairs, Reader, ReaderProtocol, StartOffset, StreamError,
-    StreamOutput, Streams, Subscription, table_of,
+    ActiveConsumerState, Cursor, Pairs, Reader, ReaderProtocol, StartOffset, StreamError,
+    StreamFilter, StreamOutput, Streams, Subscription, table_of,
 };
 use crate::topology::Topology;
 
@@ -59,7 +59,7 @@ impl Queues {
                 .find(|(one, _)| *one == key)
                 .map(|(_, value)| *value)
         };
-        let name = parse_reference_name(find(b"name").unwrap_or_default())?;
+        let name = parse_client_reference(find(b"name").unwrap_or_default())?;
         let group = (find(b"single-active-consumer") == Some(b"true")).then_some(name);
         if group.as_ref().is_some_and(Name::is_empty) {
             return Err(StreamError::Invalid(
@@ -89,15 +89,20 @@ impl Queues {
             .filter(|(key, _)| key.starts_with(b"filter."));
         let values = values.map(|(_, value)| *value).collect();
         Ok(Reader {
-            cursor: self.cursor_at(settings, stream, start),
-            filter: Filter::new(values, find(b"match-unfiltered") == Some(b"true")),
+            cursor: self.cursor_at_start_offset(settings, stream, start),
+            filter: StreamFilter::new(values, find(b"match-unfiltered") == Some(b"true")),
             delivered: 0,
             is_in_rotation: false,
             role: ReaderProtocol::Subscription(subscription),
         })
     }
 
-    fn cursor_at(&self, settings: &ShardSettings, stream: QueueId, start: StartOffset) -> Cursor {
+    fn cursor_at_start_offset(
+        &self,
+        settings: &ShardSettings,
+        stream: QueueId,
+        start: StartOffset,
+    ) -> Cursor {
         Cursor::new(
             self.resolve_start_offset(settings, stream, start),
             self.resolve_start_offset(settings, stream, StartOffset::Next),
@@ -116,14 +121,14 @@ impl Streams {
         reader: Reader,
     ) -> Result<(), StreamError> {
         let id = ConsumerId(clients.next_consumer);
-        let client = self.register_stream_use(queues, connection, stream)?;
+        let client = self.register_client_on_stream(queues, connection, stream)?;
         if client.subscriptions.contains_key(&number) {
             client.forget_stream_if_unused(stream);
             return Err(StreamError::SubscriptionExists);
         }
         client.subscriptions.insert(number, (stream, id));
         clients.next_consumer += 1;
-        self.add(stream, id, reader);
+        self.add_reader(stream, id, reader);
         queues.schedule_queue(stream);
         Ok(())
     }
@@ -137,7 +142,7 @@ impl Streams {
         let client = self.clients.get_mut(&connection)?;
         let (stream, id) = client.subscriptions.remove(&number)?;
         client.forget_stream_if_unused(stream);
-        let reader = self.remove(stream, id);
+        let reader = self.remove_reader(stream, id);
         if let Some(group) = reader
             .as_ref()
             .and_then(|one| one.subscription()?.group.as_ref())
@@ -155,7 +160,9 @@ impl Streams {
         credit: u16,
     ) -> Option<()> {
         let (stream, id) = *self.clients.get(&connection)?.subscriptions.get(&number)?;
-        let subscription = self.get_mut(stream, id)?.subscription_mut()?;
+        let subscription = self
+            .get_and_schedule_reader(stream, id)?
+            .subscription_mut()?;
         subscription.credit = subscription.credit.saturating_add(credit.into());
         queues.schedule_queue(stream);
         Some(())
@@ -170,7 +177,11 @@ impl Streams {
         number: u8,
     ) -> Option<()> {
         let (stream, id) = *self.clients.get(&connection)?.subscriptions.get(&number)?;
-        let group = self.get_mut(stream, id)?.subscription()?.group.clone()?;
+        let group = self
+            .get_and_schedule_reader(stream, id)?
+            .subscription()?
+            .group
+            .clone()?;
         self.elect_active_consumer(cx, stream, &group)
     }
 
@@ -213,7 +224,7 @@ impl Streams {
         } else {
             ActiveConsumerState::Deactivating(correlation)
         };
-        cx.send_stream(
+        cx.send_to_stream_client(
             member.connection,
             0,
             StreamOutput::Update {
@@ -248,9 +259,9 @@ impl Streams {
         let is_active = member.activity == ActiveConsumerState::Activating(correlation);
         let (group, cursor) = (
             member.group.clone()?,
-            queues.cursor_at(settings, stream, start.unwrap_or(member.start)),
+            queues.cursor_at_start_offset(settings, stream, start.unwrap_or(member.start)),
         );
-        let reader = self.get_mut(stream, id)?;
+        let reader = self.get_and_schedule_reader(stream, id)?;
         reader.cursor = cursor;
         reader.subscription_mut()?.activity = if is_active {
             ActiveConsumerState::Active

@@ -77,7 +77,7 @@ impl Shard {
             .ready_items_after(Sequence(from))
         {
             entries.push((
-                item.fetch_request(),
+                item.disk_read_request(),
                 self.settings
                     .to_wall_clock(item.expires_at.unwrap_or_default()),
             ));
@@ -103,7 +103,7 @@ impl Streams {
             .map(|(_, one)| reader_lag(queue, one));
         Some(StreamSummary {
             first_offset,
-            next_offset: queue.end_offset(),
+            next_offset: queue.stream_end_offset(),
             bytes: queue.index.ready_total_bytes(),
             first_time_ms: (queue.index.head())
                 .and_then(|head| Some(settings.to_wall_clock(head.expires_at?))),
@@ -181,7 +181,7 @@ impl Clients {
 
 fn reader_lag(queue: &Queue, reader: &Reader) -> u64 {
     if reader.is_active() {
-        queue.end_offset().saturating_sub(reader.cursor.next)
+        queue.stream_end_offset().saturating_sub(reader.cursor.next)
     } else {
         0
     }

@@ -28,7 +28,7 @@ impl MonitoringState {
         fact: &Fact,
     ) {
         for part in fact.parts() {
-            if let Some(mut notice) = event_of(queues, topology, part) {
+            if let Some(mut notice) = broker_event_for_change(queues, topology, part) {
                 notice.connection = self.actor;
                 self.notices.push(notice);
             }
@@ -80,7 +80,7 @@ impl MonitoringState {
 }
 
 #[expect(clippy::wildcard_enum_match_arm, reason = "most facts are no events")]
-fn event_of(queues: &Queues, topology: &Topology, fact: &Fact) -> Option<Notice> {
+fn broker_event_for_change(queues: &Queues, topology: &Topology, fact: &Fact) -> Option<Notice> {
     let named = |what, name: &[u8]| Notice::event(what).text("name", name);
     Some(match fact {
         Fact::ExchangeDeclared(exchange) => named("exchange.created", exchange.name.as_bytes())
@@ -98,8 +98,12 @@ fn event_of(queues: &Queues, topology: &Topology, fact: &Fact) -> Option<Notice>
                 .with("arguments", Value::Table(queue.arguments.fields()))
         }
         Fact::QueueDeleted { id } => named("queue.deleted", queues.name_of_queue(*id)?),
-        Fact::Bound(binding) => event_of_binding(queues, topology, "binding.created", binding)?,
-        Fact::Unbound(binding) => event_of_binding(queues, topology, "binding.deleted", binding)?,
+        Fact::Bound(binding) => {
+            broker_event_for_binding(queues, topology, "binding.created", binding)?
+        }
+        Fact::Unbound(binding) => {
+            broker_event_for_binding(queues, topology, "binding.deleted", binding)?
+        }
         Fact::PolicySet(policy) => named("policy.set", policy.name.as_bytes())
             .text("pattern", &policy.pattern)
             .text("apply-to", policy.apply_to.name().as_bytes())
@@ -113,7 +117,7 @@ fn event_of(queues: &Queues, topology: &Topology, fact: &Fact) -> Option<Notice>
     })
 }
 
-fn event_of_binding(
+fn broker_event_for_binding(
     queues: &Queues,
     topology: &Topology,
     what: &str,

@@ -35,13 +35,13 @@ pub struct UnroutableKey {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct FrequentKeys {
-    entries: Vec<Entry>,
+pub(super) struct FrequentUnroutableKeys {
+    entries: Vec<RoutingKeyCounter>,
     since_decay: u32,
 }
 
 #[derive(Debug, Default)]
-struct Entry {
+struct RoutingKeyCounter {
     hash: u64,
     weight: u32,
     key: Vec<u8>,
@@ -50,7 +50,7 @@ struct Entry {
     last_at: u64,
 }
 
-impl FrequentKeys {
+impl FrequentUnroutableKeys {
     pub(super) fn count_key(&mut self, key: &[u8], fate: UnroutableFate, at: u64) {
         let hash = Set::<()>::default().hasher().hash_one(key);
         let known = (self.entries.iter()).position(|entry| entry.hash == hash && entry.key == key);
@@ -65,7 +65,7 @@ impl FrequentKeys {
         }
         entry.weight += 1;
         entry.last_at = at;
-        entry.counts.count(fate);
+        entry.counts.count_message(fate);
         self.since_decay += 1;
         if self.since_decay == DECAY_MESSAGES {
             self.since_decay = 0;
@@ -81,7 +81,7 @@ impl FrequentKeys {
     fn index_for_new_key(&mut self) -> usize {
         if self.entries.len() < UNROUTABLE_KEYS_MAX {
             self.sort_by_count();
-            self.entries.push(Entry::default());
+            self.entries.push(RoutingKeyCounter::default());
             return self.entries.len() - 1;
         }
         let replaceable = self.entries.iter().enumerate().skip(PROTECTED_KEYS);
@@ -94,7 +94,7 @@ impl FrequentKeys {
     }
 
     /// The keys, the highest count first.
-    pub(super) fn view(&self) -> Vec<UnroutableKey> {
+    pub(super) fn keys_by_count(&self) -> Vec<UnroutableKey> {
         let keys = self.entries.iter().map(|entry| UnroutableKey {
             key: Name::cut(&entry.key),
             counts: entry.counts,

@@ -47,7 +47,7 @@ impl MonitoringState {
     }
 
     /// Counts growth of the retained messages, which are treated as one queue.
-    pub(super) fn count_retained_growth(&mut self, sessions: &Sessions, bytes: u64) {
+    pub(super) fn count_retained_message_growth(&mut self, sessions: &Sessions, bytes: u64) {
         if is_growing(sessions.retained_bytes, &mut self.retained_floor) {
             self.growth_bytes += bytes;
         }

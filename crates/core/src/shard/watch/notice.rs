@@ -9,7 +9,7 @@ use menzil_model::{ConnectionId, Message, Name, Properties, TableBuilder, Value}
 use super::super::publish::PendingEntries;
 use super::Shard;
 use crate::api::{Context, Effects, Log};
-use crate::delivery::HeldPublish;
+use crate::delivery::RoutedPublish;
 use crate::headers::TRACE_EXCHANGE;
 use crate::topology::RoutingKeys;
 
@@ -57,7 +57,7 @@ impl Notice {
     #[must_use]
     pub fn with(mut self, name: &str, value: Value<'_>) -> Self {
         let flaw = match self.kind {
-            NoticeKind::Event => omission_reason(value, 0),
+            NoticeKind::Event => reason_to_omit_header(value, 0),
             NoticeKind::Trace => None,
         };
         self.headers = match flaw {
@@ -137,7 +137,7 @@ impl Shard {
             notice.body,
             chunk_bytes,
         );
-        let held = HeldPublish {
+        let held = RoutedPublish {
             message: Arc::new(message),
             persistent: is_event,
             ttl: None,
@@ -152,9 +152,9 @@ impl Shard {
             is_moved: false,
         };
         let (mut cx, mut pending) = (Context { now, log, effects }, PendingEntries::default());
-        let admission = self
-            .admitter()
-            .check_admission(&mut cx, &held, false, &mut pending);
+        let admission =
+            self.admission_checker()
+                .check_admission(&mut cx, &held, false, &mut pending);
         let is_taken = !admission.is_refused();
         self.enqueue_message(
             &mut cx,
@@ -163,25 +163,25 @@ impl Shard {
             &pending,
             (Vec::new(), false),
         );
-        self.process_pending(&mut cx);
+        self.process_pending_work(&mut cx);
         is_taken
     }
 }
 
 /// Returns why common clients might fail to decode the value, if so.
 #[expect(clippy::wildcard_enum_match_arm, reason = "most values are harmless")]
-fn omission_reason(value: Value<'_>, depth: usize) -> Option<&'static str> {
+fn reason_to_omit_header(value: Value<'_>, depth: usize) -> Option<&'static str> {
     match value {
         _ if depth > HEADER_NESTING_MAX => Some("nested too deep"),
         Value::LongString(text) if text.len() > HEADER_BYTES_MAX => Some("too large"),
         Value::Table(fields) if fields.rest().len() > HEADER_BYTES_MAX => Some("too large"),
         Value::Table(mut fields) => fields.find_map(|(name, value)| match str::from_utf8(name) {
-            Ok(_) => omission_reason(value, depth + 1),
+            Ok(_) => reason_to_omit_header(value, depth + 1),
             Err(_) => Some("a name is not UTF-8"),
         }),
-        Value::Array(mut items) => items.find_map(|item| omission_reason(item, depth + 1)),
+        Value::Array(mut items) => items.find_map(|item| reason_to_omit_header(item, depth + 1)),
         Value::Timestamp(YEAR_10000..) => Some("a timestamp is out of range"),
-        Value::F32(number) => omission_reason(Value::F64(number.into()), depth),
+        Value::F32(number) => reason_to_omit_header(Value::F64(number.into()), depth),
         Value::F64(number) if !number.is_finite() => Some("a number is not finite"),
         _ => None,
     }

@@ -35,9 +35,9 @@ pub struct UnroutableSample {
 
 /// The samples of one exchange's unroutable messages, newest first.
 #[derive(Debug, Default)]
-pub(super) struct Samples(VecDeque<UnroutableSample>);
+pub(super) struct UnroutableSamples(VecDeque<UnroutableSample>);
 
-impl Samples {
+impl UnroutableSamples {
     pub(super) fn add_rate_limited(
         &mut self,
         missed: &UnroutableMessage<'_>,
@@ -61,7 +61,7 @@ impl Samples {
         });
     }
 
-    pub(super) fn view(&self) -> Vec<UnroutableSample> {
+    pub(super) fn to_vec(&self) -> Vec<UnroutableSample> {
         self.0.iter().cloned().collect()
     }
 }

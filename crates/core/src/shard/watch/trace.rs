@@ -5,7 +5,7 @@ use menzil_model::{ConnectionId, Message, Name, Properties, QueueId, Table, Tabl
 
 use super::{MonitoringState, Notice, NoticeKind, Shard};
 use crate::api::ChannelKey;
-use crate::headers::is_trace;
+use crate::headers::is_firehose_trace;
 use crate::shard::queues::Queues;
 
 impl Shard {
@@ -27,7 +27,7 @@ impl MonitoringState {
             .filter_map(|id| queues.by_id.get(&id))
             .filter(|queue| queue.role.is_visible_to_clients());
         let names = queues.map(|queue| queue.definition.name.as_bytes());
-        let mut notice = trace_notice([b"publish.", message.exchange()], from, message);
+        let mut notice = build_trace_message([b"publish.", message.exchange()], from, message);
         notice.headers = notice.headers.texts("routed_queues", names);
         self.notices.push(notice);
     }
@@ -43,17 +43,17 @@ impl MonitoringState {
         redelivered: bool,
     ) {
         // Tracing the delivery of a trace message would loop forever.
-        if is_trace(message) {
+        if is_firehose_trace(message) {
             return;
         }
         let to = (to.connection, to.channel.number());
-        let notice = trace_notice([b"deliver.", queue.as_bytes()], to, message);
+        let notice = build_trace_message([b"deliver.", queue.as_bytes()], to, message);
         self.notices
             .push(notice.with("redelivered", Value::I32(redelivered.into())));
     }
 }
 
-fn trace_notice(
+fn build_trace_message(
     key: [&[u8]; 2],
     (connection, channel): (ConnectionId, u16),
     message: &Message,

@@ -17,16 +17,16 @@ impl Shard {
         let from = slice * VIEW_PAGE_SLOTS;
         let queues = self.queues.by_id.values_in_slots(from, VIEW_PAGE_SLOTS);
         let channels = self.clients.channels.values_in_slots(from, VIEW_PAGE_SLOTS);
-        let exchanges = self.topology.publish_counters_page(from);
+        let exchanges = self.topology.publish_counters_paginated(from);
         if queues.is_none() && channels.is_none() && exchanges.is_none() {
             return None;
         }
         let mut sum = self.watch.deleted.get(&slice).copied().unwrap_or_default();
         for queue in queues.into_iter().flatten() {
-            sum.add_queue(queue);
+            sum.add_queue_counters(queue);
         }
         for channel in channels.into_iter().flatten() {
-            sum.add_channel(channel);
+            sum.add_channel_counters(channel);
         }
         for publishes in exchanges.into_iter().flatten() {
             sum.exchange_publishes += publishes;
@@ -44,14 +44,14 @@ impl MonitoringState {
 }
 
 impl Traffic {
-    pub(crate) fn add_queue(&mut self, queue: &Queue) {
+    pub(crate) fn add_queue_counters(&mut self, queue: &Queue) {
         if queue.role.is_visible_to_clients() {
             self.enqueued += queue.counters.entered;
-            self.queue_deliveries += queue.consumption_counts();
+            self.queue_deliveries += queue.delivery_and_ack_counts();
         }
     }
 
-    pub(crate) fn add_channel(&mut self, channel: &Channel) {
+    pub(crate) fn add_channel_counters(&mut self, channel: &Channel) {
         self.channel_publishes += channel.publishes;
         self.channel_deliveries += channel.delivery_counts();
     }

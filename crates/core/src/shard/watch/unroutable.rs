@@ -7,10 +7,10 @@
 use menzil_model::{ConnectionId, ExchangeId, Map, Message, Name};
 
 use super::Shard;
-use super::frequent::{FrequentKeys, UnroutableKey};
-use super::sample::{Samples, UnroutableSample};
+use super::frequent::{FrequentUnroutableKeys, UnroutableKey};
+use super::sample::{UnroutableSample, UnroutableSamples};
 use crate::api::{Body, PublishRef};
-use crate::delivery::HeldPublish;
+use crate::delivery::RoutedPublish;
 use crate::shard::ShardSettings;
 use crate::shard::clients::Clients;
 use crate::shard::watch::MonitoringState;
@@ -56,7 +56,7 @@ impl UnroutableCounts {
         self.dropped + self.returned + self.captured
     }
 
-    pub(super) fn count(&mut self, fate: UnroutableFate) {
+    pub(super) fn count_message(&mut self, fate: UnroutableFate) {
         match fate {
             UnroutableFate::Dropped => self.dropped += 1,
             UnroutableFate::Returned => self.returned += 1,
@@ -123,8 +123,8 @@ struct ExchangeUnroutableStats {
     windows: [UnroutableCounts; 2],
     first_at: u64,
     last_at: u64,
-    keys: FrequentKeys,
-    samples: Samples,
+    keys: FrequentUnroutableKeys,
+    samples: UnroutableSamples,
 }
 
 impl UnroutableTracker {
@@ -157,8 +157,8 @@ impl UnroutableTracker {
                     windows: Default::default(),
                     first_at: at,
                     last_at: at,
-                    keys: FrequentKeys::default(),
-                    samples: Samples::default(),
+                    keys: FrequentUnroutableKeys::default(),
+                    samples: UnroutableSamples::default(),
                 }),
         )
     }
@@ -167,7 +167,7 @@ impl UnroutableTracker {
 impl ExchangeUnroutableStats {
     /// Returns the counts in the period of `UNROUTABLE_WINDOW_MS` that contains the time `at`, and
     /// in the period before it.
-    fn window_counts_at(&self, at: u64) -> [UnroutableCounts; 2] {
+    fn counts_in_time_windows(&self, at: u64) -> [UnroutableCounts; 2] {
         let [last, _] = self.windows;
         match (at / UNROUTABLE_WINDOW_MS).saturating_sub(self.last_at / UNROUTABLE_WINDOW_MS) {
             0 => self.windows,
@@ -177,15 +177,15 @@ impl ExchangeUnroutableStats {
     }
 
     fn count_message(&mut self, missed: &UnroutableMessage<'_>, at: u64) {
-        let [mut current, previous] = self.window_counts_at(at);
-        current.count(missed.fate);
+        let [mut current, previous] = self.counts_in_time_windows(at);
+        current.count_message(missed.fate);
         (self.windows, self.last_at) = ([current, previous], at);
-        self.counts.count(missed.fate);
+        self.counts.count_message(missed.fate);
         self.keys.count_key(missed.key, missed.fate, at);
     }
 
-    fn view(&self, exchange: &Name, at: u64) -> UnroutableExchange {
-        let [current, previous] = self.window_counts_at(at);
+    fn to_report(&self, exchange: &Name, at: u64) -> UnroutableExchange {
+        let [current, previous] = self.counts_in_time_windows(at);
         let overlap_ms = UNROUTABLE_WINDOW_MS - at % UNROUTABLE_WINDOW_MS;
         let part = |count: u64| (count * overlap_ms).div_ceil(UNROUTABLE_WINDOW_MS);
         UnroutableExchange {
@@ -198,7 +198,7 @@ impl ExchangeUnroutableStats {
             },
             first_at: self.first_at,
             last_at: self.last_at,
-            keys: self.keys.view(),
+            keys: self.keys.keys_by_count(),
         }
     }
 }
@@ -211,19 +211,21 @@ impl Shard {
             self.watch.unroutable.tables.iter(),
             self.settings.to_wall_clock(now),
         );
-        tables.map(|(name, table)| table.view(name, at)).collect()
+        tables
+            .map(|(name, table)| table.to_report(name, at))
+            .collect()
     }
 
     /// As [`Shard::unroutable`], for one exchange.
     pub fn unroutable_of(&self, now: u64, exchange: &[u8]) -> Option<UnroutableExchange> {
         let (name, table) = self.watch.unroutable.tables.get_key_value(exchange)?;
-        Some(table.view(name, self.settings.to_wall_clock(now)))
+        Some(table.to_report(name, self.settings.to_wall_clock(now)))
     }
 
     /// The last unroutable messages of an exchange; at most 10, the newest first.
     pub fn unroutable_samples(&self, exchange: &[u8]) -> Vec<UnroutableSample> {
         let table = self.watch.unroutable.tables.get(exchange);
-        table.map_or_else(Vec::new, |table| table.samples.view())
+        table.map_or_else(Vec::new, |table| table.samples.to_vec())
     }
 
     /// Records a message as unroutable if it reaches only a queue that collects such messages
@@ -233,7 +235,7 @@ impl Shard {
         &mut self,
         now: u64,
         from: Option<ConnectionId>,
-        held: &HeldPublish,
+        held: &RoutedPublish,
     ) {
         let mut queues = held.targets.iter().filter(|id| !id.is_store());
         if let (Some(id), None) = (queues.next(), queues.next())

@@ -4,13 +4,13 @@ use menzil_model::{Fact, Name, Table};
 
 use super::Shard;
 use crate::api::{Object, Warning};
-use crate::arguments::{ArgumentOwner, misplaced_arguments};
+use crate::arguments::{ArgumentObjectKind, misplaced_arguments};
 use crate::shard::watch::MonitoringState;
 
 impl Shard {
     /// The warnings since the last call.
     pub fn take_warnings(&mut self) -> Vec<Warning> {
-        self.watch.warnings.take()
+        self.watch.warnings.take_all()
     }
 }
 
@@ -20,11 +20,15 @@ impl MonitoringState {
         for part in fact.parts() {
             if let Fact::QueueDeclared(queue) = part {
                 let object = Object::Queue(queue.name.clone());
-                self.warn_of_misplaced_arguments(ArgumentOwner::Queue, &queue.arguments, &object);
+                self.warn_of_misplaced_arguments(
+                    ArgumentObjectKind::Queue,
+                    &queue.arguments,
+                    &object,
+                );
             } else if let Fact::ExchangeDeclared(exchange) = part {
                 let object = Object::Exchange(exchange.name.clone());
                 self.warn_of_misplaced_arguments(
-                    ArgumentOwner::Exchange,
+                    ArgumentObjectKind::Exchange,
                     &exchange.arguments,
                     &object,
                 );
@@ -34,7 +38,7 @@ impl MonitoringState {
 
     pub(in super::super) fn warn_of_misplaced_arguments(
         &mut self,
-        holder: ArgumentOwner,
+        holder: ArgumentObjectKind,
         table: &Table,
         object: &Object,
     ) {

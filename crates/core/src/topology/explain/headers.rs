@@ -3,7 +3,7 @@
 use menzil_model::table::Fields;
 use menzil_model::{Name, Value};
 
-use super::super::canonical::{ValueSource, put_canonical};
+use super::super::canonical::{ValueSource, put_canonical_value};
 use super::super::carbon_copy::BCC;
 use super::super::criteria::{HeaderCriteria, MatchMode};
 use super::Miss;
@@ -12,7 +12,7 @@ use crate::arguments::display_value;
 
 /// Returns a binding's unmet conditions and their cost (lower is closer to a match), or `None` if
 /// the binding is not a near miss.
-pub(super) fn near_miss(
+pub(super) fn find_near_miss(
     criteria: HeaderCriteria<'_>,
     headers: Fields<'_>,
     budget: &mut ComparisonBudget,
@@ -23,7 +23,7 @@ pub(super) fn near_miss(
         if !budget.spend(1 + headers.rest().len()) {
             return None;
         }
-        match unmet_condition(name, wanted, headers, budget) {
+        match explain_unmet_condition(name, wanted, headers, budget) {
             None => met += 1,
             Some(miss) => missed.push(miss),
         }
@@ -48,7 +48,7 @@ pub(super) fn near_miss(
 
 /// Returns why a binding's condition is not met and its cost (lower is closer to a match), or
 /// `None` if the condition holds.
-fn unmet_condition(
+fn explain_unmet_condition(
     name: &[u8],
     wanted: Value<'_>,
     headers: Fields<'_>,
@@ -105,7 +105,7 @@ fn unmet_condition(
 
 fn canonical_bytes(value: Value<'_>, side: ValueSource) -> Vec<u8> {
     let mut bytes = Vec::new();
-    put_canonical(&mut bytes, value, side);
+    put_canonical_value(&mut bytes, value, side);
     bytes
 }
 

@@ -15,11 +15,11 @@ use menzil_model::{Name, Properties, Set, Table};
 
 use super::Topology;
 use super::carbon_copy::RoutingKeys;
-use super::criteria::{HeaderCriteria, empty_matches_any};
-use super::index::{BindingIndex, BindingMatchBuffers, IndexEntry};
+use super::criteria::{HeaderCriteria, empty_string_matches_any};
+use super::index::{BindingIndex, BindingIndexEntry, BindingMatchBuffers};
 use super::node::{Exchange, NodeRole, TopologyNode};
 use crate::api::{Object, Refusal};
-use crate::headers::delay_of;
+use crate::headers::message_delay_ms;
 
 pub use probe::{NearestSearch, Probe};
 use words::{ComparisonBudget, typo_distance};
@@ -260,7 +260,7 @@ impl Topology {
             scratch: BindingMatchBuffers::default(),
             budget: ComparisonBudget(COMPARISONS_MAX),
             to_visit: vec![(start, Arrival::Publisher, false)],
-            delay: delay_of(properties),
+            delay: message_delay_ms(properties),
             edges: Vec::new(),
             seen: Set::from_iter([start]),
             visits: Vec::new(),
@@ -313,19 +313,19 @@ impl ExplainTraversal<'_, '_, '_> {
             _ if exchange.is_broker_only => (BTreeMap::new(), None),
             BindingIndex::Default => (self.default_exchange_matches(), None),
             BindingIndex::Single(single) => {
-                let choice = single.describe_choice(self.properties);
+                let choice = single.describe_destination_choice(self.properties);
                 let ends = if choice.by == ChosenBy::Chance {
                     let ends = single.live_destinations(self.topology.destination_filter());
                     ends.map(|end| (end.binding, end)).collect()
                 } else {
-                    self.matching_entries(&exchange.index)
+                    self.matching_bindings_by_slot(&exchange.index)
                 };
                 (ends, Some(choice))
             }
             BindingIndex::Direct(_)
             | BindingIndex::Fanout(_)
             | BindingIndex::Topic(_)
-            | BindingIndex::Headers(_) => (self.matching_entries(&exchange.index), None),
+            | BindingIndex::Headers(_) => (self.matching_bindings_by_slot(&exchange.index), None),
         };
         let by_chance = ends.len() > 1 && choice.as_ref().is_some_and(|c| c.by == ChosenBy::Chance);
         let is_default = matches!(exchange.index, BindingIndex::Default);
@@ -344,14 +344,14 @@ impl ExplainTraversal<'_, '_, '_> {
             bindings: self.binding_count(number, is_default),
             matched_count,
             matched: matched.collect(),
-            near: self.near_misses(number, exchange, &ends),
+            near: self.find_near_miss_bindings(number, exchange, &ends),
             choice,
             alternate: self
                 .describe_alternate(exchange, ends.is_empty() && !exchange.is_broker_only),
         };
         for end in ends.values() {
             let from = || Arrival::Exchange(definition.name.clone());
-            self.follow_edge((number, end.node), by_chance, (from, has_waited));
+            self.follow_routing_edge((number, end.node), by_chance, (from, has_waited));
         }
         if let Some(alternate) = visit
             .alternate
@@ -364,12 +364,12 @@ impl ExplainTraversal<'_, '_, '_> {
                 .copied()
         {
             let from = || Arrival::AlternateOf(definition.name.clone());
-            self.follow_edge((number, to), false, (from, has_waited));
+            self.follow_routing_edge((number, to), false, (from, has_waited));
         }
         visit
     }
 
-    fn follow_edge(
+    fn follow_routing_edge(
         &mut self,
         (from, to): (usize, usize),
         by_chance: bool,
@@ -382,7 +382,10 @@ impl ExplainTraversal<'_, '_, '_> {
     }
 
     /// Returns the matching bindings, keyed by binding slot.
-    fn matching_entries(&mut self, index: &BindingIndex) -> BTreeMap<usize, IndexEntry> {
+    fn matching_bindings_by_slot(
+        &mut self,
+        index: &BindingIndex,
+    ) -> BTreeMap<usize, BindingIndexEntry> {
         let mut ends = BTreeMap::new();
         let living = self.topology.destination_filter();
         index.for_each_match(
@@ -398,13 +401,13 @@ impl ExplainTraversal<'_, '_, '_> {
     }
 
     /// Returns the default exchange's implicit bindings to the queues named by the routing keys.
-    fn default_exchange_matches(&self) -> BTreeMap<usize, IndexEntry> {
+    fn default_exchange_matches(&self) -> BTreeMap<usize, BindingIndexEntry> {
         let mut ends = BTreeMap::new();
         for key in self.keys.iter() {
             if let Some(number) = self.topology.queue_names.get(key).copied()
                 && let Some(point) = self.topology.nodes.get(number)
             {
-                let end = IndexEntry {
+                let end = BindingIndexEntry {
                     binding: number,
                     node: number,
                     destination: point.destination,
@@ -419,11 +422,11 @@ impl ExplainTraversal<'_, '_, '_> {
         if is_default {
             return self.topology.queue_names.len();
         }
-        (self.topology.nodes.get(number)).map_or(0, TopologyNode::outgoing_count)
+        (self.topology.nodes.get(number)).map_or(0, TopologyNode::outgoing_binding_count)
     }
 
-    fn describe_binding(&self, end: IndexEntry, is_default: bool) -> Option<Taken> {
-        let to = self.object_at_slot(end.node)?;
+    fn describe_binding(&self, end: BindingIndexEntry, is_default: bool) -> Option<Taken> {
+        let to = self.queue_or_exchange_at_slot(end.node)?;
         if is_default {
             let (Object::Queue(name) | Object::Exchange(name)) = &to;
             return Some(Taken {
@@ -433,17 +436,17 @@ impl ExplainTraversal<'_, '_, '_> {
                 to,
             });
         }
-        let binding = self.topology.binding(end.binding)?;
+        let binding = self.topology.binding_at_slot(end.binding)?;
         let source = self.topology.exchange_by_id(binding.source);
         Some(Taken {
-            empty_matches_any: source.is_some_and(empty_matches_any),
+            empty_matches_any: source.is_some_and(empty_string_matches_any),
             key: binding.key.clone(),
             arguments: binding.arguments.clone(),
             to,
         })
     }
 
-    fn object_at_slot(&self, point: usize) -> Option<Object> {
+    fn queue_or_exchange_at_slot(&self, point: usize) -> Option<Object> {
         match &self.topology.nodes.get(point)?.role {
             NodeRole::Undeclared => None,
             NodeRole::Queue(name) => Some(Object::Queue(name.clone())),
@@ -464,11 +467,11 @@ impl ExplainTraversal<'_, '_, '_> {
     }
 
     /// Returns the bindings that do not match the message but almost do.
-    fn near_misses(
+    fn find_near_miss_bindings(
         &mut self,
         number: usize,
         exchange: &Exchange,
-        matched: &BTreeMap<usize, IndexEntry>,
+        matched: &BTreeMap<usize, BindingIndexEntry>,
     ) -> Vec<Near> {
         let mut near: Vec<(u32, usize, Vec<Miss>)> = Vec::new();
         let keep = |near: &mut Vec<(u32, usize, Vec<Miss>)>, most: usize| {
@@ -483,7 +486,8 @@ impl ExplainTraversal<'_, '_, '_> {
             BindingIndex::Default => {
                 for (name, queue) in &topology.queue_names {
                     if !matched.contains_key(queue)
-                        && let Some((cost, miss)) = self.nearest_key_miss(name.as_bytes(), false)
+                        && let Some((cost, miss)) =
+                            self.closest_key_mismatch(name.as_bytes(), false)
                     {
                         near.push((cost, *queue, vec![miss]));
                         keep(&mut near, 2 * NEAR_MISSES_MAX);
@@ -506,12 +510,12 @@ impl ExplainTraversal<'_, '_, '_> {
                         let headers = self.properties.header_fields();
                         let criteria = HeaderCriteria::from_arguments(
                             &record.binding.arguments,
-                            empty_matches_any(&exchange.definition),
+                            empty_string_matches_any(&exchange.definition),
                         );
-                        headers::near_miss(criteria, headers, &mut self.budget)
+                        headers::find_near_miss(criteria, headers, &mut self.budget)
                     } else {
                         let key = record.binding.key.as_bytes();
-                        let found = self.nearest_key_miss(key, is_topic);
+                        let found = self.closest_key_mismatch(key, is_topic);
                         found.map(|(cost, miss)| (cost, vec![miss]))
                     };
                     if let Some((cost, misses)) = found {
@@ -531,7 +535,7 @@ impl ExplainTraversal<'_, '_, '_> {
                 None => return None,
             };
             let destination = topology.nodes.get(point)?.destination;
-            let end = IndexEntry {
+            let end = BindingIndexEntry {
                 binding,
                 node: point,
                 destination,
@@ -543,10 +547,10 @@ impl ExplainTraversal<'_, '_, '_> {
     }
 
     /// Returns the closest near miss between a binding key and any of the routing keys.
-    fn nearest_key_miss(&mut self, binding_key: &[u8], is_topic: bool) -> Option<(u32, Miss)> {
+    fn closest_key_mismatch(&mut self, binding_key: &[u8], is_topic: bool) -> Option<(u32, Miss)> {
         let budget = &mut self.budget;
         let keys = self.keys.iter();
-        let near = keys.filter_map(|key| words::near_miss(binding_key, key, is_topic, budget));
+        let near = keys.filter_map(|key| words::find_near_miss(binding_key, key, is_topic, budget));
         near.min_by_key(|(cost, _)| *cost)
     }
 

@@ -2,7 +2,7 @@
 
 use menzil_model::{Name, Properties};
 
-use super::super::index::{BindingIndex, BindingMatchBuffers, IndexEntry};
+use super::super::index::{BindingIndex, BindingIndexEntry, BindingMatchBuffers};
 use super::super::node::TopologyNode;
 use super::super::{BindingView, RoutingKeys, Targets, Topology};
 use super::Miss;
@@ -34,7 +34,7 @@ impl Topology {
             ignored.is_none_or(|prefix| !name.as_bytes().starts_with(prefix.as_bytes()))
         };
         let is_routed = targets.queues().iter().any(|id| {
-            let point = self.node(menzil_model::fact::Destination::Queue(*id));
+            let point = self.find_node(menzil_model::fact::Destination::Queue(*id));
             id.is_backlog() || point.and_then(TopologyNode::name).is_some_and(counts)
         });
         let mut probe = Probe {
@@ -44,7 +44,7 @@ impl Topology {
         };
         let mut alternates = menzil_model::Set::default();
         let passed = targets
-            .exchanges()
+            .visited_exchanges()
             .iter()
             .filter_map(|number| self.nodes.get(*number)?.exchange());
         for passed in passed.filter(|passed| counts(&passed.definition.name)) {
@@ -67,13 +67,13 @@ impl Topology {
         if let Some(from) = self.exchange(exchange.as_bytes()) {
             let _routed = self.route(from.id, &keys, &properties, &mut targets);
         }
-        let passed = targets.exchanges().iter();
+        let passed = targets.visited_exchanges().iter();
         for passed in passed.filter_map(|number| self.nodes.get(*number)?.exchange()) {
             if matches!(
                 passed.index,
                 BindingIndex::Direct(_) | BindingIndex::Topic(_)
             ) {
-                let add = |end: IndexEntry| found.push(end.binding);
+                let add = |end: BindingIndexEntry| found.push(end.binding);
                 (passed.index).for_each_match(
                     &keys,
                     &properties,
@@ -113,7 +113,7 @@ impl NearestSearch {
                 break;
             }
             if let Some((cost, miss)) =
-                words::near_miss(pattern.as_bytes(), key.as_bytes(), is_topic, &mut self.0)
+                words::find_near_miss(pattern.as_bytes(), key.as_bytes(), is_topic, &mut self.0)
                 && nearest.as_ref().is_none_or(|(least, ..)| cost < *least)
             {
                 nearest = Some((cost, index, miss));

@@ -41,7 +41,7 @@ enum WordEditKind {
 
 /// Returns the cheapest edit that makes the key match the pattern, and its cost. Returns `None` if
 /// there is no near miss or the budget is exhausted.
-pub(super) fn near_miss(
+pub(super) fn find_near_miss(
     pattern: &[u8],
     key: &[u8],
     has_wildcards: bool,
@@ -78,7 +78,7 @@ pub(super) fn near_miss(
         start.0 = true;
     }
     for (at, word) in pattern.iter().enumerate() {
-        skip_extra_word(&mut row, at, &key, literals);
+        add_extra_word_edits(&mut row, at, &key, literals);
         let mut next: Vec<(bool, Option<WordEdit>)> = vec![(false, None); key.len() + 1];
         let mut many = (false, None);
         for (place, (clean, changed)) in row.iter().copied().enumerate() {
@@ -117,7 +117,7 @@ pub(super) fn near_miss(
         }
         row = next;
     }
-    skip_extra_word(&mut row, pattern.len(), &key, literals);
+    add_extra_word_edits(&mut row, pattern.len(), &key, literals);
     let change = row.last()?.1?;
     let Reverse((in_pattern, in_key)) = change.place;
     let wanted = pattern.get(in_pattern).copied().unwrap_or_default();
@@ -152,7 +152,7 @@ fn is_clearly_different(pattern: &[u8], key: &[u8]) -> bool {
 }
 
 /// Extends a row of the edit distance table with the edits that skip one extra word in the key.
-fn skip_extra_word(
+fn add_extra_word_edits(
     row: &mut [(bool, Option<WordEdit>)],
     at: usize,
     key: &[&[u8]],
@@ -258,9 +258,9 @@ const COST_DIFFERENT_WORD: u32 = 5;
 mod tests {
     use super::*;
 
-    fn describe_miss(pattern: &str, key: &str) -> String {
+    fn describe_near_miss(pattern: &str, key: &str) -> String {
         let mut budget = ComparisonBudget(1 << 20);
-        match near_miss(pattern.as_bytes(), key.as_bytes(), true, &mut budget) {
+        match find_near_miss(pattern.as_bytes(), key.as_bytes(), true, &mut budget) {
             None => "far".to_owned(),
             Some((
                 _,
@@ -300,7 +300,11 @@ mod tests {
             ("order.created", "order", "2: created missing"),
             ("order", "ordre", "1: ordre for order"),
         ] {
-            assert_eq!(describe_miss(pattern, key), what, "{pattern} and {key}");
+            assert_eq!(
+                describe_near_miss(pattern, key),
+                what,
+                "{pattern} and {key}"
+            );
         }
     }
 
@@ -319,7 +323,11 @@ mod tests {
             ("order.created", "order.created.eu.retry"),
             ("order.*.eu", "orders.created.us"),
         ] {
-            assert_eq!(describe_miss(pattern, key), "far", "{pattern} and {key}");
+            assert_eq!(
+                describe_near_miss(pattern, key),
+                "far",
+                "{pattern} and {key}"
+            );
         }
     }
 
@@ -329,9 +337,9 @@ mod tests {
         let key = "b.".repeat(120);
         let mut budget = ComparisonBudget(5000);
         for _ in 0..10 {
-            near_miss(pattern.as_bytes(), key.as_bytes(), true, &mut budget);
+            find_near_miss(pattern.as_bytes(), key.as_bytes(), true, &mut budget);
         }
         assert_eq!(budget.0, 0);
-        assert_eq!(near_miss(b"order", b"orders", true, &mut budget), None);
+        assert_eq!(find_near_miss(b"order", b"orders", true, &mut budget), None);
     }
 }

@@ -10,10 +10,10 @@ use super::*;
 fn a01_hash_is_zero_or_more_words_and_star_exactly_one() {
     let patterns = ["a.*.c.#", "a.*", "#", "*", "#.b.#", "*.#"];
     let mut topology = Topology::default();
-    topology.declare_exchange(exchange(1, "topic", ExchangeKind::Topic));
+    topology.declare_exchange(exchange_definition(1, "topic", ExchangeKind::Topic));
     for (queue, pattern) in (0..).zip(patterns) {
         topology.declare_queue_name(Name::from(pattern), QueueId(queue));
-        assert!(topology.bind(to_queue(1, queue, pattern, Table::empty())));
+        assert!(topology.bind(queue_binding(1, queue, pattern, Table::empty())));
     }
     let long = "k".repeat(255);
     let dots = ".".repeat(255);
@@ -32,26 +32,30 @@ fn a01_hash_is_zero_or_more_words_and_star_exactly_one() {
         ("a.#", &[1, 2, 5]),
         ("a..c", &[0, 2, 5]),
     ] {
-        assert_eq!(reached(&topology, 1, key, None), expected, "key {key:?}");
+        assert_eq!(
+            reached_queue_ids(&topology, 1, key, None),
+            expected,
+            "key {key:?}"
+        );
     }
     // Two matching bindings of one queue give one copy.
-    assert!(topology.bind(to_queue(1, 0, "#", Table::empty())));
-    assert_eq!(reached(&topology, 1, "a.b.c", None), [0, 2, 4, 5]);
+    assert!(topology.bind(queue_binding(1, 0, "#", Table::empty())));
+    assert_eq!(reached_queue_ids(&topology, 1, "a.b.c", None), [0, 2, 4, 5]);
     topology.check_invariants();
 }
 
 #[test]
 fn an_empty_topic_binding_matches_the_empty_key_only() {
     let mut topology = Topology::default();
-    topology.declare_exchange(exchange(1, "topic", ExchangeKind::Topic));
+    topology.declare_exchange(exchange_definition(1, "topic", ExchangeKind::Topic));
     topology.declare_queue_name(Name::from("q"), QueueId(1));
-    topology.bind(to_queue(1, 1, "", Table::empty()));
-    assert_eq!(reached(&topology, 1, "", None), [1]);
-    assert!(reached(&topology, 1, ".", None).is_empty());
-    assert!(reached(&topology, 1, "a", None).is_empty());
+    topology.bind(queue_binding(1, 1, "", Table::empty()));
+    assert_eq!(reached_queue_ids(&topology, 1, "", None), [1]);
+    assert!(reached_queue_ids(&topology, 1, ".", None).is_empty());
+    assert!(reached_queue_ids(&topology, 1, "a", None).is_empty());
 }
 
-fn key_array(keys: &[&str]) -> Vec<u8> {
+fn encode_key_array(keys: &[&str]) -> Vec<u8> {
     let mut content = Vec::new();
     for key in keys {
         write_value(&mut content, Value::LongString(key.as_bytes()));
@@ -63,14 +67,14 @@ fn key_array(keys: &[&str]) -> Vec<u8> {
 
 /// Returns the queues that a message reaches with `CC` and `BCC` keys in addition to its routing
 /// key.
-fn reached_with_cc(
+fn queues_reached_with_cc(
     topology: &Topology,
     from: u64,
     key: &str,
     cc: &[&str],
     bcc: &[&str],
 ) -> Vec<u64> {
-    let (cc, bcc) = (key_array(cc), key_array(bcc));
+    let (cc, bcc) = (encode_key_array(cc), encode_key_array(bcc));
     let value = |bytes| read_value(&mut Reader::new(bytes)).unwrap();
     let headers = TableBuilder::new()
         .field("CC", value(&cc))
@@ -89,47 +93,53 @@ fn reached_with_cc(
 #[test]
 fn a02_every_key_counts_at_every_exchange_and_a_queue_gets_one_copy() {
     let mut topology = Topology::default();
-    topology.declare_exchange(exchange(0, "", ExchangeKind::Direct));
-    topology.declare_exchange(exchange(1, "first", ExchangeKind::Direct));
-    topology.declare_exchange(exchange(2, "second", ExchangeKind::Topic));
+    topology.declare_exchange(exchange_definition(0, "", ExchangeKind::Direct));
+    topology.declare_exchange(exchange_definition(1, "first", ExchangeKind::Direct));
+    topology.declare_exchange(exchange_definition(2, "second", ExchangeKind::Topic));
     for (id, name) in [(1, "q1"), (2, "q2"), (3, "q3")] {
         topology.declare_queue_name(Name::from(name), QueueId(id));
     }
     assert_eq!(
-        reached_with_cc(&topology, 0, "q1", &["q2"], &["q3"]),
+        queues_reached_with_cc(&topology, 0, "q1", &["q2"], &["q3"]),
         [1, 2, 3]
     );
     assert_eq!(
-        reached_with_cc(&topology, 0, "q1", &["q1", "q1"], &["q1"]),
+        queues_reached_with_cc(&topology, 0, "q1", &["q1", "q1"], &["q1"]),
         [1]
     );
     assert_eq!(
-        reached_with_cc(&topology, 0, "none", &["q2", "other"], &[]),
+        queues_reached_with_cc(&topology, 0, "none", &["q2", "other"], &[]),
         [2]
     );
-    topology.bind(to_exchange(1, 2, "go"));
-    topology.bind(to_queue(2, 1, "a.*", Table::empty()));
-    topology.bind(to_queue(2, 2, "go", Table::empty()));
-    assert_eq!(reached_with_cc(&topology, 1, "go", &[], &["a.b"]), [2, 1]);
-    assert!(reached_with_cc(&topology, 1, "a.b", &["a.c"], &[]).is_empty());
+    topology.bind(exchange_binding(1, 2, "go"));
+    topology.bind(queue_binding(2, 1, "a.*", Table::empty()));
+    topology.bind(queue_binding(2, 2, "go", Table::empty()));
+    assert_eq!(
+        queues_reached_with_cc(&topology, 1, "go", &[], &["a.b"]),
+        [2, 1]
+    );
+    assert!(queues_reached_with_cc(&topology, 1, "a.b", &["a.c"], &[]).is_empty());
     let long = "a.".to_owned() + &"b".repeat(300);
-    assert_eq!(reached_with_cc(&topology, 2, "x", &[&long], &[]), [1]);
+    assert_eq!(
+        queues_reached_with_cc(&topology, 2, "x", &[&long], &[]),
+        [1]
+    );
 }
 
 #[test]
 fn a_binding_is_active_once_both_ends_are_declared() {
     let mut topology = Topology::default();
-    assert!(topology.bind(to_exchange(1, 2, "")));
-    assert!(topology.bind(to_queue(2, 7, "k", Table::empty())));
-    assert!(!topology.bind(to_queue(2, 7, "k", Table::empty())));
+    assert!(topology.bind(exchange_binding(1, 2, "")));
+    assert!(topology.bind(queue_binding(2, 7, "k", Table::empty())));
+    assert!(!topology.bind(queue_binding(2, 7, "k", Table::empty())));
     topology.check_invariants();
-    topology.declare_exchange(exchange(1, "one", ExchangeKind::Fanout));
-    assert!(reached(&topology, 1, "k", None).is_empty());
+    topology.declare_exchange(exchange_definition(1, "one", ExchangeKind::Fanout));
+    assert!(reached_queue_ids(&topology, 1, "k", None).is_empty());
     topology.declare_queue_name(Name::from("q"), QueueId(7));
-    assert!(reached(&topology, 1, "k", None).is_empty());
-    topology.declare_exchange(exchange(2, "two", ExchangeKind::Direct));
+    assert!(reached_queue_ids(&topology, 1, "k", None).is_empty());
+    topology.declare_exchange(exchange_definition(2, "two", ExchangeKind::Direct));
     topology.check_invariants();
-    assert_eq!(reached(&topology, 1, "k", None), [7]);
+    assert_eq!(reached_queue_ids(&topology, 1, "k", None), [7]);
     assert_eq!(topology.binding_count(), 2);
     assert!(topology.has_bindings_from(ExchangeId(1)));
     assert_eq!(topology.ranked_bindings_from(ExchangeId(2)).count(), 1);
@@ -148,10 +158,10 @@ fn a_binding_is_active_once_both_ends_are_declared() {
 #[test]
 fn a_deleted_name_may_be_taken_by_another_id() {
     let mut topology = Topology::default();
-    topology.declare_exchange(exchange(0, "", ExchangeKind::Direct));
-    topology.declare_exchange(exchange(1, "x", ExchangeKind::Fanout));
+    topology.declare_exchange(exchange_definition(0, "", ExchangeKind::Direct));
+    topology.declare_exchange(exchange_definition(1, "x", ExchangeKind::Fanout));
     topology.declare_queue_name(Name::from("q"), QueueId(1));
-    topology.bind(to_queue(1, 1, "", Table::empty()));
+    topology.bind(queue_binding(1, 1, "", Table::empty()));
     topology.delete_queue(QueueId(1));
     topology.delete_exchange(ExchangeId(1));
     topology.delete_exchange(ExchangeId(1));
@@ -159,15 +169,15 @@ fn a_deleted_name_may_be_taken_by_another_id() {
     assert!(topology.exchange(b"x").is_none());
     assert_eq!(topology.binding_count(), 0);
     topology.declare_queue_name(Name::from("q"), QueueId(2));
-    topology.declare_exchange(exchange(3, "x", ExchangeKind::Direct));
+    topology.declare_exchange(exchange_definition(3, "x", ExchangeKind::Direct));
     // The deletion of the first queue is applied again, as in a journal replay.
     topology.delete_queue(QueueId(1));
     assert_eq!(topology.queue(b"q"), Some(QueueId(2)));
-    assert_eq!(reached(&topology, 0, "q", None), [2]);
+    assert_eq!(reached_queue_ids(&topology, 0, "q", None), [2]);
     // A newer queue is declared before the older one is deleted.
     topology.declare_queue_name(Name::from("q"), QueueId(4));
     topology.delete_queue(QueueId(2));
-    assert_eq!(reached(&topology, 0, "q", None), [4]);
+    assert_eq!(reached_queue_ids(&topology, 0, "q", None), [4]);
     let found = topology.exchange(b"x").unwrap();
     assert_eq!(
         (found.id, found.kind),
@@ -181,7 +191,7 @@ fn a_deleted_name_may_be_taken_by_another_id() {
 #[test]
 fn binding_identity_ignores_argument_order() {
     let mut topology = Topology::default();
-    topology.declare_exchange(exchange(1, "h", ExchangeKind::Headers));
+    topology.declare_exchange(exchange_definition(1, "h", ExchangeKind::Headers));
     topology.declare_queue_name(Name::from("q"), QueueId(1));
     let forward = TableBuilder::new()
         .field("a", Value::I8(1))
@@ -191,18 +201,18 @@ fn binding_identity_ignores_argument_order() {
         .field("b", Value::I8(2))
         .field("a", Value::I8(1))
         .build();
-    assert!(topology.bind(to_queue(1, 1, "", forward)));
-    assert!(!topology.bind(to_queue(1, 1, "", backward.clone())));
-    assert_eq!(reached(&topology, 1, "", Some(&backward)), [1]);
-    assert!(topology.unbind(&to_queue(1, 1, "", backward)));
+    assert!(topology.bind(queue_binding(1, 1, "", forward)));
+    assert!(!topology.bind(queue_binding(1, 1, "", backward.clone())));
+    assert_eq!(reached_queue_ids(&topology, 1, "", Some(&backward)), [1]);
+    assert!(topology.unbind(&queue_binding(1, 1, "", backward)));
     assert_eq!(topology.binding_count(), 0);
 }
 
-fn one(name: &str, value: Value<'_>) -> Table {
+fn table_with_one_field(name: &str, value: Value<'_>) -> Table {
     TableBuilder::new().field(name, value).build()
 }
 
-fn with(mode: &str, table: &Table) -> Table {
+fn with_match_mode(mode: &str, table: &Table) -> Table {
     let mut all = TableBuilder::new().field("x-match", Value::LongString(mode.as_bytes()));
     for (name, value) in table.fields() {
         all = all.field(std::str::from_utf8(name).unwrap(), value);
@@ -217,8 +227,8 @@ fn headers_match_as_they_do_in_rabbitmq() {
     let (array, table) = (nested(b"A\0\0\0\0"), nested(b"F\0\0\0\0"));
     let array_of_array = nested(b"A\0\0\0\x05A\0\0\0\0");
     let array_of_table = nested(b"A\0\0\0\x05F\0\0\0\0");
-    let a = |value| one("a", value);
-    let x = |number| one("x-a", Value::I32(number));
+    let a = |value| table_with_one_field("a", value);
+    let x = |number| table_with_one_field("x-a", Value::I32(number));
     for (arguments, headers, matches) in [
         (a(Value::Timestamp(5)), a(Value::Timestamp(5)), false),
         (a(Value::I32(5000)), a(Value::Timestamp(5)), true),
@@ -239,19 +249,31 @@ fn headers_match_as_they_do_in_rabbitmq() {
         (a(Value::I32(1)), a(Value::Void), false),
         (Table::empty(), a(Value::I32(1)), true),
         (Table::empty(), Table::empty(), true),
-        (with("any", &Table::empty()), a(Value::I32(1)), false),
+        (
+            with_match_mode("any", &Table::empty()),
+            a(Value::I32(1)),
+            false,
+        ),
         (x(1), x(2), true),
-        (with("all-with-x", &x(1)), x(2), false),
-        (with("any-with-x", &x(1)), x(1), true),
-        (with("any", &x(1)), x(1), false),
-        (one("BCC", Value::Void), one("BCC", array), false),
-        (one("CC", Value::Void), one("CC", array), true),
+        (with_match_mode("all-with-x", &x(1)), x(2), false),
+        (with_match_mode("any-with-x", &x(1)), x(1), true),
+        (with_match_mode("any", &x(1)), x(1), false),
+        (
+            table_with_one_field("BCC", Value::Void),
+            table_with_one_field("BCC", array),
+            false,
+        ),
+        (
+            table_with_one_field("CC", Value::Void),
+            table_with_one_field("CC", array),
+            true,
+        ),
     ] {
         let mut topology = Topology::default();
-        topology.declare_exchange(exchange(1, "h", ExchangeKind::Headers));
+        topology.declare_exchange(exchange_definition(1, "h", ExchangeKind::Headers));
         topology.declare_queue_name(Name::from("q"), QueueId(1));
-        topology.bind(to_queue(1, 1, "", arguments.clone()));
-        let found = !reached(&topology, 1, "", Some(&headers)).is_empty();
+        topology.bind(queue_binding(1, 1, "", arguments.clone()));
+        let found = !reached_queue_ids(&topology, 1, "", Some(&headers)).is_empty();
         assert_eq!(found, matches, "{arguments:?} {headers:?}");
     }
 }

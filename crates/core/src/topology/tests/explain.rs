@@ -12,32 +12,37 @@ fn orders_topology() -> Topology {
     let alternate = TableBuilder::new().field("alternate-exchange", Value::LongString(b"unrouted"));
     topology.declare_exchange(ExchangeDefinition {
         arguments: alternate.build(),
-        ..exchange(1, "orders", ExchangeKind::Topic)
+        ..exchange_definition(1, "orders", ExchangeKind::Topic)
     });
-    topology.declare_exchange(exchange(2, "notify", ExchangeKind::Fanout));
-    topology.declare_exchange(exchange(3, "unrouted", ExchangeKind::Fanout));
+    topology.declare_exchange(exchange_definition(2, "notify", ExchangeKind::Fanout));
+    topology.declare_exchange(exchange_definition(3, "unrouted", ExchangeKind::Fanout));
     for (id, name) in (1..).zip(["eu-billing", "audit", "email", "push", "unrouted-capture"]) {
         topology.declare_queue_name(Name::from(name), QueueId(id));
     }
-    topology.bind(to_queue(1, 1, "order.*.eu", Table::empty()));
-    topology.bind(to_queue(1, 2, "order.#", Table::empty()));
-    topology.bind(to_exchange(1, 2, "order.created.*"));
-    topology.bind(to_queue(2, 3, "", Table::empty()));
-    topology.bind(to_queue(2, 4, "", Table::empty()));
-    topology.bind(to_queue(3, 5, "", Table::empty()));
+    topology.bind(queue_binding(1, 1, "order.*.eu", Table::empty()));
+    topology.bind(queue_binding(1, 2, "order.#", Table::empty()));
+    topology.bind(exchange_binding(1, 2, "order.created.*"));
+    topology.bind(queue_binding(2, 3, "", Table::empty()));
+    topology.bind(queue_binding(2, 4, "", Table::empty()));
+    topology.bind(queue_binding(3, 5, "", Table::empty()));
     topology
 }
 
-fn explain(topology: &Topology, exchange: &str, key: &str, headers: Option<&Table>) -> Explanation {
+fn explain_route(
+    topology: &Topology,
+    exchange: &str,
+    key: &str,
+    headers: Option<&Table>,
+) -> Explanation {
     let exchange = Name::new(exchange.as_bytes()).unwrap();
     topology.explain(
         &exchange,
         &RoutingKeys::one(key.as_bytes()),
-        &with_headers(headers),
+        &properties_with_headers(headers),
     )
 }
 
-fn queues(explanation: &Explanation) -> Vec<String> {
+fn reached_queue_names(explanation: &Explanation) -> Vec<String> {
     explanation
         .queues
         .iter()
@@ -45,7 +50,7 @@ fn queues(explanation: &Explanation) -> Vec<String> {
         .collect()
 }
 
-fn matched(visit: &Visit) -> Vec<String> {
+fn matched_binding_keys(visit: &Visit) -> Vec<String> {
     visit
         .matched
         .iter()
@@ -54,13 +59,13 @@ fn matched(visit: &Visit) -> Vec<String> {
 }
 
 /// Returns the binding key and the reasons of each near miss.
-fn near(visit: &Visit) -> Vec<(String, Vec<Miss>)> {
+fn near_misses_of(visit: &Visit) -> Vec<(String, Vec<Miss>)> {
     let near = visit.near.iter();
     near.map(|near| (near.binding.key.to_string(), near.misses.clone()))
         .collect()
 }
 
-fn word(place: usize, given: &'static str, wanted: &'static str) -> Miss {
+fn word_mismatch(place: usize, given: &'static str, wanted: &'static str) -> Miss {
     Miss::Word {
         place,
         given: Name::from(given),
@@ -70,9 +75,9 @@ fn word(place: usize, given: &'static str, wanted: &'static str) -> Miss {
 
 #[test]
 fn every_visited_exchange_is_reported_with_its_matches() {
-    let explanation = explain(&orders_topology(), "orders", "order.created.eu", None);
+    let explanation = explain_route(&orders_topology(), "orders", "order.created.eu", None);
     assert_eq!(
-        queues(&explanation),
+        reached_queue_names(&explanation),
         ["audit", "email", "eu-billing", "push"]
     );
     assert!(!explanation.is_unroutable() && !explanation.is_cut);
@@ -81,7 +86,7 @@ fn every_visited_exchange_is_reported_with_its_matches() {
     };
     assert_eq!(orders.from, Arrival::Publisher);
     assert_eq!(
-        matched(orders),
+        matched_binding_keys(orders),
         ["order.*.eu", "order.#", "order.created.*"]
     );
     assert_eq!((orders.bindings, orders.matched_count), (3, 3));
@@ -99,14 +104,14 @@ fn every_visited_exchange_is_reported_with_its_matches() {
 #[test]
 fn a_renamed_key_is_a_near_miss_and_an_unrelated_key_is_not() {
     let topology = orders_topology();
-    let renamed = explain(&topology, "orders", "orders.created.eu", None);
-    assert_eq!(queues(&renamed), ["unrouted-capture"]);
+    let renamed = explain_route(&topology, "orders", "orders.created.eu", None);
+    assert_eq!(reached_queue_names(&renamed), ["unrouted-capture"]);
     let [orders, unrouted] = renamed.visits.as_slice() else {
         panic!("{renamed:?}")
     };
-    let miss = || vec![word(1, "orders", "order")];
+    let miss = || vec![word_mismatch(1, "orders", "order")];
     assert_eq!(
-        near(orders),
+        near_misses_of(orders),
         [
             ("order.*.eu".to_owned(), miss()),
             ("order.#".to_owned(), miss()),
@@ -120,15 +125,15 @@ fn a_renamed_key_is_a_near_miss_and_an_unrelated_key_is_not() {
             .is_some_and(|alternate| alternate.is_taken)
     );
     assert_eq!(unrouted.from, Arrival::AlternateOf(Name::from("orders")));
-    let unwanted = explain(&topology, "orders", "invoice.paid", None);
-    assert_eq!(near(&unwanted.visits[0]), []);
-    assert_eq!(queues(&unwanted), ["unrouted-capture"]);
-    let longer = explain(&topology, "orders", "order.created.eu.retry", None);
-    assert_eq!(queues(&longer), ["audit"]);
+    let unwanted = explain_route(&topology, "orders", "invoice.paid", None);
+    assert_eq!(near_misses_of(&unwanted.visits[0]), []);
+    assert_eq!(reached_queue_names(&unwanted), ["unrouted-capture"]);
+    let longer = explain_route(&topology, "orders", "order.created.eu.retry", None);
+    assert_eq!(reached_queue_names(&longer), ["audit"]);
     let given = Name::from("retry");
     let more = vec![Miss::WordMore { place: 4, given }];
     assert_eq!(
-        near(&longer.visits[0]),
+        near_misses_of(&longer.visits[0]),
         [
             ("order.*.eu".to_owned(), more.clone()),
             ("order.created.*".to_owned(), more)
@@ -140,7 +145,7 @@ fn a_renamed_key_is_a_near_miss_and_an_unrelated_key_is_not() {
 fn a_missing_alternate_exchange_is_reported() {
     let mut topology = orders_topology();
     topology.delete_exchange(ExchangeId(3));
-    let explanation = explain(&topology, "orders", "invoice.paid", None);
+    let explanation = explain_route(&topology, "orders", "invoice.paid", None);
     assert!(explanation.is_unroutable());
     let alternate = explanation.visits[0].alternate.clone().unwrap();
     assert_eq!(
@@ -152,24 +157,30 @@ fn a_missing_alternate_exchange_is_reported() {
 #[test]
 fn direct_and_default_exchanges_report_near_misses() {
     let mut topology = orders_topology();
-    topology.declare_exchange(exchange(0, "", ExchangeKind::Direct));
-    topology.declare_exchange(exchange(4, "work", ExchangeKind::Direct));
-    topology.bind(to_queue(4, 1, "img.create", Table::empty()));
-    topology.bind(to_queue(4, 2, "img.*", Table::empty()));
-    let explanation = explain(&topology, "work", "img.created", None);
+    topology.declare_exchange(exchange_definition(0, "", ExchangeKind::Direct));
+    topology.declare_exchange(exchange_definition(4, "work", ExchangeKind::Direct));
+    topology.bind(queue_binding(4, 1, "img.create", Table::empty()));
+    topology.bind(queue_binding(4, 2, "img.*", Table::empty()));
+    let explanation = explain_route(&topology, "work", "img.created", None);
     assert!(explanation.is_unroutable());
     let visit = &explanation.visits[0];
     assert_eq!(
-        near(visit)[0],
-        ("img.create".to_owned(), vec![word(2, "created", "create")])
+        near_misses_of(visit)[0],
+        (
+            "img.create".to_owned(),
+            vec![word_mismatch(2, "created", "create")]
+        )
     );
-    let by_name = explain(&topology, "", "audits", None);
+    let by_name = explain_route(&topology, "", "audits", None);
     assert_eq!(
-        near(&by_name.visits[0]),
-        [("audit".to_owned(), vec![word(1, "audits", "audit")])]
+        near_misses_of(&by_name.visits[0]),
+        [(
+            "audit".to_owned(),
+            vec![word_mismatch(1, "audits", "audit")]
+        )]
     );
-    let by_name = explain(&topology, "", "audit", None);
-    assert_eq!(queues(&by_name), ["audit"]);
+    let by_name = explain_route(&topology, "", "audit", None);
+    assert_eq!(reached_queue_names(&by_name), ["audit"]);
     assert_eq!(by_name.visits[0].bindings, 5);
 }
 
@@ -177,7 +188,7 @@ fn direct_and_default_exchanges_report_near_misses() {
 fn missing_misspelled_and_different_headers_are_reported() {
     let text = |text: &'static str| Value::LongString(text.as_bytes());
     let mut topology = Topology::default();
-    topology.declare_exchange(exchange(1, "h", ExchangeKind::Headers));
+    topology.declare_exchange(exchange_definition(1, "h", ExchangeKind::Headers));
     let all = |mode, resource| {
         TableBuilder::new()
             .field("x-match", text(mode))
@@ -195,13 +206,13 @@ fn missing_misspelled_and_different_headers_are_reported() {
         ),
     ] {
         topology.declare_queue_name(Name::from(name), QueueId(id));
-        topology.bind(to_queue(1, id, "", arguments));
+        topology.bind(queue_binding(1, id, "", arguments));
     }
     let explained = |headers: TableBuilder| {
-        let explanation = explain(&topology, "h", "", Some(&headers.build()));
+        let explanation = explain_route(&topology, "h", "", Some(&headers.build()));
         let near = explanation.visits[0].near.iter();
         let near = near.map(|near| (near.binding.to.clone(), near.misses.clone()));
-        (queues(&explanation), near.collect::<Vec<_>>())
+        (reached_queue_names(&explanation), near.collect::<Vec<_>>())
     };
     let queue = |name: &'static str| Object::Queue(Name::from(name));
     let absent =
@@ -261,16 +272,16 @@ fn the_selection_method_is_reported() {
     ] {
         topology.declare_exchange(ExchangeDefinition {
             arguments,
-            ..exchange(id, name, kind)
+            ..exchange_definition(id, name, kind)
         });
     }
     for (id, name) in [(1, "a"), (2, "b"), (3, "c")] {
         topology.declare_queue_name(Name::from(name), QueueId(id));
         for source in [1, 2] {
-            topology.bind(to_queue(source, id, "1", Table::empty()));
+            topology.bind(queue_binding(source, id, "1", Table::empty()));
         }
     }
-    let explanation = explain(&topology, "hash", "k", None);
+    let explanation = explain_route(&topology, "hash", "k", None);
     let choice = explanation.visits[0].choice.clone().unwrap();
     let header = Name::from("customer");
     assert_eq!(choice.of, 3);
@@ -282,18 +293,18 @@ fn the_selection_method_is_reported() {
         }
     );
     assert_eq!(explanation.queues.len(), 1);
-    let explanation = explain(&topology, "random", "k", None);
+    let explanation = explain_route(&topology, "random", "k", None);
     assert_eq!(
         explanation.visits[0].choice.clone().unwrap().by,
         ChosenBy::Chance
     );
-    assert_eq!(queues(&explanation), ["a", "b", "c"]);
+    assert_eq!(reached_queue_names(&explanation), ["a", "b", "c"]);
     assert!(explanation.queues.iter().all(|reach| reach.by_chance));
     // A queue that another binding always reaches is not marked as random.
-    topology.declare_exchange(exchange(3, "both", ExchangeKind::Fanout));
-    topology.bind(to_exchange(3, 2, ""));
-    topology.bind(to_queue(3, 2, "", Table::empty()));
-    let explanation = explain(&topology, "both", "k", None);
+    topology.declare_exchange(exchange_definition(3, "both", ExchangeKind::Fanout));
+    topology.bind(exchange_binding(3, 2, ""));
+    topology.bind(queue_binding(3, 2, "", Table::empty()));
+    let explanation = explain_route(&topology, "both", "k", None);
     let by_chance: Vec<bool> = explanation
         .queues
         .iter()
@@ -307,9 +318,9 @@ fn refusals_are_reported() {
     let mut topology = orders_topology();
     topology.declare_exchange(ExchangeDefinition {
         internal: true,
-        ..exchange(9, "inner", ExchangeKind::Fanout)
+        ..exchange_definition(9, "inner", ExchangeKind::Fanout)
     });
-    let refusal = |name| explain(&topology, name, "k", None).refusal;
+    let refusal = |name| explain_route(&topology, name, "k", None).refusal;
     let missing = Object::Exchange(Name::from("missing"));
     assert_eq!(refusal("missing"), Some(Refusal::NotFound(missing)));
     let inner = Name::from("inner");
@@ -320,28 +331,28 @@ fn refusals_are_reported() {
 #[test]
 fn an_explanation_is_bounded() {
     let mut topology = Topology::default();
-    topology.declare_exchange(exchange(1, "t", ExchangeKind::Topic));
+    topology.declare_exchange(exchange_definition(1, "t", ExchangeKind::Topic));
     for id in 0..3000 {
         let name = Name::new(format!("q{id}").as_bytes()).unwrap();
         topology.declare_queue_name(name, QueueId(id));
-        topology.bind(to_queue(
+        topology.bind(queue_binding(
             1,
             id,
             &format!("order.number{id}"),
             Table::empty(),
         ));
-        topology.bind(to_queue(1, id, "all.#", Table::empty()));
+        topology.bind(queue_binding(1, id, "all.#", Table::empty()));
     }
-    let explanation = explain(&topology, "t", "order.number29990", None);
+    let explanation = explain_route(&topology, "t", "order.number29990", None);
     let visit = &explanation.visits[0];
     assert_eq!(visit.near.len(), 5);
-    for (_, misses) in near(visit) {
+    for (_, misses) in near_misses_of(visit) {
         assert!(
             matches!(misses.as_slice(), [Miss::Word { place: 2, .. }]),
             "{misses:?}"
         );
     }
-    let explanation = explain(&topology, "t", "all", None);
+    let explanation = explain_route(&topology, "t", "all", None);
     let visit = &explanation.visits[0];
     assert_eq!((visit.matched.len(), visit.matched_count), (100, 3000));
     assert_eq!(explanation.queues.len(), 3000);

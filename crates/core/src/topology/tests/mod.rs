@@ -13,7 +13,7 @@ use menzil_model::{ExchangeId, Name, Properties, QueueId, Table};
 
 use super::{Routed, RoutingKeys, Targets, Topology};
 
-fn exchange(id: u64, name: &'static str, kind: ExchangeKind) -> ExchangeDefinition {
+fn exchange_definition(id: u64, name: &'static str, kind: ExchangeKind) -> ExchangeDefinition {
     ExchangeDefinition {
         id: ExchangeId(id),
         name: Name::from(name),
@@ -25,7 +25,7 @@ fn exchange(id: u64, name: &'static str, kind: ExchangeKind) -> ExchangeDefiniti
     }
 }
 
-fn to_queue(source: u64, queue: u64, key: &str, arguments: Table) -> Binding {
+fn queue_binding(source: u64, queue: u64, key: &str, arguments: Table) -> Binding {
     Binding {
         source: ExchangeId(source),
         destination: Destination::Queue(QueueId(queue)),
@@ -34,7 +34,7 @@ fn to_queue(source: u64, queue: u64, key: &str, arguments: Table) -> Binding {
     }
 }
 
-fn to_exchange(source: u64, destination: u64, key: &str) -> Binding {
+fn exchange_binding(source: u64, destination: u64, key: &str) -> Binding {
     Binding {
         source: ExchangeId(source),
         destination: Destination::Exchange(ExchangeId(destination)),
@@ -43,7 +43,7 @@ fn to_exchange(source: u64, destination: u64, key: &str) -> Binding {
     }
 }
 
-fn with_headers(headers: Option<&Table>) -> Properties<'_> {
+fn properties_with_headers(headers: Option<&Table>) -> Properties<'_> {
     Properties {
         headers: headers.map(Table::as_bytes),
         ..Properties::default()
@@ -51,10 +51,15 @@ fn with_headers(headers: Option<&Table>) -> Properties<'_> {
 }
 
 /// The ids of the queues that a message reaches, in order of id.
-fn reached(topology: &Topology, from: u64, key: &str, headers: Option<&Table>) -> Vec<u64> {
+fn reached_queue_ids(
+    topology: &Topology,
+    from: u64,
+    key: &str,
+    headers: Option<&Table>,
+) -> Vec<u64> {
     let mut targets = Targets::new();
     let keys = RoutingKeys::one(key.as_bytes());
-    let properties = with_headers(headers);
+    let properties = properties_with_headers(headers);
     let routed = topology.route(ExchangeId(from), &keys, &properties, &mut targets);
     assert_eq!(routed == Routed::Nowhere, targets.queues().is_empty());
     let mut queues: Vec<u64> = targets.queues().iter().map(|queue| queue.0).collect();

@@ -12,7 +12,7 @@ use super::reference_model::ReferenceModel;
 use super::*;
 
 #[derive(Clone, Debug)]
-enum Step {
+enum TopologyOperation {
     DeclareExchange(ExchangeDefinition),
     DeleteExchange(ExchangeId),
     DeclareQueue(Name, QueueId),
@@ -23,7 +23,7 @@ enum Step {
 }
 
 #[derive(Clone, Debug)]
-struct Publish {
+struct TestPublish {
     from: ExchangeId,
     keys: Vec<&'static str>,
     headers: Table,
@@ -48,16 +48,16 @@ const KEYS: [&str; 15] = [
     "", "a", "b", "a.b", "*", "#", "a.*", "#.b", "a.#.b", "*.#", "q4", "a..b", "1", "2", "300",
 ];
 
-fn id(limit: usize) -> impl Strategy<Value = u64> {
+fn id_strategy(limit: usize) -> impl Strategy<Value = u64> {
     0..limit as u64
 }
 
-fn definition() -> impl Strategy<Value = ExchangeDefinition> {
+fn exchange_strategy() -> impl Strategy<Value = ExchangeDefinition> {
     let alternate = prop::option::of(prop::sample::select(vec![
         "", "d1", "f1", "t1", "h1", "t2", "c1", "m1", "missing",
     ]));
     // An id always has the same name and type. Only the alternate exchange varies.
-    (id(EXCHANGES.len()), alternate).prop_map(|(id, alternate)| {
+    (id_strategy(EXCHANGES.len()), alternate).prop_map(|(id, alternate)| {
         let (name, kind) = EXCHANGES[usize::try_from(id).unwrap()];
         let mut arguments = TableBuilder::new();
         if name == "c2" {
@@ -69,12 +69,12 @@ fn definition() -> impl Strategy<Value = ExchangeDefinition> {
         }
         ExchangeDefinition {
             arguments: arguments.build(),
-            ..exchange(id, name, kind)
+            ..exchange_definition(id, name, kind)
         }
     })
 }
 
-fn value() -> impl Strategy<Value = Value<'static>> {
+fn value_strategy() -> impl Strategy<Value = Value<'static>> {
     let nested = |bytes: &'static [u8]| read_value(&mut Reader::new(bytes)).unwrap();
     prop::sample::select(vec![
         Value::I8(1),
@@ -97,9 +97,9 @@ fn value() -> impl Strategy<Value = Value<'static>> {
     ])
 }
 
-fn table(with_match: bool) -> impl Strategy<Value = Table> {
+fn table_strategy(with_match: bool) -> impl Strategy<Value = Table> {
     let names = prop::sample::select(vec!["a", "b", "c", "x-a", "x-match", "BCC"]);
-    let fields = prop::collection::vec((names, value()), 0..5);
+    let fields = prop::collection::vec((names, value_strategy()), 0..5);
     let modes = prop::sample::select(vec!["all", "any", "all-with-x", "any-with-x", "other"]);
     (fields, prop::option::of(modes)).prop_map(move |(fields, mode)| {
         let mut table = TableBuilder::new();
@@ -113,13 +113,13 @@ fn table(with_match: bool) -> impl Strategy<Value = Table> {
     })
 }
 
-fn binding() -> impl Strategy<Value = Binding> {
+fn binding_strategy() -> impl Strategy<Value = Binding> {
     let destination = prop_oneof![
-        3 => id(QUEUES.len()).prop_map(|id| Destination::Queue(QueueId(id))),
-        2 => id(EXCHANGES.len()).prop_map(|id| Destination::Exchange(ExchangeId(id))),
+        3 => id_strategy(QUEUES.len()).prop_map(|id| Destination::Queue(QueueId(id))),
+        2 => id_strategy(EXCHANGES.len()).prop_map(|id| Destination::Exchange(ExchangeId(id))),
     ];
     let key = prop::sample::select(KEYS.to_vec());
-    let arguments = prop_oneof![1 => Just(Table::empty()), 2 => table(true)];
+    let arguments = prop_oneof![1 => Just(Table::empty()), 2 => table_strategy(true)];
     // The default exchange, id 0, has no bindings.
     (1..EXCHANGES.len() as u64, destination, key, arguments).prop_map(
         |(source, destination, key, arguments)| Binding {
@@ -131,66 +131,76 @@ fn binding() -> impl Strategy<Value = Binding> {
     )
 }
 
-fn step() -> impl Strategy<Value = Step> {
-    let queue = || id(QUEUES.len()).prop_map(QueueId);
+fn operation_strategy() -> impl Strategy<Value = TopologyOperation> {
+    let queue = || id_strategy(QUEUES.len()).prop_map(QueueId);
     prop_oneof![
-        4 => definition().prop_map(Step::DeclareExchange),
-        1 => id(EXCHANGES.len()).prop_map(|id| Step::DeleteExchange(ExchangeId(id))),
+        4 => exchange_strategy().prop_map(TopologyOperation::DeclareExchange),
+        1 => id_strategy(EXCHANGES.len()).prop_map(|id| TopologyOperation::DeleteExchange(ExchangeId(id))),
         3 => queue().prop_map(|id| {
-            Step::DeclareQueue(Name::from(QUEUES[usize::try_from(id.0).unwrap()]), id)
+            TopologyOperation::DeclareQueue(Name::from(QUEUES[usize::try_from(id.0).unwrap()]), id)
         }),
-        1 => queue().prop_map(Step::DeleteQueue),
-        14 => binding().prop_map(Step::Bind),
-        2 => binding().prop_map(Step::Unbind),
-        1 => Just(Step::ClearAway),
+        1 => queue().prop_map(TopologyOperation::DeleteQueue),
+        14 => binding_strategy().prop_map(TopologyOperation::Bind),
+        2 => binding_strategy().prop_map(TopologyOperation::Unbind),
+        1 => Just(TopologyOperation::ClearAway),
     ]
 }
 
-fn publish() -> impl Strategy<Value = Publish> {
+fn publish_strategy() -> impl Strategy<Value = TestPublish> {
     let keys = prop::collection::vec(prop::sample::select(KEYS.to_vec()), 1..4);
     let hashed = prop::option::of(prop::sample::select(KEYS.to_vec()));
-    (id(EXCHANGES.len()), keys, table(false), hashed).prop_map(|(from, keys, headers, hashed)| {
-        let mut with_hashed = headers.as_bytes().to_vec();
-        if let Some(hashed) = hashed {
-            with_hashed.put_short_string(b"h");
-            write_value(&mut with_hashed, Value::LongString(hashed.as_bytes()));
-        }
-        Publish {
-            from: ExchangeId(from),
-            keys,
-            headers: Table::copy_from(&with_hashed).unwrap(),
-        }
-    })
+    (
+        id_strategy(EXCHANGES.len()),
+        keys,
+        table_strategy(false),
+        hashed,
+    )
+        .prop_map(|(from, keys, headers, hashed)| {
+            let mut with_hashed = headers.as_bytes().to_vec();
+            if let Some(hashed) = hashed {
+                with_hashed.put_short_string(b"h");
+                write_value(&mut with_hashed, Value::LongString(hashed.as_bytes()));
+            }
+            TestPublish {
+                from: ExchangeId(from),
+                keys,
+                headers: Table::copy_from(&with_hashed).unwrap(),
+            }
+        })
 }
 
-fn apply_step(topology: &mut Topology, naive: &mut ReferenceModel, step: &Step) {
+fn apply_operation(topology: &mut Topology, naive: &mut ReferenceModel, step: &TopologyOperation) {
     match step {
-        Step::DeclareExchange(definition) => {
+        TopologyOperation::DeclareExchange(definition) => {
             topology.declare_exchange(definition.clone());
             naive
                 .exchanges
                 .entry(definition.id)
                 .or_insert_with(|| definition.clone());
         }
-        Step::DeleteExchange(id) => {
+        TopologyOperation::DeleteExchange(id) => {
             topology.delete_exchange(*id);
-            naive.delete(Destination::Exchange(*id));
+            naive.delete_destination(Destination::Exchange(*id));
         }
-        Step::DeclareQueue(name, id) => {
+        TopologyOperation::DeclareQueue(name, id) => {
             topology.declare_queue_name(name.clone(), *id);
             naive.queues.entry(*id).or_insert_with(|| name.clone());
         }
-        Step::DeleteQueue(id) => {
+        TopologyOperation::DeleteQueue(id) => {
             topology.delete_queue(*id);
-            naive.delete(Destination::Queue(*id));
+            naive.delete_destination(Destination::Queue(*id));
         }
-        Step::Bind(binding) => assert_eq!(topology.bind(binding.clone()), naive.bind(binding)),
-        Step::Unbind(binding) => assert_eq!(topology.unbind(binding), naive.unbind(binding)),
-        Step::ClearAway => topology.run_cleanup(),
+        TopologyOperation::Bind(binding) => {
+            assert_eq!(topology.bind(binding.clone()), naive.bind(binding))
+        }
+        TopologyOperation::Unbind(binding) => {
+            assert_eq!(topology.unbind(binding), naive.unbind(binding))
+        }
+        TopologyOperation::ClearAway => topology.run_cleanup(),
     }
 }
 
-fn rebuilt(naive: &ReferenceModel) -> Topology {
+fn rebuild_topology(naive: &ReferenceModel) -> Topology {
     let mut topology = Topology::default();
     // Create the bindings first, because journal facts about different objects may come in any
     // order. Only for a consistent hash exchange does the order of bindings to the same destination
@@ -214,11 +224,15 @@ fn rebuilt(naive: &ReferenceModel) -> Topology {
 }
 
 /// Returns the queues that `Topology::explain` reports for a publish.
-fn explained(topology: &Topology, publish: &Publish) -> BTreeSet<QueueId> {
+fn queues_in_explanation(topology: &Topology, publish: &TestPublish) -> BTreeSet<QueueId> {
     let keys = publish.keys.iter().map(|key| key.as_bytes());
     let keys = RoutingKeys::from_keys(keys.collect());
     let name = Name::from(EXCHANGES[usize::try_from(publish.from.0).unwrap()].0);
-    let explanation = topology.explain(&name, &keys, &with_headers(Some(&publish.headers)));
+    let explanation = topology.explain(
+        &name,
+        &keys,
+        &properties_with_headers(Some(&publish.headers)),
+    );
     let is_there = topology.exchange_by_id(publish.from).is_some();
     assert_eq!(explanation.refusal.is_none(), is_there);
     for visit in &explanation.visits {
@@ -240,10 +254,14 @@ fn explained(topology: &Topology, publish: &Publish) -> BTreeSet<QueueId> {
         .collect()
 }
 
-fn routed(topology: &Topology, publish: &Publish, scratch: &mut Targets) -> BTreeSet<QueueId> {
+fn routed_queues(
+    topology: &Topology,
+    publish: &TestPublish,
+    scratch: &mut Targets,
+) -> BTreeSet<QueueId> {
     let keys = publish.keys.iter().map(|key| key.as_bytes());
     let keys = RoutingKeys::from_keys(keys.collect());
-    let properties = with_headers(Some(&publish.headers));
+    let properties = properties_with_headers(Some(&publish.headers));
     let outcome = topology.route(publish.from, &keys, &properties, scratch);
     let queues: BTreeSet<QueueId> = scratch.queues().iter().copied().collect();
     assert_eq!(queues.len(), scratch.queues().len(), "one copy for a queue");
@@ -256,25 +274,25 @@ proptest! {
 
     #[test]
     fn routing_matches_the_reference_model_and_a_rebuilt_topology(
-        steps in prop::collection::vec(step(), 1..120),
-        publishes in prop::collection::vec(publish(), 1..20),
+        steps in prop::collection::vec(operation_strategy(), 1..120),
+        publishes in prop::collection::vec(publish_strategy(), 1..20),
     ) {
         let mut topology = Topology::default();
         let mut naive = ReferenceModel::default();
         for step in &steps {
-            apply_step(&mut topology, &mut naive, step);
+            apply_operation(&mut topology, &mut naive, step);
             topology.check_invariants();
         }
         prop_assert_eq!(topology.binding_count(), naive.bindings.len());
         prop_assert_eq!(topology.exchanges().count(), naive.exchanges.len());
-        let rebuilt = rebuilt(&naive);
+        let rebuilt = rebuild_topology(&naive);
         let mut scratch = Targets::new();
         for publish in &publishes {
             let keys: Vec<&[u8]> = publish.keys.iter().map(|key| key.as_bytes()).collect();
             let expected = naive.route(publish.from, &keys, &publish.headers);
-            prop_assert_eq!(&routed(&topology, publish, &mut scratch), &expected);
-            prop_assert_eq!(&routed(&rebuilt, publish, &mut scratch), &expected);
-            prop_assert_eq!(&explained(&topology, publish), &expected);
+            prop_assert_eq!(&routed_queues(&topology, publish, &mut scratch), &expected);
+            prop_assert_eq!(&routed_queues(&rebuilt, publish, &mut scratch), &expected);
+            prop_assert_eq!(&queues_in_explanation(&topology, publish), &expected);
         }
         for id in 0..EXCHANGES.len() as u64 {
             topology.delete_exchange(ExchangeId(id));
@@ -289,47 +307,47 @@ proptest! {
 
     #[test]
     fn a_headers_exchange_finds_what_a_scan_finds(
-        bindings in prop::collection::vec(table(true), 0..80),
+        bindings in prop::collection::vec(table_strategy(true), 0..80),
         removed in prop::collection::vec(any::<prop::sample::Index>(), 0..30),
-        messages in prop::collection::vec(table(false), 1..30),
+        messages in prop::collection::vec(table_strategy(false), 1..30),
     ) {
         let mut topology = Topology::default();
         let mut naive = ReferenceModel::default();
-        let declare = Step::DeclareExchange(exchange(1, "h", ExchangeKind::Headers));
-        apply_step(&mut topology, &mut naive, &declare);
+        let declare = TopologyOperation::DeclareExchange(exchange_definition(1, "h", ExchangeKind::Headers));
+        apply_operation(&mut topology, &mut naive, &declare);
         let mut bound = Vec::new();
         for (id, arguments) in (0..).zip(bindings) {
             let name = Name::new(format!("q{id}").as_bytes()).unwrap();
-            apply_step(&mut topology, &mut naive, &Step::DeclareQueue(name, QueueId(id)));
-            let binding = to_queue(1, id, "", arguments);
-            apply_step(&mut topology, &mut naive, &Step::Bind(binding.clone()));
+            apply_operation(&mut topology, &mut naive, &TopologyOperation::DeclareQueue(name, QueueId(id)));
+            let binding = queue_binding(1, id, "", arguments);
+            apply_operation(&mut topology, &mut naive, &TopologyOperation::Bind(binding.clone()));
             bound.push(binding);
         }
         for index in removed.iter().filter(|_| !bound.is_empty()) {
-            apply_step(&mut topology, &mut naive, &Step::Unbind(index.get(&bound).clone()));
+            apply_operation(&mut topology, &mut naive, &TopologyOperation::Unbind(index.get(&bound).clone()));
             topology.check_invariants();
         }
         let mut scratch = Targets::new();
         for headers in messages {
-            let publish = Publish { from: ExchangeId(1), keys: vec![""], headers };
+            let publish = TestPublish { from: ExchangeId(1), keys: vec![""], headers };
             let expected = naive.route(ExchangeId(1), &[b""], &publish.headers);
-            prop_assert_eq!(routed(&topology, &publish, &mut scratch), expected);
+            prop_assert_eq!(routed_queues(&topology, &publish, &mut scratch), expected);
         }
     }
 
     #[test]
     fn queue_order_is_deterministic(
-        steps in prop::collection::vec(step(), 1..60),
-        publish in publish(),
+        steps in prop::collection::vec(operation_strategy(), 1..60),
+        publish in publish_strategy(),
     ) {
         let mut orders = Vec::new();
         for _ in 0..2 {
             let (mut topology, mut naive) = (Topology::default(), ReferenceModel::default());
             for step in &steps {
-                apply_step(&mut topology, &mut naive, step);
+                apply_operation(&mut topology, &mut naive, step);
             }
             let mut scratch = Targets::new();
-            routed(&topology, &publish, &mut scratch);
+            routed_queues(&topology, &publish, &mut scratch);
             orders.push(scratch.queues().to_vec());
         }
         prop_assert_eq!(&orders[0], &orders[1]);

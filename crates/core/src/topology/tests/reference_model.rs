@@ -18,7 +18,10 @@ pub(super) struct ReferenceModel {
 
 impl ReferenceModel {
     pub(super) fn bind(&mut self, binding: &Binding) -> bool {
-        let new = !self.bindings.iter().any(|other| same(other, binding));
+        let new = !self
+            .bindings
+            .iter()
+            .any(|other| is_same_binding(other, binding));
         if new {
             self.bindings.push(binding.clone());
         }
@@ -27,11 +30,12 @@ impl ReferenceModel {
 
     pub(super) fn unbind(&mut self, binding: &Binding) -> bool {
         let before = self.bindings.len();
-        self.bindings.retain(|other| !same(other, binding));
+        self.bindings
+            .retain(|other| !is_same_binding(other, binding));
         self.bindings.len() < before
     }
 
-    pub(super) fn delete(&mut self, destination: Destination) {
+    pub(super) fn delete_destination(&mut self, destination: Destination) {
         match destination {
             Destination::Queue(queue) => drop(self.queues.remove(&queue)),
             Destination::Exchange(exchange) => {
@@ -95,7 +99,7 @@ impl ReferenceModel {
             ExchangeKind::Direct | ExchangeKind::Delayed => keys.contains(&binding.key.as_bytes()),
             ExchangeKind::Topic => keys
                 .iter()
-                .any(|key| topic(&words(binding.key.as_bytes()), &words(key))),
+                .any(|key| topic_matches(&split_words(binding.key.as_bytes()), &split_words(key))),
             ExchangeKind::Headers => headers_match(&binding.arguments, headers),
             ExchangeKind::Fanout
             | ExchangeKind::RecentHistory
@@ -116,10 +120,12 @@ impl ReferenceModel {
         match exchange.routes_as() {
             ExchangeKind::ConsistentHash => {
                 let on = exchange.arguments.find(b"hash-header");
-                let key = on.map_or(Some(keys[0]), |_| text_of(headers, b"h"));
-                self.by_weight(&taking, key).into_iter().collect()
+                let key = on.map_or(Some(keys[0]), |_| string_header(headers, b"h"));
+                self.choose_by_weight(&taking, key).into_iter().collect()
             }
-            ExchangeKind::ModulusHash => self.by_modulus(&taking, keys).into_iter().collect(),
+            ExchangeKind::ModulusHash => {
+                self.choose_by_modulus(&taking, keys).into_iter().collect()
+            }
             ExchangeKind::Direct
             | ExchangeKind::Delayed
             | ExchangeKind::Fanout
@@ -132,7 +138,7 @@ impl ReferenceModel {
         }
     }
 
-    fn name(&self, destination: Destination) -> &[u8] {
+    fn destination_name(&self, destination: Destination) -> &[u8] {
         match destination {
             Destination::Queue(queue) => self.queues[&queue].as_bytes(),
             Destination::Exchange(exchange) => self.exchanges[&exchange].name.as_bytes(),
@@ -140,7 +146,7 @@ impl ReferenceModel {
     }
 
     /// Textbook weighted rendezvous hashing: the lowest `-ln(u) / w` wins.
-    fn by_weight(&self, bindings: &[&Binding], key: Option<&[u8]>) -> Option<Destination> {
+    fn choose_by_weight(&self, bindings: &[&Binding], key: Option<&[u8]>) -> Option<Destination> {
         let mut seen = BTreeSet::new();
         let mut best: Option<(f64, Destination)> = None;
         for binding in bindings {
@@ -155,7 +161,7 @@ impl ReferenceModel {
                 Destination::Queue(_) => 0x6d65_6e7a_696c_0002,
                 Destination::Exchange(_) => 0x6d65_6e7a_696c_0003,
             };
-            let name = self.name(binding.destination);
+            let name = self.destination_name(binding.destination);
             let mut bits = XxHash3_64::oneshot_with_seed(seed, name);
             if let Some(key) = key {
                 bits ^= XxHash3_64::oneshot_with_seed(0x6d65_6e7a_696c_0001, key);
@@ -172,12 +178,12 @@ impl ReferenceModel {
         best.map(|(_, destination)| destination)
     }
 
-    fn by_modulus(&self, bindings: &[&Binding], keys: &[&[u8]]) -> Option<Destination> {
+    fn choose_by_modulus(&self, bindings: &[&Binding], keys: &[&[u8]]) -> Option<Destination> {
         let named = bindings.iter().map(|binding| {
             let is_exchange = matches!(binding.destination, Destination::Exchange(_));
             (
                 is_exchange,
-                self.name(binding.destination),
+                self.destination_name(binding.destination),
                 binding.destination,
             )
         });
@@ -194,7 +200,7 @@ impl ReferenceModel {
 }
 
 /// Returns the value of a header if it is a string.
-fn text_of<'a>(headers: &'a Table, name: &[u8]) -> Option<&'a [u8]> {
+fn string_header<'a>(headers: &'a Table, name: &[u8]) -> Option<&'a [u8]> {
     let last = Fields::of(headers.as_bytes())
         .filter(|(other, _)| *other == name)
         .last();
@@ -204,7 +210,7 @@ fn text_of<'a>(headers: &'a Table, name: &[u8]) -> Option<&'a [u8]> {
     }
 }
 
-fn same(left: &Binding, right: &Binding) -> bool {
+fn is_same_binding(left: &Binding, right: &Binding) -> bool {
     let sorted = |binding: &Binding| {
         let mut fields: Vec<(Vec<u8>, String)> = binding
             .arguments
@@ -218,7 +224,7 @@ fn same(left: &Binding, right: &Binding) -> bool {
         && sorted(left) == sorted(right)
 }
 
-fn words(text: &[u8]) -> Vec<&[u8]> {
+fn split_words(text: &[u8]) -> Vec<&[u8]> {
     if text.is_empty() {
         Vec::new()
     } else {
@@ -226,12 +232,12 @@ fn words(text: &[u8]) -> Vec<&[u8]> {
     }
 }
 
-fn topic(pattern: &[&[u8]], key: &[&[u8]]) -> bool {
+fn topic_matches(pattern: &[&[u8]], key: &[&[u8]]) -> bool {
     match pattern {
         [] => key.is_empty(),
-        [b"#", rest @ ..] => (0..=key.len()).any(|skipped| topic(rest, &key[skipped..])),
-        [b"*", rest @ ..] => !key.is_empty() && topic(rest, &key[1..]),
-        [word, rest @ ..] => key.first() == Some(word) && topic(rest, &key[1..]),
+        [b"#", rest @ ..] => (0..=key.len()).any(|skipped| topic_matches(rest, &key[skipped..])),
+        [b"*", rest @ ..] => !key.is_empty() && topic_matches(rest, &key[1..]),
+        [word, rest @ ..] => key.first() == Some(word) && topic_matches(rest, &key[1..]),
     }
 }
 
@@ -253,7 +259,9 @@ fn headers_match(arguments: &Table, headers: &Table) -> bool {
         let last = Fields::of(headers.as_bytes())
             .filter(|(other, _)| *other == name && *other != b"BCC")
             .last();
-        last.is_some_and(|(_, value)| matches!(wanted, Value::Void) || equal(wanted, value))
+        last.is_some_and(|(_, value)| {
+            matches!(wanted, Value::Void) || header_values_equal(wanted, value)
+        })
     };
     if any {
         conditions.any(holds)
@@ -262,7 +270,7 @@ fn headers_match(arguments: &Table, headers: &Table) -> bool {
     }
 }
 
-fn equal(wanted: Value<'_>, value: Value<'_>) -> bool {
+fn header_values_equal(wanted: Value<'_>, value: Value<'_>) -> bool {
     let integer = |value: Value<'_>, scale: i128| {
         if let Value::Timestamp(seconds) = value {
             Some(i128::from(seconds) * scale)

@@ -32,23 +32,23 @@ fn key_placement_matches_the_test_vectors() {
         ("key-8", "a", "a"),
         ("key-9", "c", "b"),
     ] {
-        assert_eq!(placed.of(key), by_weight, "{key:?} by weight");
-        assert_eq!(numbered.of(key), by_number, "{key:?} by number");
+        assert_eq!(placed.queue_for_key(key), by_weight, "{key:?} by weight");
+        assert_eq!(numbered.queue_for_key(key), by_number, "{key:?} by number");
     }
     let mut targets = Targets::new();
     let both = RoutingKeys::from_keys([&b"a"[..], b"b"].into_iter().collect());
     let _ = numbered.route(&both, &Properties::default(), &mut targets);
-    assert_eq!(numbered.name(targets.queues()[0]), "a");
+    assert_eq!(numbered.queue_name(targets.queues()[0]), "a");
 }
 
 /// A hash exchange with id 1, and the queues that are bound to it.
 #[derive(Clone)]
-struct Hashing {
+struct HashExchangeFixture {
     topology: Topology,
     names: Vec<String>,
 }
 
-impl Hashing {
+impl HashExchangeFixture {
     fn new(definition: ExchangeDefinition) -> Self {
         let mut topology = Topology::default();
         topology.declare_exchange(definition);
@@ -58,7 +58,7 @@ impl Hashing {
         }
     }
 
-    fn add(&mut self, name: &str, weight: u64) -> u64 {
+    fn add_weighted_queue(&mut self, name: &str, weight: u64) -> u64 {
         let id = self.names.len() as u64;
         self.names.push(name.to_owned());
         let name = Name::new(name.as_bytes()).unwrap();
@@ -68,15 +68,16 @@ impl Hashing {
     }
 
     fn bind(&mut self, queue: u64, key: &str) -> bool {
-        self.topology.bind(to_queue(1, queue, key, Table::empty()))
+        self.topology
+            .bind(queue_binding(1, queue, key, Table::empty()))
     }
 
     fn unbind(&mut self, queue: u64, key: &str) -> bool {
-        let binding = to_queue(1, queue, key, Table::empty());
+        let binding = queue_binding(1, queue, key, Table::empty());
         self.topology.unbind(&binding)
     }
 
-    fn name(&self, queue: QueueId) -> &str {
+    fn queue_name(&self, queue: QueueId) -> &str {
         &self.names[usize::try_from(queue.0).unwrap()]
     }
 
@@ -90,15 +91,15 @@ impl Hashing {
             .route(ExchangeId(1), keys, properties, targets)
     }
 
-    fn of(&self, key: &str) -> &str {
-        self.with(key, &Properties::default())
+    fn queue_for_key(&self, key: &str) -> &str {
+        self.queue_for_message(key, &Properties::default())
     }
 
-    fn with(&self, key: &str, properties: &Properties<'_>) -> &str {
+    fn queue_for_message(&self, key: &str, properties: &Properties<'_>) -> &str {
         let mut targets = Targets::new();
         let routed = self.route(&RoutingKeys::one(key.as_bytes()), properties, &mut targets);
         match targets.queues() {
-            [only] => self.name(*only),
+            [only] => self.queue_name(*only),
             [] => {
                 assert_eq!(routed, Routed::Nowhere);
                 "nowhere"
@@ -107,40 +108,40 @@ impl Hashing {
         }
     }
 
-    fn all(&self) -> Vec<String> {
-        KEYS.map(|number| self.of(&format!("key.{number}")).to_owned())
+    fn queues_for_all_keys(&self) -> Vec<String> {
+        KEYS.map(|number| self.queue_for_key(&format!("key.{number}")).to_owned())
             .collect()
     }
 }
 
 const KEYS: std::ops::Range<u32> = 0..20_000;
 
-fn hash_exchange(kind: ExchangeKind, queues: &[(&str, u64)]) -> Hashing {
-    let mut hashing = Hashing::new(exchange(1, "x", kind));
+fn hash_exchange(kind: ExchangeKind, queues: &[(&str, u64)]) -> HashExchangeFixture {
+    let mut hashing = HashExchangeFixture::new(exchange_definition(1, "x", kind));
     for (name, weight) in queues {
-        hashing.add(name, *weight);
+        hashing.add_weighted_queue(name, *weight);
     }
     hashing
 }
 
-fn consistent(arguments: TableBuilder) -> Hashing {
+fn consistent_hash_exchange(arguments: TableBuilder) -> HashExchangeFixture {
     let definition = ExchangeDefinition {
         arguments: arguments.build(),
-        ..exchange(1, "x", ExchangeKind::ConsistentHash)
+        ..exchange_definition(1, "x", ExchangeKind::ConsistentHash)
     };
-    let mut hashing = Hashing::new(definition);
+    let mut hashing = HashExchangeFixture::new(definition);
     for number in 0..10 {
-        hashing.add(&format!("q{number}"), 1);
+        hashing.add_weighted_queue(&format!("q{number}"), 1);
     }
     hashing
 }
 
-fn count(placed: &[String], name: &str) -> usize {
+fn count_keys_in_queue(placed: &[String], name: &str) -> usize {
     placed.iter().filter(|other| *other == name).count()
 }
 
 /// Asserts that `count` is within 10% of the fraction `part / of` of all keys.
-fn assert_share(count: usize, part: u64, of: u64) {
+fn assert_share_of_keys(count: usize, part: u64, of: u64) {
     let ideal = KEYS.len() as u64 * part / of;
     let count = count as u64;
     assert!(
@@ -152,15 +153,15 @@ fn assert_share(count: usize, part: u64, of: u64) {
 #[test]
 fn shares_follow_the_weights() {
     let weights = [("a", 1), ("b", 2), ("c", 5), ("d", 12), ("e", 20)];
-    let placed = hash_exchange(ExchangeKind::ConsistentHash, &weights).all();
+    let placed = hash_exchange(ExchangeKind::ConsistentHash, &weights).queues_for_all_keys();
     for (name, weight) in &weights[1..] {
-        assert_share(count(&placed, name), *weight, 40);
+        assert_share_of_keys(count_keys_in_queue(&placed, name), *weight, 40);
     }
     let equal: Vec<String> = (0..10).map(|number| format!("q{number}")).collect();
     let equal: Vec<(&str, u64)> = equal.iter().map(|name| (name.as_str(), 7)).collect();
-    let placed = hash_exchange(ExchangeKind::ConsistentHash, &equal).all();
+    let placed = hash_exchange(ExchangeKind::ConsistentHash, &equal).queues_for_all_keys();
     for (name, _) in &equal {
-        assert_share(count(&placed, name), 1, 10);
+        assert_share_of_keys(count_keys_in_queue(&placed, name), 1, 10);
     }
 }
 
@@ -170,20 +171,20 @@ fn a_new_queue_takes_its_share_and_no_other_keys_move() {
         ExchangeKind::ConsistentHash,
         &[("a", 1), ("b", 2), ("c", 3), ("d", 4)],
     );
-    let before = hashing.all();
-    let added = hashing.add("e", 5);
-    let after = hashing.all();
+    let before = hashing.queues_for_all_keys();
+    let added = hashing.add_weighted_queue("e", 5);
+    let after = hashing.queues_for_all_keys();
     let pairs = before.iter().zip(&after);
     let moved: Vec<_> = pairs.filter(|(before, after)| before != after).collect();
     assert!(moved.iter().all(|(_, after)| *after == "e"));
-    assert_share(moved.len(), 5, 15);
+    assert_share_of_keys(moved.len(), 5, 15);
     // The new queue takes keys from the others in proportion to their weights.
     for (name, weight) in [("b", 2), ("c", 3), ("d", 4)] {
         let lost = moved.iter().filter(|(before, _)| *before == name).count();
-        assert_share(lost * 3, weight, 10);
+        assert_share_of_keys(lost * 3, weight, 10);
     }
     assert!(hashing.unbind(added, "5"));
-    assert_eq!(hashing.all(), before);
+    assert_eq!(hashing.queues_for_all_keys(), before);
 }
 
 #[test]
@@ -192,14 +193,14 @@ fn a_heavier_queue_only_wins_keys_and_a_lighter_one_only_loses_some() {
         ExchangeKind::ConsistentHash,
         &[("a", 3), ("b", 3), ("c", 3)],
     );
-    let before = hashing.all();
+    let before = hashing.queues_for_all_keys();
     assert!(hashing.unbind(0, "3") && hashing.bind(0, "6"));
-    let heavier = hashing.all();
+    let heavier = hashing.queues_for_all_keys();
     let pairs = before.iter().zip(&heavier).filter(|(old, new)| old != new);
     assert!(pairs.clone().all(|(_, new)| new == "a"));
-    assert_share(pairs.count(), 1, 6);
+    assert_share_of_keys(pairs.count(), 1, 6);
     assert!(hashing.unbind(0, "6") && hashing.bind(0, "1"));
-    let lighter = hashing.all();
+    let lighter = hashing.queues_for_all_keys();
     let mut pairs = before.iter().zip(&lighter).filter(|(old, new)| old != new);
     assert!(pairs.all(|(old, _)| old == "a"));
 }
@@ -210,14 +211,14 @@ fn placement_does_not_depend_on_the_order_of_bindings_nor_on_ids() {
     let mut backward = queues;
     backward.reverse();
     for kind in [ExchangeKind::ConsistentHash, ExchangeKind::ModulusHash] {
-        let placed = hash_exchange(kind, &queues).all();
-        assert_eq!(hash_exchange(kind, &backward).all(), placed);
+        let placed = hash_exchange(kind, &queues).queues_for_all_keys();
+        assert_eq!(hash_exchange(kind, &backward).queues_for_all_keys(), placed);
         // A redeclared queue has a new id but receives the same keys.
         let mut hashing = hash_exchange(kind, &queues);
         hashing.topology.delete_queue(QueueId(2));
-        assert_ne!(hashing.all(), placed);
-        hashing.add("c", 20);
-        assert_eq!(hashing.all(), placed);
+        assert_ne!(hashing.queues_for_all_keys(), placed);
+        hashing.add_weighted_queue("c", 20);
+        assert_eq!(hashing.queues_for_all_keys(), placed);
         hashing.topology.check_invariants();
     }
 }
@@ -227,14 +228,14 @@ fn a_queue_and_an_exchange_of_one_name_are_two_destinations() {
     for kind in [ExchangeKind::ConsistentHash, ExchangeKind::ModulusHash] {
         let mut hashing = hash_exchange(kind, &[("a", 1)]);
         let topology = &mut hashing.topology;
-        topology.declare_exchange(exchange(2, "a", ExchangeKind::Fanout));
-        topology.bind(to_exchange(1, 2, "1"));
+        topology.declare_exchange(exchange_definition(2, "a", ExchangeKind::Fanout));
+        topology.bind(exchange_binding(1, 2, "1"));
         topology.declare_queue_name(Name::from("behind"), QueueId(1));
-        topology.bind(to_queue(2, 1, "", Table::empty()));
+        topology.bind(queue_binding(2, 1, "", Table::empty()));
         hashing.names.push("behind".to_owned());
-        let placed = hashing.all();
-        assert_share(count(&placed, "a"), 1, 2);
-        assert_share(count(&placed, "behind"), 1, 2);
+        let placed = hashing.queues_for_all_keys();
+        assert_share_of_keys(count_keys_in_queue(&placed, "a"), 1, 2);
+        assert_share_of_keys(count_keys_in_queue(&placed, "behind"), 1, 2);
     }
 }
 
@@ -244,31 +245,41 @@ fn a_queue_and_an_exchange_of_one_name_are_two_destinations() {
 fn a04_of_two_bindings_of_a_queue_the_first_counts_and_then_the_second() {
     let mut hashing = hash_exchange(ExchangeKind::ConsistentHash, &[("q", 1), ("other", 1)]);
     assert!(hashing.bind(0, "10"));
-    let first = hashing.all();
-    assert_share(count(&first, "q"), 1, 2);
+    let first = hashing.queues_for_all_keys();
+    assert_share_of_keys(count_keys_in_queue(&first, "q"), 1, 2);
     assert!(hashing.unbind(0, "1"));
     hashing.topology.check_invariants();
-    let second = hashing.all();
-    assert_share(count(&second, "q"), 10, 11);
+    let second = hashing.queues_for_all_keys();
+    assert_share_of_keys(count_keys_in_queue(&second, "q"), 10, 11);
     assert!(hashing.bind(0, "1"));
-    assert_eq!(hashing.all(), second, "the second is the first now");
+    assert_eq!(
+        hashing.queues_for_all_keys(),
+        second,
+        "the second is the first now"
+    );
     assert!(hashing.unbind(1, "1"));
-    assert_eq!(count(&hashing.all(), "q"), KEYS.len());
+    assert_eq!(
+        count_keys_in_queue(&hashing.queues_for_all_keys(), "q"),
+        KEYS.len()
+    );
     assert!(hashing.unbind(0, "10") && hashing.unbind(0, "1"));
-    assert_eq!(hashing.of("k"), "nowhere");
+    assert_eq!(hashing.queue_for_key("k"), "nowhere");
     hashing.topology.check_invariants();
 }
 
 #[test]
 fn a_binding_with_an_invalid_weight_is_ignored() {
     let mut hashing = hash_exchange(ExchangeKind::ConsistentHash, &[("a", 1), ("b", 1)]);
-    let before = hashing.all();
+    let before = hashing.queues_for_all_keys();
     assert!(hashing.bind(0, "none") && hashing.bind(0, "0"));
     assert!(hashing.unbind(0, "1"));
     hashing.topology.check_invariants();
-    assert_eq!(count(&hashing.all(), "b"), KEYS.len());
+    assert_eq!(
+        count_keys_in_queue(&hashing.queues_for_all_keys(), "b"),
+        KEYS.len()
+    );
     assert!(hashing.bind(0, "1"));
-    assert_eq!(hashing.all(), before);
+    assert_eq!(hashing.queues_for_all_keys(), before);
 }
 
 #[test]
@@ -276,95 +287,103 @@ fn weights_are_clamped_to_x_max_weight() {
     let arguments = TableBuilder::new().field("x-max-weight", Value::I32(20));
     let definition = ExchangeDefinition {
         arguments: arguments.build(),
-        ..exchange(1, "x", ExchangeKind::ConsistentHash)
+        ..exchange_definition(1, "x", ExchangeKind::ConsistentHash)
     };
-    let mut clamped = Hashing::new(definition);
-    clamped.add("a", 5000);
-    clamped.add("b", 20);
-    clamped.add("c", 10);
+    let mut clamped = HashExchangeFixture::new(definition);
+    clamped.add_weighted_queue("a", 5000);
+    clamped.add_weighted_queue("b", 20);
+    clamped.add_weighted_queue("c", 10);
     let queues = [("a", 20), ("b", 20), ("c", 10)];
     let same = hash_exchange(ExchangeKind::ConsistentHash, &queues);
-    assert_eq!(clamped.all(), same.all());
+    assert_eq!(clamped.queues_for_all_keys(), same.queues_for_all_keys());
 }
 
-fn placed(hashing: &Hashing, value: Value<'_>, key: &str) -> String {
+fn queue_for_header_value(hashing: &HashExchangeFixture, value: Value<'_>, key: &str) -> String {
     let headers = TableBuilder::new().field("h", value).build();
-    hashing.with(key, &with_headers(Some(&headers))).to_owned()
+    hashing
+        .queue_for_message(key, &properties_with_headers(Some(&headers)))
+        .to_owned()
 }
 
 #[test]
 fn a_header_is_hashed_in_place_of_the_routing_key() {
-    let hashing = consistent(TableBuilder::new().field("hash-header", Value::LongString(b"h")));
-    let plain = consistent(TableBuilder::new());
+    let hashing =
+        consistent_hash_exchange(TableBuilder::new().field("hash-header", Value::LongString(b"h")));
+    let plain = consistent_hash_exchange(TableBuilder::new());
     let mut reached = std::collections::BTreeSet::new();
     for number in 0..200_i64 {
         let text = number.to_string();
-        let by_text = placed(&hashing, Value::LongString(text.as_bytes()), "k");
+        let by_text = queue_for_header_value(&hashing, Value::LongString(text.as_bytes()), "k");
         // A string header is hashed as its bytes, regardless of the routing key.
-        assert_eq!(by_text, plain.of(&text));
+        assert_eq!(by_text, plain.queue_for_key(&text));
         assert_eq!(
             by_text,
-            placed(&hashing, Value::LongString(text.as_bytes()), "other")
+            queue_for_header_value(&hashing, Value::LongString(text.as_bytes()), "other")
         );
-        let by_number = placed(&hashing, Value::I64(number), "k");
+        let by_number = queue_for_header_value(&hashing, Value::I64(number), "k");
         assert_eq!(
             by_number,
-            placed(&hashing, Value::I32(i32::try_from(number).unwrap()), "k")
+            queue_for_header_value(&hashing, Value::I32(i32::try_from(number).unwrap()), "k")
         );
         reached.extend([by_text, by_number]);
     }
     assert_eq!(reached.len(), 10);
     // All messages without the header go to one queue.
-    let absent = hashing.of("k").to_owned();
+    let absent = hashing.queue_for_key("k").to_owned();
     for key in ["", "a", "b", "c", "d", "e", "f"] {
-        assert_eq!(hashing.of(key), absent);
+        assert_eq!(hashing.queue_for_key(key), absent);
     }
-    assert_eq!(placed(&hashing, Value::Void, "k"), absent);
+    assert_eq!(queue_for_header_value(&hashing, Value::Void, "k"), absent);
 }
 
 #[test]
 fn a_property_is_hashed_in_place_of_the_routing_key() {
     let of = |name: &'static str| {
-        consistent(TableBuilder::new().field("hash-property", Value::LongString(name.as_bytes())))
+        consistent_hash_exchange(
+            TableBuilder::new().field("hash-property", Value::LongString(name.as_bytes())),
+        )
     };
-    let plain = consistent(TableBuilder::new());
+    let plain = consistent_hash_exchange(TableBuilder::new());
     let (message, correlation, timestamp) =
         (of("message_id"), of("correlation_id"), of("timestamp"));
     for number in 0..100_u64 {
         let text = number.to_string();
-        let expected = plain.of(&text);
+        let expected = plain.queue_for_key(&text);
         let only = Properties {
             message_id: Some(text.as_bytes()),
             ..Properties::default()
         };
-        assert_eq!(message.with("k", &only), expected);
-        assert_eq!(correlation.with("k", &only), correlation.of("x"));
+        assert_eq!(message.queue_for_message("k", &only), expected);
+        assert_eq!(
+            correlation.queue_for_message("k", &only),
+            correlation.queue_for_key("x")
+        );
         let only = Properties {
             correlation_id: Some(text.as_bytes()),
             ..Properties::default()
         };
-        assert_eq!(correlation.with("k", &only), expected);
+        assert_eq!(correlation.queue_for_message("k", &only), expected);
         let only = Properties {
             timestamp: Some(number),
             ..Properties::default()
         };
-        assert_eq!(timestamp.with("k", &only), expected);
+        assert_eq!(timestamp.queue_for_message("k", &only), expected);
         assert_eq!(
-            timestamp.with("k", &Properties::default()),
-            timestamp.of("x")
+            timestamp.queue_for_message("k", &Properties::default()),
+            timestamp.queue_for_key("x")
         );
     }
 }
 
 #[test]
 fn consistent_hash_ignores_cc_keys_and_modulus_hash_uses_them() {
-    let copied = |hashing: &Hashing, keys: &[&'static [u8]]| {
+    let copied = |hashing: &HashExchangeFixture, keys: &[&'static [u8]]| {
         let keys = RoutingKeys::from_keys(keys.iter().copied().collect());
         let mut targets = Targets::new();
         let _ = hashing.route(&keys, &Properties::default(), &mut targets);
         targets.queues().to_vec()
     };
-    let consistent = consistent(TableBuilder::new());
+    let consistent = consistent_hash_exchange(TableBuilder::new());
     assert_eq!(
         copied(&consistent, &[b"a", b"b"]),
         copied(&consistent, &[b"a", b"c"])
@@ -398,7 +417,7 @@ fn every_queue_is_as_likely_as_any_other_however_often_it_is_bound() {
             counts[usize::try_from(targets.queues()[0].0).unwrap()] += 1;
         }
         for count in counts {
-            assert_share(count, 1, 4);
+            assert_share_of_keys(count, 1, 4);
         }
         assert!(hashing.unbind(0, "k"));
         hashing.topology.check_invariants();
@@ -414,7 +433,10 @@ fn route_dependencies_are_reported() {
         (two(ExchangeKind::Fanout), RouteDependency::Keys),
         (two(ExchangeKind::ConsistentHash), RouteDependency::Keys),
         (two(ExchangeKind::ModulusHash), RouteDependency::Keys),
-        (consistent(header), RouteDependency::Properties),
+        (
+            consistent_hash_exchange(header),
+            RouteDependency::Properties,
+        ),
         (one(ExchangeKind::Random), RouteDependency::Keys),
         (two(ExchangeKind::Random), RouteDependency::Chance),
     ] {
