@@ -13,7 +13,7 @@ pub(crate) use equivalence::{RedeclaredObject, compare_argument, compare_flag, c
 pub(crate) use extensions::{
     ArgumentObjectKind, check_extension_arguments, invalid_argument, misplaced_arguments,
 };
-pub(crate) use parser::ArgumentParser;
+pub(crate) use parser::{ArgumentParser, as_string};
 pub(crate) use replay::ReplayStart;
 pub(crate) use retention::Retention;
 pub(crate) use term::{ErlangTerm, display_value};

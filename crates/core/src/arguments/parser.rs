@@ -212,3 +212,10 @@ impl<'a> ArgumentParser<'a> {
         }
     }
 }
+
+pub(crate) fn as_string(value: Value<'_>) -> Option<&[u8]> {
+    let Value::LongString(text) = value else {
+        return None;
+    };
+    Some(text)
+}

@@ -10,7 +10,7 @@ use menzil_model::{Message, Name, Properties, QueueId, Value, fact::Why};
 use smallvec::SmallVec;
 
 use crate::api::mqtt::TopicNotes;
-use crate::arguments::parse_expiration;
+use crate::arguments::{as_string, parse_expiration};
 
 /// The exchange that message traces are published to.
 pub(crate) const TRACE_EXCHANGE: &str = "amq.rabbitmq.trace";
@@ -236,14 +236,7 @@ fn routing_keys_in_header<'a>(
     let Some((_, Value::Array(items))) = found else {
         return SmallVec::new();
     };
-    items.filter_map(as_long_string).collect()
-}
-
-pub(super) fn as_long_string(value: Value<'_>) -> Option<&[u8]> {
-    let Value::LongString(text) = value else {
-        return None;
-    };
-    Some(text)
+    items.filter_map(as_string).collect()
 }
 
 /// Whether the message is a firehose trace, even if it has been dead-lettered since.
@@ -369,9 +362,9 @@ pub(super) fn x_death_entries<'a>(
     })
 }
 
-pub(super) fn find_string_field<'a>(mut fields: Fields<'a>, name: &[u8]) -> Option<&'a [u8]> {
+pub(crate) fn find_string_field<'a>(mut fields: Fields<'a>, name: &[u8]) -> Option<&'a [u8]> {
     let (_, value) = fields.find(|(field, _)| *field == name)?;
-    as_long_string(value)
+    as_string(value)
 }
 
 /// Writes the updated `x-death` header. The entry for this queue and reason comes first, with its

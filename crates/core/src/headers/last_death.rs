@@ -5,6 +5,7 @@ use menzil_model::wire::Writer;
 use menzil_model::{Message, Name, Properties, Value};
 
 use super::death::{self, DeadLetterMetadata};
+use crate::arguments::as_string;
 
 /// The header that counts how often a dead letter was replayed.
 const REPLAY_COUNT: &[u8] = b"x-replay-count";
@@ -45,7 +46,7 @@ impl<'a> LastDeath<'a> {
                 (b"time", Value::Timestamp(seconds)) => time = Some(seconds),
                 (b"routing-keys", Value::Array(items)) => {
                     keys = items
-                        .filter_map(death::as_long_string)
+                        .filter_map(as_string)
                         .filter(fits_in_short_string)
                         .collect();
                 }

@@ -6,7 +6,7 @@
 use menzil_model::{Name, Value};
 
 use super::ObjectKind;
-use crate::arguments::{interval_to_milliseconds, parse_duration_value};
+use crate::arguments::{as_string, interval_to_milliseconds, parse_duration_value};
 use crate::queue::{Overflow, RequestedSettings, RetryKind};
 
 /// A policy key and its rules.
@@ -175,14 +175,6 @@ impl PolicyKey {
 
 pub(super) fn is_federation_key(key: &[u8]) -> bool {
     key.starts_with(b"federation-upstream")
-}
-
-fn as_string(value: Value<'_>) -> Option<&[u8]> {
-    if let Value::LongString(text) = value {
-        Some(text)
-    } else {
-        None
-    }
 }
 
 fn as_unsigned(value: Value<'_>) -> Option<u64> {

@@ -27,6 +27,7 @@ use menzil_model::fact::Range;
 use menzil_model::{FixedHasher, Map, Message, Name, Properties, Sequence, Value};
 
 use super::ConsumerId;
+use crate::queue::single_range;
 use crate::topology::{ValueSource, put_canonical_value};
 
 /// The number of waiting entries that are listed individually before message groups keep only
@@ -261,10 +262,7 @@ impl MessageGroups {
         match state.skipped.back_mut() {
             Some(range) if follows || self.range_count >= RANGES_MAX => range.last = sequence,
             Some(_) | None => {
-                state.skipped.push_back(Range {
-                    first: sequence,
-                    last: sequence,
-                });
+                state.skipped.push_back(single_range(sequence));
                 self.range_count += 1;
             }
         }

@@ -76,7 +76,7 @@ pub(crate) use settings::{
     DeadLetterSettings, DelayedRetry, Overflow, RequestedSettings, RetryKind, Settings,
     arguments_compared_on_redeclare, queue_type,
 };
-pub(crate) use settle_batch::{SettleBatch, sequences_to_ranges};
+pub(crate) use settle_batch::{SettleBatch, sequences_to_ranges, single_range};
 pub(crate) use settlement::{SettleContext, sequence_range_ignoring_flags};
 pub(crate) use window::{DeduplicationEntry, DeduplicationSnapshot, DeduplicationWindows};
 

@@ -146,7 +146,7 @@ fn try_append_range(ranges: &mut Ranges, range: Range) -> bool {
     }
 }
 
-fn single_range(sequence: Sequence) -> Range {
+pub(crate) fn single_range(sequence: Sequence) -> Range {
     Range {
         first: sequence,
         last: sequence,

@@ -11,7 +11,7 @@ mod state;
 
 use std::sync::Arc;
 
-use menzil_model::fact::{Range, Ranges};
+use menzil_model::fact::Ranges;
 use menzil_model::{Fact, Message, QueueId};
 
 use super::publish::{AdmissionResult, PendingEntries};
@@ -24,7 +24,9 @@ use crate::headers::{
     DeadLetterEvent, DeadLetterMetadata, DeadLetterReason, death, message_delay_ms,
 };
 use crate::memory::SlotIndex;
-use crate::queue::{DeadLetterAttempt, DeadLetterLoadState, DeadLetterSettings, Overflow};
+use crate::queue::{
+    DeadLetterAttempt, DeadLetterLoadState, DeadLetterSettings, Overflow, single_range,
+};
 use crate::topology::Targets;
 use pending::RETRY_DELAY_MS;
 use state::RefusedPublish;
@@ -148,10 +150,7 @@ impl Shard {
         let may_wait = reason != DeadLetterReason::MaxLength;
         let is_strict = letters.is_some_and(|letters| letters.at_least_once) && may_wait;
         let waits = may_wait && (is_strict || queue.settings.overflow == Overflow::RejectPublish);
-        let range = Range {
-            first: sequence,
-            last: sequence,
-        };
+        let range = single_range(sequence);
         let settled = Fact::Settled {
             queue: id,
             ranges: Ranges::from_slice(&[range]),

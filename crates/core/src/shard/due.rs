@@ -13,7 +13,7 @@
 
 use std::sync::Arc;
 
-use menzil_model::fact::{Entry, Published, Range, Ranges, Why};
+use menzil_model::fact::{Entry, Published, Ranges, Why};
 use menzil_model::{Fact, Message, Name, QueueId, Sequence};
 
 use super::dead_letter::DeadLetterState;
@@ -29,7 +29,7 @@ use crate::headers::{DeadLetterMetadata, negate_delay_header};
 use crate::publish_rules as rules;
 use crate::queue::{
     DeadLetterLoadState, DiskReadLimits, MessageLoadState, Queue, QueueItem, RefusedMessageLists,
-    first_sequence_at_time, time_of_sequence,
+    first_sequence_at_time, single_range, time_of_sequence,
 };
 use crate::topology::{RoutingKeys, Targets, TrieScratch, add_missing_ingest_queues};
 
@@ -597,13 +597,6 @@ impl Queues {
         for by in left {
             dead_letter_state.wait_for_target_capacity(*by, id, 0);
         }
-    }
-}
-
-fn single_range(sequence: Sequence) -> Range {
-    Range {
-        first: sequence,
-        last: sequence,
     }
 }
 

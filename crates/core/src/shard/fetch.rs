@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use menzil_model::fact::{Range, Ranges, Why};
+use menzil_model::fact::{Ranges, Why};
 use menzil_model::{Fact, Message, QueueId, Sequence, StorePurpose};
 
 use super::due::read_ahead_end_sequence;
 use super::{Queues, Shard};
 use crate::api::{Context, Effect, FetchRequest};
 use crate::memory::SlotIndex;
-use crate::queue::{DiskReadLimits, MessageLoadState, Queue};
+use crate::queue::{DiskReadLimits, MessageLoadState, Queue, single_range};
 
 /// The maximum number of messages in one disk read.
 pub(super) const READ_MESSAGES_MAX: usize = 512;
@@ -74,10 +74,7 @@ impl Shard {
             .by_id
             .get(&queue)
             .is_some_and(|queue| queue.definition.durable);
-        let range = Range {
-            first: sequence,
-            last: sequence,
-        };
+        let range = single_range(sequence);
         let fact = Fact::Settled {
             queue,
             ranges: Ranges::from_slice(&[range]),

@@ -6,7 +6,7 @@ use menzil_model::{Name, Table, TableBuilder, Value};
 
 use super::{Pairs, StartOffset, StreamError, StreamFilter};
 use crate::api::{Object, Refusal, forwarding};
-use crate::arguments::{interval_to_milliseconds, invalid_argument};
+use crate::arguments::{as_string, interval_to_milliseconds, invalid_argument};
 
 /// The arguments of `basic.consume` that only streams have.
 pub(crate) struct StreamConsumerArguments {
@@ -93,14 +93,6 @@ fn parse_start_offset(value: Value<'_>, now: u64) -> Option<StartOffset> {
         }
         None => StartOffset::Offset(u64::try_from(value.as_integer()?).unwrap_or_default()),
     })
-}
-
-fn as_string(value: Value<'_>) -> Option<&[u8]> {
-    if let Value::LongString(text) = value {
-        Some(text)
-    } else {
-        None
-    }
 }
 
 fn as_string_list(value: Value<'_>) -> Option<Vec<&[u8]>> {

@@ -1,7 +1,8 @@
 //! The hop limit and loop detection of exchange federation, with RabbitMQ's headers.
 
-use menzil_model::table::Fields;
 use menzil_model::{Properties, Table, Value};
+
+use crate::headers::death::find_string_field;
 
 /// The header that lists the upstream brokers that a message has passed through, most recent first.
 pub const RECEIVED_FROM: &str = "x-received-from";
@@ -38,10 +39,3 @@ pub(super) fn may_forward_message(arguments: &Table, properties: &Properties<'_>
     may_hop(properties, hops_max.unwrap_or(1), to)
 }
 
-fn find_string_field<'a>(mut fields: Fields<'a>, name: &[u8]) -> Option<&'a [u8]> {
-    if let Some((_, Value::LongString(text))) = fields.find(|(own, _)| *own == name) {
-        Some(text)
-    } else {
-        None
-    }
-}

@@ -229,7 +229,7 @@ impl<D: Disk> Journal<D> {
             };
             match &mut group {
                 Some(group) if group.can_add_record(&location) => {
-                    group.add(&location, target, position)
+                    group.add(&location, target, position);
                 }
                 _ => {
                     let next = AdjacentRecordsRead::new(location, target, position);

@@ -12,6 +12,7 @@ use super::fetch::{DiskReadBatch, DiskReadLimits, MessageLoadState, find_entry_m
 use super::{LoadedItem, QueueIndex};
 use crate::api::FetchRequest;
 use crate::queue::item::QueueItem;
+use crate::queue::single_range;
 
 /// The most index pages at the front of a queue that are decoded to reach an entry.
 const HEAD_PAGES_MAX: usize = 8;
@@ -142,10 +143,7 @@ impl QueueIndex {
     }
 
     fn ready_entry_mut(&mut self, sequence: Sequence) -> Option<&mut LoadedItem> {
-        self.first_ready_in_range(Range {
-            first: sequence,
-            last: sequence,
-        })?;
+        self.first_ready_in_range(single_range(sequence))?;
         let returned = self.requeued.get_mut(&sequence);
         returned.or_else(|| find_entry_mut(&mut self.head, sequence))
     }

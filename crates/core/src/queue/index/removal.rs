@@ -7,9 +7,9 @@ use menzil_model::fact::Range;
 
 use super::QueueIndex;
 use crate::memory::MessagePool;
-use crate::queue::JournalReferencesToRelease;
 use crate::queue::item::{LoadedItem, QueueItem};
 use crate::queue::page::IndexPage;
+use crate::queue::{JournalReferencesToRelease, single_range};
 
 /// Receives the entries that are removed from a queue.
 pub(crate) trait RemovedEntryVisitor {
@@ -66,10 +66,7 @@ impl QueueIndex {
             gone.on_loaded_entry_removed(&loaded);
             return;
         }
-        let one = Range {
-            first: sequence,
-            last: sequence,
-        };
+        let one = single_range(sequence);
         self.remove_delayed_entries(&[one], |loaded| gone.on_loaded_entry_removed(loaded));
     }
 
