@@ -11,7 +11,7 @@ use crate::api::{Object, Refusal};
 
 /// The kind of object that has the arguments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ArgumentObjectKind {
+pub(crate) enum ArgumentTarget {
     Queue,
     Exchange,
     Binding,
@@ -22,7 +22,7 @@ pub(crate) enum ArgumentObjectKind {
 struct ArgumentPrefixGroup {
     prefix: &'static [u8],
     /// The argument names for each kind of object.
-    known: &'static [(ArgumentObjectKind, &'static [&'static str])],
+    known: &'static [(ArgumentTarget, &'static [&'static str])],
     /// The list of accepted arguments, for error messages.
     accepted_text: &'static str,
 }
@@ -31,7 +31,7 @@ const FAMILIES: [ArgumentPrefixGroup; 8] = [
     ArgumentPrefixGroup {
         prefix: b"x-deduplication",
         known: &[(
-            ArgumentObjectKind::Queue,
+            ArgumentTarget::Queue,
             &[
                 DEDUPLICATION,
                 "x-deduplication-header",
@@ -44,52 +44,49 @@ const FAMILIES: [ArgumentPrefixGroup; 8] = [
     },
     ArgumentPrefixGroup {
         prefix: b"x-group",
-        known: &[(ArgumentObjectKind::Queue, &["x-group-header"])],
+        known: &[(ArgumentTarget::Queue, &["x-group-header"])],
         accepted_text: "queues accept x-group-header",
     },
     ArgumentPrefixGroup {
         prefix: b"atomic",
-        known: &[(ArgumentObjectKind::Exchange, &["atomic-routing"])],
+        known: &[(ArgumentTarget::Exchange, &["atomic-routing"])],
         accepted_text: "exchanges accept atomic-routing",
     },
     ArgumentPrefixGroup {
         prefix: b"x-empty-match",
-        known: &[(ArgumentObjectKind::Exchange, &["x-empty-matches-any"])],
+        known: &[(ArgumentTarget::Exchange, &["x-empty-matches-any"])],
         accepted_text: "exchanges accept x-empty-matches-any",
     },
     ArgumentPrefixGroup {
         prefix: b"x-max-w",
-        known: &[(ArgumentObjectKind::Exchange, &["x-max-weight"])],
+        known: &[(ArgumentTarget::Exchange, &["x-max-weight"])],
         accepted_text: "exchanges accept x-max-weight",
     },
     ArgumentPrefixGroup {
         prefix: b"x-retain",
         known: &[(
-            ArgumentObjectKind::Exchange,
+            ArgumentTarget::Exchange,
             &["x-retain-messages", "x-retain-bytes", "x-retain-age"],
         )],
         accepted_text: "exchanges accept x-retain-messages, x-retain-bytes and x-retain-age",
     },
     ArgumentPrefixGroup {
         prefix: b"x-replay",
-        known: &[(ArgumentObjectKind::Binding, &["x-replay-from"])],
+        known: &[(ArgumentTarget::Binding, &["x-replay-from"])],
         accepted_text: "bindings accept x-replay-from",
     },
     ArgumentPrefixGroup {
         prefix: b"x-delayed",
         known: &[
             (
-                ArgumentObjectKind::Queue,
+                ArgumentTarget::Queue,
                 &[
                     "x-delayed-retry-type",
                     "x-delayed-retry-min",
                     "x-delayed-retry-max",
                 ],
             ),
-            (
-                ArgumentObjectKind::Exchange,
-                &["x-delayed", "x-delayed-type"],
-            ),
+            (ArgumentTarget::Exchange, &["x-delayed", "x-delayed-type"]),
         ],
         accepted_text: "queues accept x-delayed-retry-type, -min and -max; exchanges accept x-delayed and \
                x-delayed-type",
@@ -99,9 +96,9 @@ const FAMILIES: [ArgumentPrefixGroup; 8] = [
 const DEDUPLICATION: &str = "x-deduplication";
 
 /// RabbitMQ's arguments that are often passed to the wrong kind of object.
-const STANDARD_ARGUMENTS: [(ArgumentObjectKind, &[&str]); 2] = [
+const STANDARD_ARGUMENTS: [(ArgumentTarget, &[&str]); 2] = [
     (
-        ArgumentObjectKind::Exchange,
+        ArgumentTarget::Exchange,
         &[
             "alternate-exchange",
             "hash-header",
@@ -110,7 +107,7 @@ const STANDARD_ARGUMENTS: [(ArgumentObjectKind, &[&str]); 2] = [
         ],
     ),
     (
-        ArgumentObjectKind::Queue,
+        ArgumentTarget::Queue,
         &[
             "x-dead-letter-exchange",
             "x-dead-letter-routing-key",
@@ -128,14 +125,14 @@ const STANDARD_ARGUMENTS: [(ArgumentObjectKind, &[&str]); 2] = [
 /// Returns the names of the arguments that belong to another kind of object, such as a queue
 /// argument on an exchange, and so have no effect.
 pub(crate) fn misplaced_arguments(
-    holder: ArgumentObjectKind,
+    holder: ArgumentTarget,
     table: &Table,
 ) -> impl Iterator<Item = &[u8]> {
     let names = table.fields().map(|(name, _)| name);
     names.filter(move |name| object_kind_of_argument(name).is_some_and(|other| other != holder))
 }
 
-fn object_kind_of_argument(name: &[u8]) -> Option<ArgumentObjectKind> {
+fn object_kind_of_argument(name: &[u8]) -> Option<ArgumentTarget> {
     let mut all = FAMILIES
         .iter()
         .flat_map(|family| family.known)
@@ -147,7 +144,7 @@ fn object_kind_of_argument(name: &[u8]) -> Option<ArgumentObjectKind> {
 /// Refuses unknown arguments that share a prefix with one of Menzil's extensions. Call it only for
 /// a new object, so that an existing one is not refused later.
 pub(crate) fn check_extension_arguments(
-    holder: ArgumentObjectKind,
+    holder: ArgumentTarget,
     table: &Table,
     object: &Object,
 ) -> Result<(), Refusal> {
@@ -163,7 +160,7 @@ pub(crate) fn check_extension_arguments(
             });
         }
     }
-    if holder == ArgumentObjectKind::Queue {
+    if holder == ArgumentTarget::Queue {
         check_deduplication_enabled(table, object)?;
     }
     Ok(())
@@ -211,7 +208,7 @@ mod tests {
         fields.build()
     }
 
-    fn check_argument_names(holder: ArgumentObjectKind, names: &[&str]) -> Result<(), Refusal> {
+    fn check_argument_names(holder: ArgumentTarget, names: &[&str]) -> Result<(), Refusal> {
         check_extension_arguments(
             holder,
             &table_with_flags(names),
@@ -237,16 +234,13 @@ mod tests {
                         "{name}"
                     );
                     assert_eq!(
-                        check_argument_names(ArgumentObjectKind::Consumer, &[name]),
+                        check_argument_names(ArgumentTarget::Consumer, &[name]),
                         Ok(()),
                         "{name}"
                     );
                     assert_eq!(
-                        misplaced_arguments(
-                            ArgumentObjectKind::Consumer,
-                            &table_with_flags(&[name])
-                        )
-                        .count(),
+                        misplaced_arguments(ArgumentTarget::Consumer, &table_with_flags(&[name]))
+                            .count(),
                         1,
                         "{name}"
                     );
@@ -258,17 +252,17 @@ mod tests {
     #[test]
     fn misspelled_arguments_are_refused_with_the_accepted_names() {
         for (holder, name) in [
-            (ArgumentObjectKind::Queue, "x-deduplication-heder"),
-            (ArgumentObjectKind::Queue, "x-group-heading"),
-            (ArgumentObjectKind::Queue, "x-delayed-retry-mim"),
-            (ArgumentObjectKind::Queue, "x-retain-message"),
-            (ArgumentObjectKind::Exchange, "x-retain-message"),
-            (ArgumentObjectKind::Exchange, "x-delayed-typ"),
-            (ArgumentObjectKind::Exchange, "atomic-routng"),
-            (ArgumentObjectKind::Exchange, "x-max-weigth"),
-            (ArgumentObjectKind::Exchange, "x-empty-match-any"),
-            (ArgumentObjectKind::Binding, "x-replay-form"),
-            (ArgumentObjectKind::Consumer, "x-replay-form"),
+            (ArgumentTarget::Queue, "x-deduplication-heder"),
+            (ArgumentTarget::Queue, "x-group-heading"),
+            (ArgumentTarget::Queue, "x-delayed-retry-mim"),
+            (ArgumentTarget::Queue, "x-retain-message"),
+            (ArgumentTarget::Exchange, "x-retain-message"),
+            (ArgumentTarget::Exchange, "x-delayed-typ"),
+            (ArgumentTarget::Exchange, "atomic-routng"),
+            (ArgumentTarget::Exchange, "x-max-weigth"),
+            (ArgumentTarget::Exchange, "x-empty-match-any"),
+            (ArgumentTarget::Binding, "x-replay-form"),
+            (ArgumentTarget::Consumer, "x-replay-form"),
         ] {
             let Err(Refusal::UnknownArgument {
                 argument, known, ..
@@ -285,10 +279,7 @@ mod tests {
             "deduplication",
             "x-delay",
         ] {
-            assert_eq!(
-                check_argument_names(ArgumentObjectKind::Queue, &[name]),
-                Ok(())
-            );
+            assert_eq!(check_argument_names(ArgumentTarget::Queue, &[name]), Ok(()));
         }
     }
 
@@ -296,7 +287,7 @@ mod tests {
     fn deduplication_options_require_x_deduplication() {
         let Err(Refusal::InvalidArgument {
             argument, reason, ..
-        }) = check_argument_names(ArgumentObjectKind::Queue, &["x-deduplication-age"])
+        }) = check_argument_names(ArgumentTarget::Queue, &["x-deduplication-age"])
         else {
             panic!("it was accepted")
         };
@@ -304,7 +295,7 @@ mod tests {
         assert!(reason.contains("x-deduplication=true"), "{reason}");
         assert_eq!(
             check_argument_names(
-                ArgumentObjectKind::Queue,
+                ArgumentTarget::Queue,
                 &["x-deduplication-age", DEDUPLICATION]
             ),
             Ok(())

@@ -11,7 +11,7 @@ mod time;
 
 pub(crate) use equivalence::{RedeclaredObject, compare_argument, compare_flag, compare_text};
 pub(crate) use extensions::{
-    ArgumentObjectKind, check_extension_arguments, invalid_argument, misplaced_arguments,
+    ArgumentTarget, check_extension_arguments, invalid_argument, misplaced_arguments,
 };
 pub(crate) use parser::{ArgumentParser, as_string};
 pub(crate) use replay::ReplayStart;

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::{ObjectKind, Policies, PolicyRequest, Reach, effective_queue_settings};
 use crate::queue::{Overflow, RetryKind, Settings};
 
-fn table_from_fields(fields: &[(&str, Value<'_>)]) -> Table {
+fn build_table(fields: &[(&str, Value<'_>)]) -> Table {
     let fields = fields.iter();
     fields
         .fold(TableBuilder::new(), |table, (name, value)| {
@@ -43,7 +43,7 @@ fn queue_definition(name: &'static str, arguments: Table) -> QueueDefinition {
 }
 
 fn validation_errors(is_operator: bool, definition: &[(&str, Value<'_>)]) -> Vec<String> {
-    let content = table_from_fields(definition);
+    let content = build_table(definition);
     PolicyRequest {
         name: b"p",
         is_operator,
@@ -238,7 +238,7 @@ fn an_invalid_policy_is_refused_entirely() {
         ]
     );
     let long = "a".repeat(1025);
-    let expires = table_from_fields(&[("expires", Value::I64(1))]);
+    let expires = build_table(&[("expires", Value::I64(1))]);
     let patterns = PolicyRequest {
         pattern: Some(string_value(&long)),
         apply_to: None,
@@ -255,7 +255,7 @@ fn an_invalid_policy_is_refused_entirely() {
 #[test]
 fn one_policy_applies_the_highest_and_then_the_first_by_name() {
     let mut policies = Policies::default();
-    let length = |max| table_from_fields(&[("max-length", Value::I64(max))]);
+    let length = |max| build_table(&[("max-length", Value::I64(max))]);
     let at = |mut policy: PolicyDefinition, priority| {
         policy.priority = priority;
         policy
@@ -282,7 +282,7 @@ fn a_policy_with_keys_of_another_type_does_not_apply() {
     policies.set(policy_definition(
         "p",
         "",
-        table_from_fields(&[
+        build_table(&[
             ("queue-mode", string_value("lazy")),
             ("max-length", Value::I64(1)),
         ]),
@@ -290,7 +290,7 @@ fn a_policy_with_keys_of_another_type_does_not_apply() {
     let classic = queue_definition("q", Table::empty());
     let quorum = queue_definition(
         "q",
-        table_from_fields(&[("x-queue-type", string_value("quorum"))]),
+        build_table(&[("x-queue-type", string_value("quorum"))]),
     );
     assert_eq!(
         effective_queue_settings(&classic, &policies).length_max,
@@ -303,7 +303,7 @@ fn a_policy_with_keys_of_another_type_does_not_apply() {
     policies.set(policy_definition(
         "p",
         "",
-        table_from_fields(&[
+        build_table(&[
             ("target-group-size", Value::I64(3)),
             ("max-length", Value::I64(1)),
         ]),
@@ -320,7 +320,7 @@ fn a_policy_with_keys_of_another_type_does_not_apply() {
     policies.set(policy_definition(
         "p",
         "",
-        table_from_fields(&[
+        build_table(&[
             ("delivery-limit", Value::I64(3)),
             ("max-length", Value::I64(1)),
         ]),
@@ -575,7 +575,7 @@ proptest! {
                 pattern: format!("^{}", one.prefix).into_bytes(),
                 apply_to: one.apply_to,
                 priority: one.priority,
-                definition: table_from_fields(&fields),
+                definition: build_table(&fields),
             });
             living.push(one);
         }
@@ -589,7 +589,7 @@ proptest! {
         if is_quorum {
             fields.push(("x-queue-type", string_value("quorum")));
         }
-        let queue = queue_definition("q12", table_from_fields(&fields));
+        let queue = queue_definition("q12", build_table(&fields));
         let settings = effective_queue_settings(&queue, &policies);
         prop_assert_eq!(settings, reference_settings(&living, &arguments, "q12", is_quorum));
         let subject = ObjectKind::of_queue(&queue);
@@ -614,7 +614,7 @@ fn retries_follow_the_policys_type_and_the_lower_times() {
     policies.set(policy_definition(
         "p",
         "",
-        table_from_fields(&[
+        build_table(&[
             ("delayed-retry-type", string_value("failed")),
             ("delayed-retry-min", Value::I64(50)),
             ("delayed-retry-max", Value::I64(70)),
@@ -625,11 +625,9 @@ fn retries_follow_the_policys_type_and_the_lower_times() {
         ("x-delayed-retry-min", Value::I32(10)),
         ("x-delayed-retry-max", Value::I32(90)),
     ];
-    let retry = effective_queue_settings(
-        &queue_definition("q", table_from_fields(&arguments)),
-        &policies,
-    )
-    .delayed_retry;
+    let retry =
+        effective_queue_settings(&queue_definition("q", build_table(&arguments)), &policies)
+            .delayed_retry;
     assert_eq!(
         (retry.kind, retry.min, retry.max),
         (RetryKind::Failed, 10, Some(70))
@@ -638,7 +636,7 @@ fn retries_follow_the_policys_type_and_the_lower_times() {
 
 #[test]
 fn a_policy_reaches_the_object_kinds_that_use_its_keys() {
-    let length = || table_from_fields(&[("max-length", Value::I32(5))]);
+    let length = || build_table(&[("max-length", Value::I32(5))]);
     for (apply_to, definition, exchanges, queues) in [
         (ApplyTo::All, length(), false, true),
         (ApplyTo::QuorumQueues, length(), false, true),
@@ -646,25 +644,25 @@ fn a_policy_reaches_the_object_kinds_that_use_its_keys() {
         (ApplyTo::Streams, length(), false, false),
         (
             ApplyTo::All,
-            table_from_fields(&[("max-age", string_value("7D"))]),
+            build_table(&[("max-age", string_value("7D"))]),
             false,
             true,
         ),
         (
             ApplyTo::All,
-            table_from_fields(&[("queue-mode", string_value("lazy"))]),
+            build_table(&[("queue-mode", string_value("lazy"))]),
             false,
             true,
         ),
         (
             ApplyTo::All,
-            table_from_fields(&[("alternate-exchange", string_value("a"))]),
+            build_table(&[("alternate-exchange", string_value("a"))]),
             true,
             false,
         ),
         (
             ApplyTo::All,
-            table_from_fields(&[
+            build_table(&[
                 ("alternate-exchange", string_value("a")),
                 ("expires", Value::I32(7)),
             ]),
@@ -674,7 +672,7 @@ fn a_policy_reaches_the_object_kinds_that_use_its_keys() {
         // A queue type that does not support one key gets none of the keys.
         (
             ApplyTo::All,
-            table_from_fields(&[
+            build_table(&[
                 ("max-age", string_value("7D")),
                 ("max-length", Value::I32(5)),
             ]),

@@ -3,7 +3,7 @@
 use menzil_model::{Name, Table};
 
 use crate::api::{Object, Refusal};
-use crate::arguments::{ArgumentObjectKind, ArgumentParser, check_extension_arguments};
+use crate::arguments::{ArgumentParser, ArgumentTarget, check_extension_arguments};
 
 /// The parsed arguments of a consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -48,7 +48,7 @@ impl ConsumeArguments {
             });
         }
         check_extension_arguments(
-            ArgumentObjectKind::Consumer,
+            ArgumentTarget::Consumer,
             table,
             &Object::Queue(queue.clone()),
         )?;

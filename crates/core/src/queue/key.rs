@@ -55,10 +55,7 @@ mod tests {
 
     use super::*;
 
-    fn deduplication_key_for(
-        header: Option<&'static str>,
-        value: Option<Value<'_>>,
-    ) -> Option<MessageKey> {
+    fn dedup_key_for(header: Option<&'static str>, value: Option<Value<'_>>) -> Option<MessageKey> {
         let table = TableBuilder::new().field("other", Value::U8(1));
         let table = match value {
             Some(value) => table.field("id", value),
@@ -100,11 +97,11 @@ mod tests {
         ];
         let keys: Vec<_> = values
             .iter()
-            .map(|v| deduplication_key_for(Some("id"), Some(*v)))
+            .map(|v| dedup_key_for(Some("id"), Some(*v)))
             .collect();
         for (at, one) in keys.iter().enumerate() {
             assert!(one.is_some(), "{:?}", values[at]);
-            assert_eq!(*one, deduplication_key_for(Some("id"), Some(values[at])));
+            assert_eq!(*one, dedup_key_for(Some("id"), Some(values[at])));
             assert!(!keys[..at].contains(one), "{:?}", values[at]);
         }
     }
@@ -112,19 +109,19 @@ mod tests {
     #[test]
     fn key_defaults_to_the_message_id() {
         assert_eq!(
-            deduplication_key_for(None, None),
-            deduplication_key_for(None, Some(Value::U8(1)))
+            dedup_key_for(None, None),
+            dedup_key_for(None, Some(Value::U8(1)))
         );
         assert_eq!(
-            deduplication_key_for(None, None),
-            deduplication_key_for(Some("id"), Some(Value::LongString(b"one")))
+            dedup_key_for(None, None),
+            dedup_key_for(Some("id"), Some(Value::LongString(b"one")))
         );
     }
 
     #[test]
     fn a_missing_value_gives_no_key() {
-        assert_eq!(deduplication_key_for(Some("id"), None), None);
-        assert_eq!(deduplication_key_for(Some("id"), Some(Value::Void)), None);
+        assert_eq!(dedup_key_for(Some("id"), None), None);
+        assert_eq!(dedup_key_for(Some("id"), Some(Value::Void)), None);
         assert_eq!(deduplication_key_of(None, &[0, 0]), None);
         assert_eq!(deduplication_key_of(Some(&Name::from("id")), &[0, 0]), None);
         assert_eq!(deduplication_key_of(None, b"bad"), None);
@@ -133,9 +130,8 @@ mod tests {
     /// Keys are stored in the journal, so their values must never change.
     #[test]
     fn key_values_are_stable() {
-        let text =
-            deduplication_key_for(Some("id"), Some(Value::LongString(b"order-4711"))).unwrap();
-        let number = deduplication_key_for(Some("id"), Some(Value::I64(4711))).unwrap();
+        let text = dedup_key_for(Some("id"), Some(Value::LongString(b"order-4711"))).unwrap();
+        let number = dedup_key_for(Some("id"), Some(Value::I64(4711))).unwrap();
         assert_eq!(
             format!("{:032x}", text.0),
             "8d979b9d660d667185dd8a5b1d030278"

@@ -8,7 +8,7 @@ use crate::api::{
     ChannelKey, Consume, Context, DIRECT_REPLY_TO, Object, Output, Refusal, Reply, forwarding,
     generated_name,
 };
-use crate::arguments::ArgumentObjectKind;
+use crate::arguments::ArgumentTarget;
 use crate::delivery::{AckTimeout, Consumer, ConsumerId, ConsumerRef};
 use crate::queue::ConsumeArguments;
 
@@ -106,7 +106,7 @@ impl Shard {
             return Ok(());
         };
         self.watch.warn_of_misplaced_arguments(
-            ArgumentObjectKind::Consumer,
+            ArgumentTarget::Consumer,
             &arguments,
             &Object::Queue(name),
         );

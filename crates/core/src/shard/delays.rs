@@ -183,9 +183,7 @@ impl Shard {
         after: Sequence,
         count: usize,
     ) -> Option<Vec<Delay>> {
-        let (_, queue) = self
-            .queues
-            .delay_queue_of_exchange(&self.topology, exchange)?;
+        let (_, queue) = self.queues.find_delay_queue(&self.topology, exchange)?;
         let delay = |item: &QueueItem, refused| Delay {
             id: item.sequence,
             due_at: time_of_sequence(item.sequence),
@@ -217,10 +215,7 @@ impl Shard {
         effects: &mut dyn Effects,
     ) -> bool {
         let mut cx = Context { now, log, effects };
-        let Some((id, queue)) = self
-            .queues
-            .delay_queue_of_exchange(&self.topology, exchange)
-        else {
+        let Some((id, queue)) = self.queues.find_delay_queue(&self.topology, exchange) else {
             return false;
         };
         if !queue.index.has_ready_or_unacked(number) {
@@ -272,11 +267,7 @@ impl Queues {
         }
     }
 
-    fn delay_queue_of_exchange(
-        &self,
-        topology: &Topology,
-        exchange: &[u8],
-    ) -> Option<(QueueId, &Queue)> {
+    fn find_delay_queue(&self, topology: &Topology, exchange: &[u8]) -> Option<(QueueId, &Queue)> {
         let exchange = topology.exchange(exchange)?;
         let id = QueueId::store_of(exchange.id, StorePurpose::Delay);
         Some((id, self.by_id.get(&id)?))

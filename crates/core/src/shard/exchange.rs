@@ -8,8 +8,8 @@ use super::replay::replay_start_of;
 use super::watch::EVENT_EXCHANGE;
 use crate::api::{ChannelKey, Context, ExchangeBind, ExchangeDeclare, Log, Object, Refusal, Reply};
 use crate::arguments::{
-    ArgumentObjectKind, RedeclaredObject, check_extension_arguments, compare_argument,
-    compare_flag, compare_text, invalid_argument,
+    ArgumentTarget, RedeclaredObject, check_extension_arguments, compare_argument, compare_flag,
+    compare_text, invalid_argument,
 };
 use crate::headers::check_delayed_exchange;
 use crate::retention::{ReplayRequester, Retention};
@@ -351,7 +351,7 @@ pub(super) fn check_new_exchange(declare: &ExchangeDeclare) -> Result<ExchangeKi
         return Err(Refusal::ReservedPrefix(object));
     }
     check_arguments(&declare.arguments, &object)?;
-    check_extension_arguments(ArgumentObjectKind::Exchange, &declare.arguments, &object)?;
+    check_extension_arguments(ArgumentTarget::Exchange, &declare.arguments, &object)?;
     let routes_as = check_delayed_exchange(kind, &declare.arguments, &object)?;
     check_exchange(routes_as, &declare.arguments, &object)?;
     Retention::from_arguments(kind, &declare.arguments, || object.clone())?;

@@ -12,7 +12,7 @@ use crate::api::{
     generated_name,
 };
 use crate::arguments::{
-    ArgumentObjectKind, RedeclaredObject, check_extension_arguments, compare_argument, compare_flag,
+    ArgumentTarget, RedeclaredObject, check_extension_arguments, compare_argument, compare_flag,
 };
 use crate::delivery::Consumer;
 use crate::mqtt::GROUP_PREFIX;
@@ -529,7 +529,7 @@ pub(super) fn check_new_queue(declare: &QueueDeclare) -> Result<(), Refusal> {
         check_quorum_or_stream_flags(&declare.queue, declare)?;
     }
     let object = Object::Queue(declare.queue.clone());
-    check_extension_arguments(ArgumentObjectKind::Queue, &declare.arguments, &object)
+    check_extension_arguments(ArgumentTarget::Queue, &declare.arguments, &object)
 }
 
 /// Refuses the flags that RabbitMQ does not allow for a quorum queue or a stream.

@@ -7,9 +7,7 @@ use menzil_model::{Name, Table, Value};
 use super::weight::{check_binding_key, check_hash_arguments};
 use crate::api::{Object, Refusal};
 use crate::arguments::ErlangTerm;
-use crate::arguments::{
-    ArgumentObjectKind, ReplayStart, check_extension_arguments, invalid_argument,
-};
+use crate::arguments::{ArgumentTarget, ReplayStart, check_extension_arguments, invalid_argument};
 
 /// How many of a binding's conditions must hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,7 +135,7 @@ fn check_binding_extensions(
         return Ok(());
     }
     let object = Object::Exchange(exchange.name.clone());
-    check_extension_arguments(ArgumentObjectKind::Binding, arguments, &object)
+    check_extension_arguments(ArgumentTarget::Binding, arguments, &object)
 }
 
 fn check_x_match(arguments: &Table) -> Result<(), Refusal> {

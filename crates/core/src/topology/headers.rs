@@ -13,7 +13,7 @@ use menzil_model::{Map, Table, Value};
 use super::canonical::{ValueSource, put_canonical_value};
 use super::carbon_copy::BCC;
 use super::criteria::{HeaderCriteria, MatchMode, empty_string_matches_any};
-use super::index::BindingIndexEntry;
+use super::index::IndexedBinding;
 use super::slab::Slab;
 use super::subset::{self, SubsetIndex};
 
@@ -23,7 +23,7 @@ pub(crate) struct HeadersIndex {
     names: Map<Box<[u8]>, HeaderConditions>,
     names_created: u64,
     conditions: Slab<Condition>,
-    all: SubsetIndex<BindingIndexEntry>,
+    all: SubsetIndex<IndexedBinding>,
     empty_matches_any: bool,
 }
 
@@ -41,7 +41,7 @@ struct Condition {
     /// The number of bindings with this condition.
     uses: usize,
     /// The `any` bindings with this condition, keyed by binding slot.
-    any: Map<usize, BindingIndexEntry>,
+    any: Map<usize, IndexedBinding>,
 }
 
 /// Buffers for matching, reused between calls.
@@ -73,7 +73,7 @@ impl HeadersIndex {
     }
 
     /// Adds a binding and returns its position in the index, which is needed to remove it.
-    pub(crate) fn insert(&mut self, arguments: &Table, end: BindingIndexEntry) -> usize {
+    pub(crate) fn insert(&mut self, arguments: &Table, end: IndexedBinding) -> usize {
         let criteria = HeaderCriteria::from_arguments(arguments, self.empty_matches_any);
         let mut set = Vec::new();
         for (name, value) in criteria.conditions() {
@@ -101,7 +101,7 @@ impl HeadersIndex {
         arguments: &Table,
         binding: usize,
         position: usize,
-    ) -> Option<BindingIndexEntry> {
+    ) -> Option<IndexedBinding> {
         let criteria = HeaderCriteria::from_arguments(arguments, self.empty_matches_any);
         let set = self.condition_ids_of_binding(&criteria);
         let moved = match criteria.mode {
@@ -188,7 +188,7 @@ impl HeadersIndex {
         &self,
         headers: Fields<'_>,
         scratch: &mut HeadersMatchBuffers,
-        mut found: impl FnMut(BindingIndexEntry),
+        mut found: impl FnMut(IndexedBinding),
     ) {
         self.find_satisfied_conditions(headers, scratch);
         for number in &scratch.satisfied {
@@ -244,12 +244,7 @@ impl HeadersIndex {
     }
 
     /// Whether the binding is indexed at the expected position.
-    pub(crate) fn contains(
-        &self,
-        arguments: &Table,
-        end: BindingIndexEntry,
-        position: usize,
-    ) -> bool {
+    pub(crate) fn contains(&self, arguments: &Table, end: IndexedBinding, position: usize) -> bool {
         let criteria = HeaderCriteria::from_arguments(arguments, self.empty_matches_any);
         let set = self.condition_ids_of_binding(&criteria);
         match criteria.mode {

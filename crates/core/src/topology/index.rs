@@ -13,7 +13,7 @@ use super::trie::{self, TopicSyntax, Trie};
 
 /// A binding's entry in an index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct BindingIndexEntry {
+pub(crate) struct IndexedBinding {
     /// The binding's slot in the topology's table of bindings.
     pub(crate) binding: usize,
     /// The slot of the destination queue or exchange in the topology's table of nodes.
@@ -29,11 +29,11 @@ pub(crate) enum BindingIndex {
     /// The default exchange, which has no bindings and routes to queues by name.
     Default,
     /// Indexed by binding key.
-    Direct(Map<Name, DenseList<BindingIndexEntry>>),
+    Direct(Map<Name, DenseList<IndexedBinding>>),
     /// A plain list, because every binding matches.
-    Fanout(DenseList<BindingIndexEntry>),
+    Fanout(DenseList<IndexedBinding>),
     /// Indexed by topic pattern.
-    Topic(Trie<DenseList<BindingIndexEntry>>),
+    Topic(Trie<DenseList<IndexedBinding>>),
     /// Indexed by header conditions.
     Headers(HeadersIndex),
     /// Hash and random exchanges, which choose one destination.
@@ -125,7 +125,7 @@ impl BindingIndex {
     pub(crate) fn insert(
         &mut self,
         binding: &Binding,
-        end: BindingIndexEntry,
+        end: IndexedBinding,
         (name, age): (&Name, u64),
     ) -> usize {
         match self {
@@ -148,9 +148,9 @@ impl BindingIndex {
     pub(crate) fn remove(
         &mut self,
         binding: &Binding,
-        end: BindingIndexEntry,
+        end: IndexedBinding,
         position: usize,
-    ) -> Option<BindingIndexEntry> {
+    ) -> Option<IndexedBinding> {
         match self {
             Self::Default => None,
             Self::Direct(keys) => {
@@ -187,9 +187,9 @@ impl BindingIndex {
         properties: &Properties<'_>,
         living: DestinationFilter<'_>,
         scratch: &mut BindingMatchBuffers,
-        mut found: impl FnMut(BindingIndexEntry),
+        mut found: impl FnMut(IndexedBinding),
     ) {
-        let mut found = |end: BindingIndexEntry| {
+        let mut found = |end: IndexedBinding| {
             if living.accepts_destination(end.node) {
                 found(end);
             }
@@ -224,8 +224,8 @@ impl BindingIndex {
     }
 
     /// Panics unless the index holds exactly the given bindings, each at its recorded position.
-    pub(crate) fn check_invariants(&self, bindings: &[(&Binding, BindingIndexEntry, usize)]) {
-        let count_entries = |ends: &DenseList<BindingIndexEntry>| {
+    pub(crate) fn check_invariants(&self, bindings: &[(&Binding, IndexedBinding, usize)]) {
+        let count_entries = |ends: &DenseList<IndexedBinding>| {
             assert!(!ends.is_empty(), "a key without bindings is forgotten");
             ends.len()
         };
@@ -255,8 +255,8 @@ impl BindingIndex {
         }
     }
 
-    fn contains(&self, binding: &Binding, end: BindingIndexEntry, position: usize) -> bool {
-        let is_at_position = |ends: &DenseList<BindingIndexEntry>| ends.get(position) == Some(end);
+    fn contains(&self, binding: &Binding, end: IndexedBinding, position: usize) -> bool {
+        let is_at_position = |ends: &DenseList<IndexedBinding>| ends.get(position) == Some(end);
         match self {
             Self::Default => true,
             Self::Direct(keys) => keys.get(&binding.key).is_some_and(is_at_position),

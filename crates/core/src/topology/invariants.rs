@@ -3,7 +3,7 @@
 use menzil_model::Set;
 use menzil_model::fact::{Binding, Destination};
 
-use super::index::BindingIndexEntry;
+use super::index::IndexedBinding;
 use super::node::{NodeRole, TopologyNode};
 use super::{BindingRecord, Topology};
 
@@ -65,7 +65,7 @@ impl Topology {
         }
     }
 
-    fn active_bindings(&self, point: &TopologyNode) -> Vec<(&Binding, BindingIndexEntry, usize)> {
+    fn active_bindings(&self, point: &TopologyNode) -> Vec<(&Binding, IndexedBinding, usize)> {
         let records = point.outgoing.iter().filter_map(|number| {
             let record = self.bindings.get(number)?;
             Some((&record.binding, record.index_entry(number), record.index?))

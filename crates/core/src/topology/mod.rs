@@ -58,7 +58,7 @@ use menzil_model::{ExchangeId, Map, Name, QueueId, Table};
 
 use self::binding_slots::BindingSlots;
 use self::cow_slab::{CowSlab, SlabSnapshot};
-use self::index::{BindingIndexEntry, binding_order_matters};
+use self::index::{IndexedBinding, binding_order_matters};
 use self::node::{Exchange, NodeRole, TopologyNode};
 use self::removal::PendingCleanup;
 use self::slab::Slab;
@@ -127,8 +127,8 @@ struct BindingRecord {
 
 impl BindingRecord {
     /// Returns the index entry for this binding, given its slot.
-    fn index_entry(&self, number: usize) -> BindingIndexEntry {
-        BindingIndexEntry {
+    fn index_entry(&self, number: usize) -> IndexedBinding {
+        IndexedBinding {
             binding: number,
             node: self.target,
             destination: self.binding.destination,

@@ -15,7 +15,7 @@ use smallvec::SmallVec;
 use super::canonical::{ValueSource, put_canonical_value};
 use super::carbon_copy::RoutingKeys;
 use super::explain::{Choice, ChosenBy};
-use super::index::{BindingIndexEntry, DestinationFilter};
+use super::index::{DestinationFilter, IndexedBinding};
 use super::placement::{
     HashDestinationKind, MISSING_VALUE_HASH, WeightedDestination, WeightedDestinations,
     hash_of_destination, hash_of_key, hash_of_keys,
@@ -54,7 +54,7 @@ pub(crate) struct SingleDestinationIndex {
 /// A queue or exchange that is bound to the hash or random exchange.
 #[derive(Clone, Debug)]
 struct BoundDestination {
-    end: BindingIndexEntry,
+    end: IndexedBinding,
     kind: HashDestinationKind,
     name: Name,
     /// The bindings to this destination, oldest first.
@@ -114,13 +114,7 @@ impl SingleDestinationIndex {
     }
 
     /// Adds a binding, given its destination's name and its creation order.
-    pub(crate) fn insert(
-        &mut self,
-        binding: &Binding,
-        end: BindingIndexEntry,
-        name: &Name,
-        age: u64,
-    ) {
+    pub(crate) fn insert(&mut self, binding: &Binding, end: IndexedBinding, name: &Name, age: u64) {
         let Some(weight) = self.weight_of(binding) else {
             return;
         };
@@ -156,7 +150,7 @@ impl SingleDestinationIndex {
         }
     }
 
-    fn add_destination(&mut self, end: BindingIndexEntry, name: &Name) -> usize {
+    fn add_destination(&mut self, end: IndexedBinding, name: &Name) -> usize {
         let kind = match end.destination {
             Destination::Queue(_) => HashDestinationKind::Queue,
             Destination::Exchange(_) => HashDestinationKind::Exchange,
@@ -186,7 +180,7 @@ impl SingleDestinationIndex {
     fn compare_by_name(&self, left: usize, right: usize) -> Ordering {
         let key = |number| {
             let member = self.members.get(number)?;
-            let BindingIndexEntry {
+            let IndexedBinding {
                 destination,
                 node: point,
                 ..
@@ -259,7 +253,7 @@ impl SingleDestinationIndex {
         properties: &Properties<'_>,
         living: DestinationFilter<'_>,
         scratch: &mut SelectionState,
-    ) -> Option<BindingIndexEntry> {
+    ) -> Option<IndexedBinding> {
         let number = match &self.rule {
             SelectionRule::Consistent { on, .. } => {
                 let key = hash_of_message(on, keys, properties, scratch);
@@ -289,7 +283,7 @@ impl SingleDestinationIndex {
         };
         let member = self.members.get(number)?;
         let binding = member.bindings.first()?.number;
-        Some(BindingIndexEntry {
+        Some(IndexedBinding {
             binding,
             ..member.end
         })
@@ -302,7 +296,7 @@ impl SingleDestinationIndex {
         is_local: HasLocalConsumer<'_>,
         living: DestinationFilter<'_>,
         scratch: &mut SelectionState,
-    ) -> Option<BindingIndexEntry> {
+    ) -> Option<IndexedBinding> {
         // The route must not be cached: it depends on the publisher and on the consumers.
         scratch.used_random |= self.order.len() > 1;
         let is_candidate =
@@ -352,13 +346,13 @@ impl SingleDestinationIndex {
     pub(crate) fn live_destinations<'a>(
         &'a self,
         living: DestinationFilter<'a>,
-    ) -> impl Iterator<Item = BindingIndexEntry> + 'a {
+    ) -> impl Iterator<Item = IndexedBinding> + 'a {
         let members = self.members.iter().map(|(_, member)| member);
         members.filter_map(move |member| {
             let binding = member.bindings.first()?.number;
             living
                 .accepts_destination(member.end.node)
-                .then_some(BindingIndexEntry {
+                .then_some(IndexedBinding {
                     binding,
                     ..member.end
                 })
@@ -390,7 +384,7 @@ impl SingleDestinationIndex {
         number
     }
 
-    pub(crate) fn contains(&self, binding: &Binding, end: BindingIndexEntry) -> bool {
+    pub(crate) fn contains(&self, binding: &Binding, end: IndexedBinding) -> bool {
         let at = self.member_slots.get(&end.node);
         let member = at.and_then(|at| self.members.get(*at));
         let is_listed = member.is_some_and(|member| {

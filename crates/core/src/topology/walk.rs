@@ -11,7 +11,7 @@ use menzil_model::fact::{Destination, ExchangeKind};
 use menzil_model::{ExchangeId, Properties, QueueId, StorePurpose, Value};
 
 use super::carbon_copy::RoutingKeys;
-use super::index::{BindingIndex, BindingIndexEntry, BindingMatchBuffers};
+use super::index::{BindingIndex, BindingMatchBuffers, IndexedBinding};
 use super::node::{Exchange, TopologyNode};
 use super::random::SplitMix;
 use super::visited::VisitedSet;
@@ -301,16 +301,10 @@ impl Topology {
         } else {
             let living = self.destination_filter();
             let index = &exchange.index;
-            index.for_each_match(
-                keys,
-                properties,
-                living,
-                scratch,
-                |end: BindingIndexEntry| {
-                    any = true;
-                    reached.add(end.node, end.destination);
-                },
-            );
+            index.for_each_match(keys, properties, living, scratch, |end: IndexedBinding| {
+                any = true;
+                reached.add(end.node, end.destination);
+            });
         }
         if !any
             && let Some(name) = &exchange.alternate

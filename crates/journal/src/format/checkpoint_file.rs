@@ -53,7 +53,7 @@ pub(crate) fn payload_without_verifying(bytes: &[u8]) -> &[u8] {
 /// Reads the payload from one of the two copies of a checkpoint. Returns `None` if it is damaged.
 pub(crate) fn read<D: Disk>(disk: &D, name: FileName) -> io::Result<Option<Vec<u8>>> {
     let (shard, index) = name
-        .checkpoint_shard_and_index()
+        .checkpoint_position()
         .ok_or(io::ErrorKind::InvalidInput)?;
     let bytes = read_all(&disk.open(&name.to_string())?)?;
     Ok(decode(&bytes, shard, index).map(<[u8]>::to_vec))
@@ -62,7 +62,7 @@ pub(crate) fn read<D: Disk>(disk: &D, name: FileName) -> io::Result<Option<Vec<u
 /// Writes one of the two copies of a checkpoint as a new file, without using reserved space.
 pub(crate) fn write<D: Disk>(disk: &D, name: FileName, payload: &[&[u8]]) -> io::Result<()> {
     let (shard, index) = name
-        .checkpoint_shard_and_index()
+        .checkpoint_position()
         .ok_or(io::ErrorKind::InvalidInput)?;
     let header = encode_header(shard, index, payload);
     write_atomic(disk, &name.to_string(), &[&[&header[..]], payload].concat())

@@ -255,17 +255,17 @@ const CRC: usize = 508;
 mod tests {
     use super::*;
 
-    fn segment_file_names(ids: std::ops::Range<u64>) -> BTreeSet<FileName> {
+    fn segment_names(ids: std::ops::Range<u64>) -> BTreeSet<FileName> {
         ids.map(FileName::Segment).collect()
     }
 
     #[test]
     fn every_flipped_byte_is_damage() {
-        let bytes = encode(7, &segment_file_names(0..60));
-        assert_eq!(decode(&bytes), Ok((7, segment_file_names(0..60))));
+        let bytes = encode(7, &segment_names(0..60));
+        assert_eq!(decode(&bytes), Ok((7, segment_names(0..60))));
         assert_eq!(
-            decode(&encode(1, &segment_file_names(0..0))),
-            Ok((1, segment_file_names(0..0)))
+            decode(&encode(1, &segment_names(0..0))),
+            Ok((1, segment_names(0..0)))
         );
         for at in 0..bytes.len() {
             let mut damaged = bytes.clone();
@@ -281,8 +281,8 @@ mod tests {
     #[test]
     fn an_interrupted_update_is_not_damage() {
         let (mut old, new) = (
-            encode(7, &segment_file_names(0..40)),
-            encode(8, &segment_file_names(1..61)),
+            encode(7, &segment_names(0..40)),
+            encode(8, &segment_names(1..61)),
         );
         old.resize(new.len(), 0);
         for written in 1..7 {
@@ -292,8 +292,7 @@ mod tests {
             };
             let found = decode(&[sector(0), sector(1), sector(2)].concat());
             assert!(
-                found == Err(InventoryFileState::Torn)
-                    || found == Ok((7, segment_file_names(0..40))),
+                found == Err(InventoryFileState::Torn) || found == Ok((7, segment_names(0..40))),
                 "{written:03b}"
             );
         }

@@ -61,7 +61,7 @@ impl FileName {
     }
 
     /// Returns the shard and record index, if this names a checkpoint or its copy.
-    pub(crate) fn checkpoint_shard_and_index(self) -> Option<(ShardId, u64)> {
+    pub(crate) fn checkpoint_position(self) -> Option<(ShardId, u64)> {
         if let Self::Checkpoint(shard, index) | Self::CheckpointCopy(shard, index) = self {
             return Some((shard, index));
         }

@@ -29,7 +29,7 @@ fn file_index(run: ShardRecords) -> FileIndex {
     }
 }
 
-fn reference_decrement(first: u64, records: u64) -> ReferenceChange {
+fn release_refs(first: u64, records: u64) -> ReferenceChange {
     ReferenceChange {
         shard: SHARD,
         first,
@@ -39,10 +39,10 @@ fn reference_decrement(first: u64, records: u64) -> ReferenceChange {
     }
 }
 
-fn reference_increment(first: u64, records: u64) -> ReferenceChange {
+fn retain_refs(first: u64, records: u64) -> ReferenceChange {
     ReferenceChange {
         direction: ReferenceDirection::Up,
-        ..reference_decrement(first, records)
+        ..release_refs(first, records)
     }
 }
 
@@ -52,17 +52,11 @@ fn a_file_without_live_records_is_freed_after_a_checkpoint() {
     let batch = shard_records(1..11, 1);
     locations.add_committed_batch(&test_segment(4), [(SHARD, &batch)].into_iter(), 1, 0, 1024);
     locations.seal_segment(4);
-    assert_eq!(
-        locations.apply_reference_changes(&[reference_decrement(1, 9)]),
-        0
-    );
+    assert_eq!(locations.apply_reference_changes(&[release_refs(1, 9)]), 0);
     assert!(locations.unneeded_files(SHARD, 100).is_empty());
     let usage = locations.file_usage();
     assert_eq!((usage[0].live_records, usage[0].live_bytes), (1, 64));
-    assert_eq!(
-        locations.apply_reference_changes(&[reference_decrement(10, 1)]),
-        0
-    );
+    assert_eq!(locations.apply_reference_changes(&[release_refs(10, 1)]), 0);
     assert!(
         locations.unneeded_files(SHARD, 9).is_empty(),
         "the file has a record after the index"
@@ -99,15 +93,11 @@ fn moved_records_are_counted_only_in_their_cold_file() {
     };
     assert_eq!(live(&locations), [8, 2]);
     assert_eq!(
-        locations
-            .apply_reference_changes(&[reference_decrement(1, 10), reference_decrement(1, 10)]),
+        locations.apply_reference_changes(&[release_refs(1, 10), release_refs(1, 10)]),
         0
     );
     assert_eq!(live(&locations), [0, 0]);
-    assert_eq!(
-        locations.apply_reference_changes(&[reference_decrement(3, 1)]),
-        1
-    );
+    assert_eq!(locations.apply_reference_changes(&[release_refs(3, 1)]), 1);
 }
 
 #[test]
@@ -134,7 +124,7 @@ fn references_to_duplicated_records_are_counted_once() {
         .collect();
     assert_eq!(live, [3, 1, 2]);
     assert_eq!(
-        locations.apply_reference_changes(&[reference_decrement(2, 2), reference_decrement(5, 4)]),
+        locations.apply_reference_changes(&[release_refs(2, 2), release_refs(5, 4)]),
         0
     );
 }
@@ -149,7 +139,7 @@ fn retains_apply_in_order_to_the_file_that_holds_the_references() {
     cold.push_nonconsecutive_record(3, 512, 64, 0);
     locations.add_file(test_segment(5), file_index(cold), FileKind::Cold);
     locations.move_references_to_file(5);
-    let change = [reference_increment(1, 10), reference_decrement(1, 10)];
+    let change = [retain_refs(1, 10), release_refs(1, 10)];
     assert_eq!(locations.apply_reference_changes(&change), 0);
     let live = |locations: &LocationIndex<()>| {
         let uses = locations.file_usage();
@@ -162,13 +152,10 @@ fn retains_apply_in_order_to_the_file_that_holds_the_references() {
         [9, 1],
         "a moved record is counted in its cold file"
     );
-    assert_eq!(
-        locations.apply_reference_changes(&[reference_decrement(1, 10)]),
-        0
-    );
+    assert_eq!(locations.apply_reference_changes(&[release_refs(1, 10)]), 0);
     assert_eq!(live(&locations), [0, 0]);
     assert_eq!(
-        locations.apply_reference_changes(&[reference_increment(3, 1), reference_increment(20, 1)]),
+        locations.apply_reference_changes(&[retain_refs(3, 1), retain_refs(20, 1)]),
         2
     );
     assert_eq!(live(&locations), [0, 0], "a dead record cannot be retained");

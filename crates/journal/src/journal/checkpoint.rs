@@ -271,6 +271,6 @@ impl<D: Disk> Journal<D> {
 
 /// Whether the file belongs to an earlier checkpoint of the shard.
 fn is_older_checkpoint(name: FileName, shard: ShardId, index: u64) -> bool {
-    name.checkpoint_shard_and_index()
+    name.checkpoint_position()
         .is_some_and(|(of, at)| of == shard && at < index)
 }

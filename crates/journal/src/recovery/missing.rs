@@ -116,12 +116,11 @@ pub(crate) fn identify_missing_file<F>(
 pub(crate) fn missing_required_files<F>(listing: &DirectoryListing<F>) -> Vec<FileName> {
     let current = listing.checkpoints.newest_index_by_shard();
     let is_replaced = |name: &FileName| {
-        name.checkpoint_shard_and_index()
-            .is_some_and(|(shard, index)| {
-                current.get(&shard).is_some_and(|newest| index <= *newest)
+        name.checkpoint_position().is_some_and(|(shard, index)| {
+            current.get(&shard).is_some_and(|newest| index <= *newest)
                 // The scan of the log decides whether its records can replace a damaged checkpoint.
                 || listing.checkpoints.damaged.contains(&(shard, index))
-            })
+        })
     };
     let listed = listing.inventory.required_files().into_iter().flatten();
     let absent = listed.filter(|name| !listing.has_file(**name) && !is_replaced(name));
@@ -130,7 +129,7 @@ pub(crate) fn missing_required_files<F>(listing: &DirectoryListing<F>) -> Vec<Fi
 
 /// Returns a message that names the missing file and, if known, what it held.
 pub(crate) fn describe_missing_file<F>(listing: &DirectoryListing<F>, name: FileName) -> String {
-    if let Some((shard, _)) = name.checkpoint_shard_and_index() {
+    if let Some((shard, _)) = name.checkpoint_position() {
         return format!("{name} is missing ({})", describe_shard_state(shard));
     }
     let Some(contents) = listing.orphans.get(&name) else {

@@ -75,21 +75,15 @@ pub(crate) fn accept_loss_of_missing_files<D: Disk>(
         report.unmended.extend(lost.keys().map(line));
         return Ok(());
     }
-    actions.extend(
-        absent
-            .iter()
-            .map(|name| match name.checkpoint_shard_and_index() {
-                Some((shard, _)) if !lost.contains_key(&shard) => {
-                    format!(
-                        "{name} is no longer required: the journal still has all of its records"
-                    )
-                }
-                Some(_) | None => format!(
-                    "accepted as lost: {}",
-                    missing::describe_missing_file(&found, *name)
-                ),
-            }),
-    );
+    actions.extend(absent.iter().map(|name| match name.checkpoint_position() {
+        Some((shard, _)) if !lost.contains_key(&shard) => {
+            format!("{name} is no longer required: the journal still has all of its records")
+        }
+        Some(_) | None => format!(
+            "accepted as lost: {}",
+            missing::describe_missing_file(&found, *name)
+        ),
+    }));
     actions.extend(segment_checks::quarantine_unreadable_segments(
         disk, &found,
     )?);
@@ -146,9 +140,7 @@ fn find_unrecoverable_shards<F>(
     };
     let has_gap = |shard| walk.gaps.iter().any(|gap| gap.shard == shard);
     let absent = missing::missing_required_files(listing);
-    let unusable = absent
-        .iter()
-        .filter_map(|name| name.checkpoint_shard_and_index());
+    let unusable = absent.iter().filter_map(|name| name.checkpoint_position());
     let mut found: Vec<(ShardId, u64)> = unusable
         .chain(listing.checkpoints.damaged.iter().copied())
         .filter(|(shard, index)| last(*shard) < *index || has_gap(*shard) || !has_start(*shard))
@@ -200,10 +192,7 @@ fn replace_lost_shard_state<D: Disk>(
     let mut actions = Vec::new();
     let mut damaged = Vec::new();
     for name in listing.damaged_checkpoint_files() {
-        if name
-            .checkpoint_shard_and_index()
-            .is_none_or(|(of, _)| of != shard)
-        {
+        if name.checkpoint_position().is_none_or(|(of, _)| of != shard) {
             continue;
         }
         let name = name.to_string();

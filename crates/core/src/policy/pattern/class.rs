@@ -6,7 +6,7 @@ use super::set::ByteSet;
 use super::translate::{ParseResult, Translator};
 
 /// A member of a character class.
-pub(super) enum CharacterClassMember {
+pub(super) enum CharClassMember {
     Byte(u8),
     Set(Box<ByteSet>),
 }
@@ -34,8 +34,8 @@ impl Translator<'_> {
     fn parse_class_range(&mut self) -> ParseResult<ByteSet> {
         let is_caseless = self.flags.is_caseless;
         let low = match self.parse_class_member()? {
-            CharacterClassMember::Byte(byte) => byte,
-            CharacterClassMember::Set(set) => return Ok(*set),
+            CharClassMember::Byte(byte) => byte,
+            CharClassMember::Set(set) => return Ok(*set),
         };
         let single = ByteSet::range(low, low, is_caseless);
         self.skip_quote_marks();
@@ -47,32 +47,32 @@ impl Translator<'_> {
             return Ok(single.union(&ByteSet::from_ranges(b"--")));
         }
         match self.parse_class_member()? {
-            CharacterClassMember::Byte(high) if low <= high => {
+            CharClassMember::Byte(high) if low <= high => {
                 Ok(ByteSet::range(low, high, is_caseless))
             }
-            CharacterClassMember::Byte(_) | CharacterClassMember::Set(_) => {
+            CharClassMember::Byte(_) | CharClassMember::Set(_) => {
                 Err("invalid range in a character class".into())
             }
         }
     }
 
-    fn parse_class_member(&mut self) -> ParseResult<CharacterClassMember> {
+    fn parse_class_member(&mut self) -> ParseResult<CharClassMember> {
         match self
             .next_byte()
             .ok_or("a character class has no closing ]")?
         {
-            byte if self.is_quoting => Ok(CharacterClassMember::Byte(byte)),
-            b'\\' if self.consume_prefix(b"b") => Ok(CharacterClassMember::Byte(0x08)),
+            byte if self.is_quoting => Ok(CharClassMember::Byte(byte)),
+            b'\\' if self.consume_prefix(b"b") => Ok(CharClassMember::Byte(0x08)),
             b'\\' => self.parse_escaped_member(),
             b'[' => self.parse_posix_class(),
-            byte => Ok(CharacterClassMember::Byte(byte)),
+            byte => Ok(CharClassMember::Byte(byte)),
         }
     }
 
     /// Reads `[:name:]` after its `[`. Any other `[` stands for itself.
-    fn parse_posix_class(&mut self) -> ParseResult<CharacterClassMember> {
+    fn parse_posix_class(&mut self) -> ParseResult<CharClassMember> {
         let Some(name) = posix_class_name(self.rest) else {
-            return Ok(CharacterClassMember::Byte(b'['));
+            return Ok(CharClassMember::Byte(b'['));
         };
         if !self.consume_prefix(b":") {
             return Err("POSIX collating elements are not supported".into());
@@ -81,13 +81,11 @@ impl Translator<'_> {
         let bare = name.strip_prefix(b"^").unwrap_or(name);
         let set = ByteSet::from_posix_class(bare, self.flags.is_caseless)
             .ok_or_else(|| format!("unknown POSIX class {}", Escaped(name)))?;
-        Ok(CharacterClassMember::Set(
-            set.negated_if(bare != name).into(),
-        ))
+        Ok(CharClassMember::Set(set.negated_if(bare != name).into()))
     }
 
     /// Parses an escape for a byte or a set of bytes, such as `\n` or `\d`, after its backslash.
-    pub(super) fn parse_escaped_member(&mut self) -> ParseResult<CharacterClassMember> {
+    pub(super) fn parse_escaped_member(&mut self) -> ParseResult<CharClassMember> {
         if matches!(self.rest, [b'0'..=b'7', ..]) {
             return self.parse_character_code(8, 3);
         }
@@ -95,9 +93,9 @@ impl Translator<'_> {
             .next_byte()
             .ok_or("the pattern ends with a backslash")?;
         if let Some(set) = ByteSet::from_escape_letter(letter) {
-            return Ok(CharacterClassMember::Set(set.into()));
+            return Ok(CharClassMember::Set(set.into()));
         }
-        Ok(CharacterClassMember::Byte(match letter {
+        Ok(CharClassMember::Byte(match letter {
             b'a' => 0x07,
             b'e' => 0x1b,
             b'f' => 0x0c,
@@ -125,13 +123,13 @@ impl Translator<'_> {
         &mut self,
         radix: u32,
         digits_max: usize,
-    ) -> ParseResult<CharacterClassMember> {
+    ) -> ParseResult<CharClassMember> {
         let number = self.parse_number(radix, digits_max).unwrap_or(0);
         let byte = u8::try_from(number).map_err(|_| "a character code must be at most 255")?;
-        Ok(CharacterClassMember::Byte(byte))
+        Ok(CharClassMember::Byte(byte))
     }
 
-    fn parse_braced_character_code(&mut self, radix: u32) -> ParseResult<CharacterClassMember> {
+    fn parse_braced_character_code(&mut self, radix: u32) -> ParseResult<CharClassMember> {
         let is_empty = self.rest.starts_with(b"}");
         let code = self.parse_character_code(radix, usize::MAX)?;
         if is_empty || !self.consume_prefix(b"}") {
@@ -140,7 +138,7 @@ impl Translator<'_> {
         Ok(code)
     }
 
-    fn parse_unicode_property(&mut self, is_negated: bool) -> ParseResult<CharacterClassMember> {
+    fn parse_unicode_property(&mut self, is_negated: bool) -> ParseResult<CharClassMember> {
         let (is_negated, name) = if self.consume_prefix(b"{") {
             (
                 is_negated != self.consume_prefix(b"^"),
@@ -151,7 +149,7 @@ impl Translator<'_> {
         };
         let set = ByteSet::from_unicode_property(name)
             .ok_or_else(|| format!(r"the property \p{{{}}} is not supported", Escaped(name)))?;
-        Ok(CharacterClassMember::Set(set.negated_if(is_negated).into()))
+        Ok(CharClassMember::Set(set.negated_if(is_negated).into()))
     }
 }
 

@@ -1,6 +1,6 @@
 //! PCRE's anchors, and its escapes outside character classes.
 
-use super::class::CharacterClassMember;
+use super::class::CharClassMember;
 use super::set::ByteSet;
 use super::translate::{ParseResult, PatternFragment, RECURSION, Translator};
 
@@ -44,8 +44,8 @@ impl Translator<'_> {
             _ => {
                 self.rest = before;
                 match self.parse_escaped_member()? {
-                    CharacterClassMember::Byte(byte) => self.translate_literal(byte),
-                    CharacterClassMember::Set(set) => PatternFragment::from_byte_set(&set),
+                    CharClassMember::Byte(byte) => self.translate_literal(byte),
+                    CharClassMember::Set(set) => PatternFragment::from_byte_set(&set),
                 }
             }
         })

@@ -6,7 +6,7 @@ use super::arguments::parse_queue_arguments;
 use super::{DelayedRetry, Overflow, RetryKind};
 use crate::api::Refusal;
 
-fn table_from_fields(fields: &[(&str, Value<'_>)]) -> Table {
+fn build_table(fields: &[(&str, Value<'_>)]) -> Table {
     let mut table = TableBuilder::new();
     for (name, value) in fields {
         table = table.field(name, *value);
@@ -21,7 +21,7 @@ fn string_value(text: &str) -> Value<'_> {
 const QUORUM: (&str, Value<'static>) = ("x-queue-type", Value::LongString(b"quorum"));
 
 fn refusal_for_arguments(fields: &[(&str, Value<'_>)]) -> Refusal {
-    match parse_queue_arguments(&Name::from("q"), &table_from_fields(fields)) {
+    match parse_queue_arguments(&Name::from("q"), &build_table(fields)) {
         Err(refusal) => refusal,
         Ok(requested) => panic!("{fields:?}: {requested:?}"),
     }
@@ -252,7 +252,7 @@ fn hints_are_accepted() {
         ("x-queue-leader-locator", string_value("min-masters")),
         ("x-unknown", Value::Void),
     ];
-    assert!(parse_queue_arguments(&Name::from("q"), &table_from_fields(&hints)).is_ok());
+    assert!(parse_queue_arguments(&Name::from("q"), &build_table(&hints)).is_ok());
     let hints = [
         QUORUM,
         ("x-max-in-memory-length", Value::I32(0)),
@@ -262,7 +262,7 @@ fn hints_are_accepted() {
         ("x-consumer-disconnected-timeout", Value::I32(0)),
         ("x-queue-leader-locator", string_value("balanced")),
     ];
-    assert!(parse_queue_arguments(&Name::from("q"), &table_from_fields(&hints)).is_ok());
+    assert!(parse_queue_arguments(&Name::from("q"), &build_table(&hints)).is_ok());
 }
 
 #[test]
@@ -280,7 +280,7 @@ fn shared_arguments_work_on_classic_and_quorum_queues() {
     let mut of_quorum = shared.to_vec();
     of_quorum.push(QUORUM);
     for fields in [shared.to_vec(), of_quorum] {
-        let settings = parse_queue_arguments(&Name::from("q"), &table_from_fields(&fields))
+        let settings = parse_queue_arguments(&Name::from("q"), &build_table(&fields))
             .unwrap()
             .resolve_defaults();
         assert_eq!(settings.priority_max, 9);
@@ -300,8 +300,7 @@ fn shared_arguments_work_on_classic_and_quorum_queues() {
 #[test]
 fn the_delivery_limit_is_off_on_classic_and_20_on_quorum() {
     let limit = |fields: &[_]| {
-        let requested =
-            parse_queue_arguments(&Name::from("q"), &table_from_fields(fields)).unwrap();
+        let requested = parse_queue_arguments(&Name::from("q"), &build_table(fields)).unwrap();
         requested.resolve_defaults().delivery_limit
     };
     assert_eq!(limit(&[]), None);
@@ -318,7 +317,7 @@ fn retries_are_not_delayed_without_a_minimum() {
         ("x-delayed-retry-type", string_value("all")),
         ("x-delayed-retry-max", Value::I32(5)),
     ];
-    let requested = parse_queue_arguments(&Name::from("q"), &table_from_fields(&fields)).unwrap();
+    let requested = parse_queue_arguments(&Name::from("q"), &build_table(&fields)).unwrap();
     assert_eq!(
         requested.resolve_defaults().delayed_retry,
         DelayedRetry::default()

@@ -66,7 +66,7 @@ impl Shard {
         let name = self
             .settings
             .sessions
-            .amqp_exchange_of_session(&self.queues, publisher);
+            .exchange_name_for(&self.queues, publisher);
         let Some(exchange) = self.topology.exchange(name).map(|exchange| exchange.id) else {
             return Vec::new();
         };
@@ -178,7 +178,7 @@ impl Router<'_> {
                     has_passed(
                         self.settings
                             .sessions
-                            .amqp_exchange_of_session(self.queues, session),
+                            .exchange_name_for(self.queues, session),
                     )
                 };
                 route.sessions.retain(|target| is_there(target.session));
@@ -233,7 +233,7 @@ impl Router<'_> {
 
 impl SessionSettings {
     /// Returns the name of the exchange that connects the session to AMQP.
-    pub(super) fn amqp_exchange_of_session(&self, queues: &Queues, session: QueueId) -> &[u8] {
+    pub(super) fn exchange_name_for(&self, queues: &Queues, session: QueueId) -> &[u8] {
         let rules = self;
         let own = || {
             queues

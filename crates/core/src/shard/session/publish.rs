@@ -180,7 +180,7 @@ impl Shard {
             let exchange = self.topology.exchange_with_slot(
                 self.settings
                     .sessions
-                    .amqp_exchange_of_session(&self.queues, publisher),
+                    .exchange_name_for(&self.queues, publisher),
             );
             route.exchange = exchange.map(|(_, slot)| slot);
         }
@@ -508,9 +508,7 @@ pub(in super::super) fn message_with_amqp_fields(
         .key_of(publish.topic)
         .unwrap_or_default();
     let properties = to_amqp_properties(queues, &settings.sessions, publish, Some(publisher));
-    let exchange = settings
-        .sessions
-        .amqp_exchange_of_session(queues, publisher);
+    let exchange = settings.sessions.exchange_name_for(queues, publisher);
     publish.message_as((exchange, &key, &properties), chunk_bytes)
 }
 

@@ -62,11 +62,7 @@ impl Shard {
             session: id,
             client_id: session.client_id.clone(),
             owner: SessionOwner::decode(&session.user),
-            exchange: Name::cut(
-                self.settings
-                    .sessions
-                    .amqp_exchange_of_session(&self.queues, id),
-            ),
+            exchange: Name::cut(self.settings.sessions.exchange_name_for(&self.queues, id)),
             connection: session.connection.map(|client| client.connection),
         })
     }

@@ -57,8 +57,7 @@ impl Shard {
             && !is_link_name(name.as_bytes())
             && let Some(name) = consumer_offset_to_evict(stream)
         {
-            self.watch
-                .warn_stored_position_evicted(&self.queues, id, &name);
+            self.watch.warn_offset_evicted(&self.queues, id, &name);
             changes.push(StreamChange::Consumer { name, offset: None });
         }
         changes.push(StreamChange::Consumer { name, offset });
@@ -154,12 +153,7 @@ impl Clients {
 }
 
 impl MonitoringState {
-    pub(super) fn warn_stored_position_evicted(
-        &mut self,
-        queues: &Queues,
-        id: QueueId,
-        name: &Name,
-    ) {
+    pub(super) fn warn_offset_evicted(&mut self, queues: &Queues, id: QueueId, name: &Name) {
         if let Some(queue) = queues.by_id.get(&id) {
             let (stream, name) = (queue.definition.name.clone(), name.clone());
             self.warnings.add(Warning::NameForgotten { stream, name });

@@ -255,7 +255,7 @@ impl Queues {
         if is_new && stream.publishers.len() >= NAMES_MAX {
             let oldest = stream.publishers.iter().min_by_key(|(_, last)| last.offset);
             if let Some(name) = oldest.map(|(name, _)| name.clone()) {
-                watch.warn_stored_position_evicted(self, publisher.stream, &name);
+                watch.warn_offset_evicted(self, publisher.stream, &name);
                 changes.push(StreamChange::Publisher { name, last: None });
             }
         }

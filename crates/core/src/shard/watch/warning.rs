@@ -4,7 +4,7 @@ use menzil_model::{Fact, Name, Table};
 
 use super::Shard;
 use crate::api::{Object, Warning};
-use crate::arguments::{ArgumentObjectKind, misplaced_arguments};
+use crate::arguments::{ArgumentTarget, misplaced_arguments};
 use crate::shard::watch::MonitoringState;
 
 impl Shard {
@@ -20,15 +20,11 @@ impl MonitoringState {
         for part in fact.parts() {
             if let Fact::QueueDeclared(queue) = part {
                 let object = Object::Queue(queue.name.clone());
-                self.warn_of_misplaced_arguments(
-                    ArgumentObjectKind::Queue,
-                    &queue.arguments,
-                    &object,
-                );
+                self.warn_of_misplaced_arguments(ArgumentTarget::Queue, &queue.arguments, &object);
             } else if let Fact::ExchangeDeclared(exchange) = part {
                 let object = Object::Exchange(exchange.name.clone());
                 self.warn_of_misplaced_arguments(
-                    ArgumentObjectKind::Exchange,
+                    ArgumentTarget::Exchange,
                     &exchange.arguments,
                     &object,
                 );
@@ -38,7 +34,7 @@ impl MonitoringState {
 
     pub(in super::super) fn warn_of_misplaced_arguments(
         &mut self,
-        holder: ArgumentObjectKind,
+        holder: ArgumentTarget,
         table: &Table,
         object: &Object,
     ) {

@@ -16,7 +16,7 @@ use menzil_model::{Name, Properties, Set, Table};
 use super::Topology;
 use super::carbon_copy::RoutingKeys;
 use super::criteria::{HeaderCriteria, empty_string_matches_any};
-use super::index::{BindingIndex, BindingIndexEntry, BindingMatchBuffers};
+use super::index::{BindingIndex, BindingMatchBuffers, IndexedBinding};
 use super::node::{Exchange, NodeRole, TopologyNode};
 use crate::api::{Object, Refusal};
 use crate::headers::message_delay_ms;
@@ -385,7 +385,7 @@ impl ExplainTraversal<'_, '_, '_> {
     fn matching_bindings_by_slot(
         &mut self,
         index: &BindingIndex,
-    ) -> BTreeMap<usize, BindingIndexEntry> {
+    ) -> BTreeMap<usize, IndexedBinding> {
         let mut ends = BTreeMap::new();
         let living = self.topology.destination_filter();
         index.for_each_match(
@@ -401,13 +401,13 @@ impl ExplainTraversal<'_, '_, '_> {
     }
 
     /// Returns the default exchange's implicit bindings to the queues named by the routing keys.
-    fn default_exchange_matches(&self) -> BTreeMap<usize, BindingIndexEntry> {
+    fn default_exchange_matches(&self) -> BTreeMap<usize, IndexedBinding> {
         let mut ends = BTreeMap::new();
         for key in self.keys.iter() {
             if let Some(number) = self.topology.queue_names.get(key).copied()
                 && let Some(point) = self.topology.nodes.get(number)
             {
-                let end = BindingIndexEntry {
+                let end = IndexedBinding {
                     binding: number,
                     node: number,
                     destination: point.destination,
@@ -425,7 +425,7 @@ impl ExplainTraversal<'_, '_, '_> {
         (self.topology.nodes.get(number)).map_or(0, TopologyNode::outgoing_binding_count)
     }
 
-    fn describe_binding(&self, end: BindingIndexEntry, is_default: bool) -> Option<Taken> {
+    fn describe_binding(&self, end: IndexedBinding, is_default: bool) -> Option<Taken> {
         let to = self.queue_or_exchange_at_slot(end.node)?;
         if is_default {
             let (Object::Queue(name) | Object::Exchange(name)) = &to;
@@ -471,7 +471,7 @@ impl ExplainTraversal<'_, '_, '_> {
         &mut self,
         number: usize,
         exchange: &Exchange,
-        matched: &BTreeMap<usize, BindingIndexEntry>,
+        matched: &BTreeMap<usize, IndexedBinding>,
     ) -> Vec<Near> {
         let mut near: Vec<(u32, usize, Vec<Miss>)> = Vec::new();
         let keep = |near: &mut Vec<(u32, usize, Vec<Miss>)>, most: usize| {
@@ -535,7 +535,7 @@ impl ExplainTraversal<'_, '_, '_> {
                 None => return None,
             };
             let destination = topology.nodes.get(point)?.destination;
-            let end = BindingIndexEntry {
+            let end = IndexedBinding {
                 binding,
                 node: point,
                 destination,

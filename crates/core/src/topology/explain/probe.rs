@@ -2,7 +2,7 @@
 
 use menzil_model::{Name, Properties};
 
-use super::super::index::{BindingIndex, BindingIndexEntry, BindingMatchBuffers};
+use super::super::index::{BindingIndex, BindingMatchBuffers, IndexedBinding};
 use super::super::node::TopologyNode;
 use super::super::{BindingView, RoutingKeys, Targets, Topology};
 use super::Miss;
@@ -73,7 +73,7 @@ impl Topology {
                 passed.index,
                 BindingIndex::Direct(_) | BindingIndex::Topic(_)
             ) {
-                let add = |end: BindingIndexEntry| found.push(end.binding);
+                let add = |end: IndexedBinding| found.push(end.binding);
                 (passed.index).for_each_match(
                     &keys,
                     &properties,

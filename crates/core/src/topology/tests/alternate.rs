@@ -38,8 +38,8 @@ fn the_alternate_exchange_receives_unmatched_messages() {
     ]);
     topology.bind(queue_binding(1, 1, "known", Table::empty()));
     topology.bind(queue_binding(2, 2, "", Table::empty()));
-    assert_eq!(reached_queue_ids(&topology, 1, "known", None), [1]);
-    assert_eq!(reached_queue_ids(&topology, 1, "other", None), [2]);
+    assert_eq!(routed_ids(&topology, 1, "known", None), [1]);
+    assert_eq!(routed_ids(&topology, 1, "other", None), [2]);
 }
 
 #[test]
@@ -50,13 +50,13 @@ fn a_bound_exchange_that_routes_nowhere_counts_as_a_destination() {
         exchange_definition(3, "empty", ExchangeKind::Direct),
     ]);
     topology.bind(queue_binding(2, 2, "", Table::empty()));
-    assert_eq!(reached_queue_ids(&topology, 1, "", None), [2]);
+    assert_eq!(routed_ids(&topology, 1, "", None), [2]);
     topology.bind(exchange_binding(1, 3, ""));
-    assert!(reached_queue_ids(&topology, 1, "", None).is_empty());
+    assert!(routed_ids(&topology, 1, "", None).is_empty());
     // A binding to the exchange itself also counts, although it is not visited again.
     topology.unbind(&exchange_binding(1, 3, ""));
     topology.bind(exchange_binding(1, 1, ""));
-    assert!(reached_queue_ids(&topology, 1, "", None).is_empty());
+    assert!(routed_ids(&topology, 1, "", None).is_empty());
 }
 
 #[test]
@@ -67,13 +67,13 @@ fn the_alternate_is_looked_up_by_name_for_each_message() {
         ExchangeKind::Direct,
         "spare",
     )]);
-    assert!(reached_queue_ids(&topology, 1, "k", None).is_empty());
+    assert!(routed_ids(&topology, 1, "k", None).is_empty());
     for id in [2, 3] {
         topology.declare_exchange(exchange_definition(id, "spare", ExchangeKind::Fanout));
         topology.bind(queue_binding(id, 2, "", Table::empty()));
-        assert_eq!(reached_queue_ids(&topology, 1, "k", None), [2]);
+        assert_eq!(routed_ids(&topology, 1, "k", None), [2]);
         topology.delete_exchange(ExchangeId(id));
-        assert!(reached_queue_ids(&topology, 1, "k", None).is_empty());
+        assert!(routed_ids(&topology, 1, "k", None).is_empty());
     }
 }
 
@@ -85,9 +85,9 @@ fn a_chain_of_alternates_may_end_at_the_default_exchange() {
         exchange_with_alternate(2, "second", ExchangeKind::Headers, "third"),
         exchange_with_alternate(3, "third", ExchangeKind::Fanout, ""),
     ]);
-    assert_eq!(reached_queue_ids(&topology, 2, "q2", None), [2]);
-    assert_eq!(reached_queue_ids(&topology, 3, "q1", None), [1]);
-    assert!(reached_queue_ids(&topology, 1, "nothing", None).is_empty());
+    assert_eq!(routed_ids(&topology, 2, "q2", None), [2]);
+    assert_eq!(routed_ids(&topology, 3, "q1", None), [1]);
+    assert!(routed_ids(&topology, 1, "nothing", None).is_empty());
 }
 
 #[test]
@@ -98,8 +98,8 @@ fn a_cycle_of_alternate_exchanges_terminates() {
         exchange_with_alternate(3, "c", ExchangeKind::Direct, "c"),
     ]);
     topology.bind(queue_binding(1, 1, "k", Table::empty()));
-    assert_eq!(reached_queue_ids(&topology, 2, "k", None), [1]);
-    assert!(reached_queue_ids(&topology, 2, "l", None).is_empty());
-    assert!(reached_queue_ids(&topology, 3, "l", None).is_empty());
-    assert!(reached_queue_ids(&topology, 9, "l", None).is_empty());
+    assert_eq!(routed_ids(&topology, 2, "k", None), [1]);
+    assert!(routed_ids(&topology, 2, "l", None).is_empty());
+    assert!(routed_ids(&topology, 3, "l", None).is_empty());
+    assert!(routed_ids(&topology, 9, "l", None).is_empty());
 }

@@ -32,15 +32,11 @@ fn a01_hash_is_zero_or_more_words_and_star_exactly_one() {
         ("a.#", &[1, 2, 5]),
         ("a..c", &[0, 2, 5]),
     ] {
-        assert_eq!(
-            reached_queue_ids(&topology, 1, key, None),
-            expected,
-            "key {key:?}"
-        );
+        assert_eq!(routed_ids(&topology, 1, key, None), expected, "key {key:?}");
     }
     // Two matching bindings of one queue give one copy.
     assert!(topology.bind(queue_binding(1, 0, "#", Table::empty())));
-    assert_eq!(reached_queue_ids(&topology, 1, "a.b.c", None), [0, 2, 4, 5]);
+    assert_eq!(routed_ids(&topology, 1, "a.b.c", None), [0, 2, 4, 5]);
     topology.check_invariants();
 }
 
@@ -50,9 +46,9 @@ fn an_empty_topic_binding_matches_the_empty_key_only() {
     topology.declare_exchange(exchange_definition(1, "topic", ExchangeKind::Topic));
     topology.declare_queue_name(Name::from("q"), QueueId(1));
     topology.bind(queue_binding(1, 1, "", Table::empty()));
-    assert_eq!(reached_queue_ids(&topology, 1, "", None), [1]);
-    assert!(reached_queue_ids(&topology, 1, ".", None).is_empty());
-    assert!(reached_queue_ids(&topology, 1, "a", None).is_empty());
+    assert_eq!(routed_ids(&topology, 1, "", None), [1]);
+    assert!(routed_ids(&topology, 1, ".", None).is_empty());
+    assert!(routed_ids(&topology, 1, "a", None).is_empty());
 }
 
 fn encode_key_array(keys: &[&str]) -> Vec<u8> {
@@ -134,12 +130,12 @@ fn a_binding_is_active_once_both_ends_are_declared() {
     assert!(!topology.bind(queue_binding(2, 7, "k", Table::empty())));
     topology.check_invariants();
     topology.declare_exchange(exchange_definition(1, "one", ExchangeKind::Fanout));
-    assert!(reached_queue_ids(&topology, 1, "k", None).is_empty());
+    assert!(routed_ids(&topology, 1, "k", None).is_empty());
     topology.declare_queue_name(Name::from("q"), QueueId(7));
-    assert!(reached_queue_ids(&topology, 1, "k", None).is_empty());
+    assert!(routed_ids(&topology, 1, "k", None).is_empty());
     topology.declare_exchange(exchange_definition(2, "two", ExchangeKind::Direct));
     topology.check_invariants();
-    assert_eq!(reached_queue_ids(&topology, 1, "k", None), [7]);
+    assert_eq!(routed_ids(&topology, 1, "k", None), [7]);
     assert_eq!(topology.binding_count(), 2);
     assert!(topology.has_bindings_from(ExchangeId(1)));
     assert_eq!(topology.ranked_bindings_from(ExchangeId(2)).count(), 1);
@@ -173,11 +169,11 @@ fn a_deleted_name_may_be_taken_by_another_id() {
     // The deletion of the first queue is applied again, as in a journal replay.
     topology.delete_queue(QueueId(1));
     assert_eq!(topology.queue(b"q"), Some(QueueId(2)));
-    assert_eq!(reached_queue_ids(&topology, 0, "q", None), [2]);
+    assert_eq!(routed_ids(&topology, 0, "q", None), [2]);
     // A newer queue is declared before the older one is deleted.
     topology.declare_queue_name(Name::from("q"), QueueId(4));
     topology.delete_queue(QueueId(2));
-    assert_eq!(reached_queue_ids(&topology, 0, "q", None), [4]);
+    assert_eq!(routed_ids(&topology, 0, "q", None), [4]);
     let found = topology.exchange(b"x").unwrap();
     assert_eq!(
         (found.id, found.kind),
@@ -203,7 +199,7 @@ fn binding_identity_ignores_argument_order() {
         .build();
     assert!(topology.bind(queue_binding(1, 1, "", forward)));
     assert!(!topology.bind(queue_binding(1, 1, "", backward.clone())));
-    assert_eq!(reached_queue_ids(&topology, 1, "", Some(&backward)), [1]);
+    assert_eq!(routed_ids(&topology, 1, "", Some(&backward)), [1]);
     assert!(topology.unbind(&queue_binding(1, 1, "", backward)));
     assert_eq!(topology.binding_count(), 0);
 }
@@ -273,7 +269,7 @@ fn headers_match_as_they_do_in_rabbitmq() {
         topology.declare_exchange(exchange_definition(1, "h", ExchangeKind::Headers));
         topology.declare_queue_name(Name::from("q"), QueueId(1));
         topology.bind(queue_binding(1, 1, "", arguments.clone()));
-        let found = !reached_queue_ids(&topology, 1, "", Some(&headers)).is_empty();
+        let found = !routed_ids(&topology, 1, "", Some(&headers)).is_empty();
         assert_eq!(found, matches, "{arguments:?} {headers:?}");
     }
 }

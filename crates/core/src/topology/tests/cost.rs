@@ -125,7 +125,7 @@ fn removing_one_of_many_bindings_with_one_key_needs_no_scan() {
     }
     topology.check_invariants();
     for source in 1..=4 {
-        assert_eq!(reached_queue_ids(&topology, source, "k", None).len(), 50);
+        assert_eq!(routed_ids(&topology, source, "k", None).len(), 50);
         topology.delete_exchange(ExchangeId(source));
     }
     assert_eq!(topology.binding_count(), 0);
@@ -157,7 +157,7 @@ fn deletion_takes_effect_at_once_and_frees_incrementally() {
     assert!(topology.has_pending_cleanup());
     assert_eq!(topology.queue(b"q"), None);
     for (source, left) in [(1, 1000), (2, 1), (3, 1)] {
-        assert_eq!(reached_queue_ids(&topology, source, "7", None), [2]);
+        assert_eq!(routed_ids(&topology, source, "7", None), [2]);
         assert_eq!(topology.count_from(ExchangeId(source)), left);
         assert_eq!(
             topology.ranked_bindings_from(ExchangeId(source)).count(),
@@ -169,11 +169,11 @@ fn deletion_takes_effect_at_once_and_frees_incrementally() {
     // The name can be reused and bound again before cleanup ends.
     topology.declare_queue_name(Name::from("q"), QueueId(3));
     topology.bind(queue_binding(1, 3, "7", Table::empty()));
-    assert_eq!(reached_queue_ids(&topology, 1, "7", None), [2, 3]);
+    assert_eq!(routed_ids(&topology, 1, "7", None), [2, 3]);
     topology.delete_exchange(ExchangeId(1));
     topology.declare_exchange(exchange_definition(4, "x", ExchangeKind::Topic));
-    assert!(reached_queue_ids(&topology, 1, "7", None).is_empty());
-    assert!(reached_queue_ids(&topology, 4, "7", None).is_empty());
+    assert!(routed_ids(&topology, 1, "7", None).is_empty());
+    assert!(routed_ids(&topology, 4, "7", None).is_empty());
     assert_eq!(
         topology.bindings_to(Destination::Queue(QueueId(3))).count(),
         0
@@ -190,7 +190,7 @@ fn deletion_takes_effect_at_once_and_frees_incrementally() {
         "{calls} calls for 4001 bindings, 3 in each"
     );
     topology.check_invariants();
-    assert_eq!(reached_queue_ids(&topology, 2, "7", None), [2]);
+    assert_eq!(routed_ids(&topology, 2, "7", None), [2]);
 }
 
 #[test]

@@ -51,12 +51,7 @@ fn properties_with_headers(headers: Option<&Table>) -> Properties<'_> {
 }
 
 /// The ids of the queues that a message reaches, in order of id.
-fn reached_queue_ids(
-    topology: &Topology,
-    from: u64,
-    key: &str,
-    headers: Option<&Table>,
-) -> Vec<u64> {
+fn routed_ids(topology: &Topology, from: u64, key: &str, headers: Option<&Table>) -> Vec<u64> {
     let mut targets = Targets::new();
     let keys = RoutingKeys::one(key.as_bytes());
     let properties = properties_with_headers(headers);
