@@ -357,7 +357,7 @@ struct ModelPolicyValues {
 }
 
 impl ModelPolicyValues {
-    fn to_table_fields(&self) -> Vec<(&'static str, Value<'static>)> {
+    fn table_fields(&self) -> Vec<(&'static str, Value<'static>)> {
         let n = |value: Option<i64>| value.map(Value::I64);
         let t = |value: Option<&'static str>| value.map(|text| Value::LongString(text.as_bytes()));
         let overflow = self.overflow.map(|overflow| match overflow {
@@ -567,7 +567,7 @@ proptest! {
         let mut living: Vec<ModelPolicy> = Vec::new();
         for one in said {
             living.retain(|other| (other.name, other.is_operator) != (one.name, one.is_operator));
-            let mut fields = one.values.to_table_fields();
+            let mut fields = one.values.table_fields();
             fields.push(("layered", Value::Bool(one.layered)));
             policies.set(PolicyDefinition {
                 name: Name::from(one.name),
@@ -580,7 +580,7 @@ proptest! {
             living.push(one);
         }
         let fields: Vec<(String, Value<'_>)> = arguments
-            .to_table_fields()
+            .table_fields()
             .into_iter()
             .map(|(name, value)| (format!("x-{name}"), value))
             .collect();

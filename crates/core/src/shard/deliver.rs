@@ -250,7 +250,7 @@ impl Shard {
                     }
                 }
                 DispatchStopReason::AdvanceMark(sequence) => {
-                    self.advance_delivery_watermark(cx, id, sequence)
+                    self.advance_delivery_watermark(cx, id, sequence);
                 }
                 DispatchStopReason::Fetch { waits } => {
                     self.queues.fetch_next_messages(cx, id);

@@ -246,7 +246,7 @@ impl PermissionChecker<'_> {
                 match destination {
                     Object::Queue(name) => self.check_queue_permission(name, Write)?,
                     Object::Exchange(name) => {
-                        self.check_exchange_permission(name.as_bytes(), Write)?
+                        self.check_exchange_permission(name.as_bytes(), Write)?;
                     }
                 }
                 self.check_binding_source(source, key)

@@ -163,7 +163,7 @@ impl Shard {
             match self.sweep.remaining.pop() {
                 None => break,
                 Some(Destination::Exchange(id)) => {
-                    self.policy_applier().apply_policies_to_exchange(id)
+                    self.policy_applier().apply_policies_to_exchange(id);
                 }
                 Some(Destination::Queue(id)) => {
                     any |= self.queues.apply_policies_to_queue(

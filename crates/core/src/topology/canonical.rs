@@ -32,7 +32,7 @@ pub(crate) fn put_canonical_value(out: &mut Vec<u8>, value: Value<'_>, side: Val
             put_integer(out, i128::from(seconds) * scale);
         }
         Value::F32(number) => {
-            put_with_type_tag(out, b'f', &f64::from(number).to_bits().to_be_bytes())
+            put_with_type_tag(out, b'f', &f64::from(number).to_bits().to_be_bytes());
         }
         Value::F64(number) => put_with_type_tag(out, b'f', &number.to_bits().to_be_bytes()),
         Value::LongString(bytes) | Value::Binary(bytes) => put_with_type_tag(out, b's', bytes),

@@ -213,14 +213,14 @@ fn check_steps_against_model(
                 prop_assert_eq!(removed.sequences, expected);
             }
             IndexOperation::Expire(now, count) => {
-                expire_and_compare(&mut index, &mut model, now, count)?
+                expire_and_compare(&mut index, &mut model, now, count)?;
             }
             IndexOperation::Strip => {
                 index.evict_all_messages();
                 prop_assert_eq!(index.evictable_bytes(), 0);
             }
             IndexOperation::Fetch(messages, works) => {
-                simulate_disk_read(&mut index, messages, works)?
+                simulate_disk_read(&mut index, messages, works)?;
             }
             IndexOperation::Reload => {
                 index = reload_from_checkpoint(&index)?;

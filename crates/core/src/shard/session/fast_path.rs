@@ -116,7 +116,7 @@ impl Sessions {
                         self.enqueue_in_session(queues, &mut fast, target, entry);
                     }
                     FastPathAction::Dropped => {
-                        queues.count_qos0_dropped_offline((target.session, target.slot))
+                        queues.count_qos0_dropped_offline((target.session, target.slot));
                     }
                 }
             }

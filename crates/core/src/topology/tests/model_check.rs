@@ -191,10 +191,10 @@ fn apply_operation(topology: &mut Topology, naive: &mut ReferenceModel, step: &T
             naive.delete_destination(Destination::Queue(*id));
         }
         TopologyOperation::Bind(binding) => {
-            assert_eq!(topology.bind(binding.clone()), naive.bind(binding))
+            assert_eq!(topology.bind(binding.clone()), naive.bind(binding));
         }
         TopologyOperation::Unbind(binding) => {
-            assert_eq!(topology.unbind(binding), naive.unbind(binding))
+            assert_eq!(topology.unbind(binding), naive.unbind(binding));
         }
         TopologyOperation::ClearAway => topology.run_cleanup(),
     }
