@@ -211,9 +211,11 @@ def test_k14_a_restarted_node_is_ready_once_it_has_caught_up():
     with Cluster(3, SMALL_FILES) as cluster:
         leader, away = cluster.leader(), cluster.followers()[0]
         away.kill()
+        add_vhost(leader, "created-meanwhile")
         publish(cluster, "q", bodies(1))
-        shorten_log(cluster, leader)
-        # The alarm keeps it from getting the snapshot that it needs.
+        for node in cluster.running():
+            shorten_log(cluster, node)
+        # It needs two snapshots. The alarm holds back the virtual host's, but not the catalog's.
         away.start("--set", "disk_free_limit=1000000GB")
         until(lambda: "have not caught up" in readiness(away) or readiness(away) == "ok", "the catalog")
         assert "have not caught up" in readiness(away)

@@ -63,12 +63,23 @@ pub(super) fn relieve(node: &Arc<Node>, cluster: &Cluster, group: GroupId, follo
 /// Returns whether the follower can take a snapshot now. Otherwise its replica is rebuilt, or the
 /// engine notes how much space it needs.
 pub(super) async fn check(node: &Arc<Node>, cluster: &Cluster, group: GroupId, to: NodeId) -> bool {
+    let is_catalog = group == GroupId::CATALOG;
+    if is_catalog && cluster.engine().has_room(to) {
+        cluster.engine().set_space_needed(group, to, None);
+        return true;
+    }
     let measured = measure(node, cluster, group, to).await;
     let mut engine = cluster.engine();
     let Some((room, needed)) = measured else {
         return engine.has_room(to);
     };
-    if engine.has_room(to) && needed <= room.free {
+    // The catalog is small, and a node serves no client without it, so an alarm does not hold it back.
+    let fits = if is_catalog {
+        needed.saturating_add(room.segment.saturating_mul(2)) <= room.free
+    } else {
+        engine.has_room(to) && needed <= room.free
+    };
+    if fits {
         engine.set_space_needed(group, to, None);
         return true;
     }
@@ -79,7 +90,7 @@ pub(super) async fn check(node: &Arc<Node>, cluster: &Cluster, group: GroupId, t
     if !followers.any(|one| one.node == to && !one.has_caught_up) {
         return false;
     }
-    let gains = room.gains_by_rebuild(needed);
+    let gains = !is_catalog && room.gains_by_rebuild(needed);
     let is_rebuilt = gains && engine.rebuild(group, to);
     let shortage = room.shortage(needed, if gains { 0 } else { room.held });
     let is_new = engine.set_space_needed(group, to, (!is_rebuilt).then_some(shortage.max(1)));
@@ -109,17 +120,14 @@ pub(super) fn names(node: &Node, group: GroupId, member: NodeId) -> (String, Str
     (of, name.unwrap_or_default())
 }
 
-/// The follower's disk, and the size of a new replica. `None` for the catalog, which is small and
-/// never given up, and if the follower does not answer, as release 0.2 does not.
+/// The follower's disk, and the size of a new replica. `None` if the follower does not answer,
+/// as release 0.2 does not.
 async fn measure(
     node: &Arc<Node>,
     cluster: &Cluster,
     group: GroupId,
     to: NodeId,
 ) -> Option<(Room, u64)> {
-    if group == GroupId::CATALOG {
-        return None;
-    }
     let room = cluster.peers.call::<_, Option<Room>>(to, SERVICE, &group.0);
     let (room, node) = (room.await.ok()??, Arc::clone(node));
     let needed = spawn_blocking(move || replica_bytes(&node, group));
