@@ -40,10 +40,11 @@ check:
 	scripts/prerequisites check
 	scripts/stages lint-python lint unit
 
-# The stages of the two builds run side by side. `lint` takes the processor time that the others leave.
+# The stages of the two builds run side by side. `lint` takes the processor time that the others leave,
+# above all `interop`, which mostly waits.
 test:
 	scripts/prerequisites test
-	CARGO_INCREMENTAL=0 scripts/stages lint-python quick instructions conformance docs console-check console-test interop \
+	CARGO_INCREMENTAL=0 scripts/stages lint-python quick instructions conformance docs console-check interop console-test \
 	  + unit backends lint
 
 lint:

@@ -201,9 +201,9 @@ def needs_of(case_file):
 
 
 # Started first when suites run in parallel, so that the run does not end on one of them alone.
-LONGEST = {"aio-pika", "aiormq", "kombu", "celery_smoke", "cases-replay", "cases-bad_input", "cases-full_disk",
-           "cases-mqtt_kill9_rounds", "cases-kill9_rounds", "cases-ingest", "cases-ingest_kill9_rounds",
-           "cases-cluster_faults", "cases-cluster_documents", "cases-cluster_operations", "cases-product"}
+LONGEST = {"aio-pika", "aiormq", "kombu", "cases-outgoing_bridges", "cases-shovels", "cases-full_disk", "cases-owners",
+           "cases-cluster_disks", "cases-federation", "cases-ingest", "cases-login_storms", "cases-http_permissions",
+           "cases-cluster_faults", "cases-cluster_documents", "cases-cluster_operations", "cases-product", "cases-tls"}
 
 
 def all_suites(with_rust=False, whole=False):
