@@ -1,4 +1,4 @@
-// Measures the console on a large, busy broker: `scripts/console scale BINARY`. See docs/benchmarks.md for the method.
+// Measures the console on a large, busy broker: `scripts/console scale BINARY`. See docs/internals/benchmarks.md.
 
 import { chromium } from '@playwright/test';
 import { spawn } from 'node:child_process';

@@ -1,4 +1,4 @@
-"""Power cuts under load lose no acknowledged message. See docs/reference/storage.md; POWER_CUTS sets their number."""
+"""Power cuts under load lose no acknowledged message. See tests/power_cut/README.md; POWER_CUTS sets their number."""
 
 import json
 import os

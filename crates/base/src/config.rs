@@ -414,11 +414,11 @@ pub struct Settings {
     /// PEM file of CAs for verifying the collector. Default the system's CAs and `auth_ca`.
     pub log_otlp_ca: PathBuf,
 
-    /// Settings of the `oauth2` backend; see `docs/guides/authentication.md`.
+    /// Settings of the `oauth2` backend; see `docs/reference/security.md`.
     pub oauth2: OAuth2Settings,
     /// Settings of the `http` backend; see `docs/guides/authentication.md`.
     pub auth_http: AuthHttpSettings,
-    /// Settings of the `ldap` backend; see `docs/guides/authentication.md`.
+    /// Settings of the `ldap` backend; see `docs/reference/security.md`.
     pub ldap: LdapSettings,
 
     /// Additional MQTT listeners by name, each with its own settings. Default none.

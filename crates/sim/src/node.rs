@@ -313,7 +313,7 @@ impl Node {
     }
 }
 
-/// The batches between checkpoints on a full disk. The journal's short segment holds 15.
+/// The batches between checkpoints on a full disk. The journal's emergency segment holds 15.
 const FULL_BATCHES_MAX: u64 = 4;
 
 /// Returns the channel and delivery tag if the command acknowledges a single delivery.

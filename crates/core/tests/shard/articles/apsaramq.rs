@@ -99,7 +99,7 @@ fn headers_example() {
 }
 
 /// Section "Exchanges Headers": an empty argument matches on the header name alone. Here "empty"
-/// means void; an empty string is a value (docs/guides/exchanges.md).
+/// means void; an empty string is a value (docs/reference/arguments.md).
 #[test]
 fn a_void_argument_matches_any_value_and_an_empty_string_matches_only_itself() {
     let mut world = world("x", "headers", &[]);
