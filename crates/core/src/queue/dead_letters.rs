@@ -83,7 +83,7 @@ impl PendingDeadLetters {
 
     /// If a target queue has refused earlier dead letters, returns the pending ones that are not
     /// yet in the journal. The caller must write them to it.
-    pub(crate) fn take_to_journal_if_blocked(
+    pub(crate) fn take_unjournaled_if_refused(
         &mut self,
     ) -> impl Iterator<Item = (Sequence, DeadLetterReason)> + '_ {
         let noted = if self.refused.is_empty() {

@@ -282,8 +282,8 @@ impl MessageGroups {
         ranges.take(most).collect()
     }
 
-    /// Records the result of searching a message group's first range of waiting entries. `found` is
-    /// the first ready entry in that range, if any, with the group that it belongs to.
+    /// Records the search of the oldest queue range that was skipped while `group` was busy. `found`
+    /// is the range's first ready entry, with its group: other groups' entries lie in between.
     pub(crate) fn record_waiting_range_scan(
         &mut self,
         group: MessageGroupKey,

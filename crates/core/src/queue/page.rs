@@ -115,7 +115,7 @@ impl IndexPage {
         }
     }
 
-    /// Decodes the page's queue entries. Encoded entries are durable if their queue is (`durable`).
+    /// Decodes the page's queue entries. `durable` says whether their queue is durable.
     pub(crate) fn into_entries(mut self, durable: bool) -> Vec<LoadedItem> {
         self.take_entries(durable)
     }

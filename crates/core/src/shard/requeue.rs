@@ -17,9 +17,10 @@ use crate::queue::{DeferredRequeue, DelayedRetry, Queue, QueueItem, RetryKind};
 /// The most entries that become ready after their retry delay in one call into the shard.
 const RETRIES_READY_PER_CALL: usize = 1000;
 
-/// Size limits for the headers that consumers add. When a queue reaches its limit, those of settled
-/// messages are removed, and the rest must fit in half of the limit.
+/// The size limit of the headers that consumers add to one message.
 const ANNOTATION_BYTES_MAX: u64 = 4 << 10;
+/// The same limit for a whole queue. On reaching it, the queue frees the headers of messages that
+/// have left it, and accepts new ones only if that frees half of the limit.
 const QUEUE_ANNOTATION_BYTES_MAX: u64 = 16 << 20;
 
 impl DelayedRetry {

@@ -77,24 +77,20 @@ impl<D: Disk> Journal<D> {
     }
 
     /// The payload of a record.
-    #[deprecated(
-        note = "use `payload`: a plain index is easily that of a fact, which differs in a cluster"
-    )]
+    #[deprecated(note = "use `payload`: its typed index keeps record and fact indexes apart")]
     pub fn read(&self, position: Position) -> Result<Vec<u8>, ReadError> {
         self.payload(position.shard, RecordIndex(position.index))
     }
 
     /// Returns the payloads of records, which must be in ascending order.
-    #[deprecated(
-        note = "use `payloads`: a plain index is easily that of a fact, which differs in a cluster"
-    )]
+    #[deprecated(note = "use `payloads`: its typed index keeps record and fact indexes apart")]
     pub fn read_many(&self, shard: ShardId, indexes: &[u64]) -> Vec<Result<Vec<u8>, ReadError>> {
         self.payloads(shard, indexes.iter().copied().map(RecordIndex))
     }
 
     /// Calls `each` once for every record, with its offset in `indexes`, which must be ascending.
     #[deprecated(
-        note = "use `visit_payloads`: a plain index is easily that of a fact, which differs in a cluster"
+        note = "use `visit_payloads`: its typed index keeps record and fact indexes apart"
     )]
     pub fn read_each(
         &self,
@@ -107,7 +103,7 @@ impl<D: Disk> Journal<D> {
 
     /// Prefetches the data that follows a record.
     #[deprecated(
-        note = "use `prefetch_after`: a plain index is easily that of a fact, which differs in a cluster"
+        note = "use `prefetch_after`: its typed index keeps record and fact indexes apart"
     )]
     pub fn read_ahead(&self, shard: ShardId, index: u64) {
         self.prefetch_after(shard, RecordIndex(index));

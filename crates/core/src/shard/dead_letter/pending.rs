@@ -89,7 +89,7 @@ impl Queues {
         if let Some(queue) = queue
             && let Some(pending_letters) = queue.pending_dead_letters.as_deref_mut()
         {
-            for (sequence, reason) in pending_letters.take_to_journal_if_blocked() {
+            for (sequence, reason) in pending_letters.take_unjournaled_if_refused() {
                 if queue.index.is_unacked_and_durable(sequence) {
                     self.settle_batch
                         .add_dead_letter(id, sequence, reason.to_removal_reason());
