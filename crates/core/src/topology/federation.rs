@@ -38,4 +38,3 @@ pub(super) fn may_forward_message(arguments: &Table, properties: &Properties<'_>
     let to = to.map(|name| find_string_field(arguments.fields(), name).unwrap_or_default());
     may_hop(properties, hops_max.unwrap_or(1), to)
 }
-
