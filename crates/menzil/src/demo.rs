@@ -15,11 +15,13 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{Failure, print};
 
-/// The exchanges, queues and policies that the traffic uses. Every queue has a length limit.
+/// The objects that the traffic uses. Every queue, stream and collection has a size limit. The
+/// streams get few messages, so that the slow consumer's queue is the one that grows fastest.
 const DEFINITIONS: &str = include_str!("demo/definitions.json");
-const DEFAULT_PORTS: [(&str, u16); 4] = [
+const DEFAULT_PORTS: [(&str, u16); 5] = [
     ("amqp", 5672),
     ("mqtt", 1883),
+    ("stream", 5552),
     ("http", 15672),
     ("metrics", 15692),
 ];
@@ -113,7 +115,8 @@ fn begin(ready: &Ready) {
     let address = |name: &str| -> Option<SocketAddr> {
         ready.listeners.iter().find(|(key, _)| key == name)?.1
     };
-    let [Some(amqp), Some(mqtt), Some(http)] = ["amqp", "mqtt", "http"].map(address) else {
+    let addresses = ["amqp", "mqtt", "stream", "http"].map(address);
+    let [Some(amqp), Some(mqtt), Some(stream), Some(http)] = addresses else {
         return;
     };
     let client = menzil_ctl::of_folder(&ready.data_dir, Duration::from_mins(1));
@@ -128,6 +131,7 @@ fn begin(ready: &Ready) {
   Login     guest / guest
   AMQP      amqp://guest:guest@{amqp}/%2F
   MQTT      mqtt://{mqtt}
+  Streams   rabbitmq-stream://guest:guest@{stream}/%2F
   Data      {}
 
 Press Ctrl-C to stop it and delete its data.

@@ -13,6 +13,7 @@ import types
 import pytest
 from command_line import binary
 
+import rawstream
 from management import Api, path
 
 SERVICES = {"checkout", "mobile-checkout", "billing", "payments", "shipping", "email", "audit", "analytics"}
@@ -38,9 +39,14 @@ def running(*words, **environment):
 
 
 @pytest.fixture(scope="module")
-def api():
-    with running("--free-ports") as demo:
-        yield demo.api
+def demo():
+    with running("--free-ports") as started:
+        yield started
+
+
+@pytest.fixture
+def api(demo):
+    return demo.api
 
 
 def connections(api):
@@ -51,10 +57,14 @@ def consumed_queues(api):
     return {one["queue"]["name"] for one in api.get("consumers")}
 
 
+def copied(api):
+    return api.get("queues/warehouse/cancellations")["messages"]
+
+
 def test_named_clients_work_on_bounded_queues(api, until):
     until(lambda: set(connections(api)) >= SERVICES, "all services")
     until(lambda: api.get("queues/%2F/orders.email").get("message_stats", {}).get("ack"), "an order's last step")
-    queues = api.get("queues")
+    queues = [queue for queue in api.get("queues") if queue["type"] != "stream"]
     assert len(queues) == 9 and all(queue["arguments"]["x-max-length"] for queue in queues)
     assert api.get("queues/%2F/payments.charge")["policy"] == "payment-retries"
 
@@ -85,6 +95,27 @@ def test_payments_are_dead_lettered_for_three_reasons(api, until):
     assert letter["properties"]["content_type"] == "application/json" and '"order_id"' in letter["payload"]
 
 
+def test_a_shovel_copies_the_stream_of_cancellations_to_another_virtual_host(demo, api, until):
+    port = int(re.search(r"Streams +rabbitmq-stream://guest:guest@127\.0\.0\.1:(\d+)/%2F\n", demo.text)[1])
+    assert port != 5552
+
+    def first_order(vhost, stream):
+        assert api.get(path("queues", vhost, stream))["arguments"]["x-max-length-bytes"]
+        with contextlib.closing(rawstream.Client.open(("127.0.0.1", port), vhost=vhost)) as client:
+            client.subscribe(stream)
+            return re.search(rb'"order_id":\d+', client.receive(1)[0][1])[0]
+
+    until(lambda: copied(api), "a cancellation in the warehouse", limit=120)
+    assert first_order("warehouse", "cancellations") == first_order("/", "orders.cancellations")
+    assert [(one["name"], one["state"]) for one in api.get("shovels")] == [("cancellations-to-warehouse", "running")]
+
+
+def test_temperatures_are_stored_in_a_bounded_collection(api, until):
+    [reading, *_] = until(lambda: api.post("collections/%2F/temperatures/find", {"filter": {"value": {"$lt": 0}}}))
+    assert reading["_topic"] == "sensors/warehouse/freezer/temperature"
+    assert [rule["max_documents"] for rule in api.get("ingest-rules")] == [10000]
+
+
 def test_clients_recover_from_closed_connections_and_deleted_objects(api, until):
     before = until(lambda: connections(api).get("billing"))
     api.delete(path("connections", before))
@@ -93,6 +124,10 @@ def test_clients_recover_from_closed_connections_and_deleted_objects(api, until)
     until(lambda: connections(api).get("billing", before) != before, "a new connection")
     until(lambda: "orders.audit" in consumed_queues(api), "the deleted queue's consumer")
     until(lambda: api.get("queues/%2F/orders.audit").get("message_stats", {}).get("ack"), "traffic in the new queue")
+    count = copied(api)
+    api.post("exchanges/%2F/orders/publish",
+             {"routing_key": "order.cancelled", "properties": {}, "payload": "{}", "payload_encoding": "string"})
+    until(lambda: copied(api) > count, "a message through the new binding and the shovel")
 
 
 @pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP])
@@ -108,7 +143,7 @@ def test_it_ignores_the_environment_and_deletes_its_data(stop, tmp_path):
 
 def test_a_default_port_that_is_taken_is_replaced():
     with contextlib.ExitStack() as taken:
-        for port in 5672, 1883, 15672, 15692:
+        for port in 5672, 1883, 5552, 15672, 15692:
             with contextlib.suppress(OSError):  # Another server already has it.
                 taken.enter_context(socket.create_server(("127.0.0.1", port)))
         with running() as demo:
