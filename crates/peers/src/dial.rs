@@ -35,10 +35,7 @@ impl Peers {
                     log_change(link, lane, "lost the connection to a cluster node");
                     RETRY_AFTER
                 }
-                Err(error)
-                    if error.kind() == io::ErrorKind::ConnectionRefused
-                        && began.elapsed() < START_PATIENCE =>
-                {
+                Err(error) if may_be_starting(&error) && began.elapsed() < START_PATIENCE => {
                     RETRY_AFTER
                 }
                 Err(error) => self.report_failure(link, &error),
@@ -147,6 +144,15 @@ impl Peers {
             );
         }
     }
+}
+
+/// A node that joins unattended closes its port, and opens it again as a member.
+fn may_be_starting(error: &io::Error) -> bool {
+    use io::ErrorKind::{ConnectionRefused, ConnectionReset, UnexpectedEof};
+    matches!(
+        error.kind(),
+        ConnectionRefused | ConnectionReset | UnexpectedEof
+    ) || tls::has_not_joined(error)
 }
 
 fn denied(refusal: Refusal) -> io::Error {

@@ -78,7 +78,7 @@ struct Forming {
 impl Forming {
     /// Tells the other peers that this node is empty. The certificate is a temporary one.
     fn listen(&self, name: &str, address: &str) -> Result<Worker, String> {
-        let acceptor = tls::acceptor(&Credentials::found(name, address)?)?;
+        let acceptor = tls::acceptor_for_joiners(&Credentials::found(name, address)?)?;
         let (listener, secret) = (socket::listen(address)?, self.secret.clone());
         let handle = move |socket, slot| {
             within(
@@ -181,7 +181,11 @@ async fn answer(
     _slot: Slot,
 ) -> io::Result<()> {
     socket::tune(&socket)?;
-    let mut stream = acceptor.accept(socket).await?.into();
+    let mut stream = match acceptor.accept(socket).await {
+        // Members connect as soon as they have admitted this node, and try again.
+        Err(error) if tls::is_certificate_withheld(&error) => return Ok(()),
+        accepted => accepted?.into(),
+    };
     let message = Message::read(&mut stream).await?;
     if message.kind == proof::SECRET && secret.verifies(&message, &stream) {
         return secret.prove(proof::EMPTY, &mut stream).await;

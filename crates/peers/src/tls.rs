@@ -10,7 +10,8 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, ring, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert, WebPkiClientVerifier};
+use rustls::sign::CertifiedKey;
 use rustls::time_provider::TimeProvider;
 use rustls::{
     AlertDescription, CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error,
@@ -22,19 +23,47 @@ use crate::credentials::{Credentials, certificate_name, damaged};
 use crate::proof::{Digest, sha256};
 use crate::{PeerStream, socket};
 
+/// The server name that a node without a certificate asks for.
+const JOINER_SERVER_NAME: &str = "join.menzil.invalid";
+
 /// Accepts members, and nodes without a certificate, which must then present a proof.
 pub(crate) fn acceptor(credentials: &Credentials) -> Result<TlsAcceptor, String> {
+    Ok(Arc::new(server_config(credentials)?).into())
+}
+
+/// For a node that has not joined yet. Members get the alert `access_denied`, because they would
+/// take its temporary certificate for that of another cluster.
+pub(crate) fn acceptor_for_joiners(temporary: &Credentials) -> Result<TlsAcceptor, String> {
+    let mut config = server_config(temporary)?;
+    config.cert_resolver = Arc::new(JoinersOnly(config.cert_resolver));
+    Ok(Arc::new(config).into())
+}
+
+/// Whether [`acceptor_for_joiners`] failed because it had no certificate for the client.
+pub(crate) fn is_certificate_withheld(error: &io::Error) -> bool {
+    matches!(cause(error), Some(Error::General(_)))
+}
+
+/// Whether the other side answered as a node that has not joined yet.
+pub(crate) fn has_not_joined(error: &io::Error) -> bool {
+    cause(error) == Some(&Error::AlertReceived(AlertDescription::AccessDenied))
+}
+
+fn cause(error: &io::Error) -> Option<&Error> {
+    error.get_ref()?.downcast_ref()
+}
+
+fn server_config(credentials: &Credentials) -> Result<ServerConfig, String> {
     let verifier = WebPkiClientVerifier::builder_with_provider(roots(credentials)?, provider())
         .allow_unauthenticated()
         .build()
         .map_err(damaged)?;
-    let config = ServerConfig::builder_with_details(provider(), Arc::new(FixedDate))
+    ServerConfig::builder_with_details(provider(), Arc::new(FixedDate))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(damaged)?
         .with_client_cert_verifier(verifier)
         .with_single_cert(credentials.chain()?, credentials.key()?)
-        .map_err(damaged)?;
-    Ok(Arc::new(config).into())
+        .map_err(damaged)
 }
 
 pub(crate) fn connector(credentials: &Credentials) -> Result<TlsConnector, String> {
@@ -60,7 +89,7 @@ pub(crate) async fn connect_as_joiner(
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth();
-    let name = ServerName::try_from("join.menzil.invalid").map_err(io::Error::other)?;
+    let name = ServerName::try_from(JOINER_SERVER_NAME).map_err(io::Error::other)?;
     let socket = socket::connect(address).await?;
     let connector = TlsConnector::from(Arc::new(config));
     Ok(Box::pin(connector.connect(name, socket)).await?.into())
@@ -79,7 +108,10 @@ pub(crate) fn is_named(stream: &PeerStream, name: &ServerName<'_>) -> bool {
 
 /// The reason in an operator's terms, if TLS caused the error.
 pub(crate) fn explain(error: &io::Error) -> Option<String> {
-    let error = error.get_ref()?.downcast_ref::<Error>()?;
+    if has_not_joined(error) {
+        return Some("it is waiting to join a cluster".to_owned());
+    }
+    let error = cause(error)?;
     Some(if let Error::InvalidCertificate(problem) = error {
         if matches!(
             problem,
@@ -132,6 +164,18 @@ impl TimeProvider for FixedDate {
         Some(UnixTime::since_unix_epoch(Duration::from_secs(
             2_000_000_000,
         )))
+    }
+}
+
+#[derive(Debug)]
+struct JoinersOnly(Arc<dyn ResolvesServerCert>);
+
+impl ResolvesServerCert for JoinersOnly {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        if hello.server_name() != Some(JOINER_SERVER_NAME) {
+            return None;
+        }
+        self.0.resolve(hello)
     }
 }
 

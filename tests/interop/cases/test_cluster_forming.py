@@ -3,6 +3,7 @@
 import shutil
 import socket
 import stat
+import subprocess
 import tarfile
 
 import pytest
@@ -137,6 +138,7 @@ def test_three_nodes_form_a_cluster_and_a_wiped_founder_replaces_itself(cluster,
     first, second, _ = nodes = unattended_nodes(cluster, 3, f"cluster_secret_file={tmp_path}/secret")
     start_together(nodes)
     cluster.wait_until_replicated()
+    assert not any("another cluster" in node.log for node in nodes)
     before = first.status()
     assert len({node.name for node in nodes}) == len(group(before)["members"]) == 3
     with rawamqp.Conn.open(cluster.leader().target()) as conn:
@@ -158,3 +160,26 @@ def test_three_nodes_form_a_cluster_and_a_wiped_founder_replaces_itself(cluster,
     with rawamqp.Conn.open(cluster.leader().target()) as conn:
         assert get_all(conn, conn.channel(), "kept") == [b"message"]
     assert not any(SECRET in node.log for node in nodes)
+
+
+def test_a_node_that_waits_to_join_is_not_taken_for_one_of_another_cluster(cluster, until):
+    """A member connects to such a node at every first start, but only for a moment. Here the node keeps waiting."""
+    member = cluster.new_node()
+    member.init()
+    node, absent = cluster.join(), cluster.new_node()
+    node.kill()
+    shutil.rmtree(node.data)
+    settings = ["--stream=off", "--cluster", node.cluster_address, "--set", f"cluster_secret={SECRET}",
+                "--set", f"cluster_peers={absent.cluster_address},{node.cluster_address}"]
+    with subprocess.Popen([node.binary, "server", "--data-dir", node.data, *NO_PORTS, *settings],
+                          stderr=subprocess.PIPE, text=True) as waiting:
+        try:
+            until(lambda: "waiting to join a cluster" in member.log or "another cluster" in member.log, "a warning")
+        finally:
+            waiting.terminate()
+        log = waiting.stderr.read()
+    assert "another cluster" not in member.log + log and "refused a connection" not in log
+
+    shutil.rmtree(node.data)
+    node.init()
+    until(lambda: "it has a certificate of another cluster" in member.log, "the warning about a foreign certificate")
