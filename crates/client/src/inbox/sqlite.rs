@@ -60,10 +60,12 @@ impl SqliteInbox {
         Ok(self)
     }
 
-    /// Creates the table unless it exists.
+    /// Creates the table unless it exists, and turns on `PRAGMA fullfsync`, without which a commit
+    /// on macOS can be lost in a power failure. Turn it on yourself for any other connection.
     pub fn create_table(&self, connection: &Connection) -> Result<(), Error> {
         let statement = format!(
-            "CREATE TABLE IF NOT EXISTS {} (
+            "PRAGMA fullfsync = ON;
+             CREATE TABLE IF NOT EXISTS {} (
                  consumer TEXT NOT NULL,
                  message_id BLOB NOT NULL,
                  deliveries INTEGER NOT NULL DEFAULT 1,

@@ -84,6 +84,8 @@ fn create(path: &Path) -> io::Result<()> {
 /// Locks the file until it is closed, and returns its application ID and format version.
 fn lock(file: &Connection) -> Result<(i32, i32)> {
     file.busy_timeout(Duration::ZERO)?;
+    // Before the first write. On macOS, only this flushes the drive's cache.
+    file.pragma_update(None, "fullfsync", true)?;
     file.execute_batch("PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE; COMMIT")?;
     let read = |name| file.pragma_query_value(None, name, |row| row.get(0));
     Ok((read("application_id")?, read("user_version")?))
@@ -97,7 +99,7 @@ fn is_blank(file: &Connection) -> Result<bool> {
 
 fn prepare(file: &Connection, is_new: bool) -> Result<()> {
     file.execute_batch(
-        "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA fullfsync = ON;
+        "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL;
          PRAGMA journal_size_limit = 8388608",
     )?;
     if is_new {

@@ -21,7 +21,10 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(2);
 const WAL_BYTES_MAX: u64 = 64 << 20;
 
 /// The heap limits are those of the whole process. At the soft one, page caches stop growing.
+///
+/// On macOS, only `fullfsync` flushes the drive's cache. It also applies to checkpoints.
 const SETTINGS: &str = "
+    PRAGMA fullfsync = ON;
     PRAGMA soft_heap_limit = 33554432;
     PRAGMA hard_heap_limit = 268435456;
     PRAGMA mmap_size = 0;
