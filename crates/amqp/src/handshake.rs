@@ -4,7 +4,7 @@
 use menzil_model::table::{Fields, TableBuilder};
 use menzil_model::{Name, Value};
 
-use crate::action::OpenError;
+use crate::action::{AuthError, OpenError};
 use crate::config::SessionConfig;
 use crate::frame::{FRAME_BYTES_MIN, METHOD, write_frame};
 use crate::methods::{ConnectionStart, ConnectionTune, ConnectionTuneOk};
@@ -130,11 +130,15 @@ fn check_limit(
 }
 
 /// Returns the error for a failed login.
-pub(crate) fn login_refused(mechanism: &str) -> Violation {
-    let text = format!(
-        "Login was refused using authentication mechanism {mechanism}. For details see the broker \
-         logfile."
-    );
+pub(crate) fn login_refused(mechanism: &str, error: AuthError) -> Violation {
+    let details = match error {
+        AuthError::Refused => "For details see the broker logfile.",
+        AuthError::NotLocal => {
+            "This user may log in over loopback only: use another user, or open it to all hosts \
+             with RABBITMQ_DEFAULT_USER=guest (for guest) or loopback_users."
+        }
+    };
+    let text = format!("Login was refused using authentication mechanism {mechanism}. {details}");
     Violation::new(Code::AccessRefused, text)
 }
 

@@ -75,8 +75,8 @@ impl LoginRefused {
                  faster password_hashing for large numbers of clients"
             }
             Self::NotLoopback => {
-                "this user may log in over loopback only: add another user with `menzil \
-                 hash-password`, or remove this one from loopback_users"
+                "this user may log in over loopback only: use another user, or open it to all \
+                 hosts with RABBITMQ_DEFAULT_USER=guest (for guest) or loopback_users"
             }
         }
     }

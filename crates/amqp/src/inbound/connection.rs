@@ -134,8 +134,8 @@ impl Inbound {
                     send(out, handshake::tune(&self.config));
                 }
             }
-            (Phase::Authenticating(mechanism), Err(_)) => {
-                let violation = handshake::login_refused(mechanism.name());
+            (Phase::Authenticating(mechanism), Err(error)) => {
+                let violation = handshake::login_refused(mechanism.name(), error);
                 if self.capabilities.authentication_failure_close {
                     self.close_handshake(violation, out);
                 } else {

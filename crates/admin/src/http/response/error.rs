@@ -93,7 +93,10 @@ impl From<LoginRefused> for ApiError {
         if refused.is_temporary() {
             Self::unavailable(refused.retry_text())
         } else if refused == LoginRefused::NotLoopback {
-            Self::not_authorised("User can only log in via localhost")
+            Self::not_authorised(
+                "User can only log in via localhost: use another user, or open it to all hosts \
+                 with RABBITMQ_DEFAULT_USER=guest (for guest) or loopback_users",
+            )
         } else {
             Self::login_refused()
         }

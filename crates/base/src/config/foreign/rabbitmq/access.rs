@@ -47,9 +47,13 @@ fn loopback_users(entries: &mut Entries, out: &mut Translation) -> Result<(), Co
     if let Some((names, entry)) = listed {
         return out.set("loopback_users", names, &entry);
     }
-    // RabbitMQ's image lets guest in from anywhere. Here the variable has to ask for guest.
-    let user = entries.get("default_user");
-    if user.is_some_and(|entry| entry.value == GUEST && entry.place.starts_with("RABBITMQ_")) {
+    // RabbitMQ's image lets guest in from anywhere. Here a variable has to name guest, as the
+    // user or as the password of the default user.
+    let (user, password) = (entries.get("default_user"), entries.get("default_pass"));
+    let names_guest = |entry: &Entry| entry.value == GUEST && entry.place.starts_with("RABBITMQ_");
+    if user.is_none_or(|entry| entry.value == GUEST)
+        && user.into_iter().chain(password).any(names_guest)
+    {
         let nobody = Vec::<String>::new();
         out.fallback.insert("loopback_users".into(), nobody.into());
     }
