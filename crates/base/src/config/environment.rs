@@ -6,11 +6,12 @@ const PREFIX: &str = "MENZIL_";
 const TEST_PREFIX: &str = "MENZIL_TEST_";
 
 /// Variables with the prefix that are not settings.
-const NOT_SETTINGS: [&str; 6] = [
+const NOT_SETTINGS: [&str; 7] = [
     "MENZIL_FROM_URL",
     "MENZIL_CONTROL",
     "MENZIL_CONFIG",
     "MENZIL_DEFAULTS",
+    "MENZIL_READY_LINE",
     "MENZIL_URL",
     "MENZIL_AMQP_URL",
 ];

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use menzil_server::config::Sources;
 use menzil_server::log;
 
-/// The default is `menzil server`, which changes nothing.
+/// The default changes nothing.
 #[derive(Default)]
 pub(crate) struct Launcher {
     /// Environment variables that apply unless they are set.
@@ -20,6 +20,15 @@ pub(crate) struct Launcher {
 pub(crate) struct PidFile(PathBuf);
 
 impl Launcher {
+    /// `menzil server`. The image's entrypoint sets the variable.
+    pub(crate) fn menzil() -> Self {
+        let line = std::env::var("MENZIL_READY_LINE").ok();
+        Self {
+            ready_line: line.filter(|line| !line.is_empty()),
+            ..Self::default()
+        }
+    }
+
     pub(super) fn rabbitmq_server() -> Self {
         let config_file = "/etc/rabbitmq/rabbitmq.conf".to_owned();
         let pid_file = std::env::var_os("RABBITMQ_PID_FILE").filter(|path| !path.is_empty());
