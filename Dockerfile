@@ -1,16 +1,27 @@
-# See docs/guides/installation.md.
-FROM rust:1.95-bookworm AS build
-WORKDIR /src
-COPY . .
-RUN cargo build --release --locked -p menzil --features auth-ldap,auth-http,otlp && strip target/release/menzil
+# See docs/guides/containers.md. Podman needs `--format docker`, or it drops HEALTHCHECK.
+ARG BASE=debian:bookworm-slim
+# The stage `files` runs commands in this image, so it must be one that the building machine can run.
+ARG NATIVE_BASE=debian:bookworm-slim
+ARG RUST=rust:1.95-bookworm
 
-FROM debian:bookworm-slim
-COPY packaging/image /tmp/image
-RUN useradd --uid 10001 --user-group --home-dir /var/lib/menzil --shell /usr/sbin/nologin menzil \
-    && sh /tmp/image/install \
-    && rm -r /tmp/image
-COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
-COPY --from=build /src/target/release/menzil /usr/local/bin/
+FROM ${NATIVE_BASE} AS files
+RUN [ -e /etc/ssl/certs/ca-certificates.crt ] \
+    || { apt-get update && apt-get install -y --no-install-recommends ca-certificates; }
+COPY packaging/image /image
+RUN mkdir /out \
+    && cp --parents /etc/passwd /etc/group /etc/ssl/certs/ca-certificates.crt /usr/share/doc/ca-certificates/copyright /out \
+    && sh /image/install /out
+
+# This stage only copies files, so an image for another architecture needs no emulation.
+FROM ${BASE} AS runtime
+COPY --from=files /out/ /
+COPY LICENSE-APACHE LICENSE-MIT /usr/share/doc/menzil/
+ARG MENZIL_COMMIT
+LABEL org.opencontainers.image.title="Menzil" \
+    org.opencontainers.image.description="A durable message broker that speaks AMQP, MQTT and the stream protocol" \
+    org.opencontainers.image.licenses="MIT OR Apache-2.0" \
+    org.opencontainers.image.version="0.3.0" \
+    org.opencontainers.image.revision="${MENZIL_COMMIT}"
 USER 10001
 # /dev/shm is writable for every user, even if the root file system is read-only.
 ENV MENZIL_DEFAULTS=/usr/local/lib/menzil/defaults.toml \
@@ -19,3 +30,26 @@ VOLUME /var/lib/menzil
 EXPOSE 5672 1883 5552 15672 15692
 HEALTHCHECK --start-period=5m CMD ["menzil", "ctl", "ping"]
 ENTRYPOINT ["docker-entrypoint.sh"]
+
+# `--target prebuilt` takes the finished binary ./menzil, and compiles nothing.
+FROM runtime AS prebuilt
+COPY menzil /usr/local/bin/
+
+FROM ${RUST} AS build
+WORKDIR /src
+COPY Cargo.toml Cargo.lock ./
+COPY crates crates
+ARG MENZIL_COMMIT
+# Cargo compares modification times, which mean nothing if another checkout has filled the cache. So each file
+# first gets the time at which the cache first saw its present content.
+RUN --mount=type=cache,target=/usr/local/cargo/registry \
+    --mount=type=cache,id=menzil-target,target=/src/target,sharing=locked \
+    find Cargo.toml Cargo.lock crates -type f | while read -r file; do \
+        { cmp -s "$file" "target/sources/$file" || install -D "$file" "target/sources/$file"; } \
+        && touch -r "target/sources/$file" "$file" || exit; \
+    done \
+    && cargo build --release --locked -p menzil --features auth-ldap,auth-http,otlp \
+    && strip -o /menzil target/release/menzil
+
+FROM runtime
+COPY --from=build /menzil /usr/local/bin/

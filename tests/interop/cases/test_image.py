@@ -1,9 +1,10 @@
 """The image's entrypoint, links and defaults."""
 
 import subprocess
+import tomllib
 
 import pytest
-from container import container, volume  # noqa: F401
+from container import DOCKERFILE, container, volume  # noqa: F401
 
 MOSQUITTO_CONF = "listener 1999 127.0.0.1\nallow_anonymous true\n"
 
@@ -27,6 +28,42 @@ def test_the_defaults(container, command):
     one.run("ctl", "add_vhost", "shop")
     assert "shop" in one.exec("rabbitmqctl", "list_vhosts")
     one.stop()
+    assert ("Server startup complete\n" in one.logged()) == (command[:1] != ["menzil"])
+
+
+def test_the_version_label_is_current(container):
+    assert f'image.version="{container().run("--version").split()[1]}"' in DOCKERFILE
+
+
+@pytest.mark.parametrize("variables, loopback_users", [
+    ({"RABBITMQ_DEFAULT_USER": "guest", "RABBITMQ_DEFAULT_PASS": "secret"}, []),
+    ({"RABBITMQ_DEFAULT_PASS": "guest"}, []),
+    ({"RABBITMQ_DEFAULT_PASS": "secret"}, ["guest"]),
+    ({"RABBITMQ_DEFAULT_PASS": "guest", "RABBITMQ_DEFAULT_USER": "app"}, ["guest"]),
+    ({"RABBITMQ_DEFAULT_PASS": "guest", "MENZIL_LOOPBACK_USERS": "guest"}, ["guest"]),
+])
+def test_guest_stays_local_unless_a_variable_names_it(container, variables, loopback_users):
+    settings = container(MENZIL_GUEST="true", **variables).run("--print-config")
+    assert tomllib.loads(settings)["loopback_users"] == loopback_users
+
+
+def test_mosquitto_passwd(container, file):
+    path = "/mosquitto/config/passwords"
+    one = container({"/mosquitto/config/mosquitto.conf": file(f"listener 1883\npassword_file {path}\n")})
+    assert "-c creates it" in one.run("mosquitto_passwd", "-b", path, "ada", "old", code=1)
+    one.run("mosquitto_passwd", "-b", "-c", path, "ada", "old")
+    one.run("mosquitto_passwd", path, "ad.", input="other\n")
+    one.run("mosquitto_passwd", "-b", path, "ada", "new one")
+    before = one.run("cat", path)
+    assert [line.split(":")[0] for line in before.splitlines()] == ["ad.", "ada"]
+    for words in ["-U", path], ["-cb", path, "a:b", "secret"], ["-cb", path, "bob", ""], ["-cD", path, "ada"]:
+        one.run("sh", "-c", '! mosquitto_passwd "$@"', "sh", *words)
+    assert one.run("cat", path) == before
+    one.run("mosquitto_passwd", "-D", path, "ad.")
+    assert one.run("cat", path) == before.partition("\n")[2]
+    one.start()
+    for password, reason in ("new one", "for MQTT only"), ("old", "wrong password"):
+        assert reason in one.exec("rabbitmqctl", "authenticate_user", "ada", password, code=65)
 
 
 def test_commands_of_menzil_and_other_programs(container):
@@ -84,6 +121,7 @@ def test_in_place_of_mosquitto(container, volume, file, command):
     data = volume(1883, 1883)
     one = container({"/mosquitto/config/mosquitto.conf": file(MOSQUITTO_CONF), "/mosquitto/data": data}, user=1883)
     assert "127.0.0.1:1999" in one.start(*command).values()
+    assert " mosquitto version 2.1.2 running\n" in one.logged()
     assert (data / "menzil" / "format").exists()
 
 
