@@ -1,5 +1,8 @@
 //! Requests to the management API, and its refusals as errors.
 
+mod amqp;
+mod listeners;
+mod local;
 mod socket;
 mod target;
 
@@ -12,7 +15,9 @@ use serde_json::Value;
 use ureq::http::{HeaderMap, Request, Response, StatusCode, request::Builder};
 use ureq::{Agent, Body};
 
-pub use target::{Target, of_folder, usual_folder};
+pub use amqp::AmqpTarget;
+pub use local::{set_settings_reader, usual_folder};
+pub use target::{Target, of_folder};
 
 use crate::error::{Error, Exit};
 use crate::output::{escaped, field, items, joined, text, warning};
@@ -61,6 +66,14 @@ impl Client {
     /// The server's data folder, where it is reached through that.
     pub fn folder(&self) -> Option<&Path> {
         self.folder.as_deref()
+    }
+
+    /// The host in the API's URL, with the brackets of an IPv6 address. `None` for a socket.
+    fn host(&self) -> Option<&str> {
+        let (_, rest) = (self.base.split_once("://")).filter(|_| self.folder.is_none())?;
+        let address = rest.split('/').next()?;
+        let host = address.rsplit_once(':').filter(|_| !address.ends_with(']'));
+        Some(host.map_or(address, |(host, _)| host))
     }
 
     /// The body of an answer of any length, as it comes. `path` is what follows `/api/`.

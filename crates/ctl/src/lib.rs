@@ -16,6 +16,8 @@ use std::time::Duration;
 
 use clap::Args;
 
+#[doc(hidden)]
+pub use client::{AmqpTarget, set_settings_reader};
 pub use client::{Client, Target, of_folder, usual_folder};
 pub use commands::Command;
 pub use commands::definitions::import as import_definitions;
@@ -158,9 +160,9 @@ fn unused_password(why: &str) -> Error {
 }
 
 const AFTER_HELP: &str = "\
-Without a flag that selects a server, MENZIL_URL or MENZIL_DATA_DIR is used. If
-neither is set, MENZIL_SOCKET_LINK, ./data, the Debian package's server and
-guest at 127.0.0.1:15672 are tried in that order.
+Without a flag that selects a server, MENZIL_URL, MENZIL_DATA_DIR,
+MENZIL_SOCKET_LINK or MENZIL_CONFIG is used. Otherwise ./data, the Debian
+package's server, guest at 127.0.0.1:15672 and a demo are tried in that order.
 
 Examples:
   menzil ctl list_queues -p shop name messages consumers

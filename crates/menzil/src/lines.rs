@@ -1,6 +1,8 @@
 //! `menzil publish` and `menzil consume`, which exchange lines for messages.
 
+mod broker;
 pub(crate) mod consume;
+mod decoder;
 mod input;
 mod json;
 mod json_read;
@@ -13,27 +15,18 @@ mod report;
 mod rows;
 mod window;
 
-use clap::{Args, ValueEnum};
-use menzil_client::ConnectOptions;
+use clap::ValueEnum;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::Failure;
 
-const URL_VARIABLE: &str = "MENZIL_AMQP_URL";
 const AFTER_HELP: &str = "\
-Without --url, MENZIL_AMQP_URL is used, which keeps the password out of ps.
+Without --url or --data-dir, MENZIL_AMQP_URL or else MENZIL_URL is used, which
+keeps the password out of ps. Otherwise the local server is used.
 
 Warning: piping `menzil consume` into `menzil publish` can lose messages if the
 publisher fails, because they are acknowledged once they are in the pipe.
 Consume into a file, then publish the file.";
-
-#[derive(Debug, Args)]
-struct Broker {
-    #[arg(long = "url", value_name = "URL")]
-    #[arg(help = "amqp://USER:PASSWORD@HOST:PORT/VHOST, or amqps://\n\
-                  for TLS; can be repeated for failover")]
-    urls: Vec<String>,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Format {
@@ -43,28 +36,6 @@ enum Format {
 
 /// SIGINT and SIGTERM.
 pub(crate) struct Signals([Signal; 2]);
-
-impl Broker {
-    fn options(&self, connection_name: &str) -> Result<ConnectOptions, Failure> {
-        let variable = std::env::var(URL_VARIABLE).unwrap_or_default();
-        let urls: Vec<&str> = if self.urls.is_empty() {
-            variable.split_whitespace().collect()
-        } else {
-            self.urls.iter().map(String::as_str).collect()
-        };
-        let (first, others) = urls.split_first().ok_or_else(|| {
-            Failure::usage(format!(
-                "name a broker with --url amqp://USER:PASSWORD@HOST or {URL_VARIABLE}"
-            ))
-        })?;
-        let mut options = ConnectOptions::new(first).map_err(Failure::usage)?;
-        for url in others {
-            options = options.with_url(url).map_err(Failure::usage)?;
-        }
-        options.name = Some(connection_name.to_owned());
-        Ok(options)
-    }
-}
 
 impl Signals {
     pub(crate) fn new() -> Result<Self, Failure> {
@@ -98,6 +69,14 @@ fn short_string(text: &str) -> Result<String, &'static str> {
     (text.len() <= 255)
         .then(|| text.to_owned())
         .ok_or("the limit is 255 bytes")
+}
+
+/// Parses the name of a queue.
+fn queue_name(text: &str) -> Result<String, &'static str> {
+    if text.is_empty() {
+        return Err("name a queue");
+    }
+    short_string(text)
 }
 
 /// `1 line` or `2 lines`.

@@ -107,13 +107,25 @@ pub(crate) fn sources(arguments: &ServerArguments) -> Result<Sources, Failure> {
     }
     Ok(Sources {
         file: arguments.config.clone(),
-        environment: std::env::vars_os()
-            .filter_map(|(key, text)| {
-                // Names that are no text are not ours; a value that is none fails as one.
-                let key = key.into_string().ok()?;
-                Some((key, text.to_string_lossy().into_owned()))
-            })
-            .collect(),
+        environment: environment(),
         flags,
     })
+}
+
+/// The data directory of a server that is started without flags in this environment.
+pub(crate) fn configured_data_dir() -> Result<std::path::PathBuf, String> {
+    let sources = Sources {
+        environment: environment(),
+        ..Sources::default()
+    };
+    let settings = config::load(&sources).map_err(|error| error.to_string())?;
+    Ok(settings.data_dir)
+}
+
+fn environment() -> Vec<(String, String)> {
+    let variables = std::env::vars_os().filter_map(|(key, text)| {
+        // A name that is not UTF-8 is not a setting. Such a value fails when it is parsed.
+        Some((key.into_string().ok()?, text.to_string_lossy().into_owned()))
+    });
+    variables.collect()
 }

@@ -13,13 +13,50 @@ from line_commands import ending, failures, node, numbered, on_terminal, running
 
 def test_lines_become_persistent_messages(node, tmp_path):
     (tmp_path / "in").write_bytes(b"\xef\xbb\xbfone\r\n\n \xff\x00\rtwo \nlast")
-    assert node.publish(b"", "--key", "q", tmp_path / "in") == "menzil: 4 lines confirmed\n"
+    assert node.publish(b"", "--key", "q", tmp_path / "in") == (
+        "menzil: the input has 1 empty message; --skip-empty leaves out empty lines\nmenzil: 4 lines confirmed\n")
     node.kill9()
     node.start()
     assert get_all(node.amqp(), 1, "q") == [b"one", b"", b" \xff\x00\rtwo ", b"last"]
     assert "iconv" in node.publish("a\nb\n".encode("utf-16"), "--key", "q", code=1)
     assert node.publish(b"", "--key", "q") == "menzil: 0 lines confirmed\n"
     assert node.depth() == 0
+
+
+def test_cr_ends_a_line_only_if_there_is_no_lf(node):
+    assert node.publish(b"a\r\rb\r\r", "--queue", "q", "--skip-empty") == (
+        "menzil: skipped 2 empty messages\nmenzil: 2 lines confirmed\n")
+    assert list(failures(node.publish(b"c\rtoo long\rd", "--queue", "q", "--line-bytes-max", 3, code=1))) == [2]
+    assert list(failures(node.publish(b"too\rlong\ne\rf", "--queue", "q", "--line-bytes-max", 3, code=1))) == [1]
+    assert get_all(node.amqp(), 1, "q") == [b"a", b"b", b"c", b"d", b"e\rf"]
+    assert "cannot be used with" in node.publish(b"", "--queue", "q", "--exchange", "x", code=2)
+
+
+@pytest.fixture
+def stream(node):
+    node.amqp().call(1, "queue.declare", queue="s", durable=True, arguments={"x-queue-type": "stream"})
+    node.publish(numbered(0, 2999), "--queue", "s")
+    return node
+
+
+def test_a_stream_is_read_from_an_offset(stream):
+    for start, first, count in [("first", 0, 3000), (2990, 2990, 5), ("1h", 0, 2), ("2001-01-01T00:00:00Z", 0, 1),
+                                ("last", 2999, 1), ("next", 0, 0)]:
+        done = stream.run("consume", "--queue", "s", "--offset", start, "--count", count)
+        assert (done.stdout, done.stderr) == (numbered(first, first + count - 1), "")
+    assert "12h" in stream.run("consume", "--queue", "s", "--offset", "yesterday", code=2).stderr
+    assert "x-stream-offset" in stream.run("consume", "--queue", "q", "--offset", "first", code=1).stderr
+
+
+def test_a_stream_is_resumed_after_the_last_printed_message(stream):
+    with stream.spawn("consume", "--queue", "s", "--offset", "last", "--count", 4) as consumer:
+        assert consumer.stdout.readline() == b"2999\n"
+        consumer.send_signal(signal.SIGSTOP)
+        stream.kill9()
+        stream.start()
+        stream.publish(numbered(3000, 3009), "--queue", "s")
+        consumer.send_signal(signal.SIGCONT)
+        assert ending(consumer)[0] == 0 and consumer.stdout.read() == numbered(3000, 3002)
 
 
 def test_count_takes_exactly_that_many(node):
@@ -156,7 +193,7 @@ def test_bad_arguments_fail_at_once_and_hide_the_password(node):
             (["--url", wrong], 1, "403"),
             (["--url", "amqp://guest:s3cret@host:port"], 2, "port"),
             (["--url", "guest:s3cret@host"], 2, "amqp://"),
-            ([], 2, "MENZIL_AMQP_URL"),
+            (["--url", wrong, "--queue", ""], 2, "--queue"),
             ([wrong, wrong], 2, "unexpected argument"),
             (["--format", wrong], 2, "json"),
         ]:

@@ -3,7 +3,8 @@
 import json
 import struct
 
-from conftest import put
+import pytest
+from conftest import get_all, put
 from line_commands import failures, node  # noqa: F401
 
 import rawamqp
@@ -63,6 +64,8 @@ def test_a_bad_line_fails_alone_and_names_the_fix(node):
         "[1]": "not an object",
         '{"payload": "a"} x': "trailing characters",
         '{"body": "a"}': "body: unknown field; use exchange",
+        '{"id": 1}': "id: unknown field",
+        '{"payload": "a", "payload_bytes": 2}': "without truncate",
         '{"payload": {"a": 1}}': "payload: expected a string",
         '{"payload": "a", "payload_encoding": "hex"}': '"string" or "base64"',
         '{"payload": "a", "payload_encoding": "base64"}': "padding",
@@ -80,6 +83,42 @@ def test_a_bad_line_fails_alone_and_names_the_fix(node):
     for index, named in enumerate(bad.values()):
         assert named in failed[2 * index + 1]
     assert node.depth() == len(bad)
+
+
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+def test_the_json_of_the_api_and_the_console_is_read(node, end):
+    props = {"message_id": "m", "delivery_mode": 1, "headers": {"list": [{"a": "}]\""}]}}
+    put(node.amqp("from"), "from", b"\xff", props=props)
+    put(node.amqp(), "from", b"plain", props={})
+    got = node.api().post("queues/%2F/from/get", {"count": 2, "ackmode": "ack_requeue_true", "encoding": "auto"})
+    peeked = node.api().get("queues/%2F/from/messages")
+    copied = [{key: one[key] for key in ("routing_key", "properties", "payload", "payload_encoding")} for one in peeked]
+    for text in [json.dumps(got), json.dumps(got, indent=2), json.dumps(peeked), "\n".join(map(json.dumps, got)),
+                 "\ufeff\n" + "\n".join(json.dumps(one, indent=2) for one in copied)]:
+        node.publish(text.replace("\n", end).encode(), *JSON, "--queue", "q")
+        first = json.loads(node.consume(1, *JSON))
+        assert (first["payload"], first["properties"], take(node).body) == ("/w==", props, b"plain")
+    assert node.publish(b"[]", *JSON) == "menzil: 0 messages confirmed\n"
+
+
+def test_failures_in_an_array_name_the_message(node):
+    def publish(text, *words):
+        return node.publish(text, *JSON, "--queue", "q", *words, code=1)
+
+    errors = publish(b'[{"payload": "a"}, {"body": 1}, {"payload": "far too long"}, {"payload": "b"}]',
+                     "--line-bytes-max", 20)
+    assert sorted(failures(errors, "message")) == [2, 3] and errors.endswith("2 messages confirmed, 2 failed\n")
+    for rest, named in [(b', {"payload" 1}, {}]', "message 2 is invalid JSON"), (b", 5]", "must be a JSON object"),
+                        (b",", "no closing ]"), (b', {"payload": "' + b"x" * 300_000, "--line-bytes-max")]:
+        errors = publish(b'[{"payload": "c"}' + rest, "--line-bytes-max", 20)
+        assert named in errors and "message 2 and later: not read" in errors
+    assert get_all(node.amqp(), 1, "q") == [b"a", b"b", *[b"c"] * 4]
+
+
+def test_an_indented_object_is_sent_before_the_input_ends(node, until):
+    with node.spawn("publish", *JSON, "--queue", "q") as publisher:
+        publisher.stdin.write(b'{\n  "payload": "a"\n}\n{\n')
+        until(node.depth)
 
 
 def test_scattered_failures_are_all_named(node):

@@ -180,10 +180,9 @@ def test_an_unreachable_url_is_not_replaced_by_the_local_server(server, commands
             assert f"cannot reach http://guest@{address}" in said, name
 
 
-def test_menzil_url_is_used_only_with_a_connection_flag(server, tmp_path):
+def test_menzil_url_precedes_menzil_data_dir(server, tmp_path):
     env = os.environ | {"MENZIL_URL": url(server), "MENZIL_DATA_DIR": str(tmp_path)}
-    refused = menzil("stats", env=env, code=1)
-    assert "is a server running on this data directory?" in refused and "ignores MENZIL_URL" in refused
+    assert "virtual host shop" in menzil("stats", env=env)
     assert "does not use TLS" in menzil("stats", "--url", url(server).replace("http:", "https:"), code=1)
     assert "virtual host shop" in menzil("stats", "--username", "root", env=env)
 

@@ -1,7 +1,5 @@
-//! Which server is meant. Invariant: one that is named is never replaced by one that is found.
+//! Selects the server. Invariant: a server that is named is never replaced by one that is found.
 
-use std::env;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +13,9 @@ use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, TlsConf
 use ureq::typestate::AgentScope;
 use ureq::unversioned::resolver::DefaultResolver;
 
-use super::Client;
+use super::local::{self, SOCKET};
 use super::socket::{Socket, connect};
+use super::{Client, listeners};
 use crate::error::{Error, Exit, Found as _};
 use crate::verbs::{poll, read_file};
 
@@ -26,19 +25,19 @@ use crate::verbs::{poll, read_file};
 pub struct Target {
     /// Data directory of a local server; needs no login
     #[arg(long, global = true, value_name = "DIR", conflicts_with_all = ["url", "host", "port", "username"])]
-    data_dir: Option<PathBuf>,
+    pub(super) data_dir: Option<PathBuf>,
     #[arg(long, short = 'U', alias = "base-uri", global = true, conflicts_with_all = ["host", "port"],
           help = "Management API: http[s]://[USER:PASSWORD@]HOST:PORT")]
-    url: Option<String>,
+    pub(super) url: Option<String>,
     /// Host, instead of --url [default: 127.0.0.1]
     #[arg(long, short = 'H', global = true)]
-    host: Option<String>,
+    pub(super) host: Option<String>,
     /// Port, instead of --url [default: 15672]
     #[arg(long, short = 'P', global = true)]
-    port: Option<u16>,
+    pub(super) port: Option<u16>,
     /// User name [default: guest]
     #[arg(long, short, global = true, value_name = "NAME")]
-    username: Option<String>,
+    pub(super) username: Option<String>,
     #[arg(
         long,
         global = true,
@@ -48,46 +47,13 @@ pub struct Target {
     pub(crate) password: Option<String>,
     /// CA certificates (PEM) [default: the system's]
     #[arg(long, global = true, value_name = "FILE")]
-    ca_file: Option<PathBuf>,
+    pub(super) ca_file: Option<PathBuf>,
     /// Client certificate (PEM) for https
     #[arg(long, global = true, value_name = "FILE")]
-    cert_file: Option<PathBuf>,
+    pub(super) cert_file: Option<PathBuf>,
     /// Client key (PEM), if it is not in --cert-file
     #[arg(long, global = true, value_name = "FILE", requires = "cert_file")]
-    key_file: Option<PathBuf>,
-}
-
-/// The data directory of `make run`.
-const DEFAULT_FOLDER: &str = "./data";
-const PACKAGE_FOLDER: &str = "/var/lib/menzil";
-/// The `socket_link` of the Debian package's unit.
-const PACKAGE_LINK: &str = "/run/menzil/menzil.sock";
-
-/// The data directories in which to look for a server, in order.
-fn usual_folders() -> impl Iterator<Item = PathBuf> {
-    let linked = |link: PathBuf| Some(link.read_link().ok()?.parent()?.to_owned());
-    let folders = [
-        env::var_os("MENZIL_SOCKET_LINK").and_then(|link| linked(link.into())),
-        Some(DEFAULT_FOLDER.into()),
-        (env::var_os("RABBITMQ_MNESIA_BASE").or_else(|| env::var_os("RABBITMQ_MNESIA_DIR")))
-            .map(|base| Path::new(&base).join("menzil")),
-        linked(PACKAGE_LINK.into()).filter(|dir| dir != Path::new(PACKAGE_FOLDER)),
-        Some(PACKAGE_FOLDER.into()),
-    ];
-    folders.into_iter().flatten()
-}
-
-/// The data folder where no flag names one: `MENZIL_DATA_DIR`, else the first usual one whose
-/// server answers or is somebody else's, else `./data`.
-pub fn usual_folder() -> PathBuf {
-    let is_served = |dir: &PathBuf| {
-        let failure = connect(&dir.join(SOCKET)).err();
-        failure.is_none_or(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
-    };
-    env::var_os("MENZIL_DATA_DIR")
-        .map(PathBuf::from)
-        .or_else(|| usual_folders().find(is_served))
-        .unwrap_or_else(|| DEFAULT_FOLDER.into())
+    pub(super) key_file: Option<PathBuf>,
 }
 
 impl Target {
@@ -111,32 +77,44 @@ impl Target {
             .url
             .clone()
             .or_else(|| has_address.then(|| self.address()));
-        let url = url.or_else(|| env::var("MENZIL_URL").ok());
-        if let Some(url) = url.or_else(|| self.username.as_ref().map(|_| self.address())) {
+        if let Some(url) = url.or_else(|| local::variable("MENZIL_URL")) {
             return self.of_url(&url, timeout);
         }
-        match env::var_os("MENZIL_DATA_DIR") {
-            Some(dir) => Ok(of_folder(Path::new(&dir), timeout)),
-            None => self.find(timeout),
+        if self.username.is_none() {
+            return self.local(timeout);
+        }
+        // The control socket has no login, so a user name needs the HTTP API.
+        let url = match local::named_folder()? {
+            Some(dir) => self.api_of(&of_folder(&dir, timeout))?,
+            None => self.address(),
+        };
+        self.of_url(&url, timeout)
+    }
+
+    /// As [`client`](Self::client), with the timeout of commands such as `definitions import`.
+    pub fn named_or_local(&self) -> Result<Client, Error> {
+        self.client(COMMAND_TIMEOUT)
+    }
+
+    /// The server on this machine that a variable names, or else the first that is found.
+    pub(super) fn local(&self, timeout: Duration) -> Result<Client, Error> {
+        match local::named_folder()? {
+            Some(dir) => Ok(of_folder(&dir, timeout)),
+            None => self.find(timeout).inspect(local::note_unused_variable),
         }
     }
 
-    /// As [`client`](Self::client) if any of the flags is given. Otherwise the socket in
-    /// [`usual_folder`]: neither `MENZIL_URL` nor the default port is tried.
-    pub fn named_or_local(&self) -> Result<Client, Error> {
-        let texts = [&self.url, &self.host, &self.username, &self.password];
-        let paths = [&self.data_dir, &self.ca_file, &self.cert_file];
-        if texts.iter().any(|flag| flag.is_some())
-            || paths.iter().any(|flag| flag.is_some())
-            || self.port.is_some()
-        {
-            return self.client(COMMAND_TIMEOUT);
-        }
-        if env::var_os("MENZIL_URL").is_some() {
-            let note = "this command ignores MENZIL_URL and uses the local server; pass --url to select another";
-            let _ = writeln!(std::io::stderr(), "menzil: note: {note}");
-        }
-        Ok(of_folder(&usual_folder(), COMMAND_TIMEOUT))
+    /// The URL of the HTTP API of the server behind a control socket.
+    fn api_of(&self, socket: &Client) -> Result<String, Error> {
+        let (scheme, overview) = (self.scheme(), socket.get(&["overview"])?);
+        let address = listeners::addresses(&overview, scheme, None);
+        let address = address.first().ok_or_else(|| {
+            Exit::Unavailable.because(format!(
+                "{}: the server has no {scheme} listener; omit --username, or pass --url",
+                socket.place
+            ))
+        })?;
+        Ok(format!("{scheme}://{address}"))
     }
 
     /// As [`client`](Self::client), once it answers.
@@ -156,7 +134,7 @@ impl Target {
 
     fn find(&self, timeout: Duration) -> Result<Client, Error> {
         let mut tried = Vec::new();
-        for dir in usual_folders() {
+        for dir in local::usual_folders() {
             let socket = dir.join(SOCKET);
             match connect(&socket) {
                 Ok(_) => return Ok(of_folder(&dir, timeout)),
@@ -165,9 +143,15 @@ impl Target {
         }
         let client = self.of_url(&self.address(), timeout)?;
         // The port is RabbitMQ's too, which is not to be changed by mistake; it lacks this path.
-        tried.push(match client.get(&["maintenance"]).found() {
-            Ok(Some(_)) => return Ok(client),
-            Ok(None) => format!("{}: the server is not Menzil", client.place),
+        let answer = client.get(&["maintenance"]).found();
+        if matches!(answer, Ok(Some(_))) {
+            return Ok(client);
+        }
+        if let Some(dir) = local::demo_folder()? {
+            return Ok(of_folder(&dir, timeout));
+        }
+        tried.push(match answer {
+            Ok(_) => format!("{}: the server is not Menzil", client.place),
             Err(error) if error.exit == Exit::Denied => {
                 return Err(Exit::Denied.because(format!(
                     "{error}\nLog in with --url or MENZIL_URL, or use --data-dir as root or as the directory's owner."
@@ -183,9 +167,12 @@ impl Target {
 
     fn address(&self) -> String {
         let host = self.host.as_deref().unwrap_or("127.0.0.1");
+        format!("{}://{host}:{}", self.scheme(), self.port.unwrap_or(15672))
+    }
+
+    fn scheme(&self) -> &'static str {
         let has_tls = self.ca_file.is_some() || self.cert_file.is_some();
-        let scheme = if has_tls { "https" } else { "http" };
-        format!("{scheme}://{host}:{}", self.port.unwrap_or(15672))
+        if has_tls { "https" } else { "http" }
     }
 
     fn of_url(&self, url: &str, timeout: Duration) -> Result<Client, Error> {
@@ -195,7 +182,6 @@ impl Target {
         };
         let (login, rest) = rest.rsplit_once('@').unwrap_or(("guest", rest));
         let (user, password) = login.split_once(':').unwrap_or((login, "guest"));
-        let decoded = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
         let user = self.username.clone().unwrap_or_else(|| decoded(user));
         let password = self.password.clone().unwrap_or_else(|| decoded(password));
         let login = Base64::encode_string(format!("{user}:{password}").as_bytes());
@@ -226,6 +212,10 @@ impl Target {
             .client_cert(self.cert_file.as_deref().map(own).transpose()?)
             .build())
     }
+}
+
+pub(super) fn decoded(text: &str) -> String {
+    percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 fn roots_of_the_system() -> Vec<Certificate<'static>> {
@@ -287,4 +277,3 @@ fn config(timeout: Duration) -> ConfigBuilder<AgentScope> {
 
 /// A large import may wait long for a slow disk.
 const COMMAND_TIMEOUT: Duration = Duration::from_mins(10);
-const SOCKET: &str = "menzil.sock";

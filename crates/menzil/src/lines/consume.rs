@@ -3,41 +3,51 @@
 //! Invariant: a message is acknowledged only after its whole line has been written.
 
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
 use futures_util::FutureExt as _;
 use indicatif::ProgressBar;
-use menzil_client::{Delivery, Event, Events, Subscription, SubscriptionOptions};
+use menzil_client::{
+    ConnectOptions, Delivery, Event, Events, FieldValue, Subscription, SubscriptionOptions,
+};
+use menzil_ctl::AmqpTarget;
 use tokio::task::coop::unconstrained;
 
 use super::notices::{self, note};
 use super::output::Output;
-use super::{AFTER_HELP, Broker, Format, Signals, block_on, short_string};
+use super::{AFTER_HELP, Format, Signals, block_on, broker, queue_name};
 use crate::Failure;
 
 /// It also limits a batch, and so the messages that share one sync of a file.
 const PREFETCH: u16 = 1024;
 /// How long an interrupted run waits for a write that has begun.
 const GRACE: Duration = Duration::from_secs(2);
+/// Both a consumer's argument and a header of each message of a stream.
+const OFFSET: &str = "x-stream-offset";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(crate) struct Arguments {
-    #[command(flatten)]
-    broker: Broker,
-    /// Queue, which must exist
-    #[arg(long, value_name = "NAME", value_parser = short_string)]
+    /// Queue or stream, which must exist
+    #[arg(long, value_name = "NAME", value_parser = queue_name)]
     queue: String,
     /// Exit after N messages; otherwise run until Ctrl-C
     #[arg(long, value_name = "N")]
     count: Option<u64>,
+    /// Where to start in a stream: first, last, next, an
+    /// offset, an age such as 90s, 12h or 7D, or a time
+    /// such as 2026-12-31T09:59:00Z
+    #[arg(long, value_name = "START", value_parser = start_offset, verbatim_doc_comment)]
+    offset: Option<FieldValue>,
     #[arg(long, default_value = "text")]
     #[arg(help = "text (default): a line is a body. json: a line is\n\
                   {exchange, routing_key, properties, payload,\n\
                   payload_encoding}")]
     #[arg(hide_default_value = true, hide_possible_values = true)]
     format: Format,
+    #[command(flatten)]
+    server: AmqpTarget,
 }
 
 struct Printer {
@@ -49,17 +59,32 @@ struct Printer {
     /// Whether a channel has ended, so that acknowledgements may be lost.
     has_lost_channel: bool,
     may_have_duplicates: bool,
+    stream: Option<Stream>,
+}
+
+/// The progress in a stream. A subscription that reconnects would start at `--offset` again.
+struct Stream {
+    broker: ConnectOptions,
+    /// Its offset follows the last message that was printed.
+    options: SubscriptionOptions,
+    /// What is left of `--count`, because a subscription's limit does not work on a stream.
+    remaining: Option<u64>,
 }
 
 pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
-    let broker = arguments.broker.options("menzil consume")?;
-    if arguments.queue.is_empty() {
-        return Err(Failure::usage("--queue is empty: name a queue"));
-    }
+    let broker = broker::options(&arguments.server, "menzil consume")?;
     let output = Output::new(arguments.format).map_err(|error| write_failure(&error))?;
     let mut options = SubscriptionOptions::new(&arguments.queue);
     options.prefetch = PREFETCH;
-    options.limit = arguments.count;
+    let stream = arguments.offset.clone().map(|start| {
+        options.arguments.insert(OFFSET, start);
+        Stream {
+            broker: broker.clone(),
+            options: options.clone(),
+            remaining: arguments.count,
+        }
+    });
+    options.limit = arguments.count.filter(|_| stream.is_none());
     block_on(async {
         let mut signals = Signals::new()?;
         let subscription = tokio::select! {
@@ -78,6 +103,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
             is_interrupted: false,
             has_lost_channel: false,
             may_have_duplicates: false,
+            stream,
         };
         let result = printer.print_all().await;
         let closed = printer.close().await;
@@ -87,10 +113,15 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
 
 impl Printer {
     async fn print_all(&mut self) -> Result<(), Failure> {
-        while !self.is_interrupted {
+        while !self.is_interrupted && !self.has_reached_count() {
             tokio::select! {
                 biased;
                 () = self.signals.next() => self.is_interrupted = true,
+                Some(event) = self.events.recv(), if self.stream.is_some() => {
+                    if is_loss(&event) {
+                        self.resume_stream().await;
+                    }
+                }
                 next = self.subscription.recv() => match next.map_err(Failure::new)? {
                     Some(first) => self.print(first).await.map_err(|error| write_failure(&error))?,
                     None => break,
@@ -100,15 +131,40 @@ impl Printer {
         Ok(())
     }
 
+    fn has_reached_count(&self) -> bool {
+        (self.stream.as_ref()).is_some_and(|stream| stream.remaining == Some(0))
+    }
+
+    /// Waits until the broker is back, and subscribes after the last message that was printed.
+    async fn resume_stream(&mut self) {
+        let Some(stream) = &self.stream else { return };
+        tokio::select! {
+            _ = self.subscription.connected() => {}
+            () = self.signals.next() => return self.is_interrupted = true,
+        }
+        self.subscription = Subscription::start(stream.broker.clone(), stream.options.clone());
+        self.events = self.subscription.events();
+        let events = self.subscription.events();
+        tokio::spawn(notices::report(events, ProgressBar::hidden()));
+    }
+
     /// Prints `first` and the messages that have already arrived.
     async fn print(&mut self, first: Delivery) -> io::Result<()> {
         let (mut acknowledgers, mut next) = (Vec::new(), Some(first));
         while let Some(delivery) = next.take() {
-            self.may_have_duplicates |= delivery.redelivered && self.has_lost_channel();
+            self.may_have_duplicates |=
+                self.stream.is_none() && delivery.redelivered && self.has_lost_channel();
             let (message, acknowledger) = delivery.into_parts();
             self.output.push(&message)?;
             acknowledgers.push(acknowledger);
-            if !self.output.is_full() {
+            if let Some(stream) = &mut self.stream {
+                let headers = message.properties.headers.as_ref();
+                if let Some(FieldValue::I64(offset)) = headers.and_then(|all| all.get(OFFSET)) {
+                    (stream.options.arguments).insert(OFFSET, offset.saturating_add(1));
+                }
+                stream.remaining = stream.remaining.map(|count| count.saturating_sub(1));
+            }
+            if !self.output.is_full() && !self.has_reached_count() {
                 next = self.subscription.try_recv();
             }
         }
@@ -131,8 +187,7 @@ impl Printer {
 
     fn has_lost_channel(&mut self) -> bool {
         while let Some(Some(event)) = unconstrained(self.events.recv()).now_or_never() {
-            let is_loss = !matches!(event, Event::Connected { .. } | Event::ConnectFailed { .. });
-            self.has_lost_channel |= is_loss;
+            self.has_lost_channel |= is_loss(&event);
         }
         self.has_lost_channel
     }
@@ -140,6 +195,8 @@ impl Printer {
     /// Fails if a run that ended by itself may have removed fewer messages than it printed.
     async fn close(&self) -> Result<(), Failure> {
         let problem = match (self.subscription.close().await, self.may_have_duplicates) {
+            // In a stream, an acknowledgement only grants credit.
+            _ if self.stream.is_some() => return Ok(()),
             (Ok(()), false) => return Ok(()),
             (Err(error), false) => error.text,
             (_, true) => {
@@ -152,6 +209,28 @@ impl Printer {
         note(&format!("warning: {problem}"));
         Ok(())
     }
+}
+
+fn is_loss(event: &Event) -> bool {
+    !matches!(event, Event::Connected { .. } | Event::ConnectFailed { .. })
+}
+
+fn start_offset(text: &str) -> Result<FieldValue, &'static str> {
+    let is_age = (text.strip_suffix(['s', 'm', 'h', 'D', 'M', 'Y']))
+        .is_some_and(|count| count.parse::<u32>().is_ok_and(|count| count > 0));
+    if is_age || matches!(text, "first" | "last" | "next") {
+        return Ok(text.into());
+    }
+    if let Ok(offset @ 0..) = text.parse::<i64>() {
+        return Ok(offset.into());
+    }
+    let time = humantime::parse_rfc3339(text).ok();
+    time.and_then(|time| time.duration_since(UNIX_EPOCH).ok())
+        .map(|time| FieldValue::Timestamp(time.as_secs()))
+        .ok_or(
+            "expected first, last, next, an offset, an age such as 12h (units s m h D M Y), \
+                or a UTC time such as 2026-12-31T09:59:00Z",
+        )
 }
 
 fn write_failure(error: &io::Error) -> Failure {

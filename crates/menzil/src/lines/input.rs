@@ -1,20 +1,27 @@
-//! Reads the input of `publish` on a thread, and turns its lines into messages.
+//! Reads the input of `publish` on a thread, and splits it into lines or JSON objects.
 //!
-//! Invariant: every complete line is handed over before the thread waits for more input.
+//! Invariant: every complete message is handed over before the thread waits for more input.
 
 use std::fs::File;
-use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Read as _};
+use std::io::{self, BufRead as _, BufReader, Cursor, IsTerminal as _, Read};
 use std::os::fd::AsFd as _;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
-use menzil_client::{Bytes, Message, ShortString};
+use menzil_client::Message;
+use serde::Deserialize as _;
+use serde_json::value::RawValue;
 use tokio::sync::mpsc;
 
-use super::{Format, json, without_password};
+use super::decoder::Decoder;
+use super::{Format, counted, without_password};
 use crate::Failure;
 
 const BUFFER_BYTES: usize = 256 << 10;
 const BATCH_LINES_MAX: usize = 2048;
+/// How far to look for the first LF, unless `--line-bytes-max` is higher.
+const LOOKAHEAD_BYTES: u64 = 32 << 20;
 const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
 
 /// The lines of a file or of standard input.
@@ -24,8 +31,10 @@ pub(super) struct Input {
     /// The size of a regular file.
     pub(super) bytes: Option<u64>,
     pub(super) is_terminal: bool,
+    pub(super) tally: Arc<Tally>,
 }
 
+/// A line, or an object of indented JSON or of an array.
 pub(super) struct Line {
     /// Counted from 1.
     pub(super) number: u64,
@@ -34,12 +43,26 @@ pub(super) struct Line {
     pub(super) message: Result<Message, String>,
 }
 
-/// How a line becomes a message.
-pub(super) struct Decoder {
-    pub(super) format: Format,
-    pub(super) exchange: Option<ShortString>,
-    pub(super) key: Option<ShortString>,
-    pub(super) line_bytes_max: u64,
+/// What the thread has learned about the input.
+#[derive(Default)]
+pub(super) struct Tally {
+    /// Whether it is indented JSON or an array, whose messages are numbered instead of its lines.
+    has_objects: AtomicBool,
+    empty: AtomicU64,
+    skipped: AtomicU64,
+}
+
+/// The bytes of the input, and the messages that wait to be handed over.
+struct Source {
+    bytes: Box<dyn Read>,
+    batch: Vec<Line>,
+    sender: mpsc::Sender<io::Result<Vec<Line>>>,
+}
+
+struct Splitter {
+    reader: BufReader<Source>,
+    decoder: Decoder,
+    tally: Arc<Tally>,
 }
 
 impl Input {
@@ -55,12 +78,23 @@ impl Input {
         let metadata = file.metadata().map_err(failure)?;
         let is_terminal = file.is_terminal();
         let (sender, batches) = mpsc::channel(1);
+        let tally = Arc::<Tally>::default();
+        let shared = Arc::clone(&tally);
         let read = move || {
-            let reader = BufReader::with_capacity(BUFFER_BYTES, file);
-            if let Err(error) =
-                decoder.read(reader, |batch| sender.blocking_send(Ok(batch)).is_ok())
-            {
-                let _ = sender.blocking_send(Err(error));
+            let source = Source {
+                bytes: Box::new(file),
+                batch: Vec::new(),
+                sender,
+            };
+            let mut splitter = Splitter {
+                reader: BufReader::with_capacity(BUFFER_BYTES, source),
+                decoder,
+                tally: shared,
+            };
+            let result = splitter.split();
+            let source = splitter.reader.get_mut();
+            if let Err(error) = source.hand_over().and(result) {
+                let _ = source.sender.blocking_send(Err(error));
             }
         };
         std::thread::Builder::new().spawn(read).map_err(failure)?;
@@ -68,6 +102,7 @@ impl Input {
             batches,
             name,
             is_terminal,
+            tally,
             bytes: metadata.is_file().then_some(metadata.len()),
         })
     }
@@ -79,76 +114,210 @@ impl Input {
     }
 }
 
-impl Decoder {
-    /// Reads until the input ends or `send` returns false.
-    fn read(
-        &self,
-        mut reader: BufReader<File>,
-        send: impl Fn(Vec<Line>) -> bool,
-    ) -> io::Result<()> {
-        let (mut batch, mut buffer) = (Vec::new(), Vec::new());
-        for number in 1.. {
-            let is_due = batch.len() >= BATCH_LINES_MAX || !reader.buffer().contains(&b'\n');
-            if is_due && !batch.is_empty() && !send(std::mem::take(&mut batch)) {
+impl Tally {
+    /// What the numbers in a report count.
+    pub(super) fn noun(&self) -> &'static str {
+        if self.has_objects.load(Relaxed) {
+            "message"
+        } else {
+            "line"
+        }
+    }
+
+    pub(super) fn describe_empty(&self) -> Option<String> {
+        match (self.empty.load(Relaxed), self.skipped.load(Relaxed)) {
+            (0, 0) => None,
+            (0, skipped) => Some(format!("skipped {}", counted(skipped, "empty message"))),
+            (empty, _) => Some(format!(
+                "the input has {}; --skip-empty leaves out empty lines",
+                counted(empty, "empty message")
+            )),
+        }
+    }
+}
+
+impl Source {
+    /// Fails if the run has ended.
+    fn hand_over(&mut self) -> io::Result<()> {
+        if self.batch.is_empty() {
+            return Ok(());
+        }
+        let sent = self
+            .sender
+            .blocking_send(Ok(std::mem::take(&mut self.batch)));
+        sent.map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+}
+
+impl Read for Source {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.hand_over()?;
+        self.bytes.read(buffer)
+    }
+}
+
+impl Splitter {
+    fn split(&mut self) -> io::Result<()> {
+        let head = self.read_head()?;
+        let has_objects = self.decoder.format == Format::Json && starts_objects(&head);
+        let is_cr = !head.contains(&b'\n') && head.contains(&b'\r');
+        let source = self.reader.get_mut();
+        let rest = std::mem::replace(&mut source.bytes, Box::new(io::empty()));
+        source.bytes = Box::new(Cursor::new(head).chain(rest));
+        self.tally.has_objects.store(has_objects, Relaxed);
+        if has_objects {
+            self.split_objects()
+        } else {
+            self.split_lines(if is_cr { b'\r' } else { b'\n' })
+        }
+    }
+
+    /// Reads at least the first line that counts, which shows how the input is divided.
+    fn read_head(&mut self) -> io::Result<Vec<u8>> {
+        let (mut head, mut chunk) = (Vec::new(), vec![0; BUFFER_BYTES]);
+        let limit = LOOKAHEAD_BYTES.max(self.decoder.line_bytes_max.saturating_add(5));
+        while (head.len() as u64) < limit {
+            let source = self.reader.get_mut();
+            let count = source.read(&mut chunk)?;
+            let Some(new @ [_, ..]) = chunk.get(..count) else {
+                // A terminal would wait for a second end of input.
+                source.bytes = Box::new(io::empty());
+                break;
+            };
+            head.extend_from_slice(new);
+            let text = head.strip_prefix(UTF8_MARK).unwrap_or(&head);
+            if new.contains(&b'\n')
+                && (self.decoder.format == Format::Text || text.trim_ascii_start().contains(&b'\n'))
+            {
                 break;
             }
+        }
+        without_mark(head)
+    }
+
+    fn split_lines(&mut self, end: u8) -> io::Result<()> {
+        let mut buffer = Vec::new();
+        // CRLF does not count towards the limit.
+        let limit = self.decoder.line_bytes_max.saturating_add(2);
+        for number in 1.. {
             buffer.clear();
-            // The byte order mark and CRLF do not count towards the limit.
-            let limit = self.line_bytes_max.saturating_add(5);
-            let mut bytes = reader.by_ref().take(limit).read_until(b'\n', &mut buffer)? as u64;
+            let mut bytes = self
+                .reader
+                .by_ref()
+                .take(limit)
+                .read_until(end, &mut buffer)? as u64;
             if bytes == 0 {
                 break;
             }
-            if bytes == limit && !buffer.ends_with(b"\n") {
-                bytes += reader.skip_until(b'\n')? as u64;
+            if bytes == limit && !buffer.ends_with(&[end]) {
+                bytes += self.reader.skip_until(end)? as u64;
             }
-            let text = if number == 1 {
-                without_mark(&buffer)?
-            } else {
-                &buffer
-            };
-            let ended = (text.strip_suffix(b"\r\n")).or_else(|| text.strip_suffix(b"\n"));
-            let line = |message| Line {
-                number,
-                bytes,
-                message,
-            };
-            batch.extend(self.decode(ended.unwrap_or(text)).map(line));
+            let ended = (buffer.strip_suffix(b"\r\n")).or_else(|| buffer.strip_suffix(&[end]));
+            self.push(number, bytes, ended.unwrap_or(&buffer))?;
         }
         Ok(())
     }
 
-    /// Returns `None` for a line that is skipped.
-    fn decode(&self, text: &[u8]) -> Option<Result<Message, String>> {
-        let message = match self.format {
-            _ if text.len() as u64 > self.line_bytes_max => Err(format!(
-                "longer than {} bytes; raise --line-bytes-max",
-                self.line_bytes_max
+    /// Reads objects and arrays of objects. After a syntax error, the next object cannot be found.
+    fn split_objects(&mut self) -> io::Result<()> {
+        let (mut number, mut bytes, mut is_in_array) = (1, 0, false);
+        while let Some(&next) = self.reader.fill_buf()?.first() {
+            match (next, is_in_array) {
+                (b'{', _) => {
+                    let object = self.read_object(number)?;
+                    let text = object.get().as_bytes();
+                    self.push(number, bytes + text.len() as u64, text)?;
+                    (number, bytes) = (number + 1, 0);
+                    continue;
+                }
+                (b'[', false) | (b']', true) => is_in_array = !is_in_array,
+                (b',' | b' ' | b'\t' | b'\r' | b'\n', _) => {}
+                _ => {
+                    let found = next.escape_ascii();
+                    let reason = format!(
+                        "message {number} starts with '{found}', but must be a JSON object"
+                    );
+                    return Err(io::Error::other(reason));
+                }
+            }
+            self.reader.consume(1);
+            bytes += 1;
+        }
+        if is_in_array {
+            return Err(io::Error::other(
+                "the array has no closing ], so it may be incomplete",
+            ));
+        }
+        Ok(())
+    }
+
+    fn read_object(&mut self, number: u64) -> io::Result<Box<RawValue>> {
+        // An object that is only slightly too long fails alone.
+        let bytes_max = self.decoder.line_bytes_max;
+        let limit = bytes_max.saturating_add(BUFFER_BYTES as u64);
+        let mut limited = self.reader.by_ref().take(limit);
+        let object = Box::deserialize(&mut serde_json::Deserializer::from_reader(&mut limited));
+        object.map_err(|error| match limited.limit() {
+            _ if error.is_io() => error.into(),
+            0 => io::Error::other(format!(
+                "message {number} is longer than {bytes_max} bytes; raise --line-bytes-max"
             )),
-            Format::Text => Ok(Message::new("", "", Bytes::copy_from_slice(text))),
-            Format::Json if text.trim_ascii().is_empty() => return None,
-            Format::Json => json::read(text),
+            _ => io::Error::other(format!(
+                "message {number} is invalid JSON: {error} of the message"
+            )),
+        })
+    }
+
+    fn push(&mut self, number: u64, bytes: u64, text: &[u8]) -> io::Result<()> {
+        let Some(message) = self.decoder.decode(text) else {
+            return Ok(());
         };
-        Some(message.map(|mut message| {
-            if let Some(exchange) = &self.exchange {
-                message.exchange = exchange.clone();
+        if message
+            .as_ref()
+            .is_ok_and(|message| message.body.is_empty())
+        {
+            if self.decoder.skips_empty {
+                self.tally.skipped.fetch_add(1, Relaxed);
+                return Ok(());
             }
-            if let Some(key) = &self.key {
-                message.routing_key = key.clone();
+            if self.decoder.format == Format::Text {
+                self.tally.empty.fetch_add(1, Relaxed);
             }
-            if message.exchange == "amq.default" {
-                message.exchange = ShortString::default();
-            }
-            message
-        }))
+        }
+        let source = self.reader.get_mut();
+        source.batch.push(Line {
+            number,
+            bytes,
+            message,
+        });
+        if source.batch.len() >= BATCH_LINES_MAX {
+            source.hand_over()?;
+        }
+        Ok(())
+    }
+}
+
+/// Whether JSON starts with an array of objects, or with a line that only opens an object.
+fn starts_objects(head: &[u8]) -> bool {
+    match head.trim_ascii_start() {
+        [b'[', rest @ ..] => matches!(rest.trim_ascii_start(), [] | [b'{' | b']', ..]),
+        [b'{', rest @ ..] => {
+            let next = rest.iter().find(|byte| !matches!(byte, b' ' | b'\t'));
+            matches!(next, Some(b'\r' | b'\n'))
+        }
+        _ => false,
     }
 }
 
 /// Removes a byte order mark. UTF-16 is refused, because its lines do not end at a newline byte.
-fn without_mark(first: &[u8]) -> io::Result<&[u8]> {
-    if matches!(first, [0xff, 0xfe, _, ..] | [0xfe, 0xff, _, ..]) && first.contains(&0) {
+fn without_mark(mut head: Vec<u8>) -> io::Result<Vec<u8>> {
+    let first = head.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    if matches!(first, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) && first.contains(&0) {
         let reason = "it is UTF-16; convert it with iconv -f UTF-16 -t UTF-8";
         return Err(io::Error::other(reason));
     }
-    Ok(first.strip_prefix(UTF8_MARK).unwrap_or(first))
+    if head.starts_with(UTF8_MARK) {
+        head.drain(..UTF8_MARK.len());
+    }
+    Ok(head)
 }

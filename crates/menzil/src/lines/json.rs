@@ -12,11 +12,22 @@ use super::json_read::{self as read, Object};
 use super::json_write::{Fields, Text};
 
 const FIELDS: &str = "exchange, routing_key, properties, payload or payload_encoding";
+/// What the management API adds to a message that it shows, beside `payload_bytes`.
+const API_FIELDS: [&str; 8] = [
+    "message_count",
+    "redelivered",
+    "id",
+    "state",
+    "holder",
+    "retry_at",
+    "offset",
+    "time",
+];
 const PROPERTIES: &str = "content_type, content_encoding, headers, delivery_mode, priority, \
     correlation_id, reply_to, expiration, message_id, timestamp, type, user_id, app_id or \
     cluster_id; put other values in headers";
 
-/// Reads a line. An omitted field is empty, except that the message is persistent.
+/// Reads an object. An omitted field is empty, except that the message is persistent.
 pub(super) fn read(line: &[u8]) -> Result<Message, String> {
     let object: Object<'_> = serde_json::from_slice(line).map_err(|error| {
         // The position would be "line 1", and would keep equal errors from forming a range.
@@ -34,11 +45,14 @@ pub(super) fn read(line: &[u8]) -> Result<Message, String> {
         )
     })?;
     let mut message = Message::new("", "", "");
-    let mut is_base64 = false;
+    let (mut is_base64, mut payload_bytes) = (false, None);
+    // Without this mark, `{"id": 1}` is more likely a body that was meant as a payload.
+    let is_from_api = object.has("payload_bytes");
     object.each(|name, value| {
         match name {
             "exchange" => message.exchange = read::text(value)?.into(),
             "routing_key" => message.routing_key = read::text(value)?.into(),
+            "properties" if read::is_empty_array(value) => {}
             "properties" => read::object(value)?
                 .each(|name, value| read_property(&mut message.properties, name, value))?,
             "payload" => message.body = read_payload(value)?,
@@ -47,6 +61,8 @@ pub(super) fn read(line: &[u8]) -> Result<Message, String> {
                 Ok("base64") => is_base64 = true,
                 _ => return Err(r#"expected "string" or "base64""#.into()),
             },
+            "payload_bytes" => payload_bytes = Some(read::number::<usize>(value)?),
+            _ if is_from_api && API_FIELDS.contains(&name) => {}
             _ => return Err(format!("unknown field; use {FIELDS}")),
         }
         Ok(())
@@ -54,6 +70,13 @@ pub(super) fn read(line: &[u8]) -> Result<Message, String> {
     if is_base64 {
         message.body = read::base64(&String::from_utf8_lossy(&message.body))
             .map_err(|reason| format!("payload: {reason}"))?;
+    }
+    if payload_bytes.is_some_and(|whole| message.body.len() < whole) {
+        return Err(
+            "the payload is shorter than payload_bytes; get the message without truncate, \
+                    or remove payload_bytes if you edited it"
+                .into(),
+        );
     }
     Ok(message)
 }

@@ -17,6 +17,10 @@ const TAGS: &str = "$i8, $u8, $i16, $u16, $i32, $u32, $f32, $f64, $decimal, $tim
 pub(super) struct Object<'a>(Vec<(String, &'a RawValue)>);
 
 impl Object<'_> {
+    pub(super) fn has(&self, name: &str) -> bool {
+        self.0.iter().any(|(own, _)| own == name)
+    }
+
     /// Calls `read` for each member, and puts the member's name before an error.
     pub(super) fn each(
         &self,
@@ -30,6 +34,11 @@ impl Object<'_> {
 
 pub(super) fn object(value: &RawValue) -> Result<Object<'_>, String> {
     parse(value, "an object")
+}
+
+/// The management API writes this for a message without properties.
+pub(super) fn is_empty_array(value: &RawValue) -> bool {
+    value.get().starts_with('[') && serde_json::from_str::<[u8; 0]>(value.get()).is_ok()
 }
 
 pub(super) fn string(value: &RawValue) -> Result<String, String> {

@@ -120,7 +120,8 @@ async fn resume(outbox: &SqliteOutbox, discards_failed: bool) -> Result<u64, Err
     }
     if let Some(line) = outbox.last_number().await? {
         note(&format!(
-            "an earlier run stored its input only up to line {line}; the rest is tail -n +{}",
+            "an earlier run stored its input only up to line {line}; the rest is tail -n +{} \
+             (in indented JSON or an array, these numbers count messages)",
             line.saturating_add(1)
         ));
     }

@@ -8,12 +8,16 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use menzil_client::{Publisher, PublisherOptions};
+use menzil_ctl::AmqpTarget;
 
-use super::input::{Decoder, Input};
+use super::decoder::Decoder;
+use super::input::Input;
 use super::notices::{self, note};
 use super::report::Report;
 use super::window::Window;
-use super::{AFTER_HELP, Broker, Format, Signals, block_on, counted, outbox, short_string};
+use super::{
+    AFTER_HELP, Format, Signals, block_on, broker, counted, outbox, queue_name, short_string,
+};
 use crate::Failure;
 
 pub(super) const TICK: Duration = Duration::from_millis(100);
@@ -25,21 +29,26 @@ const GRACE: Duration = Duration::from_secs(2);
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
 pub(crate) struct Arguments {
-    #[command(flatten)]
-    broker: Broker,
+    /// Send to this queue, which must exist
+    #[arg(long, value_name = "NAME", value_parser = queue_name, conflicts_with_all = ["exchange", "key"])]
+    queue: Option<String>,
     /// Exchange [default: amq.default, which routes to
     /// the queue that the key names]
     #[arg(long, value_name = "NAME", value_parser = short_string, verbatim_doc_comment)]
     exchange: Option<String>,
-    /// Routing key; required for text
+    /// Routing key; text needs this or --queue
     #[arg(long, value_parser = short_string)]
     key: Option<String>,
     #[arg(long, default_value = "text")]
-    #[arg(help = "text (default): a line is a body. json: a line is\n\
-                  {exchange, routing_key, properties, payload,\n\
-                  payload_encoding}; --exchange and --key override")]
+    #[arg(help = "text (default): a line is a body. json: lines,\n\
+                  indented objects or an array of {exchange,\n\
+                  routing_key, properties, payload,\n\
+                  payload_encoding}; flags override the destination")]
     #[arg(hide_default_value = true, hide_possible_values = true)]
     format: Format,
+    /// Leave out messages with an empty body
+    #[arg(long)]
+    skip_empty: bool,
     /// Keep lines in this SQLite file until they are
     /// confirmed; first send what an earlier run left
     #[arg(long, value_name = "FILE", verbatim_doc_comment)]
@@ -58,6 +67,8 @@ pub(crate) struct Arguments {
     line_bytes_max: u64,
     /// Input; standard input if omitted or -
     file: Option<PathBuf>,
+    #[command(flatten)]
+    server: AmqpTarget,
 }
 
 /// What the ways of sending share.
@@ -78,10 +89,10 @@ pub(super) enum Stop {
 }
 
 pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
-    let broker = arguments.broker.options("menzil publish")?;
-    if arguments.format == Format::Text && arguments.key.is_none() {
+    let key = arguments.queue.as_ref().or(arguments.key.as_ref());
+    if arguments.format == Format::Text && key.is_none() {
         return Err(Failure::usage(
-            "--key is required for text: pass a routing key, or a queue name without --exchange",
+            "text needs a destination: pass --queue, or --key with an optional --exchange",
         ));
     }
     if (arguments.file.as_ref()).is_some_and(|path| path.to_string_lossy().contains("://")) {
@@ -89,11 +100,14 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
             "the input must be a file: pass a URL with --url",
         ));
     }
+    let broker = broker::options(&arguments.server, "menzil publish")?;
+    let exchange = arguments.queue.as_ref().map(|_| "");
     let decoder = Decoder {
         format: arguments.format,
-        exchange: (arguments.exchange.as_deref())
+        exchange: (exchange.or(arguments.exchange.as_deref()))
             .map(|name| if name == "amq.default" { "" } else { name }.into()),
-        key: arguments.key.as_ref().map(Into::into),
+        key: key.map(Into::into),
+        skips_empty: arguments.skip_empty,
         line_bytes_max: arguments.line_bytes_max,
     };
     let input = Input::open(arguments.file.as_deref(), decoder)?;
@@ -215,11 +229,15 @@ impl Run {
         let mut report = self.report.borrow_mut();
         report.bar.finish_and_clear();
         report.flush();
-        if let Some(line) = report.next_line {
-            note(&format!("line {line} and later: not read"));
+        let noun = report.tally.noun();
+        if let Some(number) = report.next_line {
+            note(&format!("{noun} {number} and later: not read"));
+        }
+        if let Some(text) = report.tally.describe_empty() {
+            note(&text);
         }
         report.advice.iter().for_each(|text| note(text));
-        let mut summary = format!("{} confirmed", counted(report.delivered, "line"));
+        let mut summary = format!("{} confirmed", counted(report.delivered, noun));
         if report.failed > 0 {
             summary = format!("{summary}, {} failed", report.failed);
         }

@@ -3,11 +3,12 @@
 //! Failures are collected into ranges by reason, and printed early enough to keep memory bounded.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use indicatif::{HumanCount, ProgressBar, ProgressFinish, ProgressStyle};
 use menzil_client::{Failure, PublishError};
 
-use super::input::Input;
+use super::input::{Input, Tally};
 use super::notices::note;
 
 const REASONS_MAX: usize = 32;
@@ -26,6 +27,7 @@ pub(super) struct Report {
     pub(super) next_line: Option<u64>,
     /// What to do next, printed before the summary.
     pub(super) advice: Vec<String>,
+    pub(super) tally: Arc<Tally>,
     groups: Vec<Group>,
 }
 
@@ -59,6 +61,7 @@ impl Report {
             bytes: 0,
             next_line: Some(1),
             advice: Vec::new(),
+            tally: Arc::clone(&input.tally),
             groups: Vec::new(),
         }
     }
@@ -74,7 +77,7 @@ impl Report {
 
     /// Records a line of this run that was not delivered.
     pub(super) fn fail(&mut self, line: u64, reason: &str) {
-        self.fail_as(("line", ""), line, reason);
+        self.fail_as((self.tally.noun(), ""), line, reason);
     }
 
     pub(super) fn fail_as(&mut self, label: Label, number: u64, reason: &str) {

@@ -125,6 +125,9 @@ impl<'a> Rows<'a> {
         let input = match report.next_line {
             Some(1) | None if kept == 0 => return,
             Some(1) => "the same input".to_owned(),
+            Some(number) if report.tally.noun() != "line" => {
+                format!("only message {number} and later as its input")
+            }
             Some(line) => format!("only the unread lines (tail -n +{line}) as its input"),
             None => "/dev/null as its input; the same input would be sent twice".to_owned(),
         };

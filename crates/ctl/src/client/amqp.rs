@@ -1,0 +1,235 @@
+//! Selects the broker of `menzil publish` and `menzil consume`.
+//!
+//! Invariant: an AMQP address that the API reports is used only after the API has listed a
+//! connection made to it. Behind a port mapping or a tunnel, it may belong to another broker.
+
+use std::fmt::Write as _;
+use std::hash::{BuildHasher as _, RandomState};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
+
+use super::local::variable;
+use super::{Client, Target, listeners, of_folder};
+use crate::error::{Error, Exit};
+use crate::output::{field, items};
+use crate::verbs::poll;
+
+const TIMEOUT: Duration = Duration::from_mins(1);
+/// How long a new connection may be missing from the API's list.
+const LISTING_DELAY: Duration = Duration::from_secs(1);
+const RABBITMQ_LISTING_DELAY: Duration = Duration::from_secs(12);
+const FIX: &str =
+    "name the AMQP listener with --url amqp://USER:PASSWORD@HOST:PORT or MENZIL_AMQP_URL";
+
+/// The flags that select an AMQP broker.
+#[doc(hidden)]
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Server")]
+pub struct AmqpTarget {
+    #[arg(long = "url", short = 'U', value_name = "URL")]
+    #[arg(help = "amqp[s]://USER:PASSWORD@HOST:PORT/VHOST, or the\n\
+                  management API's; can be repeated for failover")]
+    urls: Vec<String>,
+    /// Data directory of a local server
+    #[arg(long, value_name = "DIR", conflicts_with = "urls")]
+    data_dir: Option<PathBuf>,
+    /// Virtual host [default: the URL's, or /]
+    #[arg(long, value_name = "NAME")]
+    vhost: Option<String>,
+    /// User name [default: the URL's, or guest]
+    #[arg(long, short, value_name = "NAME")]
+    username: Option<String>,
+    /// Password; visible in the process list
+    #[arg(long, value_name = "TEXT")]
+    password: Option<String>,
+    /// CA certificates (PEM) [default: the system's]
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+    /// Client certificate (PEM) for TLS
+    #[arg(long, value_name = "FILE")]
+    cert_file: Option<PathBuf>,
+    /// Client key (PEM), if it is not in --cert-file
+    #[arg(long, value_name = "FILE", requires = "cert_file")]
+    key_file: Option<PathBuf>,
+}
+
+impl AmqpTarget {
+    /// The AMQP URLs to connect to. `connect` takes a URL and a connection name, and returns a
+    /// connection that stays open until it is dropped.
+    pub fn urls<C>(
+        &self,
+        connect: impl Fn(&str, &str) -> Result<C, String>,
+    ) -> Result<Vec<String>, Error> {
+        if let Some(dir) = &self.data_dir {
+            return Ok(vec![self.ask(&of_folder(dir, TIMEOUT), None, &connect)?]);
+        }
+        let mut named = self.urls.clone();
+        if named.is_empty() {
+            let list = variable("MENZIL_AMQP_URL").unwrap_or_default();
+            named.extend(list.split_whitespace().map(str::to_owned));
+        }
+        if named.is_empty() {
+            named.extend(variable("MENZIL_URL"));
+        }
+        if named.is_empty() {
+            let client = self.api(None).local(TIMEOUT)?;
+            return Ok(vec![self.ask(&client, None, &connect)?]);
+        }
+        let (mut urls, mut unreachable) = (Vec::new(), None);
+        for url in &named {
+            if !url.starts_with("http://") && !url.starts_with("https://") {
+                urls.push(self.with_flags(url));
+                continue;
+            }
+            let client = self.api(Some(url)).client(TIMEOUT)?;
+            match self.ask(&client, split_login(url).0, &connect) {
+                Ok(url) => urls.push(url),
+                Err(error) if error.is_unanswered => unreachable = unreachable.or(Some(error)),
+                Err(error) => return Err(error),
+            }
+        }
+        (unreachable.filter(|_| urls.is_empty())).map_or(Ok(urls), Err)
+    }
+
+    fn api(&self, url: Option<&str>) -> Target {
+        Target {
+            url: url.map(str::to_owned),
+            username: self.username.clone(),
+            password: self.password.clone(),
+            ca_file: self.ca_file.clone(),
+            cert_file: self.cert_file.clone(),
+            key_file: self.key_file.clone(),
+            ..Target::default()
+        }
+    }
+
+    /// The verified AMQP URL of the server behind `client`. `login` is that of the API's URL.
+    fn ask<C>(
+        &self,
+        client: &Client,
+        login: Option<&str>,
+        connect: &impl Fn(&str, &str) -> Result<C, String>,
+    ) -> Result<String, Error> {
+        let overview = client.get(&["overview"]).map_err(|error| {
+            if error.to_string().contains("Not management user") {
+                let place = &client.place;
+                Exit::Denied.because(format!("{place}: the user has no management tag; {FIX}"))
+            } else {
+                error
+            }
+        })?;
+        let (scheme, addresses) = self.candidates(client, &overview);
+        let login = login.unwrap_or("guest");
+        let (user, password) = login.split_once(':').unwrap_or((login, "guest"));
+        let (user, password) = (escaped_again(user), escaped_again(password));
+        // The certificate is issued for the name that the user knows.
+        let query = (client.host().filter(|_| scheme == "amqps"))
+            .map(|host| format!("?server_name_indication={}", host.trim_matches(['[', ']'])))
+            .unwrap_or_default();
+        let mut failure = None;
+        for address in addresses {
+            let url = self.with_flags(&format!("{scheme}://{user}:{password}@{address}/{query}"));
+            let name = format!("menzil probe {:016x}", RandomState::new().hash_one(()));
+            let why = match connect(&url, &name) {
+                Ok(_connection) if lists_connection(client, &overview, &name)? => return Ok(url),
+                Ok(_) => format!("{address} belongs to another broker, so it is not used"),
+                Err(why) => format!("cannot connect to {address}: {why}"),
+            };
+            failure.get_or_insert(why);
+        }
+        let why = failure.unwrap_or_else(|| format!("the server has no {scheme} listener"));
+        let fix = if why.contains("ACCESS_REFUSED") {
+            "log in with --username and --password, or set MENZIL_URL"
+        } else if why.contains("NOT_ALLOWED") {
+            "select a virtual host with --vhost"
+        } else {
+            FIX
+        };
+        Err(Exit::Unavailable.because(format!("{}: {why}; {fix}", client.place)))
+    }
+
+    /// The scheme, and the addresses to try. TLS is never replaced by plain text.
+    fn candidates(&self, client: &Client, overview: &Value) -> (&'static str, Vec<String>) {
+        let wants_tls =
+            client.base.starts_with("https:") || self.ca_file.is_some() || self.cert_file.is_some();
+        let of = |protocol| listeners::addresses(overview, protocol, client.host());
+        let (plain, tls) = (of("amqp"), of("amqp/ssl"));
+        match client.host() {
+            // Only users with the monitoring tag see the listeners.
+            Some(host) if items(field(overview, "listeners")).is_empty() => {
+                let (scheme, port) = if wants_tls {
+                    ("amqps", 5671)
+                } else {
+                    ("amqp", 5672)
+                };
+                (scheme, vec![format!("{host}:{port}")])
+            }
+            _ if wants_tls || plain.is_empty() && !tls.is_empty() => ("amqps", tls),
+            _ => ("amqp", plain),
+        }
+    }
+
+    /// Replaces the parts of an AMQP URL that flags set. A malformed URL stays malformed.
+    fn with_flags(&self, url: &str) -> String {
+        let Some((scheme, _)) = url.split_once("://") else {
+            return url.to_owned();
+        };
+        let (login, rest) = split_login(url);
+        let login = login.unwrap_or("guest:guest");
+        let (user, password) = login.split_once(':').unwrap_or((login, ""));
+        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (address, vhost) = rest.split_once('/').unwrap_or((rest, ""));
+        let part = |flag: &Option<String>, own: &str| {
+            flag.as_deref().map_or_else(|| own.to_owned(), escaped)
+        };
+        let mut url = format!(
+            "{scheme}://{}:{}@{address}/{}?{query}",
+            part(&self.username, user),
+            part(&self.password, password),
+            part(&self.vhost, vhost)
+        );
+        for (name, file) in [
+            ("cacertfile", &self.ca_file),
+            ("certfile", &self.cert_file),
+            ("keyfile", &self.key_file),
+        ] {
+            if let Some(file) = file {
+                let _ = write!(url, "&{name}={}", escaped(&file.to_string_lossy()));
+            }
+        }
+        url
+    }
+}
+
+/// Whether the server has, or soon gets, a connection that its client has given this name.
+fn lists_connection(client: &Client, overview: &Value, name: &str) -> Result<bool, Error> {
+    const COLUMN: &str = "client_properties.connection_name";
+    let delay = if field(overview, "erlang_version") == "" {
+        LISTING_DELAY
+    } else {
+        RABBITMQ_LISTING_DELAY
+    };
+    poll(delay, || {
+        let (all, _) = client.get_partial(&format!("connections?columns={COLUMN}"))?;
+        Ok(items(&all).iter().any(|one| field(one, COLUMN) == name))
+    })
+}
+
+/// The login of a URL, and what follows it.
+fn split_login(url: &str) -> (Option<&str>, &str) {
+    let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+    (rest.rsplit_once('@')).map_or((None, rest), |(login, rest)| (Some(login), rest))
+}
+
+fn escaped(text: &str) -> String {
+    utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
+}
+
+/// The API's URL may contain characters that an AMQP URL must escape.
+fn escaped_again(part: &str) -> String {
+    escaped(&super::target::decoded(part))
+}

@@ -1,0 +1,45 @@
+//! The addresses at which the listeners of a server may be reached from here.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use serde_json::Value;
+
+use crate::output::{field, items};
+
+/// `HOST:PORT` for each listener of `protocol` on the node that gave `overview`, the most likely
+/// first. `api_host` is the host in the API's URL, and `None` for the control socket.
+pub(super) fn addresses(overview: &Value, protocol: &str, api_host: Option<&str>) -> Vec<String> {
+    let is_local = api_host.is_none_or(|host| {
+        let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
+        host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback())
+    });
+    let mut found = Vec::new();
+    for listener in items(field(overview, "listeners")) {
+        let ip = field(listener, "ip_address").as_str().unwrap_or_default();
+        let (Ok(ip), Some(port)) = (ip.parse::<IpAddr>(), field(listener, "port").as_u64()) else {
+            continue;
+        };
+        if field(listener, "protocol") != protocol
+            || field(listener, "node") != field(overview, "node")
+        {
+            continue;
+        }
+        let named = api_host.filter(|_| ip.is_unspecified() || !is_local);
+        let own = match ip {
+            IpAddr::V4(Ipv4Addr::UNSPECIFIED) if api_host.is_none() => vec!["127.0.0.1".to_owned()],
+            IpAddr::V6(Ipv6Addr::UNSPECIFIED) if api_host.is_none() => {
+                vec!["[::1]".to_owned(), "127.0.0.1".to_owned()]
+            }
+            _ if ip.is_unspecified() || ip.is_loopback() && !is_local => Vec::new(),
+            IpAddr::V4(ip) => vec![ip.to_string()],
+            IpAddr::V6(ip) => vec![format!("[{ip}]")],
+        };
+        for host in named.into_iter().chain(own.iter().map(String::as_str)) {
+            let address = format!("{host}:{port}");
+            if !found.contains(&address) {
+                found.push(address);
+            }
+        }
+    }
+    found
+}

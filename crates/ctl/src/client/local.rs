@@ -1,0 +1,138 @@
+//! The data directories of the servers on this machine: those that variables name, and those in
+//! which to search.
+
+use std::env;
+use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Once, OnceLock};
+
+use super::Client;
+use super::socket::connect;
+use crate::error::{Error, Exit};
+use crate::output::warning;
+
+pub(super) const SOCKET: &str = "menzil.sock";
+/// The default of the `data_dir` setting.
+const DEFAULT_FOLDER: &str = "./data";
+const PACKAGE_FOLDER: &str = "/var/lib/menzil";
+/// The `socket_link` of the Debian package's unit.
+const PACKAGE_LINK: &str = "/run/menzil/menzil.sock";
+/// `menzil demo` keeps its data in `data`, in a temporary directory with this prefix.
+const DEMO_PREFIX: &str = "menzil-demo-";
+
+/// Returns the `data_dir` of the settings file in `MENZIL_CONFIG`.
+type SettingsReader = fn() -> Result<PathBuf, String>;
+
+static SETTINGS_READER: OnceLock<SettingsReader> = OnceLock::new();
+
+/// Lets `MENZIL_CONFIG` select a server. This crate cannot read settings files itself.
+#[doc(hidden)]
+pub fn set_settings_reader(reader: SettingsReader) {
+    SETTINGS_READER.get_or_init(|| reader);
+}
+
+/// The data directory if no flag names one: the one that a variable names, else the first usual
+/// one whose server answers or belongs to another user, else `./data`.
+pub fn usual_folder() -> PathBuf {
+    let is_served = |dir: &PathBuf| {
+        let failure = connect(&dir.join(SOCKET)).err();
+        failure.is_none_or(|error| error.kind() == ErrorKind::PermissionDenied)
+    };
+    (named_folder().ok().flatten())
+        .or_else(|| usual_folders().find(is_served))
+        .unwrap_or_else(|| DEFAULT_FOLDER.into())
+}
+
+/// As for the server, an empty variable counts as unset.
+pub(super) fn variable(name: &str) -> Option<String> {
+    let value = env::var_os(name).filter(|value| !value.is_empty())?;
+    Some(value.to_string_lossy().into_owned())
+}
+
+fn path_variable(name: &str) -> Option<PathBuf> {
+    (env::var_os(name).filter(|value| !value.is_empty())).map(PathBuf::from)
+}
+
+/// The data directory that a variable names, whether or not its server is running.
+pub(super) fn named_folder() -> Result<Option<PathBuf>, Error> {
+    let linked = || linked_folder(&path_variable("MENZIL_SOCKET_LINK")?);
+    if let Some(dir) = path_variable("MENZIL_DATA_DIR").or_else(linked) {
+        return Ok(Some(dir));
+    }
+    let has_data = |dir: &Path| dir.join("format").exists();
+    let default = Path::new(DEFAULT_FOLDER);
+    if let Some(read) = variable("MENZIL_CONFIG").and_then(|_| SETTINGS_READER.get()) {
+        let dir = read().map_err(|why| {
+            Exit::Unavailable.because(format!(
+                "MENZIL_CONFIG: {why}\nCorrect it, or select the server with --url or --data-dir."
+            ))
+        })?;
+        return Ok((dir != default || has_data(&dir)).then_some(dir));
+    }
+    // The server prefers existing data in the default directory to these variables.
+    Ok(mnesia_folder().filter(|dir| has_data(dir) && !has_data(default)))
+}
+
+/// Says which server was found, if a variable was meant to select one. The image sets
+/// `MENZIL_SOCKET_LINK` also for containers that run no server, so this cannot be an error.
+pub(super) fn note_unused_variable(found: &Client) {
+    static NOTED: Once = Once::new();
+    let mut names = ["MENZIL_SOCKET_LINK", "MENZIL_CONFIG"].into_iter();
+    if let Some(name) = names.find(|name| variable(name).is_some()) {
+        NOTED.call_once(|| {
+            let place = &found.place;
+            warning(&format!(
+                "menzil: note: {name} leads to no data directory; using {place}"
+            ));
+        });
+    }
+}
+
+/// The data directories in which to search for a server, in order.
+pub(super) fn usual_folders() -> impl Iterator<Item = PathBuf> {
+    let folders = [
+        Some(DEFAULT_FOLDER.into()),
+        mnesia_folder(),
+        linked_folder(Path::new(PACKAGE_LINK)).filter(|dir| dir != Path::new(PACKAGE_FOLDER)),
+        Some(PACKAGE_FOLDER.into()),
+    ];
+    folders.into_iter().flatten()
+}
+
+/// The data directory of this user's running `menzil demo`.
+pub(super) fn demo_folder() -> Result<Option<PathBuf>, Error> {
+    let user = rustix::process::geteuid().as_raw();
+    let entries = env::temp_dir().read_dir().into_iter().flatten().flatten();
+    let mut running: Vec<_> = entries
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with(DEMO_PREFIX))
+        // Every user can create such a directory, or a link to one.
+        .filter(|entry| (entry.metadata()).is_ok_and(|one| one.is_dir() && one.uid() == user))
+        .map(|entry| entry.path().join("data"))
+        .filter(|dir| connect(&dir.join(SOCKET)).is_ok())
+        .collect();
+    if running.len() > 1 {
+        let flags = running.iter();
+        let flags = flags.map(|dir| format!("--data-dir {}", dir.display()));
+        return Err(Exit::Unavailable.because(format!(
+            "several demos are running; select one with {}",
+            flags.collect::<Vec<_>>().join(" or ")
+        )));
+    }
+    Ok(running.pop())
+}
+
+fn mnesia_folder() -> Option<PathBuf> {
+    let base = path_variable("RABBITMQ_MNESIA_BASE");
+    Some((base.or_else(|| path_variable("RABBITMQ_MNESIA_DIR")))?.join("menzil"))
+}
+
+/// The directory of the socket to which `link` points, or which it is.
+fn linked_folder(link: &Path) -> Option<PathBuf> {
+    let socket = match link.read_link() {
+        Ok(target) => link.parent()?.join(target),
+        Err(_) if link.ends_with(SOCKET) && link.exists() => link.to_owned(),
+        Err(_) => return None,
+    };
+    Some(socket.parent()?.to_owned())
+}
