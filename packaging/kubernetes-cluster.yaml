@@ -1,4 +1,4 @@
-# Three nodes that form a cluster by themselves; see docs/guides/clustering.md. Set `image` below, then:
+# Three nodes that form a cluster by themselves, without Helm; see docs/guides/kubernetes.md. Set `image` below, then:
 #   kubectl create secret generic menzil --from-literal=username=app --from-literal=password=... \
 #     --from-literal=cluster-secret=$(openssl rand -hex 32)
 #   kubectl apply -f packaging/kubernetes-cluster.yaml
@@ -86,6 +86,7 @@ spec:
             - name: POD_NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
+            # The volumes store these addresses, so an existing cluster cannot be renamed.
             - name: MENZIL_CLUSTER
               value: $(POD_NAME).menzil-nodes:25672
             - name: MENZIL_CLUSTER_PEERS

@@ -1,13 +1,15 @@
-# Set `image` below, then:
-#   kubectl create secret generic menzil --from-literal=username=app --from-literal=password=...
+# One node, without Helm; see docs/guides/kubernetes.md. Set `image` below, then:
+#   kubectl create secret generic menzil-single --from-literal=username=app --from-literal=password=...
 #   kubectl apply -f packaging/kubernetes.yaml
+# To upgrade a node that is named `menzil`, as in release 0.2.0, keep that name and with it the volume:
+#   sed s/menzil-single/menzil/ packaging/kubernetes.yaml | kubectl apply -f -
 apiVersion: v1
 kind: Service
 metadata:
-  name: menzil
+  name: menzil-single
 spec:
   selector:
-    app.kubernetes.io/name: menzil
+    app.kubernetes.io/name: menzil-single
   ports:
     - {name: amqp, port: 5672}
     - {name: mqtt, port: 1883}
@@ -18,18 +20,18 @@ spec:
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: menzil
+  name: menzil-single
 spec:
-  serviceName: menzil
+  serviceName: menzil-single
   # A second replica would be a separate broker. For a cluster, use kubernetes-cluster.yaml.
   replicas: 1
   selector:
     matchLabels:
-      app.kubernetes.io/name: menzil
+      app.kubernetes.io/name: menzil-single
   template:
     metadata:
       labels:
-        app.kubernetes.io/name: menzil
+        app.kubernetes.io/name: menzil-single
     spec:
       automountServiceAccountToken: false
       terminationGracePeriodSeconds: 60
@@ -49,10 +51,10 @@ spec:
             # These two apply only to an empty data directory.
             - name: MENZIL_DEFAULT_USER
               valueFrom:
-                secretKeyRef: {name: menzil, key: username}
+                secretKeyRef: {name: menzil-single, key: username}
             - name: MENZIL_DEFAULT_PASS
               valueFrom:
-                secretKeyRef: {name: menzil, key: password}
+                secretKeyRef: {name: menzil-single, key: password}
             # The clients of a sidecar proxy count as local.
             - {name: MENZIL_GUEST, value: "false"}
             - {name: MENZIL_MQTT_ANONYMOUS, value: never}
