@@ -12,7 +12,8 @@ PACKAGING = install.ROOT / "packaging"
 
 
 def test_the_scripts_pass_shellcheck():
-    scripts = [PACKAGING / name for name in ("image/entrypoint", "image/install", "deb", "debian/postinst")]
+    names = "image/entrypoint", "image/install", "archive/install", "debian/postinst"
+    scripts = [PACKAGING / name for name in names]
     subprocess.run([install.conda("shellcheck", "0.11.0") / "bin" / "shellcheck", *scripts], check=True)
 
 
