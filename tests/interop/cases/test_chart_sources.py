@@ -1,0 +1,12 @@
+"""The Helm chart follows the version, the alert rules and the settings. tests/soak/test_helm.py installs it."""
+
+import pathlib
+import subprocess
+import sys
+
+GENERATE = pathlib.Path(__file__).resolve().parents[3] / "packaging" / "helm" / "generate"
+
+
+def test_the_generated_parts_of_the_chart_are_current():
+    done = subprocess.run([sys.executable, GENERATE, "--check"], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
