@@ -8,7 +8,7 @@ use crate::backup::{BackupArguments, RestoreArguments};
 
 /// A durable message broker that speaks AMQP, MQTT and the stream protocol.
 #[derive(Debug, Parser)]
-#[command(name = "menzil", version)]
+#[command(name = "menzil", version = env!("BUILD_VERSION"))]
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,
@@ -41,8 +41,8 @@ pub(crate) enum Command {
     Publish(crate::lines::publish::Arguments),
     /// Print the messages of a queue, one per line
     ///
-    /// Each message is acknowledged, and so removed, after it has been written. It
-    /// also works with RabbitMQ.
+    /// Each message is acknowledged after it has been written, which removes it from
+    /// a queue but not from a stream. It also works with RabbitMQ.
     #[command(verbatim_doc_comment)]
     Consume(crate::lines::consume::Arguments),
     /// Back up a running server

@@ -56,11 +56,12 @@ impl Failure {
 }
 
 fn main() -> ExitCode {
+    menzil_ctl::set_settings_reader(server::configured_data_dir);
     if let Some(done) = aliases::run() {
         return exit_code(done);
     }
     let done = match ctl::parse().command {
-        cli::Command::Server(arguments) => server::run(&arguments, &aliases::Launcher::default()),
+        cli::Command::Server(arguments) => server::run(&arguments, &aliases::Launcher::menzil()),
         cli::Command::Demo(arguments) => demo::run(&arguments),
         cli::Command::Ctl(arguments) => ctl::run(*arguments),
         cli::Command::Top(arguments) => top(arguments),
