@@ -114,6 +114,12 @@ def test_a_demo_is_found_on_any_port_but_last(machine):
     assert "NO_ROUTE" in machine.run(*PUBLISH, code=1)
 
 
+def test_a_demo_on_the_default_ports_can_be_stopped(machine):
+    demo = machine.spawn(b"Ctrl-C", binary(), "demo")
+    machine.run("ctl", "stop")
+    assert demo.wait() == 0
+
+
 def test_a_named_server_is_used_and_never_replaced(machine, pair):
     (machine.folder / "other.toml").write_text('data_dir = "other"\n')
     names = [{"MENZIL_URL": "http://127.0.0.1:15673"}, {"MENZIL_DATA_DIR": "other"}, {"MENZIL_SOCKET_LINK": "link"},

@@ -96,3 +96,7 @@ def test_the_variable_replaces_the_commit(build, repository):
     assert build(repository, MENZIL_COMMIT="")[0] == version_of(repository)
     with pytest.raises(ValueError, match="MENZIL_COMMIT must be one word"):
         build(repository, MENZIL_COMMIT="two\nlines")
+
+
+def test_the_variable_is_not_taken_for_a_setting():
+    assert "data_dir" in menzil("server", "--print-config", env={**PLAIN, "MENZIL_COMMIT": "01234567"})

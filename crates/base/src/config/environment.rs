@@ -6,7 +6,8 @@ const PREFIX: &str = "MENZIL_";
 const TEST_PREFIX: &str = "MENZIL_TEST_";
 
 /// Variables with the prefix that are not settings.
-const NOT_SETTINGS: [&str; 7] = [
+const NOT_SETTINGS: [&str; 8] = [
+    "MENZIL_COMMIT",
     "MENZIL_FROM_URL",
     "MENZIL_CONTROL",
     "MENZIL_CONFIG",

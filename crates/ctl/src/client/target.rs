@@ -145,7 +145,11 @@ impl Target {
         // The port is RabbitMQ's too, which is not to be changed by mistake; it lacks this path.
         let answer = client.get(&["maintenance"]).found();
         if matches!(answer, Ok(Some(_))) {
-            return Ok(client);
+            // If the port is a demo's, its socket is better: `stop` works only there.
+            let demo = local::demo_folder().ok().flatten();
+            let demo = demo.map(|dir| of_folder(&dir, timeout));
+            let has_port = |demo: &Client| self.api_of(demo).is_ok_and(|url| url == self.address());
+            return Ok(demo.filter(has_port).unwrap_or(client));
         }
         if let Some(dir) = local::demo_folder()? {
             return Ok(of_folder(&dir, timeout));

@@ -37,7 +37,7 @@ pub(crate) struct Arguments {
     count: Option<u64>,
     /// Where to start in a stream: first, last, next, an
     /// offset, an age such as 90s, 12h or 7D, or a time
-    /// such as 2026-12-31T09:59:00Z
+    /// such as 2026-12-31T09:59:00Z [default: next]
     #[arg(long, value_name = "START", value_parser = start_offset, verbatim_doc_comment)]
     offset: Option<FieldValue>,
     #[arg(long, default_value = "text")]
