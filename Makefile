@@ -14,7 +14,7 @@ WIRE := tests/interop/run --broker menzil --jobs $(JOBS)
 export CARGO_PROFILE_DEV_DEBUG ?= 0
 TEST := cargo test --workspace --all-features --locked
 
-.PHONY: run quick build deb check test lint lint-python unit debug wire interop instructions conformance backends docs
+.PHONY: run quick build dist deb check test lint lint-python unit debug wire interop instructions conformance backends docs
 .PHONY: console-check console-test bench bench-client bench-documents differential soak soak-random soak-tests
 .PHONY: soak-tiny soak-client soak-console bench-cluster bench-streams bench-amqp1 bench-shovel cluster
 
@@ -32,9 +32,14 @@ quick:
 build:
 	cargo build --release --locked -p menzil
 
+# Every package of a release, in target/dist. PLATFORMS=host, or a name such as linux-aarch64, builds for one platform.
+dist:
+	packaging/compile $(PLATFORMS)
+	packaging/pack $(PLATFORMS)
+
 deb:
-	cargo build --release --locked -p menzil --features auth-ldap,auth-http,otlp
-	packaging/deb
+	packaging/compile host
+	packaging/pack host --format deb --output $(or $(CARGO_TARGET_DIR),target)/debian
 
 check:
 	scripts/prerequisites check
