@@ -1,5 +1,6 @@
 //! Sets `BUILD_VERSION`, the text of `menzil --version`: `0.3.0 (d6df84e7)`, or `0.3.0` if the
 //! commit is unknown. The commit is the variable `MENZIL_COMMIT`, or else the checkout's `HEAD`.
+//! Refuses to build for Windows.
 //!
 //! The name must not start with `MENZIL_`: `cargo run` passes it on, and the server would refuse it
 //! as an unknown setting.
@@ -14,6 +15,9 @@ const GIT_DIR: &str = "../../.git";
 const HASH_DIGITS: usize = 8;
 
 fn main() {
+    if env::var_os("CARGO_CFG_WINDOWS").is_some() {
+        println!("cargo::error=Menzil does not run on Windows; use WSL or the container image");
+    }
     println!("cargo::rerun-if-env-changed=MENZIL_COMMIT");
     let mut version = env::var("CARGO_PKG_VERSION").unwrap_or_default();
     if let Some(commit) = given_commit().or_else(checked_out_commit) {

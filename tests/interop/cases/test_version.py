@@ -100,3 +100,8 @@ def test_the_variable_replaces_the_commit(build, repository):
 
 def test_the_variable_is_not_taken_for_a_setting():
     assert "data_dir" in menzil("server", "--print-config", env={**PLAIN, "MENZIL_COMMIT": "01234567"})
+
+
+def test_a_build_for_windows_is_refused(build, repository):
+    with pytest.raises(ValueError, match="does not run on Windows"):
+        build(repository, CARGO_CFG_WINDOWS="")
