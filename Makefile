@@ -110,8 +110,8 @@ bench-cluster bench-amqp1 bench-shovel bench-streams: build
 	scripts/bench $(@:bench-%=%) --write
 
 bench-documents:
-	cargo build --profile quick --locked -p menzil -p menzil-documents --bins --example bare_insert
-	scripts/bench documents --write
+	cargo build --release --locked -p menzil -p menzil-documents --bins --example bare_insert
+	scripts/bench documents --build release --write
 
 soak:
 	scripts/prerequisites test
