@@ -60,16 +60,17 @@ def test_n3_a_set_redirects_an_upstream_only_with_its_own_rights(node):
     def error():
         return "".join(one.get("error", "") for one in api.get("federation-links"))
 
-    assert "set 'mine'" in error() and "no access to vhost 'other'" in error()
+    # A link that replaces another shows its state once that one has stopped.
+    until(lambda: "set 'mine'" in error() and "no access to vhost 'other'" in error())
     for keys in {"queue": "payroll"}, {"exchange": "x"}, {"ack-mode": "no-ack"}:
         assert "vhost 'other'" in refusal(ada, "PUT", target, {"value": [{"upstream": "up"} | keys]})
     user(api, vhost="other", read="^jobs$")
-    assert "read permission on 'payroll'" in error()
+    until(lambda: "read permission on 'payroll'" in error())
     assert "impersonator" in refusal(ada, "PUT", target, {"value": [{"upstream": "up", "trust-user-id": True}]})
     user(api, vhost="other")
     assert here.take("ada.in", 1, {"x-priority": 0})[0].body == b"payroll"
     api.delete("permissions/other/ada")
-    assert "suspended" in error()
+    until(lambda: "suspended" in error())
     ada.put(target, {"value": [{"upstream": "up", "prefetch-count": 5}]})
     assert here.take("ada.in", 1, {"x-priority": 0})[0].body == b"jobs"
 
