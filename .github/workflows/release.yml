@@ -34,8 +34,11 @@ jobs:
       # Root installs Debian packages and builds the image.
       - if: runner.os == 'Linux'
         run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" make dist
+      # The raft crate needs protoc 3, and brings none for Apple Silicon.
       - if: runner.os == 'macOS'
-        run: make dist
+        run: |
+          brew install protobuf@21
+          PROTOC="$(brew --prefix protobuf@21)/bin/protoc" make dist
       - name: Start a broker from the wheel
         run: |
           python3 -m venv "$RUNNER_TEMP/venv"
