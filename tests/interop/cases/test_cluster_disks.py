@@ -57,10 +57,16 @@ def purge(cluster):
 
 
 def shorten_log(cluster, node):
-    """Publishes to the queue `filler` until the node has made a checkpoint."""
-    earlier = set(node.data.glob("checkpoint-*"))
-    until(lambda: publish(cluster, "filler", bodies(1)) or set(node.data.glob("checkpoint-*")) - earlier,
-          "a checkpoint")
+    """Publishes to the queue `filler` until the node has dropped the log that a stopped member needs."""
+    def checkpoints():
+        return {one.name for one in node.data.iterdir() if re.fullmatch(r"checkpoint-[1-9]\d*-\d+", one.name)}
+
+    # The log is kept for a member that counts as running, and is cut when a checkpoint completes. The first may have
+    # begun earlier, and the third shows that the second is complete.
+    until(lambda: not all(one["running"] for one in node.status()["nodes"]), "the member to be missed")
+    for _ in range(3):
+        earlier = checkpoints()
+        until(lambda old=earlier: publish(cluster, "filler", bodies(1)) or checkpoints() - old, "a checkpoint")
 
 
 def used_mib(node):
