@@ -8,5 +8,7 @@ pub mod document;
 mod error;
 pub mod query;
 pub mod sink;
+#[doc(hidden)]
+pub mod time;
 
 pub use error::Error;

@@ -5,6 +5,7 @@ pub(super) mod copies;
 pub(super) mod damage;
 mod export;
 mod file;
+mod index;
 mod inventory;
 mod read;
 mod reserve;
@@ -215,7 +216,7 @@ impl Sink for Sqlite {
     ) -> Result<bool, Error> {
         self.change(name, |transaction| {
             self.inventory.reserve.keep()?;
-            write::create_index(transaction, name, path, key)
+            index::create(transaction, name, path, key)
         })
     }
 
@@ -223,7 +224,7 @@ impl Sink for Sqlite {
         if !self.exists()? {
             return Err(errors::no_collection(name));
         }
-        self.free(|transaction, _| write::drop_index(transaction, name, path))
+        self.free(|transaction, _| index::remove(transaction, name, path))
     }
 
     fn select(

@@ -2,7 +2,6 @@
 
 use menzil_model::CollectionName;
 use rusqlite::{Connection, OptionalExtension, params};
-use sea_query::{SimpleExpr, SqliteQueryBuilder};
 
 use super::checksums;
 use crate::Error;
@@ -127,38 +126,6 @@ pub(super) fn drop_collection(db: &Connection, name: &CollectionName) -> Result<
     Ok(())
 }
 
-pub(super) fn create_index(
-    db: &Connection,
-    name: &CollectionName,
-    path: &str,
-    key: &SimpleExpr,
-) -> Result<bool, Error> {
-    existing(db, name)?;
-    if db.execute(
-        "INSERT OR IGNORE INTO _indexes VALUES (?1, ?2)",
-        [name.as_str(), path],
-    )? == 0
-    {
-        return Ok(false);
-    }
-    let (table, index) = (names::table(name), names::path_index(name, path));
-    let key = names::key(key, SqliteQueryBuilder);
-    db.execute(&format!("CREATE INDEX {index} ON {table} ({key})"), [])?;
-    Ok(true)
-}
-
-pub(super) fn drop_index(db: &Connection, name: &CollectionName, path: &str) -> Result<(), Error> {
-    existing(db, name)?;
-    let delete = "DELETE FROM _indexes WHERE collection = ?1 AND path = ?2";
-    if db.execute(delete, [name.as_str(), path])? == 0 {
-        return Err(errors::no_index(name, path));
-    }
-    Ok(db.execute_batch(&format!(
-        "DROP INDEX IF EXISTS {}",
-        names::path_index(name, path)
-    ))?)
-}
-
 pub(super) fn state(db: &Connection, name: &CollectionName) -> Result<Option<State>, Error> {
     let select = "SELECT sequence, last_id, count, bytes FROM _collections WHERE name = ?1";
     let state = db
@@ -175,7 +142,7 @@ pub(super) fn state(db: &Connection, name: &CollectionName) -> Result<Option<Sta
     Ok(state.optional()?)
 }
 
-fn existing(db: &Connection, name: &CollectionName) -> Result<State, Error> {
+pub(super) fn existing(db: &Connection, name: &CollectionName) -> Result<State, Error> {
     state(db, name)?.ok_or_else(|| errors::no_collection(name))
 }
 

@@ -1,0 +1,65 @@
+//! Times as users and devices write them. A time is a number of milliseconds since 1970 in UTC.
+//!
+//! The time zone database is part of the program, so all nodes and sinks give the same results.
+
+use jiff::Timestamp;
+use jiff::fmt::temporal::Pieces;
+use jiff::tz::{Offset, TimeZone};
+
+use crate::Error;
+
+/// Parses a name such as `Europe/Istanbul`, or an offset such as `+03:00`, `+0300` or `+03`.
+pub fn zone(name: &str) -> Result<TimeZone, Error> {
+    let zone = match name {
+        "Z" | "UTC" => Some(TimeZone::UTC),
+        _ if name.starts_with(['+', '-']) => Pieces::parse(&format!("2000-01-01T00:00{name}"))
+            .ok()
+            .and_then(|pieces| pieces.to_numeric_offset())
+            .map(Offset::to_time_zone),
+        _ => TimeZone::get(name).ok().filter(|zone| !zone.is_unknown()),
+    };
+    zone.ok_or_else(|| {
+        Error::Invalid(format!(
+            "the timezone {name:?} is unknown: use a name such as \"Europe/Istanbul\", or an offset \
+             such as \"+03:00\""
+        ))
+    })
+}
+
+/// Parses an ISO 8601 date, with or without a time. Without an offset, it is local to `zone`.
+pub fn parse_iso(text: &str, zone: &TimeZone) -> Option<i64> {
+    let pieces = Pieces::parse(text).ok()?;
+    let local = pieces.date().to_datetime(pieces.time().unwrap_or_default());
+    let time = match pieces.to_numeric_offset() {
+        Some(offset) => offset.to_timestamp(local),
+        None => zone.to_timestamp(local),
+    };
+    time.ok().map(Timestamp::as_millisecond)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_iso_time_is_read_in_its_usual_forms() {
+        let six = 1_798_351_200_000;
+        for (text, time) in [
+            ("2026-12-27T06:00:00Z", Some(six)),
+            ("2026-12-27T06:00:00.250999Z", Some(six + 250)),
+            ("2026-12-27 09:00:00+03:00", Some(six)),
+            ("2026-12-27T09:00+0300", Some(six)),
+            ("2026-12-27T06:00:00", Some(six)),
+            ("2026-12-27", Some(six - 6 * 3_600_000)),
+            ("2026-02-30T06:00:00Z", None),
+            ("27.12.2026", None),
+        ] {
+            assert_eq!(parse_iso(text, &TimeZone::UTC), time, "{text}");
+        }
+        for name in ["Europe/Istanbul", "+03:00", "+0300", "+03"] {
+            let zone = zone(name).unwrap();
+            assert_eq!(parse_iso("2026-12-27T09:00", &zone), Some(six), "{name}");
+        }
+        assert!(zone("Mars/Olympus").is_err() && zone("+3 hours").is_err());
+    }
+}
