@@ -4,9 +4,13 @@
 //! database first discards the documents that cannot match (`translate`), with the indexes and in
 //! the order that `plan` chooses. Invariant: neither the sink nor an index changes a result.
 
+mod accumulator;
+mod arithmetic;
 mod budget;
+mod conversion;
 mod copies;
 mod date;
+mod date_format;
 mod expression;
 mod filter;
 mod geo;
@@ -15,20 +19,25 @@ mod json;
 mod key;
 mod keys;
 mod matching;
+mod operator;
 mod path;
 mod pattern;
 mod pipeline;
 mod plan;
+mod polygon;
 mod projection;
 mod scan;
+mod scope;
 mod sort;
 mod stage;
 mod stored;
 mod syntax;
 mod table;
+mod topic;
 mod translate;
 mod unwind;
 mod value;
+mod walk;
 
 use std::ops::ControlFlow;
 use std::time::Instant;
@@ -48,6 +57,8 @@ use crate::Error;
 use crate::sink::Sink;
 
 const STAGES_MAX: usize = 32;
+
+const FIND_KEYS: [&str; 5] = ["filter", "sort", "skip", "limit", "projection"];
 
 /// PostgreSQL stores the expression of an index in one row of at most 8 KiB.
 const INDEX_PARTS_MAX: usize = 8;
@@ -75,7 +86,7 @@ pub struct Query {
 impl Query {
     /// Parses `{filter, sort, skip, limit, projection}`. `limit` applies if the body has none.
     pub fn find(body: &str, limit: Option<u64>) -> Result<Self, Error> {
-        let body = syntax::body(body, &["filter", "sort", "skip", "limit", "projection"])?;
+        let body = syntax::body(body, &FIND_KEYS)?;
         let given = |key| {
             body.get(key)
                 .filter(|it| !matches!(it.as_object(), Some([])))
@@ -84,9 +95,12 @@ impl Query {
         let sort = given("sort").map(|keys| Sort::parse("sort", keys));
         let projection = given("projection").map(|it| Projection::parse("projection", it));
         let limit = number("limit")?.or(limit).filter(|limit| *limit > 0);
+        let filter = filter_of(&body)?;
+        let near = filter.as_ref().map(Filter::near).transpose()?.flatten();
+        let sort = sort.transpose()?.or_else(|| near.map(Sort::by_distance));
         let stages = [
-            filter_of(&body)?,
-            sort.transpose()?.map(Stage::Sort),
+            filter.map(Stage::matching),
+            sort.map(Stage::Sort),
             number("skip")?.map(Stage::Skip),
             limit.map(Stage::Limit),
             projection.transpose()?.map(Stage::Project),
@@ -94,9 +108,25 @@ impl Query {
         Ok(Self::new(stages.into_iter().flatten().collect()))
     }
 
+    /// For the body of a `find`, a query that has a result if `limit` leaves out documents. `None`
+    /// if the body has its own limit.
+    #[doc(hidden)]
+    pub fn beyond_limit(body: &str, limit: u64) -> Result<Option<Self>, Error> {
+        let body = syntax::body(body, &FIND_KEYS)?;
+        if body.get("limit").is_some() {
+            return Ok(None);
+        }
+        let skip = body
+            .get("skip")
+            .map_or(Ok(0), |it| syntax::natural("skip", it))?;
+        let filter = filter_of(&body)?.map(Stage::matching);
+        let next = [Stage::Skip(skip.saturating_add(limit)), Stage::Limit(1)];
+        Ok(Some(Self::new(filter.into_iter().chain(next).collect())))
+    }
+
     /// Parses `{filter}`. The result is the one document `{"count": n}`.
     pub fn count(body: &str) -> Result<Self, Error> {
-        let filter = filter_of(&syntax::body(body, &["filter"])?)?;
+        let filter = filter_of(&syntax::body(body, &["filter"])?)?.map(Stage::matching);
         let count = Stage::Count {
             name: "count".to_owned(),
             report_zero: true,
@@ -156,9 +186,9 @@ impl Query {
     }
 }
 
-fn filter_of(body: &value::Value) -> Result<Option<Stage>, Error> {
+fn filter_of(body: &value::Value) -> Result<Option<Filter>, Error> {
     let filter = body.get("filter").map(|it| Filter::parse("filter", it));
-    Ok(filter.transpose()?.map(Stage::matching))
+    filter.transpose()
 }
 
 /// Creates the index of a dotted path. Returns false if it exists.

@@ -1,8 +1,15 @@
-//! `$dateTrunc`. Dates are milliseconds since 1970 in UTC, and bins are counted from the year 2000.
+//! Dates, which are milliseconds since 1970 in UTC, and `$dateTrunc`.
+//!
+//! Bins are counted from the start of the year 2000 in their time zone. As in MongoDB, those of
+//! days and larger units follow the local calendar, and the others have a fixed length.
 
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+
+use super::path::Path;
 use super::syntax::{self, needs};
 use super::value::{Value, truncate};
-use crate::Error;
+use crate::{Error, time};
 
 const DAY: i64 = 86_400_000;
 /// 1 January 2000, which was a Saturday.
@@ -21,8 +28,14 @@ const WEEKDAYS: [&str; 7] = [
 const BIN_SIZE_MAX: i64 = 100_000_000_000;
 const DATE_MAX: i64 = 8_640_000_000_000_000;
 
+pub(super) struct Bins {
+    length: Length,
+    /// The zone whose calendar `length` applies to. `None` for UTC.
+    calendar: Option<TimeZone>,
+}
+
 #[derive(Clone, Copy)]
-pub(super) enum Bins {
+enum Length {
     Fixed { origin: i64, milliseconds: i64 },
     Months(i64),
 }
@@ -31,7 +44,27 @@ impl Bins {
     pub(super) fn parse(options: &Value) -> Result<Self, Error> {
         let keys = ["date", "unit", "binSize", "startOfWeek", "timezone"];
         syntax::options("$dateTrunc", options, &keys)?;
-        check_time_zone(options.get("timezone"))?;
+        let zone = zone("$dateTrunc", options)?;
+        let unit = options.get("unit").and_then(Value::as_str);
+        let is_local = !matches!(unit, Some("millisecond" | "second" | "minute" | "hour"));
+        Ok(Self {
+            length: Length::parse(options, from_local(&zone, ORIGIN))?,
+            calendar: Some(zone).filter(|zone| is_local && *zone != TimeZone::UTC),
+        })
+    }
+
+    /// The start of the bin that contains `date`.
+    pub(super) fn start(&self, date: i64) -> i64 {
+        match &self.calendar {
+            Some(zone) => from_local(zone, self.length.start(date + offset(zone, date))),
+            None => self.length.start(date),
+        }
+    }
+}
+
+impl Length {
+    /// `midnight` is the date at which the year 2000 began in the time zone.
+    fn parse(options: &Value, midnight: i64) -> Result<Self, Error> {
         let size = options.get("binSize").map_or(Some(1), Value::as_i64);
         let size = size
             .filter(|size| (1..=BIN_SIZE_MAX).contains(size))
@@ -41,10 +74,10 @@ impl Bins {
             milliseconds: unit.saturating_mul(size),
         };
         let bins = match options.get("unit").and_then(Value::as_str) {
-            Some("millisecond") => fixed(ORIGIN, 1),
-            Some("second") => fixed(ORIGIN, 1000),
-            Some("minute") => fixed(ORIGIN, 60_000),
-            Some("hour") => fixed(ORIGIN, 3_600_000),
+            Some("millisecond") => fixed(midnight, 1),
+            Some("second") => fixed(midnight, 1000),
+            Some("minute") => fixed(midnight, 60_000),
+            Some("hour") => fixed(midnight, 3_600_000),
             Some("day") => fixed(ORIGIN, DAY),
             Some("week") => fixed(first_week(options.get("startOfWeek"))?, 7 * DAY),
             Some("month") => Self::Months(size),
@@ -63,8 +96,7 @@ impl Bins {
         }
     }
 
-    /// The start of the bin that contains `date`.
-    pub(super) fn start(self, date: i64) -> i64 {
+    fn start(self, date: i64) -> i64 {
         match self {
             Self::Fixed {
                 origin,
@@ -83,8 +115,33 @@ impl Bins {
     }
 }
 
-/// The date that a number stands for.
+/// Whether a filter reads an ISO string that it compares with this field as a date.
+pub(super) fn is_time_field(path: &Path) -> bool {
+    path.is("_received_at") || path.is("_time")
+}
+
+/// The number that an ISO string stands for.
+pub(super) fn of_text(value: &Value) -> Option<Value> {
+    let date = value.as_str().and_then(|_| of(value))?;
+    Some(Value::Number(date.into()))
+}
+
+/// Parses the operand of `$date`, as MongoDB's Extended JSON writes it.
+pub(super) fn literal(operand: &Value) -> Result<Value, Error> {
+    let date = match operand.get("$numberLong").and_then(Value::as_str) {
+        Some(digits) => digits.parse().ok(),
+        None => of(operand),
+    };
+    let form = "an ISO 8601 string such as \"2026-12-27T06:00:00Z\", or milliseconds since 1970";
+    let date = date.ok_or_else(|| needs("$date", form))?;
+    Ok(Value::Number(date.into()))
+}
+
+/// The date that a number or an ISO string stands for. A string without an offset is in UTC.
 pub(super) fn of(value: &Value) -> Option<i64> {
+    if let Value::Text(text) = value {
+        return time::parse_iso(text, &TimeZone::UTC);
+    }
     let date = i64::try_from(truncate(value.as_f64()?)).ok();
     date.filter(|date| (-DATE_MAX..=DATE_MAX).contains(date))
 }
@@ -106,11 +163,26 @@ fn first_week(start: Option<&Value>) -> Result<i64, Error> {
     Ok(ORIGIN + days * DAY)
 }
 
-fn check_time_zone(zone: Option<&Value>) -> Result<(), Error> {
-    match zone.map(|zone| zone.as_str().unwrap_or("")) {
-        None | Some("UTC" | "Etc/UTC" | "GMT" | "Z" | "+00" | "+0000" | "+00:00") => Ok(()),
-        Some(zone) => Err(syntax::invalid(format!(
-            "$dateTrunc does not support the timezone {zone:?}; use \"UTC\" or omit it"
-        ))),
-    }
+/// The `timezone` among the options of an operator.
+pub(super) fn zone(operator: &str, options: &Value) -> Result<TimeZone, Error> {
+    let name = options.get("timezone").map_or(Some("UTC"), Value::as_str);
+    time::zone(name.ok_or_else(|| needs(operator, "a string as the timezone"))?)
+}
+
+/// How many milliseconds a zone is ahead of UTC.
+fn offset(zone: &TimeZone, date: i64) -> i64 {
+    let nearest = if date < 0 {
+        Timestamp::MIN
+    } else {
+        Timestamp::MAX
+    };
+    let time = Timestamp::from_millisecond(date).unwrap_or(nearest);
+    i64::from(zone.to_offset(time).seconds()) * 1000
+}
+
+/// The first date at which a zone's clocks show `local`, or have skipped it.
+fn from_local(zone: &TimeZone, local: i64) -> i64 {
+    let time = Timestamp::from_millisecond(local)
+        .and_then(|time| zone.to_timestamp(TimeZone::UTC.to_datetime(time)));
+    time.map_or_else(|_| local - offset(zone, local), Timestamp::as_millisecond)
 }

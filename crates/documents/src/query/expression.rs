@@ -1,32 +1,44 @@
-//! The expressions of `$group` and `$project`.
+//! Expressions and their syntax. `scope` evaluates them.
 
-use super::budget::Clock;
+use super::conversion::Function;
 use super::date::{self, Bins};
+use super::date_format::DateFormat;
 use super::json::Needs;
+use super::operator::Operator;
 use super::path::Path;
-use super::syntax::{self, invalid, needs, unknown};
+use super::syntax::{self, needs, unknown};
 use super::value::Value;
 use crate::Error;
 
-/// Expressions can copy a document many times, and each stage can multiply that.
-const COPIED_MIB_MAX: usize = 16;
-const COPIED_DEPTH_MAX: usize = 150;
+/// The operators that have their own syntax, or do not evaluate all of their arguments.
+const SPECIAL: &str = "$and, $or, $cond, $switch, $ifNull, $convert, $toDouble, $toInt, $toLong, \
+                       $toDate, $dateTrunc, $dateToString, $literal";
 
 pub(super) enum Expression {
     Literal(Value),
+    /// `$$REMOVE`.
+    Missing,
     Root,
     Field(Path),
+    /// A top-level field with any name.
+    Member(String),
     Object(Vec<(String, Self)>),
     Array(Vec<Self>),
-    /// `$dateTrunc`, or `$toDate` if there are no bins.
-    Date(Box<Self>, Option<Bins>),
+    Call(&'static Operator, Vec<Self>),
+    And(Vec<Self>),
+    Or(Vec<Self>),
+    /// Conditions with their results, and the default.
+    Switch(Vec<(Self, Self)>, Option<Box<Self>>),
+    IfNull(Vec<Self>),
+    Convert(Box<Conversion>),
 }
 
-/// The document that expressions read, and how much they have copied for it.
-pub(super) struct Scope<'a> {
-    root: &'a Value,
-    clock: &'a Clock,
-    copied_bytes: usize,
+/// A function of one value, with replacements for null and for a failure.
+pub(super) struct Conversion {
+    pub(super) input: Expression,
+    pub(super) function: Function,
+    pub(super) on_null: Option<Expression>,
+    pub(super) on_error: Option<Expression>,
 }
 
 impl Expression {
@@ -41,26 +53,42 @@ impl Expression {
                 });
                 fields.collect::<Result<_, _>>().map(Self::Object)
             }
-            Value::Array(items) => {
-                let items = items.iter().map(Self::parse);
-                items.collect::<Result<_, _>>().map(Self::Array)
-            }
+            Value::Array(_) => Self::arguments(value).map(Self::Array),
             Value::Null | Value::Number(_) | Value::Text(_) | Value::Bool(_) => {
                 Ok(Self::Literal(value.clone()))
             }
         }
     }
 
+    /// Parses the value of a key that `options` must have.
+    pub(super) fn required(operator: &str, options: &Value, key: &str) -> Result<Self, Error> {
+        let value = options.get(key);
+        Self::parse(value.ok_or_else(|| needs(operator, &format!("the key {key:?}")))?)
+    }
+
+    fn optional(options: &Value, key: &str) -> Result<Option<Self>, Error> {
+        options.get(key).map(Self::parse).transpose()
+    }
+
+    /// One argument needs no array around it.
+    fn arguments(operand: &Value) -> Result<Vec<Self>, Error> {
+        let all = operand.as_array();
+        let all = all.unwrap_or_else(|| std::slice::from_ref(operand));
+        all.iter().map(Self::parse).collect()
+    }
+
     fn reference(text: &str) -> Result<Self, Error> {
-        if text == "$$ROOT" {
-            return Ok(Self::Root);
+        match text {
+            "$$ROOT" => return Ok(Self::Root),
+            "$$REMOVE" => return Ok(Self::Missing),
+            _ => {}
         }
         let path = text.strip_prefix("$$ROOT.");
         match path.or_else(|| text.strip_prefix('$')) {
             Some(path) if !path.starts_with('$') => {
                 Path::parse_plain("an expression", path).map(Self::Field)
             }
-            _ => Err(unknown("variable", text, "$$ROOT")),
+            _ => Err(unknown("variable", text, "$$ROOT, $$REMOVE")),
         }
     }
 
@@ -70,120 +98,175 @@ impl Expression {
             let name = first.map_or("", |(name, _)| name);
             return Err(needs(name, "to be the only key of its object"));
         };
-        match (name, operand.as_array()) {
-            ("$literal", _) => Ok(Self::Literal(operand.clone())),
-            ("$toDate", Some([date])) => Ok(Self::Date(Box::new(Self::parse(date)?), None)),
-            ("$toDate", Some(_)) => Err(needs(name, "one argument")),
-            ("$toDate", None) => Ok(Self::Date(Box::new(Self::parse(operand)?), None)),
-            ("$dateTrunc", _) => {
-                let bins = Bins::parse(operand)?;
-                let date = operand.get("date");
-                let date = date.ok_or_else(|| needs(name, "a date, such as \"$_received_at\""))?;
-                Ok(Self::Date(Box::new(Self::parse(date)?), Some(bins)))
+        match name {
+            "$literal" => Ok(Self::Literal(operand.clone())),
+            "$date" => date::literal(operand).map(Self::Literal),
+            "$and" => Self::arguments(operand).map(Self::And),
+            "$or" => Self::arguments(operand).map(Self::Or),
+            "$cond" => Self::condition(operand),
+            "$switch" => Self::switch(operand),
+            "$ifNull" => match Self::arguments(operand)? {
+                all if all.len() >= 2 => Ok(Self::IfNull(all)),
+                _ => Err(needs(name, "an array of at least 2 arguments")),
+            },
+            "$getField" => Self::member(operand),
+            "$toDouble" => Self::cast(name, operand, Function::Double),
+            "$toInt" => Self::cast(name, operand, Function::Int),
+            "$toLong" => Self::cast(name, operand, Function::Long),
+            "$toDate" => Self::cast(name, operand, Function::Date),
+            "$convert" => Self::convert(name, operand, "input", Function::parse(operand)?),
+            "$dateTrunc" => {
+                let function = Function::Truncate(Bins::parse(operand)?);
+                Self::convert(name, operand, "date", function)
             }
-            _ => Err(unknown("expression", name, "$dateTrunc, $toDate, $literal")),
+            "$dateToString" => {
+                let function = Function::Format(DateFormat::parse(operand)?);
+                Self::convert(name, operand, "date", function)
+            }
+            _ => Self::call(name, Self::arguments(operand)?),
+        }
+    }
+
+    fn call(name: &str, mut arguments: Vec<Self>) -> Result<Self, Error> {
+        let operator = Operator::named(name).ok_or_else(|| {
+            let known = format!("{}, {SPECIAL}", Operator::names());
+            unknown("expression", name, &known)
+        })?;
+        operator.check_count(arguments.len())?;
+        if let ("$eq" | "$ne" | "$gt" | "$gte" | "$lt" | "$lte" | "$cmp", [a, b]) =
+            (name, arguments.as_mut_slice())
+        {
+            a.read_as_time(b)?;
+            b.read_as_time(a)?;
+        }
+        Ok(Self::Call(operator, arguments))
+    }
+
+    /// Makes an ISO string a number wherever the time field that it is compared with is one.
+    fn read_as_time(&mut self, other: &Self) -> Result<(), Error> {
+        if let (Self::Literal(text), Self::Field(path)) = (&*self, other)
+            && date::is_time_field(path)
+            && let Some(time) = date::of_text(text)
+        {
+            let is_number = Self::call("$isNumber", vec![Self::Field(path.clone())])?;
+            let text = Box::new(Self::Literal(text.clone()));
+            *self = Self::Switch(vec![(is_number, Self::Literal(time))], Some(text));
+        }
+        Ok(())
+    }
+
+    fn condition(operand: &Value) -> Result<Self, Error> {
+        let keys = ["if", "then", "else"];
+        let all = if operand.as_object().is_some() {
+            syntax::options("$cond", operand, &keys)?;
+            let all = keys.iter().map(|key| Self::required("$cond", operand, key));
+            all.collect::<Result<_, _>>()?
+        } else {
+            Self::arguments(operand)?
+        };
+        let [test, then, otherwise] =
+            <[Self; 3]>::try_from(all).map_err(|_| needs("$cond", "[if, then, else]"))?;
+        Ok(Self::Switch(vec![(test, then)], Some(Box::new(otherwise))))
+    }
+
+    fn switch(operand: &Value) -> Result<Self, Error> {
+        syntax::options("$switch", operand, &["branches", "default"])?;
+        let branches = operand.get("branches").and_then(Value::as_array);
+        let branches = branches.ok_or_else(|| needs("$switch", "an array of branches"))?;
+        let branches = branches.iter().map(|branch| {
+            let name = "a branch of $switch";
+            syntax::options(name, branch, &["case", "then"])?;
+            let test = Self::required(name, branch, "case")?;
+            Ok((test, Self::required(name, branch, "then")?))
+        });
+        Ok(Self::Switch(
+            branches.collect::<Result<_, Error>>()?,
+            Self::optional(operand, "default")?.map(Box::new),
+        ))
+    }
+
+    fn member(operand: &Value) -> Result<Self, Error> {
+        let name = "$getField";
+        let both = if operand.as_object().is_none() || syntax::is_operator(operand) {
+            (Self::parse(operand)?, Self::Root)
+        } else {
+            syntax::options(name, operand, &["field", "input"])?;
+            let input = Self::optional(operand, "input")?.unwrap_or(Self::Root);
+            (Self::required(name, operand, "field")?, input)
+        };
+        match both {
+            (Self::Literal(Value::Text(field)), Self::Root) => Ok(Self::Member(field)),
+            (field, input) => Self::call(name, vec![field, input]),
+        }
+    }
+
+    fn cast(name: &str, operand: &Value, function: Function) -> Result<Self, Error> {
+        let all = <[Self; 1]>::try_from(Self::arguments(operand)?);
+        let [input] = all.map_err(|_| needs(name, "one argument"))?;
+        if let Self::Literal(value) = &input
+            && let Ok(constant) = function.apply(value)
+        {
+            return Ok(Self::Literal(constant));
+        }
+        Ok(input.converted(function))
+    }
+
+    fn convert(name: &str, options: &Value, key: &str, function: Function) -> Result<Self, Error> {
+        Ok(Self::Convert(Box::new(Conversion {
+            input: Self::required(name, options, key)?,
+            function,
+            on_null: Self::optional(options, "onNull")?,
+            on_error: Self::optional(options, "onError")?,
+        })))
+    }
+
+    pub(super) fn converted(self, function: Function) -> Self {
+        Self::Convert(Box::new(Conversion {
+            input: self,
+            function,
+            on_null: None,
+            on_error: None,
+        }))
+    }
+
+    fn children(&self) -> Vec<&Self> {
+        match self {
+            Self::Literal(_) | Self::Missing | Self::Root | Self::Field(_) | Self::Member(_) => {
+                Vec::new()
+            }
+            Self::Object(fields) => fields.iter().map(|(_, it)| it).collect(),
+            Self::Array(all)
+            | Self::Call(_, all)
+            | Self::And(all)
+            | Self::Or(all)
+            | Self::IfNull(all) => all.iter().collect(),
+            Self::Switch(branches, default) => {
+                let all = branches.iter().flat_map(|(test, then)| [test, then]);
+                all.chain(default.as_deref()).collect()
+            }
+            Self::Convert(it) => {
+                let replacements = it.on_null.iter().chain(&it.on_error);
+                replacements.chain([&it.input]).collect()
+            }
         }
     }
 
     pub(super) fn add_needs(&self, needs: &mut Needs) {
-        match self {
-            Self::Literal(_) => {}
-            Self::Root => *needs = Needs::ALL,
-            Self::Field(path) => needs.add(path.first()),
-            Self::Object(fields) => fields.iter().for_each(|(_, it)| it.add_needs(needs)),
-            Self::Array(items) => items.iter().for_each(|item| item.add_needs(needs)),
-            Self::Date(date, _) => date.add_needs(needs),
+        if let Self::Root = self {
+            *needs = Needs::ALL;
+        } else if let Self::Field(path) = self {
+            needs.add(path.first());
+        } else if let Self::Member(name) = self {
+            needs.add(name);
         }
-    }
-}
-
-impl<'a> Scope<'a> {
-    pub(super) fn new(root: &'a Value, clock: &'a Clock) -> Self {
-        Self {
-            root,
-            clock,
-            copied_bytes: 0,
+        for child in self.children() {
+            child.add_needs(needs);
         }
     }
 
-    /// The value of an expression, or `None` for a missing field.
-    pub(super) fn evaluate(&mut self, expression: &Expression) -> Result<Option<Value>, Error> {
-        if !self.clock.step() {
-            self.clock.result()?;
-        }
-        let value = match expression {
-            Expression::Literal(value) => self.copied(value.clone())?,
-            Expression::Root => self.copied(self.root.clone())?,
-            Expression::Field(path) => match field(self.root, path.parts()) {
-                Some(value) => self.copied(value)?,
-                None => return Ok(None),
-            },
-            Expression::Object(fields) => {
-                let mut object = Vec::with_capacity(fields.len());
-                for (name, expression) in fields {
-                    self.charge(name.len())?;
-                    object.extend(self.evaluate(expression)?.map(|it| (name.clone(), it)));
-                }
-                Value::Object(object)
-            }
-            Expression::Array(items) => {
-                self.charge(items.len() * size_of::<Value>())?;
-                let items = items.iter().map(|item| self.evaluate_or_null(item));
-                Value::Array(items.collect::<Result<_, _>>()?)
-            }
-            Expression::Date(date, bins) => date_value(&self.evaluate_or_null(date)?, *bins)?,
-        };
-        Ok(Some(value))
+    /// Whether a value in a document can make it fail, other than by its size.
+    pub(super) fn can_fail(&self) -> bool {
+        matches!(self, Self::Call(..) | Self::Switch(..) | Self::Convert(_))
+            || self.children().into_iter().any(Self::can_fail)
     }
-
-    pub(super) fn evaluate_or_null(&mut self, expression: &Expression) -> Result<Value, Error> {
-        Ok(self.evaluate(expression)?.unwrap_or_default())
-    }
-
-    fn copied(&mut self, value: Value) -> Result<Value, Error> {
-        if value.depth() > COPIED_DEPTH_MAX {
-            return Err(invalid(format!(
-                "an expression is nested more than {COPIED_DEPTH_MAX} levels deep; simplify the \
-                 pipeline"
-            )));
-        }
-        self.charge(value.bytes())?;
-        Ok(value)
-    }
-
-    /// Counts memory that the new document uses.
-    pub(super) fn charge(&mut self, bytes: usize) -> Result<(), Error> {
-        self.copied_bytes += bytes + size_of::<Value>();
-        if self.copied_bytes > COPIED_MIB_MAX << 20 {
-            return Err(invalid(format!(
-                "a computed document needs more than {COPIED_MIB_MAX} MiB; compute fewer fields"
-            )));
-        }
-        Ok(())
-    }
-}
-
-/// A path through an array gives the array of what its objects have at the rest of the path.
-fn field(value: &Value, parts: &[String]) -> Option<Value> {
-    let Some((part, rest)) = parts.split_first() else {
-        return Some(value.clone());
-    };
-    let Value::Array(items) = value else {
-        return field(value.get(part)?, rest);
-    };
-    let found = items.iter().filter_map(|item| field(item.get(part)?, rest));
-    Some(Value::Array(found.collect()))
-}
-
-fn date_value(value: &Value, bins: Option<Bins>) -> Result<Value, Error> {
-    if *value == Value::Null {
-        return Ok(Value::Null);
-    }
-    let date = date::of(value).ok_or_else(|| {
-        let form = "dates in milliseconds since 1970, but a document has another value; select \
-                    numbers first with $match, as in {\"time\": {\"$gte\": 0}}";
-        needs(bins.map_or("$toDate", |_| "$dateTrunc"), form)
-    })?;
-    let start = bins.map_or(date, |bins| bins.start(date));
-    Ok(Value::Number(start.into()))
 }

@@ -2,11 +2,14 @@
 
 use std::cmp::Ordering;
 
-use super::geo::Shape;
+use super::date;
+use super::expression::Expression;
+use super::geo::{Near, Shape};
 use super::json::Needs;
 use super::path::Path;
 use super::pattern::Pattern;
 use super::syntax::{self, invalid, needs, unknown};
+use super::topic::TopicFilter;
 use super::value::Value;
 use crate::Error;
 
@@ -25,8 +28,9 @@ pub(super) enum Logic<T> {
 
 pub(super) enum Condition {
     Field(Path, Test),
-    /// `$geoWithin` on a field, or on `lat` and `lon` if there is no such field.
+    /// `$geoWithin` or `$near` on a field, or on `lat` and `lon` if there is no such field.
     Within(Option<Path>, Shape),
+    Expression(Expression),
 }
 
 /// A condition on the values at a path. Objects in operands are sorted by field name.
@@ -38,8 +42,11 @@ pub(super) enum Test {
         side: Ordering,
         or_equal: bool,
     },
+    /// A comparison of a time field with an ISO string: one test for numbers, and one for strings.
+    Time(Box<Self>, Box<Self>),
     Exists,
     Regex(Pattern),
+    Topic(TopicFilter),
     Size(u64),
     /// `$elemMatch` with a filter on the fields of an element.
     ElementFields(Box<Filter>),
@@ -49,12 +56,32 @@ pub(super) enum Test {
 }
 
 impl<T> Logic<T> {
-    pub(super) fn holds(&self, test: &dyn Fn(&T) -> bool) -> bool {
+    /// An error counts only if the result depends on it. So it makes no difference in which order
+    /// the conditions are tested, or whether the database has already tested some.
+    pub(super) fn holds(&self, test: &dyn Fn(&T) -> Result<bool, Error>) -> Result<bool, Error> {
+        let (parts, deciding) = match self {
+            Self::All(parts) => (parts, false),
+            Self::Any(parts) => (parts, true),
+            Self::Not(part) => return part.holds(test).map(|holds| !holds),
+            Self::Is(condition) => return test(condition),
+        };
+        let mut result = Ok(!deciding);
+        for part in parts {
+            match part.holds(test) {
+                Ok(holds) if holds == deciding => return Ok(deciding),
+                other => result = result.and(other),
+            }
+        }
+        result
+    }
+
+    fn conditions(&self) -> Vec<&T> {
         match self {
-            Self::All(parts) => parts.iter().all(|part| part.holds(test)),
-            Self::Any(parts) => parts.iter().any(|part| part.holds(test)),
-            Self::Not(part) => !part.holds(test),
-            Self::Is(condition) => test(condition),
+            Self::All(parts) | Self::Any(parts) => {
+                parts.iter().flat_map(Self::conditions).collect()
+            }
+            Self::Not(part) => part.conditions(),
+            Self::Is(condition) => vec![condition],
         }
     }
 
@@ -94,11 +121,16 @@ impl Filter {
             "$and" => Ok(Self::All(Self::list(key, operand)?)),
             "$or" => Ok(Self::Any(Self::list(key, operand)?)),
             "$nor" => Ok(Self::Any(Self::list(key, operand)?).negated()),
-            "$geoWithin" => Ok(Self::Is(Condition::Within(None, Shape::parse(operand)?))),
+            "$expr" => Ok(Self::Is(Condition::Expression(Expression::parse(operand)?))),
+            "$geoWithin" | "$near" | "$nearSphere" => Ok(Self::Is(Condition::Within(
+                None,
+                Shape::parse(key, operand)?,
+            ))),
             _ if key.starts_with('$') => Err(unknown(
                 "top-level operator",
                 key,
-                "$and, $or, $nor, $geoWithin, or a field, as in {\"temp\": {\"$gt\": 8}}",
+                "$and, $or, $nor, $expr, $geoWithin, $near, or a field, as in \
+                 {\"temp\": {\"$gt\": 8}}",
             )),
             _ => Self::field(&Path::parse(key)?, operand),
         }
@@ -112,6 +144,9 @@ impl Filter {
     }
 
     fn field(path: &Path, operand: &Value) -> Result<Self, Error> {
+        let is_time = date::is_time_field(path);
+        let dated = is_time.then(|| without_dates(operand)).transpose()?;
+        let operand = dated.as_ref().unwrap_or(operand);
         let tests = if syntax::is_operator(operand) {
             Test::parse_all(operand)?
         } else {
@@ -120,6 +155,8 @@ impl Filter {
         Ok(tests.map(&|test| {
             if let Test::Within(shape) = test {
                 Condition::Within(Some(path.clone()), shape)
+            } else if is_time {
+                Condition::Field(path.clone(), test.with_times())
             } else {
                 Condition::Field(path.clone(), test)
             }
@@ -127,24 +164,88 @@ impl Filter {
     }
 
     pub(super) fn add_needs(&self, needs: &mut Needs) {
-        match self {
-            Self::All(parts) | Self::Any(parts) => {
-                for part in parts {
-                    part.add_needs(needs);
+        for condition in self.conditions() {
+            match condition {
+                Condition::Field(path, _) => needs.add(path.first()),
+                Condition::Within(path, _) => {
+                    for name in path.iter().map(Path::first).chain(["lat", "lon"]) {
+                        needs.add(name);
+                    }
                 }
-            }
-            Self::Not(part) => part.add_needs(needs),
-            Self::Is(Condition::Field(path, _)) => needs.add(path.first()),
-            Self::Is(Condition::Within(path, _)) => {
-                for name in path.iter().map(Path::first).chain(["lat", "lon"]) {
-                    needs.add(name);
-                }
+                Condition::Expression(expression) => expression.add_needs(needs),
             }
         }
+    }
+
+    pub(super) fn has_expression(&self) -> bool {
+        let mut conditions = self.conditions().into_iter();
+        conditions.any(|it| matches!(it, Condition::Expression(_)))
+    }
+
+    /// The order that its `$near` asks for.
+    pub(super) fn near(&self) -> Result<Option<Near>, Error> {
+        let near = |condition: &Condition| {
+            let Condition::Within(path, Shape::Near(ring)) = condition else {
+                return None;
+            };
+            let (path, ring) = (path.clone(), *ring);
+            Some(Near { path, ring })
+        };
+        let required = self.required().into_iter().find_map(near);
+        if self.conditions().into_iter().filter_map(near).count() > usize::from(required.is_some())
+        {
+            return Err(invalid(
+                "a filter may have one $near, and not under $or, $nor or $not; use $geoWithin \
+                 there",
+            ));
+        }
+        Ok(required)
+    }
+}
+
+/// Replaces each `{"$date": …}` by its number.
+fn without_dates(operand: &Value) -> Result<Value, Error> {
+    if let Some(("$date", date)) = syntax::single(operand) {
+        date::literal(date)
+    } else if let Value::Array(items) = operand {
+        let items = items.iter().map(without_dates);
+        items.collect::<Result<_, _>>().map(Value::Array)
+    } else if let Value::Object(fields) = operand {
+        let fields = fields
+            .iter()
+            .map(|(name, it)| Ok((name.clone(), without_dates(it)?)));
+        fields.collect::<Result<_, _>>().map(Value::Object)
+    } else {
+        Ok(operand.clone())
     }
 }
 
 impl Test {
+    /// Also compares numbers with the times that ISO strings stand for. A payload's own `_time` can
+    /// be a string.
+    fn with_times(mut self) -> Self {
+        if let Self::In(values) = &mut self {
+            let times: Vec<_> = values.iter().filter_map(date::of_text).collect();
+            values.extend(times);
+            values.sort();
+        } else if let Self::Compare {
+            operand,
+            side,
+            or_equal,
+        } = &self
+            && let Some(operand) = date::of_text(operand)
+        {
+            let (side, or_equal) = (*side, *or_equal);
+            let numbers = Self::Compare {
+                operand,
+                side,
+                or_equal,
+            };
+            return Self::Time(Box::new(numbers), Box::new(self));
+        }
+        self
+    }
+
     fn parse_all(operators: &Value) -> Result<Logic<Self>, Error> {
         let options = operators.get("$options");
         if options.is_some() && operators.get("$regex").is_none() {
@@ -159,7 +260,8 @@ impl Test {
     fn parse(name: &str, operand: &Value, options: Option<&Value>) -> Result<Logic<Self>, Error> {
         if name == "$date" || syntax::single(operand).is_some_and(|(key, _)| key == "$date") {
             return Err(invalid(
-                "$date is not supported; write a time as milliseconds since 1970",
+                "$date works only on _received_at and _time; write the time as the field has it, \
+                 or use $expr with $toDate",
             ));
         }
         let compare = |side, or_equal| Self::Compare {
@@ -180,14 +282,17 @@ impl Test {
                 None => return Err(needs(name, "true or false")),
             },
             "$regex" => Logic::Is(Self::Regex(Pattern::parse(operand, options)?)),
+            "$topic" => Logic::Is(Self::Topic(TopicFilter::parse(operand)?)),
             "$size" => Logic::Is(Self::Size(syntax::natural(name, operand)?)),
             "$not" if syntax::is_operator(operand) => Self::parse_all(operand)?.negated(),
             "$not" => return Err(needs(name, "an object of operators, such as {\"$gt\": 8}")),
             "$elemMatch" => Logic::Is(Self::element(operand)?),
-            "$geoWithin" => Logic::Is(Self::Within(Shape::parse(operand)?)),
+            "$geoWithin" | "$near" | "$nearSphere" => {
+                Logic::Is(Self::Within(Shape::parse(name, operand)?))
+            }
             _ => {
                 let known = "$eq, $ne, $gt, $gte, $lt, $lte, $in, $nin, $exists, $regex, $not, \
-                             $elemMatch, $size, $geoWithin";
+                             $elemMatch, $size, $topic, $geoWithin, $near";
                 return Err(unknown("operator", name, known));
             }
         })
@@ -216,10 +321,13 @@ impl Test {
     fn element(operand: &Value) -> Result<Self, Error> {
         let first = syntax::object("$elemMatch", operand)?.first();
         let logical = first.is_some_and(|(name, _)| matches!(&**name, "$and" | "$or" | "$nor"));
-        Ok(if syntax::is_operator(operand) && !logical {
-            Self::Element(Box::new(Self::parse_all(operand)?))
-        } else {
-            Self::ElementFields(Box::new(Filter::parse("$elemMatch", operand)?))
-        })
+        if syntax::is_operator(operand) && !logical {
+            return Ok(Self::Element(Box::new(Self::parse_all(operand)?)));
+        }
+        let filter = Filter::parse("$elemMatch", operand)?;
+        if filter.has_expression() {
+            return Err(needs("$expr", "to be outside $elemMatch"));
+        }
+        Ok(Self::ElementFields(Box::new(filter)))
     }
 }

@@ -1,26 +1,55 @@
-//! The shapes of `$geoWithin`, and the ways to write a point.
+//! The shapes of `$geoWithin` and `$near`, and the ways to write a point.
 
+use std::sync::Arc;
+
+use super::path::{Found, Path};
+use super::polygon::Polygon;
 use super::syntax::{self, needs, unknown};
 use super::value::Value;
 use crate::Error;
 
+/// The radius of the earth that MongoDB uses.
+const RADIUS_METRES: f64 = 6_378_100.0;
+
 /// A position in degrees.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 pub(super) struct Point {
-    lon: f64,
-    lat: f64,
+    pub(super) lon: f64,
+    pub(super) lat: f64,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(super) enum Shape {
     /// Two opposite corners.
     Box(Point, Point),
     /// The centre, and the radius in radians.
     Sphere(Point, f64),
+    Polygons(Arc<[Polygon]>),
+    Near(Ring),
+}
+
+/// The points whose distance from a centre is within limits, in radians.
+#[derive(Clone, Copy)]
+pub(super) struct Ring {
+    centre: Point,
+    least: f64,
+    most: f64,
+}
+
+/// The order of `$near`, on a field or on `lat` and `lon`.
+pub(super) struct Near {
+    pub(super) path: Option<Path>,
+    pub(super) ring: Ring,
 }
 
 impl Point {
-    fn of_pair(value: &Value) -> Option<Self> {
+    fn of(value: &Value) -> Option<Self> {
+        Self::of_pair(value)
+            .or_else(|| Self::of_geojson(value))
+            .or_else(|| Self::of_fields(value))
+    }
+
+    pub(super) fn of_pair(value: &Value) -> Option<Self> {
         let [lon, lat, ..] = value.as_array()? else {
             return None;
         };
@@ -41,12 +70,12 @@ impl Point {
         Some(Self { lon, lat })
     }
 
-    fn is_on_earth(self) -> bool {
+    pub(super) fn is_on_earth(self) -> bool {
         self.lon.abs() <= 180.0 && self.lat.abs() <= 90.0
     }
 
     /// The distance in radians, by the haversine formula.
-    fn distance(self, other: Self) -> f64 {
+    pub(super) fn distance(self, other: Self) -> f64 {
         let haversine = |degrees: f64| (degrees.to_radians() / 2.0).sin().powi(2);
         let scale = self.lat.to_radians().cos() * other.lat.to_radians().cos();
         let sum = haversine(self.lat - other.lat) + scale * haversine(self.lon - other.lon);
@@ -54,10 +83,73 @@ impl Point {
     }
 }
 
+impl Ring {
+    fn parse(name: &str, operand: &Value) -> Result<Self, Error> {
+        let radians = |key, default| match operand.get(key) {
+            Some(metres) => Some(metres.as_f64().filter(|it| *it >= 0.0)? / RADIUS_METRES),
+            None => Some(default),
+        };
+        let centre = operand.get("$geometry").and_then(Point::of_geojson);
+        let (Some(centre), Some(least), Some(most)) = (
+            centre.filter(|it| it.is_on_earth()),
+            radians("$minDistance", 0.0),
+            radians("$maxDistance", f64::MAX),
+        ) else {
+            let form = "{\"$geometry\": {\"type\": \"Point\", \"coordinates\": [lon, lat]}}, \
+                        optionally with $minDistance and $maxDistance in metres";
+            return Err(needs(name, form));
+        };
+        syntax::options(
+            name,
+            operand,
+            &["$geometry", "$minDistance", "$maxDistance"],
+        )?;
+        Ok(Self {
+            centre,
+            least,
+            most,
+        })
+    }
+
+    /// `None` if the point is outside.
+    fn distance(self, point: Point) -> Option<f64> {
+        let distance = self.centre.distance(point);
+        (point.is_on_earth() && (self.least..=self.most).contains(&distance)).then_some(distance)
+    }
+}
+
+impl Near {
+    /// The distance of a document's nearest position in the ring.
+    pub(super) fn distance(&self, document: &Value) -> Option<f64> {
+        let mut values = Vec::new();
+        if let Some(path) = &self.path {
+            path.any(document, &mut |found| {
+                if let Found::Field(value) | Found::Element(value) = found {
+                    let items = value.as_array().unwrap_or_default().iter();
+                    values.extend(items.chain([value]).map(Point::of));
+                }
+                false
+            });
+        }
+        if values.is_empty() {
+            values.push(Point::of_fields(document));
+        }
+        let points = values.into_iter().flatten();
+        points
+            .filter_map(|it| self.ring.distance(it))
+            .reduce(f64::min)
+    }
+}
+
 impl Shape {
-    pub(super) fn parse(operand: &Value) -> Result<Self, Error> {
+    /// Parses the operand of `$geoWithin`, `$near` or `$nearSphere`.
+    pub(super) fn parse(operator: &str, operand: &Value) -> Result<Self, Error> {
+        if operator != "$geoWithin" {
+            return Ring::parse(operator, operand).map(Self::Near);
+        }
+        let known = "$box, $centerSphere, $polygon, $geometry";
         let (name, operand) = syntax::single(operand)
-            .ok_or_else(|| needs("$geoWithin", "an object with either $box or $centerSphere"))?;
+            .ok_or_else(|| needs(operator, &format!("an object with one of {known}")))?;
         match name {
             "$box" => Self::of_corners(operand)
                 .ok_or_else(|| needs(name, "two corners: [[lon, lat], [lon, lat]]")),
@@ -66,7 +158,9 @@ impl Shape {
                             and the radius in radians (kilometres / 6378.1)";
                 needs(name, form)
             }),
-            _ => Err(unknown("$geoWithin shape", name, "$box, $centerSphere")),
+            "$polygon" => Ok(Self::Polygons(Arc::new([Polygon::flat(operand)?]))),
+            "$geometry" => Ok(Self::Polygons(Polygon::of_geojson(operand)?.into())),
+            _ => Err(unknown("$geoWithin shape", name, known)),
         }
     }
 
@@ -86,33 +180,40 @@ impl Shape {
     }
 
     /// Whether `value` is a point in the shape.
-    pub(super) fn contains(self, value: &Value) -> bool {
-        let point = Point::of_pair(value)
-            .or_else(|| Point::of_geojson(value))
-            .or_else(|| Point::of_fields(value));
-        point.is_some_and(|point| self.contains_point(point))
+    pub(super) fn contains(&self, value: &Value) -> bool {
+        Point::of(value).is_some_and(|point| self.contains_point(point))
     }
 
     /// Whether the fields `lat` and `lon` of a document are in the shape.
-    pub(super) fn contains_fields(self, document: &Value) -> bool {
+    pub(super) fn contains_fields(&self, document: &Value) -> bool {
         Point::of_fields(document).is_some_and(|point| self.contains_point(point))
     }
 
-    fn contains_point(self, point: Point) -> bool {
+    fn contains_point(&self, point: Point) -> bool {
         let between = |a: f64, b: f64, it: f64| (a.min(b)..=a.max(b)).contains(&it);
         match self {
             Self::Box(a, b) => between(a.lon, b.lon, point.lon) && between(a.lat, b.lat, point.lat),
-            Self::Sphere(centre, radius) => point.is_on_earth() && centre.distance(point) <= radius,
+            Self::Sphere(centre, radius) => {
+                point.is_on_earth() && centre.distance(point) <= *radius
+            }
+            Self::Polygons(all) => all.iter().any(|polygon| polygon.contains(point)),
+            Self::Near(ring) => ring.distance(point).is_some(),
         }
     }
 
     /// A range that includes the latitude of every point in the shape.
-    pub(super) fn latitudes(self) -> (f64, f64) {
+    pub(super) fn latitudes(&self) -> (f64, f64) {
         match self {
             Self::Box(a, b) => (a.lat.min(b.lat), a.lat.max(b.lat)),
-            Self::Sphere(centre, radius) => {
-                let reach = radius.to_degrees().min(180.0) + 1e-5;
+            Self::Sphere(centre, most) | Self::Near(Ring { centre, most, .. }) => {
+                let reach = most.to_degrees().min(180.0) + 1e-5;
                 (centre.lat - reach, centre.lat + reach)
+            }
+            Self::Polygons(all) => {
+                let widen = |(a, b): (f64, f64), it: &Polygon| {
+                    (a.min(it.latitudes.0), b.max(it.latitudes.1))
+                };
+                all.iter().fold((f64::MAX, f64::MIN), widen)
             }
         }
     }

@@ -1,13 +1,18 @@
-//! `$group` and its accumulators. Groups leave in the order of their keys.
+//! `$group` and `$bucket`. Groups leave in the order of their keys.
+//!
+//! A `$group` can take over the `$sort` before it. Each group then remembers the sort keys of its
+//! first and last document, so no documents are held.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use serde_json::Number;
-
+use super::accumulator::{self, Accumulator, Place};
 use super::budget::{Allowance, Budget};
-use super::expression::{Expression, Scope};
+use super::conversion::{Buckets, Function};
+use super::expression::Expression;
 use super::json::{Document, Needs};
+use super::scope::Scope;
+use super::sort::{self, Rank, Sort};
 use super::syntax::{self, needs, unknown};
 use super::value::Value;
 use crate::Error;
@@ -17,7 +22,9 @@ const ENTRY_BYTES: usize = 96;
 const FIX: &str = "narrow the $match, or use fewer groups, for example with a larger binSize";
 
 pub(super) struct Group {
-    key: Expression,
+    pub(super) key: Expression,
+    /// The order of `$first` and `$last`, if it is not that of the input.
+    pub(super) order: Option<Sort>,
     outputs: Vec<Output>,
     needs: Needs,
 }
@@ -25,32 +32,25 @@ pub(super) struct Group {
 struct Output {
     name: String,
     argument: Expression,
+    /// The `sortBy` of `$top` and `$bottom`.
+    order: Option<Sort>,
     start: Accumulator,
-}
-
-#[derive(Clone)]
-enum Accumulator {
-    Sum(Total),
-    Average(Total),
-    Min(Option<Value>),
-    Max(Option<Value>),
-    First(Option<Value>),
-    Last(Option<Value>),
-}
-
-/// A sum that is exact for integers, and compensated for rounding for floats (Neumaier's method).
-#[derive(Clone, Copy, Default)]
-struct Total {
-    count: u64,
-    integers: i128,
-    floats: Option<f64>,
-    lost: f64,
 }
 
 /// A `$group` in progress.
 pub(super) struct Grouper<'a> {
     group: &'a Group,
-    held: BTreeMap<Value, Vec<Accumulator>>,
+    held: BTreeMap<Value, State>,
+    /// Whether `_id` orders documents with equal sort keys, instead of their arrival.
+    pub(super) ties_by_id: bool,
+    /// Whether the documents arrive in the order of the group's sort.
+    pub(super) is_sorted: bool,
+}
+
+struct State {
+    accumulators: Box<[Accumulator]>,
+    /// The sort keys of the first and the last document.
+    ends: Option<Box<[Vec<Rank>; 2]>>,
 }
 
 impl Group {
@@ -58,19 +58,67 @@ impl Group {
         let fields = syntax::object("$group", operand)?.iter();
         let key = operand.get("_id");
         let key = key.ok_or_else(|| needs("$group", "an _id, such as \"$device\" or null"))?;
-        let key = Expression::parse(key)?;
         let outputs = fields.filter(|(name, _)| name != "_id");
+        Self::new(Expression::parse(key)?, outputs)
+    }
+
+    pub(super) fn parse_buckets(operand: &Value) -> Result<Self, Error> {
+        let keys = ["groupBy", "boundaries", "default", "output"];
+        syntax::options("$bucket", operand, &keys)?;
+        let value = Expression::required("$bucket", operand, "groupBy")?;
+        let key = value.converted(Function::Bucket(Buckets::parse(operand)?));
+        let Some(output) = operand.get("output") else {
+            let sum = Value::Object(vec![("$sum".to_owned(), Value::Number(1.into()))]);
+            return Self::new(key, [("count".to_owned(), sum)].iter());
+        };
+        if output.get("_id").is_some() {
+            return Err(needs("$bucket", "an output without _id"));
+        }
+        Self::new(key, syntax::object("the output of $bucket", output)?.iter())
+    }
+
+    fn new<'a>(
+        key: Expression,
+        outputs: impl Iterator<Item = &'a (String, Value)>,
+    ) -> Result<Self, Error> {
         let outputs = outputs.map(|(name, value)| Output::parse(name, value));
         let outputs: Vec<_> = outputs.collect::<Result<_, _>>()?;
         let mut needs = Needs::default();
         for expression in outputs.iter().map(|it| &it.argument).chain([&key]) {
             expression.add_needs(&mut needs);
         }
+        for order in outputs.iter().filter_map(|it| it.order.as_ref()) {
+            order.add_needs(&mut needs);
+        }
         Ok(Self {
             key,
+            order: None,
             outputs,
             needs,
         })
+    }
+
+    /// Takes over the sort before it, or returns it if an output needs all of its order.
+    pub(super) fn absorb(&mut self, sort: Sort) -> Option<Sort> {
+        let needs_all =
+            |it: &Output| it.order.is_some() || matches!(it.start, Accumulator::Push(..));
+        if self.outputs.iter().any(needs_all) {
+            return Some(sort);
+        }
+        sort.add_needs(&mut self.needs);
+        self.order = Some(sort);
+        None
+    }
+
+    /// `Some` if one document of each group decides the result: the first, or if true the last.
+    pub(super) fn deciding_end(&self) -> Option<bool> {
+        let all = |test: fn(&Accumulator) -> bool| {
+            (self.outputs.iter()).all(|it| test(&it.start) && !it.argument.can_fail())
+        };
+        if all(|it| matches!(it, Accumulator::First(_))) {
+            return Some(false);
+        }
+        all(|it| matches!(it, Accumulator::Last(_))).then_some(true)
     }
 
     /// As in MongoDB, a missing value becomes null unless the key has several fields.
@@ -89,108 +137,68 @@ impl Group {
 
 impl Output {
     fn parse(name: &str, value: &Value) -> Result<Self, Error> {
-        let (operator, argument) = syntax::single(value).ok_or_else(|| {
+        let (operator, operand) = syntax::single(value).ok_or_else(|| {
             let form = format!("one accumulator for {name:?}, such as {{\"$sum\": 1}}");
             needs("$group", &form)
         })?;
-        let start = match operator {
-            "$sum" => Accumulator::Sum(Total::default()),
-            "$avg" => Accumulator::Average(Total::default()),
-            "$min" => Accumulator::Min(None),
-            "$max" => Accumulator::Max(None),
-            "$first" => Accumulator::First(None),
-            "$last" => Accumulator::Last(None),
-            _ => {
-                let known = "$sum, $avg, $min, $max, $first, $last";
-                return Err(unknown("accumulator", operator, known));
-            }
-        };
-        if argument.as_array().is_some() {
+        let start = Accumulator::named(operator);
+        let start = start.ok_or_else(|| unknown("accumulator", operator, accumulator::NAMES))?;
+        let (argument, order) = if matches!(start, Accumulator::Top(_) | Accumulator::Bottom(_)) {
+            syntax::options(operator, operand, &["sortBy", "output"])?;
+            let keys = operand.get("sortBy").unwrap_or(&Value::Null);
+            let order = Sort::parse(&format!("the sortBy of {operator}"), keys)?;
+            (
+                Expression::required(operator, operand, "output")?,
+                Some(order),
+            )
+        } else if operand.as_array().is_some() {
             return Err(needs(operator, "one expression, not an array"));
-        }
+        } else {
+            (Expression::parse(operand)?, None)
+        };
         Ok(Self {
             name: syntax::field_name("$group", name)?,
-            argument: Expression::parse(argument)?,
+            argument,
+            order,
             start,
         })
     }
 }
 
-impl Accumulator {
-    fn add(&mut self, value: Value) {
-        match self {
-            Self::Sum(total) | Self::Average(total) => total.add(&value),
-            Self::Min(_) | Self::Max(_) if value == Value::Null => {}
-            Self::Min(Some(least)) if *least <= value => {}
-            Self::Max(Some(most)) if *most >= value => {}
-            Self::First(Some(_)) => {}
-            Self::Min(kept) | Self::Max(kept) | Self::First(kept) | Self::Last(kept) => {
-                *kept = Some(value);
-            }
-        }
-    }
-
-    fn bytes(&self) -> usize {
-        match self {
-            Self::Sum(_) | Self::Average(_) => 0,
-            Self::Min(kept) | Self::Max(kept) | Self::First(kept) | Self::Last(kept) => {
-                kept.as_ref().map_or(0, Value::bytes)
-            }
-        }
-    }
-
-    fn result(self) -> Value {
-        match self {
-            Self::Sum(total) => total.sum(),
-            Self::Average(total) => total.average(),
-            Self::Min(kept) | Self::Max(kept) | Self::First(kept) | Self::Last(kept) => {
-                kept.unwrap_or_default()
-            }
-        }
-    }
-}
-
-#[expect(clippy::cast_precision_loss, reason = "the results are floats")]
-impl Total {
-    fn add(&mut self, value: &Value) {
-        let Value::Number(number) = value else { return };
-        self.count += 1;
-        match number.as_i128() {
-            Some(integer) => self.integers = self.integers.saturating_add(integer),
-            None => self.add_float(number.as_f64().unwrap_or_default()),
-        }
-    }
-
-    fn add_float(&mut self, float: f64) {
-        let before = self.floats.unwrap_or_default();
-        let after = before + float;
-        self.lost += if before.abs() >= float.abs() {
-            (before - after) + float
-        } else {
-            (float - after) + before
+impl State {
+    /// Records the sort keys of a document. Of equal ones, the earlier document comes first.
+    fn place(&mut self, ranks: Vec<Rank>) -> Place {
+        let Some([first, last]) = self.ends.as_deref_mut() else {
+            self.ends = Some(Box::new([ranks.clone(), ranks]));
+            return Place {
+                is_first: true,
+                is_last: true,
+            };
         };
-        self.floats = Some(after);
+        let (is_first, is_last) = (ranks < *first, ranks >= *last);
+        if is_first {
+            *first = ranks;
+        } else if is_last {
+            *last = ranks;
+        }
+        Place { is_first, is_last }
     }
 
-    fn float(mut self) -> f64 {
-        self.add_float(self.integers as f64);
-        self.floats.unwrap_or_default() + self.lost
-    }
-
-    fn sum(self) -> Value {
-        let exact = Number::from_i128(self.integers).filter(|_| self.floats.is_none());
-        exact.map_or_else(|| Value::float(self.float()), Value::Number)
-    }
-
-    fn average(self) -> Value {
-        Value::float(self.float() / self.count as f64)
+    fn ends_bytes(&self) -> usize {
+        let ends = self.ends.as_deref().into_iter().flatten();
+        ends.map(|it| size_of::<Vec<Rank>>() + sort::bytes(it))
+            .sum()
     }
 }
 
 impl<'a> Grouper<'a> {
     pub(super) fn new(group: &'a Group) -> Self {
-        let held = BTreeMap::new();
-        Self { group, held }
+        Self {
+            group,
+            held: BTreeMap::new(),
+            ties_by_id: false,
+            is_sorted: false,
+        }
     }
 
     pub(super) fn push(
@@ -200,16 +208,28 @@ impl<'a> Grouper<'a> {
     ) -> Result<(), Error> {
         let (group, fields) = (self.group, document.read(&self.group.needs)?);
         let (mut scope, budget) = (Scope::new(&fields, &budget.clock), &mut budget.held);
-        let accumulators = match self.held.entry(group.key_in(&mut scope)?) {
-            Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => {
-                budget.hold(entry_bytes(entry.key(), group), "$group", FIX)?;
-                entry.insert(group.outputs.iter().map(|it| it.start.clone()).collect())
-            }
+        let entry = self.held.entry(group.key_in(&mut scope)?);
+        let mut place = Place {
+            is_first: matches!(entry, Entry::Vacant(_)),
+            is_last: true,
         };
-        for (accumulator, output) in accumulators.iter_mut().zip(&group.outputs) {
+        if place.is_first {
+            budget.hold(entry_bytes(entry.key(), group), "$group", FIX)?;
+        }
+        let state = entry.or_insert_with(|| State {
+            accumulators: group.outputs.iter().map(|it| it.start.clone()).collect(),
+            ends: None,
+        });
+        if let Some(order) = group.order.as_ref().filter(|_| !self.is_sorted) {
+            budget.release(state.ends_bytes());
+            place = state.place(order.ranks(&fields, self.ties_by_id));
+            budget.hold(state.ends_bytes(), "$group", FIX)?;
+        }
+        for (accumulator, output) in state.accumulators.iter_mut().zip(&group.outputs) {
+            let value = scope.evaluate(&output.argument)?;
+            let ranks = output.order.as_ref().map(|it| it.ranks(&fields, false));
             budget.release(accumulator.bytes());
-            accumulator.add(scope.evaluate_or_null(&output.argument)?);
+            accumulator.add(value, place, ranks.unwrap_or_default());
             budget.hold(accumulator.bytes(), "$group", FIX)?;
         }
         Ok(())
@@ -217,10 +237,10 @@ impl<'a> Grouper<'a> {
 
     /// Takes the next document of the result.
     pub(super) fn pop(&mut self, budget: &mut Allowance) -> Option<Document<'static>> {
-        let (key, accumulators) = self.held.pop_first()?;
-        budget.release(entry_bytes(&key, self.group));
+        let (key, state) = self.held.pop_first()?;
+        budget.release(entry_bytes(&key, self.group) + state.ends_bytes());
         let mut fields = vec![("_id".to_owned(), key)];
-        for (accumulator, output) in accumulators.into_iter().zip(&self.group.outputs) {
+        for (accumulator, output) in state.accumulators.into_iter().zip(&self.group.outputs) {
             budget.release(accumulator.bytes());
             fields.push((output.name.clone(), accumulator.result()));
         }

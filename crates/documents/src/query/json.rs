@@ -28,6 +28,13 @@ impl Needs {
         names: Vec::new(),
     };
 
+    pub(super) fn of(name: &str) -> Self {
+        Self {
+            all: false,
+            names: vec![name.to_owned()],
+        }
+    }
+
     pub(super) fn add(&mut self, name: &str) {
         // A longer list would take more time to search than it saves.
         self.all |= self.names.len() == 32;

@@ -25,7 +25,7 @@ pub(super) struct End {
 }
 
 impl End {
-    fn new(key: Key, included: bool) -> Self {
+    pub(super) fn new(key: Key, included: bool) -> Self {
         Self { key, included }
     }
 }
@@ -40,14 +40,15 @@ impl Keys {
                 side,
                 or_equal,
             } => Self::beside(operand, *side, *or_equal),
-            Test::Regex(_) => {
-                let (low, high) = type_range(&Key::Text(String::new()));
-                Some((Self::Range(low, high), false))
-            }
+            Test::Regex(pattern) => Some(Self::starting_with(&pattern.prefix.0, pattern.prefix.1)),
+            Test::Topic(filter) => match filter.exact() {
+                Some(topic) => Self::equal_to(&[Value::Text(topic.to_owned())]),
+                None => Some(Self::starting_with(filter.prefix(), false)),
+            },
             Test::Size(_) | Test::Element(_) | Test::ElementFields(_) => {
                 Some((Self::Points(Vec::new()), true))
             }
-            Test::Exists | Test::Within(_) => None,
+            Test::Time(..) | Test::Exists | Test::Within(_) => None,
         }
     }
 
@@ -56,7 +57,30 @@ impl Keys {
         Self::Range(end(low), end(high))
     }
 
-    fn equal_to(values: &[Value]) -> Option<(Self, bool)> {
+    /// All strings if `texts` is true, and otherwise all numbers.
+    pub(super) fn numbers_or_texts(texts: bool) -> Self {
+        let (low, high) = type_range(texts);
+        Self::Range(low, high)
+    }
+
+    /// The keys of the strings with a prefix. `exact` stays true if no other string has them.
+    fn starting_with(prefix: &str, exact: bool) -> (Self, bool) {
+        let usable = prefix
+            .chars()
+            .take_while(|it| !matches!(*it, '\0' | char::MAX));
+        let first: String = usable.take(TEXT_CHARS_MAX).collect();
+        let (exact, mut beyond) = (exact && first == prefix, first.clone());
+        let next = beyond.pop().and_then(|last| (last..=char::MAX).nth(1));
+        let beyond = next.map_or(Key::Missing, |next| Key::Text(format!("{beyond}{next}")));
+        (
+            Self::Range(End::new(Key::Text(first), true), End::new(beyond, false)),
+            exact,
+        )
+    }
+
+    pub(super) fn equal_to<'a>(
+        values: impl IntoIterator<Item = &'a Value>,
+    ) -> Option<(Self, bool)> {
         let (mut keys, mut all_exact) = (Vec::new(), true);
         for value in values {
             let (key, exact) = key_of(value)?;
@@ -75,7 +99,7 @@ impl Keys {
         let (key, exact) = key_of(operand)?;
         let all_of_type = match key {
             Key::Number(_) | Key::Text(_) => {
-                let (low, high) = type_range(&key);
+                let (low, high) = type_range(matches!(key, Key::Text(_)));
                 let end = End::new(key, or_equal || !exact);
                 let (low, high) = if side.is_gt() {
                     (end, high)
@@ -131,7 +155,7 @@ impl Keys {
 
 /// The key of an operand, and whether all values with that key are equal. An array counts as
 /// exact, because a document with that key is never decided by it.
-fn key_of(value: &Value) -> Option<(Key, bool)> {
+pub(super) fn key_of(value: &Value) -> Option<(Key, bool)> {
     Some(match value {
         Value::Null => (Key::Null, true),
         Value::Number(number) => {
@@ -147,9 +171,21 @@ fn key_of(value: &Value) -> Option<(Key, bool)> {
     })
 }
 
-/// All strings if `key` is one, and otherwise all numbers.
-fn type_range(key: &Key) -> (End, End) {
-    let (first, next) = if matches!(key, Key::Text(_)) {
+/// The value of all documents with a key, if they have the same. A missing field counts as null.
+pub(super) fn value_of(key: &Key) -> Option<Value> {
+    let value = match key {
+        Key::Number(number) => Value::float(*number),
+        Key::Text(text) => Value::Text(text.clone()),
+        Key::Missing | Key::Null => Value::Null,
+        Key::Bool(flag) => Value::Bool(*flag),
+        Key::Object | Key::Array => return None,
+    };
+    key_of(&value)?.1.then_some(value)
+}
+
+/// All strings if `texts` is true, and otherwise all numbers.
+fn type_range(texts: bool) -> (End, End) {
+    let (first, next) = if texts {
         (Key::Text(String::new()), Key::Missing)
     } else {
         (Key::Number(f64::NEG_INFINITY), Key::Text(String::new()))

@@ -3,27 +3,29 @@
 use super::budget::Clock;
 use super::filter::{Condition, Filter, Test};
 use super::path::{Found, Path};
+use super::scope::Scope;
 use super::value::Value;
 use crate::Error;
 
 impl Filter {
     pub(super) fn matches(&self, document: &Value, clock: &Clock) -> Result<bool, Error> {
         let matches = self.accepts(document, clock);
-        clock.result().map(|()| matches)
+        clock.result().and(matches)
     }
 
     /// The result has no meaning once the clock has failed.
-    fn accepts(&self, document: &Value, clock: &Clock) -> bool {
+    fn accepts(&self, document: &Value, clock: &Clock) -> Result<bool, Error> {
         self.holds(&|condition| match condition {
-            _ if !clock.step() => false,
+            _ if !clock.step() => Ok(false),
             Condition::Field(path, test) => {
-                path.any(document, &mut |found| test.finds(found, clock))
+                Ok(path.any(document, &mut |found| test.finds(found, clock)))
             }
             Condition::Within(Some(path), shape) if exists(path, document) => {
-                let test = Test::Within(*shape);
-                path.any(document, &mut |found| test.finds(found, clock))
+                let test = Test::Within(shape.clone());
+                Ok(path.any(document, &mut |found| test.finds(found, clock)))
             }
-            Condition::Within(_, shape) => shape.contains_fields(document),
+            Condition::Within(_, shape) => Ok(shape.contains_fields(document)),
+            Condition::Expression(expression) => Scope::new(document, clock).holds(expression),
         })
     }
 }
@@ -60,14 +62,20 @@ impl Test {
                 let order = value.sorted().as_ref().cmp(operand);
                 value.rank() == operand.rank() && (order == *side || *or_equal && order.is_eq())
             }
+            Self::Time(numbers, texts) => {
+                numbers.accepts(value, clock) || texts.accepts(value, clock)
+            }
             Self::Exists => true,
+            Self::Topic(filter) => value.as_str().is_some_and(|it| filter.matches(it)),
             Self::Regex(pattern) => value.as_str().is_some_and(|it| pattern.finds(it, clock)),
             Self::Size(size) => value.as_array().is_some_and(|it| it.len() as u64 == *size),
             Self::ElementFields(filter) => elements.any(|element| {
                 matches!(element, Value::Object(_) | Value::Array(_))
-                    && filter.accepts(element, clock)
+                    && filter.accepts(element, clock) == Ok(true)
             }),
-            Self::Element(tests) => elements.any(|it| tests.holds(&|test| test.accepts(it, clock))),
+            Self::Element(tests) => {
+                elements.any(|it| tests.holds(&|test| Ok(test.accepts(it, clock))) == Ok(true))
+            }
             Self::Within(shape) => shape.contains(value),
         }
     }

@@ -64,6 +64,12 @@ impl Path {
         self.0 == [name]
     }
 
+    /// The value in a document without arrays on the path, or null if it is missing.
+    pub(super) fn value<'a>(&self, document: &'a Value) -> &'a Value {
+        let found = self.0.iter().try_fold(document, |it, part| it.get(part));
+        found.unwrap_or(&Value::Null)
+    }
+
     /// Whether `test` accepts any of the places where the path ends.
     pub(super) fn any(&self, document: &Value, test: &mut dyn FnMut(Found<'_>) -> bool) -> bool {
         // `$elemMatch` treats a nested array as an object whose field names are the positions.

@@ -26,6 +26,8 @@ pub(super) struct Pattern {
     regex: Regex,
     /// Rounded up to a power of two.
     states: usize,
+    /// What every matching string starts with, and whether all strings that do so match.
+    pub(super) prefix: (String, bool),
 }
 
 impl Pattern {
@@ -71,7 +73,12 @@ impl Pattern {
                  instead of (...)"
             )));
         }
-        Ok(Self { regex, states })
+        let is_literal = !options.contains(['i', 'm', 'x']);
+        Ok(Self {
+            regex,
+            states,
+            prefix: prefix(pattern).filter(|_| is_literal).unwrap_or_default(),
+        })
     }
 
     /// False if the query must end; the clock then has the reason.
@@ -92,4 +99,45 @@ impl Pattern {
         }
         clock.check()
     }
+}
+
+/// The literal text after an anchor at the start, and whether that is the whole pattern.
+fn prefix(pattern: &str) -> Option<(String, bool)> {
+    let anchored = (pattern.strip_prefix('^')).or_else(|| pattern.strip_prefix(r"\A"));
+    let mut rest = anchored.filter(|rest| !may_alternate(rest))?;
+    let mut prefix = String::new();
+    loop {
+        let mut characters = rest.chars();
+        let literal = match characters.next() {
+            None => return Some((prefix, true)),
+            Some('\\') => (characters.next())
+                .filter(|it| it.is_ascii_punctuation() && !matches!(it, '<' | '>')),
+            other => other.filter(|it| !".+*?()|[]{}^$".contains(*it)),
+        };
+        let Some(literal) = literal else { break };
+        prefix.push(literal);
+        rest = characters.as_str();
+    }
+    // A repetition applies to the last character, even across flags such as `(?i)`.
+    if rest.starts_with(['*', '+', '?', '{']) || rest.starts_with("(?") {
+        prefix.pop();
+    }
+    Some((prefix, false))
+}
+
+/// Whether a pattern may have a `|` outside all groups.
+fn may_alternate(pattern: &str) -> bool {
+    let (mut depth, mut rest) = (0, pattern.chars());
+    while let Some(character) = rest.next() {
+        match character {
+            '\\' => _ = rest.next(),
+            // Classes and comments can contain parentheses.
+            '[' | '#' => return rest.as_str().contains('|'),
+            '(' => depth += 1,
+            ')' => depth -= 1,
+            '|' if depth == 0 => return true,
+            _ => {}
+        }
+    }
+    false
 }

@@ -68,6 +68,22 @@ impl<'a, 'b> Pipeline<'a, 'b> {
         }
     }
 
+    /// Tells a first stage that sorts that its documents do not arrive in the order of `_id`.
+    pub(super) fn order_ties_by_id(&mut self) {
+        match self.steps.first_mut() {
+            Some(Step::Sort(sorter)) => sorter.ties_by_id = true,
+            Some(Step::Group(grouper)) => grouper.ties_by_id = true,
+            _ => {}
+        }
+    }
+
+    /// Tells a first stage that groups that its documents arrive in the order of its sort.
+    pub(super) fn skip_group_sort(&mut self) {
+        if let Some(Step::Group(grouper)) = self.steps.first_mut() {
+            grouper.is_sorted = true;
+        }
+    }
+
     /// Ends the input, and passes on what the stages hold.
     pub(super) fn finish(mut self) -> Result<(), Error> {
         let mut steps = self.steps.as_mut_slice();

@@ -3,10 +3,10 @@
 //! The databases' planners are not asked, because `ORDER BY id LIMIT n` leads both to scan the
 //! primary key even where an index has the few documents that match.
 
-use super::filter::{Condition, Filter};
+use super::filter::{Condition, Filter, Test};
 use super::keys::{self, Keys};
 use super::path::Path;
-use super::sort::Sort;
+use super::sort::SortKey;
 use super::stage::Stage;
 use super::translate;
 
@@ -14,7 +14,7 @@ use super::translate;
 const LOOKUPS_MAX: usize = 3;
 
 /// An order that the columns' indexes provide.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Order {
     /// `Some` if `received_at` comes before `id`, and true if it descends.
     pub(super) time_descending: Option<bool>,
@@ -22,9 +22,12 @@ pub(super) struct Order {
 }
 
 /// The keys that every match has in an index.
+#[derive(Clone)]
 pub(super) struct Lookup {
     pub(super) path: Path,
     pub(super) keys: Keys,
+    /// Whether a match can also have any string, if `keys` is a range.
+    pub(super) includes_texts: bool,
 }
 
 pub(super) struct Plan<'a> {
@@ -45,7 +48,9 @@ impl<'a> Plan<'a> {
             _ => (None, stages),
         };
         let (order, rest) = match rest {
-            [Stage::Sort(sort), later @ ..] => Order::of(sort).map(|order| (order, later)),
+            [Stage::Sort(sort), later @ ..] if !sort.keys.is_empty() => {
+                Order::of(&sort.keys).map(|order| (order, later))
+            }
             _ => None,
         }
         .unwrap_or_else(|| (Order::default(), rest));
@@ -67,12 +72,20 @@ impl<'a> Plan<'a> {
             rest,
         }
     }
+
+    /// The order of a first stage that groups, if the columns' indexes provide it.
+    pub(super) fn group_order(&self) -> Option<Order> {
+        let [Stage::Group(group), ..] = self.rest else {
+            return None;
+        };
+        Order::of(&group.order.as_ref()?.keys).filter(|_| self.order == Order::default())
+    }
 }
 
 impl Order {
     /// `_id` is unique, so keys after it have no effect.
-    fn of(sort: &Sort) -> Option<Self> {
-        let (time_descending, rest) = match sort.keys.as_slice() {
+    pub(super) fn of(keys: &[SortKey]) -> Option<Self> {
+        let (time_descending, rest) = match keys {
             [time, rest @ ..] if time.path.is("_received_at") => (Some(time.descending), rest),
             keys => (None, keys),
         };
@@ -94,7 +107,10 @@ fn lookups(filter: &Filter, indexes: &[String]) -> Vec<Lookup> {
     let mut lookups: Vec<Lookup> = Vec::new();
     for new in filter.required().into_iter().filter_map(Lookup::of) {
         match lookups.iter_mut().find(|old| old.path == new.path) {
-            Some(old) => old.keys.narrow(new.keys),
+            Some(old) => {
+                old.keys.narrow(new.keys);
+                old.includes_texts |= new.includes_texts;
+            }
             None if indexed(&new.path) => lookups.push(new),
             None => {}
         }
@@ -107,15 +123,34 @@ fn lookups(filter: &Filter, indexes: &[String]) -> Vec<Lookup> {
 }
 
 impl Lookup {
+    pub(super) fn new(path: Path, keys: Keys) -> Self {
+        Self {
+            path,
+            keys,
+            includes_texts: false,
+        }
+    }
+
+    /// The documents with an array on a path.
+    pub(super) fn arrays(path: &Path) -> Self {
+        Self::new(path.clone(), Keys::Points(Vec::new()))
+    }
+
     fn of(condition: &Condition) -> Option<Self> {
         let (path, keys) = match condition {
+            Condition::Field(path, Test::Time(numbers, _)) => {
+                return Some(Self {
+                    includes_texts: true,
+                    ..Self::new(path.clone(), Keys::of(numbers)?.0)
+                });
+            }
             Condition::Field(path, test) => (path.clone(), Keys::of(test)?.0),
             Condition::Within(None, shape) => {
                 let (south, north) = shape.latitudes();
                 (Path::field("lat"), Keys::numbers(south, north))
             }
-            Condition::Within(Some(_), _) => return None,
+            Condition::Within(Some(_), _) | Condition::Expression(_) => return None,
         };
-        Some(Self { path, keys })
+        Some(Self::new(path, keys))
     }
 }

@@ -1,20 +1,26 @@
-//! `projection` and `$project`.
+//! `projection`, `$project`, `$addFields` and `$replaceRoot`.
 
 use super::budget::Clock;
-use super::expression::{Expression, Scope};
+use super::expression::Expression;
 use super::json::{Document, Needs};
 use super::path::Path;
-use super::syntax::{self, invalid, needs};
+use super::scope::Scope;
+use super::syntax::{self, invalid, mismatch, needs};
 use super::value::{Fields, Value, set_field};
 use crate::Error;
 
 const PATHS_MAX: usize = 1000;
 
 pub(super) struct Projection {
-    tree: Tree,
-    /// Whether the tree lists the fields to keep, rather than those to remove.
-    inclusive: bool,
+    change: Change,
     needs: Needs,
+}
+
+enum Change {
+    Include(Tree),
+    Exclude(Tree),
+    Add(Tree),
+    Replace(Expression),
 }
 
 #[derive(Default)]
@@ -34,6 +40,10 @@ impl Projection {
     pub(super) fn parse(operator: &str, operand: &Value) -> Result<Self, Error> {
         let mut leaves = Vec::new();
         flatten(operator, "", operand, &mut leaves)?;
+        let is_empty = |it: &Value| matches!(it.as_object(), Some([]));
+        if leaves.is_empty() || leaves.iter().any(|(_, it)| is_empty(it)) {
+            return Err(needs(operator, "at least one field in each object"));
+        }
         let is_id = |(path, it): &(Path, &Value)| path.is("_id") && syntax::flag(it).is_some();
         let keeps = |(_, value): &(Path, &Value)| syntax::flag(value) != Some(false);
         let deciding = leaves
@@ -46,40 +56,63 @@ impl Projection {
             leaves.insert(0, (Path::field("_id"), &Value::Bool(true)));
         }
         for leaf @ (path, value) in &leaves {
-            let name = path.parts().join(".");
             if keeps(leaf) != inclusive {
                 if is_id(leaf) {
                     continue;
                 }
                 return Err(invalid(format!(
-                    "{operator} cannot both include and exclude fields other than _id; remove \
-                     {name:?}"
+                    "{operator} cannot both include and exclude fields other than _id; remove {:?}",
+                    path.parts().join(".")
                 )));
             }
             read.add(path.first());
-            let node = Node::parse(value, &mut read)?;
-            tree.insert(path.parts(), node).ok_or_else(|| {
-                invalid(format!(
-                    "{operator} has {name:?} and a path that overlaps it; remove one of them"
-                ))
-            })?;
+            tree.add(operator, path, Node::parse(value, &mut read)?)?;
         }
-        Ok(Self {
-            tree,
-            inclusive,
-            needs: if inclusive { read } else { Needs::ALL },
-        })
+        let (change, needs) = if inclusive {
+            (Change::Include(tree), read)
+        } else {
+            (Change::Exclude(tree), Needs::ALL)
+        };
+        Ok(Self { change, needs })
+    }
+
+    pub(super) fn adding(operator: &str, operand: &Value) -> Result<Self, Error> {
+        let (mut leaves, mut tree) = (Vec::new(), Tree::default());
+        flatten(operator, "", operand, &mut leaves)?;
+        for (path, value) in leaves {
+            tree.add(operator, &path, Node::Computed(Expression::parse(value)?))?;
+        }
+        let (change, needs) = (Change::Add(tree), Needs::ALL);
+        Ok(Self { change, needs })
+    }
+
+    pub(super) fn replacing(root: Expression) -> Self {
+        let mut needs = Needs::default();
+        root.add_needs(&mut needs);
+        let change = Change::Replace(root);
+        Self { change, needs }
     }
 
     pub(super) fn apply(&self, document: Document<'_>, clock: &Clock) -> Result<Value, Error> {
         let mut document = document.into_value(&self.needs)?;
-        if !self.inclusive {
-            self.tree.exclude(&mut document);
-            return Ok(document);
-        }
-        let mut result = self.tree.include(&document).unwrap_or_default();
-        self.tree
-            .compute(&mut result, &mut Scope::new(&document, clock))?;
+        let mut scope = Scope::new(&document, clock);
+        let (tree, mut result) = match &self.change {
+            Change::Include(tree) => (tree, tree.include(&document).unwrap_or_default()),
+            // The copy is counted, so that several stages cannot add more than one may.
+            Change::Add(tree) => (tree, scope.evaluate_or_null(&Expression::Root)?),
+            Change::Exclude(tree) => {
+                tree.exclude(&mut document);
+                return Ok(document);
+            }
+            Change::Replace(root) => {
+                let root = scope.evaluate_or_null(root)?;
+                if root.as_object().is_none() {
+                    return Err(mismatch("$replaceRoot", "an object", &root));
+                }
+                return Ok(root);
+            }
+        };
+        tree.compute(&mut result, &mut scope)?;
         Ok(result)
     }
 }
@@ -91,14 +124,10 @@ fn flatten<'a>(
     operand: &'a Value,
     leaves: &mut Vec<(Path, &'a Value)>,
 ) -> Result<(), Error> {
-    let fields = syntax::object(operator, operand)?;
-    if fields.is_empty() {
-        return Err(needs(operator, "at least one field in each object"));
-    }
-    for (name, value) in fields {
+    for (name, value) in syntax::object(operator, operand)? {
         let name = format!("{prefix}{name}");
         let path = Path::parse_plain(operator, &name)?;
-        if value.as_object().is_some() && !syntax::is_operator(value) {
+        if matches!(value.as_object(), Some([_, ..])) && !syntax::is_operator(value) {
             flatten(operator, &format!("{name}."), value, leaves)?;
         } else if leaves.len() < PATHS_MAX {
             leaves.push((path, value));
@@ -126,6 +155,15 @@ impl Tree {
             .iter()
             .find(|(key, _)| key == name)
             .map(|(_, it)| it)
+    }
+
+    fn add(&mut self, operator: &str, path: &Path, node: Node) -> Result<(), Error> {
+        self.insert(path.parts(), node).ok_or_else(|| {
+            invalid(format!(
+                "{operator} has {:?} and a path that overlaps it; remove one of them",
+                path.parts().join(".")
+            ))
+        })
     }
 
     /// Returns `None` if the path overlaps another.
@@ -181,7 +219,7 @@ impl Tree {
         value.as_object().map(|_| Value::Object(kept.collect()))
     }
 
-    /// Adds the computed fields to what `include` kept.
+    /// Adds the computed fields to a document, or to what `include` kept of it.
     fn compute(&self, value: &mut Value, scope: &mut Scope<'_>) -> Result<(), Error> {
         if let Value::Array(items) = value {
             return items.iter_mut().try_for_each(|it| self.compute(it, scope));

@@ -18,7 +18,6 @@ use super::translate;
 use super::value::Value;
 use crate::Error;
 use crate::control::Memory;
-use crate::sink::Dialect;
 
 const FIRST_PAGE_ROWS_MAX: u64 = 256;
 const PAGE_ROWS_MAX: u64 = 8192;
@@ -192,13 +191,9 @@ impl<'a> Scan<'a> {
     }
 
     fn statement(&self, among: Option<&Expr>) -> SelectStatement {
-        let text = match self.table.dialect() {
-            Dialect::Sqlite => "json(doc)",
-            Dialect::Postgres => "CAST(doc AS text)",
-        };
         let by_id = among.is_none() && self.order.time_descending.is_none();
         let mut query = self.table.statement();
-        query.column("id").expr(Expr::cust(text));
+        query.column("id").expr(self.table.text());
         query.and_where(id_within(self.ids, by_id));
         query.and_where_option(among.cloned());
         if let Some(descending) = self.order.time_descending {
@@ -225,9 +220,7 @@ impl<'a> Scan<'a> {
 }
 
 fn received_at(text: &str) -> Result<i64, Error> {
-    let mut needs = Needs::default();
-    needs.add("_received_at");
-    let document = Document::Text(text.into()).into_value(&needs)?;
+    let document = Document::Text(text.into()).into_value(&Needs::of("_received_at"))?;
     let time = document.get("_received_at").and_then(Value::as_i64);
     time.ok_or_else(|| Error::Unavailable("a stored document has no _received_at".to_owned()))
 }

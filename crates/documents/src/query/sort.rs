@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::budget::Allowance;
+use super::geo::Near;
 use super::json::{Document, Needs};
 use super::path::{self, Path};
 use super::syntax::{self, needs};
@@ -15,7 +16,9 @@ const KEYS_MAX: usize = 32;
 const ENTRY_BYTES: usize = 160;
 
 pub(super) struct Sort {
+    /// Empty if it sorts by distance.
     pub(super) keys: Vec<SortKey>,
+    near: Option<Near>,
     needs: Needs,
 }
 
@@ -25,8 +28,8 @@ pub(super) struct SortKey {
 }
 
 /// What a document has for one key. `None` is an empty array, which comes before null.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Rank {
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Rank {
     Ascending(Option<Value>),
     Descending(Reverse<Option<Value>>),
 }
@@ -36,6 +39,8 @@ pub(super) struct Sorter<'a> {
     sort: &'a Sort,
     keep: u64,
     arrivals: u64,
+    /// Whether `_id` orders documents with equal keys, instead of their arrival.
+    pub(super) ties_by_id: bool,
     /// Each document with its size in memory.
     held: BTreeMap<(Vec<Rank>, u64), (Document<'static>, usize)>,
 }
@@ -46,18 +51,56 @@ impl Sort {
         if !(1..=KEYS_MAX).contains(&fields.len()) {
             return Err(needs(operator, "1 to 32 fields"));
         }
-        let (mut keys, mut read) = (Vec::new(), Needs::default());
+        let mut keys = Vec::new();
         for (name, direction) in fields {
             let path = Path::parse_plain(operator, name)?;
             let Some(direction @ (1 | -1)) = direction.as_i64() else {
                 let form = format!("1 (ascending) or -1 (descending) for {name:?}");
                 return Err(needs(operator, &form));
             };
-            read.add(path.first());
             let descending = direction < 0;
             keys.push(SortKey { path, descending });
         }
-        Ok(Self { keys, needs: read })
+        Ok(Self::new(keys, None))
+    }
+
+    pub(super) fn by_distance(near: Near) -> Self {
+        Self::new(Vec::new(), Some(near))
+    }
+
+    fn new(keys: Vec<SortKey>, near: Option<Near>) -> Self {
+        let (mut needs, unset) = (Needs::default(), Needs::default());
+        let sort = Self {
+            keys,
+            near,
+            needs: unset,
+        };
+        sort.add_needs(&mut needs);
+        Self { needs, ..sort }
+    }
+
+    pub(super) fn add_needs(&self, needs: &mut Needs) {
+        needs.add("_id");
+        for key in &self.keys {
+            needs.add(key.path.first());
+        }
+        if let Some(near) = &self.near {
+            for name in near.path.iter().map(Path::first).chain(["lat", "lon"]) {
+                needs.add(name);
+            }
+        }
+    }
+
+    /// What a document is sorted by.
+    pub(super) fn ranks(&self, document: &Value, ties_by_id: bool) -> Vec<Rank> {
+        let distance = self
+            .near
+            .as_ref()
+            .map(|it| it.distance(document).map(Value::float));
+        let id = ties_by_id.then(|| document.get("_id").cloned());
+        let keys = self.keys.iter().map(|key| key.rank(document));
+        keys.chain(distance.into_iter().chain(id).map(Rank::Ascending))
+            .collect()
     }
 }
 
@@ -105,12 +148,17 @@ impl Rank {
     }
 }
 
+pub(super) fn bytes(ranks: &[Rank]) -> usize {
+    ranks.iter().map(Rank::bytes).sum()
+}
+
 impl<'a> Sorter<'a> {
     pub(super) fn new(sort: &'a Sort, keep: u64) -> Self {
         Self {
             sort,
             keep,
             arrivals: 0,
+            ties_by_id: false,
             held: BTreeMap::new(),
         }
     }
@@ -121,14 +169,14 @@ impl<'a> Sorter<'a> {
         budget: &mut Allowance,
     ) -> Result<(), Error> {
         let fields = document.read(&self.sort.needs)?;
-        let ranks: Vec<_> = self.sort.keys.iter().map(|key| key.rank(&fields)).collect();
+        let ranks = self.sort.ranks(&fields, self.ties_by_id);
         if self.held.len() as u64 >= self.keep {
             match self.held.last_entry() {
                 Some(last) if ranks < last.key().0 => budget.release(last.remove().1),
                 _ => return Ok(()),
             }
         }
-        let bytes = ENTRY_BYTES + document.bytes() + ranks.iter().map(Rank::bytes).sum::<usize>();
+        let bytes = ENTRY_BYTES + document.bytes() + bytes(&ranks);
         budget.hold(
             bytes,
             "the sort",

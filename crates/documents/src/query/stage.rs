@@ -1,11 +1,12 @@
 //! The stages of a pipeline, and their syntax.
 
+use super::expression::Expression;
 use super::filter::Filter;
 use super::group::Group;
 use super::json::Needs;
 use super::projection::Projection;
 use super::sort::Sort;
-use super::syntax::{self, needs, unknown};
+use super::syntax::{self, invalid, needs, unknown};
 use super::unwind::Unwind;
 use super::value::Value;
 use crate::Error;
@@ -32,7 +33,12 @@ impl Stage {
             needs("each stage of the pipeline", form)
         })?;
         match name {
-            "$match" => Filter::parse(name, operand).map(Self::matching),
+            "$match" => match Filter::parse(name, operand)? {
+                filter if filter.near()?.is_none() => Ok(Self::matching(filter)),
+                _ => Err(invalid(
+                    "$match does not support $near; use find, or $geoWithin",
+                )),
+            },
             "$sort" => Sort::parse(name, operand).map(Self::Sort),
             "$skip" => syntax::natural(name, operand).map(Self::Skip),
             "$limit" => match operand.as_u64() {
@@ -40,6 +46,16 @@ impl Stage {
                 _ => Err(needs(name, "a positive whole number")),
             },
             "$project" => Projection::parse(name, operand).map(Self::Project),
+            "$addFields" | "$set" => Projection::adding(name, operand).map(Self::Project),
+            "$replaceRoot" => {
+                syntax::options(name, operand, &["newRoot"])?;
+                let root = Expression::required(name, operand, "newRoot")?;
+                Ok(Self::Project(Projection::replacing(root)))
+            }
+            "$replaceWith" => Ok(Self::Project(Projection::replacing(Expression::parse(
+                operand,
+            )?))),
+            "$bucket" => Group::parse_buckets(operand).map(Self::Group),
             "$unwind" => Unwind::parse(operand).map(Self::Unwind),
             "$group" => Group::parse(operand).map(Self::Group),
             "$count" => {
@@ -50,7 +66,8 @@ impl Stage {
                 })
             }
             _ => {
-                let known = "$match, $group, $sort, $skip, $limit, $project, $unwind, $count";
+                let known = "$match, $group, $bucket, $sort, $skip, $limit, $project, $addFields, \
+                             $set, $replaceRoot, $replaceWith, $unwind, $count";
                 Err(unknown("stage", name, known))
             }
         }
@@ -63,20 +80,26 @@ impl Stage {
     }
 }
 
-/// Joins adjacent filters and removes empty ones, so that the database gets all that come first.
+/// Joins filters and moves them before sorts, so that the database gets all that come first. A
+/// group takes over the sort before it if it can.
 pub(super) fn simplify(stages: Vec<Stage>) -> Vec<Stage> {
-    let (mut simple, mut conditions) = (Vec::new(), Vec::new());
-    for stage in stages.into_iter().map(Some).chain([None]) {
-        if let Some(Stage::Match(Filter::All(more), _)) = stage {
-            conditions.extend(more);
-            continue;
+    let (mut simple, mut conditions, mut sorts) = (Vec::new(), Vec::new(), Vec::new());
+    for mut stage in stages.into_iter().map(Some).chain([None]) {
+        match stage {
+            Some(Stage::Match(Filter::All(more), _)) => conditions.extend(more),
+            Some(Stage::Sort(sort)) => sorts.push(sort),
+            _ => {
+                if !conditions.is_empty() {
+                    let filter = Filter::All(std::mem::take(&mut conditions));
+                    simple.push(Stage::matching(filter));
+                }
+                if let Some(Stage::Group(group)) = &mut stage {
+                    let kept = sorts.pop().and_then(|sort| group.absorb(sort));
+                    sorts.extend(kept);
+                }
+                simple.extend(sorts.drain(..).map(Stage::Sort).chain(stage));
+            }
         }
-        if !conditions.is_empty() {
-            simple.push(Stage::matching(Filter::All(std::mem::take(
-                &mut conditions,
-            ))));
-        }
-        simple.extend(stage);
     }
     simple
 }

@@ -12,6 +12,7 @@ use super::scan::Scan;
 use super::stage::{self, Stage};
 use super::table::Table;
 use super::translate::Verdict;
+use super::walk::{Source, Walk};
 use crate::Error;
 use crate::sink::CollectionInfo;
 
@@ -27,7 +28,7 @@ pub(super) fn run(
         pipeline.add_count(collection.count);
     } else if let Some(last_id) = table.last_id()? {
         let ids = (plan.ids.0, plan.ids.1.min(last_id));
-        feed(table, &plan, ids, &mut pipeline)?;
+        feed(table, &collection, &plan, ids, &mut pipeline)?;
     }
     pipeline.finish()
 }
@@ -44,6 +45,7 @@ fn counts(plan: &Plan<'_>) -> bool {
 
 fn feed(
     table: Table<'_>,
+    collection: &CollectionInfo,
     plan: &Plan<'_>,
     ids: (i64, i64),
     pipeline: &mut Pipeline<'_, '_>,
@@ -65,13 +67,34 @@ fn feed(
         });
     }
     let clock = Clock::new(table.deadline);
-    let mut each = |document: Document<'_>| match plan.filter {
+    let matches = |document: &Document<'_>| match plan.filter {
         Some(filter) if !filter.matches(&*document.read(&needs)?, &clock)? => {
-            clock.check().map(Continue)
+            clock.check().map(|()| false)
         }
-        _ => pipeline.push(document),
+        _ => Ok(true),
+    };
+    let source = Source {
+        table,
+        collection,
+        plan,
+        condition: condition.as_ref(),
+        ids,
+    };
+    if let Some(walk) = Walk::new(source)? {
+        pipeline.order_ties_by_id();
+        return walk.run(&mut |document| {
+            Ok(matches(&document)? && pipeline.push(document).map(|_| true)?)
+        });
+    }
+    let order = plan.group_order().inspect(|_| pipeline.skip_group_sort());
+    let mut each = |document: Document<'_>| {
+        if matches(&document)? {
+            pipeline.push(document)
+        } else {
+            Ok(Continue(()))
+        }
     };
     let wanted = stage::documents_wanted(plan.rest);
-    let scan = Scan::new(table, plan.order, condition, ids, wanted);
+    let scan = Scan::new(table, order.unwrap_or(plan.order), condition, ids, wanted);
     scan.run(&plan.lookups, &mut each).map(drop)
 }

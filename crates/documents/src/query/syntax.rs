@@ -58,6 +58,27 @@ pub(super) fn needs(operator: &str, form: &str) -> Error {
     invalid(format!("{operator} needs {form}"))
 }
 
+/// The error for a value that an expression cannot use.
+pub(super) fn mismatch(operator: &str, form: &str, value: &Value) -> Error {
+    invalid(format!(
+        "{operator} needs {form}, but got {}; select the documents first with $match, or use \
+         $cond, or $convert with onError",
+        shown(value)
+    ))
+}
+
+/// A short description of a value.
+pub(super) fn shown(value: &Value) -> String {
+    match value {
+        Value::Object(_) => "an object".to_owned(),
+        Value::Array(_) => "an array".to_owned(),
+        Value::Text(text) if text.len() > 100 => "a long string".to_owned(),
+        Value::Null | Value::Number(_) | Value::Text(_) | Value::Bool(_) => {
+            serde_json::to_string(value).unwrap_or_default()
+        }
+    }
+}
+
 /// The error for a name that is not among `known`.
 pub(super) fn unknown(kind: &str, name: &str, known: &str) -> Error {
     invalid(format!("unsupported {kind} {name:?}; use one of: {known}"))

@@ -6,10 +6,13 @@ use std::time::{Duration, Instant};
 use menzil_model::CollectionName;
 use sea_query::{Expr, ExprTrait, Order, Query, SelectStatement, UnionType};
 
+use super::json::{Document, Needs};
 use super::key::{self, Key, sql};
+use super::keys::Keys;
 use super::path::Path;
 use super::plan::Lookup;
 use super::translate::{self, Verdict};
+use super::value::Value;
 use crate::Error;
 use crate::sink::{Dialect, EachRow, Sink};
 
@@ -41,6 +44,14 @@ impl Table<'_> {
             Some(schema) => Query::select().from((schema.to_owned(), table)).take(),
             None => Query::select().from(table).take(),
         }
+    }
+
+    /// The document as JSON.
+    pub(super) fn text(self) -> Expr {
+        Expr::cust(match self.dialect() {
+            Dialect::Sqlite => "json(doc)",
+            Dialect::Postgres => "CAST(doc AS text)",
+        })
     }
 
     pub(super) fn select(
@@ -75,13 +86,31 @@ impl Table<'_> {
         max: u64,
     ) -> Result<Option<Vec<i64>>, Error> {
         let mut query = self.statement();
-        query.and_where(translate::lookup(
-            self.dialect(),
-            &lookup.path,
-            &lookup.keys,
-        ));
+        query.and_where(translate::lookup(self.dialect(), lookup));
         let ids = self.ids(query.and_where(id_within(ids, false)).limit(max + 1))?;
         Ok((ids.len() as u64 <= max).then_some(ids))
+    }
+
+    /// The value at a path in the document that its index has at `offset` within `keys`.
+    pub(super) fn value_at(
+        self,
+        path: &Path,
+        keys: &Keys,
+        descending: bool,
+        offset: u64,
+    ) -> Result<Option<Value>, Error> {
+        let (dialect, mut id, mut query) = (self.dialect(), self.statement(), self.statement());
+        id.column("id")
+            .and_where(translate::among(dialect, path, keys));
+        id.order_by_expr(translate::indexed(dialect, path), direction(descending));
+        query.column("id").expr(self.text());
+        query.and_where(Expr::col("id").eq(id.limit(1).offset(offset).take()));
+        let mut document = None;
+        self.select(&query, &mut |_, text| {
+            document = Some(Document::Text(text.into()).into_value(&Needs::of(path.first())));
+            ControlFlow::Continue(())
+        })?;
+        Ok(document.transpose()?.map(|it| path.value(&it).clone()))
     }
 
     /// The first ids with one of `keys` or an array. An index has the ids of each key in order.
@@ -137,7 +166,7 @@ impl Table<'_> {
         );
         query
             .exprs([Expr::cust("count(*)"), decided])
-            .and_where_option(lookup.map(|it| translate::lookup(dialect, &it.path, &it.keys)))
+            .and_where_option(lookup.map(|it| translate::lookup(dialect, it)))
             .and_where(id_within(ids, lookup.is_none()))
             .and_where(verdict.possible(dialect));
         let (mut possible, mut matching) = (0, 0);

@@ -10,6 +10,7 @@ use super::geo::Shape;
 use super::key::{self, Key, sql};
 use super::keys::{self, Keys};
 use super::path::Path;
+use super::plan::Lookup;
 use crate::sink::Dialect;
 
 /// These keep a statement within the databases' limits. The rest of a filter stays undecided.
@@ -62,7 +63,8 @@ impl Translator {
             Logic::Any(parts) => self.join(parts, "{} OR {}", "FALSE"),
             Logic::Not(part) => sql(self.dialect, "NOT {}", [self.filter(part)]),
             Logic::Is(Condition::Field(path, test)) => self.test(path, test),
-            Logic::Is(Condition::Within(path, shape)) => self.within(path.as_ref(), *shape),
+            Logic::Is(Condition::Within(path, shape)) => self.within(path.as_ref(), shape),
+            Logic::Is(Condition::Expression(_)) => self.undecided(),
         }
     }
 
@@ -87,6 +89,10 @@ impl Translator {
             let missing = self.has(path, &Keys::Points(vec![Key::Missing]));
             return sql(self.dialect, "NOT {}", [missing]);
         }
+        if let Test::Time(numbers, texts) = test {
+            let either = [self.test(path, numbers), self.test(path, texts)];
+            return sql(self.dialect, "{} OR {}", either);
+        }
         match Keys::of(test) {
             Some((keys, true)) => self.has(path, &keys),
             Some((keys, false)) => {
@@ -97,7 +103,7 @@ impl Translator {
         }
     }
 
-    fn within(&mut self, path: Option<&Path>, shape: Shape) -> Expr {
+    fn within(&mut self, path: Option<&Path>, shape: &Shape) -> Expr {
         let (south, north) = shape.latitudes();
         let mut necessary = self.has(&Path::field("lat"), &Keys::numbers(south, north));
         if let Some(path) = path {
@@ -145,9 +151,23 @@ pub(super) fn column(path: &Path) -> Option<&'static str> {
     found.map(|(_, column)| column)
 }
 
+/// What the index of a column or path is ordered by.
+pub(super) fn indexed(dialect: Dialect, path: &Path) -> Expr {
+    column(path).map_or_else(|| key::of_path(dialect, path), Expr::col)
+}
+
+/// Whether a document has one of `keys`. With no keys, whether it has an array on the path.
+pub(super) fn among(dialect: Dialect, path: &Path, keys: &Keys) -> Expr {
+    match column(path) {
+        Some(column) => column_in(dialect, column, keys),
+        None => key_in(dialect, key::of_path(dialect, path), keys),
+    }
+}
+
 /// A condition that the index of a column or path can answer. It is TRUE for all documents that
-/// have one of `keys` or an array.
-pub(super) fn lookup(dialect: Dialect, path: &Path, keys: &Keys) -> Expr {
+/// have one of the lookup's keys or an array.
+pub(super) fn lookup(dialect: Dialect, lookup: &Lookup) -> Expr {
+    let Lookup { path, keys, .. } = lookup;
     if let Some(column) = column(path) {
         return column_in(dialect, column, keys);
     }
@@ -162,7 +182,12 @@ pub(super) fn lookup(dialect: Dialect, path: &Path, keys: &Keys) -> Expr {
         );
     }
     let array = key.clone().eq(Key::Array.to_sql(dialect));
-    sql(dialect, "{} OR {}", [array, key_in(dialect, key, keys)])
+    let range = key_in(dialect, key.clone(), keys);
+    if lookup.includes_texts {
+        let texts = key_in(dialect, key, &Keys::numbers_or_texts(true));
+        return sql(dialect, "{} OR {} OR {}", [array, range, texts]);
+    }
+    sql(dialect, "{} OR {}", [array, range])
 }
 
 fn column_in(dialect: Dialect, column: &'static str, keys: &Keys) -> Expr {

@@ -1,10 +1,12 @@
 //! `find`, `count` and `aggregate`.
 
 mod cases;
+mod computed;
 mod limits;
 mod mongodb;
 mod plans;
 mod properties;
+mod readings;
 mod reference;
 
 use std::ops::ControlFlow;

@@ -17,6 +17,9 @@ use crate::sink::{errors, names};
 /// How long creating or deleting an index may take.
 pub(super) const TIMEOUT: Duration = Duration::from_hours(1);
 
+/// The fields that repeat the column `topic`. While one has an index, the column has one too.
+const TOPIC_PATHS: [&str; 2] = ["_topic", "_routing_key"];
+
 /// Lifts the server's time limits. Behind a pooler, that would affect its other clients.
 pub(super) async fn prepare(client: &Session) -> Result<(), Error> {
     if client.is_direct {
@@ -39,20 +42,16 @@ pub(super) async fn create(
 ) -> Result<bool, Error> {
     read::state(client, name).await?;
     let schema = &client.schema;
-    let select = format!("SELECT FROM {schema}._indexes WHERE collection = $1 AND path = $2");
-    if touches_row(client, &select, name, path).await? {
+    if TOPIC_PATHS.contains(&path) {
+        create_topic_index(client, name).await?;
+    }
+    if is_listed(client, name, path).await? {
         return Ok(false);
     }
     let (table, index) = (client.table(name), names::path_index(name, path));
     let key = names::key(key, PostgresQueryBuilder);
-    drop_index(client, &index).await?;
     // With `id`, the documents of one key are in arrival order, as they are in SQLite.
-    let create = format!("CREATE INDEX CONCURRENTLY {index} ON {table} (({key}), id)");
-    if let Err(error) = client.execute_typed(&create, &[]).await {
-        // The first error is the one to report.
-        let _ = drop_index(client, &index).await;
-        return Err(error.into());
-    }
+    build(client, &index, &format!("{table} (({key}), id)")).await?;
     let insert = format!("INSERT INTO {schema}._indexes VALUES ($1, $2)");
     touches_row(client, &insert, name, path).await?;
     // The planner has no statistics of the key until then.
@@ -70,9 +69,52 @@ pub(super) async fn remove(
     let delete = format!("DELETE FROM {schema}._indexes WHERE collection = $1 AND path = $2");
     let was_listed = !path.contains('\0') && touches_row(client, &delete, name, path).await?;
     drop_index(client, &names::path_index(name, path)).await?;
+    let [topic, routing_key] = TOPIC_PATHS;
+    if TOPIC_PATHS.contains(&path)
+        && !is_listed(client, name, topic).await?
+        && !is_listed(client, name, routing_key).await?
+    {
+        drop_index(client, &names::column_index(name, "topic")).await?;
+    }
     was_listed
         .then_some(())
         .ok_or_else(|| errors::no_index(name, path))
+}
+
+/// The index for users' SQL. The broker's queries do not need it, and release 0.2.0 did not create
+/// it.
+async fn create_topic_index(client: &Session, name: &CollectionName) -> Result<(), Error> {
+    let index = names::column_index(name, "topic");
+    let select = "SELECT FROM pg_index WHERE indexrelid = to_regclass($1) AND indisvalid";
+    let qualified = format!("{}.{index}", client.schema);
+    if client
+        .execute_typed(select, &[(&qualified, Type::TEXT)])
+        .await?
+        > 0
+    {
+        return Ok(());
+    }
+    // A B-tree would refuse a document whose topic has more than about 2,700 bytes.
+    let definition = format!("{} USING spgist (topic)", client.table(name));
+    build(client, &index, &definition).await
+}
+
+/// Replaces an index, and leaves none if it fails.
+async fn build(client: &Session, index: &str, definition: &str) -> Result<(), Error> {
+    drop_index(client, index).await?;
+    let create = format!("CREATE INDEX CONCURRENTLY {index} ON {definition}");
+    if let Err(error) = client.execute_typed(&create, &[]).await {
+        // The first error is the one to report.
+        let _ = drop_index(client, index).await;
+        return Err(error.into());
+    }
+    Ok(())
+}
+
+async fn is_listed(client: &Session, name: &CollectionName, path: &str) -> Result<bool, Error> {
+    let schema = &client.schema;
+    let select = format!("SELECT FROM {schema}._indexes WHERE collection = $1 AND path = $2");
+    touches_row(client, &select, name, path).await
 }
 
 async fn drop_index(client: &Session, index: &str) -> Result<(), Error> {

@@ -15,17 +15,17 @@ pub(super) fn create(
     key: &SimpleExpr,
 ) -> Result<bool, Error> {
     existing(db, name)?;
-    if db.execute(
-        "INSERT OR IGNORE INTO _indexes VALUES (?1, ?2)",
-        [name.as_str(), path],
-    )? == 0
-    {
-        return Ok(false);
+    let insert = "INSERT OR IGNORE INTO _indexes VALUES (?1, ?2)";
+    let is_new = db.execute(insert, [name.as_str(), path])? > 0;
+    if is_new {
+        let (table, index) = (names::table(name), names::path_index(name, path));
+        let key = names::key(key, SqliteQueryBuilder);
+        db.execute(&format!("CREATE INDEX {index} ON {table} ({key})"), [])?;
     }
-    let (table, index) = (names::table(name), names::path_index(name, path));
-    let key = names::key(key, SqliteQueryBuilder);
-    db.execute(&format!("CREATE INDEX {index} ON {table} ({key})"), [])?;
-    Ok(true)
+    if matches!(path, "_topic" | "_routing_key") {
+        update_topic_index(db, name)?;
+    }
+    Ok(is_new)
 }
 
 pub(super) fn remove(db: &Connection, name: &CollectionName, path: &str) -> Result<(), Error> {
@@ -34,8 +34,29 @@ pub(super) fn remove(db: &Connection, name: &CollectionName, path: &str) -> Resu
     if db.execute(delete, [name.as_str(), path])? == 0 {
         return Err(errors::no_index(name, path));
     }
-    Ok(db.execute_batch(&format!(
+    db.execute_batch(&format!(
         "DROP INDEX IF EXISTS {}",
         names::path_index(name, path)
-    ))?)
+    ))?;
+    if !lists_topic(db, name)? {
+        update_topic_index(db, name)?;
+    }
+    Ok(())
+}
+
+/// Gives the column `topic` an index for users' SQL if a field that repeats it has one, and
+/// otherwise deletes it. The broker's queries do not need it, and release 0.2.0 did not create it.
+pub(super) fn update_topic_index(db: &Connection, name: &CollectionName) -> Result<(), Error> {
+    let (table, index) = (names::table(name), names::column_index(name, "topic"));
+    Ok(db.execute_batch(&if lists_topic(db, name)? {
+        format!("CREATE INDEX IF NOT EXISTS {index} ON {table} (topic)")
+    } else {
+        format!("DROP INDEX IF EXISTS {index}")
+    })?)
+}
+
+fn lists_topic(db: &Connection, name: &CollectionName) -> Result<bool, Error> {
+    let select = "SELECT count(*) > 0 FROM _indexes \
+                  WHERE collection = ?1 AND path IN ('_topic', '_routing_key')";
+    Ok(db.query_row(select, [name.as_str()], |row| row.get(0))?)
 }

@@ -11,7 +11,7 @@ use super::{collect, generated, ids, load, parse, rows, stored};
 use crate::stores::{append, name, on_both};
 
 #[track_caller]
-fn assert_invalid<T>(result: Result<T, Error>, words: &str) {
+pub(super) fn assert_invalid<T>(result: Result<T, Error>, words: &str) {
     match result.err() {
         Some(Error::Invalid(text)) => assert!(text.contains(words), "{text:?} lacks {words:?}"),
         other => panic!("{other:?} instead of an error with {words:?}"),
@@ -87,20 +87,23 @@ fn a_wrong_stage_names_itself() {
         (json!({"$limit": 0}), "$limit"),
         (json!({"$sort": {}}), "$sort"),
         (json!({"$project": {}}), "$project"),
-        (json!({"$project": {"a": {"$add": [1, 2]}}}), "$add"),
+        (json!({"$project": {"a": {"$subtract": [1]}}}), "$subtract"),
         (json!({"$project": {"a": "$$NOW"}}), "$$NOW"),
         (json!({"$unwind": "a"}), "$unwind"),
         (json!({"$count": "a.b"}), "$count"),
         (json!({"$group": {"n": {"$sum": 1}}}), "_id"),
-        (json!({"$group": {"_id": 1, "n": {"$push": 1}}}), "$push"),
+        (
+            json!({"$group": {"_id": 1, "n": {"$median": 1}}}),
+            "$median",
+        ),
         (by_date(json!({"date": "$t", "unit": "days"})), "unit"),
         (
             by_date(json!({"date": "$t", "unit": "day", "binSize": 0})),
             "binSize",
         ),
         (
-            by_date(json!({"date": "$t", "unit": "day", "timezone": "Asia/Baku"})),
-            "Asia/Baku",
+            by_date(json!({"date": "$t", "unit": "day", "timezone": "Asia/Bakku"})),
+            "Asia/Bakku",
         ),
         (
             by_date(json!({"date": "$t", "unit": "day"})),

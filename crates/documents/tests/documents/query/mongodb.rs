@@ -5,7 +5,7 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 
 use serde_json::{Value, json};
 
-use super::cases::Generator;
+use super::cases::{Case, Generator};
 use super::properties::{difference, load_twice, seeded_rows, seeds};
 use super::{documents, reference, stored};
 use crate::stores::{name, on_both};
@@ -49,6 +49,26 @@ impl Drop for Oracle {
     }
 }
 
+/// When the other terms of a sum cancel out, MongoDB can lose one as small as 1e-300.
+fn round_tiny_sums(case: &Case, groups: &mut [Value]) {
+    let Some((_, operand)) = case.stages.last() else {
+        return;
+    };
+    let outputs = operand.get("output").unwrap_or(operand);
+    let is_sum = |name: &&str| {
+        ["$sum", "$avg"]
+            .iter()
+            .any(|it| outputs[*name].get(it).is_some())
+    };
+    for name in ["a", "b"].into_iter().filter(is_sum) {
+        for group in &mut *groups {
+            if group[name].as_f64().is_some_and(|it| it.abs() < 1e-290) {
+                group[name] = json!(0);
+            }
+        }
+    }
+}
+
 #[test]
 #[ignore = "installs MongoDB; `make soak` runs it"]
 fn both_sinks_agree_with_mongodb() {
@@ -71,11 +91,19 @@ fn both_sinks_agree_with_mongodb() {
                 if case
                     .stages
                     .last()
-                    .is_some_and(|(name, _)| *name == "$group")
+                    .is_some_and(|(name, _)| matches!(*name, "$group" | "$bucket"))
                 {
                     expected.sort_by(|a, b| reference::compare(&a["_id"], &b["_id"]));
+                    // It also returns the values of `$addToSet` in any order.
+                    let sets = expected
+                        .iter_mut()
+                        .filter_map(|it| it.get_mut("set")?.as_array_mut());
+                    sets.for_each(|set| set.sort_by(reference::compare));
                 }
-                let actual = stored(&*sink, collection, kind, &body).unwrap();
+                let mut actual = stored(&*sink, collection, kind, &body).unwrap();
+                for result in [&mut actual, &mut expected] {
+                    round_tiny_sums(&case, result);
+                }
                 if let Some(difference) = difference(&actual, &expected) {
                     println!("MENZIL_QUERY_SEED={seed}: {kind} {body}\n{difference}\n");
                     differences += 1;

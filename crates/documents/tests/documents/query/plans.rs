@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use menzil_documents::Error;
-use menzil_documents::document::Row;
+use menzil_documents::document::{Row, Source};
 use menzil_documents::query::{Documents, create_index};
 use menzil_documents::sink::{
     CollectionInfo, Cursor, Dialect, EachRow, Retention, Sink, SqlResult, Store,
@@ -239,16 +239,169 @@ fn check_plans(sink: &Recorder, explain: &dyn Fn(&str) -> Explained) {
     }
 }
 
+/// 20 devices report in turn, a little out of order. Device 0 stops after its third reading.
+fn fill_readings(sink: &dyn Sink) {
+    let row = |id: u64| {
+        let device = if id > 60 { 1 + id % 19 } else { id % 20 };
+        let topic = format!("site/s{device}/temp");
+        let payload = json!({"ts": id ^ 1, "_time": id * 1000, "is_on": true}).to_string();
+        Row::new(id, id, Source::Topic(topic.as_bytes()), payload.as_bytes())
+    };
+    load(sink, "r", &(1..=DOCUMENTS).map(row).collect::<Vec<_>>());
+    for path in ["ts", "_time", "is_on", "_topic"] {
+        create_index(sink, &name("r"), path).unwrap();
+    }
+}
+
+fn check_reading_plans(sink: &Recorder, explain: &dyn Fn(&str) -> Explained) {
+    let check = |kind, body: &str, expected: &[u64], rows_max| {
+        sink.take();
+        assert_eq!(
+            ids(&stored(sink, "r", kind, body).unwrap()),
+            expected,
+            "{body}"
+        );
+        let explained = sink.take().into_iter().map(|(sql, _)| explain(&sql));
+        let (plans, rows): (String, Vec<u64>) = explained.unzip();
+        let rows: u64 = rows.iter().sum();
+        assert!(rows < rows_max, "{body} visits {rows} rows:\n{plans}");
+    };
+    let cases: [(&str, &[u64]); 11] = [
+        (r#"{"sort": {"ts": -1}, "limit": 1}"#, &[12_000]),
+        (r#"{"sort": {"ts": 1}, "skip": 1, "limit": 2}"#, &[3, 2]),
+        (
+            r#"{"sort": {"is_on": -1, "_id": -1}, "limit": 1}"#,
+            &[12_000],
+        ),
+        (
+            r#"{"filter": {"ts": {"$lt": 6000}}, "sort": {"ts": -1}, "limit": 1}"#,
+            &[5998],
+        ),
+        (
+            r#"{"filter": {"_topic": "site/s0/temp"}, "sort": {"ts": -1}, "limit": 1}"#,
+            &[60],
+        ),
+        (
+            r#"{"filter": {"_topic": "site/s9/temp"}, "sort": {"ts": -1}, "limit": 1}"#,
+            &[11_997],
+        ),
+        (
+            r#"{"filter": {"_topic": {"$regex": "^site/s0/"}}}"#,
+            &[20, 40, 60],
+        ),
+        (
+            r#"{"filter": {"_topic": {"$regex": "^site/s0/(temp|door)$"}}}"#,
+            &[20, 40, 60],
+        ),
+        (
+            r#"{"filter": {"_topic": {"$topic": "site/s0/#"}}}"#,
+            &[20, 40, 60],
+        ),
+        (
+            r#"{"filter": {"_time": {"$gte": "1970-01-01T03:20:00Z"}}}"#,
+            &[12_000],
+        ),
+        (
+            r#"{"filter": {"_received_at": {"$gte": "1970-01-01T00:00:12Z"}}}"#,
+            &[12_000],
+        ),
+    ];
+    for (body, expected) in cases {
+        check("find", body, expected, 3000);
+    }
+    let latest: Vec<_> = std::iter::once(60).chain(11_982..=12_000).collect();
+    for (sort, end) in [
+        (r#"{"ts": -1}"#, "$first"),
+        (r#"{"_topic": 1, "ts": -1}"#, "$first"),
+        (r#"{"_received_at": 1}"#, "$last"),
+    ] {
+        let group = json!({"$group": {"_id": "$_topic", "it": {end: "$$ROOT"}}});
+        let rest = r#"{"$replaceWith": "$it"}, {"$sort": {"_id": 1}}"#;
+        let body = format!(r#"{{"pipeline": [{{"$sort": {sort}}}, {group}, {rest}]}}"#);
+        check("aggregate", &body, &latest, 6000);
+    }
+}
+
+/// `has_index` says whether SQL by `topic` uses an index.
+fn check_topic_index(sink: &dyn Sink, has_index: &dyn Fn() -> bool, drop_it: &dyn Fn()) {
+    let mut rng = fastrand::Rng::with_seed(1);
+    let long: String = (0..65_535).map(|_| rng.alphanumeric()).collect();
+    let row = |id: u64| {
+        let topic = if id > 998 {
+            long.clone()
+        } else {
+            id.to_string()
+        };
+        Row::new(id, id, Source::Topic(topic.as_bytes()), b"{}")
+    };
+    let (c, rows) = (name("c"), (1..=1000).map(row).collect::<Vec<_>>());
+    load(sink, "c", &rows[..999]);
+    assert!(!has_index());
+    for path in ["_topic", "_routing_key"] {
+        assert_eq!(create_index(sink, &c, path), Ok(true));
+        assert!(has_index());
+    }
+    load(sink, "c", &rows[999..]);
+    // As release 0.2.0 left it.
+    drop_it();
+    assert!(!has_index());
+    assert_eq!(
+        ids(&stored(sink, "c", "find", r#"{"filter": {"_topic": "7"}}"#).unwrap()),
+        [7]
+    );
+    assert_eq!(create_index(sink, &c, "_topic"), Ok(false));
+    for path in ["_topic", "_routing_key"] {
+        assert!(has_index());
+        sink.drop_index(&c, path).unwrap();
+    }
+    assert!(!has_index());
+}
+
+#[test]
+fn an_index_of_the_topic_serves_sql_in_sqlite() {
+    let directory = TempDir::new().unwrap();
+    let sink = Store::sqlite(directory.path()).sink("/");
+    let open = || rusqlite::Connection::open(directory.path().join("menzil.sqlite")).unwrap();
+    let has_index = || explain_sqlite(&open(), "SELECT doc FROM c WHERE topic = '7'").1 < 100;
+    let drop_it = || {
+        let select = "SELECT name FROM sqlite_schema WHERE name GLOB '_topic_*'";
+        let index: String = open().query_row(select, [], |row| row.get(0)).unwrap();
+        open()
+            .execute_batch(&format!("DROP INDEX {index}"))
+            .unwrap();
+    };
+    check_topic_index(&*sink, &has_index, &drop_it);
+}
+
+#[test]
+fn an_index_of_the_topic_serves_sql_in_postgres() {
+    let server = Postgres::shared();
+    let database = server.database("");
+    let store = Store::postgres(&server.url(&database)).unwrap();
+    let explain = "EXPLAIN SELECT doc FROM menzil.c WHERE topic = '7'";
+    let has_index = || server.psql(&database, explain).contains("_topic_");
+    let drop_it = || {
+        let index = server.psql(
+            &database,
+            "SELECT indexname FROM pg_indexes WHERE indexname ~ '^_topic_'",
+        );
+        server.psql(&database, &format!("DROP INDEX menzil.{index}"));
+    };
+    check_topic_index(&*store.sink("/"), &has_index, &drop_it);
+}
+
 #[test]
 fn sqlite_uses_indexes() {
     let directory = TempDir::new().unwrap();
     let sink = Recorder::new(&Store::sqlite(directory.path()));
     fill(&sink);
+    fill_readings(&sink);
     let files = std::fs::read_dir(directory.path())
         .unwrap()
         .map(|it| it.unwrap().path());
     let db = rusqlite::Connection::open(files.min().unwrap()).unwrap();
     check_plans(&sink, &|sql| explain_sqlite(&db, sql));
+    check_reading_plans(&sink, &|sql| explain_sqlite(&db, sql));
     db.execute_batch("ANALYZE").unwrap();
     check_plans(&sink, &|sql| explain_sqlite(&db, sql));
 }
@@ -263,6 +416,8 @@ fn postgres_uses_indexes_with_and_without_statistics() {
     check_plans(&sink, &|sql| explain_postgres(&server, &database, sql));
     server.psql(&database, "ANALYZE");
     check_plans(&sink, &|sql| explain_postgres(&server, &database, sql));
+    fill_readings(&sink);
+    check_reading_plans(&sink, &|sql| explain_postgres(&server, &database, sql));
 }
 
 #[test]

@@ -99,6 +99,30 @@ fn stored_documents_agree_with_the_reference() {
 }
 
 #[test]
+fn sorts_that_follow_an_index_agree_with_the_reference() {
+    on_both(|store| {
+        let sink = store.sink("/");
+        for seed in seeds(2) {
+            let mut generator = Generator::new(seed, false);
+            let rows = rows((0..200).map(|number| {
+                let mut payload = generator.payload();
+                if number == 100 {
+                    payload["s"] = json!("rare");
+                }
+                (generator.received_at(), payload)
+            }));
+            let (documents, [_, indexed]) = (documents(&rows), load_twice(&*sink, seed, &rows));
+            for _ in 0..100 {
+                let case = generator.indexed_case();
+                let actual = stored(&*sink, &indexed, case.kind, &case.body()).unwrap();
+                let problem = difference(&actual, &reference::run(&case, &documents));
+                assert_eq!(problem, None, "MENZIL_QUERY_SEED={seed}: {}", case.body());
+            }
+        }
+    });
+}
+
+#[test]
 fn every_float_is_found_by_equality_and_by_range() {
     let mut rng = fastrand::Rng::with_seed(1);
     let mut floats = vec![

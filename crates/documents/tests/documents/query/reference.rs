@@ -6,6 +6,7 @@ use std::cmp::Ordering;
 use serde_json::{Map, Value, json};
 
 use super::cases::Case;
+use super::computed::{self, in_triangle, is_true, topic_matches};
 
 /// Stands for the last part of a computed path. No document has this field.
 const COMPUTED: &str = "computed";
@@ -31,6 +32,12 @@ fn stage(name: &str, operand: &Value, mut all: Vec<Value>) -> Vec<Value> {
         "$project" => all.iter().map(|it| project(operand, it)).collect(),
         "$unwind" => all.iter().flat_map(|it| unwind(operand, it)).collect(),
         "$group" => group(operand, &all),
+        "$bucket" => bucket(operand, &all),
+        "$addFields" | "$set" => all.iter().map(|it| add_fields(operand, it)).collect(),
+        "$replaceRoot" => all
+            .iter()
+            .map(|it| evaluate(&operand["newRoot"], it).unwrap())
+            .collect(),
         "$count" if all.is_empty() => all,
         "$count" => vec![json!({"n": all.len()})],
         _ => {
@@ -42,7 +49,7 @@ fn stage(name: &str, operand: &Value, mut all: Vec<Value>) -> Vec<Value> {
     }
 }
 
-fn items(value: &Value) -> &[Value] {
+pub(super) fn items(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
@@ -136,6 +143,7 @@ fn matches(filter: &Value, document: &Value) -> bool {
             "$and" => each.all(|it| it),
             "$or" => each.any(|it| it),
             "$nor" => !each.any(|it| it),
+            "$expr" => is_true(evaluate(operand, document).as_ref()),
             "$geoWithin" => plain(),
             "at" if document.get("at").is_none() => matches(operand, document),
             _ if has_operators(operand) => passes(operand, &values(true), &values(false)),
@@ -167,6 +175,11 @@ fn passes(operators: &Value, spread: &[Option<&Value>], whole: &[Option<&Value>]
             "$elemMatch" => arrays.flatten().any(|it| element_matches(operand, it)),
             "$geoWithin" => present.any(|it| inside(it, operand)),
             "$options" => true,
+            "$topic" => present.filter_map(|it| it.as_str()).any(|topic| {
+                let [filter, topic] =
+                    [operand.as_str().unwrap(), topic].map(|it| it.split('/').collect::<Vec<_>>());
+                topic_matches(&filter, &topic)
+            }),
             _ => {
                 let flags = operators["$options"].as_str().unwrap();
                 let pattern = format!("(?{flags}:{})", operand.as_str().unwrap());
@@ -200,6 +213,14 @@ fn inside(value: &Value, shape: &Value) -> bool {
     if let Some(corners) = shape.get("$box") {
         let (a, b) = (point(&corners[0]).unwrap(), point(&corners[1]).unwrap());
         return (0..2).all(|axis| (it[axis] - a[axis]) * (it[axis] - b[axis]) <= 0.0);
+    }
+    let flat = shape.get("$polygon");
+    if let Some(ring) = flat.or_else(|| shape.pointer("/$geometry/coordinates/0")) {
+        return in_triangle(
+            it,
+            [0, 1, 2].map(|at| point(&ring[at]).unwrap()),
+            flat.is_some(),
+        );
     }
     let sphere = &shape["$centerSphere"];
     let [[x, y], [u, v]] = [it, point(&sphere[0]).unwrap()].map(|it| it.map(f64::to_radians));
@@ -258,14 +279,14 @@ fn follow(value: &Value, path: &[&str]) -> Option<Value> {
     }
 }
 
-fn evaluate(expression: &Value, root: &Value) -> Option<Value> {
+pub(super) fn evaluate(expression: &Value, root: &Value) -> Option<Value> {
     if let Some(path) = expression.as_str().and_then(|it| it.strip_prefix('$')) {
         let path = parts(path);
         return follow(root, path.strip_prefix(&["$ROOT"]).unwrap_or(&path));
     }
     Some(match fields(expression).next() {
         Some(("$literal", value)) => value.clone(),
-        Some(("$dateTrunc", options)) => json!(root["t"].as_i64().map(|it| truncate(it, options))),
+        Some((name, operand)) if name.starts_with('$') => computed::operator(name, operand, root)?,
         Some(_) => fields(expression)
             .filter_map(|(name, it)| Some((name, evaluate(it, root)?)))
             .collect(),
@@ -278,7 +299,7 @@ fn evaluate(expression: &Value, root: &Value) -> Option<Value> {
     })
 }
 
-fn truncate(date: i64, options: &Value) -> i64 {
+pub(super) fn truncate(date: i64, options: &Value) -> i64 {
     let size = options["binSize"].as_i64().unwrap();
     let fixed =
         |start: i64, unit: i64| start + (date - start).div_euclid(unit * size) * unit * size;
@@ -414,6 +435,19 @@ fn project(operand: &Value, document: &Value) -> Value {
     result
 }
 
+fn add_fields(operand: &Value, document: &Value) -> Value {
+    let mut result = document.clone();
+    for (path, value) in leaves("", operand) {
+        assign(
+            &mut result,
+            &parts(&path),
+            evaluate(&value, document).as_ref(),
+            true,
+        );
+    }
+    result
+}
+
 fn unwind(operand: &Value, document: &Value) -> Vec<Value> {
     let path = parts(&operand.get("path").unwrap_or(operand).as_str().unwrap()[1..]);
     let with = |value: Option<&Value>, position: Value| {
@@ -448,7 +482,25 @@ fn group(operand: &Value, all: &[Value]) -> Vec<Value> {
         Some(only) if id.get("y").is_none() => json!({"x": evaluate(only, it)}),
         _ => evaluate(id, it).unwrap_or_default(),
     };
-    let mut keyed: Vec<_> = all.iter().map(|it| (key(it), it)).collect();
+    outputs(operand, all.iter().map(|it| (key(it), it)).collect())
+}
+
+fn bucket(operand: &Value, all: &[Value]) -> Vec<Value> {
+    let key = |document| {
+        let value = evaluate(&operand["groupBy"], document).unwrap_or_default();
+        let mut pairs = items(&operand["boundaries"]).windows(2);
+        let pair =
+            pairs.find(|it| compare(&it[0], &value).is_le() && compare(&value, &it[1]).is_lt());
+        pair.map_or(&operand["default"], |it| &it[0]).clone()
+    };
+    let count = json!({"count": {"$sum": 1}});
+    outputs(
+        operand.get("output").unwrap_or(&count),
+        all.iter().map(|it| (key(it), it)).collect(),
+    )
+}
+
+fn outputs(operand: &Value, mut keyed: Vec<(Value, &Value)>) -> Vec<Value> {
     keyed.sort_by(|a, b| compare(&a.0, &b.0));
     let groups = keyed
         .chunk_by(|a, b| compare(&a.0, &b.0).is_eq())
@@ -456,17 +508,57 @@ fn group(operand: &Value, all: &[Value]) -> Vec<Value> {
             let mut result = Map::from_iter([("_id".to_owned(), members[0].0.clone())]);
             for (name, output) in fields(operand).filter(|(name, _)| *name != "_id") {
                 let (operator, argument) = fields(output).next().unwrap();
-                let values = members
-                    .iter()
-                    .map(|it| evaluate(argument, it.1).unwrap_or_default());
-                result.insert(
-                    name.to_owned(),
-                    accumulate(operator, &values.collect::<Vec<_>>()),
-                );
+                let members = members.iter().map(|it| it.1);
+                result.insert(name.to_owned(), output_of(operator, argument, members));
             }
             Value::Object(result)
         });
     groups.collect()
+}
+
+fn output_of<'a>(
+    operator: &str,
+    argument: &Value,
+    members: impl Iterator<Item = &'a Value>,
+) -> Value {
+    if let Some((path, direction)) = fields(&argument["sortBy"]).next() {
+        let descending = *direction == -1;
+        let order = |a: &Value, b: &Value| {
+            if descending {
+                compare(b, a)
+            } else {
+                compare(a, b)
+            }
+        };
+        let key = |it: &Value| {
+            sort_values(it, &parts(path))
+                .into_iter()
+                .min_by(order)
+                .unwrap()
+        };
+        let best = members.min_by(|a, b| {
+            if operator == "$top" {
+                order(&key(a), &key(b))
+            } else {
+                order(&key(b), &key(a))
+            }
+        });
+        return evaluate(&argument["output"], best.unwrap()).unwrap_or_default();
+    }
+    let values = members.map(|it| evaluate(argument, it));
+    match operator {
+        "$push" => values.flatten().collect(),
+        "$addToSet" => {
+            let mut set: Vec<_> = values.flatten().collect();
+            set.sort_by(compare);
+            set.dedup_by(|a, b| compare(a, b).is_eq());
+            Value::Array(set)
+        }
+        _ => accumulate(
+            operator,
+            &values.map(Option::unwrap_or_default).collect::<Vec<_>>(),
+        ),
+    }
 }
 
 fn accumulate(operator: &str, values: &[Value]) -> Value {
@@ -479,6 +571,12 @@ fn accumulate(operator: &str, values: &[Value]) -> Value {
         "$min" => json!(present.min_by(|a, b| compare(a, b))),
         "$max" => json!(present.min_by(|a, b| compare(b, a))),
         "$avg" => json!(sum / numbers().map(|_| 1.0).sum::<f64>()),
+        "$stdDevPop" | "$stdDevSamp" => {
+            let count = numbers().map(|_| 1.0).sum::<f64>();
+            let squares = numbers().map(|it| (it.as_f64().unwrap() - sum / count).powi(2));
+            let divisor = count - f64::from(operator == "$stdDevSamp");
+            json!((divisor > 0.0).then(|| (squares.sum::<f64>() / divisor).sqrt()))
+        }
         _ if numbers().all(Value::is_i64) => {
             json!(numbers().filter_map(Value::as_i64).sum::<i64>())
         }

@@ -1,0 +1,188 @@
+//! The state of one output of one group.
+
+use std::collections::BTreeSet;
+
+use serde_json::Number;
+
+use super::sort::{self, Rank};
+use super::value::Value;
+
+/// The memory that a growing array or tree may have in reserve for each value.
+const SPARE_BYTES: usize = size_of::<Value>();
+
+pub(super) const NAMES: &str = "$sum, $avg, $min, $max, $first, $last, $push, $addToSet, $top, \
+                                $bottom, $stdDevPop, $stdDevSamp";
+
+#[derive(Clone)]
+pub(super) enum Accumulator {
+    Sum(Total),
+    Average(Total),
+    Min(Option<Value>),
+    Max(Option<Value>),
+    First(Option<Value>),
+    Last(Option<Value>),
+    /// The values and their size.
+    Push(Vec<Value>, usize),
+    Set(BTreeSet<Value>, usize),
+    Top(Option<Box<(Vec<Rank>, Value)>>),
+    Bottom(Option<Box<(Vec<Rank>, Value)>>),
+    Deviation(Spread),
+}
+
+/// Where a document stands among those that its group has had so far.
+#[derive(Clone, Copy)]
+pub(super) struct Place {
+    pub(super) is_first: bool,
+    pub(super) is_last: bool,
+}
+
+/// A sum that is exact for integers, and compensated for rounding for floats (Neumaier's method).
+#[derive(Clone, Copy, Default)]
+pub(super) struct Total {
+    count: u64,
+    integers: i128,
+    floats: Option<f64>,
+    lost: f64,
+}
+
+/// A running variance (Welford's method).
+#[derive(Clone, Copy, Default)]
+pub(super) struct Spread {
+    count: f64,
+    mean: f64,
+    squares: f64,
+    is_sample: bool,
+}
+
+impl Accumulator {
+    pub(super) fn named(name: &str) -> Option<Self> {
+        Some(match name {
+            "$sum" => Self::Sum(Total::default()),
+            "$avg" => Self::Average(Total::default()),
+            "$min" => Self::Min(None),
+            "$max" => Self::Max(None),
+            "$first" => Self::First(None),
+            "$last" => Self::Last(None),
+            "$push" => Self::Push(Vec::new(), 0),
+            "$addToSet" => Self::Set(BTreeSet::new(), 0),
+            "$top" => Self::Top(None),
+            "$bottom" => Self::Bottom(None),
+            "$stdDevPop" | "$stdDevSamp" => Self::Deviation(Spread {
+                is_sample: name == "$stdDevSamp",
+                ..Spread::default()
+            }),
+            _ => return None,
+        })
+    }
+
+    /// `ranks` are those of the `sortBy` of `$top` and `$bottom`.
+    pub(super) fn add(&mut self, value: Option<Value>, place: Place, ranks: Vec<Rank>) {
+        let (is_missing, mut value) = (value.is_none(), value.unwrap_or_default());
+        match self {
+            Self::Sum(total) | Self::Average(total) => total.add(&value),
+            Self::Deviation(spread) => spread.add(&value),
+            Self::Min(_) | Self::Max(_) if value == Value::Null => {}
+            Self::Min(Some(least)) if *least <= value => {}
+            Self::Max(Some(most)) if *most >= value => {}
+            Self::First(_) if !place.is_first => {}
+            Self::Last(_) if !place.is_last => {}
+            Self::Min(kept) | Self::Max(kept) | Self::First(kept) | Self::Last(kept) => {
+                *kept = Some(value);
+            }
+            Self::Push(..) | Self::Set(..) if is_missing => {}
+            Self::Push(values, bytes) => {
+                *bytes += value.bytes() + SPARE_BYTES;
+                values.push(value);
+            }
+            Self::Set(values, bytes) => {
+                value.sort_fields();
+                // The first node of a tree has room for 11 values.
+                let size = value.bytes() + SPARE_BYTES * if values.is_empty() { 11 } else { 1 };
+                *bytes += if values.insert(value) { size } else { 0 };
+            }
+            Self::Top(Some(kept)) if kept.0 <= ranks => {}
+            Self::Bottom(Some(kept)) if kept.0 >= ranks => {}
+            Self::Top(kept) | Self::Bottom(kept) => *kept = Some(Box::new((ranks, value))),
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Sum(_) | Self::Average(_) | Self::Deviation(_) => 0,
+            Self::Min(kept) | Self::Max(kept) | Self::First(kept) | Self::Last(kept) => {
+                kept.as_ref().map_or(0, Value::bytes)
+            }
+            Self::Push(_, bytes) | Self::Set(_, bytes) => *bytes,
+            Self::Top(kept) | Self::Bottom(kept) => {
+                (kept.as_ref()).map_or(0, |kept| sort::bytes(&kept.0) + kept.1.bytes())
+            }
+        }
+    }
+
+    pub(super) fn result(self) -> Value {
+        match self {
+            Self::Sum(total) => total.sum(),
+            Self::Average(total) => total.average(),
+            Self::Deviation(spread) => spread.deviation(),
+            Self::Min(kept) | Self::Max(kept) | Self::First(kept) | Self::Last(kept) => {
+                kept.unwrap_or_default()
+            }
+            Self::Push(values, _) => Value::Array(values),
+            Self::Set(values, _) => Value::Array(values.into_iter().collect()),
+            Self::Top(kept) | Self::Bottom(kept) => kept.map(|it| it.1).unwrap_or_default(),
+        }
+    }
+}
+
+impl Spread {
+    fn add(&mut self, value: &Value) {
+        let Some(number) = value.as_f64() else { return };
+        let distance = number - self.mean;
+        self.count += 1.0;
+        self.mean += distance / self.count;
+        self.squares += distance * (number - self.mean);
+    }
+
+    /// Null if there are too few numbers.
+    fn deviation(self) -> Value {
+        let divisor = (self.count - f64::from(self.is_sample)).max(0.0);
+        Value::float((self.squares / divisor).sqrt())
+    }
+}
+
+#[expect(clippy::cast_precision_loss, reason = "the results are floats")]
+impl Total {
+    fn add(&mut self, value: &Value) {
+        let Value::Number(number) = value else { return };
+        self.count += 1;
+        match number.as_i128() {
+            Some(integer) => self.integers = self.integers.saturating_add(integer),
+            None => self.add_float(number.as_f64().unwrap_or_default()),
+        }
+    }
+
+    fn add_float(&mut self, float: f64) {
+        let before = self.floats.unwrap_or_default();
+        let after = before + float;
+        self.lost += if before.abs() >= float.abs() {
+            (before - after) + float
+        } else {
+            (float - after) + before
+        };
+        self.floats = Some(after);
+    }
+
+    fn float(mut self) -> f64 {
+        self.add_float(self.integers as f64);
+        self.floats.unwrap_or_default() + self.lost
+    }
+
+    fn sum(self) -> Value {
+        let exact = Number::from_i128(self.integers).filter(|_| self.floats.is_none());
+        exact.map_or_else(|| Value::float(self.float()), Value::Number)
+    }
+
+    fn average(self) -> Value {
+        Value::float(self.float() / self.count as f64)
+    }
+}

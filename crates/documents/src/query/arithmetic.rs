@@ -1,0 +1,166 @@
+//! The arithmetic operators. Integers stay exact as long as the result has at most 64 bits.
+
+use serde_json::Number;
+
+use super::operator::{Call, Outcome};
+use super::value::Value;
+use crate::Error;
+
+/// A number as a float, and also as an integer if it is one.
+#[derive(Clone, Copy)]
+struct Operand {
+    integer: Option<i128>,
+    float: f64,
+}
+
+/// `$round` or `$trunc`.
+#[derive(Clone, Copy)]
+pub(super) enum Rounding {
+    HalfToEven,
+    TowardZero,
+}
+
+impl Operand {
+    fn of(call: Call<'_>, position: usize) -> Result<Self, Error> {
+        let Value::Number(number) = call.get(position) else {
+            return Err(call.mismatch(position, "numbers"));
+        };
+        let float = number.as_f64().unwrap_or_default();
+        Ok(Self::new(number.as_i128(), float))
+    }
+
+    /// `float` counts only if there is no integer.
+    #[expect(clippy::cast_precision_loss, reason = "the integer is kept too")]
+    fn new(integer: Option<i128>, float: f64) -> Self {
+        let float = integer.map_or(float, |integer| integer as f64);
+        Self { integer, float }
+    }
+
+    fn combine(self, other: Self, exact: Exact, rounded: fn(f64, f64) -> f64) -> Self {
+        let both = self.integer.zip(other.integer);
+        let integer = both.and_then(|(a, b)| exact(a, b));
+        Self::new(integer, rounded(self.float, other.float))
+    }
+
+    fn value(self) -> Value {
+        let exact = self.integer.and_then(Number::from_i128);
+        exact.map_or_else(|| Value::float(self.float), Value::Number)
+    }
+}
+
+/// An operation on integers, which has no result if that would not be exact.
+type Exact = fn(i128, i128) -> Option<i128>;
+
+pub(super) fn add(call: Call<'_>) -> Outcome {
+    fold(call, 0, i128::checked_add, |a, b| a + b)
+}
+
+pub(super) fn multiply(call: Call<'_>) -> Outcome {
+    fold(call, 1, i128::checked_mul, |a, b| a * b)
+}
+
+pub(super) fn subtract(call: Call<'_>) -> Outcome {
+    binary(call, i128::checked_sub, |a, b| a - b)
+}
+
+pub(super) fn divide(call: Call<'_>) -> Outcome {
+    check_divisor(call)?;
+    binary(call, |_, _| None, |a, b| a / b)
+}
+
+pub(super) fn remainder(call: Call<'_>) -> Outcome {
+    check_divisor(call)?;
+    binary(call, i128::checked_rem, |a, b| a % b)
+}
+
+pub(super) fn power(call: Call<'_>) -> Outcome {
+    if Operand::of(call, 0)?.float == 0.0 && Operand::of(call, 1)?.float < 0.0 {
+        return Err(call.mismatch(0, "a base other than 0 for a negative exponent"));
+    }
+    binary(call, |a, b| a.checked_pow(b.try_into().ok()?), f64::powf)
+}
+
+pub(super) fn square_root(call: Call<'_>) -> Outcome {
+    let float = Operand::of(call, 0)?.float;
+    if float < 0.0 {
+        return Err(call.mismatch(0, "a number that is not negative"));
+    }
+    Ok(Some(Value::float(float.sqrt())))
+}
+
+pub(super) fn map(call: Call<'_>, exact: fn(i128) -> i128, rounded: fn(f64) -> f64) -> Outcome {
+    let number = Operand::of(call, 0)?;
+    let result = Operand::new(number.integer.map(exact), rounded(number.float));
+    Ok(Some(result.value()))
+}
+
+fn fold(call: Call<'_>, start: i128, exact: Exact, rounded: fn(f64, f64) -> f64) -> Outcome {
+    let mut result = Operand::new(Some(start), 0.0);
+    for position in 0..call.count() {
+        if matches!(call.get(position), Value::Null) {
+            return Ok(Some(Value::Null));
+        }
+        result = result.combine(Operand::of(call, position)?, exact, rounded);
+    }
+    Ok(Some(result.value()))
+}
+
+fn binary(call: Call<'_>, exact: Exact, rounded: fn(f64, f64) -> f64) -> Outcome {
+    let (a, b) = (Operand::of(call, 0)?, Operand::of(call, 1)?);
+    Ok(Some(a.combine(b, exact, rounded).value()))
+}
+
+fn check_divisor(call: Call<'_>) -> Result<(), Error> {
+    if Operand::of(call, 1)?.float == 0.0 {
+        return Err(call.mismatch(1, "a divisor other than 0"));
+    }
+    Ok(())
+}
+
+impl Rounding {
+    pub(super) fn apply(self, call: Call<'_>) -> Outcome {
+        let number = Operand::of(call, 0)?;
+        let places = (call.count() == 1)
+            .then_some(0)
+            .or_else(|| call.get(1).as_i64());
+        let places = places.filter(|places| (-20..=100).contains(places));
+        let places = places.ok_or_else(|| call.mismatch(1, "-20 to 100 decimal places"))?;
+        let result = match usize::try_from(places) {
+            Ok(places) => Operand::new(number.integer, self.to_places(number.float, places)),
+            Err(_) => self.to_multiple(number, (places..0).map(|_| 10).product()),
+        };
+        Ok(Some(result.value()))
+    }
+
+    /// Formatting uses the float's exact value, which multiplying by a power of ten would change.
+    fn to_places(self, float: f64, places: usize) -> f64 {
+        let extra = match self {
+            Self::HalfToEven => 0,
+            Self::TowardZero => 34,
+        };
+        let mut text = format!("{float:.0$}", places + extra);
+        text.truncate(text.len() - extra);
+        text.parse().unwrap_or(float)
+    }
+
+    fn to_multiple(self, number: Operand, unit: i128) -> Operand {
+        let unit = Operand::new(Some(unit), 0.0);
+        let rest = number.combine(unit, i128::checked_rem, |a, b| a % b);
+        let toward_zero = number.combine(rest, i128::checked_sub, |a, b| a - b);
+        // Modulo two units, an odd multiple leaves more than one unit.
+        let pair = unit.combine(unit, i128::checked_add, |a, b| a + b);
+        let rest_of_pair = number.combine(pair, i128::checked_rem, |a, b| a % b);
+        let beyond_half = (2.0 * rest.float.abs()).total_cmp(&unit.float);
+        let is_away =
+            beyond_half.is_gt() || beyond_half.is_eq() && rest_of_pair.float.abs() > unit.float;
+        match self {
+            Self::HalfToEven if is_away && number.float < 0.0 => {
+                toward_zero.combine(unit, i128::checked_sub, |a, b| a - b)
+            }
+            Self::HalfToEven if is_away => {
+                toward_zero.combine(unit, i128::checked_add, |a, b| a + b)
+            }
+            Self::HalfToEven | Self::TowardZero => toward_zero,
+        }
+    }
+}

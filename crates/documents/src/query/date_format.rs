@@ -1,0 +1,79 @@
+//! `$dateToString`.
+
+use std::fmt::Write as _;
+
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
+
+use super::date;
+use super::syntax::{self, needs};
+use super::value::Value;
+use crate::Error;
+
+const FORMAT_BYTES_MAX: usize = 1024;
+
+pub(super) struct DateFormat {
+    format: String,
+    zone: TimeZone,
+}
+
+impl DateFormat {
+    pub(super) fn parse(options: &Value) -> Result<Self, Error> {
+        let name = "$dateToString";
+        syntax::options(name, options, &["date", "format", "timezone", "onNull"])?;
+        let zone = date::zone(name, options)?;
+        let default = if zone.to_fixed_offset().is_ok_and(|it| it.seconds() == 0) {
+            "%Y-%m-%dT%H:%M:%S.%LZ"
+        } else {
+            "%Y-%m-%dT%H:%M:%S.%L"
+        };
+        let format = options.get("format").map_or(Some(default), Value::as_str);
+        let format = format.filter(|it| it.len() <= FORMAT_BYTES_MAX);
+        let parsed = format
+            .map(str::to_owned)
+            .map(|format| Self { format, zone });
+        parsed.filter(|it| it.write(0).is_some()).ok_or_else(|| {
+            let form = "a format of at most 1024 bytes, with the specifiers %Y %m %d %H %M %S %L \
+                        %b %B %j %u %w %U %V %G %z %Z and %%";
+            needs(name, form)
+        })
+    }
+
+    /// `None` if the year does not have four digits, or a specifier is unknown.
+    pub(super) fn write(&self, date: i64) -> Option<String> {
+        let time = Timestamp::from_millisecond(date).ok()?;
+        let offset = self.zone.to_offset(time);
+        let local = Some(offset.to_datetime(time)).filter(|it| it.year() >= 0)?;
+        let (mut text, mut format) = (String::new(), self.format.chars());
+        while let Some(character) = format.next() {
+            if character == '%' {
+                push(&mut text, format.next()?, local, offset.seconds())?;
+            } else {
+                text.push(character);
+            }
+        }
+        Some(text)
+    }
+}
+
+fn push(text: &mut String, specifier: char, local: DateTime, offset_seconds: i32) -> Option<()> {
+    let minutes = offset_seconds / 60;
+    let written = match specifier {
+        'Y' => write!(text, "{:04}", local.year()),
+        'G' => write!(text, "{:04}", local.iso_week_date().year()),
+        'L' => write!(text, "{:03}", local.millisecond()),
+        'w' => write!(text, "{}", local.weekday().to_sunday_one_offset()),
+        'z' => {
+            let sign = if offset_seconds < 0 { '-' } else { '+' };
+            let minutes = minutes.abs();
+            write!(text, "{sign}{:02}{:02}", minutes / 60, minutes % 60)
+        }
+        'Z' => write!(text, "{minutes}"),
+        'm' | 'd' | 'H' | 'M' | 'S' | 'b' | 'B' | 'j' | 'u' | 'U' | 'V' | '%' => {
+            write!(text, "{}", local.strftime(&format!("%{specifier}")))
+        }
+        _ => return None,
+    };
+    written.ok()
+}

@@ -1,0 +1,218 @@
+//! The expression operators that are functions of the values of their arguments.
+
+use std::cmp::Ordering;
+
+use super::arithmetic::{self, Rounding};
+use super::scope::check_size;
+use super::syntax::{mismatch, needs};
+use super::value::Value;
+use crate::Error;
+
+/// `None` is a missing field.
+pub(super) type Outcome = Result<Option<Value>, Error>;
+
+pub(super) struct Operator {
+    name: &'static str,
+    /// The least and the greatest number of arguments.
+    arguments: (usize, usize),
+    /// Whether the result is null if an argument is null or missing.
+    passes_null: bool,
+    function: fn(Call<'_>) -> Outcome,
+}
+
+/// An operator with the values of its arguments.
+#[derive(Clone, Copy)]
+pub(super) struct Call<'a> {
+    name: &'static str,
+    arguments: &'a [Option<Value>],
+}
+
+const ONE: (usize, usize) = (1, 1);
+const TWO: (usize, usize) = (2, 2);
+const ANY: (usize, usize) = (0, usize::MAX);
+
+static OPERATORS: &[Operator] = &[
+    Operator::new("$add", ANY, arithmetic::add),
+    Operator::new("$multiply", ANY, arithmetic::multiply),
+    Operator::passing_null("$subtract", TWO, arithmetic::subtract),
+    Operator::passing_null("$divide", TWO, arithmetic::divide),
+    Operator::passing_null("$mod", TWO, arithmetic::remainder),
+    Operator::passing_null("$pow", TWO, arithmetic::power),
+    Operator::passing_null("$sqrt", ONE, arithmetic::square_root),
+    Operator::passing_null("$abs", ONE, |it| arithmetic::map(it, i128::abs, f64::abs)),
+    Operator::passing_null("$floor", ONE, |it| arithmetic::map(it, |n| n, f64::floor)),
+    Operator::passing_null("$ceil", ONE, |it| arithmetic::map(it, |n| n, f64::ceil)),
+    Operator::passing_null("$round", (1, 2), |it| Rounding::HalfToEven.apply(it)),
+    Operator::passing_null("$trunc", (1, 2), |it| Rounding::TowardZero.apply(it)),
+    Operator::new("$eq", TWO, |it| Ok(Some(it.is(Ordering::is_eq)))),
+    Operator::new("$ne", TWO, |it| Ok(Some(it.is(Ordering::is_ne)))),
+    Operator::new("$gt", TWO, |it| Ok(Some(it.is(Ordering::is_gt)))),
+    Operator::new("$gte", TWO, |it| Ok(Some(it.is(Ordering::is_ge)))),
+    Operator::new("$lt", TWO, |it| Ok(Some(it.is(Ordering::is_lt)))),
+    Operator::new("$lte", TWO, |it| Ok(Some(it.is(Ordering::is_le)))),
+    Operator::new("$cmp", TWO, |it| {
+        Ok(Some(Value::Number((it.order() as i8).into())))
+    }),
+    Operator::new("$not", ONE, |it| Ok(Some(Value::Bool(!is_true(it.get(0)))))),
+    Operator::new("$isNumber", ONE, |it| {
+        Ok(Some(Value::Bool(matches!(it.get(0), Value::Number(_)))))
+    }),
+    Operator::new("$in", TWO, contains),
+    Operator::new("$size", ONE, |it| {
+        Ok(Some(Value::Number(it.array(0)?.len().into())))
+    }),
+    Operator::passing_null("$arrayElemAt", TWO, element),
+    Operator::passing_null("$first", ONE, |it| Ok(it.array(0)?.first().cloned())),
+    Operator::passing_null("$last", ONE, |it| Ok(it.array(0)?.last().cloned())),
+    Operator::passing_null("$split", TWO, split),
+    Operator::new("$concat", ANY, concatenate),
+    Operator::new("$getField", TWO, member),
+];
+
+impl Operator {
+    const fn new(
+        name: &'static str,
+        arguments: (usize, usize),
+        function: fn(Call<'_>) -> Outcome,
+    ) -> Self {
+        Self {
+            name,
+            arguments,
+            passes_null: false,
+            function,
+        }
+    }
+
+    const fn passing_null(
+        name: &'static str,
+        arguments: (usize, usize),
+        function: fn(Call<'_>) -> Outcome,
+    ) -> Self {
+        Self {
+            passes_null: true,
+            ..Self::new(name, arguments, function)
+        }
+    }
+
+    pub(super) fn named(name: &str) -> Option<&'static Self> {
+        OPERATORS.iter().find(|operator| operator.name == name)
+    }
+
+    pub(super) fn names() -> String {
+        let names: Vec<_> = OPERATORS.iter().map(|operator| operator.name).collect();
+        names.join(", ")
+    }
+
+    pub(super) fn check_count(&self, count: usize) -> Result<(), Error> {
+        let form = match self.arguments {
+            (least, most) if (least..=most).contains(&count) => return Ok(()),
+            ONE => "one argument",
+            TWO => "an array of 2 arguments",
+            _ => "an array of 1 or 2 arguments",
+        };
+        Err(needs(self.name, form))
+    }
+
+    pub(super) fn apply(&self, arguments: &[Option<Value>]) -> Outcome {
+        let is_null = |it: &Option<Value>| matches!(it, None | Some(Value::Null));
+        if self.passes_null && arguments.iter().any(is_null) {
+            return Ok(Some(Value::Null));
+        }
+        let name = self.name;
+        (self.function)(Call { name, arguments })
+    }
+}
+
+impl<'a> Call<'a> {
+    pub(super) fn count(self) -> usize {
+        self.arguments.len()
+    }
+
+    /// An argument, with null for a missing field.
+    pub(super) fn get(self, position: usize) -> &'a Value {
+        self.present(position).unwrap_or(&Value::Null)
+    }
+
+    /// The error for an argument that does not have this form.
+    pub(super) fn mismatch(self, position: usize, form: &str) -> Error {
+        mismatch(self.name, form, self.get(position))
+    }
+
+    fn present(self, position: usize) -> Option<&'a Value> {
+        self.arguments.get(position)?.as_ref()
+    }
+
+    fn array(self, position: usize) -> Result<&'a [Value], Error> {
+        let array = self.get(position).as_array();
+        array.ok_or_else(|| self.mismatch(position, "an array"))
+    }
+
+    fn text(self, position: usize) -> Result<&'a str, Error> {
+        let text = self.get(position).as_str();
+        text.ok_or_else(|| self.mismatch(position, "a string"))
+    }
+
+    /// Unlike in a filter, types are compared too, and a missing field is less than null.
+    fn order(self) -> Ordering {
+        let [a, b] = [0, 1].map(|position| self.present(position).map(Value::sorted));
+        a.cmp(&b)
+    }
+
+    fn is(self, test: fn(Ordering) -> bool) -> Value {
+        Value::Bool(test(self.order()))
+    }
+}
+
+/// Everything but false, null and zero is true.
+pub(super) fn is_true(value: &Value) -> bool {
+    !matches!(value, Value::Null | Value::Bool(false)) && value.as_f64() != Some(0.0)
+}
+
+fn contains(call: Call<'_>) -> Outcome {
+    let (wanted, mut items) = (call.present(0).map(Value::sorted), call.array(1)?.iter());
+    let found = wanted.is_some_and(|wanted| items.any(|item| item.sorted() == wanted));
+    Ok(Some(Value::Bool(found)))
+}
+
+fn element(call: Call<'_>) -> Outcome {
+    let items = call.array(0)?;
+    let position = call.get(1).as_i64().and_then(|it| i32::try_from(it).ok());
+    let position = position.ok_or_else(|| call.mismatch(1, "a whole number as the position"))?;
+    let distance = position.unsigned_abs() as usize;
+    let found = if position < 0 {
+        items.iter().nth_back(distance - 1)
+    } else {
+        items.get(distance)
+    };
+    Ok(found.cloned())
+}
+
+fn split(call: Call<'_>) -> Outcome {
+    let (text, separator) = (call.text(0)?, call.text(1)?);
+    if separator.is_empty() {
+        return Err(call.mismatch(1, "a separator that is not empty"));
+    }
+    // Each part needs far more memory than its separator did.
+    check_size(text.matches(separator).count() * size_of::<Value>())?;
+    let parts = text.split(separator).map(|it| Value::Text(it.to_owned()));
+    Ok(Some(Value::Array(parts.collect())))
+}
+
+fn concatenate(call: Call<'_>) -> Outcome {
+    let mut text = String::new();
+    for position in 0..call.count() {
+        if matches!(call.get(position), Value::Null) {
+            return Ok(Some(Value::Null));
+        }
+        text.push_str(call.text(position)?);
+    }
+    Ok(Some(Value::Text(text)))
+}
+
+fn member(call: Call<'_>) -> Outcome {
+    let name = call.text(0)?;
+    Ok(match call.present(1) {
+        Some(Value::Null) => Some(Value::Null),
+        input => input.and_then(|input| input.get(name)).cloned(),
+    })
+}

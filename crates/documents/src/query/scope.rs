@@ -1,0 +1,165 @@
+//! Evaluates expressions for one document, within limits on the values that they build.
+
+use super::budget::Clock;
+use super::expression::{Conversion, Expression};
+use super::operator::is_true;
+use super::syntax::{invalid, needs};
+use super::value::Value;
+use crate::Error;
+
+/// Expressions can copy a document many times, and each stage can multiply that.
+const COPIED_MIB_MAX: usize = 16;
+const COPIED_DEPTH_MAX: usize = 150;
+
+/// The document that expressions read, and how much they have copied for it.
+pub(super) struct Scope<'a> {
+    root: &'a Value,
+    clock: &'a Clock,
+    copied_bytes: usize,
+}
+
+impl<'a> Scope<'a> {
+    pub(super) fn new(root: &'a Value, clock: &'a Clock) -> Self {
+        Self {
+            root,
+            clock,
+            copied_bytes: 0,
+        }
+    }
+
+    /// The value of an expression, or `None` for a missing field.
+    pub(super) fn evaluate(&mut self, expression: &Expression) -> Result<Option<Value>, Error> {
+        if !self.clock.step() {
+            self.clock.result()?;
+        }
+        let value = match expression {
+            Expression::Literal(value) => Some(value.clone()),
+            Expression::Missing => None,
+            Expression::Root => Some(self.root.clone()),
+            Expression::Field(path) => field(self.root, path.parts()),
+            Expression::Member(name) => self.root.get(name).cloned(),
+            Expression::Call(operator, arguments) => {
+                let arguments = arguments.iter().map(|it| self.evaluate(it));
+                operator.apply(&arguments.collect::<Result<Vec<_>, _>>()?)?
+            }
+            Expression::And(all) => Some(Value::Bool(!self.any_is(false, all)?)),
+            Expression::Or(all) => Some(Value::Bool(self.any_is(true, all)?)),
+            Expression::Object(fields) => return self.object(fields).map(Some),
+            Expression::Array(items) => return self.array(items).map(Some),
+            Expression::Switch(branches, default) => {
+                return self.switch(branches, default.as_deref());
+            }
+            Expression::IfNull(all) => return self.first_present(all),
+            Expression::Convert(conversion) => return self.convert(conversion),
+        };
+        value.map(|value| self.copied(value)).transpose()
+    }
+
+    pub(super) fn evaluate_or_null(&mut self, expression: &Expression) -> Result<Value, Error> {
+        Ok(self.evaluate(expression)?.unwrap_or_default())
+    }
+
+    pub(super) fn holds(&mut self, expression: &Expression) -> Result<bool, Error> {
+        Ok(is_true(&self.evaluate_or_null(expression)?))
+    }
+
+    fn object(&mut self, fields: &[(String, Expression)]) -> Result<Value, Error> {
+        let mut object = Vec::with_capacity(fields.len());
+        for (name, expression) in fields {
+            self.charge(name.len())?;
+            object.extend(self.evaluate(expression)?.map(|it| (name.clone(), it)));
+        }
+        Ok(Value::Object(object))
+    }
+
+    fn array(&mut self, items: &[Expression]) -> Result<Value, Error> {
+        self.charge(items.len() * size_of::<Value>())?;
+        let items = items.iter().map(|item| self.evaluate_or_null(item));
+        items.collect::<Result<_, _>>().map(Value::Array)
+    }
+
+    fn any_is(&mut self, truth: bool, all: &[Expression]) -> Result<bool, Error> {
+        for expression in all {
+            if self.holds(expression)? == truth {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn switch(
+        &mut self,
+        branches: &[(Expression, Expression)],
+        default: Option<&Expression>,
+    ) -> Result<Option<Value>, Error> {
+        for (test, then) in branches {
+            if self.holds(test)? {
+                return self.evaluate(then);
+            }
+        }
+        let form = "a default, because a document matches no branch";
+        self.evaluate(default.ok_or_else(|| needs("$switch", form))?)
+    }
+
+    /// The first value that is neither null nor missing, or else the last.
+    fn first_present(&mut self, all: &[Expression]) -> Result<Option<Value>, Error> {
+        let mut value = None;
+        for expression in all {
+            value = self.evaluate(expression)?;
+            if !matches!(value, None | Some(Value::Null)) {
+                break;
+            }
+        }
+        Ok(value)
+    }
+
+    fn convert(&mut self, conversion: &Conversion) -> Result<Option<Value>, Error> {
+        let input = self.evaluate_or_null(&conversion.input)?;
+        if let (Value::Null, Some(replacement)) = (&input, &conversion.on_null) {
+            return self.evaluate(replacement);
+        }
+        match (conversion.function.apply(&input), &conversion.on_error) {
+            (Err(_), Some(replacement)) => self.evaluate(replacement),
+            (result, _) => self.copied(result?).map(Some),
+        }
+    }
+
+    fn copied(&mut self, value: Value) -> Result<Value, Error> {
+        if value.depth() > COPIED_DEPTH_MAX {
+            return Err(invalid(format!(
+                "an expression is nested more than {COPIED_DEPTH_MAX} levels deep; simplify the \
+                 pipeline"
+            )));
+        }
+        self.charge(value.bytes())?;
+        Ok(value)
+    }
+
+    /// Counts memory that the new document uses.
+    pub(super) fn charge(&mut self, bytes: usize) -> Result<(), Error> {
+        self.copied_bytes += bytes + size_of::<Value>();
+        check_size(self.copied_bytes)
+    }
+}
+
+/// Fails if a computed value may not have this size.
+pub(super) fn check_size(bytes: usize) -> Result<(), Error> {
+    if bytes > COPIED_MIB_MAX << 20 {
+        return Err(invalid(format!(
+            "a computed document needs more than {COPIED_MIB_MAX} MiB; compute fewer fields"
+        )));
+    }
+    Ok(())
+}
+
+/// A path through an array gives the array of what its objects have at the rest of the path.
+fn field(value: &Value, parts: &[String]) -> Option<Value> {
+    let Some((part, rest)) = parts.split_first() else {
+        return Some(value.clone());
+    };
+    let Value::Array(items) = value else {
+        return field(value.get(part)?, rest);
+    };
+    let found = items.iter().filter_map(|item| field(item.get(part)?, rest));
+    Some(Value::Array(found.collect()))
+}

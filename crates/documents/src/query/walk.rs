@@ -1,0 +1,386 @@
+//! Follows the index of a sort key, so that a sort with a limit, or a `$group` that wants the first
+//! document of each group, reads only the start of the order.
+//!
+//! An index does not have the exact order: it rounds keys, and has one key for all arrays. So the
+//! documents with arrays are read first, then *bands* of keys of growing size, and the pipeline
+//! still sorts them. Invariant: each document of a band sorts before all of later bands, and no
+//! document is read twice.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::ControlFlow::{Break, Continue};
+
+use sea_query::{Expr, ExprTrait};
+
+use super::expression::Expression;
+use super::filter::Filter;
+use super::group::Group;
+use super::json::{Document, Needs};
+use super::key::{Key, sql};
+use super::keys::{self, End, Keys};
+use super::path::Path;
+use super::plan::{Lookup, Order, Plan};
+use super::scan::Scan;
+use super::stage::{self, Stage};
+use super::table::Table;
+use super::translate;
+use super::value::Value;
+use crate::Error;
+use crate::sink::CollectionInfo;
+
+/// Instead of a larger band, all remaining documents are read.
+const BAND_DOCUMENTS_MAX: u64 = 200_000;
+/// A probe for this many ids costs little.
+const FEW_IDS: u64 = 1000;
+/// Finding one group in its index costs about as much as reading this many documents.
+const DOCUMENTS_PER_GROUP_MIN: u64 = 100;
+const GROUPS_MAX: u64 = 10_000;
+/// The groups in one statement.
+const LOOKUP_GROUPS_MAX: usize = 2000;
+
+/// Passes a document to the pipeline if it matches the filter, and returns whether it does.
+type Offer<'a> = dyn FnMut(Document<'_>) -> Result<bool, Error> + 'a;
+
+/// The documents that may match.
+#[derive(Clone, Copy)]
+pub(super) struct Source<'a> {
+    pub(super) table: Table<'a>,
+    pub(super) collection: &'a CollectionInfo,
+    pub(super) plan: &'a Plan<'a>,
+    pub(super) condition: Option<&'a Expr>,
+    pub(super) ids: (i64, i64),
+}
+
+pub(super) struct Walk<'a> {
+    source: Source<'a>,
+    path: &'a Path,
+    descending: bool,
+    /// The order of documents with equal values, if it is one of `_id`.
+    ties: Option<Order>,
+    goal: Goal<'a>,
+}
+
+/// What must still be found.
+enum Goal<'a> {
+    Documents(u64),
+    /// One document for each of these values of a path.
+    Groups(&'a Path, BTreeSet<Value>),
+}
+
+impl<'a> Walk<'a> {
+    /// `None` if no index helps.
+    pub(super) fn new(source: Source<'a>) -> Result<Option<Self>, Error> {
+        // With a filter that can fail, skipping documents would hide errors.
+        let can_fail = source.plan.filter.is_some_and(Filter::has_expression);
+        match source.plan.rest {
+            _ if can_fail || source.plan.order != Order::default() => Ok(None),
+            [Stage::Sort(sort), later @ ..] => {
+                let wanted = stage::documents_wanted(later);
+                let Some((key, rest)) = sort.keys.split_first() else {
+                    return Ok(None);
+                };
+                let helps = wanted <= BAND_DOCUMENTS_MAX && source.can_follow(&key.path)?;
+                Ok(helps.then(|| Self {
+                    source,
+                    path: &key.path,
+                    descending: key.descending,
+                    ties: Order::of(rest).filter(|it| it.time_descending.is_none()),
+                    goal: Goal::Documents(wanted),
+                }))
+            }
+            [Stage::Group(group), ..] => Self::of_group(source, group),
+            _ => Ok(None),
+        }
+    }
+
+    fn of_group(source: Source<'a>, group: &'a Group) -> Result<Option<Self>, Error> {
+        let (Some(sort), Some(from_end)) = (&group.order, group.deciding_end()) else {
+            return Ok(None);
+        };
+        let mut value = &group.key;
+        if let Expression::Object(fields) = value
+            && let [(_, only)] = fields.as_slice()
+        {
+            value = only;
+        }
+        let by = if let Expression::Field(path) = value {
+            Some(path)
+        } else if let Expression::Literal(_) = value {
+            None
+        } else {
+            return Ok(None);
+        };
+        // All documents of a group have the same value at `by`.
+        let Some(key) = sort.keys.iter().find(|key| Some(&key.path) != by) else {
+            return Ok(None);
+        };
+        let goal = match by {
+            _ if !source.can_follow(&key.path)? => None,
+            Some(path) => source.groups(path)?.map(|all| Goal::Groups(path, all)),
+            None => Some(Goal::Documents(1)),
+        };
+        Ok(goal.map(|goal| Self {
+            source,
+            path: &key.path,
+            descending: key.descending != from_end,
+            ties: None,
+            goal,
+        }))
+    }
+
+    pub(super) fn run(mut self, offer: &mut Offer<'_>) -> Result<(), Error> {
+        if translate::column(self.path).is_none() {
+            let arrays = Lookup::arrays(self.path);
+            let scan = self.scan(std::slice::from_ref(&arrays.keys), None);
+            _ = scan.run(&[arrays], &mut |it| offer(it).map(|_| Continue(())))?;
+        }
+        let (mut left, mut size) = (self.types(), self.goal.size());
+        // Until some groups are found, their lookup has all documents.
+        let mut tried_size = if matches!(self.goal, Goal::Groups(..)) {
+            size
+        } else {
+            0
+        };
+        while self.goal.size() > 0 && !left.is_empty() {
+            if std::mem::replace(&mut tried_size, size) < size
+                && let Some(lookups) = self.shortcut(size)?
+            {
+                return self.read(left.make_contiguous(), &lookups, None, offer);
+            }
+            match left.pop_front() {
+                Some(Keys::Range(low, high)) => {
+                    if let Some(rest) = self.range(low, high, size, offer)? {
+                        left.push_front(rest);
+                        size *= 8;
+                    }
+                }
+                Some(Keys::Points(keys)) => {
+                    let is_tie = !keys.contains(&Key::Object);
+                    self.band(Keys::Points(keys), is_tie, offer)?;
+                }
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// The keys that can match, by type in the order of the sort.
+    fn types(&self) -> VecDeque<Keys> {
+        let (mut numbers, mut texts) =
+            (Keys::numbers_or_texts(false), Keys::numbers_or_texts(true));
+        let own = self.source.lookup(self.path);
+        if let Some(own) = own {
+            numbers.narrow(own.keys.clone());
+            if !own.includes_texts {
+                texts.narrow(own.keys.clone());
+            }
+        }
+        let mut all = if translate::column(self.path).is_some() {
+            vec![numbers]
+        } else if own.is_some() {
+            vec![numbers, texts]
+        } else {
+            let nulls = Keys::Points(vec![Key::Missing, Key::Null]);
+            let others = [Key::Object, Key::Bool(false), Key::Bool(true)];
+            let others = others.map(|key| Keys::Points(vec![key]));
+            [nulls, numbers, texts].into_iter().chain(others).collect()
+        };
+        if self.descending {
+            all.reverse();
+        }
+        all.into()
+    }
+
+    /// Reads about `size` documents at the start of a range, and returns the rest of it.
+    fn range(
+        &mut self,
+        low: End,
+        high: End,
+        size: u64,
+        offer: &mut Offer<'_>,
+    ) -> Result<Option<Keys>, Error> {
+        let all = Keys::Range(low.clone(), high.clone());
+        let value = (self.source.table).value_at(self.path, &all, self.descending, size - 1)?;
+        let boundary = value.as_ref().and_then(keys::key_of).filter(|(key, _)| {
+            (low.included || *key > low.key) && (high.included || *key < high.key)
+        });
+        let Some((key, is_exact)) = boundary else {
+            return self.band(all, false, offer).map(|()| None);
+        };
+        let end = End::new(key.clone(), false);
+        let (below, above) = (Keys::Range(low, end.clone()), Keys::Range(end, high));
+        let (near, far) = if self.descending {
+            (above, below)
+        } else {
+            (below, above)
+        };
+        self.band(near, false, offer)?;
+        self.band(Keys::Points(vec![key]), is_exact, offer)?;
+        Ok(Some(far))
+    }
+
+    /// The lookups with which to read all remaining documents, if that is cheaper than a band.
+    fn shortcut(&self, size: u64) -> Result<Option<Vec<Lookup>>, Error> {
+        let (first, last) = self.source.ids;
+        let others = self.other_lookups();
+        if size > BAND_DOCUMENTS_MAX || last.saturating_sub(first) < size.cast_signed() {
+            return Ok(Some(others));
+        }
+        for lookup in others {
+            if self.source.has_at_most(&lookup, 4 * size)? {
+                return Ok(Some(vec![lookup]));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Lookups on other paths that include every document that is still wanted.
+    fn other_lookups(&self) -> Vec<Lookup> {
+        let lookups = self.source.plan.lookups.iter();
+        let mut lookups: Vec<_> = lookups
+            .filter(|it| it.path != *self.path)
+            .cloned()
+            .collect();
+        if let Goal::Groups(path, values) = &self.goal
+            && values.len() <= LOOKUP_GROUPS_MAX
+            && let Some((keys, _)) = Keys::equal_to(values)
+        {
+            lookups.insert(0, Lookup::new((*path).clone(), keys));
+        }
+        lookups
+    }
+
+    /// `is_tie` says that all documents with these keys have equal values.
+    fn band(&mut self, keys: Keys, is_tie: bool, offer: &mut Offer<'_>) -> Result<(), Error> {
+        if self.goal.size() == 0 {
+            return Ok(());
+        }
+        let own = Lookup::new(self.path.clone(), keys.clone());
+        let mut lookups = self.other_lookups();
+        // One key may have most of the collection.
+        let is_points = matches!(keys, Keys::Points(_));
+        if !is_points || lookups.is_empty() || self.source.has_at_most(&own, FEW_IDS)? {
+            lookups.clear();
+        }
+        lookups.push(own);
+        self.read(&[keys], &lookups, self.ties.filter(|_| is_tie), offer)
+    }
+
+    /// With an `order`, documents arrive as they sort, so it stops at the goal.
+    fn read(
+        &mut self,
+        keys: &[Keys],
+        lookups: &[Lookup],
+        order: Option<Order>,
+        offer: &mut Offer<'_>,
+    ) -> Result<(), Error> {
+        let scan = self.scan(keys, order);
+        let flow = scan.run(lookups, &mut |document| {
+            self.goal.count(document, offer)?;
+            let is_done = order.is_some() && self.goal.size() == 0;
+            Ok(if is_done { Break(()) } else { Continue(()) })
+        });
+        flow.map(drop)
+    }
+
+    fn scan(&self, keys: &[Keys], order: Option<Order>) -> Scan<'a> {
+        let Source { table, ids, .. } = self.source;
+        let dialect = table.dialect();
+        let among = keys
+            .iter()
+            .map(|it| translate::among(dialect, self.path, it));
+        // `CASE` keeps the planners from choosing the index.
+        let template = "CASE WHEN {} THEN TRUE ELSE FALSE END";
+        let among = among
+            .reduce(ExprTrait::or)
+            .map(|it| sql(dialect, template, [it]));
+        let conditions = among.into_iter().chain(self.source.condition.cloned());
+        let wanted = order.map_or(u64::MAX, |_| self.goal.size());
+        let condition = conditions.reduce(ExprTrait::and);
+        Scan::new(table, order.unwrap_or_default(), condition, ids, wanted)
+    }
+}
+
+impl<'a> Source<'a> {
+    /// The filter's lookup on a path.
+    fn lookup(self, path: &Path) -> Option<&'a Lookup> {
+        self.plan.lookups.iter().find(|it| it.path == *path)
+    }
+
+    fn has_at_most(self, lookup: &Lookup, ids_max: u64) -> Result<bool, Error> {
+        Ok(self.table.probe(lookup, self.ids, ids_max)?.is_some())
+    }
+
+    fn has_index(self, path: &Path) -> bool {
+        self.collection.indexes.contains(&path.parts().join("."))
+    }
+
+    /// Whether a path has an index with few arrays, and the filter does not list its values.
+    fn can_follow(self, path: &Path) -> Result<bool, Error> {
+        if (self.lookup(path)).is_some_and(|it| matches!(it.keys, Keys::Points(_))) {
+            return Ok(false);
+        }
+        Ok(translate::column(path).is_some()
+            || self.has_index(path) && self.has_at_most(&Lookup::arrays(path), FEW_IDS)?)
+    }
+
+    /// The values at a path that may match. `None` if its index cannot tell them all apart, or if
+    /// reading the documents is cheaper.
+    fn groups(self, path: &Path) -> Result<Option<BTreeSet<Value>>, Error> {
+        if !self.has_index(path) || !self.has_at_most(&Lookup::arrays(path), 0)? {
+            return Ok(None);
+        }
+        let documents = self.ids.1.saturating_sub(self.ids.0).unsigned_abs();
+        let documents = Ord::min(documents, self.collection.count);
+        let groups_max = (documents / DOCUMENTS_PER_GROUP_MIN).clamp(16, GROUPS_MAX);
+        for lookup in &self.plan.lookups {
+            if self.has_at_most(lookup, groups_max)? {
+                return Ok(None);
+            }
+        }
+        let mut low = End::new(Key::Number(f64::NEG_INFINITY), true);
+        let mut high = End::new(Key::Array, false);
+        if let Some(lookup) = self.lookup(path).filter(|it| !it.includes_texts) {
+            match &lookup.keys {
+                Keys::Range(from, to) => (low, high) = (from.clone(), to.clone()),
+                Keys::Points(keys) => return Ok(keys.iter().map(keys::value_of).collect()),
+            }
+        }
+        let mut values = BTreeSet::new();
+        for _ in 0..=groups_max {
+            let rest = Keys::Range(low, high.clone());
+            let Some(value) = self.table.value_at(path, &rest, false, 0)? else {
+                return Ok(Some(values));
+            };
+            let Some((key, true)) = keys::key_of(&value) else {
+                break;
+            };
+            low = End::new(key, false);
+            values.insert(value);
+        }
+        Ok(None)
+    }
+}
+
+impl Goal<'_> {
+    fn size(&self) -> u64 {
+        match self {
+            Self::Documents(count) => *count,
+            Self::Groups(_, values) => values.len() as u64,
+        }
+    }
+
+    fn count(&mut self, document: Document<'_>, offer: &mut Offer<'_>) -> Result<(), Error> {
+        match self {
+            Self::Documents(count) => *count = count.saturating_sub(offer(document)?.into()),
+            Self::Groups(path, values) => {
+                let value = path
+                    .value(&*document.read(&Needs::of(path.first()))?)
+                    .clone();
+                if offer(document)? {
+                    values.remove(&value);
+                }
+            }
+        }
+        Ok(())
+    }
+}
