@@ -108,11 +108,7 @@ impl Arguments {
         };
         match self.action {
             Action::List { json } => show::collections(&server.collections()?, json),
-            Action::Find { selection, output } => {
-                let found = server.query(&selection.collection, "find", &selection.body())?;
-                output.documents(&found)?;
-                selection.warn_if_limited(found.len());
-            }
+            Action::Find { selection, output } => selection.find(&server, &output)?,
             Action::Count {
                 collection,
                 filter,

@@ -18,6 +18,12 @@ use crate::spreadsheet::{Cell, CsvWriter};
 
 const BUFFER_BYTES: usize = 64 << 10;
 
+/// File name extensions that promise another format.
+const OTHER_FORMATS: [&str; 24] = [
+    "arrow", "avro", "bson", "bz2", "db", "duckdb", "feather", "gz", "h5", "ods", "orc", "parquet",
+    "pq", "sql", "sqlite", "tsv", "xls", "xlsx", "xml", "xz", "yaml", "yml", "zip", "zst",
+];
+
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
     #[command(flatten)]
@@ -69,6 +75,7 @@ impl From<csv::Error> for Failure {
 
 impl Arguments {
     pub(super) fn run(self, server: &Server) -> Result<(), Error> {
+        self.check_extension()?;
         if self.format() == Format::Ndjson && !self.fields.is_empty() {
             return Err(
                 Exit::Usage.because("--fields needs --format csv; for NDJSON use --projection")
@@ -102,6 +109,18 @@ impl Arguments {
             Err(Failure::Input(error)) => error.to_string(),
         };
         Err(Exit::Unavailable.because(format!("the export is incomplete: {reason}")))
+    }
+
+    fn check_extension(&self) -> Result<(), Error> {
+        let extension = self.output.as_deref().and_then(Path::extension);
+        let is_named = |name: &&str| extension.is_some_and(|one| one.eq_ignore_ascii_case(name));
+        match OTHER_FORMATS.into_iter().find(is_named) {
+            Some(name) if self.format.is_none() => Err(Exit::Usage.because(format!(
+                "cannot export to a .{name} file: the formats are ndjson and csv; name the file \
+                 FILE.ndjson or FILE.csv, or use --format"
+            ))),
+            _ => Ok(()),
+        }
     }
 
     fn format(&self) -> Format {

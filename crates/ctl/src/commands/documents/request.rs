@@ -6,12 +6,13 @@ use clap::Args;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
+use super::show::Output;
 use crate::client::{Client, path};
 use crate::error::{Error, Exit};
 use crate::output::{field, joined, safe, warning};
 
 /// The server's `limit` for a `find` that has none.
-const LIMIT_DEFAULT: usize = 1000;
+const LIMIT_DEFAULT: u16 = 1000;
 
 /// Valid JSON, as it was written.
 pub(super) type Json = Box<RawValue>;
@@ -40,11 +41,15 @@ pub(super) struct Selection {
 
 impl Selection {
     pub(super) fn body(&self) -> String {
+        self.body_with(self.limit)
+    }
+
+    fn body_with(&self, limit: Option<u64>) -> String {
         let members = [
             ("filter", self.filter.as_ref().map(Json::to_string)),
             ("sort", self.sort.as_ref().map(Json::to_string)),
             ("skip", self.skip.map(|skip| skip.to_string())),
-            ("limit", self.limit.map(|limit| limit.to_string())),
+            ("limit", limit.map(|limit| limit.to_string())),
             ("projection", self.projection.as_ref().map(Json::to_string)),
         ];
         let member = |(name, value): (&str, Option<String>)| Some(format!("\"{name}\":{}", value?));
@@ -61,12 +66,21 @@ impl Selection {
         Ok(rest.min(self.limit.unwrap_or(u64::MAX)))
     }
 
-    pub(super) fn warn_if_limited(&self, found: usize) {
-        if self.limit.is_none() && found == LIMIT_DEFAULT {
+    /// Prints the result of `find`, and a note if the default limit leaves out documents.
+    pub(super) fn find(&self, server: &Server, output: &Output) -> Result<(), Error> {
+        // One more document shows that, also on a server that sends no `Menzil-Truncated`.
+        let limit = self.limit.unwrap_or_else(|| u64::from(LIMIT_DEFAULT) + 1);
+        let mut found = server.query(&self.collection, "find", &self.body_with(Some(limit)))?;
+        let is_truncated = self.limit.is_none() && found.len() > usize::from(LIMIT_DEFAULT);
+        found.truncate(found.len() - usize::from(is_truncated));
+        output.documents(&found)?;
+        if is_truncated {
             warning(&format!(
-                "menzil: note: the result is limited to {found} documents; use --limit or export"
+                "menzil: note: more documents match, but the result is limited to \
+                 {LIMIT_DEFAULT}; use --limit or export"
             ));
         }
+        Ok(())
     }
 }
 

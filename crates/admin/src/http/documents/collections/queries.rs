@@ -1,13 +1,15 @@
 //! `find`, `count`, `aggregate` and `export` on one collection.
 
 use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use axum::extract::FromRequestParts;
+use axum::http::HeaderValue;
 use axum::http::request::Parts;
 use menzil_core::Right;
 use menzil_documents::Error;
-use menzil_documents::query::{Documents, Query as DocumentQuery};
+use menzil_documents::query::{Documents, EachDocument, Query as DocumentQuery};
 use menzil_model::CollectionName;
 use parking_lot::Mutex;
 use serde_json::value::RawValue;
@@ -22,6 +24,9 @@ use crate::http::prelude::*;
 /// The `limit` of a `find` that has none.
 const LIMIT_DEFAULT: u64 = 1000;
 
+/// The response header that says that [`LIMIT_DEFAULT`] left out documents.
+const TRUNCATED: &str = "menzil-truncated";
+
 /// Returns the documents that match a MongoDB filter, in arrival order unless they are sorted.
 ///
 /// Needs read permission on the collection's name; `_mqtt` and `_amqp` need the `administrator`
@@ -31,21 +36,21 @@ const LIMIT_DEFAULT: u64 = 1000;
     request_body = schemas::FindQuery, responses((status = 200, body = Vec<schemas::FieldTable>))))]
 pub(crate) async fn find(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
     let parse = |body: &str| DocumentQuery::find(body, Some(LIMIT_DEFAULT));
-    reader.answer(body, parse, Format::Array).await
+    (reader.answer(body, parse, Format::Array, Some(LIMIT_DEFAULT))).await
 }
 
 /// Counts the documents that match a MongoDB filter.
 #[cfg_attr(test, utoipa::path(post, path = "/api/collections/{vhost}/{name}/count", tag = "documents",
     request_body = schemas::CountQuery, responses((status = 200, body = schemas::DocumentCount))))]
 pub(crate) async fn count(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
-    (reader.answer(body, DocumentQuery::count, Format::Object)).await
+    (reader.answer(body, DocumentQuery::count, Format::Object, None)).await
 }
 
 /// Runs a MongoDB aggregation pipeline.
 #[cfg_attr(test, utoipa::path(post, path = "/api/collections/{vhost}/{name}/aggregate", tag = "documents",
     request_body = schemas::AggregateQuery, responses((status = 200, body = Vec<schemas::FieldTable>))))]
 pub(crate) async fn aggregate(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
-    (reader.answer(body, DocumentQuery::aggregate, Format::Array)).await
+    (reader.answer(body, DocumentQuery::aggregate, Format::Array, None)).await
 }
 
 /// Like `find`, but streams one document per line, with no default limit and no time limit.
@@ -56,7 +61,7 @@ pub(crate) async fn aggregate(reader: Reader, Body(body): Body<Box<RawValue>>) -
     responses((status = 200, content_type = "application/x-ndjson", body = String))))]
 pub(crate) async fn export(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {
     let parse = |body: &str| DocumentQuery::find(body, None);
-    reader.answer(body, parse, Format::Lines).await
+    reader.answer(body, parse, Format::Lines, None).await
 }
 
 /// A caller that may read the path's collection.
@@ -90,11 +95,13 @@ impl FromRequestParts<Admin> for Reader {
 }
 
 impl Reader {
+    /// `limit` is the default limit that `parse` applies.
     async fn answer(
         self,
         body: Box<RawValue>,
         parse: fn(&str) -> Result<DocumentQuery, Error>,
         format: Format,
+        limit: Option<u64>,
     ) -> Reply {
         // A large query takes long to parse, and a wrong one must not wait for the sink.
         let (query, body) = blocking(move || Ok((parse(body.get())?, body))).await?;
@@ -109,15 +116,53 @@ impl Reader {
         let stopping = change.node.stopping.subscribe();
         let (collections, deadline) = (Arc::clone(&self.collections), turn.deadline);
         let names = Arc::new(Mutex::new(self.names().to_vec()));
-        results::respond(format, move |chunks| {
+        let is_truncated = Arc::new(AtomicBool::new(false));
+        let shared = Arc::clone(&is_truncated);
+        let mut response = results::respond(format, move |chunks| {
             turn.start(collections, names, move || {
                 let check = || self.may_reveal();
                 let mut writer = Writer::new(format, chunks, &check, stopping, deadline);
-                self.run(&query, &body, deadline, &mut writer)?;
-                writer.finish()
+                let (mut unchecked, mut count, mut failure) = (limit, 0_u64, None);
+                self.run(&query, &body, deadline, &mut |document: &str| {
+                    count += 1;
+                    // The headers are sent with the first chunk, even if the query has not ended.
+                    let is_due = |limit: &mut u64| count == *limit || writer.is_filled_by(document);
+                    if let Some(limit) = unchecked.take_if(is_due) {
+                        match self.exceeds(&body, limit, deadline) {
+                            Ok(exceeds) => shared.store(exceeds, Ordering::SeqCst),
+                            Err(error) => {
+                                failure = Some(error);
+                                return ControlFlow::Break(());
+                            }
+                        }
+                    }
+                    writer.push(document)
+                })?;
+                failure.map_or_else(|| writer.finish(), Err)
             })
         })
-        .await
+        .await?;
+        if is_truncated.load(Ordering::SeqCst) {
+            (response.headers_mut()).insert(TRUNCATED, HeaderValue::from_static("true"));
+        }
+        Ok(response)
+    }
+
+    /// Whether a `find` has no limit of its own, and more than `limit` results.
+    fn exceeds(
+        &self,
+        body: &RawValue,
+        limit: u64,
+        deadline: Option<Instant>,
+    ) -> Result<bool, ApiError> {
+        let mut has_more = false;
+        if let Some(query) = DocumentQuery::beyond_limit(body.get(), limit)? {
+            self.run(&query, body, deadline, &mut |_: &str| {
+                has_more = true;
+                ControlFlow::Break(())
+            })?;
+        }
+        Ok(has_more)
     }
 
     /// The stored collections that the query reads.
@@ -133,9 +178,8 @@ impl Reader {
         query: &DocumentQuery,
         body: &RawValue,
         deadline: Option<Instant>,
-        writer: &mut Writer<'_>,
+        each: &mut EachDocument<'_>,
     ) -> Result<(), ApiError> {
-        let each = &mut |document: &str| writer.push(document);
         match &self.source {
             Source::Stored(name) => {
                 let sink = self.collections.sink_of(name)?;

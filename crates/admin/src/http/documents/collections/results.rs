@@ -112,6 +112,11 @@ impl<'a> Writer<'a> {
         ControlFlow::Continue(())
     }
 
+    /// Whether [`Writer::push`] sends a chunk of an array if it gets this document.
+    pub(super) fn is_filled_by(&self, document: &str) -> bool {
+        self.chunk.len() + usize::from(self.has_documents) + document.len() >= CHUNK_BYTES
+    }
+
     /// The last chunk.
     pub(super) fn finish(mut self) -> Result<Vec<u8>, ApiError> {
         self.failure.map_or_else(self.check, Err)?;
