@@ -16,7 +16,7 @@ TEST := cargo test --workspace --all-features --locked
 
 .PHONY: run quick build dist deb check test lint lint-python unit debug wire interop instructions conformance backends docs
 .PHONY: console-check console-test bench bench-client bench-documents differential soak soak-random soak-tests
-.PHONY: soak-tiny soak-client soak-console bench-cluster bench-streams bench-amqp1 bench-shovel cluster
+.PHONY: soak-tiny soak-client soak-console bench-cluster bench-streams bench-amqp1 bench-shovel bench-series cluster
 
 run: quick
 	$(QUICK) server
@@ -101,12 +101,12 @@ bench: build
 	scripts/bench --before $(BEFORE) $(foreach broker,$(OTHER),--other '$(broker)')
 	$(MAKE) bench-documents
 	$(MAKE) bench-cluster
-	$(MAKE) bench-streams bench-amqp1 bench-shovel
+	$(MAKE) bench-streams bench-amqp1 bench-shovel bench-series
 
 bench-client: quick
 	scripts/bench client
 
-bench-cluster bench-amqp1 bench-shovel bench-streams: build
+bench-cluster bench-amqp1 bench-series bench-shovel bench-streams: build
 	scripts/bench $(@:bench-%=%) --write
 
 bench-documents:

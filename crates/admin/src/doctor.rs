@@ -18,6 +18,7 @@ mod owners;
 mod paths;
 mod progress;
 mod queues;
+mod readings;
 mod remedies;
 mod report;
 mod trend;
@@ -151,6 +152,7 @@ impl Examination<'_> {
             own.unroutable.examine(&host, &mut report);
             own.churn.examine(&host, &mut report);
             collections::examine(&host, ingest, &mut report);
+            readings::examine(&host, ingest, &mut report);
             links::examine_names(&host, &mut report);
             owners::examine(&host, &mut report);
             consumers.insert(shard.id, tracks);

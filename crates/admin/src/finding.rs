@@ -49,6 +49,8 @@ pub(crate) enum Kind {
     QueueFull,
     CollectionDamage,
     CollectionBacklog,
+    SeriesLimit,
+    UnreadablePayloads,
     Suspended,
     LinkFailing,
     LinkPaused,

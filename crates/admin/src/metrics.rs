@@ -22,7 +22,7 @@ use menzil_ingest::Ingest;
 use menzil_links::Links;
 use menzil_node::driver::Node;
 
-pub(crate) use page::{Detail, Scope};
+pub(crate) use page::{Detail, Labels, Scope};
 
 use page::Page;
 

@@ -1,8 +1,8 @@
-//! JSON values as AMQP field values.
+//! JSON values as AMQP field values, and back.
 
 use menzil_model::table::write_value;
 use menzil_model::wire::Writer as _;
-use menzil_model::{Table, Value};
+use menzil_model::{Table, Value, text_of};
 use serde_json::Value as Json;
 
 /// A JSON object as a field table: texts, whole numbers, numbers with a fraction, flags, lists
@@ -58,4 +58,28 @@ fn write_json(out: &mut Vec<u8>, value: &Json) -> Result<(), String> {
         }
     }
     Ok(())
+}
+
+/// A value of a field table as JSON. Bytes that are not UTF-8 are escaped.
+pub fn json_of_value(value: Value<'_>) -> Json {
+    match value {
+        Value::Void => Json::Null,
+        Value::Bool(flag) => flag.into(),
+        Value::I8(number) => number.into(),
+        Value::U8(number) => number.into(),
+        Value::I16(number) => number.into(),
+        Value::U16(number) => number.into(),
+        Value::I32(number) => number.into(),
+        Value::U32(number) => number.into(),
+        Value::I64(number) => number.into(),
+        Value::F32(number) => number.into(),
+        Value::F64(number) => number.into(),
+        Value::Timestamp(seconds) => seconds.into(),
+        Value::Decimal(scale, digits) => (f64::from(digits) / 10_f64.powi(scale.into())).into(),
+        Value::LongString(bytes) | Value::Binary(bytes) => text_of(bytes).into(),
+        Value::Array(items) => items.map(json_of_value).collect(),
+        Value::Table(fields) => fields
+            .map(|(key, value)| (text_of(key), json_of_value(value)))
+            .collect(),
+    }
 }

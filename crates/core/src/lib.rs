@@ -55,6 +55,8 @@ pub use deprecated::*;
 pub use headers::LastDeath;
 pub use memory::{Pager, Scratch};
 pub use menzil_amqp1_codec::plain_body;
+#[doc(hidden)]
+pub use mqtt::mqtt_properties_as_amqp;
 pub use mqtt::{Glob, Translation, is_plain_character};
 #[doc(hidden)]
 pub use policy::Inclusion;

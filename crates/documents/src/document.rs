@@ -1,7 +1,10 @@
 //! Turns a message into a document. Invariant: every payload gives a document that both sinks
 //! accept and return unchanged.
 
+#[doc(hidden)]
+pub mod description;
 mod json;
+pub(crate) mod leaves;
 
 use std::borrow::Cow;
 use std::fmt::Write;
@@ -56,12 +59,18 @@ pub struct Row {
 impl Row {
     /// The row of a message.
     pub fn new(id: u64, received_at: u64, source: Source<'_>, payload: &[u8]) -> Self {
-        let mut doc = from_json(payload)
-            .or_else(|| from_bytes(payload))
-            .unwrap_or_else(|| truncated(payload));
+        let mut doc = parse(payload).map_or_else(
+            || from_other(payload),
+            |json| from_json(json, |key| RESERVED.contains(&key)),
+        );
         if doc.len() > 1 {
             doc.push(',');
         }
+        Self::finish(id, received_at, source, doc)
+    }
+
+    /// Adds the fields that every document has to one that ends with a brace or a comma.
+    fn finish(id: u64, received_at: u64, source: Source<'_>, mut doc: String) -> Self {
         let _ = write!(doc, r#""_id":{id},"_received_at":{received_at}"#);
         let topic = match source {
             Source::Topic(topic) => push_name(&mut doc, r#","_topic":"#, topic),
@@ -83,30 +92,52 @@ impl Row {
     }
 }
 
-/// The document of a JSON payload. Like the two functions below, it omits the closing brace.
-fn from_json(payload: &[u8]) -> Option<String> {
-    let text = as_text(payload)?;
-    let json = Json::parse(text.strip_prefix('\u{feff}').unwrap_or(text))?;
+/// Reads a payload as JSON. An object or array may end with NUL bytes and contain Latin-1.
+fn parse(payload: &[u8]) -> Option<Json> {
+    let payload = payload.strip_prefix(b"\xef\xbb\xbf").unwrap_or(payload);
+    if let Some(text) = as_text(payload) {
+        return Json::parse(text);
+    }
+    let is_composite = matches!(payload.trim_ascii_start().first(), Some(b'{' | b'['));
+    if !is_composite || payload.len() > DOCUMENT_BYTES_MAX {
+        return None;
+    }
+    let mut text = String::with_capacity(payload.len());
+    for chunk in payload.utf8_chunks() {
+        text.push_str(chunk.valid());
+        text.extend(chunk.invalid().iter().copied().map(char::from));
+    }
+    Json::parse(text.trim_end_matches(['\0', '\r', '\n']))
+}
+
+/// The document of a JSON payload, whose fields move to `_original` if the broker adds one of the
+/// same name. Like the functions below, it omits the closing brace.
+fn from_json(json: Json, is_added: impl Fn(&str) -> bool) -> String {
     if !json.text.starts_with('{') {
         let mut doc = json.text;
         doc.insert_str(0, r#"{"payload":"#);
-        return Some(doc);
+        return doc;
     }
-    if !json.members().any(|(key, _)| RESERVED.contains(&key)) {
+    if !json.members().any(|(key, _)| is_added(key)) {
         let mut doc = json.text;
         doc.pop();
-        return Some(doc);
+        return doc;
     }
     let (mut doc, mut original) = (String::from("{"), Vec::new());
     for (key, member) in json.members() {
-        if RESERVED.contains(&key) {
+        if is_added(key) {
             original.push(member);
         } else {
             doc.extend([member, ","]);
         }
     }
     doc.extend([r#""_original":{"#, &original.join(","), "}"]);
-    Some(doc)
+    doc
+}
+
+/// The document of a payload that is not JSON.
+fn from_other(payload: &[u8]) -> String {
+    from_bytes(payload).unwrap_or_else(|| truncated(payload))
 }
 
 /// The document of a text or binary payload, if it fits.
@@ -149,11 +180,16 @@ fn as_text(payload: &[u8]) -> Option<&str> {
 
 /// Appends a field with a topic, exchange or routing key, and returns that name as text.
 fn push_name<'a>(doc: &mut String, prefix: &str, name: &'a [u8]) -> Cow<'a, str> {
-    let mut name = String::from_utf8_lossy(name);
-    if name.contains('\0') {
-        name = name.replace('\0', "\u{fffd}").into();
-    }
+    let name = name_text(name);
     doc.push_str(prefix);
     json::push_quoted(doc, &name);
+    name
+}
+
+fn name_text(name: &[u8]) -> Cow<'_, str> {
+    let name = String::from_utf8_lossy(name);
+    if name.contains('\0') {
+        return name.replace('\0', "\u{fffd}").into();
+    }
     name
 }

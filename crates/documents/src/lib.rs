@@ -7,6 +7,8 @@ pub mod control;
 pub mod document;
 mod error;
 pub mod query;
+#[doc(hidden)]
+pub mod series;
 pub mod sink;
 #[doc(hidden)]
 pub mod time;

@@ -4,11 +4,13 @@
 //! Invariant: rows and their collection's cursor change in one durable transaction.
 
 mod errors;
-mod names;
-mod pool;
+pub(crate) mod names;
+pub(crate) mod pool;
 mod postgres;
 mod shared;
 mod sqlite;
+#[doc(hidden)]
+pub mod transaction;
 mod trim;
 
 use std::collections::HashMap;
@@ -54,8 +56,11 @@ pub struct Identity {
     pub is_restored: bool,
 }
 
-/// The version of the tables' layout. A database with a higher one is refused.
+/// The version of the tables' layout in a new database.
 const SCHEMA_VERSION: i32 = 1;
+
+/// The version once a collection has had series. A database with a higher one is refused.
+const SERIES_SCHEMA_VERSION: i32 = 2;
 
 /// Which database a sink is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -173,6 +178,12 @@ pub trait Sink: Send + Sync {
         query: &str,
         may_read: &dyn Fn(&CollectionName) -> bool,
     ) -> Result<SqlResult, Error>;
+
+    /// The transactions that series need.
+    #[doc(hidden)]
+    fn database(&self) -> Result<&dyn transaction::Database, Error> {
+        Err(Error::Invalid("this sink has no series".to_owned()))
+    }
 
     /// The PostgreSQL schema of the tables.
     #[doc(hidden)]

@@ -37,6 +37,34 @@ pub fn parse_iso(text: &str, zone: &TimeZone) -> Option<i64> {
     time.ok().map(Timestamp::as_millisecond)
 }
 
+/// 1 January 2000. A device whose clock was never set reports this time or an earlier one.
+const PLAUSIBLE_MIN: i64 = 946_684_800_000;
+
+/// How far a device's clock may be ahead. It allows for local time that is sent as UTC.
+const LEAD_MAX: i64 = 86_400_000;
+
+/// Reads a number of seconds, milliseconds, microseconds or nanoseconds since 1970, by its size.
+pub fn from_epoch(number: f64) -> Option<i64> {
+    let milliseconds = match number.abs() {
+        ..1e11 => (number * 1e3).round(),
+        1e11..1e14 => number,
+        1e14..1e17 => number / 1e3,
+        _ => number / 1e6,
+    };
+    #[expect(clippy::cast_possible_truncation, reason = "the conversion saturates")]
+    number.is_finite().then(|| milliseconds.floor() as i64)
+}
+
+/// Parses such a number, or a time in ISO 8601.
+pub fn parse(text: &str, zone: &TimeZone) -> Option<i64> {
+    (text.parse().ok()).map_or_else(|| parse_iso(text, zone), from_epoch)
+}
+
+/// Whether a device can have made a reading at `time`, which arrived at `received_at`.
+pub(crate) fn is_plausible(time: i64, received_at: u64) -> bool {
+    time > PLAUSIBLE_MIN && time <= received_at.cast_signed().saturating_add(LEAD_MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

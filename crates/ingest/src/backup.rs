@@ -4,11 +4,12 @@
 //! any of it. Every later document is in the backup's journal, and a restore takes it from there.
 //!
 //! ```text
-//! BACKUP/collections/documents   (Rows* Snapshot)* End     written once
-//! BACKUP/collections/indexes     Indexes                   replaced when an index changes
+//! BACKUP/collections/documents   (Rows* Series* Snapshot)* End   written once
+//! BACKUP/collections/indexes     Indexes                         replaced when an index changes
+//! BACKUP/collections/rules       Rules                           only if a rule describes readings
 //! ```
 //!
-//! Invariant: both files are durable before the manifest first declares the backup complete.
+//! Invariant: all files are durable before the manifest first declares the backup complete.
 
 mod backlogs;
 mod copies;
@@ -26,3 +27,4 @@ pub use sender::Sender;
 
 const DOCUMENTS: &str = "documents";
 const INDEXES: &str = "indexes";
+const RULES: &str = "rules";

@@ -1,22 +1,30 @@
 //! Reads committed entries from a backlog and turns them into rows.
 
-use std::borrow::Cow;
-
-use menzil_core::{EntryState, PeekedEntry, QueueSlice, Receipt, TopicNotes};
+use menzil_core::{EntryState, PeekedEntry, QueueSlice};
 use menzil_documents::Error;
-use menzil_documents::document::{Row, Source};
+use menzil_documents::document::Row;
+use menzil_documents::document::description::Flaw;
 use menzil_documents::sink::Cursor;
-use menzil_model::{Message, QueueId, Sequence};
+use menzil_model::{QueueId, Sequence};
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::peek::{self, Peeked};
 
 use crate::Ingest;
 use crate::cluster::not_leader;
+use crate::rules::{Entry, Rules};
 
 const MESSAGES_MAX: usize = 8192;
 
 /// Unless the batch has only one message.
 const BYTES_MAX: u64 = 3 << 20;
+
+/// A batch for series is up to this many times as large, because the cost of a transaction grows with
+/// the number of series that it touches.
+const SERIES_FACTOR: usize = 4;
+
+/// A batch ends with the message whose rows reach this size. Split arrays can be far larger than
+/// their messages.
+const ROW_BYTES_MAX: usize = 12 << 20;
 
 /// Messages that are in memory beside the rows.
 const READ_AT_ONCE: usize = 512;
@@ -25,6 +33,10 @@ const READ_AT_ONCE: usize = 512;
 pub(crate) struct Batch {
     /// Of the entries that are past the cursor.
     pub(crate) rows: Vec<Row>,
+    /// Each with the position of its message's first row.
+    pub(crate) flaws: Vec<(Flaw, usize)>,
+    /// The memory of the rows.
+    bytes: usize,
     /// Entries whose message cannot be read.
     pub(crate) damaged: Vec<Sequence>,
     /// The cursor once the rows are stored.
@@ -40,41 +52,78 @@ impl Batch {
     pub(crate) fn read(
         ingest: &Ingest,
         (shard, backlog): (&ShardDriver, QueueId),
-        after: Sequence,
-        cursor: Cursor,
+        rules: &Rules,
+        (after, cursor): (Sequence, Cursor),
     ) -> Result<Option<Self>, Error> {
-        let mut entries = entries(shard, backlog, after);
-        let Some(last) = entries.last() else {
-            return Ok(None);
-        };
         let mut batch = Self {
-            rows: Vec::with_capacity(entries.len()),
+            rows: Vec::new(),
+            flaws: Vec::new(),
+            bytes: 0,
             damaged: Vec::new(),
             cursor,
-            last: last.sequence(),
-            has_more: last.behind > 0,
+            last: after,
+            has_more: true,
         };
-        entries.retain(|entry| entry.sequence().0 > cursor.sequence);
+        for _ in 0..if rules.has_series() { SERIES_FACTOR } else { 1 } {
+            if batch.has_more && !batch.is_full() {
+                batch.extend(ingest, shard, rules, entries(shard, backlog, batch.last))?;
+            }
+        }
+        Ok((batch.last != after).then_some(batch))
+    }
+
+    fn is_full(&self) -> bool {
+        self.bytes >= ROW_BYTES_MAX
+    }
+
+    fn extend(
+        &mut self,
+        ingest: &Ingest,
+        shard: &ShardDriver,
+        rules: &Rules,
+        mut entries: Vec<PeekedEntry>,
+    ) -> Result<(), Error> {
+        let Some(last) = entries.last() else {
+            self.has_more = false;
+            return Ok(());
+        };
+        (self.last, self.has_more) = (last.sequence(), last.behind > 0);
+        entries.retain(|entry| entry.sequence().0 > self.cursor.sequence);
+        self.rows.reserve(entries.len());
         ingest.with_journal(|| {
             (ingest.node.log.sync_blocking(&shard.marks)).map_err(|_| not_leader())?;
             for some in entries.chunks(READ_AT_ONCE) {
                 let messages = peek::read_all(&ingest.node, shard, some.to_vec());
                 for peeked in messages.ok_or_else(|| out_of_reach(shard))? {
-                    batch.add(peeked);
+                    if self.is_full() {
+                        (self.last, self.has_more) = (Sequence(self.cursor.sequence), true);
+                        return Ok(());
+                    }
+                    self.add(rules, peeked);
                 }
             }
-            Ok(Some(batch))
+            Ok(())
         })?
     }
 
-    fn add(&mut self, Peeked { entry, message }: Peeked) {
-        let cursor = &mut self.cursor;
-        cursor.sequence = entry.sequence().0;
-        if let Some(message) = message {
-            cursor.last_id = cursor.sequence.max(cursor.last_id + 1);
-            (self.rows).push(row_of(cursor.last_id, entry.receipt(), &message));
-        } else {
-            self.damaged.push(entry.sequence());
+    fn add(&mut self, rules: &Rules, Peeked { entry, message }: Peeked) {
+        self.cursor.sequence = entry.sequence().0;
+        let Some(message) = message else {
+            return self.damaged.push(entry.sequence());
+        };
+        let id = self.cursor.sequence.max(self.cursor.last_id + 1);
+        let entry = Entry {
+            receipt: entry.receipt(),
+            is_split: entry.is_split(),
+            message: &message,
+        };
+        let (first, mut flaws) = (self.rows.len(), Vec::new());
+        rules.rows(id, entry, &mut self.rows, &mut flaws);
+        self.flaws
+            .extend(flaws.into_iter().map(|flaw| (flaw, first)));
+        for row in self.rows.iter().skip(first) {
+            self.bytes += size_of::<Row>() + row.topic.len() + row.doc.len();
+            self.cursor.last_id = row.id;
         }
     }
 }
@@ -99,25 +148,4 @@ fn entries(shard: &ShardDriver, backlog: QueueId, after: Sequence) -> Vec<Peeked
     });
     entries.truncate(fitting.count().max(1));
     entries
-}
-
-pub(crate) fn row_of(id: u64, receipt: Receipt, message: &Message) -> Row {
-    let notes = TopicNotes::read(message.notes()).filter(|_| receipt.is_by_topic);
-    let source = match notes {
-        Some(notes) => Source::Topic(notes.topic),
-        None => Source::Exchange {
-            exchange: message.exchange(),
-            routing_key: message.routing_key(),
-        },
-    };
-    let payload = match message.chunks() {
-        [] => Cow::Borrowed(message.inline_body()),
-        chunks => Cow::Owned(chunks.concat()),
-    };
-    Row::new(
-        id,
-        receipt.received_at,
-        source,
-        menzil_core::plain_body(message.properties(), &payload),
-    )
 }

@@ -9,6 +9,7 @@ mod connection;
 mod followers;
 mod link;
 mod message;
+mod series;
 pub(crate) mod service;
 pub(crate) mod sweep;
 

@@ -17,6 +17,8 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::Ingest;
 use crate::cluster::Leader;
+use crate::flaws::Flaws;
+use crate::rules::Rules;
 use crate::writer::{Target, Writer};
 
 /// The time between two rounds while no backlog has a full batch.
@@ -37,6 +39,7 @@ pub(crate) struct Feeder {
     outcomes: Mutex<Map<QueueId, (Outcome, Instant)>>,
     /// The refusals of each collection that the log has, and since when.
     reported: Mutex<Map<QueueId, (u64, Instant)>>,
+    pub(crate) flaws: Mutex<Map<QueueId, Flaws>>,
     is_woken: Mutex<bool>,
     woken: Condvar,
     is_finishing: AtomicBool,
@@ -170,7 +173,8 @@ impl Feeder {
                 leader,
                 sink: sink.as_ref(),
                 backlog: &backlog,
-                rules: &rules,
+                rules: &Rules::new(&rules, backlog.collection.as_str()),
+                flaws: &self.flaws,
             };
             let done = writers.entry(backlog.id).or_default().turn(&target);
             if leader.is_some_and(Leader::is_over) {
@@ -213,6 +217,7 @@ impl Feeder {
         self.writers.lock().clear();
         self.outcomes.lock().clear();
         self.reported.lock().clear();
+        self.flaws.lock().clear();
         let forget = || {
             changes::change(&ingest.node, &Name::from("menzil"), |draft| {
                 Ok(draft.catalog.deleted_collections.remove([vhost]))

@@ -14,9 +14,14 @@ mod cluster;
 mod feeder;
 #[doc(hidden)]
 pub mod files;
+#[doc(hidden)]
+pub mod flaws;
 mod identity;
 mod lag;
 mod monitor;
+#[doc(hidden)]
+pub mod rules;
+mod series;
 mod writer;
 
 use std::collections::BTreeMap;
@@ -248,6 +253,21 @@ impl Ingest {
         backlogs.collect()
     }
 
+    /// What was wrong with the messages of each collection of a virtual host.
+    #[doc(hidden)]
+    pub fn flaws(&self, shard: &ShardDriver) -> BTreeMap<CollectionName, flaws::Flaws> {
+        let Some(feeder) = self.feeder(shard) else {
+            return BTreeMap::new();
+        };
+        let (views, flaws) = (
+            shard.inspect(Shard::backlogs).into_iter(),
+            feeder.flaws.lock(),
+        );
+        views
+            .filter_map(|view| Some((view.collection, flaws.get(&view.id)?.clone())))
+            .collect()
+    }
+
     /// Deletes a collection with its documents and its backlog. Blocks the thread.
     pub fn drop_collection(&self, shard: &ShardDriver, name: &CollectionName) -> Result<(), Error> {
         let feeder = self.feeder(shard);
@@ -273,6 +293,9 @@ impl Ingest {
         }
         if let (Some(writers), Some(backlog)) = (&mut writers, backlog) {
             writers.remove(&backlog.id);
+            if let Some(feeder) = &feeder {
+                feeder.flaws.lock().remove(&backlog.id);
+            }
         }
         self.with_journal(|| {
             shard.delete_backlog(&self.node, name);

@@ -3,17 +3,20 @@
 use std::time::{Duration, Instant};
 use std::{panic, thread};
 
-use menzil_base::config::IngestRule;
 use menzil_base::log;
 use menzil_core::BacklogView;
 use menzil_documents::Error;
 use menzil_documents::sink::{Cursor, Retention, Sink};
-use menzil_model::Sequence;
+use menzil_model::{Map, QueueId, Sequence};
 use menzil_node::driver::shard_driver::ShardDriver;
+use parking_lot::Mutex;
 
 use crate::Ingest;
 use crate::batch::Batch;
 use crate::cluster::Leader;
+use crate::flaws::Flaws;
+use crate::rules::Rules;
+use crate::series::SeriesWriter;
 
 /// Batches per turn, after which the other collections have theirs.
 const BATCHES_MAX: usize = 8;
@@ -32,8 +35,9 @@ pub(crate) struct Target<'a> {
     pub(crate) leader: Option<&'a Leader>,
     pub(crate) sink: &'a dyn Sink,
     pub(crate) backlog: &'a BacklogView,
-    /// Of the whole virtual host.
-    pub(crate) rules: &'a [IngestRule],
+    pub(crate) rules: &'a Rules,
+    /// Of all collections of the virtual host.
+    pub(crate) flaws: &'a Mutex<Map<QueueId, Flaws>>,
 }
 
 #[derive(Default)]
@@ -46,6 +50,7 @@ pub(crate) struct Writer {
     settled: u64,
     /// `None` while documents may exceed the retention.
     trimmed_at: Option<Instant>,
+    series: SeriesWriter,
 }
 
 impl Writer {
@@ -55,12 +60,24 @@ impl Writer {
             Some(cursor) => cursor,
             None => self.open(target)?,
         };
+        target.with_flaws(|flaws| flaws.set_rules(target.rules));
+        self.series.configure(target)?;
         // First, because on a full disk nothing can be stored until something is deleted.
         if self.trimmed_at.is_none_or(|at| at.elapsed() >= TRIM_EVERY) {
             self.trim(target)?;
         }
+        if self.series.is_filling(cursor) {
+            self.series.fill(target, cursor)?;
+            self.trim(target)?;
+        }
+        // Counting the stored documents must outrun the new ones.
+        let batches = if self.series.is_filling(cursor) {
+            1
+        } else {
+            BATCHES_MAX
+        };
         let (mut next, mut has_more) = (target.read(Sequence(0), cursor)?, false);
-        for left in (0..BATCHES_MAX).rev() {
+        for left in (0..batches).rev() {
             let Some(batch) = next.take() else { break };
             // The next batch is read and converted while the sink writes this one.
             next = thread::scope(|scope| {
@@ -76,7 +93,7 @@ impl Writer {
             (cursor, has_more) = (batch.cursor, batch.has_more);
         }
         self.cursor = Some(cursor);
-        Ok(has_more || self.trimmed_at.is_none())
+        Ok(has_more || self.trimmed_at.is_none() || self.series.is_filling(cursor))
     }
 
     /// Makes the next turn read the sink's cursor again.
@@ -91,7 +108,8 @@ impl Writer {
         }
         target.as_leader(|leader| leader.catch_up(backlog, self.settled))?;
         let cursor = self.reconcile(target)?;
-        target.as_leader(|leader| leader.opened(backlog, cursor))?;
+        self.series = SeriesWriter::open(target)?;
+        target.as_leader(|leader| leader.opened(backlog, cursor, self.series.counted_id()))?;
         Ok(cursor)
     }
 
@@ -126,7 +144,10 @@ impl Writer {
         } = target;
         if batch.cursor != cursor {
             self.sent = self.sent.max(batch.cursor.sequence);
-            (target.sink).append(&backlog.collection, &batch.rows, cursor, batch.cursor)?;
+            (self.series).append(target, &batch.rows, (cursor, batch.cursor))?;
+            let flaws = (batch.flaws.iter())
+                .filter_map(|(flaw, row)| Some((*flaw, &*batch.rows.get(*row)?.topic)));
+            target.with_flaws(|all| all.add(batch.rows.len(), flaws));
         }
         if !batch.damaged.is_empty() {
             target.warn("messages for the collection cannot be read and are dropped");
@@ -142,9 +163,16 @@ impl Writer {
         Ok(())
     }
 
+    /// Deletes documents and rollups that exceed the retention.
     fn trim(&mut self, target: &Target<'_>) -> Result<(), Error> {
-        let is_over = target.trim()?;
-        self.trimmed_at = (!is_over).then(Instant::now);
+        let retention = target.retention();
+        self.trimmed_at = None;
+        for _ in 0..TRIMS_MAX {
+            if !self.series.trim(target, retention)? {
+                self.trimmed_at = Some(Instant::now());
+                break;
+            }
+        }
         Ok(())
     }
 }
@@ -159,40 +187,42 @@ impl Target<'_> {
         if self.backlog.messages == 0 {
             return Ok(None);
         }
-        Batch::read(self.ingest, (self.shard, self.backlog.id), after, cursor)
+        Batch::read(
+            self.ingest,
+            (self.shard, self.backlog.id),
+            self.rules,
+            (after, cursor),
+        )
     }
 
-    /// Deletes documents that exceed the retention. Returns whether some may be left.
-    fn trim(&self) -> Result<bool, Error> {
-        let retention = self.retention();
-        if retention == Retention::default() {
-            return Ok(false);
+    /// Makes the other copies follow a change.
+    pub(crate) fn send(&self) {
+        if let Some(leader) = self.leader {
+            leader.send(&self.backlog.collection);
         }
-        for _ in 0..TRIMS_MAX {
-            if self.sink.trim(&self.backlog.collection, retention)? == 0 {
-                return Ok(false);
-            }
-            if let Some(leader) = self.leader {
-                leader.send(&self.backlog.collection);
-            }
-        }
-        Ok(true)
+    }
+
+    pub(crate) fn with_flaws(&self, change: impl FnOnce(&mut Flaws)) {
+        change(self.flaws.lock().entry(self.backlog.id).or_default());
     }
 
     fn retention(&self) -> Retention {
+        let age = self.rules.iter().find_map(|rule| rule.max_age_seconds);
+        Retention {
+            received_at_min: age.map(|seconds| self.time_before(seconds)),
+            documents_max: self.rules.iter().find_map(|rule| rule.max_documents),
+            bytes_max: self.rules.iter().find_map(|rule| rule.max_bytes),
+        }
+    }
+
+    /// In milliseconds since 1970.
+    pub(crate) fn time_before(&self, seconds: u64) -> u64 {
         let node = &self.ingest.node;
-        let name = self.backlog.collection.as_str();
-        let rules = || self.rules.iter().filter(|rule| rule.collection == name);
         let now = match self.shard.marks.leadership() {
             Some(one) => self.shard.now_ms(node).saturating_sub(one.clock_lead_ms),
             None => node.clock.by_calendar(node.clock.now_ms()),
         };
-        let age = rules().find_map(|rule| rule.max_age_seconds);
-        Retention {
-            received_at_min: age.map(|seconds| now.saturating_sub(seconds.saturating_mul(1000))),
-            documents_max: rules().find_map(|rule| rule.max_documents),
-            bytes_max: rules().find_map(|rule| rule.max_bytes),
-        }
+        now.saturating_sub(seconds.saturating_mul(1000))
     }
 
     fn warn(&self, message: &str) {

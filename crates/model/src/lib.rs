@@ -12,6 +12,7 @@ pub mod mqtt;
 mod name;
 mod properties;
 pub mod table;
+mod topic_levels;
 pub mod wire;
 
 pub use collection::CollectionName;
@@ -26,6 +27,8 @@ pub use message::Message;
 pub use name::{Escaped, Name, text_of};
 pub use properties::{Properties, PropertiesError};
 pub use table::{Table, TableBuilder, TableError, Value};
+#[doc(hidden)]
+pub use topic_levels::TopicLevels;
 
 /// Hash map with a fixed seed, for state that must be deterministic. Hash flooding is an accepted
 /// risk, because only authenticated clients can choose keys.

@@ -1,12 +1,12 @@
 //! The ingest rules in effect: those of the settings, and those of the catalog.
 
 use std::borrow::{Borrow, Cow};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_base::config::{IngestOverflow, IngestRule, Settings};
-use menzil_core::{CollectionRules, Right, Shard, Subject, Translation};
+use menzil_core::{CollectionRules, Log, Right, Shard, Subject, Translation};
 use menzil_model::{CollectionName, Name, text_of};
 
 use crate::access::{Denial, Owner};
@@ -122,7 +122,7 @@ impl Checker<'_> {
     }
 
     /// The rules as the shard needs them. A suspended one keeps its limits, and matches nothing.
-    pub(crate) fn in_effect(&self, vhost: &Name) -> Vec<CollectionRules> {
+    pub(crate) fn in_effect(&self, vhost: &Name) -> InEffect {
         let (catalog, configured) = (self.users.catalog.read(), configured(self.settings, vhost));
         let suspended = self.suspended_in(&catalog, vhost);
         let stored = stored(&catalog, vhost, &configured).map(|rule| {
@@ -139,14 +139,36 @@ impl Checker<'_> {
                 ..rule.clone()
             })
         });
-        by_collection(
-            &configured
-                .iter()
-                .map(Cow::Borrowed)
-                .chain(stored)
-                .collect::<Vec<_>>(),
-        )
+        let all: Vec<_> = configured.iter().map(Cow::Borrowed).chain(stored).collect();
+        let may_split = supports_readings(&catalog);
+        let splitting = all
+            .iter()
+            .filter(|rule| may_split && rule.split == Some(true));
+        InEffect {
+            splitting: splitting
+                .filter_map(|rule| rule.collection.parse().ok())
+                .collect(),
+            rules: by_collection(&all),
+        }
     }
+}
+
+/// What a shard needs of the rules of its virtual host.
+pub(crate) struct InEffect {
+    rules: Vec<CollectionRules>,
+    splitting: BTreeSet<CollectionName>,
+}
+
+impl InEffect {
+    pub(crate) fn apply(self, now_ms: u64, shard: &mut Shard, log: &mut dyn Log) {
+        shard.set_splitting_collections(self.splitting);
+        shard.set_ingest_rules(now_ms, self.rules, log);
+    }
+}
+
+/// Whether every member can read the rules that describe readings, and what they store.
+pub fn supports_readings(catalog: &Catalog) -> bool {
+    catalog.members.iter().len() == 0 || catalog.cluster_entry().feature_level >= 2
 }
 
 /// The default exchange has two spellings.

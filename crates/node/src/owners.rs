@@ -81,6 +81,11 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
             set_ingest_rules(node, &shard);
         }
     }
+    // A rule of the settings begins to split arrays when the feature level rises.
+    let splits = (node.settings.ingest_rules.iter()).any(|rule| rule.split == Some(true));
+    if splits && changed.cluster.changes().next().is_some() {
+        (node.shards.all()).for_each(|shard| set_ingest_rules(node, &shard));
+    }
     if !vhosts.is_empty() || changed.deleted_collections.changes().next().is_some() {
         node.ingest_changed.notify_one();
     }
@@ -144,6 +149,7 @@ fn add_ingest_rule(node: &Node, shard: &ShardDriver, changed: &Catalog) -> Optio
     let ([vhost, name], rule) = changed.ingest_rules.only_addition()?;
     let key = [vhost.clone(), Name::from(INGEST_RULE), name.clone()];
     let is_alone = changed.links.changes().all(|(other, _)| *other == key);
+    let is_alone = is_alone && rule.split != Some(true);
     let _turn = (is_alone && *vhost == shard.name).then(|| TURN.lock())?;
     let owner = Owner::stored(&node.users, changed.creator(key));
     rule_checker(node).check(&owner, vhost, rule).ok()?;

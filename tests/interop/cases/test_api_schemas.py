@@ -173,15 +173,17 @@ def test_message_responses_match_their_schemas(broker):
 
 def test_collection_responses_match_their_schemas(node):
     api, at = node().api(), "/api/collections/{vhost}"
-    api.put("ingest-rules/%2F/r", {"collection": "c", "topic": "#"})
+    api.put("ingest-rules/%2F/r", {"collection": "c", "topic": "#", "series": True})
     api.post("exchanges/%2F/amq.topic/publish", message("k", '{"a": 1}'))
     answers = [("post", f"{at}/{{name}}/{verb}", api.post(f"collections/%2F/c/{verb}", body))
                for verb, body in [("find", {}), ("count", {}), ("aggregate", {"pipeline": []})]]
     answers += [("get", at, api.get("collections/%2F")),
                 ("post", "/api/sql/{vhost}", api.post("sql/%2F", {"query": "SELECT *, NULL, 0.5 FROM c"}))]
+    answers += [("get", f"/api/series/{{vhost}}/{{name}}{end}", api.get(f"series/%2F/c{end}", field="a"))
+                for end in ("", "/latest", "/fields")]
     reference = Reference(api)
     assert [error for method, route, body in answers for error in reference.errors(method, route, 200, body)] == []
-    assert {"Collection", "FieldTable"} <= reference.seen
+    assert {"Collection", "FieldTable", "SeriesBucket", "SeriesValue", "SeriesField"} <= reference.seen
 
 
 def test_a_cluster_matches_its_schemas_with_and_without_a_quorum():

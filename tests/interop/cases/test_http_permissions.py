@@ -144,6 +144,10 @@ NEEDS = {
         POST collections/{vhost}/{name=secret_docs}/count
         POST collections/{vhost}/{name=secret_docs}/export
         POST collections/{vhost}/{name=secret_docs}/find
+        GET series/{vhost}/{name=secret_docs}
+        GET series/{vhost}/{name=secret_docs}/fields
+        GET series/{vhost}/{name=secret_docs}/latest
+        GET series/{vhost}/{name=secret_docs}/metrics
         PUT,DELETE exchanges/{vhost}/{name=secret-x}/capture
         PUT ingest-rules/{vhost}/{name=secret-rule}
         DELETE queues/{vhost}/{name}/contents

@@ -1,35 +1,12 @@
 //! JSON values as field values, and back.
 
-pub(crate) use menzil_base::json_table::{field_of, table_of, table_of_fields};
-use menzil_model::{Table, Value, text_of};
+pub(crate) use menzil_base::json_table::{field_of, json_of_value, table_of, table_of_fields};
+use menzil_model::{Table, Value};
 use serde_json::Value as Json;
 
 /// A field table as a JSON object. Bytes that are no UTF-8 are escaped.
 pub(crate) fn json_of(table: &Table) -> Json {
     json_of_value(Value::Table(table.fields()))
-}
-
-pub(super) fn json_of_value(value: Value<'_>) -> Json {
-    match value {
-        Value::Void => Json::Null,
-        Value::Bool(flag) => flag.into(),
-        Value::I8(number) => number.into(),
-        Value::U8(number) => number.into(),
-        Value::I16(number) => number.into(),
-        Value::U16(number) => number.into(),
-        Value::I32(number) => number.into(),
-        Value::U32(number) => number.into(),
-        Value::I64(number) => number.into(),
-        Value::F32(number) => number.into(),
-        Value::F64(number) => number.into(),
-        Value::Timestamp(seconds) => seconds.into(),
-        Value::Decimal(scale, digits) => (f64::from(digits) / 10_f64.powi(scale.into())).into(),
-        Value::LongString(bytes) | Value::Binary(bytes) => text_of(bytes).into(),
-        Value::Array(items) => items.map(json_of_value).collect(),
-        Value::Table(fields) => fields
-            .map(|(key, value)| (text_of(key), json_of_value(value)))
-            .collect(),
-    }
 }
 
 #[cfg(test)]

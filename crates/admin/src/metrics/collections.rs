@@ -2,26 +2,31 @@
 
 use std::sync::Arc;
 
+use menzil_ingest::flaws::Flaws;
 use menzil_ingest::{Backlog, Ingest};
 use menzil_node::driver::shard_driver::ShardDriver;
 
 use super::page::{Family, Labels, Page};
 
 pub(super) fn write(page: &mut Page<'_>, ingest: &Ingest, shards: &[Arc<ShardDriver>]) {
-    let mut backlogs = Vec::new();
+    let (mut backlogs, mut flaws) = (Vec::new(), Vec::new());
     for shard in shards {
-        backlogs.extend(ingest.backlogs(shard).into_iter().map(|backlog| {
+        let mut own = ingest.flaws(shard);
+        for backlog in ingest.backlogs(shard) {
             let labels = Labels::of("vhost", shard.name.as_bytes());
-            (
-                labels.and("collection", backlog.collection.as_str()),
-                backlog,
-            )
-        }));
+            let labels = labels.and("collection", backlog.collection.as_str());
+            flaws.push((
+                labels.clone(),
+                own.remove(&backlog.collection).unwrap_or_default(),
+            ));
+            backlogs.push((labels, backlog));
+        }
     }
     page.group(&["menzil_collections"])
         .table(BACKLOGS, &backlogs);
     if page.scope.has_objects() {
         page.table(COUNTERS, &backlogs);
+        page.table(FLAWS, &flaws);
     }
 }
 
@@ -41,4 +46,14 @@ const COUNTERS: &[Family<Backlog>] = &[
         "Publishes refused because the collection's backlog or the disk was full."),
     ("menzil_ingest_dropped_total", |backlog| backlog.dropped,
         "Messages dropped because the collection's backlog was full or their record was damaged."),
+];
+
+#[rustfmt::skip]
+const FLAWS: &[Family<Flaws>] = &[
+    ("menzil_ingest_not_json_total", |flaws| flaws.not_json.total,
+        "Payloads that were stored as text or binary, because they could not be read as JSON."),
+    ("menzil_ingest_bad_times_total", |flaws| flaws.times.total,
+        "Documents stored under their arrival time, because the device's time was not usable."),
+    ("menzil_ingest_series_skipped_total", |flaws| flaws.skipped.total,
+        "Readings that were stored in documents but in no series, because of a limit."),
 ];

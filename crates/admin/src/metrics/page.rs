@@ -76,16 +76,16 @@ pub(super) type Family<T> = (&'static str, fn(&T) -> u64, &'static str);
 
 /// What stands between the braces.
 #[derive(Clone, Default)]
-pub(super) struct Labels(String);
+pub(crate) struct Labels(String);
 
 pub(super) const UNLABELLED: &Labels = &Labels(String::new());
 
 impl Labels {
-    pub(super) fn of(name: &str, value: impl AsRef<[u8]>) -> Self {
+    pub(crate) fn of(name: &str, value: impl AsRef<[u8]>) -> Self {
         Self::default().and(name, value)
     }
 
-    pub(super) fn and(mut self, name: &str, value: impl AsRef<[u8]>) -> Self {
+    pub(crate) fn and(mut self, name: &str, value: impl AsRef<[u8]>) -> Self {
         let comma = if self.0.is_empty() { "" } else { "," };
         self.0.extend([comma, name, "=\""]);
         for letter in text_of(value.as_ref()).chars() {
@@ -102,7 +102,13 @@ impl Labels {
     }
 }
 
-/// See the module.
+impl Display for Labels {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// The text of one scrape.
 pub(super) struct Page<'a> {
     pub(super) scope: &'a Scope,
     text: String,

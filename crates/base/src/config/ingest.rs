@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use menzil_model::{CollectionName, Name};
+use menzil_model::{CollectionName, Name, TopicLevels};
 use serde::{Deserialize, Serialize};
 
 use super::Settings;
@@ -45,6 +45,33 @@ pub struct IngestRule {
     /// What happens to further messages. Default `refuse`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub overflow: Option<IngestOverflow>,
+    /// The dotted path of the field with the device's time, which becomes `_time`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub time_field: Option<String>,
+    /// Names for the levels of the topic, which become fields, as in `site/{site}/{device}`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub topic_levels: Option<String>,
+    /// Whether documents get `_headers` and `_properties`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub keep_headers: Option<bool>,
+    /// Whether each element of a JSON array becomes a document.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub split: Option<bool>,
+    /// Whether each topic and numeric field of the collection is a series.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub series: Option<bool>,
+    /// The limit on the number of series. Default 100,000.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub series_max: Option<u64>,
+    /// Rollups by quarter of an hour are deleted at this age.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub quarter_hour_max_age_seconds: Option<u64>,
+    /// Rollups by hour are deleted at this age.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hour_max_age_seconds: Option<u64>,
+    /// Rollups by day are deleted at this age.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub day_max_age_seconds: Option<u64>,
 }
 
 /// What happens to a message when its collection's backlog is full.
@@ -58,6 +85,7 @@ pub enum IngestOverflow {
 }
 
 const RULES_MAX: usize = 1000;
+const SERIES_MAX: u64 = 1_000_000;
 
 /// JSON represents whole numbers exactly up to here.
 const LIMIT_MAX: u64 = 1 << 53;
@@ -71,6 +99,21 @@ impl IngestRule {
     /// Its binding key, if it is a rule on an exchange.
     pub fn binding_key(&self) -> &str {
         self.binding_key.as_deref().unwrap_or("#")
+    }
+
+    /// Whether it has a field that release 0.2.0 cannot read.
+    #[doc(hidden)]
+    pub fn describes_readings(&self) -> bool {
+        let (texts, flags) = (
+            [&self.time_field, &self.topic_levels],
+            [self.keep_headers, self.split, self.series],
+        );
+        texts.iter().any(|text| text.is_some())
+            || flags.iter().any(Option::is_some)
+            || self
+                .series_limits()
+                .iter()
+                .any(|(_, limit)| limit.is_some())
     }
 
     /// Checks the rule on its own.
@@ -93,6 +136,20 @@ impl IngestRule {
             if limit.is_some_and(|limit| !(1..=LIMIT_MAX).contains(&limit)) {
                 return Err(format!("{key} must be from 1 to {LIMIT_MAX}, or omitted"));
             }
+        }
+        if self.series_max.is_some_and(|max| max > SERIES_MAX) {
+            return Err(format!("series_max must be at most {SERIES_MAX}"));
+        }
+        let is_path = |path: &String| {
+            (1..=Name::BYTES_MAX).contains(&path.len())
+                && !path.contains(char::is_control)
+                && !path.starts_with('$')
+        };
+        if !self.time_field.iter().all(is_path) {
+            return Err("time_field must be the name or dotted path of a field, without `$`, of 1 to 255 bytes".to_owned());
+        }
+        if let Some(levels) = &self.topic_levels {
+            (levels.parse::<TopicLevels>()).map_err(|why| format!("topic_levels: {why}"))?;
         }
         Ok(())
     }
@@ -134,21 +191,41 @@ impl IngestRule {
         if *collection != other.collection {
             return Some("name collections that differ only in case: rename one".to_owned());
         }
-        let mut pairs = self.limits().into_iter().zip(other.limits());
+        if self.split.unwrap_or(false) != other.split.unwrap_or(false) {
+            return Some(format!(
+                "give collection {collection} different values of split: use two collections, or \
+                 delete the other rule and set it again with the same value"
+            ));
+        }
+        let mut pairs = self.limits().zip(other.limits());
         let limit = pairs.find(|((_, own), (_, other))| differ(*own, *other));
         let overflow = differ(self.overflow, other.overflow).then_some("overflow");
-        let key = limit.map(|((key, _), _)| key).or(overflow)?;
+        let series = differ(self.series, other.series).then_some("series");
+        let key = limit.map(|((key, _), _)| key).or(overflow).or(series)?;
         Some(format!(
             "give collection {collection} different values of {key}: set it in only one of them"
         ))
     }
 
-    fn limits(&self) -> [(&'static str, Option<u64>); 4] {
-        [
+    fn limits(&self) -> impl Iterator<Item = (&'static str, Option<u64>)> {
+        let own = [
             ("max_age_seconds", self.max_age_seconds),
             ("max_documents", self.max_documents),
             ("max_bytes", self.max_bytes),
             ("backlog_max", self.backlog_max),
+        ];
+        own.into_iter().chain(self.series_limits())
+    }
+
+    fn series_limits(&self) -> [(&'static str, Option<u64>); 4] {
+        [
+            ("series_max", self.series_max),
+            (
+                "quarter_hour_max_age_seconds",
+                self.quarter_hour_max_age_seconds,
+            ),
+            ("hour_max_age_seconds", self.hour_max_age_seconds),
+            ("day_max_age_seconds", self.day_max_age_seconds),
         ]
     }
 }
@@ -229,14 +306,23 @@ fn parse_short(text: &str) -> Result<IngestRule, String> {
 /// The type of a key of `[[ingest_rules]]`, or why there is no such key.
 pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
     match key {
-        "vhost" | "name" | "collection" | "topic" | "exchange" | "binding_key" => Ok(Rule::Text),
-        "max_age_seconds" | "max_documents" | "max_bytes" | "backlog_max" => {
-            Ok(Rule::Number(1, LIMIT_MAX))
-        }
+        "vhost" | "name" | "collection" | "topic" | "exchange" | "binding_key" | "time_field"
+        | "topic_levels" => Ok(Rule::Text),
+        "keep_headers" | "split" | "series" => Ok(Rule::Truth),
+        "series_max" => Ok(Rule::Number(1, SERIES_MAX)),
+        "max_age_seconds"
+        | "max_documents"
+        | "max_bytes"
+        | "backlog_max"
+        | "quarter_hour_max_age_seconds"
+        | "hour_max_age_seconds"
+        | "day_max_age_seconds" => Ok(Rule::Number(1, LIMIT_MAX)),
         "overflow" => Ok(Rule::OneOf(&["refuse", "drop"])),
         _ => Err(
             "valid rule settings are name, vhost, collection, topic, exchange, binding_key, \
-             max_age_seconds, max_documents, max_bytes, backlog_max and overflow"
+             max_age_seconds, max_documents, max_bytes, backlog_max, overflow, time_field, \
+             topic_levels, keep_headers, split, series, series_max, \
+             quarter_hour_max_age_seconds, hour_max_age_seconds and day_max_age_seconds"
                 .to_owned(),
         ),
     }

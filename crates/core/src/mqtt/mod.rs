@@ -29,6 +29,7 @@ pub(crate) use group::{
     SharedSubscriptions, shared_filter_of_queue, shared_queue_name,
 };
 pub(crate) use in_flight::InFlightMessage;
+pub use properties::mqtt_properties_as_amqp;
 pub(crate) use properties::{
     PublisherIdentity, RETAIN_HEADER, as_valid_mqtt_string, from_amqp, to_amqp,
 };

@@ -102,6 +102,11 @@ impl PublisherIdentity<'_> {
     }
 }
 
+/// Converts stored MQTT properties to encoded AMQP properties, without those of the publisher.
+pub fn mqtt_properties_as_amqp(properties: &[u8]) -> Vec<u8> {
+    to_amqp((0, None), properties, Translation::Reversible, None)
+}
+
 /// Converts the properties of a PUBLISH to encoded AMQP properties.
 pub(crate) fn to_amqp(
     (qos, expiry): (u8, Option<u32>),

@@ -8,9 +8,10 @@
 //! ```text
 //! sequence     microseconds since 1970, or the next free number
 //! expires_at   arrival in milliseconds since 1970 << 1 | 1 if a topic rule matched
+//!              | 1 << 62 if an array is to be split into several documents
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use menzil_model::fact::{Entry, QueueDefinition, Range, Ranges, Why};
@@ -78,6 +79,14 @@ pub struct Receipt {
 }
 
 impl Receipt {
+    const SPLIT: u64 = 1 << 62;
+
+    /// Whether an entry's `expires_at` says that an array is to be split.
+    #[doc(hidden)]
+    pub fn is_split(bits: u64) -> bool {
+        bits & Self::SPLIT != 0
+    }
+
     fn encode(self) -> u64 {
         self.received_at << 1 | u64::from(self.is_by_topic)
     }
@@ -85,7 +94,7 @@ impl Receipt {
     /// Decodes the arrival time and rule kind that a queue entry's `expires_at` field stores.
     pub fn decode(bits: u64) -> Self {
         Self {
-            received_at: bits >> 1,
+            received_at: (bits & !Self::SPLIT) >> 1,
             is_by_topic: bits & 1 == 1,
         }
     }
@@ -96,6 +105,8 @@ pub(super) struct DatabaseIngestState {
     rules: Vec<CollectionRules>,
     backlogs: BTreeMap<QueueId, DatabaseIngestQueue>,
     topics: SubscriptionTree,
+    /// The collections whose rules split arrays.
+    splitting: BTreeSet<CollectionName>,
     is_started: bool,
 }
 
@@ -169,6 +180,13 @@ impl Shard {
             let effects = &mut Vec::new();
             self.apply_ingest_rules(&mut Context { now, log, effects });
         }
+    }
+
+    /// Names the collections that store each element of an array as a document. Each entry records
+    /// this, because it decides the ids of all later documents.
+    #[doc(hidden)]
+    pub fn set_splitting_collections(&mut self, collections: BTreeSet<CollectionName>) {
+        self.ingest.splitting = collections;
     }
 
     /// Adds one rule that copies messages to a database, without rebuilding the others. The shard
@@ -385,10 +403,11 @@ impl AdmissionChecker<'_> {
                 received_at,
                 is_by_topic,
             };
+            let is_split = self.ingest.splitting.contains(&rules.collection);
             admission.entries.push(Entry {
                 queue: id,
                 sequence: Sequence(queue.next_sequence.max(received_at * 1000) + behind),
-                expires_at: Some(receipt.encode()),
+                expires_at: Some(receipt.encode() | (u64::from(is_split) * Receipt::SPLIT)),
                 durable: true,
             });
         } else if is_full && rules.drops {

@@ -135,6 +135,12 @@ impl PeekedEntry {
         Receipt::decode(self.held.item.expires_at.unwrap_or_default())
     }
 
+    /// Whether an array is to be split into documents. Valid only in a database ingest queue.
+    #[doc(hidden)]
+    pub fn is_split(&self) -> bool {
+        Receipt::is_split(self.held.item.expires_at.unwrap_or_default())
+    }
+
     /// The size of the message body.
     pub fn body_bytes(&self) -> u64 {
         self.held.item.extent.body_bytes

@@ -110,7 +110,8 @@ impl<'a> Parser<'a> {
             b'"' => self.string(),
             b't' => self.copy("true"),
             b'f' => self.copy("false"),
-            b'n' => self.copy("null"),
+            b'n' if self.rest.starts_with("nu") => self.copy("null"),
+            b'n' | b'N' | b'i' | b'I' | b'-' | b'+' if depth > 0 && self.non_finite() => Some(()),
             _ => self.number(),
         }?;
         self.values += 1;
@@ -197,6 +198,20 @@ impl<'a> Parser<'a> {
         }
         let character = char::from_u32(code).filter(|_| code != 0);
         Some(character.unwrap_or(char::REPLACEMENT_CHARACTER))
+    }
+
+    /// Writes `null` for a NaN or an infinity, as C, Python and JavaScript print them.
+    fn non_finite(&mut self) -> bool {
+        let unsigned = self.rest.strip_prefix(['-', '+']).unwrap_or(self.rest);
+        let rest = ["nan", "infinity", "inf"].into_iter().find_map(|word| {
+            let (start, rest) = unsigned.split_at_checked(word.len())?;
+            start.eq_ignore_ascii_case(word).then_some(rest)
+        });
+        if let Some(rest) = rest {
+            self.rest = rest;
+            self.json.text.push_str("null");
+        }
+        rest.is_some()
     }
 
     fn number(&mut self) -> Option<()> {

@@ -2,7 +2,7 @@
 
 use menzil_model::CollectionName;
 
-use super::SCHEMA_VERSION;
+use super::SERIES_SCHEMA_VERSION;
 use crate::Error;
 
 pub(super) fn no_collection(name: &CollectionName) -> Error {
@@ -100,11 +100,11 @@ pub(super) fn unsupported_value(value: &sea_query::Value) -> Error {
 }
 
 pub(super) fn check_version(version: i32, place: &str) -> Result<(), Error> {
-    if version <= SCHEMA_VERSION {
+    if version <= SERIES_SCHEMA_VERSION {
         return Ok(());
     }
     Err(Error::Unavailable(format!(
         "{place} has schema version {version}, but this version of Menzil supports only \
-         {SCHEMA_VERSION}: upgrade Menzil"
+         {SERIES_SCHEMA_VERSION}: upgrade Menzil"
     )))
 }

@@ -35,8 +35,22 @@ pub(super) fn table(name: &CollectionName) -> String {
     format!("\"{name}\"")
 }
 
+/// The table with one row for each collection that has series.
+pub(crate) const SERIES_STATE: &str = "_rollups";
+
+/// The tables of a collection's series, and of their rollups from the finest to the coarsest.
+pub(crate) fn series_tables(name: &CollectionName) -> [String; 4] {
+    let short = match name.as_str().split_at_checked(18) {
+        Some((start, _)) if name.as_str().len() > 50 => {
+            format!("{start}~{:032x}", hash(name.as_str()))
+        }
+        Some(_) | None => name.to_string(),
+    };
+    ["series", "rollup_15m", "rollup_1h", "rollup_1d"].map(|kind| format!("_{kind}_{short}"))
+}
+
 /// The index of one of a table's columns.
-pub(super) fn column_index(name: &CollectionName, column: &str) -> String {
+pub(crate) fn column_index(name: &CollectionName, column: &str) -> String {
     format!("_{column}_{:032x}", hash(name.as_str()))
 }
 

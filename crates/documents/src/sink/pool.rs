@@ -16,7 +16,7 @@ const READERS_MAX: usize = 4;
 const READERS_OF_USER_MAX: usize = READERS_MAX - 1;
 
 /// The time limit of a read that has no deadline of its own.
-pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `None` is the broker itself.
 type User = Option<Arc<str>>;

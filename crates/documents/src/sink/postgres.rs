@@ -9,6 +9,7 @@ mod schema;
 mod server;
 mod session;
 mod tls;
+mod transaction;
 mod write;
 
 use std::sync::Arc;
@@ -73,6 +74,17 @@ impl Postgres {
         timeout: Duration,
         write: impl AsyncFnOnce(&Session) -> Result<T, Error>,
     ) -> Result<T, Error> {
+        self.transaction(intent, |connection| {
+            connection.run(timeout, async |db| write(db).await)
+        })
+    }
+
+    /// The same for work that makes several calls.
+    fn transaction<T>(
+        &self,
+        intent: Intent,
+        work: impl FnOnce(&mut Connection) -> Result<T, Error>,
+    ) -> Result<T, Error> {
         let (owner, slot) = (&self.owner, &mut *self.writer.lock());
         let role = Role::Writer(intent);
         Self::with_connection(
@@ -84,12 +96,14 @@ impl Postgres {
                 if !matches!(begun, Begun::Claimed) {
                     owner.check_leadership()?;
                 }
-                connection.run(timeout, async |db| {
-                    owner.claim(db, begun, intent).await?;
-                    let result = write(db).await?;
-                    db.batch_execute("COMMIT").await?;
-                    Ok(result)
-                })
+                connection.run(WRITE_TIMEOUT, async |db| {
+                    owner.claim(db, begun, intent).await
+                })?;
+                let result = work(connection)?;
+                connection.run(WRITE_TIMEOUT, async |db| {
+                    Ok(db.batch_execute("COMMIT").await?)
+                })?;
+                Ok(result)
             },
         )
     }
@@ -189,7 +203,7 @@ impl Sink for Postgres {
 
     fn trim(&self, name: &CollectionName, retention: Retention) -> Result<u64, Error> {
         self.write(Intent::Use, WRITE_TIMEOUT, async |client| {
-            write::trim(client, name, retention).await
+            write::trim(client, name, retention, i64::MAX).await
         })
     }
 
@@ -251,6 +265,10 @@ impl Sink for Postgres {
             "the collections are in PostgreSQL: use psql to query the tables in schema \"{}\"",
             self.schema
         )))
+    }
+
+    fn database(&self) -> Result<&dyn super::transaction::Database, Error> {
+        Ok(self)
     }
 
     fn schema(&self) -> Option<&str> {

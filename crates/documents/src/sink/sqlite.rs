@@ -12,6 +12,7 @@ mod reserve;
 mod salvage;
 mod space;
 mod sql;
+mod transaction;
 mod write;
 
 use std::path::{Path, PathBuf};
@@ -192,7 +193,9 @@ impl Sink for Sqlite {
         if !self.exists()? {
             return Err(errors::no_collection(name));
         }
-        self.free(|transaction, rows_max| write::trim(transaction, name, retention, rows_max))
+        self.free(|transaction, rows_max| {
+            write::trim(transaction, name, retention, rows_max, i64::MAX)
+        })
     }
 
     fn collections(&self) -> Result<Vec<CollectionInfo>, Error> {
@@ -250,6 +253,10 @@ impl Sink for Sqlite {
         // The statement takes a reader's slot, but has a new connection with limits of its own.
         let _lease = self.readers.lease(deadline)?;
         sql::run(file::open_reader(&self.path)?, query, may_read, deadline)
+    }
+
+    fn database(&self) -> Result<&dyn super::transaction::Database, Error> {
+        Ok(self)
     }
 }
 

@@ -17,11 +17,18 @@ pub(super) struct Trim {
     /// It is complete when it has both this many documents and this many bytes.
     documents_wanted: u64,
     bytes_wanted: u64,
+    /// Later documents stay, because the series do not have them yet.
+    id_max: i64,
 }
 
 impl Trim {
     /// `None` if a collection in this state cannot exceed `retention`.
-    pub(super) fn new(retention: Retention, state: &State, documents_max: u64) -> Option<Self> {
+    pub(super) fn new(
+        retention: Retention,
+        state: &State,
+        documents_max: u64,
+        id_max: i64,
+    ) -> Option<Self> {
         let State { count, bytes, .. } = *state;
         let excess = |value: u64, max: Option<u64>| max.map_or(0, |max| value.saturating_sub(max));
         let mut documents_wanted = excess(count, retention.documents_max);
@@ -44,11 +51,15 @@ impl Trim {
             bytes: 0,
             documents_wanted,
             bytes_wanted,
+            id_max,
         })
     }
 
     /// Adds the next candidate, and breaks if no more are needed.
     pub(super) fn add(&mut self, id: i64, bytes: u64) -> ControlFlow<()> {
+        if id > self.id_max {
+            return ControlFlow::Break(());
+        }
         self.ids.push(id);
         self.bytes += bytes;
         let is_complete = self.count() >= self.documents_wanted && self.bytes >= self.bytes_wanted;

@@ -50,7 +50,7 @@ fn a_file_is_reopened_unless_its_version_is_newer() {
     assert_eq!(sink().open_collection(&name("c")).unwrap().last_id, 2);
 
     let db = Connection::open(directory.path().join("menzil.sqlite")).unwrap();
-    db.execute_batch("PRAGMA user_version = 2").unwrap();
+    db.execute_batch("PRAGMA user_version = 3").unwrap();
     for error in [
         sink().collections().err(),
         sink().open_collection(&name("c")).err(),

@@ -11,8 +11,8 @@ use menzil_node::cluster::Cluster;
 
 use crate::Ingest;
 
-const PATIENCE: Duration = Duration::from_secs(20);
-const POLL_EVERY: Duration = Duration::from_millis(50);
+pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+pub(super) const POLL_EVERY: Duration = Duration::from_millis(50);
 
 /// Blocks until the copies have the rows of all entries that are settled by now. Returns the
 /// collections that have had an entry; the copy of any other is left from a deleted one.

@@ -7,7 +7,9 @@
 
 use std::io::{self, ErrorKind, Read};
 
+use menzil_base::config::IngestRule;
 use menzil_documents::document::Row;
+use menzil_documents::series::Page;
 use menzil_model::wire::{Reader, Writer};
 use menzil_model::{CollectionName, Name, ShardId, text_of};
 use serde::{Deserialize, Serialize};
@@ -22,6 +24,8 @@ pub(super) enum Frame {
     /// Rows of the next snapshot, in the order of their ids.
     #[serde(skip)]
     Rows(Vec<Row>),
+    /// A page of its series, which are read after its rows.
+    Series(Box<Page>),
     Snapshot(Snapshot),
     End {
         is_sqlite: bool,
@@ -32,6 +36,8 @@ pub(super) enum Frame {
     },
     /// All changes of indexes since the backup began, oldest first.
     Indexes(Vec<Indexes>),
+    /// The same for the rules that shape documents.
+    Rules(Vec<RuleChange>),
 }
 
 /// A collection. Collections that exist one after the other can have the same key, and are told
@@ -55,6 +61,9 @@ pub(super) struct Snapshot {
     pub(super) sequence: u64,
     pub(super) last_id: u64,
     pub(super) rows: u64,
+    /// The rows that are of the same message as the row before them.
+    #[serde(default)]
+    pub(super) continuations: u64,
     /// Whether new documents make retention delete old ones.
     pub(super) is_capped: bool,
 }
@@ -66,6 +75,14 @@ pub(super) struct Indexes {
     /// The shard's last record after they were read.
     pub(super) seen: u64,
     pub(super) paths: Vec<String>,
+}
+
+/// The rules of a collection, for the messages that arrive from a time on.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct RuleChange {
+    pub(super) key: Key,
+    pub(super) since_ms: u64,
+    pub(super) rules: Vec<IngestRule>,
 }
 
 impl Key {

@@ -6,7 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use super::frame::{Frame, MAGIC};
-use super::{DOCUMENTS, INDEXES};
+use super::{DOCUMENTS, INDEXES, RULES};
 use crate::sqlite_directory;
 
 /// The client's side of one backup.
@@ -66,12 +66,17 @@ impl Receiver {
             (self.documents).insert(create(&self.directory.join(DOCUMENTS))?)
         };
         let bytes = frame.encode()?;
-        if let Frame::Indexes(_) = frame {
-            let temporary = self.directory.join(INDEXES).with_extension("tmp");
+        if let Frame::Indexes(_) | Frame::Rules(_) = frame {
+            let name = if matches!(frame, Frame::Rules(_)) {
+                RULES
+            } else {
+                INDEXES
+            };
+            let temporary = self.directory.join(name).with_extension("tmp");
             let mut file = create(&temporary)?;
             file.write_all(&bytes)?;
             file.sync_data()?;
-            fs::rename(temporary, self.directory.join(INDEXES))?;
+            fs::rename(temporary, self.directory.join(name))?;
             return sync_directory(&self.directory);
         }
         documents.write_all(&bytes)?;

@@ -5,6 +5,8 @@ use std::path::Path;
 use std::{fs, io};
 
 use menzil_documents::document::Row;
+use menzil_documents::document::description::element;
+use menzil_documents::series::{Rewind, Series};
 use menzil_documents::sink::{Cursor, Sink, Store};
 use menzil_documents::{Error, query};
 use menzil_journal::OsDisk;
@@ -13,11 +15,11 @@ use menzil_node::changes;
 use menzil_node::driver::Node;
 
 use super::backlogs::{Backlog, Backlogs};
-use super::frame::Snapshot;
+use super::frame::{Frame, Snapshot};
 use super::receiver::{create, create_directory, sync_directory};
 use super::saved::Saved;
 use super::staging::Staging;
-use crate::batch::row_of;
+use crate::rules::{Entry, Rules};
 use crate::{identity, sqlite_directory};
 
 /// Exists from a restore until the first start.
@@ -125,20 +127,35 @@ fn restore_one(
         copied.map_err(|error| Error::Unavailable(error.to_string()))?;
     }
     let (stored, mut last_id) = snapshot.map_or((0, 0), |one| (one.sequence, one.last_id));
-    let mut is_damaged = false;
+    let (mut is_damaged, rules, plain) = (false, saved.rules(&backlog.key), Rules::new(&[], ""));
     staging.read(id, stored, &mut |staged| {
         let Some(message) = staged.message else {
             is_damaged = true;
             return Ok(());
         };
-        last_id = staged.sequence.max(last_id + 1);
-        table.push(row_of(last_id, staged.receipt, &message))
+        let entry = Entry {
+            receipt: staged.receipt,
+            is_split: staged.is_split,
+            message: &message,
+        };
+        let own = rules
+            .iter()
+            .rfind(|(since, _)| *since <= entry.receipt.received_at);
+        let (id, mut rows) = (staged.sequence.max(last_id + 1), Vec::new());
+        own.map_or(&plain, |(_, own)| own)
+            .rows(id, entry, &mut rows, &mut Vec::new());
+        last_id = rows.last().map_or(id, |row| row.id);
+        rows.into_iter().try_for_each(|row| table.push(row))
     })?;
     table.commit(Cursor {
         sequence: backlog.last,
         // The ids of the documents after the restore point stay used.
         last_id: later.last_id.max(last_id + later.others),
     })?;
+    let has_later_readings = snapshot.is_some()
+        && table
+            .copy_series(saved, backlog, last_id)
+            .map_err(|error| Error::Unavailable(error.to_string()))?;
     for path in saved.paths(&backlog.key, later.deleted.unwrap_or(u64::MAX)) {
         query::create_index(sink, &table.name, path)?;
     }
@@ -152,6 +169,11 @@ fn restore_one(
             "documents that retention deleted before the backup had copied it are not restored; \
              use an earlier backup or a later restore point",
         )
+    } else if has_later_readings {
+        Some(
+            "some rollups also have readings from after the restore point, because retention had \
+             deleted their earlier documents; use an earlier backup or a later restore point",
+        )
     } else {
         is_damaged.then_some("documents whose journal records are damaged are not restored")
     })
@@ -164,6 +186,8 @@ struct Table<'a> {
     cursor: Cursor,
     rows: Vec<Row>,
     bytes: usize,
+    /// The first and last id of its rows.
+    ids: Option<(u64, u64)>,
 }
 
 impl<'a> Table<'a> {
@@ -174,26 +198,53 @@ impl<'a> Table<'a> {
             name,
             rows: Vec::new(),
             bytes: 0,
+            ids: None,
         })
     }
 
     /// Adds the rows of a snapshot that precede the restore point. An id is its entry's sequence,
     /// or higher if the clock was behind after a restore, so the later rows are counted as well.
     fn copy(&mut self, saved: &Saved, snapshot: &Snapshot, backlog: &Backlog) -> io::Result<()> {
-        let mut earlier = snapshot.rows.saturating_sub(backlog.later.in_snapshot);
-        saved.rows(&backlog.key, &mut |rows| {
+        let messages = snapshot.rows.saturating_sub(snapshot.continuations);
+        let (mut earlier, mut is_kept) = (messages.saturating_sub(backlog.later.in_snapshot), None);
+        saved.pages(&backlog.key, &mut |frame| {
+            let Frame::Rows(rows) = frame else {
+                return Ok(());
+            };
             for row in rows {
-                if earlier > 0 || row.id <= backlog.last {
+                if is_kept.is_none() || snapshot.continuations == 0 || element(&row) <= Some(0) {
+                    is_kept = Some(earlier > 0 || row.id <= backlog.last);
+                    earlier = earlier.saturating_sub(1);
+                }
+                if is_kept == Some(true) {
                     self.push(row).map_err(io::Error::other)?;
                 }
-                earlier = earlier.saturating_sub(1);
             }
             Ok(())
         })
     }
 
+    /// Adds the series of a snapshot as they were at the restore point. The server counts the later
+    /// documents when it starts. Returns whether some rollups keep readings from after that point.
+    fn copy_series(&self, saved: &Saved, backlog: &Backlog, last_id: u64) -> io::Result<bool> {
+        let series = Series::new(self.sink.database().map_err(io::Error::other)?, &self.name);
+        let (first_id, kept_id) = self.ids.unwrap_or((i64::MAX.cast_unsigned(), 0));
+        let is_earlier = backlog.later.in_snapshot > 0;
+        let last_id = if is_earlier { kept_id } else { last_id };
+        let mut rewind = Rewind::new(first_id, last_id.max(backlog.last));
+        saved.pages(&backlog.key, &mut |frame| {
+            if let Frame::Series(mut page) = frame {
+                rewind.apply(&mut page);
+                series.put(&page).map_err(io::Error::other)?;
+            }
+            Ok(())
+        })?;
+        Ok(rewind.is_inexact)
+    }
+
     fn push(&mut self, row: Row) -> Result<(), Error> {
         self.bytes += row.doc.len();
+        self.ids = Some((self.ids.map_or(row.id, |(first, _)| first), row.id));
         self.rows.push(row);
         if self.bytes < BATCH_BYTES {
             return Ok(());

@@ -5,11 +5,11 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Seek, SeekFrom};
 use std::path::Path;
 
-use menzil_documents::document::Row;
 use menzil_journal::backup::MANIFEST;
 
-use super::frame::{Frame, Indexes, Key, Snapshot, damaged};
-use super::{DOCUMENTS, INDEXES};
+use super::frame::{Frame, Indexes, Key, RuleChange, Snapshot, damaged};
+use super::{DOCUMENTS, INDEXES, RULES};
+use crate::rules::Rules;
 use crate::sqlite_directory;
 
 /// The verified collections of a backup.
@@ -20,6 +20,7 @@ pub struct Saved {
     /// Each with the offset of its rows.
     snapshots: BTreeMap<Key, (Snapshot, u64)>,
     indexes: Vec<Indexes>,
+    rules: Vec<RuleChange>,
 }
 
 impl Saved {
@@ -43,7 +44,12 @@ impl Saved {
         };
         let saved = Self::scan(&directory).map_err(|error| failed(DOCUMENTS, error))?;
         let indexes = read_indexes(&directory).map_err(|error| failed(INDEXES, error))?;
-        Ok(Some(Self { indexes, ..saved }))
+        let rules = read_rules(&directory).map_err(|error| failed(RULES, error))?;
+        Ok(Some(Self {
+            indexes,
+            rules,
+            ..saved
+        }))
     }
 
     /// The server's files that were missing or damaged, so that the backup may lack documents.
@@ -58,6 +64,7 @@ impl Saved {
         loop {
             match Frame::read(&mut documents)? {
                 Frame::Rows(rows) => count += rows.len() as u64,
+                Frame::Series(_) => {}
                 Frame::Snapshot(snapshot) if snapshot.rows == count => {
                     found.insert(snapshot.key.clone(), (snapshot, start));
                     (start, count) = (documents.stream_position()?, 0);
@@ -73,9 +80,10 @@ impl Saved {
                         documents,
                         snapshots: found,
                         indexes: Vec::new(),
+                        rules: Vec::new(),
                     });
                 }
-                Frame::Snapshot(_) | Frame::End { .. } | Frame::Indexes(_) => {
+                Frame::Snapshot(_) | Frame::End { .. } | Frame::Indexes(_) | Frame::Rules(_) => {
                     return Err(damaged("documents are missing"));
                 }
             }
@@ -86,20 +94,28 @@ impl Saved {
         self.snapshots.get(key).map(|(snapshot, _)| snapshot)
     }
 
-    /// Reads the rows of a snapshot, page by page.
-    pub(super) fn rows(
+    /// Reads the rows and the series of a snapshot, page by page.
+    pub(super) fn pages(
         &self,
         key: &Key,
-        each: &mut dyn FnMut(Vec<Row>) -> io::Result<()>,
+        each: &mut dyn FnMut(Frame) -> io::Result<()>,
     ) -> io::Result<()> {
         if let Some((_, start)) = self.snapshots.get(key) {
             let mut file = &self.documents;
             file.seek(SeekFrom::Start(*start))?;
-            while let Frame::Rows(rows) = Frame::read(&mut file)? {
-                each(rows)?;
+            while let frame @ (Frame::Rows(_) | Frame::Series(_)) = Frame::read(&mut file)? {
+                each(frame)?;
             }
         }
         Ok(())
+    }
+
+    /// The rules that a collection has had, each with the time from which they apply.
+    pub(super) fn rules(&self, key: &Key) -> Vec<(u64, Rules)> {
+        let changes = self.rules.iter().filter(|change| change.key == *key);
+        changes
+            .map(|one| (one.since_ms, Rules::new(&one.rules, &key.collection)))
+            .collect()
     }
 
     /// The last indexed paths of a collection that was deleted by its shard's record `deleted`.
@@ -113,6 +129,17 @@ impl Saved {
 fn read_indexes(directory: &Path) -> io::Result<Vec<Indexes>> {
     if let Frame::Indexes(indexes) = Frame::read(&mut File::open(directory.join(INDEXES))?)? {
         return Ok(indexes);
+    }
+    Err(damaged("it has other contents"))
+}
+
+fn read_rules(directory: &Path) -> io::Result<Vec<RuleChange>> {
+    let mut file = match File::open(directory.join(RULES)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        file => file?,
+    };
+    if let Frame::Rules(rules) = Frame::read(&mut file)? {
+        return Ok(rules);
     }
     Err(damaged("it has other contents"))
 }

@@ -2,16 +2,21 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use menzil_base::config::IngestRule;
 use menzil_cluster::GroupId;
 use menzil_core::Shard;
 use menzil_documents::Error;
+use menzil_documents::document::description::element;
+use menzil_documents::series::{Position, Series};
 use menzil_model::{CollectionName, Name, ShardId, text_of};
 use menzil_node::ingest_rules;
 
-use super::frame::{Frame, Indexes, Key, Snapshot};
+use super::copies::{PATIENCE, POLL_EVERY};
+use super::frame::{Frame, Indexes, Key, RuleChange, Snapshot};
 use crate::Ingest;
+use crate::rules::Rules;
 
 /// How long the list of indexes waits for a connection: at first, and when it delays a round.
 const FIRST_LIST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -26,6 +31,9 @@ pub struct Sender<'a> {
     changes: Vec<Indexes>,
     /// The paths of each collection's last change.
     paths: BTreeMap<Key, Vec<String>>,
+    rules: Vec<RuleChange>,
+    /// When the rules were last read.
+    rules_read_ms: u64,
 }
 
 /// A virtual host that this node leads or follows.
@@ -41,7 +49,10 @@ impl<'a> Sender<'a> {
             ingest,
             changes: Vec::new(),
             paths: BTreeMap::new(),
+            rules: Vec::new(),
+            rules_read_ms: 0,
         };
+        sender.send_rules(post)?;
         let (mut snapshots, mut damage) = (0, Vec::new());
         for shard in sender.shards() {
             let collections = sender.collections(&shard)?;
@@ -62,8 +73,9 @@ impl<'a> Sender<'a> {
         Ok(sender)
     }
 
-    /// Sends the indexes if they have changed. Call it before each round.
+    /// Sends the indexes and rules if they have changed. Call it before each round.
     pub fn round(&mut self, post: &Post<'_>) -> io::Result<()> {
+        self.send_rules(post)?;
         let before = self.changes.len();
         for shard in self.shards() {
             // A failing sink must not end the backup of the journal. The next round tries again.
@@ -73,6 +85,83 @@ impl<'a> Sender<'a> {
             return Ok(());
         }
         post(Frame::Indexes(self.changes.clone()).encode()?)
+    }
+
+    /// A restore makes documents from the journal's messages, and needs the rules that shaped them.
+    /// The time of a change is known only to within one round.
+    fn send_rules(&mut self, post: &Post<'_>) -> io::Result<()> {
+        let (node, before) = (&self.ingest.node, self.rules.len());
+        let now = node.clock.by_calendar(node.clock.now_ms());
+        for shard in self.shards() {
+            let mut by_collection = BTreeMap::<_, Vec<_>>::new();
+            for rule in ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name) {
+                by_collection
+                    .entry(rule.collection.clone())
+                    .or_default()
+                    .push(rule);
+            }
+            for (collection, rules) in by_collection {
+                let key = Key::new(
+                    shard.id,
+                    &shard.name,
+                    &collection.parse().map_err(io::Error::other)?,
+                );
+                let is_change = match self.rules.iter().rfind(|change| change.key == key) {
+                    Some(last) => last.rules != rules,
+                    None => rules.iter().any(IngestRule::describes_readings),
+                };
+                let since_ms = self.rules_read_ms;
+                self.rules.extend(is_change.then_some(RuleChange {
+                    key,
+                    since_ms,
+                    rules,
+                }));
+            }
+        }
+        self.rules_read_ms = now;
+        if self.rules.len() == before {
+            return Ok(());
+        }
+        post(Frame::Rules(self.rules.clone()).encode()?)
+    }
+
+    /// Sends the series of a collection, and returns whether it has sent all.
+    fn series(
+        &self,
+        shard: &Source,
+        name: &CollectionName,
+        rules: &Rules,
+        post: &Post<'_>,
+    ) -> io::Result<bool> {
+        let (node, sink) = (
+            &self.ingest.node,
+            self.ingest.store.sink(&text_of(shard.name.as_bytes())),
+        );
+        let series = Series::new(sink.database().map_err(io::Error::other)?, name);
+        let is_expected =
+            rules.has_series() && ingest_rules::supports_readings(&node.catalog.read());
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            match self.unless_damaged(shard, series.state())? {
+                Some(state) if !state.has_gap || node.cluster.is_none() => break,
+                None if !is_expected || node.cluster.is_none() => return Ok(true),
+                Some(_) | None if Instant::now() < deadline => std::thread::sleep(POLL_EVERY),
+                Some(_) | None => {
+                    return Err(io::Error::other(format!(
+                        "this node's series of collection {name} are behind: try again, or use another node"
+                    )));
+                }
+            }
+        }
+        let mut next = Some(Position::default());
+        while let Some(position) = next {
+            let Some(page) = self.unless_damaged(shard, series.page(position))? else {
+                return Ok(false);
+            };
+            next = page.next;
+            post(Frame::Series(page.into()).encode()?)?;
+        }
+        Ok(true)
     }
 
     /// The virtual hosts that can have collections in SQLite.
@@ -156,29 +245,40 @@ impl<'a> Sender<'a> {
         let Some((cursor, _)) = next else {
             return Ok(false);
         };
-        let mut count = 0;
+        let rules = ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name);
+        let rules = Rules::new(&rules, name.as_str());
+        let (mut count, mut continuations) = (0, 0);
         let ended = loop {
             let Some((_, mut rows)) = next else {
                 break u64::MAX;
             };
             rows.retain(|row| row.id <= cursor.last_id);
             let Some(last) = rows.last().map(|row| row.id) else {
-                break node.journal.appended(shard.id);
+                // After the rows, so that they have counted every row that retention has deleted.
+                let is_complete = self.series(shard, name, &rules, post)?;
+                break if is_complete {
+                    node.journal.appended(shard.id)
+                } else {
+                    u64::MAX
+                };
             };
+            let later = rows.iter().skip(usize::from(count == 0));
+            continuations += later.filter(|row| element(row) > Some(0)).count() as u64;
             count += rows.len() as u64;
             post(Frame::Rows(rows).encode()?)?;
             next = page(last)?;
         };
-        let rules = ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name);
-        let mut own = rules.iter().filter(|rule| rule.collection == name.as_str());
         let snapshot = Snapshot {
-            is_capped: own.any(|rule| rule.max_documents.or(rule.max_bytes).is_some()),
+            is_capped: rules
+                .iter()
+                .any(|rule| rule.max_documents.or(rule.max_bytes).is_some()),
             key,
             began,
             ended,
             sequence: cursor.sequence,
             last_id: cursor.last_id,
             rows: count,
+            continuations,
         };
         post(Frame::Snapshot(snapshot).encode()?)?;
         Ok(true)

@@ -31,6 +31,7 @@ pub(super) struct Staging(Connection);
 pub(super) struct Staged {
     pub(super) sequence: u64,
     pub(super) receipt: Receipt,
+    pub(super) is_split: bool,
     /// `None` if a part of its body is damaged.
     pub(super) message: Option<Arc<Message>>,
 }
@@ -122,6 +123,7 @@ impl Staging {
             each(Staged {
                 sequence,
                 receipt: Receipt::decode(receipt),
+                is_split: Receipt::is_split(receipt),
                 message: read_message(&fact, 0, chunks).ok(),
             })?;
         }

@@ -9,12 +9,13 @@ use menzil_documents::sink::{CopyState, Page};
 use menzil_peers::{FRAME_BYTES_MAX, PeerStream, read_frame, write_frame};
 
 use super::message::{Address, Reply, Request};
+use super::series::{SeriesReply, SeriesRequest};
 use super::service::SERVICE;
 use super::{Leader, not_leader};
 
 pub(super) struct Connection<'a> {
     leader: &'a Leader,
-    to: NodeId,
+    pub(super) to: NodeId,
     /// `None` at first and after an error.
     stream: Option<Box<PeerStream>>,
 }
@@ -30,7 +31,7 @@ impl<'a> Connection<'a> {
         match self.call(&Request::Read(own.name.clone(), own.position))? {
             Reply::Page(page) => Ok(page),
             Reply::Refused(why) => Err(Error::Unavailable(why)),
-            Reply::States(_) | Reply::IsFetching(_) => Err(malformed()),
+            Reply::States(_) | Reply::IsFetching(_) | Reply::Series(_) => Err(malformed()),
         }
     }
 
@@ -42,7 +43,15 @@ impl<'a> Connection<'a> {
         match self.call(&Request::IsFetching)? {
             Reply::IsFetching(is_fetching) => Ok(is_fetching),
             Reply::Refused(why) => Err(Error::Unavailable(why)),
-            Reply::States(_) | Reply::Page(_) => Err(malformed()),
+            Reply::States(_) | Reply::Page(_) | Reply::Series(_) => Err(malformed()),
+        }
+    }
+
+    pub(super) fn series(&mut self, request: SeriesRequest) -> Result<SeriesReply, Error> {
+        match self.call(&Request::Series(request.into()))? {
+            Reply::Series(reply) => Ok(*reply),
+            Reply::Refused(why) => Err(Error::Unavailable(why)),
+            Reply::States(_) | Reply::Page(_) | Reply::IsFetching(_) => Err(malformed()),
         }
     }
 
@@ -51,7 +60,7 @@ impl<'a> Connection<'a> {
         match self.call(request)? {
             Reply::States(states) => Ok(states),
             Reply::Refused(why) => Err(Error::Unavailable(why)),
-            Reply::Page(_) | Reply::IsFetching(_) => Err(malformed()),
+            Reply::Page(_) | Reply::IsFetching(_) | Reply::Series(_) => Err(malformed()),
         }
     }
 
@@ -91,6 +100,6 @@ impl<'a> Connection<'a> {
     }
 }
 
-fn malformed() -> Error {
+pub(super) fn malformed() -> Error {
     Error::Unavailable("its reply is malformed".to_owned())
 }

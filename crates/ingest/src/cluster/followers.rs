@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use menzil_cluster::{Members, NodeId};
 use menzil_core::BacklogView;
 use menzil_documents::Error;
+use menzil_documents::series::Position;
 use menzil_documents::sink::{CopyState, Cursor, Generation};
 use menzil_model::CollectionName;
 use parking_lot::MutexGuard;
@@ -26,6 +27,10 @@ pub(super) struct Followers {
     pub(super) reports: BTreeMap<NodeId, Result<Vec<CopyState>, String>>,
     /// The members whose file replaces a lost one, so that they may lack rows that they once had.
     pub(super) fetching: BTreeSet<NodeId>,
+    /// For each member with a link: the id up to which the series of each copy are counted.
+    pub(super) counted: BTreeMap<NodeId, BTreeMap<Generation, u64>>,
+    /// The unfinished transfers of series to this node, each with its source.
+    pub(super) pulls: BTreeMap<Generation, (NodeId, Position)>,
     /// The collections that this leader has brought up to date, which are the ones it sends.
     pub(super) opened: BTreeMap<CollectionName, Opened>,
     /// Collections that SQLite cannot create, and which therefore have no documents.
@@ -43,6 +48,8 @@ pub(super) struct Opened {
     pub(super) revision: u64,
     /// What a majority must keep.
     settled: Progress,
+    /// The series of a majority must have counted up to this id.
+    pub(super) counted_id: u64,
 }
 
 #[derive(Clone, Copy)]
@@ -76,7 +83,12 @@ impl Followers {
 
 impl Leader {
     /// The feeder has a collection's cursor, so other nodes may get its rows.
-    pub(crate) fn opened(&self, backlog: &BacklogView, cursor: Cursor) -> Result<(), Error> {
+    pub(crate) fn opened(
+        &self,
+        backlog: &BacklogView,
+        cursor: Cursor,
+        counted_id: u64,
+    ) -> Result<(), Error> {
         let (name, generation) = (&backlog.collection, self.generation(backlog.id));
         let copy = self.copies.as_ref().map(|all| all.open(name, generation));
         let settled = Progress {
@@ -87,6 +99,7 @@ impl Leader {
             generation,
             revision: 0,
             settled,
+            counted_id,
         };
         self.followers.lock().opened.insert(name.clone(), opened);
         self.send(name);
@@ -95,7 +108,9 @@ impl Leader {
 
     /// Call it when this node's file has been replaced.
     pub(crate) fn forget_opened(&self) {
-        self.followers.lock().opened.clear();
+        let mut followers = self.followers.lock();
+        followers.opened.clear();
+        followers.pulls.clear();
     }
 
     /// Whether this node's file has all settled rows of every collection.
@@ -206,7 +221,9 @@ impl Leader {
             match followers.opened.get(&name) {
                 Some(opened) if opened.generation == generation => {
                     let has = |copies: &[CopyState]| opened.settled.is_reached(copies, generation);
+                    let own = (cluster.me(), opened.counted_id);
                     followers.is_majority(&voters, cluster.me(), &has)
+                        && followers.counted_by(&voters, own, generation) == opened.counted_id
                 }
                 Some(_) | None => followers.impossible.contains(&generation),
             }

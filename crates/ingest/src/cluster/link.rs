@@ -13,6 +13,7 @@ use menzil_documents::sink::{Copies, CopyState, Generation};
 use super::connection::Connection;
 use super::followers::Followers;
 use super::message::Request;
+use super::series::Sender;
 use super::{Leader, node_name};
 use crate::feeder::spawn;
 
@@ -31,6 +32,7 @@ struct Link<'a> {
     theirs: Vec<CopyState>,
     /// The revision of each collection that was sent completely.
     sent: BTreeMap<Generation, u64>,
+    series: Sender,
 }
 
 impl Leader {
@@ -65,6 +67,7 @@ impl<'a> Link<'a> {
             connection: Connection::new(leader, to),
             theirs: Vec::new(),
             sent: BTreeMap::new(),
+            series: Sender::default(),
         };
         let mut pause = RETRY_MIN;
         while link.is_needed() {
@@ -75,11 +78,14 @@ impl<'a> Link<'a> {
             if pause * 2 == RETRY_MAX {
                 link.warn(&error);
             }
+            link.series = Sender::default();
             link.report(Err(error.to_string()));
             std::thread::sleep(pause);
             pause = RETRY_MAX.min(pause * 2);
         }
-        leader.followers.lock().reports.remove(&to);
+        let mut followers = leader.followers.lock();
+        followers.reports.remove(&to);
+        followers.counted.remove(&to);
     }
 
     fn is_needed(&self) -> bool {
@@ -91,8 +97,10 @@ impl<'a> Link<'a> {
         let (leader, listed) = (self.leader, self.connection.states(&Request::List)?);
         if listed != self.theirs {
             self.sent.clear();
+            self.series = Sender::default();
         }
         self.theirs = listed;
+        Sender::list(leader, &mut self.connection)?;
         let mut is_fetching = self.connection.is_fetching()?;
         self.report_fetching(is_fetching);
         self.report(Ok(self.theirs.clone()));
@@ -145,19 +153,25 @@ impl<'a> Link<'a> {
             if self.sent.get(&opened.generation) == Some(&opened.revision) {
                 continue;
             }
+            let (own, which) = ((self.leader, copies), (&name, opened.generation));
+            if self.series.is_transferring(opened.generation) {
+                has_more |= self.series.send(own, &mut self.connection, which)?;
+                continue;
+            }
             let mut known = self.theirs.iter();
             let before = known.find(|copy| copy.generation == opened.generation);
             let before = before.cloned();
             let page = copies.read(&name, before.as_ref().map_or(0, |copy| copy.position))?;
-            let (source, mut after) = (page.source.clone(), before.clone());
+            let (source, is_last, mut after) = (page.source.clone(), page.is_last, before.clone());
             if before.as_ref() != Some(&source) {
                 after = self.connection.states(&Request::Write(page))?.pop();
                 self.theirs.retain(|copy| copy.name != name);
                 self.theirs.extend(after.clone());
                 self.report(Ok(self.theirs.clone()));
             }
+            let series_lag = is_last && self.series.send(own, &mut self.connection, which)?;
             // A copy that is ahead never becomes equal.
-            if after == before || after == Some(source) {
+            if !series_lag && (after == before || after == Some(source)) {
                 self.sent.insert(opened.generation, opened.revision);
             } else {
                 has_more = true;

@@ -4,11 +4,15 @@
 //! request   virtual host | group | location | kind | fields
 //! reply     kind | fields
 //! ```
+//!
+//! The fields of a frame about series are one text, which is JSON.
 
 use menzil_documents::document::Row;
 use menzil_documents::sink::{CopyState, Cursor, Generation, Page};
 use menzil_model::wire::{Reader, Writer};
 use menzil_model::{CollectionName, Name};
+
+use super::series::{SeriesReply, SeriesRequest};
 
 /// Whose collections a request is about.
 pub(super) struct Address {
@@ -28,6 +32,7 @@ pub(super) enum Request {
     IsFetching,
     /// The member has been sent the rows of all collections.
     FinishFetch,
+    Series(Box<SeriesRequest>),
 }
 
 pub(super) enum Reply {
@@ -35,6 +40,7 @@ pub(super) enum Reply {
     Page(Page),
     Refused(String),
     IsFetching(bool),
+    Series(Box<SeriesReply>),
 }
 
 impl Request {
@@ -61,6 +67,7 @@ impl Request {
             }
             Self::IsFetching => out.put_u8(4),
             Self::FinishFetch => out.put_u8(5),
+            Self::Series(request) => put_json(&mut out, 6, request),
         }
         out
     }
@@ -79,6 +86,7 @@ impl Request {
             3 => Self::Remove(input.name()?, input.generation()?),
             4 => Self::IsFetching,
             5 => Self::FinishFetch,
+            6 => Self::Series(input.json()?),
             _ => return None,
         };
         Some((address, request))
@@ -104,6 +112,7 @@ impl Reply {
                 out.put_long_string(why.as_bytes());
             }
             Self::IsFetching(is_fetching) => put_numbers(&mut out, &[3, u64::from(*is_fetching)]),
+            Self::Series(reply) => put_json(&mut out, 4, reply),
         }
         out
     }
@@ -115,9 +124,15 @@ impl Reply {
             1 => input.page().map(Self::Page),
             2 => input.text().map(Self::Refused),
             3 => input.number().map(|flag| Self::IsFetching(flag != 0)),
+            4 => input.json().map(Self::Series),
             _ => None,
         }
     }
+}
+
+fn put_json(out: &mut Vec<u8>, kind: u8, value: &impl serde::Serialize) {
+    out.put_u8(kind);
+    out.put_long_string(&serde_json::to_vec(value).unwrap_or_default());
 }
 
 fn put_numbers(out: &mut Vec<u8>, numbers: &[u64]) {
@@ -158,6 +173,10 @@ impl Input<'_> {
 
     fn text(&mut self) -> Option<String> {
         String::from_utf8(self.0.long_string().ok()?.to_vec()).ok()
+    }
+
+    fn json<T: serde::de::DeserializeOwned>(&mut self) -> Option<T> {
+        serde_json::from_slice(self.0.long_string().ok()?).ok()
     }
 
     fn name(&mut self) -> Option<CollectionName> {

@@ -58,6 +58,7 @@ fn answer(
         Request::Read(name, after) => Reply::Page(copies.read(&name, after)?),
         Request::Write(page) => Reply::States(vec![copies.write(&page)?]),
         Request::IsFetching => Reply::IsFetching(copies.is_fetching()),
+        Request::Series(request) => Reply::Series(super::series::answer(&copies, &request)?.into()),
         Request::FinishFetch => {
             copies.finish_fetch()?;
             Reply::States(Vec::new())

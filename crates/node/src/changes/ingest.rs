@@ -21,6 +21,13 @@ impl CatalogDraft<'_> {
             return Ok(false);
         }
         self.check_not_configured(&vhost, rule.name())?;
+        if rule.describes_readings() && !ingest_rules::supports_readings(&self.catalog) {
+            return Err(ChangeError::from(format!(
+                "ingest rule {:?} has fields that release 0.2.0 cannot read: upgrade and start all \
+                 nodes of the cluster first",
+                rule.name()
+            )));
+        }
         self.set_creator(
             [
                 vhost.as_bytes(),

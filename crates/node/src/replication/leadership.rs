@@ -91,7 +91,7 @@ fn promote(
     shard.set_replicated();
     shard.set_clock_lead(leadership.clock_lead_ms);
     let mut log = node.log.of(leadership.shard, &marks);
-    shard.set_ingest_rules(now_ms, rules, &mut log);
+    rules.apply(now_ms, &mut shard, &mut log);
     shard.start(now_ms, name, &mut log);
     drop(log);
     let driver = Arc::new(ShardDriver::new(

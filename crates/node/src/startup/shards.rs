@@ -76,7 +76,11 @@ pub(super) fn start_shards(
     journal.needs_known();
     for mut one in recovered {
         let rules = rule_checker.in_effect(&one.name);
-        (one.shard).set_ingest_rules(clock.now_ms(), rules, &mut commit_log.shard(one.id));
+        rules.apply(
+            clock.now_ms(),
+            &mut one.shard,
+            &mut commit_log.shard(one.id),
+        );
         one.shard
             .start(clock.now_ms(), &one.name, &mut commit_log.shard(one.id));
         let objects = one.shard.summary();

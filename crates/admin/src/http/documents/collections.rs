@@ -7,6 +7,7 @@ mod access;
 mod broker_state;
 pub(crate) mod queries;
 mod results;
+pub(crate) mod series;
 pub(crate) mod sql;
 mod turn;
 
@@ -39,6 +40,12 @@ struct Collection {
     refused: u64,
     /// Messages that were dropped because the backlog was full.
     dropped: u64,
+    /// Payloads that could not be read as JSON. Like `refused`, it starts at 0 with the process.
+    not_json: u64,
+    /// Documents that are stored under their arrival time, because the device's was not usable.
+    bad_times: u64,
+    /// Readings that belong to no series, because of a limit.
+    series_skipped: u64,
     /// The sink's error; null while it works.
     error: Option<String>,
 }
@@ -158,7 +165,9 @@ fn readable(collections: &Collections) -> Result<Vec<Value>, ApiError> {
     let stored = collections.sink().and_then(|sink| sink.collections());
     let failure = stored.as_ref().err().cloned();
     let mut all = BTreeMap::<CollectionName, Collection>::new();
+    let mut flaws = collections.ingest.flaws(&collections.change.shard);
     for backlog in collections.ingest.backlogs(&collections.change.shard) {
+        let flaws = flaws.remove(&backlog.collection).unwrap_or_default();
         let empty = failure.is_none().then_some(0);
         let one = Collection {
             count: empty,
@@ -166,6 +175,9 @@ fn readable(collections: &Collections) -> Result<Vec<Value>, ApiError> {
             backlog: backlog.messages,
             refused: backlog.refused,
             dropped: backlog.dropped,
+            not_json: flaws.not_json.total,
+            bad_times: flaws.times.total,
+            series_skipped: flaws.skipped.total,
             error: (backlog.error).or_else(|| failure.as_ref().map(Error::to_string)),
             ..Collection::default()
         };

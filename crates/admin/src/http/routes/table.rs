@@ -289,6 +289,10 @@ routes! {
             => collections::queries::aggregate, Login, Leader;
         POST "/api/collections/{vhost}/{name}/export"
             => collections::queries::export, Login, Leader;
+        GET "/api/series/{vhost}/{name}" => collections::series::buckets, Login, Leader;
+        GET "/api/series/{vhost}/{name}/latest" => collections::series::latest, Login, Leader;
+        GET "/api/series/{vhost}/{name}/fields" => collections::series::fields, Login, Leader;
+        GET "/api/series/{vhost}/{name}/metrics" => collections::series::metrics, Login, Leader;
         POST "/api/sql/{vhost}" => collections::sql::run, Login, Leader;
 
         // Nodes

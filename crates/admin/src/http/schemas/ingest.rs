@@ -1,4 +1,4 @@
-//! Ingest rules.
+//! Ingest rules and series.
 
 use utoipa::ToSchema;
 
@@ -31,4 +31,64 @@ pub(crate) struct IngestRule {
     backlog_max: Option<u64>,
     /// What happens to further messages: `refuse` (the default) or `drop`.
     overflow: Option<String>,
+    /// The dotted path of the field with the device's time, which becomes `_time`.
+    time_field: Option<String>,
+    /// Names for the levels of the topic, which become fields, as in `site/{site}/{device}`.
+    topic_levels: Option<String>,
+    /// Whether documents get `_headers` and `_properties`.
+    keep_headers: Option<bool>,
+    /// Whether each element of a JSON array becomes a document.
+    split: Option<bool>,
+    /// Whether each topic and numeric field of the collection is a series.
+    series: Option<bool>,
+    /// The limit on the number of series. Default 100,000.
+    series_max: Option<u64>,
+    /// Rollups by quarter of an hour are deleted at this age.
+    quarter_hour_max_age_seconds: Option<u64>,
+    /// Rollups by hour are deleted at this age.
+    hour_max_age_seconds: Option<u64>,
+    /// Rollups by day are deleted at this age.
+    day_max_age_seconds: Option<u64>,
+}
+
+/// The readings of one period. With `by`, it also has a field of that name.
+#[derive(ToSchema)]
+pub(crate) struct SeriesBucket {
+    /// The start of the period, in milliseconds since 1970.
+    time: i64,
+    count: u64,
+    min: f64,
+    max: f64,
+    avg: f64,
+    /// The value with the latest device time.
+    last: f64,
+}
+
+/// The latest reading of a topic.
+#[derive(ToSchema)]
+pub(crate) struct SeriesValue {
+    topic: String,
+    /// The device time, in milliseconds since 1970.
+    time: i64,
+    value: f64,
+}
+
+/// What the series of a collection have.
+#[derive(ToSchema)]
+pub(crate) struct SeriesFields {
+    fields: Vec<SeriesField>,
+    /// The names that the rules give to the levels of topics.
+    levels: Vec<String>,
+    /// The earliest device time; null without readings.
+    first_time: Option<i64>,
+    /// The latest one.
+    last_time: Option<i64>,
+}
+
+/// A numeric field.
+#[derive(ToSchema)]
+pub(crate) struct SeriesField {
+    name: String,
+    /// The number of topics that have it.
+    topics: u64,
 }

@@ -47,6 +47,10 @@ impl Connection {
             .ok_or_else(|| Error::Unavailable(format!("PostgreSQL failed: {}", no_answer(limit))))?
     }
 
+    pub(super) fn session(&self) -> &Session {
+        &self.client
+    }
+
     /// Whether the server has not closed the connection since the last call. It sends nothing.
     pub(super) fn is_open(&self) -> bool {
         self.driver.run(Duration::from_secs(1), async {

@@ -133,7 +133,7 @@ fn parameter(value: Value) -> Result<(Box<dyn ToSql + Sync>, Type), Error> {
     })
 }
 
-fn query_error(error: tokio_postgres::Error) -> Error {
+pub(super) fn query_error(error: tokio_postgres::Error) -> Error {
     // The classes "data exception" and "program limit exceeded".
     let is_query_fault = |code: &SqlState| matches!(code.code().get(..2), Some("22" | "54"));
     match error.code() {

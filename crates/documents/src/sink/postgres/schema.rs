@@ -6,6 +6,7 @@ use tokio_postgres::types::Type;
 use super::session::Session;
 use super::{read, write};
 use crate::Error;
+use crate::sink::names::SERIES_STATE;
 use crate::sink::{SCHEMA_VERSION, errors};
 
 /// Who writes to a schema. Release 0.2.0 did not record it.
@@ -113,6 +114,7 @@ pub(super) async fn remove_some(db: &Session) -> Result<bool, Error> {
     }
     db.batch_execute(&format!(
         "DROP TABLE {schema}._indexes, {schema}._collections, {schema}._schema CASCADE;
+         DROP TABLE IF EXISTS {schema}.{SERIES_STATE} CASCADE;
          SAVEPOINT emptied"
     ))
     .await?;

@@ -12,6 +12,7 @@ use super::session::{LOCK_TIMEOUT, Session};
 use super::{read, schema};
 use crate::Error;
 use crate::document::Row;
+use crate::sink::names::SERIES_STATE;
 use crate::sink::trim::{DOCUMENTS_MAX, Trim};
 use crate::sink::{Cursor, Retention, errors, names};
 
@@ -91,9 +92,10 @@ pub(super) async fn trim(
     client: &Session,
     name: &CollectionName,
     retention: Retention,
+    id_max: i64,
 ) -> Result<u64, Error> {
     let state = read::state(client, name).await?;
-    let Some(mut trim) = Trim::new(retention, &state, DOCUMENTS_MAX) else {
+    let Some(mut trim) = Trim::new(retention, &state, DOCUMENTS_MAX, id_max) else {
         return Ok(0);
     };
     let table = client.table(name);
@@ -145,6 +147,16 @@ pub(super) async fn drop_collection(client: &Session, name: &CollectionName) -> 
             client.table(name)
         );
         client.batch_execute(&drop).await?;
+        if schema::has_table(client, SERIES_STATE).await? {
+            let schema = &client.schema;
+            let tables = names::series_tables(name).map(|one| format!("{schema}.\"{one}\""));
+            let drop = format!(
+                "DELETE FROM {schema}.{SERIES_STATE} WHERE collection = '{name}';
+                 DROP TABLE IF EXISTS {} CASCADE",
+                tables.join(", ")
+            );
+            client.batch_execute(&drop).await?;
+        }
     }
     Ok(())
 }

@@ -3,15 +3,20 @@
 //! Invariant: a copy has every row up to its cursor that retention has not deleted. While it catches
 //! up it also has later rows, without gaps.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use menzil_model::CollectionName;
 use rusqlite::{Connection, Transaction, params};
 
+use super::transaction::Open;
 use super::{Sqlite, export, read, write};
 use crate::Error;
 use crate::document::Row;
+use crate::sink::names::SERIES_STATE;
+use crate::sink::transaction::{Database, Freeing, Work};
 use crate::sink::{Cursor, Removable, Sink, Store, errors, names};
 
 /// A page ends with the row that reaches this size.
@@ -214,6 +219,12 @@ impl Copies {
         })
     }
 
+    /// Transactions that fail unless the copy of a collection is of that generation.
+    #[doc(hidden)]
+    pub fn database<'a>(&'a self, name: &'a CollectionName, of: Generation) -> impl Database + 'a {
+        OfGeneration(self, name, of)
+    }
+
     pub(crate) fn sink(&self) -> Result<&dyn Sink, Error> {
         Ok(self.sqlite()?)
     }
@@ -308,6 +319,39 @@ impl Copies {
     }
 }
 
+struct OfGeneration<'a>(&'a Copies, &'a CollectionName, Generation);
+
+impl OfGeneration<'_> {
+    fn check<'a>(&self, db: &'a Connection) -> Result<Open<'a>, Error> {
+        let Self(copies, name, generation) = self;
+        db.execute_batch(SCHEMA)?;
+        if copies.existing(db, name)?.generation != *generation {
+            return Err(errors::cursor_moved(name));
+        }
+        Ok(Open(db))
+    }
+}
+
+impl Database for OfGeneration<'_> {
+    fn reading(&self, _: Instant, work: &mut Work<'_>) -> Result<(), Error> {
+        (self.0.sqlite()?).change(self.1, |db| work(&mut self.check(db)?))
+    }
+
+    fn adding(&self, work: &mut Work<'_>) -> Result<(), Error> {
+        self.0.sqlite()?.inventory.reserve.keep()?;
+        self.reading(Instant::now(), work)
+    }
+
+    fn freeing(&self, work: &mut Freeing<'_>) -> Result<(), Error> {
+        let (sqlite, work) = (self.0.sqlite()?, RefCell::new(work));
+        sqlite
+            .exists()?
+            .then_some(())
+            .ok_or_else(errors::no_table)?;
+        sqlite.free(|db, rows_max| work.borrow_mut()(&mut self.check(db)?, rows_max))
+    }
+}
+
 /// Gives a collection in a new file the generation that it has in a damaged one, if that is known.
 pub(super) fn copy_generation(
     db: &Connection,
@@ -331,6 +375,16 @@ pub(super) fn copy_generation(
 /// Deletes rows that retention has deleted from `source`, and returns their number.
 fn delete_expired(db: &Connection, source: &CopyState, rows_max: u64) -> Result<usize, Error> {
     let (time, last_id) = (source.first_received_at, source.cursor.last_id);
+    if write::has_table(db, SERIES_STATE)? {
+        // The series of this copy may need documents that it will never get.
+        db.execute(
+            &format!(
+                "UPDATE {SERIES_STATE} SET has_gap = 1 WHERE collection = ?1 AND has_gap = 0 \
+                 AND counted_id < min(?2, ?3)"
+            ),
+            params![source.name.as_str(), source.first_id, last_id],
+        )?;
+    }
     let is_older = format!("id < {}", source.first_id);
     let is_expired = format!("received_at < {time} AND +id <= {last_id}");
     Ok(delete(db, &source.name, &is_older, rows_max)?

@@ -6,12 +6,14 @@
 use std::path::Path;
 
 use menzil_model::CollectionName;
-use rusqlite::{Connection, params};
+use rusqlite::types::Value;
+use rusqlite::{Connection, params, params_from_iter};
 
 use super::file::{self, Writer};
 use super::{checksums, copies, export, write};
 use crate::Error;
-use crate::sink::{Cursor, errors, names};
+use crate::sink::names::SERIES_STATE;
+use crate::sink::{Cursor, SERIES_SCHEMA_VERSION, errors, names};
 
 /// A transaction copies at most this many documents.
 const BATCH_ROWS: usize = 4096;
@@ -27,6 +29,7 @@ pub(super) fn run(source: &Path, target: &Path) -> Result<Vec<String>, Error> {
     if let Some(db) = file::open_damaged(source)? {
         for name in collection_names(&db) {
             report.push(collection(&db, &mut writer, &name)?);
+            report.extend(writer.transaction(|new| series(&db, new, &name))?);
         }
     }
     writer.empty_wal()?;
@@ -91,6 +94,7 @@ fn collection(
     writer.transaction(|new| {
         write::append(new, name, &[], start, cursor)?;
         copy_indexes(db, new, name)?;
+        super::index::update_topic_index(new, name)?;
         copies::copy_generation(db, new, name)
     })?;
     Ok(match state {
@@ -100,6 +104,69 @@ fn collection(
         ),
         None => format!("collection {name}: {kept} documents were kept, of an unknown number"),
     })
+}
+
+/// Copies the series of a collection as far as they can be read. Returns a report if it has any.
+fn series(
+    db: &Connection,
+    new: &Connection,
+    name: &CollectionName,
+) -> Result<Option<String>, Error> {
+    let tables = names::series_tables(name);
+    let definition = "SELECT sql FROM sqlite_schema WHERE tbl_name = ?1 AND sql IS NOT NULL";
+    let creates = tables.each_ref().map(|one| texts(db, definition, [one]));
+    if creates.iter().all(Vec::is_empty) {
+        return Ok(None);
+    }
+    if !write::has_table(new, SERIES_STATE)? {
+        let create = texts(db, definition, [SERIES_STATE]);
+        create.iter().try_for_each(|sql| new.execute_batch(sql))?;
+    }
+    // A valid name contains no quotes.
+    let own = format!("WHERE collection = '{name}'");
+    if creates.iter().any(Vec::is_empty) || !copy_rows(db, new, SERIES_STATE, &own)? {
+        return Ok(Some(format!(
+            "collection {name}: its series are lost, and are made again from its documents"
+        )));
+    }
+    (creates.iter().flatten()).try_for_each(|sql| new.execute_batch(sql))?;
+    new.execute_batch(&format!("PRAGMA user_version = {SERIES_SCHEMA_VERSION}"))?;
+    let mut is_whole = true;
+    for (table, key) in tables.iter().zip(["series", "time", "time", "time"]) {
+        if !copy_rows(db, new, table, "")? {
+            copy_rows(db, new, table, &format!("ORDER BY {key} DESC"))?;
+            is_whole = false;
+        }
+    }
+    if is_whole {
+        return Ok(Some(format!("collection {name}: its series were kept")));
+    }
+    new.execute_batch(&format!(
+        "UPDATE {SERIES_STATE} SET replay_id = max(replay_id, counted_id), counted_id = 0 {own}"
+    ))?;
+    Ok(Some(format!(
+        "collection {name}: some rollups are lost; those whose documents remain are made again"
+    )))
+}
+
+/// Returns whether all rows could be read.
+fn copy_rows(db: &Connection, new: &Connection, table: &str, clauses: &str) -> Result<bool, Error> {
+    let Ok(mut select) = db.prepare(&format!("SELECT * FROM \"{table}\" {clauses}")) else {
+        return Ok(false);
+    };
+    let columns = select.column_count();
+    let values = vec!["?"; columns].join(", ");
+    let mut insert = new.prepare(&format!(
+        "INSERT OR IGNORE INTO \"{table}\" VALUES ({values})"
+    ))?;
+    let all = |row: &rusqlite::Row<'_>| (0..columns).map(|column| row.get(column)).collect();
+    for row in select.query_map([], all)? {
+        let Ok::<Vec<Value>, _>(row) = row else {
+            return Ok(false);
+        };
+        insert.execute(params_from_iter(row))?;
+    }
+    Ok(true)
 }
 
 /// The ids that a collection may have, ascending.

@@ -52,7 +52,7 @@ impl Sqlite {
             if write::state(db, name)?.is_none() || !condition(db)? {
                 return Ok(true);
             }
-            if rows_max < DOCUMENTS_MAX && write::trim(db, name, nothing, rows_max)? > 0 {
+            if rows_max < DOCUMENTS_MAX && write::trim(db, name, nothing, rows_max, i64::MAX)? > 0 {
                 return Ok(false);
             }
             write::drop_collection(db, name).map(|()| true)

@@ -6,6 +6,7 @@ use rusqlite::{Connection, OptionalExtension, params};
 use super::checksums;
 use crate::Error;
 use crate::document::Row;
+use crate::sink::names::SERIES_STATE;
 use crate::sink::trim::Trim;
 use crate::sink::{Cursor, Retention, State, errors, names};
 
@@ -70,9 +71,10 @@ pub(super) fn trim(
     name: &CollectionName,
     retention: Retention,
     documents_max: u64,
+    id_max: i64,
 ) -> Result<u64, Error> {
     let state = existing(db, name)?;
-    let Some(mut trim) = Trim::new(retention, &state, documents_max) else {
+    let Some(mut trim) = Trim::new(retention, &state, documents_max, id_max) else {
         return Ok(0);
     };
     let table = names::table(name);
@@ -122,8 +124,20 @@ pub(super) fn drop_collection(db: &Connection, name: &CollectionName) -> Result<
             [name.as_str()],
         )?;
         db.execute_batch(&format!("DROP TABLE IF EXISTS {}", names::table(name)))?;
+        if has_table(db, SERIES_STATE)? {
+            let delete = format!("DELETE FROM {SERIES_STATE} WHERE collection = ?1");
+            db.execute(&delete, [name.as_str()])?;
+            for table in names::series_tables(name) {
+                db.execute_batch(&format!("DROP TABLE IF EXISTS \"{table}\""))?;
+            }
+        }
     }
     Ok(())
+}
+
+pub(super) fn has_table(db: &Connection, table: &str) -> Result<bool, Error> {
+    let mut select = db.prepare_cached("SELECT 1 FROM sqlite_schema WHERE name = ?1")?;
+    Ok(select.exists([table])?)
 }
 
 pub(super) fn state(db: &Connection, name: &CollectionName) -> Result<Option<State>, Error> {

@@ -5,13 +5,14 @@ use menzil_model::{CollectionName, QueueId, Sequence};
 
 use super::ShardDriver;
 use crate::driver::Node;
+use crate::ingest_rules::InEffect;
 
 impl ShardDriver {
     /// See [`menzil_core::Shard::set_ingest_rules`].
-    pub(crate) fn set_ingest_rules(&self, node: &Node, rules: Vec<CollectionRules>) {
+    pub(crate) fn set_ingest_rules(&self, node: &Node, rules: InEffect) {
         self.with_batch(node, |batch, touched| {
             let (shard, outlet, log) = batch.parts(touched);
-            shard.set_ingest_rules(outlet.now_ms, rules, log);
+            rules.apply(outlet.now_ms, shard, log);
         });
     }
 

@@ -31,7 +31,8 @@ const TRUNCATED: &str = "menzil-truncated";
 ///
 /// Needs read permission on the collection's name; `_mqtt` and `_amqp` need the `administrator`
 /// tag. Like every query, it sees all messages that were acknowledged before it was sent, or
-/// answers 503 with their number in `lag`.
+/// answers 503 with their number in `lag`. If the default limit of 1,000 leaves out documents, the
+/// response has the header `Menzil-Truncated: true`.
 #[cfg_attr(test, utoipa::path(post, path = "/api/collections/{vhost}/{name}/find", tag = "documents",
     request_body = schemas::FindQuery, responses((status = 200, body = Vec<schemas::FieldTable>))))]
 pub(crate) async fn find(reader: Reader, Body(body): Body<Box<RawValue>>) -> Reply {

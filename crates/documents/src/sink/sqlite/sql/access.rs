@@ -12,6 +12,7 @@ use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 
 use super::statement_error;
 use crate::Error;
+use crate::sink::names;
 use crate::sink::sqlite::read;
 
 const TABLE_FUNCTIONS: [&str; 4] = ["json_each", "json_tree", "jsonb_each", "jsonb_tree"];
@@ -51,6 +52,8 @@ impl Access {
             let table = collection.name.as_str().to_ascii_lowercase();
             if may_read(&collection.name) {
                 readable.insert(table);
+                let series = names::series_tables(&collection.name);
+                readable.extend(series.map(|table| table.to_ascii_lowercase()));
             } else {
                 // A collection can have the name of a table function, and then hides it.
                 readable.remove(&table);
@@ -141,7 +144,8 @@ impl Access {
             Err(denied(table))
         } else {
             Err(Error::Invalid(format!(
-                "{table} is not a collection: SQL can read only collections"
+                "{table} is not a collection: SQL can read only collections, and the series of those that \
+                 the user may read"
             )))
         }
     }

@@ -1,0 +1,85 @@
+//! Collections that have stored messages which they could not read as intended.
+
+use menzil_ingest::Ingest;
+use menzil_ingest::flaws::{Flaws, Tally};
+use menzil_ingest::rules::Rules;
+
+use super::Host;
+use super::finding::{Finding, Kind};
+use super::report::Report;
+use super::words::{count, number, quoted};
+
+pub(super) fn examine(host: &Host<'_>, ingest: &Ingest, report: &mut Report) {
+    for (name, flaws) in ingest.flaws(host.shard) {
+        let name = name.as_str();
+        for finding in [payloads(name, &flaws), series_limit(name, &flaws)]
+            .into_iter()
+            .flatten()
+        {
+            report.add(host.audience(), finding);
+        }
+    }
+}
+
+fn payloads(name: &str, flaws: &Flaws) -> Option<Finding> {
+    let kinds = [
+        (
+            Some(&flaws.not_json).filter(|_| flaws.expects_json),
+            ("payload", "that could not be read as JSON"),
+            "Correct the publishers, or narrow the rule so that other payloads get a collection of \
+             their own. They are in the documents' field `payload`.",
+        ),
+        (
+            Some(&flaws.times),
+            ("reading", "with a missing, unreadable or implausible time"),
+            "Correct the devices' clocks or the rule's `time_field`. These documents have their \
+             arrival time, and the reason in `_time_error`.",
+        ),
+        (
+            Some(&flaws.not_split),
+            ("array", "too long to be split"),
+            "Send at most 10,000 elements in one message.",
+        ),
+    ];
+    let found = kinds.into_iter().filter_map(|(tally, (noun, what), fix)| {
+        let tally = tally.filter(|tally| tally.recent() > 0)?;
+        Some((
+            format!(
+                "{} {what}, {}",
+                count(tally.recent(), noun),
+                examples(tally)
+            ),
+            fix,
+        ))
+    });
+    let (texts, fixes): (Vec<_>, Vec<_>) = found.unzip();
+    let text = format!(
+        "Collection {} has recently stored {}.",
+        quoted(name),
+        texts.join("; and ")
+    );
+    (!texts.is_empty()).then(|| Finding::new(Kind::UnreadablePayloads, name, text, fixes.join(" ")))
+}
+
+fn series_limit(name: &str, flaws: &Flaws) -> Option<Finding> {
+    let skipped = Some(&flaws.skipped).filter(|tally| tally.recent() > 0)?;
+    let rules: Vec<_> = flaws.rules.iter().map(|rule| quoted(rule.name())).collect();
+    let text = format!(
+        "Collection {} (ingest rule {}) has recently left {} out of its series, {}. Their \
+         documents are stored. It can have {} series, for 1,000 fields of a document, with names of \
+         255 bytes and topics of 1,024.",
+        quoted(name),
+        rules.join(", "),
+        count(skipped.recent(), "reading"),
+        examples(skipped),
+        number(Rules::new(&flaws.rules, name).series_max()),
+    );
+    let fix = "Raise the rule's `series_max`. If these topics or their field names keep changing, \
+               narrow the rule instead.";
+    Some(Finding::new(Kind::SeriesLimit, name, text, fix.to_owned()))
+}
+
+fn examples(tally: &Tally) -> String {
+    let topics: Vec<_> = tally.topics.iter().map(quoted).collect();
+    format!("for example from {}", topics.join(", "))
+}

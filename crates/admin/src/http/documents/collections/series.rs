@@ -1,0 +1,372 @@
+//! `/api/series`: the latest values and the rollups of a collection.
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+use std::time::{Duration, Instant};
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, HeaderValue, header};
+use menzil_base::topic_pattern::Pattern;
+use menzil_core::Right;
+use menzil_documents::series::{self, Latest, Range, Series, Step};
+use menzil_documents::time;
+use menzil_ingest::rules::Rules;
+use menzil_model::CollectionName;
+use menzil_node::ingest_rules;
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+
+use super::access::Collections;
+use super::results::{self, Format, Writer};
+use super::turn::{QUERY_TIME_MAX, Turn, check_access};
+use crate::http::prelude::*;
+use crate::metrics::Labels;
+
+/// The buckets for which a step is chosen.
+const BUCKETS_DEFAULT: u64 = 500;
+
+/// Returns the count, minimum, maximum, mean and last value of a field for each period that has
+/// readings.
+///
+/// Periods are in device time, and whole even if `from` or `to` lies inside one. The header
+/// `Menzil-Step` has the step. `Menzil-Truncated: true` says that retention has deleted readings
+/// that it needs. Needs read permission on the collection's name.
+#[cfg_attr(test, utoipa::path(get, path = "/api/series/{vhost}/{name}", tag = "documents",
+    params(
+        ("field" = String, Query, description = "The dotted path of a numeric field."),
+        ("topic" = Option<String>, Query, description = "An MQTT topic filter."),
+        ("from" = Option<String>, Query, description = "ISO 8601, milliseconds since 1970, or such as `now-24h`. By default, the first reading."),
+        ("to" = Option<String>, Query, description = "The same, and not included."),
+        ("step" = Option<String>, Query, description = "Such as `30s`, `15m`, `1h`, `1d`, `1w` or `1mo`."),
+        ("buckets" = Option<u64>, Query, description = "Without `step`, one is chosen that gives at most this many periods. Default 500."),
+        ("by" = Option<String>, Query, description = "`topic` or the name of a level, which each result then has as a field."),
+        ("timezone" = Option<String>, Query, description = "A name or an offset. Default UTC."),
+    ),
+    responses((status = 200, body = Vec<schemas::SeriesBucket>))))]
+pub(crate) async fn buckets(request: Request) -> Reply {
+    let (range, by) = (request.range()?, request.by()?);
+    request.require_field()?;
+    request
+        .answer(Format::Array, move |found, writer, headers| {
+            let group_of = |one: &Latest| match by.as_deref()? {
+                "topic" => Some(one.topic.clone()),
+                name => found.level(&one.topic, name),
+            };
+            let keys: Vec<_> = found.latest.iter().map(group_of).collect();
+            let mut groups = keys.clone();
+            groups.sort_unstable();
+            groups.dedup();
+            let numbers = keys
+                .iter()
+                .map(|key| groups.binary_search(key).unwrap_or(0));
+            let members: Vec<_> = found.latest.iter().zip(numbers).collect();
+            let plan = (found.series).plan(&found.state, &members, &range, found.deadline)?;
+            let step = HeaderValue::try_from(plan.step.to_string()).map_err(ApiError::internal)?;
+            let mut all = HeaderMap::new();
+            all.insert("menzil-step", step);
+            if plan.is_truncated {
+                all.insert("menzil-truncated", HeaderValue::from_static("true"));
+            }
+            headers.get_or_init(|| all);
+            let labels: Vec<_> = groups
+                .iter()
+                .map(|key| Some(format!("{}:{}", json!(by.as_ref()?), json!(key))))
+                .collect();
+            let mut text = String::new();
+            Ok(plan.run(&mut |bucket| {
+                text.clear();
+                bucket.write(
+                    labels.get(bucket.group).and_then(Option::as_deref),
+                    &mut text,
+                );
+                writer.push(&text)
+            })?)
+        })
+        .await
+}
+
+/// Returns the reading with the latest device time for each topic.
+#[cfg_attr(test, utoipa::path(get, path = "/api/series/{vhost}/{name}/latest", tag = "documents",
+    params(
+        ("field" = String, Query, description = "The dotted path of a numeric field."),
+        ("topic" = Option<String>, Query, description = "An MQTT topic filter."),
+        ("silent" = Option<String>, Query, description = "Only the topics whose latest reading is at least this old, such as `10m`."),
+    ),
+    responses((status = 200, body = Vec<schemas::SeriesValue>))))]
+pub(crate) async fn latest(request: Request) -> Reply {
+    request.require_field()?;
+    let silent = request.query.text("silent");
+    let silent = silent
+        .map(|text| series::parse_duration("silent", text))
+        .transpose()?;
+    let time_max = silent.map_or(i64::MAX, |age| request.now() - age);
+    request
+        .answer(Format::Array, move |found, writer, _| {
+            let mut all = found.latest.iter().filter(|one| one.time <= time_max);
+            let _stopped = all.try_for_each(|one| writer.push(&one.to_json()));
+            Ok(())
+        })
+        .await
+}
+
+/// Returns the fields that have series, the names of the topics' levels, and the times of the data.
+#[cfg_attr(test, utoipa::path(get, path = "/api/series/{vhost}/{name}/fields", tag = "documents",
+    responses((status = 200, body = schemas::SeriesFields))))]
+pub(crate) async fn fields(request: Request) -> Reply {
+    request
+        .answer(Format::Object, |found, writer, _| {
+            let mut counts = BTreeMap::<&str, u64>::new();
+            for one in &found.latest {
+                *counts.entry(&one.field).or_default() += 1;
+            }
+            let fields = counts
+                .iter()
+                .map(|(name, topics)| json!({"name": name, "topics": topics}));
+            let (first, last) = found.state.times().unzip();
+            let all = json!({
+                "fields": fields.collect::<Vec<_>>(),
+                "levels": found.rules.level_names(),
+                "first_time": first,
+                "last_time": last,
+            });
+            let _stopped = writer.push(&all.to_string());
+            Ok(())
+        })
+        .await
+}
+
+/// Returns the latest values in Prometheus's format, with the named levels of topics as labels.
+#[cfg_attr(test, utoipa::path(get, path = "/api/series/{vhost}/{name}/metrics", tag = "documents",
+    params(
+        ("field" = Option<String>, Query, description = "Only this field."),
+        ("topic" = Option<String>, Query, description = "An MQTT topic filter."),
+    ),
+    responses((status = 200, content_type = "text/plain", body = String))))]
+pub(crate) async fn metrics(request: Request) -> Reply {
+    let own = Labels::of("vhost", request.collections.change.shard.name.as_bytes());
+    let own = own.and("collection", request.name.as_str());
+    let mut response = request
+        .answer(Format::Lines, move |found, writer, _| {
+            let mut family = |name: &str, help: &str, value: fn(&Latest) -> String| {
+                writer.push(&format!("# HELP {name} {help}\n# TYPE {name} gauge"))?;
+                found.latest.iter().try_for_each(|one| {
+                    let labels = own
+                        .clone()
+                        .and("field", &one.field)
+                        .and("topic", &one.topic);
+                    let levels = found.rules.levels(&one.topic).into_iter();
+                    let labels = levels.fold(labels, |all, (name, value)| all.and(name, value));
+                    writer.push(&format!("{name}{{{labels}}} {}", value(one)))
+                })
+            };
+            let help = "The reading with the latest device time.";
+            if family("menzil_series_value", help, |one| one.value.to_string()).is_continue() {
+                let help = "The device time of that reading, in seconds since 1970.";
+                let seconds = |one: &Latest| format!("{}.{:03}", one.time / 1000, one.time % 1000);
+                let _stopped = family("menzil_series_timestamp_seconds", help, seconds);
+            }
+            Ok(())
+        })
+        .await?;
+    let text = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+    response.headers_mut().insert(header::CONTENT_TYPE, text);
+    Ok(response)
+}
+
+/// A request of a caller who may read the path's collection.
+pub(crate) struct Request {
+    collections: Arc<Collections>,
+    name: CollectionName,
+    rules: Rules,
+    query: Query,
+}
+
+/// The series that a request selects with `field` and `topic`.
+struct Found<'a> {
+    series: Series<'a>,
+    state: series::State,
+    latest: Vec<Latest>,
+    rules: &'a Rules,
+    deadline: Instant,
+}
+
+impl FromRequestParts<Admin> for Request {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, ApiError> {
+        let collections = Collections::from_request_parts(parts, admin).await?;
+        let Path((_, name)) = Path::<(String, String)>::from_request_parts(parts, admin).await?;
+        let name = collections.permitted(&name, Right::Read).await?;
+        let Ok(query) = Query::from_request_parts(parts, admin).await;
+        if let Some(filter) = query.text("topic") {
+            Pattern::plain(filter).map_err(|why| {
+                ApiError::bad_request(format_args!(
+                    "topic: {why}; in a URL, write + as %2B and # as %23"
+                ))
+            })?;
+        }
+        let (node, vhost) = (&admin.node, &collections.change.shard.name);
+        let rules = ingest_rules::all(&node.settings, &node.catalog.read(), vhost);
+        Ok(Self {
+            rules: Rules::new(&rules, name.as_str()),
+            collections: Arc::new(collections),
+            name,
+            query,
+        })
+    }
+}
+
+impl Request {
+    fn require_field(&self) -> Result<(), ApiError> {
+        let fix = "field is missing: name a numeric field, such as field=celsius; the route /fields lists them";
+        (self.query.text("field").map(drop)).ok_or_else(|| ApiError::bad_request(fix))
+    }
+
+    fn by(&self) -> Result<Option<String>, ApiError> {
+        let names = [vec!["topic"], self.rules.level_names()].concat();
+        match self.query.text("by") {
+            Some(by) if !names.contains(&by) => Err(ApiError::bad_request(format_args!(
+                "by: {by:?} is unknown; use {}, or name a level in the rule's topic_levels",
+                names.join(", ")
+            ))),
+            by => Ok(by.map(str::to_owned)),
+        }
+    }
+
+    /// A `+` that is not percent-encoded arrives as a space.
+    fn range(&self) -> Result<Range, ApiError> {
+        let zone = self.query.text("timezone").unwrap_or("UTC");
+        let zone = time::zone(&zone.replace(' ', "+"))?;
+        let parse = |key: &str, text: &str| match text.strip_prefix("now") {
+            Some("") => Ok(self.now()),
+            Some(rest) if rest.starts_with('-') => {
+                Ok(self.now() - series::parse_duration(key, rest.trim_start_matches('-'))?)
+            }
+            _ => {
+                let with_plus = || {
+                    text.rsplit_once(' ')
+                        .map(|(time, offset)| format!("{time}+{offset}"))
+                };
+                let time = time::parse(text, &zone).or_else(|| time::parse(&with_plus()?, &zone));
+                time.ok_or_else(|| {
+                    ApiError::bad_request(format_args!(
+                        "{key}: {text:?} is not a time; use ISO 8601 such as 2026-12-27T06:00:00Z, \
+                         milliseconds since 1970, or such as now-24h"
+                    ))
+                })
+            }
+        };
+        let time = |key| {
+            self.query
+                .text(key)
+                .map(|text| parse(key, text))
+                .transpose()
+        };
+        let buckets = self.query.number("buckets")?.unwrap_or(BUCKETS_DEFAULT);
+        Ok(Range {
+            from: time("from")?,
+            to: time("to")?,
+            step: self
+                .query
+                .text("step")
+                .map(|text| Step::parse("step", text))
+                .transpose()?,
+            buckets: i64::try_from(buckets).unwrap_or(i64::MAX),
+            zone,
+        })
+    }
+
+    fn now(&self) -> i64 {
+        let clock = &self.collections.change.node.clock;
+        clock.by_calendar(clock.now_ms()).cast_signed()
+    }
+
+    /// `write` must set the response's headers before it writes.
+    async fn answer(
+        self,
+        format: Format,
+        write: impl FnOnce(&Found<'_>, &mut Writer<'_>, &OnceLock<HeaderMap>) -> Result<(), ApiError>
+        + Send
+        + 'static,
+    ) -> Reply {
+        let change = &self.collections.change;
+        let patience =
+            Instant::now() + Duration::from_secs(change.node.settings.ingest_wait_seconds);
+        (self.collections.catch_up(std::slice::from_ref(&self.name))).await?;
+        let (turn, stopping) = (
+            Turn::of_query(&change.caller).await?,
+            change.node.stopping.subscribe(),
+        );
+        let deadline = turn
+            .deadline
+            .unwrap_or_else(|| Instant::now() + QUERY_TIME_MAX);
+        let (collections, headers) = (Arc::clone(&self.collections), Arc::new(OnceLock::new()));
+        let (names, own_headers) = (
+            Arc::new(Mutex::new(vec![self.name.clone()])),
+            Arc::clone(&headers),
+        );
+        let mut response = results::respond(format, move |chunks| {
+            turn.start(collections, names, move || {
+                let names = std::slice::from_ref(&self.name);
+                let check = || Handle::current().block_on(check_access(&self.collections, names));
+                let mut writer = Writer::new(format, chunks, &check, stopping, Some(deadline));
+                let sink = self.collections.sink_of(&self.name)?;
+                let series = Series::new(sink.database()?, &self.name);
+                write(
+                    &self.find(series, patience, deadline)?,
+                    &mut writer,
+                    &own_headers,
+                )?;
+                writer.finish()
+            })
+        })
+        .await?;
+        response
+            .headers_mut()
+            .extend(headers.get().cloned().unwrap_or_default());
+        Ok(response)
+    }
+
+    fn find<'a>(
+        &'a self,
+        series: Series<'a>,
+        patience: Instant,
+        deadline: Instant,
+    ) -> Result<Found<'a>, ApiError> {
+        let (rules, catalog) = (&self.rules, self.collections.change.node.catalog.read());
+        if rules.has_series() && !ingest_rules::supports_readings(&catalog) {
+            return Err(ApiError::unavailable(
+                "series begin once all nodes of the cluster are upgraded and running",
+            ));
+        }
+        let state = series.complete_state(rules.has_series(), patience.min(deadline))?;
+        let mut latest = series.latest(self.query.text("field"), deadline)?;
+        if let Some(filter) = self.query.text("topic") {
+            let filter = plus_restored(filter);
+            latest.retain(|one| rules.selects(&filter, &one.topic));
+        }
+        Ok(Found {
+            series,
+            state,
+            latest,
+            rules,
+            deadline,
+        })
+    }
+}
+
+impl Found<'_> {
+    fn level(&self, topic: &str, name: &str) -> Option<String> {
+        let mut levels = self.rules.levels(topic).into_iter();
+        levels.find_map(|(own, value)| (own == name).then(|| value.to_owned()))
+    }
+}
+
+/// A level `+` that is not percent-encoded arrives as a space. As a wildcard, it still matches one.
+fn plus_restored(filter: &str) -> String {
+    let levels = filter
+        .split('/')
+        .map(|level| if level == " " { "+" } else { level });
+    levels.collect::<Vec<_>>().join("/")
+}

@@ -1,0 +1,184 @@
+//! Makes the documents of a message whose rule describes its readings.
+
+use std::fmt::Write as _;
+
+use menzil_model::TopicLevels;
+use serde_json::value::RawValue;
+
+use super::json::{self, Json};
+use super::{RESERVED, Row, Source, from_json, from_other, leaves, name_text, parse};
+use crate::time;
+
+/// A longer array is stored as one document.
+const ELEMENTS_MAX: usize = 10_000;
+
+/// The same if its documents together would repeat this much of the topic and the headers.
+const REPEATED_BYTES_MAX: usize = 8 << 20;
+
+/// What a rule says about its messages. The default adds nothing to a document.
+#[derive(Clone, Debug, Default)]
+pub struct Description {
+    /// The dotted path of the device's time, which becomes `_time`.
+    pub time_field: Option<String>,
+    /// The levels of the topic that become fields.
+    pub levels: Option<TopicLevels>,
+}
+
+/// A message for a collection.
+#[derive(Clone, Copy)]
+pub struct Arrival<'a> {
+    /// In milliseconds since 1970.
+    pub received_at: u64,
+    /// Where it was published.
+    pub source: Source<'a>,
+    /// Its body.
+    pub payload: &'a [u8],
+    /// A JSON object with `_headers` and `_properties`, if the rule keeps them.
+    pub headers: Option<&'a str>,
+    /// Whether each element of an array becomes a document.
+    pub splits: bool,
+}
+
+/// What was wrong with a message. It is stored all the same.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Flaw {
+    /// Its payload is text or binary.
+    NotJson,
+    /// Its payload begins like a JSON object or array, but is none.
+    BrokenJson,
+    /// A document has no usable time.
+    Time,
+    /// Its array is too long to be split.
+    NotSplit,
+}
+
+impl Description {
+    /// Appends the rows of a message, which are at least one and have consecutive ids.
+    pub fn rows(&self, id: u64, arrival: Arrival<'_>, rows: &mut Vec<Row>, flaws: &mut Vec<Flaw>) {
+        let json = parse(arrival.payload);
+        let headers = arrival.headers.and_then(Json::parse);
+        let (Source::Topic(name)
+        | Source::Exchange {
+            routing_key: name, ..
+        }) = arrival.source;
+        let separator = match arrival.source {
+            Source::Topic(_) => '/',
+            Source::Exchange { .. } => '.',
+        };
+        let topic = name_text(name);
+        let levels = self.levels.as_ref();
+        let builder = Builder {
+            time_field: self.time_field.as_deref(),
+            arrival,
+            levels: levels.map_or_else(Vec::new, |all| all.of(&topic, separator)),
+            headers: headers.as_ref(),
+        };
+        let array = (json.as_ref()).filter(|json| arrival.splits && json.text.starts_with('['));
+        let elements = array.and_then(|json| serde_json::from_str(&json.text).ok());
+        let elements: Vec<&RawValue> = elements.unwrap_or_default();
+        // It depends on the message alone, so that every leader gives out the same ids.
+        let repeated_bytes = elements.len() * 2 * topic.len();
+        if elements.len() > ELEMENTS_MAX || repeated_bytes > REPEATED_BYTES_MAX {
+            flaws.push(Flaw::NotSplit);
+        } else if !elements.is_empty() {
+            let header_bytes = headers.as_ref().map_or(0, |json| json.text.len());
+            let repeats_headers = elements.len() * header_bytes <= REPEATED_BYTES_MAX;
+            let mut builder = builder;
+            for (number, element) in (0..).zip(elements) {
+                let json = Json::parse(element.get());
+                rows.push(builder.row(id + number, json, Some(number), flaws));
+                builder.headers = builder.headers.filter(|_| repeats_headers);
+            }
+            return;
+        }
+        rows.push(builder.row(id, json, None, flaws));
+    }
+}
+
+/// The number of a document among those of its message, if an array was split.
+pub fn element(row: &Row) -> Option<u64> {
+    let (start, _) = row.doc.rsplit_once(r#","_id":"#)?;
+    let (_, number) = start.rsplit_once(r#""_element":"#)?;
+    number.parse().ok()
+}
+
+struct Builder<'a> {
+    time_field: Option<&'a str>,
+    arrival: Arrival<'a>,
+    levels: Vec<(&'a str, &'a str)>,
+    headers: Option<&'a Json>,
+}
+
+impl Builder<'_> {
+    fn row(&self, id: u64, json: Option<Json>, element: Option<u64>, flaws: &mut Vec<Flaw>) -> Row {
+        let Arrival {
+            received_at,
+            source,
+            payload,
+            ..
+        } = self.arrival;
+        let time = self.time_field.map(|field| self.time(field, json.as_ref()));
+        let is_added = |key: &str| {
+            RESERVED.contains(&key)
+                || time.is_some() && ["_time", "_time_error"].contains(&key)
+                || self.arrival.headers.is_some() && ["_headers", "_properties"].contains(&key)
+                || self.arrival.splits && key == "_element"
+                || self.levels.iter().any(|(name, _)| *name == key)
+        };
+        let mut doc = if let Some(json) = json {
+            from_json(json, is_added)
+        } else {
+            let is_broken = matches!(payload.trim_ascii_start().first(), Some(b'{' | b'['));
+            flaws.push(if is_broken {
+                Flaw::BrokenJson
+            } else {
+                Flaw::NotJson
+            });
+            from_other(payload)
+        };
+        if doc.len() > 1 {
+            doc.push(',');
+        }
+        for (name, value) in &self.levels {
+            doc.extend(["\"", name, "\":"]);
+            json::push_quoted(&mut doc, value);
+            doc.push(',');
+        }
+        for (_, member) in self.headers.iter().flat_map(|json| json.members()) {
+            doc.extend([member, ","]);
+        }
+        let _ = match time {
+            Some(Ok(time)) => write!(doc, r#""_time":{time},"#),
+            Some(Err(why)) => {
+                flaws.push(Flaw::Time);
+                write!(doc, r#""_time":{received_at},"_time_error":"{why}","#)
+            }
+            None => Ok(()),
+        };
+        if let Some(number) = element {
+            let _ = write!(doc, r#""_element":{number},"#);
+        }
+        Row::finish(id, received_at, source, doc)
+    }
+
+    /// The device's time, or the value of `_time_error`.
+    fn time(&self, field: &str, json: Option<&Json>) -> Result<i64, &'static str> {
+        let mut time = Err("missing");
+        for json in json.into_iter().chain(self.headers) {
+            leaves::visit(&json.text, &mut String::new(), &mut |path, leaf| {
+                if path == field {
+                    time = leaf.time().ok_or("unreadable");
+                }
+            });
+            if time.is_ok() {
+                break;
+            }
+        }
+        let is_plausible = time::is_plausible(time?, self.arrival.received_at);
+        if is_plausible {
+            time
+        } else {
+            Err("implausible")
+        }
+    }
+}

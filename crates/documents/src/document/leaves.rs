@@ -1,0 +1,135 @@
+//! Visits the numbers and strings of a JSON object that are not inside an array.
+
+use std::fmt;
+
+use jiff::tz::TimeZone;
+use serde::de::{Deserialize, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess};
+
+use crate::time;
+
+#[derive(Clone, Copy)]
+pub(crate) enum Leaf<'a> {
+    Number(f64),
+    Text(&'a str),
+    Other,
+}
+
+impl Leaf<'_> {
+    /// The time that it stands for. A text without an offset is in UTC.
+    pub(crate) fn time(self) -> Option<i64> {
+        match self {
+            Self::Number(number) => time::from_epoch(number),
+            Self::Text(text) => time::parse(text, &TimeZone::UTC),
+            Self::Other => None,
+        }
+    }
+}
+
+/// Calls `each` with every leaf and its dotted path, for which `path` is the buffer.
+pub(crate) fn visit(json: &str, path: &mut String, each: &mut dyn FnMut(&str, Leaf<'_>)) {
+    path.clear();
+    let is_root = true;
+    // A document is valid JSON. If it is damaged, the leaves before the damage count.
+    let _ = Value {
+        path,
+        is_root,
+        each,
+    }
+    .deserialize(&mut serde_json::Deserializer::from_str(json));
+}
+
+struct Value<'a> {
+    path: &'a mut String,
+    is_root: bool,
+    each: &'a mut dyn FnMut(&str, Leaf<'_>),
+}
+
+/// Appends a key to a path.
+struct Key<'a>(&'a mut String);
+
+impl<'de> DeserializeSeed<'de> for Value<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, input: D) -> Result<(), D::Error> {
+        input.deserialize_any(self)
+    }
+}
+
+impl<'de> serde::de::Visitor<'de> for Value<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("JSON")
+    }
+
+    fn visit_f64<E>(self, number: f64) -> Result<(), E> {
+        (self.each)(self.path, Leaf::Number(number));
+        Ok(())
+    }
+
+    #[expect(clippy::cast_precision_loss, reason = "series have 64-bit floats")]
+    fn visit_i64<E: serde::de::Error>(self, number: i64) -> Result<(), E> {
+        self.visit_f64(number as f64)
+    }
+
+    #[expect(clippy::cast_precision_loss, reason = "series have 64-bit floats")]
+    fn visit_u64<E: serde::de::Error>(self, number: u64) -> Result<(), E> {
+        self.visit_f64(number as f64)
+    }
+
+    fn visit_str<E>(self, text: &str) -> Result<(), E> {
+        (self.each)(self.path, Leaf::Text(text));
+        Ok(())
+    }
+
+    fn visit_unit<E>(self) -> Result<(), E> {
+        (self.each)(self.path, Leaf::Other);
+        Ok(())
+    }
+
+    fn visit_bool<E: serde::de::Error>(self, _: bool) -> Result<(), E> {
+        self.visit_unit()
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, items: A) -> Result<(), A::Error> {
+        IgnoredAny::deserialize(serde::de::value::SeqAccessDeserializer::new(items))?;
+        self.visit_unit()
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<(), A::Error> {
+        if !self.is_root {
+            self.path.push('.');
+        }
+        let prefix = self.path.len();
+        while members.next_key_seed(Key(self.path))?.is_some() {
+            members.next_value_seed(Value {
+                path: self.path,
+                is_root: false,
+                each: self.each,
+            })?;
+            self.path.truncate(prefix);
+        }
+        Ok(())
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for Key<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, input: D) -> Result<(), D::Error> {
+        input.deserialize_str(self)
+    }
+}
+
+impl serde::de::Visitor<'_> for Key<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a key")
+    }
+
+    fn visit_str<E>(self, key: &str) -> Result<(), E> {
+        self.0.push_str(key);
+        Ok(())
+    }
+}

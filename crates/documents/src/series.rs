@@ -1,0 +1,196 @@
+//! Series: the latest value and the rollups of each topic and numeric field (ADR 0035).
+//!
+//! Documents are counted in the order of their ids. Invariant: the series have each reading of the
+//! documents up to [`State::counted_id`] exactly once, and a rollup takes a document only if its id
+//! is above all that it has. So counting a document again changes nothing.
+
+mod fold;
+mod query;
+mod readings;
+mod state;
+mod step;
+mod summary;
+mod tables;
+mod transfer;
+
+use std::time::Instant;
+
+use menzil_model::CollectionName;
+
+use self::fold::Fold;
+pub use self::fold::Skipped;
+pub use self::query::{Bucket, Latest, Plan, Range};
+pub use self::state::{Settings, State};
+pub use self::step::{Step, parse_duration};
+pub use self::summary::Resolution;
+use self::tables::Tables;
+pub use self::transfer::{Page, Position, Rewind};
+use crate::Error;
+use crate::control::{CHECK_INTERVAL, Control};
+use crate::document::Row;
+use crate::sink::pool::READ_TIMEOUT;
+use crate::sink::transaction::Database;
+use crate::sink::{Cursor, Retention};
+
+/// The series of one collection.
+#[derive(Clone, Copy)]
+pub struct Series<'a> {
+    database: &'a dyn Database,
+    name: &'a CollectionName,
+}
+
+impl<'a> Series<'a> {
+    /// It does no I/O.
+    pub fn new(database: &'a dyn Database, name: &'a CollectionName) -> Self {
+        Self { database, name }
+    }
+
+    /// `None` if the collection has never had series.
+    pub fn state(self) -> Result<Option<State>, Error> {
+        #[expect(
+            clippy::redundant_closure_for_method_calls,
+            reason = "the method is not generic over the lifetime"
+        )]
+        self.read(Instant::now() + READ_TIMEOUT, |tables| tables.state())
+    }
+
+    /// The same through the connection that writes, which also works while a copy is being fetched.
+    pub fn open(self) -> Result<Option<State>, Error> {
+        self.free(|tables, _| tables.state())
+    }
+
+    /// Waits until the series have the documents that are stored now. Unless `is_on`, nothing is
+    /// counting them.
+    pub fn complete_state(self, is_on: bool, deadline: Instant) -> Result<State, Error> {
+        let (name, mut target) = (self.name, None);
+        loop {
+            let state = self.read(Instant::now() + READ_TIMEOUT, |tables| {
+                target = target.or(Some(tables.db.cursor(name)?.last_id));
+                tables.state()
+            })?;
+            match state {
+                Some(state) if Some(state.counted_id) >= target => return Ok(state),
+                None if !is_on => return Err(tables::no_series(name)),
+                Some(_) if !is_on => {
+                    return Err(Error::Invalid(format!(
+                        "the series of collection {name} lack its latest documents: set series = \
+                         true in its ingest rule again"
+                    )));
+                }
+                Some(_) | None if Instant::now() >= deadline => {
+                    return Err(Error::Unavailable(format!(
+                        "the series of collection {name} are being filled from its documents, and \
+                         have reached _id {} of {}: try again later",
+                        state.map_or(0, |state| state.counted_id),
+                        target.unwrap_or(0)
+                    )));
+                }
+                Some(_) | None => {}
+            }
+            std::thread::sleep(CHECK_INTERVAL / 2);
+            Control::current().check()?;
+        }
+    }
+
+    /// Creates the series if they are missing. The settings apply to the documents not yet counted.
+    pub fn configure(self, settings: &Settings) -> Result<State, Error> {
+        self.free(|tables, _| {
+            let before = tables.state_or_create()?;
+            let mut state = before.clone();
+            state.configure(settings);
+            tables.save_change(&before, state)
+        })
+    }
+
+    /// Stores rows like [`crate::sink::Sink::append`]. It counts them in the same transaction,
+    /// unless earlier documents are still to be counted.
+    pub fn append(self, rows: &[Row], from: Cursor, to: Cursor) -> Result<(State, Skipped), Error> {
+        self.add(|tables| {
+            tables.db.append(self.name, rows, [from, to])?;
+            let before = tables.existing_state()?;
+            let mut fold = Fold::new(before.clone());
+            if before.counted_id >= from.last_id {
+                for row in rows.iter().filter(|row| row.id > before.counted_id) {
+                    fold.add(row);
+                    fold.flush_if_full(tables)?;
+                }
+                fold.state.counted_id = before.counted_id.max(to.last_id);
+            }
+            let (state, skipped) = fold.finish(tables)?;
+            Ok((tables.save_change(&before, state)?, skipped))
+        })
+    }
+
+    /// Counts a bounded number of the stored documents up to the id `until`.
+    pub fn fill(self, until: u64) -> Result<(State, Skipped), Error> {
+        self.free(|tables, rows_max| {
+            let before = tables.existing_state()?;
+            let until = until.min(tables.db.cursor(self.name)?.last_id);
+            let (mut fold, mut bytes) = (Fold::new(before.clone()), 0);
+            for _ in 0..6 {
+                if fold.state.counted_id >= until || bytes >= tables::PAGE_BYTES * 4 {
+                    break;
+                }
+                let (rows, last) =
+                    tables.documents((fold.state.counted_id, until), rows_max, None)?;
+                for row in &rows {
+                    bytes += row.doc.len();
+                    fold.add(row);
+                    fold.flush_if_full(tables)?;
+                }
+                fold.state.counted_id = last;
+            }
+            let (state, skipped) = fold.finish(tables)?;
+            Ok((tables.save_change(&before, state)?, skipped))
+        })
+    }
+
+    /// Deletes a bounded number of documents up to the id `id_max`, and returns that number.
+    pub fn trim_documents(self, retention: Retention, id_max: u64) -> Result<u64, Error> {
+        let id_max = i64::try_from(id_max).unwrap_or(i64::MAX);
+        self.free(|tables, rows_max| tables.db.trim(self.name, retention, rows_max, id_max))
+    }
+
+    /// Deletes a bounded number of the rollups that begin before the time given for their
+    /// resolution, and returns that number.
+    pub fn trim(self, starts: [i64; 3]) -> Result<u64, Error> {
+        self.free(|tables, rows_max| {
+            let before = tables.existing_state()?;
+            let mut state = before.clone();
+            state.details.starts = starts;
+            let deleted = tables.delete_expired(&mut state, rows_max)?;
+            tables.save_change(&before, state).map(|_| deleted)
+        })
+    }
+
+    fn read<T>(
+        self,
+        deadline: Instant,
+        mut work: impl FnMut(&mut Tables<'_>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let mut result = None;
+        self.database.reading(deadline, &mut |db| {
+            work(&mut Tables::new(db, self.name)).map(|done| result = Some(done))
+        })?;
+        result.ok_or_else(|| tables::no_series(self.name))
+    }
+
+    fn add<T>(self, mut work: impl FnMut(&mut Tables<'_>) -> Result<T, Error>) -> Result<T, Error> {
+        let mut result = None;
+        self.database.adding(&mut |db| {
+            work(&mut Tables::new(db, self.name)).map(|done| result = Some(done))
+        })?;
+        result.ok_or_else(|| tables::no_series(self.name))
+    }
+
+    fn free<T>(
+        self,
+        mut work: impl FnMut(&mut Tables<'_>, u64) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let mut result = None;
+        self.database.freeing(&mut |db, rows_max| {
+            work(&mut Tables::new(db, self.name), rows_max).map(|done| result = Some(done))
+        })?;
+        result.ok_or_else(|| tables::no_series(self.name))
+    }
+}

@@ -1,0 +1,474 @@
+//! Reads the latest values of series, and their readings by period.
+//!
+//! A query reads the coarsest rollups that make up its buckets. If none do, the rollups tell it
+//! which documents to read.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fmt::Write as _;
+use std::ops::ControlFlow;
+use std::time::Instant;
+
+use jiff::tz::TimeZone;
+use serde_json::Value;
+
+use super::state::State;
+use super::step::Step;
+use super::summary::{Reading, Resolution, Summary};
+use super::tables::{self, LATEST, SUMMARY};
+use super::{Series, readings};
+use crate::Error;
+use crate::control::{Control, Memory};
+
+/// The buckets of one query: along the time axis, and for all groups together.
+const BUCKETS_MAX: i64 = 50_000;
+const CELLS_MAX: i64 = 1_000_000;
+
+/// The buckets that are in memory at once, unless one period has more.
+const HELD_MAX: usize = 32_768;
+
+/// The periods that one statement names.
+const PERIODS_MAX: usize = 2000;
+
+/// Up to this many topics are named in the statement that reads documents.
+const TOPICS_MAX: usize = 200;
+
+/// No step that needs documents is chosen for a longer time.
+const CHOSEN_FOR_DOCUMENTS_MAX: i64 = 86_400_000;
+
+/// The first and last time that a query can name: the years 1970 and 9000.
+const TIMES: (i64, i64) = (0, 221_845_392_000_000);
+
+/// A series with its latest reading.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Latest {
+    /// The topic name or routing key.
+    pub topic: String,
+    /// The dotted path.
+    pub field: String,
+    /// The device time.
+    pub time: i64,
+    /// The value.
+    pub value: f64,
+    number: i64,
+}
+
+/// The time that a query asks for.
+pub struct Range {
+    /// By default, the first reading.
+    pub from: Option<i64>,
+    /// Not included. By default, all later readings are.
+    pub to: Option<i64>,
+    /// By default, the shortest usual one that gives at most `buckets`.
+    pub step: Option<Step>,
+    /// See `step`.
+    pub buckets: i64,
+    /// The clock that buckets follow.
+    pub zone: TimeZone,
+}
+
+/// The readings of one group in one period.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Bucket {
+    /// The start of the period.
+    pub time: i64,
+    /// The number of the group.
+    pub group: usize,
+    /// The number of readings.
+    pub count: i64,
+    /// The lowest value.
+    pub min: f64,
+    /// The highest value.
+    pub max: f64,
+    /// The mean.
+    pub avg: f64,
+    /// The value with the latest time.
+    pub last: f64,
+}
+
+/// A query that is ready to run.
+pub struct Plan<'a> {
+    /// The step that was given or chosen.
+    pub step: Step,
+    /// Whether retention has deleted readings that this step needs.
+    pub is_truncated: bool,
+    reader: Reader<'a>,
+    bounds: Vec<i64>,
+    /// `None` for the documents.
+    source: Option<Resolution>,
+}
+
+struct Reader<'a> {
+    series: Series<'a>,
+    state: &'a State,
+    deadline: Instant,
+    /// The series of one field, each with the number of its group.
+    members: &'a [(&'a Latest, usize)],
+    groups: usize,
+}
+
+impl<'a> Series<'a> {
+    /// The series of one field or of all, by topic and field.
+    pub fn latest(self, field: Option<&str>, deadline: Instant) -> Result<Vec<Latest>, Error> {
+        let (mut all, mut memory) = (Vec::new(), Memory::new());
+        self.read(deadline, |tables| {
+            let condition = if field.is_some() { "WHERE field" } else { "" };
+            let select = format!(
+                "SELECT {LATEST}, series, topic, field FROM {} {condition}",
+                tables.series
+            );
+            // PostgreSQL refuses a NUL, which no stored name has.
+            let field = field.map(|field| field.replace('\0', "\u{fffd}"));
+            tables.db.select(
+                &select,
+                field.as_deref().map(|it| [it]).as_ref().map(|it| &it[..]),
+                &mut |row| {
+                    let (Reading(value, time, _), topic, field) =
+                        (tables::reading(row, 0)?, row.text(4)?, row.text(5)?);
+                    all.push(Latest {
+                        topic: topic.to_owned(),
+                        field: field.to_owned(),
+                        time,
+                        value,
+                        number: row.integer(3)?,
+                    });
+                    memory.grow(size_of::<Latest>() + topic.len() + field.len())
+                },
+            )
+        })?;
+        all.sort_unstable_by(|a, b| (&a.topic, &a.field).cmp(&(&b.topic, &b.field)));
+        Ok(all)
+    }
+
+    /// Prepares a query of some series of one field, each with the number of its group.
+    pub fn plan(
+        self,
+        state: &'a State,
+        members: &'a [(&'a Latest, usize)],
+        range: &Range,
+        deadline: Instant,
+    ) -> Result<Plan<'a>, Error> {
+        let groups = members
+            .iter()
+            .map(|(_, group)| group + 1)
+            .max()
+            .unwrap_or(1);
+        let reader = Reader {
+            series: self,
+            state,
+            deadline,
+            members,
+            groups,
+        };
+        let times = range.times(state)?;
+        let span = (times.1 - times.0).max(1);
+        let buckets_max = BUCKETS_MAX
+            .min(CELLS_MAX / i64::try_from(groups).unwrap_or(i64::MAX))
+            .max(1);
+        let count = |step: Step| (span - 1) / step.milliseconds() + 1;
+        let fitting = |max: i64| Step::usual().filter(move |step| count(*step) <= max);
+        let candidates: Vec<_> = match range.step {
+            Some(step) if count(step) <= buckets_max => vec![step],
+            Some(_) => Vec::new(),
+            None => fitting(range.buckets.clamp(1, buckets_max)).collect(),
+        };
+        let mut best = None;
+        for step in candidates {
+            let bounds = step
+                .bounds(&range.zone, times)
+                .filter(|_| times.0 < times.1);
+            let bounds = bounds.unwrap_or_default();
+            let source = reader.source(&bounds);
+            if range.step.is_none() && source.is_none() && span > CHOSEN_FOR_DOCUMENTS_MAX {
+                continue;
+            }
+            let is_truncated = reader.is_truncated(source, &bounds)?;
+            best = Some((step, bounds, source, is_truncated));
+            if !is_truncated || step.milliseconds() >= Resolution::Day.milliseconds() {
+                break;
+            }
+        }
+        let (step, bounds, source, is_truncated) = best.ok_or_else(|| {
+            let fix = fitting(buckets_max)
+                .next()
+                .map(|step| format!("use step={step} or a longer one, or "));
+            Error::Invalid(format!(
+                "the query asks for more than {buckets_max} buckets{}: {}narrow from and to",
+                if groups > 1 {
+                    format!(" for each of {groups} groups")
+                } else {
+                    String::new()
+                },
+                fix.unwrap_or_default()
+            ))
+        })?;
+        Ok(Plan {
+            step,
+            is_truncated,
+            reader,
+            bounds,
+            source,
+        })
+    }
+}
+
+impl Latest {
+    /// As the HTTP API returns it.
+    pub fn to_json(&self) -> String {
+        let (topic, time, value) = (
+            Value::from(&*self.topic),
+            self.time,
+            Value::from(self.value),
+        );
+        format!(r#"{{"topic":{topic},"time":{time},"value":{value}}}"#)
+    }
+}
+
+impl Bucket {
+    /// Appends it as a JSON object, with the member that names its group.
+    pub fn write(&self, label: Option<&str>, json: &mut String) {
+        let [min, max, avg, last] = [self.min, self.max, self.avg, self.last].map(Value::from);
+        let (time, count) = (self.time, self.count);
+        let _ = write!(
+            json,
+            r#"{{"time":{time},"count":{count},"min":{min},"max":{max},"avg":{avg},"last":{last}"#
+        );
+        json.extend(label.into_iter().flat_map(|label| [",", label]));
+        json.push('}');
+    }
+}
+
+impl Range {
+    fn times(&self, state: &State) -> Result<(i64, i64), Error> {
+        if self.from.zip(self.to).is_some_and(|(from, to)| from > to) {
+            return Err(Error::Invalid(
+                "from is later than to: swap them".to_owned(),
+            ));
+        }
+        let stored = state.times();
+        let from = self
+            .from
+            .or_else(|| Some(stored?.0))
+            .or(self.to)
+            .unwrap_or(0);
+        let to = self.to.or_else(|| Some(stored?.1 + 1)).unwrap_or(from);
+        Ok((
+            from.min(to).clamp(TIMES.0, TIMES.1),
+            to.clamp(TIMES.0, TIMES.1),
+        ))
+    }
+}
+
+impl Plan<'_> {
+    /// Passes on the buckets that have readings, by time and then by group. `each` may block: it
+    /// holds no connection meanwhile.
+    pub fn run(&self, each: &mut dyn FnMut(Bucket) -> ControlFlow<()>) -> Result<(), Error> {
+        let Reader { groups, .. } = self.reader;
+        let (mut rest, at_once) = (self.bounds.as_slice(), (HELD_MAX / groups).max(1));
+        let mut memory = Memory::new();
+        memory.grow(at_once * groups * size_of::<Option<Summary>>())?;
+        while let Some(bounds) = rest
+            .get(..rest.len().min(at_once + 1))
+            .filter(|it| it.len() > 1)
+        {
+            let mut cells: Vec<Option<Summary>> = vec![None; (bounds.len() - 1) * groups];
+            let mut add = |group: usize, summary: &Summary| {
+                let period = bounds.partition_point(|start| *start <= summary.time());
+                match period
+                    .checked_sub(1)
+                    .and_then(|at| cells.get_mut(at * groups + group))
+                {
+                    Some(Some(cell)) => cell.merge(summary),
+                    Some(cell) => *cell = Some(*summary),
+                    None => {}
+                }
+            };
+            match self.source {
+                Some(resolution) => self.reader.rollups(resolution, bounds, &mut add)?,
+                None => self.reader.documents(bounds, &mut add)?,
+            }
+            for (time, cells) in bounds.iter().zip(cells.chunks(groups)) {
+                for (group, cell) in cells.iter().enumerate() {
+                    if cell.is_some_and(|summary| each(bucket(*time, group, &summary)).is_break()) {
+                        return Ok(());
+                    }
+                }
+            }
+            rest = rest.get(bounds.len() - 1..).unwrap_or_default();
+        }
+        Ok(())
+    }
+}
+
+impl Reader<'_> {
+    /// The coarsest resolution that makes up the buckets, preferably one that has all of them.
+    fn source(&self, bounds: &[i64]) -> Option<Resolution> {
+        let fits = |it: &Resolution| bounds.iter().all(|time| it.start(*time) == *time);
+        let fitting = Resolution::ALL.into_iter().filter(fits);
+        fitting.max_by_key(|it| -self.start_of(*it, bounds))
+    }
+
+    /// The time from which a resolution has all readings of the buckets.
+    fn start_of(&self, resolution: Resolution, bounds: &[i64]) -> i64 {
+        let first = self.state.details.times.map_or(0, |(first, _)| first);
+        let wanted = first.max(bounds.first().copied().unwrap_or(0));
+        wanted.max(resolution.select(self.state.details.starts))
+    }
+
+    fn is_truncated(&self, source: Option<Resolution>, bounds: &[i64]) -> Result<bool, Error> {
+        let resolution = source.unwrap_or_else(|| self.guide(bounds));
+        let first = self
+            .state
+            .details
+            .times
+            .map_or(i64::MAX, |(first, _)| first);
+        let start = resolution.select(self.state.details.starts);
+        if bounds.first().is_some_and(|from| first.max(*from) < start) {
+            return Ok(true);
+        }
+        if source.is_some() {
+            return Ok(false);
+        }
+        let Some((min_id, _)) = self.ids(bounds)? else {
+            return Ok(false);
+        };
+        Ok(min_id < self.series.read(self.deadline, tables::first_id)?)
+    }
+
+    /// The finest resolution that goes back furthest.
+    fn guide(&self, bounds: &[i64]) -> Resolution {
+        let finest = Resolution::ALL
+            .into_iter()
+            .min_by_key(|it| self.start_of(*it, bounds));
+        finest.unwrap_or(Resolution::Day)
+    }
+
+    /// The lowest and highest id of the documents that can have readings in the buckets.
+    fn ids(&self, bounds: &[i64]) -> Result<Option<(i64, i64)>, Error> {
+        let mut ids: Option<(i64, i64)> = None;
+        self.rollups(self.guide(bounds), bounds, &mut |_, summary| {
+            let (min, max) = ids.unwrap_or((i64::MAX, 0));
+            ids = Some((min.min(summary.min_id), max.max(summary.max_id)));
+        })?;
+        Ok(ids)
+    }
+
+    /// Reads the rollups that overlap the buckets.
+    fn rollups(
+        &self,
+        resolution: Resolution,
+        bounds: &[i64],
+        each: &mut dyn FnMut(usize, &Summary),
+    ) -> Result<(), Error> {
+        let (Some(from), Some(to), Some((first, last)), false) = (
+            bounds.first(),
+            bounds.last(),
+            self.state.times(),
+            self.members.is_empty(),
+        ) else {
+            return Ok(());
+        };
+        let groups: BTreeMap<_, _> = self
+            .members
+            .iter()
+            .map(|(one, group)| (one.number, *group))
+            .collect();
+        let numbers = list(groups.keys().copied());
+        let length = resolution.milliseconds();
+        let periods = resolution.start(first.max(*from)) / length..=last.min(to - 1) / length;
+        let mut periods = periods.map(|period| period * length).peekable();
+        // Each statement looks up a bounded number of rows.
+        let at_once = (HELD_MAX * 4 / groups.len()).clamp(1, PERIODS_MAX);
+        while periods.peek().is_some() {
+            self.check()?;
+            let times = list(periods.by_ref().take(at_once));
+            self.series.read(self.deadline, |tables| {
+                let table = tables.rollups(resolution);
+                let select = format!("SELECT {SUMMARY}, series FROM {table} WHERE time IN ({times}) AND series IN ({numbers})");
+                tables.db.select(&select, None, &mut |row| {
+                    if let Some(group) = groups.get(&row.integer(9)?) {
+                        each(*group, &tables::summary(row)?);
+                    }
+                    Ok(())
+                })
+            })?;
+        }
+        Ok(())
+    }
+
+    fn documents(
+        &self,
+        bounds: &[i64],
+        each: &mut dyn FnMut(usize, &Summary),
+    ) -> Result<(), Error> {
+        let (Some((min_id, max_id)), Some((first, _))) = (self.ids(bounds)?, self.members.first())
+        else {
+            return Ok(());
+        };
+        let groups: HashMap<_, _> = self
+            .members
+            .iter()
+            .map(|(one, group)| (&*one.topic, *group))
+            .collect();
+        let topics =
+            (groups.len() <= TOPICS_MAX).then(|| groups.keys().copied().collect::<Vec<_>>());
+        let (mut after, last, mut path) = (
+            (min_id - 1).cast_unsigned(),
+            max_id.cast_unsigned(),
+            String::new(),
+        );
+        while after < last {
+            self.check()?;
+            let rows;
+            (rows, after) = (self.series).read(self.deadline, |tables| {
+                tables.documents((after, last), 5000, topics.as_deref())
+            })?;
+            for (row, group) in rows
+                .iter()
+                .filter_map(|row| Some((row, groups.get(&*row.topic)?)))
+            {
+                let mut found = None;
+                let time = readings::visit(row, self.state, &mut path, &mut |field, value| {
+                    found = found.or_else(|| (field == first.field).then_some(value));
+                });
+                if let Some(value) = found {
+                    each(
+                        *group,
+                        &Summary::of(Reading(value, time, row.id.cast_signed())),
+                    );
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn check(&self) -> Result<(), Error> {
+        if Instant::now() >= self.deadline {
+            return Err(Error::Invalid(
+                "the query exceeded its time limit: narrow from and to, or use a step of 15m, 1h or 1d".to_owned(),
+            ));
+        }
+        Control::current().check()
+    }
+}
+
+fn bucket(time: i64, group: usize, summary: &Summary) -> Bucket {
+    #[expect(clippy::cast_precision_loss, reason = "a count is far below 2^53")]
+    let mean = summary.sum / summary.count as f64;
+    Bucket {
+        time,
+        group,
+        count: summary.count,
+        min: summary.min,
+        max: summary.max,
+        // Rounding must not put the mean of equal values beside them.
+        avg: mean.max(summary.min).min(summary.max),
+        last: summary.last.0,
+    }
+}
+
+fn list(numbers: impl Iterator<Item = i64>) -> String {
+    numbers
+        .map(|number| number.to_string())
+        .collect::<Vec<_>>()
+        .join(",")
+}

@@ -1,0 +1,86 @@
+//! How far the series of a collection have been written. It is stored with them.
+
+use serde::{Deserialize, Serialize};
+
+/// Older settings are forgotten. They matter only for steps that are computed from documents.
+const HISTORY_MAX: usize = 16;
+
+/// What the rules of a collection say about its series.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// The paths of the device's time, for documents without `_time`. They are no series.
+    pub time_fields: Vec<String>,
+    /// The limit on the number of series.
+    pub series_max: u64,
+}
+
+/// A row of `_rollups`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct State {
+    /// The documents up to this id are counted.
+    pub counted_id: u64,
+    /// Some rollups may already have the documents up to this id, because they were copied.
+    pub(super) replay_id: u64,
+    /// Whether this copy may lack documents that it has yet to count.
+    pub has_gap: bool,
+    pub(super) details: Details,
+}
+
+/// The part of the state that is stored as JSON.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Details {
+    /// [`Settings::time_fields`], each for the documents after an id.
+    pub(super) time_fields: Vec<(u64, Vec<String>)>,
+    pub(super) series_max: u64,
+    pub(super) series_count: u64,
+    /// The highest number that a series has had.
+    pub(super) last_series: i64,
+    /// The earliest and the latest device time.
+    pub(super) times: Option<(i64, i64)>,
+    /// For each resolution, the time before which retention deletes rollups.
+    pub(super) starts: [i64; 3],
+}
+
+impl State {
+    /// The earliest and the latest time for which there can be rollups.
+    pub fn times(&self) -> Option<(i64, i64)> {
+        let start = self.details.starts.into_iter().min()?;
+        let (first, last) = self.details.times?;
+        (start <= last).then_some((first.max(start), last))
+    }
+
+    /// For each resolution, the time before which retention deletes rollups.
+    pub fn starts(&self) -> [i64; 3] {
+        self.details.starts
+    }
+
+    pub(super) fn configure(&mut self, settings: &Settings) {
+        let Details { time_fields, .. } = &mut self.details;
+        if time_fields.last().map(|(_, fields)| fields) != Some(&settings.time_fields) {
+            time_fields.retain(|(after, _)| *after < self.counted_id);
+            time_fields.drain(..time_fields.len().saturating_sub(HISTORY_MAX));
+            time_fields.push((self.counted_id, settings.time_fields.clone()));
+        }
+        self.details.series_max = settings.series_max;
+        // A leader has every document that no copy has counted.
+        self.has_gap = false;
+    }
+
+    /// Takes the settings of another copy.
+    pub(super) fn follow(&mut self, source: &Self) {
+        (self.details.time_fields).clone_from(&source.details.time_fields);
+        self.details.series_max = source.details.series_max;
+        self.details.starts = source.details.starts;
+    }
+
+    pub(super) fn time_fields(&self, id: u64) -> &[String] {
+        let all = &self.details.time_fields;
+        let found = all.iter().rfind(|(after, _)| *after < id);
+        (found.or_else(|| all.first())).map_or(&[], |(_, fields)| fields)
+    }
+
+    pub(super) fn include_time(&mut self, time: i64) {
+        let (first, last) = self.details.times.unwrap_or((time, time));
+        self.details.times = Some((first.min(time), last.max(time)));
+    }
+}

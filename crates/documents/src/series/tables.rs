@@ -1,0 +1,410 @@
+//! The tables of a collection's series, within one transaction. They are part of the stored format.
+//!
+//! The key of a rollup begins with its time, so a batch of documents changes neighbouring rows.
+
+use std::collections::{BTreeSet, HashMap};
+
+use menzil_model::CollectionName;
+
+use super::state::State;
+use super::summary::{Reading, Resolution, Summary};
+use crate::Error;
+use crate::document::Row;
+use crate::sink::Dialect;
+use crate::sink::names::{self, SERIES_STATE};
+use crate::sink::transaction::{Column, Record, Transaction};
+
+/// A page of documents ends with the one that reaches this size.
+pub(super) const PAGE_BYTES: usize = 2 << 20;
+
+/// The columns that [`summary`] reads.
+pub(super) const SUMMARY: &str = "count, min, max, sum, last, last_time, last_id, min_id, max_id";
+
+/// The columns that [`reading`] reads.
+pub(super) const LATEST: &str = "latest_value, latest_time, latest_id";
+
+/// The start of a period, the number of a series, and its readings in that period.
+pub(super) type Rollup = (i64, i64, Summary);
+
+pub(super) struct Tables<'a> {
+    pub(super) db: &'a mut dyn Transaction,
+    name: &'a CollectionName,
+    pub(super) series: String,
+    rollups: [String; 3],
+}
+
+/// A series, with a reading that may be its latest.
+pub(super) struct Entry<'a> {
+    pub(super) topic: &'a str,
+    pub(super) field: &'a str,
+    pub(super) latest: Reading,
+}
+
+impl<'a> Tables<'a> {
+    pub(super) fn new(db: &'a mut dyn Transaction, name: &'a CollectionName) -> Self {
+        let [series, rollups @ ..] = names::series_tables(name).map(|table| db.table(&table));
+        Self {
+            db,
+            name,
+            series,
+            rollups,
+        }
+    }
+
+    pub(super) fn rollups(&self, resolution: Resolution) -> String {
+        resolution.select(self.rollups.each_ref()).clone()
+    }
+
+    pub(super) fn state(&mut self) -> Result<Option<State>, Error> {
+        if !self.db.has_table(SERIES_STATE)? {
+            return Ok(None);
+        }
+        let (table, mut state) = (self.db.table(SERIES_STATE), None);
+        let select =
+            format!("SELECT counted_id, replay_id, has_gap, details FROM {table} WHERE collection");
+        self.db
+            .select(&select, Some(&[self.name.as_str()]), &mut |row| {
+                let details = serde_json::from_str(row.text(3)?);
+                state = Some(State {
+                    counted_id: row.integer(0)?.cast_unsigned(),
+                    replay_id: row.integer(1)?.cast_unsigned(),
+                    has_gap: row.integer(2)? != 0,
+                    details: details.map_err(|error| {
+                        Error::Unavailable(format!("{table} is damaged: {error}"))
+                    })?,
+                });
+                Ok(())
+            })?;
+        Ok(state)
+    }
+
+    pub(super) fn existing_state(&mut self) -> Result<State, Error> {
+        self.state()?.ok_or_else(|| no_series(self.name))
+    }
+
+    /// New series have a gap until they are configured or copied.
+    pub(super) fn state_or_create(&mut self) -> Result<State, Error> {
+        if let Some(state) = self.state()? {
+            return Ok(state);
+        }
+        self.db.cursor(self.name)?;
+        let (integer, float) = ("bigint NOT NULL", "double precision NOT NULL");
+        // The free space lets PostgreSQL update a row without changing its index.
+        let options = match self.db.dialect() {
+            Dialect::Sqlite => "WITHOUT ROWID",
+            Dialect::Postgres => "WITH (fillfactor = 80)",
+        };
+        let key = |kind: &str| {
+            format!(
+                "CONSTRAINT {} PRIMARY KEY",
+                names::column_index(self.name, kind)
+            )
+        };
+        let (states, series) = (self.db.table(SERIES_STATE), &self.series);
+        let mut statements = vec![
+            format!(
+                "CREATE TABLE IF NOT EXISTS {states} (collection text PRIMARY KEY, counted_id {integer}, \
+                 replay_id {integer}, has_gap {integer}, details text NOT NULL) {options}"
+            ),
+            format!(
+                "CREATE TABLE {series} (series {integer}, topic text NOT NULL, field text NOT NULL, \
+                 latest_value {float}, latest_time {integer}, latest_id {integer}, {} (series)) {options}",
+                key("key_series")
+            ),
+            format!(
+                "CREATE INDEX {} ON {series} (topic)",
+                names::column_index(self.name, "key_topic")
+            ),
+        ];
+        for (table, kind) in self.rollups.iter().zip(["key_15m", "key_1h", "key_1d"]) {
+            statements.push(format!(
+                "CREATE TABLE {table} (time {integer}, series {integer}, count {integer}, min {float}, \
+                 max {float}, sum {float}, last {float}, last_time {integer}, last_id {integer}, \
+                 min_id {integer}, max_id {integer}, {} (time, series)) {options}",
+                key(kind)
+            ));
+        }
+        (statements.iter()).try_for_each(|sql| self.db.execute(sql).map(drop))?;
+        self.db.mark_series()?;
+        let state = State {
+            has_gap: true,
+            ..State::default()
+        };
+        self.save(&state).map(|()| state)
+    }
+
+    pub(super) fn save_change(&mut self, before: &State, state: State) -> Result<State, Error> {
+        if state != *before {
+            self.save(&state)?;
+        }
+        Ok(state)
+    }
+
+    fn save(&mut self, state: &State) -> Result<(), Error> {
+        let details = serde_json::to_string(&state.details).unwrap_or_default();
+        let columns = [
+            Column::Texts(vec![self.name.as_str()]),
+            Column::Integers(vec![state.counted_id.cast_signed()]),
+            Column::Integers(vec![state.replay_id.cast_signed()]),
+            Column::Integers(vec![state.has_gap.into()]),
+            Column::Texts(vec![&details]),
+        ];
+        let conflict = replacing("collection", "counted_id, replay_id, has_gap, details");
+        self.db
+            .insert(&self.db.table(SERIES_STATE), &columns, &conflict)
+    }
+
+    /// Creates missing series while there are fewer than `series_max`, and keeps the latest
+    /// readings. Returns the number of each entry's series.
+    pub(super) fn register(
+        &mut self,
+        state: &mut State,
+        entries: &[Entry<'_>],
+        series_max: u64,
+    ) -> Result<Vec<Option<i64>>, Error> {
+        if entries.is_empty() {
+            return Ok(Vec::new());
+        }
+        let topics: BTreeSet<_> = entries.iter().map(|entry| entry.topic).collect();
+        let keys = entries
+            .iter()
+            .map(|entry| ((entry.topic, entry.field), None));
+        let mut stored: HashMap<_, Option<(i64, Reading)>> = keys.collect();
+        let select = format!(
+            "SELECT {LATEST}, series, topic, field FROM {} WHERE topic",
+            self.series
+        );
+        let mut found = Vec::new();
+        self.db
+            .select(&select, Some(&Vec::from_iter(topics)), &mut |row| {
+                let key = (row.text(4)?.to_owned(), row.text(5)?.to_owned());
+                found.push((key, (row.integer(3)?, reading(row, 0)?)));
+                Ok(())
+            })?;
+        stored
+            .extend((found.iter()).map(|((topic, field), one)| ((&**topic, &**field), Some(*one))));
+        let (mut numbers, mut changed, details) = (Vec::new(), HashMap::new(), &mut state.details);
+        for entry in entries {
+            let slot = stored.entry((entry.topic, entry.field)).or_default();
+            let newer = match *slot {
+                Some((number, latest)) => entry.latest.is_later_than(latest).then_some(number),
+                None if details.series_count < series_max => {
+                    details.series_count += 1;
+                    details.last_series += 1;
+                    Some(details.last_series)
+                }
+                None => None,
+            };
+            if let Some(number) = newer {
+                *slot = Some((number, entry.latest));
+                changed.insert(number, entry);
+            }
+            numbers.push(slot.map(|(number, _)| number));
+        }
+        let mut rows = Vec::from_iter(changed);
+        rows.sort_unstable_by_key(|(number, _)| *number);
+        let columns = [
+            Column::Integers(rows.iter().map(|(number, _)| *number).collect()),
+            Column::Texts(rows.iter().map(|(_, it)| it.topic).collect()),
+            Column::Texts(rows.iter().map(|(_, it)| it.field).collect()),
+            Column::Floats(rows.iter().map(|(_, it)| it.latest.0).collect()),
+            Column::Integers(rows.iter().map(|(_, it)| it.latest.1).collect()),
+            Column::Integers(rows.iter().map(|(_, it)| it.latest.2).collect()),
+        ];
+        self.db
+            .insert(&self.series, &columns, &replacing("series", LATEST))?;
+        Ok(numbers)
+    }
+
+    /// Adds readings to rollups that do not have them yet.
+    pub(super) fn add_rollups(
+        &mut self,
+        resolution: Resolution,
+        rows: &[Rollup],
+    ) -> Result<(), Error> {
+        let pick = |column: &str, condition: &str| {
+            format!("{column} = CASE WHEN {condition} THEN excluded.{column} ELSE own.{column} END")
+        };
+        let is_later = "excluded.last_time >= own.last_time";
+        let picks = [
+            pick("min", "excluded.min < own.min"),
+            pick("max", "excluded.max > own.max"),
+            pick("last", is_later),
+            pick("last_time", is_later),
+            pick("last_id", is_later),
+        ];
+        let conflict = format!(
+            "ON CONFLICT (time, series) DO UPDATE SET count = own.count + excluded.count, \
+             sum = own.sum + excluded.sum, max_id = excluded.max_id, {} \
+             WHERE excluded.min_id > own.max_id",
+            picks.join(", ")
+        );
+        self.insert_rollups(resolution, rows, &conflict)
+    }
+
+    /// Stores the rollups of another copy, unless these have later documents.
+    pub(super) fn replace_rollups(
+        &mut self,
+        resolution: Resolution,
+        rows: &[Rollup],
+    ) -> Result<(), Error> {
+        let conflict = replacing("time, series", SUMMARY) + " WHERE excluded.max_id >= own.max_id";
+        self.insert_rollups(resolution, rows, &conflict)
+    }
+
+    pub(super) fn insert_rollups(
+        &mut self,
+        resolution: Resolution,
+        rows: &[Rollup],
+        conflict: &str,
+    ) -> Result<(), Error> {
+        rows.chunks(16_384).try_for_each(|rows| {
+            let integers = |of: fn(&Rollup) -> i64| Column::Integers(rows.iter().map(of).collect());
+            let floats = |of: fn(&Rollup) -> f64| Column::Floats(rows.iter().map(of).collect());
+            let columns = [
+                integers(|(time, _, _)| *time),
+                integers(|(_, series, _)| *series),
+                integers(|(_, _, it)| it.count),
+                floats(|(_, _, it)| it.min),
+                floats(|(_, _, it)| it.max),
+                floats(|(_, _, it)| it.sum),
+                floats(|(_, _, it)| it.last.0),
+                integers(|(_, _, it)| it.last.1),
+                integers(|(_, _, it)| it.last.2),
+                integers(|(_, _, it)| it.min_id),
+                integers(|(_, _, it)| it.max_id),
+            ];
+            self.db
+                .insert(&self.rollups(resolution), &columns, conflict)
+        })
+    }
+
+    /// Deletes at most `rows_max` expired rollups, and then the series that have none left.
+    pub(super) fn delete_expired(
+        &mut self,
+        state: &mut State,
+        rows_max: u64,
+    ) -> Result<u64, Error> {
+        let (starts, mut deleted) = (state.details.starts, 0);
+        for (table, start) in self
+            .rollups
+            .iter()
+            .zip(starts)
+            .filter(|(_, start)| *start > 0)
+        {
+            let expired = format!("FROM {table} WHERE time < {start}");
+            deleted += self.db.execute(&format!(
+                "DELETE {expired} AND (time, series) IN \
+                 (SELECT time, series {expired} ORDER BY time LIMIT {})",
+                rows_max - deleted
+            ))?;
+        }
+        let start = starts.into_iter().min().unwrap_or(0);
+        if start > 0 && (1..rows_max).contains(&deleted) {
+            let delete = format!("DELETE FROM {} WHERE latest_time < {start}", self.series);
+            let count = &mut state.details.series_count;
+            *count = count.saturating_sub(self.db.execute(&delete)?);
+        }
+        Ok(deleted)
+    }
+
+    /// A page of the documents whose ids are above `after` and at most `last`, and the id that it
+    /// reaches. `topics` leaves out others, but not necessarily all.
+    pub(super) fn documents(
+        &mut self,
+        (after, last): (u64, u64),
+        rows_max: u64,
+        topics: Option<&[&str]>,
+    ) -> Result<(Vec<Row>, u64), Error> {
+        let table = self.db.table(self.name.as_str());
+        let (text, size) = match self.db.dialect() {
+            Dialect::Sqlite => ("json(doc)", "octet_length(doc)"),
+            // A compressed value can be much larger than it is stored.
+            Dialect::Postgres => (
+                "doc::text",
+                "pg_column_size(doc)::bigint * CASE WHEN pg_column_size(doc) > 1000 THEN 20 ELSE 1 END",
+            ),
+        };
+        // Quotes are doubled, and a topic contains no NUL.
+        let quoted = |topic: &&str| format!("'{}'", topic.replace('\'', "''"));
+        let wanted = topics.map_or_else(String::new, |topics| {
+            format!(
+                "AND topic IN ({})",
+                topics.iter().map(quoted).collect::<Vec<_>>().join(", ")
+            )
+        });
+        let range =
+            |last| format!("FROM {table} WHERE id > {after} AND id <= {last} {wanted} ORDER BY id");
+        let (mut end, mut count, mut bytes) = (last, 0, 0);
+        let sizes = format!("SELECT id, {size} {} LIMIT {rows_max}", range(last));
+        self.db.select(&sizes, None, &mut |row| {
+            let was_full = bytes >= PAGE_BYTES as u64;
+            (count, bytes) = (count + 1, bytes + row.integer(1)?.cast_unsigned());
+            if !was_full && (count == rows_max || bytes >= PAGE_BYTES as u64) {
+                end = row.integer(0)?.cast_unsigned();
+            }
+            Ok(())
+        })?;
+        let mut rows = Vec::new();
+        if count > 0 {
+            let select = format!("SELECT id, topic, received_at, {text} {}", range(end));
+            self.db.select(&select, None, &mut |row| {
+                rows.push(Row {
+                    id: row.integer(0)?.cast_unsigned(),
+                    topic: row.text(1)?.to_owned(),
+                    received_at: row.integer(2)?.cast_unsigned(),
+                    doc: row.text(3)?.to_owned(),
+                });
+                Ok(())
+            })?;
+        }
+        Ok((rows, end))
+    }
+}
+
+/// The lowest id of a document; the highest possible one if there is none.
+pub(super) fn first_id(tables: &mut Tables<'_>) -> Result<i64, Error> {
+    let (table, mut first) = (tables.db.table(tables.name.as_str()), i64::MAX);
+    let select = format!("SELECT id FROM {table} ORDER BY id LIMIT 1");
+    (tables.db).select(&select, None, &mut |row| {
+        row.integer(0).map(|id| first = id)
+    })?;
+    Ok(first)
+}
+
+/// Reads the columns [`SUMMARY`], which come first.
+pub(super) fn summary(row: &dyn Record) -> Result<Summary, Error> {
+    Ok(Summary {
+        count: row.integer(0)?,
+        min: row.float(1)?,
+        max: row.float(2)?,
+        sum: row.float(3)?,
+        last: reading(row, 4)?,
+        min_id: row.integer(7)?,
+        max_id: row.integer(8)?,
+    })
+}
+
+pub(super) fn reading(row: &dyn Record, first: usize) -> Result<Reading, Error> {
+    Ok(Reading(
+        row.float(first)?,
+        row.integer(first + 1)?,
+        row.integer(first + 2)?,
+    ))
+}
+
+pub(super) fn no_series(name: &CollectionName) -> Error {
+    Error::Invalid(format!(
+        "collection {name} has no series: set series = true in its ingest rule"
+    ))
+}
+
+fn replacing(key: &str, columns: &str) -> String {
+    let all = columns
+        .split(", ")
+        .map(|it| format!("{it} = excluded.{it}"));
+    format!(
+        "ON CONFLICT ({key}) DO UPDATE SET {}",
+        all.collect::<Vec<_>>().join(", ")
+    )
+}

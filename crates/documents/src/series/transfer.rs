@@ -1,0 +1,222 @@
+//! Copies series to another node or to a backup, page by page while they change.
+//!
+//! The pages of one transfer have every document that the source had counted at its first page, and
+//! some rollups have later ones. The receiver counts those documents again, which skips them there.
+
+use std::time::Instant;
+
+use serde::{Deserialize, Serialize};
+
+use super::Series;
+use super::state::State;
+use super::summary::{Resolution, Summary};
+use super::tables::{self, Entry, LATEST, SUMMARY};
+use crate::Error;
+use crate::sink::pool::READ_TIMEOUT;
+
+/// The rows that one page examines. With the longest names, it has under 8 MiB.
+const PAGE_ROWS: usize = 4000;
+
+/// Where a transfer continues.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Position {
+    /// The receiver has counted the documents up to this id.
+    since: u64,
+    /// What the source had counted at the first page.
+    counted_id: Option<u64>,
+    /// 0 for the latest values, and then the resolutions.
+    table: usize,
+    /// The time and series of the last row.
+    after: Option<(i64, i64)>,
+}
+
+/// A part of a transfer.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Page {
+    source: State,
+    position: Position,
+    /// Each with its topic and field, because the copies number their series separately.
+    rows: Vec<(String, String, Summary)>,
+    /// `None` in the last page.
+    pub next: Option<Position>,
+}
+
+/// Removes the documents after a restore point from the pages of a backup.
+pub struct Rewind {
+    /// The ids of the restored documents.
+    first_id: i64,
+    last_id: i64,
+    /// The documents after this id are to be counted again.
+    counted_id: i64,
+    /// Whether a rollup keeps later readings, because its earlier documents have been deleted.
+    pub is_inexact: bool,
+}
+
+impl Position {
+    /// The start, for a receiver in that state.
+    pub fn start(receiver: Option<&State>) -> Self {
+        let since = receiver.map_or(0, |state| state.counted_id);
+        Self {
+            since,
+            ..Self::default()
+        }
+    }
+
+    fn resolution(self) -> Option<Resolution> {
+        Resolution::ALL.get(self.table.checked_sub(1)?).copied()
+    }
+}
+
+impl Page {
+    /// Whether the receiver can do without it.
+    pub fn is_redundant(&self) -> bool {
+        self.rows.is_empty() && self.next.is_some()
+    }
+
+    /// The highest id that it can have counted.
+    fn last_id(&self) -> u64 {
+        self.source.counted_id.max(self.source.replay_id)
+    }
+}
+
+impl Rewind {
+    /// For a collection whose restored documents have the ids from `first_id` to `last_id`.
+    pub fn new(first_id: u64, last_id: u64) -> Self {
+        Self {
+            first_id: first_id.cast_signed(),
+            last_id: last_id.cast_signed(),
+            counted_id: last_id.cast_signed(),
+            is_inexact: false,
+        }
+    }
+
+    /// Call it with each page in order.
+    pub fn apply(&mut self, page: &mut Page) {
+        page.rows.retain(|(_, _, summary)| {
+            if summary.max_id <= self.last_id || summary.min_id > self.last_id {
+                return summary.max_id <= self.last_id;
+            }
+            let has_documents = summary.min_id >= self.first_id;
+            if has_documents {
+                self.counted_id = self.counted_id.min(summary.min_id - 1);
+            }
+            self.is_inexact |= !has_documents;
+            !has_documents
+        });
+        let counted_id = &mut page.position.counted_id;
+        *counted_id = counted_id.map(|id| id.min(self.counted_id.cast_unsigned()));
+    }
+}
+
+impl Series<'_> {
+    /// Reads a page. Returns `None` if the collection has no series.
+    pub fn page(self, position: Position) -> Result<Option<Page>, Error> {
+        self.read(Instant::now() + READ_TIMEOUT, |tables| {
+            let Some(source) = tables.state()? else {
+                return Ok(None);
+            };
+            let counted_id = position.counted_id.or(Some(source.counted_id));
+            let position = Position {
+                counted_id,
+                ..position
+            };
+            let (series, (time, number)) = (&tables.series, position.after.unwrap_or((i64::MIN + 1, 0)));
+            let select = match position.resolution() {
+                Some(resolution) => format!(
+                    "SELECT {SUMMARY}, time, series, topic, field FROM {} CROSS JOIN {series} USING (series) \
+                     WHERE (time, series) > ({time}, {number}) ORDER BY time, series LIMIT {PAGE_ROWS}",
+                    tables.rollups(resolution)
+                ),
+                None => format!(
+                    "SELECT {LATEST}, 0, series, topic, field FROM {series} WHERE series > {number} \
+                     ORDER BY series LIMIT {PAGE_ROWS}"
+                ),
+            };
+            let (mut rows, mut count, mut after) = (Vec::new(), 0, None);
+            tables.db.select(&select, None, &mut |row| {
+                let (summary, key) = match position.resolution() {
+                    Some(_) => (tables::summary(row)?, 9),
+                    None => (Summary::of(tables::reading(row, 0)?), 3),
+                };
+                (count, after) = (count + 1, Some((row.integer(key)?, row.integer(key + 1)?)));
+                if summary.max_id.cast_unsigned() > position.since {
+                    let (topic, field) = (row.text(key + 2)?, row.text(key + 3)?);
+                    rows.push((topic.to_owned(), field.to_owned(), summary));
+                }
+                Ok(())
+            })?;
+            let after = after.filter(|_| count == PAGE_ROWS);
+            let table = position.table + usize::from(after.is_none());
+            let next = (table <= Resolution::ALL.len()).then_some(Position {
+                table,
+                after,
+                ..position
+            });
+            Ok(Some(Page {
+                source,
+                position,
+                rows,
+                next,
+            }))
+        })
+    }
+
+    /// Stores the pages of one transfer in order.
+    pub fn put(self, page: &Page) -> Result<State, Error> {
+        self.add(|tables| {
+            let before = tables.state_or_create()?;
+            let mut state = before.clone();
+            let entries = page.rows.iter().map(|(topic, field, summary)| Entry {
+                topic,
+                field,
+                latest: summary.last,
+            });
+            let numbers = tables.register(&mut state, &entries.collect::<Vec<_>>(), u64::MAX)?;
+            if let Some(resolution) = page.position.resolution() {
+                let rollups =
+                    page.rows
+                        .iter()
+                        .zip(numbers)
+                        .filter_map(|((_, _, summary), number)| {
+                            Some((resolution.start(summary.time()), number?, *summary))
+                        });
+                tables.replace_rollups(resolution, &rollups.collect::<Vec<_>>())?;
+            }
+            (page.rows.iter()).for_each(|(_, _, summary)| state.include_time(summary.time()));
+            if !page.rows.is_empty() {
+                state.replay_id = state.replay_id.max(page.last_id());
+            }
+            // Earlier pages may have gone to a file that has been replaced since.
+            if page.next.is_none() && before.counted_id >= page.position.since {
+                state.follow(&page.source);
+                let counted_id = page.position.counted_id.unwrap_or(0);
+                (state.counted_id, state.has_gap) = (state.counted_id.max(counted_id), false);
+                page.source
+                    .details
+                    .times
+                    .iter()
+                    .for_each(|(first, _)| state.include_time(*first));
+            }
+            tables.save_change(&before, state)
+        })
+    }
+
+    /// Brings a copy a bounded step closer to the state of its leader, from its own documents.
+    /// Returns its state, which has a gap if it needs a transfer, and whether more is to be done.
+    pub fn follow(self, source: &State) -> Result<(State, bool), Error> {
+        let (state, deleted) = self.free(|tables, rows_max| {
+            let before = tables.state_or_create()?;
+            let mut state = before.clone();
+            state.follow(source);
+            state.has_gap &= state.counted_id < source.counted_id;
+            let deleted = tables.delete_expired(&mut state, rows_max)?;
+            Ok((tables.save_change(&before, state)?, deleted))
+        })?;
+        if state.has_gap || state.counted_id >= source.counted_id {
+            return Ok((state, deleted > 0));
+        }
+        let (filled, _) = self.fill(source.counted_id)?;
+        let has_more = (state.counted_id + 1..source.counted_id).contains(&filled.counted_id);
+        Ok((filled, has_more || deleted > 0))
+    }
+}

@@ -1,0 +1,156 @@
+//! [`Database`] and [`Transaction`] on PostgreSQL.
+
+use std::pin::pin;
+use std::time::{Duration, Instant};
+
+use futures_util::TryStreamExt as _;
+use menzil_model::CollectionName;
+use tokio_postgres::types::{ToSql, Type};
+
+use super::connection::Connection;
+use super::owner::Intent;
+use super::{CANCEL_TIMEOUT, Postgres, Role, WRITE_TIMEOUT, read, schema, write};
+use crate::Error;
+use crate::document::Row;
+use crate::sink::transaction::{Column, Database, EachRecord, Freeing, Record, Transaction, Work};
+use crate::sink::trim::DOCUMENTS_MAX;
+use crate::sink::{Cursor, Dialect, Retention, SERIES_SCHEMA_VERSION};
+
+struct Open<'a> {
+    connection: &'a mut Connection,
+    /// For each statement.
+    timeout: Duration,
+}
+
+impl Database for Postgres {
+    fn reading(&self, deadline: Instant, work: &mut Work<'_>) -> Result<(), Error> {
+        let mut lease = self.readers.lease(deadline)?;
+        let timeout = deadline.saturating_duration_since(Instant::now()) + CANCEL_TIMEOUT;
+        let connect = || self.connect(Role::Reader);
+        Self::with_connection(&mut lease.connection, connect, |connection| {
+            connection.run(timeout, async |db| Ok(db.begin_read(deadline).await?))?;
+            work(&mut Open {
+                connection,
+                timeout,
+            })?;
+            connection.run(timeout, async |db| Ok(db.batch_execute("ROLLBACK").await?))
+        })
+    }
+
+    fn adding(&self, work: &mut Work<'_>) -> Result<(), Error> {
+        self.transaction(Intent::Use, |connection| {
+            work(&mut Open {
+                connection,
+                timeout: 2 * WRITE_TIMEOUT,
+            })
+        })
+    }
+
+    fn freeing(&self, work: &mut Freeing<'_>) -> Result<(), Error> {
+        self.adding(&mut |db| work(db, DOCUMENTS_MAX))
+    }
+}
+
+impl Transaction for Open<'_> {
+    fn dialect(&self) -> Dialect {
+        Dialect::Postgres
+    }
+
+    fn table(&self, name: &str) -> String {
+        format!("{}.\"{name}\"", self.connection.session().schema)
+    }
+
+    fn has_table(&mut self, name: &str) -> Result<bool, Error> {
+        (self.connection).run(self.timeout, async |db| schema::has_table(db, name).await)
+    }
+
+    fn execute(&mut self, sql: &str) -> Result<u64, Error> {
+        (self.connection).run(self.timeout, async |db| {
+            Ok(db.execute_typed(sql, &[]).await?)
+        })
+    }
+
+    fn select(
+        &mut self,
+        sql: &str,
+        keys: Option<&[&str]>,
+        each: &mut EachRecord<'_>,
+    ) -> Result<(), Error> {
+        let comparison = if keys.is_some() { " = ANY ($1)" } else { "" };
+        let sql = format!("{sql}{comparison}");
+        let parameters = keys.map(|keys| (keys, Type::TEXT_ARRAY));
+        self.connection.run(self.timeout, async |db| {
+            let rows = db.query_typed_raw(&sql, parameters).await;
+            let mut rows = pin!(rows.map_err(read::query_error)?);
+            while let Some(row) = rows.try_next().await.map_err(read::query_error)? {
+                each(&row)?;
+            }
+            Ok(())
+        })
+    }
+
+    fn insert(&mut self, table: &str, columns: &[Column<'_>], conflict: &str) -> Result<(), Error> {
+        let arrays = (1..=columns.len()).map(|number| format!("unnest(${number})"));
+        let arrays = arrays.collect::<Vec<_>>().join(", ");
+        let insert = format!("INSERT INTO {table} AS own SELECT {arrays} {conflict}");
+        let parameters = columns.iter().map(|column| match column {
+            Column::Integers(all) => (all as &(dyn ToSql + Sync), Type::INT8_ARRAY),
+            Column::Floats(all) => (all as _, Type::FLOAT8_ARRAY),
+            Column::Texts(all) => (all as _, Type::TEXT_ARRAY),
+        });
+        let parameters: Vec<_> = parameters.collect();
+        self.connection.run(self.timeout, async |db| {
+            db.execute_typed(&insert, &parameters).await?;
+            Ok(())
+        })
+    }
+
+    fn mark_series(&mut self) -> Result<(), Error> {
+        let table = self.table("_schema");
+        let mark = format!("UPDATE {table} SET version = {SERIES_SCHEMA_VERSION}");
+        self.execute(&mark).map(drop)
+    }
+
+    fn cursor(&mut self, name: &CollectionName) -> Result<Cursor, Error> {
+        (self.connection).run(self.timeout, async |db| {
+            Ok(read::state(db, name).await?.cursor)
+        })
+    }
+
+    fn append(
+        &mut self,
+        name: &CollectionName,
+        rows: &[Row],
+        [from, to]: [Cursor; 2],
+    ) -> Result<(), Error> {
+        (self.connection).run(self.timeout, async |db| {
+            write::append(db, name, rows, from, to).await
+        })
+    }
+
+    fn trim(
+        &mut self,
+        name: &CollectionName,
+        retention: Retention,
+        _: u64,
+        id_max: i64,
+    ) -> Result<u64, Error> {
+        (self.connection).run(self.timeout, async |db| {
+            write::trim(db, name, retention, id_max).await
+        })
+    }
+}
+
+impl Record for tokio_postgres::Row {
+    fn integer(&self, column: usize) -> Result<i64, Error> {
+        Ok(self.try_get(column)?)
+    }
+
+    fn float(&self, column: usize) -> Result<f64, Error> {
+        Ok(self.try_get(column)?)
+    }
+
+    fn text(&self, column: usize) -> Result<&str, Error> {
+        Ok(self.try_get(column)?)
+    }
+}

@@ -1,0 +1,149 @@
+//! [`Database`] and [`Transaction`] on SQLite.
+
+use std::cell::RefCell;
+use std::time::Instant;
+
+use menzil_model::CollectionName;
+use rusqlite::{Connection, ErrorCode};
+
+use super::{Sqlite, write};
+use crate::Error;
+use crate::document::Row;
+use crate::sink::transaction::{Column, Database, EachRecord, Freeing, Record, Transaction, Work};
+use crate::sink::{Cursor, Dialect, Retention, SERIES_SCHEMA_VERSION, errors};
+
+pub(super) struct Open<'a>(pub(super) &'a Connection);
+
+impl Database for Sqlite {
+    fn reading(&self, deadline: Instant, work: &mut Work<'_>) -> Result<(), Error> {
+        self.check_undamaged()?;
+        let done = self.read(deadline, |db| work(&mut Open(&*db.transaction()?)))?;
+        done.ok_or_else(errors::no_table)
+    }
+
+    fn adding(&self, work: &mut Work<'_>) -> Result<(), Error> {
+        self.exists()?.then_some(()).ok_or_else(errors::no_table)?;
+        self.write(|db| {
+            self.inventory.reserve.keep()?;
+            work(&mut Open(db))
+        })
+    }
+
+    fn freeing(&self, work: &mut Freeing<'_>) -> Result<(), Error> {
+        self.exists()?.then_some(()).ok_or_else(errors::no_table)?;
+        let work = RefCell::new(work);
+        self.free(|db, rows_max| work.borrow_mut()(&mut Open(db), rows_max))
+    }
+}
+
+impl Transaction for Open<'_> {
+    fn dialect(&self) -> Dialect {
+        Dialect::Sqlite
+    }
+
+    fn table(&self, name: &str) -> String {
+        format!("\"{name}\"")
+    }
+
+    fn has_table(&mut self, name: &str) -> Result<bool, Error> {
+        write::has_table(self.0, name)
+    }
+
+    fn execute(&mut self, sql: &str) -> Result<u64, Error> {
+        Ok(self.0.execute(sql, [])? as u64)
+    }
+
+    fn select(
+        &mut self,
+        sql: &str,
+        keys: Option<&[&str]>,
+        each: &mut EachRecord<'_>,
+    ) -> Result<(), Error> {
+        let comparison = if keys.is_some() { " = ?1" } else { "" };
+        let mut select = (self.0.prepare(&format!("{sql}{comparison}"))).map_err(failed)?;
+        for key in keys.unwrap_or(&[""]) {
+            if keys.is_some() {
+                select.raw_bind_parameter(1, key)?;
+            }
+            let mut rows = select.raw_query();
+            while let Some(row) = rows.next().map_err(failed)? {
+                each(row)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn insert(&mut self, table: &str, columns: &[Column<'_>], conflict: &str) -> Result<(), Error> {
+        let values = vec!["?"; columns.len()].join(", ");
+        // With `OR FAIL`, SQLite keeps no journal to undo a single row.
+        let insert = format!("INSERT OR FAIL INTO {table} AS own VALUES ({values}) {conflict}");
+        let mut insert = self.0.prepare(&insert)?;
+        let count = match columns.first() {
+            Some(Column::Integers(all)) => all.len(),
+            Some(Column::Floats(all)) => all.len(),
+            Some(Column::Texts(all)) => all.len(),
+            None => 0,
+        };
+        for row in 0..count {
+            for (number, column) in (1..).zip(columns) {
+                match column {
+                    Column::Integers(all) => insert.raw_bind_parameter(number, all.get(row)),
+                    Column::Floats(all) => insert.raw_bind_parameter(number, all.get(row)),
+                    Column::Texts(all) => insert.raw_bind_parameter(number, all.get(row)),
+                }?;
+            }
+            insert.raw_execute()?;
+        }
+        Ok(())
+    }
+
+    fn mark_series(&mut self) -> Result<(), Error> {
+        let mark = format!("PRAGMA user_version = {SERIES_SCHEMA_VERSION}");
+        Ok(self.0.execute_batch(&mark)?)
+    }
+
+    fn cursor(&mut self, name: &CollectionName) -> Result<Cursor, Error> {
+        Ok(write::existing(self.0, name)?.cursor)
+    }
+
+    fn append(
+        &mut self,
+        name: &CollectionName,
+        rows: &[Row],
+        [from, to]: [Cursor; 2],
+    ) -> Result<(), Error> {
+        write::append(self.0, name, rows, from, to)
+    }
+
+    fn trim(
+        &mut self,
+        name: &CollectionName,
+        retention: Retention,
+        rows_max: u64,
+        id_max: i64,
+    ) -> Result<u64, Error> {
+        write::trim(self.0, name, retention, rows_max, id_max)
+    }
+}
+
+impl Record for rusqlite::Row<'_> {
+    fn integer(&self, column: usize) -> Result<i64, Error> {
+        Ok(self.get(column)?)
+    }
+
+    fn float(&self, column: usize) -> Result<f64, Error> {
+        Ok(self.get(column)?)
+    }
+
+    fn text(&self, column: usize) -> Result<&str, Error> {
+        let text = self.get_ref(column)?.as_str();
+        text.map_err(|error| errors::damage(&format!("is damaged: {error}")))
+    }
+}
+
+fn failed(error: rusqlite::Error) -> Error {
+    if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) {
+        return errors::timeout();
+    }
+    error.into()
+}

@@ -1,0 +1,99 @@
+//! Transactions in the SQL that both sinks understand, so that series are written once for both.
+
+use std::time::Instant;
+
+use menzil_model::CollectionName;
+
+use super::{Cursor, Dialect, Retention};
+use crate::Error;
+use crate::document::Row;
+
+/// Runs transactions.
+pub trait Database {
+    /// One that changes nothing.
+    fn reading(&self, deadline: Instant, work: &mut Work<'_>) -> Result<(), Error>;
+
+    /// One that stores documents or rollups.
+    fn adding(&self, work: &mut Work<'_>) -> Result<(), Error>;
+
+    /// One that must also work on a full disk. It is repeated with fewer rows until it fits.
+    fn freeing(&self, work: &mut Freeing<'_>) -> Result<(), Error>;
+}
+
+/// The statements of a transaction.
+pub type Work<'a> = dyn FnMut(&mut dyn Transaction) -> Result<(), Error> + 'a;
+
+/// The same, with the number of rows that they may change.
+pub type Freeing<'a> = dyn FnMut(&mut dyn Transaction, u64) -> Result<(), Error> + 'a;
+
+/// Receives the rows of a statement.
+pub type EachRecord<'a> = dyn FnMut(&dyn Record) -> Result<(), Error> + 'a;
+
+/// An open transaction.
+pub trait Transaction {
+    /// Which database it is in.
+    fn dialect(&self) -> Dialect;
+
+    /// A table's name in SQL. It must contain no quotes.
+    fn table(&self, name: &str) -> String;
+
+    /// Whether a table exists.
+    fn has_table(&mut self, name: &str) -> Result<bool, Error>;
+
+    /// Runs one statement, and returns the number of rows that it changed.
+    fn execute(&mut self, sql: &str) -> Result<u64, Error>;
+
+    /// Runs a query. With `keys`, it must end with a column, which is compared with each of them.
+    fn select(
+        &mut self,
+        sql: &str,
+        keys: Option<&[&str]>,
+        each: &mut EachRecord<'_>,
+    ) -> Result<(), Error>;
+
+    /// Inserts rows in order. `conflict` calls the table `own`.
+    fn insert(&mut self, table: &str, columns: &[Column<'_>], conflict: &str) -> Result<(), Error>;
+
+    /// Raises the schema version, so that a release without series refuses the database.
+    fn mark_series(&mut self) -> Result<(), Error>;
+
+    /// The cursor of a collection.
+    fn cursor(&mut self, name: &CollectionName) -> Result<Cursor, Error>;
+
+    /// See [`super::Sink::append`].
+    fn append(
+        &mut self,
+        name: &CollectionName,
+        rows: &[Row],
+        step: [Cursor; 2],
+    ) -> Result<(), Error>;
+
+    /// [`super::Sink::trim`] for at most `rows_max` documents, whose ids are at most `id_max`.
+    fn trim(
+        &mut self,
+        name: &CollectionName,
+        retention: Retention,
+        rows_max: u64,
+        id_max: i64,
+    ) -> Result<u64, Error>;
+}
+
+/// The values of one column for [`Transaction::insert`].
+pub enum Column<'a> {
+    /// `bigint`.
+    Integers(Vec<i64>),
+    /// `double precision`.
+    Floats(Vec<f64>),
+    /// `text`.
+    Texts(Vec<&'a str>),
+}
+
+/// A row of a result.
+pub trait Record {
+    /// A `bigint`.
+    fn integer(&self, column: usize) -> Result<i64, Error>;
+    /// A `double precision`.
+    fn float(&self, column: usize) -> Result<f64, Error>;
+    /// A `text`.
+    fn text(&self, column: usize) -> Result<&str, Error>;
+}

@@ -1,0 +1,100 @@
+//! Counts what was wrong with the messages of a collection, for the doctor and the metrics.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use menzil_base::config::IngestRule;
+use menzil_documents::document::description::Flaw;
+use menzil_documents::series::Skipped;
+
+use crate::rules::Rules;
+
+/// A tally is recent for this long after its last addition, or until the collection's rules change.
+const RECENT: Duration = Duration::from_hours(1);
+
+const EXAMPLES_MAX: usize = 3;
+
+/// The flaws of one collection since the process or the leadership began.
+#[derive(Clone, Default)]
+pub struct Flaws {
+    /// Payloads that are not JSON.
+    pub not_json: Tally,
+    /// Whether the collection seems to be meant for JSON.
+    pub expects_json: bool,
+    /// Documents that are stored under their arrival time.
+    pub times: Tally,
+    /// Arrays that were too long to be split.
+    pub not_split: Tally,
+    /// Readings that belong to no series, because of a limit.
+    pub skipped: Tally,
+    /// The rules of the recent tallies.
+    pub rules: Vec<IngestRule>,
+}
+
+/// One kind of flaw.
+#[derive(Clone, Default)]
+pub struct Tally {
+    /// How often it occurred.
+    pub total: u64,
+    /// Some recent topics.
+    pub topics: BTreeSet<String>,
+    recent: Option<(u64, Instant)>,
+}
+
+impl Flaws {
+    /// Forgets what is recent if the rules have changed.
+    pub(crate) fn set_rules(&mut self, rules: &Rules) {
+        if !rules.iter().eq(&self.rules) {
+            self.rules = rules.iter().cloned().collect();
+            self.expects_json = self.rules.iter().any(IngestRule::describes_readings);
+            for tally in [
+                &mut self.not_json,
+                &mut self.times,
+                &mut self.not_split,
+                &mut self.skipped,
+            ] {
+                tally.recent = None;
+            }
+        }
+    }
+
+    /// Adds the flaws of `count` documents, each with its topic.
+    pub(crate) fn add<'a>(&mut self, count: usize, flaws: impl Iterator<Item = (Flaw, &'a str)>) {
+        let mut texts = 0;
+        for (flaw, topic) in flaws {
+            texts += usize::from(flaw == Flaw::NotJson);
+            let tally = match flaw {
+                Flaw::NotJson | Flaw::BrokenJson => &mut self.not_json,
+                Flaw::Time => &mut self.times,
+                Flaw::NotSplit => &mut self.not_split,
+            };
+            tally.add(1, [topic]);
+        }
+        self.expects_json |= texts < count;
+    }
+
+    pub(crate) fn add_skipped(&mut self, skipped: &Skipped) {
+        if skipped.readings > 0 {
+            (self.skipped).add(skipped.readings, skipped.topics.iter().map(String::as_str));
+        }
+    }
+}
+
+impl Tally {
+    /// How often it occurred recently.
+    pub fn recent(&self) -> u64 {
+        let recent = self.recent.filter(|(_, at)| at.elapsed() < RECENT);
+        recent.map_or(0, |(count, _)| count)
+    }
+
+    fn add<'a>(&mut self, count: u64, topics: impl IntoIterator<Item = &'a str>) {
+        let recent = self.recent();
+        if recent == 0 {
+            self.topics.clear();
+        }
+        self.total += count;
+        self.recent = Some((recent + count, Instant::now()));
+        let topics = topics.into_iter().take(EXAMPLES_MAX - self.topics.len());
+        (self.topics).extend(topics.map(|topic| topic.chars().take(200).collect()));
+    }
+}

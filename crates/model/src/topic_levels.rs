@@ -1,0 +1,117 @@
+//! Names for the levels of a topic or a routing key.
+
+use std::str::FromStr;
+
+/// Keys that documents, series or their metrics already have.
+const RESERVED: [&str; 13] = [
+    "avg",
+    "collection",
+    "count",
+    "encoding",
+    "field",
+    "last",
+    "max",
+    "min",
+    "payload",
+    "time",
+    "topic",
+    "value",
+    "vhost",
+];
+
+/// A pattern such as `site/{site}/{device}`. Without a `/`, its levels are separated by dots.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TopicLevels(Vec<Level>);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Level {
+    Literal(String),
+    Any,
+    Named(String),
+}
+
+impl TopicLevels {
+    /// The names, in order.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().filter_map(|level| match level {
+            Level::Named(name) => Some(name.as_str()),
+            Level::Literal(_) | Level::Any => None,
+        })
+    }
+
+    /// The named levels that a topic has; none if it contradicts a literal level.
+    pub fn of<'a>(&'a self, topic: &'a str, separator: char) -> Vec<(&'a str, &'a str)> {
+        let mut named = Vec::new();
+        for (level, value) in self.0.iter().zip(topic.split(separator)) {
+            match level {
+                Level::Literal(literal) if literal != value => return Vec::new(),
+                Level::Named(name) => named.push((name.as_str(), value)),
+                Level::Literal(_) | Level::Any => {}
+            }
+        }
+        named
+    }
+}
+
+impl FromStr for TopicLevels {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let separator = if text.contains('/') { '/' } else { '.' };
+        let levels = text.split(separator).map(Level::parse);
+        let levels = Self(levels.collect::<Result<_, _>>()?);
+        let names: Vec<_> = levels.names().collect();
+        if names.is_empty() || text.len() > 255 {
+            return Err(
+                "write up to 255 bytes that name levels, as in site/{site}/{device}".into(),
+            );
+        }
+        if let Some(twice) = (names.iter()).find(|a| names.iter().filter(|b| a == b).count() > 1) {
+            return Err(format!("two levels are named {twice}: rename one"));
+        }
+        Ok(levels)
+    }
+}
+
+impl Level {
+    fn parse(text: &str) -> Result<Self, String> {
+        let name = text.strip_prefix('{').and_then(|it| it.strip_suffix('}'));
+        let is_word = |name: &str| {
+            name.starts_with(|first: char| first.is_ascii_alphabetic())
+                && (name.bytes()).all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
+        };
+        match name {
+            Some(name) if RESERVED.contains(&name) => Err(format!(
+                "a level cannot be named {name}: use a name other than {}",
+                RESERVED.join(", ")
+            )),
+            Some(name) if is_word(name) => Ok(Self::Named(name.to_owned())),
+            _ if text.contains(['{', '}']) => Err(format!(
+                "the level {text:?} is not valid: a name in braces must fill its level, begin with \
+                 a letter, and have only ASCII letters, digits and `_`"
+            )),
+            _ if ["+", "*", "#"].contains(&text) => Ok(Self::Any),
+            _ => Ok(Self::Literal(text.to_owned())),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn levels_are_named_by_position() {
+        let levels: TopicLevels = "site/{site}/+/{device}".parse().unwrap();
+        let both = [("site", "s1"), ("device", "d")];
+        assert_eq!(levels.of("site/s1/x/d/more", '/'), both);
+        assert_eq!(levels.of("site.s1.x.d", '.'), both);
+        assert_eq!(levels.of("site/s1", '/'), [("site", "s1")]);
+        assert_eq!(levels.of("other/s1/x/d", '/'), []);
+        for text in [
+            "a/b", "{a}/{a}", "a/x{b}", "{time}", "{_id}", "a/{}", "{a-b}",
+        ] {
+            assert!(text.parse::<TopicLevels>().is_err(), "{text}");
+        }
+    }
+}

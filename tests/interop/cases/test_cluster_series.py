@@ -1,0 +1,115 @@
+"""Series in a cluster: each reading counts exactly once, on whichever node leads."""
+
+import contextlib
+import json
+import os
+import random
+import sqlite3
+import threading
+
+from ingest_fixtures import postgres, postgres_server, sink  # noqa: F401
+from series_fixtures import AT, RULE, check, check_with_duckdb, documents, fleet
+from test_cluster_documents import CONFIRM_SECONDS, ask, eventually
+
+import rawmqtt
+from cluster import Cluster
+
+SEED = int(os.environ.get("SERIES_SEED", "1"))
+
+
+def send(node, messages):
+    client = rawmqtt.Client.connect(*node.address("mqtt"))
+    with contextlib.closing(client.sock):
+        client.sock.settimeout(CONFIRM_SECONDS)
+        client.publish_all(list(messages))
+
+
+def ready(cluster):
+    """The leader's API, once it answers queries."""
+    ask(cluster, "GET", f"{AT}/fields")
+    return cluster.leader().api()
+
+
+def rollups(node):
+    select = ("select topic, field, latest_value, time, count, min, max, round(sum, 6), last from _rollup_{}_readings "
+              "join _series_readings using (series) order by topic, field, time")
+    url = f"file:{node.data}/collections/menzil.sqlite?mode=ro"
+    with contextlib.suppress(sqlite3.OperationalError), contextlib.closing(sqlite3.connect(url, uri=True)) as db:
+        return [db.execute(select.format(name)).fetchall() for name in ("15m", "1h", "1d")]
+    return None
+
+
+def wait_for_equal_copies(cluster):
+    def agree():
+        first, *others = map(rollups, cluster)
+        return first and all(other == first for other in others)
+
+    eventually(agree)
+
+
+def test_every_rollup_equals_duckdb_after_kills_and_failovers(sink, tmp_path):
+    print(f"SERIES_SEED={SEED}")
+    dice, acknowledged, is_done = random.Random(SEED), [], threading.Event()
+
+    def publish():
+        for number in range(1, 10**6):
+            messages = [(topic, json.dumps([json.loads(payload) | {"batch": number}] * 2).encode())
+                        for topic, payload in fleet(SEED * 10**6 + number, 20)]
+            with contextlib.suppress(Exception):
+                send(cluster[number % 3], messages)
+                acknowledged.append(number)
+            if is_done.wait(0.01):
+                return
+
+    def wait_for_more():
+        wanted = len(acknowledged) + dice.randrange(3, 12)
+        eventually(lambda: len(acknowledged) >= wanted)
+
+    with Cluster(3, [f"{key}={value}" for key, value in sink.items()]) as cluster:
+        ask(cluster, "PUT", "ingest-rules/%2F/readings", RULE | {"split": True})
+        publisher = threading.Thread(target=publish, daemon=True)
+        publisher.start()
+        try:
+            for is_leader in True, False, True:
+                wait_for_more()
+                victim = cluster.leader() if is_leader else dice.choice(cluster.followers())
+                victim.kill()
+                wait_for_more()
+                victim.start()
+        finally:
+            is_done.set()
+            publisher.join()
+        batches = [one["batch"] for one in documents(ready(cluster))]
+        assert [batches.count(number) for number in acknowledged] == [40] * len(acknowledged)
+        check_with_duckdb(ready(cluster), tmp_path)
+        assert cluster.followers()[0].api().request("GET", AT, field="temp", step="1h").headers["Menzil-Step"] == "1h"
+        if not sink:
+            wait_for_equal_copies(cluster)
+
+
+def test_members_get_the_rollups_of_documents_that_they_never_had():
+    with Cluster(3) as cluster:
+        ask(cluster, "PUT", "ingest-rules/%2F/readings", RULE)
+        send(cluster.leader(), fleet(1, 100))
+        wait_for_equal_copies(cluster)
+        absent = cluster.followers()[0]
+        absent.kill()
+        for seed in range(2, 14):
+            send(cluster.leader(), fleet(seed, 400))
+        docs = documents(ready(cluster))
+        ask(cluster, "PUT", "ingest-rules/%2F/readings", RULE | {"max_documents": 5})
+        eventually(lambda: len(documents(ready(cluster))) == 5)
+        absent.start()
+        wait_for_equal_copies(cluster)
+
+        # A leader that loses its file takes the rollups from another member.
+        leader = cluster.leader()
+        (leader.data / "collections" / "menzil.sqlite").unlink()
+        eventually(lambda: "fetching its documents" in leader.log)
+        check(ready(cluster), docs, ["15m", "1h", "1d"])
+        for _ in range(2):
+            wait_for_equal_copies(cluster)
+            leader = cluster.leader()
+            leader.kill()
+            check(ready(cluster), docs, ["15m", "1h", "1d"])
+            leader.start()
