@@ -89,7 +89,7 @@ test('the chart follows the filter and the time range, and ignores what is not a
 test('pipelines and SQL return rows, and wrong queries their errors', async ({ page, broker, open }) => {
   publish(broker, 'sensors/a', numbered(1100));
   await open(READINGS);
-  await run(page, 'Filter', '{temp: 1}');
+  await run(page, 'Filter', '{temp: }');
   await expect(page.getByRole('alert')).toContainText('The filter is not valid JSON');
   const filter = { temp: { $near: 1 } };
   const { reason } = await (await broker.request('POST', 'collections/%2F/readings/find', { filter })).json();

@@ -2,8 +2,15 @@
 <script lang="ts">
   import { route } from '../lib/route.svelte';
 
-  /** `resets` is a parameter that a new text removes, such as the page number. */
-  let { label, parameter = 'q', resets = 'page' }: { label: string; parameter?: string; resets?: string } = $props();
+  interface Props {
+    label: string;
+    placeholder?: string;
+    parameter?: string;
+    /** A parameter that a new text removes, such as the page number. */
+    resets?: string;
+  }
+
+  let { label, placeholder = label, parameter = 'q', resets = 'page' }: Props = $props();
 
   const applied = $derived(route.get(parameter));
   let text = $derived(applied);
@@ -15,7 +22,7 @@
   });
 </script>
 
-<input type="search" aria-label={label} placeholder={label} spellcheck="false" bind:value={text} />
+<input type="search" aria-label={label} {placeholder} spellcheck="false" bind:value={text} />
 
 <style>
   input {

@@ -7,13 +7,18 @@
   import { theme } from '../lib/theme.svelte';
   import Table from './Table.svelte';
 
+  /** Null interrupts a line, and undefined does not. */
+  type Values = (number | null | undefined)[];
+
   interface Props {
     title: string;
     /** `color` is a colour's name, such as `in`. */
     series: { label: string; color: string }[];
     times: number[];
     /** For each series, its value at each time. */
-    values: (number | null)[][];
+    values: Values[];
+    /** For each series, the lower and upper edge of a band around it. */
+    bands?: [Values, Values][];
     /** The first and last time of the axis. */
     span: [number, number];
     format: (value: number) => string;
@@ -23,12 +28,30 @@
     note?: string | undefined;
     /** Controls beside the title. */
     tools?: Snippet;
+    height?: number;
+    /** Lets the user drag across a time range. */
+    onzoom?: (from: number, to: number) => void;
+    /** Shown below the legend. */
+    children?: Snippet;
   }
 
-  let { title, series, times, values, span, format, scale, note, tools }: Props = $props();
+  let {
+    title,
+    series,
+    times,
+    values,
+    bands,
+    span,
+    format,
+    scale,
+    note,
+    tools,
+    height = 150,
+    onzoom,
+    children,
+  }: Props = $props();
 
   const DAY_MS = 86_400_000;
-  const HEIGHT = 150;
   const DASHES = [[], [7, 4], [2, 3], [10, 3, 2, 3]];
   const compact = new Intl.NumberFormat('en-US', { notation: 'compact', maximumSignificantDigits: 3 });
   const precise = new Intl.NumberFormat('en-US', { notation: 'compact', maximumSignificantDigits: 6 });
@@ -39,21 +62,30 @@
   let plot = $state.raw<uPlot>();
 
   const colors = $derived(series.map(({ color }) => color).join());
+  const hasBands = $derived(!!bands);
+  const dashes = $derived(hasBands ? [] : DASHES);
 
   function draw(target: HTMLElement): () => void {
     void theme.name;
     const [isBytes, isMeasurement] = [scale === 'bytes', scale === 'measurement'];
     const numbers = isMeasurement ? precise : compact;
     const color = (name: string) => (): string => getComputedStyle(target).getPropertyValue(`--${name}`);
+    const names = colors ? colors.split(',') : [];
+    const banded = hasBands ? names : [];
     const axis = { stroke: color('muted'), font: '12px system-ui', ticks: { show: false }, gap: 4 };
     const options: uPlot.Options = {
       width: untrack(() => width),
-      height: HEIGHT,
+      height,
       ms: 1,
       padding: [8, 28, 0, 0],
       legend: { show: false },
-      cursor: { y: false, drag: { x: false, y: false }, sync: { key: 'charts' } },
-      hooks: { setCursor: [(chart) => void (cursor = chart.cursor.idx)] },
+      cursor: {
+        y: false,
+        drag: { x: !!onzoom, y: false, setScale: false, dist: 6 },
+        sync: { key: 'charts' },
+        points: { size: (_, line) => (line > 2 * banded.length ? 5 : 0) },
+      },
+      hooks: { setCursor: [(chart) => void (cursor = chart.cursor.idx)], setSelect: [zoom] },
       scales: {
         x: { range: () => untrack(() => span) },
         y: isMeasurement ? {} : { range: (_, __, max) => [0, Math.max(max * 1.1, isBytes ? 1024 : 2)] },
@@ -70,7 +102,7 @@
         {
           ...axis,
           size: isBytes || isMeasurement ? 64 : 42,
-          space: isMeasurement ? 18 : 30,
+          space: isMeasurement ? height / 8 : 30,
           grid: { stroke: color('line'), width: 1 },
           incrs: isBytes ? Array.from({ length: 50 }, (_, power) => 2 ** power) : undefined,
           values: (_, ticks) => ticks.map((tick) => (isBytes ? bytes(tick) : numbers.format(tick))),
@@ -78,22 +110,47 @@
       ],
       series: [
         {},
-        ...colors.split(',').map((name, at) => ({
+        // The edges of the bands are first, so that the lines are drawn over the bands.
+        ...[...banded, ...banded].map(() => ({ stroke: 'transparent', points: { show: false } })),
+        ...names.map((name, at) => ({
           stroke: color(name),
-          width: 2,
-          dash: DASHES[at],
+          width: hasBands ? 1.5 : 2,
+          dash: dashes[at],
           points: { show: false, size: 5, fill: color(name), filter: isolated },
         })),
       ],
+      bands: banded.map((name, at) => ({
+        series: [2 * at + 2, 2 * at + 1],
+        fill: () => `${color(name)()}${names.length > 2 ? '20' : '30'}`,
+      })),
     };
-    const made = (plot = new uPlot(options, [[], ...colors.split(',').map(() => [])], target));
+    const made = (plot = new uPlot(options, [[], ...options.series.slice(1).map(() => [])], target));
     return () => made.destroy();
+  }
+
+  function zoom(chart: uPlot): void {
+    const { left, width } = chart.select;
+    if (!width) return;
+    chart.setSelect({ left: 0, top: 0, width: 0, height: 0 }, false);
+    onzoom?.(chart.posToVal(left, 'x'), chart.posToVal(left + width, 'x'));
+  }
+
+  /** The value under the cursor, or the one from which the line continues there. */
+  function shownValue(line: number): number | null | undefined {
+    if (typeof cursor !== 'number') return values[line]?.findLast((one) => typeof one === 'number');
+    return values[line]?.slice(0, cursor + 1).findLast((one) => one !== undefined);
+  }
+
+  function bandText(line: number, at: number): string {
+    const [value, low, high] = [values[line], ...(bands?.[line] ?? [])].map((all) => all?.[at]);
+    return typeof value === 'number' ? `${format(value)} (${format(low ?? value)} to ${format(high ?? value)})` : '–';
   }
 
   /** The positions of the values that no line reaches. */
   function isolated({ data }: uPlot, line: number): number[] {
     const has = (at: number): boolean => typeof data[line]?.[at] === 'number';
-    return scale === 'measurement' ? [...data[0].keys()].filter((at) => has(at) && !has(at - 1) && !has(at + 1)) : [];
+    const isGap = (at: number): boolean => data[0][at] === undefined || data[line]?.[at] === null;
+    return scale === 'measurement' ? [...data[0].keys()].filter((at) => has(at) && isGap(at - 1) && isGap(at + 1)) : [];
   }
 
   /** As precise as the distance between the ticks requires. */
@@ -103,15 +160,15 @@
     return text.slice(span[1] - span[0] > 2 * DAY_MS ? 5 : 11, distanceMs < 60_000 ? 19 : 16);
   }
 
-  $effect(() => plot?.setSize({ width, height: HEIGHT }));
-  $effect(() => plot?.setData([times, ...values]));
+  $effect(() => plot?.setSize({ width, height }));
+  $effect(() => plot?.setData([times, ...(bands?.flat() ?? []), ...values]));
 </script>
 
 <section class="card" aria-label={title}>
   <div class="row">
     <h2>{title}</h2>
     {@render tools?.()}
-    <button class="small quiet end" onclick={() => (showsTable = !showsTable)}>
+    <button class={['small quiet', { end: !onzoom }]} onclick={() => (showsTable = !showsTable)}>
       {showsTable ? 'Show chart' : 'Show table'}
     </button>
   </div>
@@ -122,34 +179,38 @@
       key={(at) => String(times[at])}
       columns={[
         { title: 'Time', value: (at) => time(times[at] ?? 0) },
-        ...series.map(({ label }, line) => ({
-          title: label,
-          as: format,
-          // As text, a measured zero is shown like any other value.
-          value: (at: number) => (scale === 'measurement' ? values[line]?.[at]?.toString() : values[line]?.[at]),
-        })),
+        ...series.map(({ label }, line) =>
+          bands
+            ? { title: label, value: (at: number) => bandText(line, at) }
+            : {
+                title: label,
+                as: format,
+                // As text, a measured zero is shown like any other value.
+                value: (at: number) => (scale === 'measurement' ? values[line]?.[at]?.toString() : values[line]?.[at]),
+              },
+        ),
       ]}
       empty="No samples yet."
     />
   {:else}
-    <div class="plot" bind:clientWidth={width}>
+    <div class="plot" style:height="{height}px" bind:clientWidth={width}>
       <div aria-hidden="true" {@attach draw}></div>
       {#if note}<p class="muted">{note}</p>{/if}
     </div>
     <ul class="row small">
-      {#each series as { label, color }, line (label)}
-        {const value = $derived(
-          typeof cursor === 'number' ? values[line]?.[cursor] : values[line]?.findLast((one) => one !== null),
-        )}
+      {#each series as { label, color }, line (line)}
+        {const value = $derived(shownValue(line))}
         <li>
-          <svg class={color} width="18" height="8" aria-hidden="true">
-            <path d="M0 4h18" stroke-dasharray={DASHES[line]?.join()} />
+          <svg style:color="var(--{color})" width="18" height="8" aria-hidden="true">
+            <path d="M0 4h18" stroke-dasharray={dashes[line]?.join()} />
           </svg>
-          <span class="muted">{label}</span>
+          <bdi class="muted">{label}</bdi>
           <b>{typeof value === 'number' || scale !== 'measurement' ? format(value ?? 0) : '–'}</b>
         </li>
       {/each}
+      {#if onzoom && typeof cursor === 'number'}<li class="muted">at {time(times[cursor] ?? 0)}</li>{/if}
     </ul>
+    {@render children?.()}
   {/if}
 </section>
 
@@ -166,7 +227,15 @@
 
   .plot {
     position: relative;
-    height: 150px;
+  }
+
+  .plot :global(.u-select) {
+    background: color-mix(in srgb, var(--in) 20%, transparent);
+  }
+
+  h2,
+  li {
+    overflow-wrap: anywhere;
   }
 
   .plot > * {

@@ -4,6 +4,7 @@ type Maybe = number | null | undefined;
 
 const whole = new Intl.NumberFormat('en-US', { maximumFractionDigits: 0 });
 const short = new Intl.NumberFormat('en-US', { maximumSignificantDigits: 3 });
+const precise = new Intl.NumberFormat('en-US', { maximumSignificantDigits: 6 });
 
 export function count(value: Maybe): string {
   return whole.format(value ?? 0);
@@ -16,6 +17,11 @@ export function plural(value: Maybe, one: string, many = `${one}s`): string {
 
 export function decimal(value: Maybe): string {
   return (Math.abs(value ?? 0) < 100 ? short : whole).format(value ?? 0);
+}
+
+/** A value of a document, with six significant digits. */
+export function measured(value: number): string {
+  return Math.abs(value) < 1e15 ? precise.format(value) : value.toExponential(5);
 }
 
 export function rate(value: Maybe): string {

@@ -6,6 +6,7 @@
   import QueryBox from './QueryBox.svelte';
   import Results from './Results.svelte';
   import { partsOf, rowOf, sqlRowsOf, type Row } from './rows';
+  import { asJson } from './shell-syntax';
 
   let { target, language }: { target: Target; language: 'pipeline' | 'sql' } = $props();
 
@@ -14,7 +15,7 @@
     {
       pipeline: {
         label: 'Pipeline',
-        hint: 'MongoDB stages: $match, $group, $sort, $skip, $limit, $project, $unwind and $count. Ctrl-Enter runs them.',
+        hint: 'MongoDB stages, such as $match, $addFields, $group, $bucket and $sort. Ctrl-Enter runs them.',
         initial: '[\n  {"$group": {"_id": "$_topic", "documents": {"$sum": 1}}},\n  {"$sort": {"documents": -1}}\n]',
       },
       sql: {
@@ -30,18 +31,24 @@
   let runs = $state(0);
 
   async function aggregate(signal: AbortSignal): Promise<{ rows: Row[]; isCut: boolean }> {
-    const mistake = mistakeIn('pipeline', query, '[{"$match": {"temp": {"$gt": 8}}}]');
+    const pipeline = asJson(query);
+    const mistake = mistakeIn('pipeline', pipeline, '[{"$match": {"temp": {"$gt": 8}}}]');
     if (mistake) throw new Error(mistake);
-    const body = `{"pipeline":[${[...partsOf(query), `{"$limit":${PIPELINE_ROWS_MAX + 1}}`]}]}`;
-    const { documents, isCut } = await documentsOf('aggregate', target, body, signal);
+    const body = `{"pipeline":[${[...partsOf(pipeline), `{"$limit":${PIPELINE_ROWS_MAX + 1}}`]}]}`;
+    const { documents, isCut, isTruncated } = await documentsOf('aggregate', target, body, signal);
     const rows = documents.slice(0, PIPELINE_ROWS_MAX).map(rowOf);
-    return { rows, isCut: isCut || rows.length < documents.length };
+    return { rows, isCut: isCut || isTruncated || rows.length < documents.length };
   }
 
   async function sql(signal: AbortSignal): Promise<{ rows: Row[]; isCut: boolean }> {
-    const { json, isCut } = await post('/api/sql/{vhost}', { vhost: target.vhost }, JSON.stringify({ query }), signal);
+    const { json, isCut, isTruncated } = await post(
+      '/api/sql/{vhost}',
+      { vhost: target.vhost },
+      JSON.stringify({ query }),
+      signal,
+    );
     if (isCut) throw tooLarge();
-    return { rows: sqlRowsOf(json), isCut };
+    return { rows: sqlRowsOf(json), isCut: isTruncated };
   }
 
   const result = queried(async (signal) => {
@@ -57,7 +64,7 @@
   {#if isCut}
     <p class="notice warn">
       Only the first {plural(rows.length, 'row')} can be shown. For all of them, use
-      <code>menzil documents aggregate</code>.
+      <code>menzil documents {language === 'sql' ? 'sql' : 'aggregate'}</code>.
     </p>
   {/if}
   <Results

@@ -10,11 +10,12 @@
   import { vhosts } from '../../lib/vhosts.svelte';
   import { pageOf } from '../admin/request.svelte';
   import Analysis from './Analysis.svelte';
-  import { current, only } from './collection';
+  import { current, only, PROBLEMS } from './collection';
   import Documents from './Documents.svelte';
   import Indexes from './Indexes.svelte';
   import RuleForm from './RuleForm.svelte';
   import Rules from './Rules.svelte';
+  import Series from './Series.svelte';
 
   let { vhost, name }: { vhost: string; name: string } = $props();
 
@@ -24,6 +25,7 @@
   // The server cannot select rules by collection. A virtual host has at most 1,000.
   const found = live('/api/ingest-rules/{vhost}', () => ({ vhost }));
   const rules = $derived(Array.isArray(found.data) ? found.data.filter((rule) => rule.collection === name) : []);
+  const hasSeries = $derived(rules.some((rule) => rule.series));
   const may = rights(() => ({ vhost, queue: name }));
   const list = $derived(href(['collections'], vhosts.names.length > 1 ? { vhost } : {}));
   let isAdding = $state(false);
@@ -63,7 +65,10 @@
     {/if}
   {/snippet}
   <Loaded of={listed} what="virtual host">
-    {#if collection}
+    <!-- The rules determine the first tab. -->
+    {#if collection && !found.data && !found.error}
+      <p class="empty" aria-busy="true">Loading…</p>
+    {:else if collection}
       {const { count: size, bytes: sizeBytes, backlog, refused, dropped, indexes, error } = $derived(collection)}
       {#if error}
         <p class="notice lost" role="alert"><b>The sink is failing.</b> {visible(error)}</p>
@@ -75,10 +80,16 @@
           { label: 'Backlog', value: count(backlog), tone: backlog > 0 && !!error && 'warn' },
           { label: 'Refused', value: count(refused), tone: refused > 0 && 'warn' },
           { label: 'Dropped', value: count(dropped), tone: dropped > 0 && 'lost' },
+          ...PROBLEMS.filter(([counter]) => collection[counter]).map(([counter, label]) => ({
+            label,
+            value: count(collection[counter]),
+            tone: 'warn',
+          })),
         ]}
       />
       <Tabs
         tabs={[
+          ...(hasSeries ? [{ id: 'series', title: 'Series' }] : []),
           { id: 'documents', title: 'Documents' },
           { id: 'pipeline', title: 'Aggregate' },
           { id: 'sql', title: 'SQL' },
@@ -87,11 +98,12 @@
         ]}
       >
         {#snippet children(tab)}
-          {#if tab === 'pipeline'}<Analysis {target} language="pipeline" />
+          {#if tab === 'series'}<Series {target} />
+          {:else if tab === 'pipeline'}<Analysis {target} language="pipeline" />
           {:else if tab === 'sql'}<Analysis {target} language="sql" />
           {:else if tab === 'indexes'}<Indexes {target} {indexes} mayChange={may.configure} />
           {:else if tab === 'rules'}<Loaded of={found}><Rules {vhost} of={rules} /></Loaded>
-          {:else}<Documents {target} size={size ?? undefined} />{/if}
+          {:else}<Documents {target} size={size ?? undefined} {hasSeries} />{/if}
         {/snippet}
       </Tabs>
     {:else if name === '_mqtt' || name === '_amqp'}

@@ -7,6 +7,7 @@
   import { bytes, count, visible } from '../../lib/format';
   import { to } from '../../lib/route.svelte';
   import { currentVhost, showsVhosts } from '../../lib/vhosts.svelte';
+  import { PROBLEMS } from './collection';
   import RuleForm from './RuleForm.svelte';
   import Rules from './Rules.svelte';
 
@@ -74,6 +75,14 @@
             { title: 'Backlog', as: count, sort: 'backlog', value: (c) => c.backlog, tone: (c) => !!c.error && 'warn' },
             { title: 'Refused', as: count, sort: 'refused', value: (c) => c.refused, tone: () => 'warn' },
             { title: 'Dropped', as: count, sort: 'dropped', value: (c) => c.dropped, tone: () => 'lost' },
+            ...PROBLEMS.map(([counter, title]) => ({
+              title,
+              as: count,
+              sort: counter,
+              value: (c: Schema['Collection']) => c[counter],
+              tone: () => 'warn',
+              hidden: !collections.data?.items.some((c) => c[counter]),
+            })),
             { title: 'Sink', value: (c) => c.error ?? 'Working', cell: sink },
           ]}
           {empty}

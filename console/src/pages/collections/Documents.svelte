@@ -3,16 +3,17 @@
   import { untrack } from 'svelte';
   import RangePicker from '../../components/RangePicker.svelte';
   import { plural, time, visible } from '../../lib/format';
-  import { route } from '../../lib/route.svelte';
+  import { href, route } from '../../lib/route.svelte';
   import { documentsOf, mistakeIn, narrowed, naturalOf, PAGE_ROWS, post, queried, type Target } from './query.svelte';
   import QueryBox from './QueryBox.svelte';
   import Results from './Results.svelte';
   import { rowOf } from './rows';
+  import { asJson } from './shell-syntax';
   import { RANGES, searchOf } from './timeline';
   import Timeline from './Timeline.svelte';
 
   /** `size` is the number of documents in the collection, if it is known. */
-  let { target, size }: { target: Target; size: number | undefined } = $props();
+  let { target, size, hasSeries }: { target: Target; size: number | undefined; hasSeries: boolean } = $props();
 
   const EXAMPLE = '{"temp": {"$gt": 8}}';
   /** A larger collection opens with its last hour. */
@@ -20,7 +21,7 @@
 
   const defaultRange = untrack(() => ((size ?? Infinity) <= SMALL_DOCUMENTS_MAX ? 'all' : '1h'));
   const range = $derived(RANGES.some(({ id }) => id === route.get('range')) ? route.get('range') : defaultRange);
-  const filter = $derived(route.get('q') || '{}');
+  const filter = $derived(asJson(route.get('q') || '{}'));
   const skip = $derived(naturalOf(route.get('skip')));
   // Later pages leave out what arrived after the first, which would shift them.
   const newest = $derived(naturalOf(route.get('newest')));
@@ -37,9 +38,15 @@
     const [own, before] = [search, skip];
     const filter = narrowed(own.filter, newest ? { _id: { $lte: newest } } : undefined);
     const body = `{"filter":${filter},"sort":{"_id":-1},"skip":${before},"limit":${PAGE_ROWS + 1}}`;
-    const { documents, isCut } = await documentsOf('find', target, body, signal);
+    const { documents, isCut, isTruncated } = await documentsOf('find', target, body, signal);
     const rows = documents.slice(0, PAGE_ROWS).map(rowOf);
-    return { search: own, skip: before, rows, hasMore: isCut || documents.length > PAGE_ROWS };
+    return {
+      search: own,
+      skip: before,
+      rows,
+      isTruncated,
+      hasMore: isCut || isTruncated || documents.length > PAGE_ROWS,
+    };
   });
   // The count and the chart read every match, so they start only after the filter has worked.
   const worked = $derived(page.data?.search);
@@ -78,9 +85,19 @@
   {/snippet}
 </QueryBox>
 {#if page.data}
-  {const { rows, skip, hasMore, search } = $derived(page.data)}
+  {const { rows, skip, hasMore, isTruncated, search } = $derived(page.data)}
   {const next = $derived(route.with({ skip: skip + rows.length, newest: newest || rows[0]?.fields.get('_id') }))}
-  {#if rows.length}<Timeline {target} {search} {rows} />{/if}
+  {#if rows.length}
+    <Timeline {target} {search} {rows} />
+    {#if !hasSeries}
+      <p class="muted small">
+        For a line for each device, zooming and latest values, select Keep series in a
+        <a href={href(['collections', target.vhost, target.name], { tab: 'rules' })}>rule</a>, or set
+        <code>series = true</code> for a rule in the settings.
+      </p>
+    {/if}
+  {/if}
+  {#if isTruncated}<p class="notice warn">The server cut this result at its limit. Select Next for more.</p>{/if}
   {#if matches.error}<p class="notice lost" role="alert">The count failed: {visible(matches.error)}</p>{/if}
   <Results {rows} {skip} {total} next={hasMore ? next : undefined} areDocuments {empty} />
 {/if}

@@ -7,7 +7,7 @@
   import { route } from '../../lib/route.svelte';
   import { PAGE_ROWS } from './query.svelte';
   import RowDialog from './RowDialog.svelte';
-  import { BROKER_FIELDS, cellOf, pathsOf, shortened, type Row } from './rows';
+  import { BROKER_FIELDS, cellOf, deviceTimeOf, pathsOf, shortened, type Row } from './rows';
 
   interface Props {
     rows: Row[];
@@ -28,7 +28,10 @@
   const SOURCES = { _topic: 'Topic', _exchange: 'Exchange', _routing_key: 'Routing key' };
 
   let opened = $state.raw<Row>();
-  const paths = $derived(pathsOf(rows, (path) => !areDocuments || !BROKER_FIELDS.includes(path)));
+  const hasTimes = $derived(areDocuments && rows.every(deviceTimeOf));
+  const paths = $derived(
+    pathsOf(rows, (path) => !areDocuments || !(BROKER_FIELDS.includes(path) || (hasTimes && path === '_time'))),
+  );
   const previous = $derived(
     route.with(skip > PAGE_ROWS ? { skip: skip - PAGE_ROWS } : { skip: undefined, newest: undefined }),
   );
@@ -44,6 +47,7 @@
 
   const columns: Column<Row>[] = $derived([
     { title: 'Received', value: ({ fields }) => time(Number(fields.get('_received_at'))), hidden: !areDocuments },
+    { title: 'Device time', value: (row) => time(deviceTimeOf(row) ?? 0), hidden: !hasTimes },
     ...(areDocuments ? Object.entries(SOURCES).map(([path, title]) => column(path, title)) : []),
     ...paths.slice(0, COLUMNS_MAX).map((path) => column(path)),
   ]);

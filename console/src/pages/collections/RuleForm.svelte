@@ -9,7 +9,7 @@
   import { bytes, duration, plural } from '../../lib/format';
   import NameField from '../admin/NameField.svelte';
   import { exists } from '../admin/request.svelte';
-  import { current, RETENTION, retentionOf, type Rule } from './collection';
+  import { current, RETENTION, retentionOf, ROLLUP_RETENTION, rollupRetentionOf, type Rule } from './collection';
 
   interface Props {
     vhost: string;
@@ -35,6 +35,12 @@
   );
   let isTopic = $state(!before || !!before.topic);
 
+  /** A cleared check box leaves its field out, unless the rule had it as false. */
+  const flag = (name: 'keep_headers' | 'split' | 'series'): boolean | undefined =>
+    rule[name] || (before?.[name] === false ? false : undefined);
+  const ageHint = (seconds: number | null | undefined): string => (seconds ? duration(seconds * 1000) : 'No limit');
+  const hadSeriesLimits = !!before && !!(before.series_max || rollupRetentionOf(before));
+
   async function save(): Promise<void> {
     const { topic, exchange, binding_key, ...rest } = rule;
     const name = rule.name || rule.collection;
@@ -45,6 +51,11 @@
       vhost,
       name,
       from_settings: false,
+      time_field: rule.time_field || undefined,
+      topic_levels: rule.topic_levels || undefined,
+      keep_headers: flag('keep_headers'),
+      split: flag('split'),
+      series: flag('series'),
       ...(isTopic ? { topic } : { exchange, binding_key: key }),
     };
     if (!before && (await exists(api.get(ROUTE, { vhost, name })))) {
@@ -56,12 +67,23 @@
       onclose();
     };
     const old = before?.collection === rule.collection ? before : undefined;
-    const isStricter = RETENTION.some((limit) => (rule[limit] ?? Infinity) < (old?.[limit] ?? Infinity));
-    const size = isStricter ? (await current(vhost, rule.collection))?.count : 0;
-    if (size === 0 || size === undefined) return run();
+    const isStricter = (limit: (typeof RETENTION)[number] | (typeof ROLLUP_RETENTION)[number][0]): boolean =>
+      (rule[limit] ?? Infinity) < (old?.[limit] ?? Infinity);
+    const [limitsDocuments, limitsRollups] = [
+      RETENTION.some(isStricter),
+      ROLLUP_RETENTION.some(([limit]) => isStricter(limit)),
+    ];
+    const size = limitsDocuments || limitsRollups ? (await current(vhost, rule.collection))?.count : undefined;
+    // Rollups can remain after all documents are deleted.
+    if (size === undefined || (size === 0 && !limitsRollups)) return run();
+    const effects = [
+      limitsDocuments &&
+        `It has ${size === null ? 'an unknown number of documents' : plural(size, 'document')}, and will keep at most ${retentionOf(rule)}. Older documents are deleted.`,
+      limitsRollups && `Its series will keep ${rollupRetentionOf(rule)}. Older rollups are deleted.`,
+    ];
     confirm({
       title: `Limit ${rule.collection}?`,
-      text: `It has ${size === null ? 'an unknown number of documents' : plural(size, 'document')}, and will keep at most ${retentionOf(rule)}. Older documents are deleted. It cannot be undone.`,
+      text: `${effects.filter(Boolean).join(' ')} It cannot be undone.`,
       action: 'Apply the limits',
       mustType: nameToType(rule.collection, size ?? Infinity),
       run,
@@ -104,14 +126,45 @@
         </Field>
       </div>
     {/if}
+    <div class="fields">
+      <Field label="Time field" hint="Optional. The field with the device's time, such as ts.">
+        <input class="mono" spellcheck="false" autocapitalize="off" bind:value={rule.time_field} />
+      </Field>
+      <Field label="Topic levels" hint={'Optional. Names for the levels, such as site/{site}/{device}.'}>
+        <input class="mono" spellcheck="false" autocapitalize="off" bind:value={rule.topic_levels} />
+      </Field>
+    </div>
+    <div class="options">
+      <label class="check">
+        <input type="checkbox" bind:checked={rule.keep_headers} /> Keep headers and properties
+      </label>
+      <label class="check">
+        <input type="checkbox" bind:checked={rule.split} /> Split an array into a document for each element
+      </label>
+      <label class="check">
+        <input type="checkbox" bind:checked={rule.series} /> Keep series of each topic's numeric fields
+      </label>
+    </div>
+    {#if rule.series || hadSeriesLimits}
+      <fieldset>
+        <legend>Max age of the series' rollups, in seconds</legend>
+        <div class="fields">
+          {#each ROLLUP_RETENTION as [limit, periods] (limit)}
+            <Field label="By {periods}" hint={ageHint(rule[limit])}>
+              <input type="number" min="1" bind:value={rule[limit]} />
+            </Field>
+          {/each}
+        </div>
+      </fieldset>
+      <Field label="Max series" hint="Further readings are only stored as documents.">
+        <input type="number" min="1" max="1000000" placeholder="100000" bind:value={rule.series_max} />
+      </Field>
+    {/if}
     <p class="muted">
       The limits are optional and apply to the whole collection. The oldest documents are deleted first.
     </p>
     <div class="fields">
-      <Field
-        label="Max age in seconds"
-        hint={rule.max_age_seconds ? duration(rule.max_age_seconds * 1000) : 'No limit'}
-      >
+      <Field label="Max age in seconds" hint={ageHint(rule.max_age_seconds)}>
         <input type="number" min="1" bind:value={rule.max_age_seconds} />
       </Field>
       <Field label="Max documents" hint={rule.max_documents ? plural(rule.max_documents, 'document') : 'No limit'}>
@@ -135,3 +188,10 @@
     </div>
   </Form>
 </Dialog>
+
+<style>
+  .options {
+    display: grid;
+    gap: 4px;
+  }
+</style>

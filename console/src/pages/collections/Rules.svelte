@@ -9,7 +9,7 @@
   import { count, exchangeName } from '../../lib/format';
   import { requested } from '../admin/request.svelte';
   import RowActions from '../admin/RowActions.svelte';
-  import { retentionOf, type Rule } from './collection';
+  import { retentionOf, rollupRetentionOf, type Rule } from './collection';
   import RuleForm from './RuleForm.svelte';
 
   let { vhost, of }: { vhost: string; of: LiveList<Rule> | Rule[] } = $props();
@@ -51,6 +51,11 @@
       { title: 'Binding key', value: (r: Rule) => (r.topic ? '' : (r.binding_key ?? '#')) },
     ].map((column) => ({ ...column, as: 'name' as const, hidden: rules.every((r) => r.topic) })),
     { title: 'Keeps at most', value: retentionOf },
+    {
+      title: 'Series',
+      value: (r) => (r.series ? ['On', rollupRetentionOf(r)].filter(Boolean).join(': ') : ''),
+      hidden: rules.every((r) => !r.series),
+    },
     { title: 'Backlog limit', as: count, value: (r) => r.backlog_max ?? shared(r, 'backlog_max') ?? 1_000_000 },
     { title: 'Overflow', value: (r) => r.overflow ?? shared(r, 'overflow') ?? 'refuse' },
     {

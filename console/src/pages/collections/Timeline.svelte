@@ -1,10 +1,10 @@
 <!-- @component The matches of a search over time: their number, or a numeric field. -->
 <script lang="ts">
   import Plot from '../../components/Plot.svelte';
-  import { count, duration, visible } from '../../lib/format';
+  import { count, duration, measured, visible } from '../../lib/format';
   import { route } from '../../lib/route.svelte';
   import { queried, type Target } from './query.svelte';
-  import { BROKER_FIELDS, pathsOf, shortened, type Row } from './rows';
+  import { BROKER_FIELDS, deviceTimeOf, pathsOf, shortened, type Row } from './rows';
   import { timelineOf, type Search, type Timeline } from './timeline';
 
   /** The numeric fields of `rows` are offered. */
@@ -18,14 +18,16 @@
     { label: 'Maximum', color: 'out' },
   ];
   const EMPTY: Timeline = { field: '', stepMs: 0, times: [], values: [[]] };
-  const precise = new Intl.NumberFormat('en-US', { maximumSignificantDigits: 6 });
-  const measured = (value: number): string => (Math.abs(value) < 1e15 ? precise.format(value) : value.toExponential(5));
 
   const field = $derived(route.get('chart'));
   const numeric = $derived(
-    pathsOf(rows, (path, json) => /^[-\d]/.test(json) && !path.includes('"') && !BROKER_FIELDS.includes(path)),
+    pathsOf(
+      rows,
+      (path, json) => /^[-\d]/.test(json) && !path.includes('"') && ![...BROKER_FIELDS, '_time'].includes(path),
+    ),
   );
-  const timeline = queried((signal) => timelineOf(target, search, field, signal));
+  const byDevice = $derived(rows.some(deviceTimeOf));
+  const timeline = queried((signal) => timelineOf(target, search, field, byDevice, signal));
   const { times, values, stepMs, field: drawn } = $derived(timeline.data ?? EMPTY);
   const note = $derived.by(() => {
     if (timeline.isRunning) return 'Loading…';
@@ -51,7 +53,7 @@
           <option value={path}>{shortened(path, 40)}</option>
         {/each}
       </select>
-      {#if stepMs}<span class="muted small">per {duration(stepMs)}</span>{/if}
+      {#if stepMs}<span class="muted small">per {duration(stepMs)}{byDevice ? ' of device time' : ''}</span>{/if}
     {/snippet}
   </Plot>
   {#if timeline.error}<p class="notice lost" role="alert">The chart failed: {visible(timeline.error)}</p>{/if}

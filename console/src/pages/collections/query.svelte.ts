@@ -17,7 +17,10 @@ const RESPONSE_BYTES_MAX = 20 << 20;
 
 interface Answer {
   json: string;
+  /** Whether the console stopped reading. */
   isCut: boolean;
+  /** Whether the server left out results. */
+  isTruncated: boolean;
 }
 
 export interface Outcome<T> {
@@ -58,19 +61,20 @@ export function queried<T>(run: (signal: AbortSignal) => Promise<T>): Outcome<T>
 export async function post(path: Path<'post'>, parameters: object, body: string, signal: AbortSignal): Promise<Answer> {
   const response = await session.send(address(path, parameters), { method: 'POST', body, signal });
   const [reader, decoder] = [response.body?.getReader(), new TextDecoder()];
+  const isTruncated = response.headers.has('Menzil-Truncated');
   let [json, size] = ['', 0];
   try {
     for (let read = await reader?.read(); read && !read.done; read = await reader?.read()) {
       json += decoder.decode(read.value, { stream: true });
       if ((size += read.value.length) <= RESPONSE_BYTES_MAX) continue;
       void reader?.cancel();
-      return { json, isCut: true };
+      return { json, isCut: true, isTruncated };
     }
   } catch {
     // A query that fails after its first documents ends with a line that says why.
     throw new Error(/\nerror: (.*)\n$/.exec(json)?.[1] ?? 'The result is incomplete. Run the query again.');
   }
-  return { json, isCut: false };
+  return { json, isCut: false, isTruncated };
 }
 
 /** The JSON of each document that a query returns, up to the limit for a response. */
@@ -79,11 +83,11 @@ export async function documentsOf(
   target: Target,
   body: string,
   signal: AbortSignal,
-): Promise<{ documents: string[]; isCut: boolean }> {
-  const { json, isCut } = await post(`/api/collections/{vhost}/{name}/${kind}`, target, body, signal);
+): Promise<{ documents: string[]; isCut: boolean; isTruncated: boolean }> {
+  const { json, isCut, isTruncated } = await post(`/api/collections/{vhost}/{name}/${kind}`, target, body, signal);
   const documents = partsOf(json);
   if (isCut && !documents.length) throw tooLarge();
-  return { documents, isCut };
+  return { documents, isCut, isTruncated };
 }
 
 export function tooLarge(): Error {

@@ -47,7 +47,7 @@ export function rowOf(json: string): Row {
   const fields = new Map<string, string>();
   const add = (object: string, path: string[]): void => {
     for (const [key, value] of membersOf(object)) {
-      if (fields.size >= FIELDS_MAX && (path.length || !BROKER_FIELDS.includes(key))) continue;
+      if (fields.size >= FIELDS_MAX && (path.length || ![...BROKER_FIELDS, '_time'].includes(key))) continue;
       const own = [...path, /^$|^\$|[."]/.test(key) ? JSON.stringify(key) : key];
       if (/^\{\s*"/.test(value) && own.length < DEPTH_MAX) add(value, own);
       else fields.set(own.join('.'), value);
@@ -55,6 +55,12 @@ export function rowOf(json: string): Row {
   };
   add(json, []);
   return { json, fields };
+}
+
+/** A document's `_time`, if it is in milliseconds. Without a rule's `time_field`, a payload can have any `_time`. */
+export function deviceTimeOf({ fields }: Row): number | undefined {
+  const json = fields.get('_time') ?? '';
+  return /^\d{12,13}$/.test(json) ? Number(json) : undefined;
 }
 
 /** The rows of a response of `/api/sql`. Columns with the same name are numbered. */

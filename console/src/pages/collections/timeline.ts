@@ -65,22 +65,44 @@ async function arrival(target: Target, order: 1 | -1, signal: AbortSignal): Prom
   return JSON.parse(documents[0] ?? '{}')._received_at ?? Date.now();
 }
 
+/** An expression for a document's `_time`, or for its arrival if that is not a plausible time. */
+function deviceTime({ atMs }: Search): object {
+  const isPlausible = { $and: [{ $gte: ['$_time', ORIGIN_MS] }, { $lte: ['$_time', atMs + 2 * DAY] }] };
+  return { $cond: [isPlausible, '$_time', '$_received_at'] };
+}
+
+/** The first and last device time of the matches. */
+async function deviceSpan(target: Target, search: Search, signal: AbortSignal): Promise<[number, number]> {
+  const time = deviceTime(search);
+  const group = JSON.stringify({ $group: { _id: null, first: { $min: time }, last: { $max: time } } });
+  const body = `{"pipeline":[{"$match":${search.filter}},${group}]}`;
+  const { documents } = await documentsOf('aggregate', target, body, signal);
+  const { first = search.atMs, last = search.atMs } = JSON.parse(documents[0] ?? '{}');
+  return [first, last];
+}
+
+/** With `byDevice`, the search still selects documents by their arrival, and the axis has their device times. */
 export async function timelineOf(
   target: Target,
   search: Search,
   field: string,
+  byDevice: boolean,
   signal: AbortSignal,
 ): Promise<Timeline> {
-  const [from, to] = search.ageMs
-    ? [search.atMs - search.ageMs, search.atMs]
-    : await Promise.all([arrival(target, 1, signal), arrival(target, -1, signal)]);
+  const [from, to] = byDevice
+    ? await deviceSpan(target, search, signal)
+    : search.ageMs
+      ? [search.atMs - search.ageMs, search.atMs]
+      : await Promise.all([arrival(target, 1, signal), arrival(target, -1, signal)]);
   const stepMs = stepOf(to - from);
   const outputs = field
     ? { avg: { $avg: `$${field}` }, min: { $min: `$${field}` }, max: { $max: `$${field}` } }
     : { count: { $sum: 1 } };
   // `$min` and `$max` compare values of all types, but this condition matches only numbers.
   const filter = narrowed(search.filter, field ? { [field]: { $gte: -Number.MAX_VALUE } } : undefined);
-  const _id = { $dateTrunc: { date: '$_received_at', unit: 'second', binSize: stepMs / 1000 } };
+  const _id = {
+    $dateTrunc: { date: byDevice ? deviceTime(search) : '$_received_at', unit: 'second', binSize: stepMs / 1000 },
+  };
   const group = JSON.stringify({ $group: { _id, ...outputs } });
   const { documents } = await documentsOf('aggregate', target, `{"pipeline":[{"$match":${filter}},${group}]}`, signal);
   const bins = new Map<number, Record<string, unknown>>(

@@ -21,7 +21,8 @@
   function links({ object_type, object, routing_key, connection, ...finding }: Finding): [string, string][] {
     const vhost = finding.vhost ?? '';
     const all: [string, string][] = [];
-    if (finding.kind === 'collection_backlog') all.push(['Open collection', to.collection(vhost, object)]);
+    if (['collection_backlog', 'unreadable_payloads', 'series_limit'].includes(finding.kind))
+      all.push(['Open collection', to.collection(vhost, object)]);
     else if (finding.kind === 'dead_letter_backlog') all.push(['Open dead letters', to.deadLetters(vhost, object)]);
     else if (finding.kind === 'link_failing' || finding.kind === 'link_paused')
       all.push(['Open links', href(['links'], { vhost })]);
