@@ -71,12 +71,26 @@ Each command has its own --help. With a broker on this machine, try:
 
 /// The definition of `menzil bench`, for shell completions and the manual page.
 pub fn command() -> clap::Command {
+    // The program `menzil` replaces this option with those that the subcommand parses.
+    let url = |help: &'static str| {
+        clap::Arg::new("url")
+            .long("url")
+            .value_name("URL")
+            .help(help)
+    };
+    let any = url(
+        "The broker's management API or AMQP URL, unless the options above name\n\
+         the broker (default: MENZIL_AMQP_URL or MENZIL_URL)",
+    );
+    let api = url("The broker's management API, unless --connect is given\n\
+         (default: MENZIL_URL)");
+    let [any, api] = [any, api].map(|url| url.help_heading("Server"));
     let command = clap::Command::new("bench")
         .about("Generate load on an AMQP or MQTT broker and measure it")
-        .subcommand(cli::command::<Options>())
-        .subcommand(cli::command::<amqp1_load::Options>())
-        .subcommand(cli::command::<mqtt::Options>())
-        .subcommand(cli::command::<stream_load::Options>())
+        .subcommand(cli::command::<Options>().arg(any.clone()))
+        .subcommand(cli::command::<amqp1_load::Options>().arg(any))
+        .subcommand(cli::command::<mqtt::Options>().arg(api.clone()))
+        .subcommand(cli::command::<stream_load::Options>().arg(api))
         .subcommand(cli::command::<disk::Options>());
     #[cfg(target_os = "linux")]
     let command = command.subcommand(cli::command::<loopback::Options>());

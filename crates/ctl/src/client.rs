@@ -15,7 +15,7 @@ use serde_json::Value;
 use ureq::http::{HeaderMap, Request, Response, StatusCode, request::Builder};
 use ureq::{Agent, Body};
 
-pub use amqp::AmqpTarget;
+pub use amqp::{AmqpTarget, Endpoint};
 pub use local::{set_settings_reader, usual_folder};
 pub use target::{Target, of_folder};
 
@@ -173,6 +173,17 @@ impl Client {
         let response = self.response(self.request("GET", target), &[])?;
         let missing = missing_parts(response.headers());
         Ok((self.json(response.into_body().into_reader())?, missing))
+    }
+
+    /// The headers of a successful `GET`, and its body as it arrives.
+    pub(crate) fn get_with_headers(
+        &self,
+        target: &str,
+    ) -> Result<(HeaderMap, impl Read + use<>), Error> {
+        let (head, body) = self
+            .response(self.request("GET", target), &[])?
+            .into_parts();
+        Ok((head.headers, body.into_reader()))
     }
 
     fn json(&self, mut body: impl Read) -> Result<Value, Error> {

@@ -17,7 +17,7 @@ use std::time::Duration;
 use clap::Args;
 
 #[doc(hidden)]
-pub use client::{AmqpTarget, set_settings_reader};
+pub use client::{AmqpTarget, Endpoint, set_settings_reader};
 pub use client::{Client, Target, of_folder, usual_folder};
 pub use commands::Command;
 pub use commands::definitions::import as import_definitions;

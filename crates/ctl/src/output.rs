@@ -60,9 +60,22 @@ impl Output {
 
     /// A line that only people want.
     pub(crate) fn remark(&self, text: &str) {
-        if !(self.quiet || self.silent || self.is_json() || self.formatter == Formatter::Csv) {
+        if self.has_remarks() {
             line(&escaped(text));
         }
+    }
+
+    /// A remark that must not be missed: where remarks are omitted, it goes to standard error.
+    pub(crate) fn important_remark(&self, text: &str) {
+        if self.has_remarks() {
+            self.remark(text);
+        } else {
+            warning(text);
+        }
+    }
+
+    fn has_remarks(&self) -> bool {
+        !(self.quiet || self.silent || self.is_json() || self.formatter == Formatter::Csv)
     }
 
     /// One outcome, for programs and for people.

@@ -3,7 +3,7 @@
 //! The server filters, sorts and pages. Every field of its responses is optional, because RabbitMQ
 //! omits those that it has no statistics for.
 
-mod cell;
+pub(crate) mod cell;
 mod columns;
 mod fetch;
 mod line;

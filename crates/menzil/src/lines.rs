@@ -1,6 +1,6 @@
 //! `menzil publish` and `menzil consume`, which exchange lines for messages.
 
-mod broker;
+pub(crate) mod broker;
 pub(crate) mod consume;
 mod decoder;
 mod input;

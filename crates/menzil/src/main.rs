@@ -2,6 +2,7 @@
 
 mod aliases;
 mod backup;
+mod bench;
 mod cli;
 mod cluster;
 mod ctl;
@@ -71,7 +72,7 @@ fn main() -> ExitCode {
         cli::Command::Restore(arguments) => backup::restore(&arguments),
         cli::Command::Completions { shell } => manual::completions(shell),
         cli::Command::Man => manual::man(),
-        cli::Command::Bench(arguments) => bench(arguments.words),
+        cli::Command::Bench(arguments) => bench::run(arguments.words),
         cli::Command::Remote(command) => command.run().map_err(Failure::new),
         cli::Command::Explain(command) => explain::run(&command),
         cli::Command::Migrate(arguments) => migrate::run(&arguments),
@@ -92,16 +93,6 @@ fn exit_code(done: Result<(), Failure>) -> ExitCode {
             ExitCode::from(failure.code)
         }
     }
-}
-
-fn bench(words: Vec<String>) -> Result<(), Failure> {
-    menzil_bench::run(words).map_err(|error| {
-        if matches!(error, menzil_bench::BenchError::Usage(_)) {
-            Failure::usage(error)
-        } else {
-            Failure::new(error)
-        }
-    })
 }
 
 fn top(arguments: menzil_ctl::Top) -> Result<(), Failure> {

@@ -214,3 +214,11 @@ def test_a_user_without_a_tag_is_told_the_verb(ctl):
 
 if __name__ == "__main__":
     TRANSCRIPT.write_text(transcript(*sys.argv[1:]))
+
+
+def test_a_quiet_publish_still_warns_of_an_unrouted_message(ctl):
+    ctl("declare", "queue", "name=q")
+    for key, warning in ("q", ""), ("nowhere", "Message published but NOT routed\n"):
+        command = [binary(), "ctl", "--data-dir", ctl.node.data, "-q", "publish", f"routing_key={key}", "payload=x"]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+        assert (done.returncode, done.stdout, done.stderr) == (0, "", warning)

@@ -240,3 +240,11 @@ def test_a_newline_in_a_body_is_reported_once(node):
     node.publish(b'{"payload": "a\\nb"}\n' * 2, "--format", "json", "--key", "q")
     done = node.run("consume", "--queue", "q", "--count", 2)
     assert done.stdout == b"a\nb\n" * 2 and done.stderr.count("--format json") == 1
+
+
+def test_empty_input_does_not_hide_a_missing_queue(node, tmp_path):
+    for words in [], ["--outbox", tmp_path / "outbox"]:
+        assert "no queue 'missing'" in node.publish(b"", "--queue", "missing", *words, code=1)
+        assert "0 lines confirmed" in node.publish(b"", "--queue", "q", *words)
+    node.api().put("permissions/%2F/guest", {"configure": "", "write": "^amq.default$", "read": ""})
+    assert "0 lines confirmed" in node.publish(b"", "--queue", "q")

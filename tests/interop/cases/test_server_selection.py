@@ -187,3 +187,42 @@ def test_tls_is_kept(machine):
     assert machine.run(*CONSUME, "--ca-file", pki.ca) == "hi\n"
     said = machine.run(*PUBLISH, "--url", "https://localhost:15673", "--ca-file", pki.ca, code=1)
     assert "no amqps listener" in said and machine.depth("plain") == 0
+
+
+def test_bench_takes_a_url_unless_its_own_flags_name_the_broker(machine):
+    machine.server("data", mqtt="127.0.0.1:1883", stream="127.0.0.1:5552")
+    machine.server("other", amqp="127.0.0.1:0", mqtt="0.0.0.0:0", stream="127.0.0.1:0", http="127.0.0.1:15673")
+    url = f"http://ada:{ESCAPED}@127.0.0.1:15673"
+
+    def loaded(*words, **variables):
+        """The servers that got messages."""
+        def counts():
+            return {name: sum(one["counters"]["published"] for one in json.loads(
+                machine.run("stats", "--json", "--data-dir", name))["virtual_hosts"]) for name in ("data", "other")}
+        before = counts()
+        machine.run("bench", *words, "--messages", 100, "--quiet", **variables)
+        return [name for name, count in counts().items() if count > before[name]]
+
+    for command in "amqp", "amqp1", "mqtt", "stream":
+        assert loaded(command, "--url", url, MENZIL_URL="http://127.0.0.1:15672") == ["other"], command
+    assert loaded("amqp") == ["data"]
+    assert loaded("amqp", MENZIL_URL=url) == ["other"]
+    assert loaded("amqp", MENZIL_URL=url, MENZIL_AMQP_URL=f"amqp://app:{ESCAPED}@127.0.0.1/a%2Fb") == ["data"]
+    assert loaded("mqtt", MENZIL_URL=url, MENZIL_AMQP_URL="amqp://127.0.0.1") == ["other"]
+    assert loaded("amqp", "--uri", "amqp://127.0.0.1", f"--url={url}") == ["data"]
+    assert loaded("mqtt", "--connect=127.0.0.1", MENZIL_URL=url) == ["data"]
+    machine.run("bench", "stream", "--url", url, "--password", "wrong", code=1)
+    assert "cannot reach" in machine.run("bench", "amqp", code=1, MENZIL_URL="http://127.0.0.1:15674")
+    assert "no mqtt/ssl listener" in machine.run("bench", "mqtt", "--tls", "--url", url, code=1)
+    assert "http://HOST" in machine.run("bench", "mqtt", "--url", "amqp://127.0.0.1", code=2)
+    assert "--url" in machine.run("bench", "amqp", "--help", MENZIL_URL="http://127.0.0.1:15674")
+
+
+def test_bench_keeps_tls(machine):
+    pki = Pki(machine.folder / "tls")
+    files = {key: pki.settings[key] for key in ("tls_certificate", "tls_key")}
+    machine.server("data", amqp="off", amqp_tls="127.0.0.1:0", mqtt_tls="127.0.0.1:0",
+                   http_tls="127.0.0.1:15671", **files)
+    for command in "amqp", "mqtt":
+        machine.run("bench", command, "--url", "https://localhost:15671", "--ca-file", pki.ca, "--messages", 100)
+    assert "requires TLS" in machine.run("bench", "amqp1", "--url", "amqps://localhost", code=2)

@@ -1,4 +1,4 @@
-//! Selects the broker of `menzil publish` and `menzil consume`.
+//! Selects the broker of `menzil publish`, `menzil consume` and `menzil bench`.
 //!
 //! Invariant: an AMQP address that the API reports is used only after the API has listed a
 //! connection made to it. Behind a port mapping or a tunnel, it may belong to another broker.
@@ -13,6 +13,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 
 use super::local::variable;
+use super::target::decoded;
 use super::{Client, Target, listeners, of_folder};
 use crate::error::{Error, Exit};
 use crate::output::{field, items};
@@ -27,7 +28,7 @@ const FIX: &str =
 
 /// The flags that select an AMQP broker.
 #[doc(hidden)]
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 #[command(next_help_heading = "Server")]
 pub struct AmqpTarget {
     #[arg(long = "url", short = 'U', value_name = "URL")]
@@ -57,7 +58,108 @@ pub struct AmqpTarget {
     key_file: Option<PathBuf>,
 }
 
+/// A listener, and the login for it.
+#[doc(hidden)]
+pub struct Endpoint {
+    /// `HOST:PORT`, or `HOST` for the default port.
+    pub address: String,
+    pub is_tls: bool,
+    pub user: String,
+    pub password: String,
+    pub vhost: String,
+    pub ca_file: Option<String>,
+}
+
+impl Endpoint {
+    /// Takes a result of [`AmqpTarget::with_flags`].
+    fn of(url: &str) -> Option<Self> {
+        let (scheme @ ("amqp" | "amqps"), _) = url.split_once("://")? else {
+            return None;
+        };
+        let (login, rest) = split_login(url);
+        let (user, password) = login?.split_once(':')?;
+        let (rest, query) = rest.split_once('?')?;
+        let (address, vhost) = rest.split_once('/')?;
+        let mut parameters = query.rsplit('&');
+        let ca_file = parameters.find_map(|one| one.strip_prefix("cacertfile="));
+        Some(Self {
+            address: address.to_owned(),
+            is_tls: scheme == "amqps",
+            user: decoded(user),
+            password: decoded(password),
+            vhost: decoded(if vhost.is_empty() { "/" } else { vhost }),
+            ca_file: ca_file.map(decoded),
+        })
+    }
+}
+
 impl AmqpTarget {
+    /// For a command that parses these flags itself.
+    pub fn new(url: Option<&str>, vhost: Option<&str>, ca_file: Option<&str>) -> Self {
+        Self {
+            urls: url.into_iter().map(str::to_owned).collect(),
+            vhost: vhost.map(str::to_owned),
+            ca_file: ca_file.map(PathBuf::from),
+            ..Self::default()
+        }
+    }
+
+    /// The listener of the server that `--url` or a variable names, or `None` if none is named.
+    /// `protocol` is `amqp`, or another name in the API's list of listeners, such as `mqtt/ssl`.
+    /// The latter is taken on the host at which the AMQP listener was verified.
+    pub fn named_endpoint<C>(
+        mut self,
+        protocol: &str,
+        connect: impl Fn(&str, &str) -> Result<C, String>,
+    ) -> Result<Option<Endpoint>, Error> {
+        let is_amqp = protocol == "amqp";
+        let first = |list: String| list.split_whitespace().next().map(str::to_owned);
+        let url = (self.urls.first().cloned())
+            .or_else(|| {
+                variable("MENZIL_AMQP_URL")
+                    .filter(|_| is_amqp)
+                    .and_then(first)
+            })
+            .or_else(|| variable("MENZIL_URL"));
+        let Some(url) = url else {
+            return Ok(None);
+        };
+        let malformed = || {
+            Exit::Usage.because("the URL must begin with amqp://, amqps://, http:// or https://")
+        };
+        if is_amqp && !url.starts_with("http") {
+            let endpoint = Endpoint::of(&self.with_flags(&url));
+            return endpoint.map(Some).ok_or_else(malformed);
+        }
+        // With plain HTTP, the CA is for the other protocol's listener alone.
+        self.ca_file
+            .take_if(|_| !is_amqp && url.starts_with("http:"));
+        let client = self.api(Some(&url)).client(TIMEOUT)?;
+        let amqp = self.ask(&client, split_login(&url).0, &connect)?;
+        let mut endpoint = Endpoint::of(&amqp).ok_or_else(malformed)?;
+        let (host, port) = endpoint.address.rsplit_once(':').ok_or_else(malformed)?;
+        let (host, mut port) = (host.to_owned(), port.to_owned());
+        if !is_amqp {
+            let plain = protocol.trim_end_matches("/ssl");
+            endpoint.is_tls = plain != protocol || url.starts_with("https:");
+            let name = format!("{plain}{}", if endpoint.is_tls { "/ssl" } else { "" });
+            let all = listeners::addresses(&client.get(&["overview"])?, &name, client.host());
+            let found = (all.iter()).find_map(|one| one.strip_prefix(&host)?.strip_prefix(':'));
+            let found = found.ok_or_else(|| {
+                Exit::Unavailable.because(format!(
+                    "{}: the server shows no {name} listener at {host}; log in with the monitoring \
+                     tag, or name the listener with --connect",
+                    client.place
+                ))
+            })?;
+            found.clone_into(&mut port);
+        }
+        // The certificate is issued for the name that the user knows.
+        let host = client.host().filter(|_| endpoint.is_tls).unwrap_or(&host);
+        endpoint.address = format!("{host}:{port}");
+        Ok(Some(endpoint))
+    }
+
     /// The AMQP URLs to connect to. `connect` takes a URL and a connection name, and returns a
     /// connection that stays open until it is dropped.
     pub fn urls<C>(
@@ -231,5 +333,5 @@ fn escaped(text: &str) -> String {
 
 /// The API's URL may contain characters that an AMQP URL must escape.
 fn escaped_again(part: &str) -> String {
-    escaped(&super::target::decoded(part))
+    escaped(&decoded(part))
 }

@@ -4,8 +4,11 @@
 //! `sort` and round large numbers.
 
 mod cells;
+mod chart;
+mod clock;
 mod export;
 mod request;
+mod series;
 mod show;
 
 use std::time::Duration;
@@ -76,6 +79,17 @@ enum Action {
         #[command(flatten)]
         output: show::Output,
     },
+    /// Chart a numeric field over time
+    ///
+    /// The collection's rule needs `series = true`. A terminal gets a chart, with one
+    /// row for each group of --by. A pipe or a file gets a table. Without --step, one
+    /// is chosen that fits the chart, or gives a table up to 500 buckets per group.
+    #[command(verbatim_doc_comment)]
+    Series(series::Series),
+    /// Show the latest value of a numeric field for each topic
+    ///
+    /// The collection's rule needs `series = true`.
+    Latest(series::Latest),
     /// Run a read-only SQL query (SQLite only)
     ///
     /// Each collection is a table with `id`, `topic`, `received_at` and `doc`.
@@ -122,6 +136,8 @@ impl Arguments {
                 let body = format!(r#"{{"pipeline":{pipeline}}}"#);
                 output.documents(&server.query(&collection, "aggregate", &body)?)?;
             }
+            Action::Series(series) => series.run(&server)?,
+            Action::Latest(latest) => latest.run(&server)?,
             Action::Sql { query, json } => {
                 let route = ["sql", &server.vhost];
                 let result = server.client.post(&route, &json!({ "query": query }));
@@ -138,5 +154,7 @@ impl Arguments {
 
 const EXAMPLES: &str = r#"Examples:
   menzil documents find readings '{"temp": {"$gt": 8}}' --sort '{"temp": -1}'
+  menzil documents series readings temp --from now-24h --by topic
+  menzil documents latest readings temp --silent 10m
   menzil documents sql 'SELECT topic, count(*) FROM readings GROUP BY topic'
   menzil documents export readings --format csv --output readings.csv"#;

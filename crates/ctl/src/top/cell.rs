@@ -41,12 +41,12 @@ impl Format {
 }
 
 /// The number of terminal cells that the text takes.
-pub(super) fn width(text: &str) -> usize {
+pub(crate) fn width(text: &str) -> usize {
     text.width()
 }
 
 /// Cuts the text to that many cells, with an ellipsis if it was longer.
-pub(super) fn clipped(text: &str, cells: usize) -> String {
+pub(crate) fn clipped(text: &str, cells: usize) -> String {
     if width(text) <= cells {
         return text.to_owned();
     }

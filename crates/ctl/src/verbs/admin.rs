@@ -91,7 +91,7 @@ impl Verb {
                 );
                 return Ok(());
             }
-            Self::Publish(fields) => publish(context, &fields)?.to_owned(),
+            Self::Publish(fields) => return publish(context, &fields),
             Self::Declare(object) => object.declare(context)?,
             Self::Delete(object) => object.delete(context)?,
             Self::Purge { kind, fields } => {
@@ -213,7 +213,7 @@ fn parse_field(word: &str) -> Result<(String, Value), String> {
     Ok((key.to_owned(), value))
 }
 
-fn publish(context: &Context, fields: &Fields) -> Result<&'static str, Error> {
+fn publish(context: &Context, fields: &Fields) -> Result<(), Error> {
     let (payload, encoding) = if fields.pairs.iter().any(|(key, _)| key == "payload") {
         (String::new(), "string")
     } else {
@@ -231,11 +231,13 @@ fn publish(context: &Context, fields: &Fields) -> Result<&'static str, Error> {
         "exchanges/:vhost/:exchange/publish",
         &usual,
     )?;
-    Ok(if field(&said, "routed") == true {
-        "Message published"
+    let output = &context.output;
+    if field(&said, "routed") == true {
+        output.remark("Message published");
     } else {
-        "Message published but NOT routed"
-    })
+        output.important_remark("Message published but NOT routed");
+    }
+    Ok(())
 }
 
 fn list(context: &Context, kind: &str, columns: &[String]) -> Result<(), Error> {

@@ -1,26 +1,36 @@
 //! The connection options of `publish` and `consume`.
 
 use menzil_client::ConnectOptions;
-use menzil_client::raw::Channel;
+use menzil_client::raw::methods::QueueDeclare;
+use menzil_client::raw::{Channel, Method};
 use menzil_ctl::{AmqpTarget, Exit};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::Failure;
 
 /// A connection by which the management API recognises its own AMQP listener.
-struct Probe {
+pub(crate) struct Probe {
     channel: Option<Channel>,
     runtime: Runtime,
 }
 
 pub(super) fn options(server: &AmqpTarget, name: &str) -> Result<ConnectOptions, Failure> {
-    let urls = server.urls(Probe::open).map_err(|error| {
-        if error.exit == Exit::Usage {
-            Failure::usage(error)
-        } else {
-            Failure::new(error)
-        }
-    })?;
+    options_of(&urls(server)?, name)
+}
+
+pub(super) fn urls(server: &AmqpTarget) -> Result<Vec<String>, Failure> {
+    server.urls(Probe::open).map_err(selection_failure)
+}
+
+pub(crate) fn selection_failure(error: menzil_ctl::Error) -> Failure {
+    if error.exit == Exit::Usage {
+        Failure::usage(error)
+    } else {
+        Failure::new(error)
+    }
+}
+
+pub(super) fn options_of(urls: &[String], name: &str) -> Result<ConnectOptions, Failure> {
     let mut urls = urls.iter().map(String::as_str);
     let first = ConnectOptions::new(urls.next().unwrap_or_default());
     let options = first.and_then(|first| urls.try_fold(first, ConnectOptions::with_url));
@@ -29,8 +39,34 @@ pub(super) fn options(server: &AmqpTarget, name: &str) -> Result<ConnectOptions,
     Ok(options)
 }
 
+/// Fails if the first reachable broker lacks the queue. Any other refusal proves nothing, because
+/// a publisher needs no permission on the queue.
+pub(super) async fn require_queue(urls: &[String], queue: &str) -> Result<(), String> {
+    const NOT_FOUND: u16 = 404;
+    let declare = Method::QueueDeclare(QueueDeclare {
+        ticket: 0,
+        queue: queue.as_bytes(),
+        passive: true,
+        durable: false,
+        exclusive: false,
+        auto_delete: false,
+        nowait: false,
+        arguments: &[],
+    });
+    for options in urls.iter().filter_map(|url| ConnectOptions::new(url).ok()) {
+        let Ok(mut channel) = Channel::open(&options, 0).await else {
+            continue;
+        };
+        let error = channel.call(&declare).await.err();
+        let _ = channel.close().await;
+        let missing = error.filter(|error| error.reply_code == Some(NOT_FOUND));
+        return missing.map_or(Ok(()), |error| Err(error.text));
+    }
+    Ok(())
+}
+
 impl Probe {
-    fn open(url: &str, name: &str) -> Result<Self, String> {
+    pub(crate) fn open(url: &str, name: &str) -> Result<Self, String> {
         let mut options = ConnectOptions::new(url).map_err(|error| error.text)?;
         options.name = Some(name.to_owned());
         let runtime = Builder::new_current_thread().enable_all().build();

@@ -150,7 +150,7 @@ impl Writer<'_> {
         self.run.has_input_ended.set(true);
         relay.run_until_empty().await.map_err(|error| error.text)?;
         end?;
-        self.run.logged_in().await
+        self.run.check_destination().await
     }
 
     /// Stores nothing if the login is refused, so that the corrected command sends no line twice.

@@ -78,6 +78,8 @@ pub(super) struct Run {
     pub(super) has_input_ended: Cell<bool>,
     /// The last error of the outbox, and the number of confirms before it.
     pub(super) outbox_error: RefCell<Option<(u64, String)>>,
+    urls: Vec<String>,
+    queue: Option<String>,
     has_outbox: bool,
     timeout: Duration,
 }
@@ -100,7 +102,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
             "the input must be a file: pass a URL with --url",
         ));
     }
-    let broker = broker::options(&arguments.server, "menzil publish")?;
+    let urls = broker::urls(&arguments.server)?;
+    let broker = broker::options_of(&urls, "menzil publish")?;
     let exchange = arguments.queue.as_ref().map(|_| "");
     let decoder = Decoder {
         format: arguments.format,
@@ -121,6 +124,8 @@ pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
             report: RefCell::new(Report::new(&input)),
             has_input_ended: Cell::new(false),
             outbox_error: RefCell::default(),
+            urls,
+            queue: arguments.queue.clone(),
             has_outbox: arguments.outbox.is_some(),
             timeout: arguments.timeout,
         };
@@ -207,13 +212,20 @@ impl Run {
         format!("no progress for {timeout} (--timeout): {cause}")
     }
 
-    /// Waits until the broker has accepted the login, so that empty input does not hide a refusal.
-    pub(super) async fn logged_in(&self) -> Result<(), String> {
+    /// Checks the login and `--queue` if no message has, so that empty input hides no mistake.
+    pub(super) async fn check_destination(&self) -> Result<(), String> {
         let counts = self.publisher.counts();
         if counts.confirmed + counts.returned + counts.rejected > 0 {
             return Ok(());
         }
-        self.publisher.connected().await.map_err(|error| error.text)
+        self.publisher
+            .connected()
+            .await
+            .map_err(|error| error.text)?;
+        match &self.queue {
+            Some(queue) => broker::require_queue(&self.urls, queue).await,
+            None => Ok(()),
+        }
     }
 
     /// Disconnects, which gives every open message an outcome.

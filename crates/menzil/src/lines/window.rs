@@ -59,7 +59,7 @@ impl<'a> Window<'a> {
         }
         self.drain().await;
         end?;
-        self.run.logged_in().await
+        self.run.check_destination().await
     }
 
     /// Waits for the outcomes of all open lines.

@@ -126,28 +126,38 @@ impl Server {
 
     /// Explains the 404s that do not say what is missing.
     pub(super) fn explain(&self, error: Error) -> Error {
+        self.explain_missing(error, "collections")
+    }
+
+    /// As [`Self::explain`], for a route of `feature`, which an older server lacks.
+    pub(super) fn explain_missing(&self, error: Error, feature: &str) -> Error {
         if error.status != Some(404) || !error.to_string().starts_with('/') {
             return error;
         }
         let builtin = self.client.get(&["exchanges", &self.vhost, "amq.direct"]);
         Exit::Data.because(if builtin.is_ok() {
-            "this server has no collections; upgrade it".to_owned()
+            format!("this server has no {feature}; upgrade it")
         } else {
             format!("there is no virtual host '{}'", safe(&self.vhost))
         })
     }
 
     fn read(&self, collection: &str, operation: &str, body: &str) -> Result<String, Error> {
-        let mut bytes = Vec::new();
-        let read = (self.stream(collection, operation, body)?).read_to_end(&mut bytes);
-        let text = String::from_utf8_lossy(&bytes);
-        match read {
-            Ok(_) => Ok(text.into_owned()),
-            Err(error) => {
-                let reason = text.lines().next_back().and_then(failure_reason);
-                let reason = reason.unwrap_or_else(|| error.to_string());
-                Err(Exit::Unavailable.because(format!("the result is incomplete: {reason}")))
-            }
+        read_all(self.stream(collection, operation, body)?)
+    }
+}
+
+/// The whole body of a streamed result.
+pub(super) fn read_all(mut body: impl Read) -> Result<String, Error> {
+    let mut bytes = Vec::new();
+    let read = body.read_to_end(&mut bytes);
+    let text = String::from_utf8_lossy(&bytes);
+    match read {
+        Ok(_) => Ok(text.into_owned()),
+        Err(error) => {
+            let reason = text.lines().next_back().and_then(failure_reason);
+            let reason = reason.unwrap_or_else(|| error.to_string());
+            Err(Exit::Unavailable.because(format!("the result is incomplete: {reason}")))
         }
     }
 }

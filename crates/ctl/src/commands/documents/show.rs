@@ -113,7 +113,7 @@ pub(super) fn safe_json(json: &str) -> String {
 }
 
 /// Prints the rows, with columns of numbers aligned right, and how many there are.
-fn table(titles: &[String], rows: &[Vec<String>], noun: &str) {
+pub(super) fn table(titles: &[String], rows: &[Vec<String>], noun: &str) {
     if !rows.is_empty() {
         let has_text = |column: &usize| {
             let mut cells = rows.iter().filter_map(|row| row.get(*column));

@@ -1,0 +1,134 @@
+//! Formats times, which are milliseconds since 1970, on the clock of a time zone.
+
+use jiff::fmt::temporal::Pieces;
+use jiff::tz::{Offset, TimeZone};
+use jiff::{Span, Timestamp, ZonedDateTime};
+
+const SECOND: i64 = 1000;
+const MINUTE: i64 = 60 * SECOND;
+const HOUR: i64 = 60 * MINUTE;
+const DAY: i64 = 24 * HOUR;
+const MONTH: i64 = 30 * DAY;
+
+/// The intervals between the ticks of a time axis, as a unit and its multiples.
+const INTERVALS: [(i64, &[i64]); 5] = [
+    (SECOND, &[1, 2, 5, 10, 15, 30]),
+    (MINUTE, &[1, 2, 5, 10, 15, 30]),
+    (HOUR, &[1, 2, 3, 6, 12]),
+    (DAY, &[1, 2, 7, 14]),
+    (MONTH, &[1, 2, 3, 6, 12, 24, 60, 120]),
+];
+
+#[derive(Clone, Debug)]
+pub(super) struct Clock {
+    name: String,
+    zone: TimeZone,
+}
+
+impl Default for Clock {
+    fn default() -> Self {
+        Self {
+            name: "UTC".to_owned(),
+            zone: TimeZone::UTC,
+        }
+    }
+}
+
+impl Clock {
+    pub(super) fn parse(name: &str) -> Result<Self, &'static str> {
+        let zone = if name == "Z" || name.starts_with(['+', '-']) {
+            let time = format!("2000-01-01T00:00{name}");
+            let offset = (Pieces::parse(&time).ok()).and_then(|pieces| pieces.to_numeric_offset());
+            offset.map(Offset::to_time_zone)
+        } else {
+            TimeZone::get(name).ok().filter(|zone| !zone.is_unknown())
+        };
+        Ok(Self {
+            name: name.to_owned(),
+            zone: zone
+                .ok_or("expected a name such as Europe/Istanbul, or an offset such as +03:00")?,
+        })
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// ISO 8601, with a fraction only if the time has one.
+    pub(super) fn iso(&self, time: i64) -> String {
+        let local = self.local(time);
+        if local.offset() == Offset::UTC {
+            return local.timestamp().to_string();
+        }
+        local.strftime("%Y-%m-%dT%H:%M:%S%.f%:z").to_string()
+    }
+
+    /// The date, and the time of day as far as it is not zero.
+    pub(super) fn short(&self, time: i64) -> String {
+        let local = self.local(time);
+        match time_of_day(&local) {
+            Some(time) => format!("{} {time}", local.date()),
+            None => local.date().to_string(),
+        }
+    }
+
+    /// The end of the bucket that starts at `time`. `step` is such as `15m` or `1mo`.
+    pub(super) fn after(&self, time: i64, step: &str) -> i64 {
+        let end = (step.parse::<Span>()).and_then(|span| self.local(time).checked_add(span));
+        end.map_or(time + 1, |end| end.timestamp().as_millisecond())
+    }
+
+    /// The round times from `start` to before `end` that are about `distance` apart, with labels.
+    pub(super) fn ticks(&self, start: i64, end: i64, distance: i64) -> Vec<(i64, String)> {
+        let mut intervals = (INTERVALS.iter())
+            .flat_map(|(unit, counts)| counts.iter().map(move |count| (*unit, *count)));
+        let interval = intervals.find(|(unit, count)| unit * count >= distance);
+        let (unit, count) = interval.unwrap_or((MONTH, 1200));
+        let day = self.local(start).date();
+        let (first, span) = match unit {
+            MONTH => (day.first_of_year(), Span::new().months(count)),
+            DAY => (day, Span::new().days(count)),
+            _ => (day, Span::new().milliseconds(unit * count)),
+        };
+        let labelled = |local: ZonedDateTime| {
+            let date = if unit == MONTH { "%b %Y" } else { "%b %-d" };
+            let label = time_of_day(&local).unwrap_or_else(|| local.strftime(date).to_string());
+            (local.timestamp().as_millisecond(), label)
+        };
+        let earliest = self.local(start).datetime();
+        (first.at(0, 0, 0, 0).series(span))
+            .skip_while(|time| *time < earliest)
+            .filter_map(|time| self.zone.to_zoned_datetime(time).ok())
+            .map(labelled)
+            .take_while(|(time, _)| *time < end)
+            .filter(|(time, _)| *time >= start)
+            .collect()
+    }
+
+    fn local(&self, time: i64) -> ZonedDateTime {
+        let time = Timestamp::from_millisecond(time).unwrap_or_default();
+        time.to_zoned_datetime(self.zone.clone())
+    }
+}
+
+/// `None` at midnight.
+fn time_of_day(local: &ZonedDateTime) -> Option<String> {
+    let format = match (local.hour(), local.minute(), local.second()) {
+        (0, 0, 0) => return None,
+        (_, _, 0) => "%H:%M",
+        _ => "%H:%M:%S",
+    };
+    Some(local.strftime(format).to_string())
+}
+
+/// Such as `45s` or `2h05m`. It is negative if a device's clock is ahead.
+pub(super) fn age(milliseconds: i64) -> String {
+    let sign = if milliseconds <= -SECOND { "-" } else { "" };
+    let age = milliseconds.saturating_abs();
+    match age {
+        ..MINUTE => format!("{sign}{}s", age / SECOND),
+        MINUTE..HOUR => format!("{sign}{}m{:02}s", age / MINUTE, age % MINUTE / SECOND),
+        HOUR..DAY => format!("{sign}{}h{:02}m", age / HOUR, age % HOUR / MINUTE),
+        _ => format!("{sign}{}d{:02}h", age / DAY, age % DAY / HOUR),
+    }
+}

@@ -1,0 +1,302 @@
+//! `menzil documents series` and `latest`.
+
+use std::io::{self, IsTerminal as _};
+
+use clap::Args;
+use jiff::Timestamp;
+use serde_json::Value;
+
+use super::cells::{self, Cells};
+use super::chart::{self, Bucket, Chart};
+use super::clock::{self, Clock};
+use super::request::{Json, Server, read_all, unexpected};
+use super::show::{safe_json, table};
+use crate::client::path;
+use crate::error::Error;
+use crate::output::{field, items, joined, line, safe, text, warning};
+
+/// The width of a chart if neither `COLUMNS` nor a terminal gives one.
+const WIDTH_DEFAULT: usize = 80;
+
+/// The options of both commands.
+#[derive(Debug, Args)]
+struct Selection {
+    /// Collection name
+    collection: String,
+    /// Numeric field; without it, the fields are listed
+    field: Option<String>,
+    /// Same as FIELD
+    #[arg(long = "field", value_name = "FIELD", conflicts_with = "field")]
+    field_option: Option<String>,
+    /// MQTT topic filter, such as 'cold/+/van-7'
+    #[arg(long, value_name = "FILTER")]
+    topic: Option<String>,
+    /// Such as Europe/Istanbul or +03:00 [default: UTC]
+    #[arg(long, value_name = "ZONE", allow_hyphen_values = true, value_parser = Clock::parse)]
+    timezone: Option<Clock>,
+    /// Print one line of JSON per result
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Series {
+    #[command(flatten)]
+    selection: Selection,
+    /// Start: ISO 8601, milliseconds or such as now-24h
+    #[arg(long, value_name = "TIME")]
+    from: Option<String>,
+    /// End, which is not included
+    #[arg(long, value_name = "TIME")]
+    to: Option<String>,
+    /// Length of a bucket, such as 15m, 1h, 1d or 1mo
+    #[arg(long, value_name = "TIME")]
+    step: Option<String>,
+    /// Group by topic, or by a named topic level
+    #[arg(long, value_name = "NAME")]
+    by: Option<String>,
+    /// Print a table, also on a terminal
+    #[arg(long, conflicts_with = "json")]
+    table: bool,
+    /// Draw a chart, also into a pipe or a file
+    #[arg(long, conflicts_with_all = ["json", "table"])]
+    chart: bool,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Latest {
+    #[command(flatten)]
+    selection: Selection,
+    /// Only topics silent for this long, such as 10m
+    #[arg(long, value_name = "TIME")]
+    silent: Option<String>,
+}
+
+struct Response {
+    body: String,
+    step: String,
+    is_truncated: bool,
+}
+
+impl Series {
+    pub(super) fn run(&self, server: &Server) -> Result<(), Error> {
+        let selection = &self.selection;
+        let Some(name) = selection.field() else {
+            return selection.list_fields(server);
+        };
+        let is_chart = self.chart || !(self.table || selection.json) && io::stdout().is_terminal();
+        let width = is_chart.then(terminal_width);
+        let buckets = width.map(|width| chart::buckets_max(width, self.by.is_some()).to_string());
+        let clock = selection.clock();
+        let parameters = [
+            ("field", Some(name)),
+            ("from", self.from.as_deref()),
+            ("to", self.to.as_deref()),
+            ("step", self.step.as_deref()),
+            ("buckets", buckets.as_deref()),
+            ("by", self.by.as_deref()),
+            ("timezone", Some(clock.name())),
+        ];
+        let response = selection.get(server, "", &parameters)?;
+        let results = response.results()?;
+        if selection.json {
+            print_json(&results);
+        } else {
+            let buckets = results.iter().map(|one| self.bucket(one));
+            let buckets = buckets.collect::<Result<Vec<_>, _>>()?;
+            match width.filter(|_| !buckets.is_empty()) {
+                Some(width) => {
+                    let chart = Chart {
+                        field: name,
+                        by: self.by.as_deref(),
+                        step: &response.step,
+                        clock: &clock,
+                        buckets: &buckets,
+                        width,
+                    };
+                    line(&chart.lines().join("\n"));
+                }
+                None => self.print_table(&buckets, &clock),
+            }
+        }
+        if response.is_truncated {
+            warning(
+                "menzil: note: retention has deleted readings that this step needs; use a longer \
+                 --step or a later --from",
+            );
+        }
+        if results.is_empty() {
+            selection.note_unknown_field(server, name);
+        }
+        Ok(())
+    }
+
+    fn bucket(&self, result: &Json) -> Result<Bucket, Error> {
+        let cells = Cells::of(result.get(), &[])?;
+        let group = self.by.as_ref().and_then(|by| cells.get(by));
+        let group = group.filter(|group| group.get() != "null");
+        Ok(Bucket {
+            time: number(&cells, "time")?,
+            group: group.map_or_else(|| "-".to_owned(), |one| cells::text(one).into_owned()),
+            count: number(&cells, "count")?,
+            min: number(&cells, "min")?,
+            max: number(&cells, "max")?,
+            avg: number(&cells, "avg")?,
+            last: number(&cells, "last")?,
+        })
+    }
+
+    fn print_table(&self, buckets: &[Bucket], clock: &Clock) {
+        let mut titles = vec!["time".to_owned()];
+        titles.extend(self.by.clone());
+        titles.extend(["count", "min", "max", "avg", "last"].map(str::to_owned));
+        let row = |bucket: &Bucket| {
+            let mut row = vec![clock.iso(bucket.time)];
+            row.extend(self.by.as_ref().map(|_| bucket.group.clone()));
+            row.extend([
+                bucket.count.to_string(),
+                chart::exact(bucket.min),
+                chart::exact(bucket.max),
+                chart::rounded(bucket.avg),
+                chart::exact(bucket.last),
+            ]);
+            row
+        };
+        let rows: Vec<_> = buckets.iter().map(row).collect();
+        table(&titles, &rows, "bucket");
+    }
+}
+
+impl Latest {
+    pub(super) fn run(&self, server: &Server) -> Result<(), Error> {
+        let selection = &self.selection;
+        let Some(name) = selection.field() else {
+            return selection.list_fields(server);
+        };
+        let parameters = [("field", Some(name)), ("silent", self.silent.as_deref())];
+        let results = selection.get(server, "/latest", &parameters)?.results()?;
+        if selection.json {
+            print_json(&results);
+        } else {
+            let (clock, now) = (selection.clock(), Timestamp::now().as_millisecond());
+            let row = |result: &Json| {
+                let cells = Cells::of(result.get(), &[])?;
+                let time = number(&cells, "time")?;
+                Ok(vec![
+                    cells::text(cells.get("topic").ok_or_else(unexpected)?).into_owned(),
+                    chart::exact(number(&cells, "value")?),
+                    clock.iso(time),
+                    clock::age(now.saturating_sub(time)),
+                ])
+            };
+            let rows = results.iter().map(row).collect::<Result<Vec<_>, Error>>()?;
+            let titles = ["topic", "value", "time", "age"].map(str::to_owned);
+            table(&titles, &rows, "topic");
+        }
+        if results.is_empty() {
+            selection.note_unknown_field(server, name);
+        }
+        Ok(())
+    }
+}
+
+impl Selection {
+    fn field(&self) -> Option<&str> {
+        self.field.as_deref().or(self.field_option.as_deref())
+    }
+
+    fn clock(&self) -> Clock {
+        self.timezone.clone().unwrap_or_default()
+    }
+
+    fn get(
+        &self,
+        server: &Server,
+        route: &str,
+        parameters: &[(&str, Option<&str>)],
+    ) -> Result<Response, Error> {
+        let topic = [("topic", self.topic.as_deref())];
+        let given = (parameters.iter().chain(&topic))
+            .filter_map(|(name, value)| Some(format!("{name}={}", path(&[(*value)?]))));
+        let collection = path(&["series", &server.vhost, &self.collection]);
+        let target = format!("{collection}{route}?{}", joined(given, "&"));
+        let (headers, body) = (server.client.get_with_headers(&target))
+            .map_err(|error| server.explain_missing(error, "series"))?;
+        let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
+        Ok(Response {
+            body: read_all(body)?,
+            step: header("menzil-step").unwrap_or_default().to_owned(),
+            is_truncated: header("menzil-truncated") == Some("true"),
+        })
+    }
+
+    fn fields(&self, server: &Server) -> Result<Value, Error> {
+        serde_json::from_str(&self.get(server, "/fields", &[])?.body).map_err(|_| unexpected())
+    }
+
+    fn list_fields(&self, server: &Server) -> Result<(), Error> {
+        let all = self.fields(server)?;
+        if self.json {
+            line(&safe_json(&all.to_string()));
+            return Ok(());
+        }
+        let row = |one: &Value| vec![text(field(one, "name")), text(field(one, "topics"))];
+        let rows: Vec<_> = items(field(&all, "fields")).iter().map(row).collect();
+        table(&["field", "topics"].map(str::to_owned), &rows, "field");
+        let levels = joined(items(field(&all, "levels")).iter().map(text), ", ");
+        if !levels.is_empty() {
+            line(&format!("Topic levels: {}", safe(&levels)));
+        }
+        let time = |name| Some(self.clock().iso(field(&all, name).as_i64()?));
+        if let (Some(first), Some(last)) = (time("first_time"), time("last_time")) {
+            line(&format!("Readings from {first} to {last}"));
+        }
+        Ok(())
+    }
+
+    /// A misspelled field or topic would otherwise look like a period without readings.
+    fn note_unknown_field(&self, server: &Server, name: &str) {
+        let Ok(all) = self.fields(server) else {
+            return;
+        };
+        let fields = items(field(&all, "fields"));
+        if fields.is_empty() && self.topic.is_some() {
+            warning("menzil: note: no series matches --topic");
+        } else if !fields.iter().any(|one| field(one, "name") == name) {
+            warning(&format!(
+                "menzil: note: no series has the field '{}'; omit it to list the fields",
+                safe(name)
+            ));
+        }
+    }
+}
+
+impl Response {
+    fn results(&self) -> Result<Vec<Json>, Error> {
+        serde_json::from_str(&self.body).map_err(|_| unexpected())
+    }
+}
+
+fn number<T: std::str::FromStr>(cells: &Cells<'_>, name: &str) -> Result<T, Error> {
+    let number = cells.get(name).and_then(|value| value.get().parse().ok());
+    number.ok_or_else(unexpected)
+}
+
+fn print_json(results: &[Json]) {
+    for result in results {
+        line(&safe_json(result.get()));
+    }
+}
+
+fn terminal_width() -> usize {
+    let variable = std::env::var("COLUMNS").ok();
+    let columns = (variable.and_then(|text| text.parse().ok())).or_else(|| {
+        let size = io::stdout()
+            .is_terminal()
+            .then(crossterm::terminal::window_size);
+        Some(size?.ok()?.columns)
+    });
+    let columns = columns.filter(|&columns| columns > 0);
+    let width = columns.map_or(WIDTH_DEFAULT, usize::from);
+    width.clamp(chart::WIDTH_MIN, chart::WIDTH_MAX)
+}

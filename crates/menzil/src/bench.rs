@@ -1,0 +1,122 @@
+//! `menzil bench`: turns `--url` and `MENZIL_URL` into the load generator's own flags.
+
+use menzil_bench::BenchError;
+use menzil_ctl::{AmqpTarget, Endpoint};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+
+use crate::Failure;
+use crate::lines::broker::{Probe, selection_failure};
+
+/// The options of a subcommand, each with its value if it takes one.
+struct Options(Vec<(String, Option<String>)>);
+
+pub(crate) fn run(words: Vec<String>) -> Result<(), Failure> {
+    menzil_bench::run(with_server(words)?).map_err(|error| {
+        if matches!(error, BenchError::Usage(_)) {
+            Failure::usage(error)
+        } else {
+            Failure::new(error)
+        }
+    })
+}
+
+/// The added flags come first, because the last occurrence of a flag wins.
+fn with_server(words: Vec<String>) -> Result<Vec<String>, Failure> {
+    let command = menzil_bench::command();
+    let has_url = |one: &&clap::Command| one.get_arguments().any(|arg| arg.get_id() == "url");
+    let subcommand = words.first().and_then(|name| command.find_subcommand(name));
+    let is_help = (words.iter()).any(|word| matches!(word.as_str(), "help" | "--help" | "-h"));
+    let Some(subcommand) = subcommand.filter(has_url).filter(|_| !is_help) else {
+        return Ok(words);
+    };
+    let name = subcommand.get_name();
+    let options = Options::parse(subcommand, words.into_iter().skip(1));
+    if options.has("--url") && options.value("--url").is_none() {
+        return Err(Failure::usage(
+            "--url needs a value, such as http://HOST:15672",
+        ));
+    }
+    let mut words = vec![name.to_owned()];
+    if !options.has("--uri") && !options.has("--connect") {
+        words.extend(server_flags(name, &options)?);
+    }
+    let own = options.0.into_iter().filter(|(name, _)| name != "--url");
+    words.extend(own.flat_map(|(name, value)| std::iter::once(name).chain(value)));
+    Ok(words)
+}
+
+fn server_flags(subcommand: &str, options: &Options) -> Result<Vec<String>, Failure> {
+    let protocol = match subcommand {
+        "amqp1" => "amqp",
+        "mqtt" if options.has("--tls") => "mqtt/ssl",
+        other => other,
+    };
+    let (url, vhost) = (options.value("--url"), options.value("--vhost"));
+    let target = AmqpTarget::new(url, vhost, options.value("--ca-file"));
+    let endpoint = (target.named_endpoint(protocol, Probe::open)).map_err(selection_failure)?;
+    let Some(endpoint) = endpoint else {
+        return Ok(Vec::new());
+    };
+    let mut flags = Vec::new();
+    if subcommand == "amqp" {
+        flags.push(format!("--uri={}", uri(&endpoint)));
+    } else {
+        flags.push(format!("--connect={}", endpoint.address));
+        if !options.has("--user") {
+            flags.push(format!("--user={}", endpoint.user));
+            flags.push(format!("--password={}", endpoint.password));
+        }
+    }
+    match (subcommand, endpoint.is_tls) {
+        ("amqp1" | "stream", true) => {
+            return Err(Failure::usage(format!(
+                "the server's URL requires TLS, which menzil bench {subcommand} lacks; name a plain \
+                 listener with --connect"
+            )));
+        }
+        ("amqp1" | "stream", false) => flags.push(format!("--vhost={}", endpoint.vhost)),
+        ("mqtt", true) => flags.push("--tls".to_owned()),
+        _ => {}
+    }
+    let ca_file = endpoint.ca_file.filter(|_| endpoint.is_tls);
+    flags.extend(ca_file.map(|file| format!("--ca-file={file}")));
+    Ok(flags)
+}
+
+fn uri(endpoint: &Endpoint) -> String {
+    let scheme = if endpoint.is_tls { "amqps" } else { "amqp" };
+    let [user, password, vhost] = [&endpoint.user, &endpoint.password, &endpoint.vhost]
+        .map(|part| utf8_percent_encode(part, NON_ALPHANUMERIC));
+    format!("{scheme}://{user}:{password}@{}/{vhost}", endpoint.address)
+}
+
+impl Options {
+    fn parse(command: &clap::Command, mut words: impl Iterator<Item = String>) -> Self {
+        let takes_value = |word: &str| {
+            let long = word.strip_prefix("--");
+            (command.get_arguments()).any(|arg| {
+                long.is_some() && arg.get_long() == long && arg.get_action().takes_values()
+            })
+        };
+        let mut options = Vec::new();
+        while let Some(word) = words.next() {
+            options.push(match word.split_once('=') {
+                Some((name, value)) if takes_value(name) => {
+                    (name.to_owned(), Some(value.to_owned()))
+                }
+                None if takes_value(&word) => (word, words.next()),
+                Some(_) | None => (word, None),
+            });
+        }
+        Self(options)
+    }
+
+    fn has(&self, option: &str) -> bool {
+        self.0.iter().any(|(name, _)| name == option)
+    }
+
+    fn value(&self, option: &str) -> Option<&str> {
+        let (_, value) = self.0.iter().rfind(|(name, _)| name == option)?;
+        value.as_deref()
+    }
+}
