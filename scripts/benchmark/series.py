@@ -50,7 +50,8 @@ def measure(binary: Path, sink: str, days: int) -> Figures:
         for name in "plain", "fleet", "often":
             rule = RULE | {"collection": name, "topic": f"{name}/#", "series": name != "plain"}
             node.api().put(f"ingest-rules/%2F/{name}", rule)
-        pairs, first_day = [], {}
+        pairs: list[tuple[float, float]] = []
+        first_day: dict[str, float] = {}
         for day in range(days):
             times = range(start + day * DAY_SECONDS, start + (day + 1) * DAY_SECONDS, PERIOD_SECONDS)
             rate = ingest(node, "fleet", times)

@@ -3,7 +3,7 @@
 import os
 import sys
 
-from series_fixtures import RULE, check, documents, fleet
+from series_fixtures import RULE, check, documents, fleet, with_times
 from test_cluster_documents import ask, eventually
 from test_cluster_series import ready, send, wait_for_equal_copies
 
@@ -31,6 +31,5 @@ def test_series_begin_once_every_member_can_read_them():
         eventually(lambda: cluster[0].api().request("PUT", at, RULE).status < 400)
         docs = documents(ready(cluster))
         assert len(docs) == 300
-        scale = {10: 1000, 13: 1, 16: 0.001}
-        check(ready(cluster), [one | {"_time": round(one["ts"] * scale[len(str(one["ts"]))])} for one in docs])
+        check(ready(cluster), with_times(docs))
         wait_for_equal_copies(cluster)

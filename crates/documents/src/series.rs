@@ -54,9 +54,20 @@ impl<'a> Series<'a> {
         self.read(Instant::now() + READ_TIMEOUT, |tables| tables.state())
     }
 
-    /// The same through the connection that writes, which also works while a copy is being fetched.
+    /// The same for the node that writes the series, which has every document that no copy has
+    /// counted. It also works while that node's file is being fetched.
     pub fn open(self) -> Result<Option<State>, Error> {
-        self.free(|tables, _| tables.state())
+        self.free(|tables, _| {
+            let found = tables.state()?;
+            let close_gap = |before: State| {
+                let state = State {
+                    has_gap: false,
+                    ..before.clone()
+                };
+                tables.save_change(&before, state)
+            };
+            found.map(close_gap).transpose()
+        })
     }
 
     /// Waits until the series have the documents that are stored now. Unless `is_on`, nothing is

@@ -152,7 +152,8 @@ impl Feeder {
             None => ingest.store.sink(&text_of(shard.name.as_bytes())),
         };
         let node = &ingest.node;
-        let rules = ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name);
+        let mut rules = ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name);
+        rules.sort_by(|a, b| a.collection.cmp(&b.collection));
         let mut has_more = false;
         for backlog in shard.inspect(Shard::backlogs) {
             self.report_refusals(shard, &backlog);
@@ -167,13 +168,16 @@ impl Feeder {
             {
                 continue;
             }
+            let name = backlog.collection.as_str();
+            let first = rules.partition_point(|rule| *rule.collection < *name);
+            let end = rules.partition_point(|rule| *rule.collection <= *name);
             let target = Target {
                 ingest,
                 shard,
                 leader,
                 sink: sink.as_ref(),
                 backlog: &backlog,
-                rules: &Rules::new(&rules, backlog.collection.as_str()),
+                rules: &Rules::new(rules.get(first..end).unwrap_or_default(), name),
                 flaws: &self.flaws,
             };
             let done = writers.entry(backlog.id).or_default().turn(&target);

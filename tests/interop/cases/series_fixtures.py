@@ -57,6 +57,11 @@ def documents(api):
     return [json.loads(line) for line in answer.body.splitlines()]
 
 
+def with_times(docs):
+    """Adds `_time` to documents of `fleet` whose rule had no `time_field`."""
+    return [one | {"_time": int(f"{one['ts']}000"[:13])} for one in docs]
+
+
 def bucket(start, topic, count, low, high, mean, last, by="topic"):
     return {"time": start, by: topic, "count": count, "min": low, "max": high, "avg": pytest.approx(mean, abs=1e-9),
             "last": last}

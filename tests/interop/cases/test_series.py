@@ -13,11 +13,12 @@ from collection_fixtures import add_user
 from command_line import menzil
 from doctor_repairs import clears
 from ingest_fixtures import find, postgres, postgres_server, sink  # noqa: F401
-from mqtt_node import node  # noqa: F401
-from series_fixtures import AT, DAY, HOUR, RULE, START, check, documents, expected, fleet, send
+from mqtt_node import Node, node  # noqa: F401
+from series_fixtures import AT, DAY, HOUR, RULE, START, check, documents, expected, fleet, send, with_times
 from test_backup import following
 from test_collections_files import FILE, RELEASE, overwrite
 from test_documents_backup import checkpoint, positions, restore
+from test_full_disk import small_disk  # noqa: F401
 
 import install
 import rawmqtt
@@ -97,7 +98,8 @@ def test_real_devices_are_read_and_their_flaws_are_counted(node, sink, until):
     send(own, one_each(*({"ts": one} for one in good + bad["unreadable"] + bad["implausible"]), {}))
     found = documents(own.api())
     assert [one["_time"] for one in found] == [START] * 6 + [one["_received_at"] for one in found[6:]]
-    assert [one.get("_time_error") for one in found] == [None] * 6 + ["unreadable"] * 2 + ["implausible"] * 4 + ["missing"]
+    assert [one.get("_time_error") for one in found] == [
+        *[None] * 6, *["unreadable"] * 2, *["implausible"] * 4, "missing"]
     send(own, one_each(b'{"ts":%d,"level":15}\0' % seconds, b'{"ts":%d,"a":nan,"b":-Infinity,"level":16}' % seconds,
                        b'{"ts":%d,"unit":"\xb0C","level":17,"big":1e308,"site":"own"}' % seconds, b'{"level":'))
     nul, nan, latin, broken = documents(own.api())[-4:]
@@ -167,8 +169,7 @@ def test_series_are_filled_before_retention_deletes_their_documents(node, sink, 
     send(own, fleet(1, 12_000))
     assert "set series = true" in refusal(own, field="temp")
     # These documents have no `_time`, so the series must read their time field.
-    docs = [one | {"_time": one["ts"] * 1000 if one["ts"] < 1e11 else one["ts"] // 1000 if one["ts"] > 1e14 else one["ts"]}
-            for one in documents(own.api())]
+    docs = with_times(documents(own.api()))
     set_rule(own, max_documents=10)
     own.crash()
     check(own.api(), docs, ["15m", "1h", "1d"])
@@ -187,6 +188,8 @@ def test_series_are_filled_before_retention_deletes_their_documents(node, sink, 
     assert (chosen.headers["Menzil-Step"], chosen.headers["Menzil-Truncated"]) == ("1h", None)
     own.api().delete("ingest-rules/%2F/readings")
     assert own.api().get(AT, field="temp", step="1d", by="topic") == expected(docs, "1d")
+    own.crash()
+    assert own.api().request("GET", AT, field="temp", step="15m").headers["Menzil-Truncated"] == "true"
     set_rule(own, quarter_hour_max_age_seconds=1, hour_max_age_seconds=1, day_max_age_seconds=1)
     until(lambda: not own.api().get(f"{AT}/latest", field="temp"))
 
@@ -311,3 +314,18 @@ def test_a_repair_keeps_the_series(node, table):
         assert "USING" in str(db.execute("explain query plan select id from readings where topic = 'a'").fetchall())
     own.start()
     check(own.api(), docs, ["15m", "1h", "1d"])
+
+
+def test_on_a_full_disk_series_are_filled_as_retention_makes_room(small_disk, until):
+    with contextlib.closing(Node(small_disk / "data", ["disk_free_limit=0", "segment_bytes=1 MiB"])) as own:
+        own.start()
+        set_rule(own, series=None)
+        for seed in range(10):
+            send(own, [(topic, b'{"note": "%b", %b' % (b"x" * 1800, rest[1:])) for topic, rest in fleet(seed, 200)])
+            docs = documents(own.api())
+        with contextlib.suppress(OSError), (small_disk / "filler").open("wb", buffering=0) as filler:
+            while filler.write(bytes(4096)):
+                pass
+        set_rule(own, max_documents=10)
+        until(lambda: listed(own)["count"] == 10, limit=60)
+        check(own.api(), docs, ["15m", "1h", "1d"])

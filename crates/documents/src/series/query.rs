@@ -311,7 +311,7 @@ impl Reader<'_> {
     fn start_of(&self, resolution: Resolution, bounds: &[i64]) -> i64 {
         let first = self.state.details.times.map_or(0, |(first, _)| first);
         let wanted = first.max(bounds.first().copied().unwrap_or(0));
-        wanted.max(resolution.select(self.state.details.starts))
+        wanted.max(resolution.select(self.state.details.deleted_before))
     }
 
     fn is_truncated(&self, source: Option<Resolution>, bounds: &[i64]) -> Result<bool, Error> {
@@ -321,7 +321,7 @@ impl Reader<'_> {
             .details
             .times
             .map_or(i64::MAX, |(first, _)| first);
-        let start = resolution.select(self.state.details.starts);
+        let start = resolution.select(self.state.details.deleted_before);
         if bounds.first().is_some_and(|from| first.max(*from) < start) {
             return Ok(true);
         }

@@ -39,6 +39,8 @@ pub(super) struct Details {
     pub(super) times: Option<(i64, i64)>,
     /// For each resolution, the time before which retention deletes rollups.
     pub(super) starts: [i64; 3],
+    /// The time before which it has deleted some. It stays if the retention is lengthened.
+    pub(super) deleted_before: [i64; 3],
 }
 
 impl State {
@@ -62,7 +64,6 @@ impl State {
             time_fields.push((self.counted_id, settings.time_fields.clone()));
         }
         self.details.series_max = settings.series_max;
-        // A leader has every document that no copy has counted.
         self.has_gap = false;
     }
 
@@ -71,6 +72,7 @@ impl State {
         (self.details.time_fields).clone_from(&source.details.time_fields);
         self.details.series_max = source.details.series_max;
         self.details.starts = source.details.starts;
+        self.details.deleted_before = source.details.deleted_before;
     }
 
     pub(super) fn time_fields(&self, id: u64) -> &[String] {

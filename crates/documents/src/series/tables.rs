@@ -286,18 +286,17 @@ impl<'a> Tables<'a> {
         rows_max: u64,
     ) -> Result<u64, Error> {
         let (starts, mut deleted) = (state.details.starts, 0);
-        for (table, start) in self
-            .rollups
-            .iter()
-            .zip(starts)
-            .filter(|(_, start)| *start > 0)
-        {
+        let all = (self.rollups.iter().zip(starts)).zip(&mut state.details.deleted_before);
+        for ((table, start), deleted_before) in all.filter(|((_, start), _)| *start > 0) {
             let expired = format!("FROM {table} WHERE time < {start}");
-            deleted += self.db.execute(&format!(
+            let count = self.db.execute(&format!(
                 "DELETE {expired} AND (time, series) IN \
                  (SELECT time, series {expired} ORDER BY time LIMIT {})",
                 rows_max - deleted
             ))?;
+            if count > 0 {
+                (deleted, *deleted_before) = (deleted + count, start.max(*deleted_before));
+            }
         }
         let start = starts.into_iter().min().unwrap_or(0);
         if start > 0 && (1..rows_max).contains(&deleted) {

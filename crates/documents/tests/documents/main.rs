@@ -7,6 +7,8 @@ mod postgres;
 #[cfg(test)]
 mod query;
 #[cfg(test)]
+mod series;
+#[cfg(test)]
 mod sinks;
 #[cfg(test)]
 mod sql;

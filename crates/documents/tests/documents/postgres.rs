@@ -91,7 +91,7 @@ fn an_unsuitable_database_is_refused() {
     let database = server.database("");
     let url = server.url(&database);
     append(&*Store::postgres(&url).unwrap().sink("/"), "c", &["1"]);
-    server.psql(&database, "UPDATE menzil._schema SET version = 2");
+    server.psql(&database, "UPDATE menzil._schema SET version = 3");
     assert_fails(connect(&url), "upgrade Menzil");
 }
 
