@@ -121,8 +121,12 @@ impl Batch {
         rules.rows(id, entry, &mut self.rows, &mut flaws);
         self.flaws
             .extend(flaws.into_iter().map(|flaw| (flaw, first)));
-        for row in self.rows.iter().skip(first) {
-            self.bytes += size_of::<Row>() + row.topic.len() + row.doc.len();
+        for row in self.rows.iter_mut().skip(first) {
+            // Added fields can double its capacity.
+            if row.doc.capacity() > row.doc.len() + 128 {
+                row.doc.shrink_to_fit();
+            }
+            self.bytes += size_of::<Row>() + row.topic.len() + row.doc.capacity();
             self.cursor.last_id = row.id;
         }
     }

@@ -79,11 +79,11 @@ def prometheus(folder, port):
 
 
 def test_prometheus_logs_in_and_fills_the_dashboard(node, tmp_path, until):
-    own, now = node(virtual_hosts="cold"), int(time.time())
+    own, now = node(), int(time.time())
     api = own.api()
-    api.put("ingest-rules/cold/readings", RULE)
+    api.put("ingest-rules/%2F/readings", RULE)
     api.put("users/prometheus", {"password": "s3cret", "tags": "management"})
-    api.put("permissions/cold/prometheus", {"configure": "", "write": "", "read": "^readings$"})
+    api.put("permissions/%2F/prometheus", {"configure": "", "write": "", "read": "^readings$"})
     values = {"cold/good": 8, "cold/warm": 9.5, "cold/cold": 1.5, "cold/silent": 4}
     times = dict.fromkeys(values, now) | {"cold/silent": now - 7200}
     send(own, [(topic, json.dumps({"ts": times[topic], "celsius": value, "volts": 12}).encode())

@@ -89,6 +89,12 @@ def test_a_query_selects_by_topic_and_time_and_names_its_limits(node, sink):
     assert api.request("GET", "series/%2F/none", field="temp").status == 404
 
 
+def test_a_query_without_from_begins_at_the_first_reading(node):
+    own = start(node, {})
+    send(own, one_each(*({"ts": START + minutes * 60_000, "temp": 1} for minutes in (0, 5, 10))))
+    assert len(own.api().get(AT, field="temp", step="1m")) == 3
+
+
 @clears("unreadable_payloads")
 def test_real_devices_are_read_and_their_flaws_are_counted(node, sink, until):
     own, seconds = start(node, sink), START // 1000

@@ -38,6 +38,8 @@ pub(super) struct Fold {
     /// Whether readings stay apart, because a rollup may have some of them already.
     is_replay: bool,
     skipped: Skipped,
+    /// The earliest time of the readings in `series`.
+    first_time: Option<i64>,
     path: String,
     /// The positions and values of one document's readings.
     values: Vec<(usize, f64)>,
@@ -69,6 +71,7 @@ impl Fold {
             series: Vec::new(),
             held: 0,
             skipped: Skipped::default(),
+            first_time: None,
             path: String::new(),
             values: Vec::new(),
         }
@@ -106,6 +109,9 @@ impl Fold {
         // The search above is linear, so a topic with ever new fields ends the fold early.
         self.held += (series.len() - before) * (1 + own.len() / 32);
         self.skipped.add(topic, skipped);
+        if !values.is_empty() && self.first_time.is_none_or(|first| time < first) {
+            self.first_time = Some(time);
+        }
         for (at, value) in values.drain(..) {
             // A key with a dot can repeat the path of a nested field.
             if let Some(one) = series.get_mut(at).filter(|one| one.last_id != row.id) {
@@ -152,6 +158,9 @@ impl Fold {
             (Dialect::Postgres, times) => times.map_or(i64::MIN, |(_, last)| last),
             (Dialect::Sqlite, _) => i64::MAX,
         };
+        if let Some(time) = self.first_time.take() {
+            self.state.include_time(time);
+        }
         let mut numbered = Vec::new();
         for (one, number) in series.into_iter().zip(numbers) {
             if let Some(number) = number {

@@ -135,6 +135,9 @@ async fn answer(
     if let Some(uri) = without_last_slash(request.uri()) {
         *request.uri_mut() = uri;
     }
+    if let Some(uri) = as_escaped_once(request.uri()) {
+        *request.uri_mut() = uri;
+    }
     let mut response = match browser::refuse_forgery(request.method(), request.headers()) {
         Ok(()) => router.call(request).await?,
         Err(refused) => refused.into_response(),
@@ -154,11 +157,22 @@ fn without_last_slash(uri: &Uri) -> Option<Uri> {
         .ok()
 }
 
+/// Prometheus escapes the path of a scrape again, so the virtual host `/` arrives as `%252F`.
+fn as_escaped_once(uri: &Uri) -> Option<Uri> {
+    let path = uri.path();
+    let is_scrape = path.starts_with("/api/series/") && path.ends_with("/metrics");
+    let path = is_scrape.then(|| path.replace("%252F", "%2F").replace("%252f", "%2F"))?;
+    format!("{path}?{}", uri.query().unwrap_or_default())
+        .parse()
+        .ok()
+}
+
 /// A query changes nothing, so it can end with its client.
 fn queries_documents(request: &Request<Incoming>) -> bool {
     let path = request.uri().path();
     request.method() == Method::POST
         && (path.starts_with("/api/collections/") || path.starts_with("/api/sql/"))
+        || path.starts_with("/api/series/")
 }
 
 fn is_mqtt(request: &Request<Incoming>) -> bool {
