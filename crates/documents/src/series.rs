@@ -55,18 +55,20 @@ impl<'a> Series<'a> {
     }
 
     /// The same for the node that writes the series, which has every document that no copy has
-    /// counted. It also works while that node's file is being fetched.
+    /// counted. It creates missing tables, and also works while that node's file is being fetched.
     pub fn open(self) -> Result<Option<State>, Error> {
         self.free(|tables, _| {
-            let found = tables.state()?;
-            let close_gap = |before: State| {
-                let state = State {
-                    has_gap: false,
-                    ..before.clone()
-                };
-                tables.save_change(&before, state)
+            let Some(before) = tables.state()? else {
+                return Ok(None);
             };
-            found.map(close_gap).transpose()
+            let state = State {
+                has_gap: false,
+                ..before.clone()
+            };
+            if !tables.are_present()? {
+                return tables.create(state).map(Some);
+            }
+            tables.save_change(&before, state).map(Some)
         })
     }
 

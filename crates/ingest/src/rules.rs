@@ -38,7 +38,14 @@ impl Rules {
             };
             (rule.clone(), description)
         });
-        Self(described.collect())
+        let mut rules: Vec<_> = described.collect();
+        // If several match, one that shapes documents applies.
+        rules.sort_by_key(|(rule, _)| {
+            rule.time_field.is_none()
+                && rule.topic_levels.is_none()
+                && rule.keep_headers != Some(true)
+        });
+        Self(rules)
     }
 
     /// In their order.
@@ -91,7 +98,11 @@ impl Rules {
     pub fn selects(&self, filter: &str, topic: &str) -> bool {
         let has_keys = self.iter().any(|rule| rule.exchange.is_some());
         matches(filter.as_bytes(), topic.as_bytes())
-            || has_keys && matches(filter.as_bytes(), topic.replace('.', "/").as_bytes())
+            || has_keys
+                && matches(
+                    as_filter(filter).as_bytes(),
+                    topic.replace('.', "/").as_bytes(),
+                )
     }
 
     pub(crate) fn series_settings(&self) -> Option<Settings> {
@@ -167,7 +178,7 @@ impl Rules {
         }
         let topic = text_of(key).replace('.', "/");
         own.min_by_key(|(rule, _)| {
-            let filter = rule.binding_key().replace('.', "/").replace('*', "+");
+            let filter = as_filter(rule.binding_key());
             let name = rule
                 .exchange
                 .as_deref()
@@ -176,6 +187,11 @@ impl Rules {
             (is_other, !matches(filter.as_bytes(), topic.as_bytes()))
         })
     }
+}
+
+/// A binding key as an MQTT topic filter.
+fn as_filter(key: &str) -> String {
+    key.replace('.', "/").replace('*', "+")
 }
 
 /// The fields `_headers` and `_properties` as a JSON object.

@@ -29,6 +29,11 @@ pub(crate) struct SeriesWriter {
 impl SeriesWriter {
     pub(crate) fn open(target: &Target<'_>) -> Result<Self, Error> {
         let state = target.series()?.open()?;
+        if state.as_ref().is_some_and(State::is_rebuilding) {
+            target.warn(
+                "rollups of the collection are lost; those whose documents remain are made again",
+            );
+        }
         Ok(Self {
             starts: state.as_ref().map_or([0; 3], State::starts),
             state,

@@ -225,7 +225,7 @@ impl Target<'_> {
         now.saturating_sub(seconds.saturating_mul(1000))
     }
 
-    fn warn(&self, message: &str) {
+    pub(crate) fn warn(&self, message: &str) {
         let (vhost, collection) = (&self.shard.name, &self.backlog.collection.as_str());
         log::warn(
             message,

@@ -39,6 +39,20 @@ impl TopicLevels {
         })
     }
 
+    /// Whether a topic that matches an MQTT filter can have a named level.
+    pub fn can_name(&self, filter: &str) -> bool {
+        let mut has_name = false;
+        for (value, level) in filter.split('/').zip(&self.0) {
+            match level {
+                _ if value == "#" => return true,
+                Level::Literal(literal) if value != "+" && literal != value => return false,
+                Level::Named(_) => has_name = true,
+                Level::Literal(_) | Level::Any => {}
+            }
+        }
+        has_name
+    }
+
     /// The named levels that a topic has; none if it contradicts a literal level.
     pub fn of<'a>(&'a self, topic: &'a str, separator: char) -> Vec<(&'a str, &'a str)> {
         let mut named = Vec::new();
@@ -108,6 +122,9 @@ mod tests {
         assert_eq!(levels.of("site.s1.x.d", '.'), both);
         assert_eq!(levels.of("site/s1", '/'), [("site", "s1")]);
         assert_eq!(levels.of("other/s1/x/d", '/'), []);
+        for (filter, can) in [("#", true), ("+/a", true), ("site", false), ("z/#", false)] {
+            assert_eq!(levels.can_name(filter), can, "{filter}");
+        }
         for text in [
             "a/b", "{a}/{a}", "a/x{b}", "{time}", "{_id}", "a/{}", "{a-b}",
         ] {

@@ -95,6 +95,26 @@ def test_a_query_without_from_begins_at_the_first_reading(node):
     assert len(own.api().get(AT, field="temp", step="1m")) == 3
 
 
+def test_a_time_from_the_future_hides_no_later_reading(node):
+    own, now = start(node, {}), int(time.time())
+    own.api().put("ingest-rules/%2F/another", {"collection": "readings", "topic": "#"})
+    for offset, value in (3 * 3600, 4), (600, 30), (-3600, 5):
+        send(own, one_each({"ts": now + offset, "temp": value}))
+        (latest,) = own.api().get(f"{AT}/latest", field="temp")
+        time.sleep(0.002)
+    assert (latest["time"], latest["value"]) == ((now + 600) * 1000, 30)
+
+
+@pytest.mark.parametrize("table", ["_rollup_1h_readings", "_series_readings", "_rollups"])
+def test_a_dropped_table_is_made_again_from_the_documents(node, postgres, table):
+    own = start(node, {"ingest_url": postgres.url})
+    send(own, fleet(1, 1000))
+    check(own.api())
+    postgres.psql(f"drop table menzil.{table}")
+    send(own, fleet(2, 100))
+    check(own.api())
+
+
 @clears("unreadable_payloads")
 def test_real_devices_are_read_and_their_flaws_are_counted(node, sink, until):
     own, seconds = start(node, sink), START // 1000
@@ -143,7 +163,8 @@ def test_headers_are_kept_and_arrays_are_split(node, sink, until):
     assert (line["_headers"], line["_properties"], line["host"]) == ({"PID": 7}, {"app_id": "syslog"}, "web")
     other = {"collection": "readings", "topic": "more"}
     for rule, words in [(other, "different values of split"), (RULE | {"topic_levels": "a/{time}"}, "cannot be named"),
-                        (RULE | {"time_field": "$ts"}, "without `$`"), (RULE | {"series_max": 10**7}, "at most")]:
+                        (RULE | {"time_field": "$ts"}, "without `$`"), (RULE | {"series_max": 10**7}, "1000000"),
+                        (RULE | {"topic": "z/#"}, "names no level")]:
         assert words in own.api().request("PUT", "ingest-rules/%2F/other", rule).json["reason"]
 
 
@@ -206,7 +227,7 @@ def test_a_deleted_collection_or_virtual_host_takes_its_series(node, sink):
         own.api().put("ingest-rules/%2F/r", RULE | {"collection": name})
         send(own, one_each({"ts": START, "temp": value}))
         assert [one["avg"] for one in own.api().get(f"series/%2F/{name}", field="temp", step="1d")] == [value]
-        set_rule(own, topic="other")
+        set_rule(own, topic="site/other")
         own.api().delete("ingest-rules/%2F/r")
         own.api().delete(f"collections/%2F/{name}")
     for _ in range(2):
@@ -214,7 +235,8 @@ def test_a_deleted_collection_or_virtual_host_takes_its_series(node, sink):
         own.api().put("permissions/v/guest", {"configure": ".*", "write": ".*", "read": ".*"})
         own.api().put("ingest-rules/v/r", {"collection": "c", "exchange": "amq.topic", "series": True})
         own.api().post("exchanges/v/amq.topic/publish", message("a.b", "5"))
-        assert [one["count"] for one in own.api().get("series/v/c", field="payload", step="1d", topic="a/+")] == [1]
+        for topic in "a/+", "a.*":
+            assert [one["count"] for one in own.api().get("series/v/c", field="payload", topic=topic)] == [1]
         own.api().delete("vhosts/v")
 
 

@@ -132,13 +132,18 @@ impl IngestRule {
             }
             _ => return Err("specify either topic, or exchange and binding_key".to_owned()),
         }
+        if self
+            .series_max
+            .is_some_and(|max| !(1..=SERIES_MAX).contains(&max))
+        {
+            return Err(format!(
+                "series_max must be from 1 to {SERIES_MAX}, or omitted"
+            ));
+        }
         for (key, limit) in self.limits() {
             if limit.is_some_and(|limit| !(1..=LIMIT_MAX).contains(&limit)) {
                 return Err(format!("{key} must be from 1 to {LIMIT_MAX}, or omitted"));
             }
-        }
-        if self.series_max.is_some_and(|max| max > SERIES_MAX) {
-            return Err(format!("series_max must be at most {SERIES_MAX}"));
         }
         let is_path = |path: &String| {
             (1..=Name::BYTES_MAX).contains(&path.len())
@@ -149,7 +154,15 @@ impl IngestRule {
             return Err("time_field must be the name or dotted path of a field, without `$`, of 1 to 255 bytes".to_owned());
         }
         if let Some(levels) = &self.topic_levels {
-            (levels.parse::<TopicLevels>()).map_err(|why| format!("topic_levels: {why}"))?;
+            let parsed: TopicLevels = levels
+                .parse()
+                .map_err(|why| format!("topic_levels: {why}"))?;
+            if let Some(topic) = self.topic.as_ref().filter(|topic| !parsed.can_name(topic)) {
+                return Err(format!(
+                    "topic_levels {levels:?} names no level of the topic {topic:?}: write the same \
+                     levels in both"
+                ));
+            }
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use super::readings;
 use super::state::State;
 use super::summary::{Reading, Resolution, Summary};
-use super::tables::{Entry, Tables};
+use super::tables::{Entry, Rollup, Tables};
 use crate::Error;
 use crate::document::Row;
 use crate::sink::Dialect;
@@ -147,7 +147,7 @@ impl Fold {
             Some(Entry {
                 topic: &one.topic,
                 field: &one.field,
-                latest: all.reduce(|a, b| if b.is_later_than(a) { b } else { a })?,
+                latest: all.reduce(|a, b| if b.supersedes(a) { b } else { a })?,
             })
         });
         let entries: Vec<_> = entries.collect();
@@ -182,6 +182,10 @@ impl Fold {
                 rollups.extend(summaries.iter().map(|one| (period(one), *number, *one)));
             }
             rollups.sort_by_key(|(time, _, _)| *time);
+            if self.is_replay {
+                replay(tables, resolution, &rollups)?;
+                continue;
+            }
             let (old, new) =
                 rollups.split_at(rollups.partition_point(|(time, _, _)| *time <= newest));
             tables.add_rollups(resolution, old)?;
@@ -189,6 +193,19 @@ impl Fold {
         }
         Ok(())
     }
+}
+
+/// Adds sorted readings in rounds, because a statement of PostgreSQL can change a row only once.
+fn replay(tables: &mut Tables<'_>, resolution: Resolution, rows: &[Rollup]) -> Result<(), Error> {
+    let runs = rows.chunk_by(|a, b| (a.0, a.1) == (b.0, b.1));
+    let mut rounds: Vec<Vec<Rollup>> = Vec::new();
+    for (round, row) in runs.flat_map(|run| run.iter().enumerate()) {
+        match rounds.get_mut(round) {
+            Some(rows) => rows.push(*row),
+            None => rounds.push(vec![*row]),
+        }
+    }
+    (rounds.iter()).try_for_each(|rows| tables.add_rollups(resolution, rows))
 }
 
 /// Adds a summary to that of its period, and returns whether it is the first. A replay keeps all

@@ -51,6 +51,11 @@ impl State {
         (start <= last).then_some((first.max(start), last))
     }
 
+    /// Whether rollups were lost, and are about to be made again.
+    pub fn is_rebuilding(&self) -> bool {
+        self.counted_id == 0 && self.replay_id > 0
+    }
+
     /// For each resolution, the time before which retention deletes rollups.
     pub fn starts(&self) -> [i64; 3] {
         self.details.starts

@@ -39,9 +39,19 @@ impl Resolution {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Reading(pub(super) f64, pub(super) i64, pub(super) i64);
 
+/// How far after its arrival a reading can keep a series' latest value.
+const LEAD_MAX: i64 = 300_000;
+
 impl Reading {
+    /// Whether it replaces `other` as the latest value. One time from the future must not hide the
+    /// readings that follow. An id is the arrival time in microseconds.
+    pub(super) fn supersedes(self, other: Self) -> bool {
+        let key = |Self(_, time, id)| (time.min(id / 1000 + LEAD_MAX), time, id);
+        key(self) > key(other)
+    }
+
     /// Of two readings with the same time, the one that arrived later is the later one.
-    pub(super) fn is_later_than(self, other: Self) -> bool {
+    fn is_later_than(self, other: Self) -> bool {
         (self.1, self.2) > (other.1, other.2)
     }
 }

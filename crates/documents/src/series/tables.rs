@@ -87,7 +87,23 @@ impl<'a> Tables<'a> {
         if let Some(state) = self.state()? {
             return Ok(state);
         }
-        self.db.cursor(self.name)?;
+        let state = State {
+            has_gap: true,
+            ..State::default()
+        };
+        self.create(state)
+    }
+
+    /// Whether all tables exist. Someone may have dropped one in PostgreSQL.
+    pub(super) fn are_present(&mut self) -> Result<bool, Error> {
+        let mut tables = names::series_tables(self.name).into_iter();
+        tables.try_fold(true, |all, table| Ok(all && self.db.has_table(&table)?))
+    }
+
+    /// Creates the missing tables. The documents are then counted from the start, and skipped
+    /// where a remaining rollup has them.
+    pub(super) fn create(&mut self, mut state: State) -> Result<State, Error> {
+        let last_id = self.db.cursor(self.name)?.last_id;
         let (integer, float) = ("bigint NOT NULL", "double precision NOT NULL");
         // The free space lets PostgreSQL update a row without changing its index.
         let options = match self.db.dialect() {
@@ -107,18 +123,18 @@ impl<'a> Tables<'a> {
                  replay_id {integer}, has_gap {integer}, details text NOT NULL) {options}"
             ),
             format!(
-                "CREATE TABLE {series} (series {integer}, topic text NOT NULL, field text NOT NULL, \
+                "CREATE TABLE IF NOT EXISTS {series} (series {integer}, topic text NOT NULL, field text NOT NULL, \
                  latest_value {float}, latest_time {integer}, latest_id {integer}, {} (series)) {options}",
                 key("key_series")
             ),
             format!(
-                "CREATE INDEX {} ON {series} (topic)",
+                "CREATE INDEX IF NOT EXISTS {} ON {series} (topic)",
                 names::column_index(self.name, "key_topic")
             ),
         ];
         for (table, kind) in self.rollups.iter().zip(["key_15m", "key_1h", "key_1d"]) {
             statements.push(format!(
-                "CREATE TABLE {table} (time {integer}, series {integer}, count {integer}, min {float}, \
+                "CREATE TABLE IF NOT EXISTS {table} (time {integer}, series {integer}, count {integer}, min {float}, \
                  max {float}, sum {float}, last {float}, last_time {integer}, last_id {integer}, \
                  min_id {integer}, max_id {integer}, {} (time, series)) {options}",
                 key(kind)
@@ -126,10 +142,25 @@ impl<'a> Tables<'a> {
         }
         (statements.iter()).try_for_each(|sql| self.db.execute(sql).map(drop))?;
         self.db.mark_series()?;
-        let state = State {
-            has_gap: true,
-            ..State::default()
-        };
+        let select = format!("SELECT count(*), coalesce(max(series), 0) FROM {series}");
+        self.db.select(&select, None, &mut |row| {
+            state.details.series_count = row.integer(0)?.cast_unsigned();
+            state.details.last_series = state.details.last_series.max(row.integer(1)?);
+            Ok(())
+        })?;
+        for table in &self.rollups {
+            let select = format!(
+                "SELECT min(time), max(last_time), max(series) FROM {table} HAVING count(*) > 0"
+            );
+            self.db.select(&select, None, &mut |row| {
+                state.include_time(row.integer(0)?);
+                state.include_time(row.integer(1)?);
+                state.details.last_series = state.details.last_series.max(row.integer(2)?);
+                state.replay_id = state.replay_id.max(last_id);
+                Ok(())
+            })?;
+        }
+        state.counted_id = 0;
         self.save(&state).map(|()| state)
     }
 
@@ -187,7 +218,7 @@ impl<'a> Tables<'a> {
         for entry in entries {
             let slot = stored.entry((entry.topic, entry.field)).or_default();
             let newer = match *slot {
-                Some((number, latest)) => entry.latest.is_later_than(latest).then_some(number),
+                Some((number, latest)) => entry.latest.supersedes(latest).then_some(number),
                 None if details.series_count < series_max => {
                     details.series_count += 1;
                     details.last_series += 1;
