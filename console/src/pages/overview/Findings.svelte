@@ -3,6 +3,7 @@
   import { session, type Schema } from '../../api';
   import { plural, visible } from '../../lib/format';
   import { href, route, to } from '../../lib/route.svelte';
+  import CollectionLink from './CollectionLink.svelte';
 
   type Finding = Schema['Finding'];
 
@@ -15,15 +16,15 @@
   let { findings, isPartial = false }: Props = $props();
 
   const SHOWN = 3;
+  const ABOUT_COLLECTIONS = ['collection_backlog', 'unreadable_payloads', 'series_limit'];
   let showsAll = $state(false);
   const serious = $derived(findings.filter(({ severity }) => severity === 'serious').length);
 
   function links({ object_type, object, routing_key, connection, ...finding }: Finding): [string, string][] {
     const vhost = finding.vhost ?? '';
     const all: [string, string][] = [];
-    if (['collection_backlog', 'unreadable_payloads', 'series_limit'].includes(finding.kind))
-      all.push(['Open collection', to.collection(vhost, object)]);
-    else if (finding.kind === 'dead_letter_backlog') all.push(['Open dead letters', to.deadLetters(vhost, object)]);
+    if (ABOUT_COLLECTIONS.includes(finding.kind)) return all;
+    if (finding.kind === 'dead_letter_backlog') all.push(['Open dead letters', to.deadLetters(vhost, object)]);
     else if (finding.kind === 'link_failing' || finding.kind === 'link_paused')
       all.push(['Open links', href(['links'], { vhost })]);
     else if (object_type === 'exchange' && typeof routing_key === 'string') {
@@ -58,6 +59,9 @@
         </div>
         <div class="row">
           {#each links(finding) as [label, address] (label)}<a class="button small" href={address}>{label}</a>{/each}
+          {#if ABOUT_COLLECTIONS.includes(finding.kind)}
+            <CollectionLink vhost={finding.vhost ?? ''} name={finding.object} />
+          {/if}
         </div>
       </article>
     {/each}
