@@ -113,3 +113,22 @@ def test_members_get_the_rollups_of_documents_that_they_never_had():
             leader.kill()
             check(ready(cluster), docs, ["15m", "1h", "1d"])
             leader.start()
+
+
+def test_a_new_member_gets_the_rollups_and_its_backup_restores_them(tmp_path):
+    with Cluster(2) as cluster:
+        ask(cluster, "PUT", "ingest-rules/%2F/readings", RULE)
+        send(cluster.leader(), fleet(1, 400))
+        docs = documents(ready(cluster))
+        ask(cluster, "PUT", "ingest-rules/%2F/readings", RULE | {"max_documents": 5})
+        eventually(lambda: len(documents(ready(cluster))) == 5)
+        added = cluster.join()
+        cluster.wait_until_replicated()
+        wait_for_equal_copies(cluster)
+        added.run("backup", tmp_path / "backup", "--data-dir", added.data)
+        for node in cluster:
+            node.kill()
+        restored = cluster.new_node()
+        restored.run("restore", tmp_path / "backup", "--data-dir", restored.data)
+        restored.init()
+        check(ready(cluster), docs, ["15m", "1h", "1d"])
