@@ -525,6 +525,22 @@ fn a_session_expires_on_time_across_a_restart() {
 }
 
 #[test]
+fn a_connect_before_an_overdue_timer_finds_the_session_expired_and_the_will_published() {
+    let mut clients = Clients::new();
+    clients.connect(2, lasting());
+    clients.leave(2, false);
+    clients.world.now += 1_000_000;
+    assert_eq!(clients.connect(102, lasting()), ["102: open false"]);
+
+    clients.subscribe(102, "w/#", 1);
+    clients.connect(3, lasting().will("w/1", 10));
+    clients.leave(3, true);
+    clients.world.now += 10_000;
+    let seen = clients.connect(103, lasting());
+    assert_eq!(seen, ["103: open true", "102: copy q1 #1 w/1 will"]);
+}
+
+#[test]
 fn a_reconnecting_client_takes_over_its_session() {
     let mut clients = Clients::new();
     clients.connect(2, lasting());

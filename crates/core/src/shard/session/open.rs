@@ -24,6 +24,10 @@ impl Shard {
         connection: ConnectionId,
         open: &SessionOpen,
     ) {
+        // The session's timer may be due without having run, above all just after a start.
+        if let Some(id) = self.sessions.clients.get(&open.client_id).copied() {
+            self.handle_session_timer(cx, id);
+        }
         if !self
             .sessions
             .has_disk_room_for_session(&self.queues, &self.settings.sessions, cx, open)
