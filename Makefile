@@ -106,7 +106,7 @@ bench: build
 bench-client: quick
 	scripts/bench client
 
-bench-cluster bench-amqp1 bench-series bench-shovel bench-streams: build
+bench-cluster bench-amqp1 bench-series bench-shovel bench-stomp bench-streams: build
 	scripts/bench $(@:bench-%=%) --write
 
 bench-documents:
