@@ -16,7 +16,7 @@ TEST := cargo test --workspace --all-features --locked
 
 .PHONY: run quick build dist deb check test lint lint-python unit debug wire interop instructions conformance backends docs
 .PHONY: console-check console-test bench bench-client bench-documents differential soak soak-random soak-tests
-.PHONY: soak-tiny soak-client soak-console bench-cluster bench-streams bench-amqp1 bench-shovel bench-series cluster
+.PHONY: soak-tiny soak-client soak-console bench-cluster bench-streams bench-amqp1 bench-stomp bench-shovel bench-series cluster
 
 run: quick
 	$(QUICK) server
@@ -138,3 +138,4 @@ soak-client:
 differential: build
 	scripts/differential
 	tests/differential/mqtt/differential --binary $(BIN)
+	tests/differential/stomp/differential --binary $(BIN)

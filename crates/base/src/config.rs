@@ -68,6 +68,10 @@ pub struct Settings {
     pub mqtt: Address,
     /// Listener for MQTT over WebSocket, at the path `/mqtt`. Default `off`.
     pub mqtt_ws: Address,
+    /// STOMP listener; the usual port is 61613. Default `off`.
+    pub stomp: Address,
+    /// Listener for STOMP over WebSocket; the usual port is 15674. Default `off`.
+    pub stomp_ws: Address,
     /// Listener for Redis publish/subscribe clients; the usual port is 6379. Default `off`.
     pub resp: Address,
     /// Listener for the RabbitMQ stream protocol. Default `127.0.0.1:5552`; if that address is in
@@ -271,12 +275,50 @@ pub struct Settings {
     /// MQTT clients may publish to topics that begin with `$`, except `$SYS`. Default false.
     pub mqtt_dollar_topics: bool,
 
+    /// Virtual host of STOMP clients that name none. Default empty, which means the first of
+    /// `virtual_hosts`.
+    pub stomp_virtual_host: String,
+    /// The exchange of `/topic/` destinations. Default `amq.topic`.
+    pub stomp_exchange: String,
+    /// Where STOMP clients may connect from without a login: `never`, `loopback` or `always`.
+    /// Default `loopback`.
+    pub stomp_anonymous: Anonymous,
+    /// The user of those clients. Only `guest` is checked, with the password `guest`. Default
+    /// `guest`.
+    pub stomp_default_user: String,
+    /// A STOMP client with a certificate and no login is that certificate's user. Default false.
+    pub stomp_certificate_login: bool,
+    /// A first frame other than CONNECT connects without a login. Default false.
+    pub stomp_implicit_connect: bool,
+    /// A NACK without a `requeue` header requeues. Default true.
+    pub stomp_nack_requeue: bool,
+    /// CONNECTED has no `server` header. Default false.
+    pub stomp_hide_server: bool,
+    /// Maximum size of a STOMP frame. Default 4 MiB.
+    pub stomp_frame_max: Size,
+    /// The same before the login. Default 64 KiB.
+    pub stomp_initial_frame_max: Size,
+    /// Seconds a STOMP client has to log in. Default 10.
+    pub stomp_login_timeout_seconds: u64,
+    /// The path of STOMP over WebSocket. Default `/ws`.
+    pub stomp_ws_path: String,
+    /// The type of WebSocket messages to STOMP clients: `text` or `binary`. Default `text`.
+    pub stomp_ws_frame: String,
+    /// A client without a login uses the Basic credentials of its WebSocket upgrade. Default false.
+    pub stomp_ws_http_auth: bool,
+    /// The origins whose pages may connect. Default empty, which allows any.
+    pub stomp_ws_origins: Vec<String>,
+
     /// As `amqp`, with TLS; the usual port is 5671. Default `off`.
     pub amqp_tls: Address,
     /// As `mqtt`, with TLS; the usual port is 8883. Default `off`.
     pub mqtt_tls: Address,
     /// As `mqtt_ws`, with TLS. Default `off`.
     pub mqtt_wss: Address,
+    /// As `stomp`, with TLS; the usual port is 61614. Default `off`.
+    pub stomp_tls: Address,
+    /// As `stomp_ws`, with TLS; the usual port is 15673. Default `off`.
+    pub stomp_wss: Address,
     /// As `resp`, with TLS. Default `off`.
     pub resp_tls: Address,
     /// As `stream`, with TLS. Default `off`.
@@ -476,6 +518,8 @@ impl Default for Settings {
             amqp: Address::on("127.0.0.1:5672"),
             mqtt: Address::on("127.0.0.1:1883"),
             mqtt_ws: Address::off(),
+            stomp: Address::off(),
+            stomp_ws: Address::off(),
             resp: Address::off(),
             stream: Address::on("127.0.0.1:5552"),
             stream_advertised_host: String::new(),
@@ -565,9 +609,26 @@ impl Default for Settings {
             mqtt_retained_bytes_max: Size::mib(4096),
             mqtt_reason_strings: true,
             mqtt_dollar_topics: false,
+            stomp_virtual_host: String::new(),
+            stomp_exchange: "amq.topic".to_owned(),
+            stomp_anonymous: Anonymous::default(),
+            stomp_default_user: "guest".to_owned(),
+            stomp_certificate_login: false,
+            stomp_implicit_connect: false,
+            stomp_nack_requeue: true,
+            stomp_hide_server: false,
+            stomp_frame_max: Size::mib(4),
+            stomp_initial_frame_max: Size(64 << 10),
+            stomp_login_timeout_seconds: 10,
+            stomp_ws_path: "/ws".to_owned(),
+            stomp_ws_frame: "text".to_owned(),
+            stomp_ws_http_auth: false,
+            stomp_ws_origins: Vec::new(),
             amqp_tls: Address::off(),
             mqtt_tls: Address::off(),
             mqtt_wss: Address::off(),
+            stomp_tls: Address::off(),
+            stomp_wss: Address::off(),
             resp_tls: Address::off(),
             stream_tls: Address::off(),
             http_tls: Address::off(),
@@ -699,6 +760,8 @@ impl Settings {
         }
         for (key, name, least) in [
             ("mqtt_exchange", &self.mqtt_exchange, 1),
+            ("stomp_exchange", &self.stomp_exchange, 1),
+            ("stomp_virtual_host", &self.stomp_virtual_host, 0),
             ("mqtt_anonymous_user", &self.mqtt_anonymous_user, 0),
         ] {
             if !(least..=menzil_model::Name::BYTES_MAX).contains(&name.len()) {

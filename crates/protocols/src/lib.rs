@@ -44,6 +44,6 @@ pub fn service_for(
             Arc::new(resp::Service(Arc::new(shared)))
         }
         Protocol::Stream => Arc::new(stream::Service),
-        Protocol::Metrics => return None,
+        Protocol::Metrics | Protocol::Stomp | Protocol::StompWs => return None,
     })
 }

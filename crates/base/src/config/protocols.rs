@@ -3,7 +3,7 @@
 //! Validation of settings, binding, the ready line, health checks, statistics, login counters and
 //! metric labels all follow this table.
 
-use self::Protocol::{Amqp, Http, Metrics, Mqtt, MqttWs, Resp, Stream};
+use self::Protocol::{Amqp, Http, Metrics, Mqtt, MqttWs, Resp, Stomp, StompWs, Stream};
 use super::{Address, Settings};
 
 /// What a listener serves, or what a client connects or logs in with.
@@ -25,6 +25,10 @@ pub enum Protocol {
     Stream,
     /// AMQP 1.0. It has no listeners of its own, but shares those of [`Protocol::Amqp`].
     Amqp1,
+    /// STOMP over TCP. All STOMP logins count under it.
+    Stomp,
+    /// STOMP over WebSocket.
+    StompWs,
 }
 
 /// A protocol's row: its names in each interface, and its rules. Pairs are without and with TLS.
@@ -71,6 +75,10 @@ pub(super) const LISTENERS: &[BuiltIn] = &[
     BuiltIn { setting: "resp_tls", protocol: Resp, is_tls: true, has_flag: false, address: |s| &s.resp_tls },
     BuiltIn { setting: "stream", protocol: Stream, is_tls: false, has_flag: true, address: |s| &s.stream },
     BuiltIn { setting: "stream_tls", protocol: Stream, is_tls: true, has_flag: false, address: |s| &s.stream_tls },
+    BuiltIn { setting: "stomp", protocol: Stomp, is_tls: false, has_flag: true, address: |s| &s.stomp },
+    BuiltIn { setting: "stomp_ws", protocol: StompWs, is_tls: false, has_flag: true, address: |s| &s.stomp_ws },
+    BuiltIn { setting: "stomp_tls", protocol: Stomp, is_tls: true, has_flag: false, address: |s| &s.stomp_tls },
+    BuiltIn { setting: "stomp_wss", protocol: StompWs, is_tls: true, has_flag: false, address: |s| &s.stomp_wss },
 ];
 
 impl Protocol {
@@ -116,6 +124,16 @@ impl Protocol {
                 log: "stream", label: "stream", stats: Some("stream"),
                 api: ["stream", "stream/ssl"], is_listed_when_off: true, renews_only_tokens: false,
                 aliases: [&["streams"], &[]],
+            },
+            Self::Stomp => &ProtocolNames {
+                log: "stomp", label: "stomp", stats: Some("stomp"),
+                api: ["stomp", "stomp/ssl"], is_listed_when_off: false, renews_only_tokens: false,
+                aliases: [&["stomp1.0", "stomp1.1", "stomp1.2", "stomp10", "stomp11", "stomp12"], &["stomps"]],
+            },
+            Self::StompWs => &ProtocolNames {
+                log: "stomp over websocket", label: "stomp", stats: Some("stomp_ws"),
+                api: ["http/web-stomp", "https/web-stomp"], is_listed_when_off: false, renews_only_tokens: false,
+                aliases: [&["web-stomp", "web_stomp", "webstomp"], &[]],
             },
         }
     }
