@@ -89,6 +89,12 @@ pub struct Settings {
     pub amqp1_sessions_max: u16,
     /// Maximum number of links of an AMQP 1.0 session. Default 256.
     pub amqp1_links_max: u16,
+    /// Whether AMQP 1.0 links may use RabbitMQ's addresses of version 1, some of which create
+    /// queues. Default false.
+    pub amqp1_address_v1: bool,
+    /// Whether AMQP 1.0 receivers may send stream filters without descriptors. If not, their links
+    /// are refused. Default true.
+    pub amqp1_bare_filters: bool,
     /// Management API listener, which also serves MQTT over WebSocket at `/mqtt`. Default
     /// `127.0.0.1:15672`.
     pub http: Address,
@@ -528,6 +534,8 @@ impl Default for Settings {
             stream_frame_max: Size::mib(1),
             amqp1_sessions_max: 64,
             amqp1_links_max: 256,
+            amqp1_address_v1: false,
+            amqp1_bare_filters: true,
             http: Address::on("127.0.0.1:15672"),
             metrics: Address::on("127.0.0.1:15692"),
             http_session_seconds: 28_800,

@@ -64,6 +64,8 @@ const RULES: &[(&str, Rule)] = &[
     ("stream_frame_max", Rule::Bytes(4 * KIB, 16 * MIB)),
     ("amqp1_sessions_max", Rule::Number(1, 2047)),
     ("amqp1_links_max", Rule::Number(1, 65_535)),
+    ("amqp1_address_v1", Rule::Truth),
+    ("amqp1_bare_filters", Rule::Truth),
     ("http_session_seconds", Rule::Number(1, 2_592_000)),
     ("history_bytes_max", Rule::Bytes(0, 4096 * MIB)),
     ("definitions", Rule::Text),
