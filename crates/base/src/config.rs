@@ -310,7 +310,7 @@ pub struct Settings {
     pub stomp_ws_path: String,
     /// The type of WebSocket messages to STOMP clients: `text` or `binary`. Default `text`.
     pub stomp_ws_frame: String,
-    /// A client without a login uses the Basic credentials of its WebSocket upgrade. Default false.
+    /// The Basic credentials of a WebSocket upgrade replace those in CONNECT. Default false.
     pub stomp_ws_http_auth: bool,
     /// The origins whose pages may connect. Default empty, which allows any.
     pub stomp_ws_origins: Vec<String>,

@@ -13,6 +13,15 @@ use crate::delivery::{AckTimeout, Consumer, ConsumerId, ConsumerRef};
 use crate::queue::ConsumeArguments;
 
 impl Shard {
+    /// Sets the prefetch limit of the channel's later consumers; 0 is none. Unlike `basic.qos`, it
+    /// never raises the limits of running consumers.
+    #[doc(hidden)]
+    pub fn set_next_prefetch(&mut self, key: ChannelKey, prefetch: u64) {
+        if let Some(channel) = self.clients.channel_mut(key) {
+            channel.prefetch_next = prefetch;
+        }
+    }
+
     pub(super) fn handle_basic_consume(
         &mut self,
         cx: &mut Context<'_>,

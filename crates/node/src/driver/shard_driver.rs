@@ -6,6 +6,7 @@ mod ingest;
 mod lock;
 mod mqtt;
 mod observe;
+mod stomp;
 mod stream;
 
 use std::sync::Arc;

@@ -1,0 +1,1 @@
+//! Shard operations for STOMP connections.
