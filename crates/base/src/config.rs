@@ -83,7 +83,7 @@ pub struct Settings {
     pub stream_advertised_port: u16,
     /// The same for clients with TLS.
     pub stream_advertised_tls_port: u16,
-    /// Maximum frame size of the stream protocol, which limits its messages. Default 1 MiB.
+    /// Maximum frame size of the stream protocol, which limits its messages. Default 20 MiB.
     pub stream_frame_max: Size,
     /// Maximum number of sessions of an AMQP 1.0 connection. Default 64.
     pub amqp1_sessions_max: u16,
@@ -531,7 +531,7 @@ impl Default for Settings {
             stream_advertised_host: String::new(),
             stream_advertised_port: 0,
             stream_advertised_tls_port: 0,
-            stream_frame_max: Size::mib(1),
+            stream_frame_max: Size::mib(20),
             amqp1_sessions_max: 64,
             amqp1_links_max: 256,
             amqp1_address_v1: false,

@@ -61,7 +61,7 @@ const RULES: &[(&str, Rule)] = &[
     ("stream_advertised_host", Rule::Text),
     ("stream_advertised_port", Rule::Number(0, 65_535)),
     ("stream_advertised_tls_port", Rule::Number(0, 65_535)),
-    ("stream_frame_max", Rule::Bytes(4 * KIB, 16 * MIB)),
+    ("stream_frame_max", Rule::Bytes(4 * KIB, 64 * MIB)),
     ("amqp1_sessions_max", Rule::Number(1, 2047)),
     ("amqp1_links_max", Rule::Number(1, 65_535)),
     ("amqp1_address_v1", Rule::Truth),
