@@ -483,6 +483,8 @@ pub struct Settings {
     pub shovels: Vec<toml::Table>,
     /// Bridges to other MQTT brokers, each with a `name` and mosquitto's keys. Default none.
     pub mqtt_bridges: Vec<toml::Table>,
+    /// The default of `src-predeclared` and `dest-predeclared` in all shovels. Default false.
+    pub shovel_predeclared: bool,
     /// Directories whose certificates and keys the links of users other than administrators may
     /// use. Default none.
     pub link_file_directories: Vec<PathBuf>,
@@ -703,6 +705,7 @@ impl Default for Settings {
             ingest_rules: Vec::new(),
             shovels: Vec::new(),
             mqtt_bridges: Vec::new(),
+            shovel_predeclared: false,
             link_file_directories: Vec::new(),
             users: BTreeMap::new(),
         }

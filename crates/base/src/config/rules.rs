@@ -262,6 +262,7 @@ const RULES: &[(&str, Rule)] = &[
     ("ingest_rules", Rule::Rules("ingest_rules")),
     ("shovels", Rule::Rules("shovels")),
     ("mqtt_bridges", Rule::Rules("mqtt_bridges")),
+    ("shovel_predeclared", Rule::Truth),
     ("link_file_directories", Rule::Names),
     ("users", Rule::Users),
 ];
