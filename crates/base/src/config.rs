@@ -13,6 +13,7 @@ mod foreign;
 mod ingest;
 mod layers;
 mod listeners;
+mod options;
 pub mod plugins;
 mod protocols;
 mod rules;
@@ -21,6 +22,7 @@ mod text;
 mod tls;
 mod topics;
 mod transport;
+mod vhost_defaults;
 mod watermark;
 
 use std::collections::BTreeMap;
@@ -32,6 +34,8 @@ pub use backends::{AuthHttpSettings, LdapSettings, OAuth2Settings};
 pub use foreign::Notice;
 pub use ingest::{IngestOverflow, IngestRule};
 pub use layers::{ConfigError, Flag, Sources, distance, load, load_with_notices};
+#[doc(hidden)]
+pub use options::{pairs, url_path};
 pub use size::Size;
 pub use text::{
     Address, Anonymous, LogFormat, LogLevel, Redirect, SessionLimit, SharedStrategy, Translation,
@@ -41,6 +45,7 @@ pub use tls::LoginField;
 pub(crate) use tls::TlsOptions;
 pub use topics::{Access, TopicRule};
 pub use transport::{LoginFrom, Network, SanType};
+pub use vhost_defaults::{DefaultLimits, DefaultPolicy, DefaultUser};
 pub use watermark::Watermark;
 
 pub use listeners::Listener;
@@ -102,6 +107,18 @@ pub struct Settings {
     pub metrics: Address,
     /// Lifetime of a token from `/api/login`, in seconds. Default 28 800.
     pub http_session_seconds: u64,
+    /// A path under which the API and the console are served too. Default none.
+    pub http_path_prefix: String,
+    /// Headers of every response of the API, each `NAME=VALUE`. Default none.
+    pub http_headers: Vec<String>,
+    /// Origins whose pages may use the API, or `*`. Default none.
+    pub http_origins: Vec<String>,
+    /// A second path for `/metrics` on the metrics listener. Default none.
+    pub metrics_path: String,
+    /// The metrics listener answers `/metrics` as `/metrics/per-object`. Default false.
+    pub metrics_per_object: bool,
+    /// The metrics listener requires a user with the `monitoring` tag. Default false.
+    pub metrics_login: bool,
     /// Memory for the history of rates and queue lengths; 0 disables it. Default 32 MiB.
     pub history_bytes_max: Size,
     /// Definitions file in RabbitMQ's JSON format, imported at every start. Default none.
@@ -110,6 +127,22 @@ pub struct Settings {
     pub virtual_hosts: Vec<String>,
     /// The `product` reported to clients: `Menzil`, or `RabbitMQ` for tools that check it.
     pub product: String,
+    /// The product name in the API. Default empty, which means `product`.
+    pub product_name: String,
+    /// The product version in the API. Default empty, which means Menzil's.
+    pub product_version: String,
+    /// `definitions` are imported only if they have changed. Default false.
+    pub definitions_skip_unchanged: bool,
+    /// Features that are turned off; see `docs/reference/rabbitmq-conf.md`. Default none.
+    pub disabled_features: Vec<String>,
+    /// What is added to each published message; see the same page. Default none.
+    pub message_stamps: Vec<String>,
+    /// The default queue type of new virtual hosts. Default `classic`.
+    pub default_queue_type: String,
+    /// Maximum virtual hosts. Each costs a file, and a check after every commit. Default 4096.
+    pub virtual_hosts_max: usize,
+    /// Maximum parameters of a component, each `COMPONENT=NUMBER`. Default none.
+    pub parameters_max: Vec<String>,
     /// Whether the user `guest` with password `guest` exists. Default true.
     pub guest: bool,
     /// The user that an empty data directory gets instead of `guest`; empty for none. Default
@@ -132,6 +165,10 @@ pub struct Settings {
     pub password_hashing: crate::password::Hashing,
     /// Whether a hash of another algorithm is replaced when its user logs in. Default false.
     pub password_rehash: bool,
+    /// Minimum length of a password that is set through the API. Default 0.
+    pub password_bytes_min: usize,
+    /// A regular expression that such a password must match. Default none.
+    pub password_pattern: String,
     /// Distinct wrong passwords allowed per address and user in a minute; 0 is unlimited. Default
     /// 30.
     pub login_failures_max: usize,
@@ -140,6 +177,12 @@ pub struct Settings {
     pub connections_max: usize,
     /// Maximum channels per connection, offered in `connection.tune`. Default 2047.
     pub channel_max: u16,
+    /// Maximum AMQP 0-9-1 channels of all connections. Default 0 (unlimited).
+    pub channels_per_node_max: u64,
+    /// Maximum consumers per channel. Default 65 535.
+    pub consumers_per_channel_max: usize,
+    /// Acknowledgement timeout for queues that set none. Default 0 (none).
+    pub consumer_timeout_ms: u64,
     /// Maximum frame size, offered in `connection.tune`. Default 128 KiB.
     pub frame_max: Size,
     /// Maximum frame size before `connection.tune`, which limits the size of a token. Default
@@ -417,6 +460,14 @@ pub struct Settings {
     pub cluster_secret_file: PathBuf,
     /// The node's name. A cluster member keeps its first one. Default `menzil@HOST`.
     pub node_name: String,
+    /// The node's tags in the API, each `NAME=VALUE`. Default none.
+    pub node_tags: Vec<String>,
+    /// The cluster name, which is set at every start. Default none.
+    pub cluster_name: String,
+    /// The cluster's tags, each `NAME=VALUE`, which are set at every start. Default none.
+    pub cluster_tags: Vec<String>,
+    /// The members that the health check `reached-target-cluster-size` requires. Default 1.
+    pub cluster_size_hint: usize,
     /// The log that is kept for a cluster node that is away. Default 1 GiB.
     pub cluster_log_bytes: Size,
     /// The silence after which a cluster node counts as down. Default 1000.
@@ -439,6 +490,8 @@ pub struct Settings {
     /// Resident memory at which publishers are blocked: a size, or a fraction of the machine's or
     /// control group's memory. Default 0.6.
     pub memory_high_watermark: Watermark,
+    /// The total memory that fractions refer to. Default 0, which detects it.
+    pub memory_bytes: Size,
     /// Free space on the data directory's disk below which publishers are blocked: a size, or a
     /// fraction of total memory. Default 50 MB.
     pub disk_free_limit: Watermark,
@@ -455,6 +508,12 @@ pub struct Settings {
     pub log_level: LogLevel,
     /// `text` or `json`. Default `text`.
     pub log_format: LogFormat,
+    /// A file that gets a copy of the log. Default none.
+    pub log_file: PathBuf,
+    /// The size at which that file is rotated; 0 is never. Default 100 MiB.
+    pub log_file_bytes_max: Size,
+    /// The number of rotated files that are kept. Default 5.
+    pub log_files_kept: u16,
     /// URL of an OpenTelemetry collector for the log; needs the `otlp` feature. Default none.
     pub log_otlp_url: String,
     /// Headers for the collector, each `NAME=VALUE`. Default none.
@@ -488,6 +547,12 @@ pub struct Settings {
     /// Directories whose certificates and keys the links of users other than administrators may
     /// use. Default none.
     pub link_file_directories: Vec<PathBuf>,
+    /// Users that new virtual hosts get, by name. Default none.
+    pub default_users: BTreeMap<String, DefaultUser>,
+    /// Limits of new virtual hosts. The first that matches applies. Default none.
+    pub default_limits: BTreeMap<String, DefaultLimits>,
+    /// Operator policies that new virtual hosts get, by name. Default none.
+    pub default_policies: BTreeMap<String, DefaultPolicy>,
 
     /// Users by name; `menzil hash-password` prints an entry. Last, because TOML puts tables last.
     pub users: BTreeMap<String, User>,
@@ -541,10 +606,24 @@ impl Default for Settings {
             http: Address::on("127.0.0.1:15672"),
             metrics: Address::on("127.0.0.1:15692"),
             http_session_seconds: 28_800,
+            http_path_prefix: String::new(),
+            http_headers: Vec::new(),
+            http_origins: Vec::new(),
+            metrics_path: String::new(),
+            metrics_per_object: false,
+            metrics_login: false,
             history_bytes_max: Size::mib(32),
             definitions: PathBuf::new(),
             virtual_hosts: vec!["/".to_owned()],
             product: "Menzil".to_owned(),
+            product_name: String::new(),
+            product_version: String::new(),
+            definitions_skip_unchanged: false,
+            disabled_features: Vec::new(),
+            message_stamps: Vec::new(),
+            default_queue_type: "classic".to_owned(),
+            virtual_hosts_max: 4096,
+            parameters_max: Vec::new(),
             guest: true,
             default_user: "guest".to_owned(),
             default_pass: "guest".to_owned(),
@@ -555,9 +634,14 @@ impl Default for Settings {
             password_checks_max: 2,
             password_hashing: crate::password::Hashing::Argon2id,
             password_rehash: false,
+            password_bytes_min: 0,
+            password_pattern: String::new(),
             login_failures_max: 30,
             connections_max: 10_000,
             channel_max: 2047,
+            channels_per_node_max: 0,
+            consumers_per_channel_max: 65_535,
+            consumer_timeout_ms: 0,
             frame_max: Size(128 << 10),
             initial_frame_max: Size(8 << 10),
             heartbeat_seconds: 60,
@@ -676,6 +760,10 @@ impl Default for Settings {
             cluster_secret: String::new(),
             cluster_secret_file: PathBuf::new(),
             node_name: String::new(),
+            node_tags: Vec::new(),
+            cluster_name: String::new(),
+            cluster_tags: Vec::new(),
+            cluster_size_hint: 1,
             cluster_log_bytes: Size::mib(1024),
             cluster_node_timeout_ms: 1000,
             body_cache_bytes: Size::mib(64),
@@ -684,12 +772,16 @@ impl Default for Settings {
             index_bytes_max: Size::mib(32),
             read_threads: 2,
             memory_high_watermark: Watermark::Relative(0.6),
+            memory_bytes: Size(0),
             disk_free_limit: Watermark::Absolute(50_000_000),
             event_virtual_host: String::new(),
             blocked_linger_seconds: 5,
             stop_seconds: 5,
             log_level: LogLevel::Info,
             log_format: LogFormat::Text,
+            log_file: PathBuf::new(),
+            log_file_bytes_max: Size::mib(100),
+            log_files_kept: 5,
             log_otlp_url: String::new(),
             log_otlp_headers: Vec::new(),
             log_otlp_ca: PathBuf::new(),
@@ -707,6 +799,9 @@ impl Default for Settings {
             mqtt_bridges: Vec::new(),
             shovel_predeclared: false,
             link_file_directories: Vec::new(),
+            default_users: BTreeMap::new(),
+            default_limits: BTreeMap::new(),
+            default_policies: BTreeMap::new(),
             users: BTreeMap::new(),
         }
     }
@@ -798,6 +893,7 @@ impl Settings {
         }
         self.check_default_user()?;
         self.check_cluster()?;
+        self.check_options()?;
         self.check_transport()?;
         self.check_tls()?;
         self.all_ingest_rules()?;

@@ -1,0 +1,112 @@
+//! Settings that hold URL paths, lists of `NAME=VALUE` or lists of known words.
+
+use hyper::header::{HeaderName, HeaderValue};
+use menzil_model::Name;
+
+use super::Settings;
+
+/// The values of `disabled_features`.
+const FEATURES: &[&str] = &[
+    "basic_auth",
+    "classic_queues",
+    "global_qos",
+    "local_random_exchanges",
+    "operator_policy_changes",
+    "public_api_docs",
+    "queue_master_locator",
+    "queue_type_check",
+    "quorum_queues",
+    "stream_queues",
+    "transient_queues",
+];
+
+/// The values of `message_stamps`.
+const STAMPS: &[&str] = &[
+    "timestamp",
+    "timestamp_overwrite",
+    "node",
+    "node_overwrite",
+    "mqtt_client_id",
+];
+
+/// The names and values of a list of `NAME=VALUE`.
+pub fn pairs(list: &[String]) -> impl Iterator<Item = (&str, &str)> {
+    let split = list.iter().filter_map(|one| one.split_once('='));
+    split.map(|(name, value)| (name.trim(), value.trim()))
+}
+
+/// A path with one slash before it and none after it. The root is empty.
+pub fn url_path(text: &str) -> String {
+    match text.trim_matches('/') {
+        "" => String::new(),
+        inner => format!("/{inner}"),
+    }
+}
+
+impl Settings {
+    /// Whether `disabled_features` lists the feature.
+    #[doc(hidden)]
+    pub fn disables(&self, feature: &str) -> bool {
+        self.disabled_features.iter().any(|one| one == feature)
+    }
+
+    /// As [`Settings::check`].
+    pub(super) fn check_options(&self) -> Result<(), (&'static str, String)> {
+        for (key, list, known) in [
+            ("disabled_features", &self.disabled_features, FEATURES),
+            ("message_stamps", &self.message_stamps, STAMPS),
+        ] {
+            if let Some(word) = list.iter().find(|word| !known.contains(&word.as_str())) {
+                let known = known.join(", ");
+                return Err((key, format!("{key} has {word:?}: valid values are {known}")));
+            }
+        }
+        for (key, path) in [
+            ("http_path_prefix", &self.http_path_prefix),
+            ("metrics_path", &self.metrics_path),
+        ] {
+            if !(path.bytes()).all(|one| one.is_ascii_alphanumeric() || b"/-._~%".contains(&one)) {
+                let what = format!("{key} is {path:?}: it must be a path such as /rabbitmq");
+                return Err((key, what));
+            }
+        }
+        if self.cluster_name.len() > Name::BYTES_MAX {
+            let what = "cluster_name must be at most 255 bytes long";
+            return Err(("cluster_name", what.to_owned()));
+        }
+        check_pairs("node_tags", &self.node_tags, "NAME=VALUE", |_, _| true)?;
+        check_pairs("cluster_tags", &self.cluster_tags, "NAME=VALUE", |_, _| {
+            true
+        })?;
+        check_pairs(
+            "parameters_max",
+            &self.parameters_max,
+            "COMPONENT=NUMBER, such as shovel=10",
+            |_, number| number.parse::<usize>().is_ok(),
+        )?;
+        check_pairs(
+            "http_headers",
+            &self.http_headers,
+            "NAME=VALUE, with a header name and a value without control characters",
+            |name, value| {
+                HeaderName::try_from(name).is_ok() && HeaderValue::try_from(value).is_ok()
+            },
+        )
+    }
+}
+
+/// The error gives the item's number and not its text, which may be secret.
+fn check_pairs(
+    key: &'static str,
+    list: &[String],
+    form: &str,
+    is_valid: fn(&str, &str) -> bool,
+) -> Result<(), (&'static str, String)> {
+    for (number, item) in (1_usize..).zip(list) {
+        let pair = pairs(std::slice::from_ref(item)).next();
+        if !pair.is_some_and(|(name, value)| !name.is_empty() && is_valid(name, value)) {
+            return Err((key, format!("item {number} of {key} must be {form}")));
+        }
+    }
+    Ok(())
+}
