@@ -102,6 +102,12 @@ pub(crate) struct ServerArguments {
     /// MQTT over WebSocket listener; off by default
     #[arg(long, value_name = "ADDR")]
     pub(crate) mqtt_ws: Option<String>,
+    /// STOMP listener; off by default
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) stomp: Option<String>,
+    /// STOMP over WebSocket listener; off by default
+    #[arg(long, value_name = "ADDR")]
+    pub(crate) stomp_ws: Option<String>,
     /// Redis publish/subscribe listener; off by default
     #[arg(long, value_name = "ADDR")]
     pub(crate) resp: Option<String>,
