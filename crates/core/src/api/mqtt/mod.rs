@@ -1,8 +1,10 @@
 //! The requests and outputs of MQTT sessions, and the types that they contain.
 
 mod filter;
+pub mod import;
 mod notes;
 mod options;
+pub mod ordered;
 mod output;
 mod owner;
 mod request;

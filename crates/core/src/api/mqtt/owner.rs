@@ -2,7 +2,7 @@
 //!
 //! A session's journal record stores its owner as one name. A first byte that cannot occur in UTF-8
 //! distinguishes anonymous clients from a real user who has the name under which anonymous clients
-//! are listed.
+//! are listed. If the session's listener has access rules of its own, its name comes first.
 
 use menzil_model::Name;
 
@@ -31,6 +31,8 @@ const USER: u8 = 0xFE;
 const CERTIFICATE: u8 = 0xFD;
 /// In an encoded [`SessionOwner::Unverified`], this byte precedes each of the two names.
 const UNVERIFIED: u8 = 0xFC;
+/// Followed by the length of a listener's name, the name, and the encoded owner.
+const LISTENER: u8 = 0xFB;
 
 impl SessionOwner {
     /// The owner of MQTT bridges' local sessions, which no topic permission restricts. No user has
@@ -41,7 +43,8 @@ impl SessionOwner {
 
     /// Decodes the owner from the `user` field of a session.
     pub fn decode(stored: &Name) -> Self {
-        match stored.as_bytes().split_first() {
+        let (_, owner) = split_listener(stored.as_bytes());
+        match owner.split_first() {
             Some((&ANONYMOUS, name)) => Self::Anonymous(Name::cut(name)),
             Some((&USER, name)) => Self::User(Name::cut(name)),
             Some((&CERTIFICATE, name)) => Self::Certificate(Name::cut(name)),
@@ -51,7 +54,7 @@ impl SessionOwner {
                 let (listed, given) = (next(), next());
                 Self::Unverified { listed, given }
             }
-            Some(_) | None => Self::Unmarked(stored.clone()),
+            Some(_) | None => Self::Unmarked(Name::cut(owner)),
         }
     }
 
@@ -68,6 +71,23 @@ impl SessionOwner {
             Self::Certificate(name) => marked(CERTIFICATE, name),
             Self::Unmarked(name) => name.clone(),
         }
+    }
+
+    /// As [`SessionOwner::encode`], with the listener whose access rules apply to the session,
+    /// unless its name is empty. `None` if the two do not fit into one name.
+    #[doc(hidden)]
+    pub fn encode_on(&self, listener: &[u8]) -> Option<Name> {
+        let owner = self.encode();
+        if listener.is_empty() {
+            return Some(owner);
+        }
+        let head = [LISTENER, u8::try_from(listener.len()).ok()?];
+        Name::new(&[&head, listener, owner.as_bytes()].concat())
+    }
+
+    /// The listener that [`SessionOwner::encode_on`] recorded, or the empty name.
+    pub(crate) fn listener_of(stored: &Name) -> Name {
+        Name::cut(split_listener(stored.as_bytes()).0)
     }
 
     /// The name that operators see.
@@ -102,4 +122,13 @@ impl SessionOwner {
                 && self.unverified_name() == other.unverified_name()
                 && (is_unmarked || self.is_anonymous() == other.is_anonymous())
     }
+}
+
+/// Splits the `user` field of a session into the listener's name and the encoded owner.
+fn split_listener(stored: &[u8]) -> (&[u8], &[u8]) {
+    let parts = match stored {
+        [LISTENER, length, rest @ ..] => rest.split_at_checked(usize::from(*length)),
+        _ => None,
+    };
+    parts.unwrap_or((&[], stored))
 }

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 
 use super::filter::{matches, plain_filter, split_shared_filter};
+use super::ordered::{OrderedRules, Target, covers};
 
 /// The topic permissions of one client. An unrestricted client has none, and skips the checks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -16,17 +17,22 @@ pub struct TopicRights {
     pub write: Vec<Bytes>,
     /// Filters of the topics denied for both reading and writing, each with its SUBACK reason code.
     pub denied: Vec<(Bytes, u8)>,
+    /// Rules that are tried after `denied`, and before `read` and `write`.
+    #[doc(hidden)]
+    pub ordered: Option<Box<OrderedRules>>,
 }
 
 impl TopicRights {
     /// Whether a message of that topic may be sent to the client.
     pub fn may_read(&self, topic: &[u8]) -> bool {
-        self.allows_topic(&self.read, topic)
+        let decided = self.ordered.as_ref().and_then(|all| all.may_receive(topic));
+        self.allows_topic(decided, &self.read, topic)
     }
 
     /// Whether the client may publish to the topic.
     pub fn may_write(&self, topic: &[u8]) -> bool {
-        self.allows_topic(&self.write, topic)
+        let decided = self.ordered.as_ref().and_then(|all| all.may_send(topic));
+        self.allows_topic(decided, &self.write, topic)
     }
 
     /// Returns the first deny filter that matches the topic.
@@ -35,8 +41,9 @@ impl TopicRights {
         filters.find(|filter| matches(filter, topic))
     }
 
-    fn allows_topic(&self, filters: &[Bytes], topic: &[u8]) -> bool {
-        filters.iter().any(|filter| matches(filter, topic)) && self.denying(topic).is_none()
+    fn allows_topic(&self, decided: Option<bool>, filters: &[Bytes], topic: &[u8]) -> bool {
+        decided.unwrap_or_else(|| filters.iter().any(|filter| matches(filter, topic)))
+            && self.denying(topic).is_none()
     }
 
     /// Returns the reason code if a subscription is refused (MQTT 5.0 §3.9.3).
@@ -51,24 +58,35 @@ impl TopicRights {
         if let Some((_, code)) = self.denied.iter().find(|(rule, _)| denies(rule, wanted)) {
             return Some(*code);
         }
-        let is_allowed = self.read.iter().any(|rule| allows(rule, wanted));
+        let decided = self.ordered.as_deref().and_then(|ordered| {
+            let may_subscribe = ordered.may_subscribe(filter);
+            if may_subscribe && is_shared {
+                may_receive_all(ordered, wanted)
+            } else {
+                Some(may_subscribe)
+            }
+        });
+        let is_allowed =
+            decided.unwrap_or_else(|| self.read.iter().any(|rule| allows(rule, wanted)));
         (!is_allowed).then_some(NOT_AUTHORIZED)
     }
 }
 
+/// Whether the rules let the client receive every topic that matches a filter; `None` if they deny
+/// none and do not decide on all.
+fn may_receive_all(ordered: &OrderedRules, filter: &[u8]) -> Option<bool> {
+    let found = ordered.receive.iter().find(|rule| match &rule.target {
+        Target::Pattern(pattern) if rule.allows => filter_covers(pattern, filter),
+        Target::Pattern(pattern) => overlaps(pattern, filter),
+        Target::Literal(_) | Target::Wildcards => !rule.allows,
+        Target::All => true,
+    });
+    found.map(|rule| rule.allows)
+}
+
 /// Whether every topic that matches `narrow` also matches `wide`, compared level by level.
 fn filter_covers(wide: &[u8], narrow: &[u8]) -> bool {
-    if is_dollar_topic_excluded(narrow, wide) {
-        return false;
-    }
-    let (mut wide, mut narrow) = (split_levels(wide), split_levels(narrow));
-    loop {
-        match (wide.next(), narrow.next()) {
-            (Some(b"#"), _) | (None, None) => return true,
-            (Some(one), Some(other)) if one == other || one == b"+" && other != b"#" => {}
-            _ => return false,
-        }
-    }
+    !is_dollar_topic_excluded(narrow, wide) && covers(wide, narrow)
 }
 
 /// Whether some topic matches both filters.

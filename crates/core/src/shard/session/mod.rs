@@ -8,6 +8,7 @@ mod assign;
 mod bridge;
 mod deliver;
 mod fast_path;
+mod import;
 mod manage;
 mod open;
 mod overtake;

@@ -35,6 +35,9 @@ pub struct SessionClient {
     pub client_id: Bytes,
     /// The session's owner.
     pub owner: SessionOwner,
+    /// The listener whose own access rules apply to the session; empty for the common rules.
+    #[doc(hidden)]
+    pub listener: Name,
     /// The exchange that its permissions refer to.
     pub exchange: Name,
     /// `None` while the client is offline.
@@ -62,6 +65,7 @@ impl Shard {
             session: id,
             client_id: session.client_id.clone(),
             owner: SessionOwner::decode(&session.user),
+            listener: SessionOwner::listener_of(&session.user),
             exchange: Name::cut(self.settings.sessions.exchange_name_for(&self.queues, id)),
             connection: session.connection.map(|client| client.connection),
         })
@@ -84,7 +88,18 @@ impl Shard {
         log: &mut dyn Log,
         effects: &mut dyn Effects,
     ) {
-        let user = owner.encode();
+        self.set_session_user(now, (id, owner.encode()), log, effects);
+    }
+
+    /// As [`Shard::set_session_owner`], for an owner that is already encoded.
+    #[doc(hidden)]
+    pub fn set_session_user(
+        &mut self,
+        now: u64,
+        (id, user): (QueueId, Name),
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
         let Some(queue) = self.queues.by_id.get(&id) else {
             return;
         };

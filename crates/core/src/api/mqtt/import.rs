@@ -1,0 +1,64 @@
+//! The steps that import MQTT state from another broker.
+
+use bytes::Bytes;
+use menzil_model::fact::Subscription;
+use menzil_model::{Name, QueueId};
+
+use super::request::TopicPublish;
+
+/// One step of an import. Its topics and filters are well-formed.
+#[derive(Clone, Debug)]
+pub enum Step<'a> {
+    /// Retains a message, unless its topic has one. No subscriber receives it now.
+    Retain(TopicPublish<'a>),
+    /// Creates an incomplete session with this client identifier, unless a complete one exists.
+    Begin(Bytes),
+    /// Appends a message to an incomplete session. Messages that were sent come first, with their
+    /// packet identifiers.
+    Enqueue(QueueId, TopicPublish<'a>, Stage),
+    /// Adds a subscription, which is not shared, to an incomplete session.
+    Subscribe(QueueId, Subscription),
+    /// Completes a session, after which its client can resume it.
+    Finish(QueueId, Completion),
+}
+
+/// How far the delivery of a message has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// The message has not been sent.
+    Queued,
+    /// The client may have received the PUBLISH.
+    Sent,
+    /// The client has sent PUBREC, so only PUBREL remains.
+    Released,
+}
+
+/// The rest of a session's state.
+#[derive(Clone, Debug)]
+pub struct Completion {
+    /// As [`crate::SessionOpen::user`].
+    pub user: Name,
+    /// As [`crate::SessionOpen::exchange`].
+    pub exchange: Option<Name>,
+    /// The session expiry interval in seconds; `u32::MAX` means never.
+    pub expiry: u32,
+    /// How much of that interval remains, if it has begun.
+    pub remaining_ms: Option<u64>,
+    /// The packet identifiers of the client's QoS 2 messages that await PUBREL.
+    pub received: Vec<u16>,
+}
+
+/// Why a step was not carried out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// The topic has a retained message, or the client has a session.
+    Exists,
+    /// A client or another import has replaced the incomplete session.
+    Replaced,
+    /// A limit of the session or of the retained messages is reached.
+    Limit,
+    /// QoS 0 messages are not queued for offline clients.
+    Qos0,
+    /// The disk is full.
+    DiskFull,
+}

@@ -1,0 +1,88 @@
+//! Topic rules of which the first match decides, as in mosquitto's dynamic security plugin.
+
+use bytes::Bytes;
+
+use super::filter::{matches, plain_filter};
+
+/// The rules of one client for each operation, in the order in which they are tried.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OrderedRules {
+    /// For the topics that the client publishes to.
+    pub send: Vec<OrderedRule>,
+    /// For the topics of deliveries.
+    pub receive: Vec<OrderedRule>,
+    /// For the filters of SUBSCRIBE. Without a match, the subscription is refused.
+    pub subscribe: Vec<OrderedRule>,
+    /// For the filters of UNSUBSCRIBE. Without a match, the subscription stays.
+    pub unsubscribe: Vec<OrderedRule>,
+}
+
+/// One rule.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OrderedRule {
+    /// What the rule applies to.
+    pub target: Target,
+    /// Whether it allows or denies.
+    pub allows: bool,
+}
+
+/// The topics or filters that a rule applies to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Target {
+    /// The topics that this filter matches, or the filters that it covers.
+    Pattern(Bytes),
+    /// Exactly this text.
+    Literal(Bytes),
+    /// Every filter with a wildcard.
+    Wildcards,
+    /// Everything, including `$` topics.
+    All,
+}
+
+impl OrderedRules {
+    /// Whether the client may have that subscription. A rule that denies a filter also denies it as
+    /// a shared subscription.
+    pub fn may_subscribe(&self, filter: &[u8]) -> bool {
+        decide(&self.subscribe, filter, covers) == Some(true)
+            && decide(&self.subscribe, plain_filter(filter), covers) != Some(false)
+    }
+
+    /// Whether the client may end that subscription.
+    pub fn may_unsubscribe(&self, filter: &[u8]) -> bool {
+        decide(&self.unsubscribe, filter, covers) == Some(true)
+    }
+
+    /// `None` if no rule applies to the topic.
+    pub(super) fn may_send(&self, topic: &[u8]) -> Option<bool> {
+        decide(&self.send, topic, matches)
+    }
+
+    /// `None` if no rule applies to the topic.
+    pub(super) fn may_receive(&self, topic: &[u8]) -> Option<bool> {
+        decide(&self.receive, topic, matches)
+    }
+}
+
+fn decide(rules: &[OrderedRule], text: &[u8], applies: fn(&[u8], &[u8]) -> bool) -> Option<bool> {
+    let found = rules.iter().find(|rule| match &rule.target {
+        Target::Pattern(pattern) => applies(pattern, text),
+        Target::Literal(literal) => literal == text,
+        Target::Wildcards => text.contains(&b'+') || text.contains(&b'#'),
+        Target::All => true,
+    });
+    found.map(|rule| rule.allows)
+}
+
+/// Whether every level of `narrow` is within that of `wide`. Here a wildcard also covers a leading
+/// `$`.
+pub(super) fn covers(wide: &[u8], narrow: &[u8]) -> bool {
+    let is_separator = |byte: &u8| *byte == b'/';
+    let (mut wide, mut narrow) = (wide.split(is_separator), narrow.split(is_separator));
+    loop {
+        match (wide.next(), narrow.next()) {
+            (Some(b"#"), _) | (None, None) => return true,
+            (Some(one), Some(other)) if one == other || one == b"+" && other != b"#" => {}
+            _ => return false,
+        }
+    }
+}

@@ -1,0 +1,268 @@
+//! Imports sessions and retained messages from another broker, with the facts that clients cause.
+//!
+//! Invariant: an import never changes a complete session or a retained message. A session belongs
+//! to no user until its last record, so one that a crash interrupted is recognised and replaced.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_model::fact::{SessionChange, SessionState, Shift, Subscription};
+use menzil_model::{Fact, Name, QueueId, Sequence};
+
+use super::super::Shard;
+use super::super::publish::{AdmissionResult, PendingEntries};
+use super::open::NEVER_EXPIRES;
+use crate::api::mqtt::import::{Completion, Refusal, Stage, Step};
+use crate::api::{Context, Effects, Log};
+use crate::delivery::RoutedPublish;
+use crate::memory::SlotIndex;
+use crate::mqtt::{
+    Options, SESSION_FLAG_BITS, SessionOwner, SessionTarget, TopicPublish, TopicRoute,
+};
+use crate::publish_rules as rules;
+
+/// An incomplete session expires after this many seconds.
+const INCOMPLETE_EXPIRY: u32 = 86_400;
+
+/// The most gaps between the packet identifiers of a session that are reproduced. Later messages
+/// get other identifiers.
+const SHIFTS_MAX: usize = 1000;
+
+const PACKET_IDS: u64 = 65_535;
+
+impl Shard {
+    /// Carries out one step of an import. Returns the session that [`Step::Begin`] created.
+    #[doc(hidden)]
+    pub fn import_mqtt(
+        &mut self,
+        now: u64,
+        step: Step<'_>,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> Result<Option<QueueId>, Refusal> {
+        let cx = &mut Context { now, log, effects };
+        let done = match step {
+            Step::Retain(publish) => self.import_retained(cx, &publish).map(|()| None),
+            Step::Begin(client_id) => self.begin_import(cx, client_id).map(Some),
+            Step::Enqueue(id, publish, stage) => {
+                self.import_message(cx, id, &publish, stage).map(|()| None)
+            }
+            Step::Subscribe(id, one) => self.import_subscription(cx, id, one).map(|()| None),
+            Step::Finish(id, completion) => self.finish_import(cx, id, completion).map(|()| None),
+        };
+        self.process_pending_work(cx);
+        done
+    }
+
+    fn import_retained(
+        &mut self,
+        cx: &mut Context<'_>,
+        publish: &TopicPublish<'_>,
+    ) -> Result<(), Refusal> {
+        if self.sessions.retained.get(publish.topic).is_some() {
+            return Err(Refusal::Exists);
+        }
+        let bytes = publish.total_bytes();
+        check_room(cx.log.has_room(bytes))?;
+        let mut outgoing = self.imported_publish(publish, Vec::new());
+        outgoing.retain = true;
+        let mut admission = AdmissionResult::default();
+        self.sessions.admit_retained_message(
+            &mut self.watch,
+            &self.settings.sessions,
+            cx,
+            &outgoing,
+            bytes,
+            &mut admission,
+        );
+        if admission.is_refused() {
+            return Err(Refusal::Limit);
+        }
+        let (pending, nothing) = (PendingEntries::default(), (Vec::new(), false));
+        self.enqueue_message(cx, outgoing.message, admission, &pending, nothing);
+        Ok(())
+    }
+
+    fn begin_import(&mut self, cx: &mut Context<'_>, client_id: Bytes) -> Result<QueueId, Refusal> {
+        if let Some(id) = self.session_id(&client_id) {
+            self.incomplete_session(id).map_err(|_| Refusal::Exists)?;
+            self.end_session(cx, id, false);
+        }
+        if self.settings.sessions.expiry_max == 0 {
+            return Err(Refusal::Limit);
+        }
+        check_room(cx.log.may_grow(client_id.len() as u64))?;
+        let id = QueueId(self.next_queue);
+        let state = SessionState {
+            expiry: INCOMPLETE_EXPIRY,
+            left_at: Some(cx.now),
+            ..SessionState::default()
+        };
+        let opened = SessionChange::Opened {
+            client_id,
+            user: nobody(),
+            durable: true,
+        };
+        self.record_changes(cx, id, [opened, SessionChange::State(state)]);
+        self.queues.reset_queue_timer(id);
+        Ok(id)
+    }
+
+    fn import_message(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        publish: &TopicPublish<'_>,
+        stage: Stage,
+    ) -> Result<(), Refusal> {
+        let slot = self.incomplete_session(id)?;
+        if rules::drops_offline(publish.qos, false, self.settings.sessions.queue_qos0) {
+            return Err(Refusal::Qos0);
+        }
+        let queue = self.queues.by_id.get_by_slot(slot, id);
+        if queue.is_some_and(|queue| rules::exceeds_limit(queue, (0, 0), publish.total_bytes())) {
+            return Err(Refusal::Limit);
+        }
+        let target = SessionTarget {
+            session: id,
+            slot,
+            options: Options::RETAIN_AS_PUBLISHED.with_qos(publish.qos),
+        };
+        let outgoing = self.imported_publish(publish, vec![target]);
+        let (pending, mut admission) = (PendingEntries::default(), AdmissionResult::default());
+        self.admission_checker()
+            .admit_to_sessions(cx, &outgoing, &pending, &mut admission);
+        check_room(!admission.is_disk_full)?;
+        let sequence = admission.entries.first().ok_or(Refusal::Limit)?.sequence;
+        self.enqueue_message(
+            cx,
+            outgoing.message,
+            admission,
+            &pending,
+            (Vec::new(), false),
+        );
+        if stage != Stage::Queued && publish.qos > 0 {
+            self.mark_as_sent(cx, (id, slot), sequence, publish.packet_id);
+        }
+        if stage == Stage::Released && publish.qos == 2 {
+            self.record_changes(cx, id, [SessionChange::DeliveryReceived { sequence }]);
+        }
+        Ok(())
+    }
+
+    /// Leaves the entry as recovery leaves one that was in flight: it is sent again as a duplicate,
+    /// with the same packet identifier (MQTT-4.4.0-1).
+    fn mark_as_sent(
+        &mut self,
+        cx: &mut Context<'_>,
+        (id, slot): (QueueId, SlotIndex),
+        sequence: Sequence,
+        packet_id: u16,
+    ) {
+        let Some(session) = self.queues.session((id, slot)) else {
+            return;
+        };
+        let counter = (sequence.0 >> SESSION_FLAG_BITS) % PACKET_IDS;
+        let by = (u64::from(packet_id) + PACKET_IDS - counter) % PACKET_IDS;
+        let by = u16::try_from(by).unwrap_or(0);
+        let known = session.in_flight.packet_id_offsets();
+        if known.last().map_or(0, |last| last.by) != by && known.len() < SHIFTS_MAX {
+            let mut shifts = known.to_vec();
+            shifts.push(Shift { from: sequence, by });
+            self.record_changes(cx, id, [SessionChange::Renumbered { shifts }]);
+        }
+        let below = Sequence(sequence.0 + 1);
+        self.journal_and_apply(cx, Fact::Delivering { queue: id, below }, true);
+        if let Some(queue) = self.queues.by_id.get_by_slot_mut(slot, id) {
+            queue.mark.record_delivery(sequence);
+            queue.index.set_delivered_before_crash(vec![below.0], 0, 0);
+        }
+    }
+
+    fn import_subscription(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        mut subscription: Subscription,
+    ) -> Result<(), Refusal> {
+        let session = self.queues.session((id, self.incomplete_session(id)?));
+        let most = self.settings.sessions.subscriptions_max;
+        if session.is_some_and(|session| session.subscriptions.len() >= most) {
+            return Err(Refusal::Limit);
+        }
+        check_room(cx.log.may_grow(subscription.filter.len() as u64))?;
+        subscription.options = Options(subscription.options).without_reserved_bits().0;
+        self.record_changes(cx, id, [SessionChange::Subscribed(subscription)]);
+        Ok(())
+    }
+
+    fn finish_import(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        completion: Completion,
+    ) -> Result<(), Refusal> {
+        let session = self.queues.session((id, self.incomplete_session(id)?));
+        let client_id = session.ok_or(Refusal::Replaced)?.client_id.clone();
+        check_room(cx.log.has_room(client_id.len() as u64))?;
+        let expiry = completion.expiry.min(self.settings.sessions.expiry_max);
+        let remaining_ms = completion.remaining_ms.filter(|_| expiry != NEVER_EXPIRES);
+        let elapsed_ms = remaining_ms.map_or(0, |ms| (u64::from(expiry) * 1000).saturating_sub(ms));
+        let state = SessionState {
+            expiry,
+            left_at: Some(cx.now.saturating_sub(elapsed_ms)),
+            will: None,
+            exchange: completion.exchange,
+        };
+        let opened = SessionChange::Opened {
+            client_id,
+            user: completion.user,
+            durable: true,
+        };
+        let received = completion.received.into_iter();
+        let received = received.map(|packet_id| SessionChange::PacketReceived { packet_id });
+        let changes = [opened, SessionChange::State(state)];
+        self.record_changes(cx, id, changes.into_iter().chain(received));
+        self.queues.reset_queue_timer(id);
+        Ok(())
+    }
+
+    fn incomplete_session(&self, id: QueueId) -> Result<SlotIndex, Refusal> {
+        let is_incomplete = |slot: &SlotIndex| {
+            let session = self.queues.session((id, *slot));
+            session.is_some_and(|session| session.user == nobody())
+        };
+        let slot = self.queues.by_id.slot_of(&id);
+        slot.filter(is_incomplete).ok_or(Refusal::Replaced)
+    }
+
+    fn imported_publish(
+        &self,
+        publish: &TopicPublish<'_>,
+        sessions: Vec<SessionTarget>,
+    ) -> RoutedPublish {
+        let message = Arc::new(publish.message(self.settings.chunk_bytes));
+        RoutedPublish::from_mqtt_publish(message, publish, sessions, &TopicRoute::default())
+    }
+
+    /// Writes the changes as one record.
+    fn record_changes(
+        &mut self,
+        cx: &mut Context<'_>,
+        session: QueueId,
+        changes: impl IntoIterator<Item = SessionChange>,
+    ) {
+        let facts = changes.into_iter();
+        let facts = facts.map(|change| Fact::Session { session, change });
+        self.journal_and_apply(cx, Fact::Group(facts.collect()), true);
+    }
+}
+
+/// The owner of incomplete sessions. No certificate logs in with the empty name.
+fn nobody() -> Name {
+    SessionOwner::Certificate(Name::empty()).encode()
+}
+
+fn check_room(has_room: bool) -> Result<(), Refusal> {
+    has_room.then_some(()).ok_or(Refusal::DiskFull)
+}
