@@ -236,10 +236,13 @@ pub struct Settings {
     pub mqtt_password_file: PathBuf,
     /// A mosquitto ACL file; its rules apply in addition to `mqtt_topics`. Default none.
     pub mqtt_acl_file: PathBuf,
-    /// Response to an unauthorised publish in MQTT 3.1 and 3.1.1: `close` the connection, or stay
-    /// `silent`. Default `close`.
+    /// The JSON file of mosquitto's dynamic security plugin; its clients may log in over MQTT only.
+    /// Default none.
+    pub mqtt_dynamic_security_file: PathBuf,
+    /// Response to an unauthorised publish in MQTT 3.1 and 3.1.1: `close` the connection, stay
+    /// `silent`, or `acknowledge` and discard the message. Default `close`.
     pub mqtt_denied_before_5: Unanswered,
-    /// The same for a publish refused because a queue, the retained message store or the disk is
+    /// `close` or `silent`, for a publish refused because a queue, the retained message store or the disk is
     /// full. Default `close`.
     pub mqtt_refused_before_5: Unanswered,
     /// Maximum size of an MQTT packet. Default 16 MiB.
@@ -664,6 +667,7 @@ impl Default for Settings {
             mqtt_unverified_users: false,
             mqtt_password_file: PathBuf::new(),
             mqtt_acl_file: PathBuf::new(),
+            mqtt_dynamic_security_file: PathBuf::new(),
             mqtt_denied_before_5: Unanswered::default(),
             mqtt_refused_before_5: Unanswered::default(),
             mqtt_packet_bytes_max: Size::mib(16),

@@ -138,7 +138,11 @@ const RULES: &[(&str, Rule)] = &[
     ("mqtt_unverified_users", Rule::Truth),
     ("mqtt_password_file", Rule::Text),
     ("mqtt_acl_file", Rule::Text),
-    ("mqtt_denied_before_5", Rule::OneOf(&["close", "silent"])),
+    ("mqtt_dynamic_security_file", Rule::Text),
+    (
+        "mqtt_denied_before_5",
+        Rule::OneOf(&["close", "silent", "acknowledge"]),
+    ),
     ("mqtt_refused_before_5", Rule::OneOf(&["close", "silent"])),
     // The remaining length has 28 bits.
     ("mqtt_packet_bytes_max", Rule::Bytes(256, 256 * MIB)),
