@@ -9,6 +9,8 @@
 )]
 
 mod address;
+mod annotations;
+mod deaths;
 mod descriptor;
 mod encode;
 mod fields;
@@ -23,6 +25,10 @@ mod value;
 mod wrapping;
 
 pub use address::{Address, escape, unescape};
+pub use annotations::{
+    delivery_time_ms, to_kept_annotations, with_kept_annotations, with_last_death,
+    write_kept_headers,
+};
 pub use descriptor::code;
 pub use encode::{Compound, write_array, write_descriptor, write_list, write_map, write_value};
 pub use fields::read_composite;

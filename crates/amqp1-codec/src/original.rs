@@ -1,18 +1,25 @@
 //! The original sections of an AMQP 1.0 message, in the extension of its stored properties.
 //!
 //! ```text
-//! extension := annotation count:varint  annotations:sized  bare:sized  footer:sized  framing
+//! extension := annotation count:varint  annotations:sized  [bare:sized  footer:sized  framing]
 //! sized     := size:varint  bytes
 //! ```
 //! `bare` is the properties and application properties as they were encoded. `framing` is what
 //! preceded the content of each data section, without the size of the last; so messages that
 //! differ only in their content have the same extension. The header is not kept.
+//!
+//! The extension of a message of another protocol ends after the annotations, which are those that
+//! an AMQP 1.0 consumer has added.
+
+use std::collections::BTreeSet;
 
 use menzil_model::Properties;
 use menzil_model::wire::{Reader, Writer as _};
 
+use crate::encode::write_value;
 use crate::sections::Sections;
-use crate::value::Items;
+use crate::to_basic::SECTIONS_BYTES_MAX;
+use crate::value::{Items, Value};
 
 /// The marker and the size of an extension.
 const PREFIX_BYTES: usize = Properties::EXTENSION.len() + size_of::<u32>();
@@ -29,18 +36,9 @@ pub(crate) struct Original<'a> {
 impl<'a> Original<'a> {
     /// `None` for a message of another protocol.
     pub(crate) fn of(stored: &'a [u8]) -> Option<Self> {
-        let mut reader = Reader::new(Properties::split(stored).0.get(PREFIX_BYTES..)?);
-        let count = reader.varint().ok()?.try_into().ok()?;
-        let mut sized = || {
-            let size = reader.varint().ok()?.try_into().ok()?;
-            reader.bytes(size).ok()
-        };
-        let annotations = Items {
-            count,
-            code: None,
-            bytes: sized()?,
-        };
-        let (bare, footer) = (sized()?, sized()?);
+        let (annotations, rest) = split_annotations(stored)?;
+        let mut reader = Reader::new(rest);
+        let (bare, footer) = (read_sized(&mut reader)?, read_sized(&mut reader)?);
         Some(Self {
             annotations,
             bare,
@@ -89,6 +87,56 @@ impl<'a> Original<'a> {
             place.copy_from_slice(&size.to_be_bytes());
         }
     }
+}
+
+/// The annotations in the extension of stored properties, and what follows them there.
+#[inline]
+pub(crate) fn split_annotations(stored: &[u8]) -> Option<(Items<'_>, &[u8])> {
+    let mut reader = Reader::new(Properties::split(stored).0.get(PREFIX_BYTES..)?);
+    let annotations = Items {
+        count: reader.varint().ok()?.try_into().ok()?,
+        code: None,
+        bytes: read_sized(&mut reader)?,
+    };
+    Some((annotations, reader.rest()))
+}
+
+#[inline]
+fn read_sized<'a>(reader: &mut Reader<'a>) -> Option<&'a [u8]> {
+    let size = reader.varint().ok()?.try_into().ok()?;
+    reader.bytes(size).ok()
+}
+
+/// Sets annotations, given by their names and encoded values, in the extension of stored
+/// properties. Nothing changes if the extension would exceed [`SECTIONS_BYTES_MAX`].
+pub(crate) fn with_annotations(stored: Vec<u8>, entries: &[(&[u8], &[u8])]) -> Vec<u8> {
+    if entries.is_empty() {
+        return stored;
+    }
+    let (before, rest) = split_annotations(&stored).unwrap_or_default();
+    let names: BTreeSet<_> = entries.iter().map(|(name, _)| *name).collect();
+    let others = before
+        .encoded_pairs()
+        .filter(|(key, _)| key.text().is_none_or(|name| !names.contains(name)));
+    let (mut pairs, mut count) = (Vec::new(), 0);
+    let new = (entries.iter()).map(|(name, value)| (Value::Symbol(name), *value));
+    for (key, value) in new.chain(others) {
+        write_value(&mut pairs, key);
+        pairs.put(value);
+        count += 2;
+    }
+    let mut extension = Vec::new();
+    extension.put_varint(count);
+    extension.put_varint(pairs.len() as u64);
+    extension.put(&pairs);
+    extension.put(rest);
+    if PREFIX_BYTES + extension.len() > SECTIONS_BYTES_MAX {
+        return stored;
+    }
+    let mut out = Properties::EXTENSION.to_vec();
+    out.put_long_string(&extension);
+    out.put(Properties::split(&stored).1);
+    out
 }
 
 pub(crate) fn without_size(prefix: &[u8]) -> &[u8] {

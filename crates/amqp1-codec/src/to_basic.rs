@@ -7,6 +7,7 @@ use menzil_model::wire::Writer as _;
 use menzil_model::{Message, Name, Properties, Table};
 use percent_encoding::percent_decode;
 
+use crate::deaths::{DEATHS, death_entries, write_death_header};
 use crate::encode::write_value;
 use crate::original::Original;
 use crate::sections::{ENCODED_BODY_TYPE, Sections};
@@ -114,8 +115,50 @@ pub fn to_table<'a>(pairs: impl IntoIterator<Item = (Value<'a>, Value<'a>)>) -> 
     Table::new(content.into()).unwrap_or_default()
 }
 
+/// The properties that come from the header or, where that has no value, from the annotations
+/// `x-basic-…`, in which RabbitMQ 3 stored them in streams.
+#[derive(Default)]
+struct Header<'a> {
+    delivery_mode: Option<u8>,
+    priority: Option<u8>,
+    ttl: Option<u32>,
+    kind: Option<&'a [u8]>,
+}
+
+impl<'a> Header<'a> {
+    #[inline]
+    fn of(sections: &Sections<'a>) -> Self {
+        let mut header = Self::default();
+        let octet = |value: Value<'_>| u8::try_from(value.integer()?).ok();
+        for (name, value) in named(sections.message_annotations) {
+            match name {
+                b"x-basic-delivery-mode" => header.delivery_mode = octet(value),
+                b"x-basic-priority" => header.priority = octet(value),
+                b"x-basic-expiration" => {
+                    header.ttl =
+                        short(value).and_then(|ttl| str::from_utf8(ttl).ok()?.parse().ok());
+                }
+                b"x-basic-type" => header.kind = short(value),
+                _ => {}
+            }
+        }
+        let [durable, priority, ttl] = sections.header.unwrap_or_default().fields();
+        header.delivery_mode = match durable {
+            Value::Bool(is_durable) => Some(1 + u8::from(is_durable)),
+            _ => header.delivery_mode.or_else(|| sections.header.map(|_| 1)),
+        };
+        if let Value::U8(priority) = priority {
+            header.priority = Some(priority);
+        }
+        if let Value::U32(ttl) = ttl {
+            header.ttl = Some(ttl);
+        }
+        header
+    }
+}
+
 fn write_properties(sections: &Sections<'_>, out: &mut Vec<u8>) {
-    let [durable, priority, ttl] = sections.header.unwrap_or_default().fields();
+    let header = Header::of(sections);
     let [
         id,
         user,
@@ -133,26 +176,17 @@ fn write_properties(sections: &Sections<'_>, out: &mut Vec<u8>) {
     write_headers(sections, &mut headers);
     let message_id = identifier(id, b"x-message-id", &mut headers);
     let correlation_id = identifier(correlation, b"x-correlation-id", &mut headers);
-    let expiration = if let Value::U32(ttl) = ttl {
-        Some(ttl.to_string())
-    } else {
-        None
-    };
     let reply_to = short(reply_to).map(|address| match address.strip_prefix(b"/queues/") {
         Some(queue) => percent_decode(queue).into(),
         None => Cow::Borrowed(address),
     });
-    let basic_type = short(sections.message_annotations.get(b"x-basic-type"));
+    let expiration = header.ttl.map(|ttl| ttl.to_string());
     let properties = Properties {
         content_type: short(kind),
         content_encoding: short(encoding),
         headers: Some(headers.as_slice()).filter(|headers| !headers.is_empty()),
-        delivery_mode: (sections.header).map(|_| 1 + u8::from(durable == Value::Bool(true))),
-        priority: if let Value::U8(priority) = priority {
-            Some(priority)
-        } else {
-            None
-        },
+        delivery_mode: header.delivery_mode,
+        priority: header.priority,
         correlation_id: correlation_id.as_deref(),
         reply_to: reply_to.as_deref(),
         expiration: expiration.as_deref().map(str::as_bytes),
@@ -165,7 +199,7 @@ fn write_properties(sections: &Sections<'_>, out: &mut Vec<u8>) {
         kind: sections
             .is_encoded
             .then_some(ENCODED_BODY_TYPE)
-            .or(basic_type),
+            .or(header.kind),
         // Whatever it is, the core has to compare it with the user.
         user_id: bytes(user).map(|user| user.get(..Name::BYTES_MAX).unwrap_or(user)),
         app_id: short(group),
@@ -184,8 +218,14 @@ pub(crate) fn write_headers(sections: &Sections<'_>, out: &mut Vec<u8>) {
     let properties =
         named(sections.application_properties).filter(|(name, _)| !matches!(*name, b"CC" | b"BCC"));
     for (name, value) in annotations.chain(properties) {
-        out.put_short_string(name);
-        write_field(out, value, 0);
+        if name == DEATHS
+            && let Some(entries) = death_entries(value)
+        {
+            write_death_header(entries, out);
+        } else {
+            out.put_short_string(name);
+            write_field(out, value, 0);
+        }
     }
 }
 
@@ -214,7 +254,7 @@ fn identifier<'a>(value: Value<'a>, name: &[u8], headers: &mut Vec<u8>) -> Optio
 }
 
 /// Values that field tables lack, and those that nest too deeply, become void.
-fn write_field(out: &mut Vec<u8>, value: Value<'_>, depth: usize) {
+pub(crate) fn write_field(out: &mut Vec<u8>, value: Value<'_>, depth: usize) {
     let text;
     let field = match value {
         Value::List(_) | Value::Array(_) | Value::Map(_) if depth + 2 >= NESTING_MAX => Field::Void,
@@ -255,7 +295,7 @@ fn write_field(out: &mut Vec<u8>, value: Value<'_>, depth: usize) {
     table::write_value(out, field);
 }
 
-fn nested(out: &mut Vec<u8>, tag: u8, write: impl FnOnce(&mut Vec<u8>)) {
+pub(crate) fn nested(out: &mut Vec<u8>, tag: u8, write: impl FnOnce(&mut Vec<u8>)) {
     out.put(&[tag, 0, 0, 0, 0]);
     let start = out.len();
     write(out);
@@ -266,7 +306,7 @@ fn nested(out: &mut Vec<u8>, tag: u8, write: impl FnOnce(&mut Vec<u8>)) {
 }
 
 /// A string, symbol or binary that fits into a short string.
-fn short(value: Value<'_>) -> Option<&[u8]> {
+pub(crate) fn short(value: Value<'_>) -> Option<&[u8]> {
     bytes(value).filter(|bytes| bytes.len() <= Name::BYTES_MAX)
 }
 

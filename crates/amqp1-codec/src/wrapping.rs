@@ -9,15 +9,15 @@ use menzil_model::table::{Fields, Value as Field};
 use menzil_model::wire::{Reader, Writer as _};
 use menzil_model::{Message, Properties};
 
+use crate::annotations::LAST_DEATHS;
+use crate::deaths::{DEATHS, write_deaths};
 use crate::descriptor::code::{HEADER, MESSAGE_ANNOTATIONS};
-use crate::encode::{Compound, write_array, write_descriptor, write_list, write_size, write_value};
-use crate::from_basic::{
-    CORRELATION_HEADER, REPLY_KEY_HEADER, text, timestamp, write_bare, write_field,
-};
-use crate::original::{Original, read_constructor};
+use crate::encode::{Compound, write_descriptor, write_list, write_size, write_value};
+use crate::from_basic::{CORRELATION_HEADER, REPLY_KEY_HEADER, text, write_bare, write_field};
+use crate::original::{Original, read_constructor, split_annotations};
 use crate::sections::{ENCODED_BODY_TYPE, Sections};
 use crate::to_basic::{OMITTED_HEADER, write_headers};
-use crate::value::{Value, WIDE};
+use crate::value::{Items, Value, WIDE};
 
 /// The descriptor of a data section.
 const DATA: [u8; 3] = [0x00, 0x53, 0x75];
@@ -64,13 +64,25 @@ enum Form {
 impl Wrapping {
     /// Replaces the sections with those of another envelope.
     pub fn fill(&mut self, envelope: &Envelope<'_>) {
+        self.fill_with_count(envelope, 0);
+    }
+
+    /// As [`Wrapping::fill`], for a message with that many failed deliveries.
+    #[doc(hidden)]
+    pub fn fill_with_count(&mut self, envelope: &Envelope<'_>, failures: u32) {
         let properties = Properties::of_stored(envelope.properties);
         let original = Original::of(envelope.properties);
+        let annotations = original
+            .map(|original| original.annotations)
+            .or_else(|| Some(split_annotations(envelope.properties)?.0))
+            .unwrap_or_default();
         self.head.clear();
         self.footer.clear();
-        let added = added_headers(&properties, original);
-        write_header(&properties, &added, envelope.is_redelivered, &mut self.head);
-        write_annotations(envelope, &properties, (original, &added), &mut self.head);
+        let added = added_headers(&properties, original, annotations);
+        let history = (envelope.is_redelivered, failures);
+        write_header(&properties, &added, history, &mut self.head);
+        let basic_type = properties.kind.filter(|_| original.is_none());
+        write_annotations(envelope, basic_type, (annotations, &added), &mut self.head);
         let Some(original) = original else {
             write_bare(&properties, envelope.exchange, &mut self.head);
             self.form = if properties.kind == Some(ENCODED_BODY_TYPE) {
@@ -202,9 +214,13 @@ fn write_length(length: usize, is_wide: bool, out: &mut Vec<u8>) {
 
 type Headers<'a> = Vec<(&'a [u8], Field<'a>)>;
 
-/// The headers that become annotations. For an original message, those that the broker has added
-/// or changed since it was published.
-fn added_headers<'a>(properties: &Properties<'a>, original: Option<Original<'_>>) -> Headers<'a> {
+/// The headers that become annotations, except those that follow from the stored `annotations`.
+/// For an original message, those that the broker has added or changed since it was published.
+fn added_headers<'a>(
+    properties: &Properties<'a>,
+    original: Option<Original<'_>>,
+    annotations: Items<'_>,
+) -> Headers<'a> {
     let fields = properties.header_fields();
     let is_annotation = |name: &[u8]| match name {
         b"CC" => original.is_none(),
@@ -213,6 +229,8 @@ fn added_headers<'a>(properties: &Properties<'a>, original: Option<Original<'_>>
         {
             false
         }
+        // Release 0.2.0 derived a header of this name, where later ones derive `x-death`.
+        DEATHS => annotations.get(DEATHS) == Value::Null,
         CORRELATION_HEADER => properties.correlation_id.is_some(),
         REPLY_KEY_HEADER => properties.reply_to.is_some(),
         _ => {
@@ -225,12 +243,12 @@ fn added_headers<'a>(properties: &Properties<'a>, original: Option<Original<'_>>
         .filter(|((name, _), _)| is_annotation(name))
         .peekable();
     let mut published = Vec::new();
-    if let Some(original) = original.filter(|_| candidates.peek().is_some()) {
-        let bare = Sections::read(original.bare).unwrap_or_default();
+    if (original.is_some() || !annotations.is_empty()) && candidates.peek().is_some() {
+        let bare = original.and_then(|original| Sections::read(original.bare).ok());
         write_headers(
             &Sections {
-                message_annotations: original.annotations,
-                ..bare
+                message_annotations: annotations,
+                ..bare.unwrap_or_default()
             },
             &mut published,
         );
@@ -253,27 +271,16 @@ fn annotation_name<'a>(header: &'a [u8], field: Field<'_>) -> &'a [u8] {
     }
 }
 
-const DEATHS: &[u8] = b"x-opt-deaths";
-
 fn write_header(
     properties: &Properties<'_>,
     added: &Headers<'_>,
-    is_redelivered: Option<bool>,
+    (is_redelivered, failures): (Option<bool>, u32),
     out: &mut Vec<u8>,
 ) {
-    let find = |wanted: &[u8]| {
-        added
-            .iter()
-            .find(|(name, _)| *name == wanted)
-            .map(|(_, field)| field)
-    };
     let ttl = properties
         .expiration
         .and_then(|text| str::from_utf8(text).ok()?.parse::<u64>().ok());
-    let failures = find(b"x-delivery-count")
-        .and_then(|count| count.as_integer()?.try_into().ok())
-        .unwrap_or(0);
-    let is_new = failures == 0 && find(DEATHS).is_none();
+    let is_new = failures == 0 && added.iter().all(|(name, _)| *name != DEATHS);
     let fields = [
         Some(Value::Bool(properties.is_persistent())),
         properties.priority.map(Value::U8),
@@ -286,8 +293,8 @@ fn write_header(
 
 fn write_annotations(
     envelope: &Envelope<'_>,
-    properties: &Properties<'_>,
-    (original, added): (Option<Original<'_>>, &Headers<'_>),
+    basic_type: Option<&[u8]>,
+    (stored, added): (Items<'_>, &Headers<'_>),
     out: &mut Vec<u8>,
 ) {
     write_descriptor(out, MESSAGE_ANNOTATIONS);
@@ -295,10 +302,7 @@ fn write_annotations(
     let own = [
         ("x-routing-key", Some(envelope.routing_key)),
         ("x-exchange", Some(envelope.exchange)),
-        (
-            "x-basic-type",
-            properties.kind.filter(|_| original.is_none()),
-        ),
+        ("x-basic-type", basic_type),
     ];
     for (name, value) in own
         .into_iter()
@@ -313,18 +317,16 @@ fn write_annotations(
     for (name, field) in added.iter().filter(|(name, _)| names.insert(*name)) {
         write_value(out, Value::Symbol(name));
         match field {
-            Field::Array(deaths) if *name == DEATHS => write_deaths(*deaths, out),
+            Field::Array(deaths) if *name == DEATHS => write_deaths(*deaths, stored, out),
             _ => write_field(out, *field),
         }
         count += 2;
     }
-    for (key, value) in original
-        .map(|original| original.annotations)
-        .unwrap_or_default()
-        .encoded_pairs()
-    {
+    for (key, value) in stored.encoded_pairs() {
         if !key.text().is_some_and(|name| {
-            matches!(name, b"x-routing-key" | b"x-exchange") || names.contains(name)
+            matches!(name, b"x-routing-key" | b"x-exchange" | LAST_DEATHS)
+                || name == b"x-basic-type" && basic_type.is_some()
+                || names.contains(name)
         }) {
             write_value(out, key);
             out.put(value);
@@ -332,57 +334,4 @@ fn write_annotations(
         }
     }
     map.end(out, count);
-}
-
-/// Appends the header `x-death` as the array of maps that `x-opt-deaths` is.
-fn write_deaths<'a>(deaths: impl Iterator<Item = Field<'a>>, out: &mut Vec<u8>) {
-    let (array, mut count, mut entries) = (Compound::array(out, 0xD1), 0, Vec::new());
-    for death in deaths {
-        let Field::Table(fields) = death else {
-            continue;
-        };
-        entries.clear();
-        let pairs: u32 = fields
-            .map(|(name, field)| write_death_field(name, field, &mut entries))
-            .sum();
-        out.put_u32(u32::try_from(entries.len() + 4).unwrap_or(u32::MAX));
-        out.put_u32(2 * pairs);
-        out.put(&entries);
-        count += 1;
-    }
-    array.end(out, count);
-}
-
-/// Returns the number of entries that it has appended.
-fn write_death_field(name: &[u8], field: Field<'_>, out: &mut Vec<u8>) -> u32 {
-    let mut put = |name: &[u8], value| {
-        write_value(out, Value::Symbol(name));
-        write_value(out, value);
-        1
-    };
-    match (name, field) {
-        (b"queue" | b"exchange", Field::LongString(value)) => put(name, text(value)),
-        (b"reason", Field::LongString(reason)) => put(name, Value::Symbol(reason)),
-        (b"count", Field::I64(count)) => put(name, Value::U64(count.cast_unsigned())),
-        (b"time", Field::Timestamp(at)) => {
-            put(b"first-time", timestamp(at)) + put(b"last-time", timestamp(at))
-        }
-        (b"original-expiration", Field::LongString(ttl)) => {
-            let ttl = str::from_utf8(ttl).ok().and_then(|ttl| ttl.parse().ok());
-            put(b"ttl", Value::U32(ttl.unwrap_or(u32::MAX)))
-        }
-        (b"routing-keys", Field::Array(keys)) => {
-            write_value(out, Value::Symbol(name));
-            let keys = keys.filter_map(|key| {
-                if let Field::LongString(key) = key {
-                    Some(key)
-                } else {
-                    None
-                }
-            });
-            write_array(out, false, keys);
-            1
-        }
-        _ => 0,
-    }
 }

@@ -2,15 +2,15 @@
 //! broker's `attach`.
 
 use menzil_amqp1_codec::{
-    Address, Compound, Items, Selector, Value, code, read_composite, read_described, to_table,
-    write_array, write_list, write_map, write_value,
+    Address, Compound, Items, Selector, Value, code, read_composite, read_described, read_value,
+    to_table, write_array, write_list, write_map, write_value,
 };
-use menzil_core::{Consume, DIRECT_REPLY_TO, Terminus, forwarding};
+use menzil_core::{Consume, DIRECT_REPLY_TO, LinkRequest, QueueBind, Terminus, forwarding};
 use menzil_model::wire::{Reader, Writer as _};
-use menzil_model::{Name, text_of};
+use menzil_model::{Name, Table, text_of};
 
+use crate::address::Node;
 use crate::context::{Context, Place};
-use crate::envelope::bad_address;
 use crate::fault::{Fault, condition};
 use crate::frame::{Frame, encoded};
 use crate::incoming::{Incoming, Target};
@@ -33,6 +33,9 @@ const STREAM_CAPABILITIES: [&str; 2] = ["AMQP_FILTEX_PROP_V1_0", "AMQP_FILTEX_SQ
 
 /// The most filters of one link.
 const FILTERS_MAX: usize = 16;
+
+const BARE_FILTER_TEXT: &str = "the value has no descriptor: add one, or set amqp1_bare_filters = \
+    true (in rabbitmq.conf, deprecated_features.permit.amqp_filter_set_bug = true)";
 
 /// An attach that awaits the shard's answer.
 #[derive(Debug)]
@@ -63,6 +66,7 @@ struct End<'a> {
     address: Option<&'a [u8]>,
     is_dynamic: bool,
     is_volatile: bool,
+    is_durable: bool,
 }
 
 impl<'a> End<'a> {
@@ -96,7 +100,7 @@ impl<'a> End<'a> {
                 ));
             }
         };
-        let [address, _, _, _, dynamic, _, _, _, _, _, capabilities] = fields.fields();
+        let [address, durable, _, _, dynamic, _, _, _, _, _, capabilities] = fields.fields();
         if address.text().is_none() && address != Value::Null {
             return Err(Fault::link(
                 condition::INVALID_FIELD,
@@ -115,6 +119,7 @@ impl<'a> End<'a> {
             address: address.text(),
             is_dynamic,
             is_volatile: is_dynamic && capabilities.has_symbol(VOLATILE),
+            is_durable: durable.integer().is_some_and(|level| level > 0),
         })
     }
 
@@ -123,9 +128,9 @@ impl<'a> End<'a> {
     }
 
     /// `None` for the management node and for an anonymous target.
-    fn resolve(&self, cx: &Context, attach: &Attach<'_>) -> Result<Option<Address<'a>>, Fault> {
+    fn resolve(&self, cx: &Context, attach: &Attach<'_>) -> Result<Option<Node>, Fault> {
         let invalid = |why: String| Fault::link(condition::INVALID_FIELD, why);
-        let address = match self.address {
+        let node = match self.address {
             Some(_)
                 if self.is_management()
                     && attach.properties.get(b"paired") == Value::Bool(true) =>
@@ -137,22 +142,18 @@ impl<'a> End<'a> {
                     "a link to {MANAGEMENT} needs the property paired = true"
                 )));
             }
-            Some(text) => Address::parse(text).ok_or_else(|| invalid(bad_address(text)))?,
+            Some(text) => {
+                Node::parse(text, attach.is_receiver, cx.features.address_v1).map_err(invalid)?
+            }
             None if self.is_volatile && attach.sender_mode == Some(SETTLED) => {
-                Address::queue(DIRECT_REPLY_TO)
+                Node::Queue(Name::cut(DIRECT_REPLY_TO))
             }
             None if self.is_volatile => {
                 return Err(invalid(
                     "a link for direct replies needs the snd-settle-mode settled".to_owned(),
                 ));
             }
-            None if self.is_dynamic => {
-                let name = format!("amq.dyn-{:032x}", (cx.terms.entropy)());
-                Address {
-                    key: name.into_bytes().into(),
-                    ..Address::queue(b"")
-                }
-            }
+            None if self.is_dynamic => Node::Queue(temporary_name(cx, "amq.dyn")),
             None if attach.is_receiver => {
                 return Err(invalid(
                     "a source needs an address, or must be dynamic".to_owned(),
@@ -160,14 +161,50 @@ impl<'a> End<'a> {
             }
             None => return Ok(None),
         };
-        if attach.is_receiver && !address.exchange.is_empty() {
-            return Err(invalid(
-                "a source must be a queue: bind one to the exchange, and use /queues/QUEUE"
-                    .to_owned(),
-            ));
-        }
-        Ok(Some(address))
+        Ok(Some(node))
     }
+
+    /// The address that the link reports, which is of version 2 for a queue.
+    fn address_of(&self, node: Option<&Node>) -> String {
+        match node {
+            Some(Node::Queue(name) | Node::DeclaredQueue(name))
+                if self.address.and_then(Address::parse).is_none() =>
+            {
+                Address::queue(name.as_bytes()).to_string()
+            }
+            _ => self.address.map(text_of).unwrap_or_default(),
+        }
+    }
+
+    /// Asks the shard to attach to `terminus`, which stands for `node`.
+    fn request(&self, node: Option<Node>, terminus: Terminus) -> LinkRequest {
+        let terminus = Box::new(terminus);
+        match (node, &*terminus) {
+            (Some(Node::DeclaredQueue(queue)), _) => LinkRequest::DeclareAndAttach {
+                terminus,
+                queue,
+                is_durable: self.is_durable,
+            },
+            (Some(Node::Exchange(exchange, key)), Terminus::Source(consume, _)) => {
+                let bind = Box::new(QueueBind {
+                    queue: consume.queue.clone(),
+                    exchange,
+                    routing_key: key.unwrap_or_else(Name::empty),
+                    nowait: true,
+                    arguments: Table::empty(),
+                });
+                LinkRequest::AttachAndBind { terminus, bind }
+            }
+            _ => LinkRequest::Attach {
+                terminus,
+                is_temporary: self.is_dynamic && !self.is_volatile,
+            },
+        }
+    }
+}
+
+fn temporary_name(cx: &Context, prefix: &str) -> Name {
+    Name::cut(format!("{prefix}-{:032x}", (cx.terms.entropy)()).as_bytes())
 }
 
 /// What the filters and the properties of a receiver ask for.
@@ -181,7 +218,7 @@ struct Wishes<'a> {
 }
 
 impl<'a> Wishes<'a> {
-    fn of(end: &End<'a>, properties: Items<'a>) -> Result<Self, Fault> {
+    fn of(cx: &Context, end: &End<'a>, properties: Items<'a>) -> Result<Self, Fault> {
         let arguments = properties
             .pairs()
             .filter_map(|(key, value)| match key.text()? {
@@ -199,11 +236,14 @@ impl<'a> Wishes<'a> {
         let map = Compound::map(&mut wishes.effective);
         for (key, filter) in filters.encoded_pairs() {
             let name = Name::cut(key.text().unwrap_or_default());
-            let Ok([descriptor, value]) = read_described(&mut Reader::new(filter)) else {
-                continue;
-            };
             let wrong =
                 |why| Fault::link(condition::INVALID_FIELD, format!("filter '{name}': {why}"));
+            let [descriptor, value] = match read_described(&mut Reader::new(filter)) {
+                Ok(described) => described,
+                Err(_) if stream_argument(key).is_none() => continue,
+                Err(_) if cx.features.bare_filters => [key, read_value(&mut Reader::new(filter))?],
+                Err(_) => return Err(wrong(BARE_FILTER_TEXT.to_owned())),
+            };
             if wishes.add(descriptor, value).map_err(wrong)? {
                 write_value(&mut wishes.effective, key);
                 wishes.effective.put(filter);
@@ -219,14 +259,21 @@ impl<'a> Wishes<'a> {
         if self.shown.len() >= FILTERS_MAX {
             return Err(format!("a link may have at most {FILTERS_MAX} filters"));
         }
-        let argument = match descriptor.text() {
-            Some(b"rabbitmq:stream-offset-spec") => "x-stream-offset",
-            Some(b"rabbitmq:stream-filter") => "x-stream-filter",
-            Some(b"rabbitmq:stream-match-unfiltered") => "x-stream-match-unfiltered",
-            _ => return self.selector.add(descriptor, value),
+        let Some(argument) = stream_argument(descriptor) else {
+            return self.selector.add(descriptor, value);
         };
         self.arguments.push((Value::symbol(argument), value));
         Ok(true)
+    }
+}
+
+/// The consumer argument for one of RabbitMQ's stream filters.
+fn stream_argument(descriptor: Value<'_>) -> Option<&'static str> {
+    match descriptor.text()? {
+        b"rabbitmq:stream-offset-spec" => Some("x-stream-offset"),
+        b"rabbitmq:stream-filter" => Some("x-stream-filter"),
+        b"rabbitmq:stream-match-unfiltered" => Some("x-stream-match-unfiltered"),
+        _ => None,
     }
 }
 
@@ -340,30 +387,24 @@ impl Session {
 /// Asks the shard to attach a link.
 fn open(cx: &mut Context, place: Place, attach: &Attach<'_>) -> Result<Slot, Fault> {
     let end = End::of(attach)?;
-    let address = end.resolve(cx, attach)?;
+    let node = end.resolve(cx, attach)?;
     let wishes = if attach.is_receiver {
-        Wishes::of(&end, attach.properties)?
+        Wishes::of(cx, &end, attach.properties)?
     } else {
         Wishes::default()
     };
-    let text = end
-        .address
-        .map(text_of)
-        .or_else(|| address.as_ref().map(Address::to_string));
     let (id, name) = (cx.allocate(place)?, Name::cut(attach.name));
     let link = Link {
         id,
         handle: attach.handle,
         name,
-        address: text.unwrap_or_default(),
+        address: end.address_of(node.as_ref()),
         delivery_count: 0,
         credit: 0,
     };
-    let is_temporary = end.is_dynamic && !end.is_volatile;
-    let names = address.map(|address| (Name::cut(&address.exchange), Name::cut(&address.key)));
     if !attach.is_receiver {
-        let (terminus, target) = target_of(names, end.is_management());
-        cx.open_link(id, terminus, is_temporary);
+        let (terminus, target) = target_of(node.as_ref(), end.is_management());
+        cx.open_link(id, end.request(node, terminus));
         let link = Link {
             delivery_count: attach.delivery_count,
             ..link
@@ -391,10 +432,14 @@ fn open(cx: &mut Context, place: Place, attach: &Attach<'_>) -> Result<Slot, Fau
             0
         },
     };
-    let terminus = names.map_or(Terminus::Unbound, |(_, queue)| {
+    let queue = node.as_ref().map(|node| match node {
+        Node::Queue(name) | Node::DeclaredQueue(name) => name.clone(),
+        Node::Exchange(..) => temporary_name(cx, "amq.gen"),
+    });
+    let terminus = queue.map_or(Terminus::Unbound, |queue| {
         Terminus::Source(consume(queue), wishes.selector)
     });
-    cx.open_link(id, terminus, is_temporary);
+    cx.open_link(id, end.request(node, terminus));
     if let Some(attaching) = &mut cx.attaching {
         attaching.filters = wishes.effective;
     }
@@ -404,23 +449,23 @@ fn open(cx: &mut Context, place: Place, attach: &Attach<'_>) -> Result<Slot, Fau
     Ok(Slot::Outgoing(Box::new(outgoing)))
 }
 
-fn target_of(names: Option<(Name, Name)>, is_management: bool) -> (Terminus, Target) {
-    let Some((exchange, key)) = names else {
-        return (
-            Terminus::Unbound,
-            if is_management {
-                Target::Management
-            } else {
-                Target::Anonymous
-            },
-        );
+fn target_of(node: Option<&Node>, is_management: bool) -> (Terminus, Target) {
+    let fixed = |exchange: &Name, key: &Name| Target::Fixed {
+        exchange: exchange.clone(),
+        key: key.clone(),
     };
-    let terminus = if exchange.is_empty() {
-        Terminus::Queue(key.clone())
-    } else {
-        Terminus::Exchange(exchange.clone())
-    };
-    (terminus, Target::Fixed { exchange, key })
+    match node {
+        None if is_management => (Terminus::Unbound, Target::Management),
+        None => (Terminus::Unbound, Target::Anonymous),
+        Some(Node::Queue(name) | Node::DeclaredQueue(name)) => {
+            (Terminus::Queue(name.clone()), fixed(&Name::empty(), name))
+        }
+        Some(Node::Exchange(name, key)) => {
+            let by_subject = || Target::BySubject(name.clone());
+            let target = key.as_ref().map_or_else(by_subject, |key| fixed(name, key));
+            (Terminus::Exchange(name.clone()), target)
+        }
+    }
 }
 
 /// The fields of the broker's `attach` with `own` at its end.

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use menzil_amqp1_codec::Value;
-use menzil_core::{ChannelKey, Command, LinkRequest, Object, Refusal, Request, Terminus};
+use menzil_core::{ChannelKey, Command, LinkRequest, Object, Refusal, Request};
 use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Name};
 
 use crate::attach::Attaching;
@@ -41,6 +41,28 @@ pub struct Terms {
     pub entropy: fn() -> u128,
 }
 
+/// What depends on the broker's settings and on its cluster.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct Features {
+    /// Links may have addresses of version 1.
+    pub address_v1: bool,
+    /// Stream filters need no descriptors.
+    pub bare_filters: bool,
+    /// Every node can read annotations that a queue keeps in their AMQP 1.0 encoding.
+    pub exact_annotations: bool,
+}
+
+impl Default for Features {
+    fn default() -> Self {
+        Self {
+            address_v1: false,
+            bare_filters: true,
+            exact_annotations: true,
+        }
+    }
+}
+
 /// What the driver is to do, in order, before it passes on the next frame.
 #[derive(Debug)]
 pub enum Action {
@@ -73,6 +95,7 @@ pub(crate) type Place = (u16, u32);
 #[derive(Debug)]
 pub(crate) struct Context {
     pub(crate) terms: Terms,
+    pub(crate) features: Features,
     /// The largest frame that the client accepts.
     pub(crate) client_frame_max: u32,
     pub(crate) wire: Wire,
@@ -150,15 +173,10 @@ impl Context {
         Ok(link)
     }
 
-    pub(crate) fn open_link(&mut self, link: ChannelId, terminus: Terminus, is_temporary: bool) {
+    /// `attach` is one of the requests that attach a link.
+    pub(crate) fn open_link(&mut self, link: ChannelId, attach: LinkRequest) {
         self.act(Action::Command(Command::ChannelOpened(self.key(link))));
-        self.ask(
-            link,
-            Request::Link(LinkRequest::Attach {
-                terminus: Box::new(terminus),
-                is_temporary,
-            }),
-        );
+        self.ask(link, Request::Link(attach));
     }
 
     pub(crate) fn close_link(&mut self, link: ChannelId) {

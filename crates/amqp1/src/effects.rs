@@ -1,7 +1,8 @@
 //! Passes the shard's effects to the links that they are for.
 
 use menzil_core::{
-    Delivering, DeliveryContent, Effect, LinkOutput, Output, Refusal, Reply, Terminus, credit_bytes,
+    Delivering, DeliveryContent, Effect, LinkOutput, LinkRequest, Output, Refusal, Reply, Terminus,
+    credit_bytes,
 };
 use menzil_model::ChannelId;
 
@@ -128,7 +129,11 @@ impl Session {
                 if is_asking && !matches!(refusal, Refusal::Access { .. }) =>
             {
                 // The refusal has closed the link's channel.
-                cx.open_link(link, Terminus::Unbound, false);
+                let attach = LinkRequest::Attach {
+                    terminus: Box::new(Terminus::Unbound),
+                    is_temporary: false,
+                };
+                cx.open_link(link, attach);
                 return self.respond(cx, &Answer::Refused(refusal));
             }
             (Output::Refused { refusal, .. }, _) => return Err(cx.fault_of(refusal, place)),

@@ -7,7 +7,7 @@ use menzil_core::SendBuffer;
 use menzil_model::ChannelId;
 use menzil_model::wire::Writer as _;
 
-use crate::context::{Action, Context, Queued, Terms};
+use crate::context::{Action, Context, Features, Queued, Terms};
 use crate::envelope::{Scratch, Transfer};
 use crate::fault::{Fault, Scope, condition};
 use crate::frame::{AMQP, FRAME_BYTES_LEAST, Frame, HEARTBEAT, encoded, write_performative};
@@ -32,6 +32,7 @@ impl Endpoint {
     pub fn new(terms: Terms) -> Self {
         let cx = Context {
             terms,
+            features: Features::default(),
             client_frame_max: FRAME_BYTES_LEAST,
             wire: Wire::default(),
             queue: VecDeque::new(),
@@ -50,6 +51,12 @@ impl Endpoint {
             heartbeat_ms: 0,
             last_sent_ms: 0,
         }
+    }
+
+    /// Replaces the default features.
+    #[doc(hidden)]
+    pub fn set_features(&mut self, features: Features) {
+        self.cx.features = features;
     }
 
     /// Sends bytes of the handshake.

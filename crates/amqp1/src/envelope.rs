@@ -78,6 +78,10 @@ impl Envelope {
                 exchange: exchange.as_bytes().into(),
                 key: key.as_bytes().into(),
             },
+            Target::BySubject(exchange) => Address {
+                exchange: exchange.as_bytes().into(),
+                key: subject_of(sections)?.into(),
+            },
             _ => address_of(sections)?,
         };
         (*address.exchange).clone_into(&mut self.exchange);
@@ -160,6 +164,14 @@ fn address_of<'a>(sections: &Sections<'a>) -> Result<Address<'a>, Fault> {
         .text()
         .ok_or_else(|| Fault::link(condition::PRECONDITION_FAILED, why))?;
     Address::parse(to).ok_or_else(|| Fault::link(condition::PRECONDITION_FAILED, bad_address(to)))
+}
+
+fn subject_of<'a>(sections: &Sections<'a>) -> Result<&'a [u8], Fault> {
+    let [_, _, _, subject] = sections.properties.fields();
+    let why = "the subject is the routing key, and must not exceed 255 bytes";
+    Some(subject.text().unwrap_or_default())
+        .filter(|key| key.len() <= Name::BYTES_MAX)
+        .ok_or_else(|| Fault::link(condition::PRECONDITION_FAILED, why))
 }
 
 pub(crate) fn bad_address(address: &[u8]) -> String {

@@ -72,6 +72,16 @@ impl Fault {
         }))
     }
 
+    /// Whether a connection that is refused with this error may succeed later without a change.
+    #[doc(hidden)]
+    pub fn is_temporary(&self) -> bool {
+        [
+            condition::CONNECTION_FORCED,
+            condition::RESOURCE_LIMIT_EXCEEDED,
+        ]
+        .contains(&self.0.condition)
+    }
+
     pub(crate) fn scope(&self) -> Scope {
         self.0.scope
     }

@@ -27,6 +27,8 @@ pub(crate) enum Target {
         exchange: Name,
         key: Name,
     },
+    /// An exchange; the subject of each message is its routing key.
+    BySubject(Name),
     /// Each message names its address.
     Anonymous,
     Management,

@@ -8,6 +8,7 @@
     reason = "most fields accept few of the types"
 )]
 
+mod address;
 mod attach;
 mod context;
 mod effects;
@@ -28,7 +29,7 @@ mod view;
 mod window;
 mod wire;
 
-pub use context::{Action, Terms};
+pub use context::{Action, Features, Terms};
 pub use endpoint::Endpoint;
 pub use envelope::{Scratch, Transfer};
 pub use fault::{Fault, condition};

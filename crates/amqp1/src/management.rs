@@ -7,8 +7,9 @@ use menzil_amqp1_codec::{
     write_table,
 };
 use menzil_core::{Object, QueueInfo, Refusal, Reply};
+use menzil_model::table::{Fields, Value as Field};
 use menzil_model::wire::Writer as _;
-use menzil_model::{Name, Table};
+use menzil_model::{Name, Table, TableBuilder};
 
 use self::request::Asked;
 use crate::context::{Action, Context, Place};
@@ -207,7 +208,12 @@ fn write_entries(out: &mut Vec<u8>, entries: &[(&str, Value<'_>)]) {
 }
 
 fn write_queue(cx: &Context, queue: &QueueInfo, out: &mut Vec<u8>) {
-    let arguments = encoded(|out| write_table(out, queue.arguments.fields()));
+    let mut fields = queue.arguments.as_bytes().to_vec();
+    if queue.kind == "classic" && queue.arguments.find(b"x-queue-type").is_none() {
+        let kind = TableBuilder::new().field("x-queue-type", Field::LongString(b"classic"));
+        fields.put(kind.build().as_bytes());
+    }
+    let arguments = encoded(|out| write_table(out, Fields::of(&fields)));
     let replicas = encoded(|out| write_array(out, false, [&cx.terms.node]));
     let entries = [
         ("leader", Value::string(&cx.terms.node)),
@@ -218,14 +224,19 @@ fn write_queue(cx: &Context, queue: &QueueInfo, out: &mut Vec<u8>) {
         ),
         ("name", Value::String(queue.name.as_bytes())),
         ("vhost", Value::String(cx.terms.virtual_host.as_bytes())),
-        ("durable", Value::Bool(queue.is_durable)),
-        ("auto_delete", Value::Bool(queue.is_auto_delete)),
-        ("exclusive", Value::Bool(queue.is_exclusive)),
+        ("durable", wide_boolean(queue.is_durable)),
+        ("auto_delete", wide_boolean(queue.is_auto_delete)),
+        ("exclusive", wide_boolean(queue.is_exclusive)),
         ("type", Value::string(queue.kind)),
         ("arguments", Value::encoded(&arguments)),
         ("replicas", Value::encoded(&replicas)),
     ];
     write_entries(out, &entries);
+}
+
+/// RabbitMQ's JavaScript client recognizes only this encoding of true.
+fn wide_boolean(flag: bool) -> Value<'static> {
+    Value::Other(0x56, if flag { &[1] } else { &[0] })
 }
 
 /// The location holds the encoded arguments, so that it names the binding without a search.

@@ -3,8 +3,8 @@
 use menzil_amqp1_codec::{Envelope, Value, Wrapping, write_map};
 use menzil_core::forwarding::MessageId;
 use menzil_core::{Body, Delivering, DeliveryContent, LinkRequest, Request};
-use menzil_model::Name;
 use menzil_model::wire::Writer as _;
+use menzil_model::{Name, Properties};
 
 use crate::context::Context;
 use crate::fault::{Fault, condition::MESSAGE_SIZE_EXCEEDED};
@@ -96,13 +96,16 @@ impl Last {
                 )
             }
         };
-        let properties = delivery.properties.unwrap_or(properties);
-        self.wrapping.fill(&Envelope {
+        // The shard replaces the properties of a redelivery only in a queue that counts failures.
+        let counted = delivery.properties.filter(|_| delivery.redelivered);
+        let envelope = Envelope {
             exchange,
             routing_key,
-            properties,
+            properties: delivery.properties.unwrap_or(properties),
             is_redelivered: Some(delivery.redelivered),
-        });
+        };
+        let failures = counted.and_then(delivery_count).unwrap_or_default();
+        self.wrapping.fill_with_count(&envelope, failures);
     }
 }
 
@@ -249,6 +252,12 @@ impl Outgoing {
     pub(crate) fn shrink(&mut self) {
         self.last = None;
     }
+}
+
+fn delivery_count(properties: &[u8]) -> Option<u32> {
+    let mut headers = Properties::of_stored(properties).header_fields();
+    let (_, count) = headers.find(|(name, _)| *name == b"x-delivery-count")?;
+    count.as_integer()?.try_into().ok()
 }
 
 fn write_message(wrapping: &Wrapping, body: Body<'_>, out: &mut Vec<u8>) {

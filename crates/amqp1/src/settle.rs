@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use menzil_amqp1_codec::{Items, Value, code, to_table};
+use menzil_amqp1_codec::{Items, Value, code, to_kept_annotations, to_table};
 use menzil_core::{LinkRequest, Rejection, Request};
 use menzil_model::{ChannelId, DeliveryTag, Table};
 
@@ -104,7 +104,7 @@ impl Unsettled {
             _ if !frame.is_receiver => return Ok(()),
             Some((Some(code::ACCEPTED), _)) => None,
             None | Some((Some(code::RECEIVED), _)) if !frame.is_settled => return Ok(()),
-            state => Some(Box::new(Return::of(state)?)),
+            state => Some(Box::new(Return::of(cx, state)?)),
         };
         let mut last_link = None;
         self.take(
@@ -142,7 +142,7 @@ impl Unsettled {
 impl Return {
     /// A delivery that is settled without an outcome is released.
     #[inline(never)]
-    fn of(state: Option<(Option<u16>, Items<'_>)>) -> Result<Self, Fault> {
+    fn of(cx: &Context, state: Option<(Option<u16>, Items<'_>)>) -> Result<Self, Fault> {
         state.map_or(Ok(()), |(_, fields)| fields.check())?;
         let (mut has_failed, mut is_dead, mut annotations) = (false, false, Items::default());
         match state {
@@ -177,7 +177,11 @@ impl Return {
         Ok(Self {
             requeue: !is_dead,
             method,
-            headers: to_table(annotations.pairs()),
+            headers: if cx.features.exact_annotations {
+                to_kept_annotations(annotations)
+            } else {
+                to_table(annotations.pairs())
+            },
         })
     }
 

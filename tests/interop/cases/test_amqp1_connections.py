@@ -4,17 +4,19 @@ import struct
 import time
 
 import pytest
-from amqp1_fixtures import ending, opened, queue, refusal, session, session_on  # noqa: F401
+from amqp1_fixtures import QUORUM, STREAM, bodies, ending, opened, queue, refusal, session, session_on  # noqa: F401
 from mqtt_node import node  # noqa: F401
-from test_oauth2 import issuer  # noqa: F401
+from test_oauth2 import HEAD, issuer  # noqa: F401
 from tls_fixtures import dial, pki  # noqa: F401
 
+import broker
 import management
 from management import path
 from rawamqp1 import (
     ACCEPTED,
     AMQP_HEADER,
     SASL_HEADER,
+    Closed,
     Composite,
     Conn,
     Described,
@@ -78,8 +80,12 @@ def test_a_token_is_renewed_on_the_management_link(node, issuer):
     assert ending(left.conn.expect, "begin") == ("close", "unauthorized-access")
     reading = renewed.conn.session()
     receiver = reading.receiver(renewed.declare("q"))
-    assert renewed.manage("PUT", "/auth/tokens", issuer.token(scope="mq.write:*/*").encode())[0] == 204
-    assert ending(receiver.receive) == ("end", "unauthorized-access")
+    to_queue, to_exchange = (renewed.conn.session().sender(one) for one in ("/queues/q", "/exchanges/amq.topic"))
+    assert renewed.manage("PUT", "/auth/tokens", issuer.token(scope="mq.write:*/amq.topic").encode())[0] == 204
+    assert ending(receiver.receive) == ending(to_queue.receive) == ("end", "unauthorized-access")
+    assert to_exchange.publish().kind == "released"
+    assert renewed.manage("PUT", "/auth/tokens", issuer.token(scope="mq.read:*/*").encode())[0] == 204
+    assert ending(to_exchange.receive) == ("end", "unauthorized-access")
     other = issuer.token(sub="bob").encode()
     assert ending(renewed.manage, "PUT", "/auth/tokens", other) == ("close", "unauthorized-access")
 
@@ -105,9 +111,29 @@ def test_permissions_and_user_limits(api, opened, queue, name):
     assert ending(conn.session) == ("close", "not-allowed")
     conn = opened(user=user, password="pw")
     api.put(path("user-limits", user, "max-connections"), {"value": 1})
-    assert ending(opened(user=user, password="pw").expect, "begin") == ("close", "resource-limit-exceeded")
+    with pytest.raises(ConnectionError):
+        opened(user=user, password="pw")
     api.delete(path("users", user))
     assert ending(conn.expect, "begin") == ("close", "forced")
+
+
+@pytest.mark.parametrize("product", ["Menzil", "RabbitMQ"])
+def test_a_refusal_that_clients_should_retry_only_closes_the_socket(node, issuer, product):
+    with broker.reserve_port("127.0.0.1") as silent:
+        own = node(HEAD + f'jwks_uri = "http://127.0.0.1:{silent.getsockname()[1]}/keys"\n', product=product)
+        with pytest.raises(ConnectionError):
+            session_on(own, password=issuer.token("RS256"))
+    for restriction, body in ("vhost-limits/%2F/max-connections", {"value": 0}), ("maintenance", None):
+        own.api().put(restriction, body)
+        with pytest.raises(ConnectionError):
+            Conn.open((own.host, own.port))
+        own.api().delete(restriction)
+        session_on(own).conn.close()
+    with pytest.raises(PermissionError):
+        session_on(own, password="wrong")
+    with pytest.raises(ConnectionError if product == "RabbitMQ" else Closed):
+        session_on(own, hostname="vhost:none")
+    assert "maintenance mode" in own.logged() and "virtual host not found" in own.logged()
 
 
 def test_idle_timeouts_in_both_directions(node):
@@ -137,6 +163,45 @@ def test_an_alarm_closes_the_windows_and_consumers_continue(node, until):
     own.api().put("watermarks", {"memory_high_watermark": 0.6})
     session.conn.expect("flow", holds=lambda found: found.handle is None and found.incoming_window > 0)
     assert sender.publish(b"after") == ACCEPTED
+
+
+def test_addresses_of_version_1(node):
+    own = node(amqp1_address_v1="true", amqp1_bare_filters="false")
+    session, api = session_on(own), own.api()
+    receiver = session.receiver("a%2Fb", 0)
+    for address in "a%2Fb", "/queue/a%2Fb", "/amq/queue/a%2Fb", "/queue", "/queues/a%2Fb":
+        assert session.sender(address).publish(address, subject="a/b") == ACCEPTED
+        assert bodies(receiver.drain()) == [address]
+    assert session.sender("/queue/kept", {"durable": 2}).attached.target.address == "/queue/kept"
+    assert {one["name"]: one["durable"] for one in api.get("queues")} == {"a/b": False, "kept": True}
+    assert session.sender(session.declare("quorum", QUORUM).removeprefix("/queues/")).publish() == ACCEPTED
+
+    subscribers = [session.receiver(address, 0) for address in ("/topic/k.*", "/exchange/amq.topic/k.*")]
+    for address in "/topic/k.1", "/exchange/amq.topic/k.2":
+        assert session.sender(address).publish(subject="ignored") == ACCEPTED
+    by_subject = session.sender("/exchange/amq.topic")
+    assert [by_subject.publish(subject=key).kind for key in ("k.3", "other", None)] == ["accepted", *["released"] * 2]
+    for one in subscribers:
+        assert [found.annotations["x-routing-key"] for found in one.drain()] == ["k.1", "k.2", "k.3"]
+        one.detach()
+    assert by_subject.publish(subject="k" * 256).kind == "released"
+    assert ending(by_subject.receive) == ("detach", "precondition-failed")
+
+    for address, condition in [
+        ("/amq/queue/none", "not-found"), ("/exchange/none/k", "not-found"), ("amq.mine", "unauthorized-access"),
+        ("", "invalid-field"), ("a/b", "invalid-field"), ("/topic/", "invalid-field"), ("q" * 256, "invalid-field"),
+    ]:
+        assert ending(session.sender, address) == ending(session.receiver, address) == ("detach", condition), address
+    api.put("users/ada", {"password": "pw", "tags": ""})
+    for configure, write, read, address in [
+        ("", ".*", ".*", "new"), (".*", "", "", "new"), ("", ".*", ".*", "/topic/k"), (".*", "", ".*", "/topic/k"),
+        (".*", ".*", "^amq.gen", "/topic/k"),
+    ]:
+        api.put("permissions/%2F/ada", {"configure": configure, "write": write, "read": read})
+        assert ending(session_on(own, user="ada", password="pw").receiver, address) == ("end", "unauthorized-access")
+    assert {one["name"] for one in api.get("queues")} == {"a/b", "kept", "quorum"}
+    bare = {"rabbitmq:stream-offset-spec": "first"}
+    assert "amqp1_bare_filters" in refusal(session.receiver, session.declare("s", STREAM), 0, bare).description
 
 
 def nested(depth):
@@ -240,7 +305,7 @@ def test_the_api_and_the_metrics_show_connections_and_links(node, until):
     for protocol, count in ("amqp10", 3), ("amqp091", 0):
         assert f'rabbitmq_global_messages_received_total{{protocol="{protocol}"}} {count}\n' in metrics
     api.delete(path("connections", listed["name"]), headers={"X-Reason": "enough"})
-    assert refusal(sender.receive).description == "enough"
+    assert refusal(sender.receive).description == "Connection forced: enough"
     until(lambda: api.get("queues/%2F/q")["messages_ready"] == 3, "the requeue")
     session = session_on(own)
     own.stop()

@@ -13,7 +13,7 @@ from amqp1_fixtures import QUORUM, bodies, ending, session_on
 from mqtt_node import node  # noqa: F401
 
 from cluster import Cluster
-from rawamqp1 import ACCEPTED, Closed, Composite, Conn, Message, ULong, message, symbols
+from rawamqp1 import ACCEPTED, Closed, Composite, Conn, Message, Timestamp, ULong, message, symbols
 
 ROUNDS = int(os.environ.get("AMQP1_KILL9_ROUNDS", "6"))
 SEED = int(os.environ.get("KILL9_SEED", str(random.SystemRandom().randrange(2**32))))
@@ -95,6 +95,11 @@ def test_a_failover_closes_clients_of_other_nodes_and_loses_nothing():
         cluster.leader()
         load.check()
         assert ending(Conn.open(load.place, hostname="vhost:none").expect, "begin") == ("close", "not-found")
+        for one in cluster:
+            if one.address("amqp") != load.place:
+                one.kill()
+        with pytest.raises(ConnectionError):
+            Conn.open(load.place)
 
 
 @pytest.mark.parametrize("checkpoints", [False, True])
@@ -107,7 +112,7 @@ def test_nothing_is_settled_by_the_broker_before_it_is_written(node, checkpoints
     session = session_on(own)
     receiver = session.receiver(address, 0, rcv_settle_mode=1)
     done, kept = receiver.drain()
-    changed = Composite("modified", delivery_failed=True, message_annotations=symbols({"x-opt-why": "busy"}))
+    changed = Composite("modified", delivery_failed=True, message_annotations=symbols({"x-opt-why": Timestamp(1234)}))
     with own.killed_behind_a_slow_disk():
         for delivery, outcome in (done, ACCEPTED), (kept, changed):
             receiver.settle(delivery, outcome, settled=False)
@@ -119,7 +124,7 @@ def test_nothing_is_settled_by_the_broker_before_it_is_written(node, checkpoints
         own.stop()
         own.start()
     found = session_on(own).receiver(address, 0).drain()
-    assert (bodies(found), found[0].annotations["x-opt-why"], found[0].header.delivery_count) == ([b"kept"], "busy", 1)
+    assert (bodies(found), found[0].annotations["x-opt-why"], found[0].header.delivery_count) == ([b"kept"], 1234, 1)
 
 
 def test_a_close_follows_the_outcomes_that_wait_for_the_disk(node):
@@ -128,10 +133,3 @@ def test_a_close_follows_the_outcomes_that_wait_for_the_disk(node):
     numbers = [sender.send(message()) for _ in range(50)]
     session.conn.close()
     assert [session.outcomes[number] for number in numbers] == [ACCEPTED] * 50
-
-
-def test_a_client_that_arrives_during_maintenance_is_told_the_reason(node):
-    own = node()
-    own.api().put("maintenance")
-    with pytest.raises(Closed, match="maintenance mode"):
-        session_on(own)

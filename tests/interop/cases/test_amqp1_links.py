@@ -1,5 +1,8 @@
 """AMQP 1.0: addresses, flow control, outcomes, the management node and streams."""
 
+import time
+import uuid
+
 import pytest
 from amqp1_fixtures import QUORUM, STREAM, bodies, ending, opened, queue, refusal, session, sql, start_at  # noqa: F401
 from conftest import dead_letters_to
@@ -16,6 +19,8 @@ from rawamqp1 import (
     Message,
     Raw,
     Symbol,
+    Timestamp,
+    UByte,
     ULong,
     encode,
     message,
@@ -69,7 +74,8 @@ def test_a_refused_attach_leaves_the_session_usable(session, opened, queue, name
         (session.receiver, queue, {"filters": {"sql-filter": Described(0x120, "a = 1")}}, "precondition-failed"),
     ]:
         assert ending(attach, address, **options) == ("detach", condition), address
-    assert "/queues/QUEUE" in refusal(session.sender, "orders").description
+    description = refusal(session.sender, "orders").description
+    assert all(one in description for one in ("/queues/QUEUE", "amqp1_address_v1", "permit.amqp_address_v1"))
     fill(session, queue)
 
 
@@ -220,6 +226,100 @@ def test_annotations_outlast_a_delayed_retry_and_are_limited(session, name):
     assert ending(receiver.receive) == ("detach", "resource-limit-exceeded")
 
 
+@pytest.mark.parametrize("protocol", ["1.0", "0-9-1"])
+def test_annotations_of_modified_keep_their_types(session, conn, name, protocol):
+    letters = session.declare(dead := name())
+    work = session.declare(queue := name(), dead_letters_to(dead, **QUORUM))
+    if protocol == "1.0":
+        session.sender(work).publish(b"x", annotations={"x-opt-array": "old", "x-own": 1})
+    else:
+        conn.publish(conn.channel(), "", queue, b"x", {"headers": {"x-opt-array": "old", "x-own": 1}})
+    values = {"array": Array([Symbol("a")]), "at": Timestamp(1234), "map": {"text": ULong(2**64 - 1), 7: [Symbol("b")]},
+              "id": uuid.UUID(int=5), "replaced": [1]}
+    receiver = session.receiver(work)
+    receiver.settle(receiver.receive(), modified(**values))
+    receiver.settle(receiver.receive(), modified(replaced="new"))
+    receiver.settle(again := receiver.receive(), REJECTED)
+    reader = session.receiver(letters, 1)
+    for found in again, reader.receive():
+        kept = {key: found.annotations[f"x-opt-{key}"] for key in values}
+        assert encode(kept) == encode(values | {"replaced": "new"})
+        assert (found.body, found.annotations["x-own"]) == (b"x", 1)
+    reader.detach()
+    headers = conn.call(conn.channel(), "basic.get", queue=dead, no_ack=True).props["headers"].plain()
+    assert (headers["x-opt-array"], headers["x-opt-at"]) == (["a"], 1)
+
+
+def test_the_delivery_time_of_modified_overrides_the_retry_delay(session, name):
+    hour_ms, now_ms = 3_600_000, int(time.time() * 1000)
+    for retry in {}, {"x-delayed-retry-type": "all", "x-delayed-retry-min": hour_ms}:
+        work = session.declare(name(), QUORUM | retry)
+        fill(session, work, NUMBERS[:4])
+        receiver = session.receiver(work, 0)
+        for delivery, at in zip(receiver.drain(), [Timestamp(now_ms + hour_ms), 2**63 - 1, -1, "soon"], strict=True):
+            receiver.settle(delivery, modified(**{"delivery-time": at}))
+        assert bodies(receiver.drain()) == ([] if retry else NUMBERS[2:4])
+    fill(session, work, [b"soon"])
+    [delivery] = receiver.drain()
+    due_ms = int(time.time() * 1000) + 300
+    receiver.settle(delivery, modified(**{"delivery-time": Timestamp(due_ms)}), settled=False)
+    receiver.expect("disposition")
+    # On a slow machine that time has passed before the broker sees it, and the retry delay applies.
+    if time.time() * 1000 < due_ms:
+        receiver.grant(1)
+        assert receiver.receive().body == b"soon" and time.time() * 1000 >= due_ms - 50
+
+
+def test_a_publishers_own_delivery_count_is_not_the_brokers(session, conn, name):
+    for arguments, expected in ({}, [0, 0, 0]), (QUORUM, [0, 0, 1]):
+        address = session.declare(queue := name(), arguments)
+        conn.publish(conn.channel(), "", queue, b"x", {"headers": {"x-delivery-count": 1}})
+        receiver, counts = session.receiver(address), []
+        for outcome in RELEASED, modified(True), ACCEPTED:
+            receiver.settle(delivery := receiver.receive(), outcome)
+            counts.append(delivery.header.delivery_count)
+        assert counts == expected
+
+
+def test_the_history_of_a_dead_letter_has_its_last_time_and_converts_back(session, conn, name):
+    work, copies = name(), name()
+    address = session.declare(work, dead_letters_to(work))
+    session.sender(address).publish(header={"ttl": 3_600_000})
+    receiver = session.receiver(address)
+    for _ in range(3):
+        receiver.settle(receiver.receive(), REJECTED)
+    transfer = receiver.expect("transfer")
+    found = Message(transfer.payload)
+    [death] = found.annotations["x-opt-deaths"]
+    assert death["count"] == 3 and not any("menzil" in key for key in found.annotations)
+    sender = session.sender(session.declare(copies))
+    assert sender.outcome(sender.send(transfer.payload)) == ACCEPTED
+    headers = conn.call(conn.channel(), "basic.get", queue=copies, no_ack=True).props["headers"].plain()
+    assert "x-opt-deaths" not in headers and headers["x-death"] == [{
+        "original-expiration": "3600000", "count": 3, "reason": "rejected", "queue": work,
+        "time": death["first-time"] // 1000, "exchange": "", "routing-keys": [work]}]
+    receiver.settle(Message(transfer.payload, transfer), REJECTED)
+    [later] = (delivery := receiver.receive()).annotations["x-opt-deaths"]
+    while later["last-time"] == death["last-time"] and later["count"] < 5000:
+        receiver.settle(delivery, REJECTED)
+        receiver.grant(1)
+        [later] = (delivery := receiver.receive()).annotations["x-opt-deaths"]
+    assert later["first-time"] == death["first-time"] and later["last-time"] > death["last-time"]
+
+
+def test_x_basic_annotations_stand_in_for_the_header(session, conn, name):
+    sender = session.sender(session.declare(queue := name()))
+    basic = {"x-basic-delivery-mode": UByte(2), "x-basic-priority": UByte(3), "x-basic-expiration": "3600000"}
+    for header, annotations, expected in [
+        ({}, basic, {"delivery_mode": 2, "priority": 3, "expiration": "3600000"}),
+        ({"durable": False, "priority": 1, "ttl": 7_200_000}, basic,
+         {"delivery_mode": 1, "priority": 1, "expiration": "7200000"}),
+        ({}, {"x-basic-priority": 256, "x-basic-expiration": "soon"}, {"delivery_mode": 1}),
+    ]:
+        assert sender.publish(header=header, annotations=annotations) == ACCEPTED
+        assert conn.call(conn.channel(), "basic.get", queue=queue, no_ack=True).props == expected
+
+
 ODD_SECTIONS = [
     b"\x00\x53\x77\x40", b"\x00\x53\x75\xA0\x00", b"\x00\x53\x75\xB0\0\0\0\x01a",
     b"\x00\x53\x75\xA0\x01a\x00\x53\x75\xA0\x00\x00\x53\x75\xB0\0\0\0\x02bc",
@@ -321,6 +421,18 @@ def test_the_management_node(session, name):
     assert session.manage("DELETE", f"/exchanges/{exchange}")[0] == 204 and session.manage("GET", search) == (200, [])
 
 
+def test_a_queue_is_reported_as_it_was_declared(session, name):
+    address = f"/queues/{name()}"
+    for request in ("PUT", address, {"exclusive": True}), ("GET", address):
+        found = session.manage(*request)[1]
+        assert (found["durable"], found["exclusive"], found["arguments"]) == (True, True, {"x-queue-type": "classic"})
+    assert not session.manage("PUT", f"/queues/{name()}", {"exclusive": True, "durable": False})[1]["durable"]
+    requests, responses = session.management
+    responses.grant(1)
+    requests.send(message(None, to=address, subject="GET"), settled=True)
+    assert encode("durable") + b"\x56\x01" in responses.expect("transfer").payload
+
+
 @pytest.fixture
 def stream(session, name):
     address = session.declare(name(), STREAM)
@@ -338,6 +450,10 @@ def test_offsets_and_filters_of_a_stream(session, stream):
         (start_at(4) | {"value": Described("rabbitmq:stream-filter", ["odd"])}, [5, 7, 9]),
         (start_at(0) | {"p": Described(0x173, symbols({"subject": "&s:.2"}))}, [2, 5, 8]),
         (start_at(0) | {"a": Described("amqp:application-properties-filter", {"vip": True, "n": 9})}, [9]),
+        ({"rabbitmq:stream-offset-spec": "first"}, list(range(10))),
+        ({"rabbitmq:stream-offset-spec": 4, "rabbitmq:stream-filter": ["odd"],
+          "rabbitmq:stream-match-unfiltered": False}, [5, 7, 9]),
+        (sql("n <> 'text' AND NOT (n = 'text') AND n < 2"), [0, 1]),
         (sql("n >= 2 AND n <= 4"), [2, 3, 4]),
         (sql("p.subject LIKE 'order._' AND p.subject IN ('order.1') AND vip IS NULL"), [1, 4, 7]),
         (sql("NOT vip"), []), (sql("price * 2 = n AND h.priority % 5 = 0"), [0, 5]),

@@ -6,7 +6,7 @@
 use menzil_amqp1_codec::Selector;
 use menzil_model::{DeliveryTag, Name, Table};
 
-use super::command::{Consume, QueueDeclare};
+use super::command::{Consume, QueueBind, QueueDeclare};
 use super::refusal::{Object, Refusal};
 
 /// A request that only AMQP 1.0 links make.
@@ -18,6 +18,24 @@ pub enum LinkRequest {
         terminus: Box<Terminus>,
         /// The link's queue is created now, and deleted with the link.
         is_temporary: bool,
+    },
+    /// As `Attach`, but first creates the link's queue as a classic queue if it does not exist.
+    #[doc(hidden)]
+    DeclareAndAttach {
+        /// A queue or a source.
+        terminus: Box<Terminus>,
+        /// The name of its queue.
+        queue: Name,
+        /// Whether a new queue is durable.
+        is_durable: bool,
+    },
+    /// As `Attach` for a source with a temporary queue, which is then bound to an exchange.
+    #[doc(hidden)]
+    AttachAndBind {
+        /// The source.
+        terminus: Box<Terminus>,
+        /// The binding of its queue.
+        bind: Box<QueueBind>,
     },
     /// Sets the link credit.
     Credit {
@@ -32,7 +50,8 @@ pub enum LinkRequest {
     Annotate {
         /// The delivery of the message.
         delivery_tag: DeliveryTag,
-        /// The headers to add. They replace existing headers of the same names.
+        /// The headers to add. They replace existing headers of the same names. A binary field
+        /// holds an encoded AMQP 1.0 value.
         headers: Table,
     },
     /// The client is detaching the link, so its unsettled messages are requeued without counting as

@@ -4,6 +4,7 @@
 //! The history is stored in the headers. The message's notes (internal metadata that no client can
 //! write) record that the broker wrote those headers, and keep the keys of a removed `BCC` header.
 
+use menzil_amqp1_codec::with_last_death;
 use menzil_model::table::{Fields, write_value};
 use menzil_model::wire::{Reader, Writer};
 use menzil_model::{Message, Name, Properties, QueueId, Value, fact::Why};
@@ -269,6 +270,10 @@ pub(crate) fn build_dead_letter(message: &Message, death: &DeadLetterEvent<'_>) 
         if fits_in_frame(&written) {
             break;
         }
+    }
+    if counts {
+        let reason = death.reason.header_value();
+        written = with_last_death(written, death.queue.as_bytes(), reason, death.now);
     }
     let (key, keys) = match death.routing_key {
         Some(key) => (key.as_bytes(), &[][..]),

@@ -13,8 +13,8 @@ use super::method::NO_METHOD;
 use super::publish::AdmissionResult;
 use super::{Clients, Queues, Shard};
 use crate::api::{
-    ChannelKey, Consume, Context, LinkOutput, LinkRequest, Object, QueueDeclare, QueueInfo,
-    Refusal, Terminus,
+    ChannelKey, Consume, Context, DIRECT_REPLY_TO, LinkOutput, LinkRequest, Object, QueueDeclare,
+    QueueInfo, Refusal, Terminus,
 };
 use crate::delivery::{Amqp1LinkState, Channel, ChannelMode};
 use crate::queue::Queue;
@@ -27,6 +27,9 @@ pub(super) struct Amqp1Links {
     attached: Map<QueueId, BTreeSet<ChannelKey>>,
     /// The links that may need a notification when their queue changes.
     waiting: Map<QueueId, BTreeSet<ChannelKey>>,
+    /// Exclusive queues that links have declared as durable. They are not stored, but management
+    /// responses report them as declared.
+    declared_durable: BTreeSet<QueueId>,
 }
 
 impl Amqp1Links {
@@ -38,6 +41,7 @@ impl Amqp1Links {
     /// Schedules a notification for the AMQP 1.0 links of a queue that is being deleted. Returns
     /// whether there are any.
     pub(super) fn on_queue_deleted(&mut self, id: QueueId) -> bool {
+        self.declared_durable.remove(&id);
         self.attached
             .remove(&id)
             .map(|links| self.waiting.insert(id, links))
@@ -81,6 +85,20 @@ impl Shard {
                 is_temporary,
             } => {
                 let attached = self.attach_link(cx, key, *terminus, is_temporary)?;
+                (self.topology_index, attached)
+            }
+            LinkRequest::DeclareAndAttach {
+                terminus,
+                queue,
+                is_durable,
+            } => {
+                self.declare_link_queue(cx, key, &queue, is_durable)?;
+                let attached = self.attach_link(cx, key, *terminus, false)?;
+                (self.topology_index, attached)
+            }
+            LinkRequest::AttachAndBind { terminus, bind } => {
+                let attached = self.attach_link(cx, key, *terminus, true)?;
+                self.bind_queue(cx, key, &bind)?;
                 (self.topology_index, attached)
             }
             LinkRequest::Credit {
@@ -127,6 +145,33 @@ impl Shard {
         Ok(())
     }
 
+    /// Creates the queue of a link that is about to be attached, unless it exists.
+    fn declare_link_queue(
+        &mut self,
+        cx: &mut Context<'_>,
+        key: ChannelKey,
+        name: &Name,
+        is_durable: bool,
+    ) -> Result<(), Refusal> {
+        // No refusal of a link closes its connection.
+        if let Some(channel) = self.clients.channels.get_mut(&key) {
+            channel.link = Some(Box::default());
+        }
+        if self.queue_id(name.as_bytes()).is_some() || name.as_bytes().starts_with(DIRECT_REPLY_TO)
+        {
+            return Ok(());
+        }
+        if name.as_bytes().starts_with(b"amq.") {
+            return Err(Refusal::ReservedPrefix(Object::Queue(name.clone())));
+        }
+        let declare = QueueDeclare {
+            durable: is_durable,
+            exclusive: false,
+            ..temporary_queue_declaration(name)
+        };
+        self.create_queue(cx, key, &declare).map(drop)
+    }
+
     fn attach_link(
         &mut self,
         cx: &mut Context<'_>,
@@ -135,8 +180,14 @@ impl Shard {
         is_temporary: bool,
     ) -> Result<LinkOutput, Refusal> {
         if let Some(channel) = self.clients.channels.get_mut(&key) {
+            let exchange = match &terminus {
+                Terminus::Exchange(name) => Some(name.clone()),
+                Terminus::Queue(_) => Some(Name::empty()),
+                Terminus::Unbound | Terminus::Source(..) => None,
+            };
             channel.link = Some(Box::new(Amqp1LinkState {
                 is_temporary,
+                exchange,
                 ..Amqp1LinkState::default()
             }));
         }
@@ -307,9 +358,14 @@ impl Shard {
     ) -> Result<QueueInfo, Refusal> {
         let name = declare.queue.clone();
         let is_new = self.queue_id(name.as_bytes()).is_none();
+        let is_declared_durable = is_new && declare.durable && declare.exclusive;
         if !declare.passive {
             self.declare_queue(cx, key, declare)?;
         }
+        let id = self.queue_id(name.as_bytes());
+        let declared_durable = &mut self.links.declared_durable;
+        declared_durable.extend(id.filter(|_| is_declared_durable));
+        let is_declared_durable = id.is_some_and(|id| declared_durable.contains(&id));
         let view = self.view_queue(name.as_bytes());
         if view.is_none() && !self.clients.has_reply_consumer(&name) {
             return Err(Refusal::NotFound(Object::Queue(name)));
@@ -319,7 +375,7 @@ impl Shard {
             name,
             kind: view.map_or("volatile", |view| view.kind),
             is_new: is_new && view.is_some(),
-            is_durable: view.is_some_and(|view| view.definition.durable),
+            is_durable: is_declared_durable || view.is_some_and(|view| view.definition.durable),
             is_exclusive: view.is_none_or(|view| view.definition.exclusive),
             is_auto_delete: view.is_none_or(|view| view.definition.auto_delete),
             arguments: view.map_or_else(Table::empty, |view| view.definition.arguments.clone()),

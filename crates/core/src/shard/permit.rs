@@ -78,6 +78,7 @@ impl Shard {
 
     /// Applies changed permissions to a connection. Cancels the consumers of queues that the user
     /// may no longer read, or closes their channels if the client lacks cancel notifications.
+    /// Closes the AMQP 1.0 links to exchanges that the user may no longer write to.
     pub fn review_connection(
         &mut self,
         now: u64,
@@ -120,7 +121,19 @@ impl Shard {
         };
         // Discard the channel's cached route, which includes the result of the `user_id` check.
         channel.route = None;
-        for (consumer_tag, id) in channel.consumers.clone() {
+        let exchange = channel.link.as_ref().and_then(|link| link.exchange.clone());
+        let consumers = channel.consumers.clone();
+        if let Some(exchange) = exchange {
+            let mut requester = PermissionChecker {
+                shard: self,
+                key,
+                is_permitted: may,
+            };
+            if let Err(refusal) = requester.check_exchange_permission(exchange.as_bytes(), Write) {
+                return self.refuse_request(cx, key, refusal, (0, 0));
+            }
+        }
+        for (consumer_tag, id) in consumers {
             let queue = self
                 .clients
                 .consumers
@@ -214,28 +227,17 @@ impl PermissionChecker<'_> {
             LinkRequest::Attach {
                 terminus,
                 is_temporary,
+            } => self.check_attach(terminus, *is_temporary),
+            LinkRequest::DeclareAndAttach {
+                terminus, queue, ..
             } => {
-                let queue = match &**terminus {
-                    Terminus::Unbound => return Ok(()),
-                    Terminus::Exchange(name) => {
-                        return self.check_exchange_permission(name.as_bytes(), Write);
-                    }
-                    Terminus::Queue(queue) => {
-                        self.check_exchange_permission(b"", Write).map(|()| queue)?
-                    }
-                    Terminus::Source(consume, _) if consume.queue.as_bytes() == DIRECT_REPLY_TO => {
-                        return Ok(());
-                    }
-                    Terminus::Source(consume, _) => {
-                        self.check_consume(&consume.queue, &consume.arguments)?;
-                        &consume.queue
-                    }
-                };
-                if *is_temporary {
-                    self.check_queue_permission(queue, Configure)
-                } else {
-                    Ok(())
-                }
+                self.check_queue_permission(queue, Configure)?;
+                self.check_attach(terminus, false)
+            }
+            LinkRequest::AttachAndBind { terminus, bind } => {
+                self.check_attach(terminus, true)?;
+                self.check_queue_permission(&bind.queue, Write)?;
+                self.check_binding_source(&bind.exchange, &bind.routing_key)
             }
             LinkRequest::DeclareQueue(declare) => self.check_queue_declare(declare),
             LinkRequest::ListBindings {
@@ -255,6 +257,28 @@ impl PermissionChecker<'_> {
             | LinkRequest::Annotate { .. }
             | LinkRequest::Release
             | LinkRequest::Sync => Ok(()),
+        }
+    }
+
+    fn check_attach(&mut self, terminus: &Terminus, is_temporary: bool) -> Result<(), Refusal> {
+        let queue = match terminus {
+            Terminus::Unbound => return Ok(()),
+            Terminus::Exchange(name) => {
+                return self.check_exchange_permission(name.as_bytes(), Write);
+            }
+            Terminus::Queue(queue) => self.check_exchange_permission(b"", Write).map(|()| queue)?,
+            Terminus::Source(consume, _) if consume.queue.as_bytes() == DIRECT_REPLY_TO => {
+                return Ok(());
+            }
+            Terminus::Source(consume, _) => {
+                self.check_consume(&consume.queue, &consume.arguments)?;
+                &consume.queue
+            }
+        };
+        if is_temporary {
+            self.check_queue_permission(queue, Configure)
+        } else {
+            Ok(())
         }
     }
 

@@ -1,10 +1,11 @@
 //! Requeueing in bounded batches, with delivery counts, delivery limits, retry delays, and the
 //! headers that report the counts to consumers.
 
+use menzil_amqp1_codec::{delivery_time_ms, with_kept_annotations, write_kept_headers};
 use menzil_model::fact::{Returned, Why};
 use menzil_model::table::write_value;
 use menzil_model::wire::Writer;
-use menzil_model::{DeliveryTag, Fact, Message, QueueId, Sequence, Table, Value};
+use menzil_model::{DeliveryTag, Fact, Message, Properties, QueueId, Sequence, Table, Value};
 
 use super::watch::MonitoringState;
 use super::{DiscardReason, Queues, Shard};
@@ -236,13 +237,17 @@ impl Queues {
             .settings
             .delayed_retry
             .retry_delay_ms(failed, has_failed);
+        // An annotation from an earlier requeue is in the past, because the entry waited for it.
+        let ready_at = (queue.annotations_of(sequence).and_then(delivery_time_ms))
+            .filter(|at| *at > now)
+            .or_else(|| delay.map(|delay| now.saturating_add(delay)));
         let returned = Returned {
             sequence,
             failed,
             acquired: item.acquired.saturating_add(1),
-            ready_at: delay.map(|delay| now.saturating_add(delay)),
+            ready_at,
             group: match &queue.groups {
-                Some(groups) if delay.is_some() => groups.group_of_unacked(sequence),
+                Some(groups) if ready_at.is_some() => groups.group_of_unacked(sequence),
                 Some(_) | None => None,
             },
         };
@@ -280,10 +285,7 @@ pub(super) fn with_annotations(
     sequence: Sequence,
     message: &Message,
 ) -> Option<Message> {
-    let properties = death::with_headers(
-        message.properties(),
-        queue.annotations_of(sequence)?.as_bytes(),
-    );
+    let properties = annotated_properties(message, Vec::new(), queue.annotations_of(sequence)?);
     let changed = || {
         death::with_routing_and_properties(
             message,
@@ -307,9 +309,24 @@ fn with_delivery_count_headers(
         write_value(&mut ours, Value::I64(count.into()));
     };
     put("x-acquired-count", item.acquired);
-    if item.failed > 0 {
+    // A count that a client has written must not pass for the queue's.
+    let has_count = || {
+        (Properties::of_stored(message.properties()).header_fields())
+            .chain(annotations.into_iter().flat_map(Table::fields))
+            .any(|(name, _)| name == b"x-delivery-count")
+    };
+    if item.failed > 0 || has_count() {
         put("x-delivery-count", item.failed);
     }
-    ours.put(annotations.map_or(&[][..], Table::as_bytes));
-    death::with_headers(message.properties(), &ours)
+    match annotations {
+        Some(annotations) => annotated_properties(message, ours, annotations),
+        None => death::with_headers(message.properties(), &ours),
+    }
+}
+
+/// The properties of a message with more headers, and with the annotations that consumers added.
+fn annotated_properties(message: &Message, mut headers: Vec<u8>, annotations: &Table) -> Vec<u8> {
+    write_kept_headers(annotations, &mut headers);
+    let properties = death::with_headers(message.properties(), &headers);
+    with_kept_annotations(properties, annotations)
 }

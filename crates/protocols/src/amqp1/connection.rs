@@ -104,12 +104,11 @@ impl FrameHandler for Connection {
     }
 
     fn on_revocation(&mut self, revocation: Revocation) {
-        let condition = if revocation.has_expired {
-            condition::UNAUTHORIZED_ACCESS
+        if revocation.has_expired {
+            self.fail(condition::UNAUTHORIZED_ACCESS, &revocation.text);
         } else {
-            condition::CONNECTION_FORCED
-        };
-        self.fail(condition, &revocation.text);
+            self.finish(Some(&forced(&revocation.text)), log::info);
+        }
     }
 
     fn heartbeat_seconds(&self) -> u64 {
@@ -158,7 +157,7 @@ impl FrameHandler for Connection {
     }
 
     fn close(&mut self, cause: ServerClose<'_>) {
-        self.fail(condition::CONNECTION_FORCED, cause.text());
+        self.finish(Some(&forced(cause.text())), log::info);
     }
 
     fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize> {
@@ -167,11 +166,10 @@ impl FrameHandler for Connection {
 
     fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8> {
         let mut bytes = Vec::new();
-        write_close(
-            &Fault::new(condition::CONNECTION_FORCED, text),
-            is_open,
-            &mut bytes,
-        );
+        // Before `open` this is a temporary refusal: see `explains_refusal`.
+        if is_open {
+            write_close(&forced(text), true, &mut bytes);
+        }
         bytes
     }
 
@@ -223,7 +221,9 @@ impl Connection {
         match (std::mem::replace(&mut self.stage, Stage::Ended), fault) {
             (Stage::Ended, _) => return,
             (Stage::Open, _) => self.close_open(fault),
-            (Stage::Opening(handshake), Some(fault)) if handshake.expects_open() => {
+            (Stage::Opening(handshake), Some(fault))
+                if handshake.expects_open() && self.explains_refusal(fault) =>
+            {
                 let mut bytes = Vec::new();
                 write_close(fault, false, &mut bytes);
                 self.endpoint(|one| one.send(&bytes));
@@ -234,6 +234,13 @@ impl Connection {
         let describe = |fault: &Fault| format!("closed by the server: {fault}");
         let why = fault.map(describe);
         self.end(level, why.as_deref().unwrap_or("closed by the client"));
+    }
+
+    /// Whether a refused client gets an `open` and a `close` with the error. RabbitMQ only closes
+    /// the socket. Clients retry that, whereas most give up after an error, and RabbitMQ's own take
+    /// any `open` for success.
+    fn explains_refusal(&self, fault: &Fault) -> bool {
+        !fault.is_temporary() && self.state.node.settings.product != "RabbitMQ"
     }
 
     /// The `close` follows the commit of what the connection has done.
@@ -295,4 +302,12 @@ impl Connection {
         }
         input.len() - rest.len()
     }
+}
+
+/// Some clients look for these words of RabbitMQ in the description.
+fn forced(why: &str) -> Fault {
+    Fault::new(
+        condition::CONNECTION_FORCED,
+        format!("Connection forced: {why}"),
+    )
 }

@@ -1,7 +1,7 @@
 //! The decisions of the handshake: the login and the virtual host. A token can be renewed later.
 
 use menzil_amqp::{Mechanism, OpenError};
-use menzil_amqp1::{Fault, Handshake, Login, Open, Progress, Terms, condition};
+use menzil_amqp1::{Fault, Features, Handshake, Login, Open, Progress, Terms, condition};
 use menzil_base::login::LoginRefused;
 use menzil_base::{Secret, host, log};
 use menzil_core::{Command, Refusal};
@@ -115,13 +115,18 @@ impl Connection {
                 self.user = user;
                 Login::Accepted
             }
-            Some(Err(refused)) if refused.is_temporary() => Login::Later,
+            Some(Err(refused)) if refused.is_temporary() => {
+                // Clients give up after any failure of SASL, even a temporary one, but retry if
+                // the socket closes without an outcome.
+                let fault = Fault::new(condition::CONNECTION_FORCED, refused.retry_text());
+                return self.finish(Some(&fault), log::debug);
+            }
             Some(Err(_)) => Login::Refused,
         };
         let mut outcome = Vec::new();
         Handshake::write_outcome(login, &mut outcome);
         self.reply(&outcome);
-        if login != Login::Accepted {
+        if login == Login::Refused {
             // Refused logins have their own, rate-limited line.
             self.finish(
                 Some(&Fault::new(condition::UNAUTHORIZED_ACCESS, "login refused")),
@@ -177,6 +182,12 @@ impl Connection {
         let cluster_name = node.catalog.read().cluster_name().to_owned();
         let common = crate::stream::server_properties(&node.settings, &cluster_name);
         let properties = [&common[..], &[("node", host::node_name())]].concat();
+        let features = Features {
+            address_v1: node.settings.amqp1_address_v1,
+            bare_filters: node.settings.amqp1_bare_filters,
+            exact_annotations: node.has_feature_level(2),
+        };
+        self.endpoint(|one| one.set_features(features));
         let channel_max = self
             .endpoint(|one| one.open(open, virtual_host, &properties))
             .unwrap_or_default();

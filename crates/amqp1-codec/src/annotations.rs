@@ -1,0 +1,133 @@
+//! Annotations that a message gets after it is published: those of the outcome `modified`, and the
+//! times of repeated dead-lettering.
+//!
+//! A queue keeps the annotations of `modified` as a field table. A value that a field table would
+//! change, such as an array or a timestamp, is kept there as a binary field with its AMQP 1.0
+//! encoding. No other value becomes a binary field.
+
+use menzil_model::Table;
+use menzil_model::table::{self, Value as Field};
+use menzil_model::wire::{Reader, Writer as _};
+
+use crate::encode::{Compound, write_value};
+use crate::original::{split_annotations, with_annotations};
+use crate::to_basic::{short, write_field};
+use crate::value::{Items, Value, read_value};
+
+/// A list with the queue, the reason and the time of each dead-lettering, newest first. The header
+/// `x-death` has only the first time for a queue and reason. Consumers do not get this annotation.
+pub(crate) const LAST_DEATHS: &[u8] = b"x-opt-menzil-last-deaths";
+const LAST_DEATHS_MAX: usize = 32;
+
+/// The annotations of `modified` in the form that a queue keeps.
+#[doc(hidden)]
+pub fn to_kept_annotations(map: Items<'_>) -> Table {
+    let mut content = Vec::new();
+    for (key, encoded) in map.encoded_pairs() {
+        let Some((name, value)) = short(key).zip(decode(encoded)) else {
+            continue;
+        };
+        content.put_short_string(name);
+        match value {
+            Value::List(_)
+            | Value::Map(_)
+            | Value::Array(_)
+            | Value::Timestamp(_)
+            | Value::U64(_)
+            | Value::Uuid(_)
+            | Value::Other(..) => table::write_value(&mut content, Field::Binary(encoded)),
+            _ => write_field(&mut content, value, 0),
+        }
+    }
+    Table::new(content.into()).unwrap_or_default()
+}
+
+/// Appends kept annotations as headers of AMQP 0-9-1.
+#[doc(hidden)]
+pub fn write_kept_headers(kept: &Table, out: &mut Vec<u8>) {
+    for (name, field) in kept.fields() {
+        out.put_short_string(name);
+        match exact(field) {
+            Some((_, value)) => write_field(out, value, 0),
+            None => table::write_value(out, field),
+        }
+    }
+}
+
+/// Adds the values that [`write_kept_headers`] changes to the extension of stored properties.
+#[doc(hidden)]
+pub fn with_kept_annotations(stored: Vec<u8>, kept: &Table) -> Vec<u8> {
+    let entries: Vec<_> = kept
+        .fields()
+        .filter_map(|(name, field)| Some((name, exact(field)?.0)))
+        .collect();
+    with_annotations(stored, &entries)
+}
+
+/// The time before which a consumer has asked that the message is not delivered again.
+#[doc(hidden)]
+pub fn delivery_time_ms(kept: &Table) -> Option<u64> {
+    let field = kept.find(b"x-opt-delivery-time")?;
+    let at_ms = match (exact(field), field) {
+        (Some((_, value)), _) => value.integer()?,
+        (None, Field::Timestamp(seconds)) => i128::from(seconds) * 1000,
+        (None, _) => field.as_integer()?,
+    };
+    at_ms.try_into().ok()
+}
+
+/// Records the time of a dead-lettering in stored properties that have an extension. Others are
+/// returned as they are, so that dead letters of AMQP 0-9-1 do not grow.
+#[doc(hidden)]
+pub fn with_last_death(stored: Vec<u8>, queue: &[u8], reason: &[u8], at_ms: u64) -> Vec<u8> {
+    let Some((annotations, _)) = split_annotations(&stored) else {
+        return stored;
+    };
+    let key = [Value::Binary(queue), Value::Binary(reason)];
+    let time = Value::Timestamp(at_ms.try_into().unwrap_or(i64::MAX));
+    let others = last_deaths(annotations).filter(|death| !death.starts_with(&key));
+    let mut encoded = Vec::new();
+    let list = Compound::list(&mut encoded);
+    let count = std::iter::once([key[0], key[1], time])
+        .chain(others)
+        .take(LAST_DEATHS_MAX)
+        .flatten()
+        .map(|value| write_value(&mut encoded, value))
+        .count();
+    list.end(&mut encoded, count);
+    with_annotations(stored, &[(LAST_DEATHS, &encoded)])
+}
+
+/// The time that [`with_last_death`] has recorded in these annotations.
+pub(crate) fn last_death_ms(annotations: Items<'_>, queue: &[u8], reason: &[u8]) -> Option<i64> {
+    last_deaths(annotations).find_map(|death| match death {
+        [
+            Value::Binary(of),
+            Value::Binary(why),
+            Value::Timestamp(at_ms),
+        ] => (of == queue && why == reason).then_some(at_ms),
+        _ => None,
+    })
+}
+
+fn last_deaths(annotations: Items<'_>) -> impl Iterator<Item = [Value<'_>; 3]> {
+    let mut values = match annotations.get(LAST_DEATHS) {
+        Value::List(values) => values,
+        _ => Items::default(),
+    };
+    std::iter::from_fn(move || Some([values.next()?, values.next()?, values.next()?]))
+        .take(LAST_DEATHS_MAX)
+}
+
+/// The encoding and the value of a field that holds an AMQP 1.0 value.
+fn exact(field: Field<'_>) -> Option<(&[u8], Value<'_>)> {
+    match field {
+        Field::Binary(encoded) => Some((encoded, decode(encoded)?)),
+        _ => None,
+    }
+}
+
+fn decode(encoded: &[u8]) -> Option<Value<'_>> {
+    let mut reader = Reader::new(encoded);
+    read_value(&mut reader).ok().filter(|_| reader.is_empty())
+}
