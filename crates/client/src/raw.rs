@@ -214,6 +214,17 @@ impl Transport {
         Ok(Self { socket, address })
     }
 
+    /// Uses a stream that is already connected.
+    #[doc(hidden)]
+    pub fn over(
+        stream: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin + 'static,
+    ) -> Self {
+        Self {
+            socket: Socket::new(Box::new(stream)),
+            address: Address::default(),
+        }
+    }
+
     /// The host, user and password of the URL.
     pub fn login(&self) -> [&str; 3] {
         let address = &self.address;
