@@ -264,12 +264,12 @@ fn keys_without_effect_are_reported_once() {
             "RABBITMQ_NODENAME has no effect: set MENZIL_NODE_NAME instead",
         ]
     );
-    let text = "log_dest stdout\nlog_dest syslog\nconnection up\naddress a:1\nround_robin true";
+    let text = "log_dest stdout\nlog_dest syslog\nconnection up\naddress a:1\nlocal_username a";
     assert_eq!(
         load(&[("f", text)], "").unwrap().1,
         [
             "f:2: log_dest has no effect: Menzil writes one log, to standard error",
-            "f:5: round_robin has no effect: Menzil's bridges do not have this option",
+            "f:5: local_username has no effect: only its topic lines restrict a bridge",
         ]
     );
 }
