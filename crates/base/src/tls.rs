@@ -3,6 +3,7 @@
 //! Invariant: a handshake uses the configuration that is current when it begins, and the connection
 //! does not need it afterwards, so a reload does not affect open connections.
 
+mod bridge;
 mod certificate;
 mod client;
 mod decrypt;
@@ -22,6 +23,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio_rustls::TlsAcceptor;
 
+pub use bridge::BridgeTls;
 pub use certificate::Certificate;
 pub use client::ClientOptions;
 #[cfg(feature = "otlp")]

@@ -85,13 +85,7 @@ pub(crate) fn collector_config(settings: &Settings) -> Result<ClientConfig, Stri
 }
 
 fn config(file: Option<&PemFile>, trusts_system: bool) -> Result<ClientConfig, String> {
-    let provider = provider();
-    let mut verifier = ServerVerifier {
-        listed: Vec::new(),
-        listed_roots: RootCertStore::empty(),
-        system_roots: RootCertStore::empty(),
-        algorithms: provider.signature_verification_algorithms,
-    };
+    let mut verifier = ServerVerifier::new();
     if let Some(file) = file {
         verifier.add(file)?;
     }
@@ -99,7 +93,7 @@ fn config(file: Option<&PemFile>, trusts_system: bool) -> Result<ClientConfig, S
         let system = rustls_native_certs::load_native_certs().certs;
         verifier.system_roots.add_parsable_certificates(system);
     }
-    Ok(ClientConfig::builder_with_provider(provider.into())
+    Ok(ClientConfig::builder_with_provider(provider().into())
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?
         .dangerous()
@@ -108,7 +102,7 @@ fn config(file: Option<&PemFile>, trusts_system: bool) -> Result<ClientConfig, S
 }
 
 #[derive(Debug)]
-struct ServerVerifier {
+pub(super) struct ServerVerifier {
     /// The certificates of the CA file.
     listed: Vec<Certificate>,
     /// Those of them that may issue certificates.
@@ -118,31 +112,82 @@ struct ServerVerifier {
 }
 
 impl ServerVerifier {
-    fn add(&mut self, file: &PemFile) -> Result<(), String> {
-        for der in file.certificates()? {
-            // Bundles have old CAs that only rustls can parse.
-            let parsed = Certificate::from_der(&der).ok();
-            if (parsed.as_ref()).is_none_or(|one| may_issue(one.tbs_certificate())) {
-                let added = self.listed_roots.add(der);
-                added.map_err(|error| file.wrong(error))?;
-            }
-            self.listed.extend(parsed);
+    /// A verifier that trusts nothing.
+    pub(super) fn new() -> Self {
+        Self {
+            listed: Vec::new(),
+            listed_roots: RootCertStore::empty(),
+            system_roots: RootCertStore::empty(),
+            algorithms: provider().signature_verification_algorithms,
         }
+    }
+
+    pub(super) fn add(&mut self, file: &PemFile) -> Result<(), String> {
+        let mut all = file.certificates()?.into_iter();
+        all.try_for_each(|der| self.add_certificate(der).map_err(|error| file.wrong(error)))
+    }
+
+    pub(super) fn add_certificate(&mut self, der: CertificateDer<'_>) -> Result<(), Error> {
+        // Bundles have old CAs that only rustls can parse.
+        let parsed = Certificate::from_der(&der).ok();
+        if (parsed.as_ref()).is_none_or(|one| may_issue(one.tbs_certificate())) {
+            self.listed_roots.add(der)?;
+        }
+        self.listed.extend(parsed);
         Ok(())
+    }
+
+    /// Checks all but the name. Returns whether a common name may stand for the host.
+    pub(super) fn check_chain(
+        &self,
+        der: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<bool, Error> {
+        let whole = Certificate::from_der(der).ok();
+        if let Some(whole) = whole.filter(|whole| self.is_trusted_directly(whole, der)) {
+            check_validity(whole.tbs_certificate(), now)?;
+            check_purpose(whole.tbs_certificate(), ID_KP_SERVER_AUTH)?;
+            return Ok(true);
+        }
+        let check = |roots: &RootCertStore| {
+            let (parsed, all) = (ParsedCertificate::try_from(der)?, self.algorithms.all);
+            verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all)
+        };
+        match check(&self.listed_roots) {
+            Ok(()) => Ok(!self.has_name_constraints(intermediates)),
+            Err(error) => {
+                let relevant = |other| if self.listed.is_empty() { other } else { error };
+                check(&self.system_roots).map_err(relevant)?;
+                Ok(false)
+            }
+        }
     }
 
     /// Whether the certificate is listed, or is of version 1 and signed by a listed CA.
     fn is_trusted_directly(&self, whole: &Certificate, der: &[u8]) -> bool {
-        let (signed, signature) = (whole.tbs_certificate(), whole.signature());
-        let has_issued = |issuer: &TbsCertificate| {
-            issuer.subject() == signed.issuer()
+        self.listed.contains(whole)
+            || verifier::version_1(der).is_some() && self.has_listed_issuer((whole, der))
+    }
+
+    /// Whether a listed CA without name constraints has signed the certificate.
+    pub(super) fn has_listed_issuer(&self, certificate: (&Certificate, &[u8])) -> bool {
+        let mut listed = self.listed.iter().map(Certificate::tbs_certificate);
+        listed.any(|issuer| {
+            self.has_signed(issuer, certificate)
                 && may_issue(issuer)
                 && !has_extension(issuer.extensions(), ID_CE_NAME_CONSTRAINTS)
-                && check_signature(&self.algorithms, issuer, der, signed.signature(), signature)
-                    .is_ok()
-        };
-        let mut listed = self.listed.iter().map(Certificate::tbs_certificate);
-        self.listed.contains(whole) || verifier::version_1(der).is_some() && listed.any(has_issued)
+        })
+    }
+
+    pub(super) fn has_signed(
+        &self,
+        issuer: &TbsCertificate,
+        (whole, der): (&Certificate, &[u8]),
+    ) -> bool {
+        let (signed, signature) = (whole.tbs_certificate(), whole.signature());
+        issuer.subject() == signed.issuer()
+            && check_signature(&self.algorithms, issuer, der, signed.signature(), signature).is_ok()
     }
 
     /// rustls does not apply name constraints to a common name, so they rule its use out.
@@ -166,26 +211,8 @@ impl ServerCertVerifier for ServerVerifier {
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let check_chain = |roots: &RootCertStore| {
-            let (parsed, all) = (ParsedCertificate::try_from(der)?, self.algorithms.all);
-            verify_server_cert_signed_by_trust_anchor(&parsed, roots, intermediates, now, all)
-        };
+        let allows_common_name = self.check_chain(der, intermediates, now)?;
         let whole = Certificate::from_der(der).ok();
-        let direct = (whole.as_ref()).filter(|whole| self.is_trusted_directly(whole, der));
-        let allows_common_name = if let Some(whole) = direct {
-            check_validity(whole.tbs_certificate(), now)?;
-            check_purpose(whole.tbs_certificate(), ID_KP_SERVER_AUTH)?;
-            true
-        } else {
-            match check_chain(&self.listed_roots) {
-                Ok(()) => !self.has_name_constraints(intermediates),
-                Err(error) => {
-                    let relevant = |other| if self.listed.is_empty() { other } else { error };
-                    check_chain(&self.system_roots).map_err(relevant)?;
-                    false
-                }
-            }
-        };
         match whole.as_ref().map(Certificate::tbs_certificate) {
             Some(one)
                 if allows_common_name
@@ -221,18 +248,23 @@ impl ServerCertVerifier for ServerVerifier {
     }
 }
 
-/// Compares the host with the last common name, in which `*.` stands for one label of a DNS name.
-fn check_common_name(one: &TbsCertificate, host: &ServerName<'_>) -> Result<(), CertificateError> {
-    let names = one.subject().iter().filter(|one| one.oid == COMMON_NAME);
-    let name = names.last().and_then(|one| subject::text(&one.value));
-    let (name, text) = (name.unwrap_or_default(), host.to_str());
-    let is_match = match (name.strip_prefix("*."), text.split_once('.')) {
+/// Whether a certificate's name is the host's. `*.` stands for one label of a DNS name.
+pub(super) fn matches_host(name: &str, host: &ServerName<'_>) -> bool {
+    let text = host.to_str();
+    match (name.strip_prefix("*."), text.split_once('.')) {
         (Some(domain), Some((_, rest))) if matches!(host, ServerName::DnsName(_)) => {
             domain.contains('.') && domain.eq_ignore_ascii_case(rest)
         }
         _ => name.eq_ignore_ascii_case(&text),
-    };
-    if is_match {
+    }
+}
+
+/// Compares the host with the last common name.
+fn check_common_name(one: &TbsCertificate, host: &ServerName<'_>) -> Result<(), CertificateError> {
+    let names = one.subject().iter().filter(|one| one.oid == COMMON_NAME);
+    let name = names.last().and_then(|one| subject::text(&one.value));
+    let name = name.unwrap_or_default();
+    if matches_host(&name, host) {
         return Ok(());
     }
     Err(CertificateError::NotValidForNameContext {

@@ -30,6 +30,47 @@ pub fn describe_failure(error: &io::Error) -> String {
     what.to_owned()
 }
 
+/// The same for a bridge's handshake with the other broker.
+pub(super) fn describe_bridge_failure(error: &io::Error) -> String {
+    let advice = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(Error::InvalidCertificate(why)) => {
+            let why = bridge_refusal(why);
+            return format!("TLS: the broker's certificate is refused: {why}");
+        }
+        Some(Error::InvalidMessage(_)) | None => "check that the port uses TLS",
+        Some(_) => {
+            "check bridge_certfile, bridge_alpn and bridge_tls_version, and that the broker has an \
+             RSA, P-256, P-384 or Ed25519 key"
+        }
+    };
+    format!("TLS: {error}; {advice}")
+}
+
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "the other variants are described as for a client's certificate"
+)]
+fn bridge_refusal(error: &CertificateError) -> String {
+    const UNTRUSTED: &str =
+        "no valid chain leads to a trusted CA: check bridge_cafile or bridge_capath";
+    match error {
+        CertificateError::NotValidForNameContext {
+            expected,
+            presented,
+        } => format!(
+            "it is not valid for {} (its names: {presented:?}): use one of its names in address, \
+             or set bridge_insecure to true to accept any name",
+            expected.to_str()
+        ),
+        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
+            "its extended key usage does not include serverAuth".to_owned()
+        }
+        CertificateError::UnknownIssuer => UNTRUSTED.to_owned(),
+        CertificateError::Other(other) => format!("{UNTRUSTED} ({other})"),
+        other => refusal(other),
+    }
+}
+
 /// A refusal for which rustls has no variant.
 pub(super) fn explained(why: &'static str) -> CertificateError {
     CertificateError::Other(OtherError(Arc::new(io::Error::other(why))))

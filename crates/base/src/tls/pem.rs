@@ -7,6 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use base64ct::{Base64Unpadded, Encoding as _};
+use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 use x509_cert::der::Decode as _;
 use x509_cert::{Certificate, TbsCertificate};
@@ -61,9 +62,13 @@ impl PemFile {
         let mut text = String::new();
         for path in paths {
             if let Some(file) = Self::read(setting, &path)? {
-                // Checked here, so that an error names this file.
+                // Checked here, so that an error names this file. A system's directory has old CAs
+                // that only rustls can parse.
                 for section in file.sections(|label| label == "CERTIFICATE")? {
-                    file.parse(&section)?;
+                    let der = CertificateDer::from(section.der.reveal());
+                    if RootCertStore::empty().add(der).is_err() {
+                        file.parse(&section)?;
+                    }
                 }
                 text.push_str(Text::decode(file.bytes.reveal()).lossy());
                 text.push('\n');
