@@ -8,17 +8,19 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use menzil_client::raw::Transport;
-use menzil_core::{Body, OwnedCopy, SessionOutput, SessionRequest, TopicPublish, Verdict};
-use menzil_model::ConnectionId;
+use menzil_core::{Body, EndReason, SessionOutput, SessionRequest, TopicPublish, Verdict};
 use menzil_mqtt::codec::{
-    self, Ack, Disconnect, Packet, PacketId, Place, Properties, Property, PropertyId, Publish, Qos,
-    ReasonCode, RetainHandling, Subscription, SubscriptionOptions, TextPolicy, TopicFilter,
+    Ack, Disconnect, Packet, PacketId, Properties, PropertyId, Publish, Qos, ReasonCode,
 };
 use menzil_node::client::Session;
 use menzil_node::driver::Node;
 use tokio::time::{Instant, timeout};
 
-use super::connect::{IN_FLIGHT_QOS_2_MAX, decode, shared_state_topic, topic_name};
+use super::handshake::{IN_FLIGHT_QOS_2_MAX, Limits};
+use super::local::Local;
+use super::outgoing::Outgoing;
+use super::packets::{decode, explanation, id, shared_state_topic, topic_name};
+use super::subscriptions::Subscriptions;
 use super::waiting::Waiting;
 use super::{Bridge, Direction};
 use crate::end::Fault;
@@ -30,14 +32,17 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const BLOCKED_POLL: Duration = Duration::from_millis(20);
 pub(super) const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
 
-pub(super) struct Relay<'a> {
+pub(super) struct Relay<'a, 'b> {
     bridge: &'a Bridge,
     link: &'a Link,
     node: &'a Node,
+    local: &'a mut Local<'b>,
+    limits: &'a Limits,
     transport: Transport,
     session: Session,
-    /// Messages of QoS 1 and 2 that the other broker, and the local session, have not answered.
-    outgoing: u64,
+    subscriptions: Subscriptions<'a>,
+    outgoing: Outgoing<'a>,
+    /// Messages of QoS 1 and 2 that the local session has not answered.
     incoming: u64,
     /// Incoming messages of QoS 2 that were published and have no PUBCOMP yet.
     incomplete: BTreeSet<u16>,
@@ -47,61 +52,54 @@ pub(super) struct Relay<'a> {
     /// Why a message was refused. The bridge then stops cleanly: otherwise the messages that were
     /// accepted would lose their answers, and come again with every connection.
     refusal: Option<String>,
-    /// Outgoing packets wait for the SUBACK, because they may use its packet identifier.
-    is_subscribed: bool,
+    /// The first requests for subscriptions are answered, and the state is announced.
+    is_running: bool,
+    /// When to send the retained messages, until that is done.
+    retained_at: Option<Instant>,
     /// Messages that wait, so that the acknowledgements of the other direction can pass them.
     waiting_out: Waiting<SessionOutput>,
     waiting_in: Waiting<Bytes>,
 }
 
-/// Publishes the bridge's state locally.
-pub(super) fn announce(bridge: &Bridge, session: &Session, state: &[u8]) {
-    if let Some((topic, _)) = &bridge.state_topic {
-        let (topic, payload) = (topic.as_bytes(), Body::Whole(state));
-        session.publish(&TopicPublish {
-            packet_id: 0,
-            qos: 0,
-            retain: true,
-            topic,
-            properties: &[],
-            expiry: None,
-            payload,
-        });
-    }
-}
-
-impl<'a> Relay<'a> {
+impl<'a, 'b> Relay<'a, 'b> {
     pub(super) fn new(
-        bridge: &'a Bridge,
+        local: &'a mut Local<'b>,
         link: &'a Link,
-        node: &'a Node,
         transport: Transport,
-        session: Session,
+        limits: &'a Limits,
     ) -> Self {
+        let (bridge, session) = (local.bridge, local.open(limits.in_flight_max));
+        local.is_remote_behind |= !limits.is_session_present;
+        let delay = SAMPLE_PERIOD * u32::from(local.delays_retained);
         Self {
             bridge,
             link,
-            node,
+            node: local.node,
+            subscriptions: Subscriptions::new(bridge, link, limits, local.is_new),
+            local,
+            limits,
             transport,
             session,
-            outgoing: 0,
+            outgoing: Outgoing::new(bridge, link, limits),
             incoming: 0,
             incomplete: BTreeSet::new(),
             own_releases: 0,
             is_stopping: false,
             refusal: None,
-            is_subscribed: false,
+            is_running: false,
+            retained_at: Some(Instant::now() + delay),
             waiting_out: Waiting::new(bridge.rate_limit),
             waiting_in: Waiting::new(bridge.rate_limit),
         }
     }
 
+    /// Also returns whether it ended because a message was refused.
     pub(super) async fn run(
         mut self,
-        is_resumed: bool,
         stop: &mut (impl Future<Output = Ending> + Unpin),
-    ) -> Ending {
-        let relayed = match self.start(is_resumed) {
+    ) -> (Ending, bool) {
+        let started = Instant::now();
+        let relayed = match self.start() {
             Ok(()) => tokio::select! {
                 ending = stop => Ok(ending),
                 relayed = self.relay() => {
@@ -110,62 +108,52 @@ impl<'a> Relay<'a> {
             },
             Err(fault) => Err(fault),
         };
+        let is_refused = matches!(relayed, Ok(Ending::Failed(_)));
+        self.local.delays_retained =
+            (is_refused || self.outgoing.in_flight() > 0) && started.elapsed() < SAMPLE_PERIOD;
         if relayed.is_ok() {
             self.is_stopping = true;
             self.waiting_out.lift_limit();
             self.waiting_in.lift_limit();
             let _ = timeout(DRAIN_TIMEOUT, self.disconnect()).await;
         }
-        announce(self.bridge, &self.session, b"0");
+        self.local.announce(&self.session, b"0");
         let mut status = self.link.status.lock();
         (status.pending, status.rate) = (0, 0);
-        relayed.unwrap_or_else(|fault| Ending::Failed(fault.text))
+        let ending = relayed.unwrap_or_else(|fault| Ending::Failed(fault.text));
+        (ending, is_refused)
     }
 
-    fn start(&mut self, is_resumed: bool) -> Result<(), Fault> {
-        let (bridge, version) = (self.bridge, self.bridge.version);
+    fn start(&mut self) -> Result<(), Fault> {
         // A broker that has lost the session reuses the identifiers of unfinished messages of QoS 2,
         // and the local session would take the new messages for repetitions.
-        if !is_resumed
-            && bridge
-                .routes(Direction::In)
-                .any(|(_, qos)| qos == Qos::ExactlyOnce)
-        {
+        let mut routes = self.bridge.routes(Direction::In);
+        if !self.limits.may_be_resumed && routes.any(|route| route.qos == Qos::ExactlyOnce) {
             self.own_releases = u16::MAX.into();
             self.session
                 .send((1..=u16::MAX).map(|packet_id| SessionRequest::Release { packet_id }));
         }
-        let subscriptions = bridge.routes(Direction::In).filter_map(|(route, qos)| {
-            let filter =
-                TopicFilter::parse(route.filter.as_bytes(), TextPolicy::default(), u16::MAX)
-                    .ok()?;
-            let mut options = SubscriptionOptions::of(qos);
-            if version.is_5() {
-                (options.no_local, options.retain_as_published) = (filter.group().is_none(), true);
-                options.retain_handling = RetainHandling::SendIfNew;
-            }
-            Some(Subscription { filter, options })
-        });
-        let subscriptions: Vec<_> = subscriptions.collect();
-        if subscriptions.is_empty() {
-            return self.on_subscribed();
-        }
-        codec::subscribe(
-            id(1)?,
-            &Properties::EMPTY,
-            subscriptions,
-            version,
-            self.transport.output(),
-        )?;
-        Ok(())
+        self.subscriptions.unsubscribe(self.transport.output())?;
+        self.subscribe().map(drop)
     }
 
-    fn on_subscribed(&mut self) -> Result<(), Fault> {
-        announce(self.bridge, &self.session, b"1");
-        self.send_state(b"1")?;
-        self.link.enter(State::Running);
-        self.is_subscribed = true;
-        Ok(())
+    /// Makes the subscriptions that are due on both sides, and returns when the next are.
+    fn subscribe(&mut self) -> Result<Option<Instant>, Fault> {
+        if self.is_stopping {
+            return Ok(None);
+        }
+        if (self.retained_at.take_if(|at| *at <= Instant::now())).is_some() {
+            self.local.send_retained(&self.session);
+        }
+        let is_in_use = |packet_id| self.outgoing.uses(packet_id);
+        let retry_at = (self.subscriptions).subscribe(is_in_use, self.transport.output())?;
+        if !self.is_running && self.subscriptions.is_settled() {
+            self.local.announce(&self.session, b"1");
+            self.send_state(b"1")?;
+            self.link.enter(State::Running);
+            (self.is_running, self.local.is_new) = (true, false);
+        }
+        Ok([self.retained_at, retry_at].into_iter().flatten().min())
     }
 
     fn send_state(&mut self, payload: &[u8]) -> Result<(), Fault> {
@@ -176,7 +164,7 @@ impl<'a> Relay<'a> {
         self.send(&Packet::Publish(Publish {
             dup: false,
             qos,
-            retain: true,
+            retain: self.limits.retains,
             topic,
             packet_id: None,
             properties,
@@ -185,7 +173,9 @@ impl<'a> Relay<'a> {
     }
 
     fn send(&mut self, packet: &Packet<'_>) -> Result<(), Fault> {
-        packet.encode(self.bridge.version, self.transport.output())?;
+        let out = self.transport.output();
+        let bytes = packet.encode(self.limits.version, out)?;
+        self.limits.keeps_packet(out, bytes);
         Ok(())
     }
 
@@ -204,18 +194,20 @@ impl<'a> Relay<'a> {
             if self.refusal.is_some() && !self.is_stopping {
                 return Ok(());
             }
+            let subscribe_at = self.subscribe()?;
             let (blocked, publish_at) = self.publish_waiting()?;
             let forward_at = self.forward_waiting()?;
-            if self.is_stopping && self.outgoing + self.incoming == 0 && self.waiting_out.len() == 0
-            {
+            let in_flight = self.outgoing.in_flight() + self.incoming;
+            if self.is_stopping && in_flight == 0 && self.waiting_out.len() == 0 {
                 return Ok(());
             }
             let reads = self.waiting_in.has_room();
             // The input may hold packets for which there was no room.
-            if reads && decode(self.transport.input(), self.bridge.version, self.node)?.is_some() {
+            if reads && decode(self.transport.input(), self.limits.version, self.node)?.is_some() {
                 continue;
             }
-            let times = [self.report(&mut sample, blocked), publish_at, forward_at];
+            let report_at = self.report(&mut sample, blocked);
+            let times = [report_at, subscribe_at, publish_at, forward_at];
             let wake_at = times.into_iter().flatten().min();
             let takes = self.waiting_out.has_room() && !self.transport.is_full();
             let transport = &mut self.transport;
@@ -227,7 +219,7 @@ impl<'a> Relay<'a> {
                 }
             };
             tokio::select! {
-                result = transfer => result?,
+                result = transfer => result.map_err(|error| self.outgoing.explain(error.text))?,
                 output = self.session.next(), if takes => self.on_output(output?)?,
                 () = until(wake_at) => {}
             }
@@ -242,7 +234,8 @@ impl<'a> Relay<'a> {
     ) -> Option<Instant> {
         let (now, mut status) = (Instant::now(), self.link.status.lock());
         let waiting = self.waiting_out.len() + self.waiting_in.len();
-        status.pending = self.outgoing + self.incoming + waiting as u64;
+        status.pending = self.outgoing.in_flight() + self.incoming + waiting as u64;
+        let blocked = blocked.or_else(|| self.subscriptions.problem());
         status.blocked = blocked.map(str::to_owned);
         if now >= *since + SAMPLE_PERIOD {
             let before = std::mem::replace(before, status.forwarded);
@@ -269,7 +262,7 @@ impl<'a> Relay<'a> {
     fn read(&mut self) -> Result<(), Fault> {
         let mut input = std::mem::take(self.transport.input());
         while self.waiting_in.has_room()
-            && let Some((packet, bytes)) = decode(&input, self.bridge.version, self.node)?
+            && let Some((packet, bytes)) = decode(&input, self.limits.version, self.node)?
         {
             if let Packet::Publish(_) = packet {
                 let packet = Bytes::copy_from_slice(input.get(..bytes).unwrap_or_default());
@@ -294,7 +287,7 @@ impl<'a> Relay<'a> {
             }
             let packet = self.waiting_in.pop(|_| true).unwrap_or_default();
             if let Some((Packet::Publish(publish), _)) =
-                decode(&packet, self.bridge.version, self.node)?
+                decode(&packet, self.limits.version, self.node)?
             {
                 self.on_publish(&publish)?;
             }
@@ -312,7 +305,11 @@ impl<'a> Relay<'a> {
 
     /// Returns when to go on, if the rate limit stops it.
     fn forward_waiting(&mut self) -> Result<Option<Instant>, Fault> {
-        while self.is_subscribed && !self.transport.is_full() && self.waiting_out.len() > 0 {
+        // A message could have the packet identifier of an unanswered SUBSCRIBE.
+        while self.subscriptions.is_settled()
+            && !self.transport.is_full()
+            && self.waiting_out.len() > 0
+        {
             if let Some(at) = self.waiting_out.pause() {
                 return Ok(Some(at));
             }
@@ -320,9 +317,12 @@ impl<'a> Relay<'a> {
                 .waiting_out
                 .pop(|output| matches!(output, SessionOutput::Copy(_)))
             {
-                Some(SessionOutput::Copy(copy)) => self.forward(&copy)?,
+                // When the bridge stops, the others stay in the session.
+                Some(SessionOutput::Copy(copy)) if !self.is_stopping || copy.qos == 0 => {
+                    (self.outgoing).publish(&self.session, copy, self.transport.output());
+                }
                 Some(SessionOutput::Release { packet_id, .. }) => {
-                    self.send(&Packet::PubRel(Ack::success(id(packet_id)?)))?;
+                    (self.outgoing).release(&self.session, packet_id, self.transport.output())?;
                 }
                 _ => {}
             }
@@ -332,47 +332,28 @@ impl<'a> Relay<'a> {
 
     fn on_packet(&mut self, packet: &Packet<'_>) -> Result<(), Fault> {
         let request = match packet {
-            Packet::PubAck(ack) | Packet::PubRec(ack) if ack.reason.is_error() => {
-                self.outgoing = self.outgoing.saturating_sub(1);
-                self.refusal = Some(format!(
-                    "the broker refuses a message: {}",
-                    ack.reason.name()
-                ));
+            Packet::PubAck(ack) | Packet::PubRec(ack) => {
+                let is_pubrec = matches!(packet, Packet::PubRec(_));
+                let refusal = self.outgoing.on_answer(&self.session, ack, is_pubrec);
+                self.refusal = self.refusal.take().or(refusal);
                 return Ok(());
             }
-            Packet::PubAck(ack) => SessionRequest::Acknowledge {
-                packet_id: ack.packet_id.number(),
-            },
-            Packet::PubRec(ack) => SessionRequest::Received {
-                packet_id: ack.packet_id.number(),
-                is_refused: false,
-            },
             Packet::PubRel(ack) => SessionRequest::Release {
                 packet_id: ack.packet_id.number(),
             },
             Packet::PubComp(ack) => SessionRequest::Complete {
                 packet_id: ack.packet_id.number(),
             },
-            Packet::SubAck(answer) => {
-                let mut answers = self.bridge.routes(Direction::In).zip(answer.codes);
-                return match answers.find(|(_, code)| **code >= 0x80) {
-                    Some(((route, _), _)) => Err(format!(
-                        "the broker refuses the subscription {:?}",
-                        route.filter
-                    )
-                    .into()),
-                    None => self.on_subscribed(),
-                };
+            Packet::SubAck(answer) | Packet::UnsubAck(answer) => {
+                return self.subscriptions.on_answer(answer);
             }
             Packet::Disconnect(why) => {
-                return Err(format!("the broker disconnected: {}", why.reason.name()).into());
+                let (reason, details) = (why.reason.name(), explanation(&why.properties));
+                let error = format!("the broker disconnected: {reason}{details}");
+                return Err(self.outgoing.explain(error));
             }
             _ => return Ok(()),
         };
-        if let Packet::PubAck(_) | Packet::PubRec(_) = packet {
-            self.outgoing = self.outgoing.saturating_sub(1);
-            self.link.status.lock().forwarded += 1;
-        }
         self.session.send([request]);
         Ok(())
     }
@@ -385,15 +366,20 @@ impl<'a> Relay<'a> {
         if self.incoming > u16::MAX.into() || publish.topic.is_aliased() {
             return Err("the broker ignores the limits of the connection".into());
         }
-        // As in mosquitto, a message of an older subscription keeps its topic.
+        // A message keeps its topic if no line maps it to a valid one.
         let topic = publish.topic.as_bytes();
-        let topic = self
-            .bridge
-            .map(Direction::In, topic)
-            .unwrap_or_else(|| topic.to_vec());
+        let mapped = self.bridge.map(Direction::In, topic);
+        let mapped = mapped.filter(|mapped| topic_name(mapped).is_ok());
+        let topic = mapped.as_deref().unwrap_or(topic);
+        // The other broker's copy of the state may be the will of the last connection.
+        let payload: &[u8] = if publish.retain && self.bridge.is_state_topic(topic) {
+            b"1"
+        } else {
+            publish.payload
+        };
         let mut properties = Vec::new();
         publish.properties.write_forwarded(&mut properties);
-        let chunks = publish.payload.chunks(self.node.settings.chunk_bytes());
+        let chunks = payload.chunks(self.node.settings.chunk_bytes());
         let parts: Vec<_> = if chunks.len() > 1 {
             chunks.map(Bytes::copy_from_slice).collect()
         } else {
@@ -403,11 +389,11 @@ impl<'a> Relay<'a> {
             packet_id: publish.packet_id.map_or(0, PacketId::number),
             qos: publish.qos.number(),
             retain: publish.retain,
-            topic: topic_name(&topic)?.as_bytes(),
+            topic,
             properties: &properties,
             expiry: publish.properties.number(PropertyId::MessageExpiryInterval),
             payload: if parts.is_empty() {
-                Body::Whole(publish.payload)
+                Body::Whole(payload)
             } else {
                 Body::Parts(&parts)
             },
@@ -428,6 +414,9 @@ impl<'a> Relay<'a> {
         let ack = |packet_id| id(packet_id).map(Ack::success);
         match output {
             SessionOutput::Copy(ref copy) => {
+                // Nothing confirms that it arrives.
+                let is_unconfirmed = copy.qos.min(self.limits.qos_max.number()) == 0;
+                self.local.is_remote_behind |= copy.retain && is_unconfirmed;
                 let bytes = copy.message.total_bytes();
                 self.waiting_out.push(output, bytes);
                 Ok(())
@@ -468,58 +457,26 @@ impl<'a> Relay<'a> {
                         .into(),
                 )
             }
-            SessionOutput::Ended(reason) => {
-                Err(format!("the local session was ended: {reason:?}").into())
-            }
+            SessionOutput::Ended(reason) => Err(describe_end(reason).into()),
             _ => Ok(()),
         }
     }
-
-    fn forward(&mut self, copy: &OwnedCopy) -> Result<(), Fault> {
-        if self.is_stopping && copy.qos > 0 {
-            return Ok(());
-        }
-        let (borrowed, packet_id) = (copy.borrowed(ConnectionId(0), 0), copy.packet_id);
-        let notes = borrowed.notes();
-        // A subscription of a line that was removed from the settings is still in the session.
-        let Some(topic) = self.bridge.map(Direction::Out, notes.topic) else {
-            match copy.qos {
-                0 => {}
-                1 => self
-                    .session
-                    .send([SessionRequest::Acknowledge { packet_id }]),
-                _ => self.session.send([SessionRequest::Received {
-                    packet_id,
-                    is_refused: true,
-                }]),
-            }
-            return Ok(());
-        };
-        let mut properties = notes.properties.to_vec();
-        if let Some(seconds) = copy.expiry {
-            Property::Long(PropertyId::MessageExpiryInterval, seconds).write(&mut properties);
-        }
-        let properties =
-            Properties::parse(&properties, Place::PublishFromClient, TextPolicy::default());
-        let payload = copy.message.body_parts().collect::<Vec<_>>().concat();
-        self.send(&Packet::Publish(Publish {
-            dup: copy.dup,
-            qos: Qos::new(copy.qos).unwrap_or(Qos::AtLeastOnce),
-            retain: copy.retain && self.bridge.keeps_retain,
-            topic: topic_name(&topic)?,
-            packet_id: PacketId::new(packet_id),
-            properties: properties.unwrap_or(Properties::EMPTY),
-            payload: &payload,
-        }))?;
-        if copy.qos == 0 {
-            self.link.status.lock().forwarded += 1;
-        } else {
-            self.outgoing += 1;
-        }
-        Ok(())
-    }
 }
 
-fn id(number: u16) -> Result<PacketId, Fault> {
-    PacketId::new(number).ok_or_else(|| "a packet has no identifier".into())
+fn describe_end(reason: EndReason) -> &'static str {
+    match reason {
+        EndReason::WrongAck => {
+            "the broker sent an acknowledgement that does not fit the QoS of the message"
+        }
+        EndReason::TakenOver => {
+            "another bridge uses the same local session: give each its own local_clientid"
+        }
+        EndReason::NoRoom => "the disk has no room for the local session",
+        EndReason::LimitReached | EndReason::TooManyAtOnce => {
+            "the local session has reached a limit"
+        }
+        EndReason::Administrative | EndReason::UserDeleted => {
+            "an administrator has ended the local session"
+        }
+    }
 }

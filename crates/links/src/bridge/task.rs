@@ -3,25 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use menzil_core::{Filter, Options, SessionRequest};
-use menzil_mqtt::codec::Qos;
-use menzil_node::client::Session;
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::connect::connect;
-use super::relay::{Relay, SAMPLE_PERIOD, announce};
-use super::{Bridge, Direction};
+use super::Bridge;
+use super::handshake::Handshake;
+use super::local::Local;
+use super::relay::{Relay, SAMPLE_PERIOD};
 use crate::pump::Ending;
 use crate::status::{Link, State};
 use crate::task::{Backoff, Order, interrupted};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The subscription option that sends retained messages only for a new subscription.
-const RETAINED_IF_NEW: u8 = 0x10;
+/// How often a bridge that uses another address tries the first.
+const PRIMARY_PERIOD: Duration = Duration::from_secs(5);
 
 pub(crate) async fn run(
     link: &Link,
@@ -59,66 +56,77 @@ async fn keep_connected(
     (node, shard): (&Arc<Node>, &Arc<ShardDriver>),
     order: &watch::Receiver<Order>,
 ) {
-    let open = |receive_max| {
-        let client_id = Bytes::from(bridge.local_client_id.clone());
-        let session = Session::open(
-            Arc::clone(node),
-            Arc::clone(shard),
-            client_id,
-            bridge.is_locally_clean,
-            receive_max,
-        );
-        let filter = |(route, qos): (&super::Route, Qos)| Filter {
-            filter: route.filter.clone().into(),
-            options: Options(Options::BRIDGE.0 | RETAINED_IF_NEW | qos.number()),
-            refused: None,
-        };
-        let filters: Vec<_> = bridge.routes(Direction::Out).map(filter).collect();
-        if !filters.is_empty() {
-            session.send([SessionRequest::Subscribe {
-                packet_id: 1,
-                id: 0,
-                filters,
-            }]);
-        }
-        session
-    };
+    let mut local = Local::new(bridge, node, shard);
     // From now on the session collects messages, also while the other broker is down.
-    announce(bridge, &open(1), b"0");
-    let (mut backoff, mut is_private) = (Backoff::new(bridge.restart_delay), bridge.is_private);
-    for uri in bridge.addresses.iter().cycle() {
-        uri.shown
-            .clone_into(&mut link.status.lock().destination_uri);
+    let session = local.open(1);
+    local.announce(&session, b"0");
+    drop(session);
+    let addresses = bridge.addresses.iter();
+    let mut handshakes: Vec<_> = addresses.map(|one| Handshake::new(bridge, one)).collect();
+    let (mut backoff, mut next) = (Backoff::new(bridge.pause_max), 0);
+    while let Some(handshake) = handshakes.get_mut(next) {
+        let (uri, is_primary) = (&handshake.address.shown, next == 0);
+        next = (next + 1) % bridge.addresses.len();
+        uri.clone_into(&mut link.status.lock().destination_uri);
         let mut stop = Box::pin(interrupted(link, order, None));
         let connected = tokio::select! {
             biased;
             ending = &mut stop => Err(ending),
-            done = timeout(CONNECT_TIMEOUT, Box::pin(connect(bridge, uri, node, &mut is_private))) => {
+            done = timeout(CONNECT_TIMEOUT, Box::pin(handshake.connect(link, node))) => {
                 let done = done.unwrap_or_else(|_| Err("no answer to CONNECT".into()));
-                done.map_err(|fault| Ending::Failed(fault.text.replace("add ?cacertfile=FILE to the URL", "set bridge_cafile").replace("cacertfile", "bridge_cafile")))
+                done.map_err(|fault| Ending::Failed(fault.text))
             }
         };
-        let (started, forwarded) = (Instant::now(), link.status.lock().forwarded);
         let mut ending = match connected {
-            Ok((transport, receive_max, is_resumed)) => {
-                let relay = Relay::new(bridge, link, node, transport, open(receive_max));
-                Box::pin(relay.run(is_resumed, &mut stop)).await
+            Ok((transport, limits)) => {
+                let mut leave = Box::pin(async {
+                    tokio::select! {
+                        ending = &mut stop => ending,
+                        () = primary_is_back(bridge), if !is_primary && !bridge.is_round_robin => Ending::Restarted,
+                    }
+                });
+                let (started, forwarded) = (Instant::now(), link.status.lock().forwarded);
+                let relay = Relay::new(&mut local, link, transport, &limits);
+                let (ending, is_refused) = Box::pin(relay.run(&mut leave)).await;
+                // A destination that was only full is worth another try soon. Other progress does
+                // not count, because it may be the same messages on every connection.
+                let has_progress = is_refused && link.status.lock().forwarded > forwarded;
+                if has_progress || started.elapsed() > SAMPLE_PERIOD {
+                    backoff.reset();
+                }
+                ending
             }
             Err(ending) => ending,
         };
-        if started.elapsed() > SAMPLE_PERIOD || link.status.lock().forwarded > forwarded {
-            backoff.reset();
-        }
         if let Ending::Failed(why) = &ending {
-            link.fail(&format!("{}: {why}", uri.shown));
+            let note = if bridge.reconnects {
+                ""
+            } else {
+                "; start_type is once, so pause and resume the bridge to connect again"
+            };
+            link.fail(&format!("{uri}: {why}{note}"));
+            let pause = backoff.pause().max(bridge.pause_min);
             ending = tokio::select! {
                 ending = &mut stop => ending,
-                () = sleep(backoff.pause()) => continue,
+                () = sleep(pause), if bridge.reconnects => continue,
             };
         }
         if matches!(ending, Ending::Stopped) {
             return;
         }
+        if !bridge.is_round_robin {
+            next = 0;
+        }
         link.enter(State::Starting);
+    }
+}
+
+/// Completes when the first address accepts a connection.
+async fn primary_is_back(bridge: &Bridge) {
+    for primary in bridge.addresses.iter().take(1).cycle() {
+        sleep(PRIMARY_PERIOD).await;
+        if let Ok(Ok(_)) = timeout(CONNECT_TIMEOUT, Box::pin(primary.open(bridge))).await {
+            return;
+        }
     }
 }

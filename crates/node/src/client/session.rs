@@ -77,6 +77,11 @@ impl Session {
         });
     }
 
+    /// Counts a message that is dropped because it is too large for the other broker.
+    pub fn report_oversized(&self) {
+        self.shard.report_oversized(&self.node, self.connection, 1);
+    }
+
     /// The reason why publishing is blocked, if it is.
     pub fn why_blocked(&self) -> Option<&'static str> {
         let node = &self.node;

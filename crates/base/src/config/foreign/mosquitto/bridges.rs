@@ -6,6 +6,20 @@ use crate::config::ConfigError;
 use crate::config::foreign::entry::Entry;
 use crate::config::foreign::translation::Translation;
 
+const STAYS_CONNECTED: &str = "the bridge stays connected, and sends each message at once";
+
+#[rustfmt::skip]
+const IGNORED: &[(&[&str], &str)] = &[
+    (&["idle_timeout", "threshold"], STAYS_CONNECTED),
+    (&["local_username", "local_password"], "only its topic lines restrict a bridge"),
+    (&["bridge_ciphers", "bridge_ciphers_tls1.3"],
+     "a bridge offers only AES-GCM and ChaCha20-Poly1305, with forward secrecy"),
+    (&["bridge_max_topic_alias"], "a bridge sends and receives whole topic names"),
+    (&["bridge_reload_type"], "a change to a bridge takes effect at the next start"),
+    (&["bridge_tcp_keepalive", "bridge_tcp_user_timeout"],
+     "keepalive_interval detects a broken connection"),
+];
+
 /// Adds a key to the bridge whose section it is in.
 pub(super) fn add(
     bridge: &mut Table,
@@ -13,63 +27,82 @@ pub(super) fn add(
     out: &mut Translation,
 ) -> Result<(), ConfigError> {
     let (key, text) = (entry.key.as_str(), entry.value.as_str());
-    let number = |word: Option<&str>| {
-        let number = word.and_then(|word| word.parse::<i64>().ok());
-        number
-            .map(Value::from)
-            .ok_or_else(|| entry.error("write a number of seconds"))
+    let words = || (text.split_whitespace()).take_while(|word| !word.starts_with('#'));
+    // mosquitto raises a number that is too low.
+    let number = |word: &str, min: i64| {
+        let number = word.parse::<i64>().map(|number| number.max(min));
+        number.map_err(|_| entry.invalid("a whole number"))
     };
-    let (key, value) = match key {
+    let (key, value): (&str, Value) = match key {
         "topic" => {
             let topics = bridge.entry(key).or_insert(Value::Array(Vec::new()));
-            topics
-                .as_array_mut()
-                .into_iter()
-                .for_each(|all| all.push(text.into()));
+            if let Some(all) = topics.as_array_mut() {
+                all.push(text.into());
+            }
             return Ok(());
         }
-        "address" | "addresses" => (
-            "address",
-            text.split_whitespace().collect::<Vec<_>>().into(),
-        ),
+        "address" | "addresses" => ("address", words().collect::<Vec<_>>().into()),
         "clientid" => ("remote_clientid", text.into()),
         "username" => ("remote_username", text.into()),
         "password" => ("remote_password", text.into()),
-        "remote_clientid"
-        | "remote_username"
-        | "remote_password"
-        | "local_clientid"
-        | "notification_topic"
-        | "bridge_protocol_version"
-        | "bridge_cafile"
-        | "bridge_certfile"
-        | "bridge_keyfile" => (key, text.into()),
+        "remote_clientid" | "remote_username" | "remote_password" | "local_clientid"
+        | "notification_topic" | "bridge_alpn" => (key, text.into()),
+        "bridge_cafile" | "bridge_capath" | "bridge_certfile" | "bridge_keyfile" => {
+            (key, entry.path().into())
+        }
+        "start_type" if entry.word() == "lazy" => {
+            out.ignore(entry, STAYS_CONNECTED);
+            return Ok(());
+        }
+        "start_type" | "bridge_protocol_version" | "bridge_tls_version" | "bridge_bind_address" => {
+            (key, entry.word().into())
+        }
         "cleansession"
         | "local_cleansession"
         | "try_private"
+        | "round_robin"
         | "notifications"
         | "notifications_local_only"
+        | "bridge_attempt_unsubscribe"
+        | "bridge_fatal_sub_errors"
+        | "bridge_insecure"
         | "bridge_outgoing_retain"
         | "bridge_tls_use_os_certs" => (key, entry.boolean()?.into()),
-        "keepalive_interval" => (key, number(Some(text))?),
-        // With two numbers, the second is the longest pause.
-        "restart_timeout" => (key, number(text.split_whitespace().take(2).last())?),
-        "start_type" if text == "automatic" => return Ok(()),
-        // Without them the bridge would connect in plain text, or carry more than it may.
-        "bridge_capath" | "bridge_psk" | "bridge_identity" => {
-            return Err(entry.error(
-                "Menzil does not support it: use bridge_cafile or bridge_tls_use_os_certs",
-            ));
+        "keepalive_interval" => (key, number(entry.word(), 5)?.into()),
+        "bridge_max_packet_size" | "bridge_receive_maximum" | "bridge_session_expiry_interval" => {
+            (key, number(entry.word(), 0)?.into())
         }
-        "local_username" | "local_password" => {
-            out.ignore(entry, "only its topic lines restrict a bridge");
-            return Ok(());
+        // One number is a constant pause. Two are the shortest and the longest.
+        "restart_timeout" => {
+            let longest = words().take(2).last().unwrap_or_default();
+            (
+                key,
+                vec![number(entry.word(), 1)?, number(longest, 1)?].into(),
+            )
         }
-        _ => {
-            out.ignore(entry, "Menzil's bridges do not have this option");
-            return Ok(());
-        }
+        _ => return report(entry, out),
     };
     bridge.insert(key.to_owned(), value);
+    Ok(())
+}
+
+/// Handles a key that has no setting. An unknown one is an error, because a misspelt
+/// `bridge_cafile` would send the password in plain text.
+fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError> {
+    let key = entry.key.as_str();
+    match (key, IGNORED.iter().find(|(keys, _)| keys.contains(&key))) {
+        (_, Some((_, reason))) => out.ignore(entry, reason),
+        ("bridge_psk" | "bridge_identity", _) => {
+            return Err(entry.error(
+                "Menzil has no pre-shared keys: use certificates, with bridge_cafile and \
+                 bridge_certfile",
+            ));
+        }
+        ("bridge_require_ocsp", _) if entry.boolean()? => {
+            return Err(entry.refusal("it does not check OCSP responses; remove the key"));
+        }
+        ("bridge_require_ocsp", _) => {}
+        _ => return Err(super::keys::unknown(entry)),
+    }
     Ok(())
 }

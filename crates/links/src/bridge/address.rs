@@ -1,0 +1,103 @@
+//! An address of the other broker, and the socket to it.
+
+use std::io;
+use std::net::SocketAddr;
+
+use menzil_client::raw::Transport;
+use tokio::net::{TcpSocket, TcpStream, lookup_host};
+
+use super::Bridge;
+use crate::end::Fault;
+
+#[derive(Clone, PartialEq)]
+pub(super) struct Address {
+    host: String,
+    port: u16,
+    /// As a URI.
+    pub(super) shown: String,
+}
+
+impl Address {
+    /// mosquitto writes an IPv6 address without brackets, and then always with a port.
+    pub(super) fn read(text: &str, is_tls: bool) -> Result<Self, String> {
+        let (host, port) = text
+            .rsplit_once(':')
+            .filter(|(_, port)| !port.ends_with(']'))
+            .unwrap_or((text, "1883"));
+        let bracketed = host.strip_prefix('[').and_then(|one| one.strip_suffix(']'));
+        let host = bracketed.unwrap_or(host);
+        let is_allowed = |one: char| one.is_ascii_alphanumeric() || ".-_:%".contains(one);
+        let port = (port.parse::<u16>().ok())
+            .filter(|port| *port > 0 && !host.is_empty() && host.chars().all(is_allowed))
+            .ok_or("write HOST or HOST:PORT")?;
+        let scheme = if is_tls { "mqtts" } else { "mqtt" };
+        let shown = if host.contains(':') {
+            format!("{scheme}://[{host}]:{port}")
+        } else {
+            format!("{scheme}://{host}:{port}")
+        };
+        let host = host.to_owned();
+        Ok(Self { host, port, shown })
+    }
+
+    /// Connects without a time limit.
+    pub(super) async fn open(&self, bridge: &Bridge) -> Result<Transport, Fault> {
+        let socket = async {
+            let socket = match &bridge.bind_address {
+                Some(source) => self.connect_from(source).await?,
+                None => TcpStream::connect((self.host.as_str(), self.port)).await?,
+            };
+            socket.set_nodelay(true)?;
+            io::Result::Ok(socket)
+        };
+        Ok(match &bridge.tls {
+            Some(tls) => Transport::over(Box::pin(tls.connect(&self.host, socket)).await?),
+            None => Transport::over(socket.await.map_err(|error| error.to_string())?),
+        })
+    }
+
+    async fn connect_from(&self, source: &str) -> io::Result<TcpStream> {
+        let unusable = |why: &dyn std::fmt::Display| {
+            io::Error::other(format!("cannot use bridge_bind_address {source}: {why}"))
+        };
+        let sources = lookup_host((source, 0)).await;
+        let sources: Vec<SocketAddr> = sources.map_err(|error| unusable(&error))?.collect();
+        let mut failure = unusable(&"the broker has no address of the same IP version");
+        for peer in lookup_host((self.host.as_str(), self.port)).await? {
+            let Some(source) = sources.iter().find(|one| one.is_ipv4() == peer.is_ipv4()) else {
+                continue;
+            };
+            let socket = if peer.is_ipv4() {
+                TcpSocket::new_v4()?
+            } else {
+                TcpSocket::new_v6()?
+            };
+            socket.bind(*source).map_err(|error| unusable(&error))?;
+            match socket.connect(peer).await {
+                Ok(stream) => return Ok(stream),
+                Err(error) => failure = error,
+            }
+        }
+        Err(failure)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_read_as_in_mosquitto() {
+        for (text, shown) in [
+            ("hub", "mqtt://hub:1883"),
+            ("hub:1", "mqtt://hub:1"),
+            ("::1:2", "mqtt://[::1]:2"),
+            ("[::1]", "mqtt://[::1]:1883"),
+        ] {
+            assert_eq!(Address::read(text, false).unwrap().shown, shown);
+        }
+        for text in ["", ":1", "hub:0", "hub:x", "u:secret@hub", "mqtt://hub:1"] {
+            assert!(Address::read(text, false).is_err(), "{text}");
+        }
+    }
+}

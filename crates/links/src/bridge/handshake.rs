@@ -1,0 +1,281 @@
+//! CONNECT and CONNACK: what a bridge offers, and the limits that the other broker announces.
+
+use bytes::Buf as _;
+use menzil_base::log;
+use menzil_client::raw::Transport;
+use menzil_mqtt::codec::{
+    ConnAck, Connect, Packet, Properties, Property, PropertyId, PropertyList, Qos, ReasonCode,
+    Version, Will,
+};
+use menzil_node::driver::Node;
+
+use super::address::Address;
+use super::packets::{decode, explanation, shared_state_topic};
+use super::{Bridge, Direction};
+use crate::end::Fault;
+use crate::status::Link;
+
+/// Messages in flight. mosquitto takes 20 of QoS 2, and cannot say so before MQTT 5.0.
+const IN_FLIGHT_MAX: u16 = 100;
+pub(super) const IN_FLIGHT_QOS_2_MAX: u16 = 20;
+const PING: [u8; 2] = [0xC0, 0];
+/// The CONNACK of MQTT 3 that refuses the protocol version.
+const VERSION_REFUSED: [u8; 4] = [0x20, 2, 0, 1];
+
+/// What applies to one connection.
+pub(super) struct Limits {
+    pub(super) version: Version,
+    pub(super) in_flight_max: u16,
+    pub(super) qos_max: Qos,
+    pub(super) packet_bytes_max: usize,
+    pub(super) retains: bool,
+    pub(super) has_wildcards: bool,
+    pub(super) has_shared_subscriptions: bool,
+    pub(super) is_session_present: bool,
+    /// MQTT 3.1 does not report whether the session is present.
+    pub(super) may_be_resumed: bool,
+}
+
+impl Limits {
+    /// Whether the last `bytes` of the output fit into one packet. If not, they are removed.
+    pub(super) fn keeps_packet(&self, out: &mut Vec<u8>, bytes: usize) -> bool {
+        let fits = bytes <= self.packet_bytes_max;
+        if !fits {
+            out.truncate(out.len() - bytes);
+        }
+        fits
+    }
+}
+
+/// The CONNECT for one address. What the broker refuses is left out from then on.
+pub(super) struct Handshake<'a> {
+    bridge: &'a Bridge,
+    pub(super) address: &'a Address,
+    version: Version,
+    is_private: bool,
+    will_qos: Qos,
+    retains: bool,
+    client_id: ClientId,
+    has_connected: bool,
+    /// Those of the last connection, which are not logged again.
+    warnings: Vec<String>,
+}
+
+enum ClientId {
+    Configured,
+    Assigned(Vec<u8>),
+    /// The broker derives its identifier from the one that it gets, so only the configured one
+    /// resumes the session.
+    AlwaysConfigured,
+}
+
+impl<'a> Handshake<'a> {
+    pub(super) fn new(bridge: &'a Bridge, address: &'a Address) -> Self {
+        Self {
+            bridge,
+            address,
+            version: bridge.version,
+            is_private: bridge.is_private,
+            will_qos: Qos::AtLeastOnce,
+            retains: bridge.keeps_retain,
+            client_id: ClientId::Configured,
+            has_connected: false,
+            warnings: Vec::new(),
+        }
+    }
+
+    /// It tries again at once only after it has given up a feature, so the attempts are few.
+    pub(super) async fn connect(
+        &mut self,
+        link: &Link,
+        node: &Node,
+    ) -> Result<(Transport, Limits), Fault> {
+        loop {
+            let mut transport = self.address.open(self.bridge).await?;
+            self.encode(node, transport.output())?;
+            while !transport.input().starts_with(&VERSION_REFUSED)
+                && decode(transport.input(), self.version, node)?.is_none()
+            {
+                let transferred = transport.transfer().await;
+                transferred.map_err(|error| self.unanswered(&error.text))?;
+            }
+            if self.version.is_5() && transport.input().starts_with(&VERSION_REFUSED) {
+                self.version = Version::V3_1_1;
+                continue;
+            }
+            let packet = decode(transport.input(), self.version, node)?;
+            let Some((Packet::ConnAck(answer), bytes)) = packet else {
+                return Err("the broker did not answer with CONNACK".into());
+            };
+            if self.adapt(&answer) {
+                continue;
+            }
+            if answer.code != 0 {
+                return Err(refusal(&answer));
+            }
+            let limits = self.limits(&answer);
+            self.warn(link, &answer, &limits);
+            let keepalive = short(&answer, PropertyId::ServerKeepAlive)
+                .filter(|seconds| *seconds > 0)
+                .unwrap_or(self.bridge.keepalive_seconds);
+            transport.input().advance(bytes);
+            transport.start_heartbeats(keepalive, keepalive, &PING);
+            return Ok((transport, limits));
+        }
+    }
+
+    fn client_id(&self) -> &[u8] {
+        match &self.client_id {
+            ClientId::Assigned(id) => id,
+            ClientId::Configured | ClientId::AlwaysConfigured => self.bridge.client_id.as_bytes(),
+        }
+    }
+
+    fn encode(&self, node: &Node, out: &mut Vec<u8>) -> Result<(), Fault> {
+        let bridge = self.bridge;
+        let mut properties = PropertyList::default();
+        let usual = IN_FLIGHT_MAX.min(node.settings.mqtt_receive_max);
+        let receive_max = bridge.receive_max.unwrap_or(usual);
+        properties.push(Property::Short(PropertyId::ReceiveMaximum, receive_max));
+        properties.push(Property::REPEATS_REFUSED);
+        if bridge.session_expiry_seconds > 0 {
+            let seconds = bridge.session_expiry_seconds;
+            properties.push(Property::Long(PropertyId::SessionExpiryInterval, seconds));
+        }
+        let will = |topic| Will {
+            qos: self.will_qos,
+            retain: self.retains,
+            properties: Properties::EMPTY,
+            topic,
+            payload: b"0",
+        };
+        let connect = Connect {
+            version: self.version,
+            is_bridge: self.is_private && !self.version.is_5(),
+            clean_start: bridge.is_clean,
+            keep_alive_s: bridge.keepalive_seconds,
+            properties: properties.as_properties(),
+            client_id: self.client_id(),
+            will: shared_state_topic(bridge)?.map(will),
+            user_name: bridge.user.as_deref().map(str::as_bytes),
+            password: bridge.password.as_deref().map(str::as_bytes),
+        };
+        connect.encode(out)?;
+        Ok(())
+    }
+
+    /// A broker before MQTT 5.0 can refuse a CONNECT only by closing the socket, and with TLS 1.3 it
+    /// refuses a certificate after the handshake.
+    fn unanswered(&self, error: &str) -> String {
+        let tls = if self.bridge.tls.is_some() {
+            "check bridge_certfile"
+        } else {
+            "set bridge_cafile if the port uses TLS"
+        };
+        format!(
+            "no answer to CONNECT: {error}; {tls}, or try false for try_private, \
+             bridge_outgoing_retain or notifications"
+        )
+    }
+
+    /// Changes the next CONNECT as the answer demands. Returns whether to send it now.
+    fn adapt(&mut self, answer: &ConnAck<'_>) -> bool {
+        let assigned = (answer.properties).bytes(PropertyId::AssignedClientIdentifier);
+        let assigned = assigned.filter(|id| !id.is_empty() && *id != self.client_id());
+        let reason = ReasonCode::new(answer.code);
+        let is_id_unusable = assigned.is_some() || reason == Some(ReasonCode::ClientIdNotValid);
+        match (&self.client_id, assigned) {
+            (ClientId::Assigned(_), _) if is_id_unusable => {
+                self.client_id = ClientId::AlwaysConfigured;
+                return true;
+            }
+            (ClientId::Configured, Some(id)) => self.client_id = ClientId::Assigned(id.to_vec()),
+            _ => {}
+        }
+        match reason {
+            Some(ReasonCode::RetainNotSupported) => std::mem::take(&mut self.retains),
+            Some(ReasonCode::QosNotSupported) => {
+                std::mem::replace(&mut self.will_qos, Qos::AtMostOnce) != Qos::AtMostOnce
+            }
+            // Only some brokers know the protocol level of a bridge.
+            _ => answer.code == 1 && std::mem::take(&mut self.is_private),
+        }
+    }
+
+    fn limits(&self, answer: &ConnAck<'_>) -> Limits {
+        let (bridge, number) = (self.bridge, |id| answer.properties.number(id));
+        let qos_max = match number(PropertyId::MaximumQos) {
+            None => Qos::ExactlyOnce,
+            Some(0) => Qos::AtMostOnce,
+            Some(_) => Qos::AtLeastOnce,
+        };
+        let mut routes = bridge.routes(Direction::Out);
+        let usual = if routes.any(|route| route.qos.min(qos_max) == Qos::ExactlyOnce) {
+            IN_FLIGHT_QOS_2_MAX
+        } else {
+            IN_FLIGHT_MAX
+        };
+        let bytes_max = number(PropertyId::MaximumPacketSize).unwrap_or(u32::MAX);
+        Limits {
+            version: self.version,
+            in_flight_max: short(answer, PropertyId::ReceiveMaximum)
+                .map_or(usual, |count| count.clamp(1, IN_FLIGHT_MAX)),
+            qos_max,
+            packet_bytes_max: bytes_max.min(bridge.packet_bytes_max) as usize,
+            retains: self.retains && number(PropertyId::RetainAvailable) != Some(0),
+            has_wildcards: number(PropertyId::WildcardSubscriptionAvailable) != Some(0),
+            has_shared_subscriptions: number(PropertyId::SharedSubscriptionAvailable) != Some(0),
+            is_session_present: answer.is_session_present,
+            may_be_resumed: answer.is_session_present
+                || self.version == Version::V3_1 && !bridge.is_clean,
+        }
+    }
+
+    /// Logs where the connection gives less than the settings ask for.
+    fn warn(&mut self, link: &Link, answer: &ConnAck<'_>, limits: &Limits) {
+        let (bridge, mut warnings) = (self.bridge, Vec::new());
+        let receives = bridge.routes(Direction::In).next().is_some();
+        if self.version != bridge.version {
+            warnings.push("it has no MQTT 5.0, so messages lose their properties".to_owned());
+        }
+        if bridge.routes.iter().any(|route| route.qos > limits.qos_max) {
+            warnings.push(format!("its maximum QoS is {}", limits.qos_max.number()));
+        }
+        if bridge.keeps_retain && !limits.retains {
+            warnings.push("it retains no messages".to_owned());
+        }
+        let expiry = answer.properties.number(PropertyId::SessionExpiryInterval);
+        if let Some(seconds) = expiry.filter(|one| receives && *one < bridge.session_expiry_seconds)
+        {
+            warnings.push(format!(
+                "it keeps messages for a disconnected bridge for only {seconds} seconds"
+            ));
+        }
+        for why in warnings.iter().filter(|one| !self.warnings.contains(one)) {
+            let message = "the other broker limits a bridge";
+            link.log(log::warn, message, Some(("why", why)));
+        }
+        if self.has_connected && receives && !bridge.is_clean && !limits.may_be_resumed {
+            let message = "the other broker has lost a bridge's session, and any messages in it";
+            link.log(log::warn, message, None);
+        }
+        (self.warnings, self.has_connected) = (warnings, true);
+    }
+}
+
+fn short(answer: &ConnAck<'_>, id: PropertyId) -> Option<u16> {
+    answer.properties.number(id)?.try_into().ok()
+}
+
+fn refusal(answer: &ConnAck<'_>) -> Fault {
+    let advice = match answer.code {
+        1 | 0x84 => "check bridge_protocol_version",
+        2 | 0x85 => "check remote_clientid",
+        4 | 5 | 0x86 | 0x87 => "check remote_username and remote_password",
+        0x90 => "check notification_topic",
+        0x9C | 0x9D => "change address",
+        _ => "see its log",
+    };
+    let (code, details) = (answer.code, explanation(&answer.properties));
+    format!("the broker refused the connection with code {code}{details}: {advice}").into()
+}

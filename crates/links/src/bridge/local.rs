@@ -1,0 +1,124 @@
+//! A bridge's local session, and when it sends the retained messages again.
+//!
+//! As in mosquitto, every connection sends the retained messages of the `out` lines. Those of a
+//! `both` line could overwrite newer ones, so they are sent only if the other broker may lack some.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_core::{Body, Filter, Options, SessionRequest, TopicPublish};
+use menzil_mqtt::codec::RetainHandling;
+use menzil_node::client::Session;
+use menzil_node::driver::Node;
+use menzil_node::driver::shard_driver::ShardDriver;
+
+use super::topic::Route;
+use super::{Bridge, Direction};
+
+/// What a bridge knows of its local session from one connection to the next.
+pub(super) struct Local<'a> {
+    pub(super) bridge: &'a Bridge,
+    pub(super) node: &'a Arc<Node>,
+    shard: &'a Arc<ShardDriver>,
+    /// The other broker may lack retained messages that do not wait in the session.
+    pub(super) is_remote_behind: bool,
+    /// The session was created after the bridge last subscribed on the other broker.
+    pub(super) is_new: bool,
+    /// The last connection soon ended with an unanswered message. If that repeats, each attempt must
+    /// not add the retained messages to the session.
+    pub(super) delays_retained: bool,
+    /// The session's count of the QoS 0 messages that it dropped without a connection.
+    dropped_offline: u64,
+}
+
+impl<'a> Local<'a> {
+    pub(super) fn new(
+        bridge: &'a Bridge,
+        node: &'a Arc<Node>,
+        shard: &'a Arc<ShardDriver>,
+    ) -> Self {
+        Self {
+            bridge,
+            node,
+            shard,
+            is_remote_behind: false,
+            is_new: false,
+            delays_retained: false,
+            dropped_offline: 0,
+        }
+    }
+
+    /// Opens the session, with the subscriptions of the current settings and no others.
+    pub(super) fn open(&mut self, receive_max: u16) -> Session {
+        let bridge = self.bridge;
+        let client_id = bridge.local_client_id.as_bytes();
+        let old = (self.shard).inspect(|shard| shard.view_subscriptions(client_id, usize::MAX));
+        let old = old.filter(|_| !bridge.is_locally_clean);
+        self.is_new |= old.is_none();
+        let mut old: Vec<Bytes> = old.into_iter().flatten().map(|one| one.filter).collect();
+        let session = Session::open(
+            Arc::clone(self.node),
+            Arc::clone(self.shard),
+            Bytes::copy_from_slice(client_id),
+            bridge.is_locally_clean,
+            receive_max,
+        );
+        let summary = self.shard.inspect(|shard| shard.view_session(client_id));
+        let dropped = summary.map_or(0, |summary| summary.dropped_offline);
+        let routes = || bridge.routes(Direction::Out);
+        let is_for = |route: &Route, filter: &Bytes| route.filter.as_bytes() == filter;
+        self.is_remote_behind |= std::mem::replace(&mut self.dropped_offline, dropped) != dropped
+            || routes().any(|route| !old.iter().any(|filter| is_for(route, filter)));
+        old.retain(|filter| !routes().any(|route| is_for(route, filter)));
+        if !old.is_empty() {
+            session.send([SessionRequest::Unsubscribe {
+                packet_id: 1,
+                filters: old,
+            }]);
+        }
+        subscribe(&session, routes(), RetainHandling::Keep);
+        session
+    }
+
+    pub(super) fn send_retained(&mut self, session: &Session) {
+        let is_behind = std::mem::take(&mut self.is_remote_behind);
+        let routes = self.bridge.routes(Direction::Out);
+        let routes = routes.filter(|route| is_behind || !route.is_two_way);
+        subscribe(session, routes, RetainHandling::Send);
+    }
+
+    /// Publishes the bridge's state locally.
+    pub(super) fn announce(&self, session: &Session, state: &[u8]) {
+        if let Some((topic, _)) = &self.bridge.state_topic {
+            session.publish(&TopicPublish {
+                packet_id: 0,
+                qos: 0,
+                retain: true,
+                topic: topic.as_bytes(),
+                properties: &[],
+                expiry: None,
+                payload: Body::Whole(state),
+            });
+        }
+    }
+}
+
+fn subscribe<'a>(
+    session: &Session,
+    routes: impl Iterator<Item = &'a Route>,
+    handling: RetainHandling,
+) {
+    let filter = |route: &Route| Filter {
+        filter: route.filter.clone().into(),
+        options: Options(Options::BRIDGE.0 | (handling as u8) << 4 | route.qos.number()),
+        refused: None,
+    };
+    let filters: Vec<_> = routes.map(filter).collect();
+    if !filters.is_empty() {
+        session.send([SessionRequest::Subscribe {
+            packet_id: 1,
+            id: 0,
+            filters,
+        }]);
+    }
+}

@@ -1,0 +1,214 @@
+//! Sends the local session's messages to the other broker, within its limits.
+//!
+//! Invariant: a message leaves the session when the broker has acknowledged it, when it was sent
+//! with QoS 0, or when it can never be sent and that has been reported.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use menzil_base::log;
+use menzil_core::{OwnedCopy, SessionRequest};
+use menzil_model::ConnectionId;
+use menzil_mqtt::codec::{
+    Ack, Packet, PacketId, Place, Properties, Property, PropertyId, Publish, Qos, ReasonCode,
+    TextPolicy,
+};
+use menzil_node::client::Session;
+use tokio::time::Instant;
+
+use super::handshake::Limits;
+use super::packets::{explanation, id, quoted, topic_name};
+use super::{Bridge, Direction};
+use crate::end::Fault;
+use crate::status::Link;
+
+/// The shortest time between two log lines about dropped messages.
+const LOG_PERIOD: Duration = Duration::from_secs(10);
+
+pub(super) struct Outgoing<'a> {
+    bridge: &'a Bridge,
+    link: &'a Link,
+    limits: &'a Limits,
+    /// The messages without PUBACK or PUBREC, by packet identifier.
+    unanswered: BTreeMap<u16, OwnedCopy>,
+    has_answers: bool,
+    /// The broker has answered a message of QoS 2 with PUBACK.
+    lacks_qos_2: bool,
+    logged_at: Option<Instant>,
+}
+
+impl<'a> Outgoing<'a> {
+    pub(super) fn new(bridge: &'a Bridge, link: &'a Link, limits: &'a Limits) -> Self {
+        Self {
+            bridge,
+            link,
+            limits,
+            unanswered: BTreeMap::new(),
+            has_answers: false,
+            lacks_qos_2: false,
+            logged_at: None,
+        }
+    }
+
+    pub(super) fn in_flight(&self) -> u64 {
+        self.unanswered.len() as u64
+    }
+
+    pub(super) fn uses(&self, packet_id: u16) -> bool {
+        self.unanswered.contains_key(&packet_id)
+    }
+
+    pub(super) fn publish(&mut self, session: &Session, copy: OwnedCopy, out: &mut Vec<u8>) {
+        let borrowed = copy.borrowed(ConnectionId(0), 0);
+        let notes = borrowed.notes();
+        // The bridge sends its state itself, and the retained copy may be out of date.
+        if copy.retain && self.bridge.is_state_topic(notes.topic) {
+            return settle(session, &copy);
+        }
+        let Some(topic) = self.bridge.map(Direction::Out, notes.topic) else {
+            return self.discard(session, &copy, "its topic line was removed");
+        };
+        let Ok(topic) = topic_name(&topic) else {
+            return self.discard(session, &copy, "the prefixes leave no valid topic");
+        };
+        let mut properties = notes.properties.to_vec();
+        if let Some(seconds) = copy.expiry {
+            Property::Long(PropertyId::MessageExpiryInterval, seconds).write(&mut properties);
+        }
+        let properties =
+            Properties::parse(&properties, Place::PublishFromClient, TextPolicy::default());
+        let payload = copy.message.body_parts().collect::<Vec<_>>().concat();
+        let qos = Qos::new(copy.qos).unwrap_or(Qos::AtLeastOnce);
+        let qos = qos.min(self.limits.qos_max);
+        let is_answered = qos != Qos::AtMostOnce;
+        let packet = Packet::Publish(Publish {
+            dup: copy.dup && is_answered,
+            qos,
+            retain: copy.retain && self.limits.retains,
+            topic,
+            packet_id: PacketId::new(copy.packet_id).filter(|_| is_answered),
+            properties: properties.unwrap_or(Properties::EMPTY),
+            payload: &payload,
+        });
+        let encoded = packet.encode(self.limits.version, out);
+        if !encoded.is_ok_and(|bytes| self.limits.keeps_packet(out, bytes)) {
+            self.discard_oversized(session, &copy);
+        } else if is_answered {
+            self.unanswered.insert(copy.packet_id, copy);
+        } else {
+            self.link.status.lock().forwarded += 1;
+            settle(session, &copy);
+        }
+    }
+
+    /// Sends PUBREL, unless the broker no longer has QoS 2.
+    pub(super) fn release(
+        &self,
+        session: &Session,
+        packet_id: u16,
+        out: &mut Vec<u8>,
+    ) -> Result<(), Fault> {
+        if self.limits.qos_max == Qos::ExactlyOnce {
+            Packet::PubRel(Ack::success(id(packet_id)?)).encode(self.limits.version, out)?;
+        } else {
+            session.send([SessionRequest::Complete { packet_id }]);
+        }
+        Ok(())
+    }
+
+    /// Handles PUBACK or PUBREC. Returns the error if the message is refused and stays in the session.
+    pub(super) fn on_answer(
+        &mut self,
+        session: &Session,
+        ack: &Ack<'_>,
+        is_pubrec: bool,
+    ) -> Option<String> {
+        let packet_id = ack.packet_id.number();
+        let copy = self.unanswered.remove(&packet_id);
+        self.has_answers = true;
+        match &copy {
+            Some(copy) if ack.reason == ReasonCode::PacketTooLarge => {
+                self.discard_oversized(session, copy);
+            }
+            Some(copy) if ack.reason.is_error() => {
+                let (reason, details) = (ack.reason.name(), explanation(&ack.properties));
+                let message = describe(copy);
+                return Some(format!(
+                    "the broker refuses a message: {reason}{details}: {message}"
+                ));
+            }
+            _ if ack.reason.is_error() => {}
+            _ if is_pubrec => session.send([SessionRequest::Received {
+                packet_id,
+                is_refused: false,
+            }]),
+            Some(copy) => {
+                self.check_qos(copy);
+                settle(session, copy);
+            }
+            None => {}
+        }
+        self.link.status.lock().forwarded += u64::from(copy.is_some() && !ack.reason.is_error());
+        None
+    }
+
+    /// Before MQTT 5.0, a broker refuses a message by closing the connection, so name the suspect.
+    pub(super) fn explain(&self, error: String) -> Fault {
+        match self.unanswered.values().next() {
+            Some(copy) if !self.has_answers => format!(
+                "{error}, without answering {}; if that repeats, check the QoS of the topic line, \
+                 bridge_outgoing_retain, bridge_max_packet_size and the broker's permissions",
+                describe(copy)
+            )
+            .into(),
+            _ => error.into(),
+        }
+    }
+
+    /// RabbitMQ takes a message of QoS 2 as one of QoS 1, and cannot say so before MQTT 5.0.
+    fn check_qos(&mut self, copy: &OwnedCopy) {
+        if copy.qos == 2 && self.limits.qos_max == Qos::ExactlyOnce && !self.lacks_qos_2 {
+            self.lacks_qos_2 = true;
+            let why = "it answers QoS 2 with PUBACK, so its maximum QoS is 1";
+            let message = "the other broker limits a bridge";
+            self.link.log(log::warn, message, Some(("why", &why)));
+        }
+    }
+
+    fn discard_oversized(&mut self, session: &Session, copy: &OwnedCopy) {
+        session.report_oversized();
+        let why = "it exceeds the broker's size limit or bridge_max_packet_size";
+        self.discard(session, copy, why);
+    }
+
+    fn discard(&mut self, session: &Session, copy: &OwnedCopy, why: &str) {
+        let why = format!("dropped {}: {why}", describe(copy));
+        if self.logged_at.is_none_or(|at| at.elapsed() >= LOG_PERIOD) {
+            self.logged_at = Some(Instant::now());
+            let message = "a bridge cannot send a message";
+            self.link.log(log::warn, message, Some(("why", &why)));
+        }
+        super::record_error(self.link, why);
+        settle(session, copy);
+    }
+}
+
+/// Removes a message from the session, without the PUBREL of QoS 2.
+fn settle(session: &Session, copy: &OwnedCopy) {
+    let packet_id = copy.packet_id;
+    match copy.qos {
+        0 => {}
+        1 => session.send([SessionRequest::Acknowledge { packet_id }]),
+        _ => session.send([SessionRequest::Received {
+            packet_id,
+            is_refused: true,
+        }]),
+    }
+}
+
+fn describe(copy: &OwnedCopy) -> String {
+    let topic = quoted(copy.borrowed(ConnectionId(0), 0).notes().topic);
+    let (qos, bytes) = (copy.qos, copy.message.body_bytes());
+    let retained = if copy.retain { ", retained" } else { "" };
+    format!("the message on {topic} (QoS {qos}, {bytes} bytes{retained})")
+}

@@ -1,0 +1,88 @@
+//! Decodes the other broker's packets, and checks the parts of a bridge's own.
+
+use menzil_model::text_of;
+use menzil_mqtt::codec::{
+    self, Ack, Decoded, Oversize, Packet, PacketId, Peer, Properties, PropertyId, ReasonCode, Rule,
+    Rules, TextPolicy, TopicName, Version,
+};
+use menzil_node::driver::Node;
+
+use super::Bridge;
+use crate::end::Fault;
+
+/// The most characters of a topic, or of the other broker's text, that an error quotes.
+const QUOTED_CHARACTERS_MAX: usize = 200;
+
+impl From<Oversize> for Fault {
+    fn from(_: Oversize) -> Self {
+        "a packet is too large for MQTT".into()
+    }
+}
+
+pub(super) fn id(number: u16) -> Result<PacketId, Fault> {
+    PacketId::new(number).ok_or_else(|| "a packet has no identifier".into())
+}
+
+pub(super) fn quoted(text: &[u8]) -> String {
+    let text: String = text_of(text).chars().take(QUOTED_CHARACTERS_MAX).collect();
+    format!("{text:?}")
+}
+
+pub(super) fn topic_name(topic: &[u8]) -> Result<TopicName<'_>, Fault> {
+    TopicName::parse(topic, TextPolicy::default(), u16::MAX)
+        .map_err(|_| format!("{} is not a valid topic", quoted(topic)).into())
+}
+
+pub(super) fn shared_state_topic(bridge: &Bridge) -> Result<Option<TopicName<'_>>, Fault> {
+    let topic = bridge
+        .state_topic
+        .as_ref()
+        .filter(|(_, is_shared)| *is_shared);
+    topic
+        .map(|(topic, _)| topic_name(topic.as_bytes()))
+        .transpose()
+}
+
+/// The reason string and the server reference of a packet, each in parentheses after a space.
+pub(super) fn explanation(properties: &Properties<'_>) -> String {
+    let texts = [PropertyId::ReasonString, PropertyId::ServerReference];
+    let texts = texts.map(|id| {
+        properties
+            .bytes(id)
+            .map(|text| format!(" ({})", quoted(text)))
+    });
+    texts.into_iter().flatten().collect()
+}
+
+/// The first packet of the input, and its size.
+pub(super) fn decode<'a>(
+    input: &'a [u8],
+    version: Version,
+    node: &Node,
+) -> Result<Option<(Packet<'a>, usize)>, Fault> {
+    let rules = Rules {
+        peer: Peer::Server,
+        packet_bytes_max: node.settings.mqtt_packet_bytes_max.as_u32(),
+        topic_levels_max: node.settings.mqtt_topic_levels_max,
+        ..Rules::default()
+    };
+    let violation = match codec::decode(input, version, &rules) {
+        Ok(Decoded::Packet(packet, bytes)) => return Ok(Some((packet, bytes))),
+        Ok(Decoded::Incomplete(_)) => return Ok(None),
+        Err(violation) => violation,
+    };
+    // For `message_size_limit`, mosquitto uses a reason code that PUBACK and PUBREC do not have.
+    if let [0x40 | 0x50, length @ 3..0x80, high, low, 0x95, ..] = *input
+        && input.len() >= 2 + usize::from(length)
+    {
+        let mut ack = Ack::success(id(u16::from_be_bytes([high, low]))?);
+        ack.reason = ReasonCode::PacketTooLarge;
+        return Ok(Some((Packet::PubAck(ack), 2 + usize::from(length))));
+    }
+    let advice = match violation.rule {
+        Rule::PacketTooLarge => "; raise mqtt_packet_bytes_max",
+        Rule::TopicLevels => "; raise mqtt_topic_levels_max",
+        _ => "",
+    };
+    Err(format!("the broker sent an invalid packet: {violation}{advice}").into())
+}

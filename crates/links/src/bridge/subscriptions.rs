@@ -1,0 +1,180 @@
+//! A bridge's subscriptions on the other broker.
+//!
+//! Each filter has its own packet, because brokers limit the size of a packet and the number of its
+//! filters. A filter that is refused does not stop the others, and is requested again later.
+
+use std::collections::BTreeMap;
+
+use menzil_base::log;
+use menzil_mqtt::codec::{
+    self, Properties, RetainHandling, SubAck, Subscription, SubscriptionOptions, TextPolicy,
+    TopicFilter,
+};
+use tokio::time::Instant;
+
+use super::handshake::Limits;
+use super::packets::{explanation, id, quoted};
+use super::topic::Route;
+use super::{Bridge, Direction};
+use crate::end::Fault;
+use crate::status::Link;
+
+pub(super) struct Subscriptions<'a> {
+    bridge: &'a Bridge,
+    link: &'a Link,
+    limits: &'a Limits,
+    /// The local broker may have none of the other's retained messages.
+    wants_all_retained: bool,
+    /// By packet identifier; `None` for an UNSUBSCRIBE.
+    unanswered: BTreeMap<u16, Option<&'a Route>>,
+    /// The lines to request at `due_at`.
+    due: Vec<&'a Route>,
+    due_at: Option<Instant>,
+    /// For each filter that has no subscription, the reason.
+    problems: BTreeMap<&'a str, String>,
+}
+
+impl<'a> Subscriptions<'a> {
+    pub(super) fn new(
+        bridge: &'a Bridge,
+        link: &'a Link,
+        limits: &'a Limits,
+        wants_all_retained: bool,
+    ) -> Self {
+        Self {
+            bridge,
+            link,
+            limits,
+            wants_all_retained,
+            unanswered: BTreeMap::new(),
+            due: bridge.routes(Direction::In).collect(),
+            due_at: Some(Instant::now()),
+            problems: BTreeMap::new(),
+        }
+    }
+
+    /// Whether no packet identifier is in use here.
+    pub(super) fn is_settled(&self) -> bool {
+        self.unanswered.is_empty()
+    }
+
+    /// Why a line does not work.
+    pub(super) fn problem(&self) -> Option<&str> {
+        self.problems.values().next().map(String::as_str)
+    }
+
+    /// Ends the subscriptions of lines that have changed from `in` or `both` to `out`.
+    pub(super) fn unsubscribe(&mut self, out: &mut Vec<u8>) -> Result<(), Fault> {
+        let bridge = self.bridge;
+        if !bridge.unsubscribes || !self.limits.may_be_resumed {
+            return Ok(());
+        }
+        let filters = bridge.routes(Direction::Out).map(Route::destination_filter);
+        for (number, text) in (1..=u16::MAX).zip(filters) {
+            let is_wanted = bridge.routes(Direction::In).any(|one| one.filter == text);
+            let Some(filter) = self.filter(&text).ok().filter(|_| !is_wanted) else {
+                continue;
+            };
+            let version = self.limits.version;
+            let bytes =
+                codec::unsubscribe(id(number)?, &Properties::EMPTY, [filter], version, out)?;
+            if self.limits.keeps_packet(out, bytes) {
+                self.unanswered.insert(number, None);
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends the requests that are due, and returns when the next are.
+    pub(super) fn subscribe(
+        &mut self,
+        is_in_use: impl Fn(u16) -> bool,
+        out: &mut Vec<u8>,
+    ) -> Result<Option<Instant>, Fault> {
+        if self.due_at.take_if(|at| *at <= Instant::now()).is_none() {
+            return Ok(self.due_at);
+        }
+        for route in std::mem::take(&mut self.due) {
+            let filter = match self.filter(&route.filter) {
+                Ok(filter) => filter,
+                Err(why) => {
+                    self.fail(route, why)?;
+                    continue;
+                }
+            };
+            let is_free = |one: &u16| !is_in_use(*one) && !self.unanswered.contains_key(one);
+            let number = (1..=u16::MAX).find(is_free).unwrap_or_default();
+            let options = self.options(route, &filter);
+            let (all, version) = ([Subscription { filter, options }], self.limits.version);
+            let bytes = codec::subscribe(id(number)?, &Properties::EMPTY, all, version, out)?;
+            if self.limits.keeps_packet(out, bytes) {
+                self.unanswered.insert(number, Some(route));
+            } else {
+                self.fail(route, "it exceeds the maximum packet size")?;
+            }
+        }
+        Ok(None)
+    }
+
+    /// Handles SUBACK or UNSUBACK.
+    pub(super) fn on_answer(&mut self, answer: &SubAck<'_>) -> Result<(), Fault> {
+        let Some(Some(route)) = self.unanswered.remove(&answer.packet_id.number()) else {
+            return Ok(());
+        };
+        let Some(code) = answer.codes.iter().find(|code| **code >= 0x80) else {
+            self.problems.remove(route.filter.as_str());
+            return Ok(());
+        };
+        self.due.push(route);
+        self.due_at = Some(Instant::now() + self.bridge.pause_max);
+        let details = explanation(&answer.properties);
+        self.fail(
+            route,
+            &format!("code {code}{details}; check its permissions"),
+        )
+    }
+
+    fn filter<'t>(&self, text: &'t str) -> Result<TopicFilter<'t>, &'static str> {
+        let filter = TopicFilter::parse(text.as_bytes(), TextPolicy::default(), u16::MAX)
+            .map_err(|_| "it is not a topic filter")?;
+        if filter.has_wildcard() && !self.limits.has_wildcards {
+            Err("it supports no wildcards; write one topic line for each topic")
+        } else if filter.group().is_some() && !self.limits.has_shared_subscriptions {
+            Err("it supports no shared subscriptions")
+        } else {
+            Ok(filter)
+        }
+    }
+
+    fn options(&self, route: &Route, filter: &TopicFilter<'_>) -> SubscriptionOptions {
+        let qos = route.qos.min(self.limits.qos_max);
+        let mut options = SubscriptionOptions::of(qos);
+        if self.limits.version.is_5() {
+            (options.no_local, options.retain_as_published) = (filter.group().is_none(), true);
+            // The session carries the changes, and older values would overwrite the local ones.
+            if route.is_two_way && qos.number() > 0 && !self.wants_all_retained {
+                options.retain_handling = RetainHandling::SendIfNew;
+            }
+        }
+        options
+    }
+
+    /// Records that a line has no subscription. That is an error if no other line is left.
+    fn fail(&mut self, route: &'a Route, why: &str) -> Result<(), Fault> {
+        let filter = quoted(route.filter.as_bytes());
+        let why = format!("the broker refuses the subscription {filter}: {why}");
+        let is_new = self.problems.insert(&route.filter, why.clone()).is_none();
+        let has_failed = |one: &Route| {
+            one.direction == Direction::In && self.problems.contains_key(one.filter.as_str())
+        };
+        if self.bridge.needs_all_subscriptions || self.bridge.routes.iter().all(has_failed) {
+            return Err(why.into());
+        }
+        if is_new {
+            let message = "a bridge runs without one of its subscriptions";
+            self.link.log(log::warn, message, Some(("why", &why)));
+            super::record_error(self.link, why);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,140 @@
+//! The `topic` lines of a bridge, and their mapping of topics.
+
+use menzil_mqtt::codec::{Qos, TextPolicy, TopicFilter};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Direction {
+    Out,
+    In,
+}
+
+/// One direction of a line.
+#[derive(Clone, PartialEq)]
+pub(super) struct Route {
+    pub(super) direction: Direction,
+    /// The line is `both`.
+    pub(super) is_two_way: bool,
+    pub(super) qos: Qos,
+    /// With the source's prefix.
+    pub(super) filter: String,
+    /// The length of `$share/GROUP/` in the filter.
+    share_bytes: usize,
+    prefix_bytes: usize,
+    new_prefix: String,
+}
+
+impl Route {
+    pub(super) fn read(line: &str) -> Result<Vec<Self>, String> {
+        let wrong = |why: &str| {
+            format!(
+                "{line:?}: {why}; write PATTERN [out|in|both [QOS [LOCAL-PREFIX REMOTE-PREFIX]]]"
+            )
+        };
+        let mut words = words(line).into_iter();
+        let pattern = words.next().unwrap_or_default();
+        let only = match words.next().map(str::to_ascii_lowercase).as_deref() {
+            None | Some("out") => Some(Direction::Out),
+            Some("in") => Some(Direction::In),
+            Some("both") => None,
+            Some(_) => return Err(wrong("the direction is unknown")),
+        };
+        let qos = words.next().unwrap_or("0").parse().ok().and_then(Qos::new);
+        let qos = qos.ok_or_else(|| wrong("the QoS must be 0, 1 or 2"))?;
+        let (local, remote) = (
+            words.next().unwrap_or_default(),
+            words.next().unwrap_or_default(),
+        );
+        let route = |direction, prefix: &str, new_prefix: &str| {
+            let filter = format!("{prefix}{pattern}");
+            let parsed = TopicFilter::parse(filter.as_bytes(), TextPolicy::default(), u16::MAX);
+            let Some(parsed) = parsed.ok().filter(|_| !prefix.contains(['+', '#'])) else {
+                return Err(wrong(&format!("{filter:?} is not a topic filter")));
+            };
+            Ok(Self {
+                direction,
+                is_two_way: only.is_none(),
+                qos,
+                share_bytes: filter.len() - parsed.levels().len(),
+                filter,
+                prefix_bytes: prefix.len(),
+                new_prefix: new_prefix.to_owned(),
+            })
+        };
+        let mut routes = vec![
+            route(Direction::Out, local, remote)?,
+            route(Direction::In, remote, local)?,
+        ];
+        routes.retain(|route| only.is_none_or(|only| only == route.direction));
+        Ok(routes)
+    }
+
+    /// The filter with the destination's prefix.
+    pub(super) fn destination_filter(&self) -> String {
+        let pattern = self.filter.get(self.prefix_bytes..).unwrap_or_default();
+        format!("{}{pattern}", self.new_prefix)
+    }
+
+    fn matches(&self, topic: &[u8]) -> bool {
+        let filter = self.filter.as_bytes().get(self.share_bytes..);
+        menzil_core::matches(filter.unwrap_or_default(), topic)
+    }
+
+    /// mosquitto applies no prefixes to a shared subscription.
+    fn is_remapping(&self) -> bool {
+        self.share_bytes == 0 && (self.prefix_bytes > 0 || !self.new_prefix.is_empty())
+    }
+}
+
+/// The topic on the other side, if a route matches. The first one with a prefix changes it.
+pub(super) fn map<'a>(routes: impl Iterator<Item = &'a Route>, topic: &[u8]) -> Option<Vec<u8>> {
+    let mut matching = routes.filter(|route| route.matches(topic)).peekable();
+    matching.peek()?;
+    let Some(route) = matching.find(|route| route.is_remapping()) else {
+        return Some(topic.to_vec());
+    };
+    // `a/#` also matches `a`, which is shorter than the prefix `a/`.
+    let rest = topic.get(route.prefix_bytes..).unwrap_or(topic);
+    Some([route.new_prefix.as_bytes(), rest].concat())
+}
+
+/// Words, or texts in double quotes. A word that starts with `#` after the second begins a comment.
+fn words(line: &str) -> Vec<&str> {
+    let (mut words, mut rest) = (Vec::new(), line.trim_start());
+    while !rest.is_empty() && (words.len() < 2 || !rest.starts_with('#')) {
+        let quoted = rest.strip_prefix('"').and_then(|rest| rest.split_once('"'));
+        let (word, after) = quoted
+            .or_else(|| rest.split_once(char::is_whitespace))
+            .unwrap_or((rest, ""));
+        words.push(word);
+        rest = after.trim_start();
+    }
+    words
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn topics_are_mapped_as_in_mosquitto() {
+        for (lines, local, remote) in [
+            ("# both", "a/b", "a/b"),
+            ("+/t both 1 site/ hub/east/", "site/1/t", "hub/east/1/t"),
+            (r#"# both 2 "" east/ # a comment"#, "a", "east/a"),
+            (r#""" both 0 here there"#, "here", "there"),
+            (r#""with space/#" both"#, "with space/a", "with space/a"),
+            ("# both\n# both 1 a/ b/", "a/1", "b/1"),
+            ("$share/group/a/# both", "a/1", "a/1"),
+        ] {
+            let routes = lines.lines().flat_map(|line| Route::read(line).unwrap());
+            let (out, into): (Vec<_>, Vec<_>) =
+                routes.partition(|route| route.direction == Direction::Out);
+            let mapped = [(out, local), (into, remote)]
+                .map(|(routes, topic)| map(routes.iter(), topic.as_bytes()).unwrap());
+            assert_eq!(mapped, [remote.as_bytes(), local.as_bytes()], "{lines}");
+        }
+        for line in ["", "a/#/b", "a sideways", "a in 3", "a in 1 x/+/ y/"] {
+            assert!(Route::read(line).is_err(), "{line}");
+        }
+    }
+}
