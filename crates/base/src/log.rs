@@ -5,6 +5,7 @@
 //! text cannot forge a line. Nothing is logged per message.
 
 mod event;
+pub mod recent;
 
 mod subscriber;
 

@@ -89,6 +89,7 @@ impl Subscriber for Lines {
         };
         // One write per line keeps lines of several threads whole; a closed stderr is no failure.
         let _ = std::io::stderr().write_all(text.as_bytes());
+        super::recent::push(&text);
         if let Some(sink) = self.sink {
             sink(since, level, &said.message, &fields);
         }
