@@ -40,6 +40,8 @@ pub use api::mqtt::{
     SessionOwner, SessionRequest, TopicNotes, TopicPublish, TopicRights, Verdict, matches,
     overlaps, plain_filter,
 };
+#[doc(hidden)]
+pub use api::mqtt::{import as mqtt_import, ordered as ordered_rules};
 pub use api::stream::{
     Chunk, ChunkContent, Pairs, StartOffset, StreamAction, StreamEntry, StreamError, StreamOutput,
     StreamPublish, StreamReply,

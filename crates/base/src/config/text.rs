@@ -191,13 +191,15 @@ pub enum Unanswered {
     Close,
     /// Send no acknowledgement.
     Silent,
+    /// Acknowledge and discard the message, as mosquitto does. Only for a denied publish.
+    Acknowledge,
 }
 
 impl From<Unanswered> for menzil_model::mqtt::Denied {
     fn from(setting: Unanswered) -> Self {
         match setting {
             Unanswered::Close => Self::Close,
-            Unanswered::Silent => Self::Silent,
+            Unanswered::Silent | Unanswered::Acknowledge => Self::Silent,
         }
     }
 }
