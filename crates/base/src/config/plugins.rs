@@ -21,6 +21,7 @@ pub enum Support {
 pub(super) const PEER_DISCOVERY: &str = "rabbitmq_peer_discovery_";
 
 const BUILT_IN: &[&str] = &[
+    "rabbitmq_amqp1_0",
     "rabbitmq_auth_backend_cache",
     "rabbitmq_auth_backend_http",
     "rabbitmq_auth_backend_ldap",
@@ -44,11 +45,13 @@ const BUILT_IN: &[&str] = &[
     "rabbitmq_shovel",
     "rabbitmq_shovel_management",
     "rabbitmq_shovel_prometheus",
+    "rabbitmq_stomp",
     "rabbitmq_stream",
     "rabbitmq_stream_common",
     "rabbitmq_stream_management",
     "rabbitmq_web_dispatch",
     "rabbitmq_web_mqtt",
+    "rabbitmq_web_stomp",
 ];
 
 const INACTIVE: &[&str] = &[
@@ -59,6 +62,8 @@ const INACTIVE: &[&str] = &[
     "rabbitmq_peer_discovery_k8s",
     "rabbitmq_top",
     "rabbitmq_tracing",
+    "rabbitmq_web_mqtt_examples",
+    "rabbitmq_web_stomp_examples",
 ];
 
 /// Whether Menzil has the plugin of that name.

@@ -56,6 +56,8 @@ struct Ignored {
     longnames: bool,
     #[arg(long, global = true, hide = true, allow_hyphen_values = true)]
     erlang_cookie: Option<String>,
+    #[arg(long, global = true, hide = true)]
+    plugins_dir: Option<String>,
 }
 
 #[derive(Subcommand)]
@@ -76,6 +78,8 @@ enum Verb {
     },
     /// Show the path of the file
     Directories,
+    /// Show the RabbitMQ release that Menzil follows
+    Version,
 }
 
 #[derive(Args)]
@@ -108,10 +112,15 @@ struct List {
 
 pub(super) fn run(arguments: &Arguments) -> Result<(), Failure> {
     let before = Enabled::read(arguments.enabled_plugins_file.as_deref())?;
-    let mut names = before.names.clone();
+    let mut names = before.kept();
     match &arguments.verb {
         Verb::List(list) => return arguments.list(list, &before),
         Verb::IsEnabled { plugins } => return arguments.is_enabled(plugins, &before),
+        Verb::Version => {
+            let value = json!({"result": "ok", "value": RABBITMQ_VERSION});
+            arguments.result(&value, &format!("{RABBITMQ_VERSION}\n"));
+            return Ok(());
+        }
         Verb::Directories => {
             let path = before.path.display().to_string();
             let line = format!("Enabled plugins file: {path}\n");
@@ -134,7 +143,8 @@ impl Arguments {
     fn change(&self, before: &Enabled, names: &BTreeSet<String>) -> Result<(), Failure> {
         let after = before.write(names)?;
         let added: Vec<_> = names.difference(&before.names).collect();
-        let removed: Vec<_> = before.names.difference(names).collect();
+        let kept = before.kept();
+        let removed: Vec<_> = kept.difference(names).collect();
         let mut text = String::new();
         for (change, names) in [("enabled", &added), ("disabled", &removed)] {
             if !names.is_empty() {

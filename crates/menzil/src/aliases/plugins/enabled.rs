@@ -18,9 +18,11 @@ const VARIABLE: &str = "RABBITMQ_ENABLED_PLUGINS_FILE";
 type Addresses = fn(&Settings) -> [&Address; 2];
 
 /// The plugins that need a listener.
-const LISTENERS: [(&str, Addresses); 5] = [
+const LISTENERS: [(&str, Addresses); 7] = [
     ("rabbitmq_management", |all| [&all.http, &all.http_tls]),
     ("rabbitmq_mqtt", |all| [&all.mqtt, &all.mqtt_tls]),
+    ("rabbitmq_stomp", |all| [&all.stomp, &all.stomp_tls]),
+    ("rabbitmq_web_stomp", |all| [&all.stomp_ws, &all.stomp_wss]),
     ("rabbitmq_stream", |all| [&all.stream, &all.stream_tls]),
     ("rabbitmq_web_mqtt", |all| [&all.mqtt_ws, &all.mqtt_wss]),
     ("rabbitmq_prometheus", |all| {
@@ -34,6 +36,7 @@ pub(super) struct Enabled {
     pub(super) names: BTreeSet<String>,
     /// The plugins for which `rabbitmq-server` would open a listener.
     listeners: BTreeSet<&'static str>,
+    has_file: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -59,10 +62,12 @@ impl Enabled {
                 .map(str::to_owned)
                 .to_vec()
         };
+        let has_file = names.is_some();
         let names = names.or_else(|| std::env::var_os("MENZIL_DEFAULTS").map(|_| of_image()));
         let mut enabled = Self {
             names: names.into_iter().flatten().collect(),
-            listeners: listeners(&path),
+            listeners: listeners(&path, has_file),
+            has_file,
             path,
         };
         if !enabled.has_directory() {
@@ -70,6 +75,14 @@ impl Enabled {
             enabled.names = working.map(str::to_owned).collect();
         }
         Ok(enabled)
+    }
+
+    /// The names that a change starts from. A file closes the listeners of the plugins that it does
+    /// not list, so a new one lists those that are open.
+    pub(super) fn kept(&self) -> BTreeSet<String> {
+        let open = self.listeners.iter().filter(|_| !self.has_file);
+        let open = open.map(|name| (*name).to_owned());
+        self.names.iter().cloned().chain(open).collect()
     }
 
     pub(super) fn state(&self, name: &str) -> State {
@@ -96,12 +109,13 @@ impl Enabled {
     /// Writes in place, since the file may be a mount point, and only if something changes.
     pub(super) fn write(&self, names: &BTreeSet<String>) -> Result<Self, Failure> {
         let path = self.path.display();
-        if *names != self.names && self.has_directory() {
+        let is_changed = *names != self.kept();
+        if (is_changed || *names != self.names) && self.has_directory() {
             let atoms: Vec<_> = names.iter().map(String::as_str).collect();
             std::fs::write(&self.path, format!("[{}].\n", atoms.join(","))).map_err(|error| {
                 failure(Exit::SOFTWARE, format!("cannot write {path}: {error}"))
             })?;
-        } else if *names != self.names {
+        } else if is_changed {
             warn(&format!(
                 "the change is not recorded: create the directory of {path}, or set {VARIABLE}"
             ));
@@ -115,15 +129,17 @@ impl Enabled {
     }
 }
 
-/// Empty if the settings do not load, as when an image is built before its secrets exist.
-fn listeners(path: &Path) -> BTreeSet<&'static str> {
-    let Ok(mut sources) = crate::server::sources(&ServerArguments::default()) else {
-        return BTreeSet::new();
-    };
-    sources.environment.retain(|(name, _)| name != VARIABLE);
-    let file = (VARIABLE.to_owned(), path.display().to_string());
-    sources.environment.push(file);
-    let Ok(settings) = config::load(&Launcher::rabbitmq_server().with_defaults(sources)) else {
+/// The settings may not load, as when an image is built before its secrets exist. Without a file,
+/// the default listeners are then assumed to be open.
+fn listeners(path: &Path, has_file: bool) -> BTreeSet<&'static str> {
+    let sources = crate::server::sources(&ServerArguments::default());
+    let settings = sources.ok().and_then(|mut sources| {
+        sources.environment.retain(|(name, _)| name != VARIABLE);
+        let file = (VARIABLE.to_owned(), path.display().to_string());
+        sources.environment.push(file);
+        config::load(&Launcher::rabbitmq_server().with_defaults(sources)).ok()
+    });
+    let Some(settings) = settings.or_else(|| (!has_file).then(Settings::default)) else {
         return BTreeSet::new();
     };
     let open = LISTENERS
