@@ -10,6 +10,8 @@ export class Issuer {
   lifetimeSeconds = 3600;
   refreshes = 0;
   hasRefreshTokens = false;
+  /** The number of token requests that fail with 503 before the next one is answered. */
+  outages = 0;
   #keys = generateKeyPairSync('rsa', { modulusLength: 2048 });
   #requests = new Map();
   #server = createServer((request, response) => this.#answer(request, response));
@@ -46,6 +48,7 @@ export class Issuer {
         jwks_uri: `${this.url}/keys`,
         authorization_endpoint: `${this.url}/login`,
         token_endpoint: `${this.url}/token`,
+        end_session_endpoint: `${this.url}/logout`,
       });
     } else if (pathname === '/keys') {
       json({ keys: [{ ...this.#keys.publicKey.export({ format: 'jwk' }), kid: 'k' }] });
@@ -56,6 +59,16 @@ export class Issuer {
       response.setHeader('Content-Type', 'text/html');
       response.end(`<a href="${back}&code=${code}">Allow</a> <a href="${back}&error=access_denied">Deny</a>
         <a href="${back}x&code=${code}">Forge</a>`);
+    } else if (pathname === '/logout') {
+      response.setHeader('Content-Type', 'text/html');
+      response.end(`<a href="${query.get('post_logout_redirect_uri')}">Logged out</a>`);
+    } else if (pathname === '/portal') {
+      response.setHeader('Content-Type', 'text/html');
+      response.end(`<form method="post" action="${this.consoleUrl}login">
+        <input type="hidden" name="access_token" value="${this.token()}"><button>Open the console</button></form>`);
+    } else if (pathname === '/token' && this.outages > 0) {
+      this.outages--;
+      response.writeHead(503).end();
     } else if (pathname === '/token' && this.#grants(new URLSearchParams(await text(request)))) {
       json({ access_token: this.token(), refresh_token: this.hasRefreshTokens ? 'refresh' : undefined });
     } else response.writeHead(400).end();

@@ -65,6 +65,42 @@ test('signing on again happens in another window, so a form keeps its text', asy
   await expect(page.getByRole('heading', { name: 'half-typed' })).toBeVisible();
 });
 
+test("a login through RabbitMQ's callback outlasts an outage, and ends at the issuer", async ({
+  page,
+  broker,
+  issuer,
+}) => {
+  const settings = `${issuer.settings}\nrabbitmq_callback = true\nend_session = true\npassword_login = false`;
+  issuer.hasRefreshTokens = true;
+  await broker.stop();
+  await broker.start(settings);
+  await signOn(page, `${broker.url}#/queues`);
+  await expect(page.getByRole('banner')).toContainText('ada');
+  await expect(page).toHaveURL(`${broker.url}#/queues`);
+  issuer.outages = 1;
+  await broker.stop();
+  await broker.start(settings);
+  await broker.api('PUT', 'queues/%2F/later', { durable: true });
+  await expect(page.getByRole('link', { name: 'later' })).toBeVisible();
+  await expect(page.getByRole('dialog')).toHaveCount(0);
+  expect(issuer.outages).toBe(0);
+  await page.getByRole('banner').getByRole('button', { name: 'Log out' }).click();
+  await page.getByRole('link', { name: 'Logged out' }).click();
+  await expect(page.getByRole('button', { name: 'single sign-on' })).toBeVisible();
+  await expect(page.getByLabel('Username')).toHaveCount(0);
+});
+
+test('a portal logs its user in', async ({ page, broker, issuer }) => {
+  await broker.stop();
+  await broker.start(`${issuer.settings}\nportal_url = "${issuer.url}/portal"\nlogin_label = "the portal"`);
+  issuer.consoleUrl = broker.url;
+  await page.goto(broker.url);
+  await page.getByRole('button', { name: 'Log in with the portal' }).click();
+  await page.getByRole('button', { name: 'Open the console' }).click();
+  await expect(page.getByRole('banner')).toContainText('ada');
+  expect(page.url()).not.toContain('session');
+});
+
 test('an access token can be pasted', async ({ page, broker, issuer }) => {
   await page.goto(broker.url);
   await page.getByLabel('Use an access token').check();

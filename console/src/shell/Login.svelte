@@ -14,6 +14,8 @@
   let password = $state('');
   let usesToken = $state(false);
   let methods = $state<Schema['LoginMethods']>();
+  const options = $derived(methods?.sign_on ?? []);
+  const hasPasswordForm = $derived(methods?.password_form ?? true);
 
   send('/api/login', {})
     .then(jsonOf<Schema['LoginMethods']>)
@@ -34,17 +36,23 @@
     });
   }
 
-  function beginOAuth2(): void {
-    session.beginOAuth2().catch((failure: unknown) => (error = messageOf(failure)));
+  function beginOAuth2(option: Schema['SignOn']): void {
+    session.beginOAuth2(option).catch((failure: unknown) => (error = messageOf(failure)));
   }
 </script>
 
 {#snippet form()}
   {#if error}<p class="notice lost" role="alert">{visible(error)}</p>{/if}
-  {#if methods?.oauth2}
-    <button class="primary" onclick={beginOAuth2}>Log in with single sign-on</button>
-    <p class="muted or">or</p>
-  {/if}
+  {#each options as option (option.resource_server)}
+    <button class="primary" onclick={() => beginOAuth2(option)}>
+      Log in with {visible(option.label ?? (options.length > 1 ? option.resource_server : 'single sign-on'))}
+    </button>
+  {/each}
+  {#if hasPasswordForm}{@render passwordForm()}{/if}
+{/snippet}
+
+{#snippet passwordForm()}
+  {#if options.length}<p class="muted or">or</p>{/if}
   <Form action="Log in" onsubmit={logIn}>
     {#if usesToken}
       <Field label="Access token"><input type="password" required autocomplete="off" bind:value={password} /></Field>
@@ -71,7 +79,9 @@
   <main class="stack">
     <h1><Logo /></h1>
     <div class="card">{@render form()}</div>
-    <p class="muted small">A new broker has the user guest with the password guest, from localhost only.</p>
+    {#if hasPasswordForm}
+      <p class="muted small">A new broker has the user guest with the password guest, from localhost only.</p>
+    {/if}
   </main>
 {/if}
 

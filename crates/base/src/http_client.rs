@@ -12,7 +12,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Incoming;
 use hyper::client::conn::http1::{self, SendRequest};
-use hyper::header::{CONTENT_TYPE, HOST, LOCATION, USER_AGENT};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, LOCATION, USER_AGENT};
 use hyper::{HeaderMap, Request, Response, Uri};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
@@ -112,7 +112,7 @@ impl Remote {
     pub async fn document(&self, url: &Uri) -> Result<Bytes, Failure> {
         let mut url = url.clone();
         for _ in 0..=REDIRECTS_MAX {
-            let response = self.exchange(&url, FORM, None).await?;
+            let response = self.exchange(&url, FORM, None, None).await?;
             let location = response.headers().get(LOCATION);
             let Some(location) = location.filter(|_| response.status().is_redirection()) else {
                 return body_of_success(response);
@@ -137,7 +137,17 @@ impl Remote {
         content_type: &str,
         body: Option<String>,
     ) -> Result<Bytes, Failure> {
-        body_of_success(self.exchange(url, content_type, body).await?)
+        body_of_success(self.exchange(url, content_type, body, None).await?)
+    }
+
+    /// The response to a POST of that form, whatever its status.
+    pub async fn post(
+        &self,
+        url: &Uri,
+        form: String,
+        authorization: Option<&str>,
+    ) -> Result<Response<Bytes>, Failure> {
+        self.exchange(url, FORM, Some(form), authorization).await
     }
 
     async fn exchange(
@@ -145,6 +155,7 @@ impl Remote {
         url: &Uri,
         content_type: &str,
         body: Option<String>,
+        authorization: Option<&str>,
     ) -> Result<Response<Bytes>, Failure> {
         let target = url.path_and_query().map_or("/", |target| target.as_str());
         let request = match body {
@@ -156,6 +167,9 @@ impl Remote {
             .header(USER_AGENT, "menzil")
             .body(body.unwrap_or_default())?;
         request.headers_mut().extend(self.headers.clone());
+        if let Some(value) = authorization {
+            request.headers_mut().insert(AUTHORIZATION, value.parse()?);
+        }
         if let Some(mut sender) = self.pool.as_ref().and_then(|pool| pool.take(url))
             && sender.ready().await.is_ok()
             && let Ok(response) = sender.send_request(request.clone()).await

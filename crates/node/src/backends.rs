@@ -24,14 +24,14 @@ use menzil_base::login::LoginRefused;
 use crate::access::Identity;
 use crate::users::Users;
 use internal::Internal;
-pub use oauth2::{AuthorizationServer, Grant, Tokens};
+pub use oauth2::{AuthorizationServer, Grant, TokenError, Tokens};
 use rehash::Rehashes;
 
 /// The configured authentication and authorization backends, in order.
 pub(crate) struct Backends {
     steps: Vec<Step>,
     internal: Internal,
-    pub(crate) authorization_server: Option<AuthorizationServer>,
+    pub(crate) authorization_servers: Vec<AuthorizationServer>,
 }
 
 /// An entry of `auth_backends`: `ldap`, or `ldap+internal`.
@@ -75,6 +75,11 @@ type Verdict<'a> = Pin<Box<dyn Future<Output = Result<Identity, LoginRefused>> +
 
 trait Backend: Send + Sync {
     fn identify<'a>(&'a self, clock: &'a Clock, claim: Claim<'a>) -> Verdict<'a>;
+
+    /// `None` unless the backend verifies signatures.
+    fn add_signing_key(&self, _id: &str, _text: &str) -> Option<Result<(), &'static str>> {
+        None
+    }
 }
 
 impl Backends {
@@ -96,12 +101,18 @@ impl Backends {
         Ok(Self {
             steps,
             internal,
-            authorization_server: AuthorizationServer::new(settings)?,
+            authorization_servers: AuthorizationServer::all(settings)?,
         })
     }
 
     pub(crate) fn rehashes(&self) -> &Rehashes {
         &self.internal.rehashes
+    }
+
+    pub(crate) fn add_signing_key(&self, id: &str, text: &str) -> Result<(), &'static str> {
+        let steps = self.steps.iter();
+        let outcomes = steps.filter_map(|step| step.authentication.add_signing_key(id, text));
+        (outcomes.reduce(Result::and)).unwrap_or(Err("auth_backends does not list oauth2"))
     }
 
     /// If all refuse, a temporary refusal wins, because that backend might have accepted the

@@ -12,7 +12,7 @@ use menzil_base::tls::Certificate;
 use menzil_model::Name;
 
 use crate::access::{Identity, certificate_only};
-pub use crate::backends::{AuthorizationServer, Grant, Session, Tokens};
+pub use crate::backends::{AuthorizationServer, Grant, Session, TokenError, Tokens};
 use crate::backends::{Claim, Proof};
 use crate::driver::Node;
 use crate::users::lane_of;
@@ -39,7 +39,17 @@ pub async fn login_to(
 
 /// Where browsers log in with OAuth 2, if that is configured.
 pub fn authorization_server(node: &Node) -> Option<&AuthorizationServer> {
-    node.backends.authorization_server.as_ref()
+    authorization_servers(node).first()
+}
+
+/// The same for every resource server.
+pub fn authorization_servers(node: &Node) -> &[AuthorizationServer] {
+    &node.backends.authorization_servers
+}
+
+/// Trusts a key for the tokens of the first resource server, until the node stops.
+pub fn add_signing_key(node: &Node, id: &str, text: &str) -> Result<(), &'static str> {
+    node.backends.add_signing_key(id, text)
 }
 
 /// Authenticates through the chain of backends.
@@ -194,6 +204,8 @@ fn record(
         Some(LoginRefused::Busy | LoginRefused::Unreachable)
     ) {
         node.logins.count(protocol, refused.is_none());
+        node.logins
+            .count_source(from, user, protocol, refused.is_none());
         node.events
             .raise_login_event(user, from, protocol, refused.is_none());
     }

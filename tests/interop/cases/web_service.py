@@ -8,10 +8,11 @@ import urllib.parse
 
 
 @contextlib.contextmanager
-def web_service(pki, answer, version=ssl.TLSVersion.TLSv1_3, client_ca=None, connections=None):
+def web_service(pki, answer, version=ssl.TLSVersion.TLSv1_3, client_ca=None, connections=None, requests=None):
     """Gives its URL. `answer(path, form)` returns a body, or a status, a body and optionally headers.
 
-    With a list for `connections`, it keeps connections open and adds their sockets to the list."""
+    With a list for `connections`, it keeps connections open and adds their sockets to the list. A list for
+    `requests` gets the headers of each request before it is answered."""
     class Handler(http.server.BaseHTTPRequestHandler):
         disable_nagle_algorithm = True
         protocol_version = "HTTP/1.0" if connections is None else "HTTP/1.1"
@@ -24,6 +25,8 @@ def web_service(pki, answer, version=ssl.TLSVersion.TLSv1_3, client_ca=None, con
         def do_GET(self):
             path, _, query = self.path.partition("?")
             form = query or self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
+            if requests is not None:
+                requests.append(self.headers)
             said = answer(path, dict(urllib.parse.parse_qsl(form)))
             status, body, *headers = said if isinstance(said, tuple) else (200, said)
             with contextlib.suppress(OSError):

@@ -13,12 +13,18 @@ pub struct OAuth2Settings {
     pub resource_server_id: Option<String>,
     /// Whether `aud` is checked. Default true.
     pub verify_aud: Option<bool>,
+    /// Whether tokens must have `exp`. Default true.
+    pub require_exp: Option<bool>,
+    /// The `type` of the `authorization_details` that grant permissions (RFC 9396). Default: none do.
+    pub resource_server_type: Option<String>,
     /// The required `iss`. If no other keys are configured, they are discovered from this URL.
     pub issuer: Option<String>,
     /// Whether `iss` is compared with `issuer`. Default true.
     pub verify_iss: Option<bool>,
     /// PEM file of CAs for verifying the issuer. Default `auth_ca`.
     pub ca: Option<PathBuf>,
+    /// URL of the issuer's discovery document. Default: the well-known path below `issuer`.
+    pub discovery_url: Option<String>,
     /// URL of the issuer's key set.
     pub jwks_uri: Option<String>,
     /// Seconds between fetches of the key set. Default 300.
@@ -49,6 +55,46 @@ pub struct OAuth2Settings {
     pub authorization_endpoint: Option<String>,
     /// URL that issues tokens. Default: discovered from `issuer`.
     pub token_endpoint: Option<String>,
+    /// Replaces `discovery_url` for the console's login.
+    pub login_discovery_url: Option<String>,
+    /// The name on the console's login button.
+    pub login_label: Option<String>,
+    /// Further parameters of the login page, such as `audience`.
+    pub authorization_params: BTreeMap<String, String>,
+    /// Further parameters of token requests.
+    pub token_params: BTreeMap<String, String>,
+    /// Whether the redirect URI is RabbitMQ's `js/oidc-oauth/login-callback.html` below the
+    /// console's address. Default false.
+    pub rabbitmq_callback: Option<bool>,
+    /// Whether logging out of the console also logs out at the issuer. Default: only if
+    /// `end_session_endpoint` is set.
+    pub end_session: Option<bool>,
+    /// URL of the logout page. Default: discovered from `issuer`.
+    pub end_session_endpoint: Option<String>,
+    /// URL of a portal that logs users in to the console by posting `access_token` to `/login`.
+    pub portal_url: Option<String>,
+    /// Whether the console offers a password form beside single sign-on. Default true.
+    pub password_login: Option<bool>,
+    /// Further resource servers by audience. Each has the keys of this table, and inherits none.
+    pub resource_servers: BTreeMap<String, OAuth2Settings>,
+}
+
+impl OAuth2Settings {
+    /// The settings of each resource server. The table itself is the first, unless it only holds
+    /// others.
+    #[doc(hidden)]
+    pub fn each(&self) -> impl Iterator<Item = Self> {
+        let is_server = self.resource_server_id.is_some() || self.resource_servers.is_empty();
+        let own = is_server.then(|| Self {
+            resource_servers: BTreeMap::new(),
+            ..self.clone()
+        });
+        let others = self.resource_servers.iter().map(|(name, one)| Self {
+            resource_server_id: Some(one.resource_server_id.as_ref().unwrap_or(name).clone()),
+            ..one.clone()
+        });
+        own.into_iter().chain(others)
+    }
 }
 
 /// Settings of the HTTP backend.

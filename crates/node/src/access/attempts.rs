@@ -6,17 +6,21 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::RandomState;
+use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use menzil_base::config::Protocol;
 use menzil_base::log;
 use menzil_base::rate_limit::RateLimiter;
+use menzil_model::{Name, text_of};
 use parking_lot::Mutex;
 
 /// Login counters, and the recent wrong passwords of each address and user.
 #[derive(Default)]
 pub struct Logins {
     counts: Mutex<BTreeMap<Protocol, (u64, u64)>>,
+    /// The same counts by source. `None` unless that is enabled.
+    sources: Mutex<Option<BTreeMap<Source, (u64, u64)>>>,
     /// Recent wrong passwords, keyed by a hash of address and user.
     guesses: Mutex<HashMap<u64, Guesses>>,
     pub(crate) hasher: RandomState,
@@ -24,6 +28,9 @@ pub struct Logins {
     /// Refusals since the last one that was logged.
     not_logged: AtomicU64,
 }
+
+/// The address, user name and protocol of a login.
+type Source = (IpAddr, String, Protocol);
 
 #[derive(Default)]
 struct Guesses {
@@ -46,6 +53,33 @@ impl Logins {
         let mut counts = self.counts.lock();
         let (succeeded, failed) = counts.entry(protocol).or_default();
         *(if has_succeeded { succeeded } else { failed }) += 1;
+    }
+
+    /// Starts or stops counting by source. Stopping discards those counts.
+    pub fn track_sources(&self, is_on: bool) {
+        let mut sources = self.sources.lock();
+        *sources = is_on.then(|| sources.take().unwrap_or_default());
+    }
+
+    /// The successful and failed logins of each source.
+    pub fn source_counts(&self) -> BTreeMap<Source, (u64, u64)> {
+        self.sources.lock().clone().unwrap_or_default()
+    }
+
+    pub(crate) fn count_source(
+        &self,
+        from: IpAddr,
+        user: &Name,
+        protocol: Protocol,
+        has_succeeded: bool,
+    ) {
+        if let Some(all) = self.sources.lock().as_mut() {
+            let source = (from, text_of(user.as_bytes()), protocol);
+            if all.len() < SOURCES_MAX || all.contains_key(&source) {
+                let (succeeded, failed) = all.entry(source).or_default();
+                *(if has_succeeded { succeeded } else { failed }) += 1;
+            }
+        }
     }
 
     /// Logs a refused login, at most 100 in ten seconds. The next line counts those left out.
@@ -97,6 +131,9 @@ impl Logins {
     /// Resets the counters and lifts all guess limits.
     pub fn reset(&self) {
         self.counts.lock().clear();
+        if let Some(sources) = self.sources.lock().as_mut() {
+            sources.clear();
+        }
         self.guesses.lock().clear();
     }
 }
@@ -110,5 +147,6 @@ fn make_room(all: &mut HashMap<u64, Guesses>, now_ms: u64) {
     }
 }
 
+const SOURCES_MAX: usize = 10_000;
 const WINDOW_MS: u64 = 60_000;
 const GUESSERS_MAX: usize = 10_000;

@@ -1,25 +1,29 @@
 //! The OAuth 2.0 backend: the password is an access token, a signed JWT (RFC 7519, RFC 8725).
 //!
-//! Invariant: no claim is read before the signature is verified. A token selects one of the
-//! configured keys and cannot supply its own (`jwk`, `jku` and `x5u` are ignored).
+//! Invariant: before the signature is verified, `aud` only selects the resource server, and no other
+//! claim is read. A token selects one of that server's keys and cannot supply its own (`jwk`, `jku`
+//! and `x5u` are ignored).
 
 mod authorization_server;
 mod claims;
+mod details;
 mod key;
 mod key_set;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use base64ct::{Base64UrlUnpadded, Encoding as _};
 use menzil_base::clock::Clock;
-use menzil_base::config::Settings;
+use menzil_base::config::{OAuth2Settings, Settings};
 use menzil_base::http_client::Remote;
 use menzil_base::login::LoginRefused::{self, Credentials, Unproved};
 use menzil_base::tls::ClientOptions;
+use parking_lot::RwLock;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
-pub use authorization_server::{AuthorizationServer, Grant, Tokens};
+pub use authorization_server::{AuthorizationServer, Grant, TokenError, Tokens};
 use claims::Expectations;
 use key::{ALGORITHMS, Key};
 use key_set::KeySet;
@@ -28,10 +32,17 @@ use super::{Backend, Claim, Proof, Verdict};
 
 /// The backend that verifies access tokens.
 pub(super) struct OAuth2 {
+    servers: Vec<ResourceServer>,
+}
+
+/// An audience, with the keys and rules for its tokens.
+struct ResourceServer {
     expectations: Expectations,
     algorithms: Vec<String>,
     default_key: Option<String>,
     own_keys: Arc<[Key]>,
+    /// Keys from `add_signing_key`, by `kid`. They replace others with that `kid`.
+    added_keys: RwLock<BTreeMap<String, Arc<[Key]>>>,
     published: Option<Arc<KeySet>>,
 }
 
@@ -53,7 +64,38 @@ struct Header {
 
 impl OAuth2 {
     pub(super) fn new(settings: &Settings) -> Result<Self, String> {
-        let own = &settings.oauth2;
+        let servers = (settings.oauth2.each()).map(|own| ResourceServer::new(settings, &own));
+        Ok(Self {
+            servers: servers.collect::<Result<_, _>>()?,
+        })
+    }
+
+    /// The one server that `aud` names, or else the one that accepts any audience.
+    fn server_for(&self, token: &Signed<'_>) -> Result<&ResourceServer, LoginRefused> {
+        if let [only] = self.servers.as_slice() {
+            return Ok(only);
+        }
+        let (claims, all) = (json(token.payload).unwrap_or_default(), self.servers.iter());
+        let mut found: Vec<_> = (all.clone())
+            .filter(|one| one.expectations.is_audience_of(&claims))
+            .collect();
+        if found.is_empty() {
+            found.extend(all.filter(|one| !one.expectations.verifies_audience()));
+        }
+        match found.as_slice() {
+            [one] => Ok(one),
+            _ => Err(Unproved(
+                "the token's aud must name exactly one of the resource servers",
+            )),
+        }
+    }
+}
+
+impl ResourceServer {
+    fn new(settings: &Settings, own: &OAuth2Settings) -> Result<Self, String> {
+        if !own.resource_servers.is_empty() {
+            return Err("oauth2.resource_servers cannot be nested".into());
+        }
         if let Some(name) = own
             .algorithms
             .iter()
@@ -73,7 +115,8 @@ impl OAuth2 {
             algorithms: own.algorithms.clone(),
             default_key: own.default_key.clone(),
             own_keys: keys.collect::<Result<_, _>>()?,
-            published: KeySet::new(settings)?.map(Arc::new),
+            added_keys: RwLock::default(),
+            published: KeySet::new(settings, own)?.map(Arc::new),
         })
     }
 
@@ -100,8 +143,10 @@ impl OAuth2 {
         }
         let id = kid.as_ref().or(self.default_key.as_ref());
         let is_selected = |key: &Key| key.id.as_ref() == id;
-        let keys = match &self.published {
-            Some(published) if !self.own_keys.iter().any(is_selected) => {
+        let added = id.and_then(|id| self.added_keys.read().get(id).cloned());
+        let keys = match (added, &self.published) {
+            (Some(added), _) => added,
+            (None, Some(published)) if !self.own_keys.iter().any(is_selected) => {
                 published.with(is_selected).await?
             }
             _ => Arc::clone(&self.own_keys),
@@ -129,10 +174,11 @@ impl Backend for OAuth2 {
                 return Err(Credentials);
             };
             let token = Signed::read(password.reveal()).ok_or(Credentials)?;
-            self.verify(&token).await?;
+            let server = self.server_for(&token)?;
+            server.verify(&token).await?;
             let claims =
                 json(token.payload).ok_or(Unproved("the token's claims are not valid JSON"))?;
-            let mut identity = self
+            let mut identity = server
                 .expectations
                 .identity(&claims, menzil_base::clock::system_ms())
                 .map_err(Unproved)?;
@@ -141,6 +187,16 @@ impl Backend for OAuth2 {
                 .map(|at_ms| clock.at_system_ms(at_ms));
             Ok(identity)
         })
+    }
+
+    fn add_signing_key(&self, id: &str, text: &str) -> Option<Result<(), &'static str>> {
+        let mut added = self.servers.first()?.added_keys.write();
+        if added.len() >= ADDED_KEYS_MAX && !added.contains_key(id) {
+            return Some(Err("100 keys were added already; restart the server"));
+        }
+        Some(Key::parse(id, text).map(|key| {
+            added.insert(id.to_owned(), Arc::new([key]));
+        }))
     }
 }
 
@@ -161,10 +217,10 @@ impl<'a> Signed<'a> {
 }
 
 /// The HTTP client for the issuer's endpoints.
-fn remote(settings: &Settings) -> Result<Remote, String> {
+fn remote(settings: &Settings, own: &OAuth2Settings) -> Result<Remote, String> {
     let tls = ClientOptions {
         table: "oauth2",
-        ca: settings.oauth2.ca.as_deref(),
+        ca: own.ca.as_deref(),
         ..ClientOptions::default()
     };
     Ok(Remote::new("oauth2", settings, tls)?.with_proxy())
@@ -178,4 +234,5 @@ fn decoded(text: &str) -> Option<Vec<u8>> {
     Base64UrlUnpadded::decode_vec(text.trim_end_matches('=')).ok()
 }
 
+const ADDED_KEYS_MAX: usize = 100;
 const TOKEN_BYTES_MAX: usize = 64 * 1024;

@@ -33,6 +33,11 @@ pub(super) fn check(setting: &str, scope: &str) -> Result<(), String> {
     ))
 }
 
+/// Whether `text` matches a pattern without variables.
+pub(super) fn matches(pattern: &str, text: &str) -> bool {
+    Pattern::read(pattern, &|_| None).is_some_and(|one| one.matches(text.as_bytes(), b""))
+}
+
 struct Grants(Vec<Grant>);
 
 struct Grant {

@@ -4,15 +4,57 @@
 //! The server keeps no state between the two steps. It calls the token endpoint itself, so the
 //! console contacts no other origin, and it checks the access token as it would any other.
 
+use axum::Extension;
 use axum::extract::Request;
+use axum::http::Uri;
+use axum::response::{IntoResponse as _, Redirect};
 use base64ct::{Base64UrlUnpadded, Encoding as _};
-use menzil_base::Secret;
-use menzil_node::login::{AuthorizationServer, Grant};
+use menzil_base::{Secret, log};
+use menzil_node::login::{AuthorizationServer, Grant, TokenError};
 use sha2::{Digest as _, Sha256};
 
 use super::login::{LOGIN_BYTES_MAX, LoginSession, open_session};
 use super::sessions::random_text;
+use crate::http::Peer;
+use crate::http::node::process::{SOCKET_ONLY, require_socket};
 use crate::http::prelude::*;
+
+/// What the console's login page offers.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct SignOnOptions {
+    /// The resource servers that have single sign-on.
+    sign_on: Vec<SignOn>,
+    /// Whether the page has a password form.
+    password_form: bool,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct SignOn {
+    resource_server: String,
+    label: Option<String>,
+    /// Where the browser goes instead of beginning a login at `/api/login/oauth2`.
+    portal_url: Option<String>,
+}
+
+impl SignOnOptions {
+    pub(crate) fn of(node: &Node) -> Self {
+        let settings = &node.settings.oauth2;
+        let sign_on: Vec<_> = (settings.each())
+            .filter(|one| one.client_id.is_some() || one.portal_url.is_some())
+            .map(|one| SignOn {
+                resource_server: one.resource_server_id.unwrap_or_default(),
+                label: one.login_label,
+                portal_url: one.portal_url,
+            })
+            .collect();
+        Self {
+            password_form: sign_on.is_empty() || settings.password_login != Some(false),
+            sign_on,
+        }
+    }
+}
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -28,6 +70,7 @@ struct Authorization {
 /// Begins an OAuth 2 login.
 #[cfg_attr(test, utoipa::path(get, path = "/api/login/oauth2", tag = "login", security(()), params(
     ("redirect_uri" = String, Query, description = "Where the authorization server sends the browser back to"),
+    ("resource_server" = Option<String>, Query, description = "The first by default"),
 ), responses((status = 200, body = Authorization))))]
 pub(crate) async fn begin(State(node): State<Arc<Node>>, query: Query) -> Reply {
     let redirect_uri = query.text("redirect_uri");
@@ -36,7 +79,9 @@ pub(crate) async fn begin(State(node): State<Arc<Node>>, query: Query) -> Reply 
     let random = || random_text().ok_or_else(|| ApiError::unavailable("no random numbers"));
     let (state, code_verifier) = (random()?, random()?);
     let challenge = Base64UrlUnpadded::encode_string(&Sha256::digest(&code_verifier));
-    let url = (server(&node)?.authorization_url(redirect_uri, &state, &challenge)).await?;
+    let server = server(&node, query.text("resource_server"))?;
+    let redirect_uri = callback_uri(server, redirect_uri);
+    let url = (server.authorization_url(&redirect_uri, &state, &challenge)).await?;
     ok(&Authorization {
         url,
         state,
@@ -53,9 +98,11 @@ enum OAuth2Login {
         code: String,
         code_verifier: String,
         redirect_uri: String,
+        resource_server: Option<String>,
     },
     Refresh {
         refresh_token: String,
+        resource_server: Option<String>,
     },
 }
 
@@ -66,40 +113,125 @@ struct OAuth2Session {
     session: LoginSession,
     /// Obtains the next session, if the authorization server issued one.
     refresh_token: Option<String>,
+    /// Where a browser logs out at the authorization server, if that is configured.
+    logout_url: Option<String>,
 }
 
 /// Creates a session from an authorization code or a refresh token.
+///
+/// The status is 401 if the authorization server refuses, and 503 if a later attempt may succeed.
 #[cfg_attr(test, utoipa::path(post, path = "/api/login/oauth2", tag = "login", security(()), request_body = OAuth2Login,
     responses((status = 200, body = OAuth2Session))))]
 pub(crate) async fn finish(State(admin): State<Admin>, request: Request) -> Reply {
     let (parts, body) = request.into_parts();
     let body = crate::http::request::body::read_bounded(body, LOGIN_BYTES_MAX, None).await?;
     let login: OAuth2Login = crate::http::request::body::parse(&body)?;
-    let grant = match &login {
+    let (OAuth2Login::Code {
+        resource_server, ..
+    }
+    | OAuth2Login::Refresh {
+        resource_server, ..
+    }) = &login;
+    let server = server(&admin.node, resource_server.as_deref())?;
+    let tokens = match &login {
         OAuth2Login::Code {
             code,
             code_verifier,
             redirect_uri,
-        } => Grant::Code {
-            code,
-            code_verifier,
-            redirect_uri,
-        },
-        OAuth2Login::Refresh { refresh_token } => Grant::Refresh(refresh_token),
+            ..
+        } => {
+            let redirect_uri = &callback_uri(server, redirect_uri);
+            let grant = Grant::Code {
+                code,
+                code_verifier,
+                redirect_uri,
+            };
+            server.tokens(grant).await
+        }
+        OAuth2Login::Refresh { refresh_token, .. } => {
+            server.tokens(Grant::Refresh(refresh_token)).await
+        }
     };
-    let tokens = server(&admin.node)?.tokens(grant).await;
-    let tokens = tokens.ok_or_else(|| {
-        ApiError::unavailable("the authorization server issued no token; see the broker's log")
+    let tokens = tokens.map_err(|error| match error {
+        TokenError::Refused(code) => ApiError::not_authorised(format_args!(
+            "the authorization server refused the login with the error '{code}'; see the broker's log"
+        )),
+        TokenError::Unavailable => {
+            ApiError::unavailable("the authorization server is unavailable; see the broker's log")
+        }
     })?;
+    let logout_url = server.logout_url(&tokens);
     let caller = Caller::log_in(&admin.node, &parts, b"", Secret::new(tokens.access_token)).await?;
     ok(&OAuth2Session {
         session: open_session(&admin, &caller)?,
         refresh_token: tokens.refresh_token,
+        logout_url,
     })
 }
 
-fn server(node: &Node) -> Result<&AuthorizationServer, ApiError> {
-    menzil_node::login::authorization_server(node).ok_or_else(|| {
-        ApiError::bad_request("OAuth 2 login is not configured; set oauth2.client_id")
-    })
+/// RabbitMQ's redirect URI, which passes the authorization server's response on to the console.
+pub(crate) async fn callback(uri: Uri) -> Reply {
+    let console = format!("../../?{}", uri.query().unwrap_or_default());
+    Ok(Redirect::to(&console).into_response())
+}
+
+/// Takes an access token from a portal's form, and passes a session on to the console. The fragment
+/// that carries it is sent to no server.
+pub(crate) async fn log_in_from_portal(State(admin): State<Admin>, request: Request) -> Reply {
+    if !(admin.node.settings.oauth2.each()).any(|one| one.portal_url.is_some()) {
+        return Err(ApiError::not_found());
+    }
+    let (parts, body) = request.into_parts();
+    let body = crate::http::request::body::read_bounded(body, LOGIN_BYTES_MAX, None).await?;
+    let token = Query::parse(&body).text("access_token").map(Secret::new);
+    let token = token.ok_or_else(|| ApiError::bad_request("access_token: missing"))?;
+    let caller = Caller::log_in(&admin.node, &parts, b"", token).await?;
+    let fragment = form_urlencoded::Serializer::new(String::new())
+        .append_pair(
+            "session",
+            &json!(open_session(&admin, &caller)?).to_string(),
+        )
+        .finish();
+    Ok(Redirect::to(&format!("./#{fragment}")).into_response())
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SigningKey {
+    /// A public key or certificate in PEM, or a JWK as text.
+    key: String,
+}
+
+/// Trusts a key for the tokens with that `kid`, until the node restarts.
+///
+/// Available only on the socket in the data directory.
+#[cfg_attr(test, utoipa::path(put, path = "/api/auth/signing-keys/{id}", tag = "users", request_body = SigningKey))]
+pub(crate) async fn add_signing_key(
+    State(node): State<Arc<Node>>,
+    Extension(peer): Extension<Peer>,
+    Path(id): Path<String>,
+    Body(body): Body<SigningKey>,
+) -> Reply {
+    require_socket(&peer, SOCKET_ONLY)?;
+    menzil_node::login::add_signing_key(&node, &id, &body.key)
+        .map_err(|why| ApiError::bad_request(format_args!("the key is not added: {why}")))?;
+    log::warn("signing key added", &[("kid", &id)]);
+    no_content()
+}
+
+fn server<'n>(node: &'n Node, id: Option<&str>) -> Result<&'n AuthorizationServer, ApiError> {
+    let mut all = menzil_node::login::authorization_servers(node).iter();
+    all.find(|one| id.is_none() || one.settings.resource_server_id.as_deref() == id)
+        .ok_or_else(|| {
+            ApiError::bad_request("OAuth 2 login is not configured; set oauth2.client_id")
+        })
+}
+
+/// The redirect URI for the console at that address.
+fn callback_uri(server: &AuthorizationServer, console: &str) -> String {
+    if server.settings.rabbitmq_callback == Some(true) && console.ends_with('/') {
+        return format!("{console}js/oidc-oauth/login-callback.html");
+    }
+    console.to_owned()
 }

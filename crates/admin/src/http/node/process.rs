@@ -1,7 +1,7 @@
-//! `/api/stop` and `/api/log-level` (Menzil extensions).
+//! The server's process: stopping it, its log and its environment (Menzil extensions).
 
 use axum::Extension;
-use menzil_base::config::LogLevel;
+use menzil_base::config::{LogLevel, Settings};
 use menzil_base::log;
 
 use crate::http::Peer;
@@ -18,13 +18,10 @@ pub(crate) async fn stop(
     Extension(peer): Extension<Peer>,
     query: Query,
 ) -> Reply {
-    if !matches!(peer, Peer::Owner) {
-        return Err(ApiError::new(
-            StatusCode::FORBIDDEN,
-            "forbidden",
-            "the server can only be stopped through its data directory; run `menzil ctl --data-dir DIR stop`",
-        ));
-    }
+    require_socket(
+        &peer,
+        "the server can only be stopped through its data directory; run `menzil ctl --data-dir DIR stop`",
+    )?;
     if !query.flag("force") {
         menzil_node::operations::quorum::check_stop(&node).map_err(quorum_critical)?;
     }
@@ -55,4 +52,91 @@ pub(crate) async fn set_log_level(
     );
     log::set_level(level);
     no_content()
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct RecentLog {
+    /// Up to 1,000 lines, each cut at 1,024 bytes.
+    lines: Vec<String>,
+    /// The number of the last line. The first line after a start has the number 1.
+    last: u64,
+    /// The file that the log goes to; null for a pipe or a terminal.
+    file: Option<String>,
+}
+
+/// Returns the last lines of this node's log.
+#[cfg_attr(test, utoipa::path(get, path = "/api/log", tag = "service",
+    params(("after" = Option<u64>, Query, description = "Only lines with a higher number")),
+    responses((status = 200, body = RecentLog))))]
+pub(crate) async fn recent_lines(State(node): State<Arc<Node>>, query: Query) -> Reply {
+    let (lines, last) = log::recent::after(query.number("after")?.unwrap_or(0));
+    let file = std::path::absolute(&node.settings.log_file);
+    let file = file.or_else(|_| std::fs::read_link("/proc/self/fd/2"));
+    let file = file.ok().filter(|file| file.is_file());
+    ok(&RecentLog {
+        lines,
+        last,
+        file: file.map(|file| file.display().to_string()),
+    })
+}
+
+/// Returns the `settings` that the node started with, and its `variables` that begin with `MENZIL_`
+/// or `RABBITMQ_`. Text that may be secret is hidden.
+///
+/// Available only on the socket in the data directory.
+#[cfg_attr(test, utoipa::path(get, path = "/api/environment", tag = "service"))]
+pub(crate) async fn environment(
+    State(node): State<Arc<Node>>,
+    Extension(peer): Extension<Peer>,
+) -> Reply {
+    require_socket(&peer, SOCKET_ONLY)?;
+    let settings = serde_json::to_value::<&Settings>(&node.settings).map_err(ApiError::internal)?;
+    let variables = std::env::vars_os().filter_map(|(name, value)| {
+        let name = name.into_string().ok()?;
+        let is_own = name.starts_with("MENZIL_") || name.starts_with("RABBITMQ_");
+        is_own.then(|| (name, value.to_string_lossy().into_owned()))
+    });
+    let mut all = json!({"settings": settings, "variables": variables.collect::<Value>()});
+    hide_secrets(&mut all, false);
+    ok(&all)
+}
+
+/// Hides text whose key or content suggests a secret, and URLs with a login or a query.
+fn hide_secrets(value: &mut Value, is_secret: bool) {
+    let suggests_secret = |text: &str| {
+        let text = text.to_lowercase();
+        let words = ["pass", "secret", "token", "cookie", "join", "header"];
+        words.iter().any(|word| text.contains(word))
+    };
+    match value {
+        Value::String(text) => {
+            let has_login = text.contains("://") && text.contains(['@', '?']);
+            if !text.is_empty() && (is_secret || has_login || suggests_secret(text)) {
+                "[hidden]".clone_into(text);
+            }
+        }
+        Value::Array(items) => {
+            for item in items {
+                hide_secrets(item, is_secret);
+            }
+        }
+        Value::Object(fields) => {
+            for (key, field) in fields {
+                hide_secrets(field, is_secret || suggests_secret(key));
+            }
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}
+
+/// The usual reason for [`require_socket`].
+pub(crate) const SOCKET_ONLY: &str =
+    "this works only through the data directory; run `menzil ctl --data-dir DIR` on the server";
+
+/// 403 unless the request came through the socket in the data directory.
+pub(crate) fn require_socket(peer: &Peer, reason: &str) -> Result<(), ApiError> {
+    matches!(peer, Peer::Owner)
+        .then_some(())
+        .ok_or_else(|| ApiError::new(StatusCode::FORBIDDEN, "forbidden", reason))
 }

@@ -1,6 +1,6 @@
 //! Checks a token's audience and validity period, and extracts its user name and scopes.
 //!
-//! Invariant: the token's signature has already been verified.
+//! Invariant: an identity is built only from a token whose signature has been verified.
 
 use std::time::Duration;
 
@@ -47,11 +47,11 @@ impl Expectations {
     /// Builds the identity from a token's claims. The error text is meant for the log.
     pub(super) fn identity(&self, claims: &Value, now_ms: u64) -> Result<Identity, &'static str> {
         let text = |claim: &str| claims.get(claim)?.as_str().filter(|text| !text.is_empty());
-        let expires_at_ms = claims
-            .get("exp")
-            .and_then(milliseconds)
-            .ok_or("the token has no exp")?;
-        if expires_at_ms <= now_ms {
+        let expires_at_ms = match claims.get("exp") {
+            None if self.settings.require_exp == Some(false) => None,
+            exp => Some(exp.and_then(milliseconds).ok_or("the token has no exp")?),
+        };
+        if expires_at_ms.is_some_and(|at_ms| at_ms <= now_ms) {
             return Err("the token has expired");
         }
         if claims
@@ -70,8 +70,7 @@ impl Expectations {
                  and add jwks_uri, or set verify_iss = false",
             );
         }
-        let mut audiences = claims.get("aud").into_iter().flat_map(texts);
-        if self.settings.verify_aud != Some(false) && !audiences.any(|one| one == self.audience) {
+        if self.verifies_audience() && !self.is_audience_of(claims) {
             self.log_mismatch(claims, "aud", &self.audience, now_ms);
             return Err("the token's aud does not include oauth2.resource_server_id");
         }
@@ -88,8 +87,17 @@ impl Expectations {
         let scopes = self.scopes(claims);
         let scopes: Vec<&str> = scopes.iter().map(String::as_str).collect();
         let mut identity = scopes::identity(name, &scopes, &|claim| text(claim).map(str::to_owned));
-        identity.expires_at_ms = Some(expires_at_ms);
+        identity.expires_at_ms = expires_at_ms;
         Ok(identity)
+    }
+
+    pub(super) fn verifies_audience(&self) -> bool {
+        self.settings.verify_aud != Some(false)
+    }
+
+    pub(super) fn is_audience_of(&self, claims: &Value) -> bool {
+        let mut audiences = claims.get("aud").into_iter().flat_map(texts);
+        audiences.any(|one| one == self.audience)
     }
 
     fn log_mismatch(&self, claims: &Value, claim: &str, expected: &str, now_ms: u64) {
@@ -118,6 +126,10 @@ impl Expectations {
             written.extend(texts(own.unwrap_or(value)).map(str::to_owned));
             let bare = own.into_iter().flat_map(texts);
             written.extend(bare.map(|scope| format!("{}.{scope}", self.audience)));
+        }
+        if let Some(kind) = &self.settings.resource_server_type {
+            let bare = super::details::scopes(claims, kind, &self.audience);
+            written.extend(bare.iter().map(|one| format!("{}.{one}", self.audience)));
         }
         let expanded = written.iter().flat_map(|scope| self.expanded(scope));
         let mut scopes: Vec<String> = expanded

@@ -50,18 +50,31 @@ impl Key {
         let place = format!("oauth2.signing_keys.{id} {}", path.display());
         let bytes = std::fs::read(path)
             .map_err(|error| format!("{place}: cannot read the file: {error}"))?;
-        let text = Text::decode(&bytes);
-        let key = match serde_json::from_str(text.lossy()) {
-            Ok(jwk) => Self::of_jwk(&jwk),
-            Err(_) => Self::of_pem(text.lossy()),
+        Self::parse(id, Text::decode(&bytes).lossy()).map_err(|why| format!("{place}: {why}"))
+    }
+
+    /// Parses PEM, a JWK, or UAA's JSON, which has PEM or a shared secret in `value`.
+    pub(super) fn parse(id: &str, text: &str) -> Result<Self, &'static str> {
+        let key = match serde_json::from_str(text) {
+            Ok(jwk) => Self::of_jwk(&jwk).or_else(|| Self::of_uaa(&jwk)),
+            Err(_) => Self::of_pem(text),
         };
         let id = Some(id.to_owned());
-        key.map(|key| Self { id, ..key }).ok_or_else(|| {
-            format!(
-                "{place}: it must be a public key or certificate in PEM, or a JWK: RSA of 2048 \
-                 bits or more, P-256, P-384, Ed25519, or oct of 32 bytes or more"
-            )
-        })
+        key.map(|key| Self { id, ..key }).ok_or(
+            "it must be a public key or certificate in PEM, or a JWK: RSA of 2048 bits or more, \
+             P-256, P-384, Ed25519, or oct of 32 bytes or more",
+        )
+    }
+
+    fn of_uaa(key: &Value) -> Option<Self> {
+        let text = |member: &str| key.get(member)?.as_str();
+        let value = text("value")?;
+        let kind = match text("kty")? {
+            "MAC" if value.len() >= SHARED_BYTES_MIN => Kind::Shared(Secret::new(value)),
+            "RSA" => Self::of_pem(value)?.kind,
+            _ => return None,
+        };
+        matches!(text("use"), None | Some("sig")).then(|| Self::of_kind(kind))
     }
 
     /// Parses a JWK. `None` if the key is not for signatures, is weak, or has an unknown type.

@@ -9,7 +9,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use hyper::Uri;
-use menzil_base::config::Settings;
+use menzil_base::config::{OAuth2Settings, Settings};
 use menzil_base::http_client::{self, Failure, Remote};
 use menzil_base::login::LoginRefused;
 use serde_json::Value;
@@ -43,19 +43,18 @@ enum Source {
 
 impl KeySet {
     /// Returns `None` if all keys come from files.
-    pub(super) fn new(settings: &Settings) -> Result<Option<Self>, String> {
-        let own = &settings.oauth2;
-        let source = match (&own.jwks_uri, &own.issuer) {
-            (Some(url), _) => Source::Keys(safe_url("oauth2.jwks_uri", url)?),
-            _ if !own.signing_keys.is_empty() => return Ok(None),
-            (None, Some(issuer)) => Source::Discovery(discovery_url(issuer)?),
-            (None, None) => {
-                return Err("[oauth2] has no keys: set issuer, jwks_uri or signing_keys".into());
-            }
+    pub(super) fn new(settings: &Settings, own: &OAuth2Settings) -> Result<Option<Self>, String> {
+        let source = match &own.jwks_uri {
+            Some(url) => Source::Keys(safe_url("oauth2.jwks_uri", url)?),
+            None if !own.signing_keys.is_empty() => return Ok(None),
+            None => Source::Discovery(
+                discovery_url(own)?
+                    .ok_or("[oauth2] has no keys: set issuer, jwks_uri or signing_keys")?,
+            ),
         };
         Ok(Some(Self {
             source,
-            remote: super::remote(settings)?,
+            remote: super::remote(settings, own)?,
             refresh: Duration::from_secs(own.jwks_refresh_seconds.unwrap_or(300).into()),
             fetches: watch::Sender::default(),
             wanted: Notify::new(),
@@ -132,10 +131,16 @@ impl KeySet {
     }
 }
 
-pub(super) fn discovery_url(issuer: &str) -> Result<Uri, String> {
-    let issuer = issuer.trim_end_matches('/');
-    let url = format!("{issuer}/.well-known/openid-configuration");
-    safe_url("oauth2.issuer", &url)
+pub(super) fn discovery_url(own: &OAuth2Settings) -> Result<Option<Uri>, String> {
+    match (&own.discovery_url, &own.issuer) {
+        (Some(url), _) => safe_url("oauth2.discovery_url", url).map(Some),
+        (None, Some(issuer)) => {
+            let issuer = issuer.trim_end_matches('/');
+            let url = format!("{issuer}/.well-known/openid-configuration");
+            safe_url("oauth2.issuer", &url).map(Some)
+        }
+        (None, None) => Ok(None),
+    }
 }
 
 /// Requires TLS: anyone who could alter keys or read tokens in transit could log in.

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use toml::Table;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use toml::{Table, Value};
 
 use super::super::entry::{Entries, Entry};
 use super::super::translation::address;
@@ -24,14 +25,6 @@ const TEXTS: &[(&str, &str)] = &[
     ("auth_ldap.dn_lookup_bind.user_dn", "ldap.bind_dn"),
     ("auth_ldap.dn_lookup_bind.password", "ldap.bind_password"),
     ("auth_ldap.ssl_options.password", "ldap.key_password"),
-    ("auth_oauth2.resource_server_id", "oauth2.resource_server_id"),
-    ("auth_oauth2.scope_prefix", "oauth2.scope_prefix"),
-    ("auth_oauth2.default_key", "oauth2.default_key"),
-    ("auth_oauth2.issuer", "oauth2.issuer"),
-    ("auth_oauth2.jwks_url", "oauth2.jwks_uri"),
-    ("auth_oauth2.jwks_uri", "oauth2.jwks_uri"),
-    ("auth_oauth2.token_endpoint", "oauth2.token_endpoint"),
-    ("auth_oauth2.authorization_endpoint", "oauth2.authorization_endpoint"),
 ];
 
 /// Keys whose value is a path.
@@ -43,8 +36,40 @@ const PATHS: &[(&str, &str)] = &[
     ("auth_ldap.ssl_options.cacertfile", "ldap.ca"),
     ("auth_ldap.ssl_options.certfile", "ldap.certificate"),
     ("auth_ldap.ssl_options.keyfile", "ldap.key"),
-    ("auth_oauth2.https.cacertfile", "oauth2.ca"),
 ];
+
+/// The keys of an OAuth 2 provider whose value is that of a setting.
+const PROVIDER_TEXTS: &[(&str, &str)] = &[
+    ("default_key", "default_key"),
+    ("issuer", "issuer"),
+    ("jwks_url", "jwks_uri"),
+    ("jwks_uri", "jwks_uri"),
+    ("token_endpoint", "token_endpoint"),
+    ("authorization_endpoint", "authorization_endpoint"),
+    ("end_session_endpoint", "end_session_endpoint"),
+];
+
+/// The same for a resource server.
+const RESOURCE_SERVER_TEXTS: &[(&str, &str)] = &[
+    ("scope_prefix", "scope_prefix"),
+    ("resource_server_type", "resource_server_type"),
+];
+
+/// The same for the console's login.
+const LOGIN_TEXTS: &[(&str, &str)] = &[
+    ("oauth_client_id", "client_id"),
+    ("oauth_client_secret", "client_secret"),
+    ("oauth_scopes", "login_scopes"),
+    ("oauth_metadata_url", "login_discovery_url"),
+    ("oauth_provider_url", PROVIDER_URL),
+    ("label", "login_label"),
+];
+
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.');
+
+/// Values that [`finish_login`] turns into settings.
+const PROVIDER_URL: &str = "provider_url";
+const HAS_PORTAL: &str = "has_portal";
 
 pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     let order = order(entries, out)?;
@@ -178,47 +203,215 @@ fn ldap(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError>
     Ok(())
 }
 
+/// RabbitMQ describes providers, resource servers and the console's login separately. Here each
+/// resource server gets one table with all three.
 fn oauth2(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
-    out.set_in("oauth2", "verify_iss", false);
-    if let Some(is_on) = entries.take_boolean("auth_oauth2.verify_aud")? {
-        out.set_in("oauth2", "verify_aud", is_on);
+    let mut providers = BTreeMap::new();
+    for (name, prefix) in groups(entries, "auth_oauth2.oauth_providers") {
+        providers.insert(name, provider(entries, &prefix, out));
     }
-    let claims = values(entries, "auth_oauth2.preferred_username_claims");
-    out.set_in("oauth2", "preferred_username_claims", claims);
-    let mut algorithms = entries.take_under("auth_oauth2.algorithms");
+    let named_provider = |entry: Option<Entry>, default: &Table| match entry {
+        None => Ok(default.clone()),
+        Some(entry) => (providers.get(&entry.value).cloned())
+            .ok_or_else(|| entry.invalid("a name that auth_oauth2.oauth_providers has")),
+    };
+    let root_provider = provider(entries, "auth_oauth2", out);
+    let default_provider = entries.take("auth_oauth2.default_oauth_provider");
+    let default_provider = named_provider(default_provider, &root_provider)?;
+    let mut common = resource_server(entries, "auth_oauth2")?;
+    common.insert("verify_iss".into(), false.into());
+    let logins = Logins::read(entries, out)?;
+    let mut others = Table::new();
+    for (name, prefix) in groups(entries, "auth_oauth2.resource_servers") {
+        let id = entries.take(&format!("{prefix}.id"));
+        let id = id.map_or(name, |entry| entry.value);
+        let provider = entries.take(&format!("{prefix}.oauth_provider_id"));
+        let mut table = named_provider(provider, &default_provider)?;
+        table.extend(common.clone());
+        table.extend(resource_server(entries, &prefix)?);
+        others.insert(id.clone(), logins.complete(table, &id).into());
+    }
+    let mut root = default_provider;
+    root.extend(common);
+    if let Some(id) = entries.take("auth_oauth2.resource_server_id") {
+        // As in RabbitMQ, the root's keys take precedence.
+        others.remove(&id.value);
+        root = logins.complete(root, &id.value);
+        root.insert("resource_server_id".into(), id.value.into());
+    }
+    root.insert("resource_servers".into(), others.into());
+    if logins.common.is_some() {
+        let is_hidden = entries.take_boolean("management.oauth_disable_basic_auth")?;
+        root.insert("password_login".into(), (is_hidden == Some(false)).into());
+    }
+    for (key, value) in root {
+        out.set_in("oauth2", &key, value);
+    }
+    Ok(())
+}
+
+fn provider(entries: &mut Entries, prefix: &str, out: &mut Translation) -> Table {
+    let mut table = texts(entries, prefix, PROVIDER_TEXTS);
+    if let Some(entry) = entries.take(&format!("{prefix}.https.cacertfile")) {
+        table.insert("ca".into(), entry.path().into());
+    }
+    let mut algorithms = entries.take_under(&format!("{prefix}.algorithms"));
     // Alone, it stays and stops the start: an empty list would accept every algorithm.
     if algorithms.iter().any(|(_, entry)| entry.value != "ES512") {
         for (_, entry) in algorithms.extract_if(.., |(_, entry)| entry.value == "ES512") {
             out.ignore(&entry, "Menzil does not have ES512");
         }
     }
-    let algorithms = algorithms.into_iter().map(|(_, entry)| entry.value);
-    out.set_in("oauth2", "algorithms", algorithms.collect::<Vec<_>>());
-    if let Some(entry) = entries.take("auth_oauth2.additional_scopes_key") {
-        out.set_in("oauth2", "additional_scopes_keys", words(&entry));
+    let algorithms: Vec<_> = algorithms.into_iter().map(|(_, one)| one.value).collect();
+    table.insert("algorithms".into(), algorithms.into());
+    let keys = entries.take_under(&format!("{prefix}.signing_keys"));
+    let keys = keys
+        .into_iter()
+        .map(|(id, entry)| (id, entry.path().into()));
+    table.insert("signing_keys".into(), keys.collect::<Table>().into());
+    let path = entries.take(&format!("{prefix}.discovery_endpoint_path"));
+    let parameters = entries.take_under(&format!("{prefix}.discovery_endpoint_params"));
+    let issuer = table.get("issuer").and_then(Value::as_str);
+    if let Some(issuer) = issuer.filter(|_| path.is_some() || !parameters.is_empty()) {
+        let path = path.as_ref().map(|one| one.value.trim_start_matches('/'));
+        let path = path.unwrap_or(".well-known/openid-configuration");
+        let pairs = parameters.iter().map(|(name, entry)| {
+            let [name, value] = [name, &entry.value].map(|one| utf8_percent_encode(one, RESERVED));
+            format!("{name}={value}")
+        });
+        let query = pairs.collect::<Vec<_>>().join("&");
+        let url = format!("{}/{path}?{query}", issuer.trim_end_matches('/'));
+        table.insert("discovery_url".into(), url.trim_end_matches('?').into());
     }
-    let keys = entries.take_under("auth_oauth2.signing_keys").into_iter();
-    let keys: Table = keys.map(|(id, entry)| (id, entry.path().into())).collect();
-    out.set_in("oauth2", "signing_keys", keys);
-    out.set_in("oauth2", "scope_aliases", scope_aliases(entries));
-    if entries.take_boolean("management.oauth_enabled")? == Some(true) {
-        for (key, setting) in [
-            ("management.oauth_client_id", "client_id"),
-            ("management.oauth_client_secret", "client_secret"),
-            ("management.oauth_scopes", "login_scopes"),
-            ("management.oauth_provider_url", "issuer"),
-        ] {
-            if let Some(entry) = entries.take(key) {
-                out.set_in("oauth2", setting, entry.value);
-            }
+    table
+}
+
+/// Has only the keys that are set, so that the others can be inherited.
+fn resource_server(entries: &mut Entries, prefix: &str) -> Result<Table, ConfigError> {
+    let mut table = texts(entries, prefix, RESOURCE_SERVER_TEXTS);
+    for key in ["verify_aud", "require_exp"] {
+        if let Some(is_on) = entries.take_boolean(&format!("{prefix}.{key}"))? {
+            table.insert(key.into(), is_on.into());
         }
     }
-    Ok(())
+    let claims = values(entries, &format!("{prefix}.preferred_username_claims"));
+    if !claims.is_empty() {
+        table.insert("preferred_username_claims".into(), claims.into());
+    }
+    if let Some(entry) = entries.take(&format!("{prefix}.additional_scopes_key")) {
+        table.insert("additional_scopes_keys".into(), words(&entry).into());
+    }
+    let aliases = scope_aliases(entries, prefix);
+    if !aliases.is_empty() {
+        table.insert("scope_aliases".into(), aliases.into());
+    }
+    Ok(table)
+}
+
+/// The keys `management.oauth_*`.
+#[derive(Default)]
+struct Logins {
+    /// `None` unless the console's login is enabled.
+    common: Option<Table>,
+    /// By resource server; `None` where the login is disabled.
+    own: BTreeMap<String, Option<Table>>,
+}
+
+impl Logins {
+    fn read(entries: &mut Entries, out: &mut Translation) -> Result<Self, ConfigError> {
+        let mut logins = Self::default();
+        if entries.take_boolean("management.oauth_enabled")? != Some(true) {
+            return Ok(logins);
+        }
+        logins.common = Some(login(entries, "management", out)?);
+        for (name, prefix) in groups(entries, "management.oauth_resource_servers") {
+            let id = entries.take(&format!("{prefix}.id"));
+            let is_off = entries.take_boolean(&format!("{prefix}.disabled"))? == Some(true);
+            let table = Some(login(entries, &prefix, out)?).filter(|_| !is_off);
+            logins.own.insert(id.map_or(name, |id| id.value), table);
+        }
+        Ok(logins)
+    }
+
+    /// Adds the login to the table of a resource server.
+    fn complete(&self, mut table: Table, id: &str) -> Table {
+        let own = self.own.get(id).cloned();
+        if let (Some(common), Some(own)) = (&self.common, own.unwrap_or(Some(Table::new()))) {
+            table.extend(common.clone());
+            table.extend(own);
+            finish_login(&mut table, id);
+        }
+        table
+    }
+}
+
+fn login(entries: &mut Entries, prefix: &str, out: &mut Translation) -> Result<Table, ConfigError> {
+    let mut table = texts(entries, prefix, LOGIN_TEXTS);
+    for kind in ["authorization", "token"] {
+        let given = entries.take_under(&format!("{prefix}.oauth_{kind}_endpoint_params"));
+        let given = given.into_iter().map(|(key, one)| (key, one.value.into()));
+        let given: Table = given.collect();
+        if !given.is_empty() {
+            table.insert(format!("{kind}_params"), given.into());
+        }
+    }
+    if let Some(entry) = entries.take(&format!("{prefix}.oauth_initiated_logon_type")) {
+        let has_portal = match entry.value.as_str() {
+            "sp_initiated" => false,
+            "idp_initiated" => true,
+            _ => return Err(entry.invalid("sp_initiated or idp_initiated")),
+        };
+        table.insert(HAS_PORTAL.into(), has_portal.into());
+    }
+    let response_type = entries.take(&format!("{prefix}.oauth_response_type"));
+    if let Some(entry) = response_type.filter(|entry| entry.value != "code") {
+        out.ignore(&entry, "the console always uses the response type code");
+    }
+    Ok(table)
+}
+
+fn finish_login(table: &mut Table, id: &str) {
+    let url = table.remove(PROVIDER_URL);
+    if table.remove(HAS_PORTAL) == Some(true.into()) {
+        table.remove("client_id");
+        let url = url.or_else(|| table.get("issuer").cloned());
+        table.extend(url.map(|url| ("portal_url".to_owned(), url)));
+        return;
+    }
+    if let Some(url) = url {
+        table.entry("issuer").or_insert(url);
+    }
+    table.insert("rabbitmq_callback".into(), true.into());
+    table.insert("end_session".into(), true.into());
+    // Files for RabbitMQ 3 rely on this default. The token must have that audience in any case.
+    if table.get("verify_aud") != Some(&false.into()) {
+        let audience = Table::from_iter([("audience".to_owned(), id.into())]);
+        table
+            .entry("authorization_params")
+            .or_insert(audience.into());
+    }
+}
+
+/// The names in the keys `PREFIX.NAME.KEY`, each with its `PREFIX.NAME`.
+fn groups(entries: &Entries, prefix: &str) -> BTreeMap<String, String> {
+    let keys = entries.clone().take_under(prefix);
+    let names = keys.iter().filter_map(|(key, _)| key.split_once('.'));
+    names
+        .map(|(name, _)| (name.to_owned(), format!("{prefix}.{name}")))
+        .collect()
+}
+
+fn texts(entries: &mut Entries, prefix: &str, keys: &[(&str, &str)]) -> Table {
+    let taken = keys.iter().filter_map(|(key, setting)| {
+        let entry = entries.take(&format!("{prefix}.{key}"))?;
+        (entry.value != "none").then(|| ((*setting).to_owned(), entry.value.into()))
+    });
+    taken.collect()
 }
 
 /// Reads `scope_aliases.ALIAS = SCOPES`, and `scope_aliases.N.alias` with `scope_aliases.N.scope`.
-fn scope_aliases(entries: &mut Entries) -> Table {
-    let listed: BTreeMap<_, _> = (entries.take_under("auth_oauth2.scope_aliases"))
+fn scope_aliases(entries: &mut Entries, prefix: &str) -> Table {
+    let listed: BTreeMap<_, _> = (entries.take_under(&format!("{prefix}.scope_aliases")))
         .into_iter()
         .collect();
     let alias_of = |name: &String| match name.strip_suffix(".scope") {
