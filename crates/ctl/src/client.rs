@@ -23,6 +23,7 @@ use crate::error::{Error, Exit};
 use crate::output::{escaped, field, items, joined, text, warning};
 
 /// One server, and who asks it.
+#[derive(Clone)]
 pub struct Client {
     agent: Agent,
     /// What stands before `/api`.
@@ -150,6 +151,13 @@ impl Client {
     pub fn delete(&self, names: &[&str]) -> Result<(), Error> {
         self.send(self.request("DELETE", &path(names)), &[])
             .map(drop)
+    }
+
+    /// The node's metrics, in Prometheus's text format.
+    pub(crate) fn metrics(&self) -> Result<String, Error> {
+        let request = self.request("GET", "");
+        let body = self.answer(request.uri(format!("{}/metrics", self.base)), &[])?;
+        std::io::read_to_string(body).map_err(|error| self.unreachable(&error.into()))
     }
 
     pub(crate) fn request(&self, method: &str, path: &str) -> Builder {

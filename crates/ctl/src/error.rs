@@ -34,6 +34,12 @@ pub struct Error {
 }
 
 impl Error {
+    /// Whether no server runs, as opposed to one that this user may not reach.
+    pub(crate) fn is_server_absent(&self) -> bool {
+        let is_absent = self.exit == Exit::Unavailable && self.status.is_none();
+        is_absent && !self.text.contains("Permission denied")
+    }
+
     pub(crate) fn unanswered(text: String) -> Self {
         Self {
             exit: Exit::Unavailable,

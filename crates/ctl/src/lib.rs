@@ -74,6 +74,9 @@ pub struct Arguments {
     /// Accepted for rabbitmqctl compatibility; ignored.
     #[arg(long, global = true, hide = true, allow_hyphen_values = true)]
     erlang_cookie: Option<String>,
+    /// Check the arguments and do nothing
+    #[arg(long = "dry-run", global = true, hide = true)]
+    dry_run: bool,
     #[command(flatten)]
     output: Output,
     #[arg(skip)]
@@ -99,6 +102,7 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         p,
         node,
         timeout,
+        dry_run,
         output,
         rabbitmq_version,
         ..
@@ -108,16 +112,24 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         return Ok(());
     }
     verb.refuse_if_unsupported()?;
+    if dry_run {
+        output.important_remark("Dry run: nothing was done");
+        return Ok(());
+    }
     match verb {
+        Verb::Absent(verb) => return verb.run(&output),
         Verb::Offline(verb) => return verb.run(&output, ask_password),
         Verb::Admin(_) if p.is_some() && target.password.is_some() => {
             return Err(unused_password("--password is also given"));
         }
         Verb::Admin(_) => target.password = target.password.or(p),
-        Verb::Absent { .. }
-        | Verb::Reset
-        | Verb::JoinCluster { .. }
-        | Verb::Cluster(_)
+        Verb::Cluster(_)
+        | Verb::Connections(_)
+        | Verb::Diagnostics(_)
+        | Verb::Logs(_)
+        | Verb::Queues(_)
+        | Verb::Groups(_)
+        | Verb::Logins(_)
         | Verb::Lists(_)
         | Verb::Operations(_)
         | Verb::Users(_)
@@ -134,6 +146,13 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
             .unwrap_or_else(|| verb.usual_timeout_seconds())
             .into(),
     );
+    if verb.is_idempotent_stop() {
+        let answer = target.client(timeout).and_then(|one| one.get(&["whoami"]));
+        if answer.is_err_and(|error| error.is_server_absent()) {
+            output.remark("The server is not running");
+            return Ok(());
+        }
+    }
     let client = verb.connect(&target, timeout)?;
     if matches!(verb, Verb::Admin(_)) && target.password.is_some() && client.folder().is_some() {
         return Err(unused_password("the local socket needs no password"));

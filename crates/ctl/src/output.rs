@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::spreadsheet::{Cell, CsvWriter};
 
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Output")]
 pub(crate) struct Output {
     #[arg(
@@ -40,7 +40,7 @@ pub(crate) struct Output {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 #[value(rename_all = "snake_case")]
 enum Formatter {
-    #[value(alias = "tsv")]
+    #[value(aliases = ["tsv", "string", "openssl"])]
     Table,
     #[value(aliases = ["raw_json", "pretty_json"])]
     Json,
@@ -86,6 +86,20 @@ impl Output {
         for text in lines {
             line(&escaped(text));
         }
+    }
+
+    /// A table, or in JSON an object that has the rows under `key`.
+    pub(crate) fn keyed_table(&self, key: &str, columns: &[&str], objects: &[Value]) {
+        if self.is_json() {
+            return line(&serde_json::json!({"result": "ok", key: objects}).to_string());
+        }
+        let row = |one| {
+            columns
+                .iter()
+                .map(|name| field(one, name).clone())
+                .collect()
+        };
+        self.table(columns, &objects.iter().map(row).collect::<Vec<_>>());
     }
 
     pub(crate) fn version(&self, version: &str) {

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use clap::Args;
 
-use crate::client::Target;
+use crate::client::{Client, Target};
 use crate::error::{Error, Exit};
 use crate::output::{joined, line};
 use columns::Tab;
@@ -63,19 +63,30 @@ impl Top {
         if let Some(name) = &self.sort {
             selection.sort_by(self.tab.column_named(name)?);
         }
-        let mut source = Source::new(self.server.client(TIMEOUT)?);
-        let view = View::new(source.fetch(selection)?);
-        let is_dumb = std::env::var_os("TERM").is_some_and(|name| name == "dumb");
-        if self.once || is_dumb || !io::stdout().is_terminal() || !io::stdin().is_terminal() {
-            let lines = screen::snapshot(&view);
-            let plain = lines
-                .iter()
-                .map(|one| one.to_string().trim_end().to_owned());
-            line(&joined(plain, "\n"));
-            return Ok(());
-        }
-        terminal::run(view, source, Duration::from_secs(self.interval)).map_err(|error| {
-            Exit::Unavailable.because(format!("cannot use the terminal: {error}; try --once"))
-        })
+        let client = self.server.client(TIMEOUT)?;
+        show(client, selection, self.interval, self.once)
     }
+}
+
+/// `menzil top` with its default view, for `rabbitmq-diagnostics observer`.
+pub(crate) fn observe(client: Client, interval: u64) -> Result<(), Error> {
+    let selection = Selection::new(Tab::Queues, SNAPSHOT_ROWS);
+    show(client, selection, interval, false)
+}
+
+fn show(client: Client, selection: Selection, interval: u64, once: bool) -> Result<(), Error> {
+    let mut source = Source::new(client);
+    let view = View::new(source.fetch(selection)?);
+    let is_dumb = std::env::var_os("TERM").is_some_and(|name| name == "dumb");
+    if once || is_dumb || !io::stdout().is_terminal() || !io::stdin().is_terminal() {
+        let lines = screen::snapshot(&view);
+        let plain = lines
+            .iter()
+            .map(|one| one.to_string().trim_end().to_owned());
+        line(&joined(plain, "\n"));
+        return Ok(());
+    }
+    terminal::run(view, source, Duration::from_secs(interval)).map_err(|error| {
+        Exit::Unavailable.because(format!("cannot use the terminal: {error}; try --once"))
+    })
 }

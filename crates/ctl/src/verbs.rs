@@ -1,19 +1,27 @@
 //! The verbs, a file for each family, and what they all have at hand.
 
+mod absent;
 mod admin;
 mod checks;
 mod cluster;
 mod cluster_status;
 mod columns;
+mod connections;
+mod diagnostics;
+mod groups;
 mod links;
 mod lists;
+mod logins;
+mod logs;
 mod mqtt;
 mod node;
 mod objects;
 mod offline;
 mod operations;
+mod queues;
 mod settings;
 mod streams;
+mod units;
 mod users;
 mod wait;
 
@@ -35,7 +43,13 @@ pub(crate) enum Verb {
     #[command(flatten)]
     Lists(lists::Verb),
     #[command(flatten)]
+    Queues(queues::Verb),
+    #[command(flatten)]
+    Connections(connections::Verb),
+    #[command(flatten)]
     Users(users::Verb),
+    #[command(flatten)]
+    Logins(logins::Verb),
     #[command(flatten)]
     Settings(settings::Verb),
     #[command(flatten)]
@@ -45,9 +59,15 @@ pub(crate) enum Verb {
     #[command(flatten)]
     Streams(streams::Verb),
     #[command(flatten)]
+    Groups(groups::Verb),
+    #[command(flatten)]
     Links(links::Verb),
     #[command(flatten)]
     Node(node::Verb),
+    #[command(flatten)]
+    Diagnostics(diagnostics::Verb),
+    #[command(flatten)]
+    Logs(logs::Verb),
     #[command(flatten)]
     Checks(checks::Verb),
     #[command(flatten)]
@@ -58,18 +78,8 @@ pub(crate) enum Verb {
     Operations(operations::Verb),
     #[command(flatten)]
     Offline(offline::Verb),
-    #[command(hide = true, alias = "force_reset")]
-    Reset,
-    #[command(name = "join_cluster", hide = true)]
-    JoinCluster {
-        #[arg(allow_hyphen_values = true)]
-        words: Vec<String>,
-    },
-    #[command(name = "change_cluster_node_type", hide = true, aliases = [
-        "eval_file", "environment", "report",
-        "erlang_version", "memory_breakdown", "add_member", "delete_member", "grow", "shrink",
-    ])]
-    Absent { words: Vec<String> },
+    #[command(flatten)]
+    Absent(absent::Verb),
 }
 
 impl Verb {
@@ -79,26 +89,22 @@ impl Verb {
 
     /// Refuses, without asking a server, what Menzil cannot do.
     pub(crate) fn refuse_if_unsupported(&self) -> Result<(), Error> {
-        if matches!(self, Self::Reset) {
-            return Err(Exit::Usage.because(
-                "reset is not supported, and nothing was deleted; to start empty, stop the server \
-                 and remove its data directory. After `stop_app`, run `start_app` to accept \
-                 connections again",
-            ));
+        if let Self::Absent(verb) = self {
+            return verb.refuse();
         }
-        if matches!(self, Self::JoinCluster { .. }) {
-            return Err(Exit::Usage.because(
-                "a node joins a cluster when it first starts: run `menzil cluster token` on a \
-                 member, then `menzil server --cluster HOST:PORT --join TOKEN` with an empty data \
-                 directory. `menzil cluster init` creates the first member",
-            ));
-        }
-        let is_unknown_expression = matches!(self, Self::Cluster(cluster::Verb::Eval { expression })
-            if cluster::health_check(expression).is_none());
-        if is_unknown_expression || matches!(self, Self::Absent { .. }) {
-            return Err(absent());
+        if let Self::Cluster(cluster::Verb::Eval { expression }) = self {
+            cluster::health_check(expression)?;
         }
         Ok(())
+    }
+
+    pub(crate) fn is_idempotent_stop(&self) -> bool {
+        matches!(self, Self::Node(node::Verb::Stop(stop)) if stop.idempotent)
+    }
+
+    /// The parser of all commands, without the global flags.
+    fn parser() -> clap::Command {
+        Self::augment_subcommands(clap::Command::new("ctl"))
     }
 
     /// Some commands first wait for the server to start.
@@ -147,20 +153,18 @@ impl Verb {
             Self::Cluster(verb) => verb.run(context),
             Self::Operations(verb) => verb.run(context),
             Self::Offline(verb) => verb.run(&context.output, context.ask_password),
-            Self::Reset | Self::JoinCluster { .. } | Self::Absent { .. } => {
-                self.refuse_if_unsupported()
-            }
+            Self::Queues(verb) => verb.run(context),
+            Self::Connections(verb) => verb.run(context),
+            Self::Logins(verb) => verb.run(context),
+            Self::Groups(verb) => verb.run(context),
+            Self::Diagnostics(verb) => verb.run(context),
+            Self::Logs(verb) => verb.run(context),
+            Self::Absent(verb) => verb.run(&context.output),
         }
     }
 }
 
-fn absent() -> Error {
-    Exit::Usage.because(
-        "this command manages Erlang or the replicas of single queues, which Menzil does not have; \
-         see `menzil ctl help` and `menzil cluster --help`",
-    )
-}
-
+#[derive(Clone)]
 pub(crate) struct Context {
     pub(crate) client: Client,
     pub(crate) output: Output,
@@ -220,6 +224,11 @@ impl Context {
         Ok(overview)
     }
 
+    /// The name of the node that answers.
+    fn node_name(&self) -> Result<String, Error> {
+        Ok(text(field(&self.whole_overview()?, "node")))
+    }
+
     fn vhost(&self) -> &str {
         self.vhost.as_deref().unwrap_or("/")
     }
@@ -272,6 +281,10 @@ pub fn read_file(file: &Path) -> Result<Vec<u8>, Error> {
         std::fs::read(file)
     };
     read.map_err(|error| Exit::Data.because(format!("{}: {error}", file.display())))
+}
+
+fn parse_pattern(text: &str) -> Result<regex_lite::Regex, String> {
+    regex_lite::Regex::new(text).map_err(|error| format!("invalid pattern {text:?}: {error}"))
 }
 
 pub(crate) fn parse_json(text: &str) -> Result<Value, String> {

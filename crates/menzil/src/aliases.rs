@@ -49,10 +49,14 @@ fn rabbitmqctl(name: &str, mut words: Vec<OsString>) -> Result<(), Failure> {
         print(&format!("{RABBITMQ_VERSION}\n"));
         return Ok(());
     }
-    // In `menzil ctl`, -P is the port.
-    if let Some(verb) = words.iter().position(|word| word == "wait") {
-        for word in words.iter_mut().skip(verb).filter(|word| **word == "-P") {
-            *word = "--pid".into();
+    // In `menzil ctl`, -P is the port and -u the user.
+    for (verb, short, long) in [
+        ("wait", "-P", "--pid"),
+        ("delete_queue", "-u", "--if-unused"),
+    ] {
+        let after_verb = words.iter_mut().skip_while(|word| **word != verb);
+        for word in after_verb.filter(|word| **word == short) {
+            *word = long.into();
         }
     }
     let Rabbitmqctl { arguments } = parse_tool(name, words);

@@ -262,10 +262,27 @@ pub struct Reading {
 pub(crate) struct Watermarks {
     pub(crate) memory: Watermark,
     pub(crate) disk: Watermark,
+    /// The limit to restore when disk monitoring is turned on again.
+    suspended_disk: Option<Watermark>,
     pub(crate) memory_total: u64,
     /// When to read the total memory again, because a container may be resized.
     pub(crate) total_due: Instant,
     pub(crate) trimmer: Trimmer,
+}
+
+impl Alarms {
+    /// Sets the disk limit to zero, or restores it unless another was set meanwhile. Blocks the
+    /// thread.
+    pub fn monitor_disk(&self, is_on: bool) {
+        let off = Watermark::Absolute(0);
+        let mut marks = self.watermarks.lock();
+        if is_on {
+            let before = marks.suspended_disk.take().filter(|_| marks.disk == off);
+            marks.disk = before.unwrap_or(marks.disk);
+        } else if marks.disk != off {
+            marks.suspended_disk = Some(std::mem::replace(&mut marks.disk, off));
+        }
+    }
 }
 
 impl Watermarks {
@@ -273,6 +290,7 @@ impl Watermarks {
         Self {
             memory: settings.memory_high_watermark,
             disk: settings.disk_free_limit,
+            suspended_disk: None,
             memory_total: 0,
             total_due: Instant::now(),
             trimmer: Trimmer::new(),

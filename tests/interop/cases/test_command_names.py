@@ -9,12 +9,14 @@ import re
 import shlex
 import signal
 import subprocess
+import tomllib
 
 import pytest
 from command_line import linked_programs
 from mqtt_node import node  # noqa: F401
 
 import rawmqtt
+import rawstream
 from broker import reserve_port, speaks_amqp
 
 
@@ -111,6 +113,26 @@ def test_probes_and_hooks_succeed(sh, server):
     assert (cluster["running_nodes"], cluster["partitions"]) == ([name], {})
 
 
+def test_the_probes_of_the_cluster_size_agree(sh, node):
+    server = node(cluster_size_hint=3)
+    sh.env["MENZIL_DATA_DIR"] = str(server.data)
+    assert server.api().request("GET", "health/checks/reached-target-cluster-size").status == 503
+    assert sh("rabbitmqctl eval 'rabbit_nodes:reached_target_cluster_size().'") == "false\n"
+    assert "3" in sh("rabbitmq-upgrade has_reached_target_cluster_size", 69)
+
+
+def test_short_flags_and_default_columns_are_those_of_rabbitmq(sh, node):
+    server = node(stream="127.0.0.1:0", virtual_hosts="/,other")
+    sh.env["MENZIL_DATA_DIR"] = str(server.data)
+    server.api().put("queues/%2F/q", {"durable": True})
+    sh("rabbitmqctl delete_queue q -e -u --force")
+    assert server.api().get("queues") == []
+    with contextlib.closing(rawstream.Client.open(server.place("stream"), vhost="other")):
+        assert re.fullmatch(r"node\tconn_name\n\S+@\S+\t.* -> .*\n", sh("rabbitmqctl -q list_stream_connections"))
+        assert sh("rabbitmqctl -q list_stream_connections -p /") == ""
+    assert sh("rabbitmq-plugins version") == "4.3.0\n"
+
+
 def test_cluster_commands_are_refused_and_delete_nothing(sh, server):
     sh("rabbitmqctl add_vhost kept")
     sh("rabbitmqctl stop_app")
@@ -174,18 +196,19 @@ def test_commands_without_a_server(sh):
 def test_plugins_are_recorded_without_a_server(sh):
     file = sh.folder / "enabled_plugins"
     assert sh("rabbitmq-plugins list -E -m") == 'Listing plugins with pattern ".*" ...\n'
+    file.write_text("[].")
     sh("rabbitmq-plugins is_enabled rabbitmq_web_mqtt", 69)
     done = sh.run("rabbitmq-plugins enable --offline rabbitmq_management rabbitmq_web_mqtt")
     assert re.search("restart.*rabbitmq_web_mqtt", done.stderr)
     assert "inactive" in sh.run("rabbitmq-plugins -n rabbit enable --online rabbitmq_tracing").stderr
     assert "unchanged" in sh("rabbitmq-plugins enable rabbitmq_management")
-    assert "rabbitmq_stomp" in sh("rabbitmq-plugins enable rabbitmq_mqtt rabbitmq_stomp", 70)
+    assert "rabbitmq_sharding" in sh("rabbitmq-plugins enable rabbitmq_mqtt rabbitmq_sharding", 70)
     assert file.read_text() == "[rabbitmq_management,rabbitmq_tracing,rabbitmq_web_mqtt].\n"
     assert sh("rabbitmq-plugins list -E -m -s") == "rabbitmq_management\nrabbitmq_tracing\nrabbitmq_web_mqtt\n"
     assert re.fullmatch(r"\[E\*] rabbitmq_management +4.3.0\n\[E ] rabbitmq_tracing +4.3.0\n",
                         sh("rabbitmq-plugins -q list -E 'manage|tracing'"))
     sh("rabbitmq-plugins is_enabled rabbitmq_web_mqtt rabbitmq_consistent_hash_exchange")
-    sh("rabbitmq-plugins disable rabbitmq_tracing rabbitmq_stomp")
+    sh("rabbitmq-plugins disable rabbitmq_tracing rabbitmq_sharding")
     sh("rabbitmq-plugins is_enabled rabbitmq_tracing", 69)
     sh("rabbitmq-plugins set rabbitmq_prometheus")
     assert [one["name"] for one in json.loads(sh("rabbitmq-plugins list -E --formatter json"))["plugins"]] == [
@@ -202,6 +225,25 @@ def test_enabling_a_plugin_in_the_image_keeps_the_management_api(sh):
     sh.env["MENZIL_DEFAULTS"] = "defaults.toml"
     sh("rabbitmq-plugins enable --offline rabbitmq_mqtt")
     assert (sh.folder / "enabled_plugins").read_text() == "[rabbitmq_management,rabbitmq_mqtt,rabbitmq_prometheus].\n"
+
+
+def listeners(sh):
+    """Those that the next start opens."""
+    settings = tomllib.loads(sh("rabbitmq-server --print-config"))
+    return {name for name in ("http", "mqtt", "stream", "metrics", "stomp", "stomp_ws") if settings[name] != "off"}
+
+
+def test_the_first_change_of_plugins_keeps_the_other_listeners(sh):
+    (sh.folder / "rabbitmq.conf").write_text("stream.listeners.tcp.1 = 127.0.0.1:5552\n")
+    before = listeners(sh)
+    assert before == {"http", "mqtt", "stream", "metrics"}
+    for line, expected in [("enable --offline rabbitmq_amqp1_0", before), ("disable rabbitmq_mqtt", before - {"mqtt"}),
+                           ("enable rabbitmq_stomp", before | {"stomp"}), ("set rabbitmq_management", {"http"})]:
+        sh(f"rabbitmq-plugins {line}")
+        assert listeners(sh) == expected, line
+        (sh.folder / "enabled_plugins").unlink()
+    assert re.search("restart.*open.*rabbitmq_web_stomp", sh.run("rabbitmq-plugins enable rabbitmq_web_stomp").stderr)
+    assert listeners(sh) >= before | {"stomp_ws"}
 
 
 def test_plugins_without_a_directory_for_the_file(sh):

@@ -63,7 +63,9 @@ def test_every_column_is_one_that_the_api_has(ctl):
         rows = ctl.json(f"list_{kind}", *columns)
         empty += [(kind, column) for column in columns
                   if all(row[column] == "" for row in rows) and not column.startswith(("ssl_", "peer_cert_"))]
-    assert empty == [("queues", column) for column in ("leader", "members", "online")]  # See test_cluster_status.py.
+    # See test_cluster_status.py and test_ctl_commands.py.
+    assert empty == [*(("queues", column) for column in ("leader", "members", "online", "head_message_timestamp")),
+                     ("connections", "container_id")]
     assert ['[{"a",[1,"x"]},{"b",true}]'] in ctl.rows("list_bindings", "arguments")
     assert ctl("list_queues").splitlines()[2:] == ["name\tmessages", "q\t2"]
 

@@ -6,10 +6,10 @@ use std::net::{TcpStream, ToSocketAddrs as _};
 use clap::Subcommand;
 use serde_json::json;
 
-use super::Context;
 use super::node::listeners;
+use super::{Context, cluster_status, lists};
 use crate::error::{Error, Exit};
-use crate::output::{field, text};
+use crate::output::{field, items, text};
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -45,6 +45,17 @@ pub(crate) enum Verb {
         alias = "check_if_metadata_store_is_initialized_with_data"
     )]
     CheckIfMetadataStoreIsInitialized,
+    /// Check that all expected nodes have joined
+    HasReachedTargetClusterSize,
+    /// Check that all new replicas have caught up
+    #[command(hide = true)]
+    CheckIfNewQuorumQueueReplicasHaveFinishedInitialSync,
+    /// Check that no deprecated feature is in use
+    #[command(hide = true)]
+    CheckIfAnyDeprecatedFeaturesAreUsed,
+    /// Check that no policy has mirroring keys
+    #[command(hide = true)]
+    CheckIfClusterHasClassicQueueMirroringPolicy,
     /// Check that the server listens on a port
     CheckPortListener {
         #[arg(value_name = "PORT")]
@@ -107,6 +118,26 @@ impl Verb {
                 &["metadata-store", "initialized"],
                 "The metadata store is initialized",
             ),
+            Self::HasReachedTargetClusterSize => health(
+                &["reached-target-cluster-size"],
+                "The target cluster size has been reached",
+            ),
+            Self::CheckIfNewQuorumQueueReplicasHaveFinishedInitialSync => {
+                let vhosts = cluster_status::with_new_replicas(context)?;
+                none_of("virtual hosts have replicas that are catching up", &vhosts)
+                    .map(|()| "All replicas have finished their initial sync")
+            }
+            Self::CheckIfAnyDeprecatedFeaturesAreUsed => {
+                let used = client.get(&["deprecated-features", "used"])?;
+                none_of("deprecated features are in use", &names(items(&used)))
+                    .map(|()| "No deprecated features are in use")
+            }
+            Self::CheckIfClusterHasClassicQueueMirroringPolicy => {
+                let mut all = lists::mirrored(context, "policies")?;
+                all.extend(lists::mirrored(context, "operator-policies")?);
+                none_of("policies mirror classic queues", &names(&all))
+                    .map(|()| "No policy mirrors classic queues")
+            }
             Self::CheckPortListener { number } => health(
                 &["port-listener", &number.to_string()],
                 "A listener is active on that port",
@@ -127,6 +158,17 @@ impl Verb {
             .result(&json!({"result": "ok"}), &[passed.to_owned()]);
         Ok(())
     }
+}
+
+fn names(objects: &[serde_json::Value]) -> Vec<String> {
+    objects.iter().map(|one| text(field(one, "name"))).collect()
+}
+
+fn none_of(problem: &str, names: &[String]) -> Result<(), Error> {
+    if names.is_empty() {
+        return Ok(());
+    }
+    Err(Exit::Unavailable.because(format!("these {problem}: {names:?}")))
 }
 
 fn connect_to_all(context: &Context, host: Option<&str>) -> Result<(), Error> {

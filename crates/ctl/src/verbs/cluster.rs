@@ -3,8 +3,9 @@
 use clap::Subcommand;
 use serde_json::json;
 
-use super::{Context, absent, cluster_status, poll};
-use crate::error::{Error, Exit};
+use super::{Context, cluster_status, poll};
+use crate::error::{Error, Exit, Found as _};
+use crate::output::field;
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
@@ -15,6 +16,18 @@ pub(crate) enum Verb {
     AwaitOnlineNodes { count: usize },
     /// Show the replicas of a queue or virtual host
     QuorumStatus { queue: Option<String> },
+    /// Show the replicas of the catalog
+    #[command(alias = "coordinator_status")]
+    MetadataStoreStatus,
+    /// Move the leader of a queue's virtual host
+    ///
+    /// All queues of the virtual host move, and its connections are closed.
+    TransferLeadership {
+        queue: String,
+        /// As `cluster_status` shows it
+        #[arg(value_name = "NODE")]
+        to: String,
+    },
     /// Wait until stopping the node costs no queue its quorum
     #[command(hide = true, alias = "await_online_synchronized_mirror")]
     AwaitOnlineQuorumPlusOne,
@@ -30,6 +43,8 @@ impl Verb {
             Self::ClusterStatus => cluster_status::show(context),
             Self::AwaitOnlineNodes { count } => cluster_status::await_nodes(context, count),
             Self::QuorumStatus { queue } => cluster_status::replicas(context, queue.as_deref()),
+            Self::MetadataStoreStatus => cluster_status::catalog(context),
+            Self::TransferLeadership { queue, to } => transfer(context, &queue, &to),
             Self::AwaitOnlineQuorumPlusOne => {
                 output.banner("Waiting until the node is not critical for any quorum");
                 poll(context.timeout, || {
@@ -39,7 +54,7 @@ impl Verb {
                 .ok_or_else(|| Exit::Timeout.because("the node is still critical for a quorum"))
             }
             Self::Eval { expression } => {
-                let passed = passes(context, health_check(&expression).ok_or_else(absent)?)?;
+                let passed = passes(context, health_check(&expression)?)?;
                 output.result(
                     &json!({"result": "ok", "value": passed}),
                     &[passed.to_string()],
@@ -50,17 +65,37 @@ impl Verb {
     }
 }
 
+fn transfer(context: &Context, queue: &str, node: &str) -> Result<(), Error> {
+    let (client, vhost) = (&context.client, context.vhost());
+    let found = client.get(&["queues", vhost, queue]);
+    found.or_missing(Exit::Data, &context.named("queue", queue))?;
+    let banner = format!("Moving the leader of vhost {vhost:?}, with all its queues, to {node}");
+    context.output.banner(&banner);
+    let request = json!({"vhost": vhost, "node": node});
+    let is_moved = poll(context.timeout, || {
+        match client.post(&["cluster", "transfers"], &request) {
+            Err(error) if error.status == Some(503) => Ok(false),
+            other => other.map(|answer| field(&answer, "moved") == true),
+        }
+    })?;
+    (is_moved.then_some(())).ok_or_else(|| Exit::Timeout.because("the leader has not moved yet"))
+}
+
 /// The health check that answers an Erlang expression.
-pub(super) fn health_check(expression: &str) -> Option<&'static str> {
+pub(super) fn health_check(expression: &str) -> Result<&'static str, Error> {
     match expression.trim().trim_end_matches('.') {
-        "rabbit_nodes:reached_target_cluster_size()" => Some("reached-target-cluster-size"),
-        "rabbit:is_running()" | "rabbit:is_booted()" => Some("metadata-store/initialized"),
-        "rabbit:is_serving()" => Some("is-in-service"),
-        _ => None,
+        "rabbit_nodes:reached_target_cluster_size()" => Ok("reached-target-cluster-size"),
+        "rabbit:is_running()" | "rabbit:is_booted()" => Ok("metadata-store/initialized"),
+        "rabbit:is_serving()" => Ok("is-in-service"),
+        _ => Err(Exit::Usage.because(
+            "eval is not supported: Menzil does not run on Erlang, and answers only \
+             rabbit:is_running(), rabbit:is_booted(), rabbit:is_serving() and \
+             rabbit_nodes:reached_target_cluster_size()",
+        )),
     }
 }
 
-fn passes(context: &Context, check: &str) -> Result<bool, Error> {
+pub(super) fn passes(context: &Context, check: &str) -> Result<bool, Error> {
     let path: Vec<_> = ["health", "checks"]
         .into_iter()
         .chain(check.split('/'))

@@ -54,7 +54,7 @@ fn of_member(context: &Context, cluster: Value) -> Result<(Value, Vec<Section>),
 
 /// The fields of `status` take precedence.
 fn of_single_node(context: &Context) -> Result<(Value, Vec<Section>), Error> {
-    let ((own, details), client) = (node::status(context)?, &context.client);
+    let ((own, details), client) = (node::status(context, None)?, &context.client);
     let mut status = summary(&client.get(&["overview"])?, items(&client.get(&["nodes"])?));
     extend(&mut status, own);
     Ok((status, vec![("Status", details)]))
@@ -237,6 +237,42 @@ pub(super) fn replicas(context: &Context, queue: Option<&str>) -> Result<(), Err
     let rows: Vec<_> = items(&rows).iter().map(cells).collect();
     context.output.table(&REPLICA_COLUMNS, &rows);
     Ok(())
+}
+
+/// The catalog holds what RabbitMQ's metadata store and stream coordinator do.
+pub(super) fn catalog(context: &Context) -> Result<(), Error> {
+    let group = if let Some(cluster) = cluster(context)? {
+        field(&cluster, "catalog").clone()
+    } else {
+        let own = context.node_name()?;
+        json!({"leader": own, "members": [own], "online": [own]})
+    };
+    let (online, mut rows) = (words(&group, "online"), Vec::new());
+    for (key, membership) in [("members", "voter"), ("learners", "non_voter")] {
+        for name in words(&group, key) {
+            let state = if *field(&group, "leader") == name {
+                "leader"
+            } else if online.contains(&name) || key == "learners" {
+                "follower"
+            } else {
+                "noproc"
+            };
+            let term = field(&group, "term").clone();
+            rows.push(vec![json!(name), json!(state), json!(membership), term]);
+        }
+    }
+    context.output.banner("Replicas of the catalog");
+    let columns = ["Node Name", "Raft State", "Membership", "Term"];
+    context.output.table(&columns, &rows);
+    Ok(())
+}
+
+/// The virtual hosts that have a replica which does not vote yet.
+pub(super) fn with_new_replicas(context: &Context) -> Result<Vec<String>, Error> {
+    let cluster = cluster(context)?.unwrap_or_default();
+    let vhosts = items(field(&cluster, "vhosts")).iter();
+    let vhosts = vhosts.filter(|one| !items(field(one, "learners")).is_empty());
+    Ok(vhosts.map(|one| word(one, "name")).collect())
 }
 
 fn is_running(node: &Value) -> bool {

@@ -42,6 +42,10 @@ impl Columns {
             .collect()
     }
 
+    pub(super) fn all(&self) -> Vec<Column> {
+        each(self.usual).chain(each(self.others)).collect()
+    }
+
     pub(super) fn help(&self) -> String {
         let mut lines = Vec::new();
         for (heading, words) in [
@@ -75,6 +79,8 @@ impl Column {
         match (self.name, is_json) {
             ("source_kind", _) => json!("exchange"),
             _ if value.is_null() => json!(""),
+            ("version", _) => json!(text(value).rsplit(' ').next()),
+            ("clean_sess", _) => json!(value == 0),
             ("definition" | "value" | "limits", _) => json!(value.to_string()),
             ("arguments" | "client_properties", false) => json!(term(value)),
             ("arguments" | "client_properties", true) => typed(value).1,
@@ -126,7 +132,13 @@ pub(super) const QUEUES: Columns = Columns {
     others: "type state durable auto_delete exclusive arguments policy operator_policy \
              effective_policy_definition messages_ready messages_unacknowledged consumers \
              message_bytes message_bytes_ready message_bytes_unacknowledged memory \
-             consumer_capacity consumer_utilisation leader members online",
+             consumer_capacity consumer_utilisation leader members online pid=name \
+             owner_pid=owner_pid_details.name exclusive_consumer_pid exclusive_consumer_tag \
+             head_message_timestamp",
+};
+pub(super) const UNRESPONSIVE_QUEUES: Columns = Columns {
+    usual: "name",
+    others: "durable auto_delete arguments pid=name",
 };
 pub(super) const EXCHANGES: Columns = Columns {
     usual: "name type",
@@ -141,7 +153,28 @@ pub(super) const CONNECTIONS: Columns = Columns {
     others: "pid=name name node vhost host port protocol auth_mechanism channels channel_max frame_max \
              timeout client_properties connected_at recv_oct send_oct ssl ssl_protocol \
              ssl_key_exchange ssl_cipher ssl_hash peer_cert_subject peer_cert_issuer \
-             peer_cert_validity",
+             peer_cert_validity container_id send_pend",
+};
+pub(super) const STOMP_CONNECTIONS: Columns = Columns {
+    usual: "session_id=name conn_name=name",
+    others: "connection=name connection_state=state version=protocol auth_login=user \
+             auth_mechanism peer_addr=peer_host host port peer_host peer_port protocol channels \
+             channel_max frame_max client_properties ssl ssl_protocol ssl_key_exchange ssl_cipher \
+             ssl_hash user vhost",
+};
+pub(super) const MQTT_CONNECTIONS: Columns = Columns {
+    usual: "client_id=client_properties.client_id conn_name=name",
+    others: "pid=name protocol host port peer_host peer_port ssl ssl_protocol ssl_key_exchange \
+             ssl_cipher ssl_hash vhost user connection_state=state recv_oct send_oct send_pend \
+             clean_sess=session.expiry_seconds will_msg=session.will \
+             messages_unacknowledged=session.in_flight",
+};
+pub(super) const STREAM_CONNECTIONS: Columns = Columns {
+    usual: CONNECTIONS.usual,
+    others: "conn_name=name pid=name name node vhost host port protocol auth_mechanism channels \
+             channel_max frame_max timeout heartbeat=timeout connection_state=state subscriptions \
+             client_properties connected_at recv_oct send_oct ssl ssl_protocol ssl_key_exchange \
+             ssl_cipher ssl_hash peer_cert_subject peer_cert_issuer peer_cert_validity",
 };
 pub(super) const CHANNELS: Columns = Columns {
     usual: "pid=name user consumer_count messages_unacknowledged",
@@ -155,7 +188,12 @@ pub(super) const CONSUMERS: Columns = Columns {
 };
 pub(super) const VHOSTS: Columns = Columns {
     usual: "name",
-    others: "description tags default_queue_type tracing cluster_state",
+    others: "description tags default_queue_type tracing cluster_state protected_from_deletion \
+             metadata",
+};
+pub(super) const DEPRECATED_FEATURES: Columns = Columns {
+    usual: "name deprecation_phase state",
+    others: "provided_by desc doc_url",
 };
 pub(super) const FEATURE_FLAGS: Columns = Columns {
     usual: "name state",
@@ -173,12 +211,17 @@ pub(super) const RETAINED: Columns = Columns {
     usual: "topic qos payload_bytes",
     others: "bytes expires_at",
 };
-pub(super) const STREAM_PUBLISHERS: Columns = Columns::only(
-    "connection=connection_details.name stream=queue.name publisher_id reference \
-     messages_published=published messages_confirmed=confirmed messages_errored=errored",
-);
+pub(super) const STREAM_PUBLISHERS: Columns = Columns {
+    usual: "connection=connection_details.name stream=queue.name publisher_id reference \
+            messages_published=published messages_confirmed=confirmed messages_errored=errored",
+    others: "connection_pid=connection_details.name node=connection_details.node",
+};
 pub(super) const STREAM_CONSUMERS: Columns = Columns {
     usual: "connection=connection_details.name stream=queue.name subscription_id \
             messages_consumed=consumed offset offset_lag credits active",
-    others: "activity_status properties",
+    others: "activity_status properties connection_pid=connection_details.name \
+             node=connection_details.node",
 };
+pub(super) const CONSUMER_GROUPS: Columns =
+    Columns::only("stream reference partition_index consumers");
+pub(super) const GROUP_CONSUMERS: Columns = Columns::only("subscription_id connection_name state");

@@ -25,7 +25,12 @@ pub(crate) enum Verb {
     /// Make a shovel reconnect now
     RestartShovel { name: String },
     /// Delete a dynamic shovel
-    DeleteShovel { name: String },
+    DeleteShovel {
+        name: String,
+        /// Accepted for rabbitmqctl compatibility; no shovel is protected.
+        #[arg(long, hide = true)]
+        force: bool,
+    },
     /// Show the state of federation links
     FederationStatus {
         /// Only links that are not running
@@ -105,7 +110,7 @@ impl Verb {
             Self::RestartShovel { name } => change("Restarting", SHOVEL, &name, &|| {
                 client.delete(&["shovels", "vhost", vhost, &name, "restart"])
             }),
-            Self::DeleteShovel { name } => change("Deleting", SHOVEL, &name, &|| {
+            Self::DeleteShovel { name, .. } => change("Deleting", SHOVEL, &name, &|| {
                 client.delete(&["shovels", "vhost", vhost, &name])
             }),
             Self::RestartFederationLink { id } => {

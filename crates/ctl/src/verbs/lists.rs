@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 
 use super::Context;
 use super::columns::{
-    BINDINGS, CHANNELS, CONNECTIONS, CONSUMERS, Column, Columns, EXCHANGES, FEATURE_FLAGS,
-    POLICIES, QUEUES, VHOSTS,
+    BINDINGS, CHANNELS, CONNECTIONS, CONSUMERS, Column, Columns, DEPRECATED_FEATURES, EXCHANGES,
+    FEATURE_FLAGS, POLICIES, VHOSTS,
 };
 use crate::client::path;
 use crate::error::{Error, Exit, Found as _};
@@ -16,9 +16,6 @@ use crate::output::{field, items, joined, line};
 #[command(rename_all = "snake_case")]
 #[expect(clippy::enum_variant_names, reason = "they are rabbitmqctl's")]
 pub(crate) enum Verb {
-    /// List the queues of a virtual host
-    #[command(after_help = QUEUES.help())]
-    ListQueues(Chosen),
     /// List the exchanges of a virtual host
     #[command(after_help = EXCHANGES.help())]
     ListExchanges(Chosen),
@@ -73,6 +70,21 @@ pub(crate) enum Verb {
     /// List feature flags
     #[command(after_help = FEATURE_FLAGS.help())]
     ListFeatureFlags(Chosen),
+    /// List deprecated features; Menzil has none
+    #[command(hide = true)]
+    ListDeprecatedFeatures {
+        /// Only those in use
+        #[arg(long)]
+        used: bool,
+        #[command(flatten)]
+        chosen: Chosen,
+    },
+    /// List policies with mirroring keys; Menzil refuses those
+    #[command(hide = true)]
+    ListPoliciesWithClassicQueueMirroring,
+    /// List operator policies with mirroring keys; Menzil refuses those
+    #[command(hide = true)]
+    ListOperatorPoliciesWithClassicQueueMirroring,
 }
 
 #[derive(Debug, Default, Args)]
@@ -80,9 +92,28 @@ pub(crate) struct Chosen {
     /// Columns to print
     #[arg(value_name = "COLUMN", value_delimiter = ',')]
     pub(super) columns: Vec<String>,
-    /// Accepted for rabbitmqctl compatibility; ignored.
-    #[arg(long, alias = "local", hide = true)]
-    online: bool,
+    /// Print all columns
+    #[arg(long)]
+    verbose: bool,
+    /// For `list_queues`: only running queues
+    #[arg(long, hide = true)]
+    pub(super) online: bool,
+    /// For `list_queues`: only queues that this node leads
+    #[arg(long, hide = true)]
+    pub(super) local: bool,
+}
+
+impl Chosen {
+    pub(super) fn among(&self, columns: &Columns) -> Result<Vec<Column>, Error> {
+        if self.verbose {
+            return Ok(columns.all());
+        }
+        columns.choose(&self.columns)
+    }
+
+    pub(super) fn is_default(&self) -> bool {
+        self.columns.is_empty() && !self.verbose
+    }
 }
 
 impl Verb {
@@ -110,13 +141,6 @@ impl Verb {
             .or_missing(Exit::Unavailable, &whose)
         };
         match self {
-            Self::ListQueues(chosen) => {
-                // Scripts count on two lines before the table.
-                context
-                    .output
-                    .banner(&format!("Timeout: {}.0 seconds", context.timeout.as_secs()));
-                of_vhost("queues", &QUEUES, &chosen)
-            }
             Self::ListExchanges(chosen) => of_vhost("exchanges", &EXCHANGES, &chosen),
             Self::ListBindings(chosen) => of_vhost("bindings", &BINDINGS, &chosen),
             Self::ListConsumers(chosen) => of_vhost("consumers", &CONSUMERS, &chosen),
@@ -159,6 +183,16 @@ impl Verb {
                 user: Some(user), ..
             } => limits(context, "user", &user),
             Self::ListFeatureFlags(chosen) => all("feature-flags", &FEATURE_FLAGS, &chosen),
+            Self::ListDeprecatedFeatures { used, chosen } => {
+                let names = ["deprecated-features"].into_iter();
+                let names: Vec<_> = names.chain(used.then_some("used")).collect();
+                let what = "deprecated features";
+                list(context, what, &names, &DEPRECATED_FEATURES, &chosen)
+            }
+            Self::ListPoliciesWithClassicQueueMirroring => list_mirrored(context, "policies"),
+            Self::ListOperatorPoliciesWithClassicQueueMirroring => {
+                list_mirrored(context, "operator-policies")
+            }
         }
     }
 }
@@ -170,12 +204,49 @@ pub(super) fn list(
     columns: &Columns,
     chosen: &Chosen,
 ) -> Result<(), Error> {
-    let Context { client, output, .. } = context;
-    let columns = columns.choose(&chosen.columns)?;
-    output.banner(&format!("Listing {what}"));
-    let fields = joined(columns.iter().map(|column| column.path.to_owned()), ",");
-    let request = client.request("GET", &format!("{}?columns={fields}", path(names)));
-    show(context, &columns, items(&client.send(request, &[])?).iter());
+    let columns = chosen.among(columns)?;
+    context.output.banner(&format!("Listing {what}"));
+    show(
+        context,
+        &columns,
+        fetch(context, names, &columns, &[])?.iter(),
+    );
+    Ok(())
+}
+
+/// The objects of a list, with the fields of those columns and `more`.
+pub(super) fn fetch(
+    context: &Context,
+    names: &[&str],
+    columns: &[Column],
+    more: &[&str],
+) -> Result<Vec<Value>, Error> {
+    let paths = columns.iter().map(|column| column.path);
+    let fields = joined(paths.chain(more.iter().copied()).map(str::to_owned), ",");
+    let target = format!("{}?columns={fields}", path(names));
+    let client = &context.client;
+    let mut all = client.send(client.request("GET", &target), &[])?;
+    Ok(all.as_array_mut().map(std::mem::take).unwrap_or_default())
+}
+
+/// Adds a field that the API's list lacks.
+pub(super) fn add_field(object: &mut Value, name: &str, value: Value) {
+    if let Some(object) = object.as_object_mut() {
+        object.insert(name.to_owned(), value);
+    }
+}
+
+/// The `policies` or `operator-policies` that mirror classic queues.
+pub(super) fn mirrored(context: &Context, kind: &str) -> Result<Vec<Value>, Error> {
+    let mut all = items(&context.client.get(&[kind])?).to_vec();
+    all.retain(|one| !field(one, "definition.ha-mode").is_null());
+    Ok(all)
+}
+
+fn list_mirrored(context: &Context, kind: &str) -> Result<(), Error> {
+    let output = &context.output;
+    output.banner("Listing policies with classic queue mirroring");
+    show(context, &POLICIES.all(), mirrored(context, kind)?.iter());
     Ok(())
 }
 

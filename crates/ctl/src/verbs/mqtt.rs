@@ -98,7 +98,7 @@ fn subscriptions(context: &Context, client_id: &str) -> Result<(), Error> {
 
 fn retained(context: &Context, filter: &str, chosen: &Chosen) -> Result<(), Error> {
     let (client, vhost) = (&context.client, context.vhost());
-    let columns = RETAINED.choose(&chosen.columns)?;
+    let columns = chosen.among(&RETAINED)?;
     context
         .output
         .banner(&format!("Listing retained messages for vhost {vhost}"));

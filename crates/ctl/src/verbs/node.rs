@@ -4,9 +4,10 @@ use std::fs::File;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
+use super::units::{Unit, parse_unit};
 use super::{Context, parse_json, poll};
 use crate::error::{Error, Exit};
 use crate::output::{field, items, joined, text};
@@ -15,7 +16,11 @@ use crate::output::{field, items, joined, text};
 #[command(rename_all = "snake_case")]
 pub(crate) enum Verb {
     /// Show the server's status
-    Status,
+    Status {
+        /// Unit of sizes: bytes, kb, mb or gb
+        #[arg(long, value_parser = parse_unit)]
+        unit: Option<Unit>,
+    },
     /// List listeners
     Listeners,
     /// List active alarms
@@ -54,29 +59,27 @@ pub(crate) enum Verb {
         force: bool,
     },
     /// Accept connections again after `drain`
-    #[command(alias = "start_app")]
+    #[command(aliases = ["start_app", "resume_listeners"])]
     Revive,
     /// Stop the local server cleanly
     ///
     /// Exits when the server has released its data directory. Does not work with --url.
     #[command(visible_alias = "shutdown")]
-    Stop {
-        /// Do not wait for the server to stop
-        #[arg(long)]
-        no_wait: bool,
+    Stop(Stop),
+    /// Refuse new connections and keep open ones
+    ///
+    /// Lasts until `resume_listeners` or a restart.
+    SuspendListeners {
         /// Proceed even if a cluster would lose a quorum
         #[arg(long)]
         force: bool,
-        /// Accepted for `rabbitmqctl shutdown` compatibility; this is the default.
-        #[arg(long, hide = true, conflicts_with = "no_wait")]
-        wait: bool,
-        /// Accepted for `rabbitmqctl stop` compatibility; ignored.
-        #[arg(hide = true)]
-        pid_file: Option<String>,
     },
     /// Set the log level until the next restart
     SetLogLevel {
-        #[arg(value_parser = ["debug", "info", "warn", "warning", "error", "critical"])]
+        #[arg(value_parser = [
+            "debug", "info", "notice", "warn", "warning", "error", "critical", "alert", "emergency",
+            "none",
+        ])]
         level: String,
     },
     /// Enable a feature flag, or `all`
@@ -98,6 +101,32 @@ pub(crate) enum Verb {
         #[arg(required = true, num_args = 1..=2)]
         limit: Vec<String>,
     },
+    /// Ignore free disk space until a restart
+    #[command(hide = true)]
+    DeactivateFreeDiskSpaceMonitoring,
+    /// Apply the disk free limit again
+    #[command(hide = true)]
+    ActivateFreeDiskSpaceMonitoring,
+}
+
+#[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "they are flags")]
+pub(crate) struct Stop {
+    /// Do not wait for the server to stop
+    #[arg(long)]
+    no_wait: bool,
+    /// Proceed even if a cluster would lose a quorum
+    #[arg(long)]
+    force: bool,
+    /// Succeed if no server is running
+    #[arg(long)]
+    pub(super) idempotent: bool,
+    /// Accepted for `rabbitmqctl shutdown` compatibility; this is the default.
+    #[arg(long, hide = true, conflicts_with = "no_wait")]
+    wait: bool,
+    /// Accepted for `rabbitmqctl stop` compatibility; ignored.
+    #[arg(hide = true)]
+    pid_file: Option<String>,
 }
 
 impl Verb {
@@ -105,8 +134,8 @@ impl Verb {
         let Context { client, output, .. } = context;
         match self {
             Self::EnableFeatureFlag { name, .. } => enable_feature_flag(context, &name)?,
-            Self::Status => {
-                let (status, lines) = status(context)?;
+            Self::Status { unit } => {
+                let (status, lines) = status(context, unit)?;
                 output.banner(&format!("Status of node {}", text(field(&status, "node"))));
                 output.result(&status, &lines);
             }
@@ -132,11 +161,15 @@ impl Verb {
             }
             Self::AwaitStartup { .. } | Self::Wait { .. } => {}
             Self::Drain { grace, force } => drain(context, Duration::from_secs(grace), force)?,
-            Self::Stop { no_wait, force, .. } => stop(context, !no_wait, force)?,
+            Self::Stop(Stop { no_wait, force, .. }) => stop(context, !no_wait, force)?,
+            Self::SuspendListeners { force } => refuse_connections(context, force)?,
+            Self::DeactivateFreeDiskSpaceMonitoring => monitor_disk(context, false)?,
+            Self::ActivateFreeDiskSpaceMonitoring => monitor_disk(context, true)?,
             Self::SetLogLevel { level } => {
                 let level = match level.as_str() {
                     "warning" => "warn",
-                    "critical" => "error",
+                    "notice" => "info",
+                    "critical" | "alert" | "emergency" | "none" => "error",
                     ours => ours,
                 };
                 output.banner(&format!("Setting log level to {level}"));
@@ -209,10 +242,15 @@ fn enable_feature_flag(context: &Context, name: &str) -> Result<(), Error> {
     Ok(())
 }
 
-fn drain(context: &Context, grace: Duration, force: bool) -> Result<(), Error> {
+fn monitor_disk(context: &Context, is_on: bool) -> Result<(), Error> {
     let Context { client, output, .. } = context;
-    let are_gone = || Ok(field(&client.get(&["maintenance"])?, "connections") == 0);
-    let has_handed_over = || Ok(field(&client.get(&["maintenance"])?, "handing_over") != true);
+    let action = if is_on { "Activating" } else { "Deactivating" };
+    output.banner(&format!("{action} free disk space monitoring"));
+    client.put(&["watermarks"], &json!({"disk_monitoring": is_on}))
+}
+
+fn refuse_connections(context: &Context, force: bool) -> Result<(), Error> {
+    let Context { client, output, .. } = context;
     output.banner(&format!("Refusing new connections{}", context.on_member()));
     // Release 0.1.0 refuses the field `force`.
     let request = if force {
@@ -220,7 +258,14 @@ fn drain(context: &Context, grace: Duration, force: bool) -> Result<(), Error> {
     } else {
         json!({"close_connections": false})
     };
-    client.put(&["maintenance"], &request)?;
+    client.put(&["maintenance"], &request)
+}
+
+fn drain(context: &Context, grace: Duration, force: bool) -> Result<(), Error> {
+    let Context { client, output, .. } = context;
+    let are_gone = || Ok(field(&client.get(&["maintenance"])?, "connections") == 0);
+    let has_handed_over = || Ok(field(&client.get(&["maintenance"])?, "handing_over") != true);
+    refuse_connections(context, force)?;
     poll(grace, are_gone)?;
     output.banner("Closing connections");
     client.put(&["maintenance"], &json!({"close_connections": true}))?;
@@ -267,7 +312,7 @@ fn overview_and_node(context: &Context) -> Result<(Value, Value), Error> {
 }
 
 /// The status for programs, and as lines for people.
-pub(super) fn status(context: &Context) -> Result<(Value, Vec<String>), Error> {
+pub(super) fn status(context: &Context, unit: Option<Unit>) -> Result<(Value, Vec<String>), Error> {
     let (overview, node) = overview_and_node(context)?;
     let (alarms, listeners) = (alarms(&node), listeners(&overview));
     let status = json!({
@@ -291,10 +336,10 @@ pub(super) fn status(context: &Context) -> Result<(Value, Vec<String>), Error> {
         "listeners": listeners,
     });
     let word = |path| text(field(&status, path));
-    let size = |path| {
-        field(&status, path)
-            .as_u64()
-            .map_or_else(|| "?".to_owned(), |bytes| format!("{} MiB", bytes >> 20))
+    let size = |path| match (field(&status, path).as_u64(), unit) {
+        (None, _) => "?".to_owned(),
+        (Some(bytes), None) => format!("{} MiB", bytes >> 20),
+        (Some(bytes), Some(unit)) => unit.format(bytes),
     };
     let mut lines = vec![
         format!(

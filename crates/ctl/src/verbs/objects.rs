@@ -24,11 +24,14 @@ pub(crate) enum Verb {
     DeleteQueue {
         queue: String,
         /// Delete it only if it has no messages
-        #[arg(long = "if-empty")]
+        #[arg(long = "if-empty", short = 'e')]
         if_empty: bool,
         /// Delete it only if it has no consumers
         #[arg(long = "if-unused")]
         if_unused: bool,
+        /// Accepted for rabbitmqctl compatibility; no queue is protected.
+        #[arg(long, hide = true)]
+        force: bool,
     },
     /// Republish messages captured as unroutable, or dead letters
     ///
@@ -83,6 +86,9 @@ pub(crate) enum Verb {
         /// Input file; - for standard input
         #[arg(default_value = "-")]
         file: PathBuf,
+        /// Accepted for rabbitmqctl compatibility; the file is imported in any case.
+        #[arg(long = "skip-if-unchanged", hide = true)]
+        skip_if_unchanged: bool,
     },
 }
 
@@ -102,6 +108,7 @@ impl Verb {
                 queue,
                 if_empty,
                 if_unused,
+                ..
             } => {
                 let (what, path) = (
                     context.named("queue", &queue),
@@ -147,7 +154,7 @@ impl Verb {
                 close(context, &["connections", "username", &user], &reason)
             }
             Self::ExportDefinitions { file } => export(context, &file),
-            Self::ImportDefinitions { file } => import(context, &file),
+            Self::ImportDefinitions { file, .. } => import(context, &file),
         }
     }
 }

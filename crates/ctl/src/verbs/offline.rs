@@ -1,6 +1,8 @@
 //! Commands that need no server.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, RandomState};
+use std::net::ToSocketAddrs as _;
 
 use base64ct::{Base64, Encoding as _};
 use clap::{Subcommand, ValueEnum};
@@ -29,9 +31,35 @@ pub(crate) enum Verb {
         )]
         algorithm: Algorithm,
     },
-    /// Do nothing: a node never waits for peers at startup
+    /// List the commands that begin with a prefix
     #[command(hide = true)]
-    ForceBoot,
+    Autocomplete { prefix: Option<String> },
+    /// List the supported TLS versions
+    TlsVersions,
+    /// List the supported cipher suites
+    CipherSuites {
+        /// Ignored, since all are enabled by default
+        #[arg(long, hide = true)]
+        all: bool,
+    },
+    /// Resolve a host name on this machine
+    #[command(hide = true)]
+    ResolveHostname {
+        hostname: String,
+        #[arg(long = "address-family", default_value = "ipv4", ignore_case = true,
+              value_parser = ["ipv4", "ipv6", "inet", "inet6"])]
+        family: String,
+        /// Accepted for compatibility; this is the default.
+        #[arg(long, hide = true)]
+        offline: bool,
+    },
+    /// List the network interfaces of this machine
+    #[command(hide = true)]
+    ListNetworkInterfaces {
+        /// Accepted for compatibility; this is the default.
+        #[arg(long, hide = true)]
+        offline: bool,
+    },
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -57,10 +85,73 @@ impl Verb {
                 output.remark("Will hash password");
                 output.result(&json!({"result": "ok", "value": hash}), &[hash]);
             }
-            Self::ForceBoot => output.remark("Nothing to do: a node never waits for peers"),
+            Self::Autocomplete { prefix } => {
+                let (parser, prefix) = (super::Verb::parser(), prefix.unwrap_or_default());
+                let names = parser.get_subcommands();
+                let names = names.flat_map(|one| one.get_all_aliases().chain([one.get_name()]));
+                let names: BTreeSet<_> = names.filter(|name| name.starts_with(&prefix)).collect();
+                let lines: Vec<_> = names.into_iter().map(str::to_owned).collect();
+                output.result(&json!(lines), &lines);
+            }
+            Self::TlsVersions => {
+                output.banner("Listing the supported TLS versions");
+                let lines = ["tlsv1.3", "tlsv1.2"].map(str::to_owned);
+                output.result(&json!({"versions": lines}), &lines);
+            }
+            Self::CipherSuites { .. } => {
+                output.banner("Listing the supported cipher suites in OpenSSL format");
+                let suites = rustls::crypto::ring::ALL_CIPHER_SUITES.iter();
+                let names = suites.filter_map(|suite| suite.suite().as_str());
+                let lines: Vec<_> = names.map(openssl_name).collect();
+                output.result(&json!(lines), &lines);
+            }
+            Self::ResolveHostname {
+                hostname, family, ..
+            } => resolve(output, &hostname, family.ends_with('6'))?,
+            Self::ListNetworkInterfaces { .. } => interfaces(output)?,
         }
         Ok(())
     }
+}
+
+/// Takes the name that rustls has for a cipher suite.
+fn openssl_name(name: &str) -> String {
+    let Some((key_exchange, cipher)) = name.split_once("_WITH_") else {
+        return name.replace("TLS13_", "TLS_");
+    };
+    let cipher = cipher.replace("AES_", "AES").replace("1305_SHA256", "1305");
+    format!("{}_{cipher}", key_exchange.trim_start_matches("TLS_")).replace('_', "-")
+}
+
+fn resolve(output: &Output, hostname: &str, is_ipv6: bool) -> Result<(), Error> {
+    let family = if is_ipv6 { "IPv6" } else { "IPv4" };
+    output.banner(&format!("Resolving {hostname} to {family} addresses"));
+    let found = (hostname, 0).to_socket_addrs().into_iter().flatten();
+    let found = found.filter(|address| address.is_ipv6() == is_ipv6);
+    let found: BTreeSet<_> = found.map(|address| address.ip().to_string()).collect();
+    if found.is_empty() {
+        return Err(Exit::Data.because(format!("{hostname:?} has no {family} address")));
+    }
+    let value =
+        json!({"result": "ok", "hostname": hostname, "address_family": family, "addresses": found});
+    output.result(&value, &Vec::from_iter(found));
+    Ok(())
+}
+
+fn interfaces(output: &Output) -> Result<(), Error> {
+    output.banner("Listing network interfaces");
+    let mut all = BTreeMap::<_, Vec<_>>::new();
+    for one in if_addrs::get_if_addrs().map_err(|error| Exit::Unavailable.because(error))? {
+        let address = one.ip().to_string();
+        all.entry(one.name).or_default().push(address);
+    }
+    let mut lines = Vec::new();
+    for (name, addresses) in &all {
+        lines.push(format!("Interface {name}"));
+        lines.extend(addresses.iter().map(|address| format!("addr: {address}")));
+    }
+    output.result(&json!({"result": "ok", "interfaces": all}), &lines);
+    Ok(())
 }
 
 /// RabbitMQ's format: `base64(salt:4 ‖ digest(salt ‖ password))`.

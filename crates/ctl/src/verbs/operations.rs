@@ -49,6 +49,9 @@ pub(crate) enum Verb {
         /// Accepted for rabbitmq-queues compatibility; ignored.
         #[arg(hide = true, value_parser = ["all", "classic", "quorum", "stream"])]
         kind: Option<String>,
+        /// Accepted for rabbitmq-queues compatibility, if it selects everything.
+        #[arg(long = "vhost-pattern", alias = "queue-pattern", hide = true, value_parser = everything)]
+        patterns: Vec<String>,
     },
 }
 
@@ -63,6 +66,13 @@ impl Verb {
             Self::Rebalance { .. } => rebalance(context),
         }
     }
+}
+
+/// A narrower pattern is refused, because connections outside it could be closed.
+fn everything(pattern: &str) -> Result<String, &'static str> {
+    let is_all = matches!(pattern.trim_matches(['^', '$']), ".*" | ".+" | ".");
+    (is_all.then(|| pattern.to_owned()))
+        .ok_or("all virtual hosts are rebalanced together; use `transfer_leadership` to move one")
 }
 
 fn forget(context: &Context, name: &str, force: bool) -> Result<(), Error> {

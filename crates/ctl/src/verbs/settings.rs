@@ -17,6 +17,17 @@ pub(crate) enum Verb {
     UpdateVhostMetadata(Metadata),
     /// Delete a virtual host and everything in it
     DeleteVhost { name: String },
+    /// Replace the tags of a virtual host
+    SetVhostTags { name: String, tags: Vec<String> },
+    /// Protect a virtual host from deletion
+    #[command(hide = true)]
+    EnableVhostDeletionProtection { name: String },
+    /// Allow the deletion of a virtual host
+    #[command(hide = true)]
+    DisableVhostDeletionProtection { name: String },
+    /// Check that a virtual host runs; it needs no restart
+    #[command(hide = true)]
+    RestartVhost,
     /// Copy messages to amq.rabbitmq.trace
     TraceOn,
     /// Stop copying messages to amq.rabbitmq.trace
@@ -90,6 +101,17 @@ pub(crate) struct Metadata {
     /// Type of queues declared without one
     #[arg(long, value_name = "TYPE")]
     default_queue_type: Option<String>,
+    /// Refuse to delete it
+    #[arg(long = "protected-from-deletion", value_name = "BOOL", num_args = 0..=1,
+          require_equals = true, default_missing_value = "true")]
+    is_protected: Option<bool>,
+    /// Same as --protected-from-deletion=false
+    #[arg(
+        long = "no-protected-from-deletion",
+        hide = true,
+        conflicts_with = "is_protected"
+    )]
+    is_unprotected: bool,
 }
 
 impl Verb {
@@ -116,6 +138,15 @@ impl Verb {
                 client
                     .delete(&["vhosts", &name])
                     .or_missing(Exit::Data, &format!("vhost {name:?}"))
+            }
+            Self::SetVhostTags { name, tags } => update(context, &name, &json!({"tags": tags})),
+            Self::EnableVhostDeletionProtection { name } => protect(context, &name, true),
+            Self::DisableVhostDeletionProtection { name } => protect(context, &name, false),
+            Self::RestartVhost => {
+                context.virtual_host(vhost)?;
+                let running = format!("Vhost {vhost:?} is already running");
+                output.result(&json!({"result": "ok"}), &[running]);
+                Ok(())
             }
             Self::TraceOn => update(context, vhost, &json!({"tracing": true})),
             Self::TraceOff => update(context, vhost, &json!({"tracing": false})),
@@ -171,8 +202,10 @@ impl Metadata {
             ("tags", &self.tags),
             ("default_queue_type", &self.default_queue_type),
         ];
+        let is_protected = self.is_protected.or(self.is_unprotected.then_some(false));
         all.into_iter()
-            .filter_map(|(key, text)| Some((key, text.clone()?)))
+            .filter_map(|(key, text)| Some((key, json!(text.as_ref()?))))
+            .chain(is_protected.map(|is_on| ("protected_from_deletion", json!(is_on))))
             .collect()
     }
 }
@@ -199,6 +232,10 @@ fn clear_policy(context: &Context, name: &str, operator: bool) -> Result<(), Err
     context.output.banner(&format!("Clearing {what}"));
     let vhost = context.vhost().to_owned();
     Scope { operator, vhost }.clear(&context.client, name)
+}
+
+fn protect(context: &Context, vhost: &str, is_on: bool) -> Result<(), Error> {
+    update(context, vhost, &json!({"protected_from_deletion": is_on}))
 }
 
 /// What is not among the changes stays as it is.

@@ -1,11 +1,12 @@
 //! Streams and super streams, with the commands of `rabbitmq-streams`.
 
-use clap::{ArgGroup, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use serde_json::{Value, json};
 
 use super::Context;
-use super::columns::{CONNECTIONS, Columns, STREAM_CONSUMERS, STREAM_PUBLISHERS};
+use super::columns::{Columns, STREAM_CONSUMERS, STREAM_PUBLISHERS};
 use super::lists::{Chosen, list, show};
+use super::units::parse_size;
 use crate::error::{Error, Exit, Found as _};
 use crate::output::{field, items};
 
@@ -13,7 +14,12 @@ use crate::output::{field, items};
 #[command(rename_all = "snake_case")]
 pub(crate) enum Verb {
     /// Show the offsets and the size of a stream
-    StreamStatus { stream: String },
+    StreamStatus {
+        stream: String,
+        /// Show the stored offsets and publishing IDs instead
+        #[arg(long)]
+        tracking: bool,
+    },
     /// List the readers of a stream and their lag
     ListStreamReaders { stream: String },
     /// List the stored offsets and publishing IDs of a stream
@@ -29,9 +35,6 @@ pub(crate) enum Verb {
         #[arg(long, hide = true)]
         all: bool,
     },
-    /// List the connections of the stream protocol
-    #[command(after_help = CONNECTIONS.help())]
-    ListStreamConnections(Chosen),
     /// List the publishers of the stream protocol
     #[command(after_help = STREAM_PUBLISHERS.help())]
     ListStreamPublishers(Chosen),
@@ -61,24 +64,72 @@ pub(crate) enum Verb {
         delete: bool,
     },
     /// Create a super stream
-    #[command(group(ArgGroup::new("layout")))]
-    AddSuperStream {
-        name: String,
-        /// Number of partitions; 3 by default
-        #[arg(long, value_name = "N", group = "layout")]
-        partitions: Option<u64>,
-        /// One partition for each key, such as amer,emea,apac
-        #[arg(long = "binding-keys", value_name = "KEYS", group = "layout")]
-        binding_keys: Option<String>,
-        /// Retention by age, such as 7D
-        #[arg(long = "max-age", value_name = "AGE")]
-        max_age: Option<String>,
-        /// Retention by size, for each partition
-        #[arg(long = "max-length-bytes", value_name = "BYTES")]
-        max_length_bytes: Option<u64>,
-    },
+    AddSuperStream(SuperStream),
     /// Delete a super stream and its partitions
     DeleteSuperStream { name: String },
+}
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("layout")))]
+pub(crate) struct SuperStream {
+    name: String,
+    /// Number of partitions; 3 by default
+    #[arg(long, value_name = "N", group = "layout")]
+    partitions: Option<u64>,
+    /// One partition for each key, such as amer,emea,apac
+    #[arg(
+        long = "binding-keys",
+        alias = "routing-keys",
+        value_name = "KEYS",
+        group = "layout"
+    )]
+    binding_keys: Option<String>,
+    /// Retention by age, such as 7D or PT10M
+    #[arg(long = "max-age", value_name = "AGE")]
+    max_age: Option<String>,
+    /// Retention by size, for each partition, such as 20gb
+    #[arg(long = "max-length-bytes", value_name = "BYTES", value_parser = parse_size)]
+    max_length_bytes: Option<u64>,
+    #[arg(long = "stream-max-segment-size-bytes", hide = true, value_parser = parse_size)]
+    segment_bytes: Option<u64>,
+    #[arg(long = "leader-locator", hide = true)]
+    leader_locator: Option<String>,
+    #[arg(long = "initial-cluster-size", hide = true)]
+    initial_cluster_size: Option<u64>,
+}
+
+impl SuperStream {
+    fn request(&self) -> Value {
+        let age = self.max_age.as_deref();
+        let age = age.map(|age| iso_seconds(age).map_or(age.to_owned(), |all| format!("{all}s")));
+        let arguments = [
+            ("max-age", json!(age)),
+            ("max-length-bytes", json!(self.max_length_bytes)),
+            ("stream-max-segment-size-bytes", json!(self.segment_bytes)),
+            ("queue-leader-locator", json!(self.leader_locator)),
+            ("initial-cluster-size", json!(self.initial_cluster_size)),
+        ];
+        let arguments = arguments.into_iter().filter(|(_, one)| !one.is_null());
+        json!({
+            "partitions": self.partitions.or(self.binding_keys.is_none().then_some(3)),
+            "binding-keys": self.binding_keys,
+            "arguments": arguments.collect::<Value>(),
+        })
+    }
+}
+
+/// The length of an ISO 8601 duration. As in RabbitMQ, a month has 30 days and a year 365.
+fn iso_seconds(text: &str) -> Option<i64> {
+    let span: jiff::Span = Some(text)
+        .filter(|text| text.starts_with('P'))?
+        .parse()
+        .ok()?;
+    let days = i64::from(span.get_years()) * 365
+        + i64::from(span.get_months()) * 30
+        + i64::from(span.get_weeks()) * 7
+        + i64::from(span.get_days());
+    let hours = days * 24 + i64::from(span.get_hours());
+    Some((hours * 60 + span.get_minutes()) * 60 + span.get_seconds())
 }
 
 impl Verb {
@@ -91,7 +142,14 @@ impl Verb {
         let named = self.object(context);
         let announce = |action: &str| context.output.banner(&format!("{action} {named}"));
         let done = match self {
-            Self::StreamStatus { stream } => {
+            Self::StreamStatus {
+                stream,
+                tracking: true,
+            } => {
+                announce("Status of");
+                tracking(context, &stream, [true, true])
+            }
+            Self::StreamStatus { stream, .. } => {
                 announce("Status of");
                 let status = client.get(&["queues", vhost, &stream, "stream"]);
                 status.and_then(|one| {
@@ -113,7 +171,6 @@ impl Verb {
                 announce("Listing tracking information of");
                 tracking(context, &stream, [!writer, !offset])
             }
-            Self::ListStreamConnections(chosen) => of_vhost("connections", &CONNECTIONS, &chosen),
             Self::ListStreamPublishers(chosen) => {
                 of_vhost("publishers", &STREAM_PUBLISHERS, &chosen)
             }
@@ -144,25 +201,12 @@ impl Verb {
                     client.put(&path, &json!({"offset": to}))
                 }
             }
-            Self::AddSuperStream {
-                name,
-                partitions,
-                binding_keys,
-                max_age,
-                max_length_bytes,
-            } => {
+            Self::AddSuperStream(new) => {
                 announce("Adding");
-                let limits = [
-                    ("max-age", json!(max_age)),
-                    ("max-length-bytes", json!(max_length_bytes)),
-                ];
-                let arguments: Value = limits
-                    .into_iter()
-                    .filter(|(_, limit)| !limit.is_null())
-                    .collect();
-                let partitions = partitions.or_else(|| binding_keys.is_none().then_some(3));
-                let body = json!({"partitions": partitions, "binding-keys": binding_keys, "arguments": arguments});
-                client.put(&["stream", "super-streams", vhost, &name], &body)
+                client.put(
+                    &["stream", "super-streams", vhost, &new.name],
+                    &new.request(),
+                )
             }
             Self::DeleteSuperStream { name } => {
                 announce("Deleting");
@@ -175,7 +219,7 @@ impl Verb {
     /// What the command is about.
     fn object(&self, context: &Context) -> String {
         match self {
-            Self::StreamStatus { stream }
+            Self::StreamStatus { stream, .. }
             | Self::ListStreamReaders { stream }
             | Self::ListStreamTracking { stream, .. }
             | Self::TruncateStream { stream, .. } => context.named("stream", stream),
@@ -187,12 +231,10 @@ impl Verb {
                     context.named("stream", stream)
                 )
             }
-            Self::AddSuperStream { name, .. } | Self::DeleteSuperStream { name } => {
+            Self::AddSuperStream(SuperStream { name, .. }) | Self::DeleteSuperStream { name } => {
                 context.named("super stream", name)
             }
-            Self::ListStreamConnections(_)
-            | Self::ListStreamPublishers(_)
-            | Self::ListStreamConsumers(_) => {
+            Self::ListStreamPublishers(_) | Self::ListStreamConsumers(_) => {
                 format!("vhost {:?}", context.vhost())
             }
         }

@@ -69,6 +69,16 @@ pub fn step(node: &Node, cluster: &Cluster, by: &Name) -> Result<Step, ChangeErr
     Ok(Step::Balanced(counts.collect()))
 }
 
+/// Asks a group's leader to hand over to `to`. False if that node is not in service. Blocks the
+/// thread.
+pub fn move_leader(node: &Node, cluster: &Cluster, group: GroupId, to: NodeId) -> bool {
+    let is_fit = in_service(&node.catalog.read(), cluster).contains(&to);
+    if is_fit {
+        transfer(node, cluster, &cluster.view(), &[(group, to)].into());
+    }
+    is_fit
+}
+
 /// The nodes that are running without an alarm, and neither drained nor leaving.
 fn in_service(catalog: &Catalog, cluster: &Cluster) -> Vec<NodeId> {
     let mut nodes = catalog.staying_nodes();

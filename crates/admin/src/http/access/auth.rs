@@ -16,6 +16,17 @@ struct AuthAttempts {
     auth_attempts_failed: u64,
 }
 
+impl AuthAttempts {
+    fn new(protocol: &'static str, succeeded: u64, failed: u64) -> Self {
+        Self {
+            protocol,
+            auth_attempts: succeeded + failed,
+            auth_attempts_succeeded: succeeded,
+            auth_attempts_failed: failed,
+        }
+    }
+}
+
 /// Lists the number of login attempts since the node started, by protocol.
 #[cfg_attr(test, utoipa::path(get, path = "/api/auth/attempts/{node}", tag = "users",
     responses((status = 200, body = Listing<AuthAttempts>))))]
@@ -30,15 +41,60 @@ pub(crate) async fn attempts(
         .logins
         .counts()
         .into_iter()
-        .map(|(protocol, succeeded, failed)| {
-            json!(AuthAttempts {
-                protocol,
-                auth_attempts: succeeded + failed,
-                auth_attempts_succeeded: succeeded,
-                auth_attempts_failed: failed,
-            })
-        });
+        .map(|(protocol, succeeded, failed)| json!(AuthAttempts::new(protocol, succeeded, failed)));
     query.list(counts.collect())
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct AuthAttemptsOfSource {
+    remote_address: String,
+    username: String,
+    #[serde(flatten)]
+    attempts: AuthAttempts,
+}
+
+/// Lists login attempts by address, user and protocol, for up to 10,000 of them.
+///
+/// They are counted only after a `PUT` has enabled that.
+#[cfg_attr(test, utoipa::path(get, path = "/api/auth/attempts/{node}/source", tag = "users",
+    responses((status = 200, body = Listing<AuthAttemptsOfSource>))))]
+pub(crate) async fn attempts_by_source(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(name): Path<String>,
+    query: Query,
+) -> Reply {
+    check_node(&caller, &name)?;
+    let counts = node.logins.source_counts().into_iter();
+    let counts = counts.map(|((address, username, protocol), (succeeded, failed))| {
+        json!(AuthAttemptsOfSource {
+            remote_address: address.to_string(),
+            username,
+            attempts: AuthAttempts::new(protocol.names().label, succeeded, failed),
+        })
+    });
+    query.list(counts.collect())
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct SourceTracking {
+    enabled: bool,
+}
+
+/// Starts or stops counting login attempts by source, until the node restarts.
+#[cfg_attr(test, utoipa::path(put, path = "/api/auth/attempts/{node}/source", tag = "users", request_body = SourceTracking))]
+pub(crate) async fn track_sources(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path(name): Path<String>,
+    Body(body): Body<SourceTracking>,
+) -> Reply {
+    check_node(&caller, &name)?;
+    node.logins.track_sources(body.enabled);
+    no_content()
 }
 
 /// Resets the login attempt counters and clears the delays imposed after failed logins.

@@ -8,6 +8,7 @@ use menzil_node::operations::rebalance::{self, Step};
 use menzil_node::operations::recovery;
 use menzil_node::operations::removal::{self, Progress};
 
+use crate::cluster_status::vhost_status;
 use crate::http::prelude::*;
 
 /// The pause between the steps of a rebalance in the background, and their number.
@@ -152,6 +153,39 @@ pub(crate) async fn rebalance_queues(State(node): State<Arc<Node>>, caller: Call
         });
     }
     no_content()
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct LeaderTransfer {
+    vhost: String,
+    /// The name of a node that has a replica of it.
+    node: String,
+}
+
+/// Moves the leader of a virtual host, which closes its connections. Repeat it until `moved` is true.
+#[cfg_attr(test, utoipa::path(post, path = "/api/cluster/transfers", tag = "service", request_body = LeaderTransfer))]
+pub(crate) async fn transfer_leader(
+    State(node): State<Arc<Node>>,
+    Body(asked): Body<LeaderTransfer>,
+) -> Reply {
+    blocking(move || {
+        let (cluster, name) = (cluster_of(&node)?, &asked.node);
+        let status = vhost_status(&node, asked.vhost.as_bytes());
+        let (group, status) = status.ok_or_else(ApiError::not_found)?;
+        let is_moved = status.leader.as_ref() == Some(name);
+        let mut members = cluster.peers.members().into_iter();
+        let to = members.find(|peer| peer.name == *name && status.members.contains(name));
+        if is_moved || to.is_some_and(|to| rebalance::move_leader(&node, cluster, group, to.id)) {
+            return ok(&json!({ "moved": is_moved }));
+        }
+        Err(ApiError::bad_request(format_args!(
+            "node: it must be running, not drained, without an alarm, and one of {}",
+            status.members.join(", ")
+        )))
+    })
+    .await
 }
 
 async fn step(node: Arc<Node>, by: menzil_model::Name) -> Result<Step, ApiError> {

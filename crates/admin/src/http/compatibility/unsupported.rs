@@ -23,11 +23,7 @@ pub(crate) fn add_refusals(mut router: Router<Admin>) -> Router<Admin> {
     router
 }
 
-const REASONS: [(&str, &[&str]); 6] = [
-    (
-        "login attempts are counted by protocol only; see the log for the addresses of failed logins",
-        &["auth/attempts/{node}/source"],
-    ),
+const REASONS: [(&str, &[&str]); 5] = [
     (
         "run `menzil server --print-config` to show the settings",
         &["config/effective"],

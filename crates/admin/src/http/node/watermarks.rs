@@ -17,6 +17,8 @@ pub(crate) struct WatermarksBody {
     /// Same formats as `memory_high_watermark`.
     #[cfg_attr(test, schema(value_type = Option<Value>))]
     disk_free_limit: Option<Watermark>,
+    /// False sets `disk_free_limit` to zero, and true restores it.
+    disk_monitoring: Option<bool>,
 }
 
 #[derive(Serialize)]
@@ -62,6 +64,9 @@ pub(crate) async fn move_watermarks(
         memory.check_of_memory().map_err(ApiError::bad_request)?;
     }
     blocking(move || {
+        if let Some(is_on) = body.disk_monitoring {
+            node.alarms.monitor_disk(is_on);
+        }
         watermarks::change(&node, body.memory_high_watermark, body.disk_free_limit);
         no_content()
     })

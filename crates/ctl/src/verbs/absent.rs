@@ -1,0 +1,145 @@
+//! The commands of RabbitMQ's tools that Menzil refuses, or that have no effect on it.
+//!
+//! A command is refused if a script would go on in the belief that it has had its effect.
+
+use clap::error::ErrorKind;
+use clap::{Arg, ArgMatches, Command, FromArgMatches, Subcommand};
+
+use crate::error::{Error, Exit};
+use crate::output::Output;
+
+/// Commands, separated by spaces, and the reason.
+type Group = (&'static str, &'static str);
+
+const REFUSED: &[Group] = &[
+    (
+        "eval_file exec remote_shell erlang_version erlang_cookie_hash erlang_cookie_sources \
+         maybe_stuck runtime_thread_stats resolver_info command_line_arguments",
+        "Menzil does not run on Erlang; see `status`, `environment` and `menzil doctor`",
+    ),
+    (
+        "encode decode encrypt_conf_value decrypt_conf_value list_ciphers list_hashes",
+        "Menzil does not read encrypted Erlang terms; keep secrets in files or variables",
+    ),
+    (
+        "add_member delete_member grow grow_to_count shrink add_replica delete_replica",
+        "Menzil replicates whole virtual hosts, not single queues; use `rebalance` after adding a \
+         node, and `forget_cluster_node` to remove one",
+    ),
+    (
+        "change_cluster_node_type",
+        "every node stores its data on disk",
+    ),
+    (
+        "force_standalone_khepri_boot",
+        "Menzil has no Khepri database; see `menzil cluster --help` for recovering from a lost \
+         quorum",
+    ),
+    (
+        "reset force_reset",
+        "nothing was deleted; to start empty, stop the server and remove its data directory. After \
+         `stop_app`, run `start_app` to accept connections again",
+    ),
+    (
+        "join_cluster",
+        "a node joins a cluster when it first starts: run `menzil cluster token` on a member, then \
+         `menzil server --cluster HOST:PORT --join TOKEN` with an empty data directory. `menzil \
+         cluster init` creates the first member",
+    ),
+    (
+        "list_trust_store_certificates refresh_trust_store",
+        "Menzil has no trust store plugin; see `certificates`, and send SIGHUP to reload them",
+    ),
+];
+
+const WITHOUT_EFFECT: &[Group] = &[
+    ("force_gc", "it does not run on Erlang"),
+    (
+        "force_checkpoint reclaim_quorum_memory",
+        "its journal writes checkpoints and reclaims space by itself",
+    ),
+    (
+        "restart_stream reconcile_vhosts",
+        "streams and virtual hosts have no Erlang processes to restart",
+    ),
+    ("force_boot", "a node never waits for peers"),
+    (
+        "remove_classic_queue_mirroring_from_policies",
+        "it stores no policies with mirroring keys",
+    ),
+    (
+        "clear_auth_backend_cache",
+        "logins are not cached, and permissions only within a connection",
+    ),
+    (
+        "rename_cluster_node update_cluster_nodes rotate_logs",
+        "it has none in RabbitMQ 4 either",
+    ),
+];
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Verb {
+    name: &'static str,
+    reason: &'static str,
+    is_refused: bool,
+}
+
+impl Verb {
+    fn all() -> impl Iterator<Item = Self> {
+        let of = |groups: &'static [Group], is_refused: bool| {
+            groups.iter().flat_map(move |&(names, reason)| {
+                names.split_whitespace().map(move |name| Self {
+                    name,
+                    reason,
+                    is_refused,
+                })
+            })
+        };
+        of(REFUSED, true).chain(of(WITHOUT_EFFECT, false))
+    }
+
+    pub(super) fn refuse(self) -> Result<(), Error> {
+        let Self { name, reason, .. } = self;
+        if self.is_refused {
+            return Err(Exit::Usage.because(format!("{name} is not supported: {reason}")));
+        }
+        Ok(())
+    }
+
+    pub(crate) fn run(self, output: &Output) -> Result<(), Error> {
+        let Self { name, reason, .. } = self;
+        self.refuse()?;
+        output.important_remark(&format!("{name} has no effect on Menzil: {reason}"));
+        Ok(())
+    }
+}
+
+impl FromArgMatches for Verb {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let found = Self::all().find(|one| Some(one.name) == matches.subcommand_name());
+        found.ok_or_else(|| clap::Error::new(ErrorKind::InvalidSubcommand))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl Subcommand for Verb {
+    fn augment_subcommands(parent: Command) -> Command {
+        let words = Arg::new("words").num_args(0..).allow_hyphen_values(true);
+        parent.subcommands(Self::all().map(|one| {
+            let command = Command::new(one.name).about(one.reason);
+            command.hide(true).arg(words.clone())
+        }))
+    }
+
+    fn augment_subcommands_for_update(parent: Command) -> Command {
+        Self::augment_subcommands(parent)
+    }
+
+    fn has_subcommand(name: &str) -> bool {
+        Self::all().any(|one| one.name == name)
+    }
+}

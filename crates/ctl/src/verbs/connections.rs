@@ -1,0 +1,116 @@
+//! The connections of one protocol, in the columns of its RabbitMQ plugin.
+
+use std::collections::BTreeMap;
+
+use clap::Subcommand;
+use serde_json::Value;
+
+use super::Context;
+use super::columns::{Column, Columns, MQTT_CONNECTIONS, STOMP_CONNECTIONS, STREAM_CONNECTIONS};
+use super::lists::{Chosen, add_field, fetch, show};
+use crate::error::{Error, Exit, Found as _};
+use crate::output::{field, items, text};
+
+#[derive(Debug, Subcommand)]
+#[command(rename_all = "snake_case")]
+#[expect(clippy::enum_variant_names, reason = "they are rabbitmqctl's")]
+pub(crate) enum Verb {
+    /// List STOMP and Web STOMP connections
+    #[command(after_help = STOMP_CONNECTIONS.help())]
+    ListStompConnections(Chosen),
+    /// List MQTT connections without WebSocket
+    #[command(after_help = MQTT_CONNECTIONS.help())]
+    ListMqttConnections(Chosen),
+    /// List MQTT connections over WebSocket
+    #[command(after_help = MQTT_CONNECTIONS.help())]
+    ListWebMqttConnections(Chosen),
+    /// List the connections of the stream protocol
+    #[command(after_help = STREAM_CONNECTIONS.help())]
+    ListStreamConnections(Chosen),
+}
+
+impl Verb {
+    pub(super) fn run(self, context: &Context) -> Result<(), Error> {
+        match self {
+            Self::ListStompConnections(chosen) => {
+                let protocols = ["STOMP", "Web STOMP"];
+                of_protocols(context, &protocols, &STOMP_CONNECTIONS, &chosen)
+            }
+            Self::ListMqttConnections(chosen) => {
+                of_protocols(context, &["MQTT"], &MQTT_CONNECTIONS, &chosen)
+            }
+            Self::ListWebMqttConnections(chosen) => {
+                of_protocols(context, &["Web MQTT"], &MQTT_CONNECTIONS, &chosen)
+            }
+            Self::ListStreamConnections(chosen) => of_streams(context, &chosen)
+                .or_missing(Exit::Data, &format!("vhost {:?}", context.vhost())),
+        }
+    }
+}
+
+fn of_protocols(
+    context: &Context,
+    protocols: &[&str],
+    columns: &Columns,
+    chosen: &Chosen,
+) -> Result<(), Error> {
+    let columns = chosen.among(columns)?;
+    let banner = format!("Listing {} connections", protocols.join(" and "));
+    context.output.banner(&banner);
+    let more = ["protocol", "vhost", CLIENT_ID];
+    let mut all = fetch(context, &["connections"], &columns, &more)?;
+    all.retain(|one| {
+        let protocol = text(field(one, "protocol"));
+        protocols.iter().any(|name| protocol.starts_with(name))
+    });
+    if columns.iter().any(|one| one.path.starts_with("session.")) {
+        add_sessions(context, &mut all)?;
+    }
+    show(context, &columns, all.iter());
+    Ok(())
+}
+
+const CLIENT_ID: &str = "client_properties.client_id";
+
+fn add_sessions(context: &Context, connections: &mut [Value]) -> Result<(), Error> {
+    let key = |one: &Value, id| (text(field(one, "vhost")), text(field(one, id)));
+    let sessions = context.client.get(&["mqtt", "sessions"])?;
+    let sessions = items(&sessions).iter();
+    let sessions: BTreeMap<_, _> = sessions.map(|one| (key(one, "client_id"), one)).collect();
+    for connection in connections {
+        if let Some(session) = sessions.get(&key(connection, CLIENT_ID)) {
+            add_field(connection, "session", Value::clone(session));
+        }
+    }
+    Ok(())
+}
+
+/// RabbitMQ's tools have other default columns, and list all virtual hosts.
+fn of_streams(context: &Context, chosen: &Chosen) -> Result<(), Error> {
+    let columns: Vec<Column> = if context.is_rabbitmq_tool && chosen.is_default() {
+        Columns::only("node conn_name=name").all()
+    } else {
+        chosen.among(&STREAM_CONNECTIONS)?
+    };
+    let vhost = (context.vhost.is_some() || !context.is_rabbitmq_tool).then(|| context.vhost());
+    let scope = vhost.map(|name| format!(" for vhost {name}"));
+    let banner = format!("Listing stream connections{}", scope.unwrap_or_default());
+    context.output.banner(&banner);
+    let list = |kind: &str, columns: &[Column], more: &str| {
+        let names: Vec<_> = ["stream", kind].into_iter().chain(vhost).collect();
+        fetch(context, &names, columns, &[more])
+    };
+    let mut all = list("connections", &columns, "name")?;
+    if columns.iter().any(|one| one.name == "subscriptions") {
+        let (owner, mut counts) = ("connection_details.name", BTreeMap::<_, u64>::new());
+        for consumer in list("consumers", &[], owner)? {
+            *counts.entry(text(field(&consumer, owner))).or_default() += 1;
+        }
+        for connection in &mut all {
+            let count = counts.get(&text(field(connection, "name"))).copied();
+            add_field(connection, "subscriptions", count.unwrap_or(0).into());
+        }
+    }
+    show(context, &columns, all.iter());
+    Ok(())
+}

@@ -1,0 +1,233 @@
+//! The reports of rabbitmq-diagnostics about a node.
+
+use std::collections::BTreeMap;
+
+use clap::{FromArgMatches as _, Subcommand};
+use serde_json::{Value, json};
+
+use super::Context;
+use super::units::{Unit, parse_unit};
+use crate::error::{Error, Exit};
+use crate::output::{field, items, text, warning};
+
+/// The commands that `report` runs once, and those that it runs for each virtual host.
+const REPORT: [&str; 7] = [
+    "status",
+    "cluster_status",
+    "environment",
+    "os_env",
+    "list_connections --verbose",
+    "list_channels --verbose",
+    "list_global_parameters",
+];
+const REPORT_OF_VHOST: [&str; 5] = [
+    "list_queues name type durable auto_delete exclusive arguments policy messages_ready \
+     messages_unacknowledged message_bytes consumers memory leader members online",
+    "list_exchanges --verbose",
+    "list_bindings",
+    "list_permissions",
+    "list_policies",
+];
+
+#[derive(Debug, Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(crate) enum Verb {
+    /// Run `menzil top`
+    Observer {
+        /// Time between updates
+        #[arg(long, value_name = "SECONDS", default_value_t = 5,
+              value_parser = clap::value_parser!(u64).range(1..=3600))]
+        interval: u64,
+    },
+    /// Show the status, settings and all objects
+    Report,
+    /// Show the settings; does not work with --url
+    Environment,
+    /// Show the server's environment variables
+    OsEnv,
+    /// List the nodes of `cluster_peers`
+    #[command(hide = true)]
+    DiscoverPeers,
+    /// Show what uses the node's memory
+    MemoryBreakdown {
+        /// bytes, kb, mb or gb
+        #[arg(long, default_value = "gb", value_parser = parse_unit)]
+        unit: Unit,
+    },
+    /// Count published messages by size
+    MessageSizeStats,
+    /// List the node's TLS certificates
+    Certificates,
+    /// Tell whether the node is still starting
+    #[command(hide = true)]
+    IsBooting,
+    /// Clear the history of rates
+    ResetStatsDb {
+        /// On all nodes
+        #[arg(long)]
+        all: bool,
+    },
+}
+
+impl Verb {
+    pub(super) fn run(self, context: &Context) -> Result<(), Error> {
+        let Context { client, output, .. } = context;
+        match self {
+            Self::Observer { interval } => crate::top::observe(client.clone(), interval)?,
+            Self::Report => report(context)?,
+            Self::Environment => environment(context, "settings", " = ", Value::to_string)?,
+            Self::OsEnv => environment(context, "variables", "=", text)?,
+            Self::DiscoverPeers => {
+                output.banner("Discovering peers");
+                let environment = client.get(&["environment"])?;
+                let peers = field(&environment, "settings.cluster_peers");
+                let mut lines: Vec<_> = items(peers).iter().map(text).collect();
+                lines.extend(lines.is_empty().then(|| "No peers discovered".to_owned()));
+                output.result(peers, &lines);
+            }
+            Self::MemoryBreakdown { unit } => memory(context, unit)?,
+            Self::MessageSizeStats => message_sizes(context)?,
+            Self::Certificates => {
+                let node = context.node_name()?;
+                output.banner(&format!("Certificates of node {node}"));
+                let node = client.get(&["nodes", &node])?;
+                let all = items(field(&node, "certificates"));
+                output.keyed_table("certificates", &["subject", "issuer", "expires_at"], all);
+            }
+            Self::IsBooting => {
+                let is_booting = !super::cluster::passes(context, "metadata-store/initialized")?;
+                let state = if is_booting {
+                    "booting"
+                } else {
+                    "fully booted"
+                };
+                let message = format!("The server is {state}");
+                output.result(
+                    &json!({"result": is_booting, "message": message}),
+                    &[message],
+                );
+            }
+            Self::ResetStatsDb { all } => {
+                output.banner("Resetting statistics");
+                if all {
+                    client.delete(&["reset"])?;
+                } else {
+                    client.delete(&["reset", &context.node_name()?])?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Leaves out parameters, whose URIs have passwords. A part that fails does not stop the others.
+fn report(context: &Context) -> Result<(), Error> {
+    let run = |context: &Context, line: &str| {
+        let words = ["ctl"].into_iter().chain(line.split_whitespace());
+        let matches = super::Verb::parser().try_get_matches_from(words);
+        let verb = matches.and_then(|matches| super::Verb::from_arg_matches(&matches));
+        let verb = verb.map_err(|error| Exit::SOFTWARE.because(error));
+        if let Err(error) = verb.and_then(|verb| verb.run(context)) {
+            let name = line.split(' ').next().unwrap_or_default();
+            warning(&format!(
+                "menzil: warning: the report lacks {name}: {error}"
+            ));
+        }
+        context.output.remark("");
+    };
+    let vhosts = context.client.get(&["vhosts"])?;
+    for line in REPORT {
+        run(context, line);
+    }
+    let mut context = context.clone();
+    for vhost in items(&vhosts) {
+        context.vhost = Some(text(field(vhost, "name")));
+        for line in REPORT_OF_VHOST {
+            run(&context, line);
+        }
+    }
+    Ok(())
+}
+
+fn environment(
+    context: &Context,
+    part: &str,
+    separator: &str,
+    format: fn(&Value) -> String,
+) -> Result<(), Error> {
+    context
+        .output
+        .banner(&format!("Listing the server's {part}"));
+    let environment = context.client.get(&["environment"])?;
+    let all = field(&environment, part);
+    let pairs = all.as_object().into_iter().flatten();
+    let lines = pairs.map(|(name, value)| format!("{name}{separator}{}", format(value)));
+    let value = json!({"result": "ok", part: all});
+    context.output.result(&value, &lines.collect::<Vec<_>>());
+    Ok(())
+}
+
+fn memory(context: &Context, unit: Unit) -> Result<(), Error> {
+    let node = context.node_name()?;
+    let banner = format!("Reporting memory breakdown on node {node}");
+    context.output.banner(&banner);
+    let memory = context.client.get(&["nodes", &node, "memory"])?;
+    let [total, binary, index] = ["memory.total.rss", "memory.binary", "memory.msg_index"]
+        .map(|path| field(&memory, path).as_u64().unwrap_or(0));
+    let other = total.saturating_sub(binary + index);
+    let parts = [
+        ("binary", binary),
+        ("msg_index", index),
+        ("other_system", other),
+    ];
+    let share = |bytes| percentage(bytes, total.max(binary + index));
+    let value =
+        parts.map(|(name, bytes)| (name, json!({"bytes": bytes, "percentage": share(bytes)})));
+    let lines =
+        parts.map(|(name, bytes)| format!("{name}: {} ({}%)", unit.format(bytes), share(bytes)));
+    context.output.result(&value.into_iter().collect(), &lines);
+    Ok(())
+}
+
+/// Reads the node's histogram, whose buckets are cumulative and repeat for each protocol.
+fn message_sizes(context: &Context) -> Result<(), Error> {
+    context.output.banner("Gathering message size statistics");
+    let mut buckets = BTreeMap::<u64, u64>::new();
+    for line in context.client.metrics()?.lines() {
+        if let Some(series) = line.strip_prefix("rabbitmq_message_size_bytes_bucket{")
+            && let Some((_, rest)) = series.rsplit_once("le=\"")
+            && let Some((bound, count)) = rest.split_once("\"} ")
+        {
+            let bound = bound.trim_end_matches(".0").parse().unwrap_or(u64::MAX);
+            *buckets.entry(bound).or_default() += count.parse().unwrap_or(0);
+        }
+    }
+    let total = buckets.values().max().copied().unwrap_or(0);
+    let (mut least, mut counted, mut rows) = (0, 0, Vec::new());
+    for (bound, cumulative) in buckets {
+        let range = match bound {
+            u64::MAX => format!("{least} B or more"),
+            _ => format!("{least} B - {bound} B"),
+        };
+        let count = cumulative.saturating_sub(counted);
+        rows.push(vec![
+            json!(range),
+            json!(count),
+            json!(percentage(count, total)),
+        ]);
+        (least, counted) = (bound.saturating_add(1), cumulative);
+    }
+    let columns = ["Message Size", "Count", "Percentage"];
+    context.output.table(&columns, &rows);
+    Ok(())
+}
+
+/// With two decimals.
+fn percentage(part: u64, whole: u64) -> f64 {
+    let hundredths = (u128::from(part) * 10_000).checked_div(whole.into());
+    f64::from(
+        hundredths
+            .and_then(|one| u32::try_from(one).ok())
+            .unwrap_or(0),
+    ) / 100.0
+}

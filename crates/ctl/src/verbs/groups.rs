@@ -1,0 +1,120 @@
+//! The single active consumer groups of the stream protocol.
+
+use std::collections::BTreeMap;
+
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use super::Context;
+use super::columns::{CONSUMER_GROUPS, GROUP_CONSUMERS};
+use super::lists::{Chosen, show};
+use crate::error::{Error, Exit, Found as _};
+use crate::output::{field, items, text};
+
+#[derive(Debug, Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(crate) enum Verb {
+    /// List single active consumer groups
+    #[command(after_help = CONSUMER_GROUPS.help())]
+    ListStreamConsumerGroups(Chosen),
+    /// List the members of a consumer group
+    #[command(after_help = GROUP_CONSUMERS.help())]
+    ListStreamGroupConsumers {
+        #[command(flatten)]
+        group: Group,
+        #[command(flatten)]
+        chosen: Chosen,
+    },
+    /// Check that a group exists; Menzil activates its consumers by itself
+    #[command(hide = true)]
+    ActivateStreamConsumer(Group),
+}
+
+#[derive(Debug, Args, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Group {
+    /// The stream
+    #[arg(long)]
+    stream: String,
+    /// The name that the group's consumers share
+    #[arg(long, value_name = "NAME")]
+    reference: String,
+}
+
+impl Verb {
+    pub(super) fn run(self, context: &Context) -> Result<(), Error> {
+        let output = &context.output;
+        match self {
+            Self::ListStreamConsumerGroups(chosen) => {
+                let columns = chosen.among(&CONSUMER_GROUPS)?;
+                output.banner("Listing stream consumer groups");
+                let mut rows = Vec::new();
+                for (Group { stream, reference }, members) in groups(context)? {
+                    rows.push(json!({
+                        "partition_index": partition_index(context, &stream, &members)?,
+                        "stream": stream,
+                        "reference": reference,
+                        "consumers": members.len(),
+                    }));
+                }
+                show(context, &columns, rows.iter());
+            }
+            Self::ListStreamGroupConsumers { group, chosen } => {
+                let columns = chosen.among(&GROUP_CONSUMERS)?;
+                output.banner("Listing group consumers");
+                let rows: Vec<_> = group.members(context)?.iter().map(member_row).collect();
+                show(context, &columns, rows.iter());
+            }
+            Self::ActivateStreamConsumer(group) => {
+                group.members(context)?;
+                output.result(&json!({"result": "ok"}), &["OK".to_owned()]);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Group {
+    fn members(&self, context: &Context) -> Result<Vec<Value>, Error> {
+        groups(context)?.remove(self).ok_or_else(|| {
+            let stream = context.named("stream", &self.stream);
+            Exit::Unavailable.because(format!("{stream} has no group {:?}", self.reference))
+        })
+    }
+}
+
+fn groups(context: &Context) -> Result<BTreeMap<Group, Vec<Value>>, Error> {
+    let vhost = context.vhost();
+    let all = context.client.get(&["stream", "consumers", vhost]);
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for one in items(&all.or_missing(Exit::Data, &format!("vhost {vhost:?}"))?) {
+        if field(one, "activity_status") != "up" {
+            let group = Group {
+                stream: text(field(one, "queue.name")),
+                reference: text(field(one, "properties.name")),
+            };
+            groups.entry(group).or_default().push(one.clone());
+        }
+    }
+    Ok(groups)
+}
+
+fn member_row(consumer: &Value) -> Value {
+    let is_active = field(consumer, "active") == true;
+    json!({
+        "subscription_id": field(consumer, "subscription_id"),
+        "connection_name": field(consumer, "connection_details.name"),
+        "state": if is_active { "active (connected)" } else { "waiting (connected)" },
+    })
+}
+
+/// The stream's position in the group's super stream, or -1.
+fn partition_index(context: &Context, stream: &str, members: &[Value]) -> Result<i64, Error> {
+    let first = members.first();
+    let Some(name) = first.and_then(|one| field(one, "properties.super-stream").as_str()) else {
+        return Ok(-1);
+    };
+    let route = ["bindings", context.vhost(), "e", name, "q", stream];
+    let bindings = context.client.get(&route).found()?.unwrap_or_default();
+    let index = bindings.pointer("/0/arguments/x-stream-partition-order");
+    Ok(index.and_then(Value::as_i64).unwrap_or(-1))
+}

@@ -1,0 +1,159 @@
+//! The server's log and its events.
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::Write as _;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use regex_lite::Regex;
+use serde_json::{Value, json};
+
+use super::lists::{add_field, fetch};
+use super::{Context, parse_pattern};
+use crate::error::{Error, Exit};
+use crate::output::{escaped, field, items, text, warning};
+
+const EVENT_EXCHANGE: &str = "amq.rabbitmq.event";
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const EVENTS_PER_POLL: u64 = 10_000;
+/// Removes the queue of a command that was killed.
+const QUEUE_EXPIRY_MS: u64 = 60_000;
+
+#[derive(Debug, Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(crate) enum Verb {
+    /// Show where the log is written
+    LogLocation {
+        /// Ignored, since there is one log
+        #[arg(long, short, hide = true)]
+        all: bool,
+    },
+    /// Show the last lines of the log
+    LogTail {
+        /// Number of lines; the server keeps 1,000
+        #[arg(long, short = 'N', default_value_t = 50)]
+        number: usize,
+    },
+    /// Print log lines as they are written
+    LogTailStream(Period),
+    /// Print events as lines of JSON
+    ///
+    /// Needs the setting `event_virtual_host`.
+    ConsumeEventStream {
+        #[command(flatten)]
+        period: Period,
+        /// Regular expression for the type, such as `^queue_`
+        #[arg(long, default_value = ".*", value_parser = parse_pattern)]
+        pattern: Regex,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Period {
+    /// Exit after this time; otherwise run until Ctrl-C
+    #[arg(long, short, value_name = "SECONDS")]
+    duration: Option<u64>,
+}
+
+impl Verb {
+    pub(super) fn run(self, context: &Context) -> Result<(), Error> {
+        let output = &context.output;
+        match self {
+            Self::LogLocation { .. } => {
+                output.banner("Log file location");
+                let log = log_after(context, u64::MAX)?;
+                let path = field(&log, "file").as_str().unwrap_or("<stderr>");
+                output.result(
+                    &json!({"result": "ok", "paths": [path]}),
+                    &[path.to_owned()],
+                );
+                Ok(())
+            }
+            Self::LogTail { number } => {
+                output.banner(&format!("Last {number} log lines"));
+                let mut lines = lines_of(&log_after(context, 0)?);
+                lines.drain(..lines.len().saturating_sub(number));
+                output.result(&json!(lines), &lines);
+                Ok(())
+            }
+            Self::LogTailStream(period) => follow_log(context, &period),
+            Self::ConsumeEventStream { period, pattern } => {
+                follow_events(context, &period, &pattern)
+            }
+        }
+    }
+}
+
+impl Period {
+    /// Prints what `next` returns until the period ends or standard output is closed.
+    fn follow(&self, mut next: impl FnMut() -> Result<Vec<String>, Error>) -> Result<(), Error> {
+        let (began, duration) = (Instant::now(), self.duration.map(Duration::from_secs));
+        loop {
+            let is_over = duration.is_some_and(|duration| began.elapsed() >= duration);
+            let print = |line: &String| writeln!(std::io::stdout(), "{}", escaped(line));
+            if next()?.iter().try_for_each(print).is_err() || is_over {
+                return Ok(());
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+}
+
+fn log_after(context: &Context, number: u64) -> Result<Value, Error> {
+    let client = &context.client;
+    client.send(client.request("GET", &format!("log?after={number}")), &[])
+}
+
+fn lines_of(log: &Value) -> Vec<String> {
+    items(field(log, "lines")).iter().map(text).collect()
+}
+
+fn follow_log(context: &Context, period: &Period) -> Result<(), Error> {
+    let last_of = |log: &Value| field(log, "last").as_u64().unwrap_or(0);
+    let mut last = last_of(&log_after(context, u64::MAX)?);
+    context.output.banner("Streaming the log");
+    period.follow(|| {
+        let log = log_after(context, last)?;
+        let lines = lines_of(&log);
+        let missed = last_of(&log).saturating_sub(last + lines.len() as u64);
+        if missed > 0 {
+            warning(&format!("menzil: warning: {missed} lines were skipped"));
+        }
+        last = last_of(&log);
+        Ok(lines)
+    })
+}
+
+/// Reads through a queue of its own, which is bound to the event exchange.
+fn follow_events(context: &Context, period: &Period, pattern: &Regex) -> Result<(), Error> {
+    let client = &context.client;
+    let exchanges = fetch(context, &["exchanges"], &[], &["name", "vhost"])?;
+    let mut exchanges = exchanges.iter();
+    let exchange = exchanges.find(|one| field(one, "name") == EVENT_EXCHANGE);
+    let exchange = exchange.ok_or_else(|| {
+        Exit::Unavailable.because("the server publishes no events; set event_virtual_host")
+    })?;
+    let vhost = &text(field(exchange, "vhost"));
+    let queue = &format!("ctl.events.{:016x}", RandomState::new().hash_one(0_u8));
+    let arguments = json!({
+        "x-queue-type": "classic",
+        "x-expires": QUEUE_EXPIRY_MS,
+        "x-max-length": EVENTS_PER_POLL * 10,
+    });
+    let definition = json!({"durable": true, "arguments": arguments});
+    client.put(&["queues", vhost, queue], &definition)?;
+    let binding = ["bindings", vhost, "e", EVENT_EXCHANGE, "q", queue];
+    client.post(&binding, &json!({"routing_key": "#"}))?;
+    let get = json!({"count": EVENTS_PER_POLL, "ackmode": "ack_requeue_false", "encoding": "auto"});
+    let outcome = period.follow(|| {
+        let messages = client.post(&["queues", vhost, queue, "get"], &get)?;
+        let events = items(&messages).iter().filter_map(|message| {
+            let kind = text(field(message, "routing_key")).replace('.', "_");
+            let mut event = field(message, "properties.headers").clone();
+            add_field(&mut event, "event", kind.as_str().into());
+            pattern.is_match(&kind).then(|| event.to_string())
+        });
+        Ok(events.collect())
+    });
+    outcome.and(client.delete(&["queues", vhost, queue]))
+}

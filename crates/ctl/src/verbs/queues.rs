@@ -1,0 +1,265 @@
+//! Commands that inspect queues and exchanges.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use super::columns::{Column, POLICIES, QUEUES, UNRESPONSIVE_QUEUES};
+use super::lists::{Chosen, add_field, fetch, show};
+use super::{Context, parse_pattern};
+use crate::client::path;
+use crate::error::{Error, Exit, Found as _};
+use crate::output::{field, items, text};
+
+/// The most messages that `peek` asks for at once.
+const PAGE_MESSAGES_MAX: u64 = 1000;
+
+#[derive(Debug, Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(crate) enum Verb {
+    /// List the queues of a virtual host
+    #[command(after_help = QUEUES.help())]
+    ListQueues {
+        #[command(flatten)]
+        chosen: Chosen,
+        /// Only queues that are not running
+        #[arg(long, hide = true)]
+        offline: bool,
+    },
+    /// List queues that are not running
+    #[command(hide = true)]
+    ListUnresponsiveQueues {
+        #[command(flatten)]
+        chosen: Chosen,
+        /// Ignored, since a virtual host's queues respond together
+        #[arg(long = "queue-timeout", value_name = "SECONDS")]
+        queue_timeout: Option<u64>,
+    },
+    /// Show a ready message without consuming it
+    Peek {
+        queue: String,
+        /// 1 is the head of the queue
+        #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+        position: u64,
+    },
+    /// List the policies that match a name
+    ListPoliciesThatMatch {
+        name: String,
+        /// The kind of object
+        #[arg(long = "object-type", default_value = "queue", value_parser = ["queue", "exchange"])]
+        object_type: String,
+    },
+    /// Show the shares of a consistent hash exchange
+    ///
+    /// Menzil hashes without a ring, so the indexes show only the queues' weights.
+    #[command(hide = true)]
+    ConsistentHashExchangeRingState { exchange: String },
+}
+
+impl Verb {
+    pub(super) fn run(self, context: &Context) -> Result<(), Error> {
+        let (output, vhost) = (&context.output, context.vhost());
+        match self {
+            Self::ListQueues { chosen, offline } => {
+                let columns = chosen.among(&QUEUES)?;
+                // Scripts count on two lines before the table.
+                output.banner(&format!("Timeout: {}.0 seconds", context.timeout.as_secs()));
+                output.banner(&format!("Listing queues for vhost {vhost}"));
+                list(context, &columns, &chosen, offline)
+            }
+            Self::ListUnresponsiveQueues { chosen, .. } => {
+                let columns = chosen.among(&UNRESPONSIVE_QUEUES)?;
+                output.banner(&format!("Listing unresponsive queues for vhost {vhost}"));
+                list(context, &columns, &chosen, true)
+            }
+            Self::Peek { queue, position } => peek(context, &queue, position),
+            Self::ListPoliciesThatMatch { name, object_type } => {
+                matching_policies(context, &object_type, &name)
+            }
+            Self::ConsistentHashExchangeRingState { exchange } => ring(context, &exchange),
+        }
+    }
+}
+
+fn list(
+    context: &Context,
+    columns: &[Column],
+    chosen: &Chosen,
+    offline: bool,
+) -> Result<(), Error> {
+    let vhost = context.vhost();
+    let more = [
+        "name",
+        "node",
+        "state",
+        "type",
+        "exclusive",
+        "consumers",
+        "messages",
+    ];
+    let all = fetch(context, &["queues", vhost], columns, &more);
+    let mut all = all.or_missing(Exit::Data, &format!("vhost {vhost:?}"))?;
+    if chosen.local {
+        let own = context.node_name()?;
+        all.retain(|one| *field(one, "node") == own);
+    }
+    if offline != chosen.online {
+        let is_down = |state: &str| matches!(state, "down" | "stopped" | "crashed" | "minority");
+        all.retain(|one| is_down(&text(field(one, "state"))) == offline);
+    }
+    let wants = |start: &str| columns.iter().any(|one| one.name.starts_with(start));
+    for queue in &mut all {
+        let is_exclusive = field(queue, "exclusive") == true;
+        if wants("owner_pid") && is_exclusive
+            || wants("exclusive_consumer") && field(queue, "consumers") == 1
+        {
+            add_clients(context, queue)?;
+        }
+        let has_head = field(queue, "messages") != 0 && field(queue, "type") != "stream";
+        if wants("head_message") && has_head && !is_exclusive {
+            add_head_timestamp(context, queue)?;
+        }
+    }
+    show(context, columns, all.iter());
+    Ok(())
+}
+
+/// Adds the owner and the exclusive consumer, which only the queue's own route has.
+fn add_clients(context: &Context, queue: &mut Value) -> Result<(), Error> {
+    let name = text(field(queue, "name"));
+    let whole = context.client.get(&["queues", context.vhost(), &name]);
+    let whole = whole.found()?.unwrap_or_default();
+    for key in ["owner_pid_details", "exclusive_consumer_tag"] {
+        add_field(queue, key, field(&whole, key).clone());
+    }
+    let mut consumers = items(field(&whole, "consumer_details")).iter();
+    if let Some(consumer) = consumers.find(|one| field(one, "exclusive") == true) {
+        let channel = field(consumer, "channel_details.name");
+        add_field(queue, "exclusive_consumer_pid", channel.clone());
+    }
+    Ok(())
+}
+
+/// Adds the earlier `timestamp` of the first ready and the first unacknowledged message.
+fn add_head_timestamp(context: &Context, queue: &mut Value) -> Result<(), Error> {
+    let (name, mut times) = (text(field(queue, "name")), Vec::new());
+    for state in ["ready", "unacknowledged"] {
+        let page = scan(context, &name, &format!("count=1&state={state}")).found()?;
+        let time = (page.as_ref()).and_then(|one| one.pointer("/messages/0/properties/timestamp"));
+        times.extend(time.and_then(Value::as_u64));
+    }
+    if let Some(time) = times.into_iter().min() {
+        add_field(queue, "head_message_timestamp", time.into());
+    }
+    Ok(())
+}
+
+/// A page of messages, with the first 64 bytes of each body.
+fn scan(context: &Context, queue: &str, query: &str) -> Result<Value, Error> {
+    let route = path(&["queues", context.vhost(), queue, "scan"]);
+    let client = &context.client;
+    client.send(
+        client.request("GET", &format!("{route}?truncate=64&{query}")),
+        &[],
+    )
+}
+
+fn peek(context: &Context, queue: &str, position: u64) -> Result<(), Error> {
+    let (output, named) = (&context.output, context.named("queue", queue));
+    output.banner(&format!("Peeking at {named} at position {position}"));
+    let (mut remaining, mut after) = (position, String::new());
+    let message = loop {
+        let query = format!("count={}&after={after}", remaining.min(PAGE_MESSAGES_MAX));
+        let page = scan(context, queue, &query).or_missing(Exit::Unavailable, &named)?;
+        let messages = items(field(&page, "messages"));
+        remaining = remaining.saturating_sub(messages.len() as u64);
+        match (messages.last(), field(&page, "next").as_str()) {
+            (Some(last), _) if remaining == 0 => break last.clone(),
+            (_, Some(next)) => after = path(&[next]),
+            (_, None) => {
+                return Err(Exit::Unavailable.because("the queue has no message at that position"));
+            }
+        }
+    };
+    let mut shown = json!({
+        "payload (max 64 bytes)": field(&message, "payload"),
+        "exchange": field(&message, "exchange"),
+        "routing_keys": [field(&message, "routing_key")],
+    });
+    for (key, value) in field(&message, "properties")
+        .as_object()
+        .into_iter()
+        .flatten()
+    {
+        add_field(&mut shown, key, value.clone());
+    }
+    if output.is_json() {
+        output.result(&json!({"result": "ok", "message": shown}), &[]);
+    } else {
+        let pairs = shown.as_object().into_iter().flatten();
+        let rows: Vec<_> = pairs
+            .map(|(key, one)| vec![json!(key), one.clone()])
+            .collect();
+        output.table(&["keys", "values"], &rows);
+    }
+    Ok(())
+}
+
+/// In the order of precedence, so the first is the one that applies.
+fn matching_policies(context: &Context, kind: &str, name: &str) -> Result<(), Error> {
+    let (client, vhost, named) = (&context.client, context.vhost(), context.named(kind, name));
+    let banner = format!("Listing policies that match {named}");
+    context.output.banner(&banner);
+    let mut targets = vec!["all", "exchanges"];
+    if kind == "queue" {
+        let queue = client.get(&["queues", vhost, name]);
+        let own = match field(&queue.or_missing(Exit::Data, &named)?, "type").as_str() {
+            Some("quorum") => "quorum_queues",
+            Some("stream") => "streams",
+            _ => "classic_queues",
+        };
+        targets = vec!["all", "queues", own];
+    }
+    let mut found = Vec::new();
+    for policy in items(&client.get(&["policies", vhost])?) {
+        if targets.iter().any(|one| field(policy, "apply-to") == *one) {
+            let pattern = parse_pattern(&text(field(policy, "pattern")));
+            let pattern = pattern.map_err(|why| Exit::Data.because(why))?;
+            found.extend(pattern.is_match(name).then(|| policy.clone()));
+        }
+    }
+    found.sort_by_key(|one| Reverse(field(one, "priority").as_i64()));
+    let columns: Vec<_> = POLICIES.all().iter().map(|one| one.name).collect();
+    context.output.keyed_table("policies", &columns, &found);
+    Ok(())
+}
+
+fn ring(context: &Context, name: &str) -> Result<(), Error> {
+    let (client, vhost) = (&context.client, context.vhost());
+    let named = context.named("consistent hash exchange", name);
+    context.output.banner(&format!("Inspecting {named}"));
+    let exchange = client.get(&["exchanges", vhost, name]).found()?;
+    if exchange.is_none_or(|one| field(&one, "type") != "x-consistent-hash") {
+        return Err(Exit::Data.because(format!("there is no {named}")));
+    }
+    let mut weights = BTreeMap::new();
+    for binding in items(&client.get(&["exchanges", vhost, name, "bindings", "source"])?) {
+        let weight: u16 = text(field(binding, "routing_key")).parse().unwrap_or(1);
+        let destination = text(field(binding, "destination"));
+        weights.entry(destination).or_insert(weight);
+    }
+    let buckets = weights.iter();
+    let buckets = buckets.flat_map(|(queue, weight)| std::iter::repeat_n(queue, (*weight).into()));
+    let (lines, buckets): (Vec<_>, Vec<_>) = (buckets.enumerate())
+        .map(|(at, queue)| {
+            let line = format!("Ring index: {at}, queue: '{queue}'");
+            (line, (at.to_string(), queue.as_str()))
+        })
+        .unzip();
+    let buckets: Value = buckets.into_iter().collect();
+    let value = json!({"result": "ok", "exchange": name, "buckets": buckets});
+    context.output.result(&value, &lines);
+    Ok(())
+}
