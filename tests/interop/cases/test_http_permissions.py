@@ -181,6 +181,7 @@ NEEDS = {
     """,
     "monitoring": """
         GET auth/attempts/{node}
+        GET auth/attempts/{node}/source
         GET cluster
         GET cluster/removals/{id}
         GET cluster/replicas/{name}
@@ -197,7 +198,9 @@ NEEDS = {
     """,
     "administrator": """
         DELETE auth/attempts/{node}
+        PUT auth/attempts/{node}/source
         GET auth/hash_password/{password}
+        PUT auth/signing-keys/{id}
         POST auth/verify
         GET backup
         PUT cluster-name
@@ -205,14 +208,17 @@ NEEDS = {
         POST cluster/recoveries
         POST cluster/removals
         POST cluster/tokens
+        POST cluster/transfers
         POST collections/{vhost}/{name=_amqp}/find
         POST collections/{vhost}/{name=_mqtt}/export
         PUT collections/{vhost}/_owner
         POST control/{question}
         GET,POST definitions
         GET,POST definitions/{vhost}
+        GET environment
         PUT feature-flags/{name}/enable
         PUT,DELETE global-parameters/{name=cluster_name}
+        GET log
         PUT log-level
         PUT,DELETE maintenance
         DELETE mqtt/retained/{vhost}

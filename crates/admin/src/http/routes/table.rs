@@ -64,6 +64,9 @@ routes! {
         POST "/api/login/oauth2" => oauth2::finish, Public, Local, diagnostic;
         GET "/api/auth/attempts/{node}" => auth::attempts, Monitoring, Node;
         DELETE "/api/auth/attempts/{node}" => auth::reset_attempts, Administrator, Node;
+        GET "/api/auth/attempts/{node}/source" => auth::attempts_by_source, Monitoring, Node;
+        PUT "/api/auth/attempts/{node}/source" => auth::track_sources, Administrator, Node;
+        PUT "/api/auth/signing-keys/{id}" => oauth2::add_signing_key, Administrator, Local;
         GET "/api/auth/hash_password/{password}" => auth::hash_password, Administrator, Local;
         POST "/api/auth/verify" => verify::verify, Administrator, Local;
         GET "/api/rights/{vhost}" => rights::show, Login, Local;
@@ -306,6 +309,8 @@ routes! {
         PUT "/api/watermarks" => watermarks::move_watermarks, Administrator, Local;
         POST "/api/stop" => process::stop, Administrator, Local;
         PUT "/api/log-level" => process::set_log_level, Administrator, Local;
+        GET "/api/log" => process::recent_lines, Administrator, Local, diagnostic;
+        GET "/api/environment" => process::environment, Administrator, Local, diagnostic;
         GET "/api/backup" => backup::stream, Administrator, Local;
 
         // The cluster
@@ -315,6 +320,7 @@ routes! {
             => cluster_operations::show_removal, Monitoring, Local, diagnostic;
         POST "/api/cluster/recoveries" => cluster_operations::recover_vhost, Administrator, Local;
         POST "/api/cluster/rebalance" => cluster_operations::rebalance_step, Administrator, Local;
+        POST "/api/cluster/transfers" => cluster_operations::transfer_leader, Administrator, Local;
         POST "/api/rebalance/queues" => cluster_operations::rebalance_queues, Administrator, Local;
         POST "/api/cluster/tokens" => join_tokens::create_join_token, Administrator, Local;
         GET "/api/cluster/replicas/{name}"
@@ -372,6 +378,8 @@ routes! {
         // The console and the API reference
         GET "/" => console::page, Public, Local, diagnostic;
         GET "/assets/{name}" => console::asset, Public, Local, diagnostic;
+        GET "/js/oidc-oauth/login-callback.html" => oauth2::callback, Public, Local, diagnostic;
+        POST "/login" => oauth2::log_in_from_portal, Public, Local, diagnostic;
         GET "/api" => docs::redirect, Public, Local, diagnostic;
         GET "/api/openapi.json" => docs::document, Public, Local, diagnostic;
         GET "/api/docs" => docs::page, Public, Local, diagnostic;
