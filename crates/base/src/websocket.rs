@@ -1,5 +1,5 @@
-//! The part of WebSocket (RFC 6455) that an MQTT server needs (MQTT 5.0 §6): the handshake, and
-//! incoming frames. `menzil-node` encodes the outgoing frames.
+//! The part of WebSocket (RFC 6455) that MQTT (MQTT 5.0 §6) and STOMP need: the handshake, and
+//! incoming frames. `menzil-node` and `menzil-stomp` encode the outgoing data frames.
 //!
 //! Invariant: incoming messages are not buffered. Data is unmasked in place and passed on as it
 //! arrives, because packets need not be aligned with frames (MQTT-6.0.0-2).
@@ -9,9 +9,12 @@
 mod decode;
 mod handshake;
 
+use std::sync::Arc;
+
 use menzil_model::text_of;
 
 pub use decode::{BINARY, CLOSE, PONG};
+pub use handshake::{Credentials, StompOptions};
 
 use decode::{Decoder, Event};
 use handshake::Handshake;
@@ -20,6 +23,7 @@ use handshake::Handshake;
 pub struct WebSocket {
     state: State,
     why_foreign: Option<Box<str>>,
+    credentials: Option<Box<Credentials>>,
 }
 
 enum State {
@@ -49,6 +53,20 @@ pub enum Saying {
     Close(u16),
 }
 
+impl Saying {
+    /// The bytes to send.
+    pub fn encode(self) -> Vec<u8> {
+        let (opcode, payload) = match self {
+            Self::Response(bytes) | Self::Refusal(bytes) => return bytes,
+            Self::Pong(payload) => (PONG, payload),
+            Self::Close(status) => (CLOSE, status.to_be_bytes().to_vec()),
+        };
+        // The decoder refuses a ping of more than 125 bytes.
+        let length = u8::try_from(payload.len()).unwrap_or_default();
+        [&[0x80 | opcode, length], payload.as_slice()].concat()
+    }
+}
+
 impl Default for WebSocket {
     fn default() -> Self {
         Self::new()
@@ -56,11 +74,26 @@ impl Default for WebSocket {
 }
 
 impl WebSocket {
+    /// For an MQTT client.
     pub fn new() -> Self {
         Self {
             state: State::Request(Handshake::default()),
             why_foreign: None,
+            credentials: None,
         }
+    }
+
+    /// For a STOMP client, which may also send text messages.
+    pub fn for_stomp(options: Arc<StompOptions>) -> Self {
+        Self {
+            state: State::Request(Handshake::for_stomp(options)),
+            ..Self::new()
+        }
+    }
+
+    /// The Basic credentials of the request, if [`StompOptions::reads_credentials`] is set.
+    pub fn take_credentials(&mut self) -> Option<Box<Credentials>> {
+        self.credentials.take()
     }
 
     /// Whether the handshake is over.
@@ -80,7 +113,8 @@ impl WebSocket {
             State::Request(handshake) => match handshake.take(input)? {
                 Ok(accepted) => {
                     self.why_foreign = accepted.why_foreign.map(String::into_boxed_str);
-                    self.state = State::Frames(Decoder::default());
+                    self.credentials = accepted.credentials;
+                    self.state = State::Frames(Decoder::new(handshake.is_stomp()));
                     Some(Came::Answer(Saying::Response(accepted.response)))
                 }
                 Err(refused) => {
@@ -113,4 +147,4 @@ impl WebSocket {
 /// Normal closure (RFC 6455 §7.4.1).
 pub const NORMAL: u16 = 1000;
 /// Going away.
-pub(crate) const GOING_AWAY: u16 = 1001;
+pub const GOING_AWAY: u16 = 1001;

@@ -75,6 +75,8 @@ pub(crate) fn sources(arguments: &ServerArguments) -> Result<Sources, Failure> {
         ("amqp", &arguments.amqp),
         ("mqtt", &arguments.mqtt),
         ("mqtt_ws", &arguments.mqtt_ws),
+        ("stomp", &arguments.stomp),
+        ("stomp_ws", &arguments.stomp_ws),
         ("resp", &arguments.resp),
         ("stream", &arguments.stream),
         ("http", &arguments.http),

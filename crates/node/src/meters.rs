@@ -40,6 +40,7 @@ impl Totals {
             .minus(self.meters.mqtt)
             .minus(self.meters.stream)
             .minus(self.meters.amqp1)
+            .minus(self.meters.stomp)
     }
 }
 
@@ -49,12 +50,15 @@ pub struct Meters {
     pub amqp_sizes: Histogram,
     pub amqp1_sizes: Histogram,
     pub mqtt_sizes: Histogram,
+    pub stomp_sizes: Histogram,
     /// MQTT's part of the shard's counters, without wills.
     pub mqtt: PublishCounters,
     /// The stream protocol's part.
     pub stream: PublishCounters,
     /// The part of AMQP 1.0.
     pub amqp1: PublishCounters,
+    /// STOMP's part.
+    pub stomp: PublishCounters,
 }
 
 /// Counters of publish outcomes.
@@ -106,9 +110,9 @@ impl PublishCounters {
 }
 
 add_by_field!(Totals: counters meters latencies routing pages_out pages_in traffic);
-add_by_field!(Meters: amqp_sizes amqp1_sizes mqtt_sizes mqtt stream amqp1);
+add_by_field!(Meters: amqp_sizes amqp1_sizes mqtt_sizes stomp_sizes mqtt stream amqp1 stomp);
 add_by_field!(PublishCounters: published routed dropped confirmed nacked);
-add_by_field!(LatencyHistograms: amqp_confirm amqp1_confirm mqtt_confirm stream_confirm declare bind);
+add_by_field!(LatencyHistograms: amqp_confirm amqp1_confirm mqtt_confirm stomp_confirm stream_confirm declare bind);
 
 /// The kind of reply whose latency is measured.
 #[derive(Clone, Copy, Debug)]
@@ -116,6 +120,7 @@ pub enum ReplyKind {
     AmqpConfirm,
     Amqp1Confirm,
     MqttConfirm,
+    StompConfirm,
     StreamConfirm,
     Declare,
     Bind,
@@ -144,6 +149,7 @@ pub struct LatencyHistograms {
     pub amqp_confirm: Histogram,
     pub amqp1_confirm: Histogram,
     pub mqtt_confirm: Histogram,
+    pub stomp_confirm: Histogram,
     pub stream_confirm: Histogram,
     pub declare: Histogram,
     pub bind: Histogram,
@@ -170,6 +176,7 @@ impl Latencies {
             ReplyKind::AmqpConfirm => &mut self.histograms.amqp_confirm,
             ReplyKind::Amqp1Confirm => &mut self.histograms.amqp1_confirm,
             ReplyKind::MqttConfirm => &mut self.histograms.mqtt_confirm,
+            ReplyKind::StompConfirm => &mut self.histograms.stomp_confirm,
             ReplyKind::StreamConfirm => &mut self.histograms.stream_confirm,
             ReplyKind::Declare => &mut self.histograms.declare,
             ReplyKind::Bind => &mut self.histograms.bind,

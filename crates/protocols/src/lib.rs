@@ -1,4 +1,4 @@
-//! The connection tasks of AMQP 0-9-1, MQTT, Redis and stream clients: they join sockets, protocol
+//! The connection tasks of AMQP, MQTT, STOMP, Redis and stream clients: they join sockets, protocol
 //! sessions and a node.
 //!
 //! This crate is internal; the stable paths are those that `menzil-server` re-exports.
@@ -14,6 +14,7 @@ pub mod preamble;
 mod resp;
 mod sasl;
 mod service;
+mod stomp;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -44,6 +45,7 @@ pub fn service_for(
             Arc::new(resp::Service(Arc::new(shared)))
         }
         Protocol::Stream => Arc::new(stream::Service),
-        Protocol::Metrics | Protocol::Stomp | Protocol::StompWs => return None,
+        Protocol::Stomp | Protocol::StompWs => Arc::new(stomp::Service::new(listener)),
+        Protocol::Metrics => return None,
     })
 }

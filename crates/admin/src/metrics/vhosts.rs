@@ -25,8 +25,9 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node, totals: &Totals) {
         ratio(totals.routing.nanoseconds, 1_000_000_000),
         "Time spent computing routes, estimated from a sample.",
     );
+    let (sizes, times) = (&totals.meters, &totals.latencies);
     let published =
-        totals.meters.amqp_sizes.sum + totals.meters.amqp1_sizes.sum + totals.meters.mqtt_sizes.sum;
+        sizes.amqp_sizes.sum + sizes.amqp1_sizes.sum + sizes.mqtt_sizes.sum + sizes.stomp_sizes.sum;
     page.single(
         "menzil_published_bytes_total",
         published,
@@ -44,13 +45,14 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node, totals: &Totals) {
         "Bytes written to disk per byte published, since the node started.",
     );
     let [amqp, mqtt] = &protocols();
-    let [amqp1, stream] =
-        &[Protocol::Amqp1, Protocol::Stream].map(|one| Labels::of("protocol", one.names().label));
+    let [amqp1, stomp, stream] = &[Protocol::Amqp1, Protocol::Stomp, Protocol::Stream]
+        .map(|one| Labels::of("protocol", one.names().label));
     for (name, value, help) in FATES {
         page.family(name, help)
             .sample(amqp, value(&totals.amqp()))
             .sample(amqp1, value(&totals.meters.amqp1))
             .sample(mqtt, value(&totals.mqtt()))
+            .sample(stomp, value(&totals.meters.stomp))
             .sample(stream, value(&totals.meters.stream));
     }
     page.family(
@@ -64,17 +66,18 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node, totals: &Totals) {
     )
     .sample(amqp, gauge(|host| host.consumers))
     .sample(mqtt, gauge(|host| host.subscriptions));
-    let (sizes, times) = (&totals.meters, &totals.latencies);
     let series: [&[_]; 4] = [
         &[
             (amqp, &sizes.amqp_sizes),
             (amqp1, &sizes.amqp1_sizes),
             (mqtt, &sizes.mqtt_sizes),
+            (stomp, &sizes.stomp_sizes),
         ],
         &[
             (amqp, &times.amqp_confirm),
             (amqp1, &times.amqp1_confirm),
             (mqtt, &times.mqtt_confirm),
+            (stomp, &times.stomp_confirm),
             (stream, &times.stream_confirm),
         ],
         &[(UNLABELLED, &times.declare)],

@@ -15,6 +15,7 @@ pub(super) struct Decoder {
     frame: Option<Frame>,
     /// A message was begun, and its next part is to be a continuation.
     in_message: bool,
+    accepts_text: bool,
 }
 
 #[derive(Debug)]
@@ -30,7 +31,7 @@ struct Frame {
 /// What a frame, or a part of one, brings.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Event<'b> {
-    /// Bytes of a binary message, unmasked.
+    /// Bytes of a message, unmasked.
     Bytes(&'b mut [u8]),
     /// To be answered with the same.
     Ping(Vec<u8>),
@@ -48,6 +49,13 @@ pub(super) struct Fault {
 }
 
 impl Decoder {
+    pub(super) fn new(accepts_text: bool) -> Self {
+        Self {
+            accepts_text,
+            ..Self::default()
+        }
+    }
+
     /// The next of what is in the input, which is shortened by it; `None` where more is to come.
     pub(super) fn next<'b>(
         &mut self,
@@ -114,7 +122,7 @@ impl Decoder {
             return Ok(None);
         };
         if rest.is_empty() {
-            check(*first, *second, self.in_message)?;
+            check(*first, *second, self.in_message, self.accepts_text)?;
         }
         let length = second & 0x7F;
         let extended = match length {
@@ -151,7 +159,7 @@ impl Decoder {
 }
 
 /// What the first two bytes alone can break.
-fn check(first: u8, second: u8, in_message: bool) -> Result<(), Fault> {
+fn check(first: u8, second: u8, in_message: bool, accepts_text: bool) -> Result<(), Fault> {
     if first & 0x70 != 0 {
         return Err(protocol("a reserved bit is set"));
     }
@@ -163,15 +171,15 @@ fn check(first: u8, second: u8, in_message: bool) -> Result<(), Fault> {
         CONTINUATION if !in_message => {
             Err(protocol("a continuation frame has no preceding message"))
         }
-        BINARY if in_message => Err(protocol("a message begins within another")),
-        TEXT => Err(Fault {
+        TEXT if !accepts_text => Err(Fault {
             status: UNSUPPORTED,
             what: "MQTT requires binary messages, not text (MQTT-6.0.0-1)",
         }),
+        TEXT | BINARY if in_message => Err(protocol("a message begins within another")),
         CLOSE | PING | PONG if first & FIN == 0 || second & 0x7F > CONTROL_BYTES_MAX => {
             Err(protocol("a control frame is fragmented or too long"))
         }
-        CONTINUATION | BINARY | CLOSE | PING | PONG => Ok(()),
+        CONTINUATION | TEXT | BINARY | CLOSE | PING | PONG => Ok(()),
         _ => Err(protocol("unknown opcode")),
     }
 }

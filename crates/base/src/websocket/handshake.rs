@@ -1,13 +1,15 @@
-//! The opening handshake (RFC 6455 §4.2) for MQTT clients, on any path.
+//! The opening handshake (RFC 6455 §4.2) for MQTT clients, on any path, and for STOMP clients.
 //!
 //! Invariant: at most 8 KiB of a request are buffered, and input after it is left unconsumed.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use base64ct::{Base64, Encoding as _};
 use menzil_model::text_of;
 use sha1::{Digest as _, Sha1};
 
+use crate::Secret;
 use crate::host::is_own_host;
 use crate::transport::PROXY_HEADERS;
 
@@ -15,6 +17,25 @@ use crate::transport::PROXY_HEADERS;
 #[derive(Debug, Default)]
 pub(super) struct Handshake {
     request: Vec<u8>,
+    /// `None` for MQTT.
+    stomp: Option<Arc<StompOptions>>,
+}
+
+/// Which requests a STOMP listener accepts.
+#[derive(Debug)]
+pub struct StompOptions {
+    pub path: String,
+    /// The allowed values of the `Origin` header. If empty, all are allowed.
+    pub origins: Vec<String>,
+    /// Whether Basic credentials are read from the request.
+    pub reads_credentials: bool,
+}
+
+/// The user name and password of HTTP's Basic scheme (RFC 7617).
+#[derive(Debug, PartialEq, Eq)]
+pub struct Credentials {
+    pub user: Vec<u8>,
+    pub password: Secret,
 }
 
 /// A request that is granted.
@@ -23,6 +44,7 @@ pub(super) struct Accepted {
     pub(super) response: Vec<u8>,
     /// See [`super::WebSocket::why_foreign`].
     pub(super) why_foreign: Option<String>,
+    pub(super) credentials: Option<Box<Credentials>>,
 }
 
 /// One that is not.
@@ -33,6 +55,17 @@ pub(super) struct Refused {
 }
 
 impl Handshake {
+    pub(super) fn for_stomp(options: Arc<StompOptions>) -> Self {
+        Self {
+            request: Vec::new(),
+            stomp: Some(options),
+        }
+    }
+
+    pub(super) fn is_stomp(&self) -> bool {
+        self.stomp.is_some()
+    }
+
     /// Takes input until the request is whole; what follows it stays.
     pub(super) fn take(&mut self, input: &mut &mut [u8]) -> Option<Result<Accepted, Refused>> {
         let before = self.request.len();
@@ -49,12 +82,15 @@ impl Handshake {
         };
         *input = std::mem::take(input).get_mut(end - before..)?;
         let request = std::mem::take(&mut self.request);
-        Some(answer(request.get(..end).unwrap_or_default()))
+        Some(answer(
+            request.get(..end).unwrap_or_default(),
+            self.stomp.as_deref(),
+        ))
     }
 }
 
 /// What to say to a whole request.
-fn answer(request: &[u8]) -> Result<Accepted, Refused> {
+fn answer(request: &[u8], stomp: Option<&StompOptions>) -> Result<Accepted, Refused> {
     let bad = |why| refuse("400 Bad Request", why);
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut parsed = httparse::Request::new(&mut headers);
@@ -83,23 +119,63 @@ fn answer(request: &[u8]) -> Result<Accepted, Refused> {
     let Some(key) = key.filter(|key| is_key(key)) else {
         return Err(bad("Sec-WebSocket-Key must be 16 bytes in base64"));
     };
-    // The first that the client would like (MQTT-6.0.0-3, -4).
     let offered = tokens(parsed.headers, "sec-websocket-protocol");
-    let Some(protocol) = offered
-        .into_iter()
-        .find_map(|token| PROTOCOLS.iter().find(|known| known.as_bytes() == token))
-    else {
-        return Err(bad("Sec-WebSocket-Protocol must include mqtt or mqttv3.1"));
+    let protocol = if let Some(options) = stomp {
+        check_stomp_request(&parsed, options)?;
+        (STOMP_PROTOCOLS.iter()).find(|known| offered.contains(&known.as_bytes()))
+    } else {
+        // The first that the client offers (MQTT-6.0.0-3, -4).
+        let known = |token: &&[u8]| PROTOCOLS.iter().find(|known| known.as_bytes() == *token);
+        let missing = || bad("Sec-WebSocket-Protocol must include mqtt or mqttv3.1");
+        Some(offered.iter().find_map(known).ok_or_else(missing)?)
     };
+    let protocol = protocol.map_or_else(String::new, |name| {
+        format!("Sec-WebSocket-Protocol: {name}\r\n")
+    });
     let accept = accept_of(key);
     let response = format!(
         "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
-         Sec-WebSocket-Accept: {accept}\r\nSec-WebSocket-Protocol: {protocol}\r\n\r\n"
+         Sec-WebSocket-Accept: {accept}\r\n{protocol}\r\n"
     );
+    let credentials = (stomp.filter(|options| options.reads_credentials))
+        .and_then(|_| basic_credentials(value(parsed.headers, "authorization")?));
     Ok(Accepted {
         response: response.into_bytes(),
         why_foreign: why_foreign(parsed.headers),
+        credentials,
     })
+}
+
+fn check_stomp_request(
+    request: &httparse::Request<'_, '_>,
+    options: &StompOptions,
+) -> Result<(), Refused> {
+    let path = request.path.and_then(|target| target.split('?').next());
+    if path != Some(options.path.as_str()) {
+        return Err(refuse(
+            "404 Not Found",
+            "the path is not stomp_ws_path, which is /ws by default",
+        ));
+    }
+    let is_allowed = |origin: &&[u8]| options.origins.iter().any(|one| one.as_bytes() == *origin);
+    if !options.origins.is_empty() && !tokens(request.headers, "origin").iter().all(is_allowed) {
+        return Err(refuse(
+            "403 Forbidden",
+            "the page's Origin is not in stomp_ws_origins",
+        ));
+    }
+    Ok(())
+}
+
+fn basic_credentials(authorization: &[u8]) -> Option<Box<Credentials>> {
+    let (scheme, encoded) = str::from_utf8(authorization).ok()?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("basic").then_some(())?;
+    let both = Secret::new(Base64::decode_vec(encoded.trim()).ok()?);
+    let mut parts = both.reveal().splitn(2, |byte| *byte == b':');
+    Some(Box::new(Credentials {
+        user: parts.next()?.to_vec(),
+        password: Secret::new(parts.next()?),
+    }))
 }
 
 fn why_foreign(headers: &[httparse::Header<'_>]) -> Option<String> {
@@ -195,6 +271,8 @@ fn is_local(origin: &[u8]) -> bool {
 const END: &[u8] = b"\r\n\r\n";
 const GUID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const PROTOCOLS: [&str; 2] = ["mqtt", "mqttv3.1"];
+/// The preferred one first.
+const STOMP_PROTOCOLS: [&str; 3] = ["v12.stomp", "v11.stomp", "v10.stomp"];
 const TOO_LONG: &str = "the request is larger than 8 KiB";
 const REQUEST_BYTES_MAX: usize = 8 << 10;
 const HEADERS_MAX: usize = 64;

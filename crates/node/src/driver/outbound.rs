@@ -15,6 +15,8 @@ pub enum Outbound {
     Mqtt(menzil_mqtt::Outbound),
     /// Redis publish/subscribe.
     Resp(menzil_resp::Outbound),
+    /// STOMP, over TCP or WebSocket.
+    Stomp(Box<menzil_stomp::Outbound>),
     /// The RabbitMQ stream protocol.
     Stream(menzil_stream::Outbound),
 }
@@ -27,6 +29,7 @@ macro_rules! each {
             Self::Amqp1($outbound) => $body,
             Self::Mqtt($outbound) => $body,
             Self::Resp($outbound) => $body,
+            Self::Stomp($outbound) => $body,
             Self::Stream($outbound) => $body,
         }
     };
@@ -61,6 +64,11 @@ impl Outbound {
         variant!(self, Resp)
     }
 
+    #[inline]
+    pub fn stomp(&mut self) -> Option<&mut menzil_stomp::Outbound> {
+        variant!(self, Stomp)
+    }
+
     pub fn stream(&mut self) -> Option<&mut menzil_stream::Outbound> {
         variant!(self, Stream)
     }
@@ -75,6 +83,8 @@ impl Outbound {
             outbound.deliver(delivery);
         } else if let Self::Amqp1(endpoint) = self {
             endpoint.deliver(delivery);
+        } else if let Self::Stomp(outbound) = self {
+            outbound.deliver(delivery);
         }
     }
 
@@ -93,6 +103,8 @@ impl Outbound {
             outbound.confirm(to.channel, after, sequence, accepted);
         } else if let Self::Amqp1(endpoint) = self {
             endpoint.confirm(to.channel, after, sequence, accepted);
+        } else if let Self::Stomp(outbound) = self {
+            outbound.confirm(after, sequence, accepted);
         }
     }
 
@@ -115,6 +127,7 @@ impl Outbound {
             Self::Amqp(_) | Self::Mqtt(_) => {}
             Self::Amqp1(endpoint) => endpoint.discard_waiting(),
             Self::Resp(outbound) => outbound.discard_waiting(),
+            Self::Stomp(outbound) => outbound.discard_waiting(),
             Self::Stream(outbound) => outbound.discard_waiting(),
         }
     }
@@ -137,7 +150,9 @@ impl Outbound {
     /// Whether there are requests for the shard, such as to settle a message that cannot be sent.
     pub(crate) fn has_requests(&self) -> bool {
         match self {
-            Self::Amqp(_) | Self::Amqp1(_) | Self::Resp(_) | Self::Stream(_) => false,
+            Self::Amqp(_) | Self::Amqp1(_) | Self::Resp(_) | Self::Stomp(_) | Self::Stream(_) => {
+                false
+            }
             Self::Mqtt(outbound) => outbound.has_requests(),
         }
     }
@@ -145,7 +160,9 @@ impl Outbound {
     /// Takes the pending requests for the shard.
     pub(crate) fn take_requests(&mut self) -> Vec<SessionRequest> {
         match self {
-            Self::Amqp(_) | Self::Amqp1(_) | Self::Resp(_) | Self::Stream(_) => Vec::new(),
+            Self::Amqp(_) | Self::Amqp1(_) | Self::Resp(_) | Self::Stomp(_) | Self::Stream(_) => {
+                Vec::new()
+            }
             Self::Mqtt(outbound) => outbound.take_requests(),
         }
     }
@@ -161,6 +178,7 @@ impl Outbound {
             Self::Amqp(outbound) => outbound.has_sent(now_ms),
             Self::Amqp1(endpoint) => endpoint.has_sent(now_ms),
             Self::Mqtt(outbound) => outbound.has_sent(now_ms),
+            Self::Stomp(outbound) => outbound.has_sent(now_ms),
             Self::Stream(outbound) => outbound.has_sent(now_ms),
             Self::Resp(_) => {}
         }
@@ -178,6 +196,7 @@ impl Outbound {
             Self::Amqp1(endpoint) => endpoint.rest(now_ms),
             Self::Mqtt(outbound) => outbound.shrink_buffers(),
             Self::Resp(outbound) => outbound.rest(),
+            Self::Stomp(outbound) => outbound.rest(now_ms),
             Self::Stream(outbound) => outbound.rest(now_ms),
         }
     }
@@ -188,6 +207,7 @@ impl Outbound {
             Self::Amqp(outbound) => outbound.failure().is_some(),
             Self::Amqp1(endpoint) => endpoint.has_actions(),
             Self::Mqtt(outbound) => outbound.failure().is_some(),
+            Self::Stomp(outbound) => outbound.has_refusal(),
             Self::Resp(_) | Self::Stream(_) => false,
         }
     }

@@ -1,7 +1,7 @@
 //! Follows the frames that a leader sends through a tunnel, so that the entry node knows where it
 //! can insert a close. The protocol reads the head of each frame, and the rest is skipped.
 
-const HEAD_BYTES_MAX: usize = 24;
+const HEAD_BYTES_MAX: usize = 32;
 
 #[derive(Default)]
 pub(crate) struct Boundary {
@@ -9,7 +9,7 @@ pub(crate) struct Boundary {
     pub(crate) head: Vec<u8>,
     /// Bytes of the current frame that follow its head and have not passed.
     body_bytes: usize,
-    /// Where frames are nested: the elements that must still follow.
+    /// Where frames are nested or have several lines: what must still follow.
     pub(crate) elements: usize,
     /// The leader has answered the last frame of the handshake. Only `closing_bytes` uses this.
     pub(crate) is_open: bool,
@@ -46,6 +46,17 @@ impl Boundary {
                 self.body_bytes = body_bytes;
                 self.head.clear();
             }
+        }
+    }
+
+    /// Reads the head of a WebSocket frame (RFC 6455 §5.2). A server's frames have no mask.
+    pub(crate) fn read_websocket_head(&mut self) -> Option<usize> {
+        self.is_closed |= self.head.first() == Some(&0x88);
+        match self.head.as_slice() {
+            [_, length @ 0..=125] => Some(usize::from(*length)),
+            [_, 126, length @ ..] if length.len() == 2 => Some(big_endian(length)),
+            [_, 127, length @ ..] if length.len() == 8 => Some(big_endian(length)),
+            _ => None,
         }
     }
 

@@ -50,6 +50,11 @@ pub(crate) trait FrameHandler: Send + Sync + Sized + 'static {
         self.execute_input();
     }
 
+    /// Receives what was read from the socket, which a transport may decode in place.
+    fn on_read(&mut self, bytes: &mut [u8]) {
+        self.on_input(bytes);
+    }
+
     fn answer(&mut self, request: Self::AuthRequest) -> impl Future<Output = ()> + Send;
 
     /// Applies changed permissions to what the connection holds in its shard.
@@ -60,6 +65,11 @@ pub(crate) trait FrameHandler: Send + Sync + Sized + 'static {
 
     /// Closes a connection whose login is no longer valid.
     fn on_revocation(&mut self, revocation: Revocation);
+
+    /// The time that a client has for its handshake.
+    fn handshake_timeout_seconds(&self) -> u64 {
+        self.parts().0.node.settings.handshake_timeout_seconds
+    }
 
     /// An open connection times out after twice this time without input; 0 turns that off.
     fn heartbeat_seconds(&self) -> u64;
@@ -163,7 +173,7 @@ impl<P: FrameHandler> Handler for P {
     fn receive(&mut self, bytes: &mut [u8]) {
         let now_ms = self.state().now_ms();
         restart_idle_timer(self, now_ms);
-        self.on_input(bytes);
+        self.on_read(bytes);
     }
 
     fn resume(&mut self) -> bool {
@@ -276,11 +286,11 @@ fn restart_idle_timer(handler: &mut impl FrameHandler, now_ms: u64) {
 
 /// When the handshake or the client's heartbeats time out.
 fn timeout_at_ms(handler: &impl FrameHandler) -> Option<u64> {
-    let (state, framed) = handler.parts();
+    let (_, framed) = handler.parts();
     let seconds = if handler.is_open() {
         2 * handler.heartbeat_seconds()
     } else {
-        state.node.settings.handshake_timeout_seconds
+        handler.handshake_timeout_seconds()
     };
     let at_ms = framed
         .active_at_ms

@@ -120,6 +120,9 @@ impl Batch<'_> {
         } else if visit.link.protocol == Protocol::Stream {
             self.state.meters.stream += fates;
             ReplyKind::StreamConfirm
+        } else if matches!(visit.link.protocol, Protocol::Stomp | Protocol::StompWs) {
+            self.state.meters.stomp += fates;
+            ReplyKind::StompConfirm
         } else if visit.link.client_protocol() == Protocol::Amqp1 {
             self.state.meters.amqp1 += fates;
             ReplyKind::Amqp1Confirm

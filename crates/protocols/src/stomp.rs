@@ -1,0 +1,67 @@
+//! STOMP connections, over TCP or WebSocket.
+
+mod connection;
+mod executor;
+mod framing;
+mod login;
+
+use std::sync::Arc;
+
+use menzil_base::config::{Listener, Protocol};
+use menzil_base::websocket::StompOptions;
+use menzil_model::Name;
+use menzil_node::driver::outbound::Outbound;
+use menzil_stomp::{Config, Framing};
+
+use self::connection::Connection;
+use crate::service::{self, Incoming};
+
+/// What the connections of one listener share.
+pub(crate) struct Service {
+    protocol: Protocol,
+    config: Arc<Config>,
+    framing: Framing,
+    /// `None` for TCP.
+    websocket: Option<Arc<StompOptions>>,
+}
+
+impl Service {
+    pub(crate) fn new(listener: &Listener) -> Self {
+        let (settings, is_websocket) = (&listener.settings, listener.protocol == Protocol::StompWs);
+        let frame_bytes_max = settings.stomp_frame_max.as_usize();
+        let config = Config {
+            topic_exchange: Name::cut(settings.stomp_exchange.as_bytes()),
+            connects_implicitly: settings.stomp_implicit_connect && !is_websocket,
+            nack_requeues: settings.stomp_nack_requeue,
+            initial_frame_bytes_max: settings.stomp_initial_frame_max.as_usize(),
+            frame_bytes_max,
+            message_bytes_max: settings.message_bytes_max.as_usize(),
+            transaction_bytes_max: settings.tx_bytes_max.0,
+            chunk_bytes: settings.chunk_bytes(),
+        };
+        let options = || StompOptions {
+            path: settings.stomp_ws_path.clone(),
+            origins: settings.stomp_ws_origins.clone(),
+            reads_credentials: settings.stomp_ws_http_auth,
+        };
+        Self {
+            protocol: listener.protocol,
+            config: Arc::new(config),
+            framing: match settings.stomp_ws_frame.as_str() {
+                _ if !is_websocket => Framing::Plain,
+                "binary" => Framing::Binary,
+                _ => Framing::Text,
+            },
+            websocket: is_websocket.then(options).map(Arc::new),
+        }
+    }
+}
+
+impl service::Service for Service {
+    fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]) {
+        let outbound = Outbound::Stomp(Box::new(menzil_stomp::Outbound::new(self.framing)));
+        if let Some(state) = incoming.admit(self.protocol, outbound, None) {
+            crate::connection::spawn(Connection::new(state, &self), first);
+        }
+    }
+}

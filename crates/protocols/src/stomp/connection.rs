@@ -1,0 +1,311 @@
+//! The STOMP side of the connection loop.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use menzil_amqp::Code;
+use menzil_base::log;
+use menzil_base::websocket::{Came, GOING_AWAY, NORMAL, Saying, WebSocket};
+use menzil_core::Command;
+use menzil_model::Name;
+use menzil_stomp::{Connect, Fault, Framing, Outbound, Session, Stop};
+
+use super::Service;
+use super::executor::{Executor, amqp_fault};
+use crate::amqp::NEAR_LIMIT_TEXT;
+use crate::connection::{
+    self, Boundary, CloseCause, ConnectionState, End, FrameHandler, Framed, Handler as _,
+    LazyBatch, Logger, Revocation, ServerClose, Wait, isolation,
+};
+
+/// One connection. It ends with [`End::Described`], and so has no close reasons of its own.
+pub(super) struct Connection {
+    pub(super) state: ConnectionState<()>,
+    pub(super) stage: Stage,
+    pub(super) user: Name,
+    /// The interval of the client's heart-beats.
+    pub(super) heartbeat_seconds: u32,
+    pub(super) websocket: Option<Box<WebSocket>>,
+    /// Why the WebSocket ended, and the reply. Both wait until the earlier frames are executed.
+    websocket_end: Option<Box<(String, Saying)>>,
+    framing: Framing,
+    framed: Framed<Box<Connect>>,
+    session: Session,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stage {
+    Opening,
+    Open,
+    Ended,
+}
+
+impl FrameHandler for Connection {
+    type CloseReason = ();
+    type AuthRequest = Box<Connect>;
+
+    fn parts(&self) -> (&ConnectionState<()>, &Framed<Box<Connect>>) {
+        (&self.state, &self.framed)
+    }
+
+    fn parts_mut(&mut self) -> (&mut ConnectionState<()>, &mut Framed<Box<Connect>>) {
+        (&mut self.state, &mut self.framed)
+    }
+
+    fn is_open(&self) -> bool {
+        self.stage == Stage::Open
+    }
+
+    fn mark_ended(&mut self) -> bool {
+        std::mem::replace(&mut self.stage, Stage::Ended) == Stage::Open
+    }
+
+    fn execute_input(&mut self) {
+        let mut input = std::mem::take(&mut self.framed.input);
+        let used = self.execute(&input);
+        input.drain(..used);
+        self.framed.input = input;
+        if self.framed.wait.is_none()
+            && let Some(end) = &self.websocket_end
+        {
+            let why = end.0.clone();
+            self.finish(|_| {}, log::debug, &why);
+        }
+    }
+
+    /// Over TCP, complete frames are executed in the read buffer, without a copy.
+    fn on_read(&mut self, bytes: &mut [u8]) {
+        if self.websocket.is_some() {
+            self.read_websocket(bytes);
+            self.execute_input();
+        } else if self.framed.input.is_empty() {
+            let used = self.execute(bytes);
+            (self.framed.input).extend_from_slice(bytes.get(used..).unwrap_or_default());
+        } else {
+            self.on_input(bytes);
+        }
+    }
+
+    async fn answer(&mut self, connect: Box<Connect>) {
+        self.connect(*connect).await;
+    }
+
+    fn apply_permissions(&mut self) {
+        self.framed.permissions.apply(&mut self.state);
+        if self.framed.permissions.guard.is_some() {
+            self.in_batch(|_, executor| Session::review_subscriptions(executor));
+        }
+    }
+
+    fn on_revocation(&mut self, revocation: Revocation) {
+        self.force_close(&revocation.text);
+    }
+
+    fn handshake_timeout_seconds(&self) -> u64 {
+        self.state.node.settings.stomp_login_timeout_seconds
+    }
+
+    fn heartbeat_seconds(&self) -> u64 {
+        self.heartbeat_seconds.into()
+    }
+
+    fn heartbeat_due_ms(&self) -> Option<u64> {
+        self.outbound(|one| one.heart_beat_due()).flatten()
+    }
+
+    fn on_timeout(&mut self) {
+        let detail = if self.is_open() {
+            "The client has missed two heart-beats"
+        } else {
+            "The client has not logged in within stomp_login_timeout_seconds"
+        };
+        self.fail(&Fault::fatal("Timeout", detail), log::info);
+    }
+
+    fn free_buffers(&mut self) {
+        self.session.rest();
+    }
+
+    fn handle_alarms(&mut self) -> bool {
+        match self.state.check_alarms(|| false) {
+            Some(CloseCause::NearLimit) => self.force_close(NEAR_LIMIT_TEXT),
+            Some(CloseCause::PeerGone) => self.state.abort("the peer disconnected while blocked"),
+            None => return false,
+        }
+        true
+    }
+
+    fn check_outbound(&mut self) {
+        if self.outbound(|one| one.has_refusal()) == Some(true) {
+            self.in_batch(|_, executor| executor.check_refusal());
+        }
+    }
+
+    fn close(&mut self, cause: ServerClose<'_>) {
+        self.force_close(cause.text());
+    }
+
+    fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize> {
+        if self.websocket.is_some() {
+            boundary.read_websocket_head()
+        } else {
+            super::framing::read_head(boundary)
+        }
+    }
+
+    fn closing_bytes(&self, _is_open: bool, text: &str) -> Vec<u8> {
+        let fault = amqp_fault(Code::ConnectionForced, text);
+        let mut bytes = Outbound::encode_error(&fault, self.framing);
+        if self.websocket.is_some() {
+            bytes.extend(Saying::Close(GOING_AWAY).encode());
+        }
+        bytes
+    }
+
+    fn log_end(&self, end: &End<()>) {
+        let describe = |(): &()| -> (Logger, String) { (log::debug, String::new()) };
+        self.state.log_end(end, describe, &[("user", &self.user)]);
+    }
+}
+
+impl Connection {
+    pub(super) fn new(state: ConnectionState<()>, service: &Service) -> Self {
+        Self {
+            stage: Stage::Opening,
+            user: Name::empty(),
+            heartbeat_seconds: 0,
+            websocket: (service.websocket.clone().map(WebSocket::for_stomp)).map(Box::new),
+            websocket_end: None,
+            framing: service.framing,
+            framed: Framed::new(state.now_ms()),
+            session: Session::new(Arc::clone(&service.config)),
+            state,
+        }
+    }
+
+    /// Not to be called within a batch.
+    pub(super) fn outbound<T>(&self, work: impl FnOnce(&mut Outbound) -> T) -> Option<T> {
+        self.state.link.outbound().stomp().map(work)
+    }
+
+    /// Adds the content of WebSocket messages to the input, and answers everything else.
+    fn read_websocket(&mut self, mut bytes: &mut [u8]) {
+        let Some(websocket) = &mut self.websocket else {
+            return;
+        };
+        // A tunnel's first input begins with the upgrade, and the entry node has answered all of it.
+        let is_replayed = self.state.link.tunnel_origin.is_some() && !websocket.is_open();
+        let mut answers = Vec::new();
+        while self.websocket_end.is_none()
+            && let Some(came) = websocket.next(&mut bytes)
+        {
+            match came {
+                Came::Bytes(bytes) => self.framed.input.extend_from_slice(bytes),
+                Came::Answer(_) if is_replayed => {}
+                Came::Answer(saying) => answers.extend(saying.encode()),
+                Came::End(why, saying) => self.websocket_end = Some(Box::new((why, saying))),
+            }
+        }
+        if !answers.is_empty() {
+            self.outbound(|one| one.send_raw(&answers));
+            self.state.flush();
+        }
+    }
+
+    /// Executes the complete frames. Returns the bytes used.
+    fn execute(&mut self, input: &[u8]) -> usize {
+        let mut rest = input;
+        if self.stage == Stage::Opening {
+            match self.session.connect(&mut rest) {
+                Ok(connect) => self.framed.wait = connect.map(Box::new).map(Wait::Auth),
+                Err(fault) => self.fail(&fault, log::info),
+            }
+        } else {
+            self.in_batch(|session, executor| session.execute(&mut rest, executor));
+        }
+        if self.stage != Stage::Ended {
+            let bytes = rest.len() as u64 + self.session.transaction_bytes();
+            self.state.count_assembling(bytes);
+        }
+        input.len() - rest.len()
+    }
+
+    /// Runs `work` if the connection is open, and acts on why it stopped.
+    fn in_batch(&mut self, work: impl FnOnce(&mut Session, &mut Executor<'_>) -> Result<(), Stop>) {
+        if !self.is_open() {
+            return;
+        }
+        let state = &mut self.state;
+        let batch = LazyBatch::new(&state.node, &state.link, &mut state.touched);
+        let mut executor = Executor::new(batch, self.framed.permissions.guard.as_deref_mut());
+        let mut result = Ok(());
+        let has_survived = isolation::survives(&state.link, || {
+            result = work(&mut self.session, &mut executor);
+        });
+        executor.finish();
+        state.node.flush(&mut state.touched);
+        match result {
+            _ if !has_survived => self.state.abort("internal error"),
+            Ok(()) => {}
+            Err(Stop::Permissions) => self.framed.wait = Some(Wait::Permissions),
+            Err(Stop::Room) => self.framed.wait = Some(Wait::Room),
+            Err(Stop::Fault(fault)) => self.fail(&fault, log::info),
+            Err(Stop::Disconnect(receipt)) => {
+                let write = |one: &mut Outbound| receipt.iter().for_each(|id| one.receipt(id));
+                self.finish(write, log::debug, "closed by the client");
+            }
+        }
+    }
+
+    pub(super) fn force_close(&mut self, text: &str) {
+        self.fail(&amqp_fault(Code::ConnectionForced, text), log::info);
+    }
+
+    pub(super) fn fail(&mut self, fault: &Fault, level: Logger) {
+        let why = format!("closed by the server: {fault}");
+        self.finish(|one| one.error(fault), level, &why);
+    }
+
+    /// Ends the connection. `write` sends its last frame, which follows the commit of the close.
+    fn finish(&mut self, write: impl FnOnce(&mut Outbound), level: Logger, why: &str) {
+        match std::mem::replace(&mut self.stage, Stage::Ended) {
+            Stage::Ended => return,
+            Stage::Open => self.close_in_shard(),
+            Stage::Opening => {}
+        }
+        let is_upgraded = self.websocket.as_deref().map(WebSocket::is_open);
+        let reply = self.websocket_end.take().map(|end| end.1);
+        let last = reply.or_else(|| (is_upgraded == Some(true)).then_some(Saying::Close(NORMAL)));
+        self.outbound(|outbound| {
+            if is_upgraded != Some(false) {
+                write(outbound);
+            }
+            if let Some(last) = last {
+                outbound.send_raw(&last.encode());
+            }
+        });
+        self.state.flush();
+        self.end(level, why);
+    }
+
+    fn close_in_shard(&mut self) {
+        self.state.link.is_closed.store(true, Ordering::Relaxed);
+        self.state.release_limits();
+        let ConnectionState {
+            node,
+            link,
+            touched,
+            ..
+        } = &mut self.state;
+        let Some(shard) = link.shard() else {
+            return;
+        };
+        let (mut batch, connection) = (shard.batch(node), link.id);
+        batch.execute(Command::ConnectionClosed { connection }, touched);
+        batch.remove_connection(connection);
+        drop(batch);
+        if shard.marks.is_over() {
+            connection::discard_uncommitted(node, link);
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Executes the requests of a STOMP session on its channel, in one batch.
+
+use std::num::NonZeroU16;
+use std::sync::atomic::Ordering;
+
+use menzil_amqp::{Code, Violation};
+use menzil_core::{ChannelKey, Command, PublishRef, Refusal, Request, Shard, Subject};
+use menzil_model::{ChannelId, DeliveryTag, Table, text_of};
+use menzil_node::access::PermissionCache;
+use menzil_stomp::{Broker, Fault, Outbound, Stop};
+
+use crate::connection::{LazyBatch, log_denial};
+
+/// The only channel of a connection.
+pub(super) const CHANNEL: ChannelId = ChannelId(NonZeroU16::MIN);
+
+pub(super) struct Executor<'a> {
+    batch: LazyBatch<'a>,
+    channel: ChannelKey,
+    guard: Option<&'a mut PermissionCache>,
+    /// Logged after the shard is unlocked.
+    denied: Vec<Refusal>,
+}
+
+impl<'a> Executor<'a> {
+    pub(super) fn new(batch: LazyBatch<'a>, guard: Option<&'a mut PermissionCache>) -> Self {
+        Self {
+            channel: ChannelKey {
+                connection: batch.link.id,
+                channel: CHANNEL,
+            },
+            batch,
+            guard,
+            denied: Vec::new(),
+        }
+    }
+
+    /// Unlocks the shard.
+    pub(super) fn finish(self) {
+        let link = self.batch.link;
+        self.batch.finish();
+        for refusal in &self.denied {
+            log_denial(link, refusal);
+        }
+    }
+
+    /// Fails if the shard has closed the channel.
+    #[inline]
+    pub(super) fn check_refusal(&mut self) -> Result<(), Stop> {
+        let Some(refusal) = self.outbound(Outbound::take_refusal).flatten() else {
+            return Ok(());
+        };
+        let shard = self.batch.link.shard();
+        let vhost = shard.map_or(&[][..], |shard| shard.name.as_bytes());
+        let Violation { code, detail, .. } = menzil_amqp::refusal::violation(&refusal, vhost);
+        Err(amqp_fault(code, &text_of(&detail)).into())
+    }
+
+    #[inline(never)]
+    fn judge(
+        &mut self,
+        request: Option<&Request>,
+        check: impl FnOnce(&Shard, &mut dyn FnMut(Subject<'_>) -> bool) -> Result<(), Refusal>,
+    ) -> Result<(), Stop> {
+        let Some(guard) = &mut self.guard else {
+            return Ok(());
+        };
+        match (self.batch).permit(guard, (self.channel, request), check, &mut self.denied) {
+            Some(true) => Ok(()),
+            None => Err(Stop::Permissions),
+            Some(false) => {
+                self.check_refusal()?;
+                Err(amqp_fault(Code::AccessRefused, "access refused").into())
+            }
+        }
+    }
+}
+
+/// An error of AMQP 0-9-1, as RabbitMQ passes it on to STOMP clients.
+#[cold]
+pub(super) fn amqp_fault(code: Code, text: &str) -> Fault {
+    let name = code.name();
+    Fault::fatal(name.to_ascii_lowercase(), format!("{name} - {text}"))
+}
+
+impl Broker for Executor<'_> {
+    #[inline]
+    fn check_room(&mut self) -> Result<(), Stop> {
+        if self.batch.link.parked.load(Ordering::Acquire) {
+            return Err(Stop::Room);
+        }
+        Ok(())
+    }
+
+    fn permit(&mut self, request: &Request) -> Result<(), Stop> {
+        let channel = self.channel;
+        self.judge(Some(request), |shard, may| {
+            shard.permit(channel, request, may)
+        })
+    }
+
+    #[inline]
+    fn permit_publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Stop> {
+        let (alarms, flow) = (&self.batch.node.alarms, &self.batch.link.flow);
+        alarms.on_publish(flow);
+        if alarms.needs_consumers() && alarms.blocked_reason(flow).is_some() {
+            return Err(Stop::Room);
+        }
+        if (self.guard.as_mut()).is_none_or(|guard| guard.is_open(publish.exchange)) {
+            return Ok(());
+        }
+        let channel = self.channel;
+        self.judge(None, |shard, may| {
+            shard.permit_publish(channel, publish, may)
+        })
+    }
+
+    fn is_forbidden(&mut self, request: &Request) -> bool {
+        let (Some(guard), Some((batch, _))) = (&mut self.guard, self.batch.lock()) else {
+            return false;
+        };
+        let mut may = |subject: Subject<'_>| guard.may(subject) != Some(false);
+        (batch.shard().permit(self.channel, request, &mut may)).is_err()
+    }
+
+    fn request(&mut self, request: Request) -> Result<(), Stop> {
+        let (link, channel) = (self.batch.link, self.channel);
+        if let Some((batch, touched)) = self.batch.lock() {
+            batch.execute(Command::Request { channel, request }, touched);
+            batch.park(link);
+        }
+        self.check_refusal()
+    }
+
+    #[inline]
+    fn publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Stop> {
+        if let Some((batch, touched)) = self.batch.lock() {
+            batch.publish_stomp(self.channel, publish, touched);
+        }
+        self.check_refusal()
+    }
+
+    fn acknowledge(&mut self, tags: &[DeliveryTag]) -> Result<(), Stop> {
+        if let Some((batch, touched)) = self.batch.lock() {
+            batch.acknowledge(self.channel, tags, touched);
+        }
+        self.check_refusal()
+    }
+
+    fn set_confirm(&mut self, number: Option<u32>) {
+        if let Some((batch, _)) = self.batch.lock() {
+            batch.set_confirm(self.channel, number);
+        }
+    }
+
+    fn set_prefetch(&mut self, prefetch: u64) {
+        if let Some((batch, _)) = self.batch.lock() {
+            batch.set_next_prefetch(self.channel, prefetch);
+        }
+    }
+
+    #[inline]
+    fn has_queue(&mut self, name: &[u8]) -> bool {
+        let batch = self.batch.lock();
+        batch.is_some_and(|(batch, _)| batch.shard().topology().queue(name).is_some())
+    }
+
+    fn queue_arguments(&mut self, name: &[u8]) -> Option<Table> {
+        let (batch, _) = self.batch.lock()?;
+        Some(batch.shard().view_queue(name)?.definition.arguments)
+    }
+
+    /// With the shard locked, which also has the connection flushed after the batch.
+    #[inline]
+    fn outbound<T>(&mut self, work: impl FnOnce(&mut Outbound) -> T) -> Option<T> {
+        self.batch.keep_locked()?;
+        self.batch.outbound(|outbound| outbound.stomp().map(work))
+    }
+
+    fn entropy(&mut self) -> u128 {
+        menzil_base::entropy::entropy()
+    }
+}

@@ -1,0 +1,220 @@
+//! Answers CONNECT: authenticates the client and opens its virtual host.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::pin::pin;
+use std::sync::Arc;
+
+use menzil_amqp::OpenError;
+use menzil_base::config::{Anonymous, Protocol};
+use menzil_base::entropy::entropy;
+use menzil_base::host::{self, is_loopback};
+use menzil_base::login::{Attempt, LoginRefused};
+use menzil_base::tls::Certificate;
+use menzil_base::websocket::{Credentials, WebSocket};
+use menzil_base::{Secret, log};
+use menzil_core::{ChannelKey, Command};
+use menzil_model::{Name, TableBuilder, Value};
+use menzil_node::access::Identity;
+use menzil_node::driver::Node;
+use menzil_node::driver::connection_view::{ChannelHandshake, ClientInfo, Handshake};
+use menzil_node::login::{login, login_certified, login_proved};
+use menzil_node::slot::lost_leader_text;
+use menzil_stomp::{Connect, Fault, Version};
+
+use super::connection::{Connection, Stage};
+use super::executor::CHANNEL;
+use crate::connection::{NotOpened, ServerClose, await_catalog, await_login, why_not_opened};
+
+/// The user and the password that RabbitMQ assumes where CONNECT has none.
+const GUEST: &str = "guest";
+
+/// How a client identifies itself.
+enum Claim<'a> {
+    Password(Credentials),
+    Certificate(&'a Certificate),
+    DefaultUser,
+}
+
+impl Connection {
+    pub(super) async fn connect(&mut self, mut connect: Connect) {
+        if let Err(why) = await_catalog(&self.state.node, &self.state.link).await {
+            return self.force_close(&why);
+        }
+        let Some(mechanism) = self.log_in(&mut connect).await else {
+            return;
+        };
+        let settings = &self.state.node.settings;
+        let default = Some(&settings.stomp_virtual_host).filter(|name| !name.is_empty());
+        let default = default.or_else(|| settings.virtual_hosts.first());
+        let asked = (connect.host.as_deref()).or_else(|| default.map(String::as_bytes));
+        // No virtual host has an empty name.
+        let vhost = asked.and_then(Name::new).unwrap_or_else(Name::empty);
+        match self.state.open_virtual_host(&vhost).await {
+            Ok(()) => self.enter_shard(&connect, mechanism),
+            Err(NotOpened::Tunnelled) => {}
+            Err(NotOpened::Refused(OpenError::NotFound | OpenError::Refused)) => {
+                self.refuse(format!("Virtual host '{vhost}' access denied"));
+            }
+            Err(NotOpened::Refused(error)) => self.refuse(why_not_opened(error).to_owned()),
+            Err(NotOpened::Maintenance) => self.force_close(ServerClose::Maintenance.text()),
+            Err(NotOpened::Unavailable(why)) => self.force_close(&why),
+            Err(NotOpened::LostLeader(_)) => self.force_close(&lost_leader_text(&vhost)),
+        }
+    }
+
+    /// Returns the kind of login as RabbitMQ names it, or `None` if the connection has ended.
+    async fn log_in(&mut self, connect: &mut Connect) -> Option<&'static str> {
+        let (node, link) = (Arc::clone(&self.state.node), Arc::clone(&self.state.link));
+        let password = Secret::new(connect.passcode.take().unwrap_or_else(|| GUEST.into()));
+        let of_upgrade = (self.websocket.as_deref_mut()).and_then(WebSocket::take_credentials);
+        let of_frame = (connect.login.take()).map(|user| Credentials { user, password });
+        let certificate = (link.certificate()).filter(|_| node.settings.stomp_certificate_login);
+        let (mechanism, user, claim) = match (of_upgrade.map(|one| *one).or(of_frame), certificate)
+        {
+            (Some(one), _) => ("stomp_headers", Name::cut(&one.user), Claim::Password(one)),
+            (None, Some(one)) => {
+                let user = one.user_names.first().cloned().unwrap_or_else(Name::empty);
+                ("ssl", user, Claim::Certificate(one))
+            }
+            (None, None) => {
+                let user = Name::cut(node.settings.stomp_default_user.as_bytes());
+                ("config", user, Claim::DefaultUser)
+            }
+        };
+        let why_foreign = self.websocket.as_deref().and_then(WebSocket::why_foreign);
+        let why_foreign = (why_foreign.filter(|_| is_loopback(link.peer.ip()))).map(str::to_owned);
+        let from = match why_foreign {
+            Some(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+            None => link.peer.ip(),
+        };
+        let is_default = matches!(claim, Claim::DefaultUser);
+        let refused = match await_login(self, false, pin!(check(&node, claim, from))).await? {
+            Ok(identity) => {
+                self.user = identity.name.clone();
+                link.set_identity(identity);
+                return Some(mechanism);
+            }
+            Err(refused) => refused,
+        };
+        let advice = refused.advice();
+        let mut fields = link.fields(&[("user", &user), ("why", &advice)]);
+        if let Some(why) = &why_foreign {
+            fields.push(("not_loopback", why));
+        }
+        node.logins.log_refusal(node.clock.uptime_ms(), &fields);
+        self.refuse(if refused.is_temporary() {
+            refused.retry_text().to_owned()
+        } else if is_default && matches!(refused, LoginRefused::Unproved(_)) {
+            "Missing login or passcode header(s)".to_owned()
+        } else if refused == LoginRefused::NotLoopback {
+            "non-loopback access denied".to_owned()
+        } else {
+            format!("Access refused for user '{user}'")
+        });
+        None
+    }
+
+    /// The refusal has its own, rate-limited line in the log.
+    fn refuse(&mut self, detail: String) {
+        self.fail(&Fault::fatal("Bad CONNECT", detail), log::debug);
+    }
+
+    fn enter_shard(&mut self, connect: &Connect, auth_mechanism: &'static str) {
+        if let Some(Err(why)) = (self.state.slot.as_mut()).map(|slot| slot.open_channel(CHANNEL)) {
+            return self.fail(&Fault::fatal("Bad CONNECT", why), log::info);
+        }
+        let (node, link) = (Arc::clone(&self.state.node), Arc::clone(&self.state.link));
+        let settings = &node.settings;
+        let version = match settings.product.as_str() {
+            "RabbitMQ" => host::RABBITMQ_VERSION,
+            _ => env!("CARGO_PKG_VERSION"),
+        };
+        let server =
+            (!settings.stomp_hide_server).then(|| format!("{}/{version}", settings.product));
+        let properties = self.outbound(|outbound| {
+            let session = outbound.open(connect, server.as_deref(), entropy(), node.clock.now_ms());
+            TableBuilder::new()
+                .field("product", Value::LongString(b"STOMP client"))
+                .field("session_id", Value::LongString(session.as_bytes()))
+                .build()
+        });
+        if let Some(shard) = link.shard() {
+            let (mut batch, connection) = (shard.batch(&node), link.id);
+            let opened = Command::ConnectionOpened {
+                connection,
+                user: self.user.clone(),
+                cancel_notify: true,
+            };
+            batch.add_connection(&link);
+            batch.execute(opened, &mut self.state.touched);
+            if let Some(entry) = &link.tunnel_origin {
+                batch.set_connection_node(connection, entry.node);
+            }
+            let channel = ChannelKey {
+                connection,
+                channel: CHANNEL,
+            };
+            batch.execute(Command::ChannelOpened(channel), &mut self.state.touched);
+        }
+        (self.stage, self.heartbeat_seconds) = (Stage::Open, connect.receive_seconds);
+        let handshake = Handshake {
+            protocol: protocol_name(connect.version, self.websocket.is_some()),
+            timeout_seconds: connect.receive_seconds.into(),
+            client: ClientInfo::Properties(properties.unwrap_or_default()),
+            channels: Some(Box::new(ChannelHandshake {
+                auth_mechanism,
+                channel_max: 1,
+                frame_max: settings.stomp_frame_max.as_u32(),
+            })),
+        };
+        self.state.set_open(self.user.clone(), handshake);
+        self.state.flush();
+    }
+}
+
+async fn check(node: &Node, claim: Claim<'_>, from: IpAddr) -> Result<Identity, LoginRefused> {
+    let (protocol, settings) = (Protocol::Stomp, &node.settings);
+    let Credentials { user, password } = match claim {
+        Claim::Password(credentials) => credentials,
+        Claim::Certificate(certificate) => {
+            return login_certified(node, certificate, (from, protocol), None, false).await;
+        }
+        Claim::DefaultUser => match (settings.stomp_anonymous, &*settings.stomp_default_user) {
+            (Anonymous::Never, _) | (_, "") => {
+                return Err(LoginRefused::Unproved(
+                    "there is no default user for STOMP: configure a login in the client",
+                ));
+            }
+            (Anonymous::Loopback, _) if !is_loopback(from) => {
+                return Err(LoginRefused::Unproved(
+                    "STOMP clients without a login may connect over loopback only: configure a \
+                     login in the client, or set stomp_anonymous = \"always\"",
+                ));
+            }
+            // Changing the password of `guest` therefore also ends this way in.
+            (_, GUEST) => Credentials {
+                user: GUEST.into(),
+                password: Secret::new(GUEST),
+            },
+            (_, user) => return login_proved(node, user.as_bytes(), from, protocol).await,
+        },
+    };
+    let attempt = Attempt {
+        user: &user,
+        password,
+        from,
+        protocol,
+    };
+    login(node, attempt).await
+}
+
+fn protocol_name(version: Version, is_websocket: bool) -> &'static str {
+    match (version, is_websocket) {
+        (Version::V1_0, false) => "STOMP 1.0",
+        (Version::V1_1, false) => "STOMP 1.1",
+        (Version::V1_2, false) => "STOMP 1.2",
+        (Version::V1_0, true) => "Web STOMP 1.0",
+        (Version::V1_1, true) => "Web STOMP 1.1",
+        (Version::V1_2, true) => "Web STOMP 1.2",
+    }
+}

@@ -1,0 +1,69 @@
+//! What a session needs from its virtual host.
+
+use menzil_core::{PublishRef, Request};
+use menzil_model::{DeliveryTag, Table};
+
+use crate::{Fault, Outbound};
+
+/// One channel of a shard, and the connection's [`Outbound`]. A request's effects have reached the
+/// outbound when its method returns, and a refusal is returned as a fatal [`Fault`].
+pub trait Broker {
+    /// Fails with [`Stop::Room`] while the channel takes no further requests.
+    fn check_room(&mut self) -> Result<(), Stop>;
+
+    /// Checks the user's permissions for a request, without executing it.
+    fn permit(&mut self, request: &Request) -> Result<(), Stop>;
+
+    /// As [`Broker::permit`] for a publish, which an alarm also stops.
+    fn permit_publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Stop>;
+
+    /// Whether the user is known to lack a permission for a request. Nothing is refused.
+    fn is_forbidden(&mut self, request: &Request) -> bool;
+
+    /// Executes a request without checking permissions. It never has to wait.
+    fn request(&mut self, request: Request) -> Result<(), Stop>;
+
+    /// As [`Broker::request`], for a publish.
+    fn publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Stop>;
+
+    /// As [`Broker::request`], for acknowledgements.
+    fn acknowledge(&mut self, tags: &[DeliveryTag]) -> Result<(), Stop>;
+
+    /// Has the next publish confirmed with the sequence `number + 1`. `None` turns confirms and
+    /// transactions off.
+    fn set_confirm(&mut self, number: Option<u32>);
+
+    /// Sets the prefetch limit of the next consumer; 0 is none.
+    fn set_prefetch(&mut self, prefetch: u64);
+
+    /// Whether the queue exists.
+    fn has_queue(&mut self, name: &[u8]) -> bool;
+
+    /// The arguments of a queue, if it exists.
+    fn queue_arguments(&mut self, name: &[u8]) -> Option<Table>;
+
+    /// Uses the connection's outbound.
+    fn outbound<T>(&mut self, work: impl FnOnce(&mut Outbound) -> T) -> Option<T>;
+
+    /// Returns unpredictable bits.
+    fn entropy(&mut self) -> u128;
+}
+
+/// Why a session does not execute the rest of its input now.
+#[derive(Debug)]
+pub enum Stop {
+    /// A backend has yet to decide on a permission. The frame stays in the input.
+    Permissions,
+    /// An alarm or the channel holds back the input. The frame stays in it.
+    Room,
+    /// The client has sent DISCONNECT, with that `receipt` header.
+    Disconnect(Option<Box<[u8]>>),
+    /// The client is to get an ERROR frame.
+    Fault(Fault),
+}
+
+impl From<Fault> for Stop {
+    fn from(fault: Fault) -> Self {
+        Self::Fault(fault)
+    }
+}

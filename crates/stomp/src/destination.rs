@@ -1,0 +1,222 @@
+//! Destinations, such as `/queue/jobs` and `/exchange/logs/error`, and the routes that they name.
+
+use std::borrow::Cow;
+
+use menzil_model::Name;
+
+use crate::fault::{Fault, shown};
+use crate::frame::{Frame, put_escaped};
+
+const TOPIC_EXCHANGE: &[u8] = b"amq.topic";
+
+/// A parsed destination.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Destination<'a> {
+    pub(crate) kind: Kind,
+    exchange: Cow<'a, [u8]>,
+    /// The queue's name, or the routing or binding key.
+    pub(crate) key: Cow<'a, [u8]>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// A queue that is declared when it is used.
+    Queue,
+    /// A queue that is not declared.
+    ExistingQueue,
+    Topic,
+    Exchange,
+    /// Valid only in `reply-to`.
+    TemporaryQueue,
+}
+
+impl<'a> Destination<'a> {
+    /// The destination of a SEND or SUBSCRIBE.
+    pub(crate) fn of(frame: &'a Frame<'_>) -> Result<Self, Fault> {
+        let command = || shown(frame.command);
+        let Some(text) = frame.header("destination") else {
+            let detail = format!("\"{}\" must include a 'destination' header\n", command());
+            return Err(Fault::new("Missing destination", detail));
+        };
+        let destination = Self::parse(text)?;
+        if destination.kind == Kind::TemporaryQueue {
+            let (text, command) = (shown(text), command());
+            return Err(invalid(format!(
+                "'{text}' is not a valid destination for '{command}'\n"
+            )));
+        }
+        Ok(destination)
+    }
+
+    pub(crate) fn parse(text: &'a [u8]) -> Result<Self, Fault> {
+        let after = |prefix: &[u8]| {
+            let rest = text.strip_prefix(prefix)?;
+            matches!(rest, [] | [b'/', ..]).then_some(rest)
+        };
+        let (kind, name, rest) = if let Some(rest) = after(b"/queue") {
+            (Kind::Queue, "queue", rest)
+        } else if let Some(rest) = after(b"/topic") {
+            (Kind::Topic, "topic", rest)
+        } else if let Some(rest) = after(b"/exchange") {
+            (Kind::Exchange, "exchange", rest)
+        } else if let Some(rest) = after(b"/amq/queue") {
+            (Kind::ExistingQueue, "amqqueue", rest)
+        } else if let Some(rest) = after(b"/temp-queue") {
+            (Kind::TemporaryQueue, "temp_queue", rest)
+        } else {
+            return Self::parse_other(text);
+        };
+        let mut parts = rest.split(|byte| *byte == b'/').skip(1);
+        match (kind, parts.next(), parts.next(), parts.next()) {
+            (Kind::Exchange, Some(exchange @ [_, ..]), key, None) => {
+                Self::new(kind, exchange, key.unwrap_or_default())
+            }
+            (_, Some(key @ [_, ..]), None, _) => Self::new(kind, b"", key),
+            _ => Err(invalid(format!(
+                "'{}' is not a valid {name} destination\n",
+                shown(rest)
+            ))),
+        }
+    }
+
+    fn parse_other(text: &'a [u8]) -> Result<Self, Fault> {
+        match text.strip_prefix(b"/reply-queue/") {
+            Some([]) => Err(invalid("'/' is not a valid reply_queue destination\n")),
+            Some(queue) => Self::new(Kind::ExistingQueue, b"", queue),
+            None if text.is_empty() => Err(invalid("Destination cannot be blank")),
+            None if !text.contains(&b'/') => Self::new(Kind::Queue, b"", text),
+            None => Err(Fault::new(
+                "Unknown destination",
+                format!(
+                    "'{}' is not a valid destination.\nValid destination types are: /temp-queue, \
+                     /exchange, /topic, /queue, /amq/queue, /reply-queue/.\n",
+                    shown(text)
+                ),
+            )),
+        }
+    }
+
+    fn new(kind: Kind, exchange: &'a [u8], key: &'a [u8]) -> Result<Self, Fault> {
+        let (exchange, key) = (decode(exchange), decode(key));
+        if exchange.len().max(key.len()) > Name::BYTES_MAX {
+            return Err(invalid("A name or key may have at most 255 bytes.\n"));
+        }
+        Ok(Self {
+            kind,
+            exchange,
+            key,
+        })
+    }
+
+    /// The exchange; it is empty for a queue. As in RabbitMQ, `topic_exchange` replaces `amq.topic`
+    /// also where the destination names that.
+    pub(crate) fn exchange<'b>(&'b self, topic_exchange: &'b Name) -> &'b [u8] {
+        if self.kind == Kind::Topic || *self.exchange == *TOPIC_EXCHANGE {
+            topic_exchange.as_bytes()
+        } else {
+            &self.exchange
+        }
+    }
+}
+
+#[cold]
+fn invalid(detail: impl Into<String>) -> Fault {
+    Fault::new("Invalid destination", detail)
+}
+
+/// Replaces `%2F`, which is the only escape that RabbitMQ decodes.
+fn decode(mut text: &[u8]) -> Cow<'_, [u8]> {
+    if !text.contains(&b'%') {
+        return text.into();
+    }
+    let mut plain = Vec::with_capacity(text.len());
+    loop {
+        let (byte, rest) = match text {
+            [b'%', b'2', b'F', rest @ ..] => (b'/', rest),
+            [byte, rest @ ..] => (*byte, rest),
+            [] => return plain.into(),
+        };
+        plain.push(byte);
+        text = rest;
+    }
+}
+
+/// Writes the destination of a MESSAGE as a header value.
+pub(crate) fn put_destination(out: &mut Vec<u8>, exchange: &[u8], key: &[u8]) {
+    match exchange {
+        [] => out.extend_from_slice(b"/queue/"),
+        TOPIC_EXCHANGE => out.extend_from_slice(b"/topic/"),
+        _ => {
+            out.extend_from_slice(b"/exchange/");
+            put_encoded(out, exchange);
+            if !key.is_empty() {
+                out.push(b'/');
+            }
+        }
+    }
+    put_encoded(out, key);
+}
+
+fn put_encoded(out: &mut Vec<u8>, text: &[u8]) {
+    let is_encoded = |byte: &u8| matches!(byte, b'/' | b'%' | ..32 | 128..);
+    for part in text.split_inclusive(is_encoded) {
+        match part {
+            [plain @ .., last] if is_encoded(last) => {
+                put_escaped(out, plain);
+                out.extend_from_slice(format!("%{last:02X}").as_bytes());
+            }
+            _ => put_escaped(out, part),
+        }
+    }
+}
+
+/// Whether a `reply-to` property is a destination, and not the name of a queue.
+pub(crate) fn has_prefix(reply_to: &[u8]) -> bool {
+    let prefixes = [
+        "/exchange",
+        "/topic",
+        "/queue",
+        "/amq/queue",
+        "/reply-queue/",
+    ];
+    (prefixes.iter()).any(|prefix| reply_to.starts_with(prefix.as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn an_empty_or_further_part_is_invalid() {
+        for text in [
+            "",
+            "/queue",
+            "/queue/",
+            "/topic/a/",
+            "/exchange//k",
+            "/exchange/x/k/l",
+        ] {
+            let fault = Destination::parse(text.as_bytes()).unwrap_err();
+            assert!(
+                fault.to_string().starts_with("Invalid destination"),
+                "{text}"
+            );
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn the_destination_of_a_message_names_its_route(
+            exchange in "|amq\\.topic|[a-z/.]{1,5}",
+            key in "[a-z/.# ]{1,9}",
+        ) {
+            let mut text = Vec::new();
+            put_destination(&mut text, exchange.as_bytes(), key.as_bytes());
+            let (parsed, topics) = (Destination::parse(&text).unwrap(), Name::from("amq.topic"));
+            prop_assert_eq!(parsed.exchange(&topics), exchange.as_bytes());
+            prop_assert_eq!(&*parsed.key, key.as_bytes());
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Errors that a client gets as ERROR frames.
+
+use std::borrow::Cow;
+use std::fmt;
+
+use menzil_model::{Escaped, text_of};
+
+use crate::frame::{put_header, put_length};
+
+/// The content of an ERROR frame.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Fault {
+    message: Cow<'static, str>,
+    detail: String,
+    /// One more header: `receipt-id` or `subscription`.
+    pub(crate) header: Option<(&'static str, Box<[u8]>)>,
+    pub(crate) is_fatal: bool,
+}
+
+impl Fault {
+    /// An error that closes the connection. `message` is its header, and `detail` its body.
+    pub fn fatal(message: impl Into<Cow<'static, str>>, detail: impl Into<String>) -> Self {
+        Self {
+            message: message.into(),
+            detail: detail.into(),
+            header: None,
+            is_fatal: true,
+        }
+    }
+
+    /// An error after which the connection stays open, as it does in RabbitMQ.
+    pub(crate) fn new(message: &'static str, detail: impl Into<String>) -> Self {
+        Self {
+            is_fatal: false,
+            ..Self::fatal(message, detail)
+        }
+    }
+
+    /// The value of a header is not what `wanted` describes.
+    #[cold]
+    pub(crate) fn invalid_header(name: &str, wanted: &str) -> Self {
+        Self::new("Invalid header", format!("'{name}' must be {wanted}.\n"))
+    }
+
+    /// Names the receipt of the frame that failed.
+    pub(crate) fn with_receipt(self, receipt: Option<&[u8]>) -> Self {
+        Self {
+            header: receipt.map(|id| ("receipt-id", id.into())),
+            ..self
+        }
+    }
+
+    pub(crate) fn write(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(b"ERROR\n");
+        put_header(out, b"message", self.message.as_bytes());
+        out.extend_from_slice(b"content-type:text/plain\nversion:1.0,1.1,1.2\n");
+        if let Some((name, value)) = &self.header {
+            put_header(out, name.as_bytes(), value);
+        }
+        put_length(out, self.detail.len() as u64);
+        out.extend_from_slice(self.detail.as_bytes());
+    }
+}
+
+/// For the log.
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let detail = Escaped(self.detail.trim_end().as_bytes());
+        write!(f, "{}: {detail}", self.message)
+    }
+}
+
+/// The start of a client's text, for an error.
+pub(crate) fn shown(text: &[u8]) -> String {
+    text_of(text.get(..SHOWN_BYTES_MAX).unwrap_or(text))
+}
+
+const SHOWN_BYTES_MAX: usize = 512;

@@ -1,0 +1,418 @@
+//! Parses frames in place, and writes header lines.
+//!
+//! ```text
+//! COMMAND EOL  *(name ":" value EOL)  EOL  body  NUL        EOL := [CR] LF
+//! ```
+//!
+//! Invariant: the result does not depend on how the input is split, and an incomplete frame is
+//! searched only where it has grown.
+
+use std::borrow::Cow;
+use std::str::FromStr;
+
+use memchr::{memchr, memchr2, memchr2_iter};
+use smallvec::SmallVec;
+
+use crate::fault::{Fault, shown};
+
+/// The most distinct headers of a frame, as in RabbitMQ.
+const HEADERS_MAX: usize = 100;
+/// The limit for the command and headers. They then fit into a frame of AMQP 0-9-1.
+const HEAD_BYTES_MAX: usize = 64 << 10;
+
+type Header<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
+
+/// A frame that borrows from the input.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Frame<'a> {
+    /// The first line.
+    pub command: &'a [u8],
+    headers: SmallVec<[Header<'a>; 8]>,
+    /// The body, without the final NUL.
+    pub body: &'a [u8],
+}
+
+impl Frame<'_> {
+    /// The unescaped names and values. Of repeated names, only the first is kept.
+    pub fn headers(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+        self.headers.iter().map(|(name, value)| (&**name, &**value))
+    }
+
+    /// The value of a header.
+    #[inline]
+    pub fn header(&self, name: &str) -> Option<&[u8]> {
+        let found = self.headers().find(|(one, _)| *one == name.as_bytes());
+        found.map(|(_, value)| value)
+    }
+
+    /// A Boolean header. Any other value counts as none.
+    pub(crate) fn flag(&self, name: &str) -> Option<bool> {
+        flag(self.header(name)?)
+    }
+
+    pub(crate) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>, Fault> {
+        let value = self.header(name);
+        value.map(|value| number_of(name, value)).transpose()
+    }
+
+    /// Removes the spaces before values, which STOMP 1.0 allows.
+    pub(crate) fn trim(&mut self) {
+        for (_, value) in &mut self.headers {
+            let spaces = value.iter().take_while(|byte| **byte == b' ').count();
+            match value {
+                Cow::Borrowed(text) => *text = text.get(spaces..).unwrap_or_default(),
+                Cow::Owned(text) => drop(text.drain(..spaces)),
+            }
+        }
+    }
+}
+
+pub(crate) fn flag(value: &[u8]) -> Option<bool> {
+    match value {
+        b"true" | b"True" => Some(true),
+        b"false" | b"False" => Some(false),
+        _ => None,
+    }
+}
+
+pub(crate) fn number<T: FromStr>(value: &[u8]) -> Option<T> {
+    str::from_utf8(value.trim_ascii()).ok()?.parse().ok()
+}
+
+/// As [`number`], for the header `name`.
+pub(crate) fn number_of<T: FromStr>(name: &str, value: &[u8]) -> Result<T, Fault> {
+    number(value).ok_or_else(|| Fault::invalid_header(name, "a whole number in its valid range"))
+}
+
+/// Finds the frames in a stream of bytes. It keeps no input, only its progress in the last frame.
+#[derive(Debug, Default)]
+pub struct Decoder {
+    awaited: Option<Awaited>,
+}
+
+/// What an incomplete frame lacks.
+#[derive(Clone, Copy, Debug)]
+enum Awaited {
+    EmptyLine { searched: usize },
+    Nul { searched: usize },
+    Length(usize),
+}
+
+impl Decoder {
+    /// Takes the next frame from the input. After `None`, the next call must get the remaining
+    /// input again, with whatever has arrived since. `limit` is the size of the largest frame, and
+    /// the name of its setting.
+    pub fn decode<'a>(
+        &mut self,
+        input: &mut &'a [u8],
+        (bytes_max, setting): (usize, &str),
+    ) -> Result<Option<Frame<'a>>, Fault> {
+        while let [b'\n' | b'\r' | 0, rest @ ..] = *input {
+            *input = rest;
+        }
+        if input.is_empty() {
+            return Ok(None);
+        }
+        let all = *input;
+        if let Some((frame, bytes)) = self.find(all.get(..bytes_max).unwrap_or(all))? {
+            *input = all.get(bytes..).unwrap_or_default();
+            return Ok(Some(frame));
+        }
+        let is_announced =
+            matches!(self.awaited, Some(Awaited::Length(bytes)) if bytes > bytes_max);
+        if is_announced || all.len() >= bytes_max {
+            return Err(too_large(format!(
+                "The frame is larger than {bytes_max} bytes: send a smaller one, or raise {setting}."
+            )));
+        }
+        Ok(None)
+    }
+
+    /// The first frame and its size, if it is complete.
+    fn find<'a>(&mut self, input: &'a [u8]) -> Result<Option<(Frame<'a>, usize)>, Fault> {
+        let searched = input.len();
+        let from = match self.awaited.take() {
+            Some(Awaited::EmptyLine { searched }) => searched,
+            Some(Awaited::Length(bytes)) if input.len() < bytes => {
+                return Ok(self.wait_for(Awaited::Length(bytes)));
+            }
+            Some(Awaited::Nul { searched: from })
+                if memchr(0, input.get(from..).unwrap_or_default()).is_none() =>
+            {
+                return Ok(self.wait_for(Awaited::Nul { searched }));
+            }
+            Some(Awaited::Length(_) | Awaited::Nul { .. }) | None => 0,
+        };
+        let Some((head, rest)) = split_head(input, from)? else {
+            return Ok(self.wait_for(Awaited::EmptyLine { searched }));
+        };
+        let mut frame = parse_head(head)?;
+        let length = match frame.header("content-length") {
+            Some(value) if frame.command == b"SEND" => number(value)
+                .ok_or_else(|| malformed("'content-length' is not a number of bytes."))?,
+            _ => match memchr(0, rest) {
+                Some(length) => length,
+                None => return Ok(self.wait_for(Awaited::Nul { searched })),
+            },
+        };
+        let bytes = length.saturating_add(head.len() + 1);
+        match rest.split_at_checked(length) {
+            Some((body, [0, ..])) => frame.body = body,
+            Some((_, [_, ..])) => {
+                return Err(malformed(
+                    "The body does not end with NUL where 'content-length' says. That header \
+                     counts bytes, not characters.",
+                ));
+            }
+            Some((_, [])) | None => return Ok(self.wait_for(Awaited::Length(bytes))),
+        }
+        Ok(Some((frame, bytes)))
+    }
+
+    fn wait_for<T>(&mut self, awaited: Awaited) -> Option<T> {
+        self.awaited = Some(awaited);
+        None
+    }
+}
+
+type Halves<'a> = (&'a [u8], &'a [u8]);
+
+/// Splits the input after its first empty line, which does not end before `from`.
+fn split_head(input: &[u8], from: usize) -> Result<Option<Halves<'_>>, Fault> {
+    let new = input.get(from..input.len().min(HEAD_BYTES_MAX));
+    for at in memchr2_iter(b'\n', 0, new.unwrap_or_default()) {
+        match input.split_at_checked(from + at + 1) {
+            Some(([.., 0], _)) => {
+                return Err(malformed(
+                    "The frame has a NUL before the empty line that ends its headers.",
+                ));
+            }
+            halves @ Some(([.., b'\n', b'\n'] | [.., b'\n', b'\r', b'\n'], _)) => {
+                return Ok(halves);
+            }
+            _ => {}
+        }
+    }
+    if input.len() >= HEAD_BYTES_MAX {
+        return Err(too_large(format!(
+            "The headers are larger than {HEAD_BYTES_MAX} bytes: move the data into the body."
+        )));
+    }
+    Ok(None)
+}
+
+fn parse_head(mut head: &[u8]) -> Result<Frame<'_>, Fault> {
+    let is_plain = memchr2(b'\\', b'\r', head).is_none();
+    let mut frame = Frame {
+        command: take_line(&mut head),
+        headers: SmallVec::new(),
+        body: &[],
+    };
+    loop {
+        let line = take_line(&mut head);
+        if line.is_empty() {
+            return Ok(frame);
+        }
+        let colon = line.iter().position(|byte| *byte == b':');
+        let Some((name, [_, value @ ..])) = colon.and_then(|at| line.split_at_checked(at)) else {
+            let line = shown(line);
+            return Err(malformed(format!("The header '{line}' has no colon.")));
+        };
+        let header = if is_plain {
+            (name.into(), value.into())
+        } else {
+            (unescape(name)?, unescape(value)?)
+        };
+        if frame.headers.iter().any(|(name, _)| *name == header.0) {
+            continue;
+        }
+        if frame.headers.len() == HEADERS_MAX {
+            let detail = format!("The frame has more than {HEADERS_MAX} headers.");
+            return Err(too_large(detail));
+        }
+        frame.headers.push(header);
+    }
+}
+
+fn take_line<'a>(input: &mut &'a [u8]) -> &'a [u8] {
+    let end = memchr(b'\n', input).unwrap_or(input.len());
+    let line = input.get(..end).unwrap_or_default();
+    *input = input.get(end + 1..).unwrap_or_default();
+    line.strip_suffix(b"\r").unwrap_or(line)
+}
+
+/// As in RabbitMQ, escapes apply in every version and to every command.
+fn unescape(text: &[u8]) -> Result<Cow<'_, [u8]>, Fault> {
+    if memchr2(b'\\', b'\r', text).is_none() {
+        return Ok(text.into());
+    }
+    let (mut plain, mut bytes) = (Vec::with_capacity(text.len()), text.iter());
+    while let Some(byte) = bytes.next() {
+        let escaped = if *byte == b'\\' { bytes.next() } else { None };
+        plain.push(match (byte, escaped) {
+            (b'\\', Some(b'n')) => b'\n',
+            (b'\\', Some(b'r')) => b'\r',
+            (b'\\', Some(b'c')) => b':',
+            (b'\\', Some(b'\\')) => b'\\',
+            // The header is not quoted, because it may be a password.
+            (b'\\' | b'\r', _) => {
+                return Err(malformed(
+                    r"A header has an undefined escape or a carriage return. The escapes are \n, \r, \c and \\.",
+                ));
+            }
+            _ => *byte,
+        });
+    }
+    Ok(plain.into())
+}
+
+#[cold]
+fn malformed(detail: impl Into<String>) -> Fault {
+    Fault::fatal("Malformed frame", detail)
+}
+
+#[cold]
+pub(crate) fn too_large(detail: String) -> Fault {
+    Fault::fatal("Frame too large", detail)
+}
+
+pub(crate) fn put_header(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
+    put_escaped(out, name);
+    out.push(b':');
+    put_escaped(out, value);
+    out.push(b'\n');
+}
+
+#[inline]
+pub(crate) fn put_escaped(out: &mut Vec<u8>, text: &[u8]) {
+    let is_special = |byte: &u8| matches!(byte, b'\n' | b'\r' | b':' | b'\\');
+    if !text.iter().any(is_special) {
+        return out.extend_from_slice(text);
+    }
+    for byte in text {
+        match byte {
+            b'\n' => out.extend_from_slice(br"\n"),
+            b'\r' => out.extend_from_slice(br"\r"),
+            b':' => out.extend_from_slice(br"\c"),
+            b'\\' => out.extend_from_slice(br"\\"),
+            _ => out.push(*byte),
+        }
+    }
+}
+
+pub(crate) fn put_number(out: &mut Vec<u8>, mut number: u64) {
+    let start = out.len();
+    loop {
+        out.push(b'0' + (number % 10) as u8);
+        number /= 10;
+        if number == 0 {
+            return out.get_mut(start..).unwrap_or_default().reverse();
+        }
+    }
+}
+
+/// Ends the headers of a frame whose body has that size.
+pub(crate) fn put_length(out: &mut Vec<u8>, body_bytes: u64) {
+    if body_bytes > 0 {
+        out.extend_from_slice(b"content-length:");
+        put_number(out, body_bytes);
+        out.push(b'\n');
+    }
+    out.push(b'\n');
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    type Owned = (Vec<u8>, Vec<(Vec<u8>, Vec<u8>)>, Vec<u8>);
+
+    /// The frames up to the first error, with the input arriving in pieces of that size.
+    fn decode(bytes: &[u8], piece: usize, bytes_max: usize) -> (Vec<Owned>, Option<Fault>) {
+        let (mut decoder, mut input, mut frames) = (Decoder::default(), Vec::new(), Vec::new());
+        for piece in bytes.chunks(piece) {
+            input.extend_from_slice(piece);
+            let mut rest = input.as_slice();
+            loop {
+                match decoder.decode(&mut rest, (bytes_max, "the limit")) {
+                    Ok(Some(frame)) => {
+                        let headers = frame.headers().map(|(a, b)| (a.to_vec(), b.to_vec()));
+                        frames.push((frame.command.into(), headers.collect(), frame.body.into()));
+                    }
+                    Ok(None) => break,
+                    Err(fault) => return (frames, Some(fault)),
+                }
+            }
+            input = rest.to_vec();
+            assert!(input.len() < bytes_max);
+        }
+        (frames, None)
+    }
+
+    #[test]
+    fn an_error_names_its_cause() {
+        let many: Vec<_> = (0..101).map(|number| format!("h{number}:\n")).collect();
+        for (input, cause) in [
+            ("SEND\nname\n\n\0", "'name' has no colon"),
+            ("SEND\na:\\t\n\n\0", "undefined escape"),
+            ("SEND\na:b\rc\n\n\0", "carriage return"),
+            ("SEND\na:b\0", "NUL before the empty line"),
+            ("SEND\ncontent-length:-1\n\n\0", "not a number"),
+            ("SEND\ncontent-length:1\n\nab\0", "counts bytes"),
+            ("SEND\ncontent-length:100000\n\n", "raise the limit"),
+            (
+                &format!("SEND\n\n{}", "x".repeat(100_000)),
+                "raise the limit",
+            ),
+            (&"x".repeat(HEAD_BYTES_MAX), "headers are larger"),
+            (&format!("SEND\n{}\n\0", many.concat()), "than 100 headers"),
+        ] {
+            let fault = decode(input.as_bytes(), 7, 100_000).1.unwrap();
+            assert!(
+                fault.is_fatal && fault.to_string().contains(cause),
+                "{fault}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_first_of_repeated_headers_counts() {
+        let (frames, _) = decode(b"\r\n\0SEND\r\na:1:\r\na:2\r\n\r\nbody\0\n", 1, 99);
+        let headers = vec![(b"a".to_vec(), b"1:".to_vec())];
+        assert_eq!(frames, [(b"SEND".to_vec(), headers, b"body".to_vec())]);
+    }
+
+    proptest! {
+        #[test]
+        fn a_frame_round_trips(
+            headers in prop::collection::btree_map("[a:\\\\\r\né]{0,5}", "[^\0]{0,9}|[:\\\\\r\n ]{0,4}", 0..12),
+            body in prop::collection::vec(any::<u8>(), 1..50),
+            piece in 1_usize..200,
+        ) {
+            let mut headers: Vec<_> = (headers.into_iter())
+                .map(|(name, value)| (name.into_bytes(), value.into_bytes()))
+                .collect();
+            let mut bytes = b"SEND\n".to_vec();
+            for (name, value) in &headers {
+                put_header(&mut bytes, name, value);
+            }
+            put_length(&mut bytes, body.len() as u64);
+            headers.push((b"content-length".to_vec(), body.len().to_string().into_bytes()));
+            let bytes = [&bytes[..], &body, b"\0\n"].concat().repeat(2);
+            let frame = (b"SEND".to_vec(), headers, body);
+            prop_assert_eq!(decode(&bytes, piece, 4096), (vec![frame; 2], None));
+        }
+
+        #[test]
+        fn the_result_is_the_same_however_the_input_is_split(
+            input in "(SEND\n|\n|\r\n|\n\n|\0|a:b|:|\\\\c|\\\\|x|content-length:[0-9]{1,2}\n){0,40}",
+            piece in 1_usize..9,
+            bytes_max in 8_usize..80,
+        ) {
+            let input = input.as_bytes();
+            prop_assert_eq!(decode(input, piece, bytes_max), decode(input, 9999, bytes_max));
+        }
+    }
+}

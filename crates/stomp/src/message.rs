@@ -1,0 +1,142 @@
+//! Converts between the headers of SEND and MESSAGE and the properties of a stored message.
+//!
+//! Invariant: a header without a property of its own is stored as a string, whatever it contains.
+
+use menzil_model::table::write_value;
+use menzil_model::wire::Writer as _;
+use menzil_model::{Name, Properties, Value};
+
+use crate::destination::has_prefix;
+use crate::fault::{Fault, shown};
+use crate::frame::{Frame, flag, number_of, put_escaped, put_header, put_number};
+
+/// Encodes the properties of a SEND. It keeps its buffers for the next one.
+#[derive(Debug, Default)]
+pub(crate) struct PropertyEncoder {
+    table: Vec<u8>,
+    properties: Vec<u8>,
+}
+
+impl PropertyEncoder {
+    /// `reply_queue` replaces the header `reply-to`.
+    pub(crate) fn encode<'a>(
+        &mut self,
+        frame: &'a Frame<'_>,
+        reply_queue: Option<&'a Name>,
+    ) -> Result<&[u8], Fault> {
+        let mut properties = Properties::default();
+        self.table.clear();
+        for (name, value) in frame.headers() {
+            let text = || short(name, value).map(Some);
+            match name {
+                b"destination" => {}
+                b"content-type" => properties.content_type = text()?,
+                b"content-encoding" => properties.content_encoding = text()?,
+                b"persistent" => {
+                    properties.delivery_mode = (flag(value) == Some(true)).then_some(2);
+                }
+                b"priority" => properties.priority = Some(number_of("priority", value)?),
+                b"correlation-id" => properties.correlation_id = text()?,
+                b"reply-to" => properties.reply_to = text()?,
+                b"expiration" => properties.expiration = text()?,
+                b"amqp-message-id" => properties.message_id = text()?,
+                b"timestamp" => properties.timestamp = Some(number_of("timestamp", value)?),
+                b"type" => properties.kind = text()?,
+                b"user-id" => properties.user_id = text()?,
+                b"app-id" => properties.app_id = text()?,
+                _ => {
+                    self.table.put_short_string(short(name, name)?);
+                    write_value(&mut self.table, Value::LongString(value));
+                }
+            }
+        }
+        self.properties.clear();
+        let properties = Properties {
+            headers: Some(&self.table),
+            reply_to: reply_queue.map(Name::as_bytes).or(properties.reply_to),
+            ..properties
+        };
+        properties.write(&mut self.properties);
+        Ok(&self.properties)
+    }
+}
+
+/// `text` is the name or the value of the header `name`.
+fn short<'a>(name: &[u8], text: &'a [u8]) -> Result<&'a [u8], Fault> {
+    if text.len() > Name::BYTES_MAX {
+        return Err(Fault::invalid_header(
+            &shown(name),
+            "at most 255 bytes long",
+        ));
+    }
+    Ok(text)
+}
+
+/// Writes the headers of a MESSAGE for its stored properties, in RabbitMQ's order.
+pub(crate) fn put_properties(out: &mut Vec<u8>, stored: &[u8]) {
+    let properties = Properties::of_stored(stored);
+    for (name, value) in properties.header_fields() {
+        if is_reserved(name) || name.contains(&0) {
+            continue;
+        }
+        if let Value::LongString(text) = value {
+            put_text(out, name, Some(text));
+        } else if let Value::Bool(flag) = value {
+            put_header(out, name, if flag { b"true" } else { b"false" });
+        } else if let Some(number) = value.as_integer() {
+            put_integer(out, name, Some(number));
+        }
+    }
+    put_text(out, b"app-id", properties.app_id);
+    put_text(out, b"user-id", properties.user_id);
+    put_text(out, b"type", properties.kind);
+    put_integer(out, b"timestamp", properties.timestamp.map(i128::from));
+    put_text(out, b"amqp-message-id", properties.message_id);
+    put_text(out, b"expiration", properties.expiration);
+    match properties.reply_to {
+        Some(queue) if !has_prefix(queue) => {
+            put_text(out, b"reply-to", Some(&[b"/reply-queue/", queue].concat()));
+        }
+        destination => put_text(out, b"reply-to", destination),
+    }
+    put_text(out, b"correlation-id", properties.correlation_id);
+    put_integer(out, b"priority", properties.priority.map(i128::from));
+    if properties.is_persistent() {
+        out.extend_from_slice(b"persistent:true\n");
+    }
+    put_text(out, b"content-encoding", properties.content_encoding);
+    put_text(out, b"content-type", properties.content_type);
+}
+
+/// Whether only the server may write the header, so that no publisher can forge it.
+fn is_reserved(name: &[u8]) -> bool {
+    matches!(
+        name,
+        b"subscription"
+            | b"destination"
+            | b"message-id"
+            | b"redelivered"
+            | b"ack"
+            | b"content-length"
+            | b"user-id"
+    )
+}
+
+/// STOMP has no escape for NUL, at which clients would end the frame.
+#[inline]
+fn put_text(out: &mut Vec<u8>, name: &[u8], value: Option<&[u8]>) {
+    if let Some(value) = value.filter(|value| !value.contains(&0)) {
+        put_header(out, name, value);
+    }
+}
+
+#[inline]
+fn put_integer(out: &mut Vec<u8>, name: &[u8], value: Option<i128>) {
+    let Some(value) = value else {
+        return;
+    };
+    put_escaped(out, name);
+    out.extend_from_slice(if value < 0 { b":-" } else { b":" });
+    put_number(out, u64::try_from(value.unsigned_abs()).unwrap_or(u64::MAX));
+    out.push(b'\n');
+}

@@ -1,0 +1,419 @@
+//! The sending half of a connection: turns the effects of its channel into frames.
+//!
+//! Other connections' tasks add deliveries, so the subscriptions are kept here, behind the driver's
+//! lock.
+
+use std::collections::VecDeque;
+
+use base64ct::{Base64UrlUnpadded, Encoding as _};
+use menzil_core::{
+    Body, Delivering, DeliveryContent, Effect, Output, QueueBind, Refusal, Reply, SendBuffer,
+};
+use menzil_model::{DeliveryTag, Map, Name};
+
+use crate::connect::{Connect, Version};
+use crate::destination::put_destination;
+use crate::fault::{Fault, shown};
+use crate::frame::{put_escaped, put_header, put_length, put_number};
+use crate::message::put_properties;
+use crate::sender::{Framing, Sender};
+
+/// A consumer tag begins with this if the `id` of its subscription follows.
+pub(crate) const ID_PREFIX: &[u8] = b"T_";
+/// The same for a subscription without an `id`, whose destination follows.
+pub(crate) const DESTINATION_PREFIX: &[u8] = b"Q_";
+/// Separates the consumer tag, the session and the delivery tag in a `message-id`.
+pub(crate) const SEPARATOR: &[u8] = b"@@";
+/// A larger body is shared with its message instead of copied.
+const COPIED_BYTES_MAX: u64 = 4096;
+
+/// The sending half of one connection.
+#[derive(Debug)]
+pub struct Outbound {
+    sender: Sender,
+    version: Version,
+    session: String,
+    /// By consumer tag.
+    subscriptions: Map<Name, Subscription>,
+    /// The receipts that the next reply to a consume, cancel, delete or commit releases.
+    reply_receipts: Vec<Box<[u8]>>,
+    /// The receipts of SEND frames, by the sequence of their confirms.
+    confirm_receipts: VecDeque<(u64, Box<[u8]>)>,
+    declared_queue: Option<Name>,
+    refusal: Option<Box<Refusal>>,
+    heart_beat_ms: u64,
+    last_sent_ms: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct Subscription {
+    pub(crate) mode: AckMode,
+    pub(crate) queue: Name,
+    /// For a topic or an exchange.
+    pub(crate) binding: Option<Box<QueueBind>>,
+    pub(crate) is_topic: bool,
+    /// A cancelled subscription is kept while a transaction may still settle its deliveries.
+    pub(crate) is_cancelled: bool,
+    /// The unacknowledged deliveries in ascending order, for [`AckMode::Cumulative`] only.
+    pub(crate) unacknowledged: VecDeque<DeliveryTag>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AckMode {
+    Automatic,
+    Cumulative,
+    Individual,
+}
+
+impl Outbound {
+    /// The outbound of a new connection.
+    pub fn new(framing: Framing) -> Self {
+        Self {
+            sender: Sender::new(framing),
+            version: Version::default(),
+            session: String::new(),
+            subscriptions: Map::default(),
+            reply_receipts: Vec::new(),
+            confirm_receipts: VecDeque::new(),
+            declared_queue: None,
+            refusal: None,
+            heart_beat_ms: 0,
+            last_sent_ms: 0,
+        }
+    }
+
+    /// Accepts a client that has logged in, and returns the name of its session.
+    pub fn open(
+        &mut self,
+        connect: &Connect,
+        server: Option<&str>,
+        entropy: u128,
+        now_ms: u64,
+    ) -> &str {
+        let bits = Base64UrlUnpadded::encode_string(&entropy.to_be_bytes());
+        self.session = format!("session-{bits}");
+        self.version = connect.version;
+        self.heart_beat_ms = u64::from(connect.send_seconds) * 1000;
+        self.last_sent_ms = now_ms;
+        if !connect.is_implicit {
+            let receive_ms = u64::from(connect.receive_seconds) * 1000;
+            let heart_beat = format!("{},{receive_ms}", self.heart_beat_ms);
+            self.sender.frame(0, |out| {
+                out.extend_from_slice(b"CONNECTED\n");
+                if let Some(server) = server {
+                    put_header(out, b"server", server.as_bytes());
+                }
+                put_header(out, b"session", self.session.as_bytes());
+                put_header(out, b"heart-beat", heart_beat.as_bytes());
+                put_header(out, b"version", connect.version.name().as_bytes());
+                put_length(out, 0);
+            });
+        }
+        &self.session
+    }
+
+    /// Handles an effect that is addressed to this connection.
+    pub fn handle(&mut self, effect: Effect) {
+        let (to, after, output) = match effect {
+            Effect::Channel { to, after, output } => (to, after, output),
+            Effect::Connection { after, .. } => return self.sender.wait_for(after),
+            Effect::Session { .. } | Effect::Stream { .. } | Effect::Fetch { .. } => return,
+        };
+        self.sender.wait_for(after);
+        match output {
+            Output::Deliver {
+                consumer_tag,
+                delivery_tag,
+                redelivered,
+                properties,
+                message,
+            } => self.deliver(&Delivering {
+                to,
+                after,
+                consumer_tag: &consumer_tag,
+                delivery_tag,
+                redelivered,
+                content: DeliveryContent::Stored(&message),
+                properties: properties.as_deref(),
+            }),
+            Output::Confirm { sequence, accepted } => self.confirm(after, sequence, accepted),
+            Output::Cancelled { consumer_tag } => self.cancel_by_server(&consumer_tag),
+            Output::Refused { refusal, .. } => self.refusal = Some(Box::new(refusal)),
+            Output::Reply(Reply::QueueDeclareOk { queue, .. }) => self.declared_queue = Some(queue),
+            Output::Reply(
+                Reply::ConsumeOk { .. }
+                | Reply::CancelOk { .. }
+                | Reply::QueueDeleteOk { .. }
+                | Reply::TxCommitOk,
+            ) => {
+                for receipt in std::mem::take(&mut self.reply_receipts) {
+                    self.receipt(&receipt);
+                }
+            }
+            Output::Reply(_) | Output::GetOk { .. } | Output::Return { .. } | Output::Link(_) => {}
+        }
+    }
+
+    /// Encodes a delivery as a MESSAGE.
+    pub fn deliver(&mut self, delivery: &Delivering<'_>) {
+        let mut has_ack = false;
+        if let Some(subscription) = self.subscriptions.get_mut(delivery.consumer_tag) {
+            has_ack = subscription.mode != AckMode::Automatic && self.version == Version::V1_2;
+            if subscription.mode == AckMode::Cumulative {
+                subscription.unacknowledged.push_back(delivery.delivery_tag);
+            }
+        }
+        self.sender.wait_for(delivery.after);
+        let credit = delivery.credit_bytes();
+        let head = |out: &mut Vec<u8>| put_message_head(out, delivery, &self.session, has_ack);
+        match delivery.content {
+            DeliveryContent::Stored(message)
+                if message.body_bytes() > COPIED_BYTES_MAX || !message.chunks().is_empty() =>
+            {
+                self.sender.large_frame(credit, message, head);
+            }
+            DeliveryContent::Stored(message) => self.sender.frame(credit, |out| {
+                head(out);
+                out.extend_from_slice(message.inline_body());
+            }),
+            DeliveryContent::Passing { publish, .. } => self.sender.frame(credit, |out| {
+                head(out);
+                match publish.body {
+                    Body::Whole(body) => out.extend_from_slice(body),
+                    Body::Parts(parts) => out.extend(parts.iter().flatten()),
+                }
+            }),
+        }
+    }
+
+    /// Answers a SEND that has a receipt, once the journal has committed `after`.
+    pub fn confirm(&mut self, after: u64, sequence: u64, accepted: bool) {
+        let at = (self.confirm_receipts.iter()).rposition(|(one, _)| *one == sequence);
+        let Some((_, receipt)) = at.and_then(|at| self.confirm_receipts.remove(at)) else {
+            return;
+        };
+        self.sender.wait_for(after);
+        if accepted {
+            self.receipt(&receipt);
+        } else {
+            let detail = "A queue has reached its length limit, or the disk is full.\n";
+            self.error(&Fault::new("Message refused", detail).with_receipt(Some(&receipt)));
+        }
+    }
+
+    /// Sends a RECEIPT.
+    pub fn receipt(&mut self, id: &[u8]) {
+        self.sender.frame(0, |out| {
+            out.extend_from_slice(b"RECEIPT\nreceipt-id:");
+            put_escaped(out, id);
+            out.extend_from_slice(b"\n\n");
+        });
+    }
+
+    /// Sends an ERROR.
+    pub fn error(&mut self, fault: &Fault) {
+        self.sender.frame(0, |out| fault.write(out));
+    }
+
+    /// Sends the response to a WebSocket upgrade, or a control frame.
+    pub fn send_raw(&mut self, bytes: &[u8]) {
+        self.sender.raw(bytes);
+    }
+
+    /// An ERROR frame for a connection whose output bypasses its outbound.
+    pub fn encode_error(fault: &Fault, framing: Framing) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        framing.put_frame(&mut bytes, |out| fault.write(out));
+        bytes
+    }
+
+    /// Whether the shard has closed the channel, so that the connection must end.
+    pub fn has_refusal(&self) -> bool {
+        self.refusal.is_some()
+    }
+
+    /// Takes the reason why the shard has closed the channel.
+    #[inline]
+    pub fn take_refusal(&mut self) -> Option<Box<Refusal>> {
+        self.refusal.take()
+    }
+
+    /// Releases the output that waited for a commit up to `index`.
+    pub fn committed(&mut self, index: u64) {
+        self.sender.committed(index);
+    }
+
+    /// Does nothing, because frames are encoded at once.
+    pub fn flush(&mut self) {}
+
+    /// Always 0, because no delivery is dropped while the connection is in its shard.
+    pub fn take_credit(&mut self) -> u64 {
+        0
+    }
+
+    /// The journal index that the oldest waiting output needs.
+    pub fn waits_for(&self) -> Option<u64> {
+        self.sender.waits_for()
+    }
+
+    /// Drops the output that waits for a commit.
+    pub fn discard_waiting(&mut self) {
+        self.sender.discard_waiting();
+    }
+
+    /// Moves the bytes that may be sent to `sending`, if that is empty.
+    pub fn hand_over(&mut self, sending: &mut SendBuffer) {
+        sending.take_over(&mut self.sender.outbox);
+    }
+
+    /// Bytes that wait for the socket or for a commit.
+    pub fn pending_bytes(&self) -> usize {
+        self.sender.pending_bytes()
+    }
+
+    /// Records a write to the socket.
+    pub fn has_sent(&mut self, now_ms: u64) {
+        self.last_sent_ms = now_ms;
+    }
+
+    /// When [`Outbound::rest`] must next be called for a heart-beat.
+    pub fn heart_beat_due(&self) -> Option<u64> {
+        (self.heart_beat_ms > 0).then_some(self.last_sent_ms + self.heart_beat_ms / 2)
+    }
+
+    /// Frees unused buffers, and sends a heart-beat if one is due.
+    pub fn rest(&mut self, now_ms: u64) {
+        self.sender.shrink();
+        if self.heart_beat_due().is_some_and(|due| due <= now_ms) {
+            self.last_sent_ms = now_ms;
+            if self.sender.outbox.pending_bytes() == 0 {
+                self.sender.heart_beat();
+            }
+        }
+    }
+
+    pub(crate) fn session(&self) -> &[u8] {
+        self.session.as_bytes()
+    }
+
+    pub(crate) fn expect_reply(&mut self, receipts: impl IntoIterator<Item = Box<[u8]>>) {
+        self.reply_receipts.extend(receipts);
+    }
+
+    pub(crate) fn expect_confirm(&mut self, sequence: u64, receipt: &[u8]) {
+        self.confirm_receipts.push_back((sequence, receipt.into()));
+    }
+
+    /// The queue that was declared last.
+    pub(crate) fn take_declared_queue(&mut self) -> Option<Name> {
+        self.declared_queue.take()
+    }
+
+    pub(crate) fn subscribe(&mut self, consumer_tag: Name, subscription: Subscription) {
+        self.subscriptions.insert(consumer_tag, subscription);
+    }
+
+    /// A subscription that is not cancelled, with its consumer tag.
+    pub(crate) fn subscription(&self, consumer_tag: &[u8]) -> Option<(&Name, &Subscription)> {
+        let found = self.subscriptions.get_key_value(consumer_tag);
+        found.filter(|(_, one)| !one.is_cancelled)
+    }
+
+    /// The bindings of the subscriptions, by consumer tag.
+    pub(crate) fn bindings(&self) -> Vec<(Name, QueueBind)> {
+        let active = self.subscriptions.iter().filter(|one| !one.1.is_cancelled);
+        active
+            .filter_map(|(tag, one)| Some((tag.clone(), one.binding.as_deref()?.clone())))
+            .collect()
+    }
+
+    pub(crate) fn cancel(&mut self, consumer_tag: &Name) {
+        match self.subscriptions.get_mut(consumer_tag) {
+            Some(one) if !one.unacknowledged.is_empty() => one.is_cancelled = true,
+            _ => drop(self.subscriptions.remove(consumer_tag)),
+        }
+    }
+
+    pub(crate) fn cancel_by_server(&mut self, consumer_tag: &Name) {
+        self.cancel(consumer_tag);
+        let tag = consumer_tag.as_bytes();
+        let mut fault = Fault::new(
+            "Server cancelled subscription",
+            format!(
+                "The server has canceled a subscription.\nNo more messages will be delivered for \
+                 \"{}\".\n",
+                describe(tag)
+            ),
+        );
+        let id = tag.get(ID_PREFIX.len()..).unwrap_or_default();
+        fault.header = Some(("subscription", id.into()));
+        self.error(&fault);
+    }
+
+    /// Takes the deliveries that an ACK or NACK settles, if its subscription is cumulative.
+    pub(crate) fn take_up_to(
+        &mut self,
+        consumer_tag: &Name,
+        last: DeliveryTag,
+    ) -> Option<Vec<DeliveryTag>> {
+        let tags = &mut self.subscriptions.get_mut(consumer_tag)?.unacknowledged;
+        let at = tags.binary_search(&last).ok()?;
+        Some(tags.drain(..=at).collect())
+    }
+}
+
+/// How errors name the subscription with that consumer tag.
+pub(crate) fn describe(consumer_tag: &[u8]) -> String {
+    let name = shown(consumer_tag.get(ID_PREFIX.len()..).unwrap_or_default());
+    if consumer_tag.starts_with(ID_PREFIX) {
+        format!("id='{name}'")
+    } else {
+        format!("destination='{name}'")
+    }
+}
+
+fn put_message_head(out: &mut Vec<u8>, delivery: &Delivering<'_>, session: &str, has_ack: bool) {
+    let (exchange, key, properties, body_bytes) = match delivery.content {
+        DeliveryContent::Stored(one) => (
+            one.exchange(),
+            one.routing_key(),
+            one.properties(),
+            one.body_bytes(),
+        ),
+        DeliveryContent::Passing { publish: one, .. } => (
+            one.exchange,
+            one.routing_key,
+            one.properties,
+            one.body_bytes(),
+        ),
+    };
+    let consumer_tag = delivery.consumer_tag.as_bytes();
+    out.extend_from_slice(b"MESSAGE\n");
+    if let Some(id) = consumer_tag.strip_prefix(ID_PREFIX) {
+        out.extend_from_slice(b"subscription:");
+        put_escaped(out, id);
+        out.push(b'\n');
+    }
+    out.extend_from_slice(b"destination:");
+    put_destination(out, exchange, key);
+    out.extend_from_slice(b"\nmessage-id:");
+    let start = out.len();
+    put_escaped(out, consumer_tag);
+    for part in [SEPARATOR, session.as_bytes(), SEPARATOR] {
+        out.extend_from_slice(part);
+    }
+    put_number(out, delivery.delivery_tag.0);
+    out.push(b'\n');
+    let message_id = start..out.len();
+    out.extend_from_slice(if delivery.redelivered {
+        b"redelivered:true\n"
+    } else {
+        b"redelivered:false\n"
+    });
+    if has_ack {
+        out.extend_from_slice(b"ack:");
+        out.extend_from_within(message_id);
+    }
+    put_properties(out, delivery.properties.unwrap_or(properties));
+    put_length(out, body_bytes);
+}

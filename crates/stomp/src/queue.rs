@@ -1,0 +1,175 @@
+//! The queue declarations and consumer arguments that headers ask for.
+
+use base64ct::{Base64UrlUnpadded, Encoding as _};
+use md5::{Digest as _, Md5};
+use menzil_core::QueueDeclare;
+use menzil_model::{Name, Table, TableBuilder, Value};
+
+use self::Type::{Flag, Integer, Text};
+use crate::destination::Kind;
+use crate::fault::Fault;
+use crate::frame::{Frame, flag, number_of};
+
+#[derive(Clone, Copy)]
+enum Type {
+    Text,
+    Integer,
+    Flag,
+}
+
+/// The headers that RabbitMQ turns into queue arguments.
+const QUEUE_ARGUMENTS: &[(&str, Type)] = &[
+    ("x-dead-letter-exchange", Text),
+    ("x-dead-letter-routing-key", Text),
+    ("x-expires", Integer),
+    ("x-max-age", Text),
+    ("x-max-length", Integer),
+    ("x-max-length-bytes", Integer),
+    ("x-max-priority", Integer),
+    ("x-message-ttl", Integer),
+    ("x-queue-type", Text),
+    ("x-stream-filter-size-bytes", Integer),
+    ("x-stream-max-segment-size-bytes", Integer),
+];
+
+/// RabbitMQ ignores these headers, so an imported queue may lack them although its clients send
+/// them. They therefore apply only to a new queue.
+const NEW_QUEUE_ARGUMENTS: &[(&str, Type)] = &[
+    ("x-dead-letter-strategy", Text),
+    ("x-deduplication", Flag),
+    ("x-deduplication-age", Integer),
+    ("x-deduplication-header", Text),
+    ("x-deduplication-size", Integer),
+    ("x-delayed-retry-max", Integer),
+    ("x-delayed-retry-min", Integer),
+    ("x-delayed-retry-type", Text),
+    ("x-delivery-limit", Integer),
+    ("x-group-header", Text),
+    ("x-overflow", Text),
+    ("x-single-active-consumer", Flag),
+];
+
+const CONSUMER_ARGUMENTS: &[(&str, Type)] = &[
+    ("x-consumer-timeout", Integer),
+    ("x-priority", Integer),
+    ("x-stream-consumer-name", Text),
+    ("x-stream-match-unfiltered", Flag),
+];
+
+/// The declaration of the queue for a destination. `existing` are its arguments, if it exists.
+pub(crate) fn declaration(
+    frame: &Frame<'_>,
+    (kind, queue): (Kind, Name),
+    existing: Option<&Table>,
+) -> Result<QueueDeclare, Fault> {
+    let mut table = add(TableBuilder::new(), frame, QUEUE_ARGUMENTS)?;
+    if let Some(existing) = existing {
+        for (name, _) in NEW_QUEUE_ARGUMENTS {
+            if let Some(value) = existing.find(name.as_bytes()) {
+                table = table.field(name, value);
+            }
+        }
+    } else {
+        table = add(table, frame, NEW_QUEUE_ARGUMENTS)?;
+    }
+    let asked = frame.flag("durable").or_else(|| frame.flag("persistent"));
+    let durable = asked.unwrap_or(kind == Kind::Queue);
+    let exclusive = frame.flag("exclusive");
+    let queue_type = frame.header("x-queue-type").map(<[u8]>::trim_ascii);
+    let is_replicated = matches!(queue_type, Some(b"quorum" | b"stream"));
+    Ok(QueueDeclare {
+        queue,
+        passive: false,
+        durable: durable || is_replicated,
+        exclusive: exclusive.unwrap_or(!durable || kind == Kind::Exchange) && !is_replicated,
+        auto_delete: (frame.flag("auto-delete")).unwrap_or(!durable || kind != Kind::Queue),
+        nowait: false,
+        arguments: table.build(),
+        entropy: 0,
+    })
+}
+
+pub(crate) fn consumer_arguments(frame: &Frame<'_>) -> Result<Table, Fault> {
+    const OFFSET: &str = "x-stream-offset";
+    const FILTER: &str = "x-stream-filter";
+    let mut table = add(TableBuilder::new(), frame, CONSUMER_ARGUMENTS)?;
+    if let Some(text) = frame.header(OFFSET) {
+        let start = if let Some(offset) = text.strip_prefix(b"offset=") {
+            Value::I64(number_of(OFFSET, offset)?)
+        } else if let Some(seconds) = text.strip_prefix(b"timestamp=") {
+            Value::Timestamp(number_of(OFFSET, seconds)?)
+        } else {
+            Value::LongString(text)
+        };
+        table = table.field(OFFSET, start);
+    }
+    if let Some(values) = frame.header(FILTER) {
+        table = table.texts(FILTER, values.split(|byte| *byte == b','));
+    }
+    Ok(table.build())
+}
+
+fn add(
+    mut table: TableBuilder,
+    frame: &Frame<'_>,
+    arguments: &[(&str, Type)],
+) -> Result<TableBuilder, Fault> {
+    for (name, kind) in arguments {
+        let Some(text) = frame.header(name).map(<[u8]>::trim_ascii) else {
+            continue;
+        };
+        let value = match kind {
+            Text => Value::LongString(text),
+            Integer => Value::I64(number_of(name, text)?),
+            Flag => {
+                Value::Bool(flag(text).ok_or_else(|| Fault::invalid_header(name, "true or false"))?)
+            }
+        };
+        table = table.field(name, value);
+    }
+    Ok(table)
+}
+
+/// The `id` of a durable subscription, or `None` if the frame asks for none.
+pub(crate) fn durable_id<'a>(frame: &'a Frame<'_>) -> Result<Option<&'a [u8]>, Fault> {
+    if frame.flag("durable") != Some(true) && frame.flag("persistent") != Some(true) {
+        return Ok(None);
+    }
+    let detail = "Header 'id' is required for durable subscriptions";
+    let id = frame.header("id");
+    id.map(Some)
+        .ok_or_else(|| Fault::new("Missing Header", detail))
+}
+
+/// The name that the client has chosen for the queue of a subscription.
+pub(crate) fn chosen_name(frame: &Frame<'_>) -> Result<Option<Name>, Fault> {
+    const HEADER: &str = "x-queue-name";
+    let name = frame.header(HEADER).filter(|name| !name.is_empty());
+    let too_long = || Fault::invalid_header(HEADER, "at most 255 bytes long");
+    name.map(|name| Name::new(name).ok_or_else(too_long))
+        .transpose()
+}
+
+/// RabbitMQ's name for the queue of a durable subscription. It is a hash of the pair of two strings
+/// in Erlang's external term format.
+pub(crate) fn durable_name(key: &[u8], id: &[u8]) -> Name {
+    const PAIR: [u8; 3] = [131, 104, 2];
+    const EMPTY_STRING: u8 = 106;
+    const STRING: u8 = 107;
+    let mut hash = Md5::new_with_prefix(PAIR);
+    for text in [key, id] {
+        if text.is_empty() {
+            hash.update([EMPTY_STRING]);
+        } else {
+            hash.update([STRING]);
+            hash.update(u16::try_from(text.len()).unwrap_or(u16::MAX).to_be_bytes());
+            hash.update(text);
+        }
+    }
+    subscription_name(&hash.finalize())
+}
+
+pub(crate) fn subscription_name(bits: &[u8]) -> Name {
+    let suffix = Base64UrlUnpadded::encode_string(bits);
+    Name::cut(format!("stomp-subscription-{suffix}").as_bytes())
+}

@@ -1,0 +1,210 @@
+//! Orders a connection's output, and holds it back until the journal has committed.
+//!
+//! Invariant: frames leave whole and in the order in which they were written. Only heart-beats
+//! overtake them.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_core::Outbox;
+use menzil_model::Message;
+
+/// Ends a frame. Like RabbitMQ, the server adds a line feed.
+const END: &[u8] = b"\0\n";
+
+/// How frames travel. Many WebSocket clients expect exactly one frame in each message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Framing {
+    /// Directly on the socket.
+    Plain,
+    /// In WebSocket text messages, or in binary ones if they are not UTF-8.
+    Text,
+    /// In WebSocket binary messages.
+    Binary,
+}
+
+impl Framing {
+    /// Appends what `write` produces. A `body` and the end of the frame will follow it.
+    #[inline]
+    fn wrap(self, out: &mut Vec<u8>, body: Option<&Message>, write: impl FnOnce(&mut Vec<u8>)) {
+        let start = out.len();
+        write(out);
+        if self != Self::Plain {
+            self.insert_websocket_header(out, start, body);
+        }
+    }
+
+    /// RFC 6455 §5.2.
+    fn insert_websocket_header(self, out: &mut Vec<u8>, start: usize, body: Option<&Message>) {
+        let written = out.get(start..).unwrap_or_default();
+        let is_text =
+            self == Self::Text && str::from_utf8(written).is_ok() && body.is_none_or(is_utf8);
+        let first = if is_text { 0x81 } else { 0x82 };
+        let following = body.map_or(0, |body| body.body_bytes() + END.len() as u64);
+        let length = written.len() as u64 + following;
+        let [a, b, c, d, e, f, g, h] = length.to_be_bytes();
+        let header: &[u8] = match length {
+            ..126 => &[first, h],
+            126..=0xFFFF => &[first, 126, g, h],
+            _ => &[first, 127, a, b, c, d, e, f, g, h],
+        };
+        out.splice(start..start, header.iter().copied());
+    }
+
+    /// Appends a whole frame, of which `write` produces all but the end.
+    pub(crate) fn put_frame(self, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
+        self.wrap(out, None, |out| {
+            write(out);
+            out.extend_from_slice(END);
+        });
+    }
+}
+
+fn is_utf8(message: &Message) -> bool {
+    let parts: Vec<Bytes> = message.body_parts().collect();
+    match parts.as_slice() {
+        [whole] => str::from_utf8(whole).is_ok(),
+        parts => str::from_utf8(&parts.concat()).is_ok(),
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Sender {
+    pub(crate) outbox: Outbox,
+    framing: Framing,
+    /// The output that waits for a commit, and its bytes without shared bodies.
+    held: VecDeque<Held>,
+    held_bytes: Vec<u8>,
+    held_body_bytes: u64,
+    committed: u64,
+    /// The journal index that all further output waits for.
+    awaited: u64,
+}
+
+#[derive(Debug)]
+struct Held {
+    after: u64,
+    bytes: usize,
+    credit: u64,
+    body: Option<Arc<Message>>,
+}
+
+impl Sender {
+    pub(crate) fn new(framing: Framing) -> Self {
+        Self {
+            outbox: Outbox::default(),
+            framing,
+            held: VecDeque::new(),
+            held_bytes: Vec::new(),
+            held_body_bytes: 0,
+            committed: 0,
+            awaited: 0,
+        }
+    }
+
+    /// Makes all further output wait for that journal index.
+    #[inline]
+    pub(crate) fn wait_for(&mut self, index: u64) {
+        self.awaited = self.awaited.max(index);
+    }
+
+    /// Sends a frame, of which `write` produces all but the end. Sending returns the `credit`.
+    #[inline]
+    pub(crate) fn frame(&mut self, credit: u64, write: impl FnOnce(&mut Vec<u8>)) {
+        let framing = self.framing;
+        self.push(credit, None, |out| framing.put_frame(out, write));
+    }
+
+    /// As [`Sender::frame`], with a body that is shared instead of copied.
+    pub(crate) fn large_frame(
+        &mut self,
+        credit: u64,
+        body: &Arc<Message>,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) {
+        let framing = self.framing;
+        self.push(credit, Some(body), |out| {
+            framing.wrap(out, Some(body), write)
+        });
+    }
+
+    pub(crate) fn raw(&mut self, bytes: &[u8]) {
+        self.push(0, None, |out| out.extend_from_slice(bytes));
+    }
+
+    pub(crate) fn heart_beat(&mut self) {
+        let framing = self.framing;
+        (self.outbox).write(|out| framing.wrap(out, None, |out| out.push(b'\n')));
+    }
+
+    #[inline]
+    fn push(&mut self, credit: u64, body: Option<&Arc<Message>>, write: impl FnOnce(&mut Vec<u8>)) {
+        if self.held.is_empty() && self.awaited <= self.committed {
+            return send(&mut self.outbox, credit, body, write);
+        }
+        let start = self.held_bytes.len();
+        write(&mut self.held_bytes);
+        self.held_body_bytes += body.map_or(0, |body| body.body_bytes());
+        self.held.push_back(Held {
+            after: self.awaited,
+            bytes: self.held_bytes.len() - start,
+            credit,
+            body: body.cloned(),
+        });
+    }
+
+    pub(crate) fn committed(&mut self, index: u64) {
+        self.committed = self.committed.max(index);
+        let mut released = 0;
+        while let Some(held) = self.held.pop_front_if(|held| held.after <= self.committed) {
+            let bytes = self.held_bytes.get(released..released + held.bytes);
+            released += held.bytes;
+            self.held_body_bytes -= held.body.as_ref().map_or(0, |body| body.body_bytes());
+            send(&mut self.outbox, held.credit, held.body.as_ref(), |out| {
+                out.extend_from_slice(bytes.unwrap_or_default());
+            });
+        }
+        self.held_bytes.drain(..released);
+    }
+
+    pub(crate) fn waits_for(&self) -> Option<u64> {
+        self.held.front().map(|held| held.after)
+    }
+
+    pub(crate) fn discard_waiting(&mut self) {
+        (self.held, self.held_bytes) = Default::default();
+        (self.held_body_bytes, self.awaited) = (0, 0);
+    }
+
+    pub(crate) fn pending_bytes(&self) -> usize {
+        let bodies = usize::try_from(self.held_body_bytes).unwrap_or(usize::MAX);
+        bodies.saturating_add(self.outbox.pending_bytes() + self.held_bytes.len())
+    }
+
+    /// Frees the buffers that are empty.
+    pub(crate) fn shrink(&mut self) {
+        self.outbox.shrink();
+        if self.held.is_empty() {
+            (self.held, self.held_bytes) = Default::default();
+        }
+    }
+}
+
+#[inline]
+fn send(
+    outbox: &mut Outbox,
+    credit: u64,
+    body: Option<&Arc<Message>>,
+    write: impl FnOnce(&mut Vec<u8>),
+) {
+    let start = outbox.end();
+    outbox.write(write);
+    if let Some(body) = body {
+        body.body_parts().for_each(|part| outbox.share(part));
+        outbox.write(|out| out.extend_from_slice(END));
+    }
+    if credit > 0 {
+        outbox.mark(start, credit);
+    }
+}

@@ -1,0 +1,208 @@
+//! The receiving half of a connection: executes frames as requests on one channel.
+//!
+//! Invariant: a frame that has to wait stays in the input and is executed again, so whatever it
+//! does before its last permission check can be repeated.
+
+mod send;
+mod settle;
+mod subscribe;
+
+use std::sync::Arc;
+
+use menzil_model::{Name, Set};
+
+use crate::broker::{Broker, Stop};
+use crate::config::Config;
+use crate::connect::{Connect, Version};
+use crate::fault::{Fault, shown};
+use crate::frame::{Decoder, Frame};
+use crate::message::PropertyEncoder;
+use crate::transaction::Transactions;
+
+/// The commands that can connect implicitly. Others cannot, so that a web page cannot reach the
+/// default user with an HTTP request that has frames in its body.
+const IMPLICIT_COMMANDS: [&[u8]; 4] = [b"SEND", b"SUBSCRIBE", b"BEGIN", b"DISCONNECT"];
+
+/// The receiving half of one connection.
+#[derive(Debug)]
+pub struct Session {
+    config: Arc<Config>,
+    version: Version,
+    decoder: Decoder,
+    encoder: PropertyEncoder,
+    /// The `/queue/` destinations that the connection has declared.
+    declared: Set<Name>,
+    transactions: Transactions,
+    confirms: send::Confirms,
+    progress: Progress,
+}
+
+/// What a frame keeps while it waits, so that it asks a backend about the same names again.
+#[derive(Debug, Default)]
+struct Progress {
+    /// The randomness for the name of a new queue.
+    entropy: Option<u128>,
+    /// A temporary queue that is declared, but has no consumer yet.
+    reply_queue: Option<Name>,
+}
+
+impl Progress {
+    fn entropy(&mut self, broker: &mut impl Broker) -> u128 {
+        *self.entropy.get_or_insert_with(|| broker.entropy())
+    }
+}
+
+impl Session {
+    /// The session of a new connection.
+    pub fn new(config: Arc<Config>) -> Self {
+        Self {
+            config,
+            version: Version::default(),
+            decoder: Decoder::default(),
+            encoder: PropertyEncoder::default(),
+            declared: Set::default(),
+            transactions: Transactions::default(),
+            confirms: send::Confirms::default(),
+            progress: Progress::default(),
+        }
+    }
+
+    /// Reads the first frame, and advances the input past it unless it connects implicitly.
+    pub fn connect(&mut self, input: &mut &[u8]) -> Result<Option<Connect>, Fault> {
+        let limit = (
+            self.config.initial_frame_bytes_max,
+            "stomp_initial_frame_max",
+        );
+        let before = *input;
+        let connect = match self.decoder.decode(input, limit)? {
+            None => return Ok(None),
+            Some(frame) if matches!(frame.command, b"CONNECT" | b"STOMP") => Connect::of(frame)?,
+            Some(frame)
+                if self.config.connects_implicitly
+                    && IMPLICIT_COMMANDS.contains(&frame.command) =>
+            {
+                *input = before;
+                Connect {
+                    is_implicit: true,
+                    ..Connect::default()
+                }
+            }
+            Some(_) => {
+                let detail = "You must log in using CONNECT first";
+                return Err(Fault::fatal("Illegal command", detail));
+            }
+        };
+        self.version = connect.version;
+        Ok(Some(connect))
+    }
+
+    /// Executes the complete frames of a client that has logged in, and advances the input past
+    /// them. A fault that it returns is fatal.
+    pub fn execute(&mut self, input: &mut &[u8], broker: &mut impl Broker) -> Result<(), Stop> {
+        let limit = (self.config.frame_bytes_max, "stomp_frame_max");
+        loop {
+            broker.check_room()?;
+            let before = *input;
+            let Some(mut frame) = self.decoder.decode(input, limit)? else {
+                return Ok(());
+            };
+            if self.version == Version::V1_0 {
+                frame.trim();
+            }
+            match self.execute_frame(&frame, broker) {
+                Ok(()) => {}
+                Err(Stop::Fault(fault)) => self.report(&frame, fault, broker)?,
+                Err(stop @ Stop::Disconnect(_)) => return Err(stop),
+                Err(stop @ (Stop::Permissions | Stop::Room)) => {
+                    *input = before;
+                    return Err(stop);
+                }
+            }
+            self.progress = Progress::default();
+        }
+    }
+
+    /// The memory that the open transactions hold.
+    pub fn transaction_bytes(&self) -> u64 {
+        self.transactions.bytes()
+    }
+
+    /// Frees the buffers of an idle connection.
+    pub fn rest(&mut self) {
+        self.encoder = PropertyEncoder::default();
+    }
+
+    fn execute_frame(&mut self, frame: &Frame<'_>, broker: &mut impl Broker) -> Result<(), Stop> {
+        match frame.command {
+            b"SEND" => self.send(frame, broker),
+            b"ACK" => self.settle(frame, None, broker),
+            b"NACK" => {
+                let requeue = frame.flag("requeue").unwrap_or(self.config.nack_requeues);
+                self.settle(frame, Some(requeue), broker)
+            }
+            b"SUBSCRIBE" => self.subscribe(frame, broker),
+            b"UNSUBSCRIBE" => subscribe::unsubscribe(frame, broker),
+            b"BEGIN" => {
+                let bytes_max = self.config.transaction_bytes_max;
+                self.transactions.begin(transaction_of(frame)?, bytes_max)?;
+                send_receipt(frame, broker);
+                Ok(())
+            }
+            b"ABORT" => {
+                self.transactions.end(transaction_of(frame)?)?;
+                send_receipt(frame, broker);
+                Ok(())
+            }
+            b"COMMIT" => self.commit(frame, transaction_of(frame)?, broker),
+            b"DISCONNECT" => Err(Stop::Disconnect(receipt_of(frame))),
+            b"CONNECT" | b"STOMP" => {
+                Err(Fault::fatal("Bad CONNECT", "The client is already connected").into())
+            }
+            other => {
+                let detail = format!("Could not interpret command \"{}\"\n", shown(other));
+                Err(Fault::new("Bad command", detail).into())
+            }
+        }
+    }
+
+    /// Sends the ERROR for a frame, or returns the fault if it is fatal.
+    #[cold]
+    fn report(
+        &mut self,
+        frame: &Frame<'_>,
+        fault: Fault,
+        broker: &mut impl Broker,
+    ) -> Result<(), Fault> {
+        let fault = fault.with_receipt(frame.header("receipt"));
+        if fault.is_fatal {
+            return Err(fault);
+        }
+        if matches!(frame.command, b"SEND" | b"ACK" | b"NACK")
+            && let Some(id) = frame.header("transaction")
+            && let Ok(transaction) = self.transactions.get(id)
+        {
+            transaction.has_failed = true;
+        }
+        broker.outbound(|outbound| outbound.error(&fault));
+        Ok(())
+    }
+}
+
+fn transaction_of<'a>(frame: &'a Frame<'_>) -> Result<&'a [u8], Fault> {
+    frame.header("transaction").ok_or_else(|| {
+        let command = shown(frame.command);
+        let detail = format!("\"{command}\" must include a 'transaction' header\n");
+        Fault::new("Missing transaction", detail)
+    })
+}
+
+fn receipt_of(frame: &Frame<'_>) -> Option<Box<[u8]>> {
+    frame.header("receipt").map(Box::from)
+}
+
+/// For a frame that changes nothing in the shard.
+fn send_receipt(frame: &Frame<'_>, broker: &mut impl Broker) {
+    if let Some(id) = frame.header("receipt") {
+        broker.outbound(|outbound| outbound.receipt(id));
+    }
+}

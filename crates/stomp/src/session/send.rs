@@ -1,0 +1,158 @@
+//! SEND, and the queues that it declares.
+
+use bytes::Bytes;
+use menzil_core::{Body, PublishRef, QueueDeclare, Request};
+use menzil_model::{Name, Table};
+
+use super::Session;
+use super::subscribe::{TEMPORARY_PREFIX, consume, consumer_tag, subscription};
+use crate::broker::{Broker, Stop};
+use crate::destination::{Destination, Kind};
+use crate::fault::Fault;
+use crate::frame::{Frame, too_large};
+use crate::outbound::{AckMode, ID_PREFIX, Outbound};
+use crate::queue::declaration;
+use crate::transaction::Operation;
+
+/// A connection that has declared more queues than this declares them again.
+const DECLARED_MAX: usize = 10_000;
+
+/// Turns the channel's confirms on for each SEND that has a receipt, and off for the others.
+#[derive(Debug, Default)]
+pub(super) struct Confirms {
+    number: u32,
+    is_on: bool,
+}
+
+impl Confirms {
+    #[inline]
+    pub(super) fn prepare(&mut self, receipt: Option<&[u8]>, broker: &mut impl Broker) {
+        if let Some(receipt) = receipt {
+            self.number = self.number.wrapping_add(1);
+            let sequence = u64::from(self.number) + 1;
+            broker.outbound(|outbound| outbound.expect_confirm(sequence, receipt));
+            broker.set_confirm(Some(self.number));
+        } else if self.is_on {
+            broker.set_confirm(None);
+        }
+        self.is_on = receipt.is_some();
+    }
+}
+
+impl Session {
+    pub(super) fn send(&mut self, frame: &Frame<'_>, broker: &mut impl Broker) -> Result<(), Stop> {
+        self.check_send(frame)?;
+        let destination = Destination::of(frame)?;
+        if destination.kind == Kind::Queue {
+            self.declare_once(frame, &destination.key, broker)?;
+        }
+        let reply_queue = self.reply_queue(frame, broker)?;
+        let parts: Vec<_>;
+        let publish = PublishRef {
+            exchange: destination.exchange(&self.config.topic_exchange),
+            routing_key: &destination.key,
+            mandatory: false,
+            properties: self.encoder.encode(frame, reply_queue.as_ref())?,
+            body: if frame.body.len() <= self.config.chunk_bytes {
+                Body::Whole(frame.body)
+            } else {
+                let chunks = frame.body.chunks(self.config.chunk_bytes);
+                parts = chunks.map(Bytes::copy_from_slice).collect();
+                Body::Parts(&parts)
+            },
+        };
+        broker.permit_publish(&publish)?;
+        let receipt = frame.header("receipt");
+        let Some(id) = frame.header("transaction") else {
+            self.confirms.prepare(receipt, broker);
+            return broker.publish(&publish);
+        };
+        let bytes = publish.total_bytes() + receipt.map_or(0, <[u8]>::len) as u64;
+        let transaction = (self.transactions).grow(id, bytes, self.config.transaction_bytes_max)?;
+        (transaction.operations).push(Operation::Publish(publish.to_owned()));
+        transaction.receipts.extend(receipt.map(Box::from));
+        Ok(())
+    }
+
+    fn check_send(&self, frame: &Frame<'_>) -> Result<(), Fault> {
+        if frame.header("message-id").is_some() {
+            let detail = "'message-id' is not allowed on 'SEND'.\n";
+            return Err(Fault::new("Invalid header", detail));
+        }
+        let bytes_max = self.config.message_bytes_max;
+        if frame.body.len() > bytes_max {
+            return Err(too_large(format!(
+                "The body is larger than {bytes_max} bytes: send a smaller one, or raise \
+                 message_bytes_max."
+            )));
+        }
+        Ok(())
+    }
+
+    /// Declares a queue unless this connection has done so and the queue still exists.
+    #[inline]
+    pub(super) fn declare_once(
+        &mut self,
+        frame: &Frame<'_>,
+        queue: &[u8],
+        broker: &mut impl Broker,
+    ) -> Result<(), Stop> {
+        if self.declared.contains(queue) && broker.has_queue(queue) {
+            return Ok(());
+        }
+        let (name, existing) = (Name::cut(queue), broker.queue_arguments(queue));
+        let declare = declaration(frame, (Kind::Queue, name.clone()), existing.as_ref())?;
+        let request = Request::QueueDeclare(declare);
+        broker.permit(&request)?;
+        broker.request(request)?;
+        if self.declared.len() >= DECLARED_MAX {
+            self.declared.clear();
+        }
+        self.declared.insert(name);
+        Ok(())
+    }
+
+    /// If `reply-to` is a temporary queue, returns its real name. The first use declares the queue
+    /// and subscribes to it.
+    fn reply_queue(
+        &mut self,
+        frame: &Frame<'_>,
+        broker: &mut impl Broker,
+    ) -> Result<Option<Name>, Stop> {
+        let reply_to = frame.header("reply-to");
+        let Some(reply_to) = reply_to.filter(|text| text.starts_with(TEMPORARY_PREFIX)) else {
+            return Ok(None);
+        };
+        let id = [TEMPORARY_PREFIX, &Destination::parse(reply_to)?.key].concat();
+        let tag = consumer_tag(ID_PREFIX, &id, "reply-to")?;
+        let known = |outbound: &mut Outbound| {
+            let (_, subscription) = outbound.subscription(tag.as_bytes())?;
+            Some(subscription.queue.clone())
+        };
+        if let Some(queue) = broker.outbound(known).flatten() {
+            return Ok(Some(queue));
+        }
+        if self.progress.reply_queue.is_none() {
+            let request = Request::QueueDeclare(QueueDeclare {
+                queue: Name::empty(),
+                passive: false,
+                durable: false,
+                exclusive: true,
+                auto_delete: true,
+                nowait: false,
+                arguments: Table::empty(),
+                entropy: self.progress.entropy(broker),
+            });
+            broker.permit(&request)?;
+            broker.request(request)?;
+            self.progress.reply_queue = broker.outbound(Outbound::take_declared_queue).flatten();
+        }
+        let queue = (self.progress.reply_queue.clone()).unwrap_or_else(Name::empty);
+        let subscription = subscription(AckMode::Automatic, queue.clone());
+        let request = consume(&tag, &subscription, Table::empty(), broker);
+        broker.permit(&request)?;
+        broker.outbound(|outbound| outbound.subscribe(tag, subscription));
+        broker.request(request)?;
+        Ok(Some(queue))
+    }
+}

@@ -1,0 +1,149 @@
+//! ACK, NACK and COMMIT.
+
+use memchr::memrchr;
+use menzil_core::{Rejection, Request};
+use menzil_model::DeliveryTag;
+
+use super::{Session, receipt_of, send_receipt};
+use crate::broker::{Broker, Stop};
+use crate::connect::Version;
+use crate::fault::{Fault, shown};
+use crate::frame::{Frame, number};
+use crate::outbound::{Outbound, SEPARATOR};
+use crate::transaction::{Operation, Settlement};
+
+impl Session {
+    /// `requeue` is `None` for an ACK.
+    pub(super) fn settle(
+        &mut self,
+        frame: &Frame<'_>,
+        requeue: Option<bool>,
+        broker: &mut impl Broker,
+    ) -> Result<(), Stop> {
+        let settlement = self.settlement_of(frame, requeue, broker)?;
+        if let Some(id) = frame.header("transaction") {
+            let transaction = (self.transactions).grow(id, 0, self.config.transaction_bytes_max)?;
+            transaction.operations.push(Operation::Settle(settlement));
+            send_receipt(frame, broker);
+            return Ok(());
+        }
+        match receipt_of(frame) {
+            None => apply(&settlement, broker),
+            // The journal syncs an acknowledgement at once only in a transaction.
+            Some(receipt) => self.apply_all(&[Operation::Settle(settlement)], [receipt], broker),
+        }
+    }
+
+    fn settlement_of(
+        &self,
+        frame: &Frame<'_>,
+        requeue: Option<bool>,
+        broker: &mut impl Broker,
+    ) -> Result<Settlement, Fault> {
+        let header = match self.version {
+            Version::V1_0 | Version::V1_1 => "message-id",
+            Version::V1_2 => "id",
+        };
+        let lacks = |message, which| {
+            let command = shown(frame.command);
+            let detail = format!("\"{command}\" must include {which} \"{header}\" header\n");
+            Fault::new(message, detail)
+        };
+        let id = (frame.header(header)).ok_or_else(|| lacks("Missing header", "the"))?;
+        let (tag, session, delivery_tag) =
+            parse_message_id(id).ok_or_else(|| lacks("Invalid header", "a valid"))?;
+        // A delivery tag of an earlier connection would settle another message.
+        let find = |outbound: &mut Outbound| {
+            let (tag, _) = outbound.subscription(tag)?;
+            (outbound.session() == session).then(|| tag.clone())
+        };
+        let consumer_tag = broker.outbound(find).flatten().ok_or_else(|| {
+            let detail = format!("Message with id \"{}\" has no subscription", shown(id));
+            Fault::new("Subscription not found", detail)
+        })?;
+        Ok(Settlement {
+            consumer_tag,
+            delivery_tag,
+            requeue,
+        })
+    }
+
+    pub(super) fn commit(
+        &mut self,
+        frame: &Frame<'_>,
+        id: &[u8],
+        broker: &mut impl Broker,
+    ) -> Result<(), Stop> {
+        // Permissions may have changed since the SEND.
+        for operation in &self.transactions.get(id)?.operations {
+            if let Operation::Publish(publish) = operation {
+                broker.permit_publish(&publish.borrowed())?;
+            }
+        }
+        let transaction = self.transactions.end(id)?;
+        if transaction.has_failed {
+            let id = shown(id);
+            let detail =
+                format!("Transaction \"{id}\" is aborted, because one of its frames failed\n");
+            return Err(Fault::new("Bad transaction", detail).into());
+        }
+        let receipts = transaction.receipts.into_iter().chain(receipt_of(frame));
+        self.apply_all(&transaction.operations, receipts, broker)
+    }
+
+    /// Applies the operations as one transaction of the shard. Its commit releases the receipts.
+    fn apply_all(
+        &mut self,
+        operations: &[Operation],
+        receipts: impl IntoIterator<Item = Box<[u8]>>,
+        broker: &mut impl Broker,
+    ) -> Result<(), Stop> {
+        self.confirms.prepare(None, broker);
+        broker.request(Request::TxSelect)?;
+        for operation in operations {
+            match operation {
+                Operation::Publish(publish) => broker.publish(&publish.borrowed())?,
+                Operation::Settle(settlement) => apply(settlement, broker)?,
+            }
+        }
+        broker.outbound(|outbound| outbound.expect_reply(receipts));
+        broker.request(Request::TxCommit)?;
+        broker.set_confirm(None);
+        Ok(())
+    }
+}
+
+/// Names each delivery, because the channel's own `multiple` would cover other subscriptions too.
+fn apply(settlement: &Settlement, broker: &mut impl Broker) -> Result<(), Stop> {
+    let Settlement {
+        consumer_tag,
+        delivery_tag,
+        requeue,
+    } = settlement;
+    let all = broker.outbound(|outbound| outbound.take_up_to(consumer_tag, *delivery_tag));
+    let all = all.flatten();
+    let tags = all.as_deref().unwrap_or(std::slice::from_ref(delivery_tag));
+    let Some(requeue) = *requeue else {
+        return broker.acknowledge(tags);
+    };
+    tags.iter().try_for_each(|tag| {
+        broker.request(Request::Reject {
+            delivery_tag: *tag,
+            multiple: false,
+            requeue,
+            method: Rejection::Nack,
+        })
+    })
+}
+
+/// The consumer tag, the session and the delivery tag. Only the first can contain `@`.
+fn parse_message_id(id: &[u8]) -> Option<(&[u8], &[u8], DeliveryTag)> {
+    let (rest, delivery_tag) = split_last(id)?;
+    let (consumer_tag, session) = split_last(rest)?;
+    Some((consumer_tag, session, DeliveryTag(number(delivery_tag)?)))
+}
+
+fn split_last(text: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (first, last) = text.split_at_checked(memrchr(b'@', text)? + 1)?;
+    Some((first.strip_suffix(SEPARATOR)?, last))
+}

@@ -1,0 +1,215 @@
+//! SUBSCRIBE and UNSUBSCRIBE.
+
+use std::collections::VecDeque;
+
+use menzil_core::{Consume, ExchangeDeclare, QueueBind, Request};
+use menzil_model::{Name, Table};
+
+use super::{Session, receipt_of};
+use crate::broker::{Broker, Stop};
+use crate::destination::{Destination, Kind};
+use crate::fault::{Fault, shown};
+use crate::frame::Frame;
+use crate::outbound::{AckMode, DESTINATION_PREFIX, ID_PREFIX, Outbound, Subscription, describe};
+use crate::queue::{
+    chosen_name, consumer_arguments, declaration, durable_id, durable_name, subscription_name,
+};
+
+/// The destinations of temporary queues, which are also the ids of their subscriptions.
+pub(super) const TEMPORARY_PREFIX: &[u8] = b"/temp-queue/";
+
+impl Session {
+    pub(super) fn subscribe(
+        &mut self,
+        frame: &Frame<'_>,
+        broker: &mut impl Broker,
+    ) -> Result<(), Stop> {
+        let durable_id = durable_id(frame)?;
+        let destination = Destination::of(frame)?;
+        let (tag, mode) = (consumer_tag_of(frame)?, ack_mode_of(frame)?);
+        let prefetch = frame.number("prefetch-count")?.unwrap_or(0);
+        let arguments = consumer_arguments(frame)?;
+        if broker.outbound(|one| one.subscription(tag.as_bytes()).is_some()) == Some(true) {
+            let tag = shown(tag.as_bytes());
+            let detail = format!("A subscription identified by '{tag}' already exists.");
+            return Err(Fault::fatal("Duplicated subscription identifier", detail).into());
+        }
+        let is_bound = matches!(destination.kind, Kind::Topic | Kind::Exchange);
+        let queue = match (is_bound, chosen_name(frame)?, durable_id) {
+            (false, ..) => Name::cut(&destination.key),
+            (true, Some(name), _) => name,
+            (true, None, Some(id)) => durable_name(&destination.key, id),
+            (true, None, None) => subscription_name(&self.progress.entropy(broker).to_be_bytes()),
+        };
+        let mut subscription = subscription(mode, queue);
+        let request = consume(&tag, &subscription, arguments, broker);
+        if is_bound {
+            let binding = QueueBind {
+                queue: subscription.queue.clone(),
+                exchange: Name::cut(destination.exchange(&self.config.topic_exchange)),
+                routing_key: Name::cut(&destination.key),
+                nowait: false,
+                arguments: Table::empty(),
+            };
+            declare_and_bind(frame, (destination.kind, &binding), &request, broker)?;
+            subscription.binding = Some(Box::new(binding));
+            subscription.is_topic = destination.kind == Kind::Topic;
+        } else {
+            if destination.kind == Kind::Queue {
+                self.declare_once(frame, &destination.key, broker)?;
+            }
+            broker.permit(&request)?;
+        }
+        broker.set_prefetch(prefetch);
+        broker.outbound(|outbound| {
+            outbound.subscribe(tag, subscription);
+            outbound.expect_reply(receipt_of(frame));
+        });
+        broker.request(request)
+    }
+
+    /// Cancels the subscriptions to topics and exchanges that the user may no longer make. The shard
+    /// itself cancels those whose queue the user may no longer read.
+    pub fn review_subscriptions(broker: &mut impl Broker) -> Result<(), Stop> {
+        let bindings = broker.outbound(|outbound| outbound.bindings());
+        for (consumer_tag, binding) in bindings.unwrap_or_default() {
+            if broker.is_forbidden(&Request::QueueBind(binding)) {
+                broker.request(cancel(&consumer_tag))?;
+                broker.outbound(|outbound| outbound.cancel_by_server(&consumer_tag));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Checks the permissions and the exchange first, so that a refusal leaves no queue behind.
+fn declare_and_bind(
+    frame: &Frame<'_>,
+    (kind, binding): (Kind, &QueueBind),
+    consume: &Request,
+    broker: &mut impl Broker,
+) -> Result<(), Stop> {
+    let existing = broker.queue_arguments(binding.queue.as_bytes());
+    let declare = declaration(frame, (kind, binding.queue.clone()), existing.as_ref())?;
+    let declare = Request::QueueDeclare(declare);
+    let bind = Request::QueueBind(binding.clone());
+    for request in [&declare, consume, &bind] {
+        broker.permit(request)?;
+    }
+    broker.request(Request::ExchangeDeclare(ExchangeDeclare {
+        exchange: binding.exchange.clone(),
+        kind: Name::empty(),
+        passive: true,
+        durable: false,
+        auto_delete: false,
+        internal: false,
+        nowait: false,
+        arguments: Table::empty(),
+    }))?;
+    broker.request(declare)?;
+    broker.request(bind)
+}
+
+pub(super) fn unsubscribe(frame: &Frame<'_>, broker: &mut impl Broker) -> Result<(), Stop> {
+    let durable_id = durable_id(frame)?;
+    let tag = consumer_tag_of(frame)?;
+    let topic_of = |outbound: &mut Outbound| {
+        let (_, one) = outbound.subscription(tag.as_bytes())?;
+        let binding = one.binding.as_ref().filter(|_| one.is_topic);
+        Some(binding.map(|binding| binding.routing_key.clone()))
+    };
+    let Some(topic) = broker.outbound(topic_of).flatten() else {
+        let detail = format!(
+            "UNSUBSCRIBE must refer to an existing subscription.\nSubscription to \"{}\" not \
+             found.\n",
+            describe(tag.as_bytes())
+        );
+        return Err(Fault::new("No subscription found", detail).into());
+    };
+    let mut last = cancel(&tag);
+    if let Some((topic, id)) = topic.zip(durable_id) {
+        let delete = Request::QueueDelete {
+            queue: chosen_name(frame)?.unwrap_or_else(|| durable_name(topic.as_bytes(), id)),
+            if_unused: false,
+            if_empty: false,
+            nowait: false,
+        };
+        broker.permit(&delete)?;
+        broker.request(std::mem::replace(&mut last, delete))?;
+    }
+    broker.outbound(|outbound| outbound.expect_reply(receipt_of(frame)));
+    broker.request(last)?;
+    broker.outbound(|outbound| outbound.cancel(&tag));
+    Ok(())
+}
+
+pub(super) fn subscription(mode: AckMode, queue: Name) -> Subscription {
+    Subscription {
+        mode,
+        queue,
+        binding: None,
+        is_topic: false,
+        is_cancelled: false,
+        unacknowledged: VecDeque::new(),
+    }
+}
+
+pub(super) fn consume(
+    consumer_tag: &Name,
+    subscription: &Subscription,
+    arguments: Table,
+    broker: &mut impl Broker,
+) -> Request {
+    Request::Consume(Consume {
+        queue: subscription.queue.clone(),
+        consumer_tag: consumer_tag.clone(),
+        no_local: false,
+        no_ack: subscription.mode == AckMode::Automatic,
+        exclusive: false,
+        nowait: false,
+        arguments,
+        entropy: 0,
+        reply_entropy: broker.entropy(),
+    })
+}
+
+fn cancel(consumer_tag: &Name) -> Request {
+    Request::Cancel {
+        consumer_tag: consumer_tag.clone(),
+        nowait: false,
+    }
+}
+
+/// `text` is from the header `header`.
+pub(super) fn consumer_tag(prefix: &[u8], text: &[u8], header: &str) -> Result<Name, Fault> {
+    Name::new(&[prefix, text].concat())
+        .ok_or_else(|| Fault::invalid_header(header, "at most 253 bytes long"))
+}
+
+fn consumer_tag_of(frame: &Frame<'_>) -> Result<Name, Fault> {
+    match (frame.header("id"), frame.header("destination")) {
+        (Some(id), _) if id.starts_with(TEMPORARY_PREFIX) => {
+            let command = shown(frame.command);
+            let detail = format!("{command} 'id' may not start with /temp-queue/\n");
+            Err(Fault::new("Invalid id", detail))
+        }
+        (Some(id), _) => consumer_tag(ID_PREFIX, id, "id"),
+        (None, Some(destination)) => consumer_tag(DESTINATION_PREFIX, destination, "destination"),
+        (None, None) => Err(Fault::new(
+            "Missing destination or id",
+            "UNSUBSCRIBE must include a 'destination' or 'id' header",
+        )),
+    }
+}
+
+fn ack_mode_of(frame: &Frame<'_>) -> Result<AckMode, Fault> {
+    match frame.header("ack") {
+        None | Some(b"auto") => Ok(AckMode::Automatic),
+        Some(b"client") => Ok(AckMode::Cumulative),
+        Some(b"client-individual") => Ok(AckMode::Individual),
+        Some(_) => Err(Fault::invalid_header(
+            "ack",
+            "auto, client or client-individual",
+        )),
+    }
+}

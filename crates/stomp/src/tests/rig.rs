@@ -1,0 +1,239 @@
+//! A session on a real shard. The fuzz target `session` includes this file.
+
+use std::sync::Arc;
+
+use menzil_core::{
+    ChannelKey, Command, Effect, Log, PublishRef, Request, SendBuffer, Shard, ShardSettings,
+};
+use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Fact, Name, Table};
+use menzil_stomp::{Broker, Config, Decoder, Fault, Framing, Outbound, Session, Stop};
+
+const KEY: ChannelKey = ChannelKey {
+    connection: ConnectionId(1),
+    channel: ChannelId(std::num::NonZeroU16::MIN),
+};
+
+/// Counts records and keeps none.
+#[derive(Default)]
+struct Counter(u64);
+
+impl Log for Counter {
+    fn append(&mut self, fact: &Fact, _: u32) -> u64 {
+        self.append_lazy(fact)
+    }
+
+    fn append_lazy(&mut self, _: &Fact) -> u64 {
+        self.0 += 1;
+        self.0
+    }
+
+    fn has_room(&self, _: u64) -> bool {
+        true
+    }
+
+    fn release(&mut self, _: u64, _: u32) {}
+
+    fn retain_run(&mut self, _: u64, _: u64) {}
+}
+
+struct Host {
+    shard: Shard,
+    log: Counter,
+    outbound: Outbound,
+    effects: Vec<Effect>,
+    entropy: u128,
+    /// The permissions that a backend has answered, if each must first be waited for.
+    answered: Option<Vec<String>>,
+}
+
+impl Host {
+    fn execute(&mut self, command: Command) -> Result<(), Stop> {
+        (self.shard).execute(0, command, &mut self.log, &mut self.effects);
+        self.outcome()
+    }
+
+    fn outcome(&mut self) -> Result<(), Stop> {
+        for effect in self.effects.drain(..) {
+            self.outbound.handle(effect);
+        }
+        match self.outbound.take_refusal() {
+            Some(refusal) => Err(Fault::fatal("refused", format!("{refusal:?}")).into()),
+            None => Ok(()),
+        }
+    }
+
+    fn ask(&mut self, subjects: Vec<String>) -> Result<(), Stop> {
+        let Some(answered) = &mut self.answered else {
+            return Ok(());
+        };
+        let Some(unknown) = subjects.into_iter().find(|one| !answered.contains(one)) else {
+            return Ok(());
+        };
+        answered.push(unknown);
+        Err(Stop::Permissions)
+    }
+}
+
+impl Broker for Host {
+    fn check_room(&mut self) -> Result<(), Stop> {
+        Ok(())
+    }
+
+    fn permit(&mut self, request: &Request) -> Result<(), Stop> {
+        let mut subjects = Vec::new();
+        let _ = self.shard.permit(KEY, request, &mut |subject| {
+            subjects.push(format!("{subject:?}"));
+            true
+        });
+        self.ask(subjects)
+    }
+
+    fn permit_publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Stop> {
+        self.permit(&Request::Publish(publish.to_owned()))
+    }
+
+    fn is_forbidden(&mut self, _: &Request) -> bool {
+        false
+    }
+
+    fn request(&mut self, request: Request) -> Result<(), Stop> {
+        let channel = KEY;
+        self.execute(Command::Request { channel, request })
+    }
+
+    fn publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Stop> {
+        (self.shard).publish_in_place(0, KEY, publish, &mut self.log, &mut self.effects);
+        self.outcome()
+    }
+
+    fn acknowledge(&mut self, tags: &[DeliveryTag]) -> Result<(), Stop> {
+        (self.shard).acknowledge_each(0, KEY, tags, &mut self.log, &mut self.effects);
+        self.outcome()
+    }
+
+    fn set_confirm(&mut self, number: Option<u32>) {
+        self.shard.expect_transfer(KEY, number);
+    }
+
+    fn set_prefetch(&mut self, prefetch: u64) {
+        self.shard.set_next_prefetch(KEY, prefetch);
+    }
+
+    fn has_queue(&mut self, name: &[u8]) -> bool {
+        self.shard.topology().queue(name).is_some()
+    }
+
+    fn queue_arguments(&mut self, name: &[u8]) -> Option<Table> {
+        Some(self.shard.view_queue(name)?.definition.arguments)
+    }
+
+    fn outbound<T>(&mut self, work: impl FnOnce(&mut Outbound) -> T) -> Option<T> {
+        Some(work(&mut self.outbound))
+    }
+
+    fn entropy(&mut self) -> u128 {
+        self.entropy += 1;
+        self.entropy
+    }
+}
+
+pub(crate) struct Rig {
+    session: Session,
+    host: Host,
+    input: Vec<u8>,
+    is_closed: bool,
+}
+
+impl Rig {
+    /// A STOMP 1.2 client, whose session is named `session-` and 22 times `A`. With `is_slow`, each
+    /// new permission has to be waited for.
+    pub(crate) fn new(is_slow: bool) -> Self {
+        let mut session = Session::new(Arc::new(Config {
+            topic_exchange: Name::from("amq.topic"),
+            connects_implicitly: false,
+            nack_requeues: true,
+            initial_frame_bytes_max: 100,
+            frame_bytes_max: 9000,
+            message_bytes_max: 8000,
+            transaction_bytes_max: 9000,
+            chunk_bytes: ShardSettings::default().chunk_bytes,
+        }));
+        let mut host = Host {
+            shard: Shard::new(ShardSettings::default()),
+            log: Counter::default(),
+            outbound: Outbound::new(Framing::Plain),
+            effects: Vec::new(),
+            entropy: 0,
+            answered: is_slow.then(Vec::new),
+        };
+        let connect = session.connect(&mut &b"STOMP\naccept-version:1.2\n\n\0"[..]);
+        host.outbound.open(&connect.unwrap().unwrap(), None, 0, 0);
+        host.shard.start(0, &Name::from("/"), &mut host.log);
+        let opened = Command::ConnectionOpened {
+            connection: KEY.connection,
+            user: Name::from("guest"),
+            cancel_notify: true,
+        };
+        host.execute(opened).unwrap();
+        host.execute(Command::ChannelOpened(KEY)).unwrap();
+        let mut rig = Self {
+            session,
+            host,
+            input: Vec::new(),
+            is_closed: false,
+        };
+        rig.output(rig.records());
+        rig
+    }
+
+    /// The index of the journal's last record.
+    pub(crate) fn records(&self) -> u64 {
+        self.host.log.0
+    }
+
+    pub(crate) fn receive(&mut self, bytes: &[u8]) {
+        self.input.extend_from_slice(bytes);
+        let mut rest = self.input.as_slice();
+        while !self.is_closed {
+            match self.session.execute(&mut rest, &mut self.host) {
+                Ok(()) => break,
+                Err(Stop::Permissions | Stop::Room) => continue,
+                Err(Stop::Disconnect(_)) => {}
+                Err(Stop::Fault(fault)) => self.host.outbound.error(&fault),
+            }
+            self.is_closed = true;
+        }
+        self.input = rest.to_vec();
+        self.host.shard.finish(&mut self.host.log);
+        self.host.shard.check_invariants();
+    }
+
+    /// The frames that are sent once the journal has committed that index, each as its command,
+    /// its `receipt-id` or `message` header, and its body.
+    pub(crate) fn output(&mut self, committed: u64) -> Vec<String> {
+        self.host.outbound.committed(committed);
+        let (mut sending, mut bytes) = (SendBuffer::default(), Vec::new());
+        self.host.outbound.hand_over(&mut sending);
+        while sending.pending_bytes() > 0 {
+            let mut slices = Vec::new();
+            sending.transmit(&mut slices);
+            let part = slices[0].to_vec();
+            sending.advance(part.len());
+            bytes.extend(part);
+        }
+        let (mut rest, mut frames) = (bytes.as_slice(), Vec::new());
+        while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
+            // The decoder honours `content-length` only in a SEND.
+            let send = [b"SEND", &rest[end..]].concat();
+            let mut behind = send.as_slice();
+            let frame = Decoder::default().decode(&mut behind, (usize::MAX, ""));
+            let frame = frame.unwrap().expect("the output is not whole frames");
+            let header = (frame.header("message")).or_else(|| frame.header("receipt-id"));
+            let parts = [&rest[..end], header.unwrap_or_default(), frame.body];
+            frames.push(parts.map(String::from_utf8_lossy).join("|"));
+            assert_eq!(behind[0], b'\n');
+            rest = &rest[rest.len() - behind.len() + 1..];
+        }
+        frames
+    }
+}

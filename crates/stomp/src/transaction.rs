@@ -1,0 +1,91 @@
+//! The open transactions of a connection. Their operations wait here until COMMIT.
+
+use menzil_core::Publish;
+use menzil_model::{DeliveryTag, Map, Name};
+
+use crate::fault::{Fault, shown};
+
+/// The memory that a transaction or an operation takes beside its content.
+const OVERHEAD_BYTES: u64 = 128;
+
+#[derive(Debug, Default)]
+pub(crate) struct Transactions {
+    open: Map<Box<[u8]>, Transaction>,
+    bytes: u64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Transaction {
+    pub(crate) operations: Vec<Operation>,
+    /// The receipts of its SEND frames, which wait for the commit.
+    pub(crate) receipts: Vec<Box<[u8]>>,
+    /// One of its frames got an ERROR, so committing the others would not be atomic.
+    pub(crate) has_failed: bool,
+    bytes: u64,
+}
+
+#[derive(Debug)]
+pub(crate) enum Operation {
+    Publish(Publish),
+    Settle(Settlement),
+}
+
+/// An ACK or a NACK.
+#[derive(Debug)]
+pub(crate) struct Settlement {
+    pub(crate) consumer_tag: Name,
+    pub(crate) delivery_tag: DeliveryTag,
+    /// `None` for an ACK.
+    pub(crate) requeue: Option<bool>,
+}
+
+impl Transactions {
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(crate) fn begin(&mut self, id: &[u8], bytes_max: u64) -> Result<(), Fault> {
+        if self.open.contains_key(id) {
+            let detail = format!("Transaction \"{}\" has already begun\n", shown(id));
+            return Err(Fault::new("Bad transaction", detail));
+        }
+        self.open.insert(id.into(), Transaction::default());
+        self.grow(id, id.len() as u64, bytes_max).map(drop)
+    }
+
+    pub(crate) fn get(&mut self, id: &[u8]) -> Result<&mut Transaction, Fault> {
+        self.open.get_mut(id).ok_or_else(|| unknown(id))
+    }
+
+    /// Accounts for an operation of that size, which the caller then adds to the transaction.
+    pub(crate) fn grow(
+        &mut self,
+        id: &[u8],
+        bytes: u64,
+        bytes_max: u64,
+    ) -> Result<&mut Transaction, Fault> {
+        let transaction = self.open.get_mut(id).ok_or_else(|| unknown(id))?;
+        transaction.bytes += bytes + OVERHEAD_BYTES;
+        self.bytes += bytes + OVERHEAD_BYTES;
+        if self.bytes > bytes_max {
+            let detail = format!(
+                "The open transactions are larger than {bytes_max} bytes: commit more often, or \
+                 raise tx_bytes_max."
+            );
+            return Err(Fault::fatal("Transaction too large", detail));
+        }
+        Ok(transaction)
+    }
+
+    pub(crate) fn end(&mut self, id: &[u8]) -> Result<Transaction, Fault> {
+        let transaction = self.open.remove(id).ok_or_else(|| unknown(id))?;
+        self.bytes -= transaction.bytes;
+        Ok(transaction)
+    }
+}
+
+#[cold]
+fn unknown(id: &[u8]) -> Fault {
+    let detail = format!("Invalid transaction identifier: \"{}\"\n", shown(id));
+    Fault::new("Bad transaction", detail)
+}
