@@ -90,8 +90,7 @@ fn config(file: Option<&PemFile>, trusts_system: bool) -> Result<ClientConfig, S
         verifier.add(file)?;
     }
     if trusts_system {
-        let system = rustls_native_certs::load_native_certs().certs;
-        verifier.system_roots.add_parsable_certificates(system);
+        verifier.add_system_certificates();
     }
     Ok(ClientConfig::builder_with_provider(provider().into())
         .with_safe_default_protocol_versions()
@@ -120,6 +119,11 @@ impl ServerVerifier {
             system_roots: RootCertStore::empty(),
             algorithms: provider().signature_verification_algorithms,
         }
+    }
+
+    pub(super) fn add_system_certificates(&mut self) {
+        let system = rustls_native_certs::load_native_certs().certs;
+        self.system_roots.add_parsable_certificates(system);
     }
 
     pub(super) fn add(&mut self, file: &PemFile) -> Result<(), String> {

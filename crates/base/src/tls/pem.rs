@@ -36,6 +36,12 @@ pub(super) struct Section {
 }
 
 impl PemFile {
+    /// Content that the caller has read. `place` is its setting and path.
+    pub(super) fn new(place: String, bytes: Vec<u8>) -> Self {
+        let bytes = Secret::new(bytes);
+        Self { place, bytes }
+    }
+
     /// An empty path is no file.
     pub(crate) fn read(setting: &str, path: &Path) -> Result<Option<Self>, String> {
         if path.as_os_str().is_empty() {
