@@ -1,12 +1,12 @@
-//! The server's log: one line per event on standard error, as text or JSON.
+//! The server's log: one line per event on standard error and in `log_file`, as text or JSON.
 //!
 //! Each line is a `tracing` event, so a program that embeds the server may install its own
 //! subscriber. Invariant: our subscriber escapes values here and nowhere else, so client-supplied
 //! text cannot forge a line. Nothing is logged per message.
 
 mod event;
+mod file;
 pub mod recent;
-
 mod subscriber;
 
 use std::fmt::{Display, Write as _};
@@ -100,7 +100,17 @@ pub type Sink = fn(Duration, LogLevel, &str, &[Field<'_>]);
 
 /// Installs our subscriber for the process, unless it already has one.
 pub fn install(settings: &Settings, sink: Option<Sink>) {
-    let _ = tracing::subscriber::set_global_default(subscriber::Lines::new(settings, sink));
+    let (file, failure) = match file::LogFile::open(settings) {
+        Ok(file) => (file, None),
+        Err(why) => (None, Some(why)),
+    };
+    let _ = tracing::subscriber::set_global_default(subscriber::Lines::new(settings, file, sink));
+    if let Some(why) = failure {
+        error(
+            "cannot write log_file, so the log goes only to standard error",
+            &[("file", &settings.log_file.display()), ("why", &why)],
+        );
+    }
 }
 
 /// A failure that needs an operator.

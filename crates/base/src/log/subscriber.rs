@@ -1,4 +1,4 @@
-//! A `tracing` subscriber that writes events to standard error. It ignores spans.
+//! A `tracing` subscriber that writes events to standard error and to the log file. It ignores spans.
 //!
 //! Invariant: each line is a single write, so lines from different threads do not interleave.
 
@@ -12,6 +12,7 @@ use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
 use super::event::TARGET;
+use super::file::LogFile;
 use super::{Loggable, as_json, as_text, timestamp};
 use crate::config::{LogFormat, LogLevel, Settings};
 
@@ -20,6 +21,7 @@ static LEAST: RwLock<Level> = RwLock::new(Level::INFO);
 /// See the module.
 pub(super) struct Lines {
     format: LogFormat,
+    file: Option<LogFile>,
     sink: Option<super::Sink>,
 }
 
@@ -49,10 +51,15 @@ fn level_of(level: Level) -> LogLevel {
 }
 
 impl Lines {
-    pub(super) fn new(settings: &Settings, sink: Option<super::Sink>) -> Self {
+    pub(super) fn new(
+        settings: &Settings,
+        file: Option<LogFile>,
+        sink: Option<super::Sink>,
+    ) -> Self {
         set_level(settings.log_level);
         Self {
             format: settings.log_format,
+            file,
             sink,
         }
     }
@@ -90,6 +97,10 @@ impl Subscriber for Lines {
         // One write per line keeps lines of several threads whole; a closed stderr is no failure.
         let _ = std::io::stderr().write_all(text.as_bytes());
         super::recent::push(&text);
+        if let Some(file) = &self.file {
+            // Standard error has the line, even if the file's disk is full.
+            let _ = file.append(&text);
+        }
         if let Some(sink) = self.sink {
             sink(since, level, &said.message, &fields);
         }
