@@ -1,4 +1,4 @@
-//! Validates the tables of the settings file: users, additional listeners and rules.
+//! Validates the tables of the settings file: users, additional listeners, rules and backends.
 //!
 //! Invariant: an error gives the line of the offending table or key.
 
@@ -6,8 +6,9 @@ use toml::de::{DeTable, DeValue};
 use toml::{Table, Value};
 
 use super::file::{Complaint, Key, keys_of, line_of, placed};
-use super::rules::Rule;
-use super::{ingest, listeners, tls, topics};
+use super::rules::{Rule, rule};
+use super::text::boolean;
+use super::{Settings, ingest, listeners, tls, topics};
 
 /// One of them, and where it and its keys stand.
 struct Entry<'a> {
@@ -92,6 +93,97 @@ pub(super) fn check(text: &str, file: &Table) -> Result<(), Complaint> {
     Ok(())
 }
 
+/// Replaces the other spellings of booleans, such as `"on"`, wherever a boolean is expected.
+pub(super) fn read_booleans(file: &mut Table) {
+    for (setting, value) in file {
+        read_booleans_at(&[setting.as_str()], value);
+    }
+}
+
+fn read_booleans_at(path: &[&str], value: &mut Value) {
+    let spelt = match &mut *value {
+        Value::Table(table) => {
+            for (key, inner) in table {
+                read_booleans_at(&[path, &[key.as_str()]].concat(), inner);
+            }
+            None
+        }
+        Value::Array(items) => {
+            for item in items.iter_mut().filter(|item| item.is_table()) {
+                read_booleans_at(path, item);
+            }
+            None
+        }
+        Value::String(text) => boolean(text),
+        Value::Integer(number) => boolean(&number.to_string()),
+        Value::Boolean(_) | Value::Float(_) | Value::Datetime(_) => None,
+    };
+    if let Some(spelt) = spelt.filter(|_| takes_boolean(path)) {
+        *value = spelt.into();
+    }
+}
+
+fn takes_boolean(path: &[&str]) -> bool {
+    let found = match *path {
+        [setting] => rule(setting),
+        ["users", _, key] => rule_of_user(key).ok(),
+        ["mqtt_listeners", _, key] => listeners::rule_of(key).ok(),
+        ["tls_listeners", _, key] => tls::rule_of(key).ok(),
+        ["ingest_rules", key] => ingest::rule_of(key).ok(),
+        [_, _] => return try_value(path, true.into()).is_ok(),
+        _ => None,
+    };
+    matches!(found, Some(Rule::Truth))
+}
+
+/// Reads a file that has only this value.
+fn try_value(path: &[&str], value: Value) -> Result<(), String> {
+    let nest = |inner, key: &&str| Value::Table(Table::from_iter([((*key).to_owned(), inner)]));
+    let read = path.iter().rev().fold(value, nest).try_into::<Settings>();
+    read.map(drop).map_err(|error| error.message().to_owned())
+}
+
+/// The innermost key whose value does not fit its type, and the error. The error does not show the
+/// value, which may be a password.
+pub(super) fn find_mistake<'a>(
+    path: &[&'a str],
+    value: &'a Value,
+) -> Option<(Vec<&'a str>, String)> {
+    let message = try_value(path, value.clone()).err()?;
+    let is_table = try_value(path, Table::new().into()).is_ok();
+    let mut inner = value.as_table().filter(|_| is_table).into_iter().flatten();
+    let of_inner =
+        |(key, one): (&'a String, &'a Value)| find_mistake(&[path, &[key.as_str()]].concat(), one);
+    inner.find_map(of_inner).or_else(|| {
+        let is_list = value.is_array() && try_value(path, Value::Array(Vec::new())).is_ok();
+        let what = in_plain_words(&path.join("."), is_list, &message);
+        Some((path.to_vec(), what))
+    })
+}
+
+/// Rewrites a message of `serde`.
+fn in_plain_words(key: &str, is_list: bool, message: &str) -> String {
+    let Some((found, expected)) = message.rsplit_once(", expected ") else {
+        return format!("{key}: {message}");
+    };
+    if found.starts_with("unknown field") {
+        return format!("unknown setting {key}: write {expected}");
+    }
+    let expected = match expected {
+        "a boolean" => "true or false",
+        "a string" | "path string" => "text in quotes",
+        "a sequence" => "a list, such as [\"a\", \"b\"]",
+        "i64" => "a whole number",
+        "u16" => "a whole number from 0 to 65535",
+        "u32" => "a whole number from 0 to 4294967295",
+        "u64" | "usize" => "a whole number that is not negative",
+        other if other == "a map" || other.starts_with("struct ") => "a table",
+        other => other,
+    };
+    let each = if is_list { "each item of " } else { "" };
+    format!("{each}{key} must be {expected}")
+}
+
 /// Those of one setting, a table or a list of them, from the top down.
 fn entries<'a>(
     setting: &str,
@@ -145,8 +237,8 @@ impl Entry<'_> {
             return Err(at(self.line, format!("{entry} is not a table; {way_out}")));
         };
         for Key { line, name } in &self.keys {
-            let rule = rule_of(name).map_err(|mut hint| {
-                if super::rules::rule(name).is_some() {
+            let own = rule_of(name).map_err(|mut hint| {
+                if rule(name).is_some() {
                     hint += "; if you mean the top-level setting, move it above the first table";
                 }
                 at(
@@ -155,7 +247,7 @@ impl Entry<'_> {
                 )
             })?;
             if let Some(value) = values.get(name) {
-                rule.check(&format!("{entry}.{name}"), value)
+                own.check(&format!("{entry}.{name}"), value)
                     .map_err(|what| at(*line, what))?;
             }
         }

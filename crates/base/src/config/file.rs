@@ -33,6 +33,7 @@ pub(super) fn translate(path: &Path, decoded: &Text<'_>) -> Result<Translation, 
     let at = |line: usize| format!("{}:{line}", path.display());
     let mut layer = Translation::default();
     layer.table = toml::from_str(text).unwrap_or_default();
+    entries::read_booleans(&mut layer.table);
     if text.contains('\0') || !decoded.is_intact(&layer.table.to_string()) {
         let error = decoded.entries().find_map(Result::err);
         let error = error.unwrap_or(NotText { line: 1 });
@@ -50,7 +51,8 @@ pub(super) fn translate(path: &Path, decoded: &Text<'_>) -> Result<Translation, 
 
 /// Looks at each setting as it stands there, from the top down, before it becomes a field.
 pub(super) fn parse(text: &str) -> Result<Settings, Complaint> {
-    let table: Table = toml::from_str(text).map_err(|error| no_toml(&error, text))?;
+    let mut table: Table = toml::from_str(text).map_err(|error| no_toml(&error, text))?;
+    entries::read_booleans(&mut table);
     for Key { line, name } in keys(text) {
         let complain = |what| Complaint {
             line: Some(line),
@@ -63,11 +65,29 @@ pub(super) fn parse(text: &str) -> Result<Settings, Complaint> {
         rule.check(&name, value).map_err(complain)?;
     }
     entries::check(text, &table)?;
-    // Nothing is left that could be wrong, but for a rule that forgot something.
-    toml::from_str(text).map_err(|error| Complaint {
-        line: error.span().map(|span| line_of(text, span.start)),
-        what: error.message().to_owned(),
-    })
+    for (setting, value) in &table {
+        if let Some((path, what)) = entries::find_mistake(&[setting.as_str()], value) {
+            let line = line_of_path(text, &path);
+            return Err(Complaint { line, what });
+        }
+    }
+    table
+        .try_into()
+        .map_err(|error: toml::de::Error| Complaint {
+            line: None,
+            what: error.message().to_owned(),
+        })
+}
+
+/// The line of a key, given with the tables that contain it.
+fn line_of_path(text: &str, path: &[&str]) -> Option<usize> {
+    let file = DeTable::parse(text).ok()?;
+    let (name, tables) = path.split_last()?;
+    let table = (tables.iter()).try_fold(file.get_ref(), |outer, name| {
+        outer.get(*name)?.get_ref().as_table()
+    })?;
+    let mut keys = keys_of(table, text).into_iter();
+    keys.find(|key| key.name == *name).map(|key| key.line)
 }
 
 /// The keys of the file, in its order.
@@ -206,7 +226,27 @@ mod tests {
                 2,
                 &["channel_max", "from 1 to 65535"],
             ),
-            ("guest = 1", 2, &["guest is 1", "true or false"]),
+            ("guest = 2", 2, &["guest is 2", "true or false"]),
+            (
+                "[oauth2]\njwks_refresh_seconds = \"x\"",
+                3,
+                &["oauth2.jwks_refresh_seconds must be a whole number"],
+            ),
+            (
+                "[ldap]\nservers = []\nuse_starttls = \"maybe\"",
+                4,
+                &["ldap.use_starttls must be true or false"],
+            ),
+            (
+                "[ldap]\nservers = \"a\"",
+                3,
+                &["ldap.servers must be a list"],
+            ),
+            (
+                "[default_users.ada]\ntag = []",
+                3,
+                &["unknown setting default_users.ada.tag", "`tags`"],
+            ),
             ("guest = maybe", 2, &["guest", "true or false"]),
             (
                 "stop_seconds = 1\nstop_seconds = 2",
@@ -214,9 +254,9 @@ mod tests {
                 &["stop_seconds", "twice"],
             ),
             (
-                "segment_bytes = \"64 MB\"",
+                "segment_bytes = \"64 miles\"",
                 2,
-                &["segment_bytes is \"64 MB\"", "MiB"],
+                &["segment_bytes is \"64 miles\"", "MiB"],
             ),
             ("segment_bytes = -5", 2, &["segment_bytes is -5", "MiB"]),
             (
@@ -337,6 +377,21 @@ mod tests {
                 assert!(!complaint.what.contains(word), "{lines}: {complaint:?}");
             }
         }
+    }
+
+    #[test]
+    fn booleans_and_sizes_have_the_same_spellings_in_every_table() {
+        let settings = parse(
+            "guest = 'FALSE'\nmqtt_retain = 0\nstream_frame_max = '2MB'\n[ldap]\n\
+             use_starttls = 'on'\nbind_password = 'yes'\n[[ingest_rules]]\ncollection = 'c'\n\
+             max_bytes = '1 GiB'\nsplit = 'yes'",
+        )
+        .unwrap();
+        assert!(!settings.guest && !settings.mqtt_retain && settings.ldap.use_starttls);
+        assert_eq!(settings.ldap.bind_password.as_deref(), Some("yes"));
+        assert_eq!(settings.stream_frame_max.0, 2_000_000);
+        let rule = &settings.ingest_rules[0];
+        assert_eq!((rule.max_bytes, rule.split), (Some(1 << 30), Some(true)));
     }
 
     #[test]

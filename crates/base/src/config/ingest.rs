@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 
 use menzil_model::{CollectionName, Name, TopicLevels};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
+use serde_json::Value;
 
-use super::Settings;
 use super::rules::Rule;
+use super::text::boolean;
+use super::{Settings, Size};
 use crate::topic_pattern::Pattern;
 
 /// Stores the messages of a topic filter, or of an exchange and binding key, in a collection.
@@ -31,15 +33,19 @@ pub struct IngestRule {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub binding_key: Option<String>,
     /// Documents are deleted at this age.
+    #[serde(default, deserialize_with = "number")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_age_seconds: Option<u64>,
     /// The oldest documents beyond this number are deleted.
+    #[serde(default, deserialize_with = "number")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_documents: Option<u64>,
     /// The oldest documents beyond this size are deleted.
+    #[serde(default, deserialize_with = "size")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_bytes: Option<u64>,
     /// Messages that may wait for the sink. Default 1 000 000.
+    #[serde(default, deserialize_with = "number")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub backlog_max: Option<u64>,
     /// What happens to further messages. Default `refuse`.
@@ -52,24 +58,31 @@ pub struct IngestRule {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub topic_levels: Option<String>,
     /// Whether documents get `_headers` and `_properties`.
+    #[serde(default, deserialize_with = "flag")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keep_headers: Option<bool>,
     /// Whether each element of a JSON array becomes a document.
+    #[serde(default, deserialize_with = "flag")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub split: Option<bool>,
     /// Whether each topic and numeric field of the collection is a series.
+    #[serde(default, deserialize_with = "flag")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub series: Option<bool>,
     /// The limit on the number of series. Default 100,000.
+    #[serde(default, deserialize_with = "number")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub series_max: Option<u64>,
     /// Rollups by quarter of an hour are deleted at this age.
+    #[serde(default, deserialize_with = "number")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub quarter_hour_max_age_seconds: Option<u64>,
     /// Rollups by hour are deleted at this age.
+    #[serde(default, deserialize_with = "number")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hour_max_age_seconds: Option<u64>,
     /// Rollups by day are deleted at this age.
+    #[serde(default, deserialize_with = "number")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub day_max_age_seconds: Option<u64>,
 }
@@ -82,6 +95,35 @@ pub enum IngestOverflow {
     Refuse,
     /// The collection does not get the message, and counts it.
     Drop,
+}
+
+fn number<'de, D: Deserializer<'de>>(given: D) -> Result<Option<u64>, D::Error> {
+    read(given, "a whole number above 0", |text| text.parse().ok())
+}
+
+fn size<'de, D: Deserializer<'de>>(given: D) -> Result<Option<u64>, D::Error> {
+    read(given, super::size::FORMS, |text| {
+        text.parse().ok().map(|Size(bytes)| bytes)
+    })
+}
+
+fn flag<'de, D: Deserializer<'de>>(given: D) -> Result<Option<bool>, D::Error> {
+    read(given, "true or false", boolean)
+}
+
+/// Reads an optional value, with or without quotes.
+fn read<'de, D: Deserializer<'de>, T>(
+    given: D,
+    expected: &str,
+    parse: fn(&str) -> Option<T>,
+) -> Result<Option<T>, D::Error> {
+    let value = Value::deserialize(given)?;
+    if value.is_null() {
+        return Ok(None);
+    }
+    let found = (value.as_str()).map_or_else(|| parse(&value.to_string()), parse);
+    let error = || de::Error::custom(format_args!("it must be {expected}"));
+    found.map(Some).ok_or_else(error)
 }
 
 const RULES_MAX: usize = 1000;
@@ -322,10 +364,10 @@ pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
         "vhost" | "name" | "collection" | "topic" | "exchange" | "binding_key" | "time_field"
         | "topic_levels" => Ok(Rule::Text),
         "keep_headers" | "split" | "series" => Ok(Rule::Truth),
+        "max_bytes" => Ok(Rule::Bytes(1, LIMIT_MAX)),
         "series_max" => Ok(Rule::Number(1, SERIES_MAX)),
         "max_age_seconds"
         | "max_documents"
-        | "max_bytes"
         | "backlog_max"
         | "quarter_hour_max_age_seconds"
         | "hour_max_age_seconds"

@@ -12,6 +12,7 @@ use toml::{Table, Value};
 use super::environment::Environment;
 use super::foreign::{Format, Notice, Translation, mosquitto, rabbitmq, read};
 use super::rules::rule;
+use super::text::boolean;
 use super::{Address, Settings, file};
 use crate::text_file::Text;
 
@@ -55,7 +56,10 @@ impl fmt::Display for ConfigError {
 impl std::error::Error for ConfigError {}
 
 /// Settings that only a file has.
-const TABLES: [&str; 10] = [
+const TABLES: &[&str] = &[
+    "default_users",
+    "default_limits",
+    "default_policies",
     "ingest_rules",
     "shovels",
     "mqtt_bridges",
@@ -173,11 +177,13 @@ impl Layers {
                 table.insert(key, value);
             }
         }
-        if let Some(port) = layer.web_mqtt_port {
+        for (setting, port) in layer.plugin_ports {
             let mqtt = self.settings.mqtt.each().next();
             let host = mqtt.and_then(|address| Some(address.rsplit_once(':')?.0));
             let address = Address::on(&format!("{}:{port}", host.unwrap_or("127.0.0.1")));
-            table.insert("mqtt_ws".to_owned(), address.to_string().into());
+            if !self.places.contains_key(setting) {
+                table.insert(setting.to_owned(), address.to_string().into());
+            }
         }
         table.extend(layer.table);
         self.settings = table
@@ -220,7 +226,7 @@ fn parse_like(old: &Value, text: &str) -> Result<Value, String> {
     let plain = || Value::String(text.to_owned());
     Ok(match old {
         Value::Integer(_) => text.parse().map_or_else(|_| plain(), Value::Integer),
-        Value::Boolean(_) => text.parse().map_or_else(|_| plain(), Value::Boolean),
+        Value::Boolean(_) => boolean(text).map_or_else(plain, Value::Boolean),
         Value::Array(_) => Value::Array(parse_list(text)?),
         Value::String(_) | Value::Float(_) | Value::Datetime(_) | Value::Table(_) => plain(),
     })
@@ -403,7 +409,7 @@ mod tests {
         let settings = load(&Sources {
             environment: vec![
                 ("MENZIL_VIRTUAL_HOSTS".into(), "/, shop".into()),
-                ("MENZIL_GUEST".into(), "false".into()),
+                ("MENZIL_GUEST".into(), "OFF".into()),
                 ("MENZIL_SEGMENT_BYTES".into(), "2 MiB".into()),
                 ("MENZIL_LOG_FORMAT".into(), "json".into()),
                 ("MENZIL_AMQP".into(), "off".into()),
@@ -476,7 +482,7 @@ mod tests {
         for (key, text) in [
             ("frame_max", "4095"),
             ("heartbeat_seconds", "70000"),
-            ("guest", "yes"),
+            ("guest", "maybe"),
             ("message_bytes_max", "513 MiB"),
             ("message_bytes_max", "0"),
             ("tx_bytes_max", "0"),

@@ -1,11 +1,11 @@
-//! A number of bytes, written as a plain number or with a binary unit.
+//! A number of bytes, written as a plain number or with a unit.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-/// A number of bytes: `1048576`, `"1 MiB"`, `"512KiB"`.
+/// A number of bytes: `1048576`, `"1 MiB"`, `"512KiB"`, `"2MB"`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Size(pub u64);
 
@@ -32,23 +32,31 @@ impl FromStr for Size {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (number, shift) = UNITS
-            .iter()
-            .find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, *shift)))
-            .unwrap_or((text, 0));
-        number
-            .trim()
-            .parse::<u64>()
-            .ok()
-            .and_then(|number| number.checked_mul(1 << shift))
+        let number = text.trim_end_matches(char::is_alphabetic);
+        let unit = text.strip_prefix(number).unwrap_or_default();
+        let both = number.trim().parse::<u64>().ok().zip(bytes_of(unit));
+        both.and_then(|(number, unit)| number.checked_mul(unit))
             .map(Self)
-            .ok_or_else(|| {
-                format!(
-                    "{text:?} is not a size: write a number of bytes, or a number with KiB, MiB \
-                     or GiB"
-                )
-            })
+            .ok_or_else(|| format!("{text:?} is not a size: write {FORMS}"))
     }
+}
+
+pub(super) const FORMS: &str = "a whole number of bytes, or one with a unit such as MB or MiB";
+
+/// RabbitMQ's units, in any case.
+fn bytes_of(unit: &str) -> Option<u64> {
+    Some(match unit.to_ascii_lowercase().as_str() {
+        "" | "b" => 1,
+        "kb" => 1000,
+        "mb" => 1_000_000,
+        "gb" => 1_000_000_000,
+        "tb" => 1_000_000_000_000,
+        "k" | "ki" | "kib" => 1 << 10,
+        "m" | "mi" | "mib" => 1 << 20,
+        "g" | "gi" | "gib" => 1 << 30,
+        "t" | "ti" | "tib" => 1 << 40,
+        _ => return None,
+    })
 }
 
 impl fmt::Display for Size {
@@ -109,6 +117,9 @@ mod tests {
             ("64KiB", 64 << 10),
             ("128 MiB", 128 << 20),
             ("3 GiB", 3 << 30),
+            ("2MB", 2_000_000),
+            ("1 gib", 1 << 30),
+            ("1 TiB", 1 << 40),
         ] {
             let size: Size = text.parse().unwrap();
             assert_eq!(size.0, bytes, "{text}");
@@ -119,7 +130,7 @@ mod tests {
 
     #[test]
     fn what_is_no_size_is_refused() {
-        for text in ["", "MiB", "1 MB", "-1", "1.5 MiB", "99999999999 GiB"] {
+        for text in ["", "MiB", "1 mile", "-1", "1.5 MiB", "99999999999 GiB"] {
             assert!(text.parse::<Size>().is_err(), "{text}");
         }
     }

@@ -1,9 +1,18 @@
-//! Setting values that are written as text: listener addresses, log options and MQTT modes.
+//! Setting values that are written as text: booleans, listener addresses, log options and MQTT modes.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+
+/// Reads a boolean in any of its spellings.
+pub(super) fn boolean(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "on" | "yes" | "1" => Some(true),
+        "false" | "off" | "no" | "0" => Some(false),
+        _ => None,
+    }
+}
 
 /// A listener's addresses, separated by commas, or `off`. The host `*` is every address, and `*6`
 /// every IPv6 address.

@@ -48,8 +48,6 @@ impl FromStr for Watermark {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let number = text.trim_end_matches(char::is_alphabetic);
-        let unit = text.strip_prefix(number).unwrap_or_default();
         // Nobody means one byte.
         let read = if text.contains('.') || text == "1" {
             let share = text
@@ -58,28 +56,10 @@ impl FromStr for Watermark {
                 .filter(|share| (0.0..=SHARE_MAX).contains(share));
             share.map(Self::Relative)
         } else {
-            let both = number.trim().parse::<u64>().ok().zip(bytes_of(unit));
-            both.and_then(|(number, unit)| number.checked_mul(unit))
-                .map(Self::Absolute)
+            text.parse().ok().map(|Size(bytes)| Self::Absolute(bytes))
         };
         read.ok_or_else(|| format!("{text:?} is not {FORMS}"))
     }
-}
-
-/// RabbitMQ's units.
-fn bytes_of(unit: &str) -> Option<u64> {
-    Some(match unit.to_ascii_lowercase().as_str() {
-        "" | "b" => 1,
-        "kb" => 1000,
-        "mb" => 1_000_000,
-        "gb" => 1_000_000_000,
-        "tb" => 1_000_000_000_000,
-        "k" | "ki" | "kib" => 1 << 10,
-        "m" | "mi" | "mib" => 1 << 20,
-        "g" | "gi" | "gib" => 1 << 30,
-        "t" | "ti" | "tib" => 1 << 40,
-        _ => return None,
-    })
 }
 
 impl TryFrom<Value> for Watermark {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::config::ConfigError;
+use crate::config::{ConfigError, Size, size, text};
 use crate::text_file::Text;
 
 /// A key and its value.
@@ -46,11 +46,16 @@ impl Entry {
     }
 
     pub(super) fn boolean(&self) -> Result<bool, ConfigError> {
-        match self.word() {
-            "true" | "on" | "1" => Ok(true),
-            "false" | "off" | "0" => Ok(false),
-            _ => Err(self.invalid("true or false")),
-        }
+        text::boolean(self.word()).ok_or_else(|| self.invalid("true or false"))
+    }
+
+    pub(super) fn is_false(&self) -> bool {
+        text::boolean(&self.value) == Some(false)
+    }
+
+    pub(super) fn size(&self) -> Result<u64, ConfigError> {
+        let read = self.value.parse().map(|Size(bytes)| bytes);
+        read.map_err(|_| self.invalid(size::FORMS))
     }
 
     pub(super) fn number(&self) -> Result<u64, ConfigError> {
@@ -95,6 +100,11 @@ impl Entries {
 
     pub(super) fn take(&mut self, key: &str) -> Option<Entry> {
         self.0.remove(key)
+    }
+
+    pub(super) fn has_under(&self, prefix: &str) -> bool {
+        let prefix = format!("{prefix}.");
+        self.0.keys().any(|key| key.starts_with(&prefix))
     }
 
     /// Takes a boolean; `None` if it is not set.

@@ -2,9 +2,14 @@
 
 mod access;
 mod backends;
+mod defaults;
 mod erlang;
+mod features;
 mod ignored;
 mod listeners;
+mod logging;
+mod management;
+mod stomp;
 mod syntax;
 mod variables;
 
@@ -13,6 +18,7 @@ use std::path::{Path, PathBuf};
 use super::entry::{Entries, Entry};
 use super::{Environment, Translation};
 use crate::config::plugins::{self, Support};
+use crate::config::rules::{Rule, rule};
 use crate::config::{ConfigError, Watermark};
 use crate::text_file::Text;
 
@@ -64,6 +70,38 @@ const DIRECT: &[(&str, &str, Kind)] = &[
     ("mqtt.max_packet_size_authenticated", "mqtt_packet_bytes_max", Kind::Number),
     ("mqtt.max_packet_size_unauthenticated", "mqtt_connect_bytes_max", Kind::Number),
     ("mqtt.topic_alias_maximum", "mqtt_topic_alias_max", Kind::Number),
+    ("cluster_name", "cluster_name", Kind::Text),
+    ("cluster_formation.target_cluster_size_hint", "cluster_size_hint", Kind::Number),
+    ("consumer_timeout", "consumer_timeout_ms", Kind::Number),
+    ("consumer_max_per_channel", "consumers_per_channel_max", Kind::Limit),
+    ("channel_max_per_node", "channels_per_node_max", Kind::Limit),
+    ("max_channels_per_node", "channels_per_node_max", Kind::Limit),
+    ("vhost_max", "virtual_hosts_max", Kind::Limit),
+    ("total_memory_available_override_value", "memory_bytes", Kind::Number),
+    ("definitions.skip_if_unchanged", "definitions_skip_unchanged", Kind::Boolean),
+    ("product.name", "product_name", Kind::Text),
+    ("product.version", "product_version", Kind::Text),
+    ("management.path_prefix", "http_path_prefix", Kind::Text),
+    ("prometheus.path", "metrics_path", Kind::Text),
+    ("prometheus.return_per_object_metrics", "metrics_per_object", Kind::Boolean),
+    ("prometheus.authentication.enabled", "metrics_login", Kind::Boolean),
+    ("log.file.rotation.size", "log_file_bytes_max", Kind::Number),
+    ("log.file.rotation.count", "log_files_kept", Kind::Number),
+    ("shovel.topology.predeclared", "shovel_predeclared", Kind::Boolean),
+    ("deprecated_features.permit.amqp_address_v1", "amqp1_address_v1", Kind::Boolean),
+    ("deprecated_features.permit.amqp_filter_set_bug", "amqp1_bare_filters", Kind::Boolean),
+    ("stomp.default_vhost", "stomp_virtual_host", Kind::Text),
+    ("stomp.default_topic_exchange", "stomp_exchange", Kind::Text),
+    ("stomp.default_nack_requeue", "stomp_nack_requeue", Kind::Boolean),
+    ("stomp.ssl_cert_login", "stomp_certificate_login", Kind::Boolean),
+    ("stomp.implicit_connect", "stomp_implicit_connect", Kind::Boolean),
+    ("stomp.hide_server_info", "stomp_hide_server", Kind::Boolean),
+    ("stomp.max_frame_size", "stomp_frame_max", Kind::Limit),
+    ("stomp.max_frame_size_unauthenticated", "stomp_initial_frame_max", Kind::Limit),
+    ("stomp.login_timeout", "stomp_login_timeout_seconds", Kind::Milliseconds),
+    ("web_stomp.ws_path", "stomp_ws_path", Kind::Text),
+    ("web_stomp.ws_frame", "stomp_ws_frame", Kind::Text),
+    ("web_stomp.use_http_auth", "stomp_ws_http_auth", Kind::Boolean),
 ];
 
 /// The file that `RABBITMQ_CONFIG_FILE` names, with or without its extension. It may be missing.
@@ -116,6 +154,7 @@ pub(in crate::config) fn translate(
 }
 
 fn apply(mut entries: Entries, mut out: Translation) -> Result<Translation, ConfigError> {
+    stomp::translate(&mut entries, &mut out)?;
     for (key, setting, kind) in DIRECT {
         if let Some(entry) = entries.take(key) {
             set_direct(setting, *kind, &entry, &mut out)?;
@@ -131,7 +170,10 @@ fn apply(mut entries: Entries, mut out: Translation) -> Result<Translation, Conf
         out.set("mqtt_virtual_host", entry.value.as_str(), &entry)?;
     }
     watermarks(&mut entries, &mut out)?;
-    logging(&mut entries, &mut out)?;
+    logging::translate(&mut entries, &mut out)?;
+    management::translate(&mut entries, &mut out)?;
+    features::translate(&mut entries, &mut out)?;
+    defaults::translate(&mut entries, &mut out)?;
     listeners::translate(&mut entries, &mut out)?;
     access::translate(&mut entries, &mut out)?;
     backends::translate(&mut entries, &mut out)?;
@@ -150,7 +192,11 @@ fn set_direct(
     let number = match kind {
         Kind::Text => return out.set(setting, entry.value.as_str(), entry),
         Kind::Boolean => return out.set(setting, entry.boolean()?, entry),
-        _ if matches!(entry.word(), "infinity" | "undefined") => u64::MAX,
+        _ if matches!(entry.word(), "infinity" | "undefined" | "false") => u64::MAX,
+        Kind::Limit if entry.limit() == Ok(u64::MAX) => u64::MAX,
+        Kind::Number | Kind::Limit if matches!(rule(setting), Some(Rule::Bytes(..))) => {
+            entry.size()?
+        }
         Kind::Number => entry.number()?,
         Kind::Limit => entry.limit()?,
         Kind::Milliseconds => entry.number()?.div_ceil(1000),
@@ -177,34 +223,6 @@ fn watermarks(entries: &mut Entries, out: &mut Translation) -> Result<(), Config
             let share = entry.value.parse::<f64>();
             let share = share.map_err(|_| entry.invalid("a fraction, such as 0.6"))?;
             out.set(setting, format!("{share:?}"), &entry)?;
-        }
-    }
-    Ok(())
-}
-
-fn logging(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
-    let keys = ["log.console.level", "log.default.level", "log.file.level"];
-    if let Some(entry) = keys.iter().find_map(|key| entries.take(key)) {
-        let level = match entry.value.as_str() {
-            "debug" => "debug",
-            "info" | "notice" => "info",
-            "warning" => "warn",
-            "error" | "critical" | "alert" | "emergency" | "none" => "error",
-            _ => return Err(entry.invalid("debug, info, warning, error, critical or none")),
-        };
-        out.set("log_level", level, &entry)?;
-    }
-    if let Some(entry) = entries.take("log.console.formatter") {
-        let format = if entry.value == "json" {
-            "json"
-        } else {
-            "text"
-        };
-        out.set("log_format", format, &entry)?;
-    }
-    for (key, already) in [("log.console", "true"), ("log.file", "false")] {
-        if entries.get(key).is_some_and(|entry| entry.value == already) {
-            entries.take(key);
         }
     }
     Ok(())

@@ -47,8 +47,8 @@ pub(in crate::config) struct Translation {
     /// The source of each setting.
     pub(in crate::config) places: BTreeMap<String, String>,
     pub(in crate::config) notices: Vec<Notice>,
-    /// The port for MQTT over WebSocket if nothing else sets it; the host is that of `mqtt`.
-    pub(in crate::config) web_mqtt_port: Option<u16>,
+    /// Listeners that a plugin opens unless something else sets them. The host is that of `mqtt`.
+    pub(in crate::config) plugin_ports: Vec<(&'static str, u16)>,
     /// The TLS options of the first TLS listener, which the others inherit.
     tls: Option<Table>,
 }

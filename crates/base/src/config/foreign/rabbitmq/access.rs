@@ -1,4 +1,4 @@
-//! RabbitMQ's first user, definitions, loopback users, mechanisms and anonymous logins.
+//! RabbitMQ's first user, definitions, loopback users, mechanisms, anonymous logins and passwords.
 
 use super::super::entry::{Entries, Entry};
 use super::Translation;
@@ -12,6 +12,7 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
     default_user(entries, out)?;
     mechanisms(entries, out)?;
     anonymous(entries, out)?;
+    credential_validator(entries, out)?;
     if let Some(entry) = entries.take("password_hashing_module") {
         match entry.value.strip_prefix("rabbit_password_hashing_") {
             Some(name @ ("sha256" | "sha512")) => out.set("password_hashing", name, &entry)?,
@@ -19,6 +20,34 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         }
     }
     Ok(())
+}
+
+fn credential_validator(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    let Some(backend) = entries.take("credential_validator.validation_backend") else {
+        return Ok(());
+    };
+    let mut needed = |key: &str| {
+        let key = format!("credential_validator.{key}");
+        (entries.take(&key)).ok_or_else(|| backend.error(format_args!("set {key} too")))
+    };
+    match backend.value.strip_prefix("rabbit_credential_validator_") {
+        Some("accept_everything") => Ok(()),
+        Some("min_password_length") => {
+            let entry = needed("min_length")?;
+            out.set_number("password_bytes_min", entry.number()?, &entry)
+        }
+        Some("password_regexp") => {
+            let entry = needed("regexp")?;
+            out.set("password_pattern", entry.value.as_str(), &entry)
+        }
+        _ => {
+            out.ignore(
+                &backend,
+                "it is an Erlang module; set MENZIL_PASSWORD_PATTERN",
+            );
+            Ok(())
+        }
+    }
 }
 
 /// The names `NAME` of the entries `PREFIX.NAME = true`, and an entry if there is one.

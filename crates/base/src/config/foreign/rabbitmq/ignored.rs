@@ -16,18 +16,14 @@ const REFUSED: &[(&str, &str)] = &[
     ("auth_oauth2.resource_servers.", "it has one resource server; set auth_oauth2.resource_server_id"),
     ("auth_oauth2.oauth_providers.", "it has one identity provider; set auth_oauth2.issuer"),
     ("http_dispatch.auth_backends.", "the HTTP API uses auth_backends; remove the key"),
-    ("management.disable_basic_auth", "the HTTP API accepts passwords; remove the key"),
-    ("management.restrictions.operator_policy", "administrators can change operator policies; remove the key"),
     ("auth_oauth2.scope_pattern_syntax", "scopes are wildcard patterns; remove the key and rewrite them"),
     ("web_mqtt.allow_origins", "remove the key, and check the origin in a proxy"),
     ("mqtt.ssl_cert_client_id_from", "client identifiers are not compared with certificates; remove the key"),
-    ("prometheus.authentication.", "metrics need no login; remove the key and set prometheus.tcp.ip = 127.0.0.1"),
 ];
 
 /// Keys without effect, by their start, and the reason. The first match applies.
 #[rustfmt::skip]
 const IGNORED: &[(&[&str], &str)] = &[
-    (&["cluster_name"], "set it with `rabbitmqctl set_cluster_name`"),
     (&["cluster_formation.", "autocluster.", "aws."],
      "to form a cluster, set MENZIL_CLUSTER, MENZIL_CLUSTER_PEERS and MENZIL_CLUSTER_SECRET"),
     (&["cluster_partition_handling"], "a minority of a cluster always stops serving clients"),
@@ -36,26 +32,25 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["distribution."], "MENZIL_CLUSTER sets the address for other nodes"),
     (&["queue_leader_locator", "queue_master_locator", "mirroring_", "quorum_queue."],
      "a cluster replicates whole virtual hosts, each with one leader"),
-    (&["cluster_", "node_tags.", "net_ticktime", "raft.", "prevent_startup_if_node_was_reset"],
+    (&["cluster_queue_limit", "cluster_exchange_limit"], "objects are not counted across virtual hosts; set default_limits"),
+    (&["cluster_", "net_ticktime", "raft.", "prevent_startup_if_node_was_reset"],
      "Menzil's clusters do not have this option"),
-    (&["consumer_timeout"], "there is no timeout by default; set the policy key consumer-timeout"),
-    (&["default_queue_type"], "set it with `rabbitmqctl update_vhost_metadata VHOST --default-queue-type TYPE`"),
-    (&["default_users.", "default_policies.", "default_limits.", "default_permissions.",
-       "default_user_tags."],
-     "put users, policies and limits in a definitions file"),
-    (&["definitions."], "Menzil imports the local definitions file at every start"),
+    (&["default_permissions."], "as in RabbitMQ, the rights are configure, write and read"),
+    (&["definitions."], "Menzil imports a local file, and compares it by SHA-256"),
+    (&["credential_validator."], "credential_validator.validation_backend does not select it"),
+    (&["mqtt.max_connections", "web_mqtt.max_connections", "web_stomp.max_connections", "stream.max_connections"],
+     "connections are limited by node, user and virtual host; set connection_max"),
+    (&["log.dir"], "log.file names no file"),
+    (&["log.file.rotation."], "the file is rotated by size, and not compressed"),
+    (&["log.", "management.http_log_dir", "http_dispatch.access_log_dir"],
+     "Menzil writes one log with one level, to standard error and log.file"),
+    (&["deprecated_features."], "Menzil does not have this feature, or cannot turn it off"),
+    (&["message_interceptors.", "mqtt.message_interceptors."], "messages are stamped only when they are published"),
     (&["anonymous_login_pass", "mqtt.default_pass"], "the anonymous user's password is not checked"),
-    (&["credential_validator."], "Menzil has no rules for new passwords"),
-    (&["vhost_max", "channel_max_per_node", "consumer_max_per_channel", "runtime_parameters.",
-       "max_channels_per_node", "web_mqtt.max_connections"],
-     "Menzil does not have this limit; see the limits of users and virtual hosts"),
-    (&["log.", "management.http_log_dir"], "Menzil writes one log, to standard error"),
     (&["stream.replication.", "stream.read_ahead", "stream.data_dir", "stream_"],
      "streams are stored and replicated like queues"),
-    (&["stomp.", "web_stomp."], "Menzil does not have STOMP"),
     (&["amqp1_0."], "AMQP 1.0 is built in, as in RabbitMQ 4"),
     (&["shovel.", "federation.", "amqp_client.", "amqp10_client."], "links are set up by their own definitions: see docs/guides/links.md"),
-    (&["deprecated_features.", "queue_types.", "exchange_types."], "features cannot be turned on or off"),
     (&["erlang.", "hipe_compile", "background_gc_", "delegate_count", "sysmon_handler.",
        "default_worker_pool_size", "socket_writer.", "credentials_obfuscation.",
        "vhost_restart_strategy"],
@@ -64,7 +59,6 @@ const IGNORED: &[(&[&str], &str)] = &[
        "message_store_", "mqtt.retained_message_store", "mqtt.durable_queue_type"],
      "Menzil stores everything in its journal"),
     (&["vm_memory_", "memory_monitor_interval", "disk_monitor_"], "Menzil measures resident memory and free space by itself"),
-    (&["total_memory_available_override_value"], "the limit of the control group is used; or set vm_memory_high_watermark.absolute"),
     (&["tcp_listen_options", "mqtt.tcp_listen_options", "num_acceptors.", "mqtt.num_acceptors.",
        "reverse_dns_lookups"],
      "Menzil chooses its own socket options"),
@@ -74,23 +68,21 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["auth_cache."], "Menzil caches permissions per connection"),
     (&["management.oauth_disable_basic_auth"], "the console also offers a password login"),
     (&["management.oauth_"], "the console's OAuth 2 login is off, or does not have this option"),
-    (&["management.require_auth_for_api_reference"], "the API's description needs no login"),
     (&["mqtt.ssl_cert_login_san_"], "client identifiers are not taken from certificates"),
-    (&["mqtt.disconnect_on_unauthorized"], "set MENZIL_MQTT_DENIED_BEFORE_5 instead"),
-    (&["management.path_prefix", "prometheus.path"], "Menzil serves the standard paths; let the proxy remove the prefix"),
     (&["web_mqtt.ws_path"], "the listener accepts any path"),
-    (&["management.cors."], "the HTTP API does not allow requests from other origins"),
     (&["collect_statistics", "management_agent."], "Menzil always collects its statistics"),
-    (&["web_mqtt.num_acceptors.", "stream.num_acceptors.", "stream.tcp_listen_options"], "Menzil chooses its own socket options"),
-    (&["message_interceptors."], "Menzil does not change messages"),
-    (&["product.", "motd_file", "tracing.", "event_exchange."], "Menzil does not have this option"),
+    (&["web_mqtt.num_acceptors.", "stream.num_acceptors.", "stream.tcp_listen_options",
+       "stomp.num_acceptors.", "stomp.tcp_listen_options", "web_stomp.num_acceptors."],
+     "Menzil chooses its own socket options"),
+    (&["motd_file", "tracing.", "event_exchange."], "Menzil does not have this option"),
 ];
 
 /// Groups in which an unknown key stops the start, because any of their keys may be a restriction.
 #[rustfmt::skip]
 const GUARDED: &[&str] = &[
     "ssl_options", "auth_ldap.", "auth_http.", "auth_oauth2.", "management.tcp.", "management.ssl.",
-    "prometheus.tcp.", "prometheus.ssl.", "web_mqtt.tcp.", "web_mqtt.ssl.",
+    "prometheus.tcp.", "prometheus.ssl.", "web_mqtt.tcp.", "web_mqtt.ssl.", "web_stomp.tcp.",
+    "web_stomp.ssl.",
 ];
 
 /// The keys of those groups that have no effect, by one of their parts, and the reason.
@@ -109,7 +101,7 @@ const HARMLESS: &[(&[&str], &str)] = &[
        "shutdown_timeout", "max_keepalive", "max_connections", "connection_timeout", "connect_timeout",
        "connection_pool_size"],
      "Menzil manages these connections by itself"),
-    (&["log"], "Menzil writes one log, to standard error"),
+    (&["log"], "Menzil writes one log with one level"),
     (&["other_bind", "group_lookup_base"], "it is used only by queries, which Menzil does not run"),
     (&["dn_lookup_base"], "auth_ldap.dn_lookup_attribute is not set"),
     (&["resource_server_type", "end_session_endpoint", "discovery_endpoint_path",
@@ -118,7 +110,9 @@ const HARMLESS: &[(&[&str], &str)] = &[
 ];
 
 /// Plugins whose other keys have no effect, unless they look like restrictions.
-const PLUGINS: [&str; 5] = [
+const PLUGINS: [&str; 7] = [
+    "stomp.",
+    "web_stomp.",
     "management.",
     "prometheus.",
     "mqtt.",
@@ -131,12 +125,14 @@ const PLUGINS: [&str; 5] = [
 const TRANSLATED: &[&str] = &[
     "listeners.", "loopback_users", "default_user", "default_pass", "default_vhost",
     "load_definitions", "auth_backends", "auth_mechanisms", "anonymous_login_user",
-    "password_hashing_module", "proxy_protocol", "disk_free_limit",
+    "password_hashing_module", "proxy_protocol", "disk_free_limit", "default_queue_type",
+    "default_policies.", "default_limits.", "node_tags.", "runtime_parameters.", "queue_types.",
+    "exchange_types.",
 ];
 
 /// Parts of unknown keys that suggest a restriction.
 #[rustfmt::skip]
-const SENSITIVE: [&str; 8] = ["auth", "ssl", "tls", "listen", "loopback", "pass", "anonym", "origin"];
+const SENSITIVE: [&str; 9] = ["auth", "ssl", "tls", "listen", "loopback", "pass", "anonym", "origin", "operator_policy"];
 
 fn known() -> impl Iterator<Item = &'static str> {
     let ignored = IGNORED.iter().flat_map(|(starts, _)| starts.iter());
@@ -154,7 +150,7 @@ pub(in super::super) fn is_key(key: &str) -> bool {
 pub(super) fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigError> {
     let key = entry.key.as_str();
     if let Some((_, advice)) = REFUSED.iter().find(|(start, _)| key.starts_with(start)) {
-        return if entry.value == "false" {
+        return if entry.is_false() {
             Ok(())
         } else {
             Err(entry.refusal(advice))
@@ -187,7 +183,7 @@ pub(super) fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigE
 
 fn check_backend_revocation(entry: &Entry) -> Result<(), ConfigError> {
     let is_check = entry.key.starts_with("auth_") && entry.key.ends_with(".crl_check");
-    if is_check && entry.value != "false" {
+    if is_check && !entry.is_false() {
         return Err(entry.refusal("it checks no revocation lists for backends; remove the key"));
     }
     Ok(())

@@ -13,13 +13,15 @@ use super::Translation;
 use crate::config::{ConfigError, Notice};
 
 /// Listeners with one address: the prefix of their keys, their setting and their default port.
-const WEB: [(&str, &str, u16); 6] = [
+const WEB: [(&str, &str, u16); 8] = [
     ("management.tcp", "http", 15672),
     ("management.ssl", "http_tls", 15671),
     ("prometheus.tcp", "metrics", 15692),
     ("prometheus.ssl", "metrics_tls", 15691),
     ("web_mqtt.tcp", "mqtt_ws", 15675),
     ("web_mqtt.ssl", "mqtt_wss", 15676),
+    ("web_stomp.tcp", "stomp_ws", 15674),
+    ("web_stomp.ssl", "stomp_wss", 15673),
 ];
 
 pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
@@ -30,6 +32,8 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         ("listeners.ssl", "amqp_tls"),
         ("mqtt.listeners.tcp", "mqtt"),
         ("mqtt.listeners.ssl", "mqtt_tls"),
+        ("stomp.listeners.tcp", "stomp"),
+        ("stomp.listeners.ssl", "stomp_tls"),
         ("stream.listeners.tcp", "stream"),
         ("stream.listeners.ssl", "stream_tls"),
     ] {
@@ -60,6 +64,8 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         ("proxy_protocol", ["amqp", "amqp_tls"]),
         ("mqtt.proxy_protocol", ["mqtt", "mqtt_tls"]),
         ("web_mqtt.proxy_protocol", ["mqtt_ws", "mqtt_wss"]),
+        ("stomp.proxy_protocol", ["stomp", "stomp_tls"]),
+        ("web_stomp.proxy_protocol", ["stomp_ws", "stomp_wss"]),
     ] {
         if entries.take_boolean(key)? == Some(true) {
             for listener in listeners {
@@ -70,7 +76,7 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
     Ok(())
 }
 
-/// Closes the listeners of plugins that are not enabled, and opens that of Web MQTT if it is.
+/// Closes the listeners of plugins that are not enabled, and opens those of the others.
 pub(super) fn follow_plugins(enabled: &[String], out: &mut Translation) {
     let has = |part: &str| enabled.iter().any(|name| name.ends_with(part));
     for (is_enabled, settings) in [
@@ -82,6 +88,8 @@ pub(super) fn follow_plugins(enabled: &[String], out: &mut Translation) {
             ["stream", "stream_tls"],
         ),
         (has("_web_mqtt"), ["mqtt_ws", "mqtt_wss"]),
+        (has("_stomp"), ["stomp", "stomp_tls"]),
+        (has("_web_stomp"), ["stomp_ws", "stomp_wss"]),
     ] {
         for setting in settings.into_iter().filter(|_| !is_enabled) {
             let named = out.table.insert(setting.to_owned(), "off".into());
@@ -95,8 +103,21 @@ pub(super) fn follow_plugins(enabled: &[String], out: &mut Translation) {
             }
         }
     }
-    if has("_web_mqtt") {
-        out.web_mqtt_port = Some(15675);
+    for name in enabled {
+        open_plugin(name, out);
+    }
+}
+
+/// Opens the listeners of a plugin that are off by default.
+pub(super) fn open_plugin(name: &str, out: &mut Translation) {
+    let stomp = ("stomp", 61613);
+    match name {
+        "rabbitmq_web_mqtt" => out.plugin_ports.push(("mqtt_ws", 15675)),
+        "rabbitmq_stomp" | "stomp" => out.plugin_ports.push(stomp),
+        "web_stomp" => out.plugin_ports.push(("stomp_ws", 15674)),
+        // It depends on the STOMP plugin, which RabbitMQ therefore enables too.
+        "rabbitmq_web_stomp" => out.plugin_ports.extend([stomp, ("stomp_ws", 15674)]),
+        _ => {}
     }
 }
 
@@ -266,7 +287,7 @@ impl Tls {
 /// Refuses the checks of client certificates that Menzil would not make.
 fn check_verification(prefix: &str, entries: &Entries) -> Result<(), ConfigError> {
     let get = |name| entries.get(&format!("{prefix}.{name}"));
-    if let Some(entry) = get("crl_check").filter(|entry| entry.value != "false") {
+    if let Some(entry) = get("crl_check").filter(|entry| !entry.is_false()) {
         return Err(entry.refusal(
             "it does not download revocation lists; remove the key and name a file of lists in \
              MENZIL_TLS_CLIENT_CRL",

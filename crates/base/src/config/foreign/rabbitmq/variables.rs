@@ -15,14 +15,13 @@ const PREFIX: &str = "RABBITMQ_";
 #[rustfmt::skip]
 const IGNORED: &[(&[&str], &str)] = &[
     (&["ERLANG_COOKIE"], "to form a cluster, set MENZIL_CLUSTER, MENZIL_CLUSTER_PEERS and MENZIL_CLUSTER_SECRET"),
-    (&["NODENAME", "USE_LONGNAME"], "set MENZIL_NODE_NAME instead"),
     (&["DIST_PORT"], "MENZIL_CLUSTER sets the address for other nodes"),
     (&["FORCE_BOOT"], "cluster nodes start in any order"),
-    (&["LOGS", "LOG", "SASL_LOGS"], "Menzil logs to standard error"),
+    (&["LOG", "SASL_LOGS"], "Menzil writes one log; set MENZIL_LOG_LEVEL or MENZIL_LOG_FILE"),
     (&["SERVER_ERL_ARGS", "CTL_ERL_ARGS", "IO_THREAD_POOL_SIZE", "HIPE_COMPILE",
        "DISTRIBUTION_BUFFER_SIZE", "MAX_NUMBER_OF_PROCESSES", "MAX_NUMBER_OF_ATOMS"],
      "Menzil does not run on Erlang"),
-    (&["PLUGINS_DIR", "PLUGINS_EXPAND_DIR", "ENABLED_PLUGINS"], "plugins are built in"),
+    (&["PLUGINS_DIR", "PLUGINS_EXPAND_DIR"], "plugins are built in"),
     (&["FEATURE_FLAGS"], "all feature flags are enabled"),
     (&["USERNAME", "PASSWORD"], "set RABBITMQ_DEFAULT_USER and RABBITMQ_DEFAULT_PASS to create a user"),
 ];
@@ -113,12 +112,40 @@ pub(super) fn read(
         let directory = Path::new(&entry.value).join("menzil").display().to_string();
         out.fallback.insert("data_dir".into(), directory.into());
     }
+    if let Some(entry) = get("NODENAME").filter(|entry| !entry.value.contains(['$', '`', ' '])) {
+        let mut name = entry.value;
+        if !name.contains('@') {
+            name = format!("{name}@{}", crate::host::name());
+        }
+        out.fallback.insert("node_name".into(), name.into());
+    }
+    log_file(get("LOGS"), get("LOG_BASE"), entries);
+    if let Some(entry) = get("ENABLED_PLUGINS") {
+        for name in entry.value.split(',') {
+            super::listeners::open_plugin(name.trim(), out);
+        }
+    }
     for (names, reason) in IGNORED {
         for entry in names.iter().filter_map(|name| get(name)) {
             out.ignore(&entry, reason);
         }
     }
     Ok(())
+}
+
+/// `RABBITMQ_LOGS` names a file, unless it is `-` for the console or another kind of destination.
+fn log_file(file: Option<Entry>, directory: Option<Entry>, entries: &mut Entries) {
+    let is_path =
+        |entry: &Entry| !entry.value.starts_with('-') && !entry.value.contains([':', '$']);
+    if let Some(entry) = file.filter(is_path) {
+        let key = "log.file".to_owned();
+        entries.insert(Entry { key, ..entry });
+    }
+    let has_file = entries.get("log.file").is_some_and(|one| !one.is_false());
+    if let Some(entry) = directory.filter(|entry| has_file && is_path(entry)) {
+        let key = "log.dir".to_owned();
+        entries.insert(Entry { key, ..entry });
+    }
 }
 
 /// The content of a file that holds one value, such as a secret.

@@ -1,0 +1,124 @@
+//! What RabbitMQ gives a new virtual host: its queue type, users, limits and operator policies.
+
+use toml::{Table, Value};
+
+use super::super::entry::{Entries, Entry};
+use super::Translation;
+use crate::config::ConfigError;
+
+const UNKNOWN: &str = "Menzil does not know this key";
+
+pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    if let Some(entry) = entries.take("default_queue_type") {
+        let name = entry.value.trim_start_matches("rabbit_");
+        match name.trim_end_matches("_queue") {
+            name @ ("classic" | "quorum") => out.set("default_queue_type", name, &entry)?,
+            "stream" => out.ignore(&entry, "the default queue type is classic or quorum"),
+            _ => return Err(entry.invalid("classic or quorum")),
+        }
+    }
+    users(entries, out)?;
+    limits(entries, out)?;
+    policies(entries, out)
+}
+
+fn users(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    for (rest, entry) in entries.take_under("default_users") {
+        let (name, key) = rest.rsplit_once('.').unwrap_or_default();
+        let value = match key {
+            "vhost_pattern" | "password" | "configure" | "write" | "read" => {
+                Value::from(entry.value.as_str())
+            }
+            "tags" => Value::from(entry.value.split(',').map(str::trim).collect::<Vec<_>>()),
+            // A misspelt permission would grant everything.
+            _ => {
+                return Err(entry.error(
+                    "unknown key: write default_users.NAME and then .vhost_pattern, .password, \
+                     .tags, .configure, .write or .read",
+                ));
+            }
+        };
+        insert(&mut out.table, &["default_users", name, key], value);
+    }
+    Ok(())
+}
+
+fn limits(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    for (rest, entry) in entries.take_under("default_limits.vhosts") {
+        let (name, key) = rest.rsplit_once('.').unwrap_or_default();
+        let (key, value) = match key {
+            "pattern" => ("vhost_pattern", Value::from(entry.value.as_str())),
+            "max_connections" | "max_queues" => (key, Value::from(integer(&entry)?)),
+            _ => {
+                out.ignore(&entry, UNKNOWN);
+                continue;
+            }
+        };
+        insert(&mut out.table, &["default_limits", name, key], value);
+    }
+    Ok(())
+}
+
+fn policies(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    for (rest, entry) in entries.take_under("default_policies.operator") {
+        let (name, key) = rest.rsplit_once('.').unwrap_or_default();
+        let number = match key {
+            "vhost_pattern" | "queue_pattern" | "apply_to" => {
+                let path = ["default_policies", name, key];
+                insert(&mut out.table, &path, entry.value.as_str().into());
+                continue;
+            }
+            "max_length" | "delivery_limit" => integer(&entry)?,
+            "max_length_bytes" => bytes(&entry)?,
+            "expires" | "message_ttl" => milliseconds(&entry)?,
+            _ if name.ends_with(".classic_queues") || key.starts_with("max_in_memory_") => {
+                out.ignore(&entry, "Menzil stores everything in its journal");
+                continue;
+            }
+            _ => {
+                out.ignore(&entry, UNKNOWN);
+                continue;
+            }
+        };
+        let key = key.replace('_', "-");
+        let path = ["default_policies", name, "definition", &key];
+        insert(&mut out.table, &path, number.into());
+    }
+    Ok(())
+}
+
+fn integer(entry: &Entry) -> Result<i64, ConfigError> {
+    (entry.value.parse()).map_err(|_| entry.invalid("a whole number"))
+}
+
+/// For this key, RabbitMQ reads `KB`, `MB` and `GB` as binary units.
+fn bytes(entry: &Entry) -> Result<i64, ConfigError> {
+    let binary = Entry {
+        value: entry.value.trim_end_matches(['B', 'b']).to_owned(),
+        ..entry.clone()
+    };
+    Ok(binary.size()?.try_into().unwrap_or(i64::MAX))
+}
+
+fn milliseconds(entry: &Entry) -> Result<i64, ConfigError> {
+    let with_unit = || {
+        let duration = humantime::parse_duration(&entry.value).ok()?;
+        duration.as_millis().try_into().ok()
+    };
+    (entry.value.parse().ok().or_else(with_unit))
+        .ok_or_else(|| entry.invalid("a duration such as 500ms, 30s, 5m, 12h or 1d"))
+}
+
+/// Sets a key in nested tables, and creates those that are missing.
+fn insert(table: &mut Table, path: &[&str], value: Value) {
+    match path {
+        [] => {}
+        [key] => drop(table.insert((*key).to_owned(), value)),
+        [key, rest @ ..] => {
+            let inner = table.entry(*key).or_insert(Table::new().into());
+            if let Some(inner) = inner.as_table_mut() {
+                insert(inner, rest, value);
+            }
+        }
+    }
+}

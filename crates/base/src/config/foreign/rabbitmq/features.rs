@@ -1,0 +1,68 @@
+//! Keys that become items of a list: disabled features, interceptors, tags and parameter limits.
+
+use super::super::entry::Entries;
+use super::Translation;
+use crate::config::ConfigError;
+
+/// Keys, the value with which each turns a feature off, and that feature.
+#[rustfmt::skip]
+const SWITCHES: [(&str, bool, &str); 11] = [
+    ("deprecated_features.permit.global_qos", false, "global_qos"),
+    ("deprecated_features.permit.queue_master_locator", false, "queue_master_locator"),
+    ("deprecated_features.permit.transient_nonexcl_queues", false, "transient_queues"),
+    ("exchange_types.local_random.enabled", false, "local_random_exchanges"),
+    ("management.disable_basic_auth", true, "basic_auth"),
+    ("management.require_auth_for_api_reference", true, "public_api_docs"),
+    ("management.restrictions.operator_policy_changes.disabled", true, "operator_policy_changes"),
+    ("queue_types.classic.enabled", false, "classic_queues"),
+    ("queue_types.quorum.enabled", false, "quorum_queues"),
+    ("queue_types.stream.enabled", false, "stream_queues"),
+    ("quorum_queue.property_equivalence.relaxed_checks_on_redeclaration", true, "queue_type_check"),
+];
+
+pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    for (key, disables, feature) in SWITCHES {
+        if entries.take_boolean(key)? == Some(disables) {
+            out.push("disabled_features", feature);
+        }
+    }
+    interceptors(entries, out)?;
+    for setting in ["cluster_tags", "node_tags"] {
+        for (name, entry) in entries.take_under(setting) {
+            out.push(setting, &format!("{name}={}", entry.value));
+        }
+    }
+    for (component, entry) in entries.take_under("runtime_parameters.limits") {
+        if !entry.value.starts_with('-') {
+            out.push(
+                "parameters_max",
+                &format!("{component}={}", entry.number()?),
+            );
+        }
+    }
+    if let Some(entry) = entries.take("mqtt.disconnect_on_unauthorized") {
+        let response = if entry.boolean()? {
+            "close"
+        } else {
+            "acknowledge"
+        };
+        out.set("mqtt_denied_before_5", response, &entry)?;
+    }
+    Ok(())
+}
+
+fn interceptors(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    for (name, stamp) in [("timestamp", "timestamp"), ("routing_node", "node")] {
+        let key = format!("message_interceptors.incoming.set_header_{name}.overwrite");
+        match entries.take_boolean(&key)? {
+            Some(true) => out.push("message_stamps", &format!("{stamp}_overwrite")),
+            Some(false) => out.push("message_stamps", stamp),
+            None => {}
+        }
+    }
+    let key = "mqtt.message_interceptors.incoming.set_client_id_annotation.enabled";
+    if entries.take_boolean(key)? == Some(true) {
+        out.push("message_stamps", "mqtt_client_id");
+    }
+    Ok(())
+}
