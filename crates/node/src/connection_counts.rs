@@ -50,6 +50,10 @@ impl Counts {
         self.0.get(name).copied().unwrap_or(0)
     }
 
+    pub(crate) fn total(&self) -> u64 {
+        self.0.values().sum()
+    }
+
     /// Fails with the limit if the count has reached it.
     pub(crate) fn check(&self, name: &Name, limit: Option<u64>) -> Result<(), u64> {
         let count = self.of(name);

@@ -92,7 +92,7 @@ impl ConnectionSlot {
             || of_user.is_some_and(|most| takes_last_places(of_cluster, most))
     }
 
-    /// Counts a channel against the user's limit. The error is RabbitMQ's text.
+    /// Counts a channel against the limits of the user and the node. The error is RabbitMQ's text.
     pub fn open_channel(&mut self, channel: ChannelId) -> Result<(), String> {
         self.close_channel(channel);
         let user = &self.user;
@@ -102,6 +102,13 @@ impl ConnectionSlot {
         if let Some(limit) = limit.filter(|limit| open() >= *limit) {
             return Err(format!(
                 "number of channels opened for user '{user}' has reached the maximum allowed user limit of {limit}"
+            ));
+        }
+        let limit = self.node.settings.channels_per_node_max;
+        if limit > 0 && taken.channels.total() >= limit {
+            return Err(format!(
+                "number of channels opened on node '{}' has reached the maximum allowed limit of {limit}",
+                menzil_base::host::node_name()
             ));
         }
         taken.channels.add(user);

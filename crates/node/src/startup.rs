@@ -94,7 +94,7 @@ impl Startup {
             tls,
         } = self;
         let pager = Pager::new(settings.data_dir.clone(), settings.paging_bytes_max.0);
-        let shard_settings = shards::shard_settings(&settings, &pager);
+        let shard_settings = shards::shard_settings(&settings, &pager)?;
         let (journal, shards, cluster) = if let Some(member) = member {
             let shards = Shards::new(
                 Vec::new(),

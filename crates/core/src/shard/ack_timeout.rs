@@ -166,16 +166,17 @@ impl Clients {
         self.consumer_timers.extend(watch.timer.map(|at| (at, id)));
     }
 
-    /// Starts the acknowledgement timeout for a `basic.get`, if the queue has one.
+    /// Starts the acknowledgement timeout for a `basic.get`: that of the queue, or else `usual`.
     pub(super) fn start_basic_get_ack_timer(
         &mut self,
         queues: &Queues,
         now: u64,
         key: ChannelKey,
         (queue, tag): (QueueId, DeliveryTag),
+        usual: Option<u64>,
     ) {
         let limit = queues.by_id.get(&queue);
-        let limit = limit.and_then(|queue| queue.settings.consumer_timeout);
+        let limit = limit.and_then(|queue| queue.settings.consumer_timeout.or(usual));
         let Some(limit) = limit.filter(|limit| *limit > 0) else {
             return;
         };

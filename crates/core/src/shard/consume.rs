@@ -102,7 +102,8 @@ impl Shard {
         if queue.exclusive_consumer || (exclusive && is_refused) {
             return Err(Refusal::ExclusiveUse(name));
         }
-        let timeout = asked.timeout.or(queue.settings.consumer_timeout);
+        let usual = (self.settings.rules.consumer_timeout_ms).filter(|_| reading.is_none());
+        let timeout = asked.timeout.or(queue.settings.consumer_timeout).or(usual);
         let timeout = timeout.filter(|timeout| *timeout > 0 && !no_ack);
         let consumer_id = ConsumerId(self.clients.next_consumer);
         self.clients.next_consumer += 1;

@@ -55,6 +55,7 @@ impl Shard {
                 Fact::VirtualHostCreated { name: name.clone() },
                 true,
             );
+            self.add_first_policies(&mut cx, name);
         }
         let has_events = self.settings.event_virtual_host.as_ref() == Some(name);
         let of_events = has_events.then_some((EVENT_EXCHANGE, ExchangeKind::Topic, true));
@@ -119,7 +120,10 @@ impl Shard {
         } else {
             match self.topology.exchange(name.as_bytes()) {
                 Some(current) => check_equivalent_exchange(current, declare)?,
-                None => self.create_exchange(cx, declare)?,
+                None => {
+                    (self.settings.rules).check_exchange(&name, declare.kind.as_bytes())?;
+                    self.create_exchange(cx, declare)?;
+                }
             }
         }
         let after = self.topology_index;

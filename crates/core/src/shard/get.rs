@@ -150,8 +150,13 @@ impl Shard {
                 sequence: item.sequence,
                 consumer: None,
             });
-            self.clients
-                .start_basic_get_ack_timer(&self.queues, cx.now, key, (id, delivery_tag));
+            self.clients.start_basic_get_ack_timer(
+                &self.queues,
+                cx.now,
+                key,
+                (id, delivery_tag),
+                self.settings.rules.consumer_timeout_ms,
+            );
         }
         let output = Output::GetOk {
             delivery_tag,

@@ -49,6 +49,7 @@ mod reply;
 mod requeue;
 mod reroute;
 mod route;
+mod rules;
 mod session;
 mod settle;
 mod store;
@@ -90,6 +91,7 @@ pub use ingest::{BacklogView, CollectionRules, Receipt};
 pub use outline::Outline;
 pub use peek::{Holder, PeekedEntry, QueueHead, QueueSlice};
 pub use reroute::{MoveError, ReplayTarget};
+pub use rules::{ShardRules, Stamp, Stamps};
 pub use session::{Permitted, SessionClient};
 pub use session::{
     RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionStats, SessionSummary,
@@ -142,6 +144,9 @@ pub struct ShardSettings {
     pub dead_letter_counts_client_headers: bool,
     /// The settings and limits of MQTT sessions.
     pub sessions: SessionSettings,
+    /// Defaults and restrictions from the server's settings.
+    #[doc(hidden)]
+    pub rules: ShardRules,
 }
 
 impl Default for ShardSettings {
@@ -161,6 +166,7 @@ impl Default for ShardSettings {
             consumers_per_channel_max: 65_535,
             dead_letter_counts_client_headers: false,
             sessions: SessionSettings::default(),
+            rules: ShardRules::default(),
         }
     }
 }
@@ -301,6 +307,7 @@ impl Shard {
         let mut cx = Context { now, log, effects };
         if let Some(slot) = self.clients.channel_slot(channel)
             && (self.watch.must_observe_publishes()
+                || self.settings.rules.stamps.is_some()
                 || !self.try_publish_via_cached_route(&mut cx, (channel, slot), publish))
         {
             self.publish_on_slow_path(&mut cx, (channel, slot), publish);
@@ -485,7 +492,7 @@ impl Shard {
                 key,
                 prefetch_size,
                 prefetch_count,
-                global,
+                global && !self.settings.rules.disables("global_qos"),
             ),
             Request::ExchangeDeclare(declare) => self.declare_exchange(cx, key, &declare),
             Request::ExchangeDelete {

@@ -28,6 +28,18 @@ impl Shard {
         channel: (ChannelKey, SlotIndex),
         publish: &PublishRef<'_>,
     ) -> Result<(), Refusal> {
+        let changed;
+        let stamped = self.settings.stamped(cx.now, publish.properties, None);
+        let publish = match stamped.as_deref() {
+            None => publish,
+            Some(properties) => {
+                changed = PublishRef {
+                    properties,
+                    ..*publish
+                };
+                &changed
+            }
+        };
         let route = self.cached_or_new_route(channel, publish)?;
         self.queues.counters.published += 1;
         if self.watch.must_observe_publishes() {

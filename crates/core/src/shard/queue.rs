@@ -111,6 +111,7 @@ impl Shard {
             return Ok((id, name));
         };
         if let Some(queue) = self.queues.by_id.get(&id) {
+            (self.settings.rules).relax_redeclaration(&queue.definition.arguments, &mut declare);
             check_equivalent(queue, key, &declare)?;
         }
         Ok((id, name))
@@ -124,6 +125,7 @@ impl Shard {
     ) -> Result<QueueId, Refusal> {
         // An invalid declaration is reported before the queue limit.
         check_new_queue(declare)?;
+        self.settings.rules.check_queue(declare)?;
         self.terms
             .check_queue_limit(self.queue_count_for_limit(), &declare.queue)?;
         let id = self.new_queue(cx, declare)?;

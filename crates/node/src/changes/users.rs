@@ -4,6 +4,7 @@
 
 use menzil_base::entropy::entropy;
 use menzil_base::password::StoredPassword;
+use menzil_core::Pattern;
 use menzil_model::Name;
 
 use super::draft::{check_new_name, name_of};
@@ -50,6 +51,24 @@ impl CatalogDraft<'_> {
             },
         );
         Ok(is_new)
+    }
+
+    /// Checks a new password against `password_bytes_min` and `password_pattern`. The texts are
+    /// RabbitMQ's.
+    pub fn check_password(&self, password: &str) -> Result<(), String> {
+        let (least, pattern) = (
+            self.settings.password_bytes_min,
+            &self.settings.password_pattern,
+        );
+        if password.len() < least {
+            return Err(format!("minimum required password length is {least}"));
+        }
+        if !pattern.is_empty() && !Pattern::stored(pattern.as_bytes()).is_match(password.as_bytes())
+        {
+            let what = "provided password does not match the validator regular expression";
+            return Err(what.to_owned());
+        }
+        Ok(())
     }
 
     /// Deletes a user with their permissions and limits. The user's connections are closed.

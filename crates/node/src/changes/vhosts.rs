@@ -3,6 +3,7 @@
 //! Invariant: deletion removes the contents first, so a crash never leaves messages without the
 //! permissions that protected them.
 
+use menzil_base::config::pairs;
 use menzil_core::Shard;
 use menzil_model::Name;
 use serde::Deserialize;
@@ -35,8 +36,11 @@ impl CatalogDraft<'_> {
             return Ok(false);
         }
         check_new_name("name", text)?;
-        if self.vhosts.len() > VHOSTS_MAX {
-            return Err(format!("a node can have at most {VHOSTS_MAX} virtual hosts").into());
+        let limit = self.settings.virtual_hosts_max;
+        if self.vhosts.len() > limit {
+            return Err(
+                format!("cannot create vhost '{text}': vhost limit of {limit} is reached").into(),
+            );
         }
         self.forget_vhost(&name);
         self.catalog.vhosts.set(
@@ -46,6 +50,7 @@ impl CatalogDraft<'_> {
                 ..VirtualHost::default()
             },
         );
+        self.add_defaults(text)?;
         Ok(true)
     }
 
@@ -53,6 +58,8 @@ impl CatalogDraft<'_> {
         let prefers_quorum =
             match said.default_queue_type.as_deref() {
                 None => None,
+                // Exports say this for a virtual host that follows the node's default.
+                Some("" | "undefined") if self.settings.default_queue_type == "quorum" => None,
                 Some("" | "undefined" | "classic" | "rabbit_classic_queue") => Some(false),
                 Some("quorum" | "rabbit_quorum_queue") => Some(true),
                 Some(other) => return Err(format!(
@@ -107,7 +114,29 @@ impl CatalogDraft<'_> {
             name_of("name", name)?,
         ];
         super::parameters::check_depth(value)?;
+        if self
+            .catalog
+            .parameters
+            .get([vhost, component, name])
+            .is_none()
+        {
+            self.check_parameter_limit(component)?;
+        }
         self.catalog.parameters.set(key, value.clone());
+        Ok(())
+    }
+
+    /// Checks that `parameters_max` allows another parameter of the component.
+    fn check_parameter_limit(&self, component: &str) -> Result<(), String> {
+        let limit = pairs(&self.settings.parameters_max).find(|(name, _)| *name == component);
+        let Some(limit) = limit.and_then(|(_, limit)| limit.parse::<usize>().ok()) else {
+            return Ok(());
+        };
+        let all = self.catalog.parameters.iter();
+        let own = all.filter(|([_, own, _], _)| own.as_bytes() == component.as_bytes());
+        if own.count() >= limit {
+            return Err(format!("component {component} is limited to {limit}"));
+        }
         Ok(())
     }
 
@@ -173,6 +202,3 @@ pub fn delete_vhost(node: &Node, by: &Name, name: &str) -> Result<(), ChangeErro
     draft.forget_vhost(&shard.name);
     turn.commit(draft)
 }
-
-/// Each virtual host costs a check after every commit, and a file.
-const VHOSTS_MAX: usize = 4096;

@@ -19,7 +19,8 @@ use crate::driver::Node;
 fn check(marks: &mut Watermarks, node: &Node) {
     if marks.total_due <= Instant::now() {
         marks.total_due = Instant::now() + TOTAL_EVERY;
-        marks.memory_total = resources::memory_bytes().unwrap_or_default();
+        let given = Some(node.settings.memory_bytes.0).filter(|bytes| *bytes > 0);
+        marks.memory_total = given.or_else(resources::memory_bytes).unwrap_or_default();
     }
     let alarms = &node.alarms;
     let memory_limit = marks.memory.bytes(marks.memory_total);

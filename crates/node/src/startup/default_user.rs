@@ -1,4 +1,4 @@
-//! Creates the first user and virtual host of an empty data directory.
+//! Creates the first user and virtual host of an empty data directory, and their defaults.
 //!
 //! Invariant: their record precedes those of all shards, so after a crash the directory either has
 //! them or still counts as empty.
@@ -8,14 +8,15 @@ use menzil_base::log;
 use menzil_model::{Fact, Name};
 
 use crate::catalog::{Catalog, Expression, Permission};
-use crate::changes::{CatalogDraft, ChangeError};
+use crate::changes::{CatalogDraft, ChangeError, check_defaults, has_defaults};
 use crate::commit_log::CommitLog;
 use crate::driver::recovery::Recovery;
 use crate::users::{GUEST, Users};
 
 /// The catalog that an empty data directory starts with; `None` if that is the empty one.
 pub(super) fn first_catalog(settings: &Settings, users: &Users) -> Result<Option<Catalog>, String> {
-    if !settings.has_default_user() {
+    check_defaults(settings)?;
+    if !settings.has_default_user() && !has_defaults(settings) {
         return Ok(None);
     }
     let names = settings.virtual_hosts.iter();
@@ -25,8 +26,14 @@ pub(super) fn first_catalog(settings: &Settings, users: &Users) -> Result<Option
         table: users.table(),
         vhosts: names.map(|name| Name::cut(name.as_bytes())).collect(),
     };
-    add_default_user(&mut draft)
-        .map_err(|error| format!("cannot create the default user: {error}"))?;
+    if settings.has_default_user() {
+        add_default_user(&mut draft)
+            .map_err(|error| format!("cannot create the default user: {error}"))?;
+    }
+    for name in &settings.virtual_hosts {
+        (draft.add_defaults(name))
+            .map_err(|error| format!("cannot create the virtual host {name:?}: {error}"))?;
+    }
     Ok(Some(draft.catalog))
 }
 
@@ -64,8 +71,9 @@ pub(super) fn install(
     commit_log: &CommitLog,
 ) {
     let user = &settings.default_user;
+    let has_user = settings.has_default_user() && !user.is_empty();
     if !recovery.is_empty() {
-        if !user.is_empty() && recovery.catalog.users.get([user]).is_none() {
+        if has_user && recovery.catalog.users.get([user]).is_none() {
             log::warn(
                 "the default user is not created, because the data directory is not empty; \
                  create it with `menzil ctl add_user`",
@@ -82,7 +90,7 @@ pub(super) fn install(
     Fact::Group(facts).encode(&mut record);
     commit_log.append_to_catalog(&record);
     recovery.catalog = first;
-    if !user.is_empty() {
+    if has_user {
         log::info("default user created", &[("user", user)]);
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use menzil_base::clock::Clock;
 use menzil_base::config::{IngestRule, Settings};
 use menzil_base::log;
-use menzil_core::ShardSettings;
+use menzil_core::{ShardRules, ShardSettings, Stamp, Stamps};
 use menzil_journal::{Journal, OsDisk};
 use menzil_model::Name;
 
@@ -143,9 +143,12 @@ pub(super) fn start_shards(
     Ok(Shards::new(shards, recovery.vacant, recovery.settings))
 }
 
-pub(super) fn shard_settings(settings: &Settings, pager: &Arc<Pager>) -> ShardSettings {
+pub(super) fn shard_settings(
+    settings: &Settings,
+    pager: &Arc<Pager>,
+) -> Result<ShardSettings, String> {
     let scratch = ScratchFile::new(settings.data_dir.clone()).with_pager(pager);
-    ShardSettings {
+    Ok(ShardSettings {
         content_bytes_max: settings.body_cache_bytes.0,
         index_page_entries: settings.index_page_entries,
         index_bytes_max: settings.index_bytes_max.0,
@@ -157,6 +160,33 @@ pub(super) fn shard_settings(settings: &Settings, pager: &Arc<Pager>) -> ShardSe
         dead_letter_counts_client_headers: settings.dead_letter_counts_client_headers,
         chunk_bytes: settings.chunk_bytes(),
         sessions: session_settings(settings),
+        consumers_per_channel_max: settings.consumers_per_channel_max,
+        rules: ShardRules {
+            consumer_timeout_ms: Some(settings.consumer_timeout_ms).filter(|ms| *ms > 0),
+            first_policies: crate::changes::first_policies(settings)?,
+            disabled: settings.disabled_features.clone(),
+            stamps: stamps(&settings.message_stamps),
+        },
         ..ShardSettings::default()
-    }
+    })
+}
+
+fn stamps(listed: &[String]) -> Option<Box<Stamps>> {
+    let stamp = |if_missing: &str, overwrite: &str| {
+        if listed.iter().any(|one| one == overwrite) {
+            Stamp::Overwrite
+        } else if listed.iter().any(|one| one == if_missing) {
+            Stamp::IfMissing
+        } else {
+            Stamp::Off
+        }
+    };
+    (!listed.is_empty()).then(|| {
+        Box::new(Stamps {
+            timestamp: stamp("timestamp", "timestamp_overwrite"),
+            node: stamp("node", "node_overwrite"),
+            node_name: menzil_base::host::node_name().to_owned(),
+            mqtt_client_id: stamp("mqtt_client_id", "mqtt_client_id"),
+        })
+    })
 }

@@ -251,13 +251,7 @@ impl Shard {
             self.queues
                 .partition_immediate_recipients(&self.clients, publish, route)
         };
-        let message = Arc::new(build_stored_message(
-            &self.queues,
-            &self.settings,
-            publisher.session,
-            publish,
-            route,
-        ));
+        let message = Arc::new(self.stamped_message(cx.now, publisher.session, publish, route));
         let mut outgoing = RoutedPublish::from_mqtt_publish(message, publish, sessions, route);
         outgoing.persistent |= publisher.force_persistent;
         let mut pending = PendingEntries::default();
@@ -476,6 +470,31 @@ impl Queues {
         if let Some(session) = self.session_mut(at) {
             session.dropped_offline += 1;
         }
+    }
+}
+
+impl Shard {
+    /// As [`build_stored_message`], with the server's stamps if the message reaches a queue.
+    #[inline]
+    fn stamped_message(
+        &self,
+        now: u64,
+        publisher: QueueId,
+        publish: &TopicPublish<'_>,
+        route: &TopicRoute,
+    ) -> Message {
+        let (queues, settings) = (&self.queues, &self.settings);
+        let message = build_stored_message(queues, settings, publisher, publish, route);
+        if !route.is_bridged || settings.rules.stamps.is_none() {
+            return message;
+        }
+        let session = (queues.by_id.get(&publisher)).and_then(|queue| queue.role.session());
+        let client_id = session.map(|session| &*session.client_id);
+        let Some(properties) = settings.stamped(now, message.properties(), client_id) else {
+            return message;
+        };
+        let envelope = (message.exchange(), message.routing_key(), &*properties);
+        publish.message_as(envelope, settings.chunk_bytes)
     }
 }
 

@@ -1,0 +1,190 @@
+//! What the server's settings add to every virtual host: defaults, disabled features, and stamps
+//! on published messages.
+
+use menzil_model::fact::{ExchangeKind, PolicyDefinition};
+use menzil_model::table::write_value;
+use menzil_model::wire::Writer as _;
+use menzil_model::{Fact, Name, Properties, Table, Value};
+
+use super::{Shard, ShardSettings};
+use crate::api::{Context, Object, QueueDeclare, Refusal};
+use crate::policy::Pattern;
+use crate::queue::queue_type;
+
+const QUEUE_TYPE: &str = "x-queue-type";
+const MASTER_LOCATOR: &str = "x-queue-master-locator";
+
+/// Defaults and restrictions from the server's settings.
+#[derive(Clone, Debug, Default)]
+pub struct ShardRules {
+    /// The acknowledgement timeout of queues that have none, except streams.
+    pub consumer_timeout_ms: Option<u64>,
+    /// Policies that a new virtual host gets if the pattern matches its name.
+    pub first_policies: Vec<(Pattern, PolicyDefinition)>,
+    /// The setting `disabled_features`.
+    pub disabled: Vec<String>,
+    /// What is added to each published message, if anything.
+    pub stamps: Option<Box<Stamps>>,
+}
+
+/// The equivalent of RabbitMQ's interceptors for incoming messages.
+#[derive(Clone, Debug)]
+pub struct Stamps {
+    /// The property `timestamp` and the header `timestamp_in_ms`.
+    pub timestamp: Stamp,
+    /// The header `x-routed-by`.
+    pub node: Stamp,
+    /// The value of that header.
+    pub node_name: String,
+    /// The header `x-opt-mqtt-client-id`.
+    pub mqtt_client_id: Stamp,
+}
+
+/// When a stamp is set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stamp {
+    /// Never.
+    Off,
+    /// Unless the publisher has set it.
+    IfMissing,
+    /// Always.
+    Overwrite,
+}
+
+impl Stamp {
+    fn applies(self, is_present: bool) -> bool {
+        self == Self::Overwrite || self == Self::IfMissing && !is_present
+    }
+}
+
+impl ShardRules {
+    pub(super) fn disables(&self, feature: &str) -> bool {
+        self.disabled.iter().any(|one| one == feature)
+    }
+
+    /// Refuses a client's new queue if it needs a disabled feature.
+    pub(super) fn check_queue(&self, declare: &QueueDeclare) -> Result<(), Refusal> {
+        if self.disabled.is_empty() {
+            return Ok(());
+        }
+        let of_type = format!("{}_queues", queue_type(&declare.arguments));
+        let has_locator = declare.arguments.find(MASTER_LOCATOR.as_bytes()).is_some();
+        let is_transient = !declare.durable && !declare.exclusive;
+        for (is_used, argument, feature) in [
+            (true, QUEUE_TYPE, of_type.as_str()),
+            (is_transient, "durable", "transient_queues"),
+            (has_locator, MASTER_LOCATOR, "queue_master_locator"),
+        ] {
+            if is_used && self.disables(feature) {
+                let object = Object::Queue(declare.queue.clone());
+                return Err(disabled(object, argument, feature));
+            }
+        }
+        Ok(())
+    }
+
+    /// The same for a new exchange.
+    pub(super) fn check_exchange(&self, name: &Name, kind: &[u8]) -> Result<(), Refusal> {
+        let feature = "local_random_exchanges";
+        if kind == ExchangeKind::LocalRandom.name().as_bytes() && self.disables(feature) {
+            return Err(disabled(Object::Exchange(name.clone()), "type", feature));
+        }
+        Ok(())
+    }
+
+    /// Without the type check, a quorum queue may be redeclared as a classic queue.
+    pub(super) fn relax_redeclaration(&self, current: &Table, declare: &mut QueueDeclare) {
+        if !self.disables("queue_type_check")
+            || (queue_type(current), queue_type(&declare.arguments)) != ("quorum", "classic")
+        {
+            return;
+        }
+        let others = declare.arguments.without(QUEUE_TYPE.as_bytes());
+        let mut content = others.as_bytes().to_vec();
+        content.put_short_string(QUEUE_TYPE.as_bytes());
+        write_value(&mut content, Value::LongString(b"quorum"));
+        if let Ok(arguments) = Table::copy_from(&content) {
+            (declare.arguments, declare.auto_delete) = (arguments, false);
+        }
+    }
+}
+
+fn disabled(object: Object, argument: &'static str, feature: &str) -> Refusal {
+    Refusal::InvalidArgument {
+        object,
+        argument: Name::from(argument),
+        reason: format!("the server's setting disabled_features lists {feature}"),
+    }
+}
+
+impl Shard {
+    /// Gives a virtual host that was just created its operator policies.
+    pub(super) fn add_first_policies(&mut self, cx: &mut Context<'_>, name: &Name) {
+        for (pattern, policy) in self.settings.rules.first_policies.clone() {
+            if pattern.is_match(name.as_bytes()) {
+                self.journal_and_apply(cx, Fact::PolicySet(policy), true);
+            }
+        }
+    }
+}
+
+impl ShardSettings {
+    /// Returns the properties of a published message with its stamps, or `None` if none are
+    /// configured.
+    #[inline]
+    pub(super) fn stamped(
+        &self,
+        now: u64,
+        properties: &[u8],
+        client_id: Option<&[u8]>,
+    ) -> Option<Vec<u8>> {
+        let stamps = self.rules.stamps.as_ref()?;
+        Some(stamps.add(
+            now.saturating_sub(self.clock_lead_ms),
+            properties,
+            client_id,
+        ))
+    }
+}
+
+impl Stamps {
+    #[cold]
+    fn add(&self, wall_clock_ms: u64, stored: &[u8], client_id: Option<&[u8]>) -> Vec<u8> {
+        let mut properties = Properties::of_stored(stored);
+        let (fields, mut added) = (properties.header_fields(), Vec::new());
+        let time = Value::I64(wall_clock_ms.cast_signed());
+        let node = Value::LongString(self.node_name.as_bytes());
+        let wanted: [(Stamp, &[u8], _); 3] = [
+            (self.timestamp, b"timestamp_in_ms", Some(time)),
+            (self.node, b"x-routed-by", Some(node)),
+            (
+                self.mqtt_client_id,
+                b"x-opt-mqtt-client-id",
+                client_id.map(Value::LongString),
+            ),
+        ];
+        for (stamp, name, value) in wanted {
+            let is_present = properties.header_fields().any(|(own, _)| own == name);
+            if let Some(value) = value.filter(|_| stamp.applies(is_present)) {
+                added.push((name, value));
+            }
+        }
+        let mut headers = Vec::new();
+        for (name, encoded) in fields.encoded() {
+            if added.iter().all(|(new, _)| *new != name) {
+                headers.put(encoded);
+            }
+        }
+        for (name, value) in added {
+            headers.put_short_string(name);
+            write_value(&mut headers, value);
+        }
+        if !headers.is_empty() {
+            properties.headers = Some(&headers);
+        }
+        if self.timestamp.applies(properties.timestamp.is_some()) {
+            properties.timestamp = Some(wall_clock_ms / 1000);
+        }
+        properties.replacing(stored)
+    }
+}
