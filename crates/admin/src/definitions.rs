@@ -130,6 +130,8 @@ pub struct Parsed {
     objects: Option<String>,
     access: access::Access,
     passed_over: Vec<Ignored>,
+    /// The hash of the files, if they are imported only after a change.
+    digest: Option<String>,
 }
 
 /// Reads definitions. Nothing of the server is looked at. Objects that name no virtual host, as in

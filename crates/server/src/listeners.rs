@@ -94,9 +94,10 @@ impl Listeners {
             }
             let (protocol, is_tls) = (one.protocol, one.is_tls);
             let router = if protocol == Protocol::Metrics {
-                Some(http::metrics_router(admin))
+                Some(http::Service::new(http::metrics_router(admin)))
             } else {
-                (protocol == Protocol::Http).then(|| api.clone())
+                (protocol == Protocol::Http)
+                    .then(|| http::Service::of_api(api.clone(), &node.settings))
             };
             let messaging = service_for(node, &one, self.rules.clone());
             if router.is_none() && messaging.is_none() {
@@ -118,7 +119,7 @@ impl Listeners {
                 node: Arc::clone(node),
                 name: one.name.clone(),
                 preamble: Preamble::of(&node.settings, &one),
-                http: router.map(http::Service::new),
+                http: router,
                 messaging: messaging.clone(),
             });
             for socket in sockets {

@@ -83,8 +83,9 @@ impl Report {
                 "node": name, "protocol": protocol, "ip_address": ip, "port": port, "tls": tls,
             }));
             if endpoint.protocol == Protocol::Http {
+                let path = format!("/{}", node.settings.http_path_prefix.trim_matches('/'));
                 report.contexts.push(json!({
-                    "node": name, "description": "HTTP API", "path": "/", "port": port.to_string(),
+                    "node": name, "description": "HTTP API", "path": path, "port": port.to_string(),
                 }));
             }
         }

@@ -1,22 +1,30 @@
 //! The definitions that a server starts with: one file, or the files of a directory as one import.
+//! The cluster's name and tags of the settings are set before them.
 //!
 //! Invariant: an error in them neither changes nor creates the data directory.
 
 use std::path::{Path, PathBuf};
 
-use menzil_base::config::Settings;
+use base64ct::{Base64, Encoding as _};
+use menzil_base::config::{Settings, pairs};
 use menzil_base::log;
 use menzil_model::Name;
-use menzil_node::catalog::Catalog;
-use menzil_node::changes::CatalogDraft;
-use menzil_node::changes::CatalogLock;
+use menzil_node::catalog::{CLUSTER_NAME, Catalog};
+use menzil_node::changes::{CatalogDraft, CatalogLock, ChangeError, change};
 use menzil_node::driver::Node;
 use menzil_node::driver::recovery::Recovered;
 use menzil_node::users::Users;
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 
 use super::file::File;
 use super::import::{finish_last, prepare};
 use super::{ImportError, Parsed, Place, import, plan, syntax};
+
+/// The global parameter with the cluster's tags.
+pub(crate) const CLUSTER_TAGS: &str = "cluster_tags";
+/// The global parameter with the hash of the files that were last imported at a start.
+const IMPORTED_HASH: &str = "imported_definition_hash_value";
 
 /// The setting's definitions, if it names any, checked as far as they can be before a folder is opened.
 /// Virtual hosts of a folder that is not there yet have nothing but their own exchanges.
@@ -25,13 +33,22 @@ pub fn read(settings: &Settings, users: &Users) -> Result<Option<Parsed>, String
     if path.as_os_str().is_empty() {
         return Ok(None);
     }
-    let mut all = File::default();
+    let (mut all, mut hash) = (File::default(), Sha256::new());
     for file in files(path).map_err(|error| in_file(path, &error))? {
         let bytes = std::fs::read(&file).map_err(|error| in_file(&file, &error))?;
+        hash.update(&bytes);
         all.append(syntax::read(&bytes).map_err(|error| in_file(&file, &error))?);
     }
+    let digest = Base64::encode_string(&hash.finalize());
+    let digest = settings.definitions_skip_unchanged.then_some(digest);
+    if let Some(digest) = &digest {
+        // As an entry of the file, the hash is committed together with the import.
+        let entry = json!({"global_parameters": [{"name": IMPORTED_HASH, "value": digest}]});
+        let entry = syntax::read(entry.to_string().as_bytes());
+        all.append(entry.map_err(|error| in_file(path, &error))?);
+    }
     let mut parsed = plan::plans(all).map_err(|error| told(settings, &error))?;
-
+    parsed.digest = digest;
     if is_new(&settings.data_dir) {
         check(settings, users, &mut parsed, &[])?;
     }
@@ -45,6 +62,9 @@ pub fn check(
     parsed: &mut Parsed,
     recovered: &[Recovered],
 ) -> Result<(), String> {
+    if is_unchanged(parsed, &users.catalog.read()) {
+        return Ok(());
+    }
     let mut draft = draft(settings, users, recovered);
     let done = prepare(&mut draft, parsed, |vhost, plan| {
         let one = recovered
@@ -53,6 +73,39 @@ pub fn check(
         Some(import::check(&one.shard, vhost, plan))
     });
     done.map(drop).map_err(|error| told(settings, &error))
+}
+
+/// Whether `definitions_skip_unchanged` is set, and the same files were imported before.
+pub(super) fn is_unchanged(parsed: &Parsed, catalog: &Catalog) -> bool {
+    let stored = catalog.global_parameters.get([IMPORTED_HASH]);
+    parsed.digest.is_some() && stored.and_then(Value::as_str) == parsed.digest.as_deref()
+}
+
+/// Whether the settings have a name or tags for the cluster.
+pub(super) fn names_cluster(settings: &Settings) -> bool {
+    !settings.cluster_name.is_empty() || !settings.cluster_tags.is_empty()
+}
+
+/// Sets the cluster's name and tags that the settings have.
+pub(super) fn name_cluster(node: &Node, by: &Name) -> Result<(), ChangeError> {
+    let settings = &node.settings;
+    if !names_cluster(settings) {
+        return Ok(());
+    }
+    change(node, by, |draft| {
+        if !settings.cluster_name.is_empty() {
+            draft.set_global_parameter(CLUSTER_NAME, settings.cluster_name.as_str().into())?;
+        }
+        if !settings.cluster_tags.is_empty() {
+            draft.set_global_parameter(CLUSTER_TAGS, tags_of(&settings.cluster_tags))?;
+        }
+        Ok(())
+    })
+}
+
+/// A list of `NAME=VALUE` as a JSON object.
+pub(crate) fn tags_of(list: &[String]) -> Value {
+    pairs(list).collect()
 }
 
 /// The catalog of a node that has not started yet.
@@ -89,9 +142,18 @@ pub fn carry_out(node: &Node, parsed: Option<Parsed>) -> Result<(), String> {
         );
         return Ok(());
     }
+    if let Err(why) = name_cluster(node, &by) {
+        log::error(
+            "cannot set cluster_name and cluster_tags",
+            &[("why", &why.to_string())],
+        );
+    }
+    let parsed = parsed.filter(|parsed| !is_unchanged(parsed, &node.catalog.read()));
     let done = parsed.map(|mut parsed| {
-        // After a crash the file itself is read again.
-        parsed.objects = None;
+        if parsed.digest.is_none() {
+            // After a crash the file itself is imported again.
+            parsed.objects = None;
+        }
         import(node, &by, parsed, &mut |_, _| ())
     });
     done.transpose()

@@ -157,9 +157,10 @@ impl TryFrom<Arguments> for Rule {
 
     fn try_from(mut fields: Arguments) -> Result<Self, String> {
         let created_by = serde_json::from_value(fields.remove("created_by").unwrap_or_default());
+        let name = fields.get("name").cloned().unwrap_or_default();
         let rule = serde_path_to_error::deserialize(serde_json::Value::Object(fields));
         Ok(Self {
-            rule: rule.map_err(|error| error.to_string())?,
+            rule: rule.map_err(|error| format!("ingest rule {name}: {error}"))?,
             created_by: created_by.map_err(|_| "created_by: it must be a user name")?,
         })
     }

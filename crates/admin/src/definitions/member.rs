@@ -22,7 +22,8 @@ pub async fn run(node: Arc<Node>, mut setting: Option<Parsed>) {
         return;
     };
     leaders::serve(&node, cluster);
-    let (mut is_due, mut pause) = (setting.is_some(), PAUSE_MIN);
+    let mut is_due = setting.is_some() || at_start::names_cluster(&node.settings);
+    let mut pause = PAUSE_MIN;
     while node.sleep(pause).await {
         let is_interrupted = node.catalog.read().import.iter().next().is_some()
             && cluster.catalog_leader() == Ok(cluster.me());
@@ -55,10 +56,12 @@ pub async fn run(node: Arc<Node>, mut setting: Option<Parsed>) {
 
 /// Fails only if a later attempt may succeed. That attempt reads the files again.
 fn import_setting(node: &Node, by: &Name, parsed: Option<Parsed>) -> Result<(), ImportError> {
+    at_start::name_cluster(node, by)?;
     let read = || at_start::read(&node.settings, &node.users).transpose();
     let why = match parsed.map(Ok).or_else(read) {
         None => return Ok(()),
         Some(Err(why)) => why,
+        Some(Ok(parsed)) if at_start::is_unchanged(&parsed, &node.catalog.read()) => return Ok(()),
         Some(Ok(parsed)) => match import(node, by, parsed, &mut |_, _| ()) {
             Ok(_) => return Ok(()),
             Err(error) if error.is_temporary => return Err(error),

@@ -156,6 +156,7 @@ pub(super) fn plans(mut file: File) -> Result<Parsed, ImportError> {
         objects,
         access,
         passed_over,
+        digest: None,
     })
 }
 

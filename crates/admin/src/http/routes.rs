@@ -66,7 +66,9 @@ impl Route {
     /// Checks the login and the tag, and then runs the handler with its extractors.
     pub(crate) async fn serve(&self, admin: Admin, request: Request) -> Reply {
         let (mut parts, body) = request.into_parts();
-        if self.access != Access::Public {
+        let is_private_docs = ["/api/docs", "/api/openapi.json"].contains(&self.path)
+            && admin.node.settings.disables("public_api_docs");
+        if self.access != Access::Public || is_private_docs {
             let caller = Caller::from_request_parts(&mut parts, &admin).await?;
             match self.access {
                 Access::Public | Access::Login => {}

@@ -4,5 +4,6 @@ pub(crate) mod browser;
 mod client_io;
 pub(crate) mod quota;
 pub(crate) mod serve;
+pub(crate) mod site;
 pub(crate) mod slots;
 pub(crate) mod socket;

@@ -25,6 +25,7 @@ use crate::http::cluster::{delegate, dispatch};
 use crate::http::response::error::ApiError;
 use crate::http::transport::browser;
 use crate::http::transport::quota::{Party, Place, Quota};
+use crate::http::transport::site::FromAnyOrigin;
 
 /// Somebody who has logged in and has a tag that allows the API.
 #[derive(Clone)]
@@ -138,13 +139,18 @@ impl Caller {
         user: &[u8],
         password: Secret,
     ) -> Result<Self, ApiError> {
+        allowed(
+            user.is_empty() || !node.settings.disables("basic_auth"),
+            "HTTP access denied: basic auth disabled",
+        )?;
         wait_for_first_catalog(node).await?;
         let peer = match parts.extensions.get() {
             Some(Peer::Tcp(peer)) => peer.ip(),
             Some(Peer::Owner) | None => IpAddr::V4(Ipv4Addr::LOCALHOST),
         };
-        let is_borrowed =
-            peer.to_canonical().is_loopback() && browser::is_from_elsewhere(&parts.headers);
+        let is_from_elsewhere = browser::is_from_elsewhere(&parts.headers)
+            || parts.extensions.get::<FromAnyOrigin>().is_some();
+        let is_borrowed = peer.to_canonical().is_loopback() && is_from_elsewhere;
         let from = if is_borrowed {
             IpAddr::V4(Ipv4Addr::UNSPECIFIED)
         } else {

@@ -135,6 +135,9 @@ impl UserBody {
         user: &str,
         (mut password, tags): (StoredPassword, Vec<String>),
     ) -> Result<bool, ChangeError> {
+        if let Some(password) = &self.password {
+            draft.check_password(password)?;
+        }
         if self.password.is_some() || self.password_hash.is_some() {
             let hashing = self
                 .hashing_algorithm

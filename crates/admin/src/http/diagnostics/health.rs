@@ -129,18 +129,20 @@ pub(crate) async fn check_certificates(
     failed(&json!({"status": "failed", "reason": "Certificates expiring", "expired": expired}))
 }
 
-/// Fails while the cluster has fewer members than `cluster_peers` lists. Needs no authentication.
+/// Fails while the cluster has fewer members than `cluster_size_hint`, or than `cluster_peers`
+/// lists. Needs no authentication.
 #[cfg_attr(test, utoipa::path(get, path = "/api/health/checks/reached-target-cluster-size", tag = "health",
     responses((status = 200, body = HealthCheck), (status = 503, body = HealthCheck))))]
 pub(crate) async fn check_cluster_size(State(node): State<Arc<Node>>) -> Reply {
-    let target = node.settings.cluster_peers.len();
-    match node.cluster.as_ref().map(|one| one.peers.members().len()) {
-        Some(members) if members < target => {
-            let reason = format!("{members} of the {target} nodes of cluster_peers have joined");
-            failed(&json!({"status": "failed", "reason": reason}))
-        }
-        Some(_) | None => passed(),
+    let settings = &node.settings;
+    let target = settings.cluster_size_hint.max(settings.cluster_peers.len());
+    let members = (node.cluster.as_ref()).map_or(1, |one| one.peers.members().len());
+    if members >= target {
+        return passed();
     }
+    let reason =
+        format!("target cluster size not reached: {members} of {target} nodes have joined");
+    failed(&json!({"status": "failed", "reason": reason, "online": members, "target": target}))
 }
 
 /// RabbitMQ's oldest check, which passes whenever the node answers.

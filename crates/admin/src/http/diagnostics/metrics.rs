@@ -1,10 +1,14 @@
-//! `/metrics`: needs the `monitoring` tag on the API port, and no login on the metrics port.
+//! `/metrics`: needs the `monitoring` tag on the API port, and on the metrics port only with
+//! `metrics_login`.
 
+use axum::extract::FromRequestParts;
 use axum::http::Method;
 use axum::http::header::CONTENT_TYPE;
+use axum::http::request::Parts;
 use axum::response::IntoResponse as _;
 use axum::routing::get;
 use axum::{Extension, Router};
+use menzil_base::config::url_path;
 
 use crate::http::prelude::*;
 use crate::http::transport::quota::{Party, Place, Quota};
@@ -12,8 +16,16 @@ use crate::metrics::{self, Detail, Scope};
 
 /// All that the port of metrics serves.
 pub fn metrics_router(admin: &Admin) -> Router {
-    let summed = async |State(admin)| scrape(admin, Scope::Aggregated).await;
-    let of_scope = async |State(admin): State<Admin>,
+    let usual = async |_: Scraper, State(admin): State<Admin>| {
+        let scope = if admin.node.settings.metrics_per_object {
+            Scope::PerObject
+        } else {
+            Scope::Aggregated
+        };
+        scrape(admin, scope).await
+    };
+    let of_scope = async |_: Scraper,
+                          State(admin): State<Admin>,
                           place: Extension<Place>,
                           Path(name): Path<String>,
                           query: Query| {
@@ -22,11 +34,33 @@ pub fn metrics_router(admin: &Admin) -> Router {
             .await;
         scrape(admin, scope(&name, &query)?).await
     };
-    Router::new()
-        .route("/metrics", get(summed))
-        .route("/metrics/{scope}", get(of_scope))
+    let mut router = Router::new()
+        .route("/metrics", get(usual))
+        .route("/metrics/{scope}", get(of_scope));
+    let given = &admin.node.settings.metrics_path;
+    let path = url_path(given);
+    if !given.is_empty() && path != "/metrics" {
+        router = router
+            .route(if path.is_empty() { "/" } else { &path }, get(usual))
+            .route(&format!("{path}/{{scope}}"), get(of_scope));
+    }
+    router
         .fallback(async || ApiError::not_found())
         .with_state(admin.clone())
+}
+
+/// A request that may read the metrics port.
+struct Scraper;
+
+impl FromRequestParts<Admin> for Scraper {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, admin: &Admin) -> Result<Self, ApiError> {
+        if admin.node.settings.metrics_login {
+            Caller::from_request_parts(parts, admin).await?.monitor()?;
+        }
+        Ok(Self)
+    }
 }
 
 /// Returns Prometheus metrics, aggregated over all objects.

@@ -6,6 +6,7 @@ use menzil_model::fact::ExchangeKind;
 use menzil_node::users::Tag;
 
 use crate::cluster_status::{Report, Reports};
+use crate::definitions::at_start::{CLUSTER_TAGS, tags_of};
 use crate::history::{Group, Reading};
 use crate::http::clients::connections;
 use crate::http::prelude::*;
@@ -43,13 +44,17 @@ fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Va
     }
     let mut churn = rates.sum(&readings, Group::Churn);
     churn.extend(rates.sum(&[Reading::of_node(node)], Group::Churn));
+    let (settings, catalog) = (&node.settings, node.catalog.read());
+    let cluster_tags = catalog.global_parameters.get([CLUSTER_TAGS]);
     let mut object = json!({
-        "cluster_name": node.catalog.read().cluster_name(),
+        "cluster_name": catalog.cluster_name(),
+        "cluster_tags": cluster_tags.filter(|tags| tags.is_object()).unwrap_or(&json!({})),
+        "node_tags": tags_of(&settings.node_tags),
         "management_version": RABBITMQ_VERSION,
         "erlang_version": "",
         "erlang_full_version": "",
-        "default_queue_type": "classic",
-        "is_op_policy_updating_enabled": true,
+        "default_queue_type": settings.default_queue_type,
+        "is_op_policy_updating_enabled": !settings.disables("operator_policy_changes"),
         "disable_stats": false,
         "statistics_db_event_queue": 0,
         "message_stats": rates.sum(&readings, Group::Messages),
@@ -72,9 +77,11 @@ fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Va
 
 pub(crate) fn product(node: &Node) -> Value {
     let kinds = ExchangeKind::ALL.map(|kind| json!({ "name": kind.name(), "enabled": true }));
+    let given = |text: &String| (!text.is_empty()).then(|| text.clone());
+    let settings = &node.settings;
     json!({
-        "product_name": node.settings.product,
-        "product_version": env!("CARGO_PKG_VERSION"),
+        "product_name": given(&settings.product_name).as_ref().unwrap_or(&settings.product),
+        "product_version": given(&settings.product_version).as_deref().unwrap_or(env!("CARGO_PKG_VERSION")),
         "rabbitmq_version": RABBITMQ_VERSION,
         "rates_mode": if node.settings.history_bytes_max.0 > 0 { "basic" } else { "none" },
         "exchange_types": kinds,

@@ -10,6 +10,10 @@ pub(crate) struct Overview {
     #[serde(flatten)]
     product: Product,
     cluster_name: String,
+    #[schema(value_type = Object)]
+    cluster_tags: Value,
+    #[schema(value_type = Object)]
+    node_tags: Value,
     management_version: String,
     erlang_version: String,
     erlang_full_version: String,
@@ -165,6 +169,10 @@ pub(crate) struct HealthCheck {
     missing: Option<Value>,
     expired: Option<Vec<ExpiringCertificate>>,
     connections: Option<u64>,
+    /// The members of the cluster.
+    online: Option<u64>,
+    /// The members that it must have.
+    target: Option<u64>,
     queues: Option<Vec<AffectedQueues>>,
     #[schema(rename = "virtual-hosts")]
     virtual_hosts: Option<Vec<String>>,

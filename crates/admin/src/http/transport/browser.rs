@@ -9,18 +9,22 @@ use crate::http::response::error::ApiError;
 /// Refuses a change that a browser asks for on behalf of another origin: it would add the
 /// password that it remembers. Programs send neither of the headers that are looked at.
 pub(crate) fn refuse_forgery(method: &Method, headers: &HeaderMap) -> Result<(), ApiError> {
-    let is_own = match (text(headers, "sec-fetch-site"), text(headers, "origin")) {
+    if is_same_origin(headers) || method.is_safe() {
+        return Ok(());
+    }
+    let reason = "Origin: cross-origin requests cannot make changes";
+    Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", reason))
+}
+
+/// Whether the request comes from one of the server's own pages, or from no page.
+pub(crate) fn is_same_origin(headers: &HeaderMap) -> bool {
+    match (text(headers, "sec-fetch-site"), text(headers, "origin")) {
         (Some(site), _) => matches!(site, "same-origin" | "none"),
         (None, Some(origin)) => {
             (origin.split_once("://")).is_some_and(|(_, host)| Some(host) == text(headers, "host"))
         }
         (None, None) => true,
-    };
-    if is_own || method.is_safe() {
-        return Ok(());
     }
-    let reason = "Origin: cross-origin requests cannot make changes";
-    Err(ApiError::new(StatusCode::FORBIDDEN, "forbidden", reason))
 }
 
 /// Whether the request is for a name that anybody may have pointed at 127.0.0.1 (DNS rebinding),

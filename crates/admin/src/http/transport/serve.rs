@@ -9,19 +9,20 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::http::{Method, Request, Uri};
-use axum::response::{IntoResponse as _, Response};
+use axum::response::Response;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use menzil_base::config::Settings;
 use menzil_node::driver::Node;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tower_service::Service as _;
 
-use super::browser;
 use super::client_io::ClientIo;
 use super::quota::Place;
+use super::site::{Site, Visit};
 use super::slots::{Slot, Slots};
 use crate::http::request::body::Kept;
 
@@ -39,12 +40,24 @@ pub enum Peer {
 pub struct Service {
     router: Router,
     slots: Arc<Slots>,
+    site: Arc<Site>,
 }
 
 impl Service {
     pub fn new(router: Router) -> Self {
-        let slots = Arc::default();
-        Self { router, slots }
+        Self {
+            router,
+            slots: Arc::default(),
+            site: Arc::default(),
+        }
+    }
+
+    /// Serves the API with the prefix, headers and origins of the settings.
+    pub fn of_api(router: Router, settings: &Settings) -> Self {
+        Self {
+            site: Arc::new(Site::new(settings)),
+            ..Self::new(router)
+        }
     }
 
     /// To be held for a connection from its accept on. `None` where there are too many.
@@ -86,7 +99,8 @@ impl Service {
     ) -> Option<Vec<u8>> {
         let router = self.router.clone();
         let (upgrade, mut upgrades) = mpsc::channel(1);
-        let service = hyper::service::service_fn(move |request: Request<Incoming>| {
+        let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
+            let (site, visit) = (Arc::clone(&self.site), self.site.enter(&mut request));
             let (router, place) = (router.clone(), Place::new(&slot));
             is_query.store(queries_documents(&request), Ordering::Relaxed);
             let is_upgrade =
@@ -95,7 +109,7 @@ impl Service {
                 if is_upgrade {
                     std::future::pending::<()>().await;
                 }
-                answer(router, peer, place, request).await
+                answer(router, (&site, visit), peer, place, request).await
             }
         });
         let mut connection = http1::Builder::new()
@@ -124,10 +138,12 @@ impl Service {
 
 async fn answer(
     mut router: Router,
+    (site, visit): (&Site, Visit),
     peer: Peer,
     place: Place,
     mut request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
+    let intercepted = site.intercept(&visit, &request);
     request.extensions_mut().insert(peer);
     let kept = Kept::default();
     request.extensions_mut().insert(place.clone());
@@ -138,11 +154,11 @@ async fn answer(
     if let Some(uri) = as_escaped_once(request.uri()) {
         *request.uri_mut() = uri;
     }
-    let mut response = match browser::refuse_forgery(request.method(), request.headers()) {
-        Ok(()) => router.call(request).await?,
-        Err(refused) => refused.into_response(),
+    let mut response = match intercepted {
+        Some(response) => response,
+        None => router.call(request).await?,
     };
-    browser::protect(response.headers_mut());
+    site.leave(visit, response.headers_mut());
     Ok(response.map(|answer| place.keep_for(answer)))
 }
 

@@ -1,0 +1,131 @@
+//! How the API is published on its listeners: the path prefix, added headers, and CORS.
+
+use axum::http::header::{self, HeaderName};
+use axum::http::uri::PathAndQuery;
+use axum::http::{HeaderMap, HeaderValue, Method, Request};
+use axum::response::{IntoResponse as _, Redirect, Response};
+use menzil_base::config::{Settings, pairs, url_path};
+
+use super::browser;
+
+/// The default has no prefix, adds no header, and allows no other origin.
+#[derive(Default)]
+pub(super) struct Site {
+    prefix: String,
+    headers: HeaderMap,
+    origins: Vec<String>,
+}
+
+/// What the site makes of one request.
+pub(super) struct Visit {
+    has_prefix: bool,
+    /// The value of `Access-Control-Allow-Origin`.
+    origin: Option<HeaderValue>,
+}
+
+/// Marks a request from a page that only the origin `*` admits. Any site can send such requests
+/// through a local browser, so they do not count as loopback.
+#[derive(Clone, Copy)]
+pub(crate) struct FromAnyOrigin;
+
+impl Site {
+    pub(super) fn new(settings: &Settings) -> Self {
+        let header = |(name, value): (&str, &str)| {
+            Some((
+                HeaderName::try_from(name).ok()?,
+                HeaderValue::try_from(value).ok()?,
+            ))
+        };
+        Self {
+            prefix: url_path(&settings.http_path_prefix),
+            headers: pairs(&settings.http_headers).filter_map(header).collect(),
+            origins: settings.http_origins.clone(),
+        }
+    }
+
+    /// Removes the prefix from the request's path, and looks its origin up.
+    pub(super) fn enter<B>(&self, request: &mut Request<B>) -> Visit {
+        let target = request.uri().path_and_query().map(PathAndQuery::as_str);
+        let rest = target.and_then(|target| target.strip_prefix(&self.prefix));
+        let rest = rest.filter(|rest| !self.prefix.is_empty() && rest.starts_with('/'));
+        let uri = rest.and_then(|rest| rest.parse().ok());
+        let has_prefix = uri.is_some();
+        if let Some(uri) = uri {
+            *request.uri_mut() = uri;
+        }
+        let origin = self.allowed_origin(request.headers());
+        if origin.as_ref().is_some_and(|origin| origin == "*") {
+            request.extensions_mut().insert(FromAnyOrigin);
+        }
+        Visit { has_prefix, origin }
+    }
+
+    fn allowed_origin(&self, headers: &HeaderMap) -> Option<HeaderValue> {
+        let origin = headers.get(header::ORIGIN)?;
+        if origin == "null" || origin == "*" || browser::is_same_origin(headers) {
+            return None;
+        }
+        if self.origins.iter().any(|listed| origin == listed) {
+            return Some(origin.clone());
+        }
+        let allows_any = self.origins.iter().any(|listed| listed == "*");
+        allows_any.then(|| HeaderValue::from_static("*"))
+    }
+
+    /// The response to a request that must not reach the router: a preflight, a forged change, or
+    /// the prefix without the slash that the console's relative links need.
+    pub(super) fn intercept<B>(&self, visit: &Visit, request: &Request<B>) -> Option<Response> {
+        let (method, headers) = (request.method(), request.headers());
+        if !visit.has_prefix && request.uri().path() == self.prefix {
+            return Some(Redirect::temporary(&format!("{}/", self.prefix)).into_response());
+        }
+        if visit.origin.is_some() && method == Method::OPTIONS {
+            return Some(preflight(headers));
+        }
+        // A browser sends a form without a preflight, and adds the password that it remembers.
+        let kind = headers.get(header::CONTENT_TYPE);
+        let is_json = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/json"));
+        let may_be_form = method == Method::POST && !is_json;
+        if (visit.origin.as_ref()).is_some_and(|origin| origin != "*" || !may_be_form) {
+            return None;
+        }
+        let refused = browser::refuse_forgery(method, headers).err()?;
+        Some(refused.into_response())
+    }
+
+    /// Completes the headers of a response.
+    pub(super) fn leave(&self, visit: Visit, headers: &mut HeaderMap) {
+        let location = headers.get(header::LOCATION).filter(|_| visit.has_prefix);
+        if let Some(path) = location.and_then(|one| one.to_str().ok())
+            && path.starts_with('/')
+            && let Ok(prefixed) = HeaderValue::try_from(format!("{}{path}", self.prefix))
+        {
+            headers.insert(header::LOCATION, prefixed);
+        }
+        if !self.origins.is_empty() {
+            headers.append(header::VARY, HeaderValue::from_static("origin"));
+        }
+        if let Some(origin) = visit.origin {
+            if origin != "*" {
+                let allowed = HeaderValue::from_static("true");
+                headers.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, allowed);
+            }
+            headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        }
+        headers.extend(self.headers.clone());
+        browser::protect(headers);
+    }
+}
+
+fn preflight(request: &HeaderMap) -> Response {
+    let methods = "HEAD, GET, POST, PUT, PATCH, DELETE, OPTIONS";
+    let mut response = [
+        (header::ACCESS_CONTROL_ALLOW_METHODS, methods),
+        (header::ACCESS_CONTROL_MAX_AGE, "1800"),
+    ]
+    .into_response();
+    if let Some(asked) = request.get(header::ACCESS_CONTROL_REQUEST_HEADERS) {
+        (response.headers_mut()).insert(header::ACCESS_CONTROL_ALLOW_HEADERS, asked.clone());
+    }
+    response
+}
