@@ -22,6 +22,8 @@ struct LoginMethods {
     oauth2: bool,
     /// Whether an access token is accepted as the password of an empty user name.
     access_token: bool,
+    #[serde(flatten)]
+    options: super::oauth2::SignOnOptions,
 }
 
 /// Returns the ways to log in that there are besides a password.
@@ -30,6 +32,7 @@ struct LoginMethods {
 pub(crate) async fn methods(State(node): State<Arc<Node>>) -> Reply {
     let mut backends = node.settings.auth_backends.iter();
     ok(&LoginMethods {
+        options: super::oauth2::SignOnOptions::of(&node),
         oauth2: menzil_node::login::authorization_server(&node).is_some(),
         access_token: backends.any(|entry| entry.starts_with("oauth2")),
     })

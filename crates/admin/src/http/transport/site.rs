@@ -82,6 +82,10 @@ impl Site {
         if visit.origin.is_some() && method == Method::OPTIONS {
             return Some(preflight(headers));
         }
+        // A portal posts a token from its own origin. The route uses no remembered credentials.
+        if request.uri().path() == "/login" {
+            return None;
+        }
         // A browser sends a form without a preflight, and adds the password that it remembers.
         let kind = headers.get(header::CONTENT_TYPE);
         let is_json = kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/json"));

@@ -13,8 +13,6 @@ pub(super) const TRUST_STORE: &str =
 const REFUSED: &[(&str, &str)] = &[
     ("trust_store.", TRUST_STORE),
     ("auth_ldap.queries.", "convert the file with --print-config and grant rights by ldap.groups"),
-    ("auth_oauth2.resource_servers.", "it has one resource server; set auth_oauth2.resource_server_id"),
-    ("auth_oauth2.oauth_providers.", "it has one identity provider; set auth_oauth2.issuer"),
     ("http_dispatch.auth_backends.", "the HTTP API uses auth_backends; remove the key"),
     ("auth_oauth2.scope_pattern_syntax", "scopes are wildcard patterns; remove the key and rewrite them"),
     ("web_mqtt.allow_origins", "remove the key, and check the origin in a proxy"),
@@ -66,8 +64,7 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["ssl_allow_poodle_attack"], "Menzil has TLS 1.2 and 1.3"),
     (&["auth_cache.cached_backend"], "auth_backends does not list cache"),
     (&["auth_cache."], "Menzil caches permissions per connection"),
-    (&["management.oauth_disable_basic_auth"], "the console also offers a password login"),
-    (&["management.oauth_"], "the console's OAuth 2 login is off, or does not have this option"),
+    (&["management.oauth_"], "management.oauth_enabled is not true, or auth_backends does not list oauth2"),
     (&["mqtt.ssl_cert_login_san_"], "client identifiers are not taken from certificates"),
     (&["web_mqtt.ws_path"], "the listener accepts any path"),
     (&["collect_statistics", "management_agent."], "Menzil always collects its statistics"),
@@ -104,9 +101,6 @@ const HARMLESS: &[(&[&str], &str)] = &[
     (&["log"], "Menzil writes one log with one level"),
     (&["other_bind", "group_lookup_base"], "it is used only by queries, which Menzil does not run"),
     (&["dn_lookup_base"], "auth_ldap.dn_lookup_attribute is not set"),
-    (&["resource_server_type", "end_session_endpoint", "discovery_endpoint_path",
-       "discovery_endpoint_params"],
-     "the OAuth 2 backend does not have this option"),
 ];
 
 /// Plugins whose other keys have no effect, unless they look like restrictions.
