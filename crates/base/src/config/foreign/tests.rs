@@ -256,12 +256,12 @@ fn service_variables_of_kubernetes_are_not_settings() {
 fn keys_without_effect_are_reported_once() {
     let text = "listeners.tcp.1 = 1\nlog.dir = a\nlog.dir = b\nframe_max = 1\nnew_key = 1";
     assert_eq!(
-        load(&[("f", text)], "RABBITMQ_NODENAME=a").unwrap().1,
+        load(&[("f", text)], "RABBITMQ_FORCE_BOOT=a").unwrap().1,
         [
-            "f:3: log.dir has no effect: Menzil writes one log, to standard error",
+            "f:3: log.dir has no effect: log.file names no file",
             "f:4: frame_max is applied as frame_max = 4096, the nearest valid value",
             "f:5: new_key has no effect: Menzil does not know this key",
-            "RABBITMQ_NODENAME has no effect: set MENZIL_NODE_NAME instead",
+            "RABBITMQ_FORCE_BOOT has no effect: cluster nodes start in any order",
         ]
     );
     let text = "log_dest stdout\nlog_dest syslog\nconnection up\naddress a:1\nlocal_username a";
@@ -279,8 +279,7 @@ fn restrictions_that_cannot_be_enforced_stop_the_start() {
     for line in [
         "trust_store.directory = a",
         "auth_backends.1 = amqp",
-        "management.disable_basic_auth = true",
-        "prometheus.authentication.enabled = true",
+        "http_dispatch.auth_backends.1 = ldap",
         "mqtt.ssl_cert_client_id_from = distinguished_name",
         "web_mqtt.allow_origins.1 = https://a.example",
         "plugin /usr/lib/mosquitto_dynamic_security.so",
