@@ -38,6 +38,15 @@ class RabbitMq4(broker.RabbitMq):
         with (self.folder / "rabbitmq.conf").open("a") as file:
             file.write(f"stream.listeners.tcp.1 = {self.host}:{port}\nstream.advertised_host = localhost\n")
 
+    def enable_stomp(self, port: int, websocket_port: int | None = None) -> None:
+        plugin = "rabbitmq_web_stomp" if websocket_port else "rabbitmq_stomp"
+        (self.folder / "plugins").write_text(f"[rabbitmq_management, {plugin}].\n")
+        with (self.folder / "rabbitmq.conf").open("a") as file:
+            file.write(f"stomp.listeners.tcp.1 = {self.host}:{port}\n")
+            if websocket_port:
+                file.write(f"web_stomp.tcp.ip = {self.host}\nweb_stomp.tcp.port = {websocket_port}\n"
+                           "web_stomp.ws_frame = binary\n")
+
     def api(self) -> management.Api:
         return management.Api(self.host, self.admin_port)
 
