@@ -1,14 +1,15 @@
 //! Passes the shard's effects to the links that they are for.
 
 use menzil_core::{
-    Delivering, DeliveryContent, Effect, LinkOutput, LinkRequest, Output, Refusal, Reply, Terminus,
-    credit_bytes,
+    Delivering, DeliveryContent, Effect, LinkOutput, LinkRequest, Output, Refusal, Reply, Request,
+    Terminus, credit_bytes,
 };
 use menzil_model::ChannelId;
 
 use crate::context::{Context, Place};
 use crate::endpoint::Endpoint;
 use crate::fault::Fault;
+use crate::incoming::Target;
 use crate::management::Answer;
 use crate::session::{Session, Slot};
 
@@ -82,10 +83,19 @@ impl Endpoint {
         });
     }
 
-    /// Answers [`crate::Action::Token`].
+    /// Answers [`crate::Action::Token`]. As in RabbitMQ, the targets of senders are checked again.
     pub fn accept_token(&mut self) {
         let place = self.cx.request.as_ref().map(|request| request.place);
         self.with_link(place, |session, cx, _| session.respond(cx, &Answer::Done));
+        for slot in self.sessions.iter().flatten().flat_map(|one| &one.slots) {
+            if let Slot::Incoming(incoming) = slot
+                && let Target::Fixed { exchange, .. } | Target::BySubject(exchange) =
+                    &incoming.target
+            {
+                let check = LinkRequest::CheckTarget(exchange.clone());
+                self.cx.ask(incoming.link.id, Request::Link(check));
+            }
+        }
     }
 
     #[inline]

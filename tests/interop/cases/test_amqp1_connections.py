@@ -105,6 +105,10 @@ def test_permissions_and_user_limits(api, opened, queue, name):
     ]:
         assert ending(attempt, conn.session()) == ("end", "unauthorized-access")
     sender = conn.session().sender("/exchanges/amq.topic/mine")
+    # Only a new token has an idle sender checked again.
+    api.put(path("permissions", "/", user), {"configure": "", "write": "", "read": ""})
+    sender.session.sync()
+    api.put(path("permissions", "/", user), {"configure": "", "write": "^amq.topic$", "read": ""})
     assert sender.publish(user_id=user.encode()).kind == "released"
     assert ending(sender.publish, user_id=b"guest") == ("detach", "unauthorized-access")
     api.put(path("user-limits", user, "max-channels"), {"value": 1})
@@ -118,7 +122,7 @@ def test_permissions_and_user_limits(api, opened, queue, name):
 
 
 @pytest.mark.parametrize("product", ["Menzil", "RabbitMQ"])
-def test_a_refusal_that_clients_should_retry_only_closes_the_socket(node, issuer, product):
+def test_a_refusal_that_clients_should_retry_only_closes_the_socket(node, issuer, until, product):
     with broker.reserve_port("127.0.0.1") as silent:
         own = node(HEAD + f'jwks_uri = "http://127.0.0.1:{silent.getsockname()[1]}/keys"\n', product=product)
         with pytest.raises(ConnectionError):
@@ -133,7 +137,7 @@ def test_a_refusal_that_clients_should_retry_only_closes_the_socket(node, issuer
         session_on(own, password="wrong")
     with pytest.raises(ConnectionError if product == "RabbitMQ" else Closed):
         session_on(own, hostname="vhost:none")
-    assert "maintenance mode" in own.logged() and "virtual host not found" in own.logged()
+    until(lambda: "maintenance mode" in own.logged() and "virtual host not found" in own.logged(), "the reasons")
 
 
 def test_idle_timeouts_in_both_directions(node):

@@ -37,6 +37,9 @@ pub enum LinkRequest {
         /// The binding of its queue.
         bind: Box<QueueBind>,
     },
+    /// Does nothing, but needs the permission to write to this exchange.
+    #[doc(hidden)]
+    CheckTarget(Name),
     /// Sets the link credit.
     Credit {
         /// The number of further messages that the broker may send.

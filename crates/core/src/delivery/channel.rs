@@ -65,8 +65,6 @@ pub(crate) struct Amqp1LinkState {
     /// The queue that the link is attached to.
     pub(crate) queue: Option<(QueueId, Name)>,
     pub(crate) is_temporary: bool,
-    /// The exchange that the client sends to, unless each message names its own.
-    pub(crate) exchange: Option<Name>,
     /// The client is detaching the link, so its unsettled messages do not count as failed
     /// deliveries.
     pub(crate) releases: bool,

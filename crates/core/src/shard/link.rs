@@ -113,6 +113,7 @@ impl Shard {
                 delivery_tag,
                 headers,
             } => return self.annotate_delivery(cx, key, delivery_tag, &headers),
+            LinkRequest::CheckTarget(_) => return Ok(()),
             LinkRequest::Release => {
                 if let Some(link) = self.clients.link_mut(key) {
                     link.releases = true;
@@ -180,14 +181,8 @@ impl Shard {
         is_temporary: bool,
     ) -> Result<LinkOutput, Refusal> {
         if let Some(channel) = self.clients.channels.get_mut(&key) {
-            let exchange = match &terminus {
-                Terminus::Exchange(name) => Some(name.clone()),
-                Terminus::Queue(_) => Some(Name::empty()),
-                Terminus::Unbound | Terminus::Source(..) => None,
-            };
             channel.link = Some(Box::new(Amqp1LinkState {
                 is_temporary,
-                exchange,
                 ..Amqp1LinkState::default()
             }));
         }

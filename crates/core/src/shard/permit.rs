@@ -78,7 +78,6 @@ impl Shard {
 
     /// Applies changed permissions to a connection. Cancels the consumers of queues that the user
     /// may no longer read, or closes their channels if the client lacks cancel notifications.
-    /// Closes the AMQP 1.0 links to exchanges that the user may no longer write to.
     pub fn review_connection(
         &mut self,
         now: u64,
@@ -121,19 +120,7 @@ impl Shard {
         };
         // Discard the channel's cached route, which includes the result of the `user_id` check.
         channel.route = None;
-        let exchange = channel.link.as_ref().and_then(|link| link.exchange.clone());
-        let consumers = channel.consumers.clone();
-        if let Some(exchange) = exchange {
-            let mut requester = PermissionChecker {
-                shard: self,
-                key,
-                is_permitted: may,
-            };
-            if let Err(refusal) = requester.check_exchange_permission(exchange.as_bytes(), Write) {
-                return self.refuse_request(cx, key, refusal, (0, 0));
-            }
-        }
-        for (consumer_tag, id) in consumers {
+        for (consumer_tag, id) in channel.consumers.clone() {
             let queue = self
                 .clients
                 .consumers
@@ -238,6 +225,9 @@ impl PermissionChecker<'_> {
                 self.check_attach(terminus, true)?;
                 self.check_queue_permission(&bind.queue, Write)?;
                 self.check_binding_source(&bind.exchange, &bind.routing_key)
+            }
+            LinkRequest::CheckTarget(exchange) => {
+                self.check_exchange_permission(exchange.as_bytes(), Write)
             }
             LinkRequest::DeclareQueue(declare) => self.check_queue_declare(declare),
             LinkRequest::ListBindings {
