@@ -87,6 +87,14 @@ impl<'a> Properties<'a> {
         Self::parse(Self::split(stored).1).unwrap_or_default()
     }
 
+    /// Whether stored properties include a priority. Reads only their flags.
+    #[doc(hidden)]
+    #[inline]
+    pub fn stored_has_priority(stored: &[u8]) -> bool {
+        let flags = Self::split(stored).1.first_chunk();
+        flags.is_some_and(|flags| u16::from_be_bytes(*flags) & (1 << 11) != 0)
+    }
+
     /// Encodes these properties, keeping the extension of the `stored` properties that they
     /// replace.
     pub fn replacing(&self, stored: &[u8]) -> Vec<u8> {

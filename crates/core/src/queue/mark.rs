@@ -5,8 +5,6 @@
 //! one fact serves many. In a priority queue it covers only one priority. Otherwise one delivery
 //! could mark the whole backlog of other priorities as redelivered after a crash.
 
-use std::collections::BTreeMap;
-
 use menzil_model::Sequence;
 
 use super::order::{DeliveryOrder, first_sequence_of_priority};
@@ -32,6 +30,25 @@ struct DeliveryWatermark {
 }
 
 impl DeliveryWatermark {
+    /// Creates the watermark of the priority whose lowest sequence is `start`.
+    fn starting_at(start: u64) -> Self {
+        Self {
+            below: start,
+            delivered_below: start,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the lowest sequence of the watermark's priority.
+    #[inline]
+    fn start(&self) -> u64 {
+        first_sequence_of_priority(Sequence(self.below))
+    }
+
+    fn is_unused(&self) -> bool {
+        self.below.max(self.delivered_below) == self.start()
+    }
+
     fn set_journaled_watermark(&mut self, below: u64, index: u64) {
         self.ahead = if below > self.below {
             self.next_lookahead_count()
@@ -87,46 +104,82 @@ impl DeliveryWatermark {
 /// priority that had deliveries.
 #[derive(Debug, Default)]
 pub(crate) struct DeliveryWatermarks {
+    /// The only watermark, or that of the priority which was journaled last. So a queue whose
+    /// messages all have one priority needs no lookup and no allocation.
     one: DeliveryWatermark,
-    classes: Option<Box<WatermarksByPriority>>,
+    others: Option<Box<WatermarksByPriority>>,
+    has_priorities: bool,
     /// The journal records only actual deliveries, and marks no entries as delivered in advance.
     is_exact: bool,
 }
 
-/// The delivery watermark of each priority, keyed by the lowest sequence of that priority.
+/// The delivery watermarks of several priorities, in ascending order.
 #[derive(Debug, Default)]
-struct WatermarksByPriority(BTreeMap<u64, DeliveryWatermark>);
+struct WatermarksByPriority(Vec<DeliveryWatermark>);
+
+impl WatermarksByPriority {
+    fn position_of(&self, start: u64) -> Result<usize, usize> {
+        self.0
+            .binary_search_by_key(&start, DeliveryWatermark::start)
+    }
+
+    fn get(&self, start: u64) -> Option<&DeliveryWatermark> {
+        self.0.get(self.position_of(start).ok()?)
+    }
+
+    /// Adds the watermark unless its priority has one, and returns that one's position.
+    fn insert(&mut self, mark: DeliveryWatermark) -> usize {
+        self.position_of(mark.start()).unwrap_or_else(|at| {
+            self.0.insert(at, mark);
+            at
+        })
+    }
+
+    fn remove(&mut self, start: u64) -> Option<DeliveryWatermark> {
+        let at = self.position_of(start).ok()?;
+        Some(self.0.remove(at))
+    }
+}
 
 impl DeliveryWatermarks {
     pub(crate) fn new(order: DeliveryOrder) -> Self {
         Self {
-            one: DeliveryWatermark::default(),
-            classes: match order {
-                DeliveryOrder::Arrival
-                | DeliveryOrder::Time
-                | DeliveryOrder::Due
-                | DeliveryOrder::Session => None,
-                DeliveryOrder::Priority(_) => Some(Box::default()),
-            },
+            has_priorities: order.has_priorities(),
             is_exact: order == DeliveryOrder::Session,
+            ..Self::default()
         }
     }
 
     /// Applies the journal record at `index`, which marks entries before `below` as possibly
     /// delivered.
     pub(crate) fn set_journaled_watermark(&mut self, below: Sequence, index: u64) {
-        self.watermark_for_sequence_mut(below)
-            .set_journaled_watermark(below.0, index);
+        if let Some(start) = self.other_priority_of(below) {
+            let known = self.others.as_mut().and_then(|all| all.remove(start));
+            let mark = known.unwrap_or_else(|| DeliveryWatermark::starting_at(start));
+            let previous = std::mem::replace(&mut self.one, mark);
+            if !previous.is_unused() {
+                self.others.get_or_insert_default().insert(previous);
+            }
+            self.others.take_if(|all| all.0.is_empty());
+        }
+        self.one.set_journaled_watermark(below.0, index);
+    }
+
+    /// Returns the lowest sequence of the entry's priority, unless `one` is the entry's watermark.
+    #[inline]
+    fn other_priority_of(&self, sequence: Sequence) -> Option<u64> {
+        let start = first_sequence_of_priority(sequence);
+        (self.has_priorities && start != self.one.start()).then_some(start)
     }
 
     /// Returns the new bound of possibly delivered entries to write to the journal, if `sequence`
     /// is beyond or close to the bound that was last written.
     #[inline]
     pub(crate) fn next_watermark_to_journal(&self, sequence: Sequence) -> Option<Sequence> {
-        match &self.classes {
+        match self.other_priority_of(sequence) {
             None if self.is_exact => self.one.exact_watermark_to_journal(sequence),
             None => self.one.next_watermark_to_journal(sequence),
-            Some(classes) => match classes.0.get(&first_sequence_of_priority(sequence)) {
+            Some(start) => match self.others.as_ref().and_then(|all| all.get(start)) {
                 None => DeliveryWatermark::default().next_watermark_to_journal(sequence),
                 Some(mark) => mark.next_watermark_to_journal(sequence),
             },
@@ -159,17 +212,17 @@ impl DeliveryWatermarks {
 
     #[inline]
     fn watermark_for_sequence_mut(&mut self, sequence: Sequence) -> &mut DeliveryWatermark {
-        match &mut self.classes {
+        match self.other_priority_of(sequence) {
             None => &mut self.one,
-            Some(classes) => {
-                let start = first_sequence_of_priority(sequence);
-                classes.0.entry(start).or_insert_with(|| DeliveryWatermark {
-                    below: start,
-                    delivered_below: start,
-                    ..DeliveryWatermark::default()
-                })
-            }
+            Some(start) => self.other_watermark_mut(start),
         }
+    }
+
+    #[inline(never)]
+    fn other_watermark_mut(&mut self, start: u64) -> &mut DeliveryWatermark {
+        let others = self.others.get_or_insert_default();
+        let at = others.insert(DeliveryWatermark::starting_at(start));
+        others.0.get_mut(at).unwrap_or(&mut self.one)
     }
 
     /// Returns, for each priority, the first sequence that was certainly not delivered.
@@ -184,23 +237,23 @@ impl DeliveryWatermarks {
             .filter_map(DeliveryWatermark::actual_watermark_if_lower)
     }
 
+    /// Iterates over the watermarks in ascending order.
     fn iter_watermarks(&self) -> impl Iterator<Item = &DeliveryWatermark> {
-        let one = self.classes.is_none().then_some(&self.one);
-        one.into_iter()
-            .chain(self.classes.iter().flat_map(|classes| classes.0.values()))
+        let others = self.others.as_ref().map_or(&[][..], |all| &all.0);
+        let at = others.partition_point(|mark| mark.below < self.one.below);
+        let (before, after) = others.split_at(at);
+        let one = (!self.has_priorities || !self.one.is_unused()).then_some(&self.one);
+        before.iter().chain(one).chain(after)
     }
 
     /// After recovery, counts as delivered every entry that the journal marks as possibly
     /// delivered, except new entries from `next` onward. Returns the exclusive upper bound for each
     /// priority, in ascending order.
     pub(crate) fn finish_recovery(&mut self, next: u64) -> Vec<u64> {
-        match &mut self.classes {
-            None => self.one.finish_recovery(next),
-            Some(classes) => {
-                for (start, mark) in &mut classes.0 {
-                    mark.finish_recovery(start + next);
-                }
-            }
+        let others = self.others.iter_mut().flat_map(|all| &mut all.0);
+        for mark in others.chain([&mut self.one]) {
+            let start = if self.has_priorities { mark.start() } else { 0 };
+            mark.finish_recovery(start + next);
         }
         self.iter_watermarks()
             .map(|mark| mark.delivered_below)

@@ -98,6 +98,9 @@ pub(crate) struct Queue {
     pub(crate) counters: QueueCounters,
     pub(crate) mark: DeliveryWatermarks,
     pub(crate) order: DeliveryOrder,
+    /// The upper bits of the sequence of a message without a priority. Not 0 only in a quorum queue
+    /// that applies priorities.
+    default_class: u8,
     pub(crate) index: QueueIndex,
     pub(crate) delivery_counters: DeliveryCounters,
     /// The number of entries that were recovered at process start. `counters.entered` does not
@@ -140,7 +143,7 @@ impl Queue {
         page_entries: usize,
         page_budget: Arc<IndexMemoryBudget>,
     ) -> Self {
-        let order = DeliveryOrder::for_max_priority(settings.priority_max);
+        let order = DeliveryOrder::for_settings(&settings);
         let role = if definition.id.is_backlog() {
             QueueRole::CollectionBacklog
         } else if settings.stream.is_some() {
@@ -155,6 +158,7 @@ impl Queue {
             next_sequence: 1,
             mark: DeliveryWatermarks::new(order),
             order,
+            default_class: 0,
             owner: None,
             consumers: ConsumerList::new(
                 settings.single_active_consumer,
@@ -293,8 +297,42 @@ impl Queue {
         self.next_sequence ^ self.index.prefetch_cache_lines()
     }
 
-    /// Returns the sequence for a new message with this priority. `pending` is the number of
-    /// messages that were assigned a sequence but are not enqueued yet.
+    /// Sets whether new messages are ordered by priority, if this is a quorum queue.
+    pub(crate) fn set_quorum_priorities(&mut self, is_enabled: bool) {
+        let applies = is_enabled && matches!(self.order, DeliveryOrder::Quorum { .. });
+        self.default_class = if applies {
+            order::QUORUM_DEFAULT_CLASS
+        } else {
+            0
+        };
+    }
+
+    /// Returns the sequence for a new message without a priority, if
+    /// [`DeliveryOrder::uses_default_sequence`].
+    #[inline]
+    pub(crate) fn default_sequence(&self) -> Sequence {
+        order::sequence_in_class(self.default_class, self.next_sequence)
+    }
+
+    /// Whether a newly inserted entry may have become the next to deliver, because of its priority.
+    #[inline]
+    pub(crate) fn may_be_new_head(&self, sequence: Sequence) -> bool {
+        match self.order {
+            DeliveryOrder::Priority(_) => true,
+            DeliveryOrder::Quorum { .. } => self
+                .index
+                .head()
+                .is_some_and(|head| head.sequence == sequence),
+            DeliveryOrder::Arrival
+            | DeliveryOrder::Time
+            | DeliveryOrder::Due
+            | DeliveryOrder::Session => false,
+        }
+    }
+
+    /// Returns the sequence for a new message with this [effective
+    /// priority](DeliveryOrder::effective_priority). `pending` is the number of messages that were
+    /// assigned a sequence but are not enqueued yet.
     pub(crate) fn sequence_for_new_message(
         &self,
         priority: u8,
@@ -302,7 +340,13 @@ impl Queue {
         pending: u64,
     ) -> Sequence {
         match self.order {
-            DeliveryOrder::Arrival => Sequence(self.next_sequence + pending),
+            DeliveryOrder::Quorum { .. } if self.default_class != 0 => order::sequence_in_class(
+                order::quorum_class(priority),
+                self.next_sequence + pending,
+            ),
+            DeliveryOrder::Arrival | DeliveryOrder::Quorum { .. } => {
+                Sequence(self.next_sequence + pending)
+            }
             DeliveryOrder::Priority(max) => {
                 order::priority_sequence(priority.min(max), self.next_sequence + pending)
             }
@@ -339,7 +383,8 @@ impl Queue {
     /// arrive.
     pub(crate) fn next_delivery_sequence(&self) -> Sequence {
         let head = self.index.head().map(|head| head.sequence);
-        head.unwrap_or_else(|| self.sequence_for_new_message(0, 0, 0))
+        let priority = self.order.effective_priority(0, || false);
+        head.unwrap_or_else(|| self.sequence_for_new_message(priority, 0, 0))
     }
 
     /// Advances `next_sequence` past a sequence that was assigned to an entry.
@@ -347,6 +392,7 @@ impl Queue {
         self.next_sequence = self
             .order
             .next_arrival_counter(sequence, self.next_sequence);
+        self.order.record_sequence(sequence);
     }
 
     /// Completes recovery. Entries that the journal marks as possibly delivered will be flagged as

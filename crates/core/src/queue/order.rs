@@ -3,15 +3,19 @@
 //! ```text
 //! arrival    counter
 //! priority   255 - priority : 8 bits | counter : 56 bits
+//! quorum     32 - priority : 8 bits | counter : 56 bits
 //! time       milliseconds since 1970 : 42 bits | counter : 22 bits
 //! session    counter | how it is delivered : 5 bits
 //! ```
 //!
 //! The lowest sequence is delivered first. Entries with the same priority or time in the upper bits
-//! are in arrival order.
+//! are in arrival order. The upper bits of a quorum queue's entry are 0 if it was stored without a
+//! priority, by a release before 0.3.0 or below feature level 2. Such entries are the oldest, and
+//! are delivered first.
 
 use menzil_model::Sequence;
 
+use super::Settings;
 use crate::mqtt::SESSION_FLAG_BITS;
 
 /// The order in which a queue delivers its entries.
@@ -22,6 +26,12 @@ pub(crate) enum DeliveryOrder {
     Arrival,
     /// Highest priority first, with this maximum priority.
     Priority(u8),
+    /// Highest priority first, with the fixed range of a quorum queue.
+    Quorum {
+        /// The upper bits of the lowest priority that an entry has had, or of the default priority
+        /// if that is lower.
+        last_class: u8,
+    },
     /// By arrival time, which the sequence encodes. Used for an exchange's retained messages.
     Time,
     /// By due time. Used for delayed messages.
@@ -34,6 +44,14 @@ pub(crate) enum DeliveryOrder {
 /// queue can exhaust them.
 const COUNTER_BITS: u32 = 56;
 const COUNTER_MASK: u64 = (1 << COUNTER_BITS) - 1;
+
+/// The highest priority in a quorum queue, and the priority of a message without one, as in
+/// RabbitMQ 4.3.
+const QUORUM_PRIORITY_MAX: u8 = 31;
+const QUORUM_PRIORITY_DEFAULT: u8 = 4;
+
+/// The upper bits of the sequence of a message without a priority in a quorum queue.
+pub(super) const QUORUM_DEFAULT_CLASS: u8 = quorum_class(QUORUM_PRIORITY_DEFAULT);
 
 /// The flag bit in the sequence of an MQTT session entry that was sent immediately on arrival.
 const SENT_ON_ARRIVAL: u64 = 8;
@@ -52,11 +70,54 @@ const CANDIDATES_PER_MILLISECOND: u64 = 64;
 const CANDIDATE_STEP: u64 = 65_521;
 
 impl DeliveryOrder {
-    /// Returns the order of a queue with this maximum priority.
-    pub(crate) fn for_max_priority(max: u8) -> Self {
-        match max {
+    /// Returns the order of a queue with these settings.
+    pub(crate) fn for_settings(settings: &Settings) -> Self {
+        match settings.priority_max {
+            0 if settings.is_quorum => Self::Quorum {
+                last_class: QUORUM_DEFAULT_CLASS,
+            },
             0 => Self::Arrival,
             max => Self::Priority(max),
+        }
+    }
+
+    /// Whether a message's position depends on its priority.
+    pub(crate) fn has_priorities(self) -> bool {
+        matches!(self, Self::Priority(_) | Self::Quorum { .. })
+    }
+
+    /// Whether a message without a priority gets the sequence that
+    /// [`super::Queue::default_sequence`] returns.
+    pub(crate) fn uses_default_sequence(self) -> bool {
+        matches!(self, Self::Arrival | Self::Quorum { .. })
+    }
+
+    /// Returns the priority that a message counts as. `priority` is 0 if the message has none, and
+    /// `is_set` is called only if that must be distinguished from a priority of 0.
+    #[inline]
+    pub(crate) fn effective_priority(self, priority: u8, is_set: impl FnOnce() -> bool) -> u8 {
+        match self {
+            Self::Quorum { .. } if priority == 0 && !is_set() => QUORUM_PRIORITY_DEFAULT,
+            Self::Quorum { .. } => priority.min(QUORUM_PRIORITY_MAX),
+            Self::Priority(max) => priority.min(max),
+            Self::Arrival | Self::Time | Self::Due | Self::Session => priority,
+        }
+    }
+
+    /// Whether entries that arrived earlier can be behind the entry with this sequence.
+    pub(crate) fn may_have_overtaken(self, sequence: Sequence) -> bool {
+        match self {
+            Self::Priority(_) => true,
+            Self::Quorum { last_class } => class_of(sequence) < last_class,
+            Self::Arrival | Self::Time | Self::Due | Self::Session => false,
+        }
+    }
+
+    /// Records that an entry has this sequence, for [`Self::may_have_overtaken`].
+    #[inline]
+    pub(crate) fn record_sequence(&mut self, sequence: Sequence) {
+        if let Self::Quorum { last_class } = self {
+            *last_class = class_of(sequence).max(*last_class);
         }
     }
 
@@ -64,7 +125,7 @@ impl DeliveryOrder {
     pub(crate) fn arrival_counter_of(self, sequence: Sequence) -> u64 {
         match self {
             Self::Arrival | Self::Time => sequence.0,
-            Self::Priority(_) => sequence.0 & COUNTER_MASK,
+            Self::Priority(_) | Self::Quorum { .. } => sequence.0 & COUNTER_MASK,
             Self::Due => sequence.0 & TIME_COUNTER_MASK,
             Self::Session => sequence.0 >> SESSION_FLAG_BITS,
         }
@@ -74,9 +135,11 @@ impl DeliveryOrder {
     pub(crate) fn next_arrival_counter(self, sequence: Sequence, next: u64) -> u64 {
         let counter = self.arrival_counter_of(sequence);
         match self {
-            Self::Arrival | Self::Time | Self::Priority(_) | Self::Session => {
-                next.max(counter.saturating_add(1))
-            }
+            Self::Arrival
+            | Self::Time
+            | Self::Priority(_)
+            | Self::Quorum { .. }
+            | Self::Session => next.max(counter.saturating_add(1)),
             // A sequence number holds only the low bits of the arrival counter. One that seems far
             // ahead is old: a delayed message reuses it when only some of its target queues
             // accepted it.
@@ -91,7 +154,9 @@ impl DeliveryOrder {
     /// zero.
     pub(crate) fn first_sequence_for_counter(self, counter: u64) -> u64 {
         match self {
-            Self::Arrival | Self::Time | Self::Priority(_) | Self::Due => counter,
+            Self::Arrival | Self::Time | Self::Priority(_) | Self::Quorum { .. } | Self::Due => {
+                counter
+            }
             Self::Session => counter << SESSION_FLAG_BITS,
         }
     }
@@ -99,7 +164,7 @@ impl DeliveryOrder {
     /// Returns the sequence bits that mark an entry as sent immediately on arrival.
     pub(crate) fn sent_on_arrival_flag_mask(self) -> u64 {
         match self {
-            Self::Arrival | Self::Time | Self::Priority(_) | Self::Due => 0,
+            Self::Arrival | Self::Time | Self::Priority(_) | Self::Quorum { .. } | Self::Due => 0,
             Self::Session => SENT_ON_ARRIVAL,
         }
     }
@@ -126,8 +191,25 @@ pub(crate) fn candidate_sequences_for_time(
 
 /// Returns the sequence for this priority and counter.
 pub(crate) fn priority_sequence(priority: u8, counter: u64) -> Sequence {
-    let class = u64::from(u8::MAX - priority);
-    Sequence(class << COUNTER_BITS | counter & COUNTER_MASK)
+    sequence_in_class(u8::MAX - priority, counter & COUNTER_MASK)
+}
+
+/// Returns the upper bits of the sequences of a priority in a quorum queue.
+pub(super) const fn quorum_class(priority: u8) -> u8 {
+    QUORUM_PRIORITY_MAX.saturating_sub(priority) + 1
+}
+
+/// Returns the sequence with these upper bits and this counter.
+#[inline]
+pub(super) fn sequence_in_class(class: u8, counter: u64) -> Sequence {
+    Sequence(u64::from(class) << COUNTER_BITS | counter)
+}
+
+/// Returns the upper bits of a sequence, which encode its priority.
+#[inline]
+fn class_of(sequence: Sequence) -> u8 {
+    let [class, ..] = sequence.0.to_be_bytes();
+    class
 }
 
 /// Returns the first sequence of a millisecond.
@@ -142,6 +224,7 @@ pub(crate) fn time_of_sequence(sequence: Sequence) -> u64 {
 }
 
 /// Returns the lowest sequence that has the same priority as this one.
+#[inline]
 pub(crate) fn first_sequence_of_priority(sequence: Sequence) -> u64 {
     sequence.0 & !COUNTER_MASK
 }
@@ -160,7 +243,7 @@ mod tests {
             let key = |(priority, counter): (u8, u64)| (u8::MAX - priority, counter);
             let sequence = |(priority, counter)| priority_sequence(priority, counter);
             prop_assert_eq!(sequence(a).cmp(&sequence(b)), key(a).cmp(&key(b)));
-            prop_assert_eq!(DeliveryOrder::for_max_priority(9).arrival_counter_of(sequence(a)), a.1);
+            prop_assert_eq!(DeliveryOrder::Priority(9).arrival_counter_of(sequence(a)), a.1);
             prop_assert_eq!(first_sequence_of_priority(sequence(a)), sequence((a.0, 0)).0);
         }
     }
@@ -168,7 +251,7 @@ mod tests {
     #[test]
     fn without_priorities_the_counter_is_the_sequence() {
         assert_eq!(
-            DeliveryOrder::for_max_priority(0).arrival_counter_of(Sequence(77)),
+            DeliveryOrder::for_settings(&Settings::default()).arrival_counter_of(Sequence(77)),
             77
         );
     }

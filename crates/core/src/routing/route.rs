@@ -40,7 +40,9 @@ pub(crate) struct Route {
     pub(crate) replies: Vec<Name>,
     pub(crate) persistent: bool,
     pub(crate) ttl: Option<u64>,
+    /// The message's priority; 0 if it has none.
     pub(crate) priority: u8,
+    pub(crate) has_priority: bool,
     /// The delay in milliseconds; 0 if no delayed-message exchange holds the message.
     pub(crate) delay: u64,
     /// The message must enter all target queues or none.
@@ -53,8 +55,8 @@ pub(crate) struct Route {
     pub(crate) is_unlimited: bool,
     /// At least one target writes the message to the journal.
     pub(crate) is_durable: bool,
-    /// The message or a target queue has a TTL, or a target queue does not deliver in arrival
-    /// order.
+    /// The message or a target queue has a TTL, or the message may not get a target queue's default
+    /// sequence.
     pub(crate) has_ttl_or_order: bool,
     /// The message has no headers, so the exchange and routing key alone determine the route.
     pub(crate) is_plain: bool,
@@ -160,9 +162,17 @@ impl Route {
         self.targets.push((cached.queue, cached.slot));
         self.exchange = cached.exchange;
         self.atomic = cached.atomic;
-        self.is_unlimited = cached.is_unlimited;
-        self.is_durable = cached.writes_message_to_journal(self.persistent);
-        self.has_ttl_or_order = self.ttl.is_some() || cached.has_ttl_or_order;
+        self.set_target_summary(&cached);
+    }
+
+    /// Combines what is known about the target queues with the message's properties.
+    #[inline]
+    pub(crate) fn set_target_summary(&mut self, targets: &CachedRoute) {
+        self.is_unlimited = targets.is_unlimited;
+        self.is_durable = targets.writes_message_to_journal(self.persistent);
+        self.has_ttl_or_order = self.ttl.is_some()
+            || targets.has_ttl_or_order
+            || self.has_priority && targets.is_quorum;
     }
 
     /// Prevents reuse of the route, because an identical publish may be routed differently.

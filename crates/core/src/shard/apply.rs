@@ -35,7 +35,9 @@ impl Shard {
 
     fn reset(&mut self) {
         let is_replicated = self.queues.is_replicated;
+        let has_quorum_priorities = self.queues.has_quorum_priorities;
         *self = Self::new(self.settings.clone());
+        self.queues.has_quorum_priorities = has_quorum_priorities;
         self.queues.is_replicated = is_replicated;
     }
 

@@ -18,7 +18,7 @@ use crate::api::{
 use crate::delivery::{ChannelMode, ConsumerRef, Delivery};
 use crate::memory::{MessagePool, SlotIndex};
 use crate::publish_rules as rules;
-use crate::queue::QueueItem;
+use crate::queue::{Queue, QueueItem};
 use crate::routing::Route;
 
 /// A publish on the fast path.
@@ -197,9 +197,9 @@ impl Dispatcher<'_> {
             return false;
         }
         let sequence = if fast.route.has_ttl_or_order {
-            queue.sequence_for_new_message(fast.route.priority, cx.now, 0)
+            sequence_for_route(queue, fast.route, cx.now)
         } else {
-            Sequence(queue.next_sequence)
+            queue.default_sequence()
         };
         let durable = rules::is_entry_durable(queue, fast.origin.index != 0);
         // If the journal must first record that the entry may be delivered, enqueue the message and
@@ -234,6 +234,9 @@ impl Dispatcher<'_> {
             0
         };
         let after = rules::delivery_waits_for(fast.origin.index, mark, self.queues.is_replicated);
+        if fast.route.has_ttl_or_order {
+            queue.order.record_sequence(sequence);
+        }
         queue.next_sequence += 1;
         queue.counters.entered += 1;
         queue.counters.delivered += 1;
@@ -367,7 +370,7 @@ impl Queues {
         if fast.route.has_ttl_or_order {
             queue.advance_sequence_past(entry.sequence);
         } else {
-            queue.next_sequence = entry.sequence.0 + 1;
+            queue.next_sequence += 1;
         }
         queue.counters.entered += 1;
         let item = fast.queue_item(entry);
@@ -382,7 +385,7 @@ impl Queues {
             self.arrived.push((id, item, message));
         }
         // A message with a higher priority may overtake the messages that are being read from disk.
-        let is_behind = had_ready && queue.settings.priority_max == 0;
+        let is_behind = had_ready && !queue.may_be_new_head(entry.sequence);
         if is_behind && entry.expires_at.is_none() && !queue.role.is_delay_or_retention_queue() {
             // No dispatch is needed: a consumer with capacity would already have emptied the queue.
             if item.is_on_disk() || queue.content.is_usage_stale(&queue.index) {
@@ -403,12 +406,9 @@ impl Queues {
         let queue = self.by_id.get_by_slot(slot, id)?;
         let (sequence, expires_at) = if route.has_ttl_or_order {
             let expires_at = queue.expires_at(cx.now, route.ttl);
-            (
-                queue.sequence_for_new_message(route.priority, cx.now, 0),
-                expires_at,
-            )
+            (sequence_for_route(queue, route, cx.now), expires_at)
         } else {
-            (Sequence(queue.next_sequence), None)
+            (queue.default_sequence(), None)
         };
         Some(Entry {
             queue: id,
@@ -417,4 +417,11 @@ impl Queues {
             durable: rules::is_entry_durable(queue, route.is_durable),
         })
     }
+}
+
+/// Returns the sequence that a message with this route gets in the queue.
+#[inline]
+fn sequence_for_route(queue: &Queue, route: &Route, now: u64) -> Sequence {
+    let priority = (queue.order).effective_priority(route.priority, || route.has_priority);
+    queue.sequence_for_new_message(priority, now, 0)
 }

@@ -104,9 +104,9 @@ impl PeekedEntry {
         self.order.arrival_counter_of(self.sequence())
     }
 
-    /// Whether the queue is ordered by priority, so that earlier arrivals can be behind this entry.
+    /// Whether earlier arrivals can be behind this entry, because the queue has priorities.
     pub fn has_priority(&self) -> bool {
-        matches!(self.order, DeliveryOrder::Priority(_))
+        self.order.may_have_overtaken(self.sequence())
     }
 
     /// Whether the entry survives a restart.

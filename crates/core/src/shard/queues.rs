@@ -32,6 +32,8 @@ pub(super) struct Queues {
     pub(super) counters: Counters,
     /// Whether the shard is the leader of its cluster replicas; see `Shard::set_replicated`.
     pub(super) is_replicated: bool,
+    /// See `Shard::set_quorum_priorities`.
+    pub(super) has_quorum_priorities: bool,
 }
 
 impl Queues {
@@ -53,6 +55,7 @@ impl Queues {
             over_limit: OverLimitQueues::default(),
             counters: Counters::default(),
             is_replicated: false,
+            has_quorum_priorities: true,
         }
     }
 }

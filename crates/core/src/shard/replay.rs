@@ -12,7 +12,7 @@ use menzil_model::{Message, Name, QueueId, Sequence, StorePurpose};
 use super::{Queues, Shard, ShardSettings};
 use crate::api::{Context, Object, Refusal};
 use crate::delivery::{BlockedRequests, ChannelBlockReason};
-use crate::queue::{DeliveryOrder, ScannedEntry};
+use crate::queue::ScannedEntry;
 use crate::retention::{BindingMatcher, Replay, ReplayRequester, ReplayStart};
 use crate::topology::Topology;
 
@@ -105,7 +105,7 @@ impl Shard {
                 Destination::Exchange(_) => true,
                 Destination::Queue(id) => {
                     let queue = self.queues.by_id.get(&id);
-                    queue.is_some_and(|queue| matches!(queue.order, DeliveryOrder::Priority(_)))
+                    queue.is_some_and(|queue| queue.order.has_priorities())
                 }
             };
         let first = self.queues.first_retained_sequence(store, cx.now);

@@ -24,6 +24,21 @@ impl Shard {
         }
     }
 
+    /// Sets whether quorum queues order new messages by priority, which is the default. Turn it off
+    /// while a replica runs a release before 0.3.0, which would misread their sequences.
+    #[doc(hidden)]
+    pub fn set_quorum_priorities(&mut self, is_enabled: bool) {
+        if std::mem::replace(&mut self.queues.has_quorum_priorities, is_enabled) == is_enabled {
+            return;
+        }
+        let ids: Vec<_> = self.queues.by_id.keys().copied().collect();
+        for id in ids {
+            if let Some(queue) = self.queues.by_id.get_mut(&id) {
+                queue.set_quorum_priorities(is_enabled);
+            }
+        }
+    }
+
     /// Sets the node that the client of an open connection is connected to. The default is 0.
     pub fn set_connection_node(&mut self, connection: ConnectionId, node: u64) {
         if let Some(connection) = self.clients.connections.get_mut(&connection) {
@@ -98,6 +113,7 @@ impl Queues {
         if self.is_replicated {
             queue.moved.hold_deliveries_until_commit();
         }
+        queue.set_quorum_priorities(self.has_quorum_priorities);
         self.by_id.insert(queue.definition.id, queue);
     }
 }

@@ -11,7 +11,6 @@ use crate::arguments::parse_expiration;
 use crate::headers::message_delay_ms;
 use crate::memory::SlotIndex;
 use crate::publish_rules as rules;
-use crate::queue::DeliveryOrder;
 use crate::routing::{CachedRoute, Route, RouteCache};
 use crate::topology::{
     RouteDependency, Routed, RoutingKeys, Targets, Topology, TrieScratch, strip_bcc,
@@ -86,6 +85,7 @@ impl Shard {
         route.ttl = properties.expiration.map(parse_expiration).transpose()?;
         route.persistent = properties.is_persistent();
         route.priority = properties.priority.unwrap_or_default();
+        route.has_priority = properties.priority.is_some();
         route.is_plain = properties.headers.is_none();
         let keys = RoutingKeys::new(publish.routing_key, &properties)?;
         if let Some(given) = properties.user_id {
@@ -108,9 +108,7 @@ impl Shard {
         self.add_mqtt_recipients_to_route(&targets, (&keys, &properties), route);
         self.targets = targets;
         let known = self.queues.summarize_target_queues(route);
-        route.is_unlimited = known.is_unlimited;
-        route.is_durable = known.writes_message_to_journal(route.persistent);
-        route.has_ttl_or_order = known.has_ttl_or_order || route.ttl.is_some();
+        route.set_target_summary(&known);
         match (grounds, route.targets.as_slice()) {
             (RouteDependency::Chance, _) => route.mark_uncacheable(),
             (RouteDependency::Keys, [_])
@@ -206,7 +204,7 @@ impl Queues {
             known.is_durable |= queue.is_durable();
             known.is_quorum |= queue.settings.persists_all_messages();
             known.has_ttl_or_order |= queue.settings.message_ttl.is_some();
-            known.has_ttl_or_order |= queue.order != DeliveryOrder::Arrival;
+            known.has_ttl_or_order |= !queue.order.uses_default_sequence();
         }
         known
     }

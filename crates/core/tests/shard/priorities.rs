@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use crate::support::{Seen, World, arguments, delivered, key, name};
 use bytes::Bytes;
 use menzil_core::{Publish, Request, ShardSettings};
-use menzil_model::{Properties, Value};
+use menzil_model::fact::Content;
+use menzil_model::{Fact, Properties, Value};
 use proptest::prelude::*;
 
 impl World {
@@ -122,6 +123,94 @@ fn drop_head_drops_the_highest_first_as_rabbitmq_does() {
     assert_eq!(world.drain("q"), ["1", "0"]);
 }
 
+fn declare_quorum(world: &mut World, others: &[(&str, Value<'_>)]) {
+    let mut all = vec![("x-queue-type", Value::LongString(b"quorum"))];
+    all.extend_from_slice(others);
+    world.declare_with("q", true, arguments(&all));
+}
+
+#[test]
+fn a_quorum_queue_has_priorities_0_to_31_and_none_counts_as_4() {
+    // A length limit turns off the fast path.
+    for others in [&[][..], &[("x-max-length", Value::I32(99))]] {
+        let mut world = World::new();
+        declare_quorum(&mut world, others);
+        for priority in [
+            Some(0),
+            Some(4),
+            None,
+            Some(3),
+            Some(31),
+            Some(255),
+            Some(5),
+        ] {
+            let body = priority.map_or_else(|| "none".to_owned(), |one| one.to_string());
+            world.publish_with_priority("q", priority, &body);
+        }
+        assert_eq!(world.drain("q"), ["31", "255", "5", "4", "none", "3", "0"]);
+    }
+}
+
+#[test]
+fn quorum_entries_stored_without_priorities_go_first_and_keep_their_flags() {
+    for restart in [World::restart, World::restart_from_checkpoint] {
+        let mut world = World::new();
+        world.shard.set_quorum_priorities(false);
+        declare_quorum(&mut world, &[]);
+        world.publish_with_priority("q", Some(0), "old 0");
+        world.publish_with_priority("q", Some(9), "old 9");
+        world.get("q");
+        world.shard.set_quorum_priorities(true);
+        world.publish_with_priority("q", None, "none");
+        world.publish_with_priority("q", Some(31), "31");
+        world.get("q");
+        world.get("q");
+        restart(&mut world);
+        world.publish_with_priority("q", Some(9), "9");
+        let flags = [
+            ("old 0", true),
+            ("old 9", true),
+            ("31", true),
+            ("9", false),
+            ("none", false),
+        ];
+        for expected in flags {
+            let seen = world.get("q");
+            let [
+                Seen::Got {
+                    body, redelivered, ..
+                },
+            ] = seen.as_slice()
+            else {
+                panic!("{seen:?}");
+            };
+            assert_eq!((body.as_str(), *redelivered), expected);
+        }
+    }
+}
+
+/// Releases before 0.3.0 take each sequence of a quorum queue for a plain counter.
+#[test]
+fn a_quorum_queue_stores_plain_counters_until_priorities_are_enabled() {
+    let mut world = World::new();
+    world.shard.set_quorum_priorities(false);
+    declare_quorum(&mut world, &[]);
+    world.consume(key(1, 1), "q", "t");
+    for priority in [Some(0), None, Some(9)] {
+        world.publish_with_priority("q", priority, "x");
+    }
+    let mut sequences = Vec::new();
+    for record in world.log.records.iter().chain(&world.checkpoint().1) {
+        let fact = Fact::decode(record, Content::Skip).unwrap();
+        if let Fact::Published(published) = &fact {
+            sequences.extend(published.entries.iter().map(|entry| entry.sequence.0));
+        } else if let Fact::Delivering { below, .. } | Fact::QueueState { below, .. } = fact {
+            assert!(below.0 < 10_000, "{below:?}");
+        }
+    }
+    assert_eq!(sequences, [1, 2, 3]);
+}
+
 #[derive(Clone, Debug)]
 enum Step {
     Publish(Option<u8>),
@@ -148,6 +237,7 @@ fn step() -> impl Strategy<Value = Step> {
 /// The reference model: ready messages by priority and number, each with a delivered flag.
 #[derive(Default)]
 struct Reference {
+    /// `x-max-priority`, or 0 for a quorum queue.
     max: u8,
     ready: BTreeMap<(u8, u64), bool>,
     out: Vec<(u64, (u8, u64))>,
@@ -156,7 +246,10 @@ struct Reference {
 
 impl Reference {
     fn publish(&mut self, world: &mut World, priority: Option<u8>) {
-        let counts = priority.unwrap_or(0).min(self.max);
+        let counts = match self.max {
+            0 => priority.unwrap_or(4).min(31),
+            max => priority.unwrap_or(0).min(max),
+        };
         let number = self.published;
         self.published += 1;
         self.ready.insert((u8::MAX - counts, number), false);
@@ -202,7 +295,11 @@ fn run(
         index_page_entries: page,
         ..ShardSettings::default()
     });
-    declare(&mut world, max, &[]);
+    if max == 0 {
+        declare_quorum(&mut world, &[("x-delivery-limit", Value::I8(-1))]);
+    } else {
+        declare(&mut world, max, &[]);
+    }
     let mut model = Reference {
         max,
         ..Reference::default()
@@ -255,7 +352,7 @@ proptest! {
 
     #[test]
     fn behaves_as_a_list_sorted_by_priority_and_arrival(
-        max in prop::sample::select(&[1_u8, 4, 10, 255][..]),
+        max in prop::sample::select(&[0_u8, 0, 1, 4, 10, 255][..]),
         page in prop::sample::select(&[1, 4, 64][..]),
         content_bytes_max in prop::sample::select(&[0, 2000, u64::MAX][..]),
         steps in prop::collection::vec(step(), 0..120),

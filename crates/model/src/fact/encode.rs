@@ -315,9 +315,23 @@ fn encode_entries(entries: &Entries, out: &mut Vec<u8>) {
     out.put_varint(durable.clone().count() as u64);
     for entry in durable {
         out.put_varint(entry.queue.0);
-        out.put_varint(entry.sequence.0);
+        encode_sequence(entry.sequence.0, out);
         encode_time(entry.expires_at, out);
     }
+}
+
+/// Writes a varint. Those of nine bytes, as in a quorum queue, take no loop.
+#[inline]
+fn encode_sequence(sequence: u64, out: &mut Vec<u8>) {
+    let [last @ 1..0x80, ..] = sequence.to_be_bytes() else {
+        return out.put_varint(sequence);
+    };
+    // Spread the low 56 bits over eight bytes, seven in each.
+    let bits = sequence & 0x0FFF_FFFF | (sequence & 0x00FF_FFFF_F000_0000) << 4;
+    let bits = bits & 0x0000_3FFF_0000_3FFF | (bits & 0x0FFF_C000_0FFF_C000) << 2;
+    let bits = bits & 0x007F_007F_007F_007F | (bits & 0x3F80_3F80_3F80_3F80) << 1;
+    out.put(&(bits | 0x8080_8080_8080_8080).to_le_bytes());
+    out.put_u8(last);
 }
 
 pub(super) fn encode_time(at: Option<u64>, out: &mut Vec<u8>) {
@@ -349,5 +363,22 @@ fn encode_seen(keys: &[SeenKey], out: &mut Vec<u8>) {
         out.put(&seen.key.0.to_be_bytes());
         out.put_varint(seen.at.wrapping_sub(last));
         last = seen.at;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_sequence_is_encoded_as_a_varint(bits: u64, shift in 0..12_u32) {
+            let (mut sequence, mut varint) = (Vec::new(), Vec::new());
+            encode_sequence(bits >> shift, &mut sequence);
+            varint.put_varint(bits >> shift);
+            prop_assert_eq!(sequence, varint);
+        }
     }
 }

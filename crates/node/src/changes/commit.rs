@@ -179,6 +179,9 @@ fn end_sessions_of_deleted(node: &Node, changed: &Catalog) {
 
 /// Notifies the shards and connections that the change affects.
 fn publish(node: &Node, changed: &Catalog) {
+    if changed.cluster.changes().next().is_some() && changed.cluster_entry().feature_level >= 2 {
+        (node.shards.all()).for_each(|shard| shard.enable_quorum_priorities());
+    }
     for ([name], vhost) in changed.vhosts.changes() {
         match (node.shards.get(name.as_bytes()), vhost) {
             (Some(shard), Some(vhost)) => shard.apply_catalog_entry(vhost),

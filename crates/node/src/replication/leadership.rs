@@ -89,6 +89,7 @@ fn promote(
     let now_ms = leadership.time_ms(node.clock.now_ms());
     let rules = owners::rule_checker(node).in_effect(name);
     shard.set_replicated();
+    shard.set_quorum_priorities(catalog.cluster_entry().feature_level >= 2);
     shard.set_clock_lead(leadership.clock_lead_ms);
     let mut log = node.log.of(leadership.shard, &marks);
     rules.apply(now_ms, &mut shard, &mut log);

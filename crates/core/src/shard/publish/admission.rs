@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use menzil_model::fact::{Chunks, Entries, Entry, Keys, Published};
-use menzil_model::{Fact, Map, Message, QueueId, Sequence};
+use menzil_model::{Fact, Map, Message, Properties, QueueId, Sequence};
 use smallvec::SmallVec;
 
 use super::chunks::write_or_reuse_body_chunks;
@@ -258,9 +258,11 @@ impl AdmissionChecker<'_> {
                 (cx.now, held.ttl)
             };
             let behind = pending.entries_of(*id).len() as u64;
+            let has_priority = || Properties::stored_has_priority(held.message.properties());
+            let priority = queue.order.effective_priority(held.priority, has_priority);
             admission.entries.push(Entry {
                 queue: *id,
-                sequence: queue.sequence_for_new_message(held.priority, at, behind),
+                sequence: queue.sequence_for_new_message(priority, at, behind),
                 expires_at: queue.expires_at(cx.now, ttl),
                 durable,
             });

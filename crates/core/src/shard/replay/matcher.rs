@@ -8,7 +8,7 @@ use menzil_model::{Message, Properties, QueueId};
 use super::Replays;
 use crate::api::{Context, Effect, FetchRequest};
 use crate::memory::READ_BATCH_BYTES_MAX;
-use crate::queue::{DeliveryOrder, QueueItem, ScannedEntry, time_of_sequence};
+use crate::queue::{QueueItem, ScannedEntry, time_of_sequence};
 use crate::retention::{BindingMatcher, Replay};
 use crate::shard::{Queues, Shard, ShardSettings};
 use crate::topology::{RoutingKeys, Targets, Topology};
@@ -153,10 +153,10 @@ impl ReplayMatcher<'_> {
                 InsertPosition::Before | InsertPosition::After => &mut replay.found,
                 InsertPosition::Live => &mut replay.live,
             };
-            let class = match (of_queue.order, &entry.content) {
-                (DeliveryOrder::Priority(max), Some(message)) => priority_of(message).min(max),
-                _ => 0,
-            };
+            let message = (entry.content.as_deref()).filter(|_| of_queue.order.has_priorities());
+            let priority = message.and_then(|one| Properties::of_stored(one.properties()).priority);
+            let class = (of_queue.order)
+                .effective_priority(priority.unwrap_or_default(), || priority.is_some());
             let found = all.entry((*queue, class)).or_default();
             let before = side == InsertPosition::Before;
             found.add(item, entry.content.clone(), before);
@@ -246,11 +246,6 @@ enum InsertPosition {
     After,
     /// After all entries that existed when the replay began.
     Live,
-}
-
-fn priority_of(message: &Message) -> u8 {
-    let properties = Properties::of_stored(message.properties());
-    properties.priority.unwrap_or_default()
 }
 
 /// Truncates the entries to one disk read of `bytes_max`, keeping the first ones or, with

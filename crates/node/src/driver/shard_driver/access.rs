@@ -26,6 +26,11 @@ impl ShardDriver {
         self.set_tracing(described.tracing);
     }
 
+    /// See [`Shard::set_quorum_priorities`].
+    pub(crate) fn enable_quorum_priorities(&self) {
+        self.state.lock().shard.set_quorum_priorities(true);
+    }
+
     /// Empties the shard and returns its former state and counters. A single node records this as
     /// the deletion of the virtual host. Remaining users of the driver see an empty shard that
     /// writes nothing to the journal.
