@@ -105,14 +105,28 @@ pub struct Publishes<'a> {
 impl<'a> Publishes<'a> {
     /// Appends all entries, or none if the frame is malformed.
     pub fn read_into(&self, all: &mut Vec<StreamPublish<'a>>) -> Result<(), FrameError> {
-        let (mut reader, before) = (Reader::new(self.entries), all.len());
-        while !reader.is_empty() {
+        self.read_part_into(0, usize::MAX, all).map(|_| ())
+    }
+
+    /// Appends the entries that start within `bytes` from the position `from`, or none if one is
+    /// malformed. Returns the position of the next entry, if there is one.
+    #[doc(hidden)]
+    pub fn read_part_into(
+        &self,
+        from: usize,
+        bytes: usize,
+        all: &mut Vec<StreamPublish<'a>>,
+    ) -> Result<Option<usize>, FrameError> {
+        let entries = self.entries.get(from..).unwrap_or_default();
+        let (mut reader, before) = (Reader::new(entries), all.len());
+        let left_bytes = entries.len().saturating_sub(bytes);
+        while reader.rest().len() > left_bytes {
             let publish = self
                 .read_one(&mut reader)
                 .inspect_err(|_| all.truncate(before))?;
             all.push(publish);
         }
-        Ok(())
+        Ok((!reader.is_empty()).then(|| self.entries.len() - reader.rest().len()))
     }
 
     #[inline]

@@ -112,6 +112,10 @@ pub(crate) fn to_queue_arguments(arguments: &Pairs<'_>) -> Result<Table, StreamE
         let Some((_, text)) = arguments.iter().find(|(key, _)| is_meant(key)) else {
             continue;
         };
+        // Clients round an age below a second down to 0s. RabbitMQ then sets no limit.
+        if argument == "x-max-age" && interval_to_milliseconds(text) == Some(0) {
+            continue;
+        }
         let number = || str::from_utf8(text).ok()?.parse().ok().map(Value::I64);
         let value = if is_number {
             number()

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use menzil_model::{Name, QueueId};
 
+use super::RefusedIds;
 use crate::queue::ConsumerId;
 
 /// A connection's publishers and subscriptions. Their one-byte numbers limit each to 256.
@@ -11,7 +12,7 @@ use crate::queue::ConsumerId;
 pub(crate) struct StreamClient {
     pub(crate) publishers: BTreeMap<u8, StreamPublisher>,
     pub(crate) subscriptions: BTreeMap<u8, (QueueId, ConsumerId)>,
-    /// The names of the streams in use, kept so that a deletion can be reported.
+    /// The names of the streams in use, also for stored offsets, so that a deletion can be reported.
     pub(crate) streams: BTreeMap<QueueId, Name>,
     /// The size limit of the chunks that are delivered on this connection.
     pub(crate) chunk_bytes: u64,
@@ -29,6 +30,8 @@ pub(crate) struct StreamPublisher {
     /// was full. Later messages are refused until it is resent; otherwise it would be dropped as a
     /// duplicate.
     pub(crate) gap: Option<u64>,
+    /// A named publisher's IDs that were refused because of an invalid entry.
+    pub(crate) refused: RefusedIds,
     pub(crate) confirmed: u64,
     pub(crate) errored: u64,
 }

@@ -1,4 +1,5 @@
-//! Decompresses a sub-entry batch in bounded steps.
+//! Decompresses a sub-entry batch in bounded steps. It may consist of several gzip members, LZ4
+//! frames or Zstandard frames.
 //!
 //! Invariant: memory and work are limited by the batch's declared size and its compressed size,
 //! whatever its data claims.
@@ -6,8 +7,9 @@
 use std::fmt;
 use std::io::{self, BufRead, Read};
 
+use bytes::buf::Reader;
 use bytes::{Buf as _, Bytes};
-use flate2::bufread::GzDecoder;
+use flate2::bufread::MultiGzDecoder;
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 
 /// The most bytes that one decompression step produces. This does not apply to Zstandard.
@@ -39,8 +41,8 @@ pub(crate) struct CompressedBatch {
 
 /// A decompression in progress.
 pub(crate) struct Decompression {
-    /// `None` if the header is invalid.
-    decoder: Option<Decoder>,
+    kind: u8,
+    decoder: Decoder,
     records: Vec<u8>,
     size: usize,
     /// The CPU cost of decompression not yet reported to the caller, in steps of [`crate::budget`].
@@ -48,10 +50,12 @@ pub(crate) struct Decompression {
 }
 
 enum Decoder {
-    Gzip(Box<GzDecoder<ByteLimitedReader>>),
-    /// Snappy and LZ4, whose work is proportional to their output.
-    Framed(Box<dyn Read + Send + Sync>),
-    Zstd(Box<FrameDecoder>, io::Cursor<Vec<u8>>),
+    /// The remaining input, at the start of the batch or between two frames.
+    Idle(Bytes),
+    Gzip(Box<MultiGzDecoder<ByteLimitedReader>>),
+    Snappy(Box<snap::read::FrameDecoder<Reader<Bytes>>>),
+    Lz4(Box<lz4_flex::frame::FrameDecoder<Reader<Bytes>>>),
+    Zstd(Box<FrameDecoder>, Reader<Bytes>),
 }
 
 /// Compressed input that returns `WouldBlock` once `allowed` bytes are consumed, which pauses the
@@ -75,31 +79,18 @@ impl CompressedBatch {
 
 impl Decompression {
     pub(crate) fn new(batch: &CompressedBatch) -> Self {
-        let (data, mut steps) = (batch.data.clone(), START_STEPS);
-        let decoder = match batch.kind {
-            1 => {
-                let input = ByteLimitedReader { data, allowed: 0 };
-                Some(Decoder::Gzip(Box::new(GzDecoder::new(input))))
-            }
-            2 => {
-                steps += data.len() as u64;
-                let decoder = snap::read::FrameDecoder::new(data.reader());
-                Some(Decoder::Framed(Box::new(decoder)))
-            }
-            3 => {
-                // The decoder fills a buffer of the block size that the header names.
-                let block_code = data.get(5).map_or(0, |descriptor| descriptor >> 4 & 7);
-                steps += data.len() as u64 + (64 << (2 * block_code));
-                let decoder = lz4_flex::frame::FrameDecoder::new(data.reader());
-                Some(Decoder::Framed(Box::new(decoder)))
-            }
-            _ => new_zstd_decoder(&data, batch.size),
-        };
+        // Snappy and LZ4 may read any amount of input for one part of the output.
+        let is_input_unlimited = matches!(batch.kind, 2 | 3);
         Self {
-            decoder,
+            kind: batch.kind,
+            decoder: Decoder::Idle(batch.data.clone()),
             records: Vec::with_capacity(batch.size as usize),
             size: batch.size as usize,
-            steps,
+            steps: if is_input_unlimited {
+                batch.data.len() as u64
+            } else {
+                0
+            },
         }
     }
 
@@ -117,49 +108,92 @@ impl Decompression {
 
     /// Decodes the next part. Returns whether it was the last, or `None` if the data is corrupt.
     fn decode_next_part(&mut self) -> Option<bool> {
-        let (records, missing) = (&mut self.records, self.size);
-        let wanted = STEP_BYTES.min(missing.saturating_sub(records.len()) as u64);
-        let before = records.len();
-        let read = match self.decoder.as_mut()? {
+        let (records, before) = (&mut self.records, self.records.len());
+        let wanted = STEP_BYTES.min(self.size.saturating_sub(before) as u64);
+        let is_short = |bytes: usize| (bytes as u64) < wanted;
+        // The remaining input, if the decoder has reached the end of its frame.
+        let rest = match &mut self.decoder {
+            Decoder::Idle(data) => {
+                let data = std::mem::take(data);
+                self.decoder = self.start_frame(data)?;
+                None
+            }
             Decoder::Gzip(decoder) => {
                 decoder.get_mut().allowed = GZIP_STEP_INPUT_BYTES;
                 let read = decoder.by_ref().take(wanted).read_to_end(records);
                 let used = GZIP_STEP_INPUT_BYTES - decoder.get_ref().allowed;
                 self.steps += used as u64 * GZIP_STEPS_PER_INPUT_BYTE;
-                read
+                match read {
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
+                    read => is_short(read.ok()?).then(Bytes::new),
+                }
             }
-            Decoder::Framed(decoder) => decoder.by_ref().take(wanted).read_to_end(records),
+            Decoder::Snappy(decoder) => {
+                let read = decoder.by_ref().take(wanted).read_to_end(records);
+                is_short(read.ok()?).then(Bytes::new)
+            }
+            Decoder::Lz4(decoder) => {
+                let read = decoder.by_ref().take(wanted).read_to_end(records);
+                is_short(read.ok()?).then(|| decoder.get_ref().get_ref().clone())
+            }
             Decoder::Zstd(decoder, input) => {
                 self.steps += 1 << ZSTD_BLOCK_LOG;
                 let one = BlockDecodingStrategy::UptoBlocks(1);
-                let has_ended = decoder.decode_blocks(input, one).ok()?;
+                let has_ended = decoder.decode_blocks(&mut *input, one).ok()?;
                 decoder.collect_to_writer(&mut *records).ok()?;
-                return Some(has_ended || records.len() >= self.size);
+                has_ended.then(|| input.get_ref().clone())
             }
         };
-        self.steps += (records.len() - before) as u64;
-        match read {
-            Ok(bytes) => Some((bytes as u64) < wanted || records.len() >= self.size),
-            Err(error) => (error.kind() == io::ErrorKind::WouldBlock).then_some(false),
+        self.steps += (self.records.len() - before) as u64;
+        if let Some(rest) = rest {
+            self.decoder = Decoder::Idle(rest);
         }
+        let is_input_used = matches!(&self.decoder, Decoder::Idle(rest) if rest.is_empty());
+        Some(is_input_used || self.records.len() >= self.size)
+    }
+
+    /// Creates the decoder for the frame at the start of `data`; `None` if its header is invalid.
+    fn start_frame(&mut self, data: Bytes) -> Option<Decoder> {
+        self.steps += START_STEPS;
+        Some(match (self.kind, &*data) {
+            (1, _) => {
+                let input = ByteLimitedReader { data, allowed: 0 };
+                Decoder::Gzip(Box::new(MultiGzDecoder::new(input)))
+            }
+            (2, _) => Decoder::Snappy(Box::new(snap::read::FrameDecoder::new(data.reader()))),
+            // LZ4 and Zstandard have the same skippable frames (RFC 8878 §3.1.2).
+            (_, [0x50..=0x5F, 0x2A, 0x4D, 0x18, rest @ ..]) => {
+                let (length, rest) = rest.split_first_chunk()?;
+                Decoder::Idle(data.slice_ref(rest.get(u32::from_le_bytes(*length) as usize..)?))
+            }
+            (3, header) => {
+                // The decoder fills a buffer of the block size that the header names.
+                let block_code = header.get(5).map_or(0, |descriptor| descriptor >> 4 & 7);
+                self.steps += 64 << (2 * block_code);
+                Decoder::Lz4(Box::new(lz4_flex::frame::FrameDecoder::new(data.reader())))
+            }
+            _ => new_zstd_decoder(data, self.size.saturating_sub(self.records.len()))?,
+        })
     }
 }
 
 /// Creates a Zstandard decoder. A decoder produces nothing until its window is full, and `size`
 /// bytes of output need no larger window than that, so a larger window in the header is reduced
 /// (RFC 8878 §3.1.1.1).
-fn new_zstd_decoder(data: &[u8], size: u32) -> Option<Decoder> {
+fn new_zstd_decoder(data: Bytes, size: usize) -> Option<Decoder> {
     const SINGLE_SEGMENT: u8 = 0x20;
     let log = (size.checked_next_power_of_two()?.ilog2()).max(ZSTD_BLOCK_LOG);
-    let mut data = data.to_vec();
-    if let [_, _, _, _, descriptor, window, ..] = data.as_mut_slice()
-        && *descriptor & SINGLE_SEGMENT == 0
-    {
+    let (mut input, mut head) = (data.reader(), [0; 6]);
+    input.read_exact(&mut head).ok()?;
+    let [.., descriptor, window] = &mut head;
+    if *descriptor & SINGLE_SEGMENT == 0 {
         *window = (*window).min(u8::try_from((log - ZSTD_WINDOW_LOG_MIN) << 3).ok()?);
     }
-    let (mut decoder, mut input) = (FrameDecoder::new(), io::Cursor::new(data));
+    let mut decoder = FrameDecoder::new();
     decoder.set_max_window_size(1 << log);
-    decoder.init(&mut input).ok()?;
+    decoder
+        .init(Read::chain(head.as_slice(), &mut input))
+        .ok()?;
     Some(Decoder::Zstd(Box::new(decoder), input))
 }
 
@@ -248,6 +282,31 @@ mod tests {
             }
             let data = whole.data.slice(..20);
             assert!(CompressedBatch { data, ..whole }.decompress().is_empty());
+        }
+    }
+
+    #[test]
+    fn concatenated_frames_are_all_decompressed() {
+        let records: Vec<_> = (0..50_000_u32).flat_map(u32::to_le_bytes).collect();
+        for (kind, cut) in (1..=4).flat_map(|kind| [0, 7, 64 << 10, 150_000].map(|cut| (kind, cut)))
+        {
+            let (first, second) = records.split_at(cut);
+            let skippable: &[u8] = if kind > 2 {
+                b"\x5A\x2A\x4D\x18\x02\0\0\0ab"
+            } else {
+                b""
+            };
+            let parts = [
+                &*compress(kind, first).data,
+                skippable,
+                &compress(kind, second).data,
+            ]
+            .concat();
+            let batch = CompressedBatch {
+                data: parts.into(),
+                ..compress(kind, &records)
+            };
+            assert!(batch.decompress() == records, "{kind} {cut}");
         }
     }
 

@@ -16,7 +16,7 @@ use menzil_model::QueueId;
 use super::decompress::{CompressedBatch, Decompression};
 use crate::budget::CpuBudget;
 
-/// The cache limit, measured in declared uncompressed sizes. It holds four of the largest batches.
+/// The cache limit, measured in declared uncompressed sizes. The largest batch fills it.
 const BYTES_MAX: u64 = 64 << 20;
 const BATCHES_MAX: usize = 256;
 

@@ -10,6 +10,7 @@ mod decompress;
 mod decompressed;
 mod messages;
 mod reader;
+mod refused;
 mod tail;
 mod view;
 
@@ -31,5 +32,6 @@ pub(crate) use reader::{
     ActiveConsumerState, ConsumerOffsetTracker, Reader, ReaderProtocol, ReaderRoundRobin,
     StreamFilter, Streams, Subscription,
 };
+pub(crate) use refused::RefusedIds;
 pub(crate) use tail::DefragmentationBuffers;
 pub use view::{PublisherView, ReaderKind, ReaderView, StreamRun, StreamSummary, StreamView};

@@ -260,8 +260,9 @@ pub(crate) struct Subscription {
     pub(crate) activity: ActiveConsumerState,
     /// The name of the subscription's single active consumer group.
     pub(crate) group: Option<Name>,
-    /// The index of the subscribed stream among the partitions of its super stream.
-    pub(crate) partition: usize,
+    /// The index of the subscribed stream among the partitions of its super stream, if the client
+    /// named one.
+    pub(crate) partition: Option<usize>,
     /// The client's properties, kept only for display.
     pub(crate) properties: Table,
 }
@@ -295,15 +296,17 @@ impl StreamFilter {
 
     /// Whether a stream entry passes the filter. A batch passes if any of its messages does.
     pub(crate) fn matches(&self, entry: &Message) -> bool {
+        // As in RabbitMQ, an empty filter value counts as none.
+        let is_wanted = |value: &[u8]| {
+            self.values.contains(value) || value.is_empty() && self.matches_unfiltered
+        };
         if let Some(batch) = BatchMetadata::from_message(entry) {
             return batch.has_unfiltered && self.matches_unfiltered
-                || batch
-                    .filter_values()
-                    .any(|value| self.values.contains(value));
+                || batch.filter_values().any(is_wanted);
         }
         let mut headers = Properties::of_stored(entry.properties()).header_fields();
         match headers.find(|(name, _)| *name == b"x-stream-filter-value") {
-            Some((_, Value::LongString(value))) => self.values.contains(value),
+            Some((_, Value::LongString(value))) => is_wanted(value),
             _ => self.matches_unfiltered,
         }
     }

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use menzil_base::log;
 use menzil_stream::{Code, FrameError, Outgoing};
 
-use super::executor::{Executor, Stop};
+use super::executor::{Executor, PART_BYTES, Stop};
 use super::handshake::{AuthRequest, Handshake};
 use crate::connection::{
     self, Boundary, CloseCause, ConnectionState, End, FrameHandler, Framed, Handler as _,
@@ -20,6 +20,8 @@ pub(super) struct Connection {
     pub(super) state: ConnectionState<CloseReason>,
     pub(super) handshake: Handshake,
     framed: Framed<AuthRequest>,
+    /// The bytes of the first buffered frame's entries that are already published.
+    published_bytes: usize,
 }
 
 impl FrameHandler for Connection {
@@ -51,13 +53,17 @@ impl FrameHandler for Connection {
         } = &mut self.state;
         let batch = LazyBatch::new(node, link, touched);
         let guard = self.framed.permissions.guard.as_deref_mut();
-        let mut executor = Executor::new(batch, &mut self.handshake, guard);
+        let mut executor =
+            Executor::new(batch, &mut self.handshake, guard, &mut self.published_bytes);
         let (mut used, mut stop) = (0, None);
         let has_survived =
             isolation::survives(link, || (used, stop) = executor.run(&self.framed.input));
         executor.finish();
         node.flush(touched);
         self.framed.input.drain(..used);
+        if used > 2 * PART_BYTES as usize {
+            self.framed.input.shrink_to_fit();
+        }
         self.state.count_assembling(self.framed.input.len() as u64);
         match stop {
             _ if !has_survived => self.state.abort("internal error"),
@@ -72,6 +78,12 @@ impl FrameHandler for Connection {
             Some(Stop::Refused(tag, code, why)) => self.refuse(tag, code, why),
             Some(Stop::OutOfOrder) => {
                 self.force_close(Some(Code::UnknownFrame), "a command came out of order");
+            }
+            Some(Stop::LargeRequest) => {
+                self.force_close(
+                    Some(Code::FrameTooLarge),
+                    "only a Publish frame may exceed 1 MiB",
+                );
             }
             Some(Stop::Frame(error)) => self.force_close(Some(error.code()), &self.describe(error)),
         }
@@ -151,6 +163,7 @@ impl Connection {
         Self {
             handshake: Handshake::new(&state.node.settings, state.link.tunnel_origin.is_some()),
             framed: Framed::new(state.now_ms()),
+            published_bytes: 0,
             state,
         }
     }
@@ -181,6 +194,20 @@ impl Connection {
         self.leave();
         self.send(Outgoing::Code(tag, code));
         self.end(log::debug, why);
+    }
+
+    /// Refuses a request of the handshake for a reason that is expected to pass.
+    ///
+    /// RabbitMQ's Java client closes a recovering producer or consumer for good after any error
+    /// code, but retries after a lost connection. The JavaScript client waits for ever if the
+    /// connection is lost here, and the Python client until its timeout, so others get a code.
+    pub(super) fn refuse_for_now(&mut self, tag: menzil_stream::Tag, why: &str) {
+        if self.handshake.is_java_client {
+            self.leave();
+            self.end(log::debug, why);
+        } else {
+            self.refuse(tag, Code::InternalError, why);
+        }
     }
 
     fn describe(&self, error: FrameError) -> String {

@@ -11,10 +11,18 @@ use menzil_stream::{Code, Command, FrameError, Outgoing, Publishes, Tag, split_f
 use super::handshake::{AuthRequest, Handshake};
 use crate::connection::{LazyBatch, Wait};
 
+/// The most bytes of a frame that are executed while the shard is locked once. A larger `Publish`
+/// frame is stored in parts, and no other command may be larger.
+pub(super) const PART_BYTES: u32 = 1 << 20;
+
+const PUBLISH_KEY: [u8; 2] = [0, 2];
+
 pub(super) struct Executor<'a> {
     batch: LazyBatch<'a>,
     handshake: &'a mut Handshake,
     guard: Option<&'a mut PermissionCache>,
+    /// The bytes of the next frame's entries that are already published.
+    published_bytes: &'a mut usize,
     /// The last failure. It is logged after the shard is unlocked.
     failure: Option<(String, StreamError)>,
 }
@@ -27,6 +35,8 @@ pub(super) enum Stop {
     /// A request of the handshake is refused, for this reason.
     Refused(Tag, Code, &'static str),
     OutOfOrder,
+    /// A command other than `Publish` exceeds [`PART_BYTES`].
+    LargeRequest,
     Frame(FrameError),
 }
 
@@ -48,11 +58,13 @@ impl<'a> Executor<'a> {
         batch: LazyBatch<'a>,
         handshake: &'a mut Handshake,
         guard: Option<&'a mut PermissionCache>,
+        published_bytes: &'a mut usize,
     ) -> Self {
         Self {
             batch,
             handshake,
             guard,
+            published_bytes,
             failure: None,
         }
     }
@@ -66,7 +78,10 @@ impl<'a> Executor<'a> {
                 other => break other.err().map(Stop::Frame),
             };
             let done = self.execute(frame, &mut run);
-            if !matches!(done, Err(Stop::Wait(Wait::Permissions | Wait::Room))) {
+            if !matches!(
+                done,
+                Err(Stop::Wait(Wait::Permissions | Wait::Room | Wait::Yield))
+            ) {
                 rest = behind;
             }
             if let Err(stop) = done {
@@ -112,6 +127,9 @@ impl<'a> Executor<'a> {
     }
 
     fn execute<'i>(&mut self, frame: &'i [u8], run: &mut Run<'i>) -> Result<(), Stop> {
+        if frame.len() > PART_BYTES as usize && !frame.starts_with(&PUBLISH_KEY) {
+            return Err(Stop::LargeRequest);
+        }
         let command = Command::parse(frame)?;
         if let (Command::Publish(publishes), true) = (&command, self.handshake.is_open()) {
             return self.add_publishes(publishes, run);
@@ -153,7 +171,16 @@ impl<'a> Executor<'a> {
             self.publish(run);
             run.publisher = publishes.publisher;
         }
-        Ok(publishes.read_into(&mut run.publishes)?)
+        let from = std::mem::take(self.published_bytes);
+        if let Some(next) =
+            publishes.read_part_into(from, PART_BYTES as usize, &mut run.publishes)?
+        {
+            *self.published_bytes = next;
+            self.publish(run);
+            self.batch.give_way();
+            return Err(Stop::Wait(Wait::Yield));
+        }
+        Ok(())
     }
 
     fn publish(&mut self, run: &mut Run<'_>) {
@@ -168,8 +195,12 @@ impl<'a> Executor<'a> {
     }
 
     fn request(&mut self, tag: Tag, action: &StreamAction<'_>) -> Result<(), Stop> {
-        let (request, guard) = ((self.batch.link.id, tag.0, action), &mut self.guard);
-        let Some((batch, touched)) = self.batch.lock() else {
+        let link = self.batch.link;
+        let (request, guard) = ((link.id, tag.0, action), &mut self.guard);
+        // A shard is emptied when its node stops leading. It would answer that the stream does not
+        // exist, and clients would stop recovering. The connection is about to be closed instead.
+        let is_leading = || link.shard().is_some_and(|shard| !shard.marks.is_over());
+        let Some((batch, touched)) = self.batch.lock().filter(|_| is_leading()) else {
             return Ok(());
         };
         let may = &mut |subject: menzil_core::Subject<'_>| {
@@ -179,6 +210,8 @@ impl<'a> Executor<'a> {
         };
         match batch.stream_request(request, may, touched) {
             StreamOutcome::Done => {}
+            // Credit routinely crosses a subscription's deactivation.
+            StreamOutcome::Failed(_) if matches!(action, StreamAction::Credit { .. }) => {}
             StreamOutcome::Failed(error) => self.failure = Some((describe(action), error)),
             StreamOutcome::Deferred => return Err(Stop::Wait(Wait::Permissions)),
         }

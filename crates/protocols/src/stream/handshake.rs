@@ -30,7 +30,12 @@ pub(super) struct Handshake {
     pub(super) user: Name,
     mechanism: Mechanism,
     properties: Table,
+    pub(super) is_java_client: bool,
+    /// The negotiated frame size, which limits the frames that are sent to the client.
     frame_max: u32,
+    /// The limits of the client's frames after and before its login. They do not depend on the
+    /// negotiation, because some clients exceed the size that they asked for.
+    input_frame_max: u32,
     initial_frame_max: u32,
     pub(super) heartbeat_seconds: u64,
 }
@@ -59,6 +64,8 @@ impl Handshake {
             mechanism: Mechanism::Plain,
             properties: Table::empty(),
             frame_max: settings.stream_frame_max.as_u32(),
+            is_java_client: false,
+            input_frame_max: settings.stream_frame_max.as_u32(),
             initial_frame_max: settings.initial_frame_max.as_u32(),
             heartbeat_seconds: settings.heartbeat_seconds.into(),
         }
@@ -77,7 +84,7 @@ impl Handshake {
         if self.user.is_empty() {
             self.initial_frame_max
         } else {
-            self.frame_max
+            self.input_frame_max
         }
     }
 
@@ -96,6 +103,7 @@ impl Handshake {
         match (command, self.stage) {
             (Command::PeerProperties(tag, properties), Stage::Login) => {
                 self.properties = menzil_core::table_of(&properties);
+                self.is_java_client = properties.contains(&(b"platform", b"Java"));
                 let cluster_name = node.catalog.read().cluster_name().to_owned();
                 send(Outgoing::Properties(
                     tag,
@@ -177,13 +185,16 @@ impl Connection {
     pub(super) async fn log_in(&mut self, tag: Tag, response: Response) {
         let is_renewal = self.handshake.is_open();
         if !is_renewal && let Err(why) = await_catalog(&self.state.node, &self.state.link).await {
-            return self.refuse(tag, Code::InternalError, &why);
+            return self.refuse_for_now(tag, &why);
         }
         match response.log_in(self, is_renewal).await {
             None => {}
             Some(Ok(user)) => {
                 self.handshake.user = user;
                 self.accept_login(tag, is_renewal);
+            }
+            Some(Err(refused)) if refused.is_temporary() => {
+                self.refuse_for_now(tag, refused.retry_text())
             }
             Some(Err(refused)) => self.refuse(tag, code_of(refused), "login refused"),
         }
@@ -211,21 +222,20 @@ impl Connection {
             Ok(()) => return self.accept_open(tag),
             Err(NotOpened::Tunnelled) => return,
             Err(NotOpened::Maintenance) => {
-                return self.refuse(tag, Code::InternalError, "the node is in maintenance mode");
+                return self.refuse_for_now(tag, "the node is in maintenance mode");
             }
-            Err(NotOpened::Unavailable(why)) => return self.refuse(tag, Code::InternalError, &why),
+            Err(NotOpened::Unavailable(why)) => return self.refuse_for_now(tag, &why),
             Err(NotOpened::LostLeader(error)) => {
                 self.state.log_open_error(virtual_host, error);
-                error
+                return self.refuse_for_now(tag, "this node no longer leads the virtual host");
             }
             Err(NotOpened::Refused(error)) => error,
         };
-        let code = if error == OpenError::Down {
-            Code::InternalError
+        if error == OpenError::Down {
+            self.refuse_for_now(tag, why_not_opened(error));
         } else {
-            Code::VirtualHostAccessFailure
-        };
-        self.refuse(tag, code, why_not_opened(error));
+            self.refuse(tag, Code::VirtualHostAccessFailure, why_not_opened(error));
+        }
     }
 
     fn accept_open(&mut self, tag: Tag) {
@@ -311,9 +321,7 @@ fn endpoint(node: &Node, link: &ConnectionHandle) -> (String, u16) {
 }
 
 fn code_of(refused: LoginRefused) -> Code {
-    if refused.is_temporary() {
-        Code::InternalError
-    } else if refused == LoginRefused::NotLoopback {
+    if refused == LoginRefused::NotLoopback {
         Code::NotLoopback
     } else if refused == OTHER_USER {
         Code::CannotChangeUser

@@ -7,7 +7,7 @@ use menzil_model::wire::{Reader, Writer as _};
 use menzil_model::{Message, Name, Properties};
 
 /// Larger batches are refused when they are published.
-const UNCOMPRESSED_BYTES_MAX: u32 = 16 << 20;
+const UNCOMPRESSED_BYTES_MAX: u32 = 64 << 20;
 
 fuzz_target!(|input: &[u8]| {
     let mut reader = Reader::new(input);

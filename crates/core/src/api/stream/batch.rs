@@ -20,8 +20,8 @@ const MARKER: u8 = 0x7F;
 /// A stored batch is closed once it reaches this size, because seeking has to read a whole batch.
 const BATCH_BYTES_MAX: usize = 128 << 10;
 
-/// The limit of a sub-entry batch once it is decompressed.
-const UNCOMPRESSED_BYTES_MAX: u32 = 16 << 20;
+/// The limit of a sub-entry batch once it is decompressed, as in RabbitMQ.
+const UNCOMPRESSED_BYTES_MAX: u32 = 64 << 20;
 
 /// The highest compression code. None, gzip, Snappy, LZ4 and Zstandard are 0 to 4.
 const COMPRESSION_MAX: u8 = 4;
@@ -70,7 +70,7 @@ impl<'a> StreamEntry<'a> {
                 Err("a sub-entry batch has an unknown compression type")
             }
             Some((_, size)) if size > UNCOMPRESSED_BYTES_MAX => {
-                Err("a sub-entry batch exceeds 16 MiB uncompressed: use smaller batches")
+                Err("a sub-entry batch exceeds 64 MiB uncompressed: use smaller batches")
             }
             Some(_) | None => Ok(()),
         }

@@ -27,6 +27,10 @@ use crate::stream::{
 /// The protocol counts the entries of a chunk in 16 bits.
 const CHUNK_ENTRIES_MAX: u64 = 65_535;
 
+/// A chunk has one timestamp, which clients show for each of its messages. So its entries were
+/// appended within this many milliseconds.
+const CHUNK_SPAN_MS: u64 = 100;
+
 /// The CPU cost of checking a reader or an entry without delivering, in steps of [`crate::budget`].
 const VISIT_STEPS: u64 = 32;
 
@@ -535,7 +539,9 @@ impl Streams {
             let bytes =
                 chunk.credit_bytes + entry.message.total_bytes() + 2 * DELIVERY_OVERHEAD_BYTES;
             entries += BatchMetadata::from_message(entry.message).map_or(1, |batch| batch.entries);
-            let fits = bytes <= bytes_max && entries <= CHUNK_ENTRIES_MAX;
+            let fits = bytes <= bytes_max
+                && entries <= CHUNK_ENTRIES_MAX
+                && entry.time.saturating_sub(time) <= CHUNK_SPAN_MS;
             if !(chunk.entries.is_empty()
                 || fits && filter.is_none_or(|one| one.matches(entry.message)))
             {

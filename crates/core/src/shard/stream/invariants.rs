@@ -102,9 +102,11 @@ impl Streams {
                 assert!(reader.is_some(), "a subscription has no reader");
                 used.insert(*stream);
             }
-            assert_eq!(used, client.streams.keys().copied().collect());
+            assert!(used.iter().all(|id| client.streams.contains_key(id)));
             assert!(
-                used.iter()
+                client
+                    .streams
+                    .keys()
                     .all(|id| stream_exists_or_was_deleted(queues, *id)),
                 "a client uses a deleted stream"
             );

@@ -13,8 +13,11 @@ use crate::shard::publish::write_or_reuse_body_chunks;
 use crate::shard::queues::Queues;
 use crate::shard::watch::MonitoringState;
 use crate::stream::{
-    BatchBuilder, NAMES_MAX, StreamError, StreamOutput, StreamPublish, StreamPublisher, Streams,
+    BatchBuilder, NAMES_MAX, RefusedIds, StreamError, StreamOutput, StreamPublish, StreamPublisher,
+    Streams,
 };
+
+const SKIPPED: &str = "this publishing ID was refused, and later ones are stored: use a new ID";
 
 impl Shard {
     /// Appends a publisher's entries to its stream, and confirms or refuses each. Returns the last
@@ -94,15 +97,29 @@ impl Shard {
             let error = match (publish.entry.validate(), publisher.gap) {
                 (Err(why), _) => Some(StreamError::Invalid(why)),
                 (_, Some(gap)) if publish.id > gap && !is_duplicate => Some(StreamError::NoRoom),
+                _ if is_duplicate && publisher.refused.was_skipped(publish.id) => {
+                    Some(StreamError::Invalid(SKIPPED))
+                }
                 _ => None,
             };
             match error {
+                // Storing the later entries would make this one a duplicate when it is sent again.
+                Some(error @ StreamError::Invalid(_))
+                    if count == 0 && is_named && !is_duplicate =>
+                {
+                    let ids = publishes.iter().map(|one| one.id);
+                    for id in ids.filter(|id| Some(*id) > last_id) {
+                        publisher.refused.record_refused(id);
+                    }
+                    return (publishes.len(), Err(error));
+                }
                 Some(error) if count == 0 => return (1, Err(error)),
                 Some(_) => break,
                 None if is_duplicate => duplicates += 1,
                 None => {
                     batch.add(publish);
                     first_id.get_or_insert(publish.id);
+                    publisher.refused.record_stored(publish.id);
                     (last_id, publisher.gap) = (Some(publish.id), None);
                 }
             }
@@ -207,6 +224,7 @@ impl Streams {
             stream,
             name,
             gap: None,
+            refused: RefusedIds::default(),
             confirmed: 0,
             errored: 0,
         };

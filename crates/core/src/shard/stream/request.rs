@@ -57,7 +57,10 @@ impl Shard {
         {
             None => return StreamOutcome::Deferred,
             Some(false) => Err(StreamError::AccessRefused),
-            Some(true) => self.execute_stream_action(&mut cx, connection, action, may),
+            Some(true) => {
+                self.register_offset_client(connection, action);
+                self.execute_stream_action(&mut cx, connection, action, may)
+            }
         };
         let outcome = result
             .clone()
@@ -85,6 +88,19 @@ impl Shard {
         }
         self.process_pending_work(&mut cx);
         outcome
+    }
+
+    /// Registers a connection that stores or queries an offset, so that it is told when the stream
+    /// is deleted.
+    fn register_offset_client(&mut self, connection: ConnectionId, action: &StreamAction<'_>) {
+        if let StreamAction::StoreOffset { stream, .. } | StreamAction::QueryOffset { stream, .. } =
+            action
+            && let Some(id) = self.stream_id(stream)
+        {
+            let _client = self
+                .streams
+                .register_client_on_stream(&self.queues, connection, id);
+        }
     }
 
     fn execute_stream_action(
@@ -158,9 +174,14 @@ impl Shard {
                 subscription,
                 credit,
             } => {
-                self.streams
+                let is_active = self
+                    .streams
                     .add_chunk_credit(&mut self.queues, connection, subscription, credit)
                     .ok_or(StreamError::NoSubscription)?;
+                // As in RabbitMQ, the credit is kept for the next activation despite the error.
+                if !is_active {
+                    return Err(StreamError::Invalid("the subscription is not active"));
+                }
             }
             StreamAction::Updated { correlation, start } => {
                 self.streams.handle_consumer_update_reply(
@@ -425,7 +446,7 @@ impl Streams {
             .get_mut(&connection)
             .zip(queues.by_id.get(&stream));
         let (client, queue) = both.ok_or(StreamError::NoStream)?;
-        client.streams.insert(stream, queue.definition.name.clone());
+        (client.streams.entry(stream)).or_insert_with(|| queue.definition.name.clone());
         Ok(client)
     }
 

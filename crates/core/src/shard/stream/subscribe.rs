@@ -79,9 +79,7 @@ impl Queues {
                 ActiveConsumerState::Active
             },
             group,
-            partition: partitions
-                .and_then(|all| all.iter().position(|one| *one == stream))
-                .unwrap_or(0),
+            partition: partitions.and_then(|all| all.iter().position(|one| *one == stream)),
             properties: table_of(properties),
         };
         let values = properties
@@ -120,6 +118,14 @@ impl Streams {
         stream: QueueId,
         reader: Reader,
     ) -> Result<(), StreamError> {
+        if reader
+            .subscription()
+            .is_some_and(|new| self.conflicts_with_group(stream, new))
+        {
+            return Err(StreamError::Invalid(
+                "the members of a single active consumer group must agree on super-stream",
+            ));
+        }
         let id = ConsumerId(clients.next_consumer);
         let client = self.register_client_on_stream(queues, connection, stream)?;
         if client.subscriptions.contains_key(&number) {
@@ -131,6 +137,17 @@ impl Streams {
         self.add_reader(stream, id, reader);
         queues.schedule_queue(stream);
         Ok(())
+    }
+
+    /// Whether a new subscription's group takes the stream for another partition, or for none.
+    fn conflicts_with_group(&self, stream: QueueId, new: &Subscription) -> bool {
+        let mut others = self
+            .readers_of(stream)
+            .filter_map(|(_, one)| one.subscription());
+        new.group.is_some()
+            && others
+                .find(|one| one.group == new.group)
+                .is_some_and(|one| one.partition != new.partition)
     }
 
     pub(super) fn unsubscribe(
@@ -152,20 +169,21 @@ impl Streams {
         Some(())
     }
 
+    /// Adds credit to a subscription. Returns whether it is active, or `None` if it does not exist.
     pub(super) fn add_chunk_credit(
         &mut self,
         queues: &mut Queues,
         connection: ConnectionId,
         number: u8,
         credit: u16,
-    ) -> Option<()> {
+    ) -> Option<bool> {
         let (stream, id) = *self.clients.get(&connection)?.subscriptions.get(&number)?;
         let subscription = self
             .get_and_schedule_reader(stream, id)?
             .subscription_mut()?;
         subscription.credit = subscription.credit.saturating_add(credit.into());
         queues.schedule_queue(stream);
-        Some(())
+        Some(subscription.activity == ActiveConsumerState::Active)
     }
 
     /// If a new subscription joined a single active consumer group, chooses the group's active
@@ -200,7 +218,8 @@ impl Streams {
         let members: Vec<_> = members
             .filter(|(_, one)| one.group.as_ref() == Some(group))
             .collect();
-        let (chosen, _) = *members.get(members.first()?.1.partition % members.len())?;
+        let (chosen, _) =
+            *members.get(members.first()?.1.partition.unwrap_or(0) % members.len())?;
         let (id, is_active) = match members
             .iter()
             .find(|(_, one)| one.activity != ActiveConsumerState::Inactive)
