@@ -1,7 +1,10 @@
 //! MQTT options that the settings, the core and the protocol session share.
 
+mod channel;
 mod translation;
 
+#[doc(hidden)]
+pub use channel::{channel_of_topic, topic_of_channel};
 pub use translation::Translation;
 
 /// Which connected member of a shared subscription gets a message.

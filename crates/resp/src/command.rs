@@ -15,6 +15,9 @@ pub enum Command<'a> {
     Unsubscribe(Kind, &'a [Argument<'a>]),
     /// `PUBLISH`, with the channel and the payload.
     Publish(&'a [u8], &'a [u8]),
+    /// `PUBSUB NUMSUB`, with the channels.
+    #[doc(hidden)]
+    CountSubscribers(&'a [Argument<'a>]),
     /// `PING`, with its message.
     Ping(Option<&'a [u8]>),
     /// `ECHO`
@@ -71,6 +74,11 @@ impl<'a> Command<'a> {
             (b"psubscribe", [_, ..]) => Self::Subscribe(Kind::Pattern, arguments),
             (b"unsubscribe", _) => Self::Unsubscribe(Kind::Channel, arguments),
             (b"punsubscribe", _) => Self::Unsubscribe(Kind::Pattern, arguments),
+            (b"pubsub", [subcommand, channels @ ..])
+                if subcommand.eq_ignore_ascii_case(b"numsub") =>
+            {
+                Self::CountSubscribers(channels)
+            }
             (b"ping", [] | [_]) => Self::Ping(arguments.first().map(AsRef::as_ref)),
             (b"hello", _) => Self::hello(arguments)?,
             (b"auth", [password]) => Self::Auth(Credentials {
@@ -106,7 +114,7 @@ impl<'a> Command<'a> {
             (b"pubsub" | b"spublish" | b"ssubscribe" | b"sunsubscribe", _) => {
                 return Err(format!(
                     "ERR unsupported command '{}': the supported pub/sub commands are PUBLISH, \
-                     (P)SUBSCRIBE and (P)UNSUBSCRIBE",
+                     (P)SUBSCRIBE, (P)UNSUBSCRIBE and PUBSUB NUMSUB",
                     shown(name)
                 ));
             }

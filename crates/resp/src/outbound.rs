@@ -14,6 +14,7 @@ use menzil_core::{
     TopicRights, Verdict,
 };
 use menzil_model::ConnectionId;
+use menzil_model::mqtt::channel_of_topic;
 
 use crate::reply::{Reply, Version, begin_message};
 use crate::request::Argument;
@@ -83,7 +84,9 @@ impl Outbound {
     pub fn subscribe(&mut self, subscription: &Subscription) {
         self.subscriptions.insert(subscription);
         match subscription {
-            Subscription::Channel(topic) => self.confirm(b"subscribe", Reply::Bulk(topic)),
+            Subscription::Channel(topic) => {
+                self.confirm(b"subscribe", Reply::Bulk(&channel_of_topic(topic)))
+            }
             Subscription::Pattern(glob) => self.confirm(b"psubscribe", Reply::Bulk(glob.text())),
         }
     }
@@ -114,7 +117,7 @@ impl Outbound {
     pub fn reset(&mut self) -> Vec<Bytes> {
         self.version = Version::Resp2;
         let old = std::mem::take(&mut self.subscriptions);
-        let mut filters = old.names(Kind::Channel);
+        let mut filters: Vec<_> = old.channels.iter().cloned().collect();
         filters.extend(old.patterns().iter().map(|glob| glob.filter().clone()));
         filters
     }
@@ -152,7 +155,7 @@ impl Outbound {
         }
         let recipient = Recipient {
             version: self.version,
-            has_channel: self.subscriptions.contains(Kind::Channel, topic),
+            has_channel: self.subscriptions.channels.contains(topic),
             patterns: Arc::clone(self.subscriptions.patterns()),
         };
         if self.elements_missing > 0 {
@@ -255,7 +258,7 @@ impl Outbound {
 
     /// One `message` for the channel, and one `pmessage` for each matching pattern.
     fn write_message(&mut self, copy: &Copy<'_>, recipient: &Recipient) {
-        let (topic, start) = (copy.notes().topic, self.outbox.end());
+        let (channel, start) = (channel_of_topic(copy.notes().topic), self.outbox.end());
         let mut shared = None;
         let mut write = |words: &[&[u8]]| {
             let parts: &Vec<Bytes> = shared.get_or_insert_with(|| payload_of(copy));
@@ -268,10 +271,14 @@ impl Outbound {
             outbox.write(|out| out.extend_from_slice(b"\r\n"));
         };
         if recipient.has_channel {
-            write(&[b"message", topic]);
+            write(&[b"message", &channel]);
         }
-        for glob in recipient.patterns.iter().filter(|one| one.matches(topic)) {
-            write(&[b"pmessage", glob.text(), topic]);
+        for glob in recipient
+            .patterns
+            .iter()
+            .filter(|one| one.matches(&channel))
+        {
+            write(&[b"pmessage", glob.text(), &channel]);
         }
         if self.outbox.end() == start {
             self.credit += copy.credit_bytes();

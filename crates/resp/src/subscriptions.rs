@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_core::Glob;
+use menzil_model::mqtt::{channel_of_topic, topic_of_channel};
 
 /// What a subscription names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +19,7 @@ pub enum Kind {
 /// A valid channel or pattern.
 #[derive(Debug)]
 pub enum Subscription {
-    /// A topic name.
+    /// The topic name of a channel.
     Channel(Bytes),
     /// A glob.
     Pattern(Arc<Glob>),
@@ -37,7 +38,8 @@ impl Subscription {
 /// The subscriptions of one connection.
 #[derive(Debug, Default)]
 pub struct Subscriptions {
-    channels: BTreeSet<Bytes>,
+    /// The topic names of the channels.
+    pub(crate) channels: BTreeSet<Bytes>,
     /// Shared with the session and with messages that wait, so a change replaces the list.
     patterns: Arc<[Arc<Glob>]>,
 }
@@ -59,14 +61,18 @@ impl Subscriptions {
     /// Whether it has that channel or pattern.
     pub fn contains(&self, kind: Kind, name: &[u8]) -> bool {
         match kind {
-            Kind::Channel => self.channels.contains(name),
+            Kind::Channel => self.channels.contains(&*topic_of_channel(name)),
             Kind::Pattern => self.patterns.iter().any(|glob| glob.text() == name),
         }
     }
 
     pub(crate) fn names(&self, kind: Kind) -> Vec<Bytes> {
         match kind {
-            Kind::Channel => self.channels.iter().cloned().collect(),
+            Kind::Channel => self
+                .channels
+                .iter()
+                .map(|topic| channel_of_topic(topic).into_owned().into())
+                .collect(),
             Kind::Pattern => self.patterns.iter().map(|one| one.text().clone()).collect(),
         }
     }
@@ -86,7 +92,7 @@ impl Subscriptions {
     /// Returns its topic filter, unless another subscription still needs that.
     pub(crate) fn remove(&mut self, kind: Kind, name: &[u8]) -> Option<Bytes> {
         let filter = match kind {
-            Kind::Channel => self.channels.take(name)?,
+            Kind::Channel => self.channels.take(&*topic_of_channel(name))?,
             Kind::Pattern => {
                 let glob = self.patterns.iter().find(|glob| glob.text() == name)?;
                 let filter = glob.filter().clone();

@@ -238,7 +238,7 @@ def test_a_discarded_or_aborted_transaction_publishes_nothing(bus):
         assert fails(client.call("EXEC"), "ERR EXEC without MULTI")
     for commands, error in (([["SUBSCRIBE", "a"]], "ERR Command 'SUBSCRIBE' not allowed"),
                             ([["AUTH", "guest", "guest"]], "ERR Command 'AUTH' not allowed"),
-                            ([["PUBLISH", "#", "x"]], "ERR invalid channel"),
+                            ([["PUBLISH", "/" * 200, "x"]], "ERR invalid channel"),
                             ([["PUBLISH", "$SYS/x", "x"]], "NOPERM"),
                             ([["ECHO", "x" * 2048]] * 2, "ERR transaction too large"),
                             ([["PING"]] * 10_000, "ERR transaction too large")):
@@ -304,16 +304,46 @@ def test_a_refused_publish_is_an_error(bus):
     assert get_all(amqp, 1, "q") == [b"1"]
 
 
-def test_names_that_are_not_topics_and_limits_change_nothing(bus):
+def test_any_bytes_are_a_channel(bus):
+    menzil = bus()
+    exact, wide, publisher = connect(menzil), connect(menzil), connect(menzil)
+    channels = [b"socket.io#/#", b"", b"#", b"a/+", b"a/b", b"a\0", b"\xff", b"a\r\n+OK", "\uf023".encode(),
+                b"$share/g/a"]
+    for count, channel in enumerate(channels, 1):
+        assert exact.call("SUBSCRIBE", channel) == [b"subscribe", channel, count]
+    patterns = {b"socket.io#/#*": channels[:1], b"?": [b"#", b"\xff"], b"a/+": [b"a/+"], b"$share/*": channels[-1:]}
+    for pattern in patterns:
+        wide.call("PSUBSCRIBE", pattern)
+    assert publisher.call("PUBSUB", "NUMSUB", "#", "b") == [b"#", 1, b"b", 0]
+    for channel in channels:
+        assert publisher.call("PUBLISH", channel, "x") == 1 + any(channel in found for found in patterns.values())
+    assert exact.until_pong() == [[b"message", channel, b"x"] for channel in channels]
+    assert sorted(wide.until_pong()) == sorted([b"pmessage", pattern, channel, b"x"]
+                                               for pattern, found in patterns.items() for channel in found)
+    assert exact.call("UNSUBSCRIBE", "a\0") == [b"unsubscribe", b"a\0", len(channels) - 1]
+    assert publisher.call("PUBLISH", "a\0", "x") == 0
+
+
+def test_channels_with_wildcards_do_not_pass_topic_rules(bus):
+    menzil = bus(OF_GUEST + rule("readwrite", "open/+") + rule("deny", "open/secret", 'users = ["anonymous"]'))
+    guest, reader, writer = connect(menzil, "guest", "guest"), connect(menzil), connect(menzil)
+    for channel in ("#", "+/a", "open/#/a", "$share/g/open/a", "open\uf02fa", "open/secret"):
+        for command in (["SUBSCRIBE", channel], ["PUBLISH", channel, "x"], ["PUBSUB", "NUMSUB", channel]):
+            assert fails(writer.call(*command), "NOPERM"), command
+    for channel in ("open/#", "open/+"):
+        reader.call("SUBSCRIBE", channel)
+    assert [guest.call("PUBLISH", channel, "x") for channel in ("open/secret", "open/a", "open/#")] == [0, 0, 1]
+    assert reader.until_pong() == [[b"message", b"open/#", b"x"]]
+
+
+def test_names_and_subscriptions_beyond_the_limits_change_nothing(bus):
     menzil = bus(mqtt_subscriptions_max=300)
     client = connect(menzil)
-    for channel in (b"", b"#", b"a/+", b"a\0", b"\xff", b"a\r\n+OK", b"/" * 200):
+    for channel in (b"/" * 200, b"#" * 30_000):
         assert fails(client.call("PUBLISH", channel, "x"), "ERR invalid channel")
         assert fails(client.call("SUBSCRIBE", "good", channel), "ERR invalid channel")
-    for pattern in ("", "a/#", "+/*", "*" + "a" * 128, "a" * 1025):
+    for pattern in ("/" * 200 + "*", "*" + "a" * 128, "a" * 1025):
         assert fails(client.call("PSUBSCRIBE", "good", pattern), "ERR invalid pattern")
-    assert fails(client.call("SUBSCRIBE", "$share/g/a"), "ERR $share/ is reserved")
-    assert fails(client.call("PSUBSCRIBE", "$share/g/*"), "ERR $share/ is reserved")
     assert fails(client.call("PUBLISH", "$SYS/x", "x"), "NOPERM")
     assert fails(client.call("PSUBSCRIBE", *map(str, range(257))), "ERR too many patterns")
     assert fails(client.call("SUBSCRIBE", *map(str, range(301))), "ERR too many subscriptions")

@@ -1,9 +1,10 @@
-//! Redis glob patterns over topic names.
+//! Redis glob patterns over channel names.
 //!
 //! A pattern is a literal prefix and an automaton whose states are the bits of one integer, so a
 //! match takes one step per byte of the topic and never backtracks.
 
 use bytes::Bytes;
+use menzil_model::mqtt::topic_of_channel;
 
 /// A compiled pattern with `*`, `?`, `[a-z]`, `[^a]` and `\`. It matches bytes, not characters.
 #[derive(Debug)]
@@ -65,12 +66,12 @@ impl Glob {
         &self.text
     }
 
-    /// The text that every matching topic begins with.
+    /// The text that every matching channel begins with.
     pub fn prefix(&self) -> &[u8] {
         &self.prefix
     }
 
-    /// A topic filter that matches every topic that the pattern matches.
+    /// A topic filter that matches the topic of every channel that the pattern matches.
     pub fn filter(&self) -> &Bytes {
         &self.filter
     }
@@ -80,11 +81,11 @@ impl Glob {
         self.last > 1 || self.loops != 0
     }
 
-    /// Whether the pattern matches the topic. As with the MQTT filter `#`, a wildcard in the first
-    /// level excludes topics that begin with `$`.
-    pub fn matches(&self, topic: &[u8]) -> bool {
-        let is_hidden = topic.starts_with(b"$") && self.filter.starts_with(b"#");
-        let Some(rest) = topic.strip_prefix(self.prefix()).filter(|_| !is_hidden) else {
+    /// Whether the pattern matches the channel. As with the MQTT filter `#`, a wildcard in the
+    /// first level excludes channels that begin with `$`.
+    pub fn matches(&self, channel: &[u8]) -> bool {
+        let is_hidden = channel.starts_with(b"$") && self.filter.starts_with(b"#");
+        let Some(rest) = channel.strip_prefix(self.prefix()).filter(|_| !is_hidden) else {
             return false;
         };
         let states = rest.iter().fold(1, |states: u128, byte| {
@@ -96,11 +97,11 @@ impl Glob {
 
     fn covering_topic_filter(&self) -> Vec<u8> {
         if !self.has_wildcard() {
-            return self.prefix.clone();
+            return topic_of_channel(&self.prefix).into_owned();
         }
         let slash = self.prefix.iter().rposition(|byte| *byte == b'/');
         let levels = slash.and_then(|at| self.prefix.get(..=at));
-        [levels.unwrap_or_default(), b"#"].concat()
+        [&*levels.map(topic_of_channel).unwrap_or_default(), b"#"].concat()
     }
 
     /// Extends the glob's automaton with a state that matches one byte.

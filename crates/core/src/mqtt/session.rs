@@ -222,19 +222,19 @@ impl Session {
 
     /// For a topic that matches a subscription, whether it also passes the session's Redis
     /// patterns, if there are any.
-    pub(crate) fn redis_patterns_match(&self, topic: &[u8]) -> bool {
+    pub(crate) fn redis_patterns_match(&self, topic: &[u8], channel: &[u8]) -> bool {
         self.patterns.as_deref().is_none_or(|patterns| {
             self.subscriptions.get(topic).is_some()
-                || patterns.iter().any(|glob| glob.matches(topic))
+                || patterns.iter().any(|glob| glob.matches(channel))
         })
     }
 
-    /// The CPU cost of matching a topic against the session's Redis patterns, in the steps of
+    /// The CPU cost of matching a channel against the session's Redis patterns, in the steps of
     /// [`crate::budget`].
-    pub(crate) fn pattern_matching_cost(&self, topic: &[u8]) -> u64 {
+    pub(crate) fn pattern_matching_cost(&self, channel: &[u8]) -> u64 {
         let patterns = self.patterns.as_deref().unwrap_or_default().iter();
-        let scanned = patterns.filter(|glob| topic.starts_with(glob.prefix()));
-        (scanned.count() * topic.len()) as u64
+        let scanned = patterns.filter(|glob| channel.starts_with(glob.prefix()));
+        (scanned.count() * channel.len()) as u64
     }
 
     /// Returns the filters of the session's shared subscriptions.

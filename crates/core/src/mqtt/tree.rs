@@ -69,6 +69,13 @@ impl SubscriptionTree {
         self.count
     }
 
+    /// Returns the number of sessions that are subscribed to exactly this filter.
+    pub(crate) fn session_count_of(&self, filter: &[u8]) -> usize {
+        self.filters
+            .find(filter)
+            .map_or(0, |all| all.sessions.len())
+    }
+
     /// Adds a subscription, replacing the session's previous one with this filter.
     pub(crate) fn subscribe(&mut self, filter: &[u8], subscriber: Subscriber) {
         let Some(of_filter) = self.filters.get_or_insert_default(filter) else {

@@ -133,6 +133,8 @@ impl PolicyKey {
             RETAIN_MESSAGES => Some("x-retain-messages"),
             RETAIN_BYTES => Some("x-retain-bytes"),
             RETAIN_AGE => Some("x-retain-age"),
+            "empty-matches-any" => Some("x-empty-matches-any"),
+            "max-weight" => Some("x-max-weight"),
             _ => None,
         }
     }
@@ -251,7 +253,7 @@ pub(crate) const RETAIN_AGE: &str = "retain-age";
 pub(super) const LAYERED: &str = "layered";
 
 /// All policy keys.
-pub(super) static KEYS: [PolicyKey; 34] = {
+pub(super) static KEYS: [PolicyKey; 36] = {
     use MergeRule::{ByType, Higher, Imposed, Limit, Lower, Own};
     const BYTES: &str = "is not a valid maximum memory in bytes";
     const NAME: &str = "a string of at most 255 bytes";
@@ -343,6 +345,22 @@ pub(super) static KEYS: [PolicyKey; 34] = {
             "milliseconds or an interval such as \"12h\" or \"7D\"",
             Some(Lower),
             Lower,
+        ),
+        new_policy_key(
+            "empty-matches-any",
+            |value| matches!(value, Value::Bool(_)),
+            "is not a valid empty-matches-any value",
+            "true or false",
+            None,
+            Own,
+        ),
+        new_policy_key(
+            "max-weight",
+            |value| as_unsigned(value).is_some_and(|weight| (1..=10_000).contains(&weight)),
+            "is not a valid maximum binding weight",
+            "an integer from 1 to 10000",
+            None,
+            Own,
         ),
         new_policy_key(
             "message-ttl",

@@ -252,6 +252,10 @@ impl PolicyApplier<'_> {
         };
         let retention = Retention::with_policies(&exchange, &given);
         self.topology.set_alternate_exchange(id, alternate);
+        let arguments = given
+            .iter()
+            .filter_map(|given| Some((given.key.exchange_argument_name()?, given.value)));
+        self.topology.set_matching_arguments(id, arguments);
         self.queues
             .set_retention_limits(self.settings, self.topology, &exchange, retention);
     }

@@ -108,7 +108,7 @@ impl Decompression {
 
     /// Decodes the next part. Returns whether it was the last, or `None` if the data is corrupt.
     fn decode_next_part(&mut self) -> Option<bool> {
-        let (records, before) = (&mut self.records, self.records.len());
+        let (before, records) = (self.records.len(), &mut self.records);
         let wanted = STEP_BYTES.min(self.size.saturating_sub(before) as u64);
         let is_short = |bytes: usize| (bytes as u64) < wanted;
         // The remaining input, if the decoder has reached the end of its frame.

@@ -21,6 +21,7 @@ pub mod federation;
 mod headers;
 mod index;
 mod invariants;
+mod matching_arguments;
 mod node;
 mod placement;
 mod random;

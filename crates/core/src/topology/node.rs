@@ -1,7 +1,7 @@
 //! A node of the topology graph: a queue or exchange with its bindings.
 
 use menzil_model::fact::{Destination, ExchangeDefinition, ExchangeKind};
-use menzil_model::{Name, QueueId, StorePurpose, Value};
+use menzil_model::{Name, QueueId, StorePurpose, Table, Value};
 
 use super::dense::DenseList;
 use super::index::BindingIndex;
@@ -39,6 +39,8 @@ pub(crate) enum NodeRole {
 pub(crate) struct Exchange {
     pub(crate) definition: ExchangeDefinition,
     pub(crate) index: BindingIndex,
+    /// The arguments from policies that change how its bindings match.
+    pub(crate) policy_arguments: Table,
     /// The alternate exchange, from the `alternate-exchange` argument or a policy.
     pub(crate) alternate: Option<Name>,
     /// The internal queue that holds the messages which the exchange retains for later bindings.
@@ -128,6 +130,7 @@ impl Exchange {
             definition,
             publishes: Publishes::default(),
             index,
+            policy_arguments: Table::empty(),
             alternate: None,
             store,
             delays,

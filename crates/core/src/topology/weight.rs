@@ -154,7 +154,7 @@ const WEIGHT_MAX: u16 = 10_000;
 
 const HASH_HEADER_ARGUMENT: &[u8] = b"hash-header";
 const HASH_PROPERTY_ARGUMENT: &[u8] = b"hash-property";
-const MAX_WEIGHT_ARGUMENT: &str = "x-max-weight";
+pub(super) const MAX_WEIGHT_ARGUMENT: &str = "x-max-weight";
 
 #[cfg(test)]
 mod tests {

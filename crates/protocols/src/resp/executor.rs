@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use menzil_base::log;
 use menzil_core::{Body, Filter, Options, Right, SessionRequest, TopicPublish};
+use menzil_model::mqtt::channel_of_topic;
 use menzil_mqtt::{Permission, Secret};
 use menzil_resp::{
     Argument, Command, Credentials, FrameError, Framer, Kind, Outbound, Reply, Subscription,
@@ -139,10 +140,12 @@ impl<'a> Executor<'a> {
         }
         match command {
             Command::Publish(channel, payload) => {
-                self.check_publish(channel, payload)?;
+                let topic = names::topic(&self.client.service.config, channel)?;
+                self.check_publish(&topic, payload)?;
                 self.check_alarms()?;
-                self.publish(channel, payload);
+                self.publish(&topic, payload);
             }
+            Command::CountSubscribers(channels) => self.count_subscribers(channels)?,
             Command::Multi => self.multi(),
             Command::Exec => self.exec()?,
             Command::Discard => self.discard(),
@@ -211,7 +214,6 @@ impl<'a> Executor<'a> {
     fn check_publish(&mut self, topic: &[u8], payload: &[u8]) -> Result<(), Stop> {
         let node = self.batch.node;
         let (config, access) = (&self.client.service.config, &mut self.client.access);
-        names::check_channel(config, topic)?;
         if payload.len() as u64 > config.message_bytes_max {
             return Err("ERR the message exceeds message_bytes_max"
                 .to_owned()
@@ -261,9 +263,12 @@ impl<'a> Executor<'a> {
         }
     }
 
-    /// Subscribes to all of the names or to none.
-    fn subscribe(&mut self, kind: Kind, names: &[Argument<'_>]) -> Result<(), Stop> {
-        self.check_room(kind, names)?;
+    /// Parses the names, and checks that the client may subscribe to all of them.
+    fn permitted_subscriptions(
+        &mut self,
+        kind: Kind,
+        names: &[Argument<'_>],
+    ) -> Result<Vec<Subscription>, Stop> {
         let (config, access) = (&self.client.service.config, &mut self.client.access);
         let parse = |name: &Argument<'_>| names::subscription(config, kind, name);
         let wanted = names.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
@@ -278,6 +283,27 @@ impl<'a> Executor<'a> {
             let why = format!("the client needs {}", access.lacking(Right::Read, filter));
             return Err(self.deny("subscribe", filter, &why));
         }
+        Ok(wanted)
+    }
+
+    /// Replies with each channel and its number of subscribers.
+    fn count_subscribers(&mut self, channels: &[Argument<'_>]) -> Result<(), Stop> {
+        let wanted = self.permitted_subscriptions(Kind::Channel, channels)?;
+        let mut fields = Vec::with_capacity(2 * channels.len());
+        if let Some((batch, _)) = self.batch.lock() {
+            for (channel, one) in channels.iter().zip(&wanted) {
+                let count = batch.shard().count_exact_subscribers(one.filter());
+                fields.extend([Reply::Bulk(channel), Reply::Integer(count as u64)]);
+            }
+        }
+        self.reply(Reply::Array(&fields));
+        Ok(())
+    }
+
+    /// Subscribes to all of the names or to none.
+    fn subscribe(&mut self, kind: Kind, names: &[Argument<'_>]) -> Result<(), Stop> {
+        self.check_room(kind, names)?;
+        let wanted = self.permitted_subscriptions(kind, names)?;
         let filter = |one: &Subscription| Filter {
             filter: one.filter().clone(),
             options: QOS_0_WITHOUT_RETAINED,
@@ -355,7 +381,8 @@ impl<'a> Executor<'a> {
 
     /// Logs a connection's first denial, subject to a rate limit.
     fn deny(&mut self, action: &str, name: &[u8], why: &str) -> Stop {
-        let (client, name) = (&mut *self.client, shown(name));
+        let channel = channel_of_topic(name);
+        let (client, name) = (&mut *self.client, shown(&channel));
         let uptime_ms = self.batch.node.clock.uptime_ms();
         if !client.has_logged_denial && client.service.may_log_denial(uptime_ms) {
             client.has_logged_denial = true;

@@ -1,23 +1,27 @@
-//! Validation of channels and patterns as topic names. Errors are replies for the client.
+//! Converts channels and patterns to topics, within the limits of those. Errors are replies for the
+//! client.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_core::Glob;
+use menzil_model::mqtt::topic_of_channel;
 use menzil_mqtt::MqttConfig;
 use menzil_mqtt::codec::TopicName;
 use menzil_resp::{Kind, Subscription, shown};
 
-pub(super) fn check_channel(config: &MqttConfig, channel: &[u8]) -> Result<(), String> {
-    if is_topic(config, channel) {
-        return Ok(());
-    }
-    Err(format!(
-        "ERR invalid channel '{}': a channel is an MQTT topic name, which is 1 to 65535 bytes of \
-         UTF-8 in at most {} levels, without +, # or control characters",
-        shown(channel),
-        config.topic_levels_max
-    ))
+/// Returns the topic of a channel, on which permissions are checked and messages are routed.
+pub(super) fn topic<'a>(config: &MqttConfig, channel: &'a [u8]) -> Result<Cow<'a, [u8]>, String> {
+    let topic = (channel.len() <= usize::from(u16::MAX)).then(|| topic_of_channel(channel));
+    topic.filter(|topic| is_topic(config, topic)).ok_or_else(|| {
+        format!(
+            "ERR invalid channel '{}': as an MQTT topic it exceeds 65535 bytes, or the {} levels of \
+             mqtt_topic_levels_max",
+            shown(channel),
+            config.topic_levels_max
+        )
+    })
 }
 
 pub(super) fn subscription(
@@ -25,17 +29,10 @@ pub(super) fn subscription(
     kind: Kind,
     name: &[u8],
 ) -> Result<Subscription, String> {
-    let subscription = match kind {
-        Kind::Channel => {
-            check_channel(config, name)?;
-            Subscription::Channel(Bytes::copy_from_slice(name))
-        }
+    Ok(match kind {
+        Kind::Channel => Subscription::Channel(Bytes::copy_from_slice(&topic(config, name)?)),
         Kind::Pattern => Subscription::Pattern(Arc::new(pattern(config, name)?)),
-    };
-    if subscription.filter().starts_with(b"$share/") {
-        return Err("ERR $share/ is reserved for shared subscriptions of MQTT clients".to_owned());
-    }
-    Ok(subscription)
+    })
 }
 
 fn pattern(config: &MqttConfig, text: &[u8]) -> Result<Glob, String> {
@@ -51,11 +48,8 @@ fn pattern(config: &MqttConfig, text: &[u8]) -> Result<Glob, String> {
     if glob.has_wildcard() && !config.wildcard_available {
         return Err(invalid("wildcards are disabled by mqtt_wildcards"));
     }
-    let rest: &[u8] = if glob.has_wildcard() { b"x" } else { b"" };
-    if !is_topic(config, &[glob.prefix(), rest].concat()) {
-        return Err(invalid(
-            "it matches no MQTT topic name; the wildcards are *, ? and [...], not + and #",
-        ));
+    if !is_topic(config, &topic_of_channel(glob.prefix())) {
+        return Err(invalid("it has more levels than mqtt_topic_levels_max"));
     }
     Ok(glob)
 }

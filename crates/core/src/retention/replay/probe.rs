@@ -73,7 +73,9 @@ impl BindingMatcher {
             topology: Topology::default(),
             // The source's alternate exchange is not declared in this topology, so no message is
             // routed to it.
-            source: source.clone(),
+            source: topology
+                .exchange_with_policies(source.id)
+                .unwrap_or_else(|| source.clone()),
             target,
             targets: Targets::new(),
         };

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use menzil_model::ConnectionId;
+use menzil_model::mqtt::channel_of_topic;
 
 use super::super::queues::Queues;
 use super::super::watch::MonitoringState;
@@ -31,6 +32,12 @@ impl Shard {
             self.sessions.has_patterns = true;
             self.topology.invalidate_routes();
         }
+    }
+
+    /// Counts the sessions that are subscribed to the topic without a wildcard, for `PUBSUB NUMSUB`.
+    #[doc(hidden)]
+    pub fn count_exact_subscribers(&self, topic: &[u8]) -> usize {
+        self.sessions.tree.session_count_of(topic)
     }
 
     /// Counts the sessions and shared subscriptions that a publish will be routed to. The route is
@@ -64,9 +71,10 @@ impl Queues {
         topic: &[u8],
         route: &mut TopicRoute,
     ) {
+        let channel = channel_of_topic(topic);
         let steps_of = |this: &Self, target: &SessionTarget| {
             let session = this.session((target.session, target.slot));
-            session.map_or(0, |session| session.pattern_matching_cost(topic))
+            session.map_or(0, |session| session.pattern_matching_cost(&channel))
         };
         let all = route.sessions.iter().map(|target| steps_of(self, target));
         let costly = all.filter(|steps| *steps > GUARANTEED_STEPS);
@@ -89,14 +97,14 @@ impl Queues {
     /// Removes from a route the sessions whose Redis glob patterns exclude the topic. Returns the
     /// CPU time used, in steps of [`crate::budget`].
     pub(super) fn apply_glob_filters(&self, topic: &[u8], route: &mut TopicRoute) -> u64 {
-        let mut all_steps = 0;
+        let (channel, mut all_steps) = (channel_of_topic(topic), 0);
         route.sessions.retain(|target| {
             let Some(session) = self.session((target.session, target.slot)) else {
                 return true;
             };
             let patterns = session.patterns.as_deref().map_or(0, <[_]>::len) as u64;
-            let steps = session.pattern_matching_cost(topic) + patterns * PREFIX_STEPS;
-            let is_admitted = session.redis_patterns_match(topic);
+            let steps = session.pattern_matching_cost(&channel) + patterns * PREFIX_STEPS;
+            let is_admitted = session.redis_patterns_match(topic, &channel);
             all_steps += steps;
             // Count this CPU time again for each message: the Redis connection repeats the matching
             // to tell its client which patterns matched.

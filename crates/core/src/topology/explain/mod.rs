@@ -437,9 +437,9 @@ impl ExplainTraversal<'_, '_, '_> {
             });
         }
         let binding = self.topology.binding_at_slot(end.binding)?;
-        let source = self.topology.exchange_by_id(binding.source);
+        let source = self.topology.exchange_with_policies(binding.source);
         Some(Taken {
-            empty_matches_any: source.is_some_and(empty_string_matches_any),
+            empty_matches_any: source.as_ref().is_some_and(empty_string_matches_any),
             key: binding.key.clone(),
             arguments: binding.arguments.clone(),
             to,
@@ -510,7 +510,7 @@ impl ExplainTraversal<'_, '_, '_> {
                         let headers = self.properties.header_fields();
                         let criteria = HeaderCriteria::from_arguments(
                             &record.binding.arguments,
-                            empty_string_matches_any(&exchange.definition),
+                            empty_string_matches_any(&exchange.definition_with_policies()),
                         );
                         headers::find_near_miss(criteria, headers, &mut self.budget)
                     } else {

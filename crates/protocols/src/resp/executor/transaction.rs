@@ -7,7 +7,7 @@ use bytes::Bytes;
 use menzil_core::Right;
 use menzil_resp::{Command, Queued, Reply, Transaction, shown};
 
-use super::{Executor, Stop, Wait};
+use super::{Executor, Stop, Wait, names};
 
 impl Executor<'_> {
     pub(super) fn multi(&mut self) {
@@ -30,9 +30,10 @@ impl Executor<'_> {
 
     pub(super) fn queue(&mut self, name: &[u8], command: Command<'_>) -> Result<(), Stop> {
         let copy = Bytes::copy_from_slice;
-        let queued = if let Command::Publish(topic, payload) = command {
-            self.check_publish(topic, payload)?;
-            Queued::Publish(copy(topic), copy(payload))
+        let queued = if let Command::Publish(channel, payload) = command {
+            let topic = names::topic(&self.client.service.config, channel)?;
+            self.check_publish(&topic, payload)?;
+            Queued::Publish(copy(&topic), copy(payload))
         } else if let Command::Echo(message) | Command::Ping(Some(message)) = command {
             Queued::Echo(copy(message))
         } else if let Command::Ping(None) = command {

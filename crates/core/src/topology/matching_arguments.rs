@@ -1,0 +1,77 @@
+//! Exchange arguments that change how bindings match, and that a policy can also set.
+
+use menzil_model::fact::{Destination, ExchangeDefinition, ExchangeKind};
+use menzil_model::{ExchangeId, Name, Table, TableBuilder, Value};
+
+use super::Topology;
+use super::criteria::EMPTY_MATCHES_ANY;
+use super::index::BindingIndex;
+use super::node::{Exchange, TopologyNode};
+use super::weight::MAX_WEIGHT_ARGUMENT;
+
+impl Exchange {
+    /// Returns the definition, with the matching arguments from policies added to its own.
+    pub(crate) fn definition_with_policies(&self) -> ExchangeDefinition {
+        let mut definition = self.definition.clone();
+        if !self.policy_arguments.is_empty() {
+            let both = [
+                definition.arguments.as_bytes(),
+                self.policy_arguments.as_bytes(),
+            ];
+            definition.arguments = Table::new(both.concat().into()).unwrap_or_default();
+        }
+        definition
+    }
+}
+
+impl Topology {
+    /// Sets the matching arguments that policies give an exchange, and indexes its bindings again if
+    /// they changed. Other arguments in `given` are ignored, and the exchange's own take precedence.
+    pub(crate) fn set_matching_arguments<'a>(
+        &mut self,
+        id: ExchangeId,
+        given: impl Iterator<Item = (&'static str, Value<'a>)>,
+    ) -> Option<()> {
+        let slot = *self.node_slots.get(&Destination::Exchange(id))?;
+        let exchange = self.nodes.get_mut(slot)?.exchange_mut()?;
+        let (kind, own) = (
+            exchange.definition.routes_as(),
+            &exchange.definition.arguments,
+        );
+        let applies = |name: &str| {
+            let is_of_kind = name == EMPTY_MATCHES_ANY && kind == ExchangeKind::Headers
+                || name == MAX_WEIGHT_ARGUMENT && kind == ExchangeKind::ConsistentHash;
+            is_of_kind && own.find(name.as_bytes()).is_none()
+        };
+        let given = given.filter(|(name, _)| applies(name));
+        let arguments = given
+            .fold(TableBuilder::new(), |table, (name, value)| {
+                table.field(name, value)
+            })
+            .build();
+        (arguments.as_bytes() != exchange.policy_arguments.as_bytes()).then_some(())?;
+        exchange.policy_arguments = arguments;
+        let mut index = BindingIndex::new(&exchange.definition_with_policies());
+        for number in self.nodes.get(slot)?.outgoing.iter() {
+            if let Some(record) = self
+                .bindings
+                .get_mut(number)
+                .filter(|one| one.index.is_some())
+            {
+                let name = self.nodes.get(record.target).and_then(TopologyNode::name);
+                let name = name.cloned().unwrap_or_else(Name::empty);
+                let (end, age) = (record.index_entry(number), record.creation_order);
+                record.index = Some(index.insert(&record.binding, end, (&name, age)));
+            }
+        }
+        self.nodes.get_mut(slot)?.exchange_mut()?.index = index;
+        self.invalidate_routes();
+        Some(())
+    }
+
+    /// See [`Exchange::definition_with_policies`].
+    pub(crate) fn exchange_with_policies(&self, id: ExchangeId) -> Option<ExchangeDefinition> {
+        let exchange = self.find_node(Destination::Exchange(id))?.exchange()?;
+        Some(exchange.definition_with_policies())
+    }
+}
