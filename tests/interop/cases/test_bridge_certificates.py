@@ -48,6 +48,7 @@ CERTIFICATES = {
     "forged-v1": ("forger", "localhost"),
     "for-clients": ("ca", "localhost", CA, "extendedKeyUsage=clientAuth"),
     "unknown-extension": ("ca", "localhost", CA, "1.2.3.4=critical,DER:0500"),
+    "outside-constraints": ("constrained", "hub", CA, DNS),
     **{f"below-{issuer}": (issuer, "localhost")
        for issuer in ("plain", "v1", "common-name", "too-deep", "expired-middle", "no-signing", "constrained")},
 }
@@ -81,6 +82,7 @@ CASES = [
     ("expired-self-signed", "localhost", {"cafile": "expired-self-signed.pem"}, EXPIRED),
     ("forged", "127.0.0.1", {"insecure": "true"}, "is refused"),
     ("forged-v1", "localhost", {"insecure": "true"}, "is refused"),
+    ("outside-constraints", "localhost", {}, "is refused"),
     ("for-clients", "localhost", {}, "serverAuth"),
     ("unknown-extension", "localhost", {}, "is refused"),
     *((name, "localhost", {}, "is refused") for name in CERTIFICATES if name.startswith("below-")),
@@ -152,7 +154,9 @@ def test_g45_g46_certificates_are_judged_as_by_mosquitto(node, tmp_path):
         connected = set()
         while not connected >= accepted:
             connected.add(states.message(finish=True).topic.split("/")[3])
-        assert connected == accepted
+        # OpenSSL applies name constraints only to a common name with a dot. Menzil is stricter.
+        lenient = [case[0] for case in cases].index("below-constrained")
+        assert connected - {f"mosquitto{lenient}"} == accepted
 
 
 def test_g49_alpn_and_the_lowest_version_are_offered(node, tmp_path):

@@ -269,6 +269,14 @@ def test_a_refused_subscription_is_requested_again_while_the_other_lines_work(sc
     assert peer.message().topic == "b/t"
 
 
+@pytest.mark.parametrize(("other", "is_fatal"), [([], False), (["t out 1"], True)])
+def test_a_refused_subscription_is_an_error_if_it_is_fatal_or_the_only_line(scripted, other, is_fatal):
+    edge, listener = scripted("s in 1", *other, bridge_fatal_sub_errors=is_fatal)
+    peer = Peer(listener).answer()
+    peer.request(SUBSCRIBE, code=0x87)
+    assert 'refuses the subscription "s": code 135' in status(edge, lambda one: "error" in one)["error"]
+
+
 def test_a_topic_that_the_prefixes_make_invalid_stops_nothing(scripted):
     edge, listener = scripted('# out 1 a/ ""', bridge_outgoing_retain=False, notifications=True)
     peer = Peer(listener).answer()

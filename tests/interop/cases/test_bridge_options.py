@@ -85,7 +85,7 @@ def translate(folder, lines):
 
 def test_applied_options(tmp_path):
     done = translate(tmp_path, [line for line, *_ in APPLIED] + ["bridge_require_ocsp false"])
-    assert done.returncode == 0 and "no effect" not in done.stderr, done.stderr
+    assert done.returncode == 0 and "no effect" not in done.stdout, done.stderr
     for (line, key, value), bridge in zip(APPLIED, tomllib.loads(done.stdout)["mqtt_bridges"][:-1], strict=True):
         assert bridge[line.split()[0] if key is SAME else key] == value, line
 
@@ -94,7 +94,7 @@ def test_ignored_options(tmp_path):
     done = translate(tmp_path, [line for line, _ in IGNORED])
     assert done.returncode == 0, done.stderr
     for line, reason in IGNORED:
-        assert any(f"{line.split()[0]} has no effect" in said and reason in said for said in done.stderr.splitlines())
+        assert any(f"{line.split()[0]} has no effect" in said and reason in said for said in done.stdout.splitlines())
 
 
 @pytest.mark.parametrize(("line", "reason"), REFUSED)
