@@ -19,10 +19,28 @@ pub(crate) struct Address {
     pub(crate) virtual_host: String,
     /// Present for `amqps`.
     pub(crate) tls: Option<TlsFiles>,
-    /// Whether the client certificate is the login.
-    pub(crate) is_external: bool,
+    mechanisms: Vec<Mechanism>,
     pub(crate) heartbeat: Option<Duration>,
     pub(crate) connect_timeout: Option<Duration>,
+}
+
+/// A SASL mechanism.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mechanism {
+    Plain,
+    AmqPlain,
+    /// The client certificate is the login.
+    External,
+}
+
+impl Mechanism {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Plain => "PLAIN",
+            Self::AmqPlain => "AMQPLAIN",
+            Self::External => "EXTERNAL",
+        }
+    }
 }
 
 const FORM: &str = "expected amqp://USER:PASSWORD@HOST:PORT/VHOST or amqps://...";
@@ -31,6 +49,15 @@ const ESCAPE: &str = "write / ? # @ % in a password or virtual host as %2F %3F %
 impl Address {
     pub(crate) fn parse(url: &str) -> Result<Self, Error> {
         Self::read(url).map_err(|reason| Error::invalid(format!("invalid URL: {reason}")))
+    }
+
+    /// The mechanisms to log in with, the preferred one first.
+    pub(crate) fn mechanisms(&self) -> &[Mechanism] {
+        if self.mechanisms.is_empty() {
+            &[Mechanism::Plain, Mechanism::AmqPlain]
+        } else {
+            &self.mechanisms
+        }
     }
 
     fn read(url: &str) -> Result<Self, String> {
@@ -80,11 +107,13 @@ impl Address {
             "server_name_indication" => tls?.server_name = Some(value),
             "verify" if value == "verify_peer" => {}
             "verify" => return Err("the broker is always verified: set cacertfile instead".into()),
-            "auth_mechanism" => match value.to_ascii_lowercase().as_str() {
-                "plain" => self.is_external = false,
-                "external" => self.is_external = true,
-                _ => return Err("auth_mechanism must be plain or external".into()),
-            },
+            "auth_mechanism" => {
+                let mut all =
+                    [Mechanism::Plain, Mechanism::AmqPlain, Mechanism::External].into_iter();
+                let found = all.find(|one| one.name().eq_ignore_ascii_case(&value));
+                (self.mechanisms)
+                    .push(found.ok_or("auth_mechanism must be plain, amqplain or external")?);
+            }
             _ => {
                 return Err(
                     "unknown parameter; use heartbeat, connection_timeout, cacertfile, \

@@ -66,6 +66,11 @@ impl Connection {
     /// Sends a request while no delivery or confirm can arrive, and waits for the reply.
     pub(crate) async fn call(&mut self, request: &Method<'_>) -> Result<Bytes, Error> {
         self.send(request);
+        self.next_reply().await
+    }
+
+    /// Waits for the reply to the oldest request that has none yet.
+    pub(crate) async fn next_reply(&mut self) -> Result<Bytes, Error> {
         within(self.timeout, self.reply()).await
     }
 

@@ -55,7 +55,7 @@ impl ConnectOptions {
     /// | `cacertfile` | A PEM file of the authorities to trust, instead of the system's |
     /// | `certfile`, `keyfile` | PEM files of a client certificate and its key |
     /// | `server_name_indication` | The name to verify, instead of the host |
-    /// | `auth_mechanism` | `plain`, or `external` to log in with the certificate |
+    /// | `auth_mechanism` | `plain`, `amqplain`, or `external` to log in with the certificate. Of several, the first that the broker offers is used |
     pub fn new(url: &str) -> Result<Self, Error> {
         Ok(Self {
             addresses: vec![Address::parse(url)?],

@@ -10,7 +10,7 @@ use menzil_amqp_codec::methods::BasicPublish;
 pub use menzil_amqp_codec::methods::{self, Method};
 use menzil_model::table::{Fields, Value};
 
-use crate::address::Address;
+use crate::address::{Address, Mechanism};
 use crate::connection::{Connection, Incoming, Socket, connect};
 use crate::{ConnectOptions, Error};
 
@@ -74,9 +74,11 @@ impl ConnectOptions {
         all.flatten().cloned().collect()
     }
 
-    /// The user of the first URL, and whether a certificate logs in instead.
+    /// The user of the first URL, and whether only a certificate can log in instead.
     pub fn login(&self) -> Option<(&str, bool)> {
-        (self.addresses.first()).map(|one| (one.user.as_str(), one.is_external))
+        let one = self.addresses.first()?;
+        let mut mechanisms = one.mechanisms().iter();
+        Some((&one.user, mechanisms.all(|one| *one == Mechanism::External)))
     }
 }
 
@@ -129,6 +131,12 @@ impl Channel {
     /// Sends a request while no delivery or confirm can arrive, and returns the reply.
     pub async fn call(&mut self, request: &Method<'_>) -> Result<Bytes, Error> {
         self.connection.call(request).await
+    }
+
+    /// Waits for the next reply to requests that [`Channel::send`] has queued.
+    #[doc(hidden)]
+    pub async fn reply(&mut self) -> Result<Bytes, Error> {
+        self.connection.next_reply().await
     }
 
     /// Queues a method.

@@ -11,7 +11,7 @@ use tokio_rustls::TlsConnector;
 
 use super::socket::{Socket, Stream};
 use super::{Connection, Incoming, within};
-use crate::address::Address;
+use crate::address::{Address, Mechanism};
 use crate::error::from_socket;
 use crate::raw::Restrictions;
 use crate::{ConnectOptions, Error, ErrorKind, Table};
@@ -63,22 +63,32 @@ impl Connection {
             return Err(Error::protocol("expected connection.start"));
         };
         self.server_properties = start.server_properties.to_vec();
-        let (mechanism, response) = if address.is_external {
-            ("EXTERNAL", String::new())
-        } else {
-            ("PLAIN", format!("\0{}\0{}", address.user, address.password))
-        };
-        let offered = String::from_utf8_lossy(start.mechanisms);
-        if !offered.split(' ').any(|one| one == mechanism) {
+        let (offered, wanted) = (
+            String::from_utf8_lossy(start.mechanisms),
+            address.mechanisms(),
+        );
+        let is_offered = |one: &&Mechanism| offered.split(' ').any(|name| name == one.name());
+        let Some(mechanism) = wanted.iter().find(is_offered) else {
+            let names: Vec<_> = wanted.iter().map(|one| one.name()).collect();
             return Err(Error::invalid(format!(
-                "the broker does not offer the mechanism {mechanism}, only {offered:?}"
+                "the broker does not offer the mechanism {}, only {offered:?}",
+                names.join(" or ")
             )));
-        }
+        };
+        let (user, password) = (address.user.as_str(), address.password.as_str());
+        let response = match mechanism {
+            Mechanism::Plain => format!("\0{user}\0{password}").into_bytes(),
+            Mechanism::AmqPlain => {
+                let login = Table::new().with("LOGIN", user).with("PASSWORD", password);
+                login.checked("login")?.to_vec()
+            }
+            Mechanism::External => Vec::new(),
+        };
         let properties = client_properties(options);
         let start_ok = Method::ConnectionStartOk(ConnectionStartOk {
             client_properties: properties.checked("client properties")?,
-            mechanism: mechanism.as_bytes(),
-            response: response.as_bytes(),
+            mechanism: mechanism.name().as_bytes(),
+            response: &response,
             locale: b"en_US",
         });
         self.call(&start_ok).await
