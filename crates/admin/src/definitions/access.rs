@@ -227,8 +227,10 @@ impl Access {
                 &one.name,
             ];
             let is_link = link::is_link(&one.component);
-            let is_valid = is_link && menzil_links::check(key, &one.value).is_ok();
-            if one.component != VHOST_LIMITS && !is_valid {
+            if is_link {
+                let error = menzil_links::check(key, &one.value).err();
+                (entered.passed_over).extend(error.map(|error| Ignored::link(key, &error)));
+            } else if one.component != VHOST_LIMITS {
                 add(&mut entered.passed_over, Ignored::parameter(&one.component));
             }
             entered.one(draft, ("parameters", *number, &one.name), |draft| {

@@ -1,5 +1,6 @@
 //! What of a file an import passes over: said, and never silent.
 
+use menzil_model::Escaped;
 use serde::Serialize;
 
 /// Some of a section, and why.
@@ -12,7 +13,7 @@ pub(crate) struct Ignored {
     /// How many of them.
     pub(crate) count: usize,
     /// Why, in plain words.
-    pub(crate) why: &'static str,
+    pub(crate) why: String,
 }
 
 impl Ignored {
@@ -21,7 +22,7 @@ impl Ignored {
         Self {
             what,
             count,
-            why: "unknown section",
+            why: "unknown section".to_owned(),
         }
     }
 
@@ -30,7 +31,7 @@ impl Ignored {
         Self {
             what: section.to_owned(),
             count,
-            why: "an import into one virtual host does not change global definitions",
+            why: "an import into one virtual host does not change global definitions".to_owned(),
         }
     }
 
@@ -39,7 +40,7 @@ impl Ignored {
         Self {
             what: "the vhost of objects".to_owned(),
             count: 1,
-            why: "they name other virtual hosts, and were imported into this one",
+            why: "they name other virtual hosts, and were imported into this one".to_owned(),
         }
     }
 
@@ -48,7 +49,7 @@ impl Ignored {
         Self {
             what: "users".to_owned(),
             count: 1,
-            why: "their passwords and tags are set in the configuration",
+            why: "their passwords and tags are set in the configuration".to_owned(),
         }
     }
 
@@ -57,21 +58,25 @@ impl Ignored {
         Self {
             what: "objects".to_owned(),
             count: 1,
-            why: "a client deleted something they depend on during the import",
+            why: "a client deleted something they depend on during the import".to_owned(),
         }
     }
 
     /// A parameter that has no effect.
     pub(super) fn parameter(component: &str) -> Self {
-        let why = if menzil_node::catalog::link::is_link(component) {
-            "they are stored, but are not valid and do not run; set_parameter names the wrong key"
-        } else {
-            "unknown component; kept for exports"
-        };
         Self {
             what: format!("parameters of {component}"),
             count: 1,
-            why,
+            why: "unknown component; kept for exports".to_owned(),
+        }
+    }
+
+    /// A shovel, upstream or set that is not valid. `error` begins with the key.
+    pub(super) fn link([vhost, component, name]: [&str; 3], error: &str) -> Self {
+        let why = format!("'{name}' in vhost '{vhost}' is stored, but does not run: {error}");
+        Self {
+            why: Escaped(why.as_bytes()).to_string(),
+            ..Self::parameter(component)
         }
     }
 
@@ -80,7 +85,7 @@ impl Ignored {
         Self {
             what: section.to_owned(),
             count: 1,
-            why: "names that start with amq. are reserved",
+            why: "names that start with amq. are reserved".to_owned(),
         }
     }
 
@@ -94,7 +99,7 @@ impl Ignored {
         Self {
             what: "bindings".to_owned(),
             count: 1,
-            why,
+            why: why.to_owned(),
         }
     }
 }

@@ -81,7 +81,7 @@ impl Trial<'_> {
         };
         match self.enter(section, entry) {
             Ok(ignored) => {
-                let reasons = ignored.into_iter().map(|one| one.why.to_owned());
+                let reasons = ignored.into_iter().map(|one| one.why);
                 self.result.ignored.extend(reasons.map(objection));
                 true
             }
