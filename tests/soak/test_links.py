@@ -7,10 +7,24 @@ import contextlib
 import itertools
 import os
 import random
+import socket
+import threading
 import time
+from queue import SimpleQueue
 
 import pytest
-from link_fixtures import COPIES, Site, Wire, across, deliveries_in, first_copies, numbers, until
+from link_fixtures import (
+    COPIES,
+    Site,
+    Wire,
+    across,
+    deliveries_in,
+    ends,
+    federate_bindings,
+    first_copies,
+    numbers,
+    until,
+)
 from migration import migrate
 from mqtt_node import node  # noqa: F401
 
@@ -21,9 +35,9 @@ COUNT = 20_000
 
 
 @contextlib.contextmanager
-def rabbitmq(name):
+def rabbitmq(name, plugins="rabbitmq_shovel_management,rabbitmq_federation_management"):
     with contextlib.closing(serve.RabbitMq4(f"cluster_name = {name}", "collect_statistics_interval = 500")) as server:
-        (server.folder / "plugins").write_text("[rabbitmq_shovel_management,rabbitmq_federation_management].\n")
+        (server.folder / "plugins").write_text(f"[{plugins}].\n")
         server.start()
         yield Site(server)
 
@@ -46,9 +60,10 @@ def clear(site):
 def rabbit(shared_rabbit):
     yield shared_rabbit
     clear(shared_rabbit)
-    for queue in "a", "b", "q", "federation: x -> menzil":
+    for queue in "a", "b", "q", "many", "federation: x -> menzil":
         shared_rabbit.call("queue.delete", queue=queue)
-    shared_rabbit.call("exchange.delete", exchange="x")
+    for exchange in "x", "many":
+        shared_rabbit.call("exchange.delete", exchange=exchange)
 
 
 @pytest.fixture
@@ -198,6 +213,65 @@ def test_rings_and_meshes_deliver_as_rabbitmqs(node, rabbit):
                 assert deliveries_in(sites, upstreams, hops, f"{kind}-{shape}-{hops}") == copies, (kind, shape, hops)
                 for site in sites:
                     clear(site)
+
+
+class SlowWire(Wire):
+    """Delays each direction by 50 ms."""
+
+    def _copy(self, source, sink, is_answer):
+        pending = SimpleQueue()
+
+        def deliver():
+            with contextlib.suppress(OSError):
+                for due, data in iter(pending.get, None):
+                    time.sleep(max(0, due - time.monotonic()))
+                    sink.sendall(data)
+                sink.shutdown(socket.SHUT_RDWR)
+
+        threading.Thread(target=deliver, daemon=True).start()
+        with contextlib.suppress(OSError):
+            while data := source.recv(65536):
+                pending.put((time.monotonic() + 0.05, data))
+        pending.put(None)
+
+
+def seconds_to_bind(down, up):
+    """From the policy until the upstream has 1,000 bindings, over a round trip of 100 ms."""
+    up.call("exchange.declare", exchange="many", type="direct", durable=True)
+    with contextlib.closing(SlowWire(up)) as wire:
+        federate_bindings(down, wire.uri, 1000, bind_nowait=True)
+        started = time.monotonic()
+        until(lambda: time.sleep(0.2) or len(up.bound_keys("many")) == 1000, 300)
+        seconds = time.monotonic() - started
+        clear(down)
+        until(lambda: up.bound_keys("many") == [], 300)
+    down.call("exchange.delete", exchange="many")
+    return seconds
+
+
+def test_a_thousand_bindings_over_a_slow_connection_are_bound_sooner_than_on_rabbitmq(node, menzil, rabbit):
+    with rabbitmq("upstream") as upstream:
+        theirs, mixed = seconds_to_bind(rabbit, upstream), seconds_to_bind(menzil, upstream)
+    ours = seconds_to_bind(menzil, Site(node(), "upstream"))
+    print(f"\n1,000 bindings: RabbitMQ {theirs:.1f} s, Menzil {ours:.1f} s, Menzil below RabbitMQ {mixed:.1f} s")
+    assert ours < theirs
+
+
+def test_an_upstream_needs_no_federation_plugin(menzil):
+    with rabbitmq("plain", "rabbitmq_management") as up:
+        menzil.declare("b", exchange="amq.topic", key="a")
+        menzil.federate("^amq.topic$", "exchanges", up={"uri": up.uri})
+        menzil.links_run()
+        up.publish("a", numbers(0, 10), "amq.topic")
+        assert menzil.bodies("b", 10) == numbers(0, 10)
+
+
+def test_amqp10_ends_declare_queues_and_filter_a_stream_on_rabbitmq(menzil, rabbit):
+    rabbit.declare("a", {"x-queue-type": "stream"})
+    rabbit.publish("a", numbers(0, 5))
+    menzil.shovel(**ends("amqp10", "src", rabbit.uri, "a"), **ends("amqp10", "dest", rabbit.uri, "b"),
+                  src_consumer_args={"x-stream-offset": 2})
+    assert rabbit.bodies("b", 3) == numbers(2, 5)
 
 
 def test_a_thousand_idle_links_take_under_50_mib(node, menzil):

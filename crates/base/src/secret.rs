@@ -32,8 +32,29 @@ impl Drop for Secret {
     }
 }
 
-/// An error's text without the password of a URI that it quotes.
+/// An error's text without the passwords of a URI that it quotes: that of the login, and the
+/// parameter `password`.
 pub fn masked(text: &str) -> String {
+    let text = without_login_password(text);
+    let mut parts = text.split("password=");
+    let mut masked = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let is_parameter = masked.ends_with(['?', '&']);
+        masked.push_str("password=");
+        if is_parameter {
+            let end = part.find('&').or_else(|| part.rfind('"'));
+            masked.extend([
+                "***",
+                end.and_then(|end| part.get(end..)).unwrap_or_default(),
+            ]);
+        } else {
+            masked.push_str(part);
+        }
+    }
+    masked
+}
+
+fn without_login_password(text: &str) -> String {
     let parts = || {
         let quoted = text.find('"')?;
         let login = quoted + text.get(quoted..)?.find("://")? + 3;
@@ -56,6 +77,10 @@ mod tests {
         assert_eq!(
             masked(r#"string "amqp://u:a@\"b@h:1", expected a map"#),
             r#"string "amqp://u:***@h:1", expected a map"#
+        );
+        assert_eq!(
+            masked(r#""amqps://u:a@h?password=b&depth=1&password=c", not a map"#),
+            r#""amqps://u:***@h?password=***&depth=1&password=***", not a map"#
         );
         for text in [
             r#""amqp://u@h:1""#,

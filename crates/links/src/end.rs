@@ -22,6 +22,8 @@ pub(crate) use tunnel::serve as serve_tunnels;
 /// The limit for connecting, and for closing.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most requests that [`End::call_all`] sends before it reads their replies.
+const CALLS_AT_ONCE: usize = 4096;
 
 pub(crate) enum End {
     Local(Box<local::Local>),
@@ -165,6 +167,19 @@ impl End {
         }
     }
 
+    /// As [`End::call`] for each request, with one round trip and one commit for many.
+    pub(crate) async fn call_all(&mut self, requests: Vec<Request>) -> Result<(), Fault> {
+        for batch in requests.chunks(CALLS_AT_ONCE) {
+            match self {
+                Self::Local(end) => end.call_all(batch).await?,
+                Self::Tunnel(end) => end.call_all(batch).await?,
+                Self::Amqp091(end) => end.call_all(batch).await?,
+                Self::Amqp10(end) => batch.iter().for_each(|request| end.send(request)),
+            }
+        }
+        Ok(())
+    }
+
     /// As [`End::call`]; `None` if the broker refuses with that code.
     pub(crate) async fn try_call(
         &mut self,
@@ -175,17 +190,24 @@ impl End {
             Err(fault) if fault.code == Some(code) => {}
             result => return result.map(Some),
         }
+        self.reopen().await.map(|()| None)
+    }
+
+    /// Replaces the channel after the broker has refused a request.
+    pub(crate) async fn reopen(&mut self) -> Result<(), Fault> {
         match self {
-            Self::Local(end) => end.reopen().await?,
-            Self::Tunnel(end) => end.reopen().await?,
-            Self::Amqp091(end) => end.channel.reopen().await?,
-            Self::Amqp10(_) => {}
+            Self::Local(end) => end.reopen().await,
+            Self::Tunnel(end) => end.reopen().await,
+            Self::Amqp091(end) => Ok(end.channel.reopen().await?),
+            Self::Amqp10(_) => Ok(()),
         }
-        Ok(None)
     }
 
     /// Declares the queue unless it exists, and returns its length.
     pub(crate) async fn ensure(&mut self, queue: &Queue) -> Result<u32, Fault> {
+        if let Self::Amqp10(end) = self {
+            return Box::pin(end.ensure(queue)).await.map(|()| 0);
+        }
         let declare = |passive| Request::QueueDeclare(queue.declare(passive));
         match self.try_call(declare(true), NOT_FOUND).await? {
             Some(length) => Ok(length),

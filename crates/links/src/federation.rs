@@ -14,13 +14,16 @@ use menzil_core::federation::has_visited;
 use menzil_core::{ExchangeBind, ExchangeDeclare, QueueBind, Request};
 use menzil_model::{Name, Table, TableBuilder, Value};
 
-use crate::end::{End, Fault, NOT_FOUND};
+use crate::end::{End, Fault, NOT_FOUND, Opener};
 use crate::headers::{Headers, field};
 use crate::rewrite::Peer;
 use crate::spec::Upstream;
 
 const BOUND_FROM: &str = "x-bound-from";
 const PRECONDITION_FAILED: u16 = 406;
+const COMMAND_INVALID: u16 = 503;
+/// The type of the internal exchange: a fanout exchange that drops what has made its last hop.
+const UPSTREAM_TYPE: &str = "x-federation-upstream";
 pub(crate) const SUFFIXES: [&str; 2] = [" A", " B"];
 
 /// The keys and encoded arguments of a federated exchange's bindings.
@@ -58,7 +61,7 @@ pub(crate) fn binding(queue: &Name, exchange: &Name, key: &Name) -> QueueBind {
 impl Bound {
     /// The queue must exist.
     pub(crate) async fn set_up(
-        end: &mut End,
+        (end, opener): (&mut End, &Opener),
         (upstream, peer): (&Upstream, &Peer),
         queue: &Name,
         bindings: &Bindings,
@@ -67,25 +70,13 @@ impl Bound {
         if end.try_call(declare(true), NOT_FOUND).await?.is_none() {
             end.call(declare(false)).await?;
         }
-        let declare =
-            |suffix, passive| declare_internal(upstream, internal_name(queue, suffix), passive);
         let [mut suffix, mut old] = SUFFIXES;
-        if end
-            .try_call(declare(suffix, true), NOT_FOUND)
-            .await?
-            .is_some()
-        {
+        let check = declare_internal(upstream, internal_name(queue, suffix), true);
+        if end.try_call(check, NOT_FOUND).await?.is_some() {
             (suffix, old) = (old, suffix);
         }
         let internal = internal_name(queue, suffix);
-        if end
-            .try_call(declare(suffix, false), PRECONDITION_FAILED)
-            .await?
-            .is_none()
-        {
-            end.call(delete_exchange(internal.clone())).await?;
-            end.call(declare(suffix, false)).await?;
-        }
+        create_internal((end, opener), (upstream, peer), &internal).await?;
         end.call(Request::QueueBind(binding(
             queue,
             &internal,
@@ -97,9 +88,8 @@ impl Bound {
             suffix,
             bindings: BTreeSet::new(),
         };
-        for request in bound.update((upstream, peer), bindings) {
-            end.call(request).await?;
-        }
+        end.call_all(bound.update((upstream, peer), bindings))
+            .await?;
         end.call(delete_exchange(internal_name(queue, old))).await?;
         Ok(bound)
     }
@@ -185,6 +175,42 @@ impl Bound {
     }
 }
 
+/// Declares the internal exchange, in place of one with other arguments. RabbitMQ without its
+/// federation plugin gets a fanout exchange, and only the link then applies the hop limit.
+async fn create_internal(
+    (end, opener): (&mut End, &Opener),
+    (upstream, peer): (&Upstream, &Peer),
+    exchange: &Name,
+) -> Result<(), Fault> {
+    let mut declare = declare_internal(upstream, exchange.clone(), false);
+    let Err(fault) = end.call(declare.clone()).await else {
+        return Ok(());
+    };
+    let lacks_type = match fault.code {
+        Some(PRECONDITION_FAILED) => {
+            end.reopen().await?;
+            fault
+                .text
+                .contains(&format!("exchange type '{UPSTREAM_TYPE}'"))
+        }
+        // Older versions close the connection instead.
+        Some(COMMAND_INVALID) => {
+            *end = End::open(&peer.uri, opener).await?;
+            true
+        }
+        _ => return Err(fault),
+    };
+    if let (true, Request::ExchangeDeclare(declare)) = (lacks_type, &mut declare) {
+        let purpose = Value::LongString(b"federation");
+        declare.kind = "fanout".into();
+        declare.arguments = TableBuilder::new()
+            .field("x-internal-purpose", purpose)
+            .build();
+    }
+    end.call(delete_exchange(exchange.clone())).await?;
+    end.call(declare).await.map(drop)
+}
+
 fn declare_internal(upstream: &Upstream, exchange: Name, passive: bool) -> Request {
     let own = &upstream.downstream;
     let arguments = TableBuilder::new()
@@ -200,7 +226,7 @@ fn declare_internal(upstream: &Upstream, exchange: Name, passive: bool) -> Reque
         .field("x-internal-purpose", Value::LongString(b"federation"));
     Request::ExchangeDeclare(ExchangeDeclare {
         exchange,
-        kind: "x-federation-upstream".into(),
+        kind: UPSTREAM_TYPE.into(),
         passive,
         durable: true,
         auto_delete: true,

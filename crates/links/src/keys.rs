@@ -1,5 +1,7 @@
 //! Reads the keys of a definition. Every error begins with its key.
 
+use std::time::Duration;
+
 use menzil_base::config::distance;
 use menzil_base::json_table::table_of;
 use menzil_model::{Name, Table};
@@ -46,28 +48,56 @@ impl Keys {
         })
     }
 
-    /// As [`Keys::name`]; an empty one is an error.
+    /// As [`Keys::name`]. An empty name counts as none, because forms and templates write it so.
     pub(crate) fn filled_name(&mut self, key: &str) -> Result<Option<Name>, String> {
-        match self.name(key)? {
-            Some(name) if name.is_empty() => Err(format!("{key}: it must not be empty")),
-            name => Ok(name),
+        Ok(self.name(key)?.filter(|name| !name.is_empty()))
+    }
+
+    /// Accepts a key that has no effect. Returns whether it has a value that is not empty.
+    pub(crate) fn ignore(&mut self, key: &str) -> bool {
+        match self.0.remove(key) {
+            None | Some(Value::Null) => false,
+            Some(Value::Object(fields)) => !fields.is_empty(),
+            Some(Value::Array(items)) => !items.is_empty(),
+            Some(_) => true,
         }
     }
 
     pub(crate) fn flag(&mut self, key: &str) -> Result<bool, String> {
-        let read = |value: &Value| {
-            value
-                .as_bool()
-                .ok_or_else(|| "it must be true or false".to_owned())
-        };
-        Ok(self.take(key, read)?.unwrap_or(false))
+        self.flag_or(key, false)
+    }
+
+    pub(crate) fn flag_or(&mut self, key: &str, default: bool) -> Result<bool, String> {
+        let read = |value: &Value| boolean(value).ok_or("it must be true or false".to_owned());
+        Ok(self.take(key, read)?.unwrap_or(default))
     }
 
     pub(crate) fn number(&mut self, key: &str, min: u32, max: u32) -> Result<Option<u32>, String> {
+        let number = self.long_number(key, min.into(), max.into())?;
+        Ok(number.and_then(|number| number.try_into().ok()))
+    }
+
+    pub(crate) fn long_number(
+        &mut self,
+        key: &str,
+        min: u64,
+        max: u64,
+    ) -> Result<Option<u64>, String> {
         self.take(key, |value| {
-            let number = value.as_u64().and_then(|number| u32::try_from(number).ok());
-            (number.filter(|number| (min..=max).contains(number)))
+            (whole_number(value).filter(|number| (min..=max).contains(number)))
                 .ok_or_else(|| format!("it must be a whole number from {min} to {max}"))
+        })
+    }
+
+    /// A number of seconds, which may have a fraction.
+    pub(crate) fn seconds(&mut self, key: &str) -> Result<Option<Duration>, String> {
+        self.take(key, |value| {
+            let seconds = value
+                .as_f64()
+                .or_else(|| value.as_str()?.trim().parse().ok());
+            (seconds.filter(|seconds| *seconds <= f64::from(u32::MAX)))
+                .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok())
+                .ok_or_else(|| format!("it must be a number of seconds from 0 to {}", u32::MAX))
         })
     }
 
@@ -135,5 +165,26 @@ impl Keys {
                 "{key}: it is not a key of {what}: check its spelling, or remove it"
             ))
         })
+    }
+}
+
+/// A boolean, or one of its spellings as text.
+pub(crate) fn boolean(value: &Value) -> Option<bool> {
+    let spelled = || match value.as_str()?.trim().to_ascii_lowercase().as_str() {
+        "true" | "yes" | "on" | "1" => Some(true),
+        "false" | "no" | "off" | "0" => Some(false),
+        _ => None,
+    };
+    value.as_bool().or_else(spelled)
+}
+
+/// A whole number, also as text or with a fraction of zero.
+pub(crate) fn whole_number(value: &Value) -> Option<u64> {
+    match value {
+        Value::String(text) => text.trim().parse().ok(),
+        // A float is displayed without a fraction of zero.
+        _ => value
+            .as_u64()
+            .or_else(|| value.as_f64()?.to_string().parse().ok()),
     }
 }

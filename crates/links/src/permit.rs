@@ -10,6 +10,7 @@ use menzil_node::driver::Node;
 use menzil_node::users::Tag;
 use serde_json::{Map, Value};
 
+use crate::keys::boolean;
 use crate::restrictions::Restrictions;
 use crate::shovel;
 use crate::spec::{Source, Spec};
@@ -122,7 +123,7 @@ fn check_overrides(
     settings: &Settings,
 ) -> Result<(), Denial> {
     check_uris(owner, uris, settings)?;
-    if overrides.get("trust-user-id") == Some(&Value::Bool(true)) {
+    if overrides.get("trust-user-id").and_then(boolean) == Some(true) {
         owner.check_tag(Tag::Impersonator)?;
     }
     let named = |key: &str| overrides.get(key)?.as_str().filter(|name| !name.is_empty());

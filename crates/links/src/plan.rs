@@ -219,6 +219,7 @@ impl Planner<'_> {
             name: &text_of(name.as_bytes()),
             id: state.map_or(0, |state| state.id),
             is_static: kind == Kind::StaticShovel,
+            is_predeclared: self.node.settings.shovel_predeclared,
         };
         let mut route = Map::new();
         for key in ["src-protocol", "dest-protocol"]

@@ -19,7 +19,8 @@ use crate::federation::{Bound, binding};
 use crate::headers::Headers;
 use crate::pace::Pace;
 use crate::rewrite::{Delivered, Peer};
-use crate::spec::{Count, Queue, Source};
+use crate::shovel::DROP_UNROUTABLE;
+use crate::spec::{Count, Queue, Source, Unroutable};
 use crate::status::State;
 use crate::task::{Backoff, Context, Side, until};
 use crate::window::{Refusal, Window};
@@ -146,7 +147,13 @@ impl Pump {
             Source::Upstream(upstream) => {
                 let bindings = Arc::clone(&cx.bindings.borrow());
                 bound = Some(
-                    Bound::set_up(&mut source, (upstream, &peer), &queue.name, &bindings).await?,
+                    Bound::set_up(
+                        (&mut source, &cx.opener),
+                        (upstream, &peer),
+                        &queue.name,
+                        &bindings,
+                    )
+                    .await?,
                 );
             }
         }
@@ -335,7 +342,7 @@ impl Pump {
                 let id = id.map_or(0, |id| id.number) | if is_redelivered { RESENT } else { 0 };
                 self.wanted = self.wanted.map(|wanted| wanted - 1);
                 self.is_busy = true;
-                message.mandatory = cx.spec.destination.is_mandatory;
+                message.mandatory = cx.spec.destination.unroutable != Unroutable::Ignored;
                 let delivered = Delivered {
                     is_redelivered,
                     is_durable: self.may_store_all && !is_transient,
@@ -403,13 +410,20 @@ impl Pump {
                 is_accepted,
             } => {
                 let count = self.window.confirm(sequence, multiple, is_accepted);
-                if count > 0 {
+                let dropped = std::mem::take(&mut self.window.dropped);
+                if count + dropped > 0 {
                     self.backoff.reset();
-                    self.cx.link.status.lock().forwarded += count;
+                    let mut status = self.cx.link.status.lock();
+                    status.forwarded += count;
+                    status.dropped += dropped;
+                    drop(status);
                     self.cx.link.enter(State::Running);
                 }
             }
-            Event::Returned(message) => self.window.returned(&message),
+            Event::Returned(message) => {
+                let drops = self.cx.spec.destination.unroutable == Unroutable::Dropped;
+                self.window.returned(&message, drops);
+            }
             Event::Delivery { .. } | Event::Consuming | Event::Length(_) => {}
         }
     }
@@ -429,9 +443,12 @@ impl Pump {
                 return self.replace_destination(&"the queue was deleted".into());
             }
             Refusal::Unroutable(exchange, key) => {
-                let fault = format!(
+                let mut fault = format!(
                     "exchange '{exchange}' has no route for key '{key}': add a binding or an alternate exchange"
                 );
+                if spec.consumer.on_demand_of.is_none() {
+                    fault.extend([", or set ", DROP_UNROUTABLE, " to drop such messages"]);
+                }
                 link.fail(&self.cx.describe(Side::Destination, &fault.into()));
                 None
             }

@@ -18,6 +18,8 @@ pub(crate) struct Rewrite {
     pub(crate) properties: Vec<u8>,
     pub(crate) mark: Option<Mark>,
     pub(crate) adds_timestamp: bool,
+    /// The mark and the timestamp also get the names that RabbitMQ gives them as annotations.
+    pub(crate) adds_annotations: bool,
     pub(crate) keeps_user_id: bool,
 }
 
@@ -83,6 +85,9 @@ impl Rewrite {
                 let seconds = menzil_base::clock::system_seconds();
                 headers.set("x-shovelled-timestamp", Value::I64(seconds.into()));
             }
+            if self.adds_annotations {
+                self.annotate(&mut headers);
+            }
             // A list that is nested too deeply for another level stays as it was.
             if !headers.0.is_empty() && check_table(&headers.0, 1).is_ok() {
                 properties.headers = Some(&headers.0);
@@ -103,6 +108,20 @@ impl Rewrite {
             message.routing_key = key.clone();
         }
         Some(message)
+    }
+
+    fn annotate(&self, headers: &mut Headers) {
+        if let Some(Mark::Shovel(own)) = &self.mark {
+            for name in ["shovelled-by", "shovel-type", "shovel-name"] {
+                if let Some(value) = own.find(name.as_bytes()) {
+                    headers.set(&format!("x-opt-{name}"), value);
+                }
+            }
+        }
+        if self.adds_timestamp {
+            let ms = menzil_base::clock::system_ms().cast_signed();
+            headers.set("x-opt-shovelled-timestamp", Value::I64(ms));
+        }
     }
 }
 

@@ -5,12 +5,12 @@ use std::time::Duration;
 use menzil_model::{Name, Properties, Table, TableBuilder, Value as Field};
 use serde_json::Value;
 
-use crate::keys::Keys;
+use crate::keys::{Keys, whole_number};
 use crate::rewrite::{Mark, Rewrite};
 use crate::spec::{
-    Consumer, Count, Destination, Lifetime, Options, Queue, Source, Spec, shortened,
+    Consumer, Count, Destination, Lifetime, Options, Queue, Source, Spec, Unroutable, shortened,
 };
-use crate::uri::Protocol;
+use crate::uri::{Protocol, Uri};
 
 const OLD_NAMES: [(&str, &str); 5] = [
     ("prefetch-count", "src-prefetch-count"),
@@ -19,6 +19,16 @@ const OLD_NAMES: [(&str, &str); 5] = [
     ("add-timestamp-header", "dest-add-timestamp-header"),
     ("publish-properties", "dest-publish-properties"),
 ];
+
+/// RabbitMQ accepts these for an AMQP 1.0 destination, and has ignored them since 4.2, because the
+/// standard forbids changes to the bare message.
+const IGNORED_AMQP10_KEYS: [&str; 3] = [
+    "dest-properties",
+    "dest-application-properties",
+    "dest-message-annotations",
+];
+
+pub(crate) const DROP_UNROUTABLE: &str = "dest-drop-unroutable";
 
 /// The keys that a link's status and the header `x-shovelled` repeat.
 pub(crate) const ROUTE_KEYS: [&str; 8] = [
@@ -40,6 +50,8 @@ pub(crate) struct Origin<'a> {
     pub(crate) name: &'a str,
     pub(crate) id: u32,
     pub(crate) is_static: bool,
+    /// The setting `shovel_predeclared`.
+    pub(crate) is_predeclared: bool,
 }
 
 impl Origin<'_> {
@@ -64,27 +76,14 @@ pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
     let destination_uris = keys.uris("dest-uri", to, "/")?;
     let source = read_source(&mut keys, from, origin)?;
     let consumer = Consumer {
-        tag: (keys
-            .name("src-consumer-name")?
-            .filter(|tag| !tag.is_empty()))
-        .unwrap_or_else(|| shortened(format!("shovel-{}", origin.name).as_bytes())),
+        tag: (keys.filled_name("src-consumer-name")?)
+            .unwrap_or_else(|| shortened(format!("shovel-{}", origin.name).as_bytes())),
         name: origin.unique_name(),
-        arguments: if from == Protocol::Amqp10 {
-            Table::empty()
-        } else {
-            keys.table("src-consumer-args")?
-        },
+        arguments: keys.table("src-consumer-args")?,
         on_demand_of: None,
     };
-    let queue = read_queue(&mut keys, "dest", to)?;
-    let (exchange, key) = match &queue {
-        Some(_) if to == Protocol::Amqp10 => (None, None),
-        Some(_) if keys.has("dest-exchange") => {
-            return Err("dest-exchange: set it or dest-queue, not both".to_owned());
-        }
-        Some(queue) => (Some(Name::empty()), Some(queue.name.clone())),
-        None => (keys.name("dest-exchange")?, keys.name("dest-exchange-key")?),
-    };
+    let queue = read_queue(&mut keys, "dest", to, origin)?;
+    let (exchange, key) = read_route(&mut keys, queue.as_ref(), to)?;
     let is_loop =
         matches!((&source, &queue), (Source::Queue(from), Some(to)) if from.name == to.name);
     let lifetime = read_lifetime(&mut keys, from, origin.is_static)?;
@@ -96,37 +95,81 @@ pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
         key,
         properties: (keys.take("dest-publish-properties", read_properties)?).unwrap_or_default(),
         mark: (keys.flag("dest-add-forward-headers")?)
-            .then(|| Mark::Shovel(forward_header(value, origin))),
+            .then(|| Mark::Shovel(forward_header(value, origin, &destination_uris))),
         adds_timestamp: keys.flag("dest-add-timestamp-header")?,
+        adds_annotations: to != Protocol::Amqp091,
         keeps_user_id: true,
     };
+    let unroutable = read_unroutable(&mut keys, queue.as_ref())?;
     let options = Options::read(&mut keys, "src-prefetch-count")?;
+    let ignored_keys = (IGNORED_AMQP10_KEYS.into_iter())
+        .filter(|key| to == Protocol::Amqp10 && keys.ignore(key))
+        .collect();
+    // RabbitMQ's plugins mark their own shovels with these.
+    keys.flag("internal")?;
+    keys.ignore("internal_owner");
     keys.finish("a shovel with these ends")?;
     Ok(Spec {
         source_uris,
         source,
         consumer,
         destination_uris,
-        destination: Destination {
-            queue,
-            is_mandatory: true,
-        },
+        destination: Destination { queue, unroutable },
         rewrite,
         options,
         lifetime,
+        ignored_keys,
     })
 }
 
-fn read_queue(keys: &mut Keys, side: &str, protocol: Protocol) -> Result<Option<Queue>, String> {
-    let is_predeclared = keys.flag(&format!("{side}-predeclared"))?;
+/// The exchange and the routing key that replace those of a message.
+fn read_route(
+    keys: &mut Keys,
+    queue: Option<&Queue>,
+    protocol: Protocol,
+) -> Result<(Option<Name>, Option<Name>), String> {
     if protocol == Protocol::Amqp10 {
-        let address = keys.filled_name(&format!("{side}-address"))?;
-        let address = address
-            .ok_or_else(|| keys.missing(&format!("{side}-address"), "an AMQP 1.0 end needs one"))?;
-        return Ok(Some(Queue::new(address, Table::empty())));
+        return Ok((None, None));
     }
-    let arguments = keys.table(&format!("{side}-queue-args"))?;
-    let name = keys.filled_name(&format!("{side}-queue"))?;
+    match (
+        queue,
+        keys.name("dest-exchange")?,
+        keys.name("dest-exchange-key")?,
+    ) {
+        (None, exchange, key) => Ok((exchange, key)),
+        (Some(_), Some(exchange), _) if !exchange.is_empty() => {
+            Err("dest-exchange: set it or dest-queue, not both".to_owned())
+        }
+        (Some(queue), ..) => Ok((Some(Name::empty()), Some(queue.name.clone()))),
+    }
+}
+
+fn read_unroutable(keys: &mut Keys, queue: Option<&Queue>) -> Result<Unroutable, String> {
+    match (keys.flag(DROP_UNROUTABLE)?, queue) {
+        (false, _) => Ok(Unroutable::Kept),
+        (true, None) => Ok(Unroutable::Dropped),
+        (true, Some(_)) => Err(format!(
+            "{DROP_UNROUTABLE}: it applies to exchanges, not to dest-queue or dest-address: remove it"
+        )),
+    }
+}
+
+fn read_queue(
+    keys: &mut Keys,
+    side: &str,
+    protocol: Protocol,
+    origin: &Origin<'_>,
+) -> Result<Option<Queue>, String> {
+    let is_predeclared = keys.flag_or(&format!("{side}-predeclared"), origin.is_predeclared)?;
+    let (name, arguments) = if protocol == Protocol::Amqp10 {
+        let key = format!("{side}-address");
+        let address = keys.filled_name(&key)?;
+        let address = address.ok_or_else(|| keys.missing(&key, "an AMQP 1.0 end needs one"))?;
+        (Some(address), Table::empty())
+    } else {
+        let arguments = keys.table(&format!("{side}-queue-args"))?;
+        (keys.filled_name(&format!("{side}-queue"))?, arguments)
+    };
     Ok(name.map(|name| Queue {
         is_predeclared,
         ..Queue::new(name, arguments)
@@ -134,30 +177,29 @@ fn read_queue(keys: &mut Keys, side: &str, protocol: Protocol) -> Result<Option<
 }
 
 fn read_source(keys: &mut Keys, protocol: Protocol, origin: &Origin<'_>) -> Result<Source, String> {
-    match (
-        read_queue(keys, "src", protocol)?,
-        keys.filled_name("src-exchange")?,
-    ) {
-        (Some(queue), None) => Ok(Source::Queue(queue)),
-        (None, Some(exchange)) => {
-            let key = keys.name("src-exchange-key")?.unwrap_or_else(Name::empty);
-            let queue = Queue::new(origin.unique_name(), Table::empty());
-            Ok(Source::Exchange {
-                queue,
-                exchange,
-                key,
-            })
-        }
-        (Some(_), Some(_)) => {
+    let queue = read_queue(keys, "src", protocol, origin)?;
+    let key = keys.name("src-exchange-key")?.unwrap_or_else(Name::empty);
+    match (queue, keys.name("src-exchange")?) {
+        (Some(_), Some(exchange)) if !exchange.is_empty() => {
             Err("src-exchange: a shovel has one source: remove this or the other".to_owned())
         }
+        (Some(queue), _) => Ok(Source::Queue(queue)),
+        (None, Some(exchange)) if exchange.is_empty() => Err(
+            "src-exchange: no queue can be bound to the default exchange: set src-queue instead"
+                .to_owned(),
+        ),
+        (None, Some(exchange)) => Ok(Source::Exchange {
+            queue: Queue::new(origin.unique_name(), Table::empty()),
+            exchange,
+            key,
+        }),
         (None, None) => Err(keys.missing("src-queue", "set it or src-exchange")),
     }
 }
 
 fn read_lifetime(keys: &mut Keys, protocol: Protocol, is_static: bool) -> Result<Lifetime, String> {
     let messages = keys.take("src-delete-after", |value| {
-        match (value.as_str(), value.as_u64()) {
+        match (value.as_str(), whole_number(value)) {
             (Some("never"), _) => Ok(None),
             (Some("queue-length"), _) if protocol == Protocol::Amqp10 => {
                 Err("an AMQP 1.0 source does not report its length: give a number".to_owned())
@@ -215,7 +257,7 @@ fn read_properties(value: &Value) -> Result<Vec<u8>, String> {
         cluster_id: next(),
         delivery_mode: octet(keys.number("delivery_mode", 1, 2)?),
         priority: octet(keys.number("priority", 0, 255)?),
-        timestamp: keys.number("timestamp", 0, u32::MAX)?.map(u64::from),
+        timestamp: keys.long_number("timestamp", 0, u64::MAX)?,
         headers: None,
     };
     keys.finish("message properties")?;
@@ -224,7 +266,7 @@ fn read_properties(value: &Value) -> Result<Vec<u8>, String> {
     Ok(encoded)
 }
 
-fn forward_header(value: &Value, origin: &Origin<'_>) -> Table {
+fn forward_header(value: &Value, origin: &Origin<'_>, destinations: &[Uri]) -> Table {
     let own = [
         ("shovelled-by", origin.cluster),
         (
@@ -239,7 +281,12 @@ fn forward_header(value: &Value, origin: &Origin<'_>) -> Table {
         ("shovel-vhost", origin.vhost),
     ];
     let route = (ROUTE_KEYS.into_iter()).filter_map(|key| Some((key, value.get(key)?.as_str()?)));
-    let fields = own.into_iter().chain(route);
+    // The header is added before one of several destinations is chosen.
+    let destination = match destinations {
+        [only] => Some(("dest-uri", only.shown.as_str())),
+        _ => None,
+    };
+    let fields = own.into_iter().chain(destination).chain(route);
     let add = |table: TableBuilder, (key, text): (&str, &str)| {
         table.field(key, Field::LongString(text.as_bytes()))
     };

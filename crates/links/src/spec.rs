@@ -21,6 +21,8 @@ pub(crate) struct Spec {
     pub(crate) rewrite: Rewrite,
     pub(crate) options: Options,
     pub(crate) lifetime: Lifetime,
+    /// Keys that changed messages before RabbitMQ 4.2. The link logs that they have no effect.
+    pub(crate) ignored_keys: Vec<&'static str>,
 }
 
 #[derive(Clone, PartialEq)]
@@ -80,8 +82,18 @@ pub(crate) struct Consumer {
 pub(crate) struct Destination {
     /// A queue to declare, or an AMQP 1.0 address.
     pub(crate) queue: Option<Queue>,
-    /// False if the destination may drop a message that it cannot route.
-    pub(crate) is_mandatory: bool,
+    pub(crate) unroutable: Unroutable,
+}
+
+/// What happens to a message that the destination cannot route.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Unroutable {
+    /// It stays at the source, and the link tries again.
+    Kept,
+    /// It is returned, and the link drops and counts it.
+    Dropped,
+    /// The destination drops it without telling the link.
+    Ignored,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -110,18 +122,16 @@ pub(crate) enum Count {
 
 impl Options {
     pub(crate) fn read(keys: &mut Keys, prefetch_key: &str) -> Result<Self, String> {
-        let prefetch = keys
-            .number(prefetch_key, 0, u16::MAX.into())?
-            .unwrap_or(1000);
+        let prefetch = keys.number(prefetch_key, 0, u32::MAX)?.unwrap_or(1000);
         let modes = [
             ("on-confirm", false),
             ("on-publish", true),
             ("no-ack", true),
         ];
-        let delay = keys.number("reconnect-delay", 0, u32::MAX)?.unwrap_or(5);
+        let delay = keys.seconds("reconnect-delay")?;
         Ok(Self {
             prefetch: (prefetch.try_into().ok().filter(|count| *count > 0)).unwrap_or(u16::MAX),
-            reconnect_delay: Duration::from_secs(delay.into()),
+            reconnect_delay: delay.unwrap_or(Duration::from_secs(5)),
             acks_early: keys.choice("ack-mode", &modes)?.unwrap_or(false),
             rate_limit: keys.number("rate-limit", 1, u32::MAX)?,
         })

@@ -117,6 +117,8 @@ pub struct Status {
     pub forwarded: u64,
     /// Of them per second.
     pub rate: u64,
+    /// Messages without a route that `dest-drop-unroutable` has dropped.
+    pub dropped: u64,
     /// Messages that were received and are not confirmed.
     pub pending: u64,
     /// Ready messages in the source queue, when it was last asked.

@@ -112,6 +112,10 @@ impl Context {
         let status = self.link.status.lock();
         match side {
             Side::Source => format!("source {}: {}", status.source_uri, fault.text),
+            Side::Destination if fault.text.contains("user_id property set to") => format!(
+                "destination {}: {}; give that user the tag impersonator",
+                status.destination_uri, fault.text
+            ),
             Side::Destination => format!("destination {}: {}", status.destination_uri, fault.text),
         }
     }
@@ -214,6 +218,7 @@ pub(crate) async fn run(
 /// Returns whether the link has reached the end of its lifetime.
 async fn work(cx: &Arc<Context>) -> bool {
     let (link, delay) = (&cx.link, cx.spec.options.reconnect_delay);
+    log_warnings(link, &cx.spec);
     let mut backoff = Backoff::new(delay);
     let mut remaining = match cx.spec.lifetime.messages {
         Some(Count::Exactly(count)) => Some(count),
@@ -245,6 +250,19 @@ async fn work(cx: &Arc<Context>) -> bool {
             Ending::Stopped => return false,
             Ending::Finished => return true,
         }
+    }
+}
+
+fn log_warnings(link: &Link, spec: &Spec) {
+    for key in &spec.ignored_keys {
+        let message = "a key of the shovel has no effect, as in RabbitMQ since 4.2: remove it";
+        link.log(log::warn, message, Some(("key", key)));
+    }
+    let uris = spec.source_uris.iter().chain(&spec.destination_uris);
+    for uri in uris.filter(|uri| uri.is_unverified()) {
+        let message = "the link does not verify the broker's certificate: replace \
+                       verify=verify_none with cacertfile";
+        link.log(log::warn, message, Some(("uri", &uri.shown)));
     }
 }
 

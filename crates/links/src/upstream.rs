@@ -7,9 +7,14 @@ use serde_json::{Map, Value};
 use crate::keys::Keys;
 use crate::rewrite::{Mark, Rewrite};
 use crate::spec::{
-    self, Consumer, Destination, Downstream, Lifetime, Options, Queue, Source, Spec,
+    self, Consumer, Destination, Downstream, Lifetime, Options, Queue, Source, Spec, Unroutable,
 };
 use crate::uri::{Protocol, Uri};
+
+/// Ten years, the most that a queue accepts as a TTL.
+const TTL_MS_MAX: u64 = 315_360_000_000;
+/// A binding carries its hops as a signed 16-bit number.
+const HOPS_MAX: u32 = 0x7FFF;
 
 pub(crate) struct Upstream {
     uris: Vec<Uri>,
@@ -62,8 +67,8 @@ impl Upstream {
         let uris = keys.uris("uri", Protocol::Amqp091, vhost)?;
         let mut arguments = TableBuilder::new();
         for (key, min) in [("expires", 1), ("message-ttl", 0)] {
-            if let Some(ms) = keys.number(key, min, u32::MAX)? {
-                arguments = arguments.field(&format!("x-{key}"), Field::I64(ms.into()));
+            if let Some(ms) = keys.long_number(key, min, TTL_MS_MAX)? {
+                arguments = arguments.field(&format!("x-{key}"), Field::I64(ms.cast_signed()));
             }
         }
         let kind = keys.choice(
@@ -76,21 +81,22 @@ impl Upstream {
                 "x-queue-type",
                 Field::LongString(kind.unwrap_or("classic").as_bytes()),
             );
-        // They tune RabbitMQ's use of channels.
+        // Mirrored queues, which RabbitMQ 4 has removed.
+        keys.ignore("ha-policy");
+        // A link has one channel, and never waits for one binding before it sends the next.
         keys.flag("bind-nowait")?;
         keys.choice("channel-use-mode", &[("multiple", ()), ("single", ())])?;
         let cleanup = keys.choice(
             "resource-cleanup-mode",
             &[("default", true), ("never", false)],
         )?;
-        let filled = |name: Option<Name>| name.filter(|name| !name.is_empty());
         let upstream = Self {
             uris,
-            exchange: filled(keys.name("exchange")?),
-            queue: filled(keys.name("queue")?),
-            consumer_tag: filled(keys.name("consumer-tag")?),
+            exchange: keys.filled_name("exchange")?,
+            queue: keys.filled_name("queue")?,
+            consumer_tag: keys.filled_name("consumer-tag")?,
             options: Options::read(&mut keys, "prefetch-count")?,
-            hops_max: keys.number("max-hops", 1, 255)?.unwrap_or(1),
+            hops_max: keys.number("max-hops", 1, HOPS_MAX)?.unwrap_or(1),
             queue_arguments: arguments.build(),
             trusts_user_id: keys.flag("trust-user-id")?,
             cleans_up: cleanup.unwrap_or(true),
@@ -108,7 +114,9 @@ impl Upstream {
         site: &Site<'_>,
         exchange: &ExchangeDefinition,
     ) -> Result<Spec, String> {
-        if self.hops_max > 1 && !site.is_named {
+        // The virtual hosts of one broker differ by their own names.
+        let is_local = self.uris.iter().all(|uri| uri.protocol == Protocol::Local);
+        if self.hops_max > 1 && !site.is_named && !is_local {
             return Err(
                 "max-hops: above 1, loops are detected by cluster name: give each site its \
                         own with `menzil ctl set_cluster_name NAME`"
@@ -158,7 +166,7 @@ impl Upstream {
             .build();
         spec.consumer.name = consumer_name(site, &queue.name.to_string());
         spec.consumer.on_demand_of = Some(queue.name.clone());
-        spec.destination.is_mandatory = true;
+        spec.destination.unroutable = Unroutable::Kept;
         (spec.rewrite.exchange, spec.rewrite.key) = (Some(Name::empty()), Some(queue.name.clone()));
         Ok(spec)
     }
@@ -178,7 +186,7 @@ impl Upstream {
             destination_uris: vec![Uri::parse("amqp://", Protocol::Local, &vhost)?],
             destination: Destination {
                 queue: None,
-                is_mandatory: false,
+                unroutable: Unroutable::Ignored,
             },
             rewrite: Rewrite {
                 exchange: None,
@@ -186,10 +194,12 @@ impl Upstream {
                 properties: Vec::new(),
                 mark: Some(mark),
                 adds_timestamp: false,
+                adds_annotations: false,
                 keeps_user_id: self.trusts_user_id,
             },
             options: self.options,
             lifetime: Lifetime::default(),
+            ignored_keys: Vec::new(),
         })
     }
 }

@@ -1,8 +1,12 @@
 //! The URI of a link's end. Invariant: neither an error nor [`Uri::shown`] contains a password.
 
+mod parameters;
+
 use std::sync::Arc;
 
+use menzil_base::tls::LinkTls;
 use menzil_client::ConnectOptions;
+use menzil_client::raw::Restrictions as _;
 use menzil_model::Name;
 use menzil_node::users::GUEST;
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
@@ -34,7 +38,13 @@ pub(crate) struct Uri {
     /// For AMQP 1.0: the SASL mechanism, and the `hostname` of `open` if it is not the host.
     pub(crate) mechanism: &'static str,
     pub(crate) hostname: Option<String>,
+    /// For AMQP 1.0: the fields of `open` that replace the defaults.
+    pub(crate) container_id: Option<String>,
+    pub(crate) idle_timeout_ms: Option<u32>,
     pub(crate) restrictions: Restrictions,
+    /// Present for `amqps`.
+    tls: Option<Box<LinkTls>>,
+    /// With the parameters that `menzil-client` reads.
     url: String,
 }
 
@@ -45,7 +55,8 @@ impl Uri {
         default_vhost: &str,
     ) -> Result<Self, String> {
         let (scheme, rest) = (text.split_once("://"))
-            .filter(|(scheme, _)| ["amqp", "amqps"].contains(scheme))
+            .map(|(scheme, rest)| (scheme.to_ascii_lowercase(), rest))
+            .filter(|(scheme, _)| ["amqp", "amqps"].contains(&scheme.as_str()))
             .ok_or("write amqp://USER:PASSWORD@HOST/VHOST, or amqp:///VHOST for this broker")?;
         let (login, rest) = rest.split_at(rest.rfind('@').map_or(0, |at| at + 1));
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
@@ -66,7 +77,10 @@ impl Uri {
                 "PLAIN"
             },
             hostname: (!path.is_empty()).then(|| format!("vhost:{vhost}")),
+            container_id: None,
+            idle_timeout_ms: None,
             restrictions: Restrictions::default(),
+            tls: (scheme == "amqps").then(Box::default),
             url: format!("{scheme}://{login}{host}/{escaped}?"),
         };
         if host.is_empty() && protocol == Protocol::Amqp10 {
@@ -78,22 +92,38 @@ impl Uri {
             uri.protocol = Protocol::Local;
             return Ok(uri);
         }
+        // This refuses a host that is the beginning of a login, whose rest would be the query.
+        uri.options()?;
         if protocol == Protocol::Local {
-            return Err("a local end has no host: write amqp:///VHOST".to_owned());
+            // As in RabbitMQ, a local end uses only the virtual host of its URI.
+            let path = rest.strip_prefix(host).unwrap_or_default();
+            return Self::parse(&format!("amqp://{path}"), protocol, default_vhost);
         }
-        for parameter in query.split('&') {
-            match (parameter.split_once('='), protocol) {
-                (Some(("hostname", name)), Protocol::Amqp10) => uri.hostname = Some(decode(name)?),
-                (Some(("sasl", name)), Protocol::Amqp10) => uri.mechanism = mechanism(name)?,
-                _ => uri.url.extend([parameter, "&"]),
-            }
+        for parameter in query.split('&').filter(|one| !one.is_empty()) {
+            uri.set(parameter)?;
         }
-        // This refuses a host that is the beginning of a login.
         uri.options()?;
         Ok(uri)
     }
 
-    pub(crate) fn options(&self) -> Result<ConnectOptions, String> {
+    /// The options to connect with. The files of TLS are read now.
+    pub(crate) async fn load_options(&self) -> Result<ConnectOptions, String> {
+        let mut options = self.options()?;
+        if let Some(tls) = self.tls.clone() {
+            let restrictions = self.restrictions.clone();
+            let load = move || tls.config(|file| restrictions.read(file));
+            let loaded = tokio::task::spawn_blocking(load).await;
+            options.tls = Some(loaded.map_err(|error| error.to_string())??);
+        }
+        Ok(options)
+    }
+
+    /// Whether it has `verify=verify_none`.
+    pub(crate) fn is_unverified(&self) -> bool {
+        self.tls.as_ref().is_some_and(|tls| tls.is_unverified)
+    }
+
+    fn options(&self) -> Result<ConnectOptions, String> {
         let mut options = ConnectOptions::new(&self.url).map_err(|error| error.text)?;
         let (user, is_external) = options.login().unwrap_or_default();
         let mut restrictions = self.restrictions.clone();
@@ -118,15 +148,6 @@ fn decode(text: &str) -> Result<String, &'static str> {
     decoded
         .map(String::from)
         .map_err(|_| "the virtual host is not UTF-8")
-}
-
-fn mechanism(name: &str) -> Result<&'static str, &'static str> {
-    match name {
-        "plain" => Ok("PLAIN"),
-        "anon" => Ok("ANONYMOUS"),
-        "external" => Ok("EXTERNAL"),
-        _ => Err("sasl must be plain, anon or external"),
-    }
 }
 
 #[cfg(test)]
@@ -162,6 +183,8 @@ mod tests {
             "amqp://u:secret",
             "amqp://u:1/secret@h",
             "amqp://h?secret",
+            "amqp://u:x?secret=1",
+            "amqp://h?depth=secret",
         ] {
             let error = Uri::parse(text, Protocol::Amqp091, "/").err().unwrap();
             assert!(!error.contains("secret"), "{error}");

@@ -1,7 +1,8 @@
 //! The messages that a link has received and not yet seen confirmed, in their order. No I/O.
 //!
-//! Invariants: a message leaves only when the destination has confirmed and not returned it. After
-//! a refusal nothing is sent until [`Window::retry`], which starts again with the oldest message.
+//! Invariants: a message leaves only when the destination has confirmed and not returned it, or has
+//! returned it to a link that drops such messages. After a refusal nothing is sent until
+//! [`Window::retry`], which starts again with the oldest message.
 
 use std::collections::VecDeque;
 
@@ -32,6 +33,8 @@ pub(crate) struct Window {
     done_tag: u64,
     sent_tag: u64,
     pub(crate) refusal: Option<Refusal>,
+    /// Returned messages that were dropped since the owner last took this count.
+    pub(crate) dropped: u64,
 }
 
 pub(crate) enum Refusal {
@@ -46,7 +49,14 @@ struct Entry {
     id: u64,
     /// `None` once it is done.
     message: Option<Publish>,
-    is_returned: bool,
+    returned: Option<Returned>,
+}
+
+/// What becomes of a returned message when its confirm arrives.
+#[derive(Clone, Copy)]
+enum Returned {
+    Resent,
+    Dropped,
 }
 
 impl Window {
@@ -64,6 +74,7 @@ impl Window {
             done_tag: 0,
             sent_tag: 0,
             refusal: None,
+            dropped: 0,
         }
     }
 
@@ -94,7 +105,7 @@ impl Window {
             tag,
             id,
             message,
-            is_returned: false,
+            returned: None,
         });
         self.trim();
     }
@@ -125,7 +136,7 @@ impl Window {
         (batch, ids)
     }
 
-    /// Returns how many messages it completes.
+    /// Returns how many messages the destination has taken with it.
     pub(crate) fn confirm(&mut self, sequence: u64, multiple: bool, is_accepted: bool) -> u64 {
         let last = if multiple && sequence == 0 {
             u64::MAX
@@ -146,12 +157,19 @@ impl Window {
             let Some(entry) = self.entry(position) else {
                 continue;
             };
-            if std::mem::take(&mut entry.is_returned) || !is_accepted {
-                self.refusal.get_or_insert(Refusal::Rejected);
-            } else if let Some(message) = entry.message.take() {
+            let is_dropped = match (entry.returned.take(), is_accepted) {
+                (None, true) => false,
+                (Some(Returned::Dropped), _) => true,
+                (Some(Returned::Resent), _) | (None, false) => {
+                    self.refusal.get_or_insert(Refusal::Rejected);
+                    continue;
+                }
+            };
+            if let Some(message) = entry.message.take() {
                 self.bytes -= size(&message);
                 self.in_flight_max = self.count_max.min(self.in_flight_max + 1);
-                completed += 1;
+                self.dropped += u64::from(is_dropped);
+                completed += u64::from(!is_dropped);
             }
         }
         while self
@@ -167,7 +185,8 @@ impl Window {
 
     /// A return does not say which publish it answers. It stands for the oldest that is the same in
     /// everything, or else for all with its route and body: a duplicate is better than a loss.
-    pub(crate) fn returned(&mut self, returned: &Publish) {
+    /// With `drops`, the message is dropped if it is the only one that the return can stand for.
+    pub(crate) fn returned(&mut self, returned: &Publish, drops: bool) {
         let body = returned.body.concat();
         let positions = self.sent.iter().flatten();
         let entries = positions.filter_map(|position| {
@@ -176,7 +195,10 @@ impl Window {
                 .get(usize::try_from(position - self.start).ok()?)?;
             Some((
                 *position,
-                entry.message.as_ref().filter(|_| !entry.is_returned)?,
+                entry
+                    .message
+                    .as_ref()
+                    .filter(|_| entry.returned.is_none())?,
             ))
         });
         let mut alike = Vec::new();
@@ -201,10 +223,19 @@ impl Window {
             }
             alike.push(position);
         }
-        for position in if alike.is_empty() { all } else { alike } {
+        let candidates = if alike.is_empty() { all } else { alike };
+        let outcome = if drops && candidates.len() == 1 {
+            Returned::Dropped
+        } else {
+            Returned::Resent
+        };
+        for position in candidates {
             if let Some(entry) = self.entry(position) {
-                entry.is_returned = true;
+                entry.returned = Some(outcome);
             }
+        }
+        if drops {
+            return;
         }
         let route = [&returned.exchange, &returned.routing_key].map(ToString::to_string);
         let [exchange, key] = route;
@@ -221,7 +252,7 @@ impl Window {
         self.sent.clear();
         (self.first_sequence, self.in_flight) = (1, 0);
         for entry in &mut self.entries {
-            entry.is_returned = false;
+            entry.returned = None;
         }
         self.retry();
     }
@@ -310,7 +341,7 @@ mod tests {
                 }
                 if let Some((sequence, fate, publish)) = answers.pop_front() {
                     if fate == 0 {
-                        window.returned(&publish);
+                        window.returned(&publish, false);
                     }
                     window.confirm(sequence, random.bool(), fate != 1);
                 }
@@ -336,8 +367,25 @@ mod tests {
         let mut window = Window::new(8);
         (1..=2).for_each(|tag| window.push((tag, 0), Some(message(tag))));
         assert_eq!(window.take(8).0.len(), 2);
-        window.returned(&message(7));
+        window.returned(&message(7), false);
         assert_eq!(window.confirm(2, true, true), 0);
+    }
+
+    #[test]
+    fn only_the_message_that_was_returned_is_dropped() {
+        let mut window = Window::new(8);
+        (1..=3).for_each(|tag| window.push((tag, 0), Some(message(tag))));
+        assert_eq!(window.take(8).0.len(), 3);
+        window.returned(&message(2), true);
+        assert_eq!((window.confirm(2, false, false), window.dropped), (0, 1));
+        assert!(window.refusal.is_none());
+        window.returned(&message(7), true);
+        assert_eq!((window.confirm(3, true, false), window.dropped), (0, 1));
+        window.retry();
+        assert_eq!(window.take(8).0.len(), 1);
+        window.returned(&message(7), true);
+        window.confirm(4, false, true);
+        assert_eq!((window.dropped, window.ack_tag(false)), (2, 2));
     }
 
     #[test]

@@ -174,6 +174,18 @@ class Wire:
         self.listener.close()
 
 
+def federate_bindings(down, uri, count, **keys):
+    """Federates the direct exchange `many`, which has that many bindings to the queue `many`."""
+    down.call("exchange.declare", exchange="many", type="direct", durable=True)
+    down.declare("many")
+    with down.open() as conn:
+        for number in range(count):
+            conn.send(1, "queue.bind", queue="many", exchange="many", routing_key=f"k{number}")
+        for _ in range(count):
+            conn.expect(1, "queue.bind-ok")
+    down.federate("^many$", "exchanges", up={"uri": uri, **keys})
+
+
 def first_copies(bodies):
     return list(dict.fromkeys(bodies))
 

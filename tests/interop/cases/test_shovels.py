@@ -82,7 +82,7 @@ def test_headers_and_properties_are_added_and_cc_makes_no_copies(here):
     assert headers.pop("x-shovelled-timestamp") > 0
     assert headers == {"x-original-cc": ["other"], "x-shovelled": [{
         "shovelled-by": "east", "shovel-type": "dynamic", "shovel-name": "s", "shovel-vhost": "/", "src-queue": "a",
-        "dest-queue": "b", "src-uri": "amqp://"}]}
+        "dest-queue": "b", "src-uri": "amqp://", "dest-uri": "amqp://"}]}
     assert (got.props["app_id"], got.props["message_id"], here.length("other")) == ("new", "kept", 1)
 
 

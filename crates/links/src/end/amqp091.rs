@@ -15,7 +15,7 @@ pub(crate) struct Remote {
 
 impl Remote {
     pub(super) async fn open(uri: &Uri, opener: &Opener) -> Result<Self, Fault> {
-        let mut options = uri.options()?;
+        let mut options = uri.load_options().await?;
         options.name = Some(opener.title.clone());
         let bytes_max = opener.node.settings.message_bytes_max.0;
         let channel = Channel::open(&options, bytes_max.try_into().unwrap_or(usize::MAX)).await?;
@@ -28,6 +28,16 @@ impl Remote {
             Method::QueueDeclareOk(reply) => reply.message_count,
             _ => 0,
         })
+    }
+
+    pub(super) async fn call_all(&mut self, requests: &[Request]) -> Result<(), Fault> {
+        for request in requests {
+            self.channel.send(&method(request)?);
+        }
+        for _ in requests {
+            self.channel.reply().await?;
+        }
+        Ok(())
     }
 
     pub(super) fn send(&mut self, request: &Request) -> Result<(), Fault> {

@@ -3,22 +3,26 @@
 //! Delivery tags and publish sequences count from 1, as in AMQP 0-9-1. Because the session has no
 //! other link, delivery ids are consecutive and follow from them.
 
+mod filters;
 mod frames;
+mod management;
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use menzil_amqp1_codec::{
-    Envelope, Items, SECTIONS_BYTES_MAX, Sections, Value, Wrapping, code, read_composite, to_basic,
+    Address, Envelope, Items, SECTIONS_BYTES_MAX, Sections, Value, Wrapping, code, read_composite,
+    to_basic,
 };
 use menzil_client::raw::Transport;
 use menzil_core::forwarding::{ARGUMENT, Identify, MessageId, is_transient};
 use menzil_core::{Publish, Request};
 use menzil_model::{Name, Properties, Value as Field};
 
-use self::frames::{Frame, Performative, number};
+use self::frames::{Frame, Opened, Performative, number};
 use super::local::publish_of;
 use super::{Event, Fault, Opener};
+use crate::spec::Queue;
 use crate::uri::Uri;
 
 /// The session's windows. Credit limits deliveries instead.
@@ -34,6 +38,7 @@ const ENVELOPE_BYTES_MAX: usize = 1 << 20;
 pub(crate) struct Remote {
     pub(super) transport: Transport,
     pub(super) has_ids: bool,
+    has_management: bool,
     frame_bytes_max: usize,
     message_bytes_max: usize,
     /// The session's transfer numbers, and the first that the peer's window excludes.
@@ -83,16 +88,25 @@ fn is_first_acquirer(message: &[u8]) -> bool {
     first_acquirer == Value::Bool(true)
 }
 
+/// Begins a session. Returns the peer's first transfer number and its window.
+async fn begin(transport: &mut Transport) -> Result<(u32, u32), Fault> {
+    let window = Value::U32(WINDOW);
+    Performative::of(code::BEGIN, &[Value::Null, Value::U32(0), window, window])
+        .write(transport.output());
+    let begin = frames::expect(transport, code::BEGIN).await?;
+    let [_, first, window] = begin.fields()?.0.fields().map(number);
+    Ok((first.unwrap_or(0), window.unwrap_or(0).min(WINDOW)))
+}
+
 impl Remote {
     pub(super) async fn open(uri: &Uri, opener: &Opener) -> Result<Self, Fault> {
-        let mut transport = Transport::open(&uri.options()?).await?;
-        let (frame_bytes_max, has_ids) =
-            frames::handshake(&mut transport, uri, &opener.title).await?;
-        let window = Value::U32(WINDOW);
-        Performative::of(code::BEGIN, &[Value::Null, Value::U32(0), window, window])
-            .write(transport.output());
-        let begin = frames::expect(&mut transport, code::BEGIN).await?;
-        let [_, next_incoming, window] = begin.fields()?.0.fields();
+        let mut transport = Transport::open(&uri.load_options().await?).await?;
+        let Opened {
+            frame_bytes_max,
+            has_ids,
+            has_management,
+        } = frames::handshake(&mut transport, uri, &opener.title).await?;
+        let (next_incoming, outgoing_end) = begin(&mut transport).await?;
         let bytes_max = opener
             .node
             .settings
@@ -103,11 +117,12 @@ impl Remote {
         Ok(Self {
             transport,
             has_ids,
+            has_management,
             frame_bytes_max,
             message_bytes_max: ENVELOPE_BYTES_MAX.saturating_add(bytes_max),
-            next_incoming: number(next_incoming).unwrap_or(0),
+            next_incoming,
             next_outgoing: 0,
-            outgoing_end: number(window).unwrap_or(0).min(WINDOW),
+            outgoing_end,
             backlog: VecDeque::new(),
             count: 0,
             is_consuming: false,
@@ -115,8 +130,27 @@ impl Remote {
         })
     }
 
+    /// Declares a missing queue, if the broker has RabbitMQ's management node. That uses up the
+    /// session, so another begins.
+    pub(super) async fn ensure(&mut self, queue: &Queue) -> Result<(), Fault> {
+        let address = queue.name.as_bytes();
+        let is_queue = Address::parse(address).is_some_and(|one| one.exchange.is_empty());
+        if queue.is_predeclared || !is_queue || !self.has_management {
+            return Ok(());
+        }
+        let declared = async {
+            management::declare(&mut self.transport, self.next_incoming, address).await?;
+            (self.next_incoming, self.outgoing_end) = begin(&mut self.transport).await?;
+            Ok(())
+        };
+        let declared = tokio::time::timeout(ATTACH_TIMEOUT, declared).await;
+        declared.unwrap_or_else(|_| Err("the broker did not answer the queue's declaration".into()))
+    }
+
     pub(super) async fn attach_sender(&mut self, address: Option<&Name>) -> Result<(), Fault> {
-        Self::attach(false, address.map_or(b"", Name::as_bytes)).write(self.transport.output());
+        let name = format!("shovel-{:016x}", fastrand::u64(..));
+        let target = [Value::String(address.map_or(b"", Name::as_bytes))];
+        Self::attach(name.as_bytes(), false, [&[], &target]).write(self.transport.output());
         let attached = async {
             let attach = frames::expect(&mut self.transport, code::ATTACH).await?;
             let [.., target] = attach.fields()?.0.fields::<7>();
@@ -130,26 +164,18 @@ impl Remote {
         attached.unwrap_or_else(|_| Err("the broker did not answer the attach".into()))
     }
 
-    fn attach(is_receiver: bool, address: &[u8]) -> Performative {
-        let name = format!("shovel-{:016x}", fastrand::u64(..));
-        let terminus = |is_remote: bool| {
-            [if is_remote {
-                Value::String(address)
-            } else {
-                Value::Null
-            }]
-        };
+    fn attach(name: &[u8], is_receiver: bool, [source, target]: [&[Value<'_>]; 2]) -> Performative {
         let (unsettled, first) = (Value::U8(0), Value::U8(0));
         let start = [
-            Value::string(&name),
+            Value::String(name),
             Value::U32(0),
             Value::Bool(is_receiver),
             unsettled,
             first,
         ];
         Performative::of(code::ATTACH, &start)
-            .list(code::SOURCE, &terminus(is_receiver))
-            .list(code::TARGET, &terminus(!is_receiver))
+            .list(code::SOURCE, source)
+            .list(code::TARGET, target)
             .values(&[Value::Null, Value::Bool(false), Value::U32(0)])
     }
 
@@ -163,7 +189,13 @@ impl Remote {
                 });
             }
             (Request::Consume(consume), _) => {
-                let mut attach = Self::attach(true, consume.queue.as_bytes());
+                let filters = filters::of_arguments(&consume.arguments);
+                let mut source = [Value::Null; 8];
+                let [address, .., filter] = &mut source;
+                *address = Value::String(consume.queue.as_bytes());
+                *filter = filters.as_deref().map_or(Value::Null, Value::encoded);
+                let mut attach =
+                    Self::attach(consume.consumer_tag.as_bytes(), true, [&source, &[]]);
                 if let Some(Field::LongString(name)) = consume.arguments.find(ARGUMENT.as_bytes()) {
                     attach =
                         (attach.values(&[Value::Null; 3])).property(ARGUMENT, Value::String(name));

@@ -11,6 +11,7 @@ use menzil_node::client::{Client, Failure};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::slot::lost_leader_text;
+use menzil_node::users::Tag;
 
 use super::{CANCELLED, Event, Fault, Opener};
 
@@ -43,6 +44,11 @@ impl Local {
         let mut identity = (opener.creator.as_ref())
             .map_or_else(Identity::owner, |user| access::absent(&node.users, user));
         identity.tags = identity.tags_now();
+        // An administrator's link keeps the `user_id` of other users' messages.
+        if identity.tags.has(Tag::Administrator) {
+            let tags = identity.tags.names().iter().map(String::as_str);
+            identity.tags = tags.chain(["impersonator"]).collect();
+        }
         if !identity.may_now(PermissionCheck::virtual_host(vhost.as_bytes())) {
             let user = &identity.name;
             return Err(
@@ -83,6 +89,17 @@ impl Local {
             Output::Reply(Reply::QueueDeclareOk { message_count, .. }) => message_count,
             _ => 0,
         })
+    }
+
+    pub(super) async fn call_all(&mut self, requests: &[Request]) -> Result<(), Fault> {
+        for request in requests {
+            self.client.send(request.clone()).await?;
+            tokio::task::consume_budget().await;
+        }
+        for _ in requests {
+            self.client.next().await?;
+        }
+        Ok(())
     }
 
     pub(super) async fn publish(&mut self, mut messages: Vec<Publish>) -> Result<(), Fault> {

@@ -83,6 +83,17 @@ impl Tunnel {
         Ok(count)
     }
 
+    pub(super) async fn call_all(&mut self, requests: &[Request]) -> Result<(), Fault> {
+        for request in requests {
+            self.pipe
+                .push(|out| Order::Call(request.clone()).encode(out))?;
+        }
+        for _ in requests {
+            self.done().await?;
+        }
+        Ok(())
+    }
+
     pub(super) fn send(&mut self, request: Request) -> Result<(), Fault> {
         self.pipe.push(|out| Order::Send(request).encode(out))
     }
@@ -136,9 +147,13 @@ impl Tunnel {
         self.ask(&Order::Close).await.map(drop)
     }
 
-    /// Returns the fields of [`Answer::Done`].
     async fn ask(&mut self, order: &Order) -> Result<(u32, bool), Fault> {
         self.pipe.push(|out| order.encode(out))?;
+        self.done().await
+    }
+
+    /// Returns the fields of the next [`Answer::Done`].
+    async fn done(&mut self) -> Result<(u32, bool), Fault> {
         loop {
             match self.pipe.take(Answer::decode)? {
                 Some(Answer::Done { count, is_stream }) => return Ok((count, is_stream)),

@@ -47,6 +47,8 @@ struct Shovel {
     blocked_status: &'static str,
     /// Messages until `src-delete-after` is reached.
     remaining: Option<u64>,
+    /// Messages without a route that `dest-drop-unroutable` has dropped since the link was loaded.
+    dropped: u64,
     /// Without the login.
     src_uri: String,
     dest_uri: String,
@@ -146,6 +148,7 @@ fn describe(link: &Link) -> Value {
             "running"
         },
         remaining: status.remaining,
+        dropped: status.dropped,
         src_uri: status.source_uri,
         dest_uri: status.destination_uri,
         status: shared,
@@ -424,7 +427,8 @@ pub(crate) async fn put(
 ) -> Result<bool, ApiError> {
     menzil_links::check(key.each_ref().map(String::as_str), &value)
         .map_err(|why| ApiError::bad_request(format_args!("Validation failed\n\n{why}\n")))?;
-    if value.to_string().contains(":***@") {
+    let text = value.to_string();
+    if text.contains(":***@") || text.contains("password=***") {
         return Err(ApiError::bad_request(
             "a URI has the placeholder *** as its password: enter the password again, or write \
              %2A%2A%2A if that is the password",

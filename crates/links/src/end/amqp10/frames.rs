@@ -101,7 +101,7 @@ impl Frame {
     }
 
     /// Why the peer ends the link, the session or the connection, if it does.
-    fn ending(&self) -> Option<Fault> {
+    pub(super) fn ending(&self) -> Option<Fault> {
         let (what, place) = match self.code {
             code::DETACH => ("link", 2),
             code::END => ("session", 0),
@@ -138,7 +138,7 @@ pub(super) fn number(value: Value<'_>) -> Option<u32> {
 }
 
 /// The next frame of the input that is not a heartbeat.
-fn split(transport: &mut Transport) -> Result<Option<Frame>, Fault> {
+pub(super) fn split(transport: &mut Transport) -> Result<Option<Frame>, Fault> {
     let input = transport.input();
     while let Some(&[a, b, c, d, offset]) = input.first_chunk() {
         let (size, offset) = (u32::from_be_bytes([a, b, c, d]), 4 * u32::from(offset));
@@ -201,13 +201,21 @@ async fn exchange_headers(transport: &mut Transport, header: [u8; 8]) -> Result<
     Ok(())
 }
 
-/// Logs in and opens the connection. Returns the size of the largest frame to send, and whether the
-/// broker has message identifiers.
+/// What the broker has announced.
+pub(super) struct Opened {
+    /// The size of the largest frame to send.
+    pub(super) frame_bytes_max: usize,
+    pub(super) has_ids: bool,
+    /// It is RabbitMQ or Menzil.
+    pub(super) has_management: bool,
+}
+
+/// Logs in and opens the connection.
 pub(super) async fn handshake(
     transport: &mut Transport,
     uri: &Uri,
     title: &str,
-) -> Result<(usize, bool), Fault> {
+) -> Result<Opened, Fault> {
     let [host, user, password] = transport.login().map(str::to_owned);
     exchange_headers(transport, *b"AMQP\x03\x01\x00\x00").await?;
     expect(transport, code::SASL_MECHANISMS).await?;
@@ -229,7 +237,11 @@ pub(super) async fn handshake(
         });
     }
     exchange_headers(transport, *b"AMQP\x00\x01\x00\x00").await?;
-    let container = format!("{title} {:08x}", fastrand::u32(..));
+    let container = uri.container_id.clone();
+    let container = container.unwrap_or_else(|| format!("{title} {:08x}", fastrand::u32(..)));
+    let own_idle_ms = uri
+        .idle_timeout_ms
+        .unwrap_or(1000 * u32::from(HEARTBEAT_SECONDS));
     let open = [
         Value::string(&container),
         Value::string(uri.hostname.as_ref().unwrap_or(&host)),
@@ -237,10 +249,21 @@ pub(super) async fn handshake(
         Value::U16(0),
     ];
     Performative::of(code::OPEN, &open)
-        .values(&[Value::U32(1000 * u32::from(HEARTBEAT_SECONDS))])
+        .values(&[Value::U32(own_idle_ms)])
         .write(transport.output());
     let open = expect(transport, code::OPEN).await?;
-    let [_, _, frame_bytes, _, idle_ms, _, _, capabilities] = open.fields()?.0.fields();
+    let [
+        _,
+        _,
+        frame_bytes,
+        _,
+        idle_ms,
+        _,
+        _,
+        capabilities,
+        _,
+        properties,
+    ] = open.fields()?.0.fields();
     let [frame_bytes, idle_ms] = [frame_bytes, idle_ms].map(number);
     let idle_seconds = idle_ms
         .filter(|ms| *ms > 0)
@@ -248,9 +271,20 @@ pub(super) async fn handshake(
     let period = idle_seconds.map_or(HEARTBEAT_SECONDS, |seconds| {
         seconds.clamp(1, HEARTBEAT_SECONDS)
     });
-    transport.start_heartbeats(period, HEARTBEAT_SECONDS, &HEARTBEAT);
+    // With a timeout of zero, the broker may stay silent.
+    let patience = u16::try_from(own_idle_ms.div_ceil(1000))
+        .ok()
+        .filter(|seconds| *seconds > 0);
+    transport.start_heartbeats(period, patience.unwrap_or(u16::MAX), &HEARTBEAT);
     let frame_bytes = frame_bytes.map_or(FRAME_BYTES_MAX, |bytes| {
         bytes.clamp(FRAME_BYTES_MIN, FRAME_BYTES_MAX)
     });
-    Ok((frame_bytes as usize, capabilities.has_symbol(CAPABILITY)))
+    let has_ids = capabilities.has_symbol(CAPABILITY);
+    let is_rabbitmq =
+        matches!(properties, Value::Map(all) if all.get(b"product") == Value::string("RabbitMQ"));
+    Ok(Opened {
+        frame_bytes_max: frame_bytes as usize,
+        has_ids,
+        has_management: has_ids || is_rabbitmq,
+    })
 }

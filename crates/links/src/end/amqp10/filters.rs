@@ -1,0 +1,33 @@
+//! Consumer arguments as the filters of an AMQP 1.0 source.
+
+use menzil_amqp1_codec::{Compound, Value, write_table, write_value};
+use menzil_core::forwarding::ARGUMENT;
+use menzil_model::Table;
+use menzil_model::wire::Reader;
+
+/// The encoded filter set, unless it is empty. Each key is also the descriptor of its value.
+pub(super) fn of_arguments(arguments: &Table) -> Option<Vec<u8>> {
+    let (mut converted, mut out) = (Vec::new(), Vec::new());
+    write_table(&mut converted, arguments.fields());
+    let Ok(Value::Map(pairs)) = menzil_amqp1_codec::read_value(&mut Reader::new(&converted)) else {
+        return None;
+    };
+    let (map, mut count) = (Compound::map(&mut out), 0);
+    for (key, value) in pairs.encoded_pairs() {
+        let name: &[u8] = match key.text().unwrap_or_default() {
+            b"x-stream-offset" => b"rabbitmq:stream-offset-spec",
+            b"x-stream-filter" => b"rabbitmq:stream-filter",
+            b"x-stream-match-unfiltered" => b"rabbitmq:stream-match-unfiltered",
+            name if name == ARGUMENT.as_bytes() => continue,
+            name => name,
+        };
+        write_value(&mut out, Value::Symbol(name));
+        // The constructor of a described value.
+        out.push(0);
+        write_value(&mut out, Value::Symbol(name));
+        out.extend(value);
+        count += 2;
+    }
+    map.end(&mut out, count);
+    (count > 0).then_some(out)
+}

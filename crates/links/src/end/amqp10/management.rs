@@ -1,0 +1,133 @@
+//! Declares a queue through RabbitMQ's management node, in a session that has no other use.
+
+use menzil_amqp1_codec::{
+    Value, code, read_composite, write_descriptor, write_list, write_map, write_value,
+};
+use menzil_client::raw::Transport;
+
+use super::WINDOW;
+use super::frames::{self, Frame, Performative};
+use crate::end::Fault;
+
+const SENDER: Value<'_> = Value::U32(0);
+const RECEIVER: Value<'_> = Value::U32(1);
+
+struct Session<'a> {
+    transport: &'a mut Transport,
+    requests: u8,
+    has_peer_ended: bool,
+}
+
+/// Declares the queue at `address` if it is missing, and ends the session. A refusal is no fault:
+/// the attach that follows reports a missing queue.
+pub(super) async fn declare(
+    transport: &mut Transport,
+    next_incoming: u32,
+    address: &[u8],
+) -> Result<(), Fault> {
+    let mut session = Session {
+        transport,
+        requests: 0,
+        has_peer_ended: false,
+    };
+    session.attach(next_incoming);
+    if session.wait_for(code::FLOW).await?.is_some() && session.is_missing("GET", address).await? {
+        session.is_missing("PUT", address).await?;
+    }
+    Performative::of(code::END, &[]).write(session.transport.output());
+    if !session.has_peer_ended {
+        frames::skip_to(session.transport, code::END).await?;
+    }
+    Ok(())
+}
+
+impl Session<'_> {
+    /// Attaches the pair of links, with credit for two responses.
+    fn attach(&mut self, next_incoming: u32) {
+        let (name, node) = (Value::string("management"), [Value::string("/management")]);
+        let (settled, first) = (Value::U8(1), Value::U8(0));
+        for handle in [SENDER, RECEIVER] {
+            let is_receiver = Value::Bool(handle == RECEIVER);
+            Performative::of(code::ATTACH, &[name, handle, is_receiver, settled, first])
+                .list(code::SOURCE, &node)
+                .list(code::TARGET, &node)
+                .values(&[Value::Null, Value::Bool(false), Value::U32(0)])
+                .values(&[Value::Null; 3])
+                .property("paired", Value::Bool(true))
+                .write(self.transport.output());
+        }
+        Performative::of(
+            code::FLOW,
+            &[next_incoming, WINDOW, 0, WINDOW].map(Value::U32),
+        )
+        .values(&[RECEIVER, Value::Null, Value::U32(2)])
+        .write(self.transport.output());
+    }
+
+    /// Makes a request, and returns whether its status is 404.
+    async fn is_missing(&mut self, method: &str, address: &[u8]) -> Result<bool, Fault> {
+        let (id, mut message) = ([self.requests], Vec::new());
+        let (to, subject) = (Value::String(address), Value::string(method));
+        let properties = [
+            Value::Binary(&id),
+            Value::Null,
+            to,
+            subject,
+            Value::string("$me"),
+        ];
+        write_list(&mut message, code::PROPERTIES, &properties);
+        write_descriptor(&mut message, code::AMQP_VALUE);
+        if method == "PUT" {
+            write_map(
+                &mut message,
+                [(Value::string("durable"), Value::Bool(true))],
+            );
+        } else {
+            write_value(&mut message, Value::Null);
+        }
+        let (number, format) = (Value::U32(self.requests.into()), Value::U32(0));
+        Performative::of(
+            code::TRANSFER,
+            &[
+                SENDER,
+                number,
+                Value::Binary(&id),
+                format,
+                Value::Bool(true),
+            ],
+        )
+        .write_with(&message, self.transport.output());
+        self.requests += 1;
+        let mut is_missing = None;
+        while let Some(frame) = self.wait_for(code::TRANSFER).await? {
+            let (fields, payload) = frame.fields()?;
+            // A response begins with its properties, whose subject is the status.
+            let is_missing = *is_missing.get_or_insert_with(|| {
+                read_composite(payload).is_ok_and(|(_, properties, _)| {
+                    matches!(properties.fields(), [_, _, _, Value::String(b"404")])
+                })
+            });
+            if !matches!(fields.fields::<6>(), [.., Value::Bool(true)]) {
+                return Ok(is_missing);
+            }
+        }
+        Ok(false)
+    }
+
+    /// `None` if the broker ends a link or the session first.
+    async fn wait_for(&mut self, wanted: u16) -> Result<Option<Frame>, Fault> {
+        loop {
+            let Some(frame) = frames::split(self.transport)? else {
+                self.transport.transfer().await?;
+                continue;
+            };
+            self.has_peer_ended = frame.code == code::END;
+            match frame.ending() {
+                Some(fault) if frame.code == code::CLOSE => return Err(fault),
+                Some(_) => return Ok(None),
+                None if frame.code == wanted => return Ok(Some(frame)),
+                None => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! The query parameters of RabbitMQ's URIs. Each is applied, ignored or refused by name.
+//!
+//! Invariant: an error never quotes a value, which may be a password.
+
+use menzil_base::tls::LinkTls;
+use percent_encoding::percent_decode_str;
+
+use super::{Protocol, Uri};
+
+const NAME_BYTES_MAX: usize = 64;
+
+impl Uri {
+    /// Applies `NAME=VALUE`.
+    pub(super) fn set(&mut self, parameter: &str) -> Result<(), String> {
+        let is_name = |name: &str| {
+            name.len() <= NAME_BYTES_MAX
+                && name
+                    .bytes()
+                    .all(|one| one.is_ascii_alphanumeric() || b"_-.".contains(&one))
+        };
+        let (name, value) = (parameter.split_once('='))
+            .filter(|(name, _)| is_name(name))
+            .ok_or("write each parameter as NAME=VALUE, and & in a value as %26")?;
+        let value = percent_decode_str(value)
+            .decode_utf8()
+            .map_err(|_| "is not UTF-8");
+        let is_passed_on = value.and_then(|value| self.apply(name, &value));
+        if is_passed_on.map_err(|why| format!("the parameter {name} {why}"))? {
+            self.url.extend([parameter, "&"]);
+        }
+        Ok(())
+    }
+
+    /// Returns whether `menzil-client` must get the parameter.
+    fn apply(&mut self, name: &str, value: &str) -> Result<bool, &'static str> {
+        let is_amqp10 = self.protocol == Protocol::Amqp10;
+        match name {
+            "heartbeat" | "connection_timeout" | "auth_mechanism" => return Ok(true),
+            "hostname" if is_amqp10 => self.hostname = Some(value.to_owned()),
+            "container_id" if is_amqp10 => self.container_id = Some(value.to_owned()),
+            "idle_time_out" if is_amqp10 => self.idle_timeout_ms = Some(number(value)?),
+            "sasl" if is_amqp10 => match value {
+                "plain" => self.mechanism = "PLAIN",
+                "anon" => self.mechanism = "ANONYMOUS",
+                "external" => self.mechanism = "EXTERNAL",
+                // RabbitMQ also uses SASL then, with the login if there is one.
+                "none" => {}
+                _ => return Err("must be plain, anon, external or none"),
+            },
+            // Only AMQP 1.0 has the first four, and only a server asks for its peer's certificate.
+            "hostname" | "container_id" | "idle_time_out" | "sasl" | "fail_if_no_peer_cert" => {}
+            // A link has one channel, and uses the broker's frame size and its own flow control.
+            "channel_max" | "frame_max" | "max_frame_size" | "transfer_limit_margin" => {
+                number(value)?;
+            }
+            "cacertfile" | "certfile" | "keyfile" | "server_name_indication" => {
+                let tls = self.tls.as_mut().ok_or("needs amqps://")?;
+                return Ok(set_name(tls, name, value));
+            }
+            "verify" | "versions" | "depth" | "password" => {
+                // They have no effect without TLS.
+                let mut unused = LinkTls::default();
+                set_option(self.tls.as_deref_mut().unwrap_or(&mut unused), name, value)?;
+            }
+            _ => return Err("is unknown: check its spelling, or remove it"),
+        }
+        Ok(false)
+    }
+}
+
+/// Returns whether the value is the name of a file or a host.
+fn set_name(tls: &mut LinkTls, name: &str, value: &str) -> bool {
+    let own = Some(value.to_owned());
+    match name {
+        "cacertfile" => tls.ca = own,
+        "certfile" => tls.certificate = own,
+        "keyfile" => tls.key = own,
+        _ => {
+            tls.ignores_name = value == "disable";
+            return !tls.ignores_name;
+        }
+    }
+    true
+}
+
+fn set_option(tls: &mut LinkTls, name: &str, value: &str) -> Result<(), &'static str> {
+    match (name, value) {
+        ("verify", "verify_peer") => tls.is_unverified = false,
+        ("verify", "verify_none") => tls.is_unverified = true,
+        ("verify", _) => return Err("must be verify_peer or verify_none"),
+        ("versions", _) => {
+            let has = |version| value.split(',').any(|one| one == version);
+            tls.minor_version = match (has("tlsv1.2"), has("tlsv1.3")) {
+                (true, true) => None,
+                (true, false) => Some(2),
+                (false, true) => Some(3),
+                (false, false) => {
+                    return Err("must include tlsv1.2 or tlsv1.3: older versions are not supported");
+                }
+            };
+        }
+        ("depth", _) => tls.depth = Some(number(value)?),
+        _ => value.clone_into(&mut tls.key_password),
+    }
+    Ok(())
+}
+
+fn number(value: &str) -> Result<u32, &'static str> {
+    value.parse().map_err(|_| "must be a whole number")
+}
