@@ -224,7 +224,8 @@ def test_enabling_a_plugin_in_the_image_keeps_the_management_api(sh):
     (sh.folder / "defaults.toml").touch()
     sh.env["MENZIL_DEFAULTS"] = "defaults.toml"
     sh("rabbitmq-plugins enable --offline rabbitmq_mqtt")
-    assert (sh.folder / "enabled_plugins").read_text() == "[rabbitmq_management,rabbitmq_mqtt,rabbitmq_prometheus].\n"
+    assert (sh.folder / "enabled_plugins").read_text() == (
+        "[rabbitmq_management,rabbitmq_mqtt,rabbitmq_prometheus,rabbitmq_stream].\n")
 
 
 def listeners(sh):
