@@ -125,7 +125,8 @@ def test_commands_that_report(ctl, line, expected):
 
 def test_reports_hide_secrets_and_stay_on_the_server(ctl):
     report = ctl("report")
-    assert all(part in report for part in ("Uptime", 'event_virtual_host = "/"', "RABBITMQ_ERLANG_COOKIE=[hidden]", "amq.topic"))
+    for part in "Uptime", 'event_virtual_host = "/"', "RABBITMQ_ERLANG_COOKIE=[hidden]", "amq.topic":
+        assert part in report
     assert SECRET not in report
     assert ctl.json("environment")["settings"]["ldap"]["bind_password"] == "[hidden]"
     url = f"http://{ctl.node.listening['http']}"
@@ -174,14 +175,22 @@ def test_virtual_hosts_get_tags_and_protection(ctl):
     ctl("set_vhost_tags", "kept", "a", "b")
     for protect, unprotect in [
         (["enable_vhost_deletion_protection"], ["disable_vhost_deletion_protection"]),
-        (["update_vhost_metadata", "--protected-from-deletion"], ["update_vhost_metadata", "--protected-from-deletion=false"]),
+        (["update_vhost_metadata", "--protected-from-deletion"],
+         ["update_vhost_metadata", "--protected-from-deletion=false"]),
     ]:
         ctl(*protect, "kept")
         ctl("delete_vhost", "kept", code=69)
         ctl(*unprotect, "kept")
-        assert ["kept", "d", "[a, b]", "false"] in ctl.rows("list_vhosts", "name,description,tags,protected_from_deletion")
+        rows = ctl.rows("list_vhosts", "name,description,tags,protected_from_deletion")
+        assert ["kept", "d", "[a, b]", "false"] in rows
     ctl("delete_vhost", "kept")
     ctl("restart_vhost", "-p", "kept", code=69)
+
+
+def test_an_unchanged_file_is_not_imported_again(ctl):
+    for text, is_imported in ("", True), ("", False), (" ", True):
+        ctl("import_definitions", "--skip-if-unchanged", input='{"vhosts": [{"name": "once"}]}' + text)
+        assert ctl.node.api().request("DELETE", "vhosts/once").status == (204 if is_imported else 404)
 
 
 def test_suspended_listeners_keep_their_clients(ctl):
@@ -227,19 +236,23 @@ def test_queues_and_exchanges_are_inspected(ctl):
         api.put(f"queues/inspect/{name}", {"durable": True})
         api.post(f"bindings/inspect/e/ring/q/{name}", {"routing_key": weight})
     for number in 1, 2, 3:
-        api.post("exchanges/inspect/amq.default/publish", message("a", str(number) * 500) | {"properties": {"timestamp": number}})
+        body = message("a", str(number) * 500) | {"properties": {"timestamp": number}}
+        api.post("exchanges/inspect/amq.default/publish", body)
     assert ["payload (max 64 bytes)", "2" * 64] in ctl.rows("peek", "a", 2, "-p", "inspect")
     assert "no message" in ctl("peek", "a", 4, "-p", "inspect", code=69)
     assert ctl.rows("list_queues", "-p", "inspect", "--local", "name", "messages", "head_message_timestamp") == [
         ["a", "3", "1"], ["b", "0", ""]]
     assert ctl.rows("list_queues", "-p", "inspect", "--offline") == []
-    assert ctl.json("consistent_hash_exchange_ring_state", "ring", "-p", "inspect")["buckets"] == {"0": "a", "1": "b", "2": "b"}
+    ring = ctl.json("consistent_hash_exchange_ring_state", "ring", "-p", "inspect")
+    assert ring["buckets"] == {"0": "a", "1": "b", "2": "b"}
     ctl("consistent_hash_exchange_ring_state", "amq.topic", code=65)
     for name, pattern, priority, target in [("low", ".", 1, "all"), ("high", "^a$", 2, "classic_queues"),
                                             ("other", "^b", 3, "queues"), ("quorum", ".", 4, "quorum_queues")]:
-        ctl("set_policy", "-p", "inspect", name, pattern, '{"max-length":9}', "--priority", priority, "--apply-to", target)
-    assert [row[1] for row in ctl.rows("list_policies_that_match", "a", "-p", "inspect")] == ["high", "low"]
-    assert [row[1] for row in ctl.rows("list_policies_that_match", "a", "-p", "inspect", "--object-type", "exchange")] == ["low"]
+        ctl("set_policy", "-p", "inspect", name, pattern, '{"max-length":9}', "--priority", priority,
+            "--apply-to", target)
+    for kind, names in ("queue", ["high", "low"]), ("exchange", ["low"]):
+        rows = ctl.rows("list_policies_that_match", "a", "-p", "inspect", "--object-type", kind)
+        assert [row[1] for row in rows] == names
     assert ["101 B - 1000 B", "3"] in [row[:2] for row in ctl.rows("message_size_stats")]
 
 
@@ -248,7 +261,8 @@ def test_connections_are_listed_by_protocol(ctl):
         clients.callback(ctl.node.mqtt("plain").abort)
         web = Socket(ctl.node.place("mqtt-ws"))
         clients.callback(web.sock.close)
-        web.sock.sendall(frame(2, rawmqtt.packet(0x10, rawmqtt.text("MQTT") + bytes([4, 2, 0, 0]) + rawmqtt.text("web"))))
+        connect = rawmqtt.text("MQTT") + bytes([4, 2, 0, 0]) + rawmqtt.text("web")
+        web.sock.sendall(frame(2, rawmqtt.packet(0x10, connect)))
         assert web.sock.recv(1)
         stomp = clients.enter_context(socket.create_connection(ctl.node.place("stomp"), 60))
         stomp.sendall(b"CONNECT\naccept-version:1.2\nlogin:guest\npasscode:guest\n\n\0")

@@ -160,13 +160,15 @@ def test_the_audience_selects_the_keys_and_rules(site, issuer):
 def test_authorization_details_grant_permissions(site, issuer):
     details = [
         {"type": "broker", "locations": "cluster:m*/vhost:%2F/queue:mine*", "actions": ["configure", "monitoring"]},
-        {"type": "broker", "locations": ["cluster:other", "vhost:%2F", "cluster:mq/queue:a/exchange:b"], "actions": "configure"},
+        {"type": "broker", "locations": ["cluster:other", "vhost:%2F", "cluster:mq/queue:a/exchange:b"],
+         "actions": "configure"},
         {"type": "other", "locations": "cluster:mq", "actions": ["configure", "administrator"]},
     ]
     token = issuer.token("EdDSA", scope=None, authorization_details=details)
     assert bearer(site[0], token).json["tags"] == ["monitoring"]
     with site[0].amqp(password=token) as conn:
-        assert [name for name in ("mine1", "a", "b") if may(conn, "queue.declare", queue=name, durable=True)] == ["mine1"]
+        for name in "mine1", "a", "b":
+            assert may(conn, "queue.declare", queue=name, durable=True) == (name == "mine1")
 
 
 def test_signing_keys_are_added_while_the_server_runs(site, issuer):
@@ -181,4 +183,5 @@ def test_signing_keys_are_added_while_the_server_runs(site, issuer):
 
 def test_an_unknown_provider_stops_the_start(tmp_path):
     (tmp_path / "rabbitmq.conf").write_text("auth_backends.1 = oauth2\nauth_oauth2.default_oauth_provider = absent\n")
-    assert "default_oauth_provider" in menzil("server", "--config", tmp_path / "rabbitmq.conf", "--print-config", code=2)
+    said = menzil("server", "--config", tmp_path / "rabbitmq.conf", "--print-config", code=2)
+    assert "default_oauth_provider" in said

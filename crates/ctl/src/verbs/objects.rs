@@ -6,8 +6,10 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use base64ct::{Base64, Encoding as _};
 use clap::Subcommand;
-use serde_json::Value;
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
 
 use super::{Context, read_file};
 use crate::client::path;
@@ -86,8 +88,8 @@ pub(crate) enum Verb {
         /// Input file; - for standard input
         #[arg(default_value = "-")]
         file: PathBuf,
-        /// Accepted for rabbitmqctl compatibility; the file is imported in any case.
-        #[arg(long = "skip-if-unchanged", hide = true)]
+        /// Do nothing if this file was the last one imported with this flag
+        #[arg(long = "skip-if-unchanged")]
         skip_if_unchanged: bool,
     },
 }
@@ -154,6 +156,10 @@ impl Verb {
                 close(context, &["connections", "username", &user], &reason)
             }
             Self::ExportDefinitions { file } => export(context, &file),
+            Self::ImportDefinitions {
+                file,
+                skip_if_unchanged: true,
+            } => import_if_changed(context, &file),
             Self::ImportDefinitions { file, .. } => import(context, &file),
         }
     }
@@ -239,10 +245,30 @@ pub(super) fn export(context: &Context, file: &Path) -> Result<(), Error> {
     written.map_err(|error| Exit::Data.because(format!("{}: {error}", file.display())))
 }
 
+/// Shares its global parameter with the setting `definitions_skip_unchanged`.
+fn import_if_changed(context: &Context, file: &Path) -> Result<(), Error> {
+    let (client, bytes) = (&context.client, read_file(file)?);
+    let scope = context.vhost.as_deref().unwrap_or_default();
+    let hash = Sha256::new().chain_update(&bytes).chain_update(scope);
+    let hash = Base64::encode_string(&hash.finalize());
+    let parameter = ["global-parameters", "imported_definition_hash_value"];
+    let stored = client.get(&parameter).found()?;
+    if stored.is_some_and(|one| *field(&one, "value") == hash) {
+        context.output.remark("The definitions are unchanged");
+        return Ok(());
+    }
+    import_bytes(context, file, &bytes)?;
+    client.put(&parameter, &json!({"value": hash}))
+}
+
 pub(super) fn import(context: &Context, file: &Path) -> Result<(), Error> {
+    import_bytes(context, file, &read_file(file)?)
+}
+
+fn import_bytes(context: &Context, file: &Path, bytes: &[u8]) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     output.banner(&format!("Importing definitions from {}", file.display()));
-    let result = definitions::import(client, &definitions_path(context), "", &read_file(file)?)
+    let result = definitions::import(client, &definitions_path(context), "", bytes)
         .map_err(|error| error.exit.because(format!("{}: {error}", file.display())))?;
     definitions::ignored(&result).for_each(|one| warning(&one));
     Ok(())
