@@ -14,6 +14,7 @@ pub(super) fn check(source: &Source, screened: &Screened, report: &mut Report) {
     if report.source.product != "Menzil" {
         exchanges(source, report);
         queues(source, screened, report);
+        shovels(source, report);
     }
 }
 
@@ -32,8 +33,7 @@ const REFUSED_BINDINGS: Check = Check {
 const INACTIVE: Check = Check {
     id: "inactive",
     title: "Menzil imports these definitions, but does not run them.",
-    fix: "Correct each shovel or upstream: `menzil ctl set_parameter` names the key that Menzil does \
-          not accept. Check that no application depends on the others.",
+    fix: "Correct the named key of each shovel or upstream. Check that no application depends on the others.",
 };
 const PAUSED: Check = Check {
     id: "paused_links",
@@ -138,6 +138,40 @@ fn exchanges(source: &Source, report: &mut Report) {
         listed(Object::of("exchange", one), own.map(str::to_owned))
     });
     report.difference(EXCHANGE_ARGUMENTS, extended);
+}
+
+const UNROUTABLE: Check = Check {
+    id: "shovel_unroutable",
+    title: "These shovels publish to an exchange. RabbitMQ drops a message without a route; Menzil \
+            keeps it at the source, and the shovel waits.",
+    fix: "To drop and count such messages, add \"dest-drop-unroutable\": true to the shovel on Menzil.",
+};
+const SHOVEL_KEYS: Check = Check {
+    id: "shovel_keys",
+    title: "Menzil ignores these keys of shovels, as RabbitMQ does since 4.2.",
+    fix: "If consumers need these values, have the publishers set them.",
+};
+
+fn shovels(source: &Source, report: &mut Report) {
+    let all = source.section("parameters").iter();
+    let all = all.filter(|one| text(one, "component") == "shovel");
+    let all = all.filter_map(|one| Some((Object::of("parameter", one), one.get("value")?)));
+    let to_exchanges = all.clone().filter(|(_, value)| {
+        value.get("dest-uri").is_some()
+            && text(value, "dest-queue").is_empty()
+            && text(value, "dest-address").is_empty()
+    });
+    report.difference(UNROUTABLE, to_exchanges.map(|(object, _)| object));
+    let with_keys = all.filter_map(|(object, value)| {
+        let keys = [
+            "dest-properties",
+            "dest-application-properties",
+            "dest-message-annotations",
+        ];
+        let given = keys.into_iter().filter(|key| value.get(key).is_some());
+        listed(object, given.map(str::to_owned))
+    });
+    report.difference(SHOVEL_KEYS, with_keys);
 }
 
 /// A queue of the source, with the settings that it would have on Menzil.
