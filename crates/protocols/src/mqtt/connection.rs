@@ -192,7 +192,7 @@ impl Handler for Connection {
 
     fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize> {
         if self.websocket.is_some() {
-            super::framing::read_websocket_head(boundary)
+            boundary.read_websocket_head()
         } else {
             super::framing::read_head(boundary)
         }
