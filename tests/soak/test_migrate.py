@@ -95,13 +95,13 @@ def test_users_log_in_and_messages_route_as_before(rabbitmq, node):
     while True:
         found = report("--from", url, code=BLOCKED)
         blockers, differences = names(found["blockers"]), names(found["differences"])
-        is_complete = "not_checked" not in differences and "protocols" in blockers
+        is_complete = "not_checked" not in differences
         if is_complete and differences.get("messages") == ["big", "eu", "paid", "rest"]:
             break
         assert time.monotonic() < deadline, differences
         time.sleep(0.5)
-    assert len(blockers.pop("protocols")) == 1 and "auth_backends" not in differences
-    assert "rabbitmq_stomp" in blockers.pop("missing_plugins")
+    assert "auth_backends" not in differences and "stomp" in differences["listeners"]
+    assert not {"rabbitmq_stomp"} & set(blockers.pop("missing_plugins", []))
     assert blockers == {"refused": ["jms"], "deduplication": ["once"]}
     assert differences["paused_links"] == ["up"]
     assert differences["hash_exchanges"] == ["ring"] and differences["no_password"] == ["device"]

@@ -108,8 +108,9 @@ def with_blockers():
          *(queue(name, "stream", {"x-max-age": "week"}) for name in ("log", HOSTILE)),
          queue("once", arguments={"x-message-deduplication": True}), queue("mqtt-subscription-lampqos1")],
         [exchange("jms", "x-jms-topic"), exchange("inner", "fanout", internal=True)],
-        [connection("c1", "AMQP 1-0"), connection("c2", "STOMP 1.2"), connection("c3", "MQTT 5-0")],
-        ["rabbitmq_stomp", "rabbitmq_mqtt"],
+        [connection("c1", "AMQP 1-0"), connection("c2", "Web AMQP 1-0"), connection("c3", "MQTT 5-0"),
+         connection("c4", "STOMP 1.2")],
+        ["rabbitmq_sharding", "rabbitmq_stomp", "rabbitmq_mqtt"],
         users=[user("guest"), user("ada"), user("old", hashing_algorithm="custom_hashing")],
         vhosts=[{"name": "/"}, {"name": "odd", "metadata": {"default_queue_type": "odd"}}],
         permissions=[{"user": name, "vhost": vhost, "configure": "", "write": "", "read": ""}
@@ -130,9 +131,10 @@ def test_every_blocker_is_reported_with_its_objects(serve):
         "refused_bindings": ["amq.topic -> log", "jms -> orders"],
         "inactive": ["move"],
         "deduplication": ["once"],
-        "missing_plugins": ["rabbitmq_stomp"],
+        "missing_plugins": ["rabbitmq_sharding"],
         "protocols": ["c2"],
     }
+    assert names(report("--from", url, code=BLOCKED)["differences"])["amqp1_addresses"] == ["c1"]
     for flags in ([], ["--json"]):
         done = migrate("--from", url, *flags, code=BLOCKED)
         assert r"a\u001b[2J\u009b\u202e" in done.stdout

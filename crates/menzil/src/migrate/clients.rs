@@ -58,19 +58,30 @@ fn nodes(source: &Source, report: &mut Report) {
 const PROTOCOLS: Check = Check {
     id: "protocols",
     title: "These clients use a protocol that Menzil does not have.",
-    fix: "Move them to AMQP or MQTT, or keep them on RabbitMQ.",
+    fix: "Move them to AMQP, MQTT or STOMP, or keep them on RabbitMQ.",
+};
+
+const AMQP1_ADDRESSES: Check = Check {
+    id: "amqp1_addresses",
+    title: "These clients use AMQP 1.0. By default, Menzil refuses addresses of version 1, such as \
+            a bare queue name or /exchange/NAME.",
+    fix: "Set amqp1_address_v1 = true, or use /queues/NAME and /exchanges/NAME/KEY.",
 };
 
 fn protocols(source: &Source, report: &mut Report) {
     let unsupported = source.connections.iter().filter_map(|one| {
         let protocol = text(one, "protocol");
-        let is_missing = ["stomp", "web amqp"]
-            .iter()
-            .any(|name| protocol.to_lowercase().contains(name));
+        let is_missing = protocol.to_lowercase().contains("web amqp");
         let detail = || format!("{protocol}, user '{}'", text(one, "user"));
         is_missing.then(|| Object::of("connection", one).with(detail()))
     });
     report.blocker(PROTOCOLS, unsupported);
+    let all = source.connections.iter();
+    let amqp1 = all.filter(|one| ["AMQP 1-0", "AMQP 1.0"].contains(&text(one, "protocol")));
+    report.difference(
+        AMQP1_ADDRESSES,
+        amqp1.map(|one| Object::of("connection", one)),
+    );
 }
 
 const LISTENERS: Check = Check {
@@ -80,13 +91,17 @@ const LISTENERS: Check = Check {
 };
 
 /// RabbitMQ's name of a listener, Menzil's setting, and the port on which that is on by default.
-const LISTENER_SETTINGS: [(&str, &str, Option<u64>); 12] = [
+const LISTENER_SETTINGS: [(&str, &str, Option<u64>); 16] = [
     ("amqp", "amqp", Some(5672)),
     ("amqp/ssl", "amqp_tls", None),
     ("mqtt", "mqtt", Some(1883)),
     ("mqtt/ssl", "mqtt_tls", None),
     ("stream", "stream", Some(5552)),
     ("stream/ssl", "stream_tls", None),
+    ("stomp", "stomp", None),
+    ("stomp/ssl", "stomp_tls", None),
+    ("http/web-stomp", "stomp_ws", None),
+    ("https/web-stomp", "stomp_wss", None),
     ("http", "http", Some(15672)),
     ("https", "http_tls", None),
     ("http/web-mqtt", "mqtt_ws", None),
