@@ -8,6 +8,7 @@ mod ciphers;
 pub mod clock;
 pub mod combiner;
 pub mod config;
+pub mod dynamic_security;
 pub mod entropy;
 pub mod fatal;
 pub mod host;

@@ -1,19 +1,33 @@
-//! Topic rules from the settings and the ACL file, and the access that they give one client.
+//! Topic rules from the settings and the files that they name, and the access that they give one
+//! client.
 //!
-//! With neither configured, the rules restrict nothing.
+//! A listener for which none is configured restricts nothing.
 
 mod acl;
+mod ordered;
 
 use std::collections::BTreeMap;
 
 use menzil_base::config::{Access, Settings};
+use menzil_base::dynamic_security::DynamicSecurity;
 use menzil_base::topic_pattern::{Filled, Pattern};
 use menzil_core::TopicRights;
 use menzil_mqtt::codec::ReasonCode;
 
-/// All topic rules, grouped by the clients that they apply to.
+/// The topic rules of all listeners.
 #[derive(Debug, Default)]
 pub struct TopicRules {
+    common: Option<RuleSet>,
+    /// For the listeners with files of their own, by name.
+    scoped: BTreeMap<Vec<u8>, Option<RuleSet>>,
+}
+
+/// The rules of one listener, grouped by the clients that they apply to.
+#[derive(Debug, Default)]
+struct RuleSet {
+    /// Whether there is an ACL file or `mqtt_topics`.
+    has_lists: bool,
+    dynamic_security: Option<DynamicSecurity>,
     of_everybody: Vec<Rule>,
     of_anonymous: Vec<Rule>,
     by_user: BTreeMap<Vec<u8>, Vec<Rule>>,
@@ -28,13 +42,44 @@ struct Rule {
 }
 
 impl TopicRules {
-    /// Loads the rules. `None` if neither rules nor a file are set, which allows everything. An
-    /// error names the file and the line.
+    /// Loads the rules. `None` if no listener has any, which allows everything. An error names the
+    /// file and the line.
     pub fn load(settings: &Settings) -> Result<Option<Self>, String> {
-        if settings.mqtt_topics.is_empty() && settings.mqtt_acl_file.as_os_str().is_empty() {
-            return Ok(None);
+        let mut all = Self {
+            common: RuleSet::load(settings, settings)?,
+            scoped: BTreeMap::new(),
+        };
+        for listener in settings.scoped_listeners()? {
+            let own = RuleSet::load(settings, &listener.settings)?;
+            all.scoped.insert(listener.scope.into_bytes(), own);
         }
-        let mut rules = Self::default();
+        let has_any = all.common.is_some() || all.scoped.values().any(Option::is_some);
+        Ok(has_any.then_some(all))
+    }
+
+    /// The topic permissions of a client on the listener named `scope`; `None` if that has no
+    /// rules. An anonymous client gets the rules of the user that it is mapped to, but has no name
+    /// to substitute in patterns.
+    pub fn rights_of(
+        &self,
+        scope: &[u8],
+        client_id: &[u8],
+        user: &[u8],
+        is_anonymous: bool,
+    ) -> Option<TopicRights> {
+        let rules = self.scoped.get(scope).unwrap_or(&self.common).as_ref()?;
+        Some(rules.rights_of(client_id, user, is_anonymous))
+    }
+}
+
+impl RuleSet {
+    fn load(settings: &Settings, listener: &Settings) -> Result<Option<Self>, String> {
+        let has_acl = !listener.mqtt_acl_file.as_os_str().is_empty();
+        let mut rules = Self {
+            has_lists: has_acl || !settings.mqtt_topics.is_empty(),
+            dynamic_security: DynamicSecurity::read(&listener.mqtt_dynamic_security_file)?,
+            ..Self::default()
+        };
         for written in &settings.mqtt_topics {
             let rule = Rule {
                 pattern: Pattern::of_settings(&written.filter)?,
@@ -48,29 +93,28 @@ impl TopicRules {
                     .for_each(|user| rules.of_user(user).push(rule.clone())),
             }
         }
-        acl::read(settings, &mut rules)?;
-        Ok(Some(rules))
+        acl::read(listener, &mut rules)?;
+        Ok((rules.has_lists || rules.dynamic_security.is_some()).then_some(rules))
     }
 
     fn of_user(&mut self, user: &str) -> &mut Vec<Rule> {
         self.by_user.entry(user.into()).or_default()
     }
 
-    /// The topic permissions of a client. An anonymous client gets the rules of the user that it is
-    /// mapped to, but has no name to substitute in patterns.
-    pub fn rights_of(&self, client_id: &[u8], user: &[u8], is_anonymous: bool) -> TopicRights {
+    fn rights_of(&self, client_id: &[u8], user: &[u8], is_anonymous: bool) -> TopicRights {
         let lists = [
             Some(&self.of_everybody),
             is_anonymous.then_some(&self.of_anonymous),
             self.by_user.get(user),
         ];
-        let mut rights = TopicRights::default();
+        let name = (!is_anonymous).then_some(user);
+        let ordered = |file| Box::new(ordered::rules_of(file, client_id, name, self.has_lists));
+        let mut rights = TopicRights {
+            ordered: self.dynamic_security.as_ref().map(ordered),
+            ..TopicRights::default()
+        };
         for rule in lists.into_iter().flatten().flatten() {
-            match (
-                rule.access,
-                rule.pattern
-                    .fill(client_id, (!is_anonymous).then_some(user)),
-            ) {
+            match (rule.access, rule.pattern.fill(client_id, name)) {
                 (Access::Deny, Filled::Whole(filter) | Filled::Wider(filter)) => {
                     let code = rule
                         .code

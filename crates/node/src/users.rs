@@ -8,6 +8,7 @@
 mod checks;
 mod directory;
 mod fair_queue;
+mod files;
 mod table;
 mod tags;
 
@@ -60,6 +61,9 @@ pub struct PasswordFingerprint([u8; 8]);
 /// A keyed digest of user, stored hash and password.
 type Proof = [u8; 64];
 
+/// A check gets the scope and the user as one name, with this byte between them. No scope has it.
+const AFTER_SCOPE: u8 = b'/';
+
 /// The minimum size of the login cache, however low `connections_max` is.
 const VERIFIED_MIN: usize = 10_000;
 
@@ -75,10 +79,15 @@ impl Users {
         let table = Arc::new(Mutex::new(Arc::new(UserTable::load(settings)?)));
         let catalog = Arc::<Store>::default();
         let (current, store) = (Arc::clone(&table), Arc::clone(&catalog));
-        let work = move |user: &[u8], password: &Secret, memory: &mut Memory| {
+        let work = move |scoped: &[u8], password: &Secret, memory: &mut Memory| {
+            let mut parts = scoped.splitn(2, |byte| *byte == AFTER_SCOPE);
+            let (scope, user) = (
+                parts.next().unwrap_or_default(),
+                parts.next().unwrap_or_default(),
+            );
             let table = Arc::clone(&current.lock());
             let (table, catalog) = (&*table, &*store.read());
-            Directory { table, catalog }.matches(user, password, memory)
+            Directory { table, catalog }.matches((user, scope), password, memory)
         };
         Ok(Self {
             table,
@@ -135,13 +144,18 @@ impl Users {
 
     /// As [`Users::login`], taking turns with the logins of the attempt's protocol.
     pub(crate) async fn verify(&self, attempt: Attempt<'_>) -> Result<(), LoginRefused> {
+        self.verify_in(attempt, &[]).await
+    }
+
+    /// Checks a password against the files of the listener named `scope`; see [`UserTable`].
+    pub async fn verify_in(&self, attempt: Attempt<'_>, scope: &[u8]) -> Result<(), LoginRefused> {
         let Attempt { user, from, .. } = attempt;
-        let proof = self.proof(user, &attempt.password);
+        let proof = self.proof((user, scope), &attempt.password);
         let known = if self.look(|all| matches!(all.account(user), Some(Account::Guest))) {
-            self.proof(user, &Secret::new("guest")) == proof
+            self.proof((user, scope), &Secret::new("guest")) == proof
         } else {
             let cached = self.verified.lock().contains(&proof);
-            cached || self.check(proof, attempt).await?
+            cached || self.check(proof, attempt, scope).await?
         };
         if !known {
             return Err(LoginRefused::Credentials);
@@ -151,7 +165,7 @@ impl Users {
 
     /// A fingerprint of the user's stored password, or `None` for an unknown user.
     pub fn stamp(&self, user: &[u8]) -> Option<PasswordFingerprint> {
-        let proof = self.proof(user, &Secret::new(""));
+        let proof = self.proof((user, &[]), &Secret::new(""));
         self.look(|all| all.account(user).map(drop))?;
         proof.first_chunk().copied().map(PasswordFingerprint)
     }
@@ -209,7 +223,17 @@ impl Users {
     }
 
     /// Queues the slow password hash check, and waits for its result.
-    async fn check(&self, proof: Proof, attempt: Attempt<'_>) -> Result<bool, LoginRefused> {
+    async fn check(
+        &self,
+        proof: Proof,
+        attempt: Attempt<'_>,
+        scope: &[u8],
+    ) -> Result<bool, LoginRefused> {
+        let scoped = [scope, &[AFTER_SCOPE], attempt.user].concat();
+        let attempt = Attempt {
+            user: &scoped,
+            ..attempt
+        };
         let answer = tokio::time::timeout(self.wait_max, self.checks.ask(proof, attempt)).await;
         if !answer.ok().flatten().ok_or(LoginRefused::Busy)? {
             return Ok(false);
@@ -224,7 +248,7 @@ impl Users {
 
     /// The cache key of a login. It needs this process's secret key, so the timing of a cache
     /// lookup reveals nothing about the password.
-    fn proof(&self, user: &[u8], password: &Secret) -> Proof {
+    fn proof(&self, (user, scope): (&[u8], &[u8]), password: &Secret) -> Proof {
         let (table, catalog) = (&*self.table(), &*self.catalog.read());
         let account = Directory { table, catalog }.account(user);
         let [hash, keys] = account.map(Account::marks).unwrap_or_default();
@@ -232,7 +256,7 @@ impl Users {
             // Unreachable: the key has the length that the type requires.
             return [0; 64];
         };
-        for part in [user, hash, keys, password.reveal()] {
+        for part in [user, scope, hash, keys, password.reveal()] {
             mac.update(&(part.len() as u64).to_le_bytes());
             mac.update(part);
         }

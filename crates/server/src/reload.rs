@@ -25,6 +25,11 @@ pub(crate) fn reload(node: &Node, services: &Services, sources: &Sources) {
 fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(), String> {
     let settings = config::load(sources).map_err(|error| error.to_string())?;
     let listeners = settings.listeners()?;
+    // A running listener would otherwise get another listener's users and rules, or none.
+    if scopes(&settings)? != scopes(&node.settings)? {
+        let why = "the listeners that have their own files or mount point have changed: restart";
+        return Err(why.to_owned());
+    }
     let rules = TopicRules::load(&settings)?.map(Arc::new);
     let tls = node.tls.prepare(&settings)?;
     // This is the last step that can fail, and the first that changes anything.
@@ -49,6 +54,13 @@ fn try_reload(node: &Node, services: &Services, sources: &Sources) -> Result<(),
     Ok(())
 }
 
+fn scopes(settings: &Settings) -> Result<Vec<(String, String, String)>, String> {
+    let all = settings.scoped_listeners()?.into_iter();
+    Ok(all
+        .map(|one| (one.scope, one.address.to_string(), one.mount_point))
+        .collect())
+}
+
 /// The settings that only a restart changes.
 fn fixed(settings: &Settings) -> Table {
     let mut all = Table::try_from(settings).unwrap_or_default();
@@ -71,6 +83,7 @@ const RELOADED: &[&str] = &[
     "mqtt_password_file",
     "mqtt_topics",
     "mqtt_acl_file",
+    "mqtt_dynamic_security_file",
     "mqtt_redirect",
     "mqtt_server_reference",
     "tls_certificate",

@@ -20,8 +20,15 @@ pub struct Listener {
     pub address: Address,
     pub protocol: Protocol,
     pub is_tls: bool,
-    /// Without users and topic rules, which all listeners share.
+    /// Without `users` and `mqtt_topics`, which all listeners share.
     pub settings: Settings,
+    /// The name of its table, if that has a mount point or files of its own. Otherwise it is empty,
+    /// and the top-level files apply.
+    #[doc(hidden)]
+    pub scope: String,
+    /// The prefix of its clients' topics.
+    #[doc(hidden)]
+    pub mount_point: String,
 }
 
 impl Listener {
@@ -59,6 +66,8 @@ impl Settings {
                 protocol: one.protocol,
                 is_tls: one.is_tls,
                 settings: common.clone(),
+                scope: String::new(),
+                mount_point: String::new(),
             })
         });
         let further = self.mqtt_listeners.iter().map(|(name, own)| {
@@ -66,6 +75,14 @@ impl Settings {
             overlay(&common, &name, own).map_err(|what| format!("{name}: {what}"))
         });
         usual.chain(further).collect()
+    }
+
+    /// The listeners that have a mount point or files of their own.
+    #[doc(hidden)]
+    pub fn scoped_listeners(&self) -> Result<Vec<Listener>, String> {
+        let mut all = self.listeners()?;
+        all.retain(|one| !one.scope.is_empty());
+        Ok(all)
     }
 
     /// Whether `mqtt_anonymous_user` names that user, on any listener.
@@ -95,8 +112,13 @@ fn overlay(common: &Settings, name: &str, own: &Table) -> Result<Listener, Strin
         .map_err(|error: toml::de::Error| error.message().to_owned())?;
     settings.check().map_err(|(_, what)| what)?;
     let text = |key| own.get(key).and_then(Value::as_str).unwrap_or_default();
+    check_mount_point(text("mount_point")).map_err(|what| format!("mount_point: {what}"))?;
+    let is_scoped = (FILES.iter().chain(&["mount_point"])).any(|key| own.contains_key(*key));
+    let scope = name.strip_prefix("mqtt_listeners.").filter(|_| is_scoped);
     Ok(Listener {
         name: name.to_owned(),
+        scope: scope.unwrap_or_default().to_owned(),
+        mount_point: text("mount_point").to_owned(),
         address: text("address").parse()?,
         protocol: if text("transport") == "websocket" {
             Protocol::MqttWs
@@ -106,6 +128,14 @@ fn overlay(common: &Settings, name: &str, own: &Table) -> Result<Listener, Strin
         is_tls: has_tls(own),
         settings,
     })
+}
+
+/// A mount point must not turn topics into filters, `$SYS` topics or shared subscriptions.
+pub(super) fn check_mount_point(text: &str) -> Result<(), &'static str> {
+    if text.starts_with('$') || text.contains(['+', '#']) {
+        return Err("write the start of a topic, such as tenant/, without +, # or a leading $");
+    }
+    Ok(())
 }
 
 /// Whether an `[mqtt_listeners.NAME]` table turns TLS on.
@@ -118,7 +148,7 @@ fn setting_of(key: &str) -> Option<String> {
     if key == "connections_max" {
         return Some(key.to_owned());
     }
-    OWN.contains(&key).then(|| format!("mqtt_{key}"))
+    (OWN.contains(&key) || FILES.contains(&key)).then(|| format!("mqtt_{key}"))
 }
 
 /// The rule for a key of a listener, or why there is no such key.
@@ -126,6 +156,7 @@ pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
     match key {
         "address" => Ok(Rule::Listener),
         "tls" => Ok(Rule::Truth),
+        "mount_point" => Ok(Rule::PacketText),
         "transport" => Ok(Rule::OneOf(&["tcp", "websocket"])),
         _ => setting_of(key)
             .and_then(|setting| rule(&setting))
@@ -135,19 +166,24 @@ pub(super) fn rule_of(key: &str) -> Result<Rule, String> {
 
 fn unknown(key: &str) -> String {
     let bare = key.strip_prefix("mqtt_").unwrap_or(key);
-    if OWN.contains(&bare) {
+    if OWN.contains(&bare) || FILES.contains(&bare) {
         format!("in a listener table, this setting is named {bare}")
     } else if rule(&format!("mqtt_{bare}")).is_some() {
         format!("mqtt_{bare} applies to all listeners: set it above the first table")
     } else {
         format!(
-            "valid listener settings are address, transport, connections_max, tls, {}",
-            OWN.join(", ")
+            "valid listener settings are address, transport, connections_max, tls, {}, \
+             mount_point, {}",
+            OWN.join(", "),
+            FILES.join(", ")
         )
     }
 }
 
-/// Settings that a listener may override, without the prefix `mqtt_`.
+/// The files of users and rules that a listener may replace, without the prefix `mqtt_`.
+const FILES: [&str; 3] = ["password_file", "acl_file", "dynamic_security_file"];
+
+/// Other settings that a listener may override, without the prefix `mqtt_`.
 const OWN: &[&str] = &[
     "virtual_host",
     "exchange",

@@ -256,6 +256,9 @@ pub enum Outgoing {
     },
     /// New topic permissions. Messages that the client may not read are withheld from now on.
     Rights(Option<Arc<TopicRights>>),
+    /// The positions of the filters in the next UNSUBSCRIBE that the client may not remove.
+    #[doc(hidden)]
+    UnsubscribeDenied(Vec<usize>),
     /// PINGRESP, which overtakes pending responses.
     PingResp,
     /// An encoded packet, which overtakes pending responses.
@@ -282,6 +285,9 @@ pub struct Accepted {
     pub explains: bool,
     /// As in [`super::MqttConfig::optional_codes`].
     pub optional_codes: bool,
+    /// As in [`super::MqttConfig::mount_point`].
+    #[doc(hidden)]
+    pub mount_point: Bytes,
 }
 
 /// The reason for closing a socket.

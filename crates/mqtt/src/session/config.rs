@@ -1,5 +1,6 @@
 //! Settings of the protocol session.
 
+use bytes::Bytes;
 use menzil_model::Name;
 
 use crate::codec::{Qos, TextPolicy, Version};
@@ -78,6 +79,14 @@ pub struct MqttConfig {
     /// Whether to ignore a subscription identifier in a client's PUBLISH instead of treating it as
     /// a protocol error (MQTT-3.3.4-6).
     pub lets_subscription_ids_pass: bool,
+    /// Whether an unauthorized publish before 5.0 is acknowledged and discarded, whatever
+    /// `denied_before_5` is.
+    #[doc(hidden)]
+    pub acknowledges_denied: bool,
+    /// A prefix for all topics of the clients, which they do not see. It has no wildcard and no
+    /// leading `$`.
+    #[doc(hidden)]
+    pub mount_point: Bytes,
 }
 
 impl Default for MqttConfig {
@@ -115,6 +124,8 @@ impl Default for MqttConfig {
             topic_levels_max: 200,
             checks_payload_format: false,
             lets_subscription_ids_pass: false,
+            acknowledges_denied: false,
+            mount_point: Bytes::new(),
         }
     }
 }

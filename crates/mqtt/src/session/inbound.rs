@@ -16,6 +16,7 @@ mod assembly;
 mod auth;
 mod close;
 mod connect;
+mod mount;
 mod packet;
 mod precheck;
 mod publish;

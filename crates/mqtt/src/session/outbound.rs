@@ -16,6 +16,7 @@ mod template;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use menzil_core::{
     Body, Copy, CopyContent, Effect, EndReason, Outbox, OwnedCopy, SendBuffer, SessionOutput,
     SessionRequest, TopicRights, Verdict,
@@ -55,6 +56,8 @@ pub struct Outbound {
     aliases: Option<Box<Aliases>>,
     /// The client's topic permissions; `None` if it may read everything.
     rights: Option<Arc<TopicRights>>,
+    /// What few connections have.
+    extras: Option<Box<Extras>>,
     requests: Vec<SessionRequest>,
     credit: u64,
     answered: u64,
@@ -62,6 +65,14 @@ pub struct Outbound {
     reasons: Reasons,
     last_sent_ms: u64,
     failure: Option<Fault>,
+}
+
+#[derive(Debug, Default)]
+struct Extras {
+    /// As in [`crate::MqttConfig::mount_point`].
+    mount_point: Bytes,
+    /// As in [`Outgoing::UnsubscribeDenied`].
+    unsubscribe_denied: Vec<usize>,
 }
 
 /// The state of the outbound half.
@@ -108,6 +119,7 @@ impl Outbound {
             template: None,
             aliases: None,
             rights: None,
+            extras: None,
             requests: Vec::new(),
             credit: 0,
             answered: 0,
@@ -182,11 +194,15 @@ impl Outbound {
                     }
                 };
                 let codes = were_there.into_iter().map(|was| code(was).number());
-                let response = Response::Unsubscribed {
-                    packet_id,
-                    codes: codes.collect(),
-                };
-                self.response(after, response);
+                let mut codes: Vec<_> = codes.collect();
+                let extras = self.extras.as_deref_mut();
+                let denied = extras.map(|extras| std::mem::take(&mut extras.unsubscribe_denied));
+                for at in denied.unwrap_or_default() {
+                    if let Some(code) = codes.get_mut(at) {
+                        *code = ReasonCode::NotAuthorized.number();
+                    }
+                }
+                self.response(after, Response::Unsubscribed { packet_id, codes });
             }
             SessionOutput::Ended(reason) => self.ended(reason),
         }
@@ -258,6 +274,9 @@ impl Outbound {
                 self.optional_codes = accepted.optional_codes;
                 self.aliases = (accepted.topic_alias_max > 0)
                     .then(|| Box::new(Aliases::new(accepted.topic_alias_max)));
+                if !accepted.mount_point.is_empty() {
+                    self.extras.get_or_insert_default().mount_point = accepted.mount_point.clone();
+                }
                 self.phase = Phase::Accepted(accepted);
             }
             Outgoing::Refused {
@@ -266,6 +285,9 @@ impl Outbound {
                 reason,
             } => self.published(0, packet_id, qos, reason),
             Outgoing::Rights(rights) => self.rights = rights,
+            Outgoing::UnsubscribeDenied(positions) => {
+                self.extras.get_or_insert_default().unsubscribe_denied = positions;
+            }
             Outgoing::PingResp => self.packet(&[0xD0, 0]),
             Outgoing::Packet(packet) => self.packet(&packet),
             Outgoing::Last(packet) => {
@@ -515,10 +537,23 @@ impl Outbound {
             self.withhold(copy);
             return;
         }
+        let mut hidden_bytes = 0;
+        if let Some(extras) = &self.extras {
+            let visible = copy.notes().topic.strip_prefix(extras.mount_point.as_ref());
+            if visible.is_none_or(<[u8]>::is_empty) {
+                self.withhold(copy);
+                return;
+            }
+            hidden_bytes = extras.mount_point.len();
+        }
         let payload = Payload::of(copy);
         let payload_bytes = payload.bytes();
         let template = self.template.get_or_insert_default();
-        template.prepare(copy, self.version, self.aliases.as_deref_mut());
+        template.prepare(
+            (copy, hidden_bytes),
+            self.version,
+            self.aliases.as_deref_mut(),
+        );
         let packet_bytes = template.packet_bytes(payload_bytes);
         if packet_bytes > self.packet_bytes_max.min(PACKET_BYTES_MAX) as usize {
             template.drop_unsent(self.aliases.as_deref_mut());
@@ -668,7 +703,7 @@ impl<'a> Payload<'a> {
             }
             Self::Shared(CopyContent::Passing { publish, .. }) => match publish.payload {
                 Body::Whole(body) => body.len(),
-                Body::Parts(parts) => parts.iter().map(bytes::Bytes::len).sum(),
+                Body::Parts(parts) => parts.iter().map(Bytes::len).sum(),
             },
         }
     }

@@ -28,6 +28,8 @@ pub struct Identity {
     pub unverified_name: Option<Name>,
     /// An MQTT client whose certificate has a name that is not a user.
     pub is_certificate_only: bool,
+    /// The MQTT listener of the login, if that has access rules of its own; otherwise empty.
+    pub scope: Name,
     /// Whether the limits of the user with this name apply.
     pub has_user_limits: bool,
     /// The client connected through the Unix socket in the data directory.
@@ -46,6 +48,7 @@ impl Identity {
             is_anonymous: false,
             unverified_name: None,
             is_certificate_only: false,
+            scope: Name::empty(),
             has_user_limits: true,
             is_owner: false,
         }

@@ -49,6 +49,11 @@ pub fn owner_of(node: &Node, identity: &Identity) -> SessionOwner {
     }
 }
 
+/// That owner as a session stores it. `None` if the record has no room for the name and the scope.
+pub fn stored_owner(node: &Node, identity: &Identity) -> Option<Name> {
+    owner_of(node, identity).encode_on(identity.scope.as_bytes())
+}
+
 /// Version 0.1.0 stored the sessions of anonymous clients under a plain user name. If no user has
 /// that name, they are marked as anonymous before one can be created. Otherwise a session goes to
 /// whichever of the two resumes it first.

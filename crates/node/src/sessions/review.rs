@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::driver::shard_driver::ShardDriver;
-use menzil_core::{SessionClient, SessionOwner, Shard, TopicRights};
+use menzil_core::{Right, SessionClient, SessionOwner, Shard, TopicRights};
 use menzil_model::Name;
 
 use super::permissions::Permissions;
@@ -39,6 +39,7 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
             }
         }
     }
+    let rules = node.topic_rules.lock().clone();
     for (vhost, users) in by_vhost {
         let Some(shard) = node.shards.get(vhost.as_bytes()) else {
             continue;
@@ -46,7 +47,8 @@ pub(crate) fn after_change(node: &Node, changed: &Catalog) {
         let is_selected = |stored: &Name| users.contains(SessionOwner::decode(stored).name());
         let has_any = shard.change_sessions(node, is_selected, |client, batch, touched| {
             if client.connection.is_none() || has_internal_rights(node, client) {
-                apply_permissions(node, (&vhost, client), batch, touched);
+                let rights = rights_of_session(rules.as_deref(), node, client);
+                apply_permissions(node, (&vhost, client), rights.as_ref(), batch, touched);
             }
         });
         if has_any {
@@ -92,16 +94,37 @@ fn review_offline(node: &Node, shard: &ShardDriver, rules: Option<&TopicRules>) 
         node,
         |_| true,
         |client, batch, touched| {
-            if client.connection.is_some() || client.owner == SessionOwner::bridge() {
-                return;
-            }
-            let rights = rules.map(|rules| Arc::new(rights_of_session(rules, node, client)));
-            batch.review_rules(client.session, rights, touched);
-            if has_internal_rights(node, client) {
-                apply_permissions(node, (&shard.name, client), batch, touched);
+            if client.connection.is_none() {
+                review_session(node, (&shard.name, client), rules, batch, touched);
             }
         },
     );
+}
+
+/// Applies the rules and permissions to a session whose client is offline.
+pub(super) fn review_session(
+    node: &Node,
+    (vhost, client): (&Name, &SessionClient),
+    rules: Option<&TopicRules>,
+    batch: &mut Batch<'_>,
+    touched: &mut FlushList,
+) {
+    if client.owner == SessionOwner::bridge() {
+        return;
+    }
+    let rights = rights_of_session(rules, node, client).map(Arc::new);
+    batch.review_rules(client.session, rights.clone(), touched);
+    if has_internal_rights(node, client) {
+        apply_permissions(node, (vhost, client), rights.as_deref(), batch, touched);
+    }
+}
+
+/// Whether a dynamic security file forbids a subscription. Unlike other topic rules, it may allow
+/// the messages and forbid only the filter, so such a subscription must be suspended.
+pub fn forbids_filter(rights: Option<&TopicRights>, right: Right, text: &[u8]) -> bool {
+    right == Right::Read
+        && (rights.and_then(|rights| rights.ordered.as_deref()))
+            .is_some_and(|rules| !rules.may_subscribe(text))
 }
 
 /// Whether the client's permissions can only come from the node's own users.
@@ -116,6 +139,7 @@ fn has_internal_rights(node: &Node, client: &SessionClient) -> bool {
 fn apply_permissions(
     node: &Node,
     (vhost, client): (&Name, &SessionClient),
+    rights: Option<&TopicRights>,
     batch: &mut Batch<'_>,
     touched: &mut FlushList,
 ) {
@@ -139,25 +163,36 @@ fn apply_permissions(
     .map(|guard| Permissions::new(guard, client.exchange.clone(), translation, client_id));
     batch.review_permissions(
         client.session,
-        &mut |right, text| (permissions.as_mut()).map_or(Some(true), |all| all.may(right, text)),
+        &mut |right, text| {
+            if forbids_filter(rights, right, text) {
+                return Some(false);
+            }
+            (permissions.as_mut()).map_or(Some(true), |all| all.may(right, text))
+        },
         touched,
     );
 }
 
 /// What the client of an offline session may do. If it is unknown whether that was a user or an
 /// anonymous client, the session keeps what either may have until its client returns.
-fn rights_of_session(rules: &TopicRules, node: &Node, client: &SessionClient) -> TopicRights {
-    let (client_id, owner) = (&client.client_id, &client.owner);
+fn rights_of_session(
+    rules: Option<&TopicRules>,
+    node: &Node,
+    client: &SessionClient,
+) -> Option<TopicRights> {
+    let (scope, owner) = (client.listener.as_bytes(), &client.owner);
+    let rights_of = |user: &Name, is_anonymous| {
+        rules?.rights_of(scope, &client.client_id, user.as_bytes(), is_anonymous)
+    };
     if let Some(given) = owner.unverified_name() {
-        return rules.rights_of(client_id, given.as_bytes(), false);
+        return rights_of(given, false);
     }
-    let user = owner.name().as_bytes();
-    let mut rights = rules.rights_of(client_id, user, owner.is_anonymous());
+    let mut rights = rights_of(owner.name(), owner.is_anonymous())?;
     if matches!(owner, SessionOwner::Unmarked(name) if anonymous::is_anonymous_name(node, name)) {
-        let other = rules.rights_of(client_id, user, true);
+        let other = rights_of(owner.name(), true)?;
         rights.read.extend(other.read);
         rights.write.extend(other.write);
         rights.denied.retain(|rule| other.denied.contains(rule));
     }
-    rights
+    Some(rights)
 }

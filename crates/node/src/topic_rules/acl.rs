@@ -14,10 +14,10 @@ use menzil_base::topic_pattern::Filled;
 use menzil_core::overlaps;
 use menzil_model::Escaped;
 
-use super::{Pattern, Rule, TopicRules};
+use super::{Pattern, Rule, RuleSet};
 
 /// Adds the rules of `mqtt_acl_file`. An error names the file and the line.
-pub(super) fn read(settings: &Settings, rules: &mut TopicRules) -> Result<(), String> {
+pub(super) fn read(settings: &Settings, rules: &mut RuleSet) -> Result<(), String> {
     let (mut user, mut denying_patterns) = (None::<String>, Vec::new());
     read_lines("mqtt_acl_file", &settings.mqtt_acl_file, |line, place| {
         if let Some(character) = invisible_character(line) {
@@ -107,7 +107,7 @@ fn rule(
 }
 
 /// Warns if a `pattern deny` overrides a user's own rule, which wins in mosquitto.
-fn check_overlap(denying: &Pattern, rules: &TopicRules, place: Place<'_>) {
+fn check_overlap(denying: &Pattern, rules: &RuleSet, place: Place<'_>) {
     let named = (rules.by_user.iter()).map(|(user, own)| (Some(user.as_slice()), own));
     for (user, own) in named.chain([(None, &rules.of_anonymous)]) {
         let Some(denied) = for_any_client(denying, user) else {

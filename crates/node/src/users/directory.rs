@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
 use menzil_base::password::Memory;
-use menzil_base::password::MosquittoHash;
 use menzil_base::password::{Hashing, StoredPassword};
 use menzil_base::{Secret, config};
 
+use super::files::FileUser;
 use super::{GUEST, UserTable};
 use crate::catalog::{self, Catalog, Permission};
 
@@ -27,7 +27,7 @@ pub struct Directory<'a> {
 pub enum Account<'a> {
     Guest,
     Settings(&'a config::User),
-    PasswordFile(&'a MosquittoHash),
+    PasswordFile(&'a FileUser),
     Catalog(&'a catalog::User),
 }
 
@@ -83,10 +83,22 @@ impl<'a> Directory<'a> {
         user == GUEST.as_bytes() && self.catalog.retired.get([user]).is_none()
     }
 
-    pub(super) fn matches(self, user: &[u8], password: &Secret, memory: &mut Memory) -> bool {
+    pub(super) fn matches(
+        self,
+        (user, scope): (&[u8], &[u8]),
+        password: &Secret,
+        memory: &mut Memory,
+    ) -> bool {
         let (is_right, was_slow) = match self.account(user) {
             None => (false, false),
-            Some(Account::PasswordFile(hash)) => (hash.matches(password, memory), false),
+            Some(Account::PasswordFile(_)) => {
+                let login = self.table.login(user, scope);
+                let hash = login.and_then(|login| login.password.as_ref());
+                (
+                    hash.is_some_and(|hash| hash.matches(password, memory)),
+                    false,
+                )
+            }
             Some(account) => {
                 let stored = account.password();
                 (
@@ -139,7 +151,7 @@ impl<'a> Account<'a> {
     pub(super) fn marks(self) -> [&'a [u8]; 2] {
         match self {
             Self::Guest => [&[], &[]],
-            Self::PasswordFile(hash) => [hash.as_bytes(), &[]],
+            Self::PasswordFile(user) => [&user.marks, &[]],
             Self::Catalog(user) => [&user.serial, &[]],
             Self::Settings(user) => {
                 let keys = user.scram_sha_256.as_ref();

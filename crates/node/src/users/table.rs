@@ -1,21 +1,25 @@
-//! The users from one reading of the settings and the password file.
+//! The users from one reading of the settings and the files that they name.
+//!
+//! A user of a file can log in only on the listeners that name this file. A `scope` is the name of a
+//! listener with files of its own, or empty for the others.
 //!
 //! Invariant: a table is immutable; a reload replaces it.
 
 use std::collections::{BTreeMap, HashSet};
 
 use menzil_base::config::{Settings, User};
-use menzil_base::lines::{Place, invisible_character, read_lines};
-use menzil_base::password::MosquittoHash;
 use menzil_base::password::{PasswordHash, ScramKeys};
 use menzil_model::Name;
 use menzil_mqtt::ScramCredentials;
 
+use super::files::{self, FileLogin, FileUser, NAME_TOO_LONG};
 use super::{Account, GUEST};
 
-/// The users that the settings and the password file define.
+/// The users that the settings and their files define.
 pub struct UserTable {
     entries: BTreeMap<Vec<u8>, Entry>,
+    /// The number of each scope's set of files. That of the top-level settings is 0.
+    files: BTreeMap<Vec<u8>, usize>,
     has_guest: bool,
     pub(super) loopback_only: HashSet<Vec<u8>>,
     /// The hash checked for an unknown user, so that the check takes as long as for a real one.
@@ -27,22 +31,42 @@ pub struct UserTable {
 
 enum Entry {
     Own(User),
-    /// A user from the Mosquitto password file.
-    Imported(MosquittoHash),
+    /// A user from mosquitto's files.
+    Imported(FileUser),
 }
 
 impl UserTable {
     /// Loads the users. An error names the file and the line.
     pub(super) fn load(settings: &Settings) -> Result<Self, String> {
+        let listeners = settings.scoped_listeners()?;
+        let (mut sets, mut numbers) = (vec![settings], BTreeMap::new());
+        for listener in &listeners {
+            let own = &listener.settings;
+            let known = sets.iter().position(|other| {
+                other.mqtt_password_file == own.mqtt_password_file
+                    && other.mqtt_dynamic_security_file == own.mqtt_dynamic_security_file
+            });
+            numbers.insert(
+                listener.scope.clone().into_bytes(),
+                known.unwrap_or(sets.len()),
+            );
+            sets.extend(known.is_none().then_some(own));
+        }
+        let mut imported = BTreeMap::<_, FileUser>::new();
+        for (number, set) in sets.into_iter().enumerate() {
+            for (name, login) in files::read(settings, set)? {
+                imported.entry(name).or_default().add(number, login);
+            }
+        }
         let own = settings.users.iter();
-        let mut entries: BTreeMap<Vec<u8>, Entry> = own
+        let entries: BTreeMap<Vec<u8>, Entry> = own
             .map(|(name, user)| (name.clone().into_bytes(), Entry::Own(user.clone())))
+            .chain(
+                imported
+                    .into_iter()
+                    .map(|(name, user)| (name, Entry::Imported(user))),
+            )
             .collect();
-        read_lines(
-            "mqtt_password_file",
-            &settings.mqtt_password_file,
-            |line, place| import(line, place, &mut entries),
-        )?;
         // Sessions are owned by user name, so two names must not be truncated to the same one.
         if entries.keys().any(|name| name.len() > Name::BYTES_MAX) {
             return Err(NAME_TOO_LONG.to_owned());
@@ -50,6 +74,7 @@ impl UserTable {
         Ok(Self {
             has_guest: settings.guest,
             entries,
+            files: numbers,
             loopback_only: settings
                 .loopback_users
                 .iter()
@@ -71,8 +96,42 @@ impl UserTable {
     pub(super) fn account(&self, user: &[u8]) -> Option<Account<'_>> {
         Some(match self.entries.get(user)? {
             Entry::Own(user) => Account::Settings(user),
-            Entry::Imported(hash) => Account::PasswordFile(hash),
+            Entry::Imported(user) => Account::PasswordFile(user),
         })
+    }
+
+    /// Whether the files of any listener define this user.
+    pub fn is_of_files(&self, user: &[u8]) -> bool {
+        matches!(self.entries.get(user), Some(Entry::Imported(_)))
+    }
+
+    /// Whether only the files of other listeners define this user.
+    pub fn is_foreign(&self, user: &[u8], scope: &[u8]) -> bool {
+        self.is_of_files(user) && self.login(user, scope).is_none()
+    }
+
+    /// Whether the name stands for different users in the two scopes.
+    pub fn has_namesake(&self, user: &[u8], scopes: [&[u8]; 2]) -> bool {
+        let [one, other] = scopes.map(|scope| self.login(user, scope).map(FileLogin::hash));
+        one.zip(other).is_some_and(|(one, other)| one != other)
+    }
+
+    /// Why the dynamic security file refuses an authenticated client, if it does.
+    pub fn objection(&self, user: &[u8], scope: &[u8], client_id: &[u8]) -> Option<&'static str> {
+        let login = self.login(user, scope)?;
+        if login.is_disabled {
+            return Some("the client is disabled in the dynamic security file");
+        }
+        (login.client_id.as_ref())
+            .filter(|own| own.as_bytes() != client_id)
+            .map(|_| "the dynamic security file gives this user another client identifier")
+    }
+
+    pub(super) fn login(&self, user: &[u8], scope: &[u8]) -> Option<&FileLogin> {
+        match self.entries.get(user)? {
+            Entry::Own(_) => None,
+            Entry::Imported(user) => user.login(self.files.get(scope).copied().unwrap_or(0)),
+        }
     }
 
     pub(super) fn names(&self) -> impl Iterator<Item = &[u8]> {
@@ -103,49 +162,6 @@ impl UserTable {
         })
     }
 }
-
-/// Adds a line of mosquitto's password file, which ignores anything after a second colon.
-fn import(
-    line: &str,
-    place: Place<'_>,
-    entries: &mut BTreeMap<Vec<u8>, Entry>,
-) -> Result<(), String> {
-    let mut fields = line.split(':').map(str::trim_ascii);
-    let (Some(name), Some(hash)) = (fields.next(), fields.next()) else {
-        place.warn(
-            "the line is ignored, because it has no colon: write USER:HASH",
-            &[],
-        );
-        return Ok(());
-    };
-    if let Some(character) = invisible_character(hash) {
-        return Err(format!(
-            "the hash has the invisible character {character}: delete it"
-        ));
-    }
-    let hash = MosquittoHash::read(hash)
-        .filter(|_| !name.is_empty())
-        .ok_or(
-            "expected USER:HASH with a $6$, $7$ or $argon2id$ hash within the cost limits; \
-         `mosquitto_passwd -U FILE` hashes plain passwords",
-        )?;
-    if name.len() > Name::BYTES_MAX {
-        return Err(NAME_TOO_LONG.to_owned());
-    }
-    if let Some(character) = invisible_character(name) {
-        let message = "the user name has an invisible character, which clients must send too";
-        place.warn(message, &[("character", &character)]);
-    }
-    match entries.insert(name.into(), Entry::Imported(hash)) {
-        None => Ok(()),
-        Some(_) => Err(format!(
-            "the user {name:?} is already defined in this file or in the settings: remove one \
-             definition"
-        )),
-    }
-}
-
-const NAME_TOO_LONG: &str = "a user name is longer than 255 bytes: shorten it";
 
 /// The hash that unknown users are checked against; its password was discarded. It costs as much as
 /// one from `menzil hash-password`, and the result is ignored.

@@ -15,6 +15,7 @@ use menzil_node::access::{Identity, PermissionCache, PermissionCheck, Right};
 use menzil_node::driver::Node;
 use menzil_node::driver::link::ConnectionHandle;
 use menzil_node::sessions::permissions::Permissions;
+use menzil_node::sessions::review::forbids_filter;
 use menzil_node::slot::close_reason;
 
 use super::Service;
@@ -53,7 +54,8 @@ impl Authorization {
             None => (identity.name.as_bytes(), identity.is_anonymous),
         };
         let rules = service.reloadable().rules.clone();
-        let topics = rules.map(|rules| Arc::new(rules.rights_of(client_id, user, is_anonymous)));
+        let scope = service.scope.as_bytes();
+        let topics = rules.and_then(|rules| rules.rights_of(scope, client_id, user, is_anonymous));
         let now_ms = node.clock.now_ms();
         let guard = link.shard().and_then(|shard| {
             PermissionCache::of(&identity, &shard.name, Some(client_id.clone()), now_ms)
@@ -62,7 +64,7 @@ impl Authorization {
         let new = |guard| Permissions::new(guard, service.exchange.clone(), translation, client_id);
         Self {
             identity,
-            topics,
+            topics: topics.map(Arc::new),
             permissions: guard.map(new).map(Box::new),
         }
     }
@@ -96,8 +98,11 @@ impl Authorization {
         Some(&mut self.permissions.as_mut()?.guard)
     }
 
-    /// See [`Permissions::may`].
+    /// See [`Permissions::may`] and [`forbids_filter`].
     pub(crate) fn is_permitted(&mut self, right: Right, text: &[u8]) -> Option<bool> {
+        if forbids_filter(self.topics.as_deref(), right, text) {
+            return Some(false);
+        }
         self.permissions
             .as_mut()
             .map_or(Some(true), |all| all.may(right, text))
@@ -106,7 +111,8 @@ impl Authorization {
     /// Whether the client may publish to the topic.
     pub(crate) fn may_publish(&mut self, topic: &[u8]) -> bool {
         !is_reserved(topic)
-            && self.is_permitted(Right::Write, topic) == Some(true)
+            && (self.permissions.as_mut())
+                .is_none_or(|all| all.may(Right::Write, topic) == Some(true))
             && self
                 .topics
                 .as_ref()
@@ -115,9 +121,15 @@ impl Authorization {
 
     /// The permission that the client lacks for a denied filter or topic.
     pub(crate) fn lacking(&mut self, right: Right, text: &[u8]) -> String {
-        let is_permitted = self.is_permitted(right, text) == Some(true);
+        let is_permitted =
+            (self.permissions.as_mut()).is_none_or(|all| all.may(right, text) == Some(true));
+        let is_dynamic = self
+            .topics
+            .as_ref()
+            .is_some_and(|all| all.ordered.is_some());
         match self.permissions.as_mut().filter(|_| !is_permitted) {
             Some(permissions) => permissions.lacking(right),
+            None if is_dynamic => format!("{} access in the dynamic security file", right.name()),
             None => format!("{} access in mqtt_topics or mqtt_acl_file", right.name()),
         }
     }

@@ -54,7 +54,35 @@ pub(crate) async fn check(
     let (node, link) = (Arc::clone(&state.node), Arc::clone(&state.link));
     let from = (from, link.certificate());
     let admitted = pin!(admit(&node, service, (login, challenge), from, session));
-    await_login(handler, login.is_renewal, admitted).await
+    let progress = await_login(handler, login.is_renewal, admitted).await?;
+    Some(progress.and_then(|mut progress| {
+        if let Progress::Proved(identity, _) = &mut progress {
+            identity.scope = service.scope.clone();
+            check_scope(&node, service, &login.client_id, identity)?;
+        }
+        Ok(progress)
+    }))
+}
+
+/// Applies the listener's files to a client, however it was authenticated.
+fn check_scope(
+    node: &Node,
+    service: &Service,
+    client_id: &[u8],
+    identity: &Identity,
+) -> Result<(), Refused> {
+    let (user, scope) = (identity.name.as_bytes(), service.scope.as_bytes());
+    let table = node.users.table();
+    let is_user = identity.stamp.is_some();
+    let takes_any_name = service.certificate_login && service.certificate_any_user;
+    let objection = if anonymous::stored_owner(node, identity).is_none() {
+        Some("the user name and the listener's name may have 250 bytes together: shorten one")
+    } else if is_user && !takes_any_name && table.is_foreign(user, scope) {
+        Some("the user is only in the files of other listeners")
+    } else {
+        table.objection(user, scope, client_id).filter(|_| is_user)
+    };
+    objection.map_or(Ok(()), |why| Err(LoginRefused::Unproved(why).into()))
 }
 
 /// Password checks queue when many clients connect at once.
@@ -97,8 +125,9 @@ async fn admit(
         // A password without a user name (MQTT 5.0) identifies nobody.
         return Ok(Progress::Proved(anonymous(node, service, from)?, None));
     };
+    let (table, scope) = (node.users.table(), service.scope.as_bytes());
     if service.unknown_user != UnknownUser::Checked
-        && node.users.stamp(user).is_none()
+        && (node.users.stamp(user).is_none() || table.is_foreign(user, scope))
         && let Ok(mut identity) = anonymous(node, service, from)
     {
         if service.unknown_user == UnknownUser::Unverified && !user.is_empty() {
@@ -116,8 +145,41 @@ async fn admit(
         from,
         protocol: service.login_protocol(),
     };
-    let identity = login_to(node, attempt, session).await?;
+    let identity = if !scope.is_empty() && table.is_of_files(user) {
+        Box::pin(login_by_own_files(node, attempt, scope)).await?
+    } else {
+        login_to(node, attempt, session).await?
+    };
     Ok(Progress::Proved(identity, None))
+}
+
+/// Checks a password against the listener's own files, which the backends do not know.
+async fn login_by_own_files(
+    node: &Node,
+    attempt: Attempt<'_>,
+    scope: &[u8],
+) -> Result<Identity, LoginRefused> {
+    let trial = PendingLogin::begin(node, &attempt)?;
+    let Attempt {
+        user,
+        from,
+        protocol,
+        ..
+    } = attempt;
+    // The password may change during the check.
+    let stamp = node.users.stamp(user);
+    let verified = tokio::select! {
+        biased;
+        verified = node.users.verify_in(attempt, scope) => verified,
+        () = node.stopped() => Err(LoginRefused::Busy),
+    };
+    trial.end(verified.and_then(|()| {
+        let identity = access::known(&node.users, user, from, protocol)?;
+        let is_unchanged = identity.stamp == stamp;
+        is_unchanged
+            .then_some(identity)
+            .ok_or(LoginRefused::Credentials)
+    }))
 }
 
 /// The user name that a login is checked under, for the log.

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
-use menzil_base::config::{Anonymous, Listener, MQTT_VERSIONS, Protocol, Redirect, Settings};
+use menzil_base::config::{
+    Anonymous, Listener, MQTT_VERSIONS, Protocol, Redirect, Settings, Unanswered,
+};
 use menzil_base::rate_limit::RateLimiter;
 use menzil_model::Name;
 use menzil_mqtt::codec::{Qos, ReasonCode, TextPolicy, Version};
@@ -27,6 +29,8 @@ pub(crate) struct Service {
     pub(crate) is_confined: bool,
     /// The exchange that permissions are checked against.
     pub(crate) exchange: Name,
+    /// The listener's name if it has files or a mount point of its own; otherwise empty.
+    pub(crate) scope: Name,
     /// Where anonymous clients may connect from.
     pub(crate) anonymous: Anonymous,
     /// The user name under which anonymous clients are listed.
@@ -103,7 +107,8 @@ impl Service {
             } else {
                 listener.protocol
             },
-            config: Arc::new(config(settings, other_exchange(&node.settings, listener))),
+            config: Arc::new(config(listener, other_exchange(&node.settings, listener))),
+            scope: Name::cut(listener.scope.as_bytes()),
             vhost,
             is_confined: named.is_some(),
             exchange: Name::cut(settings.mqtt_exchange.as_bytes()),
@@ -176,7 +181,8 @@ impl Reloadable {
     }
 }
 
-fn config(settings: &Settings, exchange: Option<Name>) -> MqttConfig {
+fn config(listener: &Listener, exchange: Option<Name>) -> MqttConfig {
+    let settings = &listener.settings;
     let all = MQTT_VERSIONS.into_iter().zip(Version::ALL);
     let spoken = all.filter(|(name, _)| settings.mqtt_versions.iter().any(|one| one == name));
     let packet_bytes_max = u32::try_from(settings.mqtt_packet_bytes_max.0).unwrap_or(u32::MAX);
@@ -220,6 +226,8 @@ fn config(settings: &Settings, exchange: Option<Name>) -> MqttConfig {
         topic_levels_max: settings.mqtt_topic_levels_max,
         checks_payload_format: settings.mqtt_checks_payload_format,
         lets_subscription_ids_pass: settings.mqtt_ignores_published_ids,
+        acknowledges_denied: settings.mqtt_denied_before_5 == Unanswered::Acknowledge,
+        mount_point: listener.mount_point.clone().into(),
     }
 }
 

@@ -6,11 +6,13 @@ use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
 use menzil_base::config::{Sources, load_with_notices};
+use menzil_base::dynamic_security::DynamicSecurity;
 use tempfile::TempDir;
 
 static DIRECTORY: LazyLock<TempDir> = LazyLock::new(|| tempfile::tempdir().unwrap());
 
 fuzz_target!(|input: &[u8]| {
+    let _ = DynamicSecurity::parse(input);
     // It would read whatever directory the input names.
     if input.windows(11).any(|word| word == b"include_dir") {
         return;

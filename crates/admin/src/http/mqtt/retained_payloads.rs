@@ -41,8 +41,9 @@ impl<'a> TopicReader<'a> {
             node,
             vhost,
             owner: Owner::present(&node.users, identity),
-            rights: rules
-                .map(|rules| rules.rights_of(NO_CLIENT_ID, identity.name.as_bytes(), false)),
+            rights: rules.and_then(|rules| {
+                rules.rights_of(&[], NO_CLIENT_ID, identity.name.as_bytes(), false)
+            }),
         }
     }
 

@@ -38,7 +38,7 @@ pub(in crate::config) fn translate(
     out.assume("guest", false);
     out.assume("mqtt_anonymous_user", "");
     out.assume("mqtt_dollar_topics", true);
-    out.assume("mqtt_denied_before_5", "silent");
+    out.assume("mqtt_denied_before_5", "acknowledge");
     out.assume("mqtt_session_limit", "drop-newest");
     if !file.bridges.is_empty() {
         out.assume("mqtt_bridges", std::mem::take(&mut file.bridges));
@@ -125,7 +125,7 @@ fn storage(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigErr
         &entry,
     )?;
     if location.join("mosquitto.db").exists() {
-        let what = "has a mosquitto.db, whose sessions and retained messages are not imported";
+        let what = "has a mosquitto.db, which is read only by `menzil migrate --mosquitto-db`";
         out.report(&entry, what.to_owned());
     }
     Ok(())

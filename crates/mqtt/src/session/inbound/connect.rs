@@ -10,10 +10,10 @@ use menzil_model::fact;
 
 use super::auth::Authentication;
 use super::publish::may_publish;
-use super::{Inbound, Phase};
+use super::{Inbound, Phase, mount};
 use crate::codec::{
     Connect, Decoded, Property, PropertyId, PropertyList, Qos, REMAINING_BYTES_MAX, ReasonCode,
-    Rule, Version, Will, decode_connect, is_bridge_state,
+    Rule, Version, Will, decode_connect,
 };
 use crate::session::action::{Accepted, Action, Admission, Login, Outgoing, Secret, Sink};
 use crate::session::fault::Fault;
@@ -139,6 +139,7 @@ impl Inbound {
 
     fn check_will(&self, will: &Will<'_>) -> Result<(), Fault> {
         super::publish::check_properties(&will.properties)?;
+        mount::topic(&self.config, will.topic.as_bytes())?;
         if will.qos > self.config.qos_max {
             let text = "CONNECT: Will QoS exceeds the maximum QoS [MQTT-3.2.2-12]";
             return Err(Fault::new(ReasonCode::QosNotSupported, text));
@@ -270,11 +271,12 @@ impl Inbound {
     fn will_of(&self, will: &Will<'_>) -> fact::Will {
         let mut properties = Vec::new();
         will.properties.write_forwarded(&mut properties);
+        let topic = [&self.config.mount_point, will.topic.as_bytes()].concat();
         let publish = TopicPublish {
             packet_id: 0,
             qos: will.qos.number(),
             retain: will.retain,
-            topic: will.topic.as_bytes(),
+            topic: &topic,
             properties: &properties,
             expiry: will.properties.number(PropertyId::MessageExpiryInterval),
             payload: Body::Whole(will.payload),
@@ -365,7 +367,7 @@ impl Inbound {
             && let Some(notes) = menzil_core::TopicNotes::read(will.message.notes())
             && !may_publish(self.config.dollar_topics, notes.topic, out)
         {
-            if !is_bridge_state(notes.topic) {
+            if !mount::is_state(&self.config, notes.topic) {
                 let text = "CONNECT: the client may not publish to the will's topic";
                 self.refuse(ReasonCode::NotAuthorized, text, out);
                 return;
@@ -400,6 +402,7 @@ impl Inbound {
             refused_before_5: self.config.refused_before_5,
             explains,
             optional_codes: self.config.optional_codes,
+            mount_point: self.config.mount_point.clone(),
         }))));
         out.request(SessionRequest::Open(Box::new(open)));
     }

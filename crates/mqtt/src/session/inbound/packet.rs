@@ -1,10 +1,8 @@
 //! Dispatches packets after CONNECT, and handles those other than PUBLISH.
 
-use bytes::Bytes;
-
 use menzil_core::{Filter, Options, SessionRequest};
 
-use super::{Inbound, Phase};
+use super::{Inbound, Phase, mount};
 use crate::codec::{
     Ack, Decoded, Disconnect, Packet, PropertyId, ReasonCode, Subscribe, Subscription, Unsubscribe,
     decode,
@@ -55,7 +53,7 @@ impl Inbound {
                 packet_id: ack.packet_id.number(),
             }),
             Packet::Subscribe(subscribe) => self.subscribe(subscribe, out),
-            Packet::Unsubscribe(unsubscribe) => handle_unsubscribe(unsubscribe, out),
+            Packet::Unsubscribe(unsubscribe) => self.unsubscribe(unsubscribe, out),
             Packet::PingReq => out.action(Action::Send(Outgoing::PingResp)),
             Packet::Disconnect(disconnect) => self.handle_disconnect(disconnect, out)?,
             Packet::Auth(auth) => self.auth(auth, out)?,
@@ -76,7 +74,11 @@ impl Inbound {
             .number(PropertyId::SubscriptionIdentifier);
         let mut filters = Vec::with_capacity(subscribe.subscriptions.count());
         for subscription in subscribe.subscriptions.iter() {
-            let refused = self.refusal(&subscription, id.is_some(), out);
+            let mounted = mount::filter(&self.config, &subscription.filter);
+            let refused = match &mounted {
+                Some(mounted) => self.refusal((&subscription, mounted), id.is_some(), out),
+                None => Some(ReasonCode::TopicFilterInvalid),
+            };
             let qos = subscription.options.qos.min(self.config.qos_max);
             let options = if self.version.is_5() {
                 Options(subscription.options.to_byte())
@@ -86,7 +88,7 @@ impl Inbound {
                 self.implied_options
             };
             filters.push(Filter {
-                filter: Bytes::copy_from_slice(subscription.filter.as_bytes()),
+                filter: mounted.unwrap_or_default(),
                 options: options.with_qos(qos.number()),
                 refused: refused.map(ReasonCode::number),
             });
@@ -101,7 +103,7 @@ impl Inbound {
     /// Returns the reason code if the subscription must be refused.
     fn refusal(
         &self,
-        subscription: &Subscription<'_>,
+        (subscription, mounted): (&Subscription<'_>, &[u8]),
         has_id: bool,
         out: &mut dyn Sink,
     ) -> Option<ReasonCode> {
@@ -115,10 +117,32 @@ impl Inbound {
         if has_id && !config.subscription_ids_available {
             return Some(ReasonCode::SubscriptionIdsNotSupported);
         }
-        match out.may_subscribe(filter.as_bytes()) {
+        match out.may_subscribe(mounted) {
             Permission::Granted => None,
             Permission::Denied(reason) => Some(reason),
         }
+    }
+
+    /// A denied filter is replaced by the empty one, which no subscription has.
+    fn unsubscribe(&self, unsubscribe: &Unsubscribe<'_>, out: &mut dyn Sink) {
+        let filters = unsubscribe.filters.iter();
+        let filters = filters.map(|filter| mount::filter(&self.config, &filter));
+        let mut filters: Vec<_> = filters.map(Option::unwrap_or_default).collect();
+        let rights = out.rights();
+        if let Some(rules) = rights.as_deref().and_then(|all| all.ordered.as_deref()) {
+            let mut denied = Vec::new();
+            for (at, filter) in filters.iter_mut().enumerate() {
+                if !rules.may_unsubscribe(filter) {
+                    filter.clear();
+                    denied.push(at);
+                }
+            }
+            out.action(Action::Send(Outgoing::UnsubscribeDenied(denied)));
+        }
+        out.request(SessionRequest::Unsubscribe {
+            packet_id: unsubscribe.packet_id.number(),
+            filters,
+        });
     }
 
     fn handle_disconnect(
@@ -144,13 +168,4 @@ fn received(ack: &Ack<'_>) -> SessionRequest {
         packet_id: ack.packet_id.number(),
         is_refused: ack.reason.is_error(),
     }
-}
-
-fn handle_unsubscribe(unsubscribe: &Unsubscribe<'_>, out: &mut dyn Sink) {
-    let filters = unsubscribe.filters.iter();
-    let filters = filters.map(|filter| Bytes::copy_from_slice(filter.as_bytes()));
-    out.request(SessionRequest::Unsubscribe {
-        packet_id: unsubscribe.packet_id.number(),
-        filters: filters.collect(),
-    });
 }

@@ -2,7 +2,7 @@
 
 use menzil_core::Right;
 
-use super::{Inbound, Phase};
+use super::{Inbound, Phase, mount};
 use crate::codec::{Decoded, Packet, decode};
 use crate::session::action::Sink;
 
@@ -50,14 +50,19 @@ impl Inbound {
         match decode(input, self.version, &self.rules) {
             Ok(Decoded::Packet(Packet::Publish(publish), _)) => {
                 let topic = self.aliases.topic_of(&publish, self.config.topic_alias_max);
-                topic
-                    .ok()
-                    .is_none_or(|topic| out.can_answer(Right::Write, topic))
+                topic.ok().is_none_or(|topic| {
+                    if self.config.mount_point.is_empty() {
+                        return out.can_answer(Right::Write, topic);
+                    }
+                    let mounted = mount::topic(&self.config, topic).ok();
+                    mounted.is_none_or(|topic| out.can_answer(Right::Write, &topic))
+                })
             }
             Ok(Decoded::Packet(Packet::Subscribe(subscribe), _)) => {
                 // Check every filter without short-circuiting, so that one lookup covers them all.
                 let all = subscribe.subscriptions.iter();
-                all.filter(|one| !out.can_answer(Right::Read, one.filter.as_bytes()))
+                all.filter_map(|one| mount::filter(&self.config, &one.filter))
+                    .filter(|filter| !out.can_answer(Right::Read, filter))
                     .count()
                     == 0
             }

@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use menzil_core::{Body, TopicPublish};
 
-use super::Inbound;
 use super::assembly::{Assembly, split_into_chunks};
+use super::{Inbound, mount};
 use crate::codec::{
     Decoded, PacketId, Place, Properties, PropertyId, Publish, Qos, ReasonCode, TextPolicy,
     decode_publish_start, is_bridge_state,
@@ -30,6 +30,13 @@ impl Inbound {
         let topic = self
             .aliases
             .topic_of(publish, self.config.topic_alias_max)?;
+        let mounted;
+        let topic = if self.config.mount_point.is_empty() {
+            topic
+        } else {
+            mounted = mount::topic(&self.config, topic)?;
+            mounted.as_slice()
+        };
         let parts;
         let payload = if publish.payload.len() > self.config.chunk_bytes {
             parts = split_into_chunks(publish.payload, self.config.chunk_bytes);
@@ -128,7 +135,7 @@ impl Inbound {
             packet_id: publish.packet_id.map_or(0, PacketId::number),
             qos: publish.qos.number(),
             retain: publish.retain,
-            topic: Bytes::copy_from_slice(topic),
+            topic: mount::topic(&self.config, topic)?.into(),
             properties: Bytes::copy_from_slice(&self.scratch),
             expiry: expiry_of(publish),
             payload: Vec::new(),
@@ -176,11 +183,11 @@ impl Inbound {
     /// `denied_before_5`.
     #[cold]
     fn deny(&mut self, packet_id: u16, qos: u8, topic: Bytes, out: &mut dyn Sink) {
-        let is_state = qos < 2 && is_bridge_state(&topic);
+        let is_state = qos < 2 && mount::is_state(&self.config, &topic);
         out.action(Action::Denied { topic, qos });
         let reason = if self.version.is_5() {
             ReasonCode::NotAuthorized
-        } else if is_state {
+        } else if is_state || self.config.acknowledges_denied {
             // A bridge sends its state after every CONNACK, so closing would cause a reconnect
             // loop.
             ReasonCode::Success

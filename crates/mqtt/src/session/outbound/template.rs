@@ -17,6 +17,8 @@ pub(super) struct Template {
     /// The envelope number from [`CopyContent::Passing`], or 0 for a stored message.
     number: u64,
     topic: Vec<u8>,
+    /// The length of the mount point in `topic`.
+    hidden_bytes: usize,
     forwarded: Vec<u8>,
     ids: Vec<u32>,
     expiry: Option<u32>,
@@ -29,15 +31,17 @@ pub(super) struct Template {
 }
 
 impl Template {
-    /// Rebuilds the template unless it already matches the delivery.
+    /// Rebuilds the template unless it already matches the delivery. The first `hidden_bytes` of the
+    /// topic are omitted.
     #[inline]
     pub(super) fn prepare(
         &mut self,
-        copy: &Copy<'_>,
+        (copy, hidden_bytes): (&Copy<'_>, usize),
         version: Version,
         aliases: Option<&mut Aliases>,
     ) {
         if !self.matches(copy) {
+            self.hidden_bytes = hidden_bytes;
             self.rebuild(copy, version, aliases);
         }
     }
@@ -87,9 +91,10 @@ impl Template {
     }
 
     fn encode_head(&mut self, version: Version, alias: Option<Alias>) {
+        let visible = self.topic.get(self.hidden_bytes..).unwrap_or_default();
         let (topic, alias, sets) = match alias {
-            None => (self.topic.as_slice(), None, false),
-            Some(Alias::New(number)) => (self.topic.as_slice(), Some(number), true),
+            None => (visible, None, false),
+            Some(Alias::New(number)) => (visible, Some(number), true),
             Some(Alias::Known(number)) => (&[][..], Some(number), false),
         };
         self.sets_alias = sets;

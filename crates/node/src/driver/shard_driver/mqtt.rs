@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use crate::commit_log::NotLeader;
 use bytes::Bytes;
+use menzil_core::mqtt_import::{Refusal, Step};
 use menzil_core::{
     Discard, DiscardReason, DiscardSource, Glob, Permitted, SessionClient, SessionOwner,
     SessionSummary, TopicPublish, TopicRights,
@@ -167,6 +168,22 @@ impl Batch<'_> {
     ) {
         let (shard, mut outlet, log) = self.parts(touched);
         shard.set_session_owner(outlet.now_ms, (id, owner), log, &mut outlet);
+    }
+
+    /// See [`menzil_core::Shard::set_session_user`].
+    pub fn set_session_user(&mut self, id: QueueId, user: Name, touched: &mut FlushList) {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.set_session_user(outlet.now_ms, (id, user), log, &mut outlet);
+    }
+
+    /// See [`menzil_core::Shard::import_mqtt`].
+    pub(crate) fn import_mqtt(
+        &mut self,
+        step: Step<'_>,
+        touched: &mut FlushList,
+    ) -> Result<Option<QueueId>, Refusal> {
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.import_mqtt(outlet.now_ms, step, log, &mut outlet)
     }
 
     /// See [`menzil_core::Shard::set_session_patterns`].

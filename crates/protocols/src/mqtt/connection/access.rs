@@ -1,7 +1,7 @@
 //! Opens a virtual host for an MQTT client, and applies its permissions to its session.
 
 use menzil_amqp::OpenError;
-use menzil_core::{SessionClient, SessionOwner, Shard};
+use menzil_core::{SessionClient, SessionOwner, Shard, plain_filter};
 use menzil_model::Name;
 use menzil_mqtt::Login;
 use menzil_mqtt::codec::ReasonCode;
@@ -111,7 +111,26 @@ impl Connection {
     fn own_session(&self, shard: &Shard) -> Option<SessionClient> {
         let client = shard.session_client(shard.session_id(self.inbound.client_id())?)?;
         let owner = anonymous::owner_of(&self.state.node, &self.access.identity);
-        client.owner.admits(&owner).then_some(client)
+        let is_own = client.owner.admits(&owner)
+            && (client.listener == self.service.scope || self.may_move(shard, &client));
+        is_own.then_some(client)
+    }
+
+    /// Whether a session from another listener continues here, under this listener's rules. Its
+    /// user must be the same, and its subscriptions must lie within the mount point.
+    fn may_move(&self, shard: &Shard, client: &SessionClient) -> bool {
+        let scopes = [client.listener.as_bytes(), self.service.scope.as_bytes()];
+        let (users, owner) = (self.state.node.users.table(), &client.owner);
+        let mount_point = &self.service.config.mount_point;
+        let subscriptions = shard.view_subscriptions(&client.client_id, usize::MAX);
+        (owner.is_anonymous() || !users.has_namesake(owner.name().as_bytes(), scopes))
+            && (subscriptions.iter().flatten())
+                .all(|one| plain_filter(&one.filter).starts_with(mount_point))
+    }
+
+    /// The owner of the client's session, as it is stored. The login has checked its length.
+    pub(super) fn stored_owner(&self, identity: &Identity) -> Name {
+        anonymous::stored_owner(&self.state.node, identity).unwrap_or_else(Name::empty)
     }
 
     /// Applies its permissions to the session that it resumes, before anything is delivered.
@@ -160,12 +179,15 @@ impl Connection {
         };
         let mut batch = shard.batch(node);
         let client = self.own_session(batch.shard());
-        let is_ours = |client: &SessionClient| client.connection.is_none_or(|id| id == link.id);
+        let is_ours = |client: &SessionClient| {
+            client.listener == self.service.scope
+                && client.connection.is_none_or(|id| id == link.id)
+        };
+        let owner = self.stored_owner(&self.access.identity);
         if let Some(client) = client.filter(|client| resumes || is_ours(client)) {
             let (id, touched) = (client.session, &mut self.state.touched);
             if resumes {
-                let owner = anonymous::owner_of(node, &self.access.identity);
-                batch.set_session_owner(id, &owner, touched);
+                batch.set_session_user(id, owner, touched);
             } else {
                 batch.review_rules(id, self.access.topics.clone(), touched);
             }

@@ -12,7 +12,6 @@ use menzil_mqtt::{Admission, Login};
 use menzil_node::access::Right;
 use menzil_node::driver::connection_view::{ClientInfo, Handshake};
 use menzil_node::login::Session;
-use menzil_node::sessions::anonymous;
 use menzil_node::slot::{failover_reason, is_led_elsewhere, lost_leader_text};
 
 use super::super::login::{self, Progress, Refused};
@@ -41,7 +40,7 @@ impl Connection {
         let admission = match self.log_in(login).await {
             None => return,
             Some(Ok(Progress::Proved(identity, data))) => Admission::Granted {
-                user: anonymous::owner_of(&self.state.node, &identity).encode(),
+                user: self.stored_owner(&identity),
                 data,
             },
             Some(Ok(Progress::Challenged(challenge, data))) => {

@@ -62,9 +62,9 @@ const KEYS: &[(Scope, &[&str])] = &[
 #[rustfmt::skip]
 const REFUSED: &[(&[&str], &str)] = &[
     (&["plugin", "auth_plugin", "global_plugin", "plugin_load", "plugin_use"],
-     "it loads no plugins; use password_file and acl_file, or an authentication backend"),
+     "it loads no plugins; use password_file and acl_file, dynamic security, or an \
+      authentication backend"),
     (&["clientid_prefixes"], "remove the key, and use %c in the patterns of acl_file"),
-    (&["mount_point"], "remove the key, or give the listener its own virtual host in TOML"),
     (&["psk_file", "psk_hint"], "it has no pre-shared keys; use certfile and keyfile"),
     (&["use_username_as_clientid"], "remove the key, and use %u instead of %c in acl_file"),
     (&["bind_interface"], "write the interface's address instead: listener PORT ADDRESS"),

@@ -2,22 +2,37 @@
 //!
 //! The first listener's options become the top-level settings. A listener with other options, or a
 //! second one of its kind, becomes `[mqtt_listeners.port_PORT]`.
+//!
+//! If the listeners differ in their users, rules or mount points, each has its own in its table.
+//! The top-level settings then admit none of their clients, because the HTTP port and the Redis
+//! listener use those.
 
+use std::collections::BTreeMap;
 use std::net::{Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
 
 use toml::{Table, Value};
 
 use super::super::entry::{Entries, Entry};
-use super::syntax::File;
+use super::syntax::{DYNAMIC_SECURITY_FILE, File};
 use super::{Translation, keys};
+use crate::config::listeners::check_mount_point;
 use crate::config::{ConfigError, MQTT_VERSIONS};
 
 /// The options that the listeners share unless `per_listener_settings` is true.
-const SHARED: [&str; 4] = [
+const SHARED: [&str; 5] = [
     "allow_anonymous",
     "allow_zero_length_clientid",
     "password_file",
     "acl_file",
+    DYNAMIC_SECURITY_FILE,
+];
+
+/// The options that decide on a client's user and topics, and their keys in a listener's table.
+const ACCESS: [(&str, &str); 4] = [
+    ("password_file", "password_file"),
+    ("acl_file", "acl_file"),
+    (DYNAMIC_SECURITY_FILE, "dynamic_security_file"),
+    ("mount_point", "mount_point"),
 ];
 
 struct Listener {
@@ -25,11 +40,11 @@ struct Listener {
     is_websocket: bool,
     is_proxied: bool,
     tls: Option<Table>,
-    /// By the keys of `[mqtt_listeners.NAME]`. Every listener has the same keys.
+    /// By the keys of `[mqtt_listeners.NAME]`. Every listener has the same keys, besides `access`.
     own: Table,
     connections_max: Option<i64>,
-    password_file: Option<Entry>,
-    acl_file: Option<Entry>,
+    /// By the keys of `[mqtt_listeners.NAME]`.
+    access: BTreeMap<&'static str, Entry>,
 }
 
 pub(super) fn translate(file: &mut File, out: &mut Translation) -> Result<(), ConfigError> {
@@ -63,10 +78,22 @@ pub(super) fn translate(file: &mut File, out: &mut Translation) -> Result<(), Co
             keys::report(&entry, out)?;
         }
     }
-    set_files(&listeners, out)?;
-    let Some(first) = listeners.first().map(|first| first.own.clone()) else {
+    let Some(mut first) = listeners.first().map(|first| first.own.clone()) else {
         return Ok(());
     };
+    if can_share_files(&listeners) {
+        set_files(&listeners, out)?;
+    } else {
+        listeners.iter_mut().for_each(Listener::keep_own_access);
+        first.insert("anonymous".into(), "never".into());
+        for key in [
+            "unverified_users",
+            "certificate_login",
+            "certificate_any_user",
+        ] {
+            first.insert(key.into(), false.into());
+        }
+    }
     for (key, value) in &first {
         out.assume(&format!("mqtt_{key}"), value.clone());
     }
@@ -80,36 +107,39 @@ pub(super) fn translate(file: &mut File, out: &mut Translation) -> Result<(), Co
     Ok(())
 }
 
-/// Menzil has one password file and one ACL file for all listeners.
+/// Whether one set of files serves all listeners. One without the password file may share it if it
+/// checks no passwords, so that nobody can claim the name of a user and get that user's rules.
+fn can_share_files(listeners: &[Listener]) -> bool {
+    let is_same = |key: &str, may_lack: fn(&Listener) -> bool| {
+        let named = listeners.iter().find_map(|one| one.access.get(key));
+        named.is_none_or(|named| {
+            listeners.iter().all(|one| match one.access.get(key) {
+                Some(own) => own.value == named.value,
+                None => may_lack(one),
+            })
+        })
+    };
+    let checks_no_password =
+        |one: &Listener| one.has("unverified_users") || one.has("certificate_login");
+    !listeners
+        .iter()
+        .any(|one| one.access.contains_key("mount_point"))
+        && is_same("password_file", checks_no_password)
+        && is_same("acl_file", |_| false)
+        && is_same("dynamic_security_file", |_| false)
+}
+
 fn set_files(listeners: &[Listener], out: &mut Translation) -> Result<(), ConfigError> {
-    let passwords: Vec<_> = (listeners.iter())
-        .filter_map(|one| one.password_file.as_ref())
-        .collect();
-    if let Some(first) = passwords.first() {
-        if let Some(other) = passwords.iter().find(|other| other.value != first.value) {
-            return Err(other.refusal("all listeners share one password file; merge the files"));
+    for (_, key) in ACCESS {
+        let Some(entry) = listeners.iter().find_map(|one| one.access.get(key)) else {
+            continue;
+        };
+        let is_open = |one: &Listener| !one.access.contains_key(key) && one.has("unverified_users");
+        if listeners.iter().any(is_open) {
+            let what = "applies to all listeners: its users need their password on each";
+            out.report(entry, what.to_owned());
         }
-        for other in listeners.iter().filter(|one| one.password_file.is_none()) {
-            let has = |key| other.own.get(key).and_then(Value::as_bool) == Some(true);
-            if has("unverified_users") {
-                let what = "applies to all listeners: its users need their password on each";
-                out.report(first, what.to_owned());
-            } else if !has("certificate_login") {
-                return Err(first.refusal(
-                    "its users could log in on every listener; name the file for each of them",
-                ));
-            }
-        }
-        out.set("mqtt_password_file", first.path(), first)?;
-    }
-    if let Some(first) = listeners.iter().find_map(|one| one.acl_file.as_ref()) {
-        let is_same = |acl: &Entry| acl.value == first.value;
-        if !(listeners.iter()).all(|one| one.acl_file.as_ref().is_some_and(is_same)) {
-            return Err(first.refusal(
-                "all listeners share one ACL file; merge the rules and name it for every listener",
-            ));
-        }
-        out.set("mqtt_acl_file", first.path(), first)?;
+        out.set(&format!("mqtt_{key}"), entry.path(), entry)?;
     }
     Ok(())
 }
@@ -140,7 +170,14 @@ impl Listener {
         let address = take_address(entries)?;
         let mut own = Table::new();
         let tls = take_tls(entries, &mut own, out)?;
-        let password_file = entries.take("password_file");
+        let access: BTreeMap<_, _> = (ACCESS.into_iter())
+            .filter_map(|(option, key)| Some((key, entries.take(option)?)))
+            .collect();
+        if let Some(entry) = access.get("mount_point") {
+            check_mount_point(&entry.value).map_err(|what| entry.error(what))?;
+        }
+        let has_users =
+            access.contains_key("password_file") || access.contains_key("dynamic_security_file");
         let general = entries.take_boolean("allow_anonymous")?;
         let allowed = entries
             .take_boolean("listener_allow_anonymous")?
@@ -154,10 +191,7 @@ impl Listener {
         if address.is_none() && allowed.is_none() {
             own.insert("anonymous".into(), "loopback".into());
         }
-        own.insert(
-            "unverified_users".into(),
-            (is_open && password_file.is_none()).into(),
-        );
+        own.insert("unverified_users".into(), (is_open && !has_users).into());
         take_limits(entries, &mut own, out)?;
         let connections_max = match entries.take("max_connections") {
             Some(entry) if entry.limit()? != u64::MAX => {
@@ -172,9 +206,22 @@ impl Listener {
             tls,
             own,
             connections_max,
-            password_file,
-            acl_file: entries.take("acl_file"),
+            access,
         }))
+    }
+
+    fn has(&self, key: &str) -> bool {
+        self.own.get(key).and_then(Value::as_bool) == Some(true)
+    }
+
+    fn keep_own_access(&mut self) {
+        for (key, entry) in &self.access {
+            let value = match *key {
+                "mount_point" => entry.value.clone(),
+                _ => entry.path(),
+            };
+            self.own.insert((*key).to_owned(), value.into());
+        }
     }
 
     fn apply(mut self, first: &Table, out: &mut Translation) {

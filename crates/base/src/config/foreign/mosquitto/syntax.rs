@@ -13,6 +13,9 @@ use crate::text_file::Text;
 /// Mosquitto's own plugins that only replace options which Menzil has.
 const PLUGINS: [&str; 3] = ["password_file", "acl_file", "persist_sqlite"];
 
+/// The option of the dynamic security plugin that names its file.
+pub(super) const DYNAMIC_SECURITY_FILE: &str = "plugin_opt_config_file";
+
 #[derive(Default)]
 pub(super) struct File {
     pub(super) global: Entries,
@@ -23,6 +26,8 @@ pub(super) struct File {
     /// Whether listener options now belong to the last of `listeners`.
     is_in_listener: bool,
     is_per_listener: bool,
+    /// The line that loads the dynamic security plugin, until its file is named.
+    dynamic_security: Option<Entry>,
     pub(super) bridges: Vec<toml::Table>,
 }
 
@@ -47,6 +52,7 @@ pub(super) fn read_all(
             }
         }
     }
+    file.check_dynamic_security()?;
     Ok(file)
 }
 
@@ -96,6 +102,15 @@ impl File {
             }
             ("log_type", _) => out.ignore(&entry, "set MENZIL_LOG_LEVEL to log less"),
             ("log_dest", _) if entry.word() == "stderr" => {}
+            ("plugin" | "global_plugin" | "auth_plugin", _)
+                if entry.value.contains("dynamic_security.") =>
+            {
+                self.check_dynamic_security()?;
+                self.dynamic_security = Some(entry);
+            }
+            (DYNAMIC_SECURITY_FILE | "auth_opt_config_file", _) => {
+                self.add_plugin_file(entry, out)?
+            }
             ("plugin" | "global_plugin", _)
                 if (PLUGINS.iter()).any(|name| entry.value.contains(&format!("_{name}."))) => {}
             ("plugin" | "global_plugin" | "auth_plugin", _) => keys::report(&entry, out)?,
@@ -105,12 +120,39 @@ impl File {
             }
             (_, Scope::Security) if !self.is_per_listener => add_once(&mut self.global, entry)?,
             (_, Scope::Global) => self.global.insert(entry),
-            (_, Scope::Listener | Scope::Security) => {
-                let last = self.listeners.last_mut().filter(|_| self.is_in_listener);
-                add_once(last.unwrap_or(&mut self.default_listener), entry)?;
-            }
+            (_, Scope::Listener | Scope::Security) => add_once(self.listener(), entry)?,
         }
         Ok(())
+    }
+
+    /// The options of the listener that is being read.
+    fn listener(&mut self) -> &mut Entries {
+        let last = self.listeners.last_mut().filter(|_| self.is_in_listener);
+        last.unwrap_or(&mut self.default_listener)
+    }
+
+    fn add_plugin_file(
+        &mut self,
+        mut entry: Entry,
+        out: &mut Translation,
+    ) -> Result<(), ConfigError> {
+        let Some(plugin) = self.dynamic_security.take() else {
+            out.ignore(&entry, "the dynamic security plugin does not precede it");
+            return Ok(());
+        };
+        let what = "is only read: instead of using mosquitto_ctrl, edit the file and send SIGHUP";
+        out.report(&entry, what.to_owned());
+        DYNAMIC_SECURITY_FILE.clone_into(&mut entry.key);
+        if self.is_per_listener && plugin.key != "global_plugin" {
+            return add_once(self.listener(), entry);
+        }
+        add_once(&mut self.global, entry)
+    }
+
+    fn check_dynamic_security(&self) -> Result<(), ConfigError> {
+        self.dynamic_security.as_ref().map_or(Ok(()), |plugin| {
+            Err(plugin.refusal("name the plugin's file with plugin_opt_config_file"))
+        })
     }
 }
 

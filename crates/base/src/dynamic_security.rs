@@ -1,0 +1,361 @@
+//! Reads the JSON file of mosquitto's dynamic security plugin.
+//!
+//! A client's rules are tried in this order: its own roles, then the roles of its groups. Groups,
+//! roles and the rules of a role each go by descending priority.
+//!
+//! Invariant: an entry that could restrict access is applied, or the file is refused.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::io::Read as _;
+use std::path::Path;
+
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::password::MosquittoHash;
+use crate::text_file::Text;
+use crate::topic_pattern::Pattern;
+
+const FILE_BYTES_MAX: u64 = 64 << 20;
+
+/// The prefix of a shared subscription's filter.
+pub const SHARED: &str = "$share/";
+
+/// The content of the file.
+#[derive(Default)]
+pub struct DynamicSecurity {
+    /// By user name.
+    pub clients: BTreeMap<Vec<u8>, Client>,
+    /// The operations that are allowed if no rule applies.
+    pub allowed_by_default: Vec<Operation>,
+    /// The rules of each role.
+    roles: Vec<Vec<Rule>>,
+    /// The roles of each group.
+    groups: Vec<Vec<usize>>,
+    anonymous_group: Option<usize>,
+}
+
+pub struct Client {
+    pub password: Option<MosquittoHash>,
+    /// The only client identifier that it may use.
+    pub client_id: Option<String>,
+    pub is_disabled: bool,
+    roles: Vec<usize>,
+    groups: Vec<usize>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Operation {
+    Send,
+    Receive,
+    Subscribe,
+    Unsubscribe,
+}
+
+pub struct Rule {
+    pub operation: Operation,
+    pub topic: Topic,
+    pub allows: bool,
+}
+
+/// What a rule applies to.
+pub enum Topic {
+    Pattern(Pattern),
+    /// What follows [`SHARED`] in a pattern.
+    SharedPattern(Pattern),
+    Literal(String),
+    /// Every filter with a wildcard.
+    Wildcards,
+}
+
+#[derive(Deserialize)]
+struct ClientEntry {
+    username: String,
+    clientid: Option<String>,
+    #[serde(default)]
+    disabled: bool,
+    password: Option<String>,
+    salt: Option<String>,
+    iterations: Option<u32>,
+    encoded_password: Option<String>,
+    #[serde(default)]
+    roles: Vec<Reference>,
+}
+
+#[derive(Deserialize)]
+struct GroupEntry {
+    groupname: String,
+    #[serde(default)]
+    roles: Vec<Reference>,
+    #[serde(default)]
+    clients: Vec<Reference>,
+}
+
+#[derive(Deserialize)]
+struct RoleEntry {
+    rolename: String,
+    allowwildcardsubs: Option<bool>,
+    #[serde(default)]
+    acls: Vec<AclEntry>,
+}
+
+#[derive(Deserialize)]
+struct AclEntry {
+    acltype: String,
+    topic: String,
+    #[serde(default)]
+    priority: i64,
+    #[serde(default)]
+    allow: bool,
+}
+
+/// A role of a client or group, or a member of a group.
+#[derive(Deserialize)]
+struct Reference {
+    #[serde(rename = "rolename", alias = "username")]
+    name: String,
+    priority: Option<i64>,
+}
+
+impl DynamicSecurity {
+    /// `None` for the empty path. An error names the file and the entry.
+    pub fn read(path: &Path) -> Result<Option<Self>, String> {
+        if path.as_os_str().is_empty() {
+            return Ok(None);
+        }
+        let mut bytes = Vec::new();
+        let file = std::fs::File::open(path);
+        let read = file.and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+        let parsed = match read {
+            Ok(length) if length as u64 > FILE_BYTES_MAX => {
+                Err("the file is larger than 64 MiB: remove unused clients".to_owned())
+            }
+            Ok(_) => Self::parse(&bytes),
+            Err(error) => Err(format!("cannot read the dynamic security file: {error}")),
+        };
+        parsed
+            .map(Some)
+            .map_err(|what| format!("{}: {what}", path.display()))
+    }
+
+    /// An error names the entry.
+    pub fn parse(bytes: &[u8]) -> Result<Self, String> {
+        let text = Text::decode(bytes).strict();
+        let text = text.map_err(|error| format!("line {}: {error}", error.line))?;
+        let json = serde_json::from_str(&text).map_err(|error| format!("invalid JSON: {error}"))?;
+        let json = with_lowercase_keys(json);
+        let sections = ["clients", "groups", "roles", "defaultaclaccess"];
+        if sections.iter().all(|key| json.get(key).is_none()) {
+            return Err("expected an object with clients, groups and roles".to_owned());
+        }
+        let mut all = Self {
+            allowed_by_default: allowed_by_default(&json)?,
+            ..Self::default()
+        };
+        let mut roles = BTreeMap::new();
+        for role in entries::<RoleEntry>(&json, "roles")? {
+            let name = role.rolename.clone();
+            let rules = role
+                .rules()
+                .map_err(|what| format!("role {name:?}: {what}"))?;
+            if roles.insert(name.clone(), all.roles.len()).is_some() {
+                return Err(defined_twice("role", &name));
+            }
+            all.roles.push(rules);
+        }
+        for client in entries::<ClientEntry>(&json, "clients")? {
+            let name = client.username.clone();
+            let client = client.resolve(&roles);
+            let client = client.map_err(|what| format!("client {name:?}: {what}"))?;
+            if all.clients.insert(name.clone().into(), client).is_some() {
+                return Err(defined_twice("client", &name));
+            }
+        }
+        all.add_groups(&json, &roles)?;
+        Ok(all)
+    }
+
+    /// The rules of a user, or of anonymous clients, in the order in which they are tried.
+    pub fn rules_of<'a>(&'a self, client: Option<&'a Client>) -> impl Iterator<Item = &'a Rule> {
+        let (own, groups) = match client {
+            Some(client) => (client.roles.as_slice(), client.groups.as_slice()),
+            None => (&[][..], self.anonymous_group.as_slice()),
+        };
+        let inherited = groups.iter().filter_map(|at| self.groups.get(*at));
+        let mut seen = BTreeSet::new();
+        let roles = own.iter().chain(inherited.flatten());
+        let roles = roles.filter(move |at| seen.insert(**at));
+        roles.filter_map(|at| self.roles.get(*at)).flatten()
+    }
+
+    fn add_groups(&mut self, json: &Value, roles: &BTreeMap<String, usize>) -> Result<(), String> {
+        let (mut names, mut memberships) = (BTreeMap::new(), Vec::new());
+        let groups = entries::<GroupEntry>(json, "groups")?;
+        for (at, group) in groups.iter().enumerate() {
+            let name = group.groupname.as_str();
+            if names.insert(name, at).is_some() {
+                return Err(defined_twice("group", name));
+            }
+            let own = in_order(&group.roles, roles);
+            self.groups
+                .push(own.map_err(|what| format!("group {name:?}: {what}"))?);
+            let members = group.clients.iter();
+            memberships.extend(members.map(|one| (one.rank(), name, at, one.name.as_bytes())));
+        }
+        memberships.sort_unstable();
+        for (.., group, user) in memberships {
+            if let Some(client) = self.clients.get_mut(user) {
+                client.groups.push(group);
+            }
+        }
+        if let Some(name) = json.get("anonymousgroup").filter(|name| !name.is_null()) {
+            let group = name.as_str().and_then(|name| names.get(name));
+            let unknown = || format!("anonymousGroup: there is no group {name}");
+            self.anonymous_group = Some(*group.ok_or_else(unknown)?);
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for DynamicSecurity {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("DynamicSecurity").finish_non_exhaustive()
+    }
+}
+
+impl ClientEntry {
+    fn resolve(self, roles: &BTreeMap<String, usize>) -> Result<Client, String> {
+        if self.username.is_empty() {
+            return Err("the user name is empty".to_owned());
+        }
+        let parts = self.iterations.zip(self.salt).zip(self.password);
+        let joined = parts.map(|((rounds, salt), hash)| format!("$7${rounds}${salt}${hash}"));
+        let password = self.encoded_password.or(joined).map(|text| {
+            MosquittoHash::read(&text).ok_or(
+                "the password is not a hash within the cost limits: set it again with \
+                 mosquitto_ctrl",
+            )
+        });
+        Ok(Client {
+            password: password.transpose()?,
+            client_id: self.clientid,
+            is_disabled: self.disabled,
+            roles: in_order(&self.roles, roles)?,
+            groups: Vec::new(),
+        })
+    }
+}
+
+impl RoleEntry {
+    /// Literals come before patterns. Of two rules with one type and topic, the first counts.
+    fn rules(mut self) -> Result<Vec<Rule>, String> {
+        let mut seen = BTreeSet::new();
+        self.acls.retain_mut(|acl| {
+            acl.acltype.make_ascii_lowercase();
+            seen.insert((acl.acltype.clone(), acl.topic.clone()))
+        });
+        self.acls
+            .sort_by_key(|acl| (!acl.acltype.ends_with("literal"), Reverse(acl.priority)));
+        let wildcards = (self.allowwildcardsubs == Some(false)).then_some(Ok(Rule {
+            operation: Operation::Subscribe,
+            topic: Topic::Wildcards,
+            allows: false,
+        }));
+        let rules = self.acls.into_iter().map(AclEntry::rule);
+        wildcards.into_iter().chain(rules).collect()
+    }
+}
+
+impl AclEntry {
+    fn rule(self) -> Result<Rule, String> {
+        let operation = match self.acltype.as_str() {
+            "publishclientsend" => Operation::Send,
+            "publishclientreceive" => Operation::Receive,
+            "subscribeliteral" | "subscribepattern" => Operation::Subscribe,
+            "unsubscribeliteral" | "unsubscribepattern" => Operation::Unsubscribe,
+            other => {
+                return Err(format!(
+                    "{other:?} is not an acltype: use publishClientSend, publishClientReceive, \
+                     subscribeLiteral, subscribePattern, unsubscribeLiteral or unsubscribePattern"
+                ));
+            }
+        };
+        let topic = if self.acltype.ends_with("literal") {
+            Topic::Literal(self.topic)
+        } else if let Some(rest) = self.topic.strip_prefix(SHARED) {
+            Topic::SharedPattern(Pattern::of_acl(rest)?)
+        } else {
+            Topic::Pattern(Pattern::of_acl(&self.topic)?)
+        };
+        Ok(Rule {
+            operation,
+            topic,
+            allows: self.allow,
+        })
+    }
+}
+
+impl Reference {
+    fn rank(&self) -> Reverse<i64> {
+        Reverse(self.priority.unwrap_or(-1))
+    }
+}
+
+/// The positions of roles, by priority and then by name.
+fn in_order(named: &[Reference], roles: &BTreeMap<String, usize>) -> Result<Vec<usize>, String> {
+    let mut named: Vec<_> = named.iter().map(|one| (one.rank(), &one.name)).collect();
+    named.sort_unstable();
+    let position = |(_, name): (_, &String)| {
+        let unknown = || format!("there is no role {name:?}: define it, or remove it here");
+        roles.get(name).copied().ok_or_else(unknown)
+    };
+    named.into_iter().map(position).collect()
+}
+
+fn allowed_by_default(json: &Value) -> Result<Vec<Operation>, String> {
+    let mut allowed = Vec::new();
+    for (key, operation) in [
+        ("publishClientSend", Operation::Send),
+        ("publishClientReceive", Operation::Receive),
+        ("subscribe", Operation::Subscribe),
+        ("unsubscribe", Operation::Unsubscribe),
+    ] {
+        let defaults = json.get("defaultaclaccess");
+        match defaults.and_then(|all| all.get(key.to_ascii_lowercase())) {
+            Some(Value::Bool(true)) => allowed.push(operation),
+            Some(Value::Bool(false)) | None => {}
+            Some(_) => return Err(format!("defaultACLAccess.{key}: write true or false")),
+        }
+    }
+    Ok(allowed)
+}
+
+fn entries<T: DeserializeOwned>(json: &Value, section: &str) -> Result<Vec<T>, String> {
+    let Some(list) = json.get(section) else {
+        return Ok(Vec::new());
+    };
+    let list = list.as_array();
+    let list = list.ok_or_else(|| format!("{section}: write a list"))?;
+    let read = |(number, entry): (usize, &Value)| {
+        T::deserialize(entry).map_err(|error| format!("entry {number} of {section}: {error}"))
+    };
+    (1..).zip(list).map(read).collect()
+}
+
+/// Mosquitto ignores the case of keys. The JSON parser has limited the depth.
+fn with_lowercase_keys(value: Value) -> Value {
+    match value {
+        Value::Array(items) => items.into_iter().map(with_lowercase_keys).collect(),
+        Value::Object(fields) => (fields.into_iter())
+            .map(|(key, value)| (key.to_ascii_lowercase(), with_lowercase_keys(value)))
+            .collect(),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => value,
+    }
+}
+
+fn defined_twice(kind: &str, name: &str) -> String {
+    format!("the {kind} {name:?} is defined twice: remove one definition")
+}

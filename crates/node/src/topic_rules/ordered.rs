@@ -1,0 +1,66 @@
+//! The rules that a dynamic security file gives one client.
+
+use bytes::Bytes;
+use menzil_base::dynamic_security::{DynamicSecurity, Operation, Rule, SHARED, Topic};
+use menzil_base::topic_pattern::{Filled, Pattern};
+use menzil_core::ordered_rules::{OrderedRule, OrderedRules, Target};
+
+/// The plugin's commands contain passwords. Nothing executes them, so nobody may publish them.
+const CONTROL: Bytes = Bytes::from_static(b"$CONTROL/#");
+
+/// `user` is `None` for an anonymous client. With `has_others`, an ACL file or `mqtt_topics`
+/// decides on the topics for which the file has no rule; those never refuse a filter.
+pub(super) fn rules_of(
+    file: &DynamicSecurity,
+    client_id: &[u8],
+    user: Option<&[u8]>,
+    has_others: bool,
+) -> OrderedRules {
+    let mut all = OrderedRules::default();
+    let mut add = |operation, target, allows| {
+        let list = match operation {
+            Operation::Send => &mut all.send,
+            Operation::Receive => &mut all.receive,
+            Operation::Subscribe => &mut all.subscribe,
+            Operation::Unsubscribe => &mut all.unsubscribe,
+        };
+        list.push(OrderedRule { target, allows });
+    };
+    add(Operation::Send, Target::Pattern(CONTROL), false);
+    let client = user.and_then(|user| file.clients.get(user));
+    if client.is_some_and(|client| client.is_disabled) {
+        for operation in [Operation::Send, Operation::Receive, Operation::Subscribe] {
+            add(operation, Target::All, false);
+        }
+    } else if client.is_some() || user.is_none() {
+        for rule in file.rules_of(client) {
+            if let Some(target) = target_of(rule, client_id, user) {
+                add(rule.operation, target, rule.allows);
+            }
+        }
+        for operation in &file.allowed_by_default {
+            add(*operation, Target::All, true);
+        }
+    }
+    if has_others {
+        add(Operation::Subscribe, Target::All, true);
+        add(Operation::Unsubscribe, Target::All, true);
+    }
+    all
+}
+
+fn target_of(rule: &Rule, client_id: &[u8], user: Option<&[u8]>) -> Option<Target> {
+    let fill = |pattern: &Pattern| match pattern.fill(client_id, user) {
+        Filled::Whole(filter) => Some(filter),
+        Filled::Wider(filter) => (!rule.allows).then_some(filter),
+        Filled::Nothing => None,
+    };
+    Some(match &rule.topic {
+        Topic::Pattern(pattern) => Target::Pattern(fill(pattern)?),
+        Topic::SharedPattern(pattern) => {
+            Target::Pattern([SHARED.as_bytes(), &fill(pattern)?].concat().into())
+        }
+        Topic::Literal(text) => Target::Literal(Bytes::copy_from_slice(text.as_bytes())),
+        Topic::Wildcards => Target::Wildcards,
+    })
+}

@@ -1,0 +1,129 @@
+//! The users of mosquitto's password files and dynamic security files.
+
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+use menzil_base::config::Settings;
+use menzil_base::dynamic_security::DynamicSecurity;
+use menzil_base::lines::{Place, invisible_character, read_lines};
+use menzil_base::password::MosquittoHash;
+use menzil_model::Name;
+
+pub(super) const NAME_TOO_LONG: &str = "a user name is longer than 255 bytes: shorten it";
+
+/// What the files of one listener say about a user.
+#[derive(Default)]
+pub(super) struct FileLogin {
+    pub(super) password: Option<MosquittoHash>,
+    /// The only client identifier that the user may have.
+    pub(super) client_id: Option<String>,
+    pub(super) is_disabled: bool,
+}
+
+/// A user name that the files of some listeners define.
+#[derive(Default)]
+pub struct FileUser {
+    /// Each with the number of its set of files.
+    logins: Vec<(usize, FileLogin)>,
+    /// Bytes that change whenever a login does.
+    pub(super) marks: Vec<u8>,
+}
+
+impl FileUser {
+    pub(super) fn add(&mut self, files: usize, login: FileLogin) {
+        self.marks.extend(files.to_le_bytes());
+        self.marks.extend(login.hash());
+        self.marks.push(login.is_disabled.into());
+        self.marks
+            .extend(login.client_id.iter().flat_map(|id| id.bytes()));
+        self.logins.push((files, login));
+    }
+
+    pub(super) fn login(&self, files: usize) -> Option<&FileLogin> {
+        let found = self.logins.iter().find(|(own, _)| *own == files);
+        found.map(|(_, login)| login)
+    }
+}
+
+impl FileLogin {
+    pub(super) fn hash(&self) -> &[u8] {
+        self.password.as_ref().map_or(&[], MosquittoHash::as_bytes)
+    }
+}
+
+/// Reads the files that `listener` names. As in mosquitto, a password in the dynamic security file
+/// takes precedence. An error names the file and the line or entry.
+pub(super) fn read(
+    common: &Settings,
+    listener: &Settings,
+) -> Result<BTreeMap<Vec<u8>, FileLogin>, String> {
+    let mut logins = BTreeMap::new();
+    read_lines(
+        "mqtt_password_file",
+        &listener.mqtt_password_file,
+        |line, place| import(line, place, common, &mut logins),
+    )?;
+    let path = &listener.mqtt_dynamic_security_file;
+    for (name, client) in DynamicSecurity::read(path)?.unwrap_or_default().clients {
+        let text = String::from_utf8_lossy(&name);
+        if common.users.contains_key(&*text) {
+            return Err(format!("{}: {}", path.display(), already_defined(&text)));
+        }
+        let login: &mut FileLogin = logins.entry(name).or_default();
+        *login = FileLogin {
+            password: client.password.or_else(|| login.password.take()),
+            client_id: client.client_id,
+            is_disabled: client.is_disabled,
+        };
+    }
+    Ok(logins)
+}
+
+fn already_defined(name: &str) -> String {
+    format!(
+        "the user {name:?} is already defined in this file or in the settings: remove one \
+         definition"
+    )
+}
+
+/// Adds a line of mosquitto's password file, which ignores anything after a second colon.
+fn import(
+    line: &str,
+    place: Place<'_>,
+    common: &Settings,
+    logins: &mut BTreeMap<Vec<u8>, FileLogin>,
+) -> Result<(), String> {
+    let mut fields = line.split(':').map(str::trim_ascii);
+    let (Some(name), Some(hash)) = (fields.next(), fields.next()) else {
+        place.warn(
+            "the line is ignored, because it has no colon: write USER:HASH",
+            &[],
+        );
+        return Ok(());
+    };
+    if let Some(character) = invisible_character(hash) {
+        return Err(format!(
+            "the hash has the invisible character {character}: delete it"
+        ));
+    }
+    let hash = MosquittoHash::read(hash)
+        .filter(|_| !name.is_empty())
+        .ok_or(
+            "expected USER:HASH with a $6$, $7$ or $argon2id$ hash within the cost limits; \
+         `mosquitto_passwd -U FILE` hashes plain passwords",
+        )?;
+    if name.len() > Name::BYTES_MAX {
+        return Err(NAME_TOO_LONG.to_owned());
+    }
+    if let Some(character) = invisible_character(name) {
+        let message = "the user name has an invisible character, which clients must send too";
+        place.warn(message, &[("character", &character)]);
+    }
+    match logins.entry(name.into()) {
+        Entry::Vacant(entry) if !common.users.contains_key(name) => {
+            entry.insert(FileLogin::default()).password = Some(hash);
+            Ok(())
+        }
+        Entry::Vacant(_) | Entry::Occupied(_) => Err(already_defined(name)),
+    }
+}
