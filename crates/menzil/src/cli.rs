@@ -57,7 +57,7 @@ pub(crate) enum Command {
     /// Show how a message would be routed
     #[command(subcommand)]
     Explain(ExplainCommand),
-    /// Check a running RabbitMQ, and import its definitions
+    /// Check and import from RabbitMQ, or mosquitto's data
     ///
     /// It reports what would behave differently on Menzil: blockers first, then
     /// differences. Without --messages, RabbitMQ is only read. The exit code is 3 if

@@ -1,10 +1,11 @@
 //! `menzil migrate`: reports what a running RabbitMQ would lose or do differently on Menzil, and
-//! imports its definitions or moves its messages.
+//! imports its definitions or moves its messages. It also imports mosquitto's persistence file.
 //!
 //! Invariant: the source's API gets only `GET` requests, and its password is never printed.
 
 mod clients;
 mod messages;
+mod mosquitto;
 mod objects;
 mod output;
 mod report;
@@ -35,8 +36,9 @@ pub(crate) struct Arguments {
     /// CA certificates (PEM) for an https URL in --from
     #[arg(long, value_name = "FILE")]
     from_ca_file: Option<PathBuf>,
-    /// Import the definitions, unless there are blockers
-    #[arg(long)]
+    /// Import the definitions, unless there are blockers;
+    /// or import --mosquitto-db
+    #[arg(long, verbatim_doc_comment)]
     apply: bool,
     /// Import despite blockers, leaving out the refused
     /// objects and what depends on them
@@ -54,6 +56,8 @@ pub(crate) struct Arguments {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
+    mosquitto: mosquitto::Arguments,
+    #[command(flatten)]
     target: Target,
 }
 
@@ -66,9 +70,13 @@ The flags under Server select the Menzil, as for menzil ctl.
 Examples:
   menzil migrate --from http://admin:secret@rabbit:15672
   menzil migrate --from http://admin:secret@rabbit:15672 --apply
-  menzil migrate --from http://admin:secret@rabbit:15672 --messages";
+  menzil migrate --from http://admin:secret@rabbit:15672 --messages
+  menzil migrate --mosquitto-db /var/lib/mosquitto/mosquitto.db --apply";
 
 pub(crate) fn run(arguments: &Arguments) -> Result<(), Failure> {
+    if let Some(path) = &arguments.mosquitto.mosquitto_db {
+        return mosquitto::run(arguments, path);
+    }
     let (from, url) = source_client(arguments)?;
     if arguments.messages {
         let target = target_client(&arguments.target, "--messages")?;
@@ -109,7 +117,8 @@ fn source_client(arguments: &Arguments) -> Result<(Client, String), Failure> {
     let url = (arguments.from.clone()).or_else(|| std::env::var(URL_VARIABLE).ok());
     let url = url.ok_or_else(|| {
         Failure::usage(format!(
-            "pass the URL of RabbitMQ's management API with --from or in {URL_VARIABLE}"
+            "pass the URL of RabbitMQ's management API with --from or in {URL_VARIABLE}, or \
+             mosquitto's file with --mosquitto-db"
         ))
     })?;
     // An address copied from the management UI ends with a fragment.

@@ -8,6 +8,8 @@
 #![forbid(unsafe_code)]
 
 pub mod codec;
+#[doc(hidden)]
+pub mod mosquitto_db;
 mod session;
 
 pub use session::{

@@ -10,7 +10,7 @@ use super::report::{Finding, Imported, Object, Report, counted};
 const OBJECTS_SHOWN_MAX: usize = 10;
 const COLUMNS: usize = 80;
 
-pub(super) fn json(report: &Report) -> String {
+pub(super) fn json(report: &impl serde::Serialize) -> String {
     // JSON itself escapes only the characters below U+0020.
     escaped(&serde_json::to_string(report).unwrap_or_default()) + "\n"
 }
@@ -38,7 +38,7 @@ pub(super) fn text(report: &Report) -> String {
     out
 }
 
-fn section(out: &mut String, heading: &str, findings: &[Finding]) {
+pub(super) fn section(out: &mut String, heading: &str, findings: &[Finding]) {
     if !findings.is_empty() {
         let _ = writeln!(out, "\n{heading}\n{}", "-".repeat(heading.len()));
     }

@@ -86,7 +86,7 @@ impl Report {
 }
 
 impl Check {
-    fn finding(self, objects: impl IntoIterator<Item = Object>) -> Option<Finding> {
+    pub(super) fn finding(self, objects: impl IntoIterator<Item = Object>) -> Option<Finding> {
         let objects: Vec<Object> = objects.into_iter().collect();
         (!objects.is_empty()).then_some(Finding {
             check: self,

@@ -1,0 +1,42 @@
+//! `/api/mqtt/import`: imports sessions and retained messages from another broker.
+
+use menzil_base::log;
+use menzil_node::access::Owner;
+use menzil_node::sessions::import::{self, ImportError};
+
+use crate::definitions::CONTENT_BYTES_MAX;
+use crate::http::prelude::*;
+use crate::http::request::body::parse;
+use crate::http::request::change::Change;
+
+/// Imports MQTT sessions and retained messages. Needs the `administrator` tag.
+///
+/// `menzil migrate` calls this route with `retained` and `sessions`, in up to 256 MiB. The caller
+/// needs write permission on `mqtt_exchange` and on each topic. Existing sessions and retained
+/// messages stay as they are. The response follows the commit; it has the numbers of imported
+/// items, and lists the others in `left_out`.
+#[cfg_attr(test, utoipa::path(post, path = "/api/mqtt/import/{vhost}", tag = "mqtt", request_body = Object,
+    responses((status = 200, body = Object))))]
+pub(crate) async fn import(change: Change, request: axum::extract::Request) -> Reply {
+    let bytes = read_body(&change.node, request, CONTENT_BYTES_MAX).await?;
+    blocking(move || {
+        let caller = Owner::present(&change.node.users, &change.caller.identity);
+        let outcome = import::import(&change.node, &change.shard, &caller, &parse(&bytes)?);
+        let outcome = outcome.map_err(|error| match error {
+            ImportError::Denied(denial) => ApiError::from(denial),
+            ImportError::Unavailable(why) => ApiError::unavailable(why),
+        })?;
+        log::info(
+            "MQTT state imported",
+            &[
+                ("vhost", &change.shard.name),
+                ("retained", &outcome.retained),
+                ("sessions", &outcome.sessions),
+                ("messages", &outcome.messages),
+                ("by", &change.caller.name()),
+            ],
+        );
+        ok(&outcome)
+    })
+    .await
+}

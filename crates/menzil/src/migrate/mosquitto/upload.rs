@@ -1,0 +1,239 @@
+//! Sends the content of mosquitto's persistence file to Menzil, in requests of a bounded size.
+
+use std::collections::BTreeMap;
+
+use base64ct::{Base64, Encoding as _};
+use menzil_core::mqtt_import::Stage;
+use menzil_ctl::{Client as Api, Error};
+use menzil_mqtt::mosquitto_db::{Client, Database, Entry, Message, Session};
+use serde_json::{Value, json};
+
+use super::super::source::{items, number, text};
+use super::findings::LeftOut;
+use super::{Arguments, Counts};
+
+/// A request is sent once its estimated size reaches this.
+const REQUEST_BYTES: usize = 2 << 20;
+/// The estimated size of an item without its texts.
+const ITEM_BYTES: usize = 512;
+/// A larger message would not fit into a request.
+const MESSAGE_BYTES_MAX: usize = 128 << 20;
+
+pub(super) struct Upload<'a> {
+    target: &'a Api,
+    vhost: &'a str,
+    database: &'a Database<'a>,
+    arguments: &'a Arguments,
+    /// The clients that published the stored messages, by identifier.
+    publishers: BTreeMap<&'a [u8], Client<'a>>,
+    /// The next request, and its estimated size.
+    retained: Vec<Value>,
+    sessions: Vec<Value>,
+    bytes: usize,
+    counts: Counts,
+    left_out: LeftOut,
+}
+
+impl<'a> Upload<'a> {
+    pub(super) fn new(
+        target: &'a Api,
+        vhost: &'a str,
+        database: &'a Database<'a>,
+        arguments: &'a Arguments,
+    ) -> Self {
+        let publishers = database.messages.iter().map(|one| one.publisher);
+        let publishers = publishers.filter(|one| database.format < 6 && !one.user.is_empty());
+        Self {
+            target,
+            vhost,
+            database,
+            arguments,
+            // The newest message comes first in the file.
+            publishers: publishers.rev().map(|one| (one.id, one)).collect(),
+            retained: Vec::new(),
+            sessions: Vec::new(),
+            bytes: 0,
+            counts: Counts::default(),
+            left_out: LeftOut::new(),
+        }
+    }
+
+    /// Returns what was imported and what was left out, once all of it is committed.
+    pub(super) fn run(mut self) -> Result<(Counts, LeftOut), Error> {
+        let database = self.database;
+        for message in (database.retained.values()).filter_map(|at| database.messages.get(*at)) {
+            self.add_retained(message);
+            self.send_if_full()?;
+        }
+        for session in database.sessions.values() {
+            self.add_session(session)?;
+            self.send_if_full()?;
+        }
+        self.send()?;
+        Ok((self.counts, self.left_out))
+    }
+
+    fn add_retained(&mut self, message: &Message<'_>) {
+        // Format 3 does not have the publisher's user.
+        let is_known = self.database.format > 3 && !message.publisher.id.is_empty();
+        let publisher = is_known.then(|| self.client(&message.publisher)).flatten();
+        let rest = json!({ "qos": message.qos, "publisher": publisher });
+        match self.message(message, rest) {
+            Ok(item) => self.retained.push(item),
+            Err(reason) => self.leave_out(reason, "retained", message.topic, b""),
+        }
+    }
+
+    /// A session with many messages takes several requests.
+    fn add_session(&mut self, session: &Session<'_>) -> Result<(), Error> {
+        let id = session.client.id;
+        let Some(client) = self.owner(session) else {
+            self.leave_out("invalid", "session", id, b"");
+            return Ok(());
+        };
+        let mut subscriptions = Vec::new();
+        for one in &session.subscriptions {
+            self.bytes += ITEM_BYTES + one.filter.len();
+            match str::from_utf8(one.filter) {
+                Ok(filter) => subscriptions
+                    .push(json!({ "filter": filter, "options": one.options.0, "id": one.id })),
+                Err(_) => self.leave_out("invalid", "subscription", id, one.filter),
+            }
+        }
+        let (mut queue, mut continues) = (session.queue.iter(), None);
+        loop {
+            let messages = self.next_messages(id, &mut queue);
+            let more = queue.len() > 0;
+            self.bytes += ITEM_BYTES + id.len();
+            self.sessions.push(json!({
+                "client": client,
+                "expiry_seconds": session.expiry,
+                "expires_at": session.expires_at.map(milliseconds),
+                "subscriptions": subscriptions,
+                "received": session.received,
+                "messages": messages,
+                "more": more,
+                "continues": continues,
+            }));
+            if !more {
+                return Ok(());
+            }
+            continues = self.send()?;
+            if continues.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Takes entries until the request is full.
+    fn next_messages(&mut self, id: &[u8], queue: &mut std::slice::Iter<'_, Entry>) -> Vec<Value> {
+        let (database, mut messages) = (self.database, Vec::new());
+        while self.bytes < REQUEST_BYTES
+            && let Some(entry) = queue.next()
+            && let Some(message) = database.messages.get(entry.message)
+        {
+            let rest = json!({
+                "qos": entry.qos,
+                "retain": entry.retain,
+                "packet_id": if entry.stage == Stage::Queued { 0 } else { entry.packet_id },
+                "released": entry.stage == Stage::Released,
+            });
+            match self.message(message, rest) {
+                Ok(item) => messages.push(item),
+                Err(reason) => self.leave_out(reason, "message", id, b""),
+            }
+        }
+        messages
+    }
+
+    /// Adds the content of a message to the object `item`. An error is a reason to leave it out.
+    fn message(&mut self, message: &Message<'_>, mut item: Value) -> Result<Value, &'static str> {
+        let topic = str::from_utf8(message.topic).map_err(|_| "invalid")?;
+        let bytes = topic.len() + message.payload.len() + message.properties.len();
+        if bytes > MESSAGE_BYTES_MAX {
+            return Err("limit");
+        }
+        self.bytes += ITEM_BYTES + bytes;
+        let content: [(&str, Value); 4] = [
+            ("topic", topic.into()),
+            ("payload", Base64::encode_string(message.payload).into()),
+            (
+                "properties",
+                Base64::encode_string(message.properties).into(),
+            ),
+            ("expires_at", message.expires_at.map(milliseconds).into()),
+        ];
+        if let Some(fields) = item.as_object_mut() {
+            fields.extend(content.map(|(key, value)| (key.to_owned(), value)));
+        }
+        Ok(item)
+    }
+
+    /// The client of a session, with the user that the arguments or its messages give it.
+    fn owner(&self, session: &Session<'_>) -> Option<Value> {
+        let own = session.client;
+        let id = str::from_utf8(own.id).ok()?;
+        let given = || self.arguments.session_user.iter();
+        let mut named = given().filter_map(|one| one.rsplit_once('='));
+        let named = named.find_map(|(client_id, user)| (client_id == id).then_some(user));
+        let general = given().find(|one| !one.contains('=')).map(String::as_str);
+        let published = self.publishers.get(own.id);
+        let user = match (named, published, general) {
+            _ if !own.user.is_empty() => return self.client(&own),
+            (None, Some(publisher), _) => return self.client(publisher),
+            (Some(user), ..) | (None, None, Some(user)) => user.replace("%c", id),
+            (None, None, None) => String::new(),
+        };
+        self.client(&Client {
+            user: user.as_bytes(),
+            ..own
+        })
+    }
+
+    /// `None` unless its names are UTF-8. The local end of a bridge has no listener.
+    fn client(&self, client: &Client<'_>) -> Option<Value> {
+        let id = str::from_utf8(client.id).ok()?;
+        let is_bridge = client.port == 0 && id.starts_with("local.")
+            || self.arguments.bridge.iter().any(|one| one == id);
+        let user = str::from_utf8(client.user).ok()?;
+        Some(json!({ "client_id": id, "user": user, "port": client.port, "bridge": is_bridge }))
+    }
+
+    fn leave_out(&mut self, reason: &str, kind: &str, name: &[u8], filter: &[u8]) {
+        let key = [reason.as_bytes(), kind.as_bytes(), name, filter];
+        let key = key.map(|part| String::from_utf8_lossy(part).into_owned());
+        *self.left_out.entry(key).or_default() += 1;
+    }
+
+    fn send_if_full(&mut self) -> Result<(), Error> {
+        if self.bytes >= REQUEST_BYTES {
+            self.send()?;
+        }
+        Ok(())
+    }
+
+    /// Returns the number of the session that the server expects to be continued.
+    fn send(&mut self) -> Result<Option<u64>, Error> {
+        let body = json!({
+            "retained": std::mem::take(&mut self.retained),
+            "sessions": std::mem::take(&mut self.sessions),
+        });
+        self.bytes = 0;
+        let outcome = self.target.post(&["mqtt", "import", self.vhost], &body)?;
+        let count = |field| number(&outcome, field).unwrap_or(0);
+        self.counts.retained += count("retained");
+        self.counts.sessions += count("sessions");
+        self.counts.subscriptions += count("subscriptions");
+        self.counts.messages += count("messages");
+        for item in items(&outcome, "left_out") {
+            let key =
+                ["reason", "kind", "name", "filter"].map(|field| text(item, field).to_owned());
+            *self.left_out.entry(key).or_default() += number(item, "count").unwrap_or(1);
+        }
+        Ok(number(&outcome, "unfinished"))
+    }
+}
+
+fn milliseconds(seconds: u64) -> u64 {
+    seconds.saturating_mul(1000)
+}

@@ -1,0 +1,343 @@
+//! Reads mosquitto's persistence file, in the formats 3 to 6 of mosquitto 1.4 to 2.0.
+//!
+//! ```text
+//! file  := "\0\xB5\0mosquitto db"  0:u32  format:u32  chunk*
+//! chunk := type:u16 (u32 from format 5)  length:u32  content
+//! ```
+//!
+//! The settings come first, then the messages, each client with its references to them, the
+//! subscriptions, and the references to retained messages. The file has no checksum and no end
+//! marker, so a changed payload or a cut between two chunks cannot be detected.
+//!
+//! Invariant: the result borrows from the file, and its own size is linear in the file's, apart
+//! from [`COPIES_MAX`] entries.
+
+mod chunk;
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use menzil_core::mqtt_import::Stage;
+use menzil_core::{Options, matches};
+use menzil_model::wire::Reader;
+use sha2::{Digest as _, Sha256};
+
+use self::chunk::{Chunk, MessageId};
+
+const MAGIC: &[u8] = b"\0\xB5\0mosquitto db";
+
+/// The most queue entries that incoming QoS 2 messages may add.
+const COPIES_MAX: usize = 10_000_000;
+
+/// The content of a file.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Database<'a> {
+    /// From 3 to 6. Only format 6 has the users and listeners of sessions.
+    pub format: u32,
+    /// Whether mosquitto wrote the file as it stopped.
+    pub is_final: bool,
+    /// All stored messages.
+    pub messages: Vec<Message<'a>>,
+    /// The position in `messages` of each topic's retained message.
+    pub retained: BTreeMap<&'a [u8], usize>,
+    /// By client identifier.
+    pub sessions: BTreeMap<&'a [u8], Session<'a>>,
+    /// The number of messages and subscriptions that belong to no stored session or topic.
+    pub unattached: usize,
+}
+
+/// The owner of a session, or the publisher of a message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Client<'a> {
+    /// The client identifier; empty for the broker itself.
+    pub id: &'a [u8],
+    /// The user name; empty if there is none or it is unknown.
+    pub user: &'a [u8],
+    /// The port of the listener; 0 if it is unknown.
+    pub port: u16,
+}
+
+/// A stored message.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Message<'a> {
+    /// The topic name, including any mount point.
+    pub topic: &'a [u8],
+    /// The payload.
+    pub payload: &'a [u8],
+    /// The properties as on the wire, without their length. They have not been validated.
+    pub properties: &'a [u8],
+    /// The QoS that it was published with.
+    pub qos: u8,
+    /// When it expires, in seconds since 1970.
+    pub expires_at: Option<u64>,
+    /// Who published it. Format 3 has only the identifier.
+    pub publisher: Client<'a>,
+}
+
+/// A persistent session.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Session<'a> {
+    /// Its client.
+    pub client: Client<'a>,
+    /// The session expiry interval in seconds; `u32::MAX` means never.
+    pub expiry: u32,
+    /// When it expires, in seconds since 1970.
+    pub expires_at: Option<u64>,
+    /// Its subscriptions. Mosquitto does not store shared ones.
+    pub subscriptions: Vec<Subscription<'a>>,
+    /// Its messages in order, of which those that were sent come first.
+    pub queue: Vec<Entry>,
+    /// The packet identifiers of the client's QoS 2 messages that await PUBREL.
+    pub received: Vec<u16>,
+}
+
+/// A subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Subscription<'a> {
+    /// The topic filter, including any mount point.
+    pub filter: &'a [u8],
+    /// The QoS, No Local and Retain As Published.
+    pub options: Options,
+    /// The subscription identifier, or 0.
+    pub id: u32,
+}
+
+/// A message in a session's queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Entry {
+    /// The position in [`Database::messages`].
+    pub message: usize,
+    /// The QoS of the delivery.
+    pub qos: u8,
+    /// The retain flag of the delivery.
+    pub retain: bool,
+    /// The packet identifier, which matters once the message has been sent.
+    pub packet_id: u16,
+    /// How far the delivery has come.
+    pub stage: Stage,
+}
+
+/// Why a file cannot be read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Error {
+    /// It is another kind of file.
+    NotADatabase,
+    /// It has this format, which is too old or too new.
+    Format(u32),
+    /// It ends within the header or chunk that starts at this offset.
+    Truncated(usize),
+    /// The chunk at this offset is invalid, for the given reason.
+    Damaged(usize, &'static str),
+    /// Its unfinished QoS 2 publishes would add too many queue entries.
+    TooManyCopies,
+}
+
+/// Identifies a file by its content.
+pub fn digest(file: &[u8]) -> u128 {
+    let hash = Sha256::digest(file);
+    u128::from_be_bytes(hash.first_chunk().copied().unwrap_or_default())
+}
+
+impl<'a> Database<'a> {
+    /// Reads a whole file.
+    pub fn parse(file: &'a [u8]) -> Result<Self, Error> {
+        let mut reader = Reader::new(file);
+        let mut builder = Builder::default();
+        builder.all.format = read_header(&mut reader)?;
+        while !reader.is_empty() || !builder.has_settings {
+            let offset = file.len() - reader.rest().len();
+            let (kind, content) = chunk::split(&mut reader, builder.all.format)
+                .map_err(|_| Error::Truncated(offset))?;
+            Chunk::parse(kind, content, builder.all.format)
+                .and_then(|chunk| builder.add(chunk))
+                .map_err(|why| Error::Damaged(offset, why.0))?;
+        }
+        builder.finish()
+    }
+
+    /// Mosquitto forwards a QoS 2 message at PUBREL, and Menzil at PUBLISH. This forwards one that
+    /// awaits PUBREL, and returns the number of entries that it added.
+    fn forward(&mut self, at: usize, retain: bool) -> usize {
+        let Some(message) = self.messages.get(at).filter(|one| !one.topic.is_empty()) else {
+            return 0;
+        };
+        if retain && message.payload.is_empty() {
+            self.retained.remove(message.topic);
+        } else if retain {
+            self.retained.insert(message.topic, at);
+        }
+        let mut count = 0;
+        for session in self.sessions.values_mut() {
+            let is_own = session.client.id == message.publisher.id;
+            let matching = (session.subscriptions.iter())
+                .filter(|one| !(is_own && one.options.no_local()))
+                .filter(|one| matches(one.filter, message.topic));
+            let best = matching.max_by_key(|one| one.options.qos());
+            if let Some(Subscription { options, .. }) = best.filter(|one| one.options.qos() > 0) {
+                count += 1;
+                session.queue.push(Entry {
+                    message: at,
+                    qos: options.qos(),
+                    retain: retain && options.retain_as_published(),
+                    packet_id: 0,
+                    stage: Stage::Queued,
+                });
+            }
+        }
+        count
+    }
+}
+
+fn read_header(reader: &mut Reader<'_>) -> Result<u32, Error> {
+    if !reader
+        .rest()
+        .iter()
+        .zip(MAGIC)
+        .all(|(one, other)| one == other)
+    {
+        return Err(Error::NotADatabase);
+    }
+    // The checksum after the magic bytes is always 0.
+    let format = reader.bytes(MAGIC.len() + 4).and_then(|_| reader.u32());
+    match format.map_err(|_| Error::Truncated(0))? {
+        format @ 3..=6 => Ok(format),
+        format => Err(Error::Format(format)),
+    }
+}
+
+/// Resolves the references between chunks.
+#[derive(Default)]
+struct Builder<'a> {
+    all: Database<'a>,
+    has_settings: bool,
+    /// The position of each message, and whether anything refers to it.
+    positions: BTreeMap<MessageId, (usize, bool)>,
+    /// The QoS 2 messages that await PUBREL, each with its retain flag.
+    incoming: Vec<(usize, bool)>,
+}
+
+impl<'a> Builder<'a> {
+    fn add(&mut self, chunk: Chunk<'a>) -> Result<(), chunk::Invalid> {
+        let is_settings = matches!(chunk, Chunk::Settings { .. });
+        chunk::require(is_settings != self.has_settings, "is out of order")?;
+        match chunk {
+            Chunk::Settings { is_final } => {
+                (self.has_settings, self.all.is_final) = (true, is_final)
+            }
+            Chunk::Message(id, message) => {
+                let before = self.positions.insert(id, (self.all.messages.len(), false));
+                self.all.messages.push(message);
+                chunk::require(before.is_none(), "repeats the number of a message")?;
+            }
+            Chunk::Session(session) => {
+                let before = self.all.sessions.insert(session.client.id, session);
+                chunk::require(before.is_none(), "repeats a client identifier")?;
+            }
+            Chunk::Subscription(client_id, one) => match self.all.sessions.get_mut(client_id) {
+                Some(session) => session.subscriptions.push(one),
+                None => self.all.unattached += 1,
+            },
+            Chunk::Retained(id) => {
+                if let Some(at) = self.refer_to(id)?
+                    && let Some(message) = self.all.messages.get(at)
+                {
+                    self.all.retained.insert(message.topic, at);
+                }
+            }
+            Chunk::Entry {
+                client_id,
+                id,
+                entry,
+                is_incoming,
+            } => {
+                let Some(message) = self.refer_to(id)? else {
+                    return Ok(());
+                };
+                let session = self.all.sessions.get_mut(client_id);
+                let session = session.ok_or(chunk::Invalid("refers to a missing client"))?;
+                if is_incoming {
+                    session.received.push(entry.packet_id);
+                    self.incoming.push((message, entry.retain));
+                } else {
+                    session.queue.push(Entry { message, ..entry });
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Older versions wrote references to `$SYS` messages without the messages.
+    fn refer_to(&mut self, id: MessageId) -> Result<Option<usize>, chunk::Invalid> {
+        let Some((at, is_used)) = self.positions.get_mut(&id) else {
+            self.all.unattached += 1;
+            return chunk::require(self.all.format < 6, "refers to a missing message")
+                .map(|()| None);
+        };
+        *is_used = true;
+        Ok(Some(*at))
+    }
+
+    fn finish(self) -> Result<Database<'a>, Error> {
+        let mut all = self.all;
+        all.unattached += self
+            .positions
+            .values()
+            .filter(|(_, is_used)| !is_used)
+            .count();
+        for session in all.sessions.values_mut() {
+            let last = session
+                .queue
+                .iter()
+                .rposition(|one| one.stage != Stage::Queued);
+            for earlier in session.queue.iter_mut().take(last.unwrap_or(0)) {
+                if earlier.stage == Stage::Queued {
+                    earlier.stage = Stage::Sent;
+                }
+            }
+        }
+        let mut copies = 0;
+        for (at, retain) in self.incoming {
+            copies += all.forward(at, retain);
+            if copies > COPIES_MAX {
+                return Err(Error::TooManyCopies);
+            }
+        }
+        Ok(all)
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const COPY: &str = "stop mosquitto, and copy the file again in binary mode";
+        match self {
+            Self::NotADatabase => f.write_str(
+                "this is not a persistence file of mosquitto: name the file that persistence_file \
+                 sets, mosquitto.db by default",
+            ),
+            Self::Format(format @ ..3) => write!(
+                f,
+                "format {format} is too old: let mosquitto 1.4 to 2.0 load and save the file"
+            ),
+            Self::Format(format) => write!(
+                f,
+                "format {format} is newer than this version of Menzil, which reads the formats 3 \
+                 to 6 of mosquitto 1.4 to 2.0"
+            ),
+            Self::Truncated(offset) => write!(
+                f,
+                "the file is truncated in the part that starts at byte {offset}: {COPY}"
+            ),
+            Self::Damaged(offset, why) => write!(
+                f,
+                "the file is damaged: the part at byte {offset} {why}; {COPY}"
+            ),
+            Self::TooManyCopies => write!(
+                f,
+                "unfinished QoS 2 publishes have more than {COPIES_MAX} recipients: let their \
+                 publishers reconnect to mosquitto first"
+            ),
+        }
+    }
+}
+
+impl std::error::Error for Error {}

@@ -1,0 +1,293 @@
+//! The chunks of mosquitto's persistence file.
+//!
+//! Up to format 4, each string follows its length. From format 5, a chunk is a C structure with all
+//! lengths, then the strings. The structure's padding depends on the processor. Message numbers and
+//! times have the processor's byte order; other numbers are big-endian.
+
+use menzil_core::Options;
+use menzil_core::mqtt_import::Stage;
+use menzil_model::wire::{Reader, Truncated};
+
+use super::{Client, Entry, Message, Session, Subscription};
+
+/// The number by which chunks refer to a message. Only its equality matters.
+pub(super) type MessageId = u64;
+
+pub(super) enum Chunk<'a> {
+    Settings {
+        is_final: bool,
+    },
+    Message(MessageId, Message<'a>),
+    Entry {
+        client_id: &'a [u8],
+        id: MessageId,
+        /// Without the position of its message.
+        entry: Entry,
+        is_incoming: bool,
+    },
+    Retained(MessageId),
+    /// With the client identifier.
+    Subscription(&'a [u8], Subscription<'a>),
+    Session(Session<'a>),
+}
+
+/// What is wrong with a chunk, as the predicate of a sentence.
+pub(super) struct Invalid(pub(super) &'static str);
+
+const WRONG_LENGTH: &str = "has the wrong length for its content";
+
+/// The first format with C structures.
+const STRUCTURED: u32 = 5;
+
+/// Takes the type and the content of the next chunk.
+pub(super) fn split<'a>(
+    reader: &mut Reader<'a>,
+    format: u32,
+) -> Result<(u32, &'a [u8]), Truncated> {
+    let kind = if format < STRUCTURED {
+        reader.u16()?.into()
+    } else {
+        reader.u32()?
+    };
+    if (format, kind) != (4, 2) {
+        return Ok((kind, reader.long_string()?));
+    }
+    // In this format, the stated length of a message counts the publisher's identifier twice.
+    reader.u32()?;
+    let mut probe = Reader::new(reader.rest());
+    if old_message(&mut probe, format).is_err_and(|why| why.0 == WRONG_LENGTH) {
+        return Err(Truncated);
+    }
+    Ok((
+        kind,
+        reader.bytes(reader.rest().len() - probe.rest().len())?,
+    ))
+}
+
+impl<'a> Chunk<'a> {
+    pub(super) fn parse(kind: u32, content: &'a [u8], format: u32) -> Result<Self, Invalid> {
+        let reader = &mut Reader::new(content);
+        let chunk = match (kind, format >= STRUCTURED) {
+            (1, is_structured) => settings(reader, is_structured)?,
+            (2, false) => old_message(reader, format)?,
+            (2, true) => message(reader)?,
+            (3, false) => old_entry(reader)?,
+            (3, true) => entry(reader)?,
+            (4, _) => Self::Retained(reader.u64()?),
+            (5, false) => {
+                let (client_id, filter) = (string(reader)?, string(reader)?);
+                subscription(client_id, filter, [reader.u8()?, 0], 0)?
+            }
+            (5, true) => {
+                let (id, lengths) = (reader.u32()?, [reader.u16()?, reader.u16()?]);
+                let options = [reader.u8()?, reader.u8()?];
+                let [client_id, filter] = after_padding(reader, lengths)?;
+                subscription(client_id, filter, options, id)?
+            }
+            (6, false) => old_session(reader)?,
+            (6, true) => session(reader, format)?,
+            _ => return Err(Invalid("has an unknown type")),
+        };
+        require(reader.is_empty(), WRONG_LENGTH)?;
+        Ok(chunk)
+    }
+}
+
+fn settings<'a>(reader: &mut Reader<'a>, is_structured: bool) -> Result<Chunk<'a>, Invalid> {
+    if is_structured {
+        reader.u64()?;
+    }
+    let (is_final, id_bytes) = (reader.u8()? != 0, reader.u8()?);
+    require(
+        id_bytes == 8,
+        "does not announce message numbers of 8 bytes",
+    )?;
+    if is_structured {
+        after_padding(reader, [])?;
+    } else {
+        reader.u64()?;
+    }
+    Ok(Chunk::Settings { is_final })
+}
+
+fn old_message<'a>(reader: &mut Reader<'a>, format: u32) -> Result<Chunk<'a>, Invalid> {
+    let id = reader.u64()?;
+    let mut publisher = Client {
+        id: string(reader)?,
+        ..Client::default()
+    };
+    if format == 4 {
+        (publisher.user, publisher.port) = (string(reader)?, reader.u16()?);
+    }
+    let _packet_ids = reader.u32()?;
+    let (topic, qos, _retain) = (string(reader)?, qos(reader.u8()?)?, reader.u8()?);
+    let message = Message {
+        topic,
+        payload: reader.long_string()?,
+        qos,
+        publisher,
+        ..Message::default()
+    };
+    Ok(Chunk::Message(id, message))
+}
+
+fn message<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
+    let (id, expires_at) = (reader.u64()?, time(reader)?);
+    let (payload_bytes, _packet_id) = (reader.u32()?, reader.u16()?);
+    let (id_bytes, user_bytes, topic_bytes) = (reader.u16()?, reader.u16()?, reader.u16()?);
+    let (port, qos, _retain) = (reader.u16()?, qos(reader.u8()?)?, reader.u8()?);
+    let publisher = Client {
+        id: reader.bytes(id_bytes.into())?,
+        user: reader.bytes(user_bytes.into())?,
+        port,
+    };
+    let topic = reader.bytes(topic_bytes.into())?;
+    let payload = reader.bytes(payload_bytes as usize)?;
+    let message = Message {
+        topic,
+        payload,
+        properties: properties(reader)?,
+        qos,
+        expires_at,
+        publisher,
+    };
+    Ok(Chunk::Message(id, message))
+}
+
+fn old_entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
+    let (client_id, id, packet_id) = (string(reader)?, reader.u64()?, reader.u16()?);
+    let [qos, retain, direction, state] = reader.u32()?.to_be_bytes();
+    let flags = (retain & 15) << 4 | reader.u8()? & 15;
+    entry_of(client_id, (id, packet_id), [qos, state, flags, direction])
+}
+
+fn entry<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
+    let (id, packet_id, id_bytes) = (reader.u64()?, reader.u16()?, reader.u16()?);
+    let fields = reader.u32()?.to_be_bytes();
+    let client_id = reader.bytes(id_bytes.into())?;
+    // These are subscription identifiers, which Menzil takes from the subscriptions.
+    properties(reader)?;
+    entry_of(client_id, (id, packet_id), fields)
+}
+
+/// `flags` has the retain flag in its upper half and the duplicate flag in its lower half.
+fn entry_of(
+    client_id: &[u8],
+    (id, packet_id): (MessageId, u16),
+    [level, state, flags, direction]: [u8; 4],
+) -> Result<Chunk<'_>, Invalid> {
+    const RESEND_PUBREL: u8 = 6;
+    const WAIT_FOR_PUBCOMP: u8 = 9;
+    const QUEUED: u8 = 11;
+    require(state <= QUEUED && direction <= 1, "has an unknown state")?;
+    let is_duplicate = flags & 15 != 0;
+    let stage = match state {
+        RESEND_PUBREL | WAIT_FOR_PUBCOMP => Stage::Released,
+        QUEUED if !is_duplicate => Stage::Queued,
+        _ => Stage::Sent,
+    };
+    let entry = Entry {
+        message: 0,
+        qos: qos(level)?,
+        retain: flags >> 4 != 0,
+        packet_id,
+        stage,
+    };
+    Ok(Chunk::Entry {
+        client_id,
+        id,
+        entry,
+        is_incoming: direction == 0,
+    })
+}
+
+fn subscription<'a>(
+    client_id: &'a [u8],
+    filter: &'a [u8],
+    [level, options]: [u8; 2],
+    id: u32,
+) -> Result<Chunk<'a>, Invalid> {
+    let options = Options(options & Options::BRIDGE.0).with_qos(qos(level)?);
+    let subscription = Subscription {
+        filter,
+        options,
+        id,
+    };
+    Ok(Chunk::Subscription(client_id, subscription))
+}
+
+fn old_session<'a>(reader: &mut Reader<'a>) -> Result<Chunk<'a>, Invalid> {
+    let (id, _last_packet_id) = (string(reader)?, reader.u16()?);
+    let disconnected_at = reader.bytes(reader.rest().len())?;
+    require(matches!(disconnected_at.len(), 4 | 8), WRONG_LENGTH)?;
+    Ok(Chunk::Session(Session {
+        client: Client {
+            id,
+            ..Client::default()
+        },
+        expiry: u32::MAX,
+        ..Session::default()
+    }))
+}
+
+fn session<'a>(reader: &mut Reader<'a>, format: u32) -> Result<Chunk<'a>, Invalid> {
+    let (expires_at, expiry) = (time(reader)?, reader.u32()?);
+    let (_last_packet_id, id_bytes) = (reader.u16()?, reader.u16()?);
+    let (port, user_bytes) = match format {
+        STRUCTURED => (0, 0),
+        _ => (reader.u16()?, reader.u16()?),
+    };
+    let [id, user] = after_padding(reader, [id_bytes, user_bytes])?;
+    Ok(Chunk::Session(Session {
+        client: Client { id, user, port },
+        expiry,
+        expires_at,
+        ..Session::default()
+    }))
+}
+
+/// Takes the strings that end a chunk.
+fn after_padding<'a, const N: usize>(
+    reader: &mut Reader<'a>,
+    lengths: [u16; N],
+) -> Result<[&'a [u8]; N], Invalid> {
+    let total: usize = lengths.into_iter().map(usize::from).sum();
+    let padding = reader.rest().len().checked_sub(total).ok_or(Truncated)?;
+    require(padding < 8 && padding.is_multiple_of(2), WRONG_LENGTH)?;
+    reader.bytes(padding)?;
+    Ok(lengths.map(|length| reader.bytes(length.into()).unwrap_or_default()))
+}
+
+fn string<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Truncated> {
+    let length = reader.u16()?;
+    reader.bytes(length.into())
+}
+
+/// Takes the properties that may end a chunk.
+fn properties<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], Truncated> {
+    if reader.is_empty() {
+        return Ok(&[]);
+    }
+    let length = usize::try_from(reader.varint()?).map_err(|_| Truncated)?;
+    reader.bytes(length)
+}
+
+/// In the wrong byte order, any time before the year 2106 is a larger number. 0 means none.
+fn time(reader: &mut Reader<'_>) -> Result<Option<u64>, Truncated> {
+    let stored = reader.u64()?;
+    Ok(Some(stored.min(stored.swap_bytes())).filter(|seconds| *seconds > 0))
+}
+
+fn qos(level: u8) -> Result<u8, Invalid> {
+    require(level <= 2, "has a QoS above 2").map(|()| level)
+}
+
+pub(super) fn require(holds: bool, otherwise: &'static str) -> Result<(), Invalid> {
+    holds.then_some(()).ok_or(Invalid(otherwise))
+}
+
+impl From<Truncated> for Invalid {
+    fn from(_: Truncated) -> Self {
+        Self(WRONG_LENGTH)
+    }
+}

@@ -1,0 +1,202 @@
+//! Finds the owner that an imported session's client will have when it logs in, and its access.
+
+use menzil_base::config::{ANONYMOUS, Anonymous, Listener, Protocol};
+use menzil_core::{SessionOwner, TopicRights};
+use menzil_model::Name;
+
+use super::request::{Client, Message};
+use super::{Failure, Reason, require};
+use crate::access::{self, Identity, PermissionCache, PermissionCheck, Right};
+use crate::driver::Node;
+use crate::sessions::permissions::Permissions;
+use crate::sessions::{anonymous, other_exchange};
+
+/// The owner of a session, and what it may read.
+pub(super) struct SessionAccess {
+    /// As a session stores it.
+    pub(super) owner: Name,
+    pub(super) exchange: Option<Name>,
+    rights: Option<TopicRights>,
+    /// `None` if there is no restriction, or only the client's next login can tell.
+    permissions: Option<Permissions>,
+}
+
+/// How a listener would identify a client. If several would, the first of these is assumed.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Login {
+    User,
+    Certificate,
+    Backend,
+    Anonymous,
+}
+
+impl SessionAccess {
+    pub(super) fn of(
+        node: &Node,
+        vhost: &Name,
+        listeners: &[Listener],
+        client: &Client,
+    ) -> Result<Self, Failure> {
+        if client.bridge {
+            return Ok(Self {
+                owner: SessionOwner::bridge().encode(),
+                exchange: None,
+                rights: None,
+                permissions: None,
+            });
+        }
+        let unknown = || Failure::LeftOut(Reason::Owner);
+        let (login, listener, identity) = choose(node, listeners, client).ok_or_else(unknown)?;
+        let mut steps = node.settings.auth_backends.iter();
+        let is_internal = matches!(login, Login::Certificate | Login::Anonymous)
+            || steps.all(|step| step.rsplit('+').next() == Some("internal"));
+        let may_enter = identity.may_now(PermissionCheck::virtual_host(vhost.as_bytes()));
+        require(may_enter || !is_internal, Reason::Denied)?;
+        let client_id = client.client_id.as_bytes();
+        let guard = PermissionCache::of(&identity, vhost, Some(client_id.to_vec().into()), 0);
+        let exchange = Name::cut(listener.settings.mqtt_exchange.as_bytes());
+        let translation = node.settings.mqtt_translation.into();
+        Ok(Self {
+            owner: anonymous::stored_owner(node, &identity).ok_or_else(unknown)?,
+            exchange: other_exchange(&node.settings, listener),
+            rights: rights_on(
+                node,
+                listener,
+                client,
+                identity.is_anonymous && identity.unverified_name.is_none(),
+            ),
+            permissions: (guard.filter(|_| is_internal))
+                .map(|guard| Permissions::new(guard, exchange, translation, client_id)),
+        })
+    }
+
+    pub(super) fn may_subscribe(&mut self, filter: &[u8]) -> bool {
+        (self.rights.as_ref()).is_none_or(|rights| rights.refusal(filter).is_none())
+            && (self.permissions.as_mut())
+                .is_none_or(|all| all.may(Right::Read, filter) == Some(true))
+    }
+
+    pub(super) fn may_receive(&self, topic: &[u8]) -> bool {
+        self.rights
+            .as_ref()
+            .is_none_or(|rights| rights.may_read(topic))
+    }
+}
+
+/// The MQTT listeners through which clients can reach the virtual host.
+pub(super) fn listeners_of(node: &Node, vhost: &Name) -> Vec<Listener> {
+    let mut all = node.settings.listeners().unwrap_or_default();
+    all.retain(|one| {
+        let own = one.settings.mqtt_virtual_host.as_bytes();
+        matches!(one.protocol, Protocol::Mqtt | Protocol::MqttWs)
+            && (own.is_empty() || own == vhost.as_bytes())
+    });
+    // In a cluster, the leader may serve only clients that other nodes have accepted.
+    let is_on = |one: &Listener| one.address.to_string() != "off";
+    if all.iter().any(is_on) {
+        all.retain(is_on);
+    }
+    all
+}
+
+/// Whether the topic rules still let a client publish its retained message. Mosquitto withholds the
+/// message otherwise.
+pub(super) fn may_publish(
+    node: &Node,
+    listeners: &[Listener],
+    client: &Client,
+    message: &Message,
+) -> bool {
+    client.bridge
+        || at_port(listeners, client.port).any(|listener| {
+            rights_on(node, listener, client, client.user.is_empty())
+                .is_none_or(|rights| rights.may_write(message.topic.as_bytes()))
+        })
+}
+
+/// The listeners with that port or, if there is none, all.
+fn at_port(listeners: &[Listener], port: u16) -> impl Iterator<Item = &Listener> {
+    let suffix = format!(":{port}");
+    let has_port = move |one: &Listener| {
+        port != 0 && (one.address.to_string().split(',')).any(|address| address.ends_with(&suffix))
+    };
+    let is_known = listeners.iter().any(&has_port);
+    listeners
+        .iter()
+        .filter(move |one| !is_known || has_port(one))
+}
+
+/// `None` if no listener would admit the client, or if several with different files would.
+fn choose<'a>(
+    node: &Node,
+    listeners: &'a [Listener],
+    client: &Client,
+) -> Option<(Login, &'a Listener, Identity)> {
+    let admitted = at_port(listeners, client.port).filter_map(|listener| {
+        let (login, mut identity) = identify(node, listener, client.user.as_bytes())?;
+        identity.scope = Name::cut(listener.scope.as_bytes());
+        Some((login, listener, identity))
+    });
+    let mut admitted: Vec<_> = admitted.collect();
+    admitted.sort_by_key(|(login, ..)| *login);
+    let mut admitted = admitted.into_iter();
+    let best = admitted.next()?;
+    let own = &best.1.settings;
+    let is_clear = admitted.all(|(login, other, _)| {
+        login != best.0
+            || other.settings.mqtt_password_file == own.mqtt_password_file
+                && other.settings.mqtt_acl_file == own.mqtt_acl_file
+                && other.settings.mqtt_dynamic_security_file == own.mqtt_dynamic_security_file
+    });
+    is_clear.then_some(best)
+}
+
+/// The identity that a successful login under this name would have.
+fn identify(node: &Node, listener: &Listener, user: &[u8]) -> Option<(Login, Identity)> {
+    let (settings, users) = (&listener.settings, &node.users);
+    let anonymous = (settings.mqtt_anonymous != Anonymous::Never).then(|| {
+        let listed = Some(settings.mqtt_anonymous_user.as_str()).filter(|name| !name.is_empty());
+        anonymous::identity(node, Name::cut(listed.unwrap_or(ANONYMOUS).as_bytes()))
+    });
+    if user.is_empty() {
+        return Some((Login::Anonymous, anonymous?));
+    }
+    let name = Name::new(user)?;
+    let takes_any_name = settings.mqtt_certificate_login && settings.mqtt_certificate_any_user;
+    let is_foreign = users.table().is_foreign(user, listener.scope.as_bytes());
+    if users.stamp(user).is_some() && (takes_any_name || !is_foreign) {
+        return Some((Login::User, access::absent(users, &name)));
+    }
+    if takes_any_name {
+        return Some((Login::Certificate, access::certificate_only(users, &name)));
+    }
+    let has_backend = node
+        .settings
+        .auth_backends
+        .iter()
+        .any(|step| step != "internal");
+    match anonymous {
+        Some(identity) if settings.mqtt_unverified_users => Some((
+            Login::Anonymous,
+            anonymous::unverified(node, identity, user)?,
+        )),
+        Some(identity) if settings.mqtt_unknown_as_anonymous => Some((Login::Anonymous, identity)),
+        Some(_) | None => has_backend.then(|| (Login::Backend, access::absent(users, &name))),
+    }
+}
+
+fn rights_on(
+    node: &Node,
+    listener: &Listener,
+    client: &Client,
+    is_anonymous: bool,
+) -> Option<TopicRights> {
+    let user = match listener.settings.mqtt_anonymous_user.as_str() {
+        _ if !is_anonymous => client.user.as_str(),
+        "" => ANONYMOUS,
+        listed => listed,
+    };
+    let rules = node.topic_rules.lock().clone()?;
+    let (scope, client_id) = (listener.scope.as_bytes(), client.client_id.as_bytes());
+    rules.rights_of(scope, client_id, user.as_bytes(), is_anonymous)
+}

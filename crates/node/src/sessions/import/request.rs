@@ -1,0 +1,190 @@
+//! The JSON of an import, and the checks that a listener would apply to the same content.
+
+use base64ct::{Base64, Encoding as _};
+use bytes::Bytes;
+use menzil_base::clock::system_ms;
+use menzil_base::config::Settings;
+use menzil_core::mqtt_import::Stage;
+use menzil_core::{Body, Options, TopicPublish};
+use menzil_model::fact;
+use menzil_mqtt::codec::{
+    Place, Properties, REMAINING_BYTES_MAX, TextPolicy, TopicFilter, TopicName,
+};
+use serde::{Deserialize, Deserializer};
+
+use super::{Failure, Reason, require};
+
+const PROPERTIES_BYTES_MAX: usize = 1 << 20;
+
+/// A part of an import. Times are in milliseconds since 1970.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Request {
+    pub(super) retained: Vec<Message>,
+    pub(super) sessions: Vec<Session>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Client {
+    pub(super) client_id: String,
+    /// Empty for an anonymous client.
+    pub(super) user: String,
+    /// The port of its listener, or 0.
+    pub(super) port: u16,
+    /// It is the local end of a bridge.
+    pub(super) bridge: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Session {
+    pub(super) client: Client,
+    expiry_seconds: u32,
+    pub(super) expires_at: Option<u64>,
+    pub(super) subscriptions: Vec<Subscription>,
+    pub(super) received: Vec<u16>,
+    pub(super) messages: Vec<Message>,
+    /// A later request has further messages.
+    pub(super) more: bool,
+    /// The `unfinished` of the request with the earlier messages.
+    pub(super) continues: Option<u64>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Subscription {
+    pub(super) filter: String,
+    options: u8,
+    id: u32,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Message {
+    pub(super) topic: String,
+    #[serde(deserialize_with = "base64")]
+    pub(super) payload: Vec<u8>,
+    #[serde(deserialize_with = "base64")]
+    properties: Vec<u8>,
+    qos: u8,
+    retain: bool,
+    expires_at: Option<u64>,
+    /// Not 0 if the message has been sent.
+    packet_id: u16,
+    /// The client has sent PUBREC.
+    released: bool,
+    pub(super) publisher: Option<Client>,
+}
+
+/// A valid message.
+pub(super) struct Content<'a> {
+    message: &'a Message,
+    properties: Vec<u8>,
+    expiry: Option<u32>,
+}
+
+impl Session {
+    pub(super) fn expiry(&self) -> u32 {
+        if self.client.bridge {
+            u32::MAX
+        } else {
+            self.expiry_seconds
+        }
+    }
+
+    pub(super) fn check(&self, settings: &Settings) -> Result<(), Failure> {
+        let id = &self.client.client_id;
+        let is_allowed =
+            |one: char| one != '\0' && (settings.mqtt_control_characters || !one.is_control());
+        let is_valid = (1..=usize::from(u16::MAX)).contains(&id.len())
+            && id.chars().all(is_allowed)
+            && self.received.len() <= usize::from(u16::MAX);
+        require(is_valid, Reason::Invalid)?;
+        let has_ended = !self.client.bridge && self.expires_at.map(remaining_ms) == Some(0);
+        require(self.expiry() > 0 && !has_ended, Reason::Expired)
+    }
+}
+
+impl Subscription {
+    pub(super) fn check(&self, settings: &Settings) -> Result<fact::Subscription, Failure> {
+        let (text, levels_max) = (self.filter.as_bytes(), settings.mqtt_topic_levels_max);
+        let filter = TopicFilter::parse(text, policy(settings), levels_max);
+        let is_plain = filter.is_ok_and(|filter| filter.group().is_none());
+        require(is_plain && self.id <= REMAINING_BYTES_MAX, Reason::Invalid)?;
+        let options = Options(self.options);
+        Ok(fact::Subscription {
+            filter: Bytes::copy_from_slice(text),
+            options: options.with_qos(options.qos()).0,
+            id: self.id,
+        })
+    }
+}
+
+impl Message {
+    pub(super) fn stage(&self) -> Stage {
+        match (self.packet_id, self.released) {
+            (0, _) => Stage::Queued,
+            (_, false) => Stage::Sent,
+            (_, true) => Stage::Released,
+        }
+    }
+
+    /// A message that was sent does not expire, because its packet identifier is in use.
+    pub(super) fn check(&self, settings: &Settings) -> Result<Content<'_>, Failure> {
+        let (text, topic) = (policy(settings), self.topic.as_bytes());
+        let name = TopicName::parse(topic, text, settings.mqtt_topic_levels_max);
+        require(name.is_ok() && self.qos <= 2, Reason::Invalid)?;
+        require(self.topic.split('/').next() != Some("$SYS"), Reason::System)?;
+        let fits = self.payload.len() as u64 <= settings.message_bytes_max.0
+            && self.properties.len() <= PROPERTIES_BYTES_MAX;
+        require(fits, Reason::Limit)?;
+        let left_ms = self.expires_at.map(remaining_ms);
+        require(
+            left_ms != Some(0) || self.stage() != Stage::Queued,
+            Reason::Expired,
+        )?;
+        let mut properties = Vec::new();
+        Properties::parse(&self.properties, Place::PublishFromServer, text)
+            .map_err(|_| Failure::LeftOut(Reason::Invalid))?
+            .write_forwarded(&mut properties);
+        let seconds = |ms: u64| u32::try_from(ms.div_ceil(1000)).unwrap_or(u32::MAX);
+        Ok(Content {
+            message: self,
+            properties,
+            expiry: left_ms.filter(|ms| *ms > 0).map(seconds),
+        })
+    }
+}
+
+impl Content<'_> {
+    pub(super) fn publish(&self) -> TopicPublish<'_> {
+        let message = self.message;
+        TopicPublish {
+            packet_id: message.packet_id,
+            qos: message.qos,
+            retain: message.retain,
+            topic: message.topic.as_bytes(),
+            properties: &self.properties,
+            expiry: self.expiry,
+            payload: Body::Whole(&message.payload),
+        }
+    }
+}
+
+/// The node's clock may differ from the system's, so times are passed on as durations.
+pub(super) fn remaining_ms(at_ms: u64) -> u64 {
+    at_ms.saturating_sub(system_ms())
+}
+
+fn policy(settings: &Settings) -> TextPolicy {
+    if settings.mqtt_control_characters {
+        TextPolicy::Any
+    } else {
+        TextPolicy::Plain
+    }
+}
+
+fn base64<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+    Base64::decode_vec(&String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
+}
