@@ -221,6 +221,7 @@ NEEDS = {
         GET log
         PUT log-level
         PUT,DELETE maintenance
+        POST mqtt/import/{vhost}
         DELETE mqtt/retained/{vhost}
         GET,PUT,DELETE operator-policies/{vhost}/{name}
         PUT,DELETE parameters/{component=vhost-limits}/{vhost}/{name=limits}

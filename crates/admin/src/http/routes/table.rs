@@ -17,7 +17,7 @@ use crate::http::diagnostics::{
 };
 use crate::http::documents::{collections, ingest_rules};
 use crate::http::messaging::{capture, dead_letters, delays, messages, peek, replay};
-use crate::http::mqtt::{mqtt_retained, mqtt_sessions};
+use crate::http::mqtt::{mqtt_import, mqtt_retained, mqtt_sessions};
 use crate::http::node::{backup, maintenance, nodes, process, watermarks};
 use crate::http::objects::{
     binding_copy, bindings, definitions, effective, exchanges, links, parameters, policies,
@@ -268,6 +268,7 @@ routes! {
         DELETE "/api/mqtt/sessions/{vhost}" => mqtt_sessions::delete_away, Login, Leader;
         GET "/api/mqtt/sessions/{vhost}/{client_id}" => mqtt_sessions::show, Login, Leader;
         DELETE "/api/mqtt/sessions/{vhost}/{client_id}" => mqtt_sessions::delete, Login, Leader;
+        POST "/api/mqtt/import/{vhost}" => mqtt_import::import, Administrator, Leader;
         GET "/api/mqtt/retained/{vhost}" => mqtt_retained::list, Monitoring, Leader;
         DELETE "/api/mqtt/retained/{vhost}" => mqtt_retained::delete, Administrator, Leader;
         POST "/api/mqtt/retained/{vhost}/page" => mqtt_retained::list_after, Monitoring, Leader;

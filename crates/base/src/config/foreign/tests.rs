@@ -284,7 +284,6 @@ fn restrictions_that_cannot_be_enforced_stop_the_start() {
         "web_mqtt.allow_origins.1 = https://a.example",
         "plugin /usr/lib/mosquitto_dynamic_security.so",
         "clientid_prefixes a",
-        "mount_point a/",
         "psk_file a",
         "use_username_as_clientid true",
         "bind_interface eth0",
@@ -302,12 +301,8 @@ fn restrictions_that_cannot_be_enforced_stop_the_start() {
         "{error}"
     );
     assert_refused(
-        "per_listener_settings true\nlistener 1\nacl_file a\nlistener 2",
-        "settings:3: acl_file: this restricts access",
-    );
-    assert_refused(
-        "per_listener_settings true\nlistener 1\npassword_file a\nlistener 2",
-        "settings:3: password_file: this restricts access",
+        "listener 1\nmount_point $SYS/",
+        "settings:2: mount_point: write the start of a topic",
     );
     assert_refused(
         "listener 1\nuse_identity_as_username true\nallow_anonymous true",
@@ -396,6 +391,15 @@ fn errors_name_the_line_and_the_fix() {
 
 #[test]
 fn mosquitto_listeners_keep_their_own_options() {
+    assert_gives(
+        "per_listener_settings true\nlistener 1\nacl_file a\nallow_anonymous true\n\
+         listener 2\npassword_file p\nmount_point m/",
+        "mqtt = 'off'\nmqtt_anonymous = 'never'\nmqtt_acl_file = ''\n\
+         mqtt_listeners.port_1 = {address = '*:1', transport = 'tcp', tls = false, \
+         acl_file = 'a', anonymous = 'always', unverified_users = true}\n\
+         mqtt_listeners.port_2 = {address = '*:2', transport = 'tcp', tls = false, \
+         password_file = 'p', mount_point = 'm/'}",
+    );
     assert_gives(
         "per_listener_settings true\nlistener 1883 127.0.0.1\nallow_anonymous true\n\
          listener 9001\nprotocol websockets\nsocket_domain ipv4\nallow_anonymous true\n\
