@@ -113,6 +113,8 @@ pub struct Settings {
     pub http_headers: Vec<String>,
     /// Origins whose pages may use the API, or `*`. Default none.
     pub http_origins: Vec<String>,
+    /// Lowers the limits on request bodies, except on the control socket. Default 256 MiB.
+    pub http_body_bytes_max: Size,
     /// A second path for `/metrics` on the metrics listener. Default none.
     pub metrics_path: String,
     /// The metrics listener answers `/metrics` as `/metrics/per-object`. Default false.
@@ -175,6 +177,8 @@ pub struct Settings {
 
     /// Maximum concurrent connections; further ones are closed on arrival. Default 10 000.
     pub connections_max: usize,
+    /// The same for one protocol, each `PROTOCOL=NUMBER`. Default none.
+    pub protocol_connections_max: Vec<String>,
     /// Maximum channels per connection, offered in `connection.tune`. Default 2047.
     pub channel_max: u16,
     /// Maximum AMQP 0-9-1 channels of all connections. Default 0 (unlimited).
@@ -612,6 +616,7 @@ impl Default for Settings {
             http_path_prefix: String::new(),
             http_headers: Vec::new(),
             http_origins: Vec::new(),
+            http_body_bytes_max: Size::mib(256),
             metrics_path: String::new(),
             metrics_per_object: false,
             metrics_login: false,
@@ -641,6 +646,7 @@ impl Default for Settings {
             password_pattern: String::new(),
             login_failures_max: 30,
             connections_max: 10_000,
+            protocol_connections_max: Vec::new(),
             channel_max: 2047,
             channels_per_node_max: 0,
             consumers_per_channel_max: 65_535,
