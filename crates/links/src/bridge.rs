@@ -94,12 +94,12 @@ impl Bridge {
             .ok_or_else(|| keys.missing("topic", "it is required, such as \"sensors/# out 1\""))?;
         let pauses = keys.take("restart-timeout", pauses)?;
         let [pause_min, pause_max] = pauses.unwrap_or([0, 30]).map(Duration::from_secs);
-        let is_clean = flag(keys, "cleansession", false)?;
+        let is_clean = keys.flag_or("cleansession", false)?;
         let expiry = keys.number("bridge-session-expiry-interval", 0, u32::MAX)?;
         let packet_bytes_max = keys.number("bridge-max-packet-size", 0, u32::MAX)?;
         let bridge = Self {
             addresses,
-            is_round_robin: flag(keys, "round-robin", false)?,
+            is_round_robin: keys.flag_or("round-robin", false)?,
             bind_address: text(keys, "bridge-bind-address")?,
             tls,
             routes: lines.concat(),
@@ -111,15 +111,15 @@ impl Bridge {
             user: text(keys, "remote-username")?,
             password: text(keys, "remote-password")?,
             is_clean,
-            is_locally_clean: flag(keys, "local-cleansession", is_clean)?,
+            is_locally_clean: keys.flag_or("local-cleansession", is_clean)?,
             session_expiry_seconds: expiry.unwrap_or(if is_clean { 0 } else { u32::MAX }),
             keepalive_seconds: short(keys, "keepalive-interval", 5)?.unwrap_or(60),
             receive_max: short(keys, "bridge-receive-maximum", 1)?,
             packet_bytes_max: packet_bytes_max.filter(|max| *max > 0).unwrap_or(u32::MAX),
-            is_private: flag(keys, "try-private", true)?,
-            keeps_retain: flag(keys, "bridge-outgoing-retain", true)?,
-            unsubscribes: flag(keys, "bridge-attempt-unsubscribe", true)?,
-            needs_all_subscriptions: flag(keys, "bridge-fatal-sub-errors", false)?,
+            is_private: keys.flag_or("try-private", true)?,
+            keeps_retain: keys.flag_or("bridge-outgoing-retain", true)?,
+            unsubscribes: keys.flag_or("bridge-attempt-unsubscribe", true)?,
+            needs_all_subscriptions: keys.flag_or("bridge-fatal-sub-errors", false)?,
             reconnects: keys.choice("start-type", &START_TYPES)?.unwrap_or(true),
             pause_min,
             pause_max,
@@ -160,11 +160,11 @@ fn tls(keys: &mut Keys) -> Result<Option<BridgeTls>, String> {
     let tls = BridgeTls {
         ca_file: text(keys, "bridge-cafile")?.unwrap_or_default().into(),
         ca_directory: text(keys, "bridge-capath")?.unwrap_or_default().into(),
-        trusts_system: flag(keys, "bridge-tls-use-os-certs", false)?,
+        trusts_system: keys.flag_or("bridge-tls-use-os-certs", false)?,
         certificate: text(keys, "bridge-certfile")?.unwrap_or_default().into(),
         key: text(keys, "bridge-keyfile")?.unwrap_or_default().into(),
         key_password: text(keys, "bridge-key-password")?.unwrap_or_default(),
-        checks_name: !flag(keys, "bridge-insecure", false)?,
+        checks_name: !keys.flag_or("bridge-insecure", false)?,
         requires_tls_1_3: keys.choice("bridge-tls-version", &TLS_VERSIONS)? == Some(true),
         alpn: text(keys, "bridge-alpn")?.unwrap_or_default(),
     };
@@ -177,8 +177,8 @@ fn tls(keys: &mut Keys) -> Result<Option<BridgeTls>, String> {
 fn state_topic(keys: &mut Keys, client_id: &str) -> Result<Option<(String, bool)>, String> {
     let topic = text(keys, "notification-topic")?
         .unwrap_or_else(|| format!("$SYS/broker/connection/{client_id}/state"));
-    let is_shared = !flag(keys, "notifications-local-only", false)?;
-    if !flag(keys, "notifications", true)? {
+    let is_shared = !keys.flag_or("notifications-local-only", false)?;
+    if !keys.flag_or("notifications", true)? {
         return Ok(None);
     }
     TopicName::parse(topic.as_bytes(), TextPolicy::default(), u16::MAX)
@@ -204,14 +204,6 @@ fn text(keys: &mut Keys, key: &str) -> Result<Option<String>, String> {
         let text = value.as_str().map(str::to_owned);
         text.ok_or_else(|| "it must be a string".to_owned())
     })
-}
-
-fn flag(keys: &mut Keys, key: &str, default: bool) -> Result<bool, String> {
-    if keys.has(key) {
-        keys.flag(key)
-    } else {
-        Ok(default)
-    }
 }
 
 fn short(keys: &mut Keys, key: &str, min: u32) -> Result<Option<u16>, String> {

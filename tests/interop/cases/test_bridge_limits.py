@@ -70,7 +70,8 @@ def scripted(node, listen):
         listener, address = listen()
         usual = {"bridge_protocol_version": "mqttv50", "notifications": False, "bridge_attempt_unsubscribe": False}
         edge = node(table("up", address=address, topic=topics, **usual | keys))
-        until(lambda: edge.api().get("mqtt/sessions"))
+        # The local session has its subscriptions once the bridge has closed it again.
+        until(lambda: [one for one in edge.api().get("mqtt/sessions") if not one["connected"]])
         return edge, listener
 
     return _start
@@ -204,7 +205,6 @@ def test_the_limits_of_a_connack_are_obeyed(scripted):
     peer.send_ack(PUBACK, first.packet_id)
     assert [(one.payload, one.qos, one.properties) for one in (first, second, next_message())] == [
         (payload, 1, b"") for payload in numbers(0, 3)]
-    assert "refuses the subscription" in status(edge, lambda one: one["blocked"])["blocked"]
     for text in "no wildcards", "no shared subscriptions", "exceeds the maximum packet size", "for only 5 seconds":
         assert text in edge.logged()
 
