@@ -1,5 +1,6 @@
-//! A blocking, buffered socket for protocols whose frames begin with their size.
+//! A blocking, buffered socket for protocols whose frames begin with their size or end with NUL.
 
+use std::ffi::CStr;
 use std::io::{BufWriter, ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
@@ -66,6 +67,21 @@ impl Socket {
         self.unread.start += size;
         let taken = self.unread.start - size..self.unread.start;
         Ok(self.input.get(taken).unwrap_or_default())
+    }
+
+    /// Reads up to the next NUL, and drops that.
+    #[inline]
+    pub(crate) fn read_until_nul(&mut self, awaited: &str) -> Result<&[u8], BenchError> {
+        loop {
+            let unread = self.input.get(self.unread.clone()).unwrap_or_default();
+            if let Ok(size) = CStr::from_bytes_until_nul(unread).map(CStr::count_bytes) {
+                return Ok(self
+                    .read(size + 1, awaited)?
+                    .get(..size)
+                    .unwrap_or_default());
+            }
+            self.fill(self.unread.len() + 1, awaited)?;
+        }
     }
 
     fn fill(&mut self, size: usize, awaited: &str) -> Result<(), BenchError> {

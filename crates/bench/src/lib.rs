@@ -39,6 +39,7 @@ mod progress;
 mod publisher;
 mod report;
 mod scenario;
+mod stomp_load;
 mod stream;
 mod stream_load;
 mod topology;
@@ -59,6 +60,7 @@ Generate load on an AMQP or MQTT broker and measure it.
   menzil bench amqp [options]      Load an AMQP 0-9-1 broker
   menzil bench amqp1 [options]     Load an AMQP 1.0 broker
   menzil bench mqtt [options]      Load an MQTT 3.1.1 or 5.0 broker
+  menzil bench stomp [options]     Load a STOMP broker
   menzil bench stream [options]    Load a RabbitMQ stream protocol broker
   menzil bench disk [options]      Measure the disk's sync rate and bandwidth
   menzil bench loopback [options]  Measure loopback latency without a broker
@@ -90,6 +92,7 @@ pub fn command() -> clap::Command {
         .subcommand(cli::command::<Options>().arg(any.clone()))
         .subcommand(cli::command::<amqp1_load::Options>().arg(any))
         .subcommand(cli::command::<mqtt::Options>().arg(api.clone()))
+        .subcommand(cli::command::<stomp_load::Options>().arg(api.clone()))
         .subcommand(cli::command::<stream_load::Options>().arg(api))
         .subcommand(cli::command::<disk::Options>());
     #[cfg(target_os = "linux")]
@@ -123,6 +126,7 @@ pub fn report(args: impl IntoIterator<Item = String>) -> Result<String, BenchErr
         #[cfg(target_os = "linux")]
         "mqtt" => mqtt::report(rest),
         "amqp1" => amqp1_load::report(rest),
+        "stomp" => stomp_load::report(rest),
         "stream" => stream_load::report(rest),
         "disk" => disk::report(rest),
         #[cfg(target_os = "linux")]
@@ -156,7 +160,9 @@ fn unknown_subcommand(name: &str, line: &str) -> String {
     } else if name.starts_with("--") {
         format!("missing command; use: menzil bench amqp {line}")
     } else {
-        format!("unknown command {name:?}; expected amqp, amqp1, mqtt, stream, disk or loopback")
+        format!(
+            "unknown command {name:?}; expected amqp, amqp1, mqtt, stomp, stream, disk or loopback"
+        )
     }
 }
 
@@ -191,7 +197,7 @@ mod tests {
     #[test]
     fn the_amqp_help_names_every_scenario_and_fits_a_terminal() {
         check_help("amqp", scenario::SCENARIOS);
-        for other in ["", "amqp1", "stream", "disk", "loopback"] {
+        for other in ["", "amqp1", "stomp", "stream", "disk", "loopback"] {
             check_help::<Kind>(other, &[]);
         }
     }
@@ -210,8 +216,8 @@ mod tests {
             ),
             ("--scenario disk --dir x", "menzil bench disk --dir x"),
             (
-                "stomp",
-                "expected amqp, amqp1, mqtt, stream, disk or loopback",
+                "kafka",
+                "expected amqp, amqp1, mqtt, stomp, stream, disk or loopback",
             ),
         ] {
             assert!(

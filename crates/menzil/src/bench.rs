@@ -68,13 +68,13 @@ fn server_flags(subcommand: &str, options: &Options) -> Result<Vec<String>, Fail
         }
     }
     match (subcommand, endpoint.is_tls) {
-        ("amqp1" | "stream", true) => {
+        ("amqp1" | "stomp" | "stream", true) => {
             return Err(Failure::usage(format!(
                 "the server's URL requires TLS, which menzil bench {subcommand} lacks; name a plain \
                  listener with --connect"
             )));
         }
-        ("amqp1" | "stream", false) => flags.push(format!("--vhost={}", endpoint.vhost)),
+        ("amqp1" | "stomp" | "stream", false) => flags.push(format!("--vhost={}", endpoint.vhost)),
         ("mqtt", true) => flags.push("--tls".to_owned()),
         _ => {}
     }

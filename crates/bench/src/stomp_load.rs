@@ -1,0 +1,198 @@
+//! Load over STOMP 1.2: one publisher and one consumer on a queue of their own.
+
+use std::io::Write as _;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use crate::BenchError;
+use crate::blocking::Socket;
+use crate::cli;
+use crate::meter::Meter;
+use crate::numbers::count;
+use crate::progress::Progress;
+use crate::report::{Row, render};
+
+/// The publisher is at most this far ahead of the consumer.
+const BACKLOG: u32 = 10_000;
+const UNCONFIRMED: u32 = 1000;
+
+const HELP: &str = "\
+Scenarios, as those of the same names in menzil bench amqp:
+  transient   One publisher and one consumer with ack:auto
+  manual-ack  The same, with an ACK for each message and a prefetch of 200
+  confirm     Persistent messages, up to 1,000 without a receipt";
+
+/// Load a broker over STOMP
+#[derive(Debug, clap::Parser)]
+#[command(name = "stomp", after_help = HELP)]
+pub(crate) struct Options {
+    /// The broker's STOMP listener
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:61613")]
+    connect: String,
+    /// User name
+    #[arg(long, default_value = "guest")]
+    user: String,
+    /// Password
+    #[arg(long, default_value = "guest")]
+    password: String,
+    /// Virtual host
+    #[arg(long, default_value = "/")]
+    vhost: String,
+    /// See below
+    #[arg(long, value_name = "NAME", default_value = "transient", hide_possible_values = true, value_parser = ["transient", "manual-ack", "confirm"])]
+    scenario: String,
+    /// Number of messages
+    #[arg(long, value_name = "N", default_value = "1M", value_parser = cli::count::<u32>(1, 1 << 30))]
+    messages: u32,
+    /// Body size
+    #[arg(long, value_name = "BYTES", default_value = "100", value_parser = cli::bytes(4, 100_000))]
+    size: usize,
+    /// Report the CPU time and memory of this broker process
+    #[arg(long)]
+    pid: Option<u32>,
+    /// Print JSON instead of a table
+    #[arg(long)]
+    json: bool,
+    /// Do not print progress
+    #[arg(long)]
+    quiet: bool,
+}
+
+/// Runs the load and returns the table or the JSON.
+pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
+    let (options, _) = cli::parse::<Options>(args)?;
+    let destination = format!("destination:/queue/bench.{:x}", fastrand::u64(..));
+    let (mut publisher, mut consumer) = (connect(&options)?, connect(&options)?);
+    // With `confirm`, the consumer only makes the broker delete the queue at the end.
+    let (confirms, acknowledges, mode) = match options.scenario.as_str() {
+        "confirm" => (true, false, "client\nprefetch-count:1"),
+        "manual-ack" => (false, true, "client-individual\nprefetch-count:200"),
+        _ => (false, false, "auto"),
+    };
+    let subscribe =
+        format!("SUBSCRIBE\n{destination}\nauto-delete:true\nid:0\nack:{mode}\nreceipt:0\n\n\0");
+    consumer.write(subscribe.as_bytes())?;
+    expect(&mut consumer, "RECEIPT")?;
+    let received = AtomicU32::new(if confirms { u32::MAX } else { 0 });
+    let meter = Meter::of(options.pid, None)?;
+    std::thread::scope(|scope| {
+        let publishing =
+            scope.spawn(|| publish(&options, &mut publisher, &destination, confirms, &received));
+        let consumed = if confirms {
+            Ok(())
+        } else {
+            consume(&options, &mut consumer, acknowledges, &received)
+        };
+        received.store(u32::MAX, Ordering::Relaxed);
+        let published = publishing.join().unwrap_or(Err(BenchError::HungUp));
+        published.and(consumed)
+    })?;
+    let done = u64::from(options.messages);
+    let row = Row {
+        setup: format!("{} B, STOMP", options.size),
+        unit: "messages",
+        done,
+        body_bytes: Some(done * count(options.size)),
+        ..meter.stop()?.row(options.scenario.clone())
+    };
+    render(&[row], options.json)
+}
+
+fn connect(options: &Options) -> Result<Socket, BenchError> {
+    let mut socket = Socket::connect(&options.connect, 61613)?;
+    let [user, password, vhost] =
+        [&options.user, &options.password, &options.vhost].map(|text| text.replace('\\', r"\\"));
+    let head = format!("accept-version:1.2\nlogin:{user}\npasscode:{password}\nhost:{vhost}");
+    socket.write(format!("CONNECT\n{head}\n\n\0").as_bytes())?;
+    expect(&mut socket, "CONNECTED")?;
+    Ok(socket)
+}
+
+/// Reads the next frame, which must have that command. No body of this load contains NUL.
+fn expect<'a>(socket: &'a mut Socket, command: &str) -> Result<&'a [u8], BenchError> {
+    let frame = socket.read_until_nul(command)?.trim_ascii_start();
+    if frame.starts_with(command.as_bytes()) {
+        return Ok(frame);
+    }
+    let text = String::from_utf8_lossy(frame);
+    let (_, detail) = text.split_once("\n\n").unwrap_or_default();
+    let why = format!("the broker sent no {command}: {}", detail.escape_debug());
+    Err(std::io::Error::other(why).into())
+}
+
+/// The end of the body of that message: 28 bits of its number, in bytes that are not NUL.
+fn mark(number: u32) -> [u8; 4] {
+    [0, 7, 14, 21].map(|shift| (number >> shift).to_le_bytes()[0] | 0x80)
+}
+
+fn publish(
+    options: &Options,
+    socket: &mut Socket,
+    destination: &str,
+    confirms: bool,
+    received: &AtomicU32,
+) -> Result<(), BenchError> {
+    let head = format!("SEND\n{destination}\ncontent-length:{}\n", options.size);
+    let filler = vec![b'm'; options.size - 4];
+    let (mut progress, mut frame) = (Progress::new("publish", options.quiet), Vec::new());
+    let (mut sent, mut confirmed) = (0, 0);
+    while sent < options.messages || confirms && confirmed < sent {
+        if sent == options.messages || confirms && sent - confirmed == UNCONFIRMED {
+            // The window is refilled in batches, so that a receipt does not cost a write.
+            for _ in 0..(sent - confirmed).min(UNCONFIRMED / 4) {
+                expect(socket, "RECEIPT")?;
+                confirmed += 1;
+            }
+            progress.count(sent.into(), Some(options.messages.into()), "published");
+        } else if sent.saturating_sub(received.load(Ordering::Relaxed)) > BACKLOG {
+            socket.flush()?;
+            std::thread::sleep(Duration::from_millis(1));
+        } else {
+            frame.clear();
+            frame.extend_from_slice(head.as_bytes());
+            if sent == 0 {
+                // Only the first SEND declares the queue.
+                frame.extend_from_slice(b"auto-delete:true\n");
+            }
+            if confirms {
+                write!(frame, "persistent:true\nreceipt:{sent}\n")?;
+            }
+            for part in [&b"\n"[..], &filler, &mark(sent), b"\0"] {
+                frame.extend_from_slice(part);
+            }
+            socket.write(&frame)?;
+            sent += 1;
+        }
+    }
+    progress.end();
+    socket.flush()
+}
+
+fn consume(
+    options: &Options,
+    socket: &mut Socket,
+    acknowledges: bool,
+    received: &AtomicU32,
+) -> Result<(), BenchError> {
+    let mut ack = Vec::new();
+    for number in 0..options.messages {
+        let message = expect(socket, "MESSAGE")?;
+        if !message.ends_with(&mark(number)) {
+            return Err(BenchError::Misordered(1));
+        }
+        if acknowledges {
+            let mut lines = message.split(|byte| *byte == b'\n');
+            let id = lines.find_map(|line| line.strip_prefix(b"ack:"));
+            let id = id.ok_or(BenchError::Malformed("a MESSAGE without an ack header"))?;
+            ack.clear();
+            for part in [&b"ACK\nid:"[..], id, b"\n\n\0"] {
+                ack.extend_from_slice(part);
+            }
+            socket.write(&ack)?;
+        }
+        if number.is_multiple_of(BACKLOG / 10) {
+            received.store(number, Ordering::Relaxed);
+        }
+    }
+    socket.flush()
+}
