@@ -50,19 +50,19 @@
       {#if closesAll}
         Their unacknowledged messages are requeued. Their exclusive queues and non-persistent MQTT sessions are deleted
         with their messages.
-      {:else if connection.protocol.includes('AMQP')}
+      {:else if /AMQP|STOMP/.test(connection.protocol)}
         This closes {plural(connection.channels, 'channel')} and requeues
         {unacked === undefined ? 'their unacknowledged messages' : plural(unacked, 'unacknowledged message')}. The
         connection's exclusive queues are deleted with their messages.
       {:else}
         The client's session is deleted with its messages, unless it is persistent.
       {/if}
-      {#if closesAll || connection.protocol.includes('AMQP')}
+      {#if closesAll || /AMQP|STOMP/.test(connection.protocol)}
         So is an auto-delete queue that loses its last consumer. A requeue counts towards a queue's delivery limit.
       {/if}
       Most clients reconnect automatically.
     </p>
-    <Field label="Reason" hint="Optional. AMQP clients receive it.">
+    <Field label="Reason" hint="Optional. AMQP and STOMP clients receive it.">
       <input bind:value={reason} maxlength="200" autocomplete="off" />
     </Field>
     {#if total > 1 || closesAll}

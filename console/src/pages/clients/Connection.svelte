@@ -49,8 +49,8 @@
   {/snippet}
   <Loaded of={connection} what="connection">
     {#snippet children(c)}
-      {const isAmqp = $derived(c.protocol.includes('AMQP'))}
-      {const clientId = $derived(isAmqp ? undefined : String(c.client_properties['client_id'] ?? ''))}
+      {const hasChannels = $derived(/AMQP|STOMP/.test(c.protocol))}
+      {const clientId = $derived(hasChannels ? undefined : String(c.client_properties['client_id'] ?? ''))}
       {const problem = $derived(open && CONNECTION_STATES[open.state])}
       {#if problem}
         <p class="notice {problem.tone}">{problem.meaning} The <a href={href([])}>overview</a> has the details.</p>
@@ -59,8 +59,8 @@
         tabs={[
           { id: 'overview', title: 'Overview' },
           { id: 'links', title: 'Links', hidden: c.protocol !== 'AMQP 1-0' },
-          { id: 'channels', title: 'Channels', count: c.channels ?? 0, hidden: !isAmqp },
-          { id: 'consumers', title: 'Consumers', hidden: !isAmqp },
+          { id: 'channels', title: 'Channels', count: c.channels ?? 0, hidden: !hasChannels },
+          { id: 'consumers', title: 'Consumers', hidden: !hasChannels },
         ]}
       >
         {#snippet children(tab)}
@@ -93,7 +93,7 @@
                     ['MQTT session', clientId, clientId && to.mqttSession(c.vhost, clientId)],
                     ['Connected at', time(c.connected_at)],
                     ['Authentication', c.auth_mechanism],
-                    [isAmqp ? 'Heartbeat' : 'Keep alive', c.timeout ? `${count(c.timeout)} s` : 'Off'],
+                    [hasChannels ? 'Heartbeat' : 'Keep alive', c.timeout ? `${count(c.timeout)} s` : 'Off'],
                     ['Frame max', c.frame_max && bytes(c.frame_max)],
                     ['Channel limit', c.channel_max && count(c.channel_max)],
                     ['From client', bytes(c.recv_oct)],

@@ -41,7 +41,7 @@
       { title: 'To client', as: perSecond, sort: 'send_oct_details.rate', value: (c) => c.send_oct_details?.rate },
       { title: 'Connected at', sort: 'connected_at', value: (c) => time(c.connected_at) },
     ]}
-    empty="No client is connected. AMQP, MQTT and Redis clients appear here, under their connection_name or client ID."
+    empty="No client is connected. Clients of every protocol appear here, under their connection_name or client ID."
   />
 </Page>
 

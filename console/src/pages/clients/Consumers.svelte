@@ -7,6 +7,6 @@
 <Page title="Consumers">
   <ConsumerList
     vhost={route.vhost}
-    empty="There are no consumers. One appears here when an AMQP client subscribes to a queue."
+    empty="There are no consumers. One appears here when a client subscribes to a queue."
   />
 </Page>
