@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use menzil_base::config::{Protocol, Settings};
+use menzil_base::config::{Protocol, Settings, pairs};
 use menzil_base::log;
 use menzil_base::transport::Stream;
 use menzil_model::ConnectionId;
@@ -37,8 +37,8 @@ pub struct Incoming<'a> {
 }
 
 impl Incoming<'_> {
-    /// Counts and registers the connection. `None` if the node is at its `connections_max`, or if
-    /// `limit_reached` holds a limit of the listener.
+    /// Counts and registers the connection. `None` if the node is at its `connections_max` or at
+    /// the protocol's limit, or if `limit_reached` holds a limit of the listener.
     pub(crate) fn admit<R>(
         self,
         protocol: Protocol,
@@ -55,7 +55,8 @@ impl Incoming<'_> {
         let number = node.connections_accepted.fetch_add(1, Ordering::Relaxed) + 1;
         let max = node.settings.connections_max;
         let of_node = || (node.connections.lock().len() >= max).then_some(max);
-        let Some(limit) = limit_reached.or_else(of_node) else {
+        let of_protocol = || reached_limit_of(node, protocol);
+        let Some(limit) = limit_reached.or_else(of_node).or_else(of_protocol) else {
             let (reader, writer) = stream.into_split();
             let mut link =
                 ConnectionHandle::new((ConnectionId(number), peer, protocol), writer, outbound);
@@ -72,6 +73,15 @@ impl Incoming<'_> {
         }
         None
     }
+}
+
+/// The protocol's limit in `protocol_connections_max`, if it is reached.
+fn reached_limit_of(node: &Node, protocol: Protocol) -> Option<usize> {
+    let mut limits = pairs(&node.settings.protocol_connections_max);
+    let (_, limit) = limits.find(|(name, _)| Some(*name) == protocol.names().stats)?;
+    let (limit, all) = (limit.parse().ok()?, node.connections.lock());
+    let own = all.values().filter(|link| link.protocol == protocol);
+    (all.len() >= limit && own.count() >= limit).then_some(limit)
 }
 
 const REFUSALS_PER_LOG_LINE: u64 = 1000;

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import socket
 import time
 import tomllib
 
@@ -15,7 +16,7 @@ import management
 import rawmqtt
 from cluster import Cluster
 
-PORTS = LOOPBACK | {"MENZIL_MQTT": "127.0.0.1:0", "MENZIL_METRICS": "127.0.0.1:0", "MENZIL_STREAM": "off"}
+PORTS = LOOPBACK | {"MENZIL_MQTT": "127.0.0.1:0", "MENZIL_METRICS": "127.0.0.1:0", "MENZIL_STREAM": "127.0.0.1:0"}
 TARGET_SIZE = "health/checks/reached-target-cluster-size"
 SITE = "https://app.example"
 CONF = f"""
@@ -30,6 +31,8 @@ management.path_prefix = /rabbit
 management.cors.allow_origins.1 = {SITE}
 management.cors.allow_origins.2 = *
 management.cors.max_age = 60
+management.http.max_body_size = 2000
+stream.max_connections = 0
 management.hsts.policy = max-age=31536000; includeSubDomains
 management.csp.policy = default-src 'self'
 management.headers.frame_options = SAMEORIGIN
@@ -238,7 +241,7 @@ def test_a_denied_mqtt_publish_leaves_the_connection_open(server):
     server.api.put("users/reader", {"password": "example", "tags": ""})
     server.api.put("permissions/%2F/reader", {"configure": ".*", "write": "^$", "read": ".*"})
     client = rawmqtt.Client.connect("127.0.0.1", server.ports["mqtt"], "reader", user="reader", password="example")
-    client.publish("denied", b"", qos=1)
+    client.publish("denied", b"")
     client.ping()
 
 
@@ -284,6 +287,13 @@ def test_consumers_and_channels_are_limited(server):
             connection.channel()
 
 
+def test_a_protocols_connections_and_request_bodies_are_limited(server):
+    with socket.create_connection(("127.0.0.1", server.ports["stream"]), timeout=60) as refused:
+        assert refused.recv(1) == b""
+    assert "connections_max is reached" in server.here.log()
+    assert server.api.request("PUT", "global-parameters/large", {"value": "x" * 2000}).status == 413
+
+
 def test_the_log_is_copied_to_a_rotated_file(here):
     conf = "log.dir = logs\nlog.file = broker.log\nlog.file.rotation.size = 1\nlog.file.rotation.count = 2\n"
     with started(here, conf) as server:
@@ -298,12 +308,14 @@ def test_unchanged_definitions_are_skipped_and_old_virtual_hosts_keep_their_defa
         return [queue["name"] for queue in server.api.get("queues")]
 
     conf = "management.load_definitions = definitions.json\ndefinitions.skip_if_unchanged = true\n"
+    conf += "default_policies.operator.caps.max_length = 9\n"
     here.write("definitions.json", json.dumps({"queues": [{"vhost": "/", "name": "q", "durable": True}]}))
     with started(here, conf) as server:
         server.api.delete("queues/%2F/q")
+        server.api.delete("operator-policies/%2F/caps")
     # A log file that cannot be written does not stop the start either.
     with started(here, conf + "default_queue_type = quorum\nlog.dir = definitions.json\nlog.file = log\n") as server:
-        assert queues(server) == []
+        assert queues(server) == server.api.get("operator-policies") == []
         assert server.api.get("vhosts/%2F")["default_queue_type"] == "classic"
         assert "cannot write log_file" in here.log()
     here.write("definitions.json", json.dumps({"queues": [{"vhost": "/", "name": "r", "durable": True}]}))
@@ -311,7 +323,7 @@ def test_unchanged_definitions_are_skipped_and_old_virtual_hosts_keep_their_defa
         assert queues(server) == ["r"]
 
 
-def test_without_basic_auth_only_the_control_socket_takes_a_password(here):
+def test_basic_auth_is_refused_and_ctl_validates_passwords(here):
     conf = ("management.disable_basic_auth = true\ncredential_validator.regexp = ^[a-z]+[0-9]$\n"
             "credential_validator.validation_backend = rabbit_credential_validator_password_regexp\n")
     with started(here, conf) as server:
@@ -319,7 +331,7 @@ def test_without_basic_auth_only_the_control_socket_takes_a_password(here):
         assert server.api.request("POST", "login", {"username": "guest", "password": "guest"}).status == 401
         ctl = ["ctl", "--data-dir", here.path / "data", "add_user", "ada"]
         menzil(*ctl, "example1")
-        assert "does not match the validator" in menzil(*ctl[:-1], "bob", "example", code=70)
+        assert "does not match the validator" in menzil(*ctl[:-1], "bob", "example", code=69)
 
 
 def test_a_cluster_takes_its_name_and_defaults_from_the_settings():

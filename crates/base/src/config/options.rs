@@ -29,6 +29,9 @@ const STAMPS: &[&str] = &[
     "mqtt_client_id",
 ];
 
+/// The protocols of `protocol_connections_max`.
+const LIMITED_PROTOCOLS: &[&str] = &["mqtt", "mqtt_ws", "resp", "stomp", "stomp_ws", "stream"];
+
 /// The names and values of a list of `NAME=VALUE`.
 pub fn pairs(list: &[String]) -> impl Iterator<Item = (&str, &str)> {
     let split = list.iter().filter_map(|one| one.split_once('='));
@@ -83,6 +86,12 @@ impl Settings {
             &self.parameters_max,
             "COMPONENT=NUMBER, such as shovel=10",
             |_, number| number.parse::<usize>().is_ok(),
+        )?;
+        check_pairs(
+            "protocol_connections_max",
+            &self.protocol_connections_max,
+            "PROTOCOL=NUMBER, with mqtt, mqtt_ws, resp, stomp, stomp_ws or stream",
+            |name, number| LIMITED_PROTOCOLS.contains(&name) && number.parse::<usize>().is_ok(),
         )?;
         check_pairs(
             "http_headers",

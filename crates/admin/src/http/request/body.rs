@@ -85,9 +85,14 @@ pub(crate) async fn read_body(
         .extensions
         .get::<Caller>()
         .ok_or_else(ApiError::login_needed)?;
+    let limit = if caller.identity.is_owner {
+        bytes_max
+    } else {
+        bytes_max.min(node.settings.http_body_bytes_max.as_usize())
+    };
     let bytes = read_bounded(
         body,
-        bytes_max,
+        limit,
         Some(Reservation::new(&caller.quota, bytes_max)),
     )
     .await?;

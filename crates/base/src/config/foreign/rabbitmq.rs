@@ -82,6 +82,7 @@ const DIRECT: &[(&str, &str, Kind)] = &[
     ("product.name", "product_name", Kind::Text),
     ("product.version", "product_version", Kind::Text),
     ("management.path_prefix", "http_path_prefix", Kind::Text),
+    ("management.http.max_body_size", "http_body_bytes_max", Kind::Limit),
     ("prometheus.path", "metrics_path", Kind::Text),
     ("prometheus.return_per_object_metrics", "metrics_per_object", Kind::Boolean),
     ("prometheus.authentication.enabled", "metrics_login", Kind::Boolean),

@@ -1,4 +1,4 @@
-//! Keys that become items of a list: disabled features, interceptors, tags and parameter limits.
+//! Keys that become items of a list: disabled features, interceptors, tags and limits.
 
 use super::super::entry::Entries;
 use super::Translation;
@@ -38,6 +38,18 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
                 "parameters_max",
                 &format!("{component}={}", entry.number()?),
             );
+        }
+    }
+    for (plugin, protocol) in [
+        ("mqtt", "mqtt"),
+        ("stream", "stream"),
+        ("web_mqtt", "mqtt_ws"),
+        ("web_stomp", "stomp_ws"),
+    ] {
+        let entry = entries.take(&format!("{plugin}.max_connections"));
+        if let Some(entry) = entry.filter(|entry| entry.value != "infinity") {
+            let item = format!("{protocol}={}", entry.number()?);
+            out.push("protocol_connections_max", &item);
         }
     }
     if let Some(entry) = entries.take("mqtt.disconnect_on_unauthorized") {
