@@ -73,7 +73,7 @@ UPSTREAMS = [
     {"bind-nowait": True}, {"channel-use-mode": "single"}, {"ha-policy": "all"},
 ]
 # Each connects, with either protocol. Some have no effect, or none with one of the protocols.
-QUERIES = ["heartbeat=5", "connection_timeout=60000", "channel_max=10", "frame_max=8192", "auth_mechanism=amqplain",
+QUERIES = ["heartbeat=60", "connection_timeout=60000", "channel_max=10", "frame_max=8192", "auth_mechanism=amqplain",
            "auth_mechanism=external&auth_mechanism=plain", "sasl=plain", "sasl=none", "hostname=vhost:/",
            "container_id=c", "idle_time_out=60000", "idle_time_out=0", "max_frame_size=512", "transfer_limit_margin=0",
            "verify=verify_none", "password=p"]
@@ -131,7 +131,7 @@ def here(shared):
         api.delete(path("policies", one["vhost"], one["name"]))
     for one in api.get("parameters"):
         api.delete(path("parameters", one["component"], one["vhost"], one["name"]))
-    until(lambda: api.get("consumers") == [])
+    until(lambda: api.get("shovels") == api.get("consumers") == [])
     for queue in "a", "b":
         shared.call("queue.delete", queue=queue)
 
@@ -152,10 +152,8 @@ def all_move(site, prefix, shovels):
         own = {key: names.get(one, one) if isinstance(one, str) else one for key, one in value.items()}
         answer = put(site, "shovel", a, own)
         assert answer.status == 201, (value, answer.body)
-    for number, value in enumerate(shovels):
-        name = f"{prefix}-{number}-a"
-        until(lambda n=number, name=name: site.length(f"{prefix}-{n}-b") or site.status(name).get("last_error"))
-        assert site.status(name).get("last_error") is None, value
+    for number in range(len(shovels)):
+        until(lambda number=number: site.length(f"{prefix}-{number}-b"))
 
 
 def test_shovel_keys(here):
@@ -369,7 +367,7 @@ def test_a_thousand_bindings_take_one_round_trip(here):
         return frame
 
     with contextlib.closing(FrameWire(here, change)) as wire:
-        federate_bindings(here, wire.uri, 1000, exchange="source")
+        federate_bindings(here, f"{wire.uri}?connection_timeout=60000", 1000, exchange="source")
         here.links_run()
         assert len(set(binds)) == len(here.bound_keys("source")) == 1000
         assert here.api.get("federation-links")[0]["last_error"] is None

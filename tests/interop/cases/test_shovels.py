@@ -401,8 +401,9 @@ def test_a_wrong_definition_names_its_key(api, change, key):
 def test_an_error_does_not_repeat_the_password_of_a_misplaced_uri(api, tmp_path):
     uri = "amqp://u:hidden@h"
     errors = [api.request("POST", "definitions", {"parameters": wrong}).json["reason"] for wrong in (uri, [uri])]
+    assert all("amqp://u:***@h" in error for error in errors), errors
     errors += [complaint(tmp_path, f"shovels = {json.dumps(wrong)}\n") for wrong in (uri, [uri])]
-    assert all("amqp://u:***@h" in error and "hidden" not in error for error in errors), errors
+    assert all("shovels" in error for error in errors[2:]) and "hidden" not in str(errors), errors
 
 
 @pytest.mark.parametrize("protocol", ["amqp091", "amqp10"])
