@@ -45,7 +45,7 @@ class Client:
     """Keyword arguments are headers, with `_` for `-`."""
 
     def __init__(self, sock: socket.socket) -> None:
-        self.sock, self.input, self.heart_beats = sock, b"", 0
+        self.sock, self.input = sock, b""
         sock.settimeout(PATIENCE_SECONDS)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
@@ -77,8 +77,6 @@ class Client:
 
     def take_frame(self) -> Frame | None:
         rest = self.input.lstrip(b"\n")
-        self.heart_beats += len(self.input) - len(rest)
-        self.input = rest
         if (start := rest.find(b"\n\n") + 2) < 2:
             return None
         command, *lines = rest[:start - 2].decode().split("\n")

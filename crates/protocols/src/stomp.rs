@@ -28,13 +28,12 @@ pub(crate) struct Service {
 impl Service {
     pub(crate) fn new(listener: &Listener) -> Self {
         let (settings, is_websocket) = (&listener.settings, listener.protocol == Protocol::StompWs);
-        let frame_bytes_max = settings.stomp_frame_max.as_usize();
         let config = Config {
             topic_exchange: Name::cut(settings.stomp_exchange.as_bytes()),
             connects_implicitly: settings.stomp_implicit_connect && !is_websocket,
             nack_requeues: settings.stomp_nack_requeue,
             initial_frame_bytes_max: settings.stomp_initial_frame_max.as_usize(),
-            frame_bytes_max,
+            frame_bytes_max: settings.stomp_frame_max.as_usize(),
             message_bytes_max: settings.message_bytes_max.as_usize(),
             transaction_bytes_max: settings.tx_bytes_max.0,
             chunk_bytes: settings.chunk_bytes(),

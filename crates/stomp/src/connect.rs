@@ -39,9 +39,9 @@ pub struct Connect {
     /// The virtual host.
     pub host: Option<Vec<u8>>,
     /// The interval of the client's heart-beats; 0 is none.
-    pub receive_seconds: u32,
-    /// The interval of the server's.
-    pub(crate) send_seconds: u32,
+    pub receive_ms: u64,
+    /// The interval at which it wants the server's.
+    pub(crate) send_ms: u64,
     /// The client has not sent CONNECT, and so gets no CONNECTED.
     pub(crate) is_implicit: bool,
 }
@@ -60,8 +60,8 @@ impl Connect {
             frame.trim();
         }
         let heart_beat = frame.header("heart-beat").unwrap_or(b"0,0");
-        let mut intervals = heart_beat.split(|byte| *byte == b',').map(seconds);
-        let (Some(Some(receive_seconds)), Some(Some(send_seconds)), None) =
+        let mut intervals = heart_beat.split(|byte| *byte == b',').map(milliseconds);
+        let (Some(Some(receive_ms)), Some(Some(send_ms)), None) =
             (intervals.next(), intervals.next(), intervals.next())
         else {
             let detail = "'heart-beat' must be two numbers of milliseconds, such as 10000,10000.\n";
@@ -73,17 +73,21 @@ impl Connect {
             login: text("login"),
             passcode: text("passcode"),
             host: text("host"),
-            receive_seconds,
-            send_seconds,
+            receive_ms,
+            send_ms,
             is_implicit: false,
         })
     }
 }
 
-/// Rounds an interval down to whole seconds, but not to zero.
-fn seconds(milliseconds: &[u8]) -> Option<u32> {
-    Some(match number::<i64>(milliseconds)? {
-        ..=0 => 0,
-        positive => u32::try_from(positive / 1000).unwrap_or(u32::MAX).max(1),
-    })
+fn milliseconds(text: &[u8]) -> Option<u64> {
+    number::<i64>(text).map(|number| number.clamp(0, u32::MAX.into()).unsigned_abs())
+}
+
+/// The interval that the server announces: whole seconds, as in RabbitMQ, but not zero.
+pub(crate) fn announced_ms(asked_ms: u64) -> u64 {
+    match asked_ms {
+        1..1000 => 1000,
+        _ => asked_ms / 1000 * 1000,
+    }
 }

@@ -24,23 +24,23 @@ type Header<'a> = (Cow<'a, [u8]>, Cow<'a, [u8]>);
 
 /// A frame that borrows from the input.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Frame<'a> {
+pub(crate) struct Frame<'a> {
     /// The first line.
-    pub command: &'a [u8],
+    pub(crate) command: &'a [u8],
     headers: SmallVec<[Header<'a>; 8]>,
     /// The body, without the final NUL.
-    pub body: &'a [u8],
+    pub(crate) body: &'a [u8],
 }
 
 impl Frame<'_> {
     /// The unescaped names and values. Of repeated names, only the first is kept.
-    pub fn headers(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
+    pub(crate) fn headers(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.headers.iter().map(|(name, value)| (&**name, &**value))
     }
 
     /// The value of a header.
     #[inline]
-    pub fn header(&self, name: &str) -> Option<&[u8]> {
+    pub(crate) fn header(&self, name: &str) -> Option<&[u8]> {
         let found = self.headers().find(|(one, _)| *one == name.as_bytes());
         found.map(|(_, value)| value)
     }
@@ -86,7 +86,7 @@ pub(crate) fn number_of<T: FromStr>(name: &str, value: &[u8]) -> Result<T, Fault
 
 /// Finds the frames in a stream of bytes. It keeps no input, only its progress in the last frame.
 #[derive(Debug, Default)]
-pub struct Decoder {
+pub(crate) struct Decoder {
     awaited: Option<Awaited>,
 }
 
@@ -102,7 +102,7 @@ impl Decoder {
     /// Takes the next frame from the input. After `None`, the next call must get the remaining
     /// input again, with whatever has arrived since. `limit` is the size of the largest frame, and
     /// the name of its setting.
-    pub fn decode<'a>(
+    pub(crate) fn decode<'a>(
         &mut self,
         input: &mut &'a [u8],
         (bytes_max, setting): (usize, &str),

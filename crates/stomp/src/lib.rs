@@ -28,7 +28,6 @@ pub use broker::{Broker, Stop};
 pub use config::Config;
 pub use connect::{Connect, Version};
 pub use fault::Fault;
-pub use frame::{Decoder, Frame};
 pub use outbound::Outbound;
 pub use sender::Framing;
 pub use session::Session;

@@ -11,7 +11,7 @@ use menzil_core::{
 };
 use menzil_model::{DeliveryTag, Map, Name};
 
-use crate::connect::{Connect, Version};
+use crate::connect::{Connect, Version, announced_ms};
 use crate::destination::put_destination;
 use crate::fault::{Fault, shown};
 use crate::frame::{put_escaped, put_header, put_length, put_number};
@@ -93,10 +93,10 @@ impl Outbound {
         let bits = Base64UrlUnpadded::encode_string(&entropy.to_be_bytes());
         self.session = format!("session-{bits}");
         self.version = connect.version;
-        self.heart_beat_ms = u64::from(connect.send_seconds) * 1000;
+        self.heart_beat_ms = announced_ms(connect.send_ms);
         self.last_sent_ms = now_ms;
         if !connect.is_implicit {
-            let receive_ms = u64::from(connect.receive_seconds) * 1000;
+            let receive_ms = announced_ms(connect.receive_ms);
             let heart_beat = format!("{},{receive_ms}", self.heart_beat_ms);
             self.sender.frame(0, |out| {
                 out.extend_from_slice(b"CONNECTED\n");

@@ -43,13 +43,13 @@ impl Framing {
         let first = if is_text { 0x81 } else { 0x82 };
         let following = body.map_or(0, |body| body.body_bytes() + END.len() as u64);
         let length = written.len() as u64 + following;
-        let [a, b, c, d, e, f, g, h] = length.to_be_bytes();
-        let header: &[u8] = match length {
-            ..126 => &[first, h],
-            126..=0xFFFF => &[first, 126, g, h],
-            _ => &[first, 127, a, b, c, d, e, f, g, h],
+        let (code, extended): (u8, &[u8]) = match (u8::try_from(length), u16::try_from(length)) {
+            (Ok(short @ ..126), _) => (short, &[]),
+            (_, Ok(medium)) => (126, &medium.to_be_bytes()),
+            (_, Err(_)) => (127, &length.to_be_bytes()),
         };
-        out.splice(start..start, header.iter().copied());
+        let header = [first, code].into_iter().chain(extended.iter().copied());
+        out.splice(start..start, header);
     }
 
     /// Appends a whole frame, of which `write` produces all but the end.

@@ -35,7 +35,8 @@ MISTAKES: list[tuple[str, dict[str, str]]] = [
 FATAL_MISTAKES: list[tuple[str, dict[str, str]]] = [
     ("SEND", {"destination": "/exchange/{stem}-none"}), ("SUBSCRIBE", {"destination": "/amq/queue/{stem}-none"}),
     ("SUBSCRIBE", {"destination": "/exchange/{stem}-none/k"}), ("SUBSCRIBE", {"destination": "/queue/amq.{stem}"}),
-    ("SEND", {"destination": "/topic/x", "user-id": "other"}), ("SEND", {"destination": "/topic/x", "expiration": "-1"}),
+    ("SEND", {"destination": "/topic/x", "user-id": "other"}),
+    ("SEND", {"destination": "/topic/x", "expiration": "-1"}),
     ("SUBSCRIBE", {"destination": "/queue/{stem}-0", "x-max-length": "77"}),
     ("SUBSCRIBE", {"destination": "/queue/{stem}-bad", "x-message-ttl": "-1"})]
 

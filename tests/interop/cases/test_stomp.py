@@ -52,7 +52,8 @@ def test_headers_stay_text_on_their_way_to_amqp_and_back(menzil, stomp, name):
         assert headers == {"count": "007", "flag": "true", "a:\n": "\\ü\r", "receipt": "call"}
         assert got == {"delivery_mode": 2, "priority": 3, "timestamp": 7, "message_id": "m", "correlation_id": "a:b"}
         forged = {"ack": "x", "user-id": "root", "content-length": "1", "nul": "\0", "nested": {"a": 1}}
-        conn.publish(channel, "", queue_name, b"\0\xff", {"reply_to": "q", "headers": forged | {"n": -5, "t": "a\n\nb"}})
+        properties = {"reply_to": "q", "headers": forged | {"n": -5, "t": "a\n\nb"}}
+        conn.publish(channel, "", queue_name, b"\0\xff", properties)
         client.call("SUBSCRIBE", destination=queue_name, id="s")
         message = client.expect("MESSAGE")
     assert message.body == b"\0\xff" and message.headers.pop("message-id").startswith("T_s@@session-")
@@ -175,12 +176,12 @@ def test_a_transaction_that_fails_changes_nothing(menzil, stomp, name, cause):
     client.send("BEGIN", transaction="t")
     client.send("ACK", id=client.expect("MESSAGE")["ack"], transaction="t")
     client.send("SEND", b"out", destination=target, transaction="t", receipt="never")
+    destination = "/no/where" if cause == "Bad transaction" else full
+    body = b"x" * 70_000 * (cause == "Transaction too large")
+    client.write(rawstomp.encode("SEND", {"destination": destination, "transaction": "t"}, body)
+                 + rawstomp.encode("COMMIT", {"transaction": "t"}) + rawstomp.encode("DISCONNECT", {}))
     if cause == "Bad transaction":
-        client.send("SEND", destination="/no/where", transaction="t")
-        client.expect("ERROR")
-    else:
-        client.send("SEND", b"x" * 70_000 * (cause == "Transaction too large"), destination=full, transaction="t")
-    client.write(rawstomp.encode("COMMIT", {"transaction": "t"}) + rawstomp.encode("DISCONNECT", {}))
+        assert client.expect("ERROR")["message"] == "Unknown destination"
     assert client.last_error()[0] == cause
     assert (drain(menzil, source), drain(menzil, target)) == ([b"in"], [])
 
@@ -233,9 +234,11 @@ def test_an_invalid_header_leaves_the_connection_open(stomp):
 
 
 def test_heart_beats_are_sent_and_expected(menzil):
-    with raw(menzil) as client:
-        assert client.log_in(heart_beat="1999,300")["heart-beat"] == "1000,1000"
-        assert client.last_error() == ("Timeout", "The client has missed two heart-beats") and client.heart_beats
+    with raw(menzil) as silent, raw(menzil) as listening:
+        assert silent.log_in(heart_beat="300,0")["heart-beat"] == "0,1000"
+        assert listening.log_in(heart_beat="0,1999")["heart-beat"] == "1000,0"
+        assert (listening.input or listening.receive()).startswith(b"\n")
+        assert silent.last_error() == ("Timeout", "The client has missed two heart-beats")
 
 
 def test_an_alarm_blocks_a_sender_but_not_a_subscriber(menzil, stomp, name):
@@ -268,7 +271,8 @@ def test_clients_are_listed_counted_and_closed(menzil, stomp):
         listed = {one["protocol"]: one for one in api.get("connections")}
         assert sorted(listed) == ["STOMP 1.1", "Web STOMP 1.2"] and received() == before + 1
         assert [menzil.stats()["connections"][key] for key in ("stomp", "stomp_ws")] == [1, 1]
-        assert "stomp_ws" in subprocess.check_output([os.environ["INTEROP_BINARY"], "stats", "--data-dir", menzil.data], text=True)
+        command = [os.environ["INTEROP_BINARY"], "ctl", "--data-dir", menzil.data, "list_stomp_connections", "protocol"]
+        assert "Web STOMP" in subprocess.check_output(command, text=True)
     api.delete(path("connections", listed["STOMP 1.1"]["name"]), headers={"X-Reason": "enough"})
     assert client.last_error() == ("connection_forced", "CONNECTION_FORCED - enough")
 

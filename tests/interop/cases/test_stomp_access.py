@@ -8,6 +8,7 @@ from mqtt_node import node  # noqa: F401
 from stomp_fixtures import LISTENERS, bodies, drain, menzil, raw, stomp, web  # noqa: F401
 from tls_fixtures import pki  # noqa: F401
 
+import management
 import rawstomp
 from management import path
 
@@ -66,6 +67,23 @@ def test_certificates_proxies_and_origins(node, pki):
     with web(broker, origin="https://example.org") as foreign, web(broker) as local:
         local.send("CONNECT")
         assert (foreign.status, local.read_message()[0]) == (403, rawstomp.BINARY)
+
+
+def test_settings_change_the_defaults(node):
+    broker = node(**LISTENERS, virtual_hosts="/,chat", stomp_virtual_host="chat", stomp_exchange="amq.direct",
+                  stomp_nack_requeue="false", stomp_hide_server="true", stomp_anonymous="never", stomp_ws_path="/chat")
+    with raw(broker) as anonymous, web(broker, "/chat") as client:
+        assert anonymous.log_in().body.decode() == NO_LOGIN
+        assert "server" not in client.log_in(login="guest", passcode="guest").headers
+        client.call("SUBSCRIBE", destination="/topic/k", id="s", ack="client")
+        broker.api().post("exchanges/chat/amq.direct/publish", management.message("k", "once"))
+        client.call("NACK", id=client.expect("MESSAGE")["ack"])
+        assert client.call("DISCONNECT") == []
+
+
+def test_a_client_that_does_not_log_in_is_closed(node):
+    with raw(node(**LISTENERS, stomp_login_timeout_seconds=1)) as client:
+        assert "stomp_login_timeout_seconds" in client.last_error()[1]
 
 
 def test_an_implicit_connect_is_not_for_http_requests(node):

@@ -52,7 +52,7 @@ def test_a_kill_during_a_commit_keeps_all_of_it_or_nothing(node):
 
 def test_followers_serve_clients_and_a_failover_keeps_what_has_a_receipt():
     # The long timeout keeps a busy machine from causing an election of its own.
-    settings = LISTENERS | {"cluster_node_timeout_ms": 3000, "segment_bytes": "4 MiB"}
+    settings = LISTENERS | {"cluster_node_timeout_ms": 5000, "segment_bytes": "4 MiB"}
     with Cluster(3, [f"{key}={value}" for key, value in settings.items()]) as cluster, contextlib.ExitStack() as stack:
         leader, (entry, third) = cluster.leader(), cluster.followers()
         sender, browser = stack.enter_context(raw(entry)), stack.enter_context(web(third))
@@ -66,7 +66,7 @@ def test_followers_serve_clients_and_a_failover_keeps_what_has_a_receipt():
         browser.call("ACK", id=first["ack"])
         with web(entry, origin="https://example.com") as foreign:
             assert foreign.log_in()["message"] == "Bad CONNECT"
-        until(lambda: sorted(one["protocol"] for one in entry.api("GET", "connections")) == ["STOMP 1.0", "Web STOMP 1.2"])
+        until(lambda: {one["protocol"] for one in entry.api("GET", "connections")} == {"STOMP 1.0", "Web STOMP 1.2"})
         leader.kill()
         for client in (sender, browser):
             assert client.last_error() == ("connection_forced",

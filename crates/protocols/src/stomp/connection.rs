@@ -24,7 +24,7 @@ pub(super) struct Connection {
     pub(super) stage: Stage,
     pub(super) user: Name,
     /// The interval of the client's heart-beats.
-    pub(super) heartbeat_seconds: u32,
+    pub(super) heartbeat_seconds: u64,
     pub(super) websocket: Option<Box<WebSocket>>,
     /// Why the WebSocket ended, and the reply. Both wait until the earlier frames are executed.
     websocket_end: Option<Box<(String, Saying)>>,
@@ -106,7 +106,7 @@ impl FrameHandler for Connection {
     }
 
     fn heartbeat_seconds(&self) -> u64 {
-        self.heartbeat_seconds.into()
+        self.heartbeat_seconds
     }
 
     fn heartbeat_due_ms(&self) -> Option<u64> {

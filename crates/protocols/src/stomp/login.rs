@@ -156,10 +156,12 @@ impl Connection {
             };
             batch.execute(Command::ChannelOpened(channel), &mut self.state.touched);
         }
-        (self.stage, self.heartbeat_seconds) = (Stage::Open, connect.receive_seconds);
+        self.stage = Stage::Open;
+        // The client keeps its own interval if the announced one is shorter.
+        self.heartbeat_seconds = connect.receive_ms.div_ceil(1000);
         let handshake = Handshake {
             protocol: protocol_name(connect.version, self.websocket.is_some()),
-            timeout_seconds: connect.receive_seconds.into(),
+            timeout_seconds: self.heartbeat_seconds,
             client: ClientInfo::Properties(properties.unwrap_or_default()),
             channels: Some(Box::new(ChannelHandshake {
                 auth_mechanism,

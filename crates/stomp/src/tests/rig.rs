@@ -6,7 +6,7 @@ use menzil_core::{
     ChannelKey, Command, Effect, Log, PublishRef, Request, SendBuffer, Shard, ShardSettings,
 };
 use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Fact, Name, Table};
-use menzil_stomp::{Broker, Config, Decoder, Fault, Framing, Outbound, Session, Stop};
+use menzil_stomp::{Broker, Config, Fault, Framing, Outbound, Session, Stop};
 
 const KEY: ChannelKey = ChannelKey {
     connection: ConnectionId(1),
@@ -222,17 +222,18 @@ impl Rig {
             bytes.extend(part);
         }
         let (mut rest, mut frames) = (bytes.as_slice(), Vec::new());
-        while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
-            // The decoder honours `content-length` only in a SEND.
-            let send = [b"SEND", &rest[end..]].concat();
-            let mut behind = send.as_slice();
-            let frame = Decoder::default().decode(&mut behind, (usize::MAX, ""));
-            let frame = frame.unwrap().expect("the output is not whole frames");
-            let header = (frame.header("message")).or_else(|| frame.header("receipt-id"));
-            let parts = [&rest[..end], header.unwrap_or_default(), frame.body];
-            frames.push(parts.map(String::from_utf8_lossy).join("|"));
-            assert_eq!(behind[0], b'\n');
-            rest = &rest[rest.len() - behind.len() + 1..];
+        while !rest.is_empty() {
+            let start = rest.windows(2).position(|two| two == b"\n\n").unwrap() + 2;
+            let head = String::from_utf8_lossy(&rest[..start]);
+            assert!(!head.contains(['\0', '\r']), "{head}");
+            let header = |name: &str| head.lines().find_map(|line| line.strip_prefix(name));
+            let end = start + header("content-length:").map_or(0, |text| text.parse().unwrap());
+            assert_eq!(rest[end..end + 2], *b"\0\n");
+            let name = header("message:").or_else(|| header("receipt-id:"));
+            let (command, body) = (head.lines().next().unwrap(), &rest[start..end]);
+            let (name, body) = (name.unwrap_or_default(), String::from_utf8_lossy(body));
+            frames.push(format!("{command}|{name}|{body}"));
+            rest = &rest[end + 2..];
         }
         frames
     }
