@@ -8,6 +8,7 @@ from test_cluster_documents import ask, eventually
 from test_cluster_series import ready, send, wait_for_equal_copies
 
 import install
+import rawamqp
 from cluster import Cluster
 
 
@@ -33,3 +34,40 @@ def test_series_begin_once_every_member_can_read_them():
         assert len(docs) == 300
         check(ready(cluster), with_times(docs))
         wait_for_equal_copies(cluster)
+
+
+def test_quorum_queues_get_priorities_once_every_member_can_read_them():
+    def connect():
+        conn = rawamqp.Conn.open(cluster.leader().target())
+        channel = conn.channel()
+        conn.call(channel, "confirm.select")
+        conn.call(channel, "queue.declare", queue="q", durable=True, arguments={"x-queue-type": "quorum"})
+        return conn, channel
+
+    def publish(*priorities):
+        conn, channel = connect()
+        bodies = [f"{stage} {priority}".encode() for priority in priorities]
+        for priority, body in zip(priorities, bodies, strict=True):
+            conn.publish(channel, "", "q", body, {} if priority is None else {"priority": priority})
+            conn.expect(channel, "basic.ack")
+        return bodies
+
+    def take(count):
+        conn, channel = connect()
+        return [conn.call(channel, "basic.get", queue="q", no_ack=True).body for _ in range(count)]
+
+    with Cluster(3, binary=release_0_2_0()) as cluster:
+        waiting = []
+        for stage, node in enumerate(cluster):
+            waiting += publish(0, None, 9)
+            assert take(1) == [waiting.pop(0)]
+            waiting += publish(1)
+            node.stop()
+            node.binary = type(node.binary)(os.environ["MENZIL_BINARY"])
+            node.start()
+            cluster.wait_until_replicated()
+        eventually(lambda: cluster.leader().status()["feature_level"] == 2)
+        stage = "new"
+        waiting += reversed(publish(0, None, 9))
+        cluster.leader().kill()
+        assert take(len(waiting)) == waiting
