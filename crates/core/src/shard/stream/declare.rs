@@ -40,6 +40,7 @@ impl Shard {
         }
         self.terms
             .check_queue_limit(self.queue_count_for_limit(), &declare.queue)?;
+        self.settings.rules.check_queue(&declare)?;
         self.new_queue(cx, &declare)?;
         Ok(())
     }
@@ -81,6 +82,7 @@ impl Shard {
         let mut bytes = PARTITION_BYTES;
         for (order, (partition, key)) in (0_u16..).zip(partitions.iter().zip(binding_keys)) {
             let declare = stream_queue_declaration(partition, arguments)?;
+            self.settings.rules.check_queue(&declare)?;
             self.terms.check_queue_limit(
                 self.queue_count_for_limit() + usize::from(order),
                 &declare.queue,
