@@ -95,3 +95,27 @@ def test_a16_the_order_is_the_same_after_a_crash(connect, conn, channel, name, r
         lower = [event for event in seen if int(event.body) % 6 < 5]
         assert not any(event.redelivered for event in lower), "nothing of a lower priority went out"
     conn.call(channel, "queue.delete", queue=queue)
+
+
+def test_p3_a_quorum_queue_orders_published_and_replayed_messages(conn, connect, channel, name, broker, restart):
+    if not broker.menzil:
+        pytest.skip("RabbitMQ has these levels from 4.3 on, and no replay")
+    exchange, published, replayed = name("x"), name(), name()
+    conn.call(channel, "confirm.select")
+    conn.call(channel, "exchange.declare", exchange=exchange, type="fanout", durable=True,
+              arguments={"x-retain-messages": 9})
+    for queue in published, replayed:
+        declare(conn, channel, queue, arguments={"x-queue-type": "quorum"})
+    conn.call(channel, "queue.bind", queue=published, exchange=exchange)
+    for priority in 0, None, 9, 3, 31, 200, 4:
+        props = {"delivery_mode": 2} | ({} if priority is None else {"priority": priority})
+        conn.publish(channel, exchange, "", str(priority).encode(), props)
+        conn.expect(channel, "basic.ack")
+    conn.call(channel, "queue.bind", queue=replayed, exchange=exchange, arguments={"x-replay-from": "first"})
+    restart()
+    conn = connect()
+    channel = conn.channel()
+    for queue in published, replayed:
+        assert get_all(conn, channel, queue) == [b"31", b"200", b"9", b"None", b"4", b"3", b"0"]
+        conn.call(channel, "queue.delete", queue=queue)
+    conn.call(channel, "exchange.delete", exchange=exchange)

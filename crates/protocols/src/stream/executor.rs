@@ -6,6 +6,7 @@ use menzil_base::log;
 use menzil_core::{StreamAction, StreamError, StreamOutcome, StreamPublish};
 use menzil_model::text_of;
 use menzil_node::access::PermissionCache;
+use menzil_node::driver::shard_driver::{Batch, FlushList};
 use menzil_stream::{Code, Command, FrameError, Outgoing, Publishes, Tag, split_frame};
 
 use super::handshake::{AuthRequest, Handshake};
@@ -186,7 +187,7 @@ impl<'a> Executor<'a> {
     fn publish(&mut self, run: &mut Run<'_>) {
         let from = (self.batch.link.id, run.publisher);
         if !run.publishes.is_empty()
-            && let Some((batch, touched)) = self.batch.lock()
+            && let Some((batch, touched)) = lock_if_leading(&mut self.batch)
             && let Some(error) = batch.publish_to_stream(from, &run.publishes, touched)
         {
             self.failure = Some(("publish".to_owned(), error));
@@ -195,12 +196,8 @@ impl<'a> Executor<'a> {
     }
 
     fn request(&mut self, tag: Tag, action: &StreamAction<'_>) -> Result<(), Stop> {
-        let link = self.batch.link;
-        let (request, guard) = ((link.id, tag.0, action), &mut self.guard);
-        // A shard is emptied when its node stops leading. It would answer that the stream does not
-        // exist, and clients would stop recovering. The connection is about to be closed instead.
-        let is_leading = || link.shard().is_some_and(|shard| !shard.marks.is_over());
-        let Some((batch, touched)) = self.batch.lock().filter(|_| is_leading()) else {
+        let (request, guard) = ((self.batch.link.id, tag.0, action), &mut self.guard);
+        let Some((batch, touched)) = lock_if_leading(&mut self.batch) else {
             return Ok(());
         };
         let may = &mut |subject: menzil_core::Subject<'_>| {
@@ -217,6 +214,16 @@ impl<'a> Executor<'a> {
         }
         Ok(())
     }
+}
+
+/// Locks the shard, unless this node has stopped leading it. Such a shard is emptied and would
+/// answer that the stream does not exist, which ends a client's recovery. The connection is about
+/// to be closed instead.
+fn lock_if_leading<'b, 'a>(
+    batch: &'b mut LazyBatch<'a>,
+) -> Option<(&'b mut Batch<'a>, &'b mut FlushList)> {
+    let shard = batch.link.shard()?;
+    batch.lock().filter(|_| !shard.marks.is_over())
 }
 
 /// What a request does, and to which stream.
