@@ -203,13 +203,15 @@ impl DynamicSecurity {
             self.groups
                 .push(own.map_err(|what| format!("group {name:?}: {what}"))?);
             let members = group.clients.iter();
-            memberships.extend(members.map(|one| (one.rank(), name, at, one.name.as_bytes())));
+            memberships.extend(members.map(|one| (one.rank(), name, at, one.name.as_str())));
         }
         memberships.sort_unstable();
-        for (.., group, user) in memberships {
-            if let Some(client) = self.clients.get_mut(user) {
-                client.groups.push(group);
-            }
+        for (_, name, group, user) in memberships {
+            let unknown = || {
+                format!("group {name:?}: there is no client {user:?}: define it, or remove it here")
+            };
+            let client = self.clients.get_mut(user.as_bytes()).ok_or_else(unknown)?;
+            client.groups.push(group);
         }
         if let Some(name) = json.get("anonymousgroup").filter(|name| !name.is_null()) {
             let group = name.as_str().and_then(|name| names.get(name));

@@ -128,7 +128,7 @@ def test_each_listener_has_its_own_users_and_rules(start, ports, tmp_path):
 
 
 def test_users_and_sessions_of_one_listener_reach_no_other(node, ports, tmp_path):
-    server = node(text := with_own_files(ports, tmp_path))
+    server = node(text := with_own_files(ports, tmp_path), guest="true")
     a, b, root = ports
     session = resume(a, "device", "ada")
     session.subscribe(("#", 1))
@@ -153,7 +153,7 @@ def test_users_and_sessions_of_one_listener_reach_no_other(node, ports, tmp_path
 def test_a_session_that_moves_gets_the_rules_of_its_new_listener(node, ports, tmp_path):
     users = f"password_file {password_file(tmp_path / 'pw', ada='pw')}"
     (tmp_path / "acl").write_text("user ada\ntopic public/#\n")
-    server = node(listeners(ports, users, f"{users}\nacl_file {tmp_path}/acl", OPEN))
+    server = node(listeners(ports, users, f"{users}\nacl_file {tmp_path}/acl", OPEN), guest="true")
     wide, narrow, root = ports
     session = resume(wide, "device", "ada")
     session.subscribe(("#", 1), ("$share/g/secret/#", 1))
@@ -165,10 +165,12 @@ def test_a_session_that_moves_gets_the_rules_of_its_new_listener(node, ports, tm
     assert topics_until_end(session) == ["public/1"]
     session.disconnect(4)
     (tmp_path / "acl").write_text("user ada\ntopic read public/#\n")
-    server.crash()
+    server.stop()
+    server.start()
     connect(root).publish_all([("secret/2", b""), ("public/2", b"")])
     listed = server.api().get("mqtt/sessions/%2F/device")
     assert (listed["queued"], listed["will"]) == (1, False)
+    assert resume(narrow, "device", "ada", present=True).message().topic == "public/2"
 
 
 def acl(kind, topic, allow=True, priority=0):
@@ -245,7 +247,7 @@ def test_dynamic_security_leaves_the_rest_to_the_other_files(start, ports, tmp_p
 
 
 def test_no_subscription_gets_past_dynamic_security(node, ports, tmp_path):
-    server = node(secured(tmp_path, ports))
+    server = node(secured(tmp_path, ports), guest="true")
     port, root = ports[1:]
     filters = ("$share/g/p/#", 1), ("$share/g/s/1", 1), ("$share/g/#", 1)
     assert connect(port, "", "ranked").subscribe(*filters) == [1, DENIED, DENIED]
@@ -278,6 +280,7 @@ def test_no_subscription_gets_past_dynamic_security(node, ports, tmp_path):
     ('{"clients": [', "invalid JSON"), ("[]", "expected an object"),
     ('{"clients": [{"username": "a", "disabled": "yes"}]}', "entry 1 of clients"),
     ('{"clients": [{"username": "a", "roles": [{"rolename": "r"}]}]}', 'client "a": there is no role "r"'),
+    ('{"groups": [{"groupname": "g", "clients": [{"username": "a"}]}]}', 'group "g": there is no client "a"'),
     ('{"roles": [{"rolename": "r", "acls": [{"acltype": "send", "topic": "a"}]}]}', '"send" is not an acltype'),
 ])
 def test_a_bad_dynamic_security_file_stops_the_start(tmp_path, content, why):

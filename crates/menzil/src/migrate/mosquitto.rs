@@ -41,7 +41,7 @@ pub(super) struct Arguments {
         verbatim_doc_comment
     )]
     session_user: Vec<String>,
-    /// A bridge's local_clientid, unless it is local.*
+    /// Local client identifier of a bridge, if not local.*
     #[arg(long, value_name = "ID", requires = "mosquitto_db")]
     bridge: Vec<String>,
     /// Import what is missing from a file imported before
