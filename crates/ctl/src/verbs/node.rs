@@ -113,7 +113,7 @@ pub(crate) enum Verb {
 #[expect(clippy::struct_excessive_bools, reason = "they are flags")]
 pub(crate) struct Stop {
     /// Do not wait for the server to stop
-    #[arg(long)]
+    #[arg(long, alias = "no_wait")]
     no_wait: bool,
     /// Proceed even if a cluster would lose a quorum
     #[arg(long)]
