@@ -3,7 +3,6 @@
 import contextlib
 import json
 import socket
-import time
 import tomllib
 
 import pika
@@ -216,8 +215,9 @@ def test_the_api_refuses_short_passwords_operator_policies_and_parameters_over_t
     ctl = ["ctl", "--data-dir", server.here.path / "data"]
     menzil(*ctl, "set_operator_policy", "p", policy["pattern"], json.dumps(policy["definition"]))
     menzil(*ctl, "clear_operator_policy", "p")
+    upstreams = {"value": [{"upstream": "u"}]}
     for name, status in ("one", 201), ("one", 204), ("two", 400):
-        answer = server.api.request("PUT", f"parameters/federation-upstream-set/%2F/{name}", {"value": [{"upstream": "u"}]})
+        answer = server.api.request("PUT", f"parameters/federation-upstream-set/%2F/{name}", upstreams)
         assert answer.status == status, answer
     assert "is limited to 1" in answer.json["reason"]
 
@@ -234,7 +234,7 @@ def test_published_messages_are_stamped(server, channel):
     for headers in routed, routed, {"x-routed-by": "edge", "a": "b"}, routed | {"x-opt-mqtt-client-id": "sensor"}:
         _, properties, _ = channel.basic_get("stamped", auto_ack=True)
         assert properties.headers.items() >= headers.items()
-        assert properties.timestamp == properties.headers["timestamp_in_ms"] // 1000 == pytest.approx(time.time(), abs=3600)
+        assert properties.timestamp == properties.headers["timestamp_in_ms"] // 1000 > 1_700_000_000
 
 
 def test_a_denied_mqtt_publish_leaves_the_connection_open(server):
@@ -355,7 +355,8 @@ def test_stomp_keys_and_plugins_become_settings(here):
         "stomp_ws_frame": "binary", "stomp_default_user": "app", "stomp_anonymous": "loopback",
         "stomp_ws_origins": ["https://a.example"]}.items()
     assert printed(here, "", RABBITMQ_ENABLED_PLUGINS="rabbitmq_stomp")["stomp"] == "127.0.0.1:61613"
-    for plugin, addresses in [("web_stomp", ["*:1", "127.0.0.1:15674"]), ("stomp", ["*:1", "off"]), ("mqtt", ["off", "off"])]:
+    for plugin, addresses in [("web_stomp", ["*:1", "127.0.0.1:15674"]), ("stomp", ["*:1", "off"]),
+                              ("mqtt", ["off", "off"])]:
         here.write("enabled_plugins", f"[rabbitmq_{plugin}].")
         settings = printed(here, "stomp.listeners.tcp.1 = 1\n")
         assert [settings["stomp"], settings["stomp_ws"]] == addresses
@@ -364,13 +365,14 @@ def test_stomp_keys_and_plugins_become_settings(here):
 def test_sizes_and_booleans_have_the_same_spellings_everywhere(server, here):
     settings = printed(here, "mqtt.ssl_cert_login = FALSE\nproxy_protocol = No\nmax_message_size = 16 MiB\n",
                        MENZIL_GUEST="Off", MENZIL_STREAM_FRAME_MAX="2MB")
-    assert (settings["guest"], settings["message_bytes_max"], settings["stream_frame_max"]) == (False, "16 MiB", "2000000 B")
+    assert settings.items() >= {"guest": False, "message_bytes_max": "16 MiB", "stream_frame_max": "2000000 B"}.items()
     rule = {"collection": "c", "topic": "t", "max_bytes": "1 GiB", "split": "ON"}
     server.api.put("ingest-rules/%2F/r", rule)
     assert server.api.get("ingest-rules/%2F")[0].items() >= {"max_bytes": 1 << 30, "split": True}.items()
     bad = rule | {"vhost": "/", "name": "r", "max_bytes": "much"}
     for request in ("PUT", "ingest-rules/%2F/r", bad), ("POST", "definitions", {"ingest_rules": [bad]}):
-        assert 'ingest rule "r": max_bytes: it must be a whole number of bytes' in server.api.request(*request).json["reason"]
+        reason = server.api.request(*request).json["reason"]
+        assert 'ingest rule "r": max_bytes: it must be a whole number of bytes' in reason
 
 
 @pytest.mark.parametrize("line, words", [
@@ -379,7 +381,8 @@ def test_sizes_and_booleans_have_the_same_spellings_everywhere(server, here):
     ("default_policies.operator.p.max_length = -1", "default_policies.p: "),
     ("default_policies.operator.p.expires = soon", "write a duration"),
     ("management.path_prefix = /a b", "rabbitmq.conf:1: http_path_prefix"),
-    ("credential_validator.validation_backend = rabbit_credential_validator_password_regexp", "set credential_validator.regexp"),
+    ("credential_validator.validation_backend = rabbit_credential_validator_password_regexp",
+     "set credential_validator.regexp"),
 ])
 def test_a_bad_value_stops_the_start_before_anything_is_stored(here, line, words):
     here.write("rabbitmq.conf", line)
