@@ -301,3 +301,21 @@ def test_a_denied_publish_before_5_is_acknowledged_and_discarded(start, ports, t
     client.publish("end", b"", 1)
     assert topics_until_end(watcher) == []
     assert server is None or "publish denied" in server.logged()
+
+
+@pytest.mark.parametrize("stays_connected", [True, False])
+def test_a_refused_move_lifts_no_suspension(node, ports, tmp_path, stays_connected):
+    """The first listener grants wide filters, and the second lets a client receive whatever it has subscribed to."""
+    (tmp_path / "acl").write_text("topic p/#\n")
+    plugin = secured(tmp_path, ports).removeprefix("per_listener_settings true\n")
+    server = node(listeners(ports[:1], f"{OPEN}\nacl_file {tmp_path}/acl") + plugin, guest="true")
+    session = resume(ports[0], "device")
+    assert session.subscribe(("#", 1)) == [1]
+    session = resume(ports[1], "device", present=True)
+    if not stays_connected:
+        session.disconnect()
+    assert server.knock("device", at=f"port_{ports[0]}", clean=False, will=("s", b"", 0, False)).reason == DENIED
+    assert puback(connect(ports[2]), "s/1") == 0x10
+    session = resume(ports[0], "device", present=True)
+    connect(ports[2]).publish("p/1", b"", 1)
+    assert session.message().topic == "p/1"

@@ -171,7 +171,8 @@ impl Connection {
         }
     }
 
-    /// If the client `resumes` the session, an older connection may still be attached to it.
+    /// If the client `resumes` the session, an older connection may still be attached to it. That
+    /// one stays if this client is refused later, so it must gain nothing from this client's rules.
     fn review_session(&mut self, resumes: bool) {
         let (node, link) = (&self.state.node, &self.state.link);
         let Some(shard) = link.shard() else {
@@ -179,24 +180,31 @@ impl Connection {
         };
         let mut batch = shard.batch(node);
         let client = self.own_session(batch.shard());
-        let is_ours = |client: &SessionClient| {
-            client.listener == self.service.scope
-                && client.connection.is_none_or(|id| id == link.id)
+        let is_ours = |client: &SessionClient| match client.connection {
+            Some(id) => id == link.id,
+            None => client.listener == self.service.scope,
         };
         let owner = self.stored_owner(&self.access.identity);
         if let Some(client) = client.filter(|client| resumes || is_ours(client)) {
             let (id, touched) = (client.session, &mut self.state.touched);
+            let moves = client.connection.is_none() && client.listener != self.service.scope;
+            let only_suspends =
+                resumes && client.connection.is_some() && node.topic_rules.lock().is_some();
             if resumes {
                 batch.set_session_user(id, owner, touched);
-            } else {
+            }
+            if !resumes || moves {
                 batch.review_rules(id, self.access.topics.clone(), touched);
             }
             let access = &mut self.access;
-            batch.review_permissions(
-                id,
-                &mut |right, text| access.is_permitted(right, text),
-                touched,
-            );
+            let mut may = |right: Right, text: &[u8]| {
+                let answer = access.is_permitted(right, text);
+                answer.filter(|is_permitted| !(*is_permitted && only_suspends))
+            };
+            batch.review_permissions(id, &mut may, touched);
+            if only_suspends {
+                link.request_permission_check();
+            }
         }
         drop(batch);
         node.flush(&mut self.state.touched);
