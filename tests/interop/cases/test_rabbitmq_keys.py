@@ -13,6 +13,7 @@ from test_foreign_config import LOOPBACK, Directory, logs_in
 
 import management
 import rawmqtt
+import rawstream
 from cluster import Cluster
 
 PORTS = LOOPBACK | {"MENZIL_MQTT": "127.0.0.1:0", "MENZIL_METRICS": "127.0.0.1:0", "MENZIL_STREAM": "127.0.0.1:0"}
@@ -241,7 +242,7 @@ def test_a_denied_mqtt_publish_leaves_the_connection_open(server):
     server.api.put("users/reader", {"password": "example", "tags": ""})
     server.api.put("permissions/%2F/reader", {"configure": ".*", "write": "^$", "read": ".*"})
     client = rawmqtt.Client.connect("127.0.0.1", server.ports["mqtt"], "reader", user="reader", password="example")
-    client.publish("denied", b"")
+    client.publish("denied", b"", qos=1)
     client.ping()
 
 
@@ -344,6 +345,18 @@ def test_a_cluster_takes_its_name_and_defaults_from_the_settings():
         until(lambda: first.api().get("cluster-name")["name"] == "north")
         assert first.api().request("GET", TARGET_SIZE).status == 200
         assert first.api().get("vhosts/%2F")["default_queue_type"] == "quorum"
+
+
+def test_stamps_and_disabled_features_apply_to_stomp_and_stream_clients(here):
+    conf = ("stomp.listeners.tcp.1 = 127.0.0.1:0\nqueue_types.stream.enabled = false\n"
+            "message_interceptors.incoming.set_header_timestamp.overwrite = false\n")
+    with started(here, conf) as server:
+        with socket.create_connection(("127.0.0.1", server.ports["stomp"]), timeout=60) as client:
+            client.sendall(b"CONNECT\n\n\0SUBSCRIBE\ndestination:/queue/a\nid:1\n\n\0SEND\ndestination:/queue/a\n\n\0")
+            assert any(line.startswith(b"timestamp_in_ms:") for line in client.makefile("rb"))
+        with pytest.raises(rawstream.Refused) as refused:
+            rawstream.Client.open(("127.0.0.1", server.ports["stream"])).create("s")
+        assert refused.value.code == 0x11
 
 
 def test_stomp_keys_and_plugins_become_settings(here):
