@@ -140,6 +140,20 @@ def test_k12_an_end_on_another_node_has_the_permissions_of_its_creator(cluster):
     until(lambda: stored(cluster, "foreign") == {b"refused"}, "the message to return")
 
 
+def test_federation_binds_on_a_local_upstream_that_another_node_leads(cluster):
+    api, source = cluster.running()[0].api(), "exchanges/v/amq.direct/bindings/source"
+    api.put("queues/%2F/federated", {"durable": True})
+    for key in "abc":
+        api.post("bindings/%2F/e/amq.direct/q/federated", {"routing_key": key})
+    api.put("parameters/federation-upstream/%2F/v", {"value": {"uri": "amqp:///v"}})
+    api.put("policies/%2F/federate", {"pattern": "^amq.direct$", "definition": {"federation-upstream": "v"}})
+    until(lambda: [one["status"] for one in api.get("federation-links")] == ["running"], "the link")
+    assert sorted(one["routing_key"] for one in api.get(source)) == list("abc")
+    api.delete("policies/%2F/federate")
+    api.delete("parameters/federation-upstream/%2F/v")
+    until(lambda: api.get(source) == [], "the link to remove its bindings")
+
+
 def test_k18_a_shovel_that_only_a_follower_has_is_a_finding(cluster, tmp_path):
     config = tmp_path / "menzil.toml"
     config.write_text('[[shovels]]\nname="set"\nsrc-uri="amqp://"\nsrc-queue="in"\ndest-uri="amqp://"\ndest-queue="out"')

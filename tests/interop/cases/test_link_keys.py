@@ -205,6 +205,21 @@ def test_uri_parameters(here, pki, protocol):
         assert answer.status == 400 and reason in answer.json["reason"] and "hidden" not in answer.json["reason"]
 
 
+def test_depth_limits_the_intermediate_cas(here, tmp_path):
+    new = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN={0} -keyout {0}.key -out {0}.pem"
+    for name, more in [("root", ""), ("middle", "-CA root.pem -CAkey root.key"),
+                       ("localhost", "-CA middle.pem -CAkey middle.key -addext basicConstraints=CA:FALSE")]:
+        openssl(*f"{new.format(name)} {more}".split(), cwd=tmp_path)
+    chain = tmp_path / "chain.pem"
+    chain.write_text((tmp_path / "localhost.pem").read_text() + (tmp_path / "middle.pem").read_text())
+    with started(tmp_path, amqp_tls="127.0.0.1:0", tls_certificate=chain, tls_key=tmp_path / "localhost.key") as there:
+        uri = f"amqps://localhost:{there.server.place('amqp-tls')[1]}?cacertfile={tmp_path}/root.pem"
+        for depth in 0, 1:
+            here.shovel(f"depth{depth}", src_uri=f"{uri}&depth={depth}", src_queue="a", dest_queue="b")
+        assert "UnknownIssuer" in here.failure("depth0")
+        here.reaches("depth1", state="running")
+
+
 def user(site, name, tags):
     site.api.put(f"users/{name}", {"password": "pw", "tags": tags})
     site.api.put(f"permissions/%2F/{name}", ALL)
