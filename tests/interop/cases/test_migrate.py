@@ -123,6 +123,17 @@ def with_blockers():
     return responses
 
 
+def test_shovels_that_behave_differently_are_reported(serve):
+    ends = {"src-uri": "amqp://", "src-queue": "a", "dest-uri": "amqp://h"}
+    shovels = {"queue": {"dest-queue": "b"}, "exchange": {"dest-exchange": "x"},
+               "address": {"dest-protocol": "amqp10", "dest-address": "b", "dest-properties": {"subject": "s"}}}
+    url = serve(rabbitmq(parameters=[{"vhost": "/", "component": "shovel", "name": name, "value": ends | keys}
+                                     for name, keys in shovels.items()]))
+    differences = report("--from", url)["differences"]
+    assert names(differences).items() >= {"shovel_unroutable": ["exchange"], "shovel_keys": ["address"]}.items()
+    assert "dest-drop-unroutable" in str(differences)
+
+
 def test_every_blocker_is_reported_with_its_objects(serve):
     responses = with_blockers()
     url, refused_hash = serve(responses), responses["definitions"]["users"][2]["password_hash"]
