@@ -125,7 +125,7 @@ impl Sender {
     ) {
         let framing = self.framing;
         self.push(credit, Some(body), |out| {
-            framing.wrap(out, Some(body), write)
+            framing.wrap(out, Some(body), write);
         });
     }
 

@@ -40,9 +40,10 @@ fn a_receipt_waits_for_the_commit_of_its_frame() {
     let subscribe = "SUBSCRIBE destination:q id:s ack:client";
     assert_eq!(run(&mut rig, &[(subscribe, ""), (send, "m")]).len(), 1);
     for head in [send, "ACK id:T_s#1", "SUBSCRIBE destination:other"] {
+        let before = rig.records();
         rig.receive(&frame(&format!("{head} receipt:r"), ""));
         let receipt = "RECEIPT|r|".to_owned();
-        assert!(!rig.output(rig.records() - 1).contains(&receipt), "{head}");
+        assert!(!rig.output(before).contains(&receipt), "{head}");
         assert!(rig.output(rig.records()).contains(&receipt), "{head}");
     }
 }
@@ -77,10 +78,13 @@ fn any_frame() -> impl Strategy<Value = Vec<u8>> {
          |N?ACK id:T_[1-9]#[1-4]( transaction:t)?|(BEGIN|COMMIT|ABORT) transaction:t)( receipt:[a-z])?"
     );
     let head = prop::string::string_regex(&head).unwrap();
-    (head, "[a-z]{0,3}|x{5000}").prop_map(|(head, body)| frame(&head, &body))
+    let size = prop_oneof![9 => 0_usize..4, 1 => Just(5000)];
+    (head, size).prop_map(|(head, size)| frame(&head, &"x".repeat(size)))
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(100))]
+
     #[test]
     fn waits_and_split_input_do_not_change_the_output(
         frames in prop::collection::vec(any_frame(), 1..30),

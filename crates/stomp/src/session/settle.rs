@@ -122,7 +122,8 @@ fn apply(settlement: &Settlement, broker: &mut impl Broker) -> Result<(), Stop> 
     } = settlement;
     let all = broker.outbound(|outbound| outbound.take_up_to(consumer_tag, *delivery_tag));
     let all = all.flatten();
-    let tags = all.as_deref().unwrap_or(std::slice::from_ref(delivery_tag));
+    let one = [*delivery_tag];
+    let tags = all.as_deref().unwrap_or(&one);
     let Some(requeue) = *requeue else {
         return broker.acknowledge(tags);
     };
