@@ -90,6 +90,14 @@ pub struct Settings {
     pub stream_advertised_tls_port: u16,
     /// Maximum frame size of the stream protocol, which limits its messages. Default 20 MiB.
     pub stream_frame_max: Size,
+    /// The same before the login. Default 0, which means `initial_frame_max`.
+    pub stream_initial_frame_max: Size,
+    /// The proposed heartbeat; 65 535 is none. Default 0, which means `heartbeat_seconds`.
+    pub stream_heartbeat_seconds: u16,
+    /// Maximum uncompressed size of a sub-entry batch. Default 64 MiB.
+    pub stream_batch_bytes_max: Size,
+    /// Maximum partitions of a super stream. Default 1000.
+    pub stream_partitions_max: u16,
     /// Maximum number of sessions of an AMQP 1.0 connection. Default 64.
     pub amqp1_sessions_max: u16,
     /// Maximum number of links of an AMQP 1.0 session. Default 256.
@@ -143,6 +151,10 @@ pub struct Settings {
     pub default_queue_type: String,
     /// Maximum virtual hosts. Each costs a file, and a check after every commit. Default 4096.
     pub virtual_hosts_max: usize,
+    /// Maximum queues in all virtual hosts together. Default 4 294 967 295, which is unlimited.
+    pub queues_max: u32,
+    /// The same for exchanges, including the predeclared ones.
+    pub exchanges_max: u32,
     /// Maximum parameters of a component, each `COMPONENT=NUMBER`. Default none.
     pub parameters_max: Vec<String>,
     /// Whether the user `guest` with password `guest` exists. Default true.
@@ -521,6 +533,18 @@ pub struct Settings {
     pub log_file_bytes_max: Size,
     /// The number of rotated files that are kept. Default 5.
     pub log_files_kept: u16,
+    /// When log files are rotated, in UTC and RabbitMQ's notation, such as `$D0`. Default never.
+    pub log_rotation_date: String,
+    /// Levels of categories and destinations, each `NAME=LEVEL`. Default none.
+    pub log_levels: Vec<String>,
+    /// A syslog server that gets the log over UDP, as a list of `NAME=VALUE`. Default none.
+    pub log_syslog: Vec<String>,
+    /// The virtual host whose `amq.rabbitmq.log` gets the log. Default none.
+    pub log_virtual_host: String,
+    /// A file that gets a line for each request to the HTTP listeners. Default none.
+    pub log_http_file: PathBuf,
+    /// A file whose text is logged at the start. Default none.
+    pub motd_file: PathBuf,
     /// URL of an OpenTelemetry collector for the log; needs the `otlp` feature. Default none.
     pub log_otlp_url: String,
     /// Headers for the collector, each `NAME=VALUE`. Default none.
@@ -606,6 +630,10 @@ impl Default for Settings {
             stream_advertised_port: 0,
             stream_advertised_tls_port: 0,
             stream_frame_max: Size::mib(20),
+            stream_initial_frame_max: Size(0),
+            stream_heartbeat_seconds: 0,
+            stream_batch_bytes_max: Size::mib(64),
+            stream_partitions_max: 1000,
             amqp1_sessions_max: 64,
             amqp1_links_max: 256,
             amqp1_address_v1: false,
@@ -631,6 +659,8 @@ impl Default for Settings {
             message_stamps: Vec::new(),
             default_queue_type: "classic".to_owned(),
             virtual_hosts_max: 4096,
+            queues_max: u32::MAX,
+            exchanges_max: u32::MAX,
             parameters_max: Vec::new(),
             guest: true,
             default_user: "guest".to_owned(),
@@ -792,6 +822,12 @@ impl Default for Settings {
             log_file: PathBuf::new(),
             log_file_bytes_max: Size::mib(100),
             log_files_kept: 5,
+            log_rotation_date: String::new(),
+            log_levels: Vec::new(),
+            log_syslog: Vec::new(),
+            log_virtual_host: String::new(),
+            log_http_file: PathBuf::new(),
+            motd_file: PathBuf::new(),
             log_otlp_url: String::new(),
             log_otlp_headers: Vec::new(),
             log_otlp_ca: PathBuf::new(),
