@@ -16,6 +16,7 @@ use menzil_model::{Name, Properties, Set, Table};
 use super::Topology;
 use super::carbon_copy::RoutingKeys;
 use super::criteria::{HeaderCriteria, empty_string_matches_any};
+use super::federation::may_forward_message;
 use super::index::{BindingIndex, BindingMatchBuffers, IndexedBinding};
 use super::node::{Exchange, NodeRole, TopologyNode};
 use crate::api::{Object, Refusal};
@@ -309,8 +310,11 @@ impl ExplainTraversal<'_, '_, '_> {
             Some(delay) => Wait::For(delay),
         });
         let has_waited = has_waited || matches!(wait, Some(Wait::For(_)));
+        let is_stopped = exchange.is_broker_only
+            || definition.kind == ExchangeKind::FederationUpstream
+                && !may_forward_message(&definition.arguments, self.properties);
         let (ends, choice) = match &exchange.index {
-            _ if exchange.is_broker_only => (BTreeMap::new(), None),
+            _ if is_stopped => (BTreeMap::new(), None),
             BindingIndex::Default => (self.default_exchange_matches(), None),
             BindingIndex::Single(single) => {
                 let choice = single.describe_destination_choice(self.properties);
@@ -346,8 +350,7 @@ impl ExplainTraversal<'_, '_, '_> {
             matched: matched.collect(),
             near: self.find_near_miss_bindings(number, exchange, &ends),
             choice,
-            alternate: self
-                .describe_alternate(exchange, ends.is_empty() && !exchange.is_broker_only),
+            alternate: self.describe_alternate(exchange, ends.is_empty() && !is_stopped),
         };
         for end in ends.values() {
             let from = || Arrival::Exchange(definition.name.clone());
