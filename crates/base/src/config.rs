@@ -30,7 +30,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-pub use backends::{AuthHttpSettings, LdapSettings, OAuth2Settings};
+pub use backends::{AuthHttpSettings, DownloadTls, LdapSettings, OAuth2Settings};
 pub use foreign::Notice;
 pub use ingest::{IngestOverflow, IngestRule};
 pub use layers::{ConfigError, Flag, Sources, distance, load, load_with_notices};
@@ -121,6 +121,8 @@ pub struct Settings {
     pub http_headers: Vec<String>,
     /// Origins whose pages may use the API, or `*`. Default none.
     pub http_origins: Vec<String>,
+    /// Replaces `auth_backends` for logins over HTTP. Default none.
+    pub http_auth_backends: Vec<String>,
     /// Lowers the limits on request bodies, except on the control socket. Default 256 MiB.
     pub http_body_bytes_max: Size,
     /// A second path for `/metrics` on the metrics listener. Default none.
@@ -131,7 +133,7 @@ pub struct Settings {
     pub metrics_login: bool,
     /// Memory for the history of rates and queue lengths; 0 disables it. Default 32 MiB.
     pub history_bytes_max: Size,
-    /// Definitions file in RabbitMQ's JSON format, imported at every start. Default none.
+    /// File or URL of definitions in RabbitMQ's JSON format, imported at every start. Default none.
     pub definitions: PathBuf,
     /// Virtual hosts to create at startup if they are missing. Default `["/"]`.
     pub virtual_hosts: Vec<String>,
@@ -230,8 +232,8 @@ pub struct Settings {
     pub mqtt_virtual_host: String,
     /// Topic exchange that connects MQTT and AMQP. Default `amq.topic`.
     pub mqtt_exchange: String,
-    /// Mapping between topics and routing keys: `reversible`, with escapes, or `plain`, which swaps
-    /// `/` and `.` as RabbitMQ does. Default `reversible`.
+    /// Mapping between topics and routing keys: `reversible`, with escapes, `plain`, which swaps
+    /// `/` and `.` as RabbitMQ does, or `sparkplug`. Default `reversible`.
     pub mqtt_translation: Translation,
     /// AMQP consumers get the headers `x-mqtt-client-id`, `x-mqtt-user`, `x-mqtt-topic` and
     /// `x-mqtt-qos`. Default false.
@@ -342,6 +344,12 @@ pub struct Settings {
     pub mqtt_reason_strings: bool,
     /// MQTT clients may publish to topics that begin with `$`, except `$SYS`. Default false.
     pub mqtt_dollar_topics: bool,
+    /// Seconds an MQTT client has to log in. Default 0, which means `handshake_timeout_seconds`.
+    pub mqtt_login_timeout_seconds: u64,
+    /// The only path of the listeners for MQTT over WebSocket. Default empty, which allows any.
+    pub mqtt_ws_path: String,
+    /// The origins whose pages may use MQTT over WebSocket. Default empty, which allows any.
+    pub mqtt_ws_origins: Vec<String>,
 
     /// Virtual host of STOMP clients that name none. Default empty, which means the first of
     /// `virtual_hosts`.
@@ -406,6 +414,16 @@ pub struct Settings {
     pub tls_client_ca: PathBuf,
     /// PEM file with one revocation list for each issuing CA. Default none.
     pub tls_client_crl: PathBuf,
+    /// Directory of client certificates that are trusted whoever issued them. If set, clients must
+    /// present a certificate. Default none.
+    pub tls_client_certificates: PathBuf,
+    /// Maximum intermediate CAs between a client's certificate and its root. Default 255.
+    pub tls_client_depth: u8,
+    /// The certificate field that an MQTT client's identifier must equal: `distinguished_name`, or
+    /// an alternative name as `TYPE:INDEX`, such as `uri:0`. Default none.
+    pub tls_client_id_from: String,
+    /// Seconds for a TLS handshake. Default 0, which means `handshake_timeout_seconds`.
+    pub tls_handshake_timeout_seconds: u64,
     /// Listeners on which a client certificate is optional, such as `["http_tls"]`. Default none.
     pub tls_client_optional: Vec<String>,
     /// Accepted TLS versions. Default `["1.2", "1.3"]`.
@@ -558,6 +576,8 @@ pub struct Settings {
     pub auth_http: AuthHttpSettings,
     /// Settings of the `ldap` backend; see `docs/reference/security.md`.
     pub ldap: LdapSettings,
+    /// TLS options for a URL in `definitions`.
+    pub definitions_tls: DownloadTls,
 
     /// Additional MQTT listeners by name, each with its own settings. Default none.
     pub mqtt_listeners: BTreeMap<String, toml::Table>,
@@ -644,6 +664,7 @@ impl Default for Settings {
             http_path_prefix: String::new(),
             http_headers: Vec::new(),
             http_origins: Vec::new(),
+            http_auth_backends: Vec::new(),
             http_body_bytes_max: Size::mib(256),
             metrics_path: String::new(),
             metrics_per_object: false,
@@ -743,6 +764,9 @@ impl Default for Settings {
             mqtt_retained_bytes_max: Size::mib(4096),
             mqtt_reason_strings: true,
             mqtt_dollar_topics: false,
+            mqtt_login_timeout_seconds: 0,
+            mqtt_ws_path: String::new(),
+            mqtt_ws_origins: Vec::new(),
             stomp_virtual_host: String::new(),
             stomp_exchange: "amq.topic".to_owned(),
             stomp_anonymous: Anonymous::default(),
@@ -772,6 +796,10 @@ impl Default for Settings {
             tls_key_password: String::new(),
             tls_client_ca: PathBuf::new(),
             tls_client_crl: PathBuf::new(),
+            tls_client_certificates: PathBuf::new(),
+            tls_client_depth: u8::MAX,
+            tls_client_id_from: String::new(),
+            tls_handshake_timeout_seconds: 0,
             tls_client_optional: Vec::new(),
             tls_versions: TLS_VERSIONS.map(str::to_owned).to_vec(),
             tls_ciphers: Vec::new(),
@@ -834,6 +862,7 @@ impl Default for Settings {
             oauth2: OAuth2Settings::default(),
             auth_http: AuthHttpSettings::default(),
             ldap: LdapSettings::default(),
+            definitions_tls: DownloadTls::default(),
             mqtt_listeners: BTreeMap::new(),
             tls_listeners: BTreeMap::new(),
             mqtt_topics: Vec::new(),

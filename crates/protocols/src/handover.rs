@@ -81,6 +81,10 @@ fn put_tls(tls: &Details, out: &mut Vec<u8>) {
         for name in &certificate.user_names {
             out.put_short_string(name.as_bytes());
         }
+        out.put_varint(certificate.client_ids.len() as u64);
+        for id in &certificate.client_ids {
+            put_texts([id], out);
+        }
     }
 }
 
@@ -108,6 +112,10 @@ fn certificate(reader: &mut Reader<'_>) -> Option<Certificate> {
         not_after: reader.u64().ok()?,
         user_names: (0..reader.varint().ok()?)
             .map(|_| name(reader))
+            .collect::<Option<_>>()?,
+        // A node of release 0.2.0 sends none.
+        client_ids: (0..reader.varint().unwrap_or(0))
+            .map(|_| text(reader))
             .collect::<Option<_>>()?,
     })
 }

@@ -1,4 +1,4 @@
-//! The `[oauth2]`, `[auth_http]` and `[ldap]` tables. Keys use RabbitMQ's names where those exist.
+//! The tables for outside servers, such as `[ldap]`. Keys use RabbitMQ's names where those exist.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -112,6 +112,20 @@ pub struct AuthHttpSettings {
     /// URL for topic permission checks; without it, all routing keys are allowed.
     pub topic_path: Option<String>,
     /// PEM file of CAs for verifying the service. Default `auth_ca`.
+    pub ca: Option<PathBuf>,
+    /// PEM file with a client certificate, followed by its issuers.
+    pub certificate: Option<PathBuf>,
+    /// PEM file with the private key of `certificate`.
+    pub key: Option<PathBuf>,
+    /// The passphrase of `key`, if it is encrypted.
+    pub key_password: Option<String>,
+}
+
+/// TLS options for downloading a file.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct DownloadTls {
+    /// PEM file of CAs for verifying the server. Default `auth_ca`.
     pub ca: Option<PathBuf>,
     /// PEM file with a client certificate, followed by its issuers.
     pub certificate: Option<PathBuf>,

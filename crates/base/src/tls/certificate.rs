@@ -26,6 +26,9 @@ pub struct Certificate {
     /// The names to log its owner in with, in the order in which they are tried. A name that is
     /// too long is omitted, because its truncated form could be another user's.
     pub user_names: Vec<Name>,
+    /// The MQTT client identifiers that its owner may use. If there are none, any is allowed.
+    #[doc(hidden)]
+    pub client_ids: Vec<String>,
 }
 
 impl Certificate {
@@ -40,6 +43,7 @@ impl Certificate {
             issuer: rfc_4514_form(signed.issuer()),
             not_before: signed.validity().not_before.to_unix_duration().as_secs(),
             not_after: signed.validity().not_after.to_unix_duration().as_secs(),
+            client_ids: Vec::new(),
             user_names: (names.iter())
                 .filter_map(|name| Name::new(name.as_bytes()))
                 .collect(),

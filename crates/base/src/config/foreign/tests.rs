@@ -277,11 +277,9 @@ fn keys_without_effect_are_reported_once() {
 #[test]
 fn restrictions_that_cannot_be_enforced_stop_the_start() {
     for line in [
-        "trust_store.directory = a",
+        "trust_store.url = https://a.example",
         "auth_backends.1 = amqp",
-        "http_dispatch.auth_backends.1 = ldap",
-        "mqtt.ssl_cert_client_id_from = distinguished_name",
-        "web_mqtt.allow_origins.1 = https://a.example",
+        "http_dispatch.auth_backends.1 = amqp",
         "plugin /usr/lib/mosquitto_dynamic_security.so",
         "clientid_prefixes a",
         "psk_file a",
