@@ -28,6 +28,7 @@ mod requeued;
 mod scan;
 mod size;
 mod slice;
+mod storage;
 #[cfg(test)]
 mod tests;
 

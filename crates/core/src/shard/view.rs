@@ -10,7 +10,7 @@ use crate::api::ChannelKey;
 use crate::delivery::{Channel, ChannelMode, Consumer, ConsumerId};
 use crate::policy::PoliciesView;
 use crate::queue::{ConsumerLag, Queue, QueueCounters, Settings};
-use crate::statistics::{Consumed, Publishes};
+use crate::statistics::{Consumed, Publishes, QueueStorage};
 use crate::stream::{StreamSummary, Streams};
 use crate::topology::VIEW_PAGE_SLOTS;
 
@@ -131,6 +131,14 @@ impl Shard {
             .by_id
             .get(&self.queue_id(name)?)
             .map(|queue| queue_view(&self.streams, &self.settings, queue))
+    }
+
+    /// Counts the persistent messages of a queue, and those in memory. `may_be_paged` says whether
+    /// the node has paged out any message. `None` for a stream.
+    #[doc(hidden)]
+    pub fn view_queue_storage(&self, name: &[u8], may_be_paged: bool) -> Option<QueueStorage> {
+        let queue = self.queues.by_id.get(&self.queue_id(name)?)?;
+        (queue.role.stream().is_none()).then(|| queue.index.storage(may_be_paged))
     }
 
     /// Whether the queue is empty while a consumer waits. Consumers with a negative priority do not

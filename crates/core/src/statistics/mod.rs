@@ -18,3 +18,31 @@ macro_rules! add_by_field {
         }
     };
 }
+
+/// A number of messages, and the total size of their bodies.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Tally {
+    /// Messages.
+    pub count: u64,
+    /// Bytes.
+    pub bytes: u64,
+}
+
+impl Tally {
+    pub(crate) fn add(&mut self, count: u64, bytes: u64) {
+        self.count += count;
+        self.bytes += bytes;
+    }
+}
+
+/// Where the messages of a queue are. `None` means unknown.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default)]
+pub struct QueueStorage {
+    /// The messages that survive a restart.
+    pub persistent: Option<Tally>,
+    /// The ready and the unacknowledged messages whose bodies are in memory.
+    pub in_memory: Option<(Tally, Tally)>,
+}
+

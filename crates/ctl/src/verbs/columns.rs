@@ -134,7 +134,8 @@ pub(super) const QUEUES: Columns = Columns {
              message_bytes message_bytes_ready message_bytes_unacknowledged memory \
              consumer_capacity consumer_utilisation leader members online pid=name \
              owner_pid=owner_pid_details.name exclusive_consumer_pid exclusive_consumer_tag \
-             head_message_timestamp",
+             head_message_timestamp messages_persistent message_bytes_persistent messages_ram \
+             messages_ready_ram messages_unacknowledged_ram message_bytes_ram disk_reads disk_writes",
 };
 pub(super) const UNRESPONSIVE_QUEUES: Columns = Columns {
     usual: "name",
@@ -153,7 +154,7 @@ pub(super) const CONNECTIONS: Columns = Columns {
     others: "pid=name name node vhost host port protocol auth_mechanism channels channel_max frame_max \
              timeout client_properties connected_at recv_oct send_oct ssl ssl_protocol \
              ssl_key_exchange ssl_cipher ssl_hash peer_cert_subject peer_cert_issuer \
-             peer_cert_validity container_id send_pend",
+             peer_cert_validity peer_cert_serial_number container_id send_pend recv_cnt send_cnt",
 };
 pub(super) const STOMP_CONNECTIONS: Columns = Columns {
     usual: "session_id=name conn_name=name",
@@ -166,7 +167,7 @@ pub(super) const MQTT_CONNECTIONS: Columns = Columns {
     usual: "client_id=client_properties.client_id conn_name=name",
     others: "pid=name protocol host port peer_host peer_port ssl ssl_protocol ssl_key_exchange \
              ssl_cipher ssl_hash vhost user connection_state=state recv_oct send_oct send_pend \
-             clean_sess=session.expiry_seconds will_msg=session.will \
+             recv_cnt send_cnt clean_sess=session.expiry_seconds will_msg=session.will \
              messages_unacknowledged=session.in_flight",
 };
 pub(super) const STREAM_CONNECTIONS: Columns = Columns {

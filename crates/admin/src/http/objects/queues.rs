@@ -1,5 +1,7 @@
 //! `/api/queues`: lists, shows, declares, purges and deletes queues.
 
+mod storage;
+
 use std::borrow::Cow;
 
 use menzil_base::host;
@@ -8,6 +10,7 @@ use menzil_model::{Table, TableBuilder};
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::views;
 
+use self::storage::StorageCounter;
 use super::streams;
 use crate::cluster_status::vhost_status;
 use crate::definitions::json_of;
@@ -46,6 +49,7 @@ fn all(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
     let snapshots: Vec<_> = snapshots.collect();
     let shards = request.shards.iter();
     let replicas: Vec<_> = shards.map(|one| replicas(&request.node, one)).collect();
+    let counter = StorageCounter::of(request);
     let mut items = Vec::new();
     let mut keys = Vec::new();
     for ((shard, snapshot), replicas) in request.shards.iter().zip(&snapshots).zip(&replicas) {
@@ -57,6 +61,7 @@ fn all(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
                 replicas,
                 queue,
                 rates,
+                counter,
                 sort_key: None,
             })
         };
@@ -92,6 +97,7 @@ fn one(request: &ReadRequest, rates: &Rates<'_>, name: &Short) -> Reply {
         replicas: &replicas(node, shard),
         queue,
         rates,
+        counter: StorageCounter::of(request),
         sort_key: None,
     }
     .json();
@@ -236,6 +242,7 @@ struct Item<'a> {
     replicas: &'a Value,
     queue: &'a QueueView,
     rates: &'a Rates<'a>,
+    counter: Option<StorageCounter>,
     /// The value of the field that the request sorts by.
     sort_key: Option<&'a Value>,
 }
@@ -262,6 +269,9 @@ impl Listed for Item<'_> {
         }
         if self.queue.definition.durable && !self.queue.definition.exclusive {
             extend(&mut object, self.replicas.clone());
+        }
+        if let Some(counter) = self.counter {
+            counter.add(&mut object, self.shard, self.queue);
         }
         self.rates
             .add(&mut object, Reading::of_queue(self.shard.id, self.queue));

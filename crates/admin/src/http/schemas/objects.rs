@@ -37,6 +37,14 @@ pub(crate) struct Queue {
     message_bytes: u64,
     message_bytes_ready: u64,
     message_bytes_unacknowledged: u64,
+    /// Messages that survive a restart. Absent if unknown, as are the following five fields.
+    messages_persistent: Option<u64>,
+    message_bytes_persistent: Option<u64>,
+    /// Messages whose bodies the queue holds in memory.
+    messages_ram: Option<u64>,
+    messages_ready_ram: Option<u64>,
+    messages_unacknowledged_ram: Option<u64>,
+    message_bytes_ram: Option<u64>,
     /// In bytes.
     memory: u64,
     /// The offset of the oldest message. Only for streams.

@@ -1,0 +1,78 @@
+//! Counts a queue's persistent messages and those in memory, on request and in bounded time.
+
+use super::QueueIndex;
+use crate::queue::item::{ENTRY_OVERHEAD_BYTES, LoadedItem};
+use crate::queue::page::{IndexPage, IndexPageContent};
+use crate::statistics::{QueueStorage, Tally};
+
+/// The most entries that one count visits.
+const VISITS_MAX: u64 = 50_000;
+
+#[derive(Default)]
+struct Count {
+    all: Tally,
+    persistent: Tally,
+    in_memory: Tally,
+}
+
+impl Count {
+    fn visit<'a>(&mut self, entries: impl Iterator<Item = &'a LoadedItem>) {
+        for LoadedItem { item, content, .. } in entries {
+            let bytes = item.extent.body_bytes;
+            self.all.add(1, bytes);
+            if item.durable {
+                self.persistent.add(1, bytes);
+            }
+            if content.is_some() {
+                self.in_memory.add(1, bytes);
+            }
+        }
+    }
+}
+
+impl QueueIndex {
+    /// `may_be_paged` says that encoded entries may be those of transient messages.
+    pub(crate) fn storage(&self, may_be_paged: bool) -> QueueStorage {
+        let mut storage = self.count(may_be_paged).unwrap_or_default();
+        if !self.durable {
+            storage.persistent = Some(Tally::default());
+        }
+        storage
+    }
+
+    fn count(&self, may_be_paged: bool) -> Option<QueueStorage> {
+        let listed = self.head.len() + self.tail.len() + self.requeued.len();
+        let listed = listed as u64 + self.unsettled_count() + self.delayed_count();
+        let mut budget = VISITS_MAX.checked_sub(listed)?;
+        let (mut ready, mut others) = (Count::default(), Count::default());
+        for page in &self.pages {
+            match &page.form {
+                IndexPageContent::Packed(_) => {}
+                IndexPageContent::Plain(_) if is_only_in_memory(page) => {
+                    ready.all.add(page.count, page.body_bytes);
+                    ready.in_memory.add(page.count, page.body_bytes);
+                }
+                IndexPageContent::Plain(entries) => {
+                    budget = budget.checked_sub(page.count)?;
+                    ready.visit(entries.iter());
+                }
+            }
+        }
+        ready.visit((self.head.iter().chain(&self.tail)).chain(self.requeued.values()));
+        others.visit(self.unsettled.iter());
+        others.visit(self.delayed.iter().flat_map(|delayed| delayed.iter()));
+        // The remaining ready entries are encoded, so their messages are only on disk.
+        let encoded = self.ready_count.saturating_sub(ready.all.count);
+        let mut persistent = ready.persistent;
+        persistent.add(others.persistent.count, others.persistent.bytes);
+        persistent.add(encoded, self.ready_bytes.saturating_sub(ready.all.bytes));
+        Some(QueueStorage {
+            persistent: (encoded == 0 || !may_be_paged).then_some(persistent),
+            in_memory: Some((ready.in_memory, others.in_memory)),
+        })
+    }
+}
+
+fn is_only_in_memory(page: &IndexPage) -> bool {
+    page.transient_bytes == page.total_bytes + page.count * ENTRY_OVERHEAD_BYTES
+}
