@@ -95,6 +95,14 @@ impl Verb {
         if let Self::Cluster(cluster::Verb::Eval { expression }) = self {
             cluster::health_check(expression)?;
         }
+        if let Self::Operations(operations::Verb::ForgetClusterNode {
+            name,
+            offline: true,
+            ..
+        }) = self
+        {
+            return Err(Exit::Usage.because(operations::offline_alternative(name)));
+        }
         Ok(())
     }
 

@@ -59,6 +59,7 @@ fn rabbitmqctl(name: &str, mut words: Vec<OsString>) -> Result<(), Failure> {
             *word = long.into();
         }
     }
+    ctl::translate_help(&mut words, 0);
     let Rabbitmqctl { arguments } = parse_tool(name, words);
     ctl::run(arguments.with_rabbitmq_version(RABBITMQ_VERSION))
 }

@@ -11,7 +11,10 @@ use crate::{Failure, hash_password};
 
 /// The command line. Where it is wrong the process ends, for `ctl` with rabbitmqctl's code.
 pub(crate) fn parse() -> Cli {
-    let words: Vec<OsString> = std::env::args_os().collect();
+    let mut words: Vec<OsString> = std::env::args_os().collect();
+    if words.get(1).is_some_and(|word| word == "ctl") {
+        translate_help(&mut words, 2);
+    }
     // The definitions of all other commands would delay a server's start and stay in its memory.
     if words.get(1).is_some_and(|word| word == "server")
         && let Ok(ServerLine { arguments }) = ServerLine::try_parse_from(words.iter().skip(1))
@@ -37,6 +40,19 @@ pub(crate) fn parse() -> Cli {
         }
         error.exit()
     })
+}
+
+/// Turns `help --list-commands` into a command, because the parser's own `help` takes no flags.
+/// The command and its flags begin at the index `start`.
+pub(crate) fn translate_help(words: &mut Vec<OsString>, start: usize) {
+    const FLAG: &str = "--list-commands";
+    let has_flag = words.iter().any(|word| word == FLAG);
+    let mut own = words.iter_mut().skip(start);
+    let command = own.find(|word| !word.as_encoded_bytes().starts_with(b"-"));
+    if let Some(command) = command.filter(|word| has_flag && **word == "help") {
+        *command = "list_commands".into();
+        words.retain(|word| word != FLAG);
+    }
 }
 
 #[derive(clap::Parser)]

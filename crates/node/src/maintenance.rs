@@ -12,6 +12,8 @@ pub enum Stage {
     Refusing,
     /// Existing clients are disconnected too.
     Closing,
+    /// As `Closing`, after `stop_app`. Only this stage permits a reset.
+    Stopped,
 }
 
 /// The node's current maintenance stage.
@@ -32,7 +34,11 @@ impl Maintenance {
     }
 
     pub fn closes_connections(&self) -> bool {
-        self.0.load(Ordering::Acquire) == Stage::Closing as u8
+        self.0.load(Ordering::Acquire) >= Stage::Closing as u8
+    }
+
+    pub fn is_stopped(&self) -> bool {
+        self.0.load(Ordering::Acquire) == Stage::Stopped as u8
     }
 }
 

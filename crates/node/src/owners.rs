@@ -157,7 +157,7 @@ fn add_ingest_rule(node: &Node, shard: &ShardDriver, changed: &Catalog) -> Optio
     Some(())
 }
 
-fn set_ingest_rules(node: &Node, shard: &ShardDriver) {
+pub(crate) fn set_ingest_rules(node: &Node, shard: &ShardDriver) {
     let _turn = TURN.lock();
     shard.set_ingest_rules(node, rule_checker(node).in_effect(&shard.name));
 }

@@ -6,6 +6,7 @@ mod data_dir;
 mod default_user;
 mod member;
 mod refounding;
+mod reset;
 mod shards;
 mod threads;
 
@@ -22,6 +23,7 @@ use tokio::sync::watch;
 pub use data_dir::{LockedDirectory, format_advice, lock_directory};
 pub use member::prepare_first_member;
 pub use refounding::Refounding;
+pub use reset::reset;
 pub use threads::Threads;
 
 use crate::alarms::Alarms;

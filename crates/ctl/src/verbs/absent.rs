@@ -36,15 +36,16 @@ const REFUSED: &[Group] = &[
          quorum",
     ),
     (
-        "reset force_reset",
-        "nothing was deleted; to start empty, stop the server and remove its data directory. After \
-         `stop_app`, run `start_app` to accept connections again",
-    ),
-    (
         "join_cluster",
-        "a node joins a cluster when it first starts: run `menzil cluster token` on a member, then \
-         `menzil server --cluster HOST:PORT --join TOKEN` with an empty data directory. `menzil \
-         cluster init` creates the first member",
+        "a node joins a cluster when it first starts. Use these commands:\n\
+         1. If there is no cluster yet, stop its first node, and run there:\n   \
+            menzil cluster init --data-dir DIR --cluster FIRST_HOST:25672\n   \
+            menzil server --data-dir DIR --cluster FIRST_HOST:25672\n\
+         2. On a running member, create a token:\n   \
+            menzil cluster token --data-dir DIR\n\
+         3. On this node, whose present data does not join the cluster:\n   \
+            menzil ctl stop\n   \
+            menzil server --data-dir EMPTY_DIR --cluster THIS_HOST:25672 --join TOKEN",
     ),
     (
         "list_trust_store_certificates refresh_trust_store",
@@ -66,10 +67,6 @@ const WITHOUT_EFFECT: &[Group] = &[
     (
         "remove_classic_queue_mirroring_from_policies",
         "it stores no policies with mirroring keys",
-    ),
-    (
-        "clear_auth_backend_cache",
-        "logins are not cached, and permissions only within a connection",
     ),
     (
         "rename_cluster_node update_cluster_nodes rotate_logs",
@@ -96,6 +93,11 @@ impl Verb {
             })
         };
         of(REFUSED, true).chain(of(WITHOUT_EFFECT, false))
+    }
+
+    /// Whether the command is refused.
+    pub(super) fn refuses(name: &str) -> bool {
+        Self::all().any(|one| one.is_refused && one.name == name)
     }
 
     pub(super) fn refuse(self) -> Result<(), Error> {
@@ -130,7 +132,12 @@ impl Subcommand for Verb {
     fn augment_subcommands(parent: Command) -> Command {
         let words = Arg::new("words").num_args(0..).allow_hyphen_values(true);
         parent.subcommands(Self::all().map(|one| {
-            let command = Command::new(one.name).about(one.reason);
+            let outcome = if one.is_refused {
+                "Not supported"
+            } else {
+                "No effect"
+            };
+            let command = Command::new(one.name).about(format!("{outcome}: {}", one.reason));
             command.hide(true).arg(words.clone())
         }))
     }

@@ -50,10 +50,10 @@ pub(crate) enum Verb {
     /// Check that all new replicas have caught up
     #[command(hide = true)]
     CheckIfNewQuorumQueueReplicasHaveFinishedInitialSync,
-    /// Check that no deprecated feature is in use
+    /// Always passes on Menzil, which deprecates no feature
     #[command(hide = true)]
     CheckIfAnyDeprecatedFeaturesAreUsed,
-    /// Check that no policy has mirroring keys
+    /// Always passes on Menzil, which stores no mirroring keys
     #[command(hide = true)]
     CheckIfClusterHasClassicQueueMirroringPolicy,
     /// Check that the server listens on a port
@@ -129,14 +129,23 @@ impl Verb {
             }
             Self::CheckIfAnyDeprecatedFeaturesAreUsed => {
                 let used = client.get(&["deprecated-features", "used"])?;
-                none_of("deprecated features are in use", &names(items(&used)))
-                    .map(|()| "No deprecated features are in use")
+                none_of("deprecated features are in use", &names(items(&used)))?;
+                unless_menzil(
+                    context,
+                    "No deprecated features are in use",
+                    "Nothing to check: Menzil deprecates no features, and does not track the use \
+                     of those that RabbitMQ deprecates",
+                )
             }
             Self::CheckIfClusterHasClassicQueueMirroringPolicy => {
                 let mut all = lists::mirrored(context, "policies")?;
                 all.extend(lists::mirrored(context, "operator-policies")?);
-                none_of("policies mirror classic queues", &names(&all))
-                    .map(|()| "No policy mirrors classic queues")
+                none_of("policies mirror classic queues", &names(&all))?;
+                unless_menzil(
+                    context,
+                    "No policy mirrors classic queues",
+                    "Nothing to check: Menzil stores no policies with mirroring keys",
+                )
             }
             Self::CheckPortListener { number } => health(
                 &["port-listener", &number.to_string()],
@@ -158,6 +167,17 @@ impl Verb {
             .result(&json!({"result": "ok"}), &[passed.to_owned()]);
         Ok(())
     }
+}
+
+/// The result of a check that can fail only on RabbitMQ.
+fn unless_menzil(
+    context: &Context,
+    passed: &'static str,
+    on_menzil: &'static str,
+) -> Result<&'static str, Error> {
+    let overview = context.client.get(&["overview"])?;
+    let is_menzil = field(&overview, "product_name") == "Menzil";
+    Ok(if is_menzil { on_menzil } else { passed })
 }
 
 fn names(objects: &[serde_json::Value]) -> Vec<String> {

@@ -27,8 +27,8 @@ pub(crate) enum Verb {
     /// Delete a dynamic shovel
     DeleteShovel {
         name: String,
-        /// Accepted for rabbitmqctl compatibility; no shovel is protected.
-        #[arg(long, hide = true)]
+        /// Also delete a shovel that the key `internal` protects
+        #[arg(long)]
         force: bool,
     },
     /// Show the state of federation links
@@ -110,9 +110,16 @@ impl Verb {
             Self::RestartShovel { name } => change("Restarting", SHOVEL, &name, &|| {
                 client.delete(&["shovels", "vhost", vhost, &name, "restart"])
             }),
-            Self::DeleteShovel { name, .. } => change("Deleting", SHOVEL, &name, &|| {
-                client.delete(&["shovels", "vhost", vhost, &name])
-            }),
+            Self::DeleteShovel { name, force } => {
+                change("Deleting", SHOVEL, &name, &|| match client
+                    .delete(&["shovels", "vhost", vhost, &name])
+                {
+                    Err(error) if force && error.status == Some(405) => {
+                        client.delete(&["parameters", SHOVEL, vhost, &name])
+                    }
+                    other => other,
+                })
+            }
             Self::RestartFederationLink { id } => {
                 let links = list("federation-links")?;
                 let link = items(&links).iter().find(|link| *field(link, "id") == id);

@@ -1,4 +1,4 @@
-//! Login counters, and the keys that verify tokens.
+//! Login counters, cached permissions, and the keys that verify tokens.
 
 use std::path::PathBuf;
 
@@ -26,6 +26,8 @@ pub(crate) enum Verb {
     /// Stop counting login attempts by source
     #[command(hide = true)]
     DisableAuthAttemptSourceTracking,
+    /// Make connections ask for their permissions again
+    ClearAuthBackendCache,
     /// Trust an OAuth 2 key until a restart
     ///
     /// Does not work with --url.
@@ -65,6 +67,10 @@ impl Verb {
             Self::DisableAuthAttemptSourceTracking => {
                 output.banner("No longer counting login attempts by source");
                 track(false)
+            }
+            Self::ClearAuthBackendCache => {
+                output.banner("Clearing the cached permissions of all connections");
+                client.delete(&["auth", "cache"])
             }
             Self::AddSigningKey {
                 name,

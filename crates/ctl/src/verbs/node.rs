@@ -49,15 +49,17 @@ pub(crate) enum Verb {
     /// Exits when no client is left, and other cluster nodes have taken over.
     ///
     /// Lasts until `revive` or a restart.
-    #[command(alias = "stop_app")]
-    Drain {
-        /// Time for clients to disconnect first
-        #[arg(long, value_name = "SECONDS", default_value_t = 0)]
-        grace: u64,
-        /// Proceed even if a cluster would lose a quorum
-        #[arg(long)]
-        force: bool,
-    },
+    Drain(Drain),
+    /// Drain the server, and permit a reset
+    StopApp(Drain),
+    /// Delete all data of a single node, after `stop_app`
+    ///
+    /// Deletes all virtual hosts with their messages and documents, and all users and parameters.
+    /// Then creates the defaults and imports the definitions of the settings. Does not work with
+    /// --url.
+    Reset,
+    /// Reset, and delete protected virtual hosts too
+    ForceReset,
     /// Accept connections again after `drain`
     #[command(aliases = ["start_app", "resume_listeners"])]
     Revive,
@@ -107,6 +109,16 @@ pub(crate) enum Verb {
     /// Apply the disk free limit again
     #[command(hide = true)]
     ActivateFreeDiskSpaceMonitoring,
+}
+
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct Drain {
+    /// Time for clients to disconnect first
+    #[arg(long, value_name = "SECONDS", default_value_t = 0)]
+    grace: u64,
+    /// Proceed even if a cluster would lose a quorum
+    #[arg(long)]
+    force: bool,
 }
 
 #[derive(Debug, Args)]
@@ -160,7 +172,10 @@ impl Verb {
                 output.version(&text(field(&client.get(&["overview"])?, key)));
             }
             Self::AwaitStartup { .. } | Self::Wait { .. } => {}
-            Self::Drain { grace, force } => drain(context, Duration::from_secs(grace), force)?,
+            Self::Drain(options) => drain(context, options)?,
+            Self::StopApp(options) => stop_app(context, options)?,
+            Self::Reset => reset(context, "maintenance/reset")?,
+            Self::ForceReset => reset(context, "maintenance/reset?force=true")?,
             Self::Stop(Stop { no_wait, force, .. }) => stop(context, !no_wait, force)?,
             Self::SuspendListeners { force } => refuse_connections(context, force)?,
             Self::DeactivateFreeDiskSpaceMonitoring => monitor_disk(context, false)?,
@@ -261,12 +276,12 @@ fn refuse_connections(context: &Context, force: bool) -> Result<(), Error> {
     client.put(&["maintenance"], &request)
 }
 
-fn drain(context: &Context, grace: Duration, force: bool) -> Result<(), Error> {
+fn drain(context: &Context, Drain { grace, force }: Drain) -> Result<(), Error> {
     let Context { client, output, .. } = context;
     let are_gone = || Ok(field(&client.get(&["maintenance"])?, "connections") == 0);
     let has_handed_over = || Ok(field(&client.get(&["maintenance"])?, "handing_over") != true);
     refuse_connections(context, force)?;
-    poll(grace, are_gone)?;
+    poll(Duration::from_secs(grace), are_gone)?;
     output.banner("Closing connections");
     client.put(&["maintenance"], &json!({"close_connections": true}))?;
     if !poll(context.timeout, are_gone)? {
@@ -280,6 +295,25 @@ fn drain(context: &Context, grace: Duration, force: bool) -> Result<(), Error> {
     }
     output.remark("Drained. Run `revive` or restart the server to accept connections again.");
     Ok(())
+}
+
+fn stop_app(context: &Context, options: Drain) -> Result<(), Error> {
+    drain(context, options)?;
+    let request = json!({"stop_app": true});
+    match context.client.put(&["maintenance"], &request) {
+        // Releases before 0.3.0 refuse the field, and have no reset.
+        Err(error) if error.status == Some(400) => Ok(()),
+        other => other,
+    }
+}
+
+fn reset(context: &Context, target: &str) -> Result<(), Error> {
+    let Context { client, output, .. } = context;
+    output.banner(&format!("Resetting node {}", context.node_name()?));
+    match client.send(client.request("POST", target), b"{}") {
+        Err(error) if error.status == Some(400) => Err(Exit::Usage.because(error)),
+        other => other.map(drop),
+    }
 }
 
 /// The server holds the folder's lock until its last checkpoint is written.

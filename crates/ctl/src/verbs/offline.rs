@@ -34,6 +34,9 @@ pub(crate) enum Verb {
     /// List the commands that begin with a prefix
     #[command(hide = true)]
     Autocomplete { prefix: Option<String> },
+    /// List all commands; same as `help --list-commands`
+    #[command(hide = true)]
+    ListCommands,
     /// List the supported TLS versions
     TlsVersions,
     /// List the supported cipher suites
@@ -93,6 +96,7 @@ impl Verb {
                 let lines: Vec<_> = names.into_iter().map(str::to_owned).collect();
                 output.result(&json!(lines), &lines);
             }
+            Self::ListCommands => list_commands(output),
             Self::TlsVersions => {
                 output.banner("Listing the supported TLS versions");
                 let lines = ["tlsv1.3", "tlsv1.2"].map(str::to_owned);
@@ -112,6 +116,21 @@ impl Verb {
         }
         Ok(())
     }
+}
+
+/// Unlike `--help`, this lists hidden commands and aliases too. Refused commands are left out.
+fn list_commands(output: &Output) {
+    let (parser, mut all) = (super::Verb::parser(), BTreeMap::new());
+    for command in parser.get_subcommands() {
+        let about = command.get_about().map(ToString::to_string);
+        for name in command.get_all_aliases().chain([command.get_name()]) {
+            all.insert(name, about.clone().unwrap_or_default());
+        }
+    }
+    all.retain(|name, _| !super::absent::Verb::refuses(name));
+    let lines = all.iter();
+    let lines = lines.map(|(name, about)| format!("   {name:<40} {about}"));
+    output.result(&json!(all), &lines.collect::<Vec<_>>());
 }
 
 /// Takes the name that rustls has for a cipher suite.

@@ -3,9 +3,11 @@
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
+use regex_lite::Regex;
 use serde_json::{Value, json};
 
-use super::{Context, poll};
+use super::lists::fetch;
+use super::{Context, parse_pattern, poll};
 use crate::error::{Error, Exit, Found as _};
 use crate::output::{field, items, text, warning};
 
@@ -27,6 +29,9 @@ pub(crate) enum Verb {
         /// Proceed even if the other nodes lack a quorum, and do not wait
         #[arg(long)]
         force: bool,
+        /// Refused: a removal needs a running member
+        #[arg(long, hide = true)]
+        offline: bool,
     },
     /// Recover a virtual host from its last replica
     ///
@@ -46,33 +51,74 @@ pub(crate) enum Verb {
     /// Closes the connections of each virtual host whose leader moves.
     #[command(alias = "post_upgrade")]
     Rebalance {
-        /// Accepted for rabbitmq-queues compatibility; ignored.
-        #[arg(hide = true, value_parser = ["all", "classic", "quorum", "stream"])]
-        kind: Option<String>,
-        /// Accepted for rabbitmq-queues compatibility, if it selects everything.
-        #[arg(long = "vhost-pattern", alias = "queue-pattern", hide = true, value_parser = everything)]
-        patterns: Vec<String>,
+        /// The type of the queues that --queue-pattern matches
+        #[arg(value_name = "TYPE", default_value = "all", value_parser = ["all", "classic", "quorum", "stream"])]
+        kind: String,
+        /// Move only the leaders of matching virtual hosts
+        #[arg(long = "vhost-pattern", value_name = "REGEX", default_value = ".*", value_parser = parse_pattern)]
+        vhost_pattern: Regex,
+        /// Move only the leaders of virtual hosts with a matching queue
+        #[arg(long = "queue-pattern", value_name = "REGEX", default_value = ".*", value_parser = parse_pattern)]
+        queue_pattern: Regex,
     },
 }
 
 impl Verb {
     pub(super) fn run(self, context: &Context) -> Result<(), Error> {
         match self {
-            Self::ForgetClusterNode { name, force } => forget(context, &name, force),
+            Self::ForgetClusterNode { name, force, .. } => forget(context, &name, force),
             Self::RecoverVhost {
                 name,
                 accept_data_loss,
             } => recover(context, &name, accept_data_loss),
-            Self::Rebalance { .. } => rebalance(context),
+            Self::Rebalance {
+                kind,
+                vhost_pattern,
+                queue_pattern,
+            } => {
+                let vhosts = select(context, &kind, &vhost_pattern, &queue_pattern)?;
+                rebalance(context, vhosts.as_deref())
+            }
         }
     }
 }
 
-/// A narrower pattern is refused, because connections outside it could be closed.
-fn everything(pattern: &str) -> Result<String, &'static str> {
-    let is_all = matches!(pattern.trim_matches(['^', '$']), ".*" | ".+" | ".");
-    (is_all.then(|| pattern.to_owned()))
-        .ok_or("all virtual hosts are rebalanced together; use `transfer_leadership` to move one")
+/// The error text for `forget_cluster_node --offline`.
+pub(super) fn offline_alternative(node: &str) -> String {
+    format!(
+        "--offline is not supported, and nothing was changed. If most nodes can run, start them \
+         and run `menzil ctl forget_cluster_node {node}` on one of them. If most are lost for \
+         good, stop the others and run `menzil cluster recover --data-dir DIR` on one, which first \
+         reports what would be lost"
+    )
+}
+
+/// The virtual hosts that the patterns select; `None` for the whole cluster.
+fn select(
+    context: &Context,
+    kind: &str,
+    vhost_pattern: &Regex,
+    queue_pattern: &Regex,
+) -> Result<Option<Vec<String>>, Error> {
+    let is_all = |one: &Regex| matches!(one.as_str().trim_matches(['^', '$']), ".*" | ".+");
+    if is_all(vhost_pattern) && is_all(queue_pattern) {
+        return Ok(None);
+    }
+    let is_selected = |queue: &Value| {
+        queue_pattern.is_match(&text(field(queue, "name")))
+            && (kind == "all" || field(queue, "type") == kind)
+    };
+    let mut selected = Vec::new();
+    for vhost in fetch(context, &["vhosts"], &[], &["name"])? {
+        let name = text(field(&vhost, "name"));
+        let queues = || fetch(context, &["queues", &name], &[], &["name", "type"]);
+        if vhost_pattern.is_match(&name)
+            && (is_all(queue_pattern) || queues()?.iter().any(is_selected))
+        {
+            selected.push(name);
+        }
+    }
+    Ok(Some(selected))
 }
 
 fn forget(context: &Context, name: &str, force: bool) -> Result<(), Error> {
@@ -132,9 +178,21 @@ fn recover(context: &Context, vhost: &str, is_accepted: bool) -> Result<(), Erro
     Ok(())
 }
 
-fn rebalance(context: &Context) -> Result<(), Error> {
+fn rebalance(context: &Context, vhosts: Option<&[String]>) -> Result<(), Error> {
     let Context { client, output, .. } = context;
-    output.banner("Rebalancing leaders and replicas");
+    output.banner(&match vhosts {
+        Some(names) => format!("Rebalancing the leaders of the vhosts {names:?}"),
+        None => "Rebalancing leaders and replicas".to_owned(),
+    });
+    let take_step = || match vhosts {
+        Some(names) => {
+            let request = json!({ "vhosts": names });
+            client.post(&["cluster", "rebalance", "leaders"], &request)
+        }
+        // RabbitMQ and release 0.1.0 have only the second route.
+        None => (client.post(&["cluster", "rebalance"], &json!({})).found()?)
+            .map_or_else(|| client.post(&["rebalance", "queues"], &json!({})), Ok),
+    };
     let mut step = Value::Null;
     let mut waiting = Waiting::new();
     let is_done = poll(context.timeout, || {
@@ -142,10 +200,8 @@ fn rebalance(context: &Context) -> Result<(), Error> {
         if !step.is_null() {
             std::thread::sleep(STEP_PAUSE);
         }
-        // RabbitMQ and release 0.1.0 have only the second route.
-        step = match client.post(&["cluster", "rebalance"], &json!({})).found() {
-            Ok(Some(step)) => step,
-            Ok(None) => client.post(&["rebalance", "queues"], &json!({}))?,
+        step = match take_step() {
+            Ok(step) => step,
             Err(error) if error.status == Some(503) => {
                 json!({"balanced": false, "waiting_for": format!("a leader ({error})")})
             }

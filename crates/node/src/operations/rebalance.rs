@@ -5,7 +5,7 @@
 
 mod plan;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use menzil_cluster::{Claim, GroupId, NodeId};
@@ -49,24 +49,47 @@ pub fn step(node: &Node, cluster: &Cluster, by: &Name) -> Result<Step, ChangeErr
     if let Some(groups) = unsettled(&catalog, &view) {
         return Ok(Step::Waiting(groups));
     }
-    let groups = catalog.groups.iter();
-    let claims: Vec<_> =
-        (groups.filter_map(|(_, one)| view.claims.get(&GroupId(one.id)))).collect();
+    let groups = catalog.groups.iter().map(|(_, one)| GroupId(one.id));
+    Ok(spread_leaders(node, cluster, &catalog, &groups.collect()))
+}
+
+/// Takes the next step for the leaders of these virtual hosts alone. No replica moves. Blocks the
+/// thread.
+pub fn step_of(node: &Node, cluster: &Cluster, vhosts: &[String]) -> Result<Step, ChangeError> {
+    (cluster.catalog_leader()).map_err(|why| ChangeError::Unavailable(why.to_string()))?;
+    let catalog = node.catalog.read();
+    let groups = vhosts.iter().filter_map(|name| catalog.groups.get([name]));
+    let groups = groups.map(|one| GroupId(one.id));
+    Ok(spread_leaders(node, cluster, &catalog, &groups.collect()))
+}
+
+fn spread_leaders(
+    node: &Node,
+    cluster: &Cluster,
+    catalog: &Catalog,
+    groups: &BTreeSet<GroupId>,
+) -> Step {
+    let (nodes, view) = (in_service(catalog, cluster), cluster.view());
+    let lacks_leader = |group| groups.contains(&group) && !view.claims.contains_key(&group);
+    if let Some(groups) = name_groups(catalog, lacks_leader) {
+        return Step::Waiting(groups);
+    }
+    let claims: Vec<_> = (groups.iter().filter_map(|group| view.claims.get(group))).collect();
     let mut moves = plan::leaders(&claims, &nodes);
     moves.extend(
         claims
             .iter()
             .filter_map(|one| leave_alarm(one, &view, &nodes)),
     );
-    if let Some(groups) = name_groups(&catalog, |group| moves.contains_key(&group)) {
+    if let Some(groups) = name_groups(catalog, |group| moves.contains_key(&group)) {
         transfer(node, cluster, &view, &moves);
-        return Ok(Step::Waiting(groups));
+        return Step::Waiting(groups);
     }
     let counts = catalog.members.iter().map(|(_, member)| {
         let led = claims.iter().filter(|one| one.leader == member.peer.id);
         (member.peer.name.clone(), led.count())
     });
-    Ok(Step::Balanced(counts.collect()))
+    Step::Balanced(counts.collect())
 }
 
 /// Asks a group's leader to hand over to `to`. False if that node is not in service. Blocks the

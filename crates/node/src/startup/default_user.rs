@@ -26,15 +26,22 @@ pub(super) fn first_catalog(settings: &Settings, users: &Users) -> Result<Option
         table: users.table(),
         vhosts: names.map(|name| Name::cut(name.as_bytes())).collect(),
     };
+    add_first_entries(&mut draft)?;
+    Ok(Some(draft.catalog))
+}
+
+/// Adds the default user and the defaults of the settings' virtual hosts to an empty catalog.
+pub(super) fn add_first_entries(draft: &mut CatalogDraft<'_>) -> Result<(), String> {
+    let settings = draft.settings;
     if settings.has_default_user() {
-        add_default_user(&mut draft)
+        add_default_user(draft)
             .map_err(|error| format!("cannot create the default user: {error}"))?;
     }
     for name in &settings.virtual_hosts {
         (draft.add_defaults(name))
             .map_err(|error| format!("cannot create the virtual host {name:?}: {error}"))?;
     }
-    Ok(Some(draft.catalog))
+    Ok(())
 }
 
 fn add_default_user(draft: &mut CatalogDraft<'_>) -> Result<(), ChangeError> {

@@ -1,4 +1,4 @@
-//! `/api/auth`: login attempt counters and password hashing.
+//! `/api/auth`: login attempt counters, cached permissions and password hashing.
 
 use menzil_base::Secret;
 use menzil_base::password::StoredPassword;
@@ -131,4 +131,13 @@ pub(crate) async fn hash_password(
     })
     .await?;
     ok(&json!({ "ok": hash }))
+}
+
+/// Makes all open connections ask their authentication backend for permissions again.
+#[cfg_attr(test, utoipa::path(delete, path = "/api/auth/cache", tag = "service"))]
+pub(crate) async fn clear_cache(State(node): State<Arc<Node>>) -> Reply {
+    for link in node.connections.lock().values() {
+        link.request_permission_check();
+    }
+    no_content()
 }

@@ -124,7 +124,34 @@ fn losses(vhost: &str, plan: &recovery::Plan) -> Vec<String> {
     utoipa::path(post, path = "/api/cluster/rebalance", tag = "service")
 )]
 pub(crate) async fn rebalance_step(State(node): State<Arc<Node>>, caller: Caller) -> Reply {
-    ok(&match step(node, caller.identity.name.clone()).await? {
+    progress(step(node, caller.identity.name.clone()).await?)
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct LeaderSelection {
+    /// The virtual hosts whose leaders may move. Unknown names are ignored.
+    vhosts: Vec<String>,
+}
+
+/// Takes one step towards evenly spread leaders of some virtual hosts. No replica moves.
+#[cfg_attr(test, utoipa::path(post, path = "/api/cluster/rebalance/leaders", tag = "service", request_body = LeaderSelection))]
+pub(crate) async fn rebalance_leaders(
+    State(node): State<Arc<Node>>,
+    Body(asked): Body<LeaderSelection>,
+) -> Reply {
+    blocking(move || {
+        progress(match &node.cluster {
+            Some(cluster) => rebalance::step_of(&node, cluster, &asked.vhosts)?,
+            None => Step::Balanced(std::collections::BTreeMap::new()),
+        })
+    })
+    .await
+}
+
+fn progress(step: Step) -> Reply {
+    ok(&match step {
         Step::Waiting(groups) => json!({"balanced": false, "waiting_for": groups}),
         Step::Balanced(leaders) => json!({"balanced": true, "leaders": leaders}),
     })

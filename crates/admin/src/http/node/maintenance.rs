@@ -1,9 +1,13 @@
-//! `/api/maintenance`: drains and revives the node (a Menzil extension).
+//! `/api/maintenance`: drains, resets and revives the node (a Menzil extension).
 
+use axum::Extension;
 use menzil_base::log;
 use menzil_node::maintenance::Stage;
 use menzil_node::operations::quorum;
 
+use super::process::{SOCKET_ONLY, require_socket};
+use crate::definitions::at_start;
+use crate::http::Peer;
 use crate::http::cluster::cluster_operations::quorum_critical;
 use crate::http::prelude::*;
 
@@ -15,6 +19,8 @@ pub(crate) struct Drain {
     close_connections: Option<bool>,
     /// Whether to proceed although a cluster's quorum depends on this node. Default: false.
     force: Option<bool>,
+    /// Whether this is RabbitMQ's `stop_app`, which permits a reset. Default: false.
+    stop_app: Option<bool>,
 }
 
 #[derive(Serialize)]
@@ -60,7 +66,38 @@ pub(crate) async fn drain(
     } else {
         Stage::Refusing
     });
+    if closes && asked.stop_app.unwrap_or_default() {
+        node.enter_maintenance(Stage::Stopped);
+    }
     no_content()
+}
+
+/// Deletes all virtual hosts, users and parameters of a single node, then creates the defaults and
+/// imports the definitions of its settings.
+///
+/// Available only after `stop_app`, on the socket in the data directory.
+#[cfg_attr(test, utoipa::path(post, path = "/api/maintenance/reset", tag = "service",
+    params(("force" = Option<bool>, Query, description = "Also delete protected virtual hosts"))))]
+pub(crate) async fn reset(
+    State(node): State<Arc<Node>>,
+    Extension(peer): Extension<Peer>,
+    caller: Caller,
+    query: Query,
+) -> Reply {
+    require_socket(&peer, SOCKET_ONLY)?;
+    let is_forced = query.flag("force");
+    blocking(move || {
+        let definitions = at_start::read(&node.settings, &node.users)
+            .map_err(|why| ApiError::bad_request(format_args!("nothing was deleted: {why}")))?;
+        menzil_node::startup::reset(&node, &caller.identity.name, is_forced)?;
+        at_start::carry_out(&node, definitions).map_err(|why| {
+            ApiError::bad_request(format_args!(
+                "the node was reset, but the import failed: {why}"
+            ))
+        })?;
+        no_content()
+    })
+    .await
 }
 
 /// Revives a drained node, so that it accepts connections again.

@@ -1,0 +1,88 @@
+//! Returns a running single node to the state of an empty data directory.
+//!
+//! Invariant: the virtual hosts are emptied before the catalog is replaced, in one record. A crash
+//! therefore never leaves messages to the default user.
+
+use menzil_base::log;
+use menzil_core::Shard;
+use menzil_model::Name;
+
+use super::default_user::add_first_entries;
+use crate::catalog::Catalog;
+use crate::changes::{CatalogDraft, CatalogLock, ChangeError};
+use crate::driver::Node;
+
+/// Deletes all virtual hosts, users and parameters, and creates the defaults again. Only a forced
+/// reset deletes protected virtual hosts. Blocks the thread.
+pub fn reset(node: &Node, by: &Name, is_forced: bool) -> Result<(), ChangeError> {
+    check_state(node)?;
+    let turn = CatalogLock::take(node, by);
+    let (mut marked, mut fresh) = (turn.draft(), turn.draft());
+    for shard in node.shards.all() {
+        let entry = marked.catalog.vhost(shard.name.as_bytes());
+        if entry.protected_from_deletion && !is_forced {
+            return Err(ChangeError::Invalid(format!(
+                "nothing was deleted: virtual host '{}' is protected from deletion; remove the \
+                 protection, or run `force_reset`",
+                shard.name
+            )));
+        }
+        if !shard.inspect(Shard::backlogs).is_empty() || !node.settings.ingest_url.is_empty() {
+            for draft in [&mut marked, &mut fresh] {
+                (draft.catalog.deleted_collections).set([shard.name.clone()], ());
+            }
+        }
+    }
+    start_over(&mut fresh)?;
+    turn.check_room(0)?;
+    log::warn("resetting the node: deleting all data", &[("by", by)]);
+    turn.commit(marked)?;
+    for shard in node.shards.all() {
+        node.shards.delete(node, &shard);
+    }
+    turn.commit(fresh)?;
+    for shard in node.shards.all() {
+        crate::owners::set_ingest_rules(node, &shard);
+    }
+    Ok(())
+}
+
+fn check_state(node: &Node) -> Result<(), String> {
+    let reason = if node.cluster.is_some() {
+        "this node is a member of a cluster; run `menzil ctl forget_cluster_node NODE` on another \
+         member, then stop this server and empty its data directory"
+    } else if !node.maintenance.is_stopped() {
+        "this command requires the broker to be stopped; run `stop_app` first"
+    } else {
+        return Ok(());
+    };
+    Err(format!("nothing was deleted: {reason}"))
+}
+
+fn start_over(draft: &mut CatalogDraft<'_>) -> Result<(), String> {
+    clear(&mut draft.catalog);
+    let names = draft.settings.virtual_hosts.iter();
+    draft.vhosts = names.map(|name| Name::cut(name.as_bytes())).collect();
+    add_first_entries(draft)?;
+    // The commit creates a shard for each changed entry.
+    for name in &draft.vhosts {
+        let entry = draft.catalog.vhost(name.as_bytes()).clone();
+        draft.catalog.vhosts.set([name.clone()], entry);
+    }
+    Ok(())
+}
+
+/// Keeps the clock, and the collections that the sink has yet to delete.
+fn clear(catalog: &mut Catalog) {
+    catalog.users.remove_where(|_| true);
+    catalog.retired.remove_where(|_| true);
+    catalog.user_limits.remove_where(|_| true);
+    catalog.permissions.remove_where(|_| true);
+    catalog.topic_permissions.remove_where(|_| true);
+    catalog.vhosts.remove_where(|_| true);
+    catalog.parameters.remove_where(|_| true);
+    catalog.links.remove_where(|_| true);
+    catalog.global_parameters.remove_where(|_| true);
+    catalog.ingest_rules.remove_where(|_| true);
+    catalog.import.remove_where(|_| true);
+}
