@@ -199,12 +199,14 @@ NEEDS = {
     "administrator": """
         DELETE auth/attempts/{node}
         PUT auth/attempts/{node}/source
+        DELETE auth/cache
         GET auth/hash_password/{password}
         PUT auth/signing-keys/{id}
         POST auth/verify
         GET backup
         PUT cluster-name
         POST cluster/rebalance
+        POST cluster/rebalance/leaders
         POST cluster/recoveries
         POST cluster/removals
         POST cluster/tokens
@@ -221,6 +223,7 @@ NEEDS = {
         GET log
         PUT log-level
         PUT,DELETE maintenance
+        POST maintenance/reset
         POST mqtt/import/{vhost}
         DELETE mqtt/retained/{vhost}
         GET,PUT,DELETE operator-policies/{vhost}/{name}

@@ -85,6 +85,9 @@ pub struct ConnectionHandle {
     pub assembling_bytes: AtomicU64,
     pub bytes_in: AtomicU64,
     pub bytes_out: AtomicU64,
+    /// Successful reads from the socket, and writes to it.
+    pub reads: AtomicU64,
+    pub writes: AtomicU64,
 }
 
 /// The node that a tunnelled client is connected to, and that end of its connection.
@@ -170,6 +173,8 @@ impl ConnectionHandle {
             assembling_bytes: AtomicU64::new(0),
             bytes_in: AtomicU64::new(0),
             bytes_out: AtomicU64::new(0),
+            reads: AtomicU64::new(0),
+            writes: AtomicU64::new(0),
         }
     }
 
@@ -464,6 +469,7 @@ impl ConnectionHandle {
         match written {
             Ok(count) => {
                 self.bytes_out.fetch_add(count as u64, Ordering::Relaxed);
+                self.writes.fetch_add(1, Ordering::Relaxed);
                 Some(count)
             }
             Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => {

@@ -144,6 +144,7 @@ impl<R> ConnectionState<R> {
         self.link
             .bytes_in
             .fetch_add(count as u64, Ordering::Relaxed);
+        self.link.reads.fetch_add(1, Ordering::Relaxed);
         Poll::Ready(Ok(buffer.get_mut(..count).unwrap_or_default()))
     }
 

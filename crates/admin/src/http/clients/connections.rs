@@ -233,6 +233,8 @@ fn json(request: &ReadRequest, connection: &ConnectionView, rates: &Rates<'_>) -
         "port": opened.local.port(),
         "connected_at": opened.at_ms,
         "send_pend": link.pending_bytes.load(Ordering::Relaxed),
+        "recv_cnt": link.reads.load(Ordering::Relaxed),
+        "send_cnt": link.writes.load(Ordering::Relaxed),
     });
     let handshake = &opened.handshake;
     if let Some(channels) = &handshake.channels {

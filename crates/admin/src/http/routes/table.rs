@@ -68,6 +68,7 @@ routes! {
         PUT "/api/auth/attempts/{node}/source" => auth::track_sources, Administrator, Node;
         PUT "/api/auth/signing-keys/{id}" => oauth2::add_signing_key, Administrator, Local;
         GET "/api/auth/hash_password/{password}" => auth::hash_password, Administrator, Local;
+        DELETE "/api/auth/cache" => auth::clear_cache, Administrator, All(Each);
         POST "/api/auth/verify" => verify::verify, Administrator, Local;
         GET "/api/rights/{vhost}" => rights::show, Login, Local;
         GET "/api/users" => users::list, Administrator, Local;
@@ -306,6 +307,7 @@ routes! {
         GET "/api/maintenance" => maintenance::show, Monitoring, Local;
         PUT "/api/maintenance" => maintenance::drain, Administrator, Local;
         DELETE "/api/maintenance" => maintenance::revive, Administrator, Local;
+        POST "/api/maintenance/reset" => maintenance::reset, Administrator, Local;
         GET "/api/watermarks" => watermarks::show_watermarks, Monitoring, Local;
         PUT "/api/watermarks" => watermarks::move_watermarks, Administrator, Local;
         POST "/api/stop" => process::stop, Administrator, Local;
@@ -321,6 +323,8 @@ routes! {
             => cluster_operations::show_removal, Monitoring, Local, diagnostic;
         POST "/api/cluster/recoveries" => cluster_operations::recover_vhost, Administrator, Local;
         POST "/api/cluster/rebalance" => cluster_operations::rebalance_step, Administrator, Local;
+        POST "/api/cluster/rebalance/leaders"
+            => cluster_operations::rebalance_leaders, Administrator, Local;
         POST "/api/cluster/transfers" => cluster_operations::transfer_leader, Administrator, Local;
         POST "/api/rebalance/queues" => cluster_operations::rebalance_queues, Administrator, Local;
         POST "/api/cluster/tokens" => join_tokens::create_join_token, Administrator, Local;

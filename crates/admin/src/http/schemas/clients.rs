@@ -26,6 +26,10 @@ pub(crate) struct Connection {
     port: u16,
     /// Milliseconds since 1970.
     connected_at: u64,
+    /// Reads from the socket.
+    recv_cnt: u64,
+    /// Writes to the socket.
+    send_cnt: u64,
     /// The heartbeat or keep-alive interval in seconds.
     timeout: u64,
     /// Includes `connection_name` if an AMQP client set one, and `client_id` for MQTT.
