@@ -15,12 +15,8 @@ impl StorageCounter {
     /// `None` if the request selects none of the fields.
     pub(super) fn of(request: &ReadRequest) -> Option<Self> {
         let columns = request.query.text("columns");
-<<<<<<< Updated upstream
         let is_wanted =
             columns.is_none_or(|all| all.contains("_ram") || all.contains("_persistent"));
-=======
-        let is_wanted = columns.is_none_or(|all| all.contains("_ram") || all.contains("_persistent"));
->>>>>>> Stashed changes
         is_wanted.then(|| Self {
             may_be_paged: request.node.pager.usage().used_bytes > 0,
         })
