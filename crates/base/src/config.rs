@@ -13,7 +13,7 @@ mod foreign;
 mod ingest;
 mod layers;
 mod listeners;
-mod options;
+pub(crate) mod options;
 pub mod plugins;
 mod protocols;
 mod rules;
