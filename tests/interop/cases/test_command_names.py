@@ -135,10 +135,11 @@ def test_short_flags_and_default_columns_are_those_of_rabbitmq(sh, node):
 
 def test_cluster_commands_are_refused_and_delete_nothing(sh, server):
     sh("rabbitmqctl add_vhost kept")
-    sh("rabbitmqctl stop_app")
-    sh("rabbitmq-diagnostics check_in_service", 69)
     for verb in "reset", "force_reset":
         assert "nothing was deleted" in sh(f"rabbitmqctl {verb}", 64)
+    sh("rabbitmqctl stop_app")
+    sh("rabbitmq-diagnostics check_in_service", 69)
+    assert "force_reset" in sh("rabbitmqctl -q help --list-commands")
     assert "menzil cluster token" in sh("rabbitmqctl join_cluster --ram rabbit@other", 64)
     sh("rabbitmqctl eval 'halt().'", 64)
     sh("rabbitmqctl start_app")

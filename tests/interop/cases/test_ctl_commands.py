@@ -1,9 +1,11 @@
 """Every command of RabbitMQ 4.3's tools and plugins works, has no effect, or is refused by name."""
 
 import contextlib
+import http.server
 import json
 import socket
 import subprocess
+import threading
 
 import pytest
 from cluster import Cluster
@@ -13,6 +15,7 @@ from test_mqtt_websocket import Socket, frame
 from tls_fixtures import logs_in, pki  # noqa: F401
 
 import rawmqtt
+import rawstomp
 import rawstream
 from management import message
 
@@ -48,9 +51,10 @@ WORKING = """
     set_topic_permissions set_user_limits set_user_tags set_vhost_limits set_vhost_tags set_vm_memory_high_watermark
     shovel_status shutdown start_app status stop stop_app stream_status suspend_listeners tls_versions trace_off
     trace_on transfer_leadership update_vhost_metadata version wait
+    clear_auth_backend_cache force_reset reset
 """.split()
 WITHOUT_EFFECT = """
-    clear_auth_backend_cache force_boot force_checkpoint force_gc reclaim_quorum_memory reconcile_vhosts
+    force_boot force_checkpoint force_gc reclaim_quorum_memory reconcile_vhosts
     remove_classic_queue_mirroring_from_policies rename_cluster_node restart_stream rotate_logs update_cluster_nodes
 """.split()
 # By a word of the reason.
@@ -60,7 +64,6 @@ REFUSED = {
         resolver_info runtime_thread_stats""",
     "whole virtual hosts": "add_member add_replica delete_member delete_replica grow grow_to_count shrink",
     "Khepri": "force_standalone_khepri_boot",
-    "nothing was deleted": "force_reset reset",
     "menzil cluster token": "join_cluster",
     "trust store": "list_trust_store_certificates refresh_trust_store",
 }
@@ -71,7 +74,7 @@ SECRET = "hunter2-hunter2"
 def ctl(tmp_path_factory):
     """One broker for all cases that leave it as they found it."""
     settings = ["segment_bytes=4 MiB", "event_virtual_host=/", "stream=127.0.0.1:0", "stomp=127.0.0.1:0",
-                "mqtt_ws=127.0.0.1:0"]
+                "mqtt_ws=127.0.0.1:0", "stomp_ws=127.0.0.1:0"]
     server = Node(tmp_path_factory.mktemp("ctl") / "data", settings, ["env", f"RABBITMQ_ERLANG_COOKIE={SECRET}"])
     with contextlib.closing(server):
         server.configure(f'[ldap]\nbind_password = "{SECRET}"\n[auth_http]\nuser_path = "https://h/?k={SECRET}"')
@@ -86,6 +89,10 @@ def following(ctl, *words):
 def test_every_command_is_known_and_says_if_it_does_nothing():
     assert set(WORKING) <= set(menzil("ctl", "autocomplete").split())
     assert menzil("ctl", "autocomplete", "trace_o").split() == ["trace_off", "trace_on"]
+    listed = {line.split()[0] for line in menzil("ctl", "help", "--list-commands").splitlines()}
+    assert {*WORKING, *WITHOUT_EFFECT} <= listed and "join_cluster" not in listed
+    said = menzil("ctl", "forget_cluster_node", "--offline", "rabbit@b", code=64)
+    assert "`menzil ctl forget_cluster_node rabbit@b`" in said and "menzil cluster recover" in said
     for name in WITHOUT_EFFECT:
         assert f"{name} has no effect" in menzil("ctl", name, "--vhost-pattern", ".*", "q")
     for reason, names in REFUSED.items():
@@ -98,9 +105,9 @@ def test_every_command_is_known_and_says_if_it_does_nothing():
     ("observer", "Queues"),
     ("is_booting", "fully booted"),
     ("has_reached_target_cluster_size", "has been reached"),
-    ("check_if_any_deprecated_features_are_used", "No deprecated features"),
-    ("check_if_cluster_has_classic_queue_mirroring_policy", "No policy"),
-    ("check_if_new_quorum_queue_replicas_have_finished_initial_sync", "have finished"),
+    ("check_if_any_deprecated_features_are_used", "Nothing to check"),
+    ("check_if_cluster_has_classic_queue_mirroring_policy", "Nothing to check"),
+    ("check_if_new_quorum_queue_replicas_have_finished_initial_sync", "Nothing to check"),
     ("list_deprecated_features --used --formatter json", "[]"),
     ("list_policies_with_classic_queue_mirroring --formatter json", "[]"),
     ("list_operator_policies_with_classic_queue_mirroring --formatter json", "[]"),
@@ -117,10 +124,101 @@ def test_every_command_is_known_and_says_if_it_does_nothing():
     ("resolve_hostname 127.0.0.1 --address-family IPv4 -q", "127.0.0.1\n"),
     ("list_network_interfaces", "addr: 127.0.0.1"),
     ("rebalance all --vhost-pattern .* --queue-pattern ^.*", "Rebalancing"),
+    ("rebalance quorum --vhost-pattern ^/$ --queue-pattern absent", "vhosts []"),
     ("delete_vhost / --dry-run", "nothing was done"),
 ])
 def test_commands_that_report(ctl, line, expected):
     assert expected.lower() in ctl(*line.split()).lower()
+
+
+@pytest.mark.parametrize("check, route, failing, passed", [
+    ("check_if_any_deprecated_features_are_used", "deprecated-features/used", [{"name": "culprit"}], "No deprecated"),
+    *(("check_if_cluster_has_classic_queue_mirroring_policy", route,
+       [{"name": "culprit", "definition": {"ha-mode": "all"}}, {"name": "fine", "definition": {}}], "No policy")
+      for route in ("policies", "operator-policies")),
+    ("check_if_new_quorum_queue_replicas_have_finished_initial_sync", "cluster",
+     {"enabled": True, "vhosts": [{"name": "culprit", "learners": ["b"]}, {"name": "fine", "learners": []}]},
+     "have finished"),
+])
+def test_checks_fail_on_what_the_server_reports(check, route, failing, passed):
+    """The API is a mock: only RabbitMQ has the first two problems, and the third passes too quickly."""
+    answers = {"/api/overview": {"product_name": "RabbitMQ"}, "/api/cluster": {"enabled": True}}
+
+    class Api(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            body = json.dumps(answers.get(self.path, [])).encode()
+            self.send_response(200)
+            self.send_header("Content-Length", len(body))
+            self.send_header("Connection", "close")
+            self.end_headers()
+            self.wfile.write(body)
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Api) as server:
+        threading.Thread(target=server.serve_forever, args=[0.01]).start()
+        try:
+            words = "ctl", "--url", f"http://127.0.0.1:{server.server_port}", check
+            assert passed in menzil(*words)
+            answers[f"/api/{route}"] = failing
+            assert menzil(*words, code=69).strip().endswith('["culprit"]')
+        finally:
+            server.shutdown()
+
+
+def test_every_column_of_rabbitmqctl_is_accepted(ctl):
+    for verb, columns in {
+        "queues": """name durable auto_delete arguments policy operator_policy effective_policy_definition pid owner_pid
+            exclusive exclusive_consumer_pid exclusive_consumer_tag messages_ready messages_unacknowledged messages
+            messages_ready_ram messages_unacknowledged_ram messages_ram messages_persistent message_bytes
+            message_bytes_ready message_bytes_unacknowledged message_bytes_ram message_bytes_persistent
+            head_message_timestamp disk_reads disk_writes consumers consumer_utilisation consumer_capacity memory state
+            type leader members online""",
+        "connections": """pid name port host peer_port peer_host ssl ssl_protocol ssl_key_exchange ssl_cipher ssl_hash
+            peer_cert_subject peer_cert_issuer peer_cert_serial_number peer_cert_validity state channels protocol
+            auth_mechanism user vhost container_id timeout frame_max channel_max client_properties recv_oct recv_cnt
+            send_oct send_cnt send_pend connected_at""",
+        "channels": """pid connection name number user vhost transactional confirm consumer_count
+            messages_unacknowledged messages_uncommitted acks_uncommitted messages_unconfirmed prefetch_count""",
+        "consumers": "queue_name channel_pid consumer_tag ack_required prefetch_count active activity_status arguments",
+    }.items():
+        ctl(f"list_{verb}", *columns.split())
+
+
+def test_socket_reads_and_writes_are_counted(ctl, until):
+    def counts():
+        rows = ctl.rows("list_connections", "peer_port", "recv_cnt", "send_cnt")
+        return next([int(cell) for cell in row[1:]] for row in rows if int(row[0]) == conn.sock.getsockname()[1])
+
+    with ctl.node.amqp() as conn:
+        reads, writes = counts()
+        for _ in range(3):
+            conn.channel()
+        until(lambda: counts() == [reads + 3, writes + 3])
+
+
+def test_persistent_messages_and_those_in_memory_are_counted(node):
+    server, many = node(body_cache_bytes="64 KiB"), 10_000
+    ctl = Ctl(server)
+    with server.amqp() as conn:
+        channel = conn.channel()
+        conn.call(channel, "confirm.select")
+        for name, kind, modes in [("empty", "classic", []), ("long", "classic", [2] * many + [1]),
+                                  ("mixed", "classic", [2, 1, 1]), ("quorum", "quorum", [2, 1]),
+                                  ("stream", "stream", [1]), ("transient", "classic", [1] * many)]:
+            conn.call(channel, "queue.declare", queue=name, durable=name != "transient", exclusive=name == "transient",
+                      arguments={"x-queue-type": kind})
+            for mode in modes:
+                conn.publish(channel, "", name, b"12345", delivery_mode=mode)
+        conn.call(channel, "basic.get", queue="mixed")
+        assert ctl.rows("list_queues", "name", "messages", "messages_persistent", "message_bytes_persistent") == [
+            [name, str(count), str(persistent), str(5 * persistent)] for name, count, persistent in [
+                ("empty", 0, 0), ("long", many + 1, many), ("mixed", 3, 1), ("quorum", 2, 2), ("stream", 1, 1),
+                ("transient", many, 0)]]
+        columns = "name,messages_ram,messages_ready_ram,messages_unacknowledged_ram,message_bytes_ram,disk_reads"
+        rows = {name: cells for name, *cells in ctl.rows("list_queues", columns)}
+        assert rows["transient"] == [str(many), str(many), "0", str(5 * many), ""]
+        assert rows["empty"] == ["0", "0", "0", "0", ""] and rows["stream"] == [""] * 5
+        assert rows["mixed"][1] == "2" and 1 <= int(rows["long"][0]) < many
+        assert server.api().get("queues")[2]["messages_persistent"] == 1
 
 
 def test_reports_hide_secrets_and_stay_on_the_server(ctl):
@@ -271,6 +369,31 @@ def test_connections_are_listed_by_protocol(ctl):
         assert [one["client_id"] for one in ctl.json("list_web_mqtt_connections", "--verbose")] == ["web"]
         assert ctl.rows("list_stomp_connections", "peer_host", "peer_port", "protocol", "version", "auth_login") == [
             ["127.0.0.1", str(stomp.getsockname()[1]), "STOMP 1.2", "1.2", "guest"]]
+        browser = clients.enter_context(rawstomp.WebSocketClient(socket.create_connection(ctl.node.place("stomp-ws"), 60)))
+        browser.connect()
+        rows = ctl.rows("list_stomp_connections", "peer_port", "protocol", "version")
+        assert len(rows) == 2 and [str(browser.sock.getsockname()[1]), "Web STOMP 1.2", "1.2"] in rows
+
+
+def test_a_streams_status_shows_its_tracking(ctl):
+    with contextlib.closing(rawstream.Client.open(ctl.node.place("stream"))) as client:
+        client.create("tracked")
+        client.declare_publisher("tracked", "sensor")
+        client.store_offset("reader", "tracked", 0)
+        client.publish_entries({7: rawstream.entry(b"x")})
+        assert ctl.rows("stream_status", "tracked", "--tracking") == [["offset", "reader", "0"], ["writer", "sensor", "7"]]
+    ctl("stream_status", "absent", "--tracking", code=65)
+
+
+def test_a_protected_shovel_is_deleted_only_by_force(ctl):
+    shovel = {"src-uri": "amqp://", "src-queue": "from", "dest-uri": "amqp://", "dest-queue": "to"}
+    for name, more in ("plain", {}), ("protected", {"internal": True}):
+        ctl("set_parameter", "shovel", name, json.dumps(shovel | more))
+    ctl("delete_shovel", "protected", code=69)
+    for name in "plain", "protected":
+        ctl("delete_shovel", name, "--force")
+    assert ctl.rows("list_parameters") == []
+    ctl("delete_shovel", "plain", "--force", code=69)
 
 
 def test_super_streams_and_their_consumer_groups(ctl):
@@ -294,7 +417,7 @@ def test_super_streams_and_their_consumer_groups(ctl):
         ctl("activate_stream_consumer", *group, "absent", code=69)
 
 
-def test_leadership_moves_to_the_named_node():
+def test_leaders_move_as_asked_and_a_member_is_not_reset():
     with Cluster(3, ["segment_bytes=1 MiB"]) as cluster:
         cluster[0].api().put("queues/%2F/q", {"durable": True})
         asked, wanted = cluster.followers()
@@ -304,3 +427,22 @@ def test_leadership_moves_to_the_named_node():
         assert asked.ctl("-s", "list_queues", "--local", "name") == ""
         assert wanted.name in asked.ctl("transfer_leadership", "q", "rabbit@absent", code=69)
         assert asked.ctl("-s", "metadata_store_status").count("\tvoter") == 3
+
+        for name in "ab":
+            api = asked.api()
+            api.put(f"vhosts/{name}")
+            api.put(f"queues/{name}/in-{name}", {"durable": True})
+        cluster.wait_until_replicated()
+        assert "have finished" in asked.ctl("check_if_new_quorum_queue_replicas_have_finished_initial_sync")
+        assert asked.status()["vhosts"][0]["learners"] == []
+        for name in "ab":
+            asked.ctl("transfer_leadership", "-p", name, f"in-{name}", wanted.name)
+        for patterns in ["--vhost-pattern", "^a$"], ["--queue-pattern", "^in-", "--vhost-pattern", "b"]:
+            asked.ctl("rebalance", "all", *patterns)
+            assert {cluster.leader(name) for name in "/ab"} == {wanted}
+        asked.ctl("rebalance", "all", "--queue-pattern", "^in-")
+        assert cluster.leader("a") is not cluster.leader("b") and cluster.leader() is wanted
+
+        asked.ctl("stop_app", "--force")
+        assert "forget_cluster_node" in asked.ctl("force_reset", code=64)
+        assert wanted.ctl("-s", "list_queues", "name") == "q\n"

@@ -122,11 +122,7 @@ impl Verb {
                 &["reached-target-cluster-size"],
                 "The target cluster size has been reached",
             ),
-            Self::CheckIfNewQuorumQueueReplicasHaveFinishedInitialSync => {
-                let vhosts = cluster_status::with_new_replicas(context)?;
-                none_of("virtual hosts have replicas that are catching up", &vhosts)
-                    .map(|()| "All replicas have finished their initial sync")
-            }
+            Self::CheckIfNewQuorumQueueReplicasHaveFinishedInitialSync => check_sync(context),
             Self::CheckIfAnyDeprecatedFeaturesAreUsed => {
                 let used = client.get(&["deprecated-features", "used"])?;
                 none_of("deprecated features are in use", &names(items(&used)))?;
@@ -167,6 +163,14 @@ impl Verb {
             .result(&json!({"result": "ok"}), &[passed.to_owned()]);
         Ok(())
     }
+}
+
+fn check_sync(context: &Context) -> Result<&'static str, Error> {
+    let Some(vhosts) = cluster_status::with_new_replicas(context)? else {
+        return Ok("Nothing to check: the server is not a member of a Menzil cluster");
+    };
+    none_of("virtual hosts have replicas that are catching up", &vhosts)?;
+    Ok("All replicas have finished their initial sync")
 }
 
 /// The result of a check that can fail only on RabbitMQ.

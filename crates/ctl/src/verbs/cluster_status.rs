@@ -268,11 +268,13 @@ pub(super) fn catalog(context: &Context) -> Result<(), Error> {
 }
 
 /// The virtual hosts that have a replica which does not vote yet.
-pub(super) fn with_new_replicas(context: &Context) -> Result<Vec<String>, Error> {
-    let cluster = cluster(context)?.unwrap_or_default();
+pub(super) fn with_new_replicas(context: &Context) -> Result<Option<Vec<String>>, Error> {
+    let Some(cluster) = cluster(context)? else {
+        return Ok(None);
+    };
     let vhosts = items(field(&cluster, "vhosts")).iter();
     let vhosts = vhosts.filter(|one| !items(field(one, "learners")).is_empty());
-    Ok(vhosts.map(|one| word(one, "name")).collect())
+    Ok(Some(vhosts.map(|one| word(one, "name")).collect()))
 }
 
 fn is_running(node: &Value) -> bool {
