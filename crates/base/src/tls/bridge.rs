@@ -3,8 +3,8 @@
 //! In addition to the rules of [`super::client`], the broker's certificate may be of version 1 below
 //! intermediate CAs, or be marked as a CA. Its common name counts unless it has a DNS name.
 //!
-//! Invariant: the certificate is always trusted and within its validity period. `bridge_insecure`
-//! skips only the check of its name.
+//! Invariant: the certificate is always trusted, and it and its trusted CA are within their validity
+//! periods. `bridge_insecure` skips only the check of its name.
 
 use std::io;
 use std::path::PathBuf;
@@ -32,7 +32,7 @@ use x509_cert::spki::ObjectIdentifier;
 use x509_cert::{Certificate, TbsCertificate};
 
 use super::client::{ServerVerifier, matches_host};
-use super::failure::describe_bridge_failure;
+use super::failure::{describe_bridge_failure, explained};
 use super::key::certified_key;
 use super::verifier::{check_purpose, check_validity, has_extension};
 use super::{PemFile, provider, subject};
@@ -90,20 +90,31 @@ impl BridgeTls {
     }
 
     fn config(&self) -> Result<ClientConfig, String> {
-        let (mut trust, mut has_ca) = (ServerVerifier::new(), false);
+        let (mut trust, mut with_lapsed) = (ServerVerifier::new(), ServerVerifier::new());
+        let (mut has_ca, now) = (false, UnixTime::now());
+        let mut add = |der: CertificateDer<'_>| {
+            let has_lapsed = Certificate::from_der(&der)
+                .is_ok_and(|one| check_validity(one.tbs_certificate(), now).is_err());
+            if !has_lapsed {
+                trust.add_certificate(der.clone())?;
+            }
+            with_lapsed.add_certificate(der)
+        };
         for (key, path) in [
             ("bridge_cafile", &self.ca_file),
             ("bridge_capath", &self.ca_directory),
         ] {
             if let Some(file) = PemFile::read_file_or_directory(key, path)? {
-                trust.add(&file)?;
+                for der in file.certificates()? {
+                    add(der).map_err(|error| file.wrong(error))?;
+                }
                 has_ca = true;
             }
         }
         if self.trusts_system || !has_ca {
             for der in rustls_native_certs::load_native_certs().certs {
                 // One unusable certificate of the system must not disable the others.
-                let _ = trust.add_certificate(der);
+                let _ = add(der);
             }
         }
         let versions = if self.requires_tls_1_3 {
@@ -112,11 +123,16 @@ impl BridgeTls {
             vec![&TLS13, &TLS12]
         };
         let checks_name = self.checks_name;
+        let [current, with_lapsed] = [trust, with_lapsed].map(|trust| Rules { trust, checks_name });
+        let verifier = BridgeVerifier {
+            current,
+            with_lapsed,
+        };
         let mut config = ClientConfig::builder_with_provider(provider().into())
             .with_protocol_versions(&versions)
             .map_err(|error| error.to_string())?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(BridgeVerifier { trust, checks_name }))
+            .with_custom_certificate_verifier(Arc::new(verifier))
             .with_no_client_auth();
         if !self.alpn.is_empty() {
             config.alpn_protocols = vec![self.alpn.clone().into_bytes()];
@@ -134,11 +150,18 @@ impl BridgeTls {
 
 #[derive(Debug)]
 struct BridgeVerifier {
+    current: Rules,
+    /// It also trusts CAs outside their validity periods, and only explains a refusal.
+    with_lapsed: Rules,
+}
+
+#[derive(Debug)]
+struct Rules {
     trust: ServerVerifier,
     checks_name: bool,
 }
 
-impl BridgeVerifier {
+impl Rules {
     /// Whether valid CAs without name constraints lead from the certificate to a trusted CA.
     fn has_unconstrained_path(
         &self,
@@ -169,17 +192,14 @@ impl BridgeVerifier {
         }
         false
     }
-}
 
-impl ServerCertVerifier for BridgeVerifier {
-    fn verify_server_cert(
+    fn check(
         &self,
         der: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         host: &ServerName<'_>,
-        _: &[u8],
         now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
+    ) -> Result<(), Error> {
         let whole = Certificate::from_der(der).ok();
         let standard = self.trust.check_chain(der, intermediates, now);
         // Name constraints would not apply to the names that only mosquitto's rules find.
@@ -208,7 +228,24 @@ impl ServerCertVerifier for BridgeVerifier {
                 .into());
             }
         }
-        Ok(ServerCertVerified::assertion())
+        Ok(())
+    }
+}
+
+impl ServerCertVerifier for BridgeVerifier {
+    fn verify_server_cert(
+        &self,
+        der: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        host: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        if self.current.check(der, intermediates, host, now).is_ok() {
+            return Ok(ServerCertVerified::assertion());
+        }
+        self.with_lapsed.check(der, intermediates, host, now)?;
+        Err(explained("its CA has expired or is not yet valid: install a current copy").into())
     }
 
     fn verify_tls12_signature(
@@ -217,7 +254,7 @@ impl ServerCertVerifier for BridgeVerifier {
         der: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.trust.verify_tls12_signature(message, der, signed)
+        (self.current.trust).verify_tls12_signature(message, der, signed)
     }
 
     fn verify_tls13_signature(
@@ -226,11 +263,11 @@ impl ServerCertVerifier for BridgeVerifier {
         der: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        self.trust.verify_tls13_signature(message, der, signed)
+        (self.current.trust).verify_tls13_signature(message, der, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.trust.supported_verify_schemes()
+        self.current.trust.supported_verify_schemes()
     }
 }
 
