@@ -1,5 +1,5 @@
-//! An HTTP client for authentication backends and the log collector. Concurrency, time and
-//! response size are limited.
+//! An HTTP client for authentication backends, the log collector and definitions. Concurrency, time
+//! and response size are limited.
 
 mod pool;
 mod proxy;
@@ -40,6 +40,7 @@ pub struct Remote {
     pub patience: Duration,
     /// Sent with every request.
     pub(crate) headers: HeaderMap,
+    answer_bytes_max: usize,
     proxy: Option<Proxy>,
     pool: Option<Pool>,
     turns: Semaphore,
@@ -62,6 +63,7 @@ impl Remote {
             tls: Arc::new(tls),
             patience: Duration::from_secs(settings.auth_timeout_seconds),
             headers: HeaderMap::new(),
+            answer_bytes_max: ANSWER_BYTES_MAX,
             proxy: None,
             pool: None,
             turns: Semaphore::new(QUESTIONS_MAX),
@@ -189,7 +191,7 @@ impl Remote {
         response: Response<Incoming>,
     ) -> Result<Response<Bytes>, Failure> {
         let (head, body) = response.into_parts();
-        let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await?;
+        let body = Limited::new(body, self.answer_bytes_max).collect().await?;
         if let Some(pool) = &self.pool {
             pool.put(url, sender);
         }
@@ -210,6 +212,28 @@ impl Remote {
         let connector = TlsConnector::from(Arc::clone(&self.tls));
         start(Box::new(connector.connect(name, socket).await?)).await
     }
+}
+
+/// Downloads the URL in the setting `definitions`. Blocks the thread.
+pub fn download_definitions(settings: &Settings, bytes_max: usize) -> Result<Bytes, Failure> {
+    let url = url("definitions", &settings.definitions.to_string_lossy())?;
+    let own = &settings.definitions_tls;
+    let tls = ClientOptions {
+        table: "definitions_tls",
+        ca: own.ca.as_deref(),
+        certificate: own.certificate.as_deref(),
+        key: own.key.as_deref(),
+        key_password: own.key_password.as_deref(),
+    };
+    let mut remote = Remote::new("definitions", settings, tls)?.with_proxy();
+    remote.answer_bytes_max = bytes_max;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let done = runtime.block_on(async {
+        tokio::time::timeout(Duration::from_secs(DOWNLOAD_SECONDS), remote.document(&url)).await
+    });
+    done.map_err(|_| format!("the download took more than {DOWNLOAD_SECONDS} seconds"))?
 }
 
 /// The connection's task ends when the sender and its response are dropped.
@@ -281,6 +305,7 @@ fn is_same_origin(one: &Uri, other: &Uri) -> bool {
 }
 
 const FORM: &str = "application/x-www-form-urlencoded";
+const DOWNLOAD_SECONDS: u64 = 120;
 const REDIRECTS_MAX: usize = 5;
 const QUESTIONS_MAX: usize = 32;
 const ANSWER_BYTES_MAX: usize = 1 << 20;

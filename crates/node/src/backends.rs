@@ -30,6 +30,8 @@ use rehash::Rehashes;
 /// The configured authentication and authorization backends, in order.
 pub(crate) struct Backends {
     steps: Vec<Step>,
+    /// The chain of `http_auth_backends`. If it is empty, HTTP logins use `steps`.
+    http_steps: Vec<Step>,
     internal: Internal,
     pub(crate) authorization_servers: Vec<AuthorizationServer>,
 }
@@ -93,13 +95,18 @@ impl Backends {
             users: Arc::clone(users),
             rehashes: Arc::new(Rehashes::new(settings)),
         };
-        let steps = settings
-            .auth_backends
-            .iter()
-            .map(|entry| Step::new(entry, settings, &internal));
-        let steps = steps.collect::<Result<_, _>>()?;
+        let chain = |entries: &[String]| -> Result<Vec<Step>, String> {
+            (entries
+                .iter()
+                .map(|entry| Step::new(entry, settings, &internal)))
+            .collect()
+        };
+        let steps = chain(&settings.auth_backends)?;
+        let http_steps = chain(&settings.http_auth_backends)
+            .map_err(|why| format!("http_auth_backends: {why}"))?;
         Ok(Self {
             steps,
+            http_steps,
             internal,
             authorization_servers: AuthorizationServer::all(settings)?,
         })
@@ -110,7 +117,7 @@ impl Backends {
     }
 
     pub(crate) fn add_signing_key(&self, id: &str, text: &str) -> Result<(), &'static str> {
-        let steps = self.steps.iter();
+        let steps = self.steps.iter().chain(&self.http_steps);
         let outcomes = steps.filter_map(|step| step.authentication.add_signing_key(id, text));
         (outcomes.reduce(Result::and)).unwrap_or(Err("auth_backends does not list oauth2"))
     }
@@ -123,7 +130,13 @@ impl Backends {
         claim: Claim<'_>,
     ) -> Result<Identity, LoginRefused> {
         let mut refused = LoginRefused::Credentials;
-        for step in &self.steps {
+        let is_separate = claim.protocol == Protocol::Http && !self.http_steps.is_empty();
+        let steps = if is_separate {
+            &self.http_steps
+        } else {
+            &self.steps
+        };
+        for step in steps {
             match step.identify(clock, claim).await {
                 Ok(identity) => {
                     self.internal

@@ -45,7 +45,10 @@ impl Preamble {
         socket: TcpStream,
         mut peer: SocketAddr,
     ) -> Option<(Stream, SocketAddr)> {
-        let patience = Duration::from_secs(node.settings.handshake_timeout_seconds);
+        let patience = Duration::from_secs(match node.settings.tls_handshake_timeout_seconds {
+            seconds if seconds > 0 && self.has_tls => seconds,
+            _ => node.settings.handshake_timeout_seconds,
+        });
         let why = match tokio::time::timeout(patience, self.open(node, socket, &mut peer)).await {
             Ok(Ok(stream)) => return Some((stream?, peer)),
             Ok(Err(why)) => why,

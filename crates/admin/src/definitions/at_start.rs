@@ -1,4 +1,4 @@
-//! The definitions that a server starts with: one file, or the files of a directory as one import.
+//! The definitions that a server starts with: a file, a URL, or a directory as one import.
 //! The cluster's name and tags of the settings are set before them.
 //!
 //! Invariant: an error in them neither changes nor creates the data directory.
@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use base64ct::{Base64, Encoding as _};
 use menzil_base::config::{Settings, pairs};
-use menzil_base::log;
+use menzil_base::{http_client, log};
 use menzil_model::Name;
 use menzil_node::catalog::{CLUSTER_NAME, Catalog};
 use menzil_node::changes::{CatalogDraft, CatalogLock, ChangeError, change};
@@ -19,7 +19,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::file::File;
 use super::import::{finish_last, prepare};
-use super::{ImportError, Parsed, Place, import, plan, syntax};
+use super::{CONTENT_BYTES_MAX, ImportError, Parsed, Place, import, plan, syntax};
 
 /// The global parameter with the cluster's tags.
 pub(crate) const CLUSTER_TAGS: &str = "cluster_tags";
@@ -35,7 +35,12 @@ pub fn read(settings: &Settings, users: &Users) -> Result<Option<Parsed>, String
     }
     let (mut all, mut hash) = (File::default(), Sha256::new());
     for file in files(path).map_err(|error| in_file(path, &error))? {
-        let bytes = std::fs::read(&file).map_err(|error| in_file(&file, &error))?;
+        let bytes = if is_url(&file) {
+            http_client::download_definitions(settings, CONTENT_BYTES_MAX).map(Vec::from)
+        } else {
+            std::fs::read(&file).map_err(Into::into)
+        };
+        let bytes = bytes.map_err(|error| in_file(&file, &error))?;
         hash.update(&bytes);
         all.append(syntax::read(&bytes).map_err(|error| in_file(&file, &error))?);
     }
@@ -201,8 +206,15 @@ pub(super) fn told(settings: &Settings, error: &ImportError) -> String {
     located().unwrap_or_else(|| in_file(&settings.definitions, error))
 }
 
+/// A URL is shown without its credentials and query, which may be secret.
 fn in_file(file: &Path, error: &dyn std::fmt::Display) -> String {
-    format!("{}: {error}", file.display())
+    let name = file.to_string_lossy();
+    let shown = is_url(file).then(|| name.split('?').next()?.rsplit('@').next());
+    format!("{}: {error}", shown.flatten().unwrap_or(&name))
+}
+
+fn is_url(path: &Path) -> bool {
+    (path.to_str()).is_some_and(|text| text.starts_with("https://") || text.starts_with("http://"))
 }
 
 /// Whether a folder has nothing of a journal yet.

@@ -222,6 +222,8 @@ pub enum Translation {
     Reversible,
     /// `/` and `.` are swapped, as in RabbitMQ.
     Plain,
+    /// As `Plain`, but `spBv1.0` becomes `spBv1___0`, as with RabbitMQ's `mqtt.sparkplug`.
+    Sparkplug,
 }
 
 impl From<Translation> for menzil_model::mqtt::Translation {
@@ -229,6 +231,7 @@ impl From<Translation> for menzil_model::mqtt::Translation {
         match setting {
             Translation::Reversible => Self::Reversible,
             Translation::Plain => Self::Plain,
+            Translation::Sparkplug => Self::Sparkplug,
         }
     }
 }

@@ -12,12 +12,14 @@ use super::rules::{Rule, rule};
 use super::{LoginFrom, SanType, Settings, listeners};
 
 /// The settings that a listener may override, without the prefix `tls_`.
-const KEYS: [&str; 8] = [
+const KEYS: [&str; 10] = [
     "certificate",
     "key",
     "key_password",
     "client_ca",
+    "client_certificates",
     "client_crl",
+    "client_depth",
     "versions",
     "ciphers",
     "login_from",
@@ -30,7 +32,9 @@ pub(crate) struct TlsOptions {
     pub(crate) key: PathBuf,
     pub(crate) key_password: String,
     pub(crate) client_ca: PathBuf,
+    pub(crate) client_certificates: PathBuf,
     pub(crate) client_crl: PathBuf,
+    pub(crate) client_depth: u8,
     pub(crate) is_client_optional: bool,
     /// Empty means all.
     pub(crate) versions: Vec<String>,
@@ -41,12 +45,24 @@ pub(crate) struct TlsOptions {
     overrides: Option<(String, Table)>,
 }
 
-/// The part of a client certificate that gives the user name.
+/// The parts of a client certificate that give the user name and the MQTT client identifier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LoginField {
-    pub(crate) from: LoginFrom,
-    pub(crate) san_type: SanType,
-    pub(crate) san_index: usize,
+    pub(crate) user: NameField,
+    pub(crate) client_id: Option<NameField>,
+}
+
+/// A field of a certificate, and the type and index that select among alternative names.
+type NameField = (LoginFrom, SanType, usize);
+
+/// Reads `distinguished_name` or `TYPE:INDEX`.
+fn name_field(text: &str) -> Option<NameField> {
+    if text == "distinguished_name" {
+        return Some((LoginFrom::DistinguishedName, SanType::default(), 0));
+    }
+    let (kind, index) = text.split_once(':')?;
+    let kind = toml::Value::from(kind).try_into().ok()?;
+    Some((LoginFrom::SubjectAlternativeName, kind, index.parse().ok()?))
 }
 
 impl TlsOptions {
@@ -81,14 +97,20 @@ impl Settings {
             key: value(own, "key", &self.tls_key)?,
             key_password: value(own, "key_password", &self.tls_key_password)?,
             client_ca: value(own, "client_ca", &self.tls_client_ca)?,
+            client_certificates: value(own, "client_certificates", &self.tls_client_certificates)?,
             client_crl: value(own, "client_crl", &self.tls_client_crl)?,
+            client_depth: value(own, "client_depth", &Some(self.tls_client_depth))?
+                .unwrap_or(u8::MAX),
             is_client_optional: self.tls_client_optional.iter().any(|one| one == listener),
             versions: value(own, "versions", &self.tls_versions)?,
             ciphers: value(own, "ciphers", &self.tls_ciphers)?,
             login_field: LoginField {
-                from: value(own, "login_from", &self.tls_login_from)?,
-                san_type: self.tls_login_san_type,
-                san_index: self.tls_login_san_index,
+                user: (
+                    value(own, "login_from", &self.tls_login_from)?,
+                    self.tls_login_san_type,
+                    self.tls_login_san_index,
+                ),
+                client_id: name_field(&self.tls_client_id_from),
             },
             overrides: own.map(|own| (listener.to_owned(), own.clone())),
         })
@@ -97,6 +119,14 @@ impl Settings {
     /// As [`Settings::check`]: rejects tables and revocation lists that would have no effect.
     pub(super) fn check_tls(&self) -> Result<(), (&'static str, String)> {
         const NO_CA: &str = "without it, client certificates are not requested";
+        let field = &self.tls_client_id_from;
+        if !field.is_empty() && name_field(field).is_none() {
+            let what = format!(
+                "tls_client_id_from is {field:?}: it must be distinguished_name, or TYPE:INDEX \
+                 with the type dns, ip, email, uri or other_name"
+            );
+            return Err(("tls_client_id_from", what));
+        }
         let mut has_ca = !self.tls_client_ca.as_os_str().is_empty();
         for (name, own) in &self.tls_listeners {
             let wrong = |what: &str| ("tls_listeners", format!("tls_listeners.{name}: {what}"));

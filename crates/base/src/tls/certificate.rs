@@ -35,7 +35,8 @@ impl Certificate {
     pub(super) fn read(der: &[u8], login_field: LoginField) -> der::Result<Self> {
         let whole = x509_cert::Certificate::from_der(der)?;
         let signed = whole.tbs_certificate();
-        let mut names = names(signed, login_field)?;
+        let client_ids = login_field.client_id.map(|field| names(signed, field));
+        let mut names = names(signed, login_field.user)?;
         names.dedup();
         names.retain(|name| !name.is_empty());
         Ok(Self {
@@ -43,7 +44,7 @@ impl Certificate {
             issuer: rfc_4514_form(signed.issuer()),
             not_before: signed.validity().not_before.to_unix_duration().as_secs(),
             not_after: signed.validity().not_after.to_unix_duration().as_secs(),
-            client_ids: Vec::new(),
+            client_ids: client_ids.transpose()?.unwrap_or_default(),
             user_names: (names.iter())
                 .filter_map(|name| Name::new(name.as_bytes()))
                 .collect(),
@@ -51,9 +52,12 @@ impl Certificate {
     }
 }
 
-fn names(signed: &TbsCertificate, field: LoginField) -> der::Result<Vec<String>> {
+fn names(
+    signed: &TbsCertificate,
+    (from, san_type, san_index): (LoginFrom, SanType, usize),
+) -> der::Result<Vec<String>> {
     let subject = signed.subject();
-    Ok(match field.from {
+    Ok(match from {
         LoginFrom::DistinguishedName => (rabbitmq_form(subject).into_iter())
             .chain([rfc_4514_form(subject)])
             .collect(),
@@ -67,9 +71,12 @@ fn names(signed: &TbsCertificate, field: LoginField) -> der::Result<Vec<String>>
             let all = extension.iter().flat_map(|(_, names)| &names.0);
             let name = all
                 .filter_map(alternative)
-                .filter(|(kind, _)| *kind == field.san_type)
-                .nth(field.san_index);
-            name.and_then(|(_, name)| name).into_iter().collect()
+                .filter(|(kind, _)| *kind == san_type)
+                .nth(san_index);
+            // An unreadable name is empty, which matches no user and no client.
+            name.map(|(_, name)| name.unwrap_or_default())
+                .into_iter()
+                .collect()
         }
     })
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rustls::ServerConfig;
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::UnixTime;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::SingleCertAndKey;
@@ -37,6 +37,7 @@ struct Files {
     key: PemFile,
     authorities: Option<PemFile>,
     revocations: Option<PemFile>,
+    clients: Option<Vec<CertificateDer<'static>>>,
 }
 
 impl Material {
@@ -150,7 +151,15 @@ impl Files {
             key: needed("key", &options.key)?,
             authorities: PemFile::read_file_or_directory(&client_ca, &options.client_ca)?,
             revocations: PemFile::read(&options.setting("client_crl"), &options.client_crl)?,
+            clients: PemFile::read_each(
+                &options.setting("client_certificates"),
+                &options.client_certificates,
+            )?,
         })
+    }
+
+    fn verifies_clients(&self) -> bool {
+        self.authorities.is_some() || self.clients.is_some()
     }
 
     fn config(&self, options: &TlsOptions) -> Result<ServerConfig, String> {
@@ -174,9 +183,9 @@ impl Files {
                     options.setting("versions")
                 )
             })?
-            .with_client_cert_verifier(self.verifier(provider, options.is_client_optional)?)
+            .with_client_cert_verifier(self.verifier(&provider, options)?)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
-        if self.authorities.is_some() {
+        if self.verifies_clients() {
             // A resumed session presents no certificate, so it could outlive a revoked one.
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
@@ -186,15 +195,16 @@ impl Files {
 
     fn verifier(
         &self,
-        provider: Arc<CryptoProvider>,
-        is_optional: bool,
+        provider: &Arc<CryptoProvider>,
+        options: &TlsOptions,
     ) -> Result<Arc<dyn ClientCertVerifier>, String> {
-        let Some(authorities) = &self.authorities else {
+        if !self.verifies_clients() {
             return Ok(WebPkiClientVerifier::no_client_auth());
-        };
-        let trust = Trust::of(authorities, self.revocations.as_ref())?;
-        let suspect = self.revocations.as_ref().unwrap_or(authorities);
-        let verifier = Verifier::new(trust, provider, is_optional);
+        }
+        let (authorities, revocations) = (self.authorities.as_ref(), self.revocations.as_ref());
+        let trust = Trust::of(authorities, revocations, self.clients.clone())?;
+        let suspect = revocations.or(authorities).unwrap_or(&self.chain);
+        let verifier = Verifier::new(trust, provider, options);
         Ok(Arc::new(verifier.map_err(|error| suspect.wrong(error))?))
     }
 }

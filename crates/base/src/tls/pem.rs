@@ -84,6 +84,27 @@ impl PemFile {
         Ok(Some(Self { place, bytes }))
     }
 
+    /// The certificates in all files of a directory, which may be empty or missing. A file without
+    /// a readable certificate is skipped, so that it cannot delay the removal of another.
+    pub(super) fn read_each(
+        setting: &str,
+        directory: &Path,
+    ) -> Result<Option<Vec<CertificateDer<'static>>>, String> {
+        if directory.as_os_str().is_empty() {
+            return Ok(None);
+        }
+        let paths = match entries(directory) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            paths => paths.map_err(|error| {
+                let directory = directory.display();
+                format!("{setting} {directory}: cannot read the directory: {error}")
+            })?,
+        };
+        let files = paths.iter().filter(|path| path.is_file());
+        let read = files.filter_map(|path| Self::read(setting, path).ok()??.certificates().ok());
+        Ok(Some(read.flatten().collect()))
+    }
+
     pub(crate) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, String> {
         let all = self.all("CERTIFICATE", "certificate")?.into_iter();
         Ok(all.map(|one| one.der.reveal().to_vec().into()).collect())
@@ -182,9 +203,8 @@ fn section<'a>(line: usize, label: &str, body: impl Iterator<Item = &'a str>) ->
     None
 }
 
-/// The links that `openssl rehash` made, which are all that OpenSSL trusts in a directory. Without
-/// such links, the `.pem` and `.crt` files.
-fn certificate_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
+/// The entries of a directory, in order.
+fn entries(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = std::fs::read_dir(directory)?.take(DIRECTORY_FILES_MAX + 1);
     let paths = entries.map(|entry| entry.map(|entry| entry.path()));
     let mut paths: Vec<PathBuf> = paths.collect::<io::Result<_>>()?;
@@ -192,6 +212,14 @@ fn certificate_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
         let what = format!("it has more than {DIRECTORY_FILES_MAX} files");
         return Err(io::Error::other(what));
     }
+    paths.sort();
+    Ok(paths)
+}
+
+/// The links that `openssl rehash` made, which are all that OpenSSL trusts in a directory. Without
+/// such links, the `.pem` and `.crt` files.
+fn certificate_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = entries(directory)?;
     let has_links = paths.iter().any(|path| is_hash_link(path));
     paths.retain(|path| {
         let is_pem = (path.extension()).is_some_and(|ending| ending == "pem" || ending == "crt");
@@ -202,7 +230,6 @@ fn certificate_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
                 is_pem
             }
     });
-    paths.sort();
     Ok(paths)
 }
 

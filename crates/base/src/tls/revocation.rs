@@ -5,7 +5,7 @@
 //! revoked certificates valid.
 
 use rustls::RootCertStore;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, Der, TrustAnchor};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use x509_cert::TbsCertificate;
 use x509_cert::crl::{CertificateList, TbsCertList};
 use x509_cert::der::Decode as _;
@@ -22,21 +22,52 @@ pub(super) struct Trust {
     pub(super) listed: Vec<(TbsCertificate, CertificateDer<'static>)>,
     /// Those of them that may issue certificates.
     pub(super) roots: RootCertStore,
+    /// The certificates of `tls_client_certificates`, if that is set.
+    pub(super) clients: Option<Vec<CertificateDer<'static>>>,
     /// The newest first.
     pub(super) lists: Vec<(CertificateList, CertificateRevocationListDer<'static>)>,
 }
 
 impl Trust {
-    pub(super) fn of(authorities: &PemFile, revocations: Option<&PemFile>) -> Result<Self, String> {
+    pub(super) fn of(
+        authorities: Option<&PemFile>,
+        revocations: Option<&PemFile>,
+        clients: Option<Vec<CertificateDer<'static>>>,
+    ) -> Result<Self, String> {
         let lists = revocations.map(lists).transpose()?.unwrap_or_default();
         let read: Vec<_> = lists.iter().map(|(list, _)| &list.tbs_cert_list).collect();
-        let listed = unrevoked(authorities, &read)?;
-        let roots = roots(authorities, &listed, revocations.is_some())?;
+        let (mut listed, mut store) = (Vec::new(), RootCertStore::empty());
+        if let Some(file) = authorities {
+            listed = unrevoked(file, &read)?;
+            store = roots(file, &listed, revocations.is_some())?;
+        }
         Ok(Self {
             listed,
-            roots,
+            roots: store,
+            clients,
             lists,
         })
+    }
+
+    /// Whether a revocation list names the certificate.
+    pub(super) fn revokes(&self, one: &TbsCertificate) -> bool {
+        let lists: Vec<_> = self
+            .lists
+            .iter()
+            .map(|(list, _)| &list.tbs_cert_list)
+            .collect();
+        is_listed(one, &lists)
+    }
+
+    /// The number of intermediate CAs from a listed CA up to its root, itself included.
+    pub(super) fn depth_of(&self, authority: &TbsCertificate) -> usize {
+        let listed = || self.listed.iter().map(|(one, _)| one);
+        let chain = std::iter::successors(Some(authority), |one| {
+            listed().find(|other| other.subject() == one.issuer())
+        });
+        let intermediates = chain.take_while(|one| one.subject() != one.issuer());
+        // CAs that have signed each other form a cycle.
+        intermediates.take(self.listed.len()).count()
     }
 }
 
@@ -101,14 +132,6 @@ fn roots(
             )));
         }
         roots.add(der.clone()).map_err(|error| file.wrong(error))?;
-    }
-    if roots.is_empty() {
-        // rustls wants one at least. Without a key it has signed nothing.
-        roots.roots.push(TrustAnchor {
-            subject: Der::from_slice(&[]),
-            subject_public_key_info: Der::from_slice(&[]),
-            name_constraints: None,
-        });
     }
     Ok(roots)
 }

@@ -1,19 +1,24 @@
-//! Verifies client certificates. rustls does so, except for two kinds that it rejects:
+//! Verifies client certificates. rustls does so, except for three kinds that it rejects:
 //!
+//! - A certificate in `tls_client_certificates` is trusted whoever issued it, and can issue nothing.
 //! - A self-signed certificate is trusted if exactly that certificate is listed in `tls_client_ca`.
 //! - An X.509 version 1 certificate is trusted if a listed CA signed it directly. It has no
 //!   extensions, so only its signature, validity period and revocation status need checks.
 //!
 //! Invariant: in every case the client proves in the handshake that it has the certificate's key.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms};
-use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::pki_types::{CertificateDer, Der, TrustAnchor, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
+    SignatureScheme,
+};
 use x509_cert::der::asn1::{AnyRef, BitString};
 use x509_cert::der::oid::db::rfc5280::{
     ID_CE_ISSUING_DISTRIBUTION_POINT, ID_CE_NAME_CONSTRAINTS, ID_KP_CLIENT_AUTH,
@@ -27,11 +32,18 @@ use x509_cert::{Certificate, TbsCertificate, Version};
 use super::failure::explained;
 use super::public_key;
 use super::revocation::{Trust, may_issue};
+use crate::config::TlsOptions;
 
 /// See the module.
 #[derive(Debug)]
 pub(super) struct Verifier {
     standard: Arc<dyn ClientCertVerifier>,
+    /// For each depth up to `depth_max` that a listed CA has, a verifier with only those CAs.
+    by_depth: Vec<(usize, Arc<dyn ClientCertVerifier>)>,
+    /// The greatest depth of a listed CA.
+    listed_depth: usize,
+    /// The most intermediate CAs in a client's chain, whether they are sent or listed.
+    depth_max: usize,
     trust: Trust,
     algorithms: WebPkiSupportedAlgorithms,
     /// The issuers that the handshake names, by which clients select a certificate.
@@ -44,27 +56,86 @@ const HINT_BYTES_MAX: usize = 32 * 1024;
 impl Verifier {
     pub(super) fn new(
         trust: Trust,
-        provider: Arc<CryptoProvider>,
-        is_optional: bool,
+        provider: &Arc<CryptoProvider>,
+        options: &TlsOptions,
     ) -> Result<Self, VerifierBuilderError> {
         let algorithms = provider.signature_verification_algorithms;
-        let mut builder =
-            WebPkiClientVerifier::builder_with_provider(trust.roots.clone().into(), provider)
-                .with_crls(trust.lists.iter().map(|(_, der)| der.clone()));
-        if is_optional {
-            builder = builder.allow_unauthenticated();
+        let build = |mut roots: RootCertStore| {
+            if roots.is_empty() {
+                // rustls needs at least one CA. Without a key, this one has signed nothing.
+                roots.roots.push(TrustAnchor {
+                    subject: Der::from_slice(&[]),
+                    subject_public_key_info: Der::from_slice(&[]),
+                    name_constraints: None,
+                });
+            }
+            let mut builder =
+                WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(provider))
+                    .with_crls(trust.lists.iter().map(|(_, der)| der.clone()));
+            if options.is_client_optional {
+                builder = builder.allow_unauthenticated();
+            }
+            builder.build()
+        };
+        let mut roots = BTreeMap::<usize, RootCertStore>::new();
+        for (one, der) in trust.listed.iter().filter(|(one, _)| may_issue(one)) {
+            let store = roots
+                .entry(trust.depth_of(one))
+                .or_insert_with(RootCertStore::empty);
+            store.add_parsable_certificates([der.clone()]);
         }
+        let listed_depth = roots.keys().copied().max().unwrap_or(0);
+        let depth_max = usize::from(options.client_depth);
+        let by_depth = (roots.into_iter().filter(|(depth, _)| *depth <= depth_max))
+            .map(|(depth, store)| Ok((depth, build(store)?)))
+            .collect::<Result<_, VerifierBuilderError>>()?;
         let subjects = trust.listed.iter().map(|(one, _)| one.subject().to_der());
         let mut subjects: Vec<Vec<u8>> = subjects.flatten().collect();
-        if subjects.iter().map(Vec::len).sum::<usize>() > HINT_BYTES_MAX {
+        if trust.clients.is_some() || subjects.iter().map(Vec::len).sum::<usize>() > HINT_BYTES_MAX
+        {
             subjects.clear();
         }
         Ok(Self {
-            standard: builder.build()?,
+            standard: build(trust.roots.clone())?,
+            by_depth,
+            listed_depth,
+            depth_max,
             trust,
             algorithms,
             hints: subjects.into_iter().map(DistinguishedName::from).collect(),
         })
+    }
+
+    /// The certificate, if it is in `tls_client_certificates` and not revoked.
+    fn known_client(&self, der: &CertificateDer<'_>) -> Option<Certificate> {
+        let mut clients = self.trust.clients.iter().flatten();
+        let whole: Certificate = Certificate::from_der(clients.find(|one| *one == der)?).ok()?;
+        (!self.trust.revokes(whole.tbs_certificate())).then_some(whole)
+    }
+
+    /// Checks that a valid chain is also valid without the CAs beyond `depth_max`. As in RFC 5280,
+    /// self-issued certificates do not count.
+    fn check_depth(
+        &self,
+        der: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), CertificateError> {
+        if intermediates.len() + self.listed_depth <= self.depth_max {
+            return Ok(());
+        }
+        let (free, counted): (Vec<_>, Vec<_>) =
+            intermediates.iter().partition(|one| is_self_issued(one));
+        let is_within = |(depth, verifier): &(usize, Arc<dyn ClientCertVerifier>)| {
+            let nearest = counted.iter().take(self.depth_max - depth);
+            let allowed: Vec<_> = nearest.chain(&free).map(|one| (*one).clone()).collect();
+            verifier.verify_client_cert(der, &allowed, now).is_ok()
+        };
+        self.by_depth
+            .iter()
+            .any(is_within)
+            .then_some(())
+            .ok_or_else(too_deep)
     }
 
     /// The certificate, if it is self-signed and listed.
@@ -96,6 +167,9 @@ impl Verifier {
                     "it is X.509 version 1 and its CA has name constraints: issue it again as \
                      version 3",
                 ));
+            }
+            if self.trust.depth_of(issuer) > self.depth_max {
+                return Err(too_deep());
             }
             return self.check_revocation(signed, issuer);
         }
@@ -159,14 +233,17 @@ impl ClientCertVerifier for Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        if let Some(listed) = self.listed(der) {
+        let client = self.known_client(der);
+        let client = client.as_ref().map(Certificate::tbs_certificate);
+        if let Some(listed) = client.or_else(|| self.listed(der)) {
             check_validity(listed, now)?;
             check_purpose(listed, ID_KP_CLIENT_AUTH)?;
         } else if let Some(whole) = version_1(der) {
             check_validity(whole.tbs_certificate(), now)?;
             self.check_version_1(&whole, der)?;
         } else {
-            return self.standard.verify_client_cert(der, intermediates, now);
+            self.standard.verify_client_cert(der, intermediates, now)?;
+            self.check_depth(der, intermediates, now)?;
         }
         Ok(ClientCertVerified::assertion())
     }
@@ -188,6 +265,16 @@ impl ClientCertVerifier for Verifier {
     ) -> Result<HandshakeSignatureValid, Error> {
         check_tls13_signature(&self.algorithms, message, der, signed)
     }
+}
+
+fn is_self_issued(der: &[u8]) -> bool {
+    Certificate::from_der(der).is_ok_and(|whole: Certificate| {
+        whole.tbs_certificate().subject() == whole.tbs_certificate().issuer()
+    })
+}
+
+fn too_deep() -> CertificateError {
+    explained("its chain has more intermediate CAs than tls_client_depth allows")
 }
 
 /// Checks that `issuer` signed the certificate or revocation list in `der`.

@@ -17,6 +17,8 @@ pub enum Translation {
     Reversible,
     /// As in RabbitMQ: `/` is swapped with `.`, and `+` with `*`.
     Plain,
+    /// As `Plain`, but the dot of a Sparkplug namespace such as `spBv1.0` is `___` in a key.
+    Sparkplug,
 }
 
 /// A character that must be escaped, and its hexadecimal digits.
@@ -33,6 +35,10 @@ impl Translation {
     pub fn write_key(self, text: &[u8], out: &mut Vec<u8>) {
         if self == Self::Plain {
             out.extend(text.iter().copied().map(swapped));
+            return;
+        }
+        if self == Self::Sparkplug {
+            out.extend(with_sparkplug(text, b".", b'/', b"___"));
             return;
         }
         for level in text.split(|byte| *byte == b'/') {
@@ -56,6 +62,7 @@ impl Translation {
                 (b'.', &KEY_ESCAPES),
             )),
             Self::Plain => Cow::Owned(topic.iter().copied().map(swapped).collect()),
+            Self::Sparkplug => Cow::Owned(with_sparkplug(topic, b".", b'/', b"___")),
         };
         (key.len() <= Name::BYTES_MAX).then_some(key)
     }
@@ -70,6 +77,7 @@ impl Translation {
                 Cow::Owned(translate(key, (b'.', &KEY_ESCAPES), (b'/', &TOPIC_ESCAPES)))
             }
             Self::Plain => Cow::Owned(key.iter().copied().map(swapped).collect()),
+            Self::Sparkplug => Cow::Owned(with_sparkplug(key, b"___", b'.', b".")),
         };
         let is_topic = !topic.is_empty()
             && !topic.iter().any(|byte| matches!(byte, 0 | b'+' | b'#'))
@@ -86,6 +94,31 @@ fn swapped(byte: u8) -> u8 {
         b'*' => b'+',
         other => other,
     }
+}
+
+/// Swaps separators. If the first level is a Sparkplug namespace that is followed by `separator`,
+/// the `dot` of its version becomes `new_dot`.
+#[inline(never)]
+fn with_sparkplug(text: &[u8], dot: &[u8], separator: u8, new_dot: &[u8]) -> Vec<u8> {
+    let after_major = || {
+        let version = (text.strip_prefix(b"spAv")).or_else(|| text.strip_prefix(b"spBv"))?;
+        let rest = after_digits(version)?;
+        let minor = rest.strip_prefix(dot)?;
+        (after_digits(minor)?.first() == Some(&separator))
+            .then_some((text.strip_suffix(rest)?, minor))
+    };
+    let (major, new_dot, rest) = match after_major() {
+        Some((major, minor)) => (major, new_dot, minor),
+        None => (&[][..], &[][..], text),
+    };
+    let namespace = major.iter().chain(new_dot).copied();
+    namespace.chain(rest.iter().copied().map(swapped)).collect()
+}
+
+/// What follows one or more digits.
+fn after_digits(text: &[u8]) -> Option<&[u8]> {
+    let count = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    text.get(count..).filter(|_| count > 0)
 }
 
 /// Translates text from one separator and set of escapes to another.

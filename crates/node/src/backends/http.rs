@@ -48,6 +48,7 @@ impl WebService {
         let gives_rights = settings
             .auth_backends
             .iter()
+            .chain(&settings.http_auth_backends)
             .any(|entry| entry.ends_with("http"));
         if gives_rights && (own.vhost_path.is_none() || own.resource_path.is_none()) {
             return Err(

@@ -93,6 +93,19 @@ async fn admit(
     (from, certificate): (IpAddr, Option<&Certificate>),
     session: Option<Session<'_>>,
 ) -> Result<Progress, Refused> {
+    let client_ids = certificate.map_or(&[][..], |one| one.client_ids.as_slice());
+    let is_own = |id: &String| *id.as_bytes() == *login.client_id;
+    // Redis clients do not choose an identifier.
+    if !client_ids.is_empty()
+        && service.protocol != Protocol::Resp
+        && !client_ids.iter().any(is_own)
+    {
+        return Err(Refused {
+            reason: ReasonCode::ClientIdNotValid,
+            advice: "the client identifier differs from the certificate field that \
+                     tls_client_id_from selects",
+        });
+    }
     if let Some(certificate) = certificate.filter(|_| service.certificate_login) {
         if login.step.is_some() {
             return Err(Refused {

@@ -186,10 +186,14 @@ fn config(listener: &Listener, exchange: Option<Name>) -> MqttConfig {
     let all = MQTT_VERSIONS.into_iter().zip(Version::ALL);
     let spoken = all.filter(|(name, _)| settings.mqtt_versions.iter().any(|one| one == name));
     let packet_bytes_max = u32::try_from(settings.mqtt_packet_bytes_max.0).unwrap_or(u32::MAX);
+    let login_seconds = match settings.mqtt_login_timeout_seconds {
+        0 => settings.handshake_timeout_seconds,
+        seconds => seconds,
+    };
     MqttConfig {
         versions: spoken.map(|(_, version)| version).collect(),
         exchange,
-        connect_ms: settings.handshake_timeout_seconds.saturating_mul(1000),
+        connect_ms: login_seconds.saturating_mul(1000),
         connect_bytes_max: settings
             .mqtt_connect_bytes_max
             .as_u32()

@@ -30,7 +30,10 @@ struct LoginMethods {
 #[cfg_attr(test, utoipa::path(get, path = "/api/login", tag = "login", security(()),
     responses((status = 200, body = LoginMethods))))]
 pub(crate) async fn methods(State(node): State<Arc<Node>>) -> Reply {
-    let mut backends = node.settings.auth_backends.iter();
+    let mut backends = match node.settings.http_auth_backends.as_slice() {
+        [] => node.settings.auth_backends.iter(),
+        own => own.iter(),
+    };
     ok(&LoginMethods {
         options: super::oauth2::SignOnOptions::of(&node),
         oauth2: menzil_node::login::authorization_server(&node).is_some(),

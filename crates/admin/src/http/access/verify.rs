@@ -23,7 +23,12 @@ pub(crate) async fn verify(State(node): State<Arc<Node>>, Body(asked): Body<Veri
         user: asked.username.as_bytes(),
         password: Secret::new(asked.password),
         from: Ipv4Addr::LOCALHOST.into(),
-        protocol: Protocol::Http,
+        // Like `rabbitmqctl authenticate_user`, this asks the backends of messaging clients.
+        protocol: if node.settings.http_auth_backends.is_empty() {
+            Protocol::Http
+        } else {
+            Protocol::Amqp
+        },
     };
     ok(&match menzil_node::login::login(&node, attempt).await {
         Ok(_) => json!({"authenticated": true}),

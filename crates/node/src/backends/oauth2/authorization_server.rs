@@ -88,7 +88,11 @@ impl AuthorizationServer {
     }
 
     fn new(settings: &Settings, client_id: String, own: OAuth2Settings) -> Result<Self, String> {
-        if !(settings.auth_backends.iter()).any(|entry| entry.starts_with("oauth2")) {
+        let mut backends = settings
+            .auth_backends
+            .iter()
+            .chain(&settings.http_auth_backends);
+        if !backends.any(|entry| entry.starts_with("oauth2")) {
             return Err("oauth2.client_id is set: add \"oauth2\" to auth_backends".into());
         }
         let (mut endpoints, mut discovery) = (None, None);

@@ -13,6 +13,7 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
     mechanisms(entries, out)?;
     anonymous(entries, out)?;
     credential_validator(entries, out)?;
+    client_id_field(entries, out)?;
     if let Some(entry) = entries.take("password_hashing_module") {
         match entry.value.strip_prefix("rabbit_password_hashing_") {
             Some(name @ ("sha256" | "sha512")) => out.set("password_hashing", name, &entry)?,
@@ -20,6 +21,23 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         }
     }
     Ok(())
+}
+
+fn client_id_field(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    let Some(entry) = entries.take("mqtt.ssl_cert_client_id_from") else {
+        return Ok(());
+    };
+    let field = match entry.word() {
+        "distinguished_name" => entry.word().to_owned(),
+        "subject_alternative_name" => {
+            let kind = entries.take("mqtt.ssl_cert_login_san_type");
+            let index = entries.take("mqtt.ssl_cert_login_san_index");
+            let index = index.map_or(Ok(0), |index| index.number())?;
+            format!("{}:{index}", kind.as_ref().map_or("dns", Entry::word))
+        }
+        _ => return Err(entry.invalid("distinguished_name or subject_alternative_name")),
+    };
+    out.set("tls_client_id_from", field, &entry)
 }
 
 fn credential_validator(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
@@ -89,16 +107,53 @@ fn loopback_users(entries: &mut Entries, out: &mut Translation) -> Result<(), Co
     Ok(())
 }
 
-fn definitions(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
-    if let Some(entry) = entries.take("definitions.import_backend")
-        && !entry.value.ends_with("local_filesystem")
-    {
-        return Err(entry.error(
-            "Menzil reads definitions only from files: download them and set load_definitions",
-        ));
+/// The entry with the URL, if `definitions.import_backend` selects a download.
+fn definitions_url(
+    entries: &mut Entries,
+    out: &mut Translation,
+) -> Result<Option<Entry>, ConfigError> {
+    let Some(backend) = entries.take("definitions.import_backend") else {
+        return Ok(None);
+    };
+    match backend.word().rsplit('_').next() {
+        Some("local" | "filesystem") => return Ok(None),
+        Some("http" | "https") => {}
+        _ => return Err(backend.invalid("local_filesystem or https")),
     }
+    let url = entries.take("definitions.https.url");
+    let url = url.ok_or_else(|| backend.error("set definitions.https.url too"))?;
+    if !url.value.starts_with("https://") && !url.value.starts_with("http://") {
+        return Err(url.error("write a URL such as https://HOST/PATH"));
+    }
+    for (key, setting) in [
+        ("cacertfile", "ca"),
+        ("certfile", "certificate"),
+        ("keyfile", "key"),
+    ] {
+        if let Some(entry) = entries.take(&format!("definitions.tls.{key}")) {
+            out.set_in("definitions_tls", setting, entry.path());
+        }
+    }
+    if let Some(entry) = entries.take("definitions.tls.password") {
+        out.set_in("definitions_tls", "key_password", entry.value);
+    }
+    for (name, entry) in entries.take_under("definitions.tls") {
+        if name == "crl_check" && !entry.is_false() {
+            return Err(
+                entry.refusal("it checks no revocation lists for downloads; remove the key")
+            );
+        } else if entry.value != "verify_peer" {
+            out.ignore(&entry, "the server is always verified, over TLS 1.2 or 1.3");
+        }
+    }
+    Ok(Some(url))
+}
+
+fn definitions(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    let url = definitions_url(entries, out)?;
     let legacy = entries.take("management.load_definitions");
-    let [path, short] = ["definitions.local.path", "load_definitions"].map(|key| entries.take(key));
+    let path = url.or_else(|| entries.take("definitions.local.path"));
+    let short = entries.take("load_definitions");
     let replaces_default_user = path.is_some() || short.is_some();
     let mut files = [short, path, legacy].into_iter().flatten();
     let Some(file) = files.next() else {

@@ -72,7 +72,7 @@ const PROVIDER_URL: &str = "provider_url";
 const HAS_PORTAL: &str = "has_portal";
 
 pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
-    let order = order(entries, out)?;
+    let order = orders(entries, out)?;
     for (backend, prefix) in [
         ("http", "auth_http"),
         ("ldap", "auth_ldap"),
@@ -114,24 +114,43 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
     Ok(())
 }
 
-/// Translates `auth_backends.N`, `auth_backends.N.authn` and `auth_backends.N.authz`.
-fn order(entries: &mut Entries, out: &mut Translation) -> Result<Vec<String>, ConfigError> {
-    let listed = entries.take_under("auth_backends");
-    let has_cache = listed
-        .iter()
+/// Translates the backends of clients and those of the HTTP API, and returns both together.
+fn orders(entries: &mut Entries, out: &mut Translation) -> Result<Vec<String>, ConfigError> {
+    let lists = [
+        ("auth_backends", "auth_backends"),
+        ("http_dispatch.auth_backends", "http_auth_backends"),
+    ]
+    .map(|(prefix, setting)| (setting, entries.take_under(prefix)));
+    let has_cache = (lists.iter().flat_map(|(_, listed)| listed))
         .any(|(_, entry)| entry.value.ends_with("cache"));
     let cached = ["", ".authn", ".authz"].map(|role| {
         let key = has_cache.then(|| format!("auth_cache.cached_backend{role}"))?;
         entries.take(&key)
     });
+    let mut all = Vec::new();
+    for (setting, listed) in &lists {
+        if let Some((_, first)) = listed.first() {
+            let order = order(listed, &cached)?;
+            out.set(setting, order.clone(), first)?;
+            all.extend(order);
+        }
+    }
+    Ok(all)
+}
+
+/// Reads the keys `N`, `N.authn` and `N.authz` of one list.
+fn order(
+    listed: &[(String, Entry)],
+    cached: &[Option<Entry>; 3],
+) -> Result<Vec<String>, ConfigError> {
     let mut positions = BTreeMap::<u64, [Option<&str>; 2]>::new();
-    for (name, entry) in &listed {
+    for (name, entry) in listed {
         let (position, role) = name.split_once('.').unwrap_or((name, ""));
         let position = position.parse().ok();
         let position = position.filter(|_| matches!(role, "" | "authn" | "authz"));
         let position = position.ok_or_else(|| entry.error("write auth_backends.NUMBER"))?;
         let [authn, authz] = positions.entry(position).or_default();
-        let [both, cached_authn, cached_authz] = &cached;
+        let [both, cached_authn, cached_authz] = cached;
         for (slot, other, cached) in [
             (authn, "authz", cached_authn),
             (authz, "authn", cached_authz),
@@ -141,18 +160,14 @@ fn order(entries: &mut Entries, out: &mut Translation) -> Result<Vec<String>, Co
             }
         }
     }
-    let order: Vec<String> = (positions.into_values())
+    Ok((positions.into_values())
         .filter_map(
             |[authn, authz]| match (authn.or(authz)?, authz.or(authn)?) {
                 (authn, authz) if authn == authz => Some(authn.to_owned()),
                 (authn, authz) => Some(format!("{authn}+{authz}")),
             },
         )
-        .collect();
-    if let Some((_, first)) = listed.first() {
-        out.set("auth_backends", order.clone(), first)?;
-    }
-    Ok(order)
+        .collect())
 }
 
 /// The cache stands for the backend behind it.

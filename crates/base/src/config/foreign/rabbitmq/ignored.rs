@@ -6,17 +6,14 @@ use crate::config::ConfigError;
 use crate::config::layers::distance;
 
 pub(super) const TRUST_STORE: &str =
-    "remove the trust store, and list the trusted certificates in ssl_options.cacertfile";
+    "it reads trusted certificates only from files; put them in trust_store.directory";
 
 /// Restrictions, by the start of their keys, and what to do instead. `false` restricts nothing.
 #[rustfmt::skip]
 const REFUSED: &[(&str, &str)] = &[
     ("trust_store.", TRUST_STORE),
     ("auth_ldap.queries.", "convert the file with --print-config and grant rights by ldap.groups"),
-    ("http_dispatch.auth_backends.", "the HTTP API uses auth_backends; remove the key"),
     ("auth_oauth2.scope_pattern_syntax", "scopes are wildcard patterns; remove the key and rewrite them"),
-    ("web_mqtt.allow_origins", "remove the key, and check the origin in a proxy"),
-    ("mqtt.ssl_cert_client_id_from", "client identifiers are not compared with certificates; remove the key"),
 ];
 
 /// Keys without effect, by their start, and the reason. The first match applies.
@@ -34,7 +31,8 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["cluster_", "net_ticktime", "raft.", "prevent_startup_if_node_was_reset"],
      "Menzil's clusters do not have this option"),
     (&["default_permissions."], "as in RabbitMQ, the rights are configure, write and read"),
-    (&["definitions."], "Menzil imports a local file, and compares it by SHA-256"),
+    (&["definitions.hashing."], "Menzil compares definitions by SHA-256"),
+    (&["definitions."], "definitions.import_backend does not select it"),
     (&["credential_validator."], "credential_validator.validation_backend does not select it"),
     (&["consumer_disconnected_timeout"], "a consumer ends with its connection, also after a failover"),
     (&["stream.ssl_cert_login"], "stream clients log in with a certificate if auth_mechanisms lists EXTERNAL"),
@@ -57,16 +55,14 @@ const IGNORED: &[(&[&str], &str)] = &[
        "message_store_", "mqtt.retained_message_store", "mqtt.durable_queue_type"],
      "Menzil stores everything in its journal"),
     (&["vm_memory_", "memory_monitor_interval", "disk_monitor_"], "Menzil measures resident memory and free space by itself"),
-    (&["tcp_listen_options", "mqtt.tcp_listen_options", "num_acceptors.", "mqtt.num_acceptors.",
-       "reverse_dns_lookups"],
+    (&["tcp_listen_options", "mqtt.tcp_listen_options", "num_acceptors.", "mqtt.num_acceptors."],
      "Menzil chooses its own socket options"),
-    (&["ssl_handshake_timeout", "mqtt.login_timeout"], "handshake_timeout applies to all listeners"),
+    (&["reverse_dns_lookups"], "connections are listed by address"),
     (&["ssl_allow_poodle_attack"], "Menzil has TLS 1.2 and 1.3"),
     (&["auth_cache.cached_backend"], "auth_backends does not list cache"),
     (&["auth_cache."], "Menzil caches permissions per connection"),
     (&["management.oauth_"], "management.oauth_enabled is not true, or auth_backends does not list oauth2"),
-    (&["mqtt.ssl_cert_login_san_"], "client identifiers are not taken from certificates"),
-    (&["web_mqtt.ws_path"], "the listener accepts any path"),
+    (&["mqtt.ssl_cert_login_san_"], "mqtt.ssl_cert_client_id_from is not subject_alternative_name"),
     (&["collect_statistics", "management_agent."], "Menzil always collects its statistics"),
     (&["web_mqtt.num_acceptors.", "stream.num_acceptors.", "stream.tcp_listen_options",
        "stomp.num_acceptors.", "stomp.tcp_listen_options", "web_stomp.num_acceptors."],
@@ -85,7 +81,7 @@ const GUARDED: &[&str] = &[
 /// The keys of those groups that have no effect, by one of their parts, and the reason.
 #[rustfmt::skip]
 const HARMLESS: &[(&[&str], &str)] = &[
-    (&["depth"], "Menzil accepts up to six intermediate CAs"),
+    (&["depth"], "no listener verifies clients with it"),
     (&["cacertfile"], "the listener is off or does not verify clients; put issuers in certfile"),
     (&["verify", "peer_verification", "hostname_verification", "fail_if_no_peer_cert", "sni"],
      "the listener is off; a backend's certificate and host name are always verified"),
@@ -121,7 +117,8 @@ const TRANSLATED: &[&str] = &[
     "load_definitions", "auth_backends", "auth_mechanisms", "anonymous_login_user",
     "password_hashing_module", "proxy_protocol", "disk_free_limit", "default_queue_type",
     "default_policies.", "default_limits.", "node_tags.", "runtime_parameters.", "queue_types.",
-    "exchange_types.",
+    "exchange_types.", "http_dispatch.auth_backends.", "ssl_handshake_timeout", "web_mqtt.allow_origins",
+    "web_mqtt.ws_path", "mqtt.ssl_cert_client_id_from", "mqtt.sparkplug",
 ];
 
 /// Parts of unknown keys that suggest a restriction.

@@ -9,7 +9,7 @@ use toml::{Table, Value};
 
 use super::super::entry::{Entries, Entry};
 use super::super::translation::address;
-use super::Translation;
+use super::{Kind, Translation, set_direct};
 use crate::config::{ConfigError, Notice};
 
 /// Listeners with one address: the prefix of their keys, their setting and their default port.
@@ -24,8 +24,27 @@ const WEB: [(&str, &str, u16); 8] = [
     ("web_stomp.ssl", "stomp_wss", 15673),
 ];
 
+const TRUST_STORE: &str = "trust_store.directory";
+
+/// Keys that correspond to one setting.
+#[rustfmt::skip]
+const DIRECT: [(&str, &str, Kind); 3] = [
+    ("mqtt.login_timeout", "mqtt_login_timeout_seconds", Kind::Milliseconds),
+    ("ssl_handshake_timeout", "tls_handshake_timeout_seconds", Kind::Milliseconds),
+    ("web_mqtt.ws_path", "mqtt_ws_path", Kind::Text),
+];
+
 pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     rename_legacy_keys(entries)?;
+    for (key, setting, kind) in DIRECT {
+        if let Some(entry) = entries.take(key) {
+            set_direct(setting, kind, &entry, out)?;
+        }
+    }
+    if entries.take_boolean("mqtt.sparkplug")? == Some(true) {
+        out.assume("mqtt_translation", "sparkplug");
+    }
+    origins("web_mqtt.allow_origins", "mqtt_ws_origins", entries, out)?;
     let mut shared = None;
     for (prefix, setting) in [
         ("listeners.tcp", "amqp"),
@@ -73,7 +92,39 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
             }
         }
     }
+    other_trust_store_keys(entries, out);
     Ok(())
+}
+
+/// Translates `KEY.NAME = ORIGIN`. `KEY = none` allows every origin.
+pub(super) fn origins(
+    key: &str,
+    setting: &str,
+    entries: &mut Entries,
+    out: &mut Translation,
+) -> Result<(), ConfigError> {
+    for (_, entry) in entries.take_under(key) {
+        out.push(setting, entry.value.trim_matches('"'));
+    }
+    match entries.take(key).filter(|entry| entry.value != "none") {
+        Some(entry) => Err(entry.invalid(&format!("none, or {key}.1 = ORIGIN"))),
+        None => Ok(()),
+    }
+}
+
+/// The keys of other providers than the directory remain, and stop the start.
+fn other_trust_store_keys(entries: &mut Entries, out: &mut Translation) {
+    if let Some(entry) = entries.take(TRUST_STORE) {
+        out.ignore(&entry, "no listener uses ssl_options");
+    }
+    if let Some(entry) = entries.take("trust_store.refresh_interval") {
+        out.ignore(&entry, "the directory is read every tls_watch_seconds");
+    }
+    for (_, entry) in entries.take_under("trust_store.providers") {
+        if !matches!(entry.word(), "file" | "rabbit_trust_store_file_provider") {
+            entries.insert(entry);
+        }
+    }
 }
 
 /// Closes the listeners of plugins that are not enabled, and opens those of the others.
@@ -235,11 +286,24 @@ impl Tls {
             Some(_) | None => false,
         };
         let is_required = entries.take_boolean(&key("fail_if_no_peer_cert"))?;
+        // As in RabbitMQ, the trust store turns verification on, and adds to the CAs.
+        let store = (prefix == "ssl_options")
+            .then(|| entries.take(TRUST_STORE))
+            .flatten();
+        let verifies = verifies || store.is_some();
         if verifies {
             let ca = entries.take(&key("cacertfile"));
-            let ca = ca.ok_or_else(|| missing("cacertfile"))?;
-            options.insert("client_ca".into(), ca.path().into());
-            check_verification(prefix, entries)?;
+            if ca.is_none() && store.is_none() {
+                return Err(missing("cacertfile"));
+            }
+            for (name, entry) in [("client_ca", ca), ("client_certificates", store)] {
+                options.extend(entry.map(|entry| (name.to_owned(), entry.path().into())));
+            }
+            if let Some(entry) = entries.take(&key("depth")) {
+                let depth = out.nearest("tls_client_depth", entry.number()?, &entry);
+                options.insert("client_depth".into(), depth.into());
+            }
+            check_revocation(prefix, entries)?;
         }
         let versions = entries.take_under(&key("versions"));
         if let Some((_, first)) = versions.first() {
@@ -284,17 +348,12 @@ impl Tls {
     }
 }
 
-/// Refuses the checks of client certificates that Menzil would not make.
-fn check_verification(prefix: &str, entries: &Entries) -> Result<(), ConfigError> {
-    let get = |name| entries.get(&format!("{prefix}.{name}"));
-    if let Some(entry) = get("crl_check").filter(|entry| !entry.is_false()) {
-        return Err(entry.refusal(
+fn check_revocation(prefix: &str, entries: &Entries) -> Result<(), ConfigError> {
+    match entries.get(&format!("{prefix}.crl_check")) {
+        Some(entry) if !entry.is_false() => Err(entry.refusal(
             "it does not download revocation lists; remove the key and name a file of lists in \
              MENZIL_TLS_CLIENT_CRL",
-        ));
-    }
-    match get("depth").filter(|entry| entry.value == "0") {
-        Some(entry) => Err(entry.refusal("it accepts intermediate CAs; remove the key")),
-        None => Ok(()),
+        )),
+        Some(_) | None => Ok(()),
     }
 }

@@ -17,14 +17,7 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         let key = "web_stomp.tcp.port".to_owned();
         entries.insert(Entry { key, ..entry });
     }
-    for (_, entry) in entries.take_under("web_stomp.allow_origins") {
-        out.push("stomp_ws_origins", entry.value.trim_matches('"'));
-    }
-    if let Some(entry) = entries.take("web_stomp.allow_origins")
-        && entry.value != "none"
-    {
-        return Err(entry.invalid("none, or web_stomp.allow_origins.1 = ORIGIN"));
-    }
+    super::listeners::origins("web_stomp.allow_origins", "stomp_ws_origins", entries, out)?;
     default_user(entries, out)
 }
 
