@@ -132,6 +132,8 @@ pub struct Parsed {
     passed_over: Vec<Ignored>,
     /// The hash of the files, if they are imported only after a change.
     digest: Option<String>,
+    /// The importing user may not create or change operator policies.
+    pub(crate) keeps_operator_policies: bool,
 }
 
 /// Reads definitions. Nothing of the server is looked at. Objects that name no virtual host, as in

@@ -290,6 +290,9 @@ impl VirtualHost {
 impl User {
     fn enter(&self, draft: &mut CatalogDraft<'_>) -> Result<(), ChangeError> {
         if draft.check_changeable(&self.name).is_ok() {
+            if let Some(password) = &self.password {
+                draft.check_password(password)?;
+            }
             let hashing = self
                 .hashing_algorithm
                 .unwrap_or(draft.settings.password_hashing);

@@ -107,13 +107,17 @@ pub(super) fn prepare_on(
     parsed: &mut Parsed,
 ) -> Result<Imported, ImportError> {
     leaders::split(node, parsed)?;
-    prepare(draft, parsed, |vhost, plan| {
+    let imported = prepare(draft, parsed, |vhost, plan| {
         if node.cluster.is_some() {
             return leaders::check(node, vhost, plan);
         }
         let shard = node.shards.get(vhost.as_bytes())?;
         Some(shard.inspect(|shard| check(shard, vhost, plan)))
-    })
+    })?;
+    if parsed.keeps_operator_policies {
+        super::preview::check_operator_policies_kept(node, parsed)?;
+    }
+    Ok(imported)
 }
 
 /// Enters the catalog's part into the draft and checks the rest. `in_shard` runs a check on a
@@ -124,11 +128,12 @@ pub(super) fn prepare(
     in_shard: impl Fn(&str, &Plan) -> Option<Checked>,
 ) -> Result<Imported, ImportError> {
     let entered = parsed.access.enter(draft)?;
-    let fresh = new_shard(
-        ShardSettings::default(),
-        &Name::from("new"),
-        &mut NullLog::default(),
-    );
+    let mut settings = ShardSettings::default();
+    settings
+        .rules
+        .disabled
+        .clone_from(&draft.settings.disabled_features);
+    let fresh = new_shard(settings, &Name::from("new"), &mut NullLog::default());
     for (vhost, plan) in &mut parsed.plans {
         if !draft.vhosts.contains(vhost.as_bytes()) {
             return Err(plan.error(0, unknown_vhost(vhost)));

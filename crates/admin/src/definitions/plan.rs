@@ -157,6 +157,7 @@ pub(super) fn plans(mut file: File) -> Result<Parsed, ImportError> {
         access,
         passed_over,
         digest: None,
+        keeps_operator_policies: false,
     })
 }
 

@@ -78,14 +78,41 @@ pub(crate) fn preview(
     }
     drop(turn);
     for (vhost, plan) in &parsed.plans {
-        let statuses = if node.cluster.is_some() {
-            leaders::statuses(node, vhost, plan)?
-        } else {
-            (node.shards.get(vhost.as_bytes())).map(|shard| statuses(&shard, plan))
-        };
-        preview.add_objects(vhost, plan, &statuses.unwrap_or_default());
+        preview.add_objects(vhost, plan, &statuses_on(node, vhost, plan)?);
     }
     Ok(preview)
+}
+
+/// Refuses definitions that would create or change an operator policy.
+pub(super) fn check_operator_policies_kept(
+    node: &Node,
+    parsed: &Parsed,
+) -> Result<(), ImportError> {
+    for (vhost, plan) in &parsed.plans {
+        let policies = &plan.definitions.policies;
+        if !policies.iter().any(|one| one.is_operator) {
+            continue;
+        }
+        let statuses = statuses_on(node, vhost, plan)?;
+        for (number, one) in policies.iter().enumerate() {
+            if one.is_operator && statuses.get(number).unwrap_or(&ABSENT).differs {
+                let what = "the server's setting disabled_features lists operator_policy_changes: \
+                            remove the entry, or import the file through the control socket";
+                return Err(plan.error(number, what.to_owned()));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Empty if the virtual host does not exist yet.
+fn statuses_on(node: &Node, vhost: &str, plan: &Plan) -> Result<Vec<Status>, ImportError> {
+    let found = if node.cluster.is_some() {
+        leaders::statuses(node, vhost, plan)?
+    } else {
+        (node.shards.get(vhost.as_bytes())).map(|shard| statuses(&shard, plan))
+    };
+    Ok(found.unwrap_or_default())
 }
 
 impl ImportPreview {

@@ -9,6 +9,7 @@ use crate::definitions::{self, CONTENT_BYTES_MAX, PolicyParts};
 use crate::http::diagnostics::{explain, stats};
 use crate::http::messaging::delays;
 use crate::http::objects::effective;
+use crate::http::objects::policies::check_operators_changeable;
 use crate::http::prelude::*;
 use crate::http::request::change::existing_shard;
 use crate::http::request::read_request::extend;
@@ -80,6 +81,14 @@ pub(crate) async fn ask(
     .await
 }
 
+fn changeable_policy(node: &Node, caller: &Caller, body: &[u8]) -> Result<PolicyOf, ApiError> {
+    let of: PolicyOf = read(body)?;
+    if of.operator {
+        check_operators_changeable(node, caller)?;
+    }
+    Ok(of)
+}
+
 fn answer(
     node: &Node,
     caller: &Caller,
@@ -102,13 +111,13 @@ fn answer(
             Ok(json!({ "policies": all.collect::<Vec<_>>() }))
         }
         "set-policy" => {
-            let of: PolicyOf = read(body)?;
+            let of = changeable_policy(node, caller, body)?;
             let shard = existing_shard(node, &of.vhost)?;
             let set = policies::set(node, &shard, (&of.name, of.operator), &of.parts)?;
             Ok(json!({ "set": crate::http::objects::policies::described(&shard, set)? }))
         }
         "clear-policy" => {
-            let of: PolicyOf = read(body)?;
+            let of = changeable_policy(node, caller, body)?;
             if policies::clear(
                 node,
                 &*existing_shard(node, &of.vhost)?,
@@ -132,7 +141,8 @@ fn answer(
             effective::of(node, &of.vhost, &object)
         }
         "import" => {
-            let parsed = definitions::parse(body, query.text("vhost"))?;
+            let mut parsed = definitions::parse(body, query.text("vhost"))?;
+            parsed.keeps_operator_policies = check_operators_changeable(node, caller).is_err();
             let by = &caller.identity.name;
             Ok(json!(definitions::import(
                 node,

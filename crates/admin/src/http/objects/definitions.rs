@@ -7,6 +7,7 @@ use tokio::sync::mpsc;
 use crate::definitions::ImportPreview;
 use crate::definitions::export::Export;
 use crate::definitions::{self, CONTENT_BYTES_MAX, ImportError};
+use crate::http::objects::policies::check_operators_changeable;
 use crate::http::prelude::*;
 use crate::http::request::catalog::vhost_not_found;
 use crate::http::response::reply::streamed;
@@ -81,9 +82,14 @@ async fn run(
     let bytes = read_body(&node, request, CONTENT_BYTES_MAX).await?;
     let reports_progress = query.flag("progress");
     let is_dry_run = query.condition("dry_run")?;
-    let parse = move |file: &[u8]| match &vhost {
-        Some(vhost) => definitions::parse_into(file, vhost),
-        None => definitions::parse(file, query.text("default_vhost")),
+    let is_restricted = check_operators_changeable(&node, &caller).is_err();
+    let parse = move |file: &[u8]| -> Result<_, ImportError> {
+        let mut parsed = match &vhost {
+            Some(vhost) => definitions::parse_into(file, vhost)?,
+            None => definitions::parse(file, query.text("default_vhost"))?,
+        };
+        parsed.keeps_operator_policies = is_restricted;
+        Ok(parsed)
     };
     if is_dry_run {
         return blocking(move || {

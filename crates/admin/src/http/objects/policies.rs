@@ -120,7 +120,7 @@ pub(crate) async fn put_operators(
     query: Query,
     Body(body): Body<NewPolicy>,
 ) -> Reply {
-    check_operators_changeable(&change)?;
+    check_operators_changeable(&change.node, &change.caller)?;
     blocking(move || set(&change, &name, true, &query, body)).await
 }
 
@@ -134,14 +134,13 @@ pub(crate) async fn put_operators(
     )
 )]
 pub(crate) async fn delete_operators(change: Change, Path((_, name)): Named) -> Reply {
-    check_operators_changeable(&change)?;
+    check_operators_changeable(&change.node, &change.caller)?;
     blocking(move || clear(&change, &name, true)).await
 }
 
 /// Like `rabbitmqctl`, the control socket is exempt from the restriction.
-fn check_operators_changeable(change: &Change) -> Result<(), ApiError> {
-    if change.node.settings.disables("operator_policy_changes") && !change.caller.identity.is_owner
-    {
+pub(crate) fn check_operators_changeable(node: &Node, caller: &Caller) -> Result<(), ApiError> {
+    if node.settings.disables("operator_policy_changes") && !caller.identity.is_owner {
         return Err(ApiError::new(
             StatusCode::METHOD_NOT_ALLOWED,
             "method_not_allowed",
