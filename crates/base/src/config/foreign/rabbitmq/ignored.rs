@@ -25,12 +25,12 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["nodename"], "set MENZIL_NODE_NAME instead"),
     (&["distributed_cookie"], "set MENZIL_CLUSTER_SECRET instead"),
     (&["distribution."], "MENZIL_CLUSTER sets the address for other nodes"),
-    (&["queue_leader_locator", "queue_master_locator", "mirroring_", "quorum_queue."],
+    (&["queue_leader_locator", "queue_master_locator", "mirroring_", "quorum_queue.",
+       "management.restrictions.quorum_queue_replica_operations."],
      "a cluster replicates whole virtual hosts, each with one leader"),
     (&["cluster_queue_limit", "cluster_exchange_limit"], "objects are not counted across virtual hosts; set default_limits"),
     (&["cluster_", "net_ticktime", "raft.", "prevent_startup_if_node_was_reset"],
      "Menzil's clusters do not have this option"),
-    (&["default_permissions."], "as in RabbitMQ, the rights are configure, write and read"),
     (&["definitions.hashing."], "Menzil compares definitions by SHA-256"),
     (&["definitions."], "definitions.import_backend does not select it"),
     (&["credential_validator."], "credential_validator.validation_backend does not select it"),
@@ -99,9 +99,16 @@ const HARMLESS: &[(&[&str], &str)] = &[
     (&["dn_lookup_base"], "auth_ldap.dn_lookup_attribute is not set"),
 ];
 
+/// Groups whose keys are all translated or listed above, so that any other is a mistake.
+#[rustfmt::skip]
+const COMPLETE: &[&str] = &[
+    "default_permissions.", "default_policies.", "default_limits.", "runtime_parameters.",
+    "queue_types.", "exchange_types.", "management.restrictions.", "management.cors.",
+    "management.headers.", "stomp.",
+];
+
 /// Plugins whose other keys have no effect, unless they look like restrictions.
-const PLUGINS: [&str; 7] = [
-    "stomp.",
+const PLUGINS: [&str; 6] = [
     "web_stomp.",
     "management.",
     "prometheus.",
@@ -118,7 +125,9 @@ const TRANSLATED: &[&str] = &[
     "password_hashing_module", "proxy_protocol", "disk_free_limit", "default_queue_type",
     "default_policies.", "default_limits.", "node_tags.", "runtime_parameters.", "queue_types.",
     "exchange_types.", "http_dispatch.auth_backends.", "ssl_handshake_timeout", "web_mqtt.allow_origins",
-    "web_mqtt.ws_path", "mqtt.ssl_cert_client_id_from", "mqtt.sparkplug",
+    "web_mqtt.ws_path", "mqtt.ssl_cert_client_id_from", "mqtt.sparkplug", "mqtt.login_timeout",
+    "mqtt.default_user", "mqtt.max_connections", "stream.max_connections", "web_mqtt.max_connections",
+    "web_stomp.max_connections",
 ];
 
 /// Parts of unknown keys that suggest a restriction.
@@ -128,7 +137,9 @@ const SENSITIVE: [&str; 9] = ["auth", "ssl", "tls", "listen", "loopback", "pass"
 fn known() -> impl Iterator<Item = &'static str> {
     let ignored = IGNORED.iter().flat_map(|(starts, _)| starts.iter());
     let refused = REFUSED.iter().map(|(start, _)| start);
-    let groups = TRANSLATED.iter().chain(GUARDED).chain(&PLUGINS);
+    let groups = (TRANSLATED.iter().chain(GUARDED))
+        .chain(COMPLETE)
+        .chain(&PLUGINS);
     groups.chain(refused).chain(ignored).copied()
 }
 
@@ -163,7 +174,10 @@ pub(super) fn report(entry: &Entry, out: &mut Translation) -> Result<(), ConfigE
     match reason {
         Some((_, reason)) => out.ignore(entry, reason),
         None if key.ends_with("ssl_options") && entry.value == "none" => {}
-        None if is_guarded || SENSITIVE.iter().any(|part| key.contains(part)) => {
+        None if is_guarded
+            || matches(COMPLETE)
+            || SENSITIVE.iter().any(|part| key.contains(part)) =>
+        {
             return Err(entry.error("unknown key that may restrict access: correct or remove it"));
         }
         None if matches(&PLUGINS) => out.ignore(entry, "the built-in plugin lacks this option"),
