@@ -145,7 +145,10 @@ pub(in crate::config) fn translate(
     out.assume("mqtt_anonymous_user", "guest");
     let file = (environment.get("RABBITMQ_ENABLED_PLUGINS_FILE"))
         .map_or_else(|| path.with_file_name("enabled_plugins"), PathBuf::from);
-    let enabled = plugins::read(&file)?;
+    let mut enabled = plugins::read(&file)?;
+    if let Some(enabled) = &mut enabled {
+        follow_trust_store(enabled, &mut entries, &mut out);
+    }
     let mut out = apply(entries, out)?;
     if let Some(enabled) = enabled {
         report_plugins(&file, &enabled, &mut out)?;
@@ -229,6 +232,19 @@ fn watermarks(entries: &mut Entries, out: &mut Translation) -> Result<(), Config
     Ok(())
 }
 
+const TRUST_STORE_PLUGIN: &str = "rabbitmq_trust_store";
+
+/// The trust store's keys need its plugin, and the plugin is supported only with a directory.
+fn follow_trust_store(enabled: &mut Vec<String>, entries: &mut Entries, out: &mut Translation) {
+    if !enabled.iter().any(|name| name == TRUST_STORE_PLUGIN) {
+        for (_, entry) in entries.take_under("trust_store") {
+            out.ignore(&entry, "enabled_plugins does not list its plugin");
+        }
+    } else if entries.get("trust_store.directory").is_some() {
+        enabled.retain(|name| name != TRUST_STORE_PLUGIN);
+    }
+}
+
 fn report_plugins(file: &Path, names: &[String], out: &mut Translation) -> Result<(), ConfigError> {
     for name in names {
         let entry = Entry {
@@ -243,7 +259,7 @@ fn report_plugins(file: &Path, names: &[String], out: &mut Translation) -> Resul
                 out.ignore(&entry, "list the cluster's nodes in MENZIL_CLUSTER_PEERS");
             }
             Support::Inactive => out.ignore(&entry, "this plugin is inactive in Menzil"),
-            Support::Missing if name == "rabbitmq_trust_store" => {
+            Support::Missing if name == TRUST_STORE_PLUGIN => {
                 return Err(entry.refusal(ignored::TRUST_STORE));
             }
             Support::Missing => out.ignore(&entry, "Menzil does not have this plugin"),
