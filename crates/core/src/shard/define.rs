@@ -178,9 +178,29 @@ impl Shard {
                     }
                 }
             };
-            checked.map_err(|refusal| Box::new((number, refusal)))?;
+            checked
+                .and_then(|()| self.check_features(definition))
+                .map_err(|refusal| Box::new((number, refusal)))?;
         }
         Ok(())
+    }
+
+    /// Refuses a new queue or exchange that needs a disabled feature.
+    fn check_features(&self, definition: Definition<'_>) -> Result<(), Refusal> {
+        let rules = &self.settings.rules;
+        match definition {
+            Definition::Queue(declare) if !self.is_defined(definition) => {
+                rules.check_queue(declare)
+            }
+            Definition::Exchange(declare) if !self.is_defined(definition) => {
+                rules.check_exchange(&declare.exchange, declare.kind.as_bytes())
+            }
+            Definition::Policy(_)
+            | Definition::Exchange(_)
+            | Definition::Queue(_)
+            | Definition::ExchangeBinding(_)
+            | Definition::QueueBinding(_) => Ok(()),
+        }
     }
 
     /// Checks the definitions against the queue limit in `terms`. Errors are reported as in
