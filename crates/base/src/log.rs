@@ -1,4 +1,5 @@
-//! The server's log: one line per event on standard error and in `log_file`, as text or JSON.
+//! The server's log: one line per event on standard error and the configured destinations, as text
+//! or JSON.
 //!
 //! Each line is a `tracing` event, so a program that embeds the server may install its own
 //! subscriber. Invariant: our subscriber escapes values here and nowhere else, so client-supplied
@@ -6,10 +7,14 @@
 
 mod event;
 mod file;
+pub mod http;
 pub mod recent;
 mod subscriber;
+mod syslog;
 
 use std::fmt::{Display, Write as _};
+use std::io::Read as _;
+use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use menzil_journal::{CheckpointError, Damage, ReadError, TornTail};
@@ -17,9 +22,11 @@ use menzil_model::{ConnectionId, Escaped, Name, Position, text_of};
 use serde_json::Value;
 use tracing::Level;
 
-pub use subscriber::{level, set_level};
+pub use subscriber::{follow, level, set_level};
 
 use crate::config::{LogLevel, Settings};
+
+const MOTD_BYTES_MAX: u64 = 16 << 10;
 
 /// A named value of a line.
 pub type Field<'a> = (&'a str, &'a dyn Loggable);
@@ -100,17 +107,42 @@ pub type Sink = fn(Duration, LogLevel, &str, &[Field<'_>]);
 
 /// Installs our subscriber for the process, unless it already has one.
 pub fn install(settings: &Settings, sink: Option<Sink>) {
-    let (file, failure) = match file::LogFile::open(settings) {
-        Ok(file) => (file, None),
-        Err(why) => (None, Some(why)),
-    };
-    let _ = tracing::subscriber::set_global_default(subscriber::Lines::new(settings, file, sink));
-    if let Some(why) = failure {
-        error(
+    let mut failures = Vec::new();
+    let mut fail = |message: &'static str, why| failures.push((message, why));
+    let file = file::LogFile::open(&settings.log_file, settings).map_err(|why| {
+        fail(
             "cannot write log_file, so the log goes only to standard error",
-            &[("file", &settings.log_file.display()), ("why", &why)],
+            why,
+        )
+    });
+    let syslog = syslog::Syslog::open(settings)
+        .map_err(|why| fail("cannot use log_syslog; correct it and restart", why));
+    if let Err(why) = http::open(settings) {
+        fail(
+            "cannot write log_http_file, so requests are not logged",
+            why,
         );
     }
+    let lines = subscriber::Lines::new(settings, file.ok().flatten(), syslog.ok().flatten(), sink);
+    let _ = tracing::subscriber::set_global_default(lines);
+    for (message, why) in failures {
+        error(message, &[("why", &why)]);
+    }
+    if !settings.motd_file.as_os_str().is_empty()
+        && let Err(why) = log_motd(&settings.motd_file)
+    {
+        let file = settings.motd_file.display();
+        warn("cannot read motd_file", &[("file", &file), ("why", &why)]);
+    }
+}
+
+fn log_motd(path: &Path) -> std::io::Result<()> {
+    let mut text = Vec::new();
+    (std::fs::File::open(path)?.take(MOTD_BYTES_MAX)).read_to_end(&mut text)?;
+    for line in String::from_utf8_lossy(&text).trim_end().lines() {
+        info(line, &[]);
+    }
+    Ok(())
 }
 
 /// A failure that needs an operator.
@@ -178,6 +210,28 @@ pub fn timestamp(millis: u64) -> String {
     let (year, rest) = text.split_once('-').unwrap_or_default();
     let year = year.parse().unwrap_or(0) + millis / CYCLE_MS * 400;
     format!("{year}-{rest}")
+}
+
+/// The parts of a [`timestamp`], for the formats that spell the month.
+struct Date<'a> {
+    year: &'a str,
+    month: &'static str,
+    day: u64,
+    clock: &'a str,
+}
+
+impl<'a> Date<'a> {
+    fn of(timestamp: &'a str) -> Self {
+        let mut parts = timestamp.split(['-', 'T', '.']);
+        let [year, month, day, clock] = std::array::from_fn(|_| parts.next().unwrap_or_default());
+        let mut months = "- Jan Feb Mar Apr May Jun Jul Aug Sep Oct Nov Dec".split(' ');
+        Self {
+            year,
+            month: months.nth(month.parse().unwrap_or(0)).unwrap_or_default(),
+            day: day.parse().unwrap_or(0),
+            clock,
+        }
+    }
 }
 
 #[cfg(test)]

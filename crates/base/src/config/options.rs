@@ -1,5 +1,7 @@
 //! Settings that hold URL paths, lists of `NAME=VALUE` or lists of known words.
 
+pub(crate) mod logging;
+
 use hyper::header::{HeaderName, HeaderValue};
 use menzil_model::Name;
 
@@ -27,6 +29,7 @@ const STAMPS: &[&str] = &[
     "node",
     "node_overwrite",
     "mqtt_client_id",
+    "sent_time",
 ];
 
 /// The protocols of `protocol_connections_max`.
@@ -77,6 +80,11 @@ impl Settings {
             let what = "cluster_name must be at most 255 bytes long";
             return Err(("cluster_name", what.to_owned()));
         }
+        if self.log_virtual_host.len() > Name::BYTES_MAX {
+            let what = "log_virtual_host must be at most 255 bytes long";
+            return Err(("log_virtual_host", what.to_owned()));
+        }
+        self.check_logging()?;
         check_pairs("node_tags", &self.node_tags, "NAME=VALUE", |_, _| true)?;
         check_pairs("cluster_tags", &self.cluster_tags, "NAME=VALUE", |_, _| {
             true

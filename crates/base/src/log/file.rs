@@ -1,4 +1,4 @@
-//! The file that gets a copy of the log, and its rotation.
+//! A log file, and its rotation by size and date.
 //!
 //! Invariant: the file is opened for each line, so another program may rename or remove it.
 
@@ -6,40 +6,56 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
 
+use super::{Date, timestamp};
 use crate::config::Settings;
+use crate::config::options::logging::Schedule;
+
+const HOUR_SECONDS: u64 = 3600;
+const DAY_SECONDS: u64 = 24 * HOUR_SECONDS;
 
 pub(super) struct LogFile {
     path: PathBuf,
     bytes_max: u64,
+    schedule: Option<Schedule>,
     files_kept: u16,
-    writing: Mutex<()>,
+    /// When the last line was written, in seconds since 1970. Locked while a line is written.
+    written: Mutex<u64>,
 }
 
 impl LogFile {
-    /// Creates the file and its directory. `None` if the settings name no file.
-    pub(super) fn open(settings: &Settings) -> io::Result<Option<Self>> {
-        let Some(directory) = settings.log_file.parent() else {
+    /// Creates the file and its directory. `None` if the path is empty.
+    pub(super) fn open(path: &Path, settings: &Settings) -> io::Result<Option<Self>> {
+        let Some(directory) = path.parent() else {
             return Ok(None);
         };
-        fs::create_dir_all(directory)?;
+        let modified = fs::metadata(path).and_then(|found| found.modified());
         let file = Self {
-            path: settings.log_file.clone(),
+            path: path.to_owned(),
             bytes_max: settings.log_file_bytes_max.0,
+            schedule: Schedule::parse(&settings.log_rotation_date),
             files_kept: settings.log_files_kept,
-            writing: Mutex::new(()),
+            written: Mutex::new(modified.map_or(0, seconds)),
         };
-        file.append("").map(|()| Some(file))
+        match fs::create_dir_all(directory).and_then(|()| file.append("")) {
+            Ok(()) => Ok(Some(file)),
+            Err(why) => Err(io::Error::other(format!("{}: {why}", path.display()))),
+        }
     }
 
     pub(super) fn append(&self, line: &str) -> io::Result<()> {
-        let _writing = self.writing.lock();
-        let is_full = |found: fs::Metadata| {
-            found.is_file() && found.len() > 0 && found.len() + line.len() as u64 > self.bytes_max
+        let mut written = self.written.lock();
+        let (before, now) = (*written, seconds(SystemTime::now()));
+        *written = now;
+        let is_due = (self.schedule).is_some_and(|one| falls_between(one, before, now));
+        let must_rotate = |found: fs::Metadata| {
+            let is_full = self.bytes_max > 0 && found.len() + line.len() as u64 > self.bytes_max;
+            found.is_file() && found.len() > 0 && (is_due || is_full)
         };
-        if self.bytes_max > 0 && fs::symlink_metadata(&self.path).is_ok_and(is_full) {
+        if fs::symlink_metadata(&self.path).is_ok_and(must_rotate) {
             self.rotate()?;
         }
         let mut options = OpenOptions::new();
@@ -67,4 +83,58 @@ fn numbered(path: &Path, number: u16) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(format!(".{number}"));
     name.into()
+}
+
+fn seconds(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
+}
+
+/// Whether the schedule has a time after `before`, up to and including `now`.
+fn falls_between(schedule: Schedule, before: u64, now: u64) -> bool {
+    let period = schedule.hour.map_or(HOUR_SECONDS, |_| DAY_SECONDS);
+    let offset = schedule.hour.unwrap_or(0) * HOUR_SECONDS + schedule.minute * 60;
+    let day_of_month = |time: u64| Date::of(&timestamp(time * 1000)).day;
+    let is_on_day = |time: u64, day: u64| {
+        let own = day_of_month(time);
+        own == day || own < day && day_of_month(time + DAY_SECONDS) == 1
+    };
+    // 1970 began on a Thursday.
+    let weekday = |time: u64| (time / DAY_SECONDS + 4) % 7;
+    let times = (before / period..=now / period).map(|number| number * period + offset);
+    times
+        .filter(|time| before < *time && *time <= now)
+        .any(|time| {
+            schedule.weekday.is_none_or(|day| day == weekday(time))
+                && schedule.day.is_none_or(|day| is_on_day(time, day))
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_schedule_is_due_first_at_its_next_time() {
+        let at = |text| seconds(humantime::parse_rfc3339(text).unwrap());
+        let tuesday = at("2026-02-10T12:45:00Z");
+        for (text, next) in [
+            ("$H30", "2026-02-10T13:30:00Z"),
+            ("$D0", "2026-02-11T00:00:00Z"),
+            ("$D23H5", "2026-02-10T23:05:00Z"),
+            ("$W0D23", "2026-02-15T23:00:00Z"),
+            ("$W2", "2026-02-17T00:00:00Z"),
+            ("$M5D6", "2026-03-05T06:00:00Z"),
+            ("$ML", "2026-02-28T00:00:00Z"),
+        ] {
+            let (schedule, next) = (Schedule::parse(text).unwrap(), at(next));
+            assert!(!falls_between(schedule, tuesday, next - 1), "{text}");
+            assert!(falls_between(schedule, tuesday, next), "{text}");
+            assert!(!falls_between(schedule, next, next + 60), "{text}");
+        }
+        for text in ["", "$", "D0", "$D", "$D24", "$W7", "$M0", "$W1M1", "$D0x"] {
+            assert!(Schedule::parse(text).is_none(), "{text}");
+        }
+    }
 }

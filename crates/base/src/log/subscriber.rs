@@ -1,44 +1,91 @@
-//! A `tracing` subscriber that writes events to standard error and to the log file. It ignores spans.
+//! A `tracing` subscriber that writes events to the log's destinations. It ignores spans.
 //!
 //! Invariant: each line is a single write, so lines from different threads do not interleave.
 
 use std::io::Write as _;
+use std::sync::OnceLock;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use parking_lot::RwLock;
 use serde_json::Value;
+use tokio::sync::broadcast;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber, span};
 
 use super::event::TARGET;
 use super::file::LogFile;
+use super::syslog::Syslog;
 use super::{Loggable, as_json, as_text, timestamp};
 use crate::config::{LogFormat, LogLevel, Settings};
 
-static LEAST: RwLock<Level> = RwLock::new(Level::INFO);
+/// The categories of `log_levels`, each with the fields that identify its lines. The first match
+/// applies.
+const CATEGORIES: [(&str, &[&str]); 4] = [
+    ("connection", &["connection"]),
+    ("connection", &["peer", "why"]),
+    ("federation", &["upstream"]),
+    ("queue", &["queue"]),
+];
+
+/// How many lines a follower may lag behind, and where each is cut.
+const FOLLOWED_LINES_MAX: usize = 4096;
+const FOLLOWED_LINE_BYTES_MAX: usize = 8 << 10;
+
+static LEVELS: RwLock<Levels> = RwLock::new(Levels::only(LogLevel::Info));
+static FOLLOWERS: OnceLock<broadcast::Sender<(LogLevel, String)>> = OnceLock::new();
+
+/// The least severe levels that are logged.
+struct Levels {
+    default: LogLevel,
+    /// In the order of [`CATEGORIES`].
+    categories: [Option<LogLevel>; CATEGORIES.len()],
+}
+
+impl Levels {
+    const fn only(default: LogLevel) -> Self {
+        Self {
+            default,
+            categories: [None; CATEGORIES.len()],
+        }
+    }
+
+    fn of(&self, metadata: &Metadata<'_>) -> LogLevel {
+        let has = |name: &&str| metadata.fields().field(name).is_some();
+        let mut all = CATEGORIES.iter().zip(self.categories);
+        let found = all.find(|((_, fields), _)| fields.iter().all(has));
+        found.and_then(|(_, level)| level).unwrap_or(self.default)
+    }
+
+    fn install(self) {
+        *LEVELS.write() = self;
+        tracing::callsite::rebuild_interest_cache();
+    }
+}
 
 /// See the module.
 pub(super) struct Lines {
     format: LogFormat,
     file: Option<LogFile>,
+    syslog: Option<Syslog>,
+    exchange_level: LogLevel,
     sink: Option<super::Sink>,
 }
 
-/// From now on less important lines are left out.
+/// Sets the least severe level that is logged. As in RabbitMQ, it applies to all categories.
 pub fn set_level(level: LogLevel) {
-    *LEAST.write() = match level {
-        LogLevel::Error => Level::ERROR,
-        LogLevel::Warn => Level::WARN,
-        LogLevel::Info => Level::INFO,
-        LogLevel::Debug => Level::DEBUG,
-    };
-    tracing::callsite::rebuild_interest_cache();
+    Levels::only(level).install();
 }
 
-/// The least severe level that is logged.
+/// The least severe level that is logged, unless a category has its own.
 pub fn level() -> LogLevel {
-    level_of(*LEAST.read())
+    LEVELS.read().default
+}
+
+/// Returns a receiver of the lines for `amq.rabbitmq.log`, from now on. Logging never waits for it.
+pub fn follow() -> broadcast::Receiver<(LogLevel, String)> {
+    let followers = FOLLOWERS.get_or_init(|| broadcast::Sender::new(FOLLOWED_LINES_MAX));
+    followers.subscribe()
 }
 
 fn level_of(level: Level) -> LogLevel {
@@ -54,12 +101,19 @@ impl Lines {
     pub(super) fn new(
         settings: &Settings,
         file: Option<LogFile>,
+        syslog: Option<Syslog>,
         sink: Option<super::Sink>,
     ) -> Self {
-        set_level(settings.log_level);
+        let levels = Levels {
+            default: settings.log_level,
+            categories: CATEGORIES.map(|(name, _)| settings.log_level_of(name)),
+        };
+        levels.install();
         Self {
             format: settings.log_format,
             file,
+            syslog,
+            exchange_level: settings.log_level_of("exchange").unwrap_or(LogLevel::Debug),
             sink,
         }
     }
@@ -70,12 +124,19 @@ impl Subscriber for Lines {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         let level = *metadata.level();
         metadata.is_event()
-            && level <= *LEAST.read()
+            && level_of(level) <= LEVELS.read().of(metadata)
             && (level <= Level::WARN || metadata.target() == TARGET)
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
-        Some(LevelFilter::from_level(*LEAST.read()))
+        let levels = LEVELS.read();
+        let of_categories = levels.categories.into_iter().flatten();
+        Some(match of_categories.fold(levels.default, LogLevel::max) {
+            LogLevel::Error => LevelFilter::ERROR,
+            LogLevel::Warn => LevelFilter::WARN,
+            LogLevel::Info => LevelFilter::INFO,
+            LogLevel::Debug => LevelFilter::DEBUG,
+        })
     }
 
     fn event(&self, event: &Event<'_>) {
@@ -100,6 +161,13 @@ impl Subscriber for Lines {
         if let Some(file) = &self.file {
             // Standard error has the line, even if the file's disk is full.
             let _ = file.append(&text);
+        }
+        if let Some(syslog) = &self.syslog {
+            syslog.send(&time, level, &text);
+        }
+        if let Some(followers) = FOLLOWERS.get().filter(|_| level <= self.exchange_level) {
+            let start = text.get(..text.floor_char_boundary(FOLLOWED_LINE_BYTES_MAX));
+            let _ = followers.send((level, start.unwrap_or_default().to_owned()));
         }
         if let Some(sink) = self.sink {
             sink(since, level, &said.message, &fields);

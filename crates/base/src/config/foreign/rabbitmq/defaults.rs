@@ -12,9 +12,10 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
     if let Some(entry) = entries.take("default_queue_type") {
         let name = entry.value.trim_start_matches("rabbit_");
         match name.trim_end_matches("_queue") {
-            name @ ("classic" | "quorum") => out.set("default_queue_type", name, &entry)?,
-            "stream" => out.ignore(&entry, "the default queue type is classic or quorum"),
-            _ => return Err(entry.invalid("classic or quorum")),
+            name @ ("classic" | "quorum" | "stream") => {
+                out.set("default_queue_type", name, &entry)?
+            }
+            _ => return Err(entry.invalid("classic, quorum or stream")),
         }
     }
     users(entries, out)?;

@@ -72,6 +72,9 @@ fn interceptors(entries: &mut Entries, out: &mut Translation) -> Result<(), Conf
             None => {}
         }
     }
+    if entries.take_boolean("message_interceptors.outgoing.timestamp.enabled")? == Some(true) {
+        out.push("message_stamps", "sent_time");
+    }
     let key = "mqtt.message_interceptors.incoming.set_client_id_annotation.enabled";
     if entries.take_boolean(key)? == Some(true) {
         out.push("message_stamps", "mqtt_client_id");

@@ -1,22 +1,20 @@
-//! RabbitMQ's log levels, format and file.
+//! RabbitMQ's log levels, format and destinations.
 
 use std::path::Path;
 
-use super::super::entry::Entries;
+use super::super::entry::{Entries, Entry};
 use super::Translation;
 use crate::config::ConfigError;
 
 pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     let keys = ["log.console.level", "log.default.level", "log.file.level"];
     if let Some(entry) = keys.iter().find_map(|key| entries.take(key)) {
-        let level = match entry.value.as_str() {
-            "debug" => "debug",
-            "info" | "notice" => "info",
-            "warning" => "warn",
-            "error" | "critical" | "alert" | "emergency" | "none" => "error",
-            _ => return Err(entry.invalid("debug, info, warning, error, critical or none")),
-        };
-        out.set("log_level", level, &entry)?;
+        out.set("log_level", level(&entry)?, &entry)?;
+    }
+    for name in ["connection", "queue", "federation", "syslog", "exchange"] {
+        if let Some(entry) = entries.take(&format!("log.{name}.level")) {
+            out.push("log_levels", &format!("{name}={}", level(&entry)?));
+        }
     }
     let keys = ["log.console.formatter", "log.file.formatter"];
     if let Some(entry) = keys.iter().find_map(|key| entries.take(key)) {
@@ -33,7 +31,66 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
     {
         entries.take("log.console");
     }
+    if let Some(entry) = take_if_true(entries, "log.exchange")? {
+        let vhost = entries.get("default_vhost").map_or("/", |one| &one.value);
+        out.set("log_virtual_host", vhost, &entry)?;
+    }
+    for key in ["management.http_log_dir", "http_dispatch.access_log_dir"] {
+        if let Some(entry) = entries.take(key) {
+            let path = Path::new(&entry.value).join("access.log");
+            out.set("log_http_file", path.display().to_string(), &entry)?;
+        }
+    }
+    syslog(entries, out)?;
     file(entries, out)
+}
+
+fn level(entry: &Entry) -> Result<&'static str, ConfigError> {
+    match entry.value.as_str() {
+        "debug" => Ok("debug"),
+        "info" | "notice" => Ok("info"),
+        "warning" => Ok("warn"),
+        "error" | "critical" | "alert" | "emergency" | "none" => Ok("error"),
+        _ => Err(entry.invalid("debug, info, warning, error, critical or none")),
+    }
+}
+
+fn take_if_true(entries: &mut Entries, key: &str) -> Result<Option<Entry>, ConfigError> {
+    let Some(entry) = entries.take(key) else {
+        return Ok(None);
+    };
+    Ok(entry.boolean()?.then_some(entry))
+}
+
+fn syslog(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
+    let Some(enabled) = take_if_true(entries, "log.syslog")? else {
+        return Ok(());
+    };
+    let transport = entries.take("log.syslog.transport");
+    if transport.is_some_and(|one| one.value != "udp") {
+        out.ignore(
+            &enabled,
+            "Menzil sends syslog only over UDP; set log.syslog.transport = udp",
+        );
+        return Ok(());
+    }
+    let mut items = Vec::new();
+    for (key, name, default) in [
+        ("ip", "host", Some("127.0.0.1")),
+        ("host", "host", None),
+        ("port", "port", None),
+        ("identity", "identity", Some("rabbitmq-server")),
+        ("facility", "facility", None),
+        ("protocol", "protocol", None),
+    ] {
+        let entry = entries.take(&format!("log.syslog.{key}"));
+        let value = match entry.as_ref().map(|one| one.value.as_str()) {
+            Some("kernel") if key == "facility" => Some("kern"),
+            value => value.or(default),
+        };
+        items.extend(value.map(|value| format!("{name}={value}")));
+    }
+    out.set("log_syslog", items, &enabled)
 }
 
 fn file(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {

@@ -120,6 +120,10 @@ pub(super) fn read(
         out.fallback.insert("node_name".into(), name.into());
     }
     log_file(get("LOGS"), get("LOG_BASE"), entries);
+    if let Some(entry) = get("MOTD_FILE") {
+        let key = "motd_file".to_owned();
+        entries.insert(Entry { key, ..entry });
+    }
     if let Some(entry) = get("ENABLED_PLUGINS") {
         for name in entry.value.split(',') {
             super::listeners::open_plugin(name.trim(), out);

@@ -1,0 +1,128 @@
+//! The syntax of `log_rotation_date`, `log_levels` and `log_syslog`.
+
+use super::pairs;
+use crate::config::{LogLevel, Settings};
+
+/// The names that `log_levels` accepts.
+const LEVEL_NAMES: [&str; 5] = ["connection", "queue", "federation", "syslog", "exchange"];
+
+/// Syslog's facilities, in the order of their codes.
+const FACILITIES: &str = "kern user mail daemon auth syslog lpr news uucp cron authpriv ftp ntp \
+    audit alert clock local0 local1 local2 local3 local4 local5 local6 local7";
+
+/// When log files are rotated.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Schedule {
+    /// The day of the week; 0 is Sunday.
+    pub(crate) weekday: Option<u64>,
+    /// The day of the month. A shorter month uses its last day.
+    pub(crate) day: Option<u64>,
+    /// `None` is every hour.
+    pub(crate) hour: Option<u64>,
+    pub(crate) minute: u64,
+}
+
+impl Schedule {
+    /// Parses newsyslog's notation, as far as RabbitMQ accepts it.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let text = text.replace("ML", "M31").replace("Ml", "M31");
+        let mut rest = text.strip_prefix('$').filter(|rest| !rest.is_empty())?;
+        let mut take = |letter: char, least: u64, most: u64| {
+            let digits = rest.strip_prefix(letter)?;
+            let after = digits.trim_start_matches(|one: char| one.is_ascii_digit());
+            let number = digits.strip_suffix(after)?.parse().ok();
+            let number = number.filter(|number| (least..=most).contains(number))?;
+            rest = after;
+            Some(number)
+        };
+        let weekday = take('W', 0, 6);
+        let day = weekday.is_none().then(|| take('M', 1, 31)).flatten();
+        let hour = take('D', 0, 23).or(weekday.or(day).map(|_| 0));
+        let minute = take('H', 0, 59).unwrap_or(0);
+        rest.is_empty().then_some(Self {
+            weekday,
+            day,
+            hour,
+            minute,
+        })
+    }
+}
+
+/// The values of `log_syslog`.
+pub(crate) struct SyslogOptions {
+    pub(crate) host: String,
+    pub(crate) port: u16,
+    pub(crate) identity: String,
+    pub(crate) facility: usize,
+    pub(crate) is_rfc5424: bool,
+}
+
+impl SyslogOptions {
+    /// Fails with the first invalid item.
+    pub(crate) fn parse(list: &[String]) -> Result<Self, &str> {
+        let mut options = Self {
+            host: "127.0.0.1".to_owned(),
+            port: 514,
+            identity: "menzil".to_owned(),
+            facility: 3,
+            is_rfc5424: false,
+        };
+        for item in list {
+            options.set(item).ok_or(item.as_str())?;
+        }
+        Ok(options)
+    }
+
+    fn set(&mut self, item: &str) -> Option<()> {
+        let (name, value) = item.split_once('=')?;
+        let is_word = !value.is_empty() && value.bytes().all(|one| one.is_ascii_graphic());
+        match (name, value) {
+            ("host", _) if is_word => value.clone_into(&mut self.host),
+            ("identity", _) if is_word => value.clone_into(&mut self.identity),
+            ("port", _) => self.port = value.parse().ok()?,
+            ("facility", _) => {
+                self.facility = FACILITIES.split(' ').position(|one| one == value)?
+            }
+            ("protocol", "rfc3164" | "rfc5424") => self.is_rfc5424 = value == "rfc5424",
+            _ => return None,
+        }
+        Some(())
+    }
+}
+
+fn level(name: &str) -> Option<LogLevel> {
+    serde_json::from_value(name.into()).ok()
+}
+
+impl Settings {
+    /// The level that `log_levels` gives a category or destination.
+    pub(crate) fn log_level_of(&self, name: &str) -> Option<LogLevel> {
+        let (_, value) = pairs(&self.log_levels).find(|(own, _)| *own == name)?;
+        level(value)
+    }
+
+    pub(super) fn check_logging(&self) -> Result<(), (&'static str, String)> {
+        let date = &self.log_rotation_date;
+        if !date.is_empty() && Schedule::parse(date).is_none() {
+            let what = format!(
+                "log_rotation_date is {date:?}: write $H30 (hourly), $D0 (daily), $W0D23 (weekly), \
+                 or $M1 or $ML (monthly)"
+            );
+            return Err(("log_rotation_date", what));
+        }
+        if let Err(item) = SyslogOptions::parse(&self.log_syslog) {
+            let what = format!(
+                "log_syslog has {item:?}: write host=NAME, port=NUMBER, identity=WORD, a facility \
+                 such as facility=local0, or protocol=rfc3164 or rfc5424"
+            );
+            return Err(("log_syslog", what));
+        }
+        super::check_pairs(
+            "log_levels",
+            &self.log_levels,
+            "NAME=LEVEL, with connection, queue, federation, syslog or exchange, and error, warn, \
+             info or debug",
+            |name, value| LEVEL_NAMES.contains(&name) && level(value).is_some(),
+        )
+    }
+}

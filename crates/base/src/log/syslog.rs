@@ -1,0 +1,72 @@
+//! Sends the log to a syslog server over UDP (RFC 3164 and RFC 5424).
+//!
+//! Invariant: sending never waits. A line that the socket does not take is not sent again.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _, UdpSocket};
+
+use super::Date;
+use crate::config::options::logging::SyslogOptions;
+use crate::config::{LogLevel, Settings};
+
+/// The default limit of rsyslog. Longer datagrams are cut.
+const DATAGRAM_BYTES_MAX: usize = 8 << 10;
+
+pub(super) struct Syslog {
+    socket: UdpSocket,
+    server: SocketAddr,
+    options: SyslogOptions,
+    level: LogLevel,
+}
+
+impl Syslog {
+    /// Looks up the server's address, once. `None` if `log_syslog` is empty.
+    pub(super) fn open(settings: &Settings) -> io::Result<Option<Self>> {
+        if settings.log_syslog.is_empty() {
+            return Ok(None);
+        }
+        let options = SyslogOptions::parse(&settings.log_syslog).map_err(io::Error::other)?;
+        let addresses = (options.host.as_str(), options.port).to_socket_addrs()?;
+        let server = addresses.min_by_key(SocketAddr::is_ipv6);
+        let server = server.ok_or_else(|| io::Error::other("the host has no address"))?;
+        let own: IpAddr = match (server.is_ipv4(), server.ip().is_loopback()) {
+            (true, true) => Ipv4Addr::LOCALHOST.into(),
+            (true, false) => Ipv4Addr::UNSPECIFIED.into(),
+            (false, true) => Ipv6Addr::LOCALHOST.into(),
+            (false, false) => Ipv6Addr::UNSPECIFIED.into(),
+        };
+        let socket = UdpSocket::bind((own, 0))?;
+        socket.set_nonblocking(true)?;
+        Ok(Some(Self {
+            socket,
+            server,
+            options,
+            level: settings.log_level_of("syslog").unwrap_or(LogLevel::Debug),
+        }))
+    }
+
+    pub(super) fn send(&self, time: &str, level: LogLevel, line: &str) {
+        if level > self.level {
+            return;
+        }
+        let severity = match level {
+            LogLevel::Error => 3,
+            LogLevel::Warn => 4,
+            LogLevel::Info => 6,
+            LogLevel::Debug => 7,
+        };
+        let priority = self.options.facility * 8 + severity;
+        let (host, identity) = (crate::host::name(), &self.options.identity);
+        let (pid, line) = (std::process::id(), line.trim_start_matches(time).trim());
+        let mut datagram = if self.options.is_rfc5424 {
+            format!("<{priority}>1 {time} {host} {identity} {pid} - - {line}")
+        } else {
+            let Date {
+                month, day, clock, ..
+            } = Date::of(time);
+            format!("<{priority}>{month} {day:2} {clock} {host} {identity}[{pid}]: {line}")
+        };
+        datagram.truncate(datagram.floor_char_boundary(DATAGRAM_BYTES_MAX));
+        let _ = self.socket.send_to(datagram.as_bytes(), self.server);
+    }
+}
