@@ -55,6 +55,26 @@ pub fn violation(refusal: &Refusal, vhost: &[u8]) -> Violation {
                 join(&[&what, b"queue limit in vhost '", vhost, limit.as_bytes()]),
             )
         }
+        Refusal::ClusterLimit { object, limit } => {
+            let what = match object {
+                Object::Queue(name) => {
+                    join(&[b"queue '", name.as_bytes(), b"': queue limit in cluster"])
+                }
+                Object::Exchange(name) => join(&[&exchange(name), b": exchange limit of"]),
+            };
+            let limit = match object {
+                Object::Queue(_) => format!(" ({limit}) is reached"),
+                Object::Exchange(_) => format!(" {limit} is reached"),
+            };
+            (
+                Code::PreconditionFailed,
+                join(&[b"cannot declare ", &what, limit.as_bytes()]),
+            )
+        }
+        Refusal::ConsumerLimit(limit) => (
+            Code::NotAllowed,
+            format!("reached maximum ({limit}) of consumers per channel").into_bytes(),
+        ),
         Refusal::SystemExchange(name) => (
             Code::AccessRefused,
             join(&[b"deletion of system ", &exchange(name), b" not allowed"]),

@@ -84,7 +84,7 @@ pub use shard::{ConsumerProgress, Notice, NoticeKind, RoutingCost};
 pub use shard::{Discard, DiscardReason, DiscardSource, Permitted, SessionClient};
 pub use shard::{Holder, PeekedEntry, QueueHead, QueueSlice, ReplayTarget};
 #[doc(hidden)]
-pub use shard::{ShardRules, Stamp, Stamps};
+pub use shard::{ObjectLimit, ObjectLimits, ShardRules, Stamp, Stamps};
 pub use statistics::{Consumed, Counters, DeliveryCounters, Publishes, Traffic};
 pub use stream::{
     PublisherView, ReaderKind, ReaderView, StreamMessages, StreamRun, StreamSummary, StreamView,

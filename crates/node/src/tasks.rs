@@ -1,6 +1,7 @@
 //! The node's background tasks. Each runs until the server stops.
 
 mod events;
+mod object_counts;
 mod rehash;
 mod sys_topics;
 mod timer;
@@ -27,6 +28,8 @@ pub fn spawn_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
         tokio::spawn(monitor::watermarks::watch(own())),
         tokio::spawn(stored_clock::renew_loop(own())),
         tokio::spawn(events::announce_loop(own())),
+        tokio::spawn(events::log::publish_loop(own())),
+        tokio::spawn(object_counts::watch(own())),
         tokio::spawn(log_discards(own())),
         tokio::spawn(watch_tls(own())),
         tokio::spawn(tunnels::watch(own())),

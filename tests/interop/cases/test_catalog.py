@@ -221,7 +221,7 @@ BAD = [
     ("users/u", {"tags": "", "password": "x", "hashing_algorithm": "rot13"}, "hashing_algorithm"),
     ("users/u", {"tags": "", "limits": {"max-queues": 1}}, "max-queues"),
     ("users/" + "u" * 256, {"tags": ""}, "name"),
-    ("vhosts/v", {"default_queue_type": "stream"}, "default_queue_type"),
+    ("vhosts/v", {"default_queue_type": "lazy"}, "default_queue_type"),
     ("vhosts/v", "{", "not_json"),
     ("permissions/%2F/ada", ALL | {"write": "["}, "write"),
     ("permissions/%2F/ada", ALL | {"read": "a{999}{999}"}, "read"),

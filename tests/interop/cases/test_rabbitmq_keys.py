@@ -281,8 +281,9 @@ def test_consumers_and_channels_are_limited(server):
     channel = connection.channel()
     queue = channel.queue_declare("", exclusive=True).method.queue
     channel.basic_consume(queue, lambda *_: None)
-    with pytest.raises(pika.exceptions.ChannelClosedByBroker, match="consumers per channel"):
+    with pytest.raises(pika.exceptions.ConnectionClosedByBroker, match="530.*consumers per channel"):
         channel.basic_consume(queue, lambda *_: None)
+    connection = server.connect()
     with pytest.raises(pika.exceptions.ConnectionClosedByBroker, match=r"530.*node 'rabbit@one'.*limit of 20"):
         for _ in range(21):
             connection.channel()

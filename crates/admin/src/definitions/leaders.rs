@@ -46,6 +46,8 @@ struct Question {
     task: Task,
     queues_max: Option<u64>,
     prefers_quorum: bool,
+    #[serde(default)]
+    prefers_stream: bool,
 }
 
 /// `None` from a node that does not lead the virtual host.
@@ -128,6 +130,7 @@ fn ask<T: DeserializeOwned>(
         task,
         queues_max: plan.terms.queues_max,
         prefers_quorum: plan.terms.prefers_quorum,
+        prefers_stream: plan.terms.prefers_stream,
     };
     let answer = find_answer(node, &question, &plan.file.clone().unwrap_or_default())?;
     let answer = answer.map(|answer| serde_json::from_str(answer.get()));
@@ -241,6 +244,7 @@ fn parsed(question: &Question, file: &[u8]) -> Result<Parsed, ImportError> {
         plan.give_types(VirtualHostOptions {
             queues_max: question.queues_max,
             prefers_quorum: question.prefers_quorum,
+            prefers_stream: question.prefers_stream,
         });
     }
     Ok(parsed)

@@ -1,5 +1,6 @@
 //! Serves HTTP connections, and limits what each client may use.
 
+pub(crate) mod access_log;
 pub(crate) mod browser;
 mod client_io;
 pub(crate) mod quota;

@@ -158,6 +158,17 @@ pub enum Refusal {
         /// The `max-queues` limit of the virtual host.
         limit: u64,
     },
+    /// All virtual hosts together have reached the limit of queues or exchanges.
+    #[doc(hidden)]
+    ClusterLimit {
+        /// The object that was refused.
+        object: Object,
+        /// The limit.
+        limit: u64,
+    },
+    /// The channel has reached this limit of consumers. Closes the connection.
+    #[doc(hidden)]
+    ConsumerLimit(u64),
     /// The `user_id` property differs from the authenticated user.
     UserId {
         /// The value of the `user_id` property.
@@ -279,6 +290,7 @@ impl Refusal {
         matches!(
             self,
             Self::ConsumerTagInUse(_)
+                | Self::ConsumerLimit(_)
                 | Self::PrefetchSize(_)
                 | Self::RecoverWithoutRequeue
                 | Self::ReplyQueueGet(_)

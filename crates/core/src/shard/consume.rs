@@ -38,10 +38,7 @@ impl Shard {
         }
         if channel.consumers.len() >= self.settings.consumers_per_channel_max {
             let limit = self.settings.consumers_per_channel_max as u64;
-            return Err(Refusal::LimitReached {
-                what: "consumers per channel",
-                limit,
-            });
+            return Err(Refusal::ConsumerLimit(limit));
         }
         if queue.as_bytes() == DIRECT_REPLY_TO {
             return self

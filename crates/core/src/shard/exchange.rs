@@ -5,7 +5,7 @@ use menzil_model::{ExchangeId, Fact, Map, Name, QueueId, Set, Table, Value};
 
 use super::Shard;
 use super::replay::replay_start_of;
-use super::watch::EVENT_EXCHANGE;
+use super::watch::{EVENT_EXCHANGE, LOG_EXCHANGE};
 use crate::api::{ChannelKey, Context, ExchangeBind, ExchangeDeclare, Log, Object, Refusal, Reply};
 use crate::arguments::{
     ArgumentTarget, RedeclaredObject, check_extension_arguments, compare_argument, compare_flag,
@@ -59,7 +59,9 @@ impl Shard {
         }
         let has_events = self.settings.event_virtual_host.as_ref() == Some(name);
         let of_events = has_events.then_some((EVENT_EXCHANGE, ExchangeKind::Topic, true));
-        for (name, kind, internal) in PREDECLARED.into_iter().chain(of_events) {
+        let has_log = self.settings.rules.log_virtual_host.as_ref() == Some(name);
+        let of_log = has_log.then_some((LOG_EXCHANGE, ExchangeKind::Topic, true));
+        for (name, kind, internal) in PREDECLARED.into_iter().chain(of_events).chain(of_log) {
             if self.topology.exchange(name.as_bytes()).is_some() {
                 continue;
             }
@@ -122,6 +124,9 @@ impl Shard {
                 Some(current) => check_equivalent_exchange(current, declare)?,
                 None => {
                     (self.settings.rules).check_exchange(&name, declare.kind.as_bytes())?;
+                    // An invalid declaration is reported before the limit.
+                    check_new_exchange(declare)?;
+                    self.check_room_for_exchange(&name)?;
                     self.create_exchange(cx, declare)?;
                 }
             }

@@ -36,6 +36,7 @@ mod ingest;
 mod limit;
 mod link;
 mod method;
+mod object_limits;
 mod outline;
 mod peek;
 mod permit;
@@ -88,6 +89,7 @@ pub use define::{Definition, Definitions};
 pub use delays::{Delay, DelaySummary, UnroutableDelayed};
 pub use effective::{Effective, Setting, SettingOrigin, SettingValue};
 pub use ingest::{BacklogView, CollectionRules, Receipt};
+pub use object_limits::{ObjectLimit, ObjectLimits};
 pub use outline::Outline;
 pub use peek::{Holder, PeekedEntry, QueueHead, QueueSlice};
 pub use reroute::{MoveError, ReplayTarget};
@@ -177,6 +179,7 @@ pub struct Shard {
     settings: ShardSettings,
     name: Name,
     terms: VirtualHostOptions,
+    counted: Option<object_limits::CountedObjects>,
     topology: Topology,
     queues: Queues,
     clients: Clients,
@@ -216,6 +219,7 @@ impl Shard {
             settings,
             name: Name::empty(),
             terms: VirtualHostOptions::default(),
+            counted: None,
             topology: Topology::default(),
             clients: Clients::new(),
             next_exchange: 1,
@@ -399,6 +403,7 @@ impl Shard {
             .releases
             .release_next_batch(log, &self.queues.page_budget);
         self.streams.decompressed.evict_unused_batches();
+        self.count_objects();
         self.budget = CpuBudget::default();
     }
 

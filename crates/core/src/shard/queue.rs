@@ -126,8 +126,7 @@ impl Shard {
         // An invalid declaration is reported before the queue limit.
         check_new_queue(declare)?;
         self.settings.rules.check_queue(declare)?;
-        self.terms
-            .check_queue_limit(self.queue_count_for_limit(), &declare.queue)?;
+        self.check_room_for_queue(0, &declare.queue)?;
         let id = self.new_queue(cx, declare)?;
         if declare.exclusive
             && let Some(queue) = self.queues.by_id.get_mut(&id)

@@ -1,12 +1,14 @@
 //! What the server's settings add to every virtual host: defaults, disabled features, and stamps
-//! on published messages.
+//! on messages.
+
+use std::sync::Arc;
 
 use menzil_model::fact::{ExchangeKind, PolicyDefinition};
 use menzil_model::table::write_value;
 use menzil_model::wire::Writer as _;
 use menzil_model::{Fact, Name, Properties, Table, Value};
 
-use super::{Shard, ShardSettings};
+use super::{ObjectLimits, Shard, ShardSettings};
 use crate::api::{Context, Object, QueueDeclare, Refusal};
 use crate::policy::Pattern;
 use crate::queue::queue_type;
@@ -25,6 +27,16 @@ pub struct ShardRules {
     pub disabled: Vec<String>,
     /// What is added to each published message, if anything.
     pub stamps: Option<Box<Stamps>>,
+    /// Whether the I/O driver passes deliveries through [`ShardRules::with_sent_time`].
+    pub stamps_deliveries: bool,
+    /// The limits for all virtual hosts together, if there are any.
+    pub object_limits: Option<Arc<ObjectLimits>>,
+    /// The most partitions of a super stream. `None` is RabbitMQ's default.
+    pub partitions_max: Option<usize>,
+    /// The limit of a sub-entry batch once it is decompressed, if it is below the built-in one.
+    pub batch_bytes_max: Option<u32>,
+    /// The virtual host that has `amq.rabbitmq.log`.
+    pub log_virtual_host: Option<Name>,
 }
 
 /// The equivalent of RabbitMQ's interceptors for incoming messages.
@@ -58,6 +70,15 @@ impl Stamp {
 }
 
 impl ShardRules {
+    /// Returns the properties of a delivery with the header `x-opt-rabbitmq-sent-time`.
+    pub fn with_sent_time(stored: &[u8], wall_clock_ms: u64) -> Vec<u8> {
+        let mut properties = Properties::of_stored(stored);
+        let time = Value::I64(wall_clock_ms.cast_signed());
+        let headers = headers_with(&properties, &[(b"x-opt-rabbitmq-sent-time", time)]);
+        properties.headers = Some(&headers);
+        properties.replacing(stored)
+    }
+
     pub(super) fn disables(&self, feature: &str) -> bool {
         self.disabled.iter().any(|one| one == feature)
     }
@@ -151,7 +172,7 @@ impl Stamps {
     #[cold]
     fn add(&self, wall_clock_ms: u64, stored: &[u8], client_id: Option<&[u8]>) -> Vec<u8> {
         let mut properties = Properties::of_stored(stored);
-        let (fields, mut added) = (properties.header_fields(), Vec::new());
+        let mut added = Vec::new();
         let time = Value::I64(wall_clock_ms.cast_signed());
         let node = Value::LongString(self.node_name.as_bytes());
         let wanted: [(Stamp, &[u8], _); 3] = [
@@ -169,16 +190,7 @@ impl Stamps {
                 added.push((name, value));
             }
         }
-        let mut headers = Vec::new();
-        for (name, encoded) in fields.encoded() {
-            if added.iter().all(|(new, _)| *new != name) {
-                headers.put(encoded);
-            }
-        }
-        for (name, value) in added {
-            headers.put_short_string(name);
-            write_value(&mut headers, value);
-        }
+        let headers = headers_with(&properties, &added);
         if !headers.is_empty() {
             properties.headers = Some(&headers);
         }
@@ -187,4 +199,19 @@ impl Stamps {
         }
         properties.replacing(stored)
     }
+}
+
+/// Encodes the message's headers and the added ones, which replace those of the same name.
+fn headers_with(properties: &Properties<'_>, added: &[(&[u8], Value<'_>)]) -> Vec<u8> {
+    let mut headers = Vec::new();
+    for (name, encoded) in properties.header_fields().encoded() {
+        if added.iter().all(|(new, _)| *new != name) {
+            headers.put(encoded);
+        }
+    }
+    for (name, value) in added {
+        headers.put_short_string(name);
+        write_value(&mut headers, *value);
+    }
+    headers
 }

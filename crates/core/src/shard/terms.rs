@@ -15,18 +15,26 @@ pub struct VirtualHostOptions {
     pub queues_max: Option<u64>,
     /// Whether the default queue type is `quorum`.
     pub prefers_quorum: bool,
+    /// Whether it is `stream`.
+    #[doc(hidden)]
+    pub prefers_stream: bool,
 }
 
 impl VirtualHostOptions {
     /// Adds the default queue type to a declaration that names no type and is compatible with it.
     pub fn apply_default_type(self, declare: &mut QueueDeclare) {
         let can_be = declare.durable && !declare.exclusive && !declare.auto_delete;
-        if !self.prefers_quorum || !can_be || declare.arguments.find(QUEUE_TYPE).is_some() {
+        let kind: &[u8] = match (self.prefers_quorum, self.prefers_stream) {
+            (true, _) => b"quorum",
+            (false, true) => b"stream",
+            (false, false) => return,
+        };
+        if !can_be || declare.arguments.find(QUEUE_TYPE).is_some() {
             return;
         }
         let mut content = declare.arguments.as_bytes().to_vec();
         content.put_short_string(QUEUE_TYPE);
-        write_value(&mut content, Value::LongString(b"quorum"));
+        write_value(&mut content, Value::LongString(kind));
         if let Ok(arguments) = Table::copy_from(&content) {
             declare.arguments = arguments;
         }
@@ -53,6 +61,7 @@ impl Shard {
     /// Sets the limits and defaults for future declarations.
     pub fn set_virtual_host_options(&mut self, terms: VirtualHostOptions) {
         self.terms = terms;
+        self.start_counting_objects();
     }
 }
 

@@ -34,7 +34,7 @@ pub use cost::RoutingCost;
 pub use discard::{Discard, DiscardReason, DiscardSource};
 pub use flow::QueueFlow;
 pub use frequent::{UNROUTABLE_KEYS_MAX, UnroutableKey};
-pub(super) use notice::EVENT_EXCHANGE;
+pub(super) use notice::{EVENT_EXCHANGE, LOG_EXCHANGE};
 pub use notice::{Notice, NoticeKind};
 pub use progress::ConsumerProgress;
 pub use sample::UnroutableSample;

@@ -78,6 +78,9 @@ pub struct VirtualHost {
     pub description: String,
     pub tags: Vec<String>,
     pub(crate) prefers_quorum: bool,
+    /// Set only from feature level 2.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) prefers_stream: bool,
     pub protected_from_deletion: bool,
     pub tracing: bool,
     pub limits: Limits,
@@ -87,6 +90,8 @@ impl VirtualHost {
     pub fn default_queue_type(&self) -> &'static str {
         if self.prefers_quorum {
             "quorum"
+        } else if self.prefers_stream {
+            "stream"
         } else {
             "classic"
         }
@@ -97,6 +102,7 @@ impl VirtualHost {
         VirtualHostOptions {
             queues_max: self.limits.of(Limits::QUEUES),
             prefers_quorum: self.prefers_quorum,
+            prefers_stream: self.prefers_stream,
         }
     }
 }

@@ -13,6 +13,37 @@ use super::{CatalogDraft, ChangeError};
 use crate::catalog::{Expression, Limits, Permission};
 
 impl CatalogDraft<'_> {
+    /// Sets the type of the virtual host's queues that are declared without one.
+    pub(super) fn set_default_queue_type(
+        &mut self,
+        vhost: &str,
+        name: &str,
+    ) -> Result<(), ChangeError> {
+        let all_know_streams = self.catalog.members.iter().len() == 0
+            || self.catalog.cluster_entry().feature_level >= 2;
+        let preferences = match name {
+            // Exports say this for a virtual host that follows the node's default.
+            "" | "undefined" if self.settings.default_queue_type != "classic" => return Ok(()),
+            "" | "undefined" | "classic" | "rabbit_classic_queue" => (false, false),
+            "quorum" | "rabbit_quorum_queue" => (true, false),
+            "stream" | "rabbit_stream_queue" if all_know_streams => (false, true),
+            "stream" | "rabbit_stream_queue" => {
+                let why = "default_queue_type: upgrade every node of the cluster to use stream";
+                return Err(why.to_owned().into());
+            }
+            _ => {
+                return Err(format!(
+                    "default_queue_type: {name:?} is not a valid queue type: use classic, quorum \
+                     or stream"
+                )
+                .into());
+            }
+        };
+        self.change_vhost(vhost, |entry| {
+            (entry.prefers_quorum, entry.prefers_stream) = preferences;
+        })
+    }
+
     /// Enters the defaults of a new virtual host. Its shard adds the operator policies.
     pub(crate) fn add_defaults(&mut self, vhost: &str) -> Result<(), ChangeError> {
         let settings = self.settings;
@@ -20,8 +51,8 @@ impl CatalogDraft<'_> {
             |pattern: &str| Pattern::stored(pattern.as_bytes()).is_match(vhost.as_bytes());
         let mut limits = settings.default_limits.values();
         let limits = limits.find(|one| matches(&one.vhost_pattern));
+        self.set_default_queue_type(vhost, &settings.default_queue_type)?;
         self.change_vhost(vhost, |entry| {
-            entry.prefers_quorum = settings.default_queue_type == "quorum";
             for (name, limit) in [
                 (
                     Limits::CONNECTIONS,
@@ -60,7 +91,7 @@ fn permission_of(user: &DefaultUser) -> Permission {
 
 /// Whether a new virtual host may get a catalog entry from the settings.
 pub(crate) fn has_defaults(settings: &Settings) -> bool {
-    settings.default_queue_type == "quorum"
+    settings.default_queue_type != "classic"
         || !settings.default_limits.is_empty()
         || !settings.default_users.is_empty()
 }

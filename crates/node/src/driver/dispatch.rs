@@ -7,8 +7,12 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use menzil_base::clock::system_ms;
 use menzil_base::fatal::stop_node;
-use menzil_core::{ChannelKey, Copy, Delivering, Effect, Effects, Output, Reply, SessionOutput};
+use menzil_core::{
+    ChannelKey, Copy, Delivering, DeliveryContent, Effect, Effects, Output, Reply, SessionOutput,
+    ShardRules,
+};
 use menzil_model::{ChannelId, ConnectionId, Map};
 
 use super::Node;
@@ -34,6 +38,28 @@ impl EffectDispatcher<'_> {
             Some(at) => self.open.get(at),
             None => self.lock_outbound(to),
         }
+    }
+
+    #[inline]
+    fn stamps_deliveries(&self) -> bool {
+        self.node.shards.settings.rules.stamps_deliveries
+    }
+
+    /// Delivers with the time of sending, except to an in-process client.
+    #[cold]
+    fn deliver_stamped(&mut self, delivery: &Delivering<'_>) {
+        let Some(outbound) = self.outbound(delivery.to.connection) else {
+            return self.send_to_client(delivery.to.connection, delivery.after, delivery.output());
+        };
+        let own = match delivery.content {
+            DeliveryContent::Stored(message) => message.properties(),
+            DeliveryContent::Passing { publish, .. } => publish.properties,
+        };
+        let stamped = ShardRules::with_sent_time(delivery.properties.unwrap_or(own), system_ms());
+        outbound.deliver(&Delivering {
+            properties: Some(&stamped),
+            ..*delivery
+        });
     }
 
     /// Sends output to an in-process client, which has no socket and waits for the commit itself.
@@ -120,7 +146,11 @@ impl Effects for EffectDispatcher<'_> {
                 return;
             }
         };
+        let is_stamped = self.stamps_deliveries();
         if let Some(outbound) = self.outbound(to) {
+            if is_stamped {
+                stamp_get_ok(&mut effect);
+            }
             outbound.handle(effect);
         } else if let Effect::Channel { after, output, .. } = effect {
             self.send_to_client(to, after, output);
@@ -131,7 +161,9 @@ impl Effects for EffectDispatcher<'_> {
 
     fn deliver(&mut self, delivery: &Delivering<'_>) {
         self.open.wait_for(delivery.after);
-        if let Some(outbound) = self.outbound(delivery.to.connection) {
+        if self.stamps_deliveries() {
+            self.deliver_stamped(delivery);
+        } else if let Some(outbound) = self.outbound(delivery.to.connection) {
             outbound.deliver(delivery);
         } else {
             self.send_to_client(delivery.to.connection, delivery.after, delivery.output());
@@ -155,6 +187,21 @@ impl Effects for EffectDispatcher<'_> {
         } else {
             self.send_to_client(to.connection, after, Output::Confirm { sequence, accepted });
         }
+    }
+}
+
+/// Adds the time of sending, if the effect answers a `basic.get`.
+#[cold]
+fn stamp_get_ok(effect: &mut Effect) {
+    if let Effect::Channel { output, .. } = effect
+        && let Output::GetOk {
+            properties,
+            message,
+            ..
+        } = output
+    {
+        let current = properties.as_deref().unwrap_or(message.properties());
+        *properties = Some(ShardRules::with_sent_time(current, system_ms()).into());
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use menzil_base::clock::Clock;
 use menzil_base::config::{IngestRule, Settings};
 use menzil_base::log;
-use menzil_core::{ShardRules, ShardSettings, Stamp, Stamps};
+use menzil_core::{ObjectLimit, ObjectLimits, ShardRules, ShardSettings, Stamp, Stamps};
 use menzil_journal::{Journal, OsDisk};
 use menzil_model::Name;
 
@@ -166,8 +166,23 @@ pub(super) fn shard_settings(
             first_policies: crate::changes::first_policies(settings)?,
             disabled: settings.disabled_features.clone(),
             stamps: stamps(&settings.message_stamps),
+            stamps_deliveries: settings.message_stamps.iter().any(|one| one == "sent_time"),
+            object_limits: object_limits(settings),
+            partitions_max: Some(settings.stream_partitions_max.into()),
+            batch_bytes_max: Some(settings.stream_batch_bytes_max.as_u32()),
+            log_virtual_host: Name::new(settings.log_virtual_host.as_bytes())
+                .filter(|name| !name.is_empty()),
         },
         ..ShardSettings::default()
+    })
+}
+
+fn object_limits(settings: &Settings) -> Option<Arc<ObjectLimits>> {
+    (settings.queues_max.min(settings.exchanges_max) < u32::MAX).then(|| {
+        Arc::new(ObjectLimits {
+            queues: ObjectLimit::new(settings.queues_max.into()),
+            exchanges: ObjectLimit::new(settings.exchanges_max.into()),
+        })
     })
 }
 
@@ -181,7 +196,7 @@ fn stamps(listed: &[String]) -> Option<Box<Stamps>> {
             Stamp::Off
         }
     };
-    (!listed.is_empty()).then(|| {
+    listed.iter().any(|one| one != "sent_time").then(|| {
         Box::new(Stamps {
             timestamp: stamp("timestamp", "timestamp_overwrite"),
             node: stamp("node", "node_overwrite"),

@@ -1,5 +1,6 @@
 //! Publishes queued events and traces to their exchanges.
 
+pub(super) mod log;
 mod relay;
 
 use std::sync::Arc;

@@ -23,6 +23,7 @@ use crate::http::Admin;
 use crate::http::Peer;
 use crate::http::cluster::{delegate, dispatch};
 use crate::http::response::error::ApiError;
+use crate::http::transport::access_log::LoggedUser;
 use crate::http::transport::browser;
 use crate::http::transport::quota::{Party, Place, Quota};
 use crate::http::transport::site::FromAnyOrigin;
@@ -275,6 +276,9 @@ impl FromRequestParts<Admin> for Caller {
             return Ok(caller.clone());
         }
         let caller = Self::of_request(parts, admin).await?;
+        if let Some(LoggedUser(user)) = parts.extensions.get() {
+            user.get_or_init(|| caller.name());
+        }
         if let Some(place) = parts.extensions.get::<Place>() {
             place.slot.keep();
             place.take(&caller.quota, &parts.method).await;

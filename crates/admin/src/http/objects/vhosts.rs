@@ -95,7 +95,7 @@ pub(crate) struct VirtualHostBody {
     /// A list or a comma-separated string.
     #[cfg_attr(test, schema(value_type = Option<Vec<String>>))]
     tags: Option<TagList>,
-    /// `classic` or `quorum`.
+    /// `classic`, `quorum` or `stream`.
     #[serde(alias = "defaultqueuetype")]
     default_queue_type: Option<String>,
     protected_from_deletion: Option<bool>,

@@ -20,6 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tower_service::Service as _;
 
+use super::access_log::AccessEntry;
 use super::client_io::ClientIo;
 use super::quota::Place;
 use super::site::{Site, Visit};
@@ -100,6 +101,10 @@ impl Service {
         let router = self.router.clone();
         let (upgrade, mut upgrades) = mpsc::channel(1);
         let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
+            let entry = match peer {
+                Peer::Tcp(address) => AccessEntry::start(address.ip(), &mut request),
+                Peer::Owner => None,
+            };
             let (site, visit) = (Arc::clone(&self.site), self.site.enter(&mut request));
             let (router, place) = (router.clone(), Place::new(&slot));
             is_query.store(queries_documents(&request), Ordering::Relaxed);
@@ -109,7 +114,8 @@ impl Service {
                 if is_upgrade {
                     std::future::pending::<()>().await;
                 }
-                answer(router, (&site, visit), peer, place, request).await
+                let answered = answer(router, (&site, visit), peer, place, request).await;
+                answered.inspect(|response| entry.iter().for_each(|one| one.finish(response)))
             }
         });
         let mut connection = http1::Builder::new()

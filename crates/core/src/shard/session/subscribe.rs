@@ -55,6 +55,7 @@ impl Shard {
         (packet_id, id): (u16, u32),
         filters: Vec<Filter>,
     ) {
+        let to_create_max = self.room_for_queues();
         let Some(session) = self.queues.session(at) else {
             return;
         };
@@ -69,8 +70,7 @@ impl Shard {
                 .cloned()
                 .collect(),
             to_create: BTreeSet::new(),
-            to_create_max: (self.terms.queues_max)
-                .map(|limit| limit.saturating_sub(self.queue_count_for_limit() as u64)),
+            to_create_max,
         };
         let mut room =
             (self.settings.sessions.subscriptions_max).saturating_sub(session.subscriptions.len());

@@ -14,6 +14,7 @@ use crate::headers::TRACE_EXCHANGE;
 use crate::topology::RoutingKeys;
 
 pub(in super::super) const EVENT_EXCHANGE: &str = "amq.rabbitmq.event";
+pub(in super::super) const LOG_EXCHANGE: &str = "amq.rabbitmq.log";
 
 /// An event or trace message that is waiting to be published.
 #[derive(Clone, Debug)]
@@ -28,6 +29,9 @@ pub struct Notice {
     pub connection: Option<ConnectionId>,
     /// The body of the traced message.
     pub body: Vec<Bytes>,
+    /// The content type of a log line. It is published like a trace, but to `amq.rabbitmq.log`.
+    #[doc(hidden)]
+    pub log_type: Option<&'static str>,
 }
 
 /// The exchange to which the broker publishes an event or trace message.
@@ -48,6 +52,7 @@ impl Notice {
             headers: TableBuilder::new(),
             connection: None,
             body: Vec::new(),
+            log_type: None,
         }
     }
 
@@ -99,8 +104,11 @@ impl Shard {
         effects: &mut dyn Effects,
     ) -> bool {
         let is_event = notice.kind == NoticeKind::Event;
+        let is_log = notice.log_type.is_some();
         let name = if is_event {
             EVENT_EXCHANGE
+        } else if is_log {
+            LOG_EXCHANGE
         } else {
             TRACE_EXCHANGE
         };
@@ -111,7 +119,8 @@ impl Shard {
         let properties = Properties {
             headers: Some(headers.as_bytes()),
             delivery_mode: is_event.then_some(2),
-            timestamp: is_event.then_some(self.settings.to_wall_clock(now) / 1000),
+            content_type: notice.log_type.map(str::as_bytes),
+            timestamp: (is_event || is_log).then_some(self.settings.to_wall_clock(now) / 1000),
             ..Properties::default()
         };
         let keys = RoutingKeys::one(notice.routing_key.as_bytes());

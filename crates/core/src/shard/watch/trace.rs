@@ -76,6 +76,7 @@ fn build_trace_message(
         headers,
         connection: Some(connection),
         body: message.body_parts().collect(),
+        log_type: None,
     }
 }
 

@@ -11,9 +11,6 @@ use crate::http::prelude::*;
 use crate::http::request::change::{Change, missing};
 use crate::http::request::fields::{Rest, Short};
 
-/// One more than the core allows, so that it gives its error.
-const PARTITIONS_MAX: u64 = 1001;
-
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct NewSuperStream {
@@ -36,8 +33,10 @@ pub(crate) async fn create(
     Path((_, name)): Path<(String, Short)>,
     Body(body): Body<NewSuperStream>,
 ) -> Reply {
+    // One more than the core allows, so that it gives its error.
+    let count_max = u64::from(change.node.settings.stream_partitions_max) + 1;
     let keys: Vec<String> = match (body.partitions, &body.binding_keys) {
-        (Some(count @ 1..), None) => (0..count.min(PARTITIONS_MAX))
+        (Some(count @ 1..), None) => (0..count.min(count_max))
             .map(|key| key.to_string())
             .collect(),
         (None, Some(keys)) => keys.split(',').map(|key| key.trim().to_owned()).collect(),

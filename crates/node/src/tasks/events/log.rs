@@ -1,0 +1,110 @@
+//! Publishes the node's log to `amq.rabbitmq.log`, through the leader of its virtual host.
+//!
+//! Invariant: a line is published at most once, and one that may be lost counts as a dropped trace.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use menzil_base::config::{LogFormat, LogLevel};
+use menzil_base::{host, log};
+use menzil_core::{Notice, NoticeKind};
+use menzil_model::Name;
+use serde::{Deserialize, Serialize};
+use tokio::sync::broadcast::Receiver;
+use tokio::sync::broadcast::error::RecvError;
+
+use crate::driver::Node;
+
+const SERVICE: &str = "log-lines";
+const LINES_AT_ONCE_MAX: usize = 64;
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Limits the rate at which publishing can feed itself with lines that it causes.
+const PAUSE: Duration = Duration::from_millis(10);
+
+#[derive(Deserialize, Serialize)]
+struct Lines {
+    node: String,
+    is_json: bool,
+    lines: Vec<(LogLevel, String)>,
+}
+
+/// Publishes log lines until the server stops.
+pub(in crate::tasks) async fn publish_loop(node: Arc<Node>) {
+    let Some(vhost) = &node.shards.settings.rules.log_virtual_host else {
+        return;
+    };
+    let mut followed = log::follow();
+    if let Some(cluster) = &node.cluster {
+        let (node, vhost) = (Arc::clone(&node), vhost.clone());
+        cluster.peers.answer(SERVICE, move |_, lines: Lines| {
+            publish(&node, &vhost, lines);
+            std::future::ready(())
+        });
+    }
+    let rounds = async {
+        while let Some(lines) = next_lines(&node, &mut followed).await {
+            if node.shards.get(vhost.as_bytes()).is_some() {
+                publish(&node, vhost, lines);
+            } else if forward(&node, vhost, &lines).await.is_none() {
+                count_dropped(&node, lines.lines.len() as u64);
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    };
+    node.until_stopped(rounds).await;
+}
+
+async fn next_lines(node: &Node, followed: &mut Receiver<(LogLevel, String)>) -> Option<Lines> {
+    let mut lines = Vec::new();
+    while lines.is_empty() || lines.len() < LINES_AT_ONCE_MAX && !followed.is_empty() {
+        match followed.recv().await {
+            Ok(line) => lines.push(line),
+            Err(RecvError::Lagged(count)) => count_dropped(node, count),
+            Err(RecvError::Closed) => return None,
+        }
+    }
+    Some(Lines {
+        node: host::node_name().to_owned(),
+        is_json: node.settings.log_format == LogFormat::Json,
+        lines,
+    })
+}
+
+async fn forward(node: &Node, vhost: &Name, lines: &Lines) -> Option<()> {
+    let cluster = node
+        .cluster
+        .as_ref()
+        .filter(|_| node.has_feature_level(2))?;
+    let leader = cluster.leader_of(vhost.as_bytes()).ok()?;
+    let mut answers = cluster.ask(&[leader], SERVICE, lines, ANSWER_TIMEOUT).await;
+    answers.remove(&leader)
+}
+
+fn publish(node: &Node, vhost: &Name, from: Lines) {
+    let content_type = if from.is_json {
+        "application/json"
+    } else {
+        "text/plain"
+    };
+    let notices = from.lines.into_iter().map(|(level, line)| {
+        let routing_key = if level == LogLevel::Warn {
+            "warning"
+        } else {
+            log::name(level)
+        };
+        Notice {
+            kind: NoticeKind::Trace,
+            body: vec![line.into()],
+            log_type: Some(content_type),
+            ..Notice::event(routing_key).text("node", from.node.as_bytes())
+        }
+    });
+    super::announce(node, vhost, notices.collect());
+}
+
+fn count_dropped(node: &Node, count: u64) {
+    node.events
+        .traces_dropped
+        .fetch_add(count, Ordering::Relaxed);
+}

@@ -1,0 +1,35 @@
+//! Exchanges the counts of queues and exchanges between the nodes of a cluster, for their limits.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::driver::Node;
+
+const SERVICE: &str = "object-counts";
+const REFRESH_EVERY: Duration = Duration::from_secs(1);
+/// A node that takes longer to answer is not counted.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Answers the other nodes, and keeps their counts up to date until the server stops.
+pub(super) async fn watch(node: Arc<Node>) {
+    let limits = &node.shards.settings.rules.object_limits;
+    let (Some(cluster), Some(limits)) = (&node.cluster, limits) else {
+        return;
+    };
+    let own = Arc::clone(limits);
+    cluster.peers.answer(SERVICE, move |_, (): ()| {
+        std::future::ready((own.queues.here(), own.exchanges.here()))
+    });
+    while node.sleep(REFRESH_EVERY).await {
+        if !node.has_feature_level(2) {
+            continue;
+        }
+        let nodes: Vec<_> = cluster.view().alive.iter().copied().collect();
+        let answers = cluster.ask::<(u64, u64)>(&nodes, SERVICE, &(), ANSWER_TIMEOUT);
+        let Some(answers) = node.until_stopped(answers).await else {
+            return;
+        };
+        (limits.queues).set_elsewhere(answers.values().map(|(queues, _)| queues).sum());
+        (limits.exchanges).set_elsewhere(answers.values().map(|(_, exchanges)| exchanges).sum());
+    }
+}
