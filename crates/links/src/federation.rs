@@ -152,6 +152,8 @@ impl Bound {
                 .cluster
                 .as_ref()
                 .map(|name| [name.as_bytes(), peer.uri.vhost.as_bytes()]);
+            // A namesake's bindings have one hop, so the path names this broker.
+            let there = there.filter(|_| !peer.is_namesake);
             if there.is_some_and(|there| has_visited(path.iter().copied(), there)) {
                 return None;
             }
@@ -211,14 +213,17 @@ async fn create_internal(
     end.call(declare).await.map(drop)
 }
 
-fn declare_internal(upstream: &Upstream, exchange: Name, passive: bool) -> Request {
+pub(crate) fn declare_internal(upstream: &Upstream, exchange: Name, passive: bool) -> Request {
     let own = &upstream.downstream;
+    // The exchange would take a namesake for this broker, so the link itself cuts such loops.
+    let name = if own.is_named || own.hops_max == 1 {
+        own.cluster.as_bytes()
+    } else {
+        b""
+    };
     let arguments = TableBuilder::new()
         .field("x-max-hops", Value::I64(own.hops_max.into()))
-        .field(
-            "x-downstream-name",
-            Value::LongString(own.cluster.as_bytes()),
-        )
+        .field("x-downstream-name", Value::LongString(name))
         .field(
             "x-downstream-vhost",
             Value::LongString(own.vhost.as_bytes()),

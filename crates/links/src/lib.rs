@@ -17,6 +17,7 @@ mod end;
 mod federation;
 mod headers;
 mod keys;
+mod namesake;
 mod pace;
 mod permit;
 mod plan;

@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use menzil_base::log;
 use menzil_core::forwarding::{self, IDS_MAX, Identify, RESENT};
 use menzil_core::{Consume, Rejection, Request};
 use menzil_model::{DeliveryTag, Name, Table, Value};
@@ -17,10 +18,11 @@ use tokio::time::{Instant, sleep};
 use crate::end::{End, Event, Fault};
 use crate::federation::{Bound, binding};
 use crate::headers::Headers;
+use crate::namesake;
 use crate::pace::Pace;
 use crate::rewrite::{Delivered, Peer};
 use crate::shovel::DROP_UNROUTABLE;
-use crate::spec::{Count, Queue, Source, Unroutable};
+use crate::spec::{Count, Queue, Source, Unroutable, Upstream};
 use crate::status::State;
 use crate::task::{Backoff, Context, Side, until};
 use crate::window::{Refusal, Window};
@@ -64,6 +66,8 @@ pub(crate) struct Pump {
     may_store_all: bool,
     /// The first delivery has been examined for the signs of a stream.
     has_delivered: bool,
+    /// The reasons for dropped messages that this connection has logged.
+    logged_drops: Vec<&'static str>,
     /// What the destination knows the link by, if the source gives identifiers.
     link_id: Option<u64>,
     destination: Destination,
@@ -107,6 +111,26 @@ async fn open_destination(cx: Arc<Context>, pause: Duration) -> Result<End, Faul
     Ok(end)
 }
 
+/// Makes a federation link's bindings, and finds out whether its peer is a namesake.
+async fn bind(
+    cx: &Context,
+    source: &mut End,
+    (upstream, peer): (&Upstream, &mut Peer),
+    queue: &Name,
+) -> Result<Bound, Fault> {
+    peer.is_namesake = namesake::is_ambiguous(upstream, peer);
+    let link = (upstream, &*peer);
+    let look = || Box::pin(namesake::local_exchanges(&cx.opener, link, queue));
+    let before = if peer.is_namesake { look().await } else { None };
+    let bindings = Arc::clone(&cx.bindings.borrow());
+    let bound = Bound::set_up((source, &cx.opener), link, queue, &bindings).await?;
+    if let Some(before) = before {
+        let after = look().await;
+        peer.is_namesake = after.is_none_or(|after| after == before);
+    }
+    Ok(bound)
+}
+
 /// Whether the definition says that the queue keeps only persistent messages on disk. Another broker
 /// does not tell the type of a queue, and its quorum queues and streams keep all.
 fn is_classic(queue: &Queue) -> bool {
@@ -130,9 +154,10 @@ impl Pump {
     ) -> Result<Self, Fault> {
         let spec = &cx.spec;
         let (mut source, uri) = cx.open(Side::Source).await?;
-        let peer = Peer {
+        let mut peer = Peer {
             uri: uri.clone(),
             cluster: source.cluster_name(),
+            is_namesake: false,
         };
         let queue = spec.source.queue(&uri.vhost);
         let length = u64::from(streams::ensure(cx, Side::Source, &mut source, &queue).await?);
@@ -145,16 +170,7 @@ impl Pump {
                     .await?;
             }
             Source::Upstream(upstream) => {
-                let bindings = Arc::clone(&cx.bindings.borrow());
-                bound = Some(
-                    Bound::set_up(
-                        (&mut source, &cx.opener),
-                        (upstream, &peer),
-                        &queue.name,
-                        &bindings,
-                    )
-                    .await?,
-                );
+                bound = Some(bind(cx, &mut source, (upstream, &mut peer), &queue.name).await?);
             }
         }
         let wanted = match spec.lifetime.messages {
@@ -178,6 +194,7 @@ impl Pump {
             cx: Arc::clone(cx),
             may_store_all: source.has_ids() || !is_classic(&queue),
             has_delivered: false,
+            logged_drops: Vec::new(),
             source,
             peer,
             queue,
@@ -348,7 +365,10 @@ impl Pump {
                     is_durable: self.may_store_all && !is_transient,
                 };
                 let message = cx.spec.rewrite.apply(message, delivered, &self.peer);
-                self.window.push((tag, id), message);
+                if let Err(why) = message {
+                    self.report_drop(why);
+                }
+                self.window.push((tag, id), message.ok());
             }
             Event::Consuming if matches!(self.destination, Destination::Up(_)) => {
                 cx.link.enter(State::Running);
@@ -362,6 +382,16 @@ impl Pump {
                 }
             }
             Event::Consuming | Event::Confirm { .. } | Event::Returned(_) => {}
+        }
+    }
+
+    fn report_drop(&mut self, why: &'static str) {
+        let link = &self.cx.link;
+        link.status.lock().dropped += 1;
+        if !self.logged_drops.contains(&why) {
+            self.logged_drops.push(why);
+            let message = "a federation link drops messages";
+            link.log(log::info, message, Some(("why", &why)));
         }
     }
 

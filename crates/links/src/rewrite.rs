@@ -1,11 +1,12 @@
 //! What a link changes in a message: its route, its properties and the headers of its journey.
 
 use menzil_core::Publish;
-use menzil_core::federation::{RECEIVED_FROM, may_hop};
+use menzil_core::federation::{RECEIVED_FROM, has_visited};
 use menzil_model::table::check_table;
 use menzil_model::{Name, Properties, Table, TableBuilder, Value};
 
-use crate::headers::{Headers, field};
+use crate::headers::{Headers, field, find};
+use crate::namesake::OTHER_BROKER;
 use crate::spec::Downstream;
 use crate::uri::Uri;
 
@@ -37,6 +38,8 @@ pub(crate) enum Mark {
 pub(crate) struct Peer {
     pub(crate) uri: Uri,
     pub(crate) cluster: Option<Name>,
+    /// See [`crate::namesake`].
+    pub(crate) is_namesake: bool,
 }
 
 /// What the source has said about a message.
@@ -48,22 +51,16 @@ pub(crate) struct Delivered {
 }
 
 impl Rewrite {
-    /// `None` for a message that has made its last hop.
+    /// An error says why federation drops the message.
     pub(crate) fn apply(
         &self,
         mut message: Publish,
         delivered: Delivered,
         peer: &Peer,
-    ) -> Option<Publish> {
+    ) -> Result<Publish, &'static str> {
         let mut properties = Properties::of_stored(&message.properties);
-        if let Some(Mark::Exchange(_, to)) = &self.mark
-            && !may_hop(
-                &properties,
-                to.hops_max.into(),
-                [to.cluster.as_bytes(), to.vhost.as_bytes()],
-            )
-        {
-            return None;
+        if let Some(Mark::Exchange(_, to)) = &self.mark {
+            check_path(&properties, to)?;
         }
         // On the default exchange, `CC` would send copies to the queues that it names.
         let has_copies = self.exchange.as_ref().is_some_and(Name::is_empty)
@@ -107,7 +104,7 @@ impl Rewrite {
         if let Some(key) = &self.key {
             message.routing_key = key.clone();
         }
-        Some(message)
+        Ok(message)
     }
 
     fn annotate(&self, headers: &mut Headers) {
@@ -148,6 +145,9 @@ impl Mark {
                 if let Some(cluster) = &peer.cluster {
                     entry = entry.field("cluster-name", text(cluster));
                 }
+                if peer.is_namesake {
+                    entry = entry.field(OTHER_BROKER, Value::Bool(true));
+                }
                 let entry = entry.field("vhost", text(&peer.uri.vhost)).build();
                 headers.prepend(RECEIVED_FROM, &entry, |_| true);
             }
@@ -169,6 +169,24 @@ impl Mark {
             }
         }
     }
+}
+
+/// Applies the hop limit and the loop detection of exchange federation.
+fn check_path(properties: &Properties<'_>, to: &Downstream) -> Result<(), &'static str> {
+    let Some(Value::Array(hops)) = find(properties.header_fields(), RECEIVED_FROM) else {
+        return Ok(());
+    };
+    if hops.count() as u64 >= u64::from(to.hops_max) {
+        return Err("x-received-from already has max-hops entries");
+    }
+    let hops = hops.filter(|hop| to.is_named || field(hop, OTHER_BROKER).is_none());
+    if has_visited(hops, [to.cluster.as_bytes(), to.vhost.as_bytes()]) {
+        return Err(
+            "x-received-from has this cluster name and virtual host; unless that is a loop, give \
+             each broker its own name with `menzil ctl set_cluster_name NAME`",
+        );
+    }
+    Ok(())
 }
 
 fn merged<'a>(new: &Properties<'a>, old: &Properties<'a>) -> Properties<'a> {

@@ -53,6 +53,8 @@ pub(crate) struct Upstream {
 #[derive(Clone, PartialEq)]
 pub(crate) struct Downstream {
     pub(crate) cluster: Name,
+    /// False for the default cluster name, which other brokers may have too.
+    pub(crate) is_named: bool,
     pub(crate) vhost: Name,
     pub(crate) exchange: Name,
     pub(crate) hops_max: u32,

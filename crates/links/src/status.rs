@@ -117,7 +117,8 @@ pub struct Status {
     pub forwarded: u64,
     /// Of them per second.
     pub rate: u64,
-    /// Messages without a route that `dest-drop-unroutable` has dropped.
+    /// Messages that it has dropped: unroutable ones, federation's loops, and what a bridge cannot
+    /// send.
     pub dropped: u64,
     /// Messages that were received and are not confirmed.
     pub pending: u64,

@@ -129,6 +129,7 @@ impl Upstream {
             .unwrap_or_else(|| exchange.name.clone());
         let downstream = Downstream {
             cluster: Name::cut(site.cluster.as_bytes()),
+            is_named: site.is_named,
             vhost: site.vhost.clone(),
             exchange: exchange.name.clone(),
             hops_max: self.hops_max,

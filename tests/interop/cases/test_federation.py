@@ -1,11 +1,12 @@
 """Federation between Menzils. tests/soak/test_links.py has RabbitMQ at the other end."""
 
 import contextlib
+import json
 import subprocess
 
 import pytest
 from command_line import binary
-from link_fixtures import COPIES, Site, Wire, deliveries_in, numbers, until
+from link_fixtures import ALL, COPIES, Site, Wire, deliveries_in, numbers, until
 from mqtt_node import node  # noqa: F401
 
 import rawamqp
@@ -130,6 +131,46 @@ def test_the_exchange_type_of_an_upstream_drops_what_has_made_its_hops(up):
     for body, path in (b"new", []), (b"far", ["a", "b"]), (b"near", ["a"]), (b"back", ["down"]):
         up.publish("", [body], "f", headers={"x-received-from": [{"cluster-name": one, "vhost": "/"} for one in path]})
     assert up.bodies("q") == [b"new", b"near"]
+    up.call("exchange.bind", source="amq.fanout", destination="f")
+    for name, is_stopped in ("a", False), ("down", True):
+        header = "x-received-from=" + json.dumps([{"cluster-name": name, "vhost": "/"}])
+        words = ["explain", "--data-dir", up.server.data, "--exchange", "amq.fanout", "--header-json", header]
+        text = subprocess.run([binary(), *words], capture_output=True, text=True, timeout=60, check=False).stdout
+        assert ("federation stops here" in text, "queue 'q'" in text) == (is_stopped, not is_stopped), text
+
+
+@pytest.mark.parametrize("is_loop", [False, True])
+def test_g34_another_broker_with_the_default_name_is_not_a_loop(node, is_loop):
+    """The chain is two -> one -> two. Its first link uses TCP, from another broker or from the same."""
+    here = Site(node())
+    first = here if is_loop else Site(node())
+    for site, vhost in (here, "one"), (here, "two"), (first, "two"):
+        site.api.put(f"vhosts/{vhost}")
+        site.api.put(f"permissions/{vhost}/guest", ALL)
+    for vhost, value in ("one", {"uri": f"{first.uri}/two"}), ("two", {"uri": "amqp:///one", "max-hops": 2}):
+        here.api.put(f"queues/{vhost}/q", {"durable": True})
+        here.api.post(f"bindings/{vhost}/e/amq.direct/q/q", {"routing_key": vhost})
+        here.api.put(f"parameters/federation-upstream/{vhost}/up", {"value": value})
+        here.api.put(f"policies/{vhost}/p", {"pattern": "^amq.direct$", "definition": {"federation-upstream": "up"}})
+    if is_loop:
+        # The binding of two does not return there.
+        here.api.post("bindings/one/e/amq.direct/q/q", {"routing_key": "two"})
+    for count in 1, 2:
+        here.links_run(2)
+        until(lambda: all([one for one in site.api.get(f"exchanges/{vhost}/amq.direct/bindings/source")
+                           if one["routing_key"] == "two" and one["destination_type"] == "exchange"]
+                          for site, vhost in ((first, "two"), (here, "one"))))
+        message = {"routing_key": "two", "payload": "m", "payload_encoding": "string",
+                   "properties": {"delivery_mode": 2}}
+        first.api.post("exchanges/two/amq.direct/publish", message)
+        [link] = until(lambda: [one for one in here.api.get("federation-links/two")
+                                if one["dropped"] + one["forwarded"]])
+        assert (link["dropped"], here.api.get("queues/two/q")["messages"]) == (is_loop, count)
+        if is_loop:
+            until(lambda: "has this cluster name and virtual host" in here.server.logged())
+        if count == 1:
+            here.server.stop()
+            here.server.start()
 
 
 def test_a_queue_gets_messages_only_for_idle_consumers(up, down):

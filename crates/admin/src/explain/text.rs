@@ -143,6 +143,14 @@ fn put_visit(out: &mut String, visit: &Visit) {
     }
     if visit.matched.is_empty() && visit.exchange.is_empty() {
         out.push_str("  there is no queue of that name\n");
+    } else if visit.matched.is_empty()
+        && visit.kind == ExchangeKind::FederationUpstream
+        && visit.bindings > 0
+    {
+        out.push_str(
+            "  federation stops here: x-received-from has max-hops entries, or the downstream's \
+             cluster name and virtual host\n",
+        );
     } else if visit.matched.is_empty() {
         out.push_str("  no binding takes the message\n");
     }

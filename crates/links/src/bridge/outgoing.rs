@@ -188,6 +188,7 @@ impl<'a> Outgoing<'a> {
             let message = "a bridge cannot send a message";
             self.link.log(log::warn, message, Some(("why", &why)));
         }
+        self.link.status.lock().dropped += 1;
         super::record_error(self.link, why);
         settle(session, copy);
     }

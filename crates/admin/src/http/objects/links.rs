@@ -21,6 +21,9 @@ struct LinkStatus {
     paused: bool,
     /// Messages that the destination has confirmed since the link was loaded.
     forwarded: u64,
+    /// Messages that it has dropped since then: unroutable ones with `dest-drop-unroutable`,
+    /// federation's loops, and what a bridge cannot send.
+    dropped: u64,
     /// Messages per second.
     rate: u64,
     /// Messages that were received and are not confirmed.
@@ -47,8 +50,6 @@ struct Shovel {
     blocked_status: &'static str,
     /// Messages until `src-delete-after` is reached.
     remaining: Option<u64>,
-    /// Messages without a route that `dest-drop-unroutable` has dropped since the link was loaded.
-    dropped: u64,
     /// Without the login.
     src_uri: String,
     dest_uri: String,
@@ -148,7 +149,6 @@ fn describe(link: &Link) -> Value {
             "running"
         },
         remaining: status.remaining,
-        dropped: status.dropped,
         src_uri: status.source_uri,
         dest_uri: status.destination_uri,
         status: shared,
@@ -165,6 +165,7 @@ fn shared(link: &Link, status: &Status) -> LinkStatus {
         timestamp: log::timestamp(status.since_ms),
         paused: status.state == LinkState::Paused,
         forwarded: status.forwarded,
+        dropped: status.dropped,
         rate: status.rate,
         pending: status.pending,
         lag: status.lag(),
