@@ -186,6 +186,7 @@ impl Window {
     /// A return does not say which publish it answers. It stands for the oldest that is the same in
     /// everything, or else for all with its route and body: a duplicate is better than a loss.
     /// With `drops`, the message is dropped if it is the only one that the return can stand for.
+    /// That is unknown while an earlier return is in doubt.
     pub(crate) fn returned(&mut self, returned: &Publish, drops: bool) {
         let body = returned.body.concat();
         let positions = self.sent.iter().flatten();
@@ -224,7 +225,12 @@ impl Window {
             alike.push(position);
         }
         let candidates = if alike.is_empty() { all } else { alike };
-        let outcome = if drops && candidates.len() == 1 {
+        let is_in_doubt = self.sent.iter().flatten().any(|position| {
+            let index = usize::try_from(position - self.start).ok();
+            let entry = index.and_then(|index| self.entries.get(index));
+            entry.is_some_and(|entry| matches!(entry.returned, Some(Returned::Resent)))
+        });
+        let outcome = if drops && candidates.len() == 1 && !is_in_doubt {
             Returned::Dropped
         } else {
             Returned::Resent
@@ -386,6 +392,28 @@ mod tests {
         window.returned(&message(7), true);
         window.confirm(4, false, true);
         assert_eq!((window.dropped, window.ack_tag(false)), (2, 2));
+    }
+
+    #[test]
+    fn a_return_of_a_message_in_doubt_drops_no_other() {
+        let mut window = Window::new(8);
+        (1..=2).for_each(|tag| window.push((tag, 0), Some(message(7))));
+        window.push((3, 0), Some(message(3)));
+        assert_eq!(window.take(8).0.len(), 3);
+        // The destination has added a property to both equal messages, and a full queue refuses the third.
+        let stamped = Publish {
+            properties: Bytes::from_static(&[0x08, 0, 1]),
+            ..message(7)
+        };
+        window.returned(&stamped, true);
+        window.returned(&stamped, true);
+        window.confirm(3, true, false);
+        assert_eq!((window.dropped, window.done_tags().count()), (0, 0));
+        window.retry();
+        assert_eq!(window.take(8).0.len(), 1);
+        window.returned(&stamped, true);
+        window.confirm(4, false, true);
+        assert_eq!((window.dropped, window.ack_tag(false)), (1, 1));
     }
 
     #[test]

@@ -258,6 +258,12 @@ def test_only_privileged_creators_move_the_user_id_of_others(here, tags):
         assert "give that user the tag impersonator" in here.failure() and here.length("b") == 0
     else:
         assert here.take("b", 1)[0].props["user_id"] == "ada"
+        user(here, "creator", "policymaker")
+        here.reaches(state="running")
+        with rawamqp.Conn.open(rawamqp.Target(here.server.host, here.server.port), user="ada", password="pw") as conn:
+            conn.channel(1)
+            conn.publish(1, "", "a", b"m", {"user_id": "ada"})
+            assert "give that user the tag impersonator" in here.failure() and here.length("b") == 0
 
 
 @pytest.mark.parametrize("is_remote", [False, True])
