@@ -40,6 +40,7 @@ use serde_json::Value;
 pub use permit::permit;
 pub use plan::SUSPENDED;
 pub use settings::{StaticLink, static_links};
+pub use shovel::is_protected;
 pub use status::{Family, Key, Kind, Link, State, Status};
 pub use supervisor::Links;
 

@@ -231,9 +231,10 @@ impl Planner<'_> {
                 route.insert(key.replace('-', "_"), text.into());
             }
         }
+        let spec = shovel::read(value, &origin).and_then(shovel::runnable);
         let mut plan = Plan {
             definition: value.clone(),
-            ..self.plan(shovel::read(value, &origin), state, route)
+            ..self.plan(spec, state, route)
         };
         if origin.is_static && state.is_none() {
             (plan.work, plan.is_paused) = (Ok(Work::Register), false);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use menzil_model::{Name, Properties, Table, TableBuilder, Value as Field};
 use serde_json::Value;
 
-use crate::keys::{Keys, whole_number};
+use crate::keys::{Keys, boolean, whole_number};
 use crate::rewrite::{Mark, Rewrite};
 use crate::spec::{
     Consumer, Count, Destination, Lifetime, Options, Queue, Source, Spec, Unroutable, shortened,
@@ -122,6 +122,22 @@ pub(crate) fn read(value: &Value, origin: &Origin<'_>) -> Result<Spec, String> {
     })
 }
 
+/// Refuses a shovel that RabbitMQ also stores, but cannot run.
+pub(crate) fn runnable(spec: Spec) -> Result<Spec, String> {
+    match &spec.source {
+        Source::Exchange { exchange, .. } if exchange.is_empty() => Err(
+            "src-exchange: no queue can be bound to the default exchange: set src-queue instead"
+                .to_owned(),
+        ),
+        _ => Ok(spec),
+    }
+}
+
+/// Whether the key `internal` protects the shovel from deletion.
+pub fn is_protected(value: &Value) -> bool {
+    value.get("internal").and_then(boolean) == Some(true)
+}
+
 /// The exchange and the routing key that replace those of a message.
 fn read_route(
     keys: &mut Keys,
@@ -184,10 +200,6 @@ fn read_source(keys: &mut Keys, protocol: Protocol, origin: &Origin<'_>) -> Resu
             Err("src-exchange: a shovel has one source: remove this or the other".to_owned())
         }
         (Some(queue), _) => Ok(Source::Queue(queue)),
-        (None, Some(exchange)) if exchange.is_empty() => Err(
-            "src-exchange: no queue can be bound to the default exchange: set src-queue instead"
-                .to_owned(),
-        ),
         (None, Some(exchange)) => Ok(Source::Exchange {
             queue: Queue::new(origin.unique_name(), Table::empty()),
             exchange,

@@ -4,8 +4,10 @@ import contextlib
 import json
 import socket
 import struct
+import subprocess
 
 import pytest
+from command_line import binary
 from link_fixtures import ALL, Site, Wire, ends, federate_bindings, numbers, until
 from management import Api, path
 from mqtt_node import Node
@@ -31,7 +33,6 @@ EVERY_SHOVEL = [
     {"src-delete-after": "never"}, {"src-delete-after": "5"}, {"src-delete-after-duration": 3600},
     {"src-predeclared": True}, {"dest-predeclared": "FALSE"},
     {"dest-add-forward-headers": "true"}, {"dest-add-timestamp-header": True},
-    # Ignored.
     {"internal": True, "internal_owner": {"kind": "queue", "name": "a", "virtual_host": "/"}},
 ]
 WITH_QUEUES = [
@@ -56,7 +57,6 @@ MOVING = [
               "dest-message-annotations": {"x-k": "v"}},
 ]
 REFUSED_SHOVELS = [
-    (EXCHANGES | {"src-exchange": ""}, "src-exchange: no queue can be bound to the default exchange"),
     (AMQP091 | {"dest-drop-unroutable": True}, "dest-drop-unroutable: it applies to exchanges"),
     (AMQP091 | {"dest-properties": {}}, "dest-properties: it is not a key"),
     (AMQP091 | {"reconnect-delay": -1}, "reconnect-delay: it must be a number of seconds"),
@@ -224,6 +224,23 @@ def user(site, name, tags):
     site.api.put(f"users/{name}", {"password": "pw", "tags": tags})
     site.api.put(f"permissions/%2F/{name}", ALL)
     return site.api.as_user(name, "pw")
+
+
+def test_p10_a_shovel_from_the_default_exchange_is_stored_but_cannot_run(here):
+    assert put(here, "shovel", "s", EXCHANGES | {"src-exchange": ""}).status == 201
+    assert "src-exchange: no queue can be bound to the default exchange" in here.failure()
+
+
+def test_p10_an_internal_shovel_is_deleted_only_by_force(here):
+    def delete(*words):
+        command = [binary(), "ctl", "--data-dir", here.server.data, "delete_shovel", "s", *words]
+        return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+
+    put(here, "shovel", "s", AMQP091 | {"internal": True})
+    assert here.api.request("DELETE", "shovels/vhost/%2F/s").status == 405
+    refused = delete()
+    assert refused.returncode and "--force" in refused.stderr and here.status()
+    assert delete("--force").returncode == 0 and not here.status()
 
 
 def test_other_users_do_not_see_the_password_of_a_key(here):

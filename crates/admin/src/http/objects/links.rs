@@ -249,7 +249,7 @@ pub(crate) async fn show_shovel(
     ))
 }
 
-/// Deletes a dynamic shovel.
+/// Deletes a dynamic shovel. One with `internal` gets 405: delete its parameter instead.
 #[cfg_attr(
     test,
     utoipa::path(delete, path = "/api/shovels/vhost/{vhost}/{name}", tag = "links")
@@ -264,6 +264,16 @@ pub(crate) async fn delete_shovel(
         return Err(ApiError::bad_request(format_args!(
             "shovel {name:?} comes from the settings: remove it there and restart"
         )));
+    }
+    let key = [vhost.as_str(), SHOVEL, name.as_str()];
+    if (admin.node.catalog.read().parameters.get(key)).is_some_and(menzil_links::is_protected) {
+        return Err(ApiError::new(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "protected",
+            format_args!(
+                "shovel {name:?} is protected by its key internal: use `delete_shovel --force`"
+            ),
+        ));
     }
     change(admin.node, caller, move |draft| {
         removed(draft.remove_parameter([&vhost, SHOVEL, &name]))
