@@ -41,7 +41,7 @@ pub use permit::permit;
 pub use plan::SUSPENDED;
 pub use settings::{StaticLink, static_links};
 pub use shovel::is_protected;
-pub use status::{Family, Key, Kind, Link, State, Status};
+pub use status::{Family, Key, Kind, Link, REFUSED_SUBSCRIPTION, State, Status};
 pub use supervisor::Links;
 
 /// Checks the value of a parameter for which [`menzil_node::catalog::link::is_link`] holds.

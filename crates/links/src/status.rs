@@ -8,6 +8,9 @@ use tokio::sync::Notify;
 
 use crate::pump::KnownStreams;
 
+/// [`Status::blocked`] begins with this while a bridge runs without one of its subscriptions.
+pub const REFUSED_SUBSCRIPTION: &str = "the broker refuses the subscription";
+
 /// A link's identity on a node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {

@@ -1,6 +1,6 @@
-//! Links that move no messages.
+//! Links that move no messages, or only some.
 
-use menzil_links::{Family, Links, SUSPENDED, State};
+use menzil_links::{Family, Links, REFUSED_SUBSCRIPTION, SUSPENDED, State};
 use menzil_model::{Name, Value, text_of};
 use menzil_node::catalog::link::{UPSTREAM, UPSTREAM_SET};
 
@@ -61,6 +61,11 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
                 Kind::LinkFailing,
                 format!("{subject} moves no messages: {}.", why.trim_end_matches('.')),
                 "Grant that user the permission with `menzil ctl set_permissions` or `set_topic_permissions`, on the broker that refuses it. Its messages wait at the source.".to_owned(),
+            ),
+            (State::Running, _, Some(why)) if why.starts_with(REFUSED_SUBSCRIPTION) => (
+                Kind::LinkFailing,
+                format!("{subject} runs without a subscription: {why}."),
+                "Allow the subscription on the other broker, or correct its topic line. Until then, messages that match only that line are not kept for the bridge.".to_owned(),
             ),
             (State::Failed, Some((why, _)), _) | (State::Running, _, Some(why)) => (
                 Kind::LinkFailing,

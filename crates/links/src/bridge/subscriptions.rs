@@ -17,7 +17,7 @@ use super::packets::{explanation, id, quoted};
 use super::topic::Route;
 use super::{Bridge, Direction};
 use crate::end::Fault;
-use crate::status::Link;
+use crate::status::{Link, REFUSED_SUBSCRIPTION};
 
 pub(super) struct Subscriptions<'a> {
     bridge: &'a Bridge,
@@ -162,7 +162,7 @@ impl<'a> Subscriptions<'a> {
     /// Records that a line has no subscription. That is an error if no other line is left.
     fn fail(&mut self, route: &'a Route, why: &str) -> Result<(), Fault> {
         let filter = quoted(route.filter.as_bytes());
-        let why = format!("the broker refuses the subscription {filter}: {why}");
+        let why = format!("{REFUSED_SUBSCRIPTION} {filter}: {why}");
         let is_new = self.problems.insert(&route.filter, why.clone()).is_none();
         let has_failed = |one: &Route| {
             one.direction == Direction::In && self.problems.contains_key(one.filter.as_str())
