@@ -76,13 +76,10 @@ pub fn delivery_time_ms(kept: &Table) -> Option<u64> {
     at_ms.try_into().ok()
 }
 
-/// Records the time of a dead-lettering in stored properties that have an extension. Others are
-/// returned as they are, so that dead letters of AMQP 0-9-1 do not grow.
+/// Records the time of a repeated dead-lettering in the extension of stored properties.
 #[doc(hidden)]
 pub fn with_last_death(stored: Vec<u8>, queue: &[u8], reason: &[u8], at_ms: u64) -> Vec<u8> {
-    let Some((annotations, _)) = split_annotations(&stored) else {
-        return stored;
-    };
+    let (annotations, _) = split_annotations(&stored).unwrap_or_default();
     let key = [Value::Binary(queue), Value::Binary(reason)];
     let time = Value::Timestamp(at_ms.try_into().unwrap_or(i64::MAX));
     let others = last_deaths(annotations).filter(|death| !death.starts_with(&key));

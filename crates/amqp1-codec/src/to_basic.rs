@@ -19,6 +19,9 @@ use crate::value::{Items, Value};
 pub const SECTIONS_BYTES_MAX: usize = 120 << 10;
 /// What is kept of headers beyond that limit. It leaves room for those that links add.
 const SHORTENED_BYTES_MAX: usize = 64 << 10;
+/// The time at which a broker received the message, as an annotation and as a header.
+pub(crate) const RECEIVED_TIME: &[u8] = b"x-opt-rabbitmq-received-time";
+pub(crate) const RECEIVED_TIME_HEADER: &[u8] = b"timestamp_in_ms";
 /// The header that counts the omitted ones.
 pub(crate) const OMITTED_HEADER: &[u8] = b"x-omitted-headers";
 
@@ -213,6 +216,11 @@ pub(crate) fn write_headers(sections: &Sections<'_>, out: &mut Vec<u8>) {
     let annotations = named(sections.message_annotations).filter_map(|(name, value)| match name {
         b"x-cc" => Some((&b"CC"[..], value)),
         b"x-exchange" | b"x-routing-key" => None,
+        RECEIVED_TIME => Some(if let Value::Timestamp(at_ms) = value {
+            (RECEIVED_TIME_HEADER, Value::I64(at_ms))
+        } else {
+            (name, value)
+        }),
         _ => (name.starts_with(b"x-") && !name.starts_with(b"x-basic-")).then_some((name, value)),
     });
     let properties =

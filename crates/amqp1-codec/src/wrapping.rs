@@ -16,7 +16,7 @@ use crate::encode::{Compound, write_descriptor, write_list, write_size, write_va
 use crate::from_basic::{CORRELATION_HEADER, REPLY_KEY_HEADER, text, write_bare, write_field};
 use crate::original::{Original, read_constructor, split_annotations};
 use crate::sections::{ENCODED_BODY_TYPE, Sections};
-use crate::to_basic::{OMITTED_HEADER, write_headers};
+use crate::to_basic::{OMITTED_HEADER, RECEIVED_TIME, RECEIVED_TIME_HEADER, write_headers};
 use crate::value::{Items, Value, WIDE};
 
 /// The descriptor of a data section.
@@ -222,7 +222,8 @@ fn added_headers<'a>(
     annotations: Items<'_>,
 ) -> Headers<'a> {
     let fields = properties.header_fields();
-    let is_annotation = |name: &[u8]| match name {
+    let is_annotation = |name: &[u8], field| match name {
+        RECEIVED_TIME_HEADER => matches!(field, Field::I64(_)),
         b"CC" => original.is_none(),
         b"x-message-id" | CORRELATION_HEADER | REPLY_KEY_HEADER | OMITTED_HEADER
             if original.is_some() =>
@@ -231,6 +232,8 @@ fn added_headers<'a>(
         }
         // Release 0.2.0 derived a header of this name, where later ones derive `x-death`.
         DEATHS => annotations.get(DEATHS) == Value::Null,
+        // Likewise for `timestamp_in_ms`.
+        RECEIVED_TIME => !matches!(annotations.get(RECEIVED_TIME), Value::Timestamp(_)),
         CORRELATION_HEADER => properties.correlation_id.is_some(),
         REPLY_KEY_HEADER => properties.reply_to.is_some(),
         _ => {
@@ -240,7 +243,7 @@ fn added_headers<'a>(
     };
     let mut candidates = fields
         .zip(fields.encoded())
-        .filter(|((name, _), _)| is_annotation(name))
+        .filter(|((name, field), _)| is_annotation(name, *field))
         .peekable();
     let mut published = Vec::new();
     if (original.is_some() || !annotations.is_empty()) && candidates.peek().is_some() {
@@ -255,7 +258,7 @@ fn added_headers<'a>(
     }
     let published: BTreeSet<_> = Fields::of(&published)
         .encoded()
-        .filter(|(name, _)| name.starts_with(b"x-"))
+        .filter(|(name, _)| name.starts_with(b"x-") || *name == RECEIVED_TIME_HEADER)
         .collect();
     let added = candidates.filter(|(_, encoded)| !published.contains(encoded));
     added
@@ -267,6 +270,7 @@ fn annotation_name<'a>(header: &'a [u8], field: Field<'_>) -> &'a [u8] {
     match (header, field) {
         (b"CC", _) => b"x-cc",
         (b"x-death", Field::Array(_)) => DEATHS,
+        (RECEIVED_TIME_HEADER, _) => RECEIVED_TIME,
         _ => header,
     }
 }
@@ -318,6 +322,9 @@ fn write_annotations(
         write_value(out, Value::Symbol(name));
         match field {
             Field::Array(deaths) if *name == DEATHS => write_deaths(*deaths, stored, out),
+            Field::I64(at_ms) if *name == RECEIVED_TIME => {
+                write_value(out, Value::Timestamp(*at_ms));
+            }
             _ => write_field(out, *field),
         }
         count += 2;

@@ -301,11 +301,14 @@ impl Node {
         }
     }
 
-    /// The number of connections that have opened a virtual host. Port probes do not count.
+    /// The number of connections that have opened a virtual host. Port probes do not count, nor,
+    /// during a drain, connections that ignore it.
     pub fn client_count(&self) -> usize {
         let links = self.connections.lock();
         let is_client = |link: &&Arc<ConnectionHandle>| {
-            link.shard().is_some() || link.is_forwarded.load(Ordering::Relaxed)
+            (link.shard().is_some() || link.is_forwarded.load(Ordering::Relaxed))
+                && !(self.maintenance.is_draining()
+                    && link.ignores_maintenance.load(Ordering::Relaxed))
         };
         links.values().filter(is_client).count()
     }

@@ -140,6 +140,18 @@ def test_a_refusal_that_clients_should_retry_only_closes_the_socket(node, issuer
     until(lambda: "maintenance mode" in own.logged() and "virtual host not found" in own.logged(), "the reasons")
 
 
+def test_a_connection_can_ignore_maintenance_and_its_messages_are_stamped(node, until):
+    own = node(message_stamps="timestamp")
+    staying, other = (session_on(own, properties={Symbol("ignore-maintenance"): flag}) for flag in (True, False))
+    sender = staying.sender(address := staying.declare("q"))
+    own.api().put("maintenance")
+    assert ending(other.conn.expect, "begin") == ("close", "forced")
+    assert sender.publish(b"m") == ACCEPTED
+    found = staying.receiver(address).receive()
+    assert found.annotations["x-opt-rabbitmq-received-time"] > 1_700_000_000_000 and not found.application
+    until(lambda: own.api().get("maintenance")["connections"] == 0, "the drain")
+
+
 def test_idle_timeouts_in_both_directions(node):
     own = node(heartbeat_seconds=1)
     conn = session_on(own, idle_time_out=1000).conn

@@ -307,6 +307,46 @@ def test_the_history_of_a_dead_letter_has_its_last_time_and_converts_back(sessio
     assert later["first-time"] == death["first-time"] and later["last-time"] > death["last-time"]
 
 
+def test_the_last_time_advances_for_a_dead_letter_of_amqp_091(session, conn, name):
+    work, channel = name(), conn.channel()
+    address = session.declare(work, dead_letters_to(work))
+    conn.call(channel, "confirm.select")
+    conn.publish(channel, "", work, b"m", {"delivery_mode": 2, "headers": {"k": "v"}})
+    conn.expect(channel, "basic.ack")
+    receiver, times = session.receiver(address, 1), set()
+    for count in range(5000):
+        found = receiver.receive()
+        assert (found.body, found.application) == (b"m", {"k": "v"})
+        assert not any("menzil" in key for key in found.annotations)
+        if count > 1:
+            times.add(found.annotations["x-opt-deaths"][0]["last-time"])
+        receiver.settle(found, REJECTED)
+        if len(times) == 2:
+            break
+        receiver.grant(1)
+    # The first time has whole seconds.
+    assert any(one % 1000 for one in times)
+    receiver.detach()
+    conn.call(channel, "basic.consume", queue=work, no_ack=True)
+    headers = conn.expect(channel, "basic.deliver").props["headers"].plain()
+    assert set(headers["x-death"][0]) == {"count", "reason", "queue", "time", "exchange", "routing-keys"}
+    assert not any("opt" in key for key in headers)
+
+
+def test_the_received_time_converts_in_both_directions(session, conn, name):
+    work, channel, at_ms = name(), conn.channel(), 1_700_000_000_123
+    sender = session.sender(address := session.declare(work))
+    for _ in range(2):
+        sender.publish(annotations={"x-opt-rabbitmq-received-time": Timestamp(at_ms)})
+    sender.publish(application={"timestamp_in_ms": at_ms})
+    headers = conn.call(channel, "basic.get", queue=work, no_ack=True).props["headers"].plain()
+    assert headers == {"timestamp_in_ms": at_ms}
+    conn.publish(channel, "", work, b"", {"headers": headers})
+    receiver = session.receiver(address)
+    times = [receiver.receive().annotations.get("x-opt-rabbitmq-received-time") for _ in range(3)]
+    assert times == [at_ms, None, at_ms] and isinstance(times[2], Timestamp)
+
+
 def test_x_basic_annotations_stand_in_for_the_header(session, conn, name):
     sender = session.sender(session.declare(queue := name()))
     basic = {"x-basic-delivery-mode": UByte(2), "x-basic-priority": UByte(3), "x-basic-expiration": "3600000"}

@@ -271,7 +271,7 @@ pub(crate) fn build_dead_letter(message: &Message, death: &DeadLetterEvent<'_>) 
             break;
         }
     }
-    if counts {
+    if counts && x_death_entries(&properties).any(|entry| is_entry_of(death, entry)) {
         let reason = death.reason.header_value();
         written = with_last_death(written, death.queue.as_bytes(), reason, death.now);
     }
@@ -372,6 +372,12 @@ pub(crate) fn find_string_field<'a>(mut fields: Fields<'a>, name: &[u8]) -> Opti
     as_string(value)
 }
 
+/// Whether an `x-death` entry has the event's queue and reason.
+fn is_entry_of(death: &DeadLetterEvent<'_>, entry: Fields<'_>) -> bool {
+    find_string_field(entry, b"queue") == Some(death.queue.as_bytes())
+        && find_string_field(entry, b"reason") == Some(death.reason.header_value())
+}
+
 /// Writes the updated `x-death` header. The entry for this queue and reason comes first, with its
 /// count incremented. The others follow unchanged.
 fn write_x_death_header<'a>(
@@ -382,10 +388,7 @@ fn write_x_death_header<'a>(
     remembered: usize,
     out: &mut Vec<u8>,
 ) {
-    let is_this = |fields: &Fields<'_>| {
-        find_string_field(*fields, b"queue") == Some(death.queue.as_bytes())
-            && find_string_field(*fields, b"reason") == Some(death.reason.header_value())
-    };
+    let is_this = |fields: &Fields<'_>| is_entry_of(death, *fields);
     let mut deaths = Vec::new();
     match past.clone().find(is_this) {
         Some(again) => put_table(&mut deaths, &increment_death_count(again)),

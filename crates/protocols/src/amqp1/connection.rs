@@ -157,7 +157,10 @@ impl FrameHandler for Connection {
     }
 
     fn close(&mut self, cause: ServerClose<'_>) {
-        self.finish(Some(&forced(cause.text())), log::info);
+        let stays = self.state.link.ignores_maintenance.load(Ordering::Relaxed);
+        if !(stays && matches!(cause, ServerClose::Maintenance)) {
+            self.finish(Some(&forced(cause.text())), log::info);
+        }
     }
 
     fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize> {
