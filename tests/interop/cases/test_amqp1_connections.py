@@ -21,6 +21,7 @@ from rawamqp1 import (
     Conn,
     Described,
     Raw,
+    Symbol,
     encode,
     frame,
     message,

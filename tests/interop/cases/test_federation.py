@@ -1,7 +1,6 @@
 """Federation between Menzils. tests/soak/test_links.py has RabbitMQ at the other end."""
 
 import contextlib
-import json
 import subprocess
 
 import pytest
@@ -133,9 +132,9 @@ def test_the_exchange_type_of_an_upstream_drops_what_has_made_its_hops(up):
     assert up.bodies("q") == [b"new", b"near"]
     up.call("exchange.bind", source="amq.fanout", destination="f")
     for name, is_stopped in ("a", False), ("down", True):
-        header = "x-received-from=" + json.dumps([{"cluster-name": name, "vhost": "/"}])
-        words = ["explain", "--data-dir", up.server.data, "--exchange", "amq.fanout", "--header-json", header]
-        text = subprocess.run([binary(), *words], capture_output=True, text=True, timeout=60, check=False).stdout
+        headers = [["x-received-from", [{"cluster-name": name, "vhost": "/"}]]]
+        question = {"vhost": "/", "exchange": "amq.fanout", "key": "", "headers": headers}
+        text = up.api.request("POST", "explain", question).json["text"]
         assert ("federation stops here" in text, "queue 'q'" in text) == (is_stopped, not is_stopped), text
 
 
