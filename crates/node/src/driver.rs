@@ -307,10 +307,21 @@ impl Node {
         let links = self.connections.lock();
         let is_client = |link: &&Arc<ConnectionHandle>| {
             (link.shard().is_some() || link.is_forwarded.load(Ordering::Relaxed))
-                && !(self.maintenance.is_draining()
-                    && link.ignores_maintenance.load(Ordering::Relaxed))
+                && !(self.maintenance.is_draining() && self.survives_drain(link))
         };
         links.values().filter(is_client).count()
+    }
+
+    /// Whether an AMQP 1.0 client has asked for `ignore-maintenance`. In a cluster that has no
+    /// effect, because a drain moves its virtual host to another node.
+    pub fn survives_drain(&self, link: &ConnectionHandle) -> bool {
+        let opened = link.opened.lock();
+        let client = opened.as_ref().map(|opened| &opened.handshake.client);
+        let Some(connection_view::ClientInfo::Container(_, properties)) = client else {
+            return false;
+        };
+        let asked = properties.find(b"ignore-maintenance");
+        self.cluster.is_none() && matches!(asked, Some(menzil_model::Value::Bool(true)))
     }
 
     /// Enters a maintenance stage, and wakes each connection's task to act on it.

@@ -157,8 +157,8 @@ impl FrameHandler for Connection {
     }
 
     fn close(&mut self, cause: ServerClose<'_>) {
-        let stays = self.state.link.ignores_maintenance.load(Ordering::Relaxed);
-        if !(stays && matches!(cause, ServerClose::Maintenance)) {
+        let ConnectionState { node, link, .. } = &self.state;
+        if !(matches!(cause, ServerClose::Maintenance) && node.survives_drain(link)) {
             self.finish(Some(&forced(cause.text())), log::info);
         }
     }

@@ -1,13 +1,11 @@
 //! The decisions of the handshake: the login and the virtual host. A token can be renewed later.
 
-use std::sync::atomic::Ordering;
-
 use menzil_amqp::{Mechanism, OpenError};
 use menzil_amqp1::{Fault, Features, Handshake, Login, Open, Progress, Terms, condition};
 use menzil_base::login::LoginRefused;
 use menzil_base::{Secret, host, log};
 use menzil_core::{Command, Refusal};
-use menzil_model::{Name, Value, text_of};
+use menzil_model::{Name, text_of};
 use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::{self, ChannelHandshake, ClientInfo};
 use menzil_node::driver::link::ConnectionHandle;
@@ -184,10 +182,6 @@ impl Connection {
         let cluster_name = node.catalog.read().cluster_name().to_owned();
         let common = crate::stream::server_properties(&node.settings, &cluster_name);
         let properties = [&common[..], &[("node", host::node_name())]].concat();
-        // In a cluster, a drain moves the virtual host to another node, which ends its connections.
-        let asked = open.properties.find(b"ignore-maintenance");
-        let stays = matches!(asked, Some(Value::Bool(true))) && node.cluster.is_none();
-        link.ignores_maintenance.store(stays, Ordering::Relaxed);
         let features = Features {
             address_v1: node.settings.amqp1_address_v1,
             bare_filters: node.settings.amqp1_bare_filters,
