@@ -196,28 +196,35 @@ def test_socket_reads_and_writes_are_counted(ctl, until):
 
 
 def test_persistent_messages_and_those_in_memory_are_counted(node):
-    server, many = node(body_cache_bytes="64 KiB"), 10_000
+    server, many = node(body_cache_bytes="64 KiB"), 5000
     ctl = Ctl(server)
     with server.amqp() as conn:
         channel = conn.channel()
-        conn.call(channel, "confirm.select")
-        for name, kind, modes in [("empty", "classic", []), ("long", "classic", [2] * many + [1]),
+        conn.call(channel, "queue.declare", queue="short", exclusive=True)
+        for _ in range(3):
+            conn.publish(channel, "", "short", b"12345")
+        conn.call(channel, "basic.get", queue="short")
+        columns = "messages_ram,messages_ready_ram,messages_unacknowledged_ram,message_bytes_ram,disk_reads"
+        assert ctl.rows("list_queues", columns) == [["3", "2", "1", "15", ""]]
+        conn.call(channel, "queue.delete", queue="short")
+        # These exceed the cache, so transient messages are paged out.
+        for name, kind, modes in [("empty", "classic", []), ("long", "classic", [2, 1] * many),
                                   ("mixed", "classic", [2, 1, 1]), ("quorum", "quorum", [2, 1]),
                                   ("stream", "stream", [1]), ("transient", "classic", [1] * many)]:
             conn.call(channel, "queue.declare", queue=name, durable=name != "transient", exclusive=name == "transient",
                       arguments={"x-queue-type": kind})
             for mode in modes:
-                conn.publish(channel, "", name, b"12345", delivery_mode=mode)
+                conn.publish(channel, "", name, b"12345", {"delivery_mode": mode})
         conn.call(channel, "basic.get", queue="mixed")
         assert ctl.rows("list_queues", "name", "messages", "messages_persistent", "message_bytes_persistent") == [
             [name, str(count), str(persistent), str(5 * persistent)] for name, count, persistent in [
-                ("empty", 0, 0), ("long", many + 1, many), ("mixed", 3, 1), ("quorum", 2, 2), ("stream", 1, 1),
+                ("empty", 0, 0), ("long", 2 * many, many), ("mixed", 3, 1), ("quorum", 2, 2), ("stream", 1, 1),
                 ("transient", many, 0)]]
-        columns = "name,messages_ram,messages_ready_ram,messages_unacknowledged_ram,message_bytes_ram,disk_reads"
-        rows = {name: cells for name, *cells in ctl.rows("list_queues", columns)}
-        assert rows["transient"] == [str(many), str(many), "0", str(5 * many), ""]
+        rows = {name: cells for name, *cells in ctl.rows("list_queues", "name", columns)}
         assert rows["empty"] == ["0", "0", "0", "0", ""] and rows["stream"] == [""] * 5
-        assert rows["mixed"][1] == "2" and 1 <= int(rows["long"][0]) < many
+        for name in "long", "transient":
+            total, ready, unacknowledged, size = map(int, rows[name][:4])
+            assert total == ready < many and unacknowledged == 0 and size == 5 * total
         assert server.api().get("queues")[2]["messages_persistent"] == 1
 
 
@@ -251,6 +258,16 @@ def test_the_log_is_read_and_followed(ctl):
     lines = ctl("-q", "log_tail", "-N", 3)
     assert len(lines.splitlines()) == 3 and lines in ctl.node.logged()
     ctl("log_tail_stream", "--duration", 0)
+
+
+def test_a_renamed_log_file_is_replaced(node, tmp_path, until):
+    log = tmp_path / "menzil.log"
+    ctl = Ctl(node(log_file=log))
+    old = log.rename(tmp_path / "old.log")
+    ctl("rotate_logs")
+    ctl("set_log_level", "info")
+    until(lambda: log.exists() and "log level set" in log.read_text())
+    assert "log level set" not in old.read_text()
 
 
 def test_events_are_printed(ctl, until):
@@ -369,8 +386,8 @@ def test_connections_are_listed_by_protocol(ctl):
         assert [one["client_id"] for one in ctl.json("list_web_mqtt_connections", "--verbose")] == ["web"]
         assert ctl.rows("list_stomp_connections", "peer_host", "peer_port", "protocol", "version", "auth_login") == [
             ["127.0.0.1", str(stomp.getsockname()[1]), "STOMP 1.2", "1.2", "guest"]]
-        browser = clients.enter_context(rawstomp.WebSocketClient(socket.create_connection(ctl.node.place("stomp-ws"), 60)))
-        browser.connect()
+        browser = rawstomp.WebSocketClient(socket.create_connection(ctl.node.place("stomp-ws"), 60))
+        clients.enter_context(browser).connect()
         rows = ctl.rows("list_stomp_connections", "peer_port", "protocol", "version")
         assert len(rows) == 2 and [str(browser.sock.getsockname()[1]), "Web STOMP 1.2", "1.2"] in rows
 
@@ -381,7 +398,8 @@ def test_a_streams_status_shows_its_tracking(ctl):
         client.declare_publisher("tracked", "sensor")
         client.store_offset("reader", "tracked", 0)
         client.publish_entries({7: rawstream.entry(b"x")})
-        assert ctl.rows("stream_status", "tracked", "--tracking") == [["offset", "reader", "0"], ["writer", "sensor", "7"]]
+        rows = ctl.rows("stream_status", "tracked", "--tracking")
+        assert rows == [["offset", "reader", "0"], ["writer", "sensor", "7"]]
     ctl("stream_status", "absent", "--tracking", code=65)
 
 

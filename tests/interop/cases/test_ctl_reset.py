@@ -51,7 +51,7 @@ def test_a_reset_needs_stop_app_and_leaves_an_empty_node(node):
     ctl("force_reset")
     assert server.knock().reason != 0
     ctl("start_app")
-    assert api.get("definitions") == empty and api.get("mqtt/retained/%2F") == []
+    assert api.get("definitions") == empty and api.get("mqtt/retained/%2F")["items"] == []
     assert logs_in(server) and not logs_in(server, user="ada", password="pw") and server.knock().reason == 0
     api.put("queues/%2F/after", {"durable": True})
     server.crash()

@@ -69,7 +69,11 @@ const WITHOUT_EFFECT: &[Group] = &[
         "it stores no policies with mirroring keys",
     ),
     (
-        "rename_cluster_node update_cluster_nodes rotate_logs",
+        "rotate_logs",
+        "`log_file` is opened again for each line, so it can be renamed at any time",
+    ),
+    (
+        "rename_cluster_node update_cluster_nodes",
         "it has none in RabbitMQ 4 either",
     ),
 ];

@@ -63,13 +63,36 @@ impl QueueIndex {
         others.visit(self.delayed.iter().flat_map(|delayed| delayed.iter()));
         // The remaining ready entries are encoded, so their messages are only on disk.
         let encoded = self.ready_count.saturating_sub(ready.all.count);
-        let mut persistent = ready.persistent;
-        persistent.add(others.persistent.count, others.persistent.bytes);
-        persistent.add(encoded, self.ready_bytes.saturating_sub(ready.all.bytes));
+        let on_disk = if !self.durable || !may_be_paged {
+            let bytes = self.ready_bytes.saturating_sub(ready.all.bytes);
+            let count = encoded;
+            Some(Tally { count, bytes })
+        } else {
+            (encoded <= budget).then(|| self.persistent_among_encoded())
+        };
+        let persistent = on_disk.map(|mut sum| {
+            for part in [ready.persistent, others.persistent] {
+                sum.add(part.count, part.bytes);
+            }
+            sum
+        });
         Some(QueueStorage {
-            persistent: (encoded == 0 || !may_be_paged).then_some(persistent),
+            persistent,
             in_memory: Some((ready.in_memory, others.in_memory)),
         })
+    }
+
+    fn persistent_among_encoded(&self) -> Tally {
+        let pages = self.pages.iter();
+        let pages = pages.filter(|page| matches!(page.form, IndexPageContent::Packed(_)));
+        let items = pages.flat_map(|page| page.items(self.durable));
+        let mut sum = Tally::default();
+        for item in items.chain(self.decoded_tail_items()) {
+            if item.durable {
+                sum.add(1, item.extent.body_bytes);
+            }
+        }
+        sum
     }
 }
 
