@@ -227,6 +227,8 @@ pub struct Settings {
     pub outbox_bytes_max: Size,
     /// Read a rapid stream of small writes about once a millisecond. Default true.
     pub gather_small_writes: bool,
+    /// The API gives a client's host name instead of its address. Default false.
+    pub reverse_dns_lookups: bool,
 
     /// Virtual host of MQTT clients. Default empty, which means the first of `virtual_hosts`.
     pub mqtt_virtual_host: String,
@@ -714,6 +716,7 @@ impl Default for Settings {
             delivery_credit_bytes: Size::mib(1),
             outbox_bytes_max: Size::mib(1),
             gather_small_writes: true,
+            reverse_dns_lookups: false,
             mqtt_virtual_host: String::new(),
             mqtt_exchange: "amq.topic".to_owned(),
             mqtt_translation: Translation::default(),

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use menzil_model::text_of;
 
 pub use decode::{BINARY, CLOSE, PONG};
-pub use handshake::{Credentials, StompOptions};
+pub use handshake::{Credentials, Options};
 
 use decode::{Decoder, Event};
 use handshake::Handshake;
@@ -74,24 +74,21 @@ impl Default for WebSocket {
 }
 
 impl WebSocket {
-    /// For an MQTT client.
+    /// For an MQTT client with any path and origin.
     pub fn new() -> Self {
+        Self::with_options(Arc::default())
+    }
+
+    /// For a client of a listener with these options.
+    pub fn with_options(options: Arc<Options>) -> Self {
         Self {
-            state: State::Request(Handshake::default()),
+            state: State::Request(Handshake::new(options)),
             why_foreign: None,
             credentials: None,
         }
     }
 
-    /// For a STOMP client, which may also send text messages.
-    pub fn for_stomp(options: Arc<StompOptions>) -> Self {
-        Self {
-            state: State::Request(Handshake::for_stomp(options)),
-            ..Self::new()
-        }
-    }
-
-    /// The Basic credentials of the request, if [`StompOptions::reads_credentials`] is set.
+    /// The Basic credentials of the request, if [`Options::reads_credentials`] is set.
     pub fn take_credentials(&mut self) -> Option<Box<Credentials>> {
         self.credentials.take()
     }

@@ -15,6 +15,7 @@ pub(crate) fn run(arguments: &ServerArguments, launcher: &Launcher) -> Result<()
     let (settings, notices) = config::load_with_notices(&sources).map_err(Failure::usage)?;
     if arguments.print_config {
         menzil_links::static_links(&settings).map_err(Failure::usage)?;
+        menzil_server::check_defaults(&settings).map_err(Failure::usage)?;
         for notice in &notices {
             let text = notice.to_string().replace(char::is_control, " ");
             print(&format!("# {text}\n"));

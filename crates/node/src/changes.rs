@@ -17,7 +17,8 @@ mod vhosts;
 
 pub use commit::CatalogLock;
 pub(crate) use commit::take_effect;
-pub(crate) use defaults::{check_defaults, first_policies, has_defaults};
+pub use defaults::check_defaults;
+pub(crate) use defaults::{first_policies, has_defaults};
 pub use draft::{CatalogDraft, ChangeError, change, check_new_name};
 pub(crate) use grant::serve as serve_turns;
 pub use vhosts::{Description, VHOST_LIMITS, delete_vhost};

@@ -12,6 +12,7 @@ mod handover;
 mod mqtt;
 pub mod preamble;
 mod resp;
+mod reverse_dns;
 mod sasl;
 mod service;
 mod stomp;

@@ -61,7 +61,11 @@ impl Incoming<'_> {
             let mut link =
                 ConnectionHandle::new((ConnectionId(number), peer, protocol), writer, outbound);
             link.tunnel_origin = entry;
-            return Some(ConnectionState::new(node, link, reader, listener));
+            let state = ConnectionState::new(node, link, reader, listener);
+            if node.settings.reverse_dns_lookups {
+                crate::reverse_dns::look_up(&state.link);
+            }
+            return Some(state);
         };
         let refused = node.connections_refused.fetch_add(1, Ordering::Relaxed);
         if refused.is_multiple_of(REFUSALS_PER_LOG_LINE) {

@@ -8,7 +8,7 @@ mod login;
 use std::sync::Arc;
 
 use menzil_base::config::{Listener, Protocol};
-use menzil_base::websocket::StompOptions;
+use menzil_base::websocket;
 use menzil_model::Name;
 use menzil_node::driver::outbound::Outbound;
 use menzil_stomp::{Config, Framing};
@@ -22,7 +22,7 @@ pub(crate) struct Service {
     config: Arc<Config>,
     framing: Framing,
     /// `None` for TCP.
-    websocket: Option<Arc<StompOptions>>,
+    websocket: Option<Arc<websocket::Options>>,
 }
 
 impl Service {
@@ -38,7 +38,8 @@ impl Service {
             transaction_bytes_max: settings.tx_bytes_max.0,
             chunk_bytes: settings.chunk_bytes(),
         };
-        let options = || StompOptions {
+        let options = || websocket::Options {
+            is_stomp: true,
             path: settings.stomp_ws_path.clone(),
             origins: settings.stomp_ws_origins.clone(),
             reads_credentials: settings.stomp_ws_http_auth,

@@ -19,6 +19,8 @@ pub use menzil_base::Secret;
 pub use menzil_base::fatal::EXIT_STORAGE;
 pub use menzil_base::login::LoginRefused;
 pub use menzil_base::password::{Hashing, PasswordHash, ScramKeys};
+#[doc(hidden)]
+pub use menzil_node::changes::check_defaults;
 pub use menzil_node::driver::recovery::inventory::Census;
 pub use menzil_node::startup::format_advice;
 pub use menzil_node::users::Users;
@@ -29,10 +31,10 @@ pub use signals::exit_on_early_signal;
 /// Settings, their defaults, and how file, environment and flags are layered.
 pub mod config {
     pub use menzil_base::config::{
-        Access, Address, Anonymous, AuthHttpSettings, ConfigError, Flag, LdapSettings, LogFormat,
-        LogLevel, LoginFrom, Network, Notice, OAuth2Settings, Redirect, SanType, SessionLimit,
-        Settings, SharedStrategy, Size, Sources, TopicRule, Translation, Unanswered, User,
-        Watermark, load, load_with_notices, plugins, users_to_toml,
+        Access, Address, Anonymous, AuthHttpSettings, ConfigError, DownloadTls, Flag, LdapSettings,
+        LogFormat, LogLevel, LoginFrom, Network, Notice, OAuth2Settings, Redirect, SanType,
+        SessionLimit, Settings, SharedStrategy, Size, Sources, TopicRule, Translation, Unanswered,
+        User, Watermark, load, load_with_notices, plugins, users_to_toml,
     };
 }
 

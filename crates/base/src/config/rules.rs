@@ -137,6 +137,7 @@ const RULES: &[(&str, Rule)] = &[
     ("delivery_credit_bytes", Rule::Bytes(4 * KIB, GIB)),
     ("outbox_bytes_max", Rule::Bytes(4 * KIB, GIB)),
     ("gather_small_writes", Rule::Truth),
+    ("reverse_dns_lookups", Rule::Truth),
     ("mqtt_virtual_host", Rule::Text),
     ("mqtt_exchange", Rule::Text),
     (

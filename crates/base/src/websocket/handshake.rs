@@ -1,4 +1,4 @@
-//! The opening handshake (RFC 6455 §4.2) for MQTT clients, on any path, and for STOMP clients.
+//! The opening handshake (RFC 6455 §4.2) for MQTT and STOMP clients.
 //!
 //! Invariant: at most 8 KiB of a request are buffered, and input after it is left unconsumed.
 
@@ -17,13 +17,15 @@ use crate::transport::PROXY_HEADERS;
 #[derive(Debug, Default)]
 pub(super) struct Handshake {
     request: Vec<u8>,
-    /// `None` for MQTT.
-    stomp: Option<Arc<StompOptions>>,
+    options: Arc<Options>,
 }
 
-/// Which requests a STOMP listener accepts.
-#[derive(Debug)]
-pub struct StompOptions {
+/// Which requests a listener accepts. The default accepts all MQTT clients.
+#[derive(Debug, Default)]
+pub struct Options {
+    /// STOMP clients need no subprotocol, and may also send text messages.
+    pub is_stomp: bool,
+    /// If empty, all paths are allowed.
     pub path: String,
     /// The allowed values of the `Origin` header. If empty, all are allowed.
     pub origins: Vec<String>,
@@ -55,15 +57,15 @@ pub(super) struct Refused {
 }
 
 impl Handshake {
-    pub(super) fn for_stomp(options: Arc<StompOptions>) -> Self {
+    pub(super) fn new(options: Arc<Options>) -> Self {
         Self {
             request: Vec::new(),
-            stomp: Some(options),
+            options,
         }
     }
 
     pub(super) fn is_stomp(&self) -> bool {
-        self.stomp.is_some()
+        self.options.is_stomp
     }
 
     /// Takes input until the request is whole; what follows it stays.
@@ -84,13 +86,13 @@ impl Handshake {
         let request = std::mem::take(&mut self.request);
         Some(answer(
             request.get(..end).unwrap_or_default(),
-            self.stomp.as_deref(),
+            &self.options,
         ))
     }
 }
 
 /// What to say to a whole request.
-fn answer(request: &[u8], stomp: Option<&StompOptions>) -> Result<Accepted, Refused> {
+fn answer(request: &[u8], options: &Options) -> Result<Accepted, Refused> {
     let bad = |why| refuse("400 Bad Request", why);
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut parsed = httparse::Request::new(&mut headers);
@@ -120,8 +122,8 @@ fn answer(request: &[u8], stomp: Option<&StompOptions>) -> Result<Accepted, Refu
         return Err(bad("Sec-WebSocket-Key must be 16 bytes in base64"));
     };
     let offered = tokens(parsed.headers, "sec-websocket-protocol");
-    let protocol = if let Some(options) = stomp {
-        check_stomp_request(&parsed, options)?;
+    check_path_and_origin(&parsed, options)?;
+    let protocol = if options.is_stomp {
         (STOMP_PROTOCOLS.iter()).find(|known| offered.contains(&known.as_bytes()))
     } else {
         // The first that the client offers (MQTT-6.0.0-3, -4).
@@ -137,8 +139,9 @@ fn answer(request: &[u8], stomp: Option<&StompOptions>) -> Result<Accepted, Refu
         "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
          Sec-WebSocket-Accept: {accept}\r\n{protocol}\r\n"
     );
-    let credentials = (stomp.filter(|options| options.reads_credentials))
-        .and_then(|_| basic_credentials(value(parsed.headers, "authorization")?));
+    let credentials = value(parsed.headers, "authorization")
+        .filter(|_| options.reads_credentials)
+        .and_then(basic_credentials);
     Ok(Accepted {
         response: response.into_bytes(),
         why_foreign: why_foreign(parsed.headers),
@@ -146,23 +149,28 @@ fn answer(request: &[u8], stomp: Option<&StompOptions>) -> Result<Accepted, Refu
     })
 }
 
-fn check_stomp_request(
+fn check_path_and_origin(
     request: &httparse::Request<'_, '_>,
-    options: &StompOptions,
+    options: &Options,
 ) -> Result<(), Refused> {
-    let path = request.path.and_then(|target| target.split('?').next());
-    if path != Some(options.path.as_str()) {
-        return Err(refuse(
-            "404 Not Found",
+    let (wrong_path, wrong_origin) = if options.is_stomp {
+        (
             "the path is not stomp_ws_path, which is /ws by default",
-        ));
+            "the page's Origin is not in stomp_ws_origins",
+        )
+    } else {
+        (
+            "the path is not mqtt_ws_path",
+            "the page's Origin is not in mqtt_ws_origins",
+        )
+    };
+    let path = request.path.and_then(|target| target.split('?').next());
+    if !options.path.is_empty() && path != Some(options.path.as_str()) {
+        return Err(refuse("404 Not Found", wrong_path));
     }
     let is_allowed = |origin: &&[u8]| options.origins.iter().any(|one| one.as_bytes() == *origin);
     if !options.origins.is_empty() && !tokens(request.headers, "origin").iter().all(is_allowed) {
-        return Err(refuse(
-            "403 Forbidden",
-            "the page's Origin is not in stomp_ws_origins",
-        ));
+        return Err(refuse("403 Forbidden", wrong_origin));
     }
     Ok(())
 }

@@ -97,7 +97,7 @@ pub(crate) fn has_defaults(settings: &Settings) -> bool {
 }
 
 /// Checks the regular expressions and policies of the settings.
-pub(crate) fn check_defaults(settings: &Settings) -> Result<(), String> {
+pub fn check_defaults(settings: &Settings) -> Result<(), String> {
     compile("password_pattern", &settings.password_pattern)?;
     for (name, limits) in &settings.default_limits {
         compile(&format!("default_limits.{name}"), &limits.vhost_pattern)?;

@@ -37,6 +37,8 @@ pub struct ConnectionHandle {
     /// The listener's protocol; see also [`ConnectionHandle::client_protocol`].
     pub protocol: Protocol,
     is_amqp1: AtomicBool,
+    /// The client's host name, if `reverse_dns_lookups` has found one.
+    pub peer_name: OnceLock<Box<str>>,
     /// `Some` if the client is connected to another node, and the socket is a tunnel from there.
     pub tunnel_origin: Option<Box<TunnelOrigin>>,
     /// This node only copies the client's bytes to and from the leader of its virtual host.
@@ -142,6 +144,7 @@ impl ConnectionHandle {
             peer,
             protocol,
             is_amqp1: AtomicBool::new(false),
+            peer_name: OnceLock::new(),
             tunnel_origin: None,
             is_forwarded: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
@@ -176,6 +179,11 @@ impl ConnectionHandle {
             reads: AtomicU64::new(0),
             writes: AtomicU64::new(0),
         }
+    }
+
+    /// The client's host name if it is known, and otherwise its address.
+    pub fn peer_host(&self) -> String {
+        (self.peer_name.get()).map_or_else(|| self.peer.ip().to_string(), ToString::to_string)
     }
 
     /// The log fields that identify the connection, followed by `more`.

@@ -6,7 +6,6 @@ mod admission;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use menzil_base::config::Protocol;
 use menzil_base::entropy::entropy;
 use menzil_base::log;
 use menzil_base::websocket::{Came, NORMAL, Saying, WebSocket};
@@ -217,7 +216,7 @@ impl Connection {
     pub(super) fn new(state: ConnectionState<CloseReason>, service: Arc<Service>) -> Self {
         service.open.fetch_add(1, Ordering::Relaxed);
         Self {
-            websocket: (service.protocol == Protocol::MqttWs).then(|| Box::new(WebSocket::new())),
+            websocket: (service.websocket.clone().map(WebSocket::with_options)).map(Box::new),
             websocket_end: None,
             inbound: Inbound::new(Arc::clone(&service.config), state.link.id, state.now_ms()),
             access: Authorization::before_login(),

@@ -7,6 +7,7 @@ use menzil_base::config::{
     Anonymous, Listener, MQTT_VERSIONS, Protocol, Redirect, Settings, Unanswered,
 };
 use menzil_base::rate_limit::RateLimiter;
+use menzil_base::websocket;
 use menzil_model::Name;
 use menzil_mqtt::codec::{Qos, ReasonCode, TextPolicy, Version};
 use menzil_mqtt::{MqttConfig, Rate};
@@ -23,6 +24,8 @@ pub(crate) struct Service {
     /// MQTT over TCP or over WebSocket, or Redis.
     pub(crate) protocol: Protocol,
     pub(crate) config: Arc<MqttConfig>,
+    /// `None` unless the protocol is MQTT over WebSocket.
+    pub(super) websocket: Option<Arc<websocket::Options>>,
     /// The listener's virtual host.
     pub(crate) vhost: Name,
     /// The settings name the virtual host, so clients cannot choose another.
@@ -108,6 +111,7 @@ impl Service {
                 listener.protocol
             },
             config: Arc::new(config(listener, other_exchange(&node.settings, listener))),
+            websocket: websocket_options(listener).map(Arc::new),
             scope: Name::cut(listener.scope.as_bytes()),
             vhost,
             is_confined: named.is_some(),
@@ -179,6 +183,20 @@ impl Reloadable {
             server_reference: if_set(&settings.mqtt_server_reference),
         }
     }
+}
+
+/// The HTTP listener selects the path itself.
+fn websocket_options(listener: &Listener) -> Option<websocket::Options> {
+    let (settings, is_http) = (&listener.settings, listener.protocol == Protocol::Http);
+    (is_http || listener.protocol == Protocol::MqttWs).then(|| websocket::Options {
+        path: if is_http {
+            String::new()
+        } else {
+            settings.mqtt_ws_path.clone()
+        },
+        origins: settings.mqtt_ws_origins.clone(),
+        ..websocket::Options::default()
+    })
 }
 
 fn config(listener: &Listener, exchange: Option<Name>) -> MqttConfig {

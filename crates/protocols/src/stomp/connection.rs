@@ -174,7 +174,7 @@ impl Connection {
             stage: Stage::Opening,
             user: Name::empty(),
             heartbeat_seconds: 0,
-            websocket: (service.websocket.clone().map(WebSocket::for_stomp)).map(Box::new),
+            websocket: (service.websocket.clone().map(WebSocket::with_options)).map(Box::new),
             websocket_end: None,
             framing: service.framing,
             framed: Framed::new(state.now_ms()),

@@ -180,7 +180,7 @@ impl Listed for Item<'_> {
             "protocol" => self.connection.protocol().into(),
             "state" => self.request.node.alarms.state_of(&link.flow).into(),
             "connected_at" => opened.at_ms.into(),
-            "peer_host" => link.peer.ip().to_string().into(),
+            "peer_host" => link.peer_host().into(),
             "ssl" => link.tls().is_some().into(),
             "timeout" => opened.handshake.timeout_seconds.into(),
             "send_pend" => link.pending_bytes.load(Ordering::Relaxed).into(),
@@ -211,8 +211,8 @@ fn client_property(connection: &ConnectionView, key: &str) -> Option<Value> {
 
 /// What other objects say of their connection.
 pub(crate) fn details(connection: &ConnectionView) -> Value {
-    let peer = connection.link.peer;
-    json!({ "name": connection.name(), "peer_host": peer.ip(), "peer_port": peer.port() })
+    let link = &connection.link;
+    json!({ "name": connection.name(), "peer_host": link.peer_host(), "peer_port": link.peer.port() })
 }
 
 fn json(request: &ReadRequest, connection: &ConnectionView, rates: &Rates<'_>) -> Value {

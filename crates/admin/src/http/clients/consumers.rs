@@ -150,7 +150,7 @@ impl Listed for Item<'_> {
                 "node": host::node_name(),
                 "user": text(&connection.opened.user),
                 "connection_name": connection.name(),
-                "peer_host": connection.link.peer.ip(),
+                "peer_host": connection.link.peer_host(),
                 "peer_port": connection.link.peer.port(),
             })
         });

@@ -1,6 +1,5 @@
 //! `/api/stream`: the connections, publishers and consumers of the stream protocol.
 
-use std::net::IpAddr;
 use std::num::NonZeroU16;
 
 use axum::http::HeaderMap;
@@ -66,8 +65,7 @@ struct StreamClient {
 struct StreamConnectionDetails {
     name: String,
     node: &'static str,
-    #[cfg_attr(test, schema(value_type = String))]
-    peer_host: IpAddr,
+    peer_host: String,
     peer_port: u16,
     user: String,
 }
@@ -270,7 +268,7 @@ fn client(connection: &ConnectionView, stream: &Name) -> StreamClient {
         connection_details: StreamConnectionDetails {
             name: connection.name(),
             node: host::node_name(),
-            peer_host: connection.link.peer.ip(),
+            peer_host: connection.link.peer_host(),
             peer_port: connection.link.peer.port(),
             user: text(&connection.opened.user),
         },

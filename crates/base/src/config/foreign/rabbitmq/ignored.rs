@@ -57,7 +57,6 @@ const IGNORED: &[(&[&str], &str)] = &[
     (&["vm_memory_", "memory_monitor_interval", "disk_monitor_"], "Menzil measures resident memory and free space by itself"),
     (&["tcp_listen_options", "mqtt.tcp_listen_options", "num_acceptors.", "mqtt.num_acceptors."],
      "Menzil chooses its own socket options"),
-    (&["reverse_dns_lookups"], "connections are listed by address"),
     (&["ssl_allow_poodle_attack"], "Menzil has TLS 1.2 and 1.3"),
     (&["auth_cache.cached_backend"], "auth_backends does not list cache"),
     (&["auth_cache."], "Menzil caches permissions per connection"),
@@ -127,7 +126,7 @@ const TRANSLATED: &[&str] = &[
     "exchange_types.", "http_dispatch.auth_backends.", "ssl_handshake_timeout", "web_mqtt.allow_origins",
     "web_mqtt.ws_path", "mqtt.ssl_cert_client_id_from", "mqtt.sparkplug", "mqtt.login_timeout",
     "mqtt.default_user", "mqtt.max_connections", "stream.max_connections", "web_mqtt.max_connections",
-    "web_stomp.max_connections",
+    "web_stomp.max_connections", "reverse_dns_lookups",
 ];
 
 /// Parts of unknown keys that suggest a restriction.

@@ -28,7 +28,8 @@ const TRUST_STORE: &str = "trust_store.directory";
 
 /// Keys that correspond to one setting.
 #[rustfmt::skip]
-const DIRECT: [(&str, &str, Kind); 3] = [
+const DIRECT: [(&str, &str, Kind); 4] = [
+    ("reverse_dns_lookups", "reverse_dns_lookups", Kind::Boolean),
     ("mqtt.login_timeout", "mqtt_login_timeout_seconds", Kind::Milliseconds),
     ("ssl_handshake_timeout", "tls_handshake_timeout_seconds", Kind::Milliseconds),
     ("web_mqtt.ws_path", "mqtt_ws_path", Kind::Text),
