@@ -5,6 +5,7 @@
 //! object. Its thresholds are in small state machines that take the time as an argument.
 
 mod alarms;
+mod bridges;
 mod churn;
 mod cluster;
 mod collections;
@@ -154,6 +155,7 @@ impl Examination<'_> {
             collections::examine(&host, ingest, &mut report);
             readings::examine(&host, ingest, &mut report);
             links::examine_names(&host, &mut report);
+            bridges::examine(&host, &mut report);
             owners::examine(&host, &mut report);
             consumers.insert(shard.id, tracks);
             hosts.insert(shard.id, own);

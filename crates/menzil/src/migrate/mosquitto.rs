@@ -3,6 +3,8 @@
 //! Invariant: the whole file is read and found valid before anything is sent.
 
 mod findings;
+mod owners;
+mod progress;
 mod upload;
 
 use std::fmt::Write as _;
@@ -13,11 +15,12 @@ use clap::Args;
 use menzil_ctl::Client;
 use menzil_mqtt::mosquitto_db::{Database, digest};
 use serde::Serialize;
-use serde_json::{Value, json};
 
 use super::report::{Finding, counted};
 use super::{EXIT_BLOCKERS, output, target_client};
 use crate::{Failure, print};
+use owners::SessionPort;
+use progress::Progress;
 use upload::Upload;
 
 const FILE_BYTES_MAX: u64 = 16 << 30;
@@ -41,10 +44,19 @@ pub(super) struct Arguments {
         verbatim_doc_comment
     )]
     session_user: Vec<String>,
-    /// Local client identifier of a bridge, if not local.*
+    /// Listener of the sessions that fit several, or of
+    /// one session
+    #[arg(
+        long,
+        value_name = "[ID=]PORT",
+        requires = "mosquitto_db",
+        verbatim_doc_comment
+    )]
+    session_port: Vec<SessionPort>,
+    /// Import this session as the local session of a bridge
     #[arg(long, value_name = "ID", requires = "mosquitto_db")]
     bridge: Vec<String>,
-    /// Import what is missing from a file imported before
+    /// Also restore what was deleted since an earlier import
     #[arg(long, requires = "mosquitto_db", requires = "apply")]
     again: bool,
 }
@@ -57,6 +69,8 @@ struct Report {
     /// `None` unless this run has imported the file.
     import: Option<Counts>,
     imported_before: bool,
+    /// The number of queued and retained messages that this run has left out.
+    messages_left_out: u64,
     /// What was left out and can be imported after a change.
     blockers: Vec<Finding>,
     differences: Vec<Finding>,
@@ -81,6 +95,7 @@ pub(super) fn run(all: &super::Arguments, path: &Path) -> Result<(), Failure> {
         file: Counts::of(&database),
         import: None,
         imported_before: false,
+        messages_left_out: 0,
         blockers: Vec::new(),
         differences: findings::of_file(&database, path),
     };
@@ -98,12 +113,17 @@ pub(super) fn run(all: &super::Arguments, path: &Path) -> Result<(), Failure> {
     } else {
         print(&report.text());
     }
-    if report.blockers.is_empty() {
-        return Ok(());
-    }
+    let messages = counted(report.messages_left_out, "message");
+    let text = match (report.messages_left_out, report.blockers.is_empty()) {
+        (0, true) => return Ok(()),
+        (_, true) => format!("the import left out {messages}; see the differences"),
+        (0, false) => "the import has blockers; fix them and repeat the command".to_owned(),
+        (_, false) => {
+            format!("the import left out {messages}; fix the blockers and repeat the command")
+        }
+    };
     Err(Failure {
-        text: "some of the file was left out; to add it, apply the fixes and use --again"
-            .to_owned(),
+        text,
         code: EXIT_BLOCKERS,
     })
 }
@@ -118,8 +138,7 @@ fn read(path: &Path) -> std::io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// A global parameter records each complete import. Without it, a later run would bring back the
-/// sessions and retained messages that clients have removed since.
+/// Imports what earlier runs have left missing or, with `--again`, everything.
 fn import(
     target: &Client,
     arguments: &Arguments,
@@ -132,26 +151,17 @@ fn import(
         ))
     };
     let vhost = arguments.vhost.as_deref().unwrap_or("/");
-    let name = format!("mosquitto-db-{digest:032x}");
-    let record = ["global-parameters", name.as_str()];
-    let mut vhosts: Vec<Value> = match target.get(&record) {
-        Ok(known) => super::source::items(&known, "value").to_vec(),
-        Err(error) if error.status == Some(404) => Vec::new(),
-        Err(error) => return Err(Failure::new(error)),
-    };
-    report.imported_before = vhosts.iter().any(|one| one == vhost);
-    if report.imported_before && !arguments.again {
+    let mut progress = Progress::load(target, vhost, (database, digest)).map_err(Failure::new)?;
+    report.imported_before = progress.has_finished_a_run();
+    if progress.is_complete() && !arguments.again {
         return Ok(());
     }
+    progress.begin().map_err(failed)?;
     let (counts, left_out) = Upload::new(target, vhost, database, arguments)
-        .run()
+        .run(|position| arguments.again || progress.is_missing(position))
         .map_err(failed)?;
-    if !report.imported_before {
-        vhosts.push(vhost.into());
-        target
-            .put(&record, &json!({ "value": vhosts }))
-            .map_err(failed)?;
-    }
+    let left_out = progress.finish(&left_out).map_err(failed)?;
+    report.messages_left_out = left_out.values().sum();
     report.import = Some(counts);
     findings::add_left_out(report, &left_out);
     Ok(())
@@ -163,6 +173,10 @@ impl Report {
         output::section(&mut out, "Blockers", &self.blockers);
         output::section(&mut out, "Differences", &self.differences);
         let _ = match &self.import {
+            Some(counts) if self.messages_left_out > 0 => {
+                let messages = counted(self.messages_left_out, "message");
+                writeln!(out, "\nImported {counts}.\nLeft out {messages}.")
+            }
             Some(counts) => writeln!(out, "\nImported {counts}."),
             None if self.imported_before => {
                 writeln!(out, "\nThis file was imported before; nothing was changed.")

@@ -26,6 +26,9 @@ pub struct Session {
 
 impl Session {
     /// Opens or resumes the session. Unless it is clean, it never expires.
+    ///
+    /// A stored session is resumed whoever owns it, because an import cannot recognise every
+    /// bridge's session. The bridge forwards only the messages that its topic lines match.
     pub fn open(
         node: Arc<Node>,
         shard: Arc<ShardDriver>,
@@ -35,6 +38,13 @@ impl Session {
     ) -> Self {
         let (connection, (mailbox, outputs)) = (next_connection(), mpsc::unbounded_channel());
         shard.bridges.lock().insert(connection, mailbox);
+        shard.with_batch(&node, |batch, touched| {
+            let stored = batch.shard().session_id(&client_id);
+            let stored = stored.and_then(|id| batch.shard().session_client(id));
+            if let Some(client) = stored.filter(|one| !is_clean && one.connection.is_none()) {
+                batch.set_session_owner(client.session, &SessionOwner::bridge(), touched);
+            }
+        });
         let session = Self {
             node,
             shard,

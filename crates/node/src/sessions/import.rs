@@ -20,6 +20,7 @@ use serde::Serialize;
 use self::owner::SessionAccess;
 pub use self::request::Request;
 use self::request::{Message, Session, remaining_ms};
+use super::bridges::Bridges;
 use super::review::review_session;
 use crate::access::{Denial, Owner, Right, Subject};
 use crate::commit_log::NotLeader;
@@ -57,8 +58,10 @@ struct LeftOut {
 enum Reason {
     Exists,
     Expired,
-    /// No listener would admit the session's client, or it is unknown which one.
+    /// No listener would admit the session's client.
     Owner,
+    /// Several listeners would, as different users or with different rules.
+    Listener,
     Denied,
     /// The publisher of a retained message may no longer publish it.
     Publisher,
@@ -86,6 +89,7 @@ struct Import<'a> {
     shard: &'a ShardDriver,
     caller: &'a Owner,
     listeners: Vec<Listener>,
+    bridges: Bridges<'a>,
     outcome: Outcome,
 }
 
@@ -103,6 +107,7 @@ pub fn import(
         shard,
         caller,
         listeners: owner::listeners_of(node, &shard.name),
+        bridges: Bridges::of(node, shard),
         outcome: Outcome::default(),
     };
     for message in &request.retained {
@@ -134,8 +139,12 @@ impl Import<'_> {
     fn session(&mut self, session: &Session) -> Result<(), Failure> {
         let (node, name) = (self.node, &session.client.client_id);
         session.check(&node.settings)?;
-        let mut access =
-            SessionAccess::of(node, &self.shard.name, &self.listeners, &session.client)?;
+        let mut access = if session.client.bridge || self.bridges.contains(name) {
+            require(!self.bridges.is_occupied(name), Reason::Exists)?;
+            SessionAccess::of_bridge()
+        } else {
+            SessionAccess::of(node, &self.shard.name, &self.listeners, session)?
+        };
         let id = match session.continues {
             Some(id) => QueueId(id),
             None => self.begin(name)?,

@@ -5,10 +5,11 @@ use std::path::Path;
 
 use menzil_mqtt::mosquitto_db::Database;
 
-use super::super::report::{Check, Finding, Object};
+use super::super::report::{Check, Finding, Object, counted};
 use super::Report;
+use super::owners::is_bridge;
 
-/// The number of items for each reason, kind, name and filter.
+/// A count for each reason, kind, name and filter.
 pub(super) type LeftOut = BTreeMap<[String; 4], u64>;
 
 const RUNNING: Check = Check {
@@ -29,19 +30,53 @@ const UNATTACHED: Check = Check {
     fix: "A few are normal. If there are many, check that the file is complete.",
 };
 
-/// The reasons that the server gives, each with whether it is a blocker.
+const BRIDGES: Check = Check {
+    id: "bridges",
+    title: "These sessions belong to bridges, which resume them even under another host name. \
+            A bridge's session on the other broker depends on its remote client identifier.",
+    fix: "If the host name changes, set remote_clientid to the part after 'local.'.",
+};
+
+/// The reasons to leave something out, each with whether it is a blocker.
 #[rustfmt::skip]
-const REASONS: [(Check, bool); 9] = [
+const REASONS: [(Check, bool); 13] = [
     (Check {
         id: "owner",
-        title: "These sessions were left out: their user is unknown or not admitted, or it is \
-                unclear which listener's files apply.",
-        fix: "Start Menzil with the same users and ports as mosquitto, or use --session-user.",
+        title: "These sessions were left out because no listener admits their user.",
+        fix: "Start Menzil with the same users as mosquitto. For a session without a user, use \
+              --session-user. For a bridge's local_clientid, use --bridge.",
+    }, true),
+    (Check {
+        id: "listener",
+        title: "These sessions were left out because their user exists on several listeners with \
+                different passwords or rules, and the file does not name the listener.",
+        fix: "Name it with --session-port ID=PORT, or for all of them with --session-port PORT.",
+    }, true),
+    (Check {
+        id: "hosts",
+        title: "These sessions were left out because they seem to be one bridge's under different \
+                host names. Those of earlier names can hold messages that were already forwarded.",
+        fix: "Name each bridge's current session with --bridge ID.",
+    }, true),
+    (Check {
+        id: "occupied",
+        title: "These sessions were left out because their client or bridge already has a session \
+                in Menzil. A bridge's may have another host name.",
+        fix: "Wait until menzil ctl list_mqtt_sessions shows no messages in it. Stop the client or \
+              run menzil ctl pause_bridge, and run menzil ctl delete_mqtt_session. Repeat the \
+              import, and then start the client or run menzil ctl resume_bridge.",
+    }, true),
+    (Check {
+        id: "partial",
+        title: "An earlier run left out messages or subscriptions of these sessions.",
+        fix: "Apply the fix that it named. Then run menzil ctl delete_mqtt_session, which also \
+              discards the messages that have arrived since.",
     }, true),
     (Check {
         id: "denied",
         title: "These were left out because the session's user may not read them.",
-        fix: "If the user should, change the rules and run menzil ctl delete_mqtt_session.",
+        fix: "If the user should, change the rules; for a bridge's local_clientid, use --bridge. \
+              Then run menzil ctl delete_mqtt_session.",
     }, true),
     (Check {
         id: "publisher",
@@ -73,8 +108,9 @@ const REASONS: [(Check, bool); 9] = [
     (Check {
         id: "qos0",
         title: "These have QoS 0, and were left out.",
-        fix: "With mqtt_queue_qos0, Menzil keeps such messages in memory.",
-    }, false),
+        fix: "Set mqtt_queue_qos0, which keeps such messages in memory, and run menzil ctl \
+              delete_mqtt_session.",
+    }, true),
     (Check {
         id: "system",
         title: "These are mosquitto's own $SYS messages, and were left out.",
@@ -95,11 +131,18 @@ pub(super) fn of_file(database: &Database<'_>, path: &Path) -> Vec<Finding> {
         (database.unattached > 0, UNATTACHED, unattached),
     ];
     let found = all.into_iter().filter(|(applies, ..)| *applies);
-    found
-        .filter_map(|(_, check, object)| check.finding([object]))
-        .collect()
+    let found = found.filter_map(|(_, check, object)| check.finding([object]));
+    let bridges = (database.sessions.values())
+        .filter(|one| is_bridge(database, one))
+        .map(|one| Object::named("session", &String::from_utf8_lossy(one.client.id)));
+    found.chain(BRIDGES.finding(bridges)).collect()
 }
 
+pub(super) fn is_blocker(reason: &str) -> bool {
+    (REASONS.iter()).any(|(check, is_blocker)| *is_blocker && check.id == reason)
+}
+
+/// Each count is a number of messages.
 pub(super) fn add_left_out(report: &mut Report, left_out: &LeftOut) {
     for (check, is_blocker) in REASONS {
         let items = left_out
@@ -109,7 +152,8 @@ pub(super) fn add_left_out(report: &mut Report, left_out: &LeftOut) {
             "retained" => Object::named("retained message", name),
             "subscription" => Object::named("subscription of", name).with(filter),
             "message" => Object::named("queued messages of", name).with(count.to_string()),
-            _ => Object::named("session", name),
+            _ if *count == 0 => Object::named("session", name),
+            _ => Object::named("session", name).with(counted(count, "queued message")),
         });
         let list = if is_blocker {
             &mut report.blockers

@@ -1,15 +1,14 @@
 //! Sends the content of mosquitto's persistence file to Menzil, in requests of a bounded size.
 
-use std::collections::BTreeMap;
-
 use base64ct::{Base64, Encoding as _};
 use menzil_core::mqtt_import::Stage;
 use menzil_ctl::{Client as Api, Error};
-use menzil_mqtt::mosquitto_db::{Client, Database, Entry, Message, Session};
+use menzil_mqtt::mosquitto_db::{Database, Entry, Message, Session};
 use serde_json::{Value, json};
 
 use super::super::source::{items, number, text};
 use super::findings::LeftOut;
+use super::owners::Owners;
 use super::{Arguments, Counts};
 
 /// A request is sent once its estimated size reaches this.
@@ -23,9 +22,7 @@ pub(super) struct Upload<'a> {
     target: &'a Api,
     vhost: &'a str,
     database: &'a Database<'a>,
-    arguments: &'a Arguments,
-    /// The clients that published the stored messages, by identifier.
-    publishers: BTreeMap<&'a [u8], Client<'a>>,
+    owners: Owners<'a>,
     /// The next request, and its estimated size.
     retained: Vec<Value>,
     sessions: Vec<Value>,
@@ -41,15 +38,11 @@ impl<'a> Upload<'a> {
         database: &'a Database<'a>,
         arguments: &'a Arguments,
     ) -> Self {
-        let publishers = database.messages.iter().map(|one| one.publisher);
-        let publishers = publishers.filter(|one| database.format < 6 && !one.user.is_empty());
         Self {
             target,
             vhost,
             database,
-            arguments,
-            // The newest message comes first in the file.
-            publishers: publishers.rev().map(|one| (one.id, one)).collect(),
+            owners: Owners::new(database, arguments),
             retained: Vec::new(),
             sessions: Vec::new(),
             bytes: 0,
@@ -58,16 +51,24 @@ impl<'a> Upload<'a> {
         }
     }
 
+    /// Sends the items whose position `is_wanted`, as the record of the import numbers them.
     /// Returns what was imported and what was left out, once all of it is committed.
-    pub(super) fn run(mut self) -> Result<(Counts, LeftOut), Error> {
+    pub(super) fn run(
+        mut self,
+        is_wanted: impl Fn(usize) -> bool,
+    ) -> Result<(Counts, LeftOut), Error> {
         let database = self.database;
-        for message in (database.retained.values()).filter_map(|at| database.messages.get(*at)) {
-            self.add_retained(message);
-            self.send_if_full()?;
+        for (position, at) in (database.sessions.len()..).zip(database.retained.values()) {
+            if let Some(message) = database.messages.get(*at).filter(|_| is_wanted(position)) {
+                self.add_retained(message);
+                self.send_if_full()?;
+            }
         }
-        for session in database.sessions.values() {
-            self.add_session(session)?;
-            self.send_if_full()?;
+        for (position, session) in database.sessions.values().enumerate() {
+            if is_wanted(position) {
+                self.add_session(session)?;
+                self.send_if_full()?;
+            }
         }
         self.send()?;
         Ok((self.counts, self.left_out))
@@ -76,7 +77,7 @@ impl<'a> Upload<'a> {
     fn add_retained(&mut self, message: &Message<'_>) {
         // Format 3 does not have the publisher's user.
         let is_known = self.database.format > 3 && !message.publisher.id.is_empty();
-        let publisher = is_known.then(|| self.client(&message.publisher)).flatten();
+        let publisher = (self.owners.of_publisher(&message.publisher)).filter(|_| is_known);
         let rest = json!({ "qos": message.qos, "publisher": publisher });
         match self.message(message, rest) {
             Ok(item) => self.retained.push(item),
@@ -87,9 +88,12 @@ impl<'a> Upload<'a> {
     /// A session with many messages takes several requests.
     fn add_session(&mut self, session: &Session<'_>) -> Result<(), Error> {
         let id = session.client.id;
-        let Some(client) = self.owner(session) else {
-            self.leave_out("invalid", "session", id, b"");
-            return Ok(());
+        let client = match self.owners.of_session(session) {
+            Ok(client) => client,
+            Err(reason) => {
+                self.leave_out(reason, "session", id, b"");
+                return Ok(());
+            }
         };
         let mut subscriptions = Vec::new();
         for one in &session.subscriptions {
@@ -167,36 +171,6 @@ impl<'a> Upload<'a> {
             fields.extend(content.map(|(key, value)| (key.to_owned(), value)));
         }
         Ok(item)
-    }
-
-    /// The client of a session, with the user that the arguments or its messages give it.
-    fn owner(&self, session: &Session<'_>) -> Option<Value> {
-        let own = session.client;
-        let id = str::from_utf8(own.id).ok()?;
-        let given = || self.arguments.session_user.iter();
-        let mut named = given().filter_map(|one| one.rsplit_once('='));
-        let named = named.find_map(|(client_id, user)| (client_id == id).then_some(user));
-        let general = given().find(|one| !one.contains('=')).map(String::as_str);
-        let published = self.publishers.get(own.id);
-        let user = match (named, published, general) {
-            _ if !own.user.is_empty() => return self.client(&own),
-            (None, Some(publisher), _) => return self.client(publisher),
-            (Some(user), ..) | (None, None, Some(user)) => user.replace("%c", id),
-            (None, None, None) => String::new(),
-        };
-        self.client(&Client {
-            user: user.as_bytes(),
-            ..own
-        })
-    }
-
-    /// `None` unless its names are UTF-8. The local end of a bridge has no listener.
-    fn client(&self, client: &Client<'_>) -> Option<Value> {
-        let id = str::from_utf8(client.id).ok()?;
-        let is_bridge = client.port == 0 && id.starts_with("local.")
-            || self.arguments.bridge.iter().any(|one| one == id);
-        let user = str::from_utf8(client.user).ok()?;
-        Some(json!({ "client_id": id, "user": user, "port": client.port, "bridge": is_bridge }))
     }
 
     fn leave_out(&mut self, reason: &str, kind: &str, name: &[u8], filter: &[u8]) {

@@ -4,7 +4,7 @@ use menzil_base::config::{ANONYMOUS, Anonymous, Listener, Protocol};
 use menzil_core::{SessionOwner, TopicRights};
 use menzil_model::Name;
 
-use super::request::{Client, Message};
+use super::request::{Client, Message, Session};
 use super::{Failure, Reason, require};
 use crate::access::{self, Identity, PermissionCache, PermissionCheck, Right};
 use crate::driver::Node;
@@ -31,22 +31,29 @@ enum Login {
 }
 
 impl SessionAccess {
+    pub(super) fn of_bridge() -> Self {
+        Self {
+            owner: SessionOwner::bridge().encode(),
+            exchange: None,
+            rights: None,
+            permissions: None,
+        }
+    }
+
     pub(super) fn of(
         node: &Node,
         vhost: &Name,
         listeners: &[Listener],
-        client: &Client,
+        session: &Session,
     ) -> Result<Self, Failure> {
-        if client.bridge {
-            return Ok(Self {
-                owner: SessionOwner::bridge().encode(),
-                exchange: None,
-                rights: None,
-                permissions: None,
-            });
-        }
+        let client = &session.client;
+        let chosen = match choose(node, at_port(listeners, client.port), session) {
+            Err(Reason::Listener) => choose(node, at_port(listeners, client.default_port), session)
+                .map_err(|_| Reason::Listener),
+            other => other,
+        };
+        let (login, listener, identity) = chosen.map_err(Failure::LeftOut)?;
         let unknown = || Failure::LeftOut(Reason::Owner);
-        let (login, listener, identity) = choose(node, listeners, client).ok_or_else(unknown)?;
         let mut steps = node.settings.auth_backends.iter();
         let is_internal = matches!(login, Login::Certificate | Login::Anonymous)
             || steps.all(|step| step.rsplit('+').next() == Some("internal"));
@@ -126,29 +133,37 @@ fn at_port(listeners: &[Listener], port: u16) -> impl Iterator<Item = &Listener>
         .filter(move |one| !is_known || has_port(one))
 }
 
-/// `None` if no listener would admit the client, or if several with different files would.
+/// Finds the listener of a session. Mosquitto does not store that of an offline client, and a guess
+/// could give the session to another listener's user with the same name.
 fn choose<'a>(
     node: &Node,
-    listeners: &'a [Listener],
-    client: &Client,
-) -> Option<(Login, &'a Listener, Identity)> {
-    let admitted = at_port(listeners, client.port).filter_map(|listener| {
-        let (login, mut identity) = identify(node, listener, client.user.as_bytes())?;
+    listeners: impl Iterator<Item = &'a Listener>,
+    session: &Session,
+) -> Result<(Login, &'a Listener, Identity), Reason> {
+    let user = session.client.user.as_bytes();
+    let admitted = listeners.filter_map(|listener| {
+        let (login, mut identity) = identify(node, listener, user)?;
         identity.scope = Name::cut(listener.scope.as_bytes());
         Some((login, listener, identity))
     });
     let mut admitted: Vec<_> = admitted.collect();
-    admitted.sort_by_key(|(login, ..)| *login);
+    let rank = |login: Login, listener: &Listener| {
+        let mut filters = session.subscriptions.iter().map(|one| &one.filter);
+        let is_outside = filters.any(|filter| !filter.starts_with(&listener.mount_point));
+        (is_outside, login)
+    };
+    admitted.sort_by_key(|(login, listener, _)| rank(*login, listener));
     let mut admitted = admitted.into_iter();
-    let best = admitted.next()?;
-    let own = &best.1.settings;
-    let is_clear = admitted.all(|(login, other, _)| {
-        login != best.0
-            || other.settings.mqtt_password_file == own.mqtt_password_file
-                && other.settings.mqtt_acl_file == own.mqtt_acl_file
-                && other.settings.mqtt_dynamic_security_file == own.mqtt_dynamic_security_file
+    let (login, own, identity) = admitted.next().ok_or(Reason::Owner)?;
+    let users = node.users.table();
+    let is_clear = admitted.all(|(other_login, other, _)| {
+        let (settings, scopes) = (&other.settings, [&own.scope, &other.scope]);
+        rank(other_login, other) != rank(login, own)
+            || !users.has_namesake(user, scopes.map(String::as_bytes))
+                && settings.mqtt_acl_file == own.settings.mqtt_acl_file
+                && settings.mqtt_dynamic_security_file == own.settings.mqtt_dynamic_security_file
     });
-    is_clear.then_some(best)
+    (is_clear.then_some((login, own, identity))).ok_or(Reason::Listener)
 }
 
 /// The identity that a successful login under this name would have.

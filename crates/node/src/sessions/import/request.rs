@@ -32,6 +32,8 @@ pub(super) struct Client {
     pub(super) user: String,
     /// The port of its listener, or 0.
     pub(super) port: u16,
+    /// The port to assume if several listeners could be its own, or 0.
+    pub(super) default_port: u16,
     /// It is the local end of a bridge.
     pub(super) bridge: bool,
 }

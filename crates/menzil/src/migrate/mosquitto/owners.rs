@@ -1,0 +1,138 @@
+//! Describes the clients of mosquitto's persistence file, with what the flags add to them.
+
+use std::collections::BTreeMap;
+
+use menzil_core::Options;
+use menzil_mqtt::mosquitto_db::{Client, Database, Session};
+use serde::Serialize;
+
+use super::Arguments;
+
+/// A client, as the server takes it.
+#[derive(Serialize)]
+pub(super) struct Owner {
+    client_id: String,
+    user: String,
+    port: u16,
+    default_port: u16,
+    bridge: bool,
+}
+
+/// The value of `--session-port`.
+#[derive(Clone, Debug)]
+pub(super) struct SessionPort {
+    client_id: Option<String>,
+    port: u16,
+}
+
+pub(super) struct Owners<'a> {
+    database: &'a Database<'a>,
+    arguments: &'a Arguments,
+    /// The clients that published the stored messages, by identifier.
+    publishers: BTreeMap<&'a [u8], Client<'a>>,
+    bridges: Vec<&'a Session<'a>>,
+}
+
+impl<'a> Owners<'a> {
+    pub(super) fn new(database: &'a Database<'a>, arguments: &'a Arguments) -> Self {
+        let publishers = database.messages.iter().map(|one| one.publisher);
+        let publishers = publishers.filter(|one| database.format < 6 && !one.user.is_empty());
+        let sessions = database.sessions.values();
+        Self {
+            database,
+            arguments,
+            // The newest message comes first in the file.
+            publishers: publishers.rev().map(|one| (one.id, one)).collect(),
+            bridges: sessions.filter(|one| is_bridge(database, one)).collect(),
+        }
+    }
+
+    /// The client of a session. An error is a reason to leave the session out.
+    pub(super) fn of_session(&self, session: &Session<'_>) -> Result<Owner, &'static str> {
+        let own = session.client;
+        let id = str::from_utf8(own.id).map_err(|_| "invalid")?;
+        let given = || self.arguments.session_user.iter();
+        let mut named = given().filter_map(|one| one.rsplit_once('='));
+        let named = named.find_map(|(client_id, user)| (client_id == id).then_some(user));
+        let general = given().find(|one| !one.contains('=')).map(String::as_str);
+        let owner = match (named, self.publishers.get(own.id), general) {
+            _ if !own.user.is_empty() => self.of_publisher(&own),
+            (None, Some(publisher), _) => self.of_publisher(publisher),
+            (Some(user), ..) | (None, None, Some(user)) => self.of_publisher(&Client {
+                user: user.replace("%c", id).as_bytes(),
+                ..own
+            }),
+            (None, None, None) => self.of_publisher(&own),
+        };
+        let owner = owner.ok_or("invalid")?;
+        let (is_named, is_found) = (self.is_named_bridge(id), is_bridge(self.database, session));
+        if is_found && !is_named && self.has_other_hosts(session) {
+            return Err("hosts");
+        }
+        Ok(Owner {
+            port: self.given_port(Some(id)).unwrap_or(owner.port),
+            default_port: self.given_port(None).unwrap_or(0),
+            bridge: is_named || is_found,
+            ..owner
+        })
+    }
+
+    /// `None` unless its names are UTF-8.
+    pub(super) fn of_publisher(&self, client: &Client<'_>) -> Option<Owner> {
+        let id = str::from_utf8(client.id).ok()?;
+        Some(Owner {
+            client_id: id.to_owned(),
+            user: str::from_utf8(client.user).ok()?.to_owned(),
+            port: client.port,
+            default_port: 0,
+            bridge: has_bridge_id(client) || self.is_named_bridge(id),
+        })
+    }
+
+    fn is_named_bridge(&self, id: &str) -> bool {
+        self.arguments.bridge.iter().any(|one| one == id)
+    }
+
+    fn given_port(&self, id: Option<&str>) -> Option<u16> {
+        let mut given = self.arguments.session_port.iter();
+        Some(given.find(|one| one.client_id.as_deref() == id)?.port)
+    }
+
+    /// Whether the bridge has a backlog, and seems to have sessions from several host names. The
+    /// file does not tell which is current, and the others have copies of forwarded messages.
+    fn has_other_hosts(&self, session: &Session<'_>) -> bool {
+        let name = session.client.id.rsplit(|byte| *byte == b'.').next();
+        let alike = self.bridges.iter().filter(|other| {
+            other.client.id.rsplit(|byte| *byte == b'.').next() == name
+                && (other.subscriptions.iter()).any(|one| session.subscriptions.contains(one))
+        });
+        let backlogs: Vec<_> = alike.map(|one| one.queue.len()).collect();
+        backlogs.len() > 1 && backlogs.iter().any(|count| *count > 0)
+    }
+}
+
+/// Whether it is the local session of a bridge without `local_clientid`.
+pub(super) fn is_bridge(database: &Database<'_>, session: &Session<'_>) -> bool {
+    let bits = Options::BRIDGE.0;
+    let has_options = (session.subscriptions.iter()).all(|one| one.options.0 & bits == bits);
+    has_bridge_id(&session.client) && (has_options || database.format < 6)
+}
+
+/// The local end of a bridge has no listener, but neither has an offline client.
+fn has_bridge_id(client: &Client<'_>) -> bool {
+    client.port == 0 && client.id.starts_with(b"local.")
+}
+
+impl std::str::FromStr for SessionPort {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (client_id, port) = match text.rsplit_once('=') {
+            Some((id, port)) => (Some(id.to_owned()), port),
+            None => (None, text),
+        };
+        let port = port.parse().ok().filter(|port| *port != 0);
+        let port = port.ok_or("the port must be a number from 1 to 65535")?;
+        Ok(Self { client_id, port })
+    }
+}

@@ -1,0 +1,216 @@
+//! Records in a global parameter what is still missing from the import of a file.
+//!
+//! Without the record, a later run would bring back what clients have removed since, and could not
+//! tell an imported session from one that kept the file's messages out.
+//!
+//! Items are identified by their position in the file: first the sessions, then the retained
+//! messages.
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+
+use base64ct::{Base64, Encoding as _};
+use menzil_ctl::{Client as Api, Error};
+use menzil_mqtt::mosquitto_db::Database;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use super::super::source::{number, text};
+use super::findings::{LeftOut, is_blocker};
+
+/// Keeps the record within the size of a request. Further sessions count as wholly missing.
+const PARTIAL_MAX: usize = 20_000;
+
+pub(super) struct Progress<'a> {
+    target: &'a Api,
+    vhost: &'a str,
+    database: &'a Database<'a>,
+    parameter: String,
+    /// The records of the other virtual hosts.
+    others: BTreeMap<String, Record>,
+    record: Record,
+    was_interrupted: bool,
+    /// The number of messages in each session that Menzil had before this run.
+    held: BTreeMap<String, u64>,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Record {
+    /// The items that had a blocker in the last finished run; `None` if no run has finished.
+    missing: Option<Positions>,
+    /// The number of missing messages of each session that was imported in part.
+    partial: BTreeMap<usize, u64>,
+    /// Until a run finishes: the sessions that Menzil had when it began.
+    existing: Option<Positions>,
+}
+
+/// A set with one bit for each position.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+struct Positions(Vec<u8>);
+
+impl<'a> Progress<'a> {
+    pub(super) fn load(
+        target: &'a Api,
+        vhost: &'a str,
+        (database, digest): (&'a Database<'a>, u128),
+    ) -> Result<Self, Error> {
+        let parameter = format!("mosquitto-db-{digest:032x}");
+        let stored = match target.get(&["global-parameters", &parameter]) {
+            Ok(known) => known.get("value").cloned(),
+            Err(error) if error.status == Some(404) => None,
+            Err(error) => return Err(error),
+        };
+        let others = stored.and_then(|value| serde_json::from_value(value).ok());
+        let mut others: BTreeMap<String, Record> = others.unwrap_or_default();
+        let record = others.remove(vhost).unwrap_or_default();
+        Ok(Self {
+            target,
+            vhost,
+            database,
+            parameter,
+            others,
+            was_interrupted: record.existing.is_some(),
+            record,
+            held: BTreeMap::new(),
+        })
+    }
+
+    pub(super) fn has_finished_a_run(&self) -> bool {
+        self.record.missing.is_some()
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        (self.record.missing.as_ref()).is_some_and(|missing| missing.0.is_empty())
+    }
+
+    pub(super) fn is_missing(&self, position: usize) -> bool {
+        (self.record.missing.as_ref()).is_none_or(|missing| missing.contains(position))
+    }
+
+    /// Records which sessions exist, before anything is sent.
+    pub(super) fn begin(&mut self) -> Result<(), Error> {
+        let listed = self.target.get(&["mqtt", "sessions", self.vhost])?;
+        for one in listed.as_array().into_iter().flatten() {
+            let counts = ["queued", "in_flight"].map(|field| number(one, field).unwrap_or(0));
+            let client_id = text(one, "client_id").to_owned();
+            self.held.insert(client_id, counts.iter().sum());
+        }
+        if self.was_interrupted {
+            return Ok(());
+        }
+        let mut existing = Positions::default();
+        for (position, id) in self.database.sessions.keys().enumerate() {
+            if self.held.contains_key(&*String::from_utf8_lossy(id)) {
+                existing.insert(position);
+            }
+        }
+        self.record.existing = Some(existing);
+        self.save()
+    }
+
+    /// Records what a run has left out. Returns that with the number of messages as each count, and
+    /// without counting what an earlier run has imported.
+    pub(super) fn finish(&mut self, reported: &LeftOut) -> Result<LeftOut, Error> {
+        let sessions = self.database.sessions.iter().enumerate();
+        let sessions: BTreeMap<Cow<'_, str>, (usize, u64)> = sessions
+            .map(|(at, (id, one))| (String::from_utf8_lossy(id), (at, one.queue.len() as u64)))
+            .collect();
+        let topics = self.database.retained.keys();
+        let topics = topics.map(|topic| String::from_utf8_lossy(topic));
+        let topics: BTreeMap<_, _> = topics.zip(self.database.sessions.len()..).collect();
+        let whole = reported.keys().filter(|[_, kind, ..]| kind == "session");
+        let whole: BTreeSet<_> = whole.map(|[_, _, name, _]| name).collect();
+
+        let (mut left_out, mut missing) = (LeftOut::new(), Positions::default());
+        let mut partial = BTreeMap::new();
+        for ([reason, kind, name, filter], count) in reported {
+            let (session, topic) = (sessions.get(name.as_str()), topics.get(name.as_str()));
+            let (position, (reason, messages)) = match (kind.as_str(), session, topic) {
+                ("retained", _, Some(at)) => (*at, self.explain_retained(reason, *at)),
+                ("session", Some(&(at, queued)), _) => {
+                    (at, self.explain_session(reason, name, (at, queued)))
+                }
+                _ if whole.contains(name) => continue,
+                ("message", Some((at, _)), _) => (*at, (reason.as_str(), *count)),
+                ("subscription", Some((at, _)), _) => (*at, (reason.as_str(), 0)),
+                _ => continue,
+            };
+            if is_blocker(reason) {
+                missing.insert(position);
+                let is_partial =
+                    reason == "partial" || matches!(kind.as_str(), "message" | "subscription");
+                if is_partial && partial.len() < PARTIAL_MAX {
+                    *partial.entry(position).or_default() += messages;
+                }
+            }
+            let key = [reason, kind.as_str(), name.as_str(), filter.as_str()];
+            left_out.insert(key.map(str::to_owned), messages);
+        }
+        self.record = Record {
+            missing: Some(missing),
+            partial,
+            existing: None,
+        };
+        self.save().map(|()| left_out)
+    }
+
+    /// The reason to report, and the number of messages that were left out.
+    fn explain_retained<'r>(&self, reason: &'r str, position: usize) -> (&'r str, u64) {
+        let is_imported = self.was_interrupted || !self.is_missing(position);
+        (reason, u64::from(reason != "exists" || !is_imported))
+    }
+
+    /// The same for a session. One that appeared during an interrupted run was imported by that
+    /// run, unless it has fewer messages than the file.
+    fn explain_session<'r>(
+        &self,
+        reason: &'r str,
+        name: &str,
+        (position, queued): (usize, u64),
+    ) -> (&'r str, u64) {
+        let is_new = (self.record.existing.as_ref()).is_some_and(|all| !all.contains(position));
+        let is_imported = (self.held.get(name))
+            .is_some_and(|held| !self.is_missing(position) || is_new && *held >= queued);
+        match (reason, self.record.partial.get(&position)) {
+            _ if is_imported => ("exists", 0),
+            ("exists", Some(messages)) => ("partial", *messages),
+            ("exists", None) if queued > 0 => ("occupied", queued),
+            _ => (reason, queued),
+        }
+    }
+
+    fn save(&self) -> Result<(), Error> {
+        let mut all = self.others.clone();
+        all.insert(self.vhost.to_owned(), self.record.clone());
+        let path = ["global-parameters", self.parameter.as_str()];
+        self.target.put(&path, &json!({ "value": all }))
+    }
+}
+
+impl Positions {
+    fn contains(&self, position: usize) -> bool {
+        (self.0.get(position / 8)).is_some_and(|byte| byte & (1 << (position % 8)) != 0)
+    }
+
+    fn insert(&mut self, position: usize) {
+        self.0.resize(self.0.len().max(position / 8 + 1), 0);
+        if let Some(byte) = self.0.get_mut(position / 8) {
+            *byte |= 1 << (position % 8);
+        }
+    }
+}
+
+impl From<Positions> for String {
+    fn from(positions: Positions) -> Self {
+        Base64::encode_string(&positions.0)
+    }
+}
+
+impl TryFrom<String> for Positions {
+    type Error = base64ct::Error;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        Base64::decode_vec(&text).map(Self)
+    }
+}
