@@ -76,6 +76,10 @@ impl Settings {
                 return Err((key, what));
             }
         }
+        if url_path(&self.http_path_prefix) == "/api" {
+            let what = "http_path_prefix is /api, which would hide the API: choose another path";
+            return Err(("http_path_prefix", what.to_owned()));
+        }
         if self.cluster_name.len() > Name::BYTES_MAX {
             let what = "cluster_name must be at most 255 bytes long";
             return Err(("cluster_name", what.to_owned()));

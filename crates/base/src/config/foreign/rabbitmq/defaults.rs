@@ -6,7 +6,7 @@ use super::super::entry::{Entries, Entry};
 use super::Translation;
 use crate::config::ConfigError;
 
-const UNKNOWN: &str = "Menzil does not know this key";
+const UNKNOWN: &str = "unknown key: correct or remove it";
 
 pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigError> {
     if let Some(entry) = entries.take("default_queue_type") {
@@ -50,10 +50,7 @@ fn limits(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigErro
         let (key, value) = match key {
             "pattern" => ("vhost_pattern", Value::from(entry.value.as_str())),
             "max_connections" | "max_queues" => (key, Value::from(integer(&entry)?)),
-            _ => {
-                out.ignore(&entry, UNKNOWN);
-                continue;
-            }
+            _ => return Err(entry.error(UNKNOWN)),
         };
         insert(&mut out.table, &["default_limits", name, key], value);
     }
@@ -76,10 +73,7 @@ fn policies(entries: &mut Entries, out: &mut Translation) -> Result<(), ConfigEr
                 out.ignore(&entry, "Menzil stores everything in its journal");
                 continue;
             }
-            _ => {
-                out.ignore(&entry, UNKNOWN);
-                continue;
-            }
+            _ => return Err(entry.error(UNKNOWN)),
         };
         let key = key.replace('_', "-");
         let path = ["default_policies", name, "definition", &key];
