@@ -23,8 +23,8 @@ pub trait Broker {
     /// Executes a request without checking permissions. It never has to wait.
     fn request(&mut self, request: Request) -> Result<(), Stop>;
 
-    /// As [`Broker::request`], for a publish.
-    fn publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Stop>;
+    /// As [`Broker::request`], for a publish. Returns false if a queue or a full disk refuses it.
+    fn publish(&mut self, publish: &PublishRef<'_>) -> Result<bool, Stop>;
 
     /// As [`Broker::request`], for acknowledgements.
     fn acknowledge(&mut self, tags: &[DeliveryTag]) -> Result<(), Stop>;

@@ -82,7 +82,8 @@ impl<'a> Destination<'a> {
     fn parse_other(text: &'a [u8]) -> Result<Self, Fault> {
         match text.strip_prefix(b"/reply-queue/") {
             Some([]) => Err(invalid("'/' is not a valid reply_queue destination\n")),
-            Some(queue) => Self::new(Kind::ExistingQueue, b"", queue),
+            // The server writes this name unencoded, so a `%2F` in it is no slash.
+            Some(queue) => Self::checked(Kind::ExistingQueue, Cow::default(), queue.into()),
             None if text.is_empty() => Err(invalid("Destination cannot be blank")),
             None if !text.contains(&b'/') => Self::new(Kind::Queue, b"", text),
             None => Err(Fault::new(
@@ -97,7 +98,10 @@ impl<'a> Destination<'a> {
     }
 
     fn new(kind: Kind, exchange: &'a [u8], key: &'a [u8]) -> Result<Self, Fault> {
-        let (exchange, key) = (decode(exchange), decode(key));
+        Self::checked(kind, decode(exchange), decode(key))
+    }
+
+    fn checked(kind: Kind, exchange: Cow<'a, [u8]>, key: Cow<'a, [u8]>) -> Result<Self, Fault> {
         if exchange.len().max(key.len()) > Name::BYTES_MAX {
             return Err(invalid("A name or key may have at most 255 bytes.\n"));
         }

@@ -42,6 +42,13 @@ impl Fault {
         Self::new("Invalid header", format!("'{name}' must be {wanted}.\n"))
     }
 
+    /// A message was not stored. `more` is added to the reason.
+    #[cold]
+    pub(crate) fn refused(more: &str) -> Self {
+        let detail = format!("A queue has reached its length limit, or the disk is full.{more}\n");
+        Self::new("Message refused", detail)
+    }
+
     /// Names the receipt of the frame that failed.
     pub(crate) fn with_receipt(self, receipt: Option<&[u8]>) -> Self {
         Self {

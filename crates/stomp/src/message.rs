@@ -8,7 +8,7 @@ use menzil_model::{Name, Properties, Value};
 
 use crate::destination::has_prefix;
 use crate::fault::{Fault, shown};
-use crate::frame::{Frame, flag, number_of, put_escaped, put_header, put_number};
+use crate::frame::{Frame, number_of, put_escaped, put_header, put_number};
 
 /// Encodes the properties of a SEND. It keeps its buffers for the next one.
 #[derive(Debug, Default)]
@@ -32,9 +32,7 @@ impl PropertyEncoder {
                 b"destination" => {}
                 b"content-type" => properties.content_type = text()?,
                 b"content-encoding" => properties.content_encoding = text()?,
-                b"persistent" => {
-                    properties.delivery_mode = (flag(value) == Some(true)).then_some(2);
-                }
+                b"persistent" => properties.delivery_mode = delivery_mode(value)?,
                 b"priority" => properties.priority = Some(number_of("priority", value)?),
                 b"correlation-id" => properties.correlation_id = text()?,
                 b"reply-to" => properties.reply_to = text()?,
@@ -61,6 +59,18 @@ impl PropertyEncoder {
     }
 }
 
+/// A client that means true must never get a receipt for a transient message.
+fn delivery_mode(persistent: &[u8]) -> Result<Option<u8>, Fault> {
+    let is = |word: &[u8]| persistent.trim_ascii().eq_ignore_ascii_case(word);
+    if is(b"true") || is(b"1") {
+        Ok(Some(2))
+    } else if is(b"false") || is(b"0") {
+        Ok(None)
+    } else {
+        Err(Fault::invalid_header("persistent", "true or false"))
+    }
+}
+
 /// `text` is the name or the value of the header `name`.
 fn short<'a>(name: &[u8], text: &'a [u8]) -> Result<&'a [u8], Fault> {
     if text.len() > Name::BYTES_MAX {
@@ -76,7 +86,7 @@ fn short<'a>(name: &[u8], text: &'a [u8]) -> Result<&'a [u8], Fault> {
 pub(crate) fn put_properties(out: &mut Vec<u8>, stored: &[u8]) {
     let properties = Properties::of_stored(stored);
     for (name, value) in properties.header_fields() {
-        if is_reserved(name) || name.contains(&0) {
+        if is_reserved(name, &properties) || name.contains(&0) {
             continue;
         }
         if let Value::LongString(text) = value {
@@ -108,18 +118,24 @@ pub(crate) fn put_properties(out: &mut Vec<u8>, stored: &[u8]) {
     put_text(out, b"content-type", properties.content_type);
 }
 
-/// Whether only the server may write the header, so that no publisher can forge it.
-fn is_reserved(name: &[u8]) -> bool {
-    matches!(
-        name,
-        b"subscription"
-            | b"destination"
-            | b"message-id"
-            | b"redelivered"
-            | b"ack"
-            | b"content-length"
-            | b"user-id"
-    )
+/// Whether the server writes a header of that name itself, or no publisher may forge it.
+fn is_reserved(name: &[u8], properties: &Properties<'_>) -> bool {
+    match name {
+        b"subscription" | b"destination" | b"message-id" | b"redelivered" | b"ack"
+        | b"content-length" | b"user-id" => true,
+        b"content-type" => properties.content_type.is_some(),
+        b"content-encoding" => properties.content_encoding.is_some(),
+        b"persistent" => properties.is_persistent(),
+        b"priority" => properties.priority.is_some(),
+        b"correlation-id" => properties.correlation_id.is_some(),
+        b"reply-to" => properties.reply_to.is_some(),
+        b"expiration" => properties.expiration.is_some(),
+        b"amqp-message-id" => properties.message_id.is_some(),
+        b"timestamp" => properties.timestamp.is_some(),
+        b"type" => properties.kind.is_some(),
+        b"app-id" => properties.app_id.is_some(),
+        _ => false,
+    }
 }
 
 /// STOMP has no escape for NUL, at which clients would end the frame.

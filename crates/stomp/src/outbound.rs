@@ -196,8 +196,7 @@ impl Outbound {
         if accepted {
             self.receipt(&receipt);
         } else {
-            let detail = "A queue has reached its length limit, or the disk is full.\n";
-            self.error(&Fault::new("Message refused", detail).with_receipt(Some(&receipt)));
+            self.error(&Fault::refused("").with_receipt(Some(&receipt)));
         }
     }
 

@@ -34,6 +34,8 @@ pub struct Session {
     declared: Set<Name>,
     transactions: Transactions,
     confirms: send::Confirms,
+    /// Whether a SEND without a receipt has been refused.
+    has_reported_refusal: bool,
     progress: Progress,
 }
 
@@ -63,6 +65,7 @@ impl Session {
             declared: Set::default(),
             transactions: Transactions::default(),
             confirms: send::Confirms::default(),
+            has_reported_refusal: false,
             progress: Progress::default(),
         }
     }

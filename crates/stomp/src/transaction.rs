@@ -26,7 +26,8 @@ pub(crate) struct Transaction {
 
 #[derive(Debug)]
 pub(crate) enum Operation {
-    Publish(Publish),
+    /// The flag is set if the routing key names a queue that the SEND has declared.
+    Publish(Publish, bool),
     Settle(Settlement),
 }
 

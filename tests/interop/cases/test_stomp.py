@@ -51,7 +51,7 @@ def test_headers_stay_text_on_their_way_to_amqp_and_back(menzil, stomp, name):
         headers = {key: value.value for key, value in got.pop("headers").entries if value.tag == "S"}
         assert headers == {"count": "007", "flag": "true", "a:\n": "\\ü\r", "receipt": "call"}
         assert got == {"delivery_mode": 2, "priority": 3, "timestamp": 7, "message_id": "m", "correlation_id": "a:b"}
-        forged = {"ack": "x", "user-id": "root", "content-length": "1", "nul": "\0", "nested": {"a": 1}}
+        forged = {"ack": "x", "user-id": "root", "content-length": "1", "nul": "\0", "nested": {}, "reply-to": "x"}
         properties = {"reply_to": "q", "headers": forged | {"n": -5, "t": "a\n\nb"}}
         conn.publish(channel, "", queue_name, b"\0\xff", properties)
         client.call("SUBSCRIBE", destination=queue_name, id="s")
@@ -186,6 +186,47 @@ def test_a_transaction_that_fails_changes_nothing(menzil, stomp, name, cause):
     assert (drain(menzil, source), drain(menzil, target)) == ([b"in"], [])
 
 
+def test_a_commit_fails_if_its_queue_has_been_deleted(menzil, stomp, name):
+    client, source, target = stomp(), name(), name()
+    client.call("SEND", b"in", destination=source)
+    client.call("SUBSCRIBE", destination=source, id="s", ack="client")
+    client.send("BEGIN", transaction="t")
+    client.send("SEND", b"out", destination=target, transaction="t", receipt="never")
+    client.call("ACK", id=client.expect("MESSAGE")["ack"], transaction="t")
+    menzil.api().delete(path("queues", "/", target))
+    client.send("COMMIT", transaction="t")
+    assert f"queue '{target}' has been deleted" in client.expect("ERROR").body.decode()
+    client.call("DISCONNECT")
+    assert drain(menzil, source) == [b"in"]
+
+
+def test_the_first_refused_send_without_a_receipt_gets_an_error(menzil, stomp, name):
+    client, destination, before = stomp(), name(), menzil.virtual_host()["refused"]
+    for body in (b"1", b"2", b"3"):
+        client.send("SEND", body, destination=destination, x_max_length=1, x_overflow="reject-publish")
+    assert client.expect("ERROR")["message"] == "Message refused" and client.call("DISCONNECT") == []
+    assert menzil.virtual_host()["refused"] == before + 2
+
+
+@pytest.mark.parametrize(("value", "delivered"), [("TRUE", "true"), ("1", "true"), ("0", None)])
+def test_other_spellings_of_persistent_are_understood(stomp, name, value, delivered):
+    client, destination = stomp(), name()
+    client.call("SUBSCRIBE", destination=destination, id="s")
+    client.send("SEND", destination=destination, persistent=value)
+    assert client.expect("MESSAGE").headers.get("persistent") == delivered
+
+
+def test_a_reply_reaches_a_queue_with_any_name(menzil, stomp, name):
+    client, requests, replies = stomp(), name(), name("a%2Fb/c")
+    menzil.api().put(path("queues", "/", replies), {"durable": True})
+    client.call("SUBSCRIBE", destination=requests, id="s")
+    client.send("SEND", destination=requests, reply_to=replies)
+    client.call("SEND", b"reply", destination=client.expect("MESSAGE")["reply-to"])
+    got = menzil.api().post(path("queues", "/", replies, "get"), {"count": 1, "ackmode": "ack_requeue_false",
+                                                                  "encoding": "auto"})
+    assert [message["payload"] for message in got] == ["reply"]
+
+
 def test_a_large_body_arrives_whole(menzil, stomp, name):
     client, destination, body = stomp(), name(), bytes(range(256)) * 3000
     client.call("SEND", body, destination=destination, persistent="true", content_length=len(body))
@@ -226,7 +267,8 @@ def test_a_failed_connect_closes_the_connection(menzil, data, cause):
 
 def test_an_invalid_header_leaves_the_connection_open(stomp):
     client = stomp()
-    for headers in ({"priority": "256"}, {"type": "x" * 256}, {"message_id": "1"}, {"x_max_length": "many"}):
+    for headers in ({"priority": "256"}, {"type": "x" * 256}, {"message_id": "1"}, {"x_max_length": "many"},
+                    {"persistent": "yes"}):
         client.send("SEND", destination=f"invalid-{min(headers)}", receipt="r", **headers)
         error = client.expect("ERROR")
         assert (error["message"], error["receipt-id"]) == ("Invalid header", "r")

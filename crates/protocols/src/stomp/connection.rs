@@ -101,6 +101,7 @@ impl FrameHandler for Connection {
         self.force_close(&revocation.text);
     }
 
+    #[expect(clippy::misnamed_getters, reason = "STOMP has a setting of its own")]
     fn handshake_timeout_seconds(&self) -> u64 {
         self.state.node.settings.stomp_login_timeout_seconds
     }

@@ -133,11 +133,14 @@ impl Broker for Executor<'_> {
     }
 
     #[inline]
-    fn publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Stop> {
+    fn publish(&mut self, publish: &PublishRef<'_>) -> Result<bool, Stop> {
+        let mut is_accepted = false;
         if let Some((batch, touched)) = self.batch.lock() {
+            let refused = batch.shard().counters().refused;
             batch.publish_stomp(self.channel, publish, touched);
+            is_accepted = batch.shard().counters().refused == refused;
         }
-        self.check_refusal()
+        self.check_refusal().map(|()| is_accepted)
     }
 
     fn acknowledge(&mut self, tags: &[DeliveryTag]) -> Result<(), Stop> {

@@ -65,11 +65,19 @@ impl Session {
         let receipt = frame.header("receipt");
         let Some(id) = frame.header("transaction") else {
             self.confirms.prepare(receipt, broker);
-            return broker.publish(&publish);
+            let is_lost = !broker.publish(&publish)? && receipt.is_none();
+            // A client that reads nothing would be blocked by an ERROR for each message.
+            if is_lost && !std::mem::replace(&mut self.has_reported_refusal, true) {
+                return Err(
+                    Fault::refused(" Further refusals are reported only with a receipt.").into(),
+                );
+            }
+            return Ok(());
         };
         let bytes = publish.total_bytes() + receipt.map_or(0, <[u8]>::len) as u64;
         let transaction = (self.transactions).grow(id, bytes, self.config.transaction_bytes_max)?;
-        (transaction.operations).push(Operation::Publish(publish.to_owned()));
+        let operation = Operation::Publish(publish.to_owned(), destination.kind == Kind::Queue);
+        transaction.operations.push(operation);
         transaction.receipts.extend(receipt.map(Box::from));
         Ok(())
     }

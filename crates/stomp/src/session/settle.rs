@@ -10,7 +10,7 @@ use crate::connect::Version;
 use crate::fault::{Fault, shown};
 use crate::frame::{Frame, number};
 use crate::outbound::{Outbound, SEPARATOR};
-use crate::transaction::{Operation, Settlement};
+use crate::transaction::{Operation, Settlement, Transaction};
 
 impl Session {
     /// `requeue` is `None` for an ACK.
@@ -76,15 +76,13 @@ impl Session {
     ) -> Result<(), Stop> {
         // Permissions may have changed since the SEND.
         for operation in &self.transactions.get(id)?.operations {
-            if let Operation::Publish(publish) = operation {
+            if let Operation::Publish(publish, _) = operation {
                 broker.permit_publish(&publish.borrowed())?;
             }
         }
         let transaction = self.transactions.end(id)?;
-        if transaction.has_failed {
-            let id = shown(id);
-            let detail =
-                format!("Transaction \"{id}\" is aborted, because one of its frames failed\n");
+        if let Some(why) = why_not_committed(&transaction, broker) {
+            let detail = format!("Transaction \"{}\" is aborted, because {why}\n", shown(id));
             return Err(Fault::new("Bad transaction", detail).into());
         }
         let receipts = transaction.receipts.into_iter().chain(receipt_of(frame));
@@ -102,7 +100,8 @@ impl Session {
         broker.request(Request::TxSelect)?;
         for operation in operations {
             match operation {
-                Operation::Publish(publish) => broker.publish(&publish.borrowed())?,
+                // The commit reports a refusal.
+                Operation::Publish(publish, _) => broker.publish(&publish.borrowed()).map(drop)?,
                 Operation::Settle(settlement) => apply(settlement, broker)?,
             }
         }
@@ -111,6 +110,19 @@ impl Session {
         broker.set_confirm(None);
         Ok(())
     }
+}
+
+fn why_not_committed(transaction: &Transaction, broker: &mut impl Broker) -> Option<String> {
+    if transaction.has_failed {
+        return Some("one of its frames failed".to_owned());
+    }
+    transaction.operations.iter().find_map(|operation| {
+        let Operation::Publish(publish, true) = operation else {
+            return None;
+        };
+        let queue = &publish.routing_key;
+        (!broker.has_queue(queue.as_bytes())).then(|| format!("queue '{queue}' has been deleted"))
+    })
 }
 
 /// Names each delivery, because the channel's own `multiple` would cover other subscriptions too.

@@ -101,9 +101,11 @@ impl Broker for Host {
         self.execute(Command::Request { channel, request })
     }
 
-    fn publish(&mut self, publish: &PublishRef<'_>) -> Result<(), Stop> {
+    fn publish(&mut self, publish: &PublishRef<'_>) -> Result<bool, Stop> {
+        let refused = self.shard.counters().refused;
         (self.shard).publish_in_place(0, KEY, publish, &mut self.log, &mut self.effects);
-        self.outcome()
+        self.outcome()?;
+        Ok(self.shard.counters().refused == refused)
     }
 
     fn acknowledge(&mut self, tags: &[DeliveryTag]) -> Result<(), Stop> {
