@@ -263,7 +263,8 @@ def test_a_refused_subscription_is_requested_again_while_the_other_lines_work(sc
     assert peer.request(UNSUBSCRIBE, code=0x11) == (b"b/t", b"")
     assert peer.request(SUBSCRIBE, code=0x87)[0] == b"s"
     assert '"s"' in status(edge, lambda one: one["state"] == "running" and one["blocked"])["blocked"]
-    [finding] = [str(one) for one in edge.api().get("doctor")["findings"] if one["kind"] == "link_failing"]
+    [finding] = until(lambda: [str(one) for one in edge.api().get("doctor")["findings"]
+                               if one["kind"] == "link_failing"])
     assert "runs without a subscription" in finding and "moves no messages" not in finding
     assert peer.request(SUBSCRIBE)[0] == b"s"
     status(edge, lambda one: not one["blocked"])
