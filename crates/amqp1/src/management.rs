@@ -189,7 +189,15 @@ fn write_body(cx: &Context, subject: &Subject, answer: &Answer<'_>, out: &mut Ve
 /// RabbitMQ's status for a refusal with that reply code of AMQP 0-9-1.
 fn status_of(refusal: &Refusal, code: u16, subject: &Subject) -> u16 {
     match (refusal, code) {
-        (Refusal::QueueLimit { .. }, _) | (_, 403) => 403,
+        (
+            Refusal::QueueLimit { .. }
+            | Refusal::ClusterLimit {
+                object: Object::Queue(_),
+                ..
+            },
+            _,
+        )
+        | (_, 403) => 403,
         _ if !matches!(subject, Subject::Other) => 400,
         (Refusal::InvalidProperty { .. } | Refusal::UnknownExchangeType(_), _) => 400,
         (_, 404) => 404,
