@@ -96,12 +96,7 @@ impl Planner<'_> {
         for one in configured.iter().filter(|one| one.vhost == self.shard.name) {
             if one.is_bridge {
                 let state = self.state(BRIDGE, &one.name);
-                // The nodes of a cluster must agree on the client identifier.
-                let host = if self.node.cluster.is_some() {
-                    "menzil"
-                } else {
-                    menzil_base::host::name()
-                };
+                let host = menzil_node::sessions::bridges::host_name(self.node);
                 let bridge = Bridge::read(&one.definition, &text_of(one.name.as_bytes()), host);
                 let plan = Plan {
                     work: bridge.map(|bridge| Work::Bridge(Arc::new(bridge))),

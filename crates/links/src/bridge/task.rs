@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::sessions::bridges::Bridges;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -26,6 +27,10 @@ pub(crate) async fn run(
     (node, shard): (&Arc<Node>, &Arc<ShardDriver>),
     order: &watch::Receiver<Order>,
 ) {
+    let bridge = &Box::new(Bridge {
+        local_client_id: Bridges::of(node, shard).session_of(&bridge.local_client_id),
+        ..bridge.clone()
+    });
     let work = async {
         if is_paused {
             let _ = order.clone().wait_for(|order| *order != Order::Run).await;
