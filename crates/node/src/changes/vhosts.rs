@@ -55,18 +55,9 @@ impl CatalogDraft<'_> {
     }
 
     pub fn describe_vhost(&mut self, name: &str, said: &Description) -> Result<(), ChangeError> {
-        let prefers_quorum =
-            match said.default_queue_type.as_deref() {
-                None => None,
-                // Exports say this for a virtual host that follows the node's default.
-                Some("" | "undefined") if self.settings.default_queue_type == "quorum" => None,
-                Some("" | "undefined" | "classic" | "rabbit_classic_queue") => Some(false),
-                Some("quorum" | "rabbit_quorum_queue") => Some(true),
-                Some(other) => return Err(format!(
-                    "default_queue_type: {other:?} is not a valid queue type: use classic or quorum"
-                )
-                .into()),
-            };
+        if let Some(kind) = &said.default_queue_type {
+            self.set_default_queue_type(name, kind)?;
+        }
         self.change_vhost(name, |vhost| {
             if let Some(description) = &said.description {
                 vhost.description.clone_from(description);
@@ -74,7 +65,6 @@ impl CatalogDraft<'_> {
             if let Some(tags) = &said.tags {
                 vhost.tags = tags.names();
             }
-            vhost.prefers_quorum = prefers_quorum.unwrap_or(vhost.prefers_quorum);
             vhost.tracing = said.tracing.unwrap_or(vhost.tracing);
             vhost.protected_from_deletion = said
                 .protected_from_deletion
