@@ -215,7 +215,7 @@ impl Connection {
             FrameError::TooLarge(bytes) => {
                 let limit = self.handshake.frame_bytes_max();
                 let setting = if self.handshake.user.is_empty() {
-                    "initial_frame_max"
+                    "stream_initial_frame_max"
                 } else {
                     "stream_frame_max"
                 };

@@ -55,6 +55,14 @@ pub(super) enum AuthRequest {
     Open(Tag, Name),
 }
 
+fn proposed_heartbeat(settings: &Settings) -> u16 {
+    match settings.stream_heartbeat_seconds {
+        0 => settings.heartbeat_seconds,
+        u16::MAX => 0,
+        seconds => seconds,
+    }
+}
+
 impl Handshake {
     pub(super) fn new(settings: &Settings, is_replayed: bool) -> Self {
         Self {
@@ -66,8 +74,11 @@ impl Handshake {
             frame_max: settings.stream_frame_max.as_u32(),
             is_java_client: false,
             input_frame_max: settings.stream_frame_max.as_u32(),
-            initial_frame_max: settings.initial_frame_max.as_u32(),
-            heartbeat_seconds: settings.heartbeat_seconds.into(),
+            initial_frame_max: match settings.stream_initial_frame_max.as_u32() {
+                0 => settings.initial_frame_max.as_u32(),
+                bytes => bytes,
+            },
+            heartbeat_seconds: proposed_heartbeat(settings).into(),
         }
     }
 
@@ -209,7 +220,7 @@ impl Connection {
         }
         self.handshake.stage = Stage::Tune;
         if !self.handshake.is_replayed {
-            let heartbeat_seconds = self.state.node.settings.heartbeat_seconds.into();
+            let heartbeat_seconds = proposed_heartbeat(&self.state.node.settings).into();
             self.send(Outgoing::Tune {
                 frame_max: self.handshake.frame_max,
                 heartbeat_seconds,

@@ -63,14 +63,14 @@ impl<'a> StreamEntry<'a> {
     }
 
     /// Validates the entry, and returns the reason if it cannot be stored.
-    pub(crate) fn validate(&self) -> Result<(), &'static str> {
+    pub(crate) fn validate(&self, bytes_max: Option<u32>) -> Result<(), &'static str> {
         match self.sub_batch {
             Some(_) if self.messages == 0 => Err("a sub-entry batch has no messages"),
             Some((compression, _)) if compression > COMPRESSION_MAX => {
                 Err("a sub-entry batch has an unknown compression type")
             }
-            Some((_, size)) if size > UNCOMPRESSED_BYTES_MAX => {
-                Err("a sub-entry batch exceeds 64 MiB uncompressed: use smaller batches")
+            Some((_, size)) if size > UNCOMPRESSED_BYTES_MAX.min(bytes_max.unwrap_or(u32::MAX)) => {
+                Err("a sub-entry batch exceeds stream_batch_bytes_max: use smaller batches")
             }
             Some(_) | None => Ok(()),
         }

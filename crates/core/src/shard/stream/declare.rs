@@ -13,7 +13,7 @@ use crate::shard::queues::Queues;
 use crate::stream::{Pairs, StreamError, to_queue_arguments};
 use crate::topology::{RoutingKeys, Targets, Topology};
 
-/// The most partitions of a super stream, as in RabbitMQ.
+/// The most partitions of a super stream by default, as in RabbitMQ.
 const PARTITIONS_MAX: usize = 1000;
 
 /// An upper bound on the journal bytes for declaring and binding one partition, without its
@@ -38,8 +38,7 @@ impl Shard {
             check_equivalent_settings(&queue.definition, &declare)?;
             return Err(StreamError::StreamExists);
         }
-        self.terms
-            .check_queue_limit(self.queue_count_for_limit(), &declare.queue)?;
+        self.check_room_for_queue(0, &declare.queue)?;
         self.settings.rules.check_queue(&declare)?;
         self.new_queue(cx, &declare)?;
         Ok(())
@@ -53,9 +52,10 @@ impl Shard {
         (partitions, binding_keys): (&[&[u8]], &[&[u8]]),
         arguments: &Pairs<'_>,
     ) -> Result<(), StreamError> {
-        if partitions.len() != binding_keys.len() || partitions.len() > PARTITIONS_MAX {
+        let partitions_max = self.settings.rules.partitions_max.unwrap_or(PARTITIONS_MAX);
+        if partitions.len() != binding_keys.len() || partitions.len() > partitions_max {
             return Err(StreamError::Invalid(
-                "a super stream has at most 1000 partitions, each with one binding key",
+                "a super stream has at most stream_partitions_max partitions, each with one binding key",
             ));
         }
         if partitions.iter().collect::<Set<_>>().len() < partitions.len() {
@@ -67,6 +67,7 @@ impl Shard {
         {
             return Err(StreamError::StreamExists);
         }
+        self.check_room_for_exchange(&exchange)?;
         let source = ExchangeId(self.next_exchange);
         let mut facts = vec![Fact::ExchangeDeclared(ExchangeDefinition {
             id: source,
@@ -83,10 +84,7 @@ impl Shard {
         for (order, (partition, key)) in (0_u16..).zip(partitions.iter().zip(binding_keys)) {
             let declare = stream_queue_declaration(partition, arguments)?;
             self.settings.rules.check_queue(&declare)?;
-            self.terms.check_queue_limit(
-                self.queue_count_for_limit() + usize::from(order),
-                &declare.queue,
-            )?;
+            self.check_room_for_queue(order.into(), &declare.queue)?;
             let id = QueueId(self.next_queue + u64::from(order));
             bytes += PARTITION_BYTES + declare.arguments.as_bytes().len() as u64;
             facts.push(Fact::QueueDeclared(build_queue_definition(id, &declare)));

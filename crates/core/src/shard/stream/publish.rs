@@ -92,9 +92,10 @@ impl Shard {
         let mut last_id = self.queues.last_publishing_id(publisher);
         let (mut batch, mut count, mut first_id, mut duplicates) =
             (BatchBuilder::default(), 0, None, 0);
+        let bytes_max = self.settings.rules.batch_bytes_max;
         for publish in publishes {
             let is_duplicate = is_named && last_id.is_some_and(|last| publish.id <= last);
-            let error = match (publish.entry.validate(), publisher.gap) {
+            let error = match (publish.entry.validate(bytes_max), publisher.gap) {
                 (Err(why), _) => Some(StreamError::Invalid(why)),
                 (_, Some(gap)) if publish.id > gap && !is_duplicate => Some(StreamError::NoRoom),
                 _ if is_duplicate && publisher.refused.was_skipped(publish.id) => {
