@@ -387,7 +387,8 @@ fn sabotage_rejection(sabotage: Option<Sabotage>, mut command: Command) -> Comma
 
 /// Removes a message's headers, for [`Sabotage::GroupForgotten`].
 fn without_headers(message: &Message) -> Message {
-    let properties = Properties::parse(message.properties()).unwrap_or_default();
+    let properties =
+        Properties::parse(Properties::split(message.properties()).1).unwrap_or_default();
     let mut bytes = Vec::new();
     Properties {
         headers: None,

@@ -717,7 +717,7 @@ fn events(effects: &[Effect]) -> Vec<Event> {
 /// Formats a message's body with its `x-delay` and `x-death` headers.
 fn text_of(message: &Message) -> String {
     let mut text = body_of(message);
-    let properties = Properties::parse(message.properties()).unwrap();
+    let properties = Properties::parse(Properties::split(message.properties()).1).unwrap();
     let mut headers = properties.header_fields();
     if let Some((_, delay)) = headers.find(|(name, _)| *name == b"x-delay") {
         let delay = delay.as_integer().unwrap().to_string();
@@ -761,7 +761,7 @@ fn returns_of(properties: Option<&[u8]>) -> String {
     let Some(properties) = properties else {
         return String::new();
     };
-    let properties = Properties::parse(properties).unwrap();
+    let properties = Properties::parse(Properties::split(properties).1).unwrap();
     let count = |wanted: &[u8]| {
         let mut headers = properties.header_fields();
         let found = headers.find(|(name, _)| *name == wanted);

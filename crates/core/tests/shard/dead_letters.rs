@@ -34,7 +34,7 @@ fn text(fields: Fields<'_>, field: &str) -> String {
 }
 
 fn deaths(properties: &[u8]) -> Vec<String> {
-    let properties = Properties::parse(properties).unwrap();
+    let properties = Properties::parse(Properties::split(properties).1).unwrap();
     let found = properties
         .header_fields()
         .find(|(name, _)| *name == b"x-death");

@@ -94,7 +94,7 @@ fn a_message_is_routed_when_due_with_its_delay_header_negated() {
         panic!("{effects:?}")
     };
     assert_eq!(body_of(message), "late");
-    let properties = Properties::parse(message.properties()).unwrap();
+    let properties = Properties::parse(Properties::split(message.properties()).1).unwrap();
     let headers = Table::new(Bytes::copy_from_slice(properties.headers.unwrap())).unwrap();
     assert!(matches!(headers.find(b"x-delay"), Some(Value::I32(-3000))));
     assert_eq!(world.shard.delays()[0].count, 0);

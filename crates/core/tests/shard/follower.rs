@@ -122,7 +122,7 @@ impl Follower {
     /// No persistent message is delivered before its record is committed. Bodies must be unique.
     pub(crate) fn check_deliveries(&self, effects: &[Effect]) {
         let is_persistent = |message: &Message| {
-            let properties = Properties::parse(message.properties());
+            let properties = Properties::parse(Properties::split(message.properties()).1);
             properties.is_ok_and(|properties| properties.is_persistent())
         };
         for effect in effects {

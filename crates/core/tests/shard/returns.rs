@@ -14,7 +14,7 @@ struct Counted {
 }
 
 fn counts(properties: &[u8]) -> (i128, i128) {
-    let properties = Properties::parse(properties).unwrap();
+    let properties = Properties::parse(Properties::split(properties).1).unwrap();
     let of = |header: &[u8]| {
         let found = properties.header_fields().find(|(name, _)| *name == header);
         found.map_or(0, |(_, value)| value.as_integer().unwrap())
