@@ -63,8 +63,9 @@ def test_every_column_is_one_that_the_api_has(ctl):
         rows = ctl.json(f"list_{kind}", *columns)
         empty += [(kind, column) for column in columns
                   if all(row[column] == "" for row in rows) and not column.startswith(("ssl_", "peer_cert_"))]
-    # See test_cluster_status.py and test_ctl_commands.py.
+    # See test_cluster_status.py and test_ctl_commands.py. No queue has disk counters of its own.
     assert empty == [*(("queues", column) for column in ("leader", "members", "online", "head_message_timestamp")),
+                     ("queues", "disk_reads"), ("queues", "disk_writes"),
                      ("connections", "container_id")]
     assert ['[{"a",[1,"x"]},{"b",true}]'] in ctl.rows("list_bindings", "arguments")
     assert ctl("list_queues").splitlines()[2:] == ["name\tmessages", "q\t2"]
