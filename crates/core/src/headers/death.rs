@@ -542,7 +542,7 @@ mod tests {
 
     /// Names and values of the headers, as text.
     fn headers_as_text(message: &Message) -> Vec<String> {
-        let properties = Properties::parse(message.properties()).unwrap();
+        let properties = Properties::parse(Properties::split(message.properties()).1).unwrap();
         let text =
             |(name, value)| format!("{} {}", menzil_model::Escaped(name), format_value(value));
         properties.header_fields().map(text).collect()

@@ -484,6 +484,8 @@ impl Oracle {
 
 /// Returns the number of a resend, which is stored in `correlation_id`.
 fn resend_of(properties: &[u8]) -> Option<MessageNumber> {
-    let number = Properties::parse(properties).ok()?.correlation_id?;
+    let number = Properties::parse(Properties::split(properties).1)
+        .ok()?
+        .correlation_id?;
     std::str::from_utf8(number).ok()?.parse().ok()
 }
