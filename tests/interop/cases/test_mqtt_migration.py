@@ -3,6 +3,7 @@
 import base64
 import json
 import pathlib
+import socket
 import subprocess
 import time
 
@@ -143,15 +144,16 @@ def test_older_formats(node, users, version, level, flags):
 def test_a_second_run_adds_only_what_is_missing(node, users):
     server, file = node(), SEEDS / "2.0.20"
     first = migrate(server, file, code=3)
-    assert left_out(first) == {"owner": [("busy", None)]} and first["import"]["sessions"] == 1
+    assert left_out(first) == {"owner": [("busy", "6 queued messages")]} and first["import"]["sessions"] == 1
     connect(server.mqtt_port).publish("r/0", b"", 1, retain=True)
-    assert migrate(server, file)["import"] is None
-    assert server.api().get("mqtt/retained/%2F/count")["count"] == 1
+    assert migrate(server, file, code=3)["messages_left_out"] == first["messages_left_out"] == 6
 
     server.reload(f"mqtt_password_file = '{users}'")
+    assert migrate(server, file)["import"] == {"retained": 0, "sessions": 1, "subscriptions": 1, "messages": 6}
+    assert migrate(server, file)["import"] is None
     again = migrate(server, file, "--again")
-    assert again["import"] == {"retained": 1, "sessions": 1, "subscriptions": 1, "messages": 6}
-    assert left_out(again) == {"exists": [("r/1", None), ("idle", None)]}
+    assert again["import"] == {"retained": 1, "sessions": 0, "subscriptions": 0, "messages": 0}
+    assert left_out(again) == {"exists": [("r/1", None), ("busy", None), ("idle", None)]}
     assert not any(migrate(server, file, "--again")["import"].values())
     server.stop()
     server.start()
@@ -184,6 +186,10 @@ def test_the_import_obeys_permissions_and_limits(node, users, tmp_path):
     found = left_out(migrate(server, SEEDS / "2.0.20", code=3))
     assert (found["publisher"], found["denied"]) == ([("r/0", None)], [("busy", "1"), ("idle", "x/+")])
     assert found["limit"] == [("busy", "1")]
+    for flags in [], ["--again"]:
+        repeated = migrate(server, SEEDS / "2.0.20", *flags, code=3)
+        assert left_out(repeated)["partial"] == [("busy", "2 queued messages"), ("idle", None)]
+        assert repeated["messages_left_out"] == 3
     resume(server.mqtt_port, "busy", present=False).silence()
 
 
@@ -227,6 +233,128 @@ def test_sessions_keep_their_listener_and_a_bridge_its_backlog(node, tmp_path):
             server.configure(listeners + bridge)
             server.start()
             assert watcher.payloads(2) == [b"%d" % one, b"%d" % two]
+
+
+def test_messages_that_yield_to_menzils_own_are_counted(node, users):
+    server, file = node(mqtt_password_file=users), SEEDS / "2.0.20"
+    connect(server.mqtt_port).publish("r/1", b"newer", 1, retain=True)
+    error = menzil("migrate", "--mosquitto-db", file, "--apply", "--data-dir", server.data, code=3)
+    assert "left out 1 message;" in error
+    assert migrate(server, file)["import"] is None
+
+
+def test_a_user_on_two_listeners_gets_only_its_own_sessions(node, tmp_path):
+    with reserved_ports(2) as (one, two):
+        listeners = "per_listener_settings true\n" + "".join(
+            f"listener {port} {HOST}\n{mount}password_file {password_file(tmp_path / str(port), ada=str(port))}\n"
+            for port, mount in [(one, ""), (two, "mount_point two/\n")])
+        sessions = [("plain", one, "news/#"), ("spy", one, "two/#"), ("mounted", two, "#")]
+        with mosquitto(tmp_path, f"{listeners}persistence true\npersistence_location {tmp_path}/\n", two):
+            for client_id, port, topic_filter in sessions:
+                client = resume(port, client_id, "ada", password=str(port))
+                client.subscribe((topic_filter, 1))
+                client.disconnect()
+        # Some versions store the listeners of offline clients, until they run without per_listener_settings.
+        with mosquitto(tmp_path, persistent(tmp_path, one, "allow_anonymous true"), one):
+            connect(one).disconnect()
+        server, file = node(listeners), tmp_path / "mosquitto.db"
+        for _ in range(2):
+            assert left_out(migrate(server, file, code=3)) == {"listener": [("mounted", None), ("spy", None)]}
+        migrate(server, file, "--session-port", str(two), "--session-port", f"spy={one}")
+        for client_id, port, _ in sessions:
+            resume(port, client_id, "ada", password=str(port), present=True).disconnect()
+        resume(two, "spy", "ada", password=str(two), present=False).disconnect()
+        resume(one, "mounted", "ada", password=str(one), present=False).disconnect()
+
+
+OLD_HOST = "_" * len(socket.gethostname())
+BACKLOG = [b"%s %d" % (name, number) for name in (b"named", b"up") for number in range(5)]
+
+
+def bridge_to(hub, name, *lines, topic=None):
+    return "\n".join([f"connection {name}", f"address {HOST}:{hub}", f"topic {topic or name}/# out 1",
+                      "notifications false", *lines, ""])
+
+
+@pytest.fixture(scope="module")
+def edge(tmp_path_factory):
+    """A file from another host with the backlogs of two bridges, the bridges' sections, and their broker's port."""
+    folder = tmp_path_factory.mktemp("edge")
+    file = folder / "mosquitto.db"
+    with reserved_ports(2) as (port, hub):
+        bridges = bridge_to(hub, "up") + bridge_to(hub, "named", "local_clientid edge-local")
+        with mosquitto(folder, persistent(folder, port, "allow_anonymous true") + bridges, port):
+            connect(port).publish_all((payload.split()[0].decode() + "/t", payload) for payload in BACKLOG)
+        here, there = (f"local.{host}.".encode() for host in (socket.gethostname(), OLD_HOST))
+        file.write_bytes(file.read_bytes().replace(here, there))
+        with mosquitto(folder, f"listener {hub} {HOST}\nallow_anonymous true\n", hub):
+            yield file, bridges, hub
+
+
+def sessions_of(server):
+    return {one["client_id"] for one in Ctl(server).json("list_mqtt_sessions")}
+
+
+@pytest.mark.parametrize("expiry", [b"\0\0\0\0", b"\xff\xff\xff\xff"], ids=["2.0.11", "2.0.20"])
+def test_bridges_deliver_their_backlogs_without_flags_on_another_host(node, edge, tmp_path, expiry):
+    """With the later expiry interval, nothing in the file distinguishes `edge-local` from a client."""
+    original, bridges, hub = edge
+    content, file = original.read_bytes(), tmp_path / "mosquitto.db"
+    at = content.index(b"edge-local") - 16
+    file.write_bytes(content[:at] + expiry + content[at + 4:])
+    watcher = connect(hub)
+    watcher.subscribe(("#", 1))
+    with reserved_ports(1) as (port,):
+        listener = f"listener {port} {HOST}\nallow_anonymous true\n"
+        server = node(listener)
+        assert migrate(server, file)["import"]["messages"] == len(BACKLOG)
+        server.stop()
+        server.configure(listener + bridges)
+        server.start()
+        assert sorted(watcher.payloads(len(BACKLOG))) == BACKLOG
+        assert sessions_of(server) == {"edge-local", f"local.{OLD_HOST}.up"}
+
+
+def test_a_running_bridge_blocks_its_backlog_until_the_fix_is_applied(node, edge):
+    file, bridges, hub = edge
+    watcher = connect(hub)
+    watcher.subscribe(("#", 1))
+    with reserved_ports(1) as (port,):
+        server = node(f"listener {port} {HOST}\n{bridges}")
+        until(lambda: len(sessions_of(server)) == 2, "the bridges")
+        for flags in [], [], ["--again"]:
+            report = migrate(server, file, *flags, code=3)
+            assert report["messages_left_out"] == len(BACKLOG)
+            assert left_out(report)["occupied"] == [(name, "5 queued messages")
+                                                    for name in ("edge-local", f"local.{OLD_HOST}.up")]
+        Ctl(server)("add_user", "guest", "guest")
+        Ctl(server)("set_user_tags", "guest", "administrator")
+        for name in "up", "named":
+            Ctl(server)("pause_bridge", name)
+        until(lambda: all(one["state"] == "paused" for one in server.api().get("mqtt/bridges")), "the pause")
+        for client_id in sessions_of(server):
+            Ctl(server)("delete_mqtt_session", client_id)
+        migrate(server, file)
+        for name in "up", "named":
+            Ctl(server)("resume_bridge", name)
+        assert sorted(watcher.payloads(len(BACKLOG))) == BACKLOG
+
+
+def test_sessions_of_several_host_names_block_and_an_unused_one_is_reported(node, tmp_path):
+    with reserved_ports(2) as (port, hub):
+        bridges = "".join(bridge_to(hub, host, f"clientid {host}.up", topic="up") for host in ("old", "older"))
+        with mosquitto(tmp_path, persistent(tmp_path, port, "allow_anonymous true") + bridges, port):
+            connect(port).publish("up/t", b"waits", 1)
+            client = resume(port, "local.client")
+            client.subscribe(("other", 1))
+            client.disconnect()
+    server, file = node(), tmp_path / "mosquitto.db"
+    found = left_out(migrate(server, file, code=3))
+    assert found["hosts"] == [("local.old.up", "1 queued message"), ("local.older.up", "1 queued message")]
+    resume(server.mqtt_port, "local.client", present=True).disconnect()
+    assert migrate(server, file, "--bridge", "local.old.up", code=3)["import"]["messages"] == 1
+    server.crash()
+    until(lambda: "'local.old.up' holds 1 message for a bridge" in json.dumps(server.api().get("doctor")), "the doctor")
 
 
 def test_a_long_queue_reaches_a_majority_through_a_follower(tmp_path):

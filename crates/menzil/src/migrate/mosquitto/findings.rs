@@ -7,7 +7,7 @@ use menzil_mqtt::mosquitto_db::Database;
 
 use super::super::report::{Check, Finding, Object, counted};
 use super::Report;
-use super::owners::is_bridge;
+use super::owners::is_default_bridge;
 
 /// A count for each reason, kind, name and filter.
 pub(super) type LeftOut = BTreeMap<[String; 4], u64>;
@@ -103,7 +103,8 @@ const REASONS: [(Check, bool); 13] = [
     (Check {
         id: "expired",
         title: "These have expired, and were left out.",
-        fix: "None is needed, if the server's clock is right.",
+        fix: "None is needed, if the server's clock is right. For a bridge's session, use \
+              --bridge and --again.",
     }, false),
     (Check {
         id: "qos0",
@@ -133,7 +134,7 @@ pub(super) fn of_file(database: &Database<'_>, path: &Path) -> Vec<Finding> {
     let found = all.into_iter().filter(|(applies, ..)| *applies);
     let found = found.filter_map(|(_, check, object)| check.finding([object]));
     let bridges = (database.sessions.values())
-        .filter(|one| is_bridge(database, one))
+        .filter(|one| is_default_bridge(database, one))
         .map(|one| Object::named("session", &String::from_utf8_lossy(one.client.id)));
     found.chain(BRIDGES.finding(bridges)).collect()
 }

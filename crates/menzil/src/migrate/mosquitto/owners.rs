@@ -111,11 +111,21 @@ impl<'a> Owners<'a> {
     }
 }
 
+/// Whether the file shows it to be the local session of a bridge. Mosquitto 2.0.11 stores those
+/// with an expiry interval of 0, which no offline client can have.
+fn is_bridge(database: &Database<'_>, session: &Session<'_>) -> bool {
+    let is_kept = session.expiry == 0 && session.client.port == 0 && !session.queue.is_empty();
+    is_default_bridge(database, session) || is_kept && has_bridge_options(session)
+}
+
 /// Whether it is the local session of a bridge without `local_clientid`.
-pub(super) fn is_bridge(database: &Database<'_>, session: &Session<'_>) -> bool {
+pub(super) fn is_default_bridge(database: &Database<'_>, session: &Session<'_>) -> bool {
+    has_bridge_id(&session.client) && (has_bridge_options(session) || database.format < 6)
+}
+
+fn has_bridge_options(session: &Session<'_>) -> bool {
     let bits = Options::BRIDGE.0;
-    let has_options = (session.subscriptions.iter()).all(|one| one.options.0 & bits == bits);
-    has_bridge_id(&session.client) && (has_options || database.format < 6)
+    (session.subscriptions.iter()).all(|one| one.options.0 & bits == bits)
 }
 
 /// The local end of a bridge has no listener, but neither has an offline client.
