@@ -201,11 +201,11 @@ def test_a_commit_fails_if_its_queue_has_been_deleted(menzil, stomp, name):
 
 
 def test_the_first_refused_send_without_a_receipt_gets_an_error(menzil, stomp, name):
-    client, destination, before = stomp(), name(), menzil.virtual_host()["refused"]
+    client, destination, before = stomp(), name(), menzil.virtual_host()["counters"]["refused"]
     for body in (b"1", b"2", b"3"):
         client.send("SEND", body, destination=destination, x_max_length=1, x_overflow="reject-publish")
     assert client.expect("ERROR")["message"] == "Message refused" and client.call("DISCONNECT") == []
-    assert menzil.virtual_host()["refused"] == before + 2
+    assert menzil.virtual_host()["counters"]["refused"] == before + 2
 
 
 @pytest.mark.parametrize(("value", "delivered"), [("TRUE", "true"), ("1", "true"), ("0", None)])
