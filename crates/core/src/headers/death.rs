@@ -640,7 +640,7 @@ mod tests {
         );
         assert!(found.contains(&"x-first-death-exchange orders".to_owned()));
         assert!(found.contains(&"x-last-death-exchange dlx".to_owned()));
-        let properties = Properties::parse(dead.properties()).unwrap();
+        let properties = Properties::parse(Properties::split(dead.properties()).1).unwrap();
         assert!(
             !is_dead_letter_cycle(&properties, &retry),
             "it was rejected since"
