@@ -327,11 +327,9 @@ def test_a_running_bridge_blocks_its_backlog_until_the_fix_is_applied(node, edge
             assert report["messages_left_out"] == len(BACKLOG)
             assert left_out(report)["occupied"] == [(name, "5 queued messages")
                                                     for name in ("edge-local", f"local.{OLD_HOST}.up")]
-        Ctl(server)("add_user", "guest", "guest")
-        Ctl(server)("set_user_tags", "guest", "administrator")
         for name in "up", "named":
             Ctl(server)("pause_bridge", name)
-        until(lambda: all(one["state"] == "paused" for one in server.api().get("mqtt/bridges")), "the pause")
+        until(lambda: all(one["state"] == "paused" for one in Ctl(server).json("bridge_status")), "the pause")
         for client_id in sessions_of(server):
             Ctl(server)("delete_mqtt_session", client_id)
         migrate(server, file)
