@@ -68,7 +68,8 @@ impl Keys {
     }
 
     pub(crate) fn flag_or(&mut self, key: &str, default: bool) -> Result<bool, String> {
-        let read = |value: &Value| boolean(value).ok_or("it must be true or false".to_owned());
+        let read =
+            |value: &Value| boolean(value).ok_or_else(|| "it must be true or false".to_owned());
         Ok(self.take(key, read)?.unwrap_or(default))
     }
 

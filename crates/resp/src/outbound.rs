@@ -85,7 +85,7 @@ impl Outbound {
         self.subscriptions.insert(subscription);
         match subscription {
             Subscription::Channel(topic) => {
-                self.confirm(b"subscribe", Reply::Bulk(&channel_of_topic(topic)))
+                self.confirm(b"subscribe", Reply::Bulk(&channel_of_topic(topic)));
             }
             Subscription::Pattern(glob) => self.confirm(b"psubscribe", Reply::Bulk(glob.text())),
         }

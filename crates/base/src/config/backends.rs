@@ -76,7 +76,7 @@ pub struct OAuth2Settings {
     /// Whether the console offers a password form beside single sign-on. Default true.
     pub password_login: Option<bool>,
     /// Further resource servers by audience. Each has the keys of this table, and inherits none.
-    pub resource_servers: BTreeMap<String, OAuth2Settings>,
+    pub resource_servers: BTreeMap<String, Self>,
 }
 
 impl OAuth2Settings {

@@ -120,15 +120,14 @@ impl Shard {
                 return Err(Refusal::NotFound(object));
             }
         } else {
-            match self.topology.exchange(name.as_bytes()) {
-                Some(current) => check_equivalent_exchange(current, declare)?,
-                None => {
-                    (self.settings.rules).check_exchange(&name, declare.kind.as_bytes())?;
-                    // An invalid declaration is reported before the limit.
-                    check_new_exchange(declare)?;
-                    self.check_room_for_exchange(&name)?;
-                    self.create_exchange(cx, declare)?;
-                }
+            if let Some(current) = self.topology.exchange(name.as_bytes()) {
+                check_equivalent_exchange(current, declare)?;
+            } else {
+                (self.settings.rules).check_exchange(&name, declare.kind.as_bytes())?;
+                // An invalid declaration is reported before the limit.
+                check_new_exchange(declare)?;
+                self.check_room_for_exchange(&name)?;
+                self.create_exchange(cx, declare)?;
             }
         }
         let after = self.topology_index;

@@ -155,5 +155,6 @@ fn follow_events(context: &Context, period: &Period, pattern: &Regex) -> Result<
         });
         Ok(events.collect())
     });
-    outcome.and(client.delete(&["queues", vhost, queue]))
+    let deleted = client.delete(&["queues", vhost, queue]);
+    outcome.and(deleted)
 }

@@ -202,7 +202,9 @@ impl Metadata {
             ("tags", &self.tags),
             ("default_queue_type", &self.default_queue_type),
         ];
-        let is_protected = self.is_protected.or(self.is_unprotected.then_some(false));
+        let is_protected = self
+            .is_protected
+            .or_else(|| self.is_unprotected.then_some(false));
         all.into_iter()
             .filter_map(|(key, text)| Some((key, json!(text.as_ref()?))))
             .chain(is_protected.map(|is_on| ("protected_from_deletion", json!(is_on))))

@@ -101,7 +101,8 @@ pub(crate) struct SuperStream {
 impl SuperStream {
     fn request(&self) -> Value {
         let age = self.max_age.as_deref();
-        let age = age.map(|age| iso_seconds(age).map_or(age.to_owned(), |all| format!("{all}s")));
+        let age =
+            age.map(|age| iso_seconds(age).map_or_else(|| age.to_owned(), |all| format!("{all}s")));
         let arguments = [
             ("max-age", json!(age)),
             ("max-length-bytes", json!(self.max_length_bytes)),
@@ -111,7 +112,7 @@ impl SuperStream {
         ];
         let arguments = arguments.into_iter().filter(|(_, one)| !one.is_null());
         json!({
-            "partitions": self.partitions.or(self.binding_keys.is_none().then_some(3)),
+            "partitions": self.partitions.or_else(|| self.binding_keys.is_none().then_some(3)),
             "binding-keys": self.binding_keys,
             "arguments": arguments.collect::<Value>(),
         })

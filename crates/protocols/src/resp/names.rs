@@ -13,7 +13,9 @@ use menzil_resp::{Kind, Subscription, shown};
 
 /// Returns the topic of a channel, on which permissions are checked and messages are routed.
 pub(super) fn topic<'a>(config: &MqttConfig, channel: &'a [u8]) -> Result<Cow<'a, [u8]>, String> {
-    let topic = (channel.len() <= usize::from(u16::MAX)).then(|| topic_of_channel(channel));
+    let topic = u16::try_from(channel.len())
+        .is_ok()
+        .then(|| topic_of_channel(channel));
     topic.filter(|topic| is_topic(config, topic)).ok_or_else(|| {
         format!(
             "ERR invalid channel '{}': as an MQTT topic it exceeds 65535 bytes, or the {} levels of \

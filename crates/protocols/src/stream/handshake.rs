@@ -205,7 +205,7 @@ impl Connection {
                 self.accept_login(tag, is_renewal);
             }
             Some(Err(refused)) if refused.is_temporary() => {
-                self.refuse_for_now(tag, refused.retry_text())
+                self.refuse_for_now(tag, refused.retry_text());
             }
             Some(Err(refused)) => self.refuse(tag, code_of(refused), "login refused"),
         }

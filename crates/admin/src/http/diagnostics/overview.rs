@@ -46,9 +46,10 @@ fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Va
     churn.extend(rates.sum(&[Reading::of_node(node)], Group::Churn));
     let (settings, catalog) = (&node.settings, node.catalog.read());
     let cluster_tags = catalog.global_parameters.get([CLUSTER_TAGS]);
+    let no_tags = json!({});
     let mut object = json!({
         "cluster_name": catalog.cluster_name(),
-        "cluster_tags": cluster_tags.filter(|tags| tags.is_object()).unwrap_or(&json!({})),
+        "cluster_tags": cluster_tags.filter(|tags| tags.is_object()).unwrap_or(&no_tags),
         "node_tags": tags_of(&settings.node_tags),
         "management_version": RABBITMQ_VERSION,
         "erlang_version": "",

@@ -241,7 +241,7 @@ pub(super) async fn handshake(
     let container = container.unwrap_or_else(|| format!("{title} {:08x}", fastrand::u32(..)));
     let own_idle_ms = uri
         .idle_timeout_ms
-        .unwrap_or(1000 * u32::from(HEARTBEAT_SECONDS));
+        .unwrap_or_else(|| 1000 * u32::from(HEARTBEAT_SECONDS));
     let open = [
         Value::string(&container),
         Value::string(uri.hostname.as_ref().unwrap_or(&host)),

@@ -101,7 +101,7 @@ impl Session {
             |one: char| one != '\0' && (settings.mqtt_control_characters || !one.is_control());
         let is_valid = (1..=usize::from(u16::MAX)).contains(&id.len())
             && id.chars().all(is_allowed)
-            && self.received.len() <= usize::from(u16::MAX);
+            && u16::try_from(self.received.len()).is_ok();
         require(is_valid, Reason::Invalid)?;
         let has_ended = !self.client.bridge && self.expires_at.map(remaining_ms) == Some(0);
         require(self.expiry() > 0 && !has_ended, Reason::Expired)

@@ -109,7 +109,7 @@ impl File {
                 self.dynamic_security = Some(entry);
             }
             (DYNAMIC_SECURITY_FILE | "auth_opt_config_file", _) => {
-                self.add_plugin_file(entry, out)?
+                self.add_plugin_file(entry, out)?;
             }
             ("plugin" | "global_plugin", _)
                 if (PLUGINS.iter()).any(|name| entry.value.contains(&format!("_{name}."))) => {}

@@ -351,7 +351,8 @@ impl Logins {
     /// Adds the login to the table of a resource server.
     fn complete(&self, mut table: Table, id: &str) -> Table {
         let own = self.own.get(id).cloned();
-        if let (Some(common), Some(own)) = (&self.common, own.unwrap_or(Some(Table::new()))) {
+        if let (Some(common), Some(own)) = (&self.common, own.unwrap_or_else(|| Some(Table::new())))
+        {
             table.extend(common.clone());
             table.extend(own);
             finish_login(&mut table, id);
