@@ -234,9 +234,11 @@ pub struct Settings {
     pub mqtt_virtual_host: String,
     /// Topic exchange that connects MQTT and AMQP. Default `amq.topic`.
     pub mqtt_exchange: String,
-    /// Mapping between topics and routing keys: `reversible`, with escapes, `plain`, which swaps
-    /// `/` and `.` as RabbitMQ does, or `sparkplug`. Default `reversible`.
+    /// Mapping between topics and routing keys: `reversible`, with escapes, or `plain`, which swaps
+    /// `/` and `.` as RabbitMQ does. Default `reversible`.
     pub mqtt_translation: Translation,
+    /// With `plain`, the namespace `spBv1.0` becomes `spBv1___0` in a routing key. Default false.
+    pub mqtt_sparkplug: bool,
     /// AMQP consumers get the headers `x-mqtt-client-id`, `x-mqtt-user`, `x-mqtt-topic` and
     /// `x-mqtt-qos`. Default false.
     pub mqtt_sender_headers: bool,
@@ -259,11 +261,13 @@ pub struct Settings {
     /// The JSON file of mosquitto's dynamic security plugin; its clients may log in over MQTT only.
     /// Default none.
     pub mqtt_dynamic_security_file: PathBuf,
-    /// Response to an unauthorised publish in MQTT 3.1 and 3.1.1: `close` the connection, stay
-    /// `silent`, or `acknowledge` and discard the message. Default `close`.
+    /// Response to an unauthorised publish in MQTT 3.1 and 3.1.1: `close` the connection, or stay
+    /// `silent`. Default `close`.
     pub mqtt_denied_before_5: Unanswered,
-    /// `close` or `silent`, for a publish refused because a queue, the retained message store or the disk is
-    /// full. Default `close`.
+    /// With `silent`, such a publish is acknowledged and discarded, as in mosquitto. Default false.
+    pub mqtt_acknowledges_denied: bool,
+    /// As `mqtt_denied_before_5`, for a publish refused because a queue, the retained message store
+    /// or the disk is full. Default `close`.
     pub mqtt_refused_before_5: Unanswered,
     /// Maximum size of an MQTT packet. Default 16 MiB.
     pub mqtt_packet_bytes_max: Size,
@@ -720,6 +724,7 @@ impl Default for Settings {
             mqtt_virtual_host: String::new(),
             mqtt_exchange: "amq.topic".to_owned(),
             mqtt_translation: Translation::default(),
+            mqtt_sparkplug: false,
             mqtt_sender_headers: false,
             mqtt_anonymous: Anonymous::default(),
             mqtt_anonymous_user: ANONYMOUS.to_owned(),
@@ -729,6 +734,7 @@ impl Default for Settings {
             mqtt_acl_file: PathBuf::new(),
             mqtt_dynamic_security_file: PathBuf::new(),
             mqtt_denied_before_5: Unanswered::default(),
+            mqtt_acknowledges_denied: false,
             mqtt_refused_before_5: Unanswered::default(),
             mqtt_packet_bytes_max: Size::mib(16),
             mqtt_receive_max: 1000,
@@ -889,6 +895,15 @@ impl Settings {
     /// The size of the chunks in which a large body is journaled, so that several fit in a segment.
     pub fn chunk_bytes(&self) -> usize {
         Size(self.segment_bytes.0 / 4).as_usize().min(1 << 20)
+    }
+
+    /// The mapping between topics and routing keys that the settings select.
+    #[doc(hidden)]
+    pub fn topic_translation(&self) -> menzil_model::mqtt::Translation {
+        if self.mqtt_sparkplug && self.mqtt_translation == Translation::Plain {
+            return menzil_model::mqtt::Translation::Sparkplug;
+        }
+        self.mqtt_translation.into()
     }
 
     /// Formats the settings as a settings file, with a hash in place of `default_pass`, and

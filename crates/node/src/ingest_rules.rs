@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_base::config::{IngestOverflow, IngestRule, Settings};
-use menzil_core::{CollectionRules, Log, Right, Shard, Subject, Translation};
+use menzil_core::{CollectionRules, Log, Right, Shard, Subject};
 use menzil_model::{CollectionName, Name, text_of};
 
 use crate::access::{Denial, Owner};
@@ -79,7 +79,9 @@ impl Checker<'_> {
                 ));
             }
             let mut key = Vec::new();
-            Translation::from(self.settings.mqtt_translation).write_key(topic.as_bytes(), &mut key);
+            self.settings
+                .topic_translation()
+                .write_key(topic.as_bytes(), &mut key);
             return owner.check_binds(vhost, self.settings.mqtt_exchange.as_bytes(), &key);
         }
         let (exchange, key) = (exchange_of(rule).unwrap_or_default(), rule.binding_key());

@@ -23,7 +23,7 @@ pub(crate) fn session_settings(settings: &Settings) -> SessionSettings {
             .filter_map(|one| other_exchange(settings, one))
             .collect(),
         sender_headers: settings.mqtt_sender_headers,
-        translation: settings.mqtt_translation.into(),
+        translation: settings.topic_translation(),
         messages_max: settings.mqtt_session_messages_max,
         bytes_max: settings.mqtt_session_bytes_max.0,
         limit: settings.mqtt_session_limit.into(),

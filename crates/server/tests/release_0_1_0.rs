@@ -40,3 +40,11 @@ async fn a_program_written_against_it_compiles_and_runs() {
     let refused = users.login(b"guest", Secret::new("wrong"), [127, 0, 0, 1].into());
     assert_eq!(refused.await, Err(LoginRefused::Credentials));
 }
+
+/// Programs may match these enums without a wildcard, so they cannot get new variants.
+const _: () = {
+    let _ = |(Translation::Reversible | Translation::Plain)| ();
+    let _ = |(Unanswered::Close | Unanswered::Silent)| ();
+    let _ = |(Anonymous::Never | Anonymous::Loopback | Anonymous::Always)| ();
+    let _ = |(LogFormat::Text | LogFormat::Json)| ();
+};

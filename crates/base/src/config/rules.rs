@@ -140,10 +140,8 @@ const RULES: &[(&str, Rule)] = &[
     ("reverse_dns_lookups", Rule::Truth),
     ("mqtt_virtual_host", Rule::Text),
     ("mqtt_exchange", Rule::Text),
-    (
-        "mqtt_translation",
-        Rule::OneOf(&["reversible", "plain", "sparkplug"]),
-    ),
+    ("mqtt_translation", Rule::OneOf(&["reversible", "plain"])),
+    ("mqtt_sparkplug", Rule::Truth),
     ("mqtt_sender_headers", Rule::Truth),
     (
         "mqtt_anonymous",
@@ -155,10 +153,8 @@ const RULES: &[(&str, Rule)] = &[
     ("mqtt_password_file", Rule::Text),
     ("mqtt_acl_file", Rule::Text),
     ("mqtt_dynamic_security_file", Rule::Text),
-    (
-        "mqtt_denied_before_5",
-        Rule::OneOf(&["close", "silent", "acknowledge"]),
-    ),
+    ("mqtt_denied_before_5", Rule::OneOf(&["close", "silent"])),
+    ("mqtt_acknowledges_denied", Rule::Truth),
     ("mqtt_refused_before_5", Rule::OneOf(&["close", "silent"])),
     // The remaining length has 28 bits.
     ("mqtt_packet_bytes_max", Rule::Bytes(256, 256 * MIB)),

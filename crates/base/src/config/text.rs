@@ -200,15 +200,13 @@ pub enum Unanswered {
     Close,
     /// Send no acknowledgement.
     Silent,
-    /// Acknowledge and discard the message, as mosquitto does. Only for a denied publish.
-    Acknowledge,
 }
 
 impl From<Unanswered> for menzil_model::mqtt::Denied {
     fn from(setting: Unanswered) -> Self {
         match setting {
             Unanswered::Close => Self::Close,
-            Unanswered::Silent | Unanswered::Acknowledge => Self::Silent,
+            Unanswered::Silent => Self::Silent,
         }
     }
 }
@@ -222,8 +220,6 @@ pub enum Translation {
     Reversible,
     /// `/` and `.` are swapped, as in RabbitMQ.
     Plain,
-    /// As `Plain`, but `spBv1.0` becomes `spBv1___0`, as with RabbitMQ's `mqtt.sparkplug`.
-    Sparkplug,
 }
 
 impl From<Translation> for menzil_model::mqtt::Translation {
@@ -231,7 +227,6 @@ impl From<Translation> for menzil_model::mqtt::Translation {
         match setting {
             Translation::Reversible => Self::Reversible,
             Translation::Plain => Self::Plain,
-            Translation::Sparkplug => Self::Sparkplug,
         }
     }
 }

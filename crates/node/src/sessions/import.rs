@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use menzil_base::config::Listener;
+use menzil_core::matches;
 use menzil_core::mqtt_import::{Completion, Refusal, Step};
-use menzil_core::{Translation, matches};
 use menzil_model::QueueId;
 use menzil_model::fact::Subscription;
 use serde::Serialize;
@@ -224,7 +224,9 @@ impl Import<'_> {
 
     fn check_caller(&self, topic: &str) -> Result<(), Failure> {
         let (settings, mut key) = (&self.node.settings, Vec::new());
-        Translation::from(settings.mqtt_translation).write_key(topic.as_bytes(), &mut key);
+        settings
+            .topic_translation()
+            .write_key(topic.as_bytes(), &mut key);
         let subject = Subject::Topic {
             exchange: settings.mqtt_exchange.as_bytes(),
             key: &key,

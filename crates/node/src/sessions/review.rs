@@ -153,7 +153,7 @@ fn apply_permissions(
     } else {
         access::absent(&node.users, name)
     };
-    let translation = node.settings.mqtt_translation.into();
+    let translation = node.settings.topic_translation();
     let mut permissions = PermissionCache::of(
         &identity,
         vhost,

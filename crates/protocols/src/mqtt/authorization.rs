@@ -60,7 +60,7 @@ impl Authorization {
         let guard = link.shard().and_then(|shard| {
             PermissionCache::of(&identity, &shard.name, Some(client_id.clone()), now_ms)
         });
-        let translation = node.settings.mqtt_translation.into();
+        let translation = node.settings.topic_translation();
         let new = |guard| Permissions::new(guard, service.exchange.clone(), translation, client_id);
         Self {
             identity,

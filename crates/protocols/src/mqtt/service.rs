@@ -248,7 +248,8 @@ fn config(listener: &Listener, exchange: Option<Name>) -> MqttConfig {
         topic_levels_max: settings.mqtt_topic_levels_max,
         checks_payload_format: settings.mqtt_checks_payload_format,
         lets_subscription_ids_pass: settings.mqtt_ignores_published_ids,
-        acknowledges_denied: settings.mqtt_denied_before_5 == Unanswered::Acknowledge,
+        acknowledges_denied: settings.mqtt_acknowledges_denied
+            && settings.mqtt_denied_before_5 == Unanswered::Silent,
         mount_point: listener.mount_point.clone().into(),
     }
 }

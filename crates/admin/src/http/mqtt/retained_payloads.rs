@@ -1,7 +1,7 @@
 //! Reads the payloads of retained messages for a caller that may read their topics.
 
 use base64ct::{Base64, Encoding as _};
-use menzil_core::{RetainedView, Subject, TopicRights, Translation};
+use menzil_core::{RetainedView, Subject, TopicRights};
 use menzil_model::Message;
 use menzil_node::access::{Denial, Owner};
 use menzil_node::peek;
@@ -49,7 +49,7 @@ impl<'a> TopicReader<'a> {
 
     pub(crate) fn may_read(&self, topic: &[u8]) -> Result<bool, Denial> {
         let (settings, mut key) = (&self.node.settings, Vec::new());
-        Translation::from(settings.mqtt_translation).write_key(topic, &mut key);
+        settings.topic_translation().write_key(topic, &mut key);
         let exchange = settings.mqtt_exchange.as_bytes();
         Ok(self
             .rights

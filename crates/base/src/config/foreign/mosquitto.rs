@@ -38,7 +38,8 @@ pub(in crate::config) fn translate(
     out.assume("guest", false);
     out.assume("mqtt_anonymous_user", "");
     out.assume("mqtt_dollar_topics", true);
-    out.assume("mqtt_denied_before_5", "acknowledge");
+    out.assume("mqtt_denied_before_5", "silent");
+    out.assume("mqtt_acknowledges_denied", true);
     out.assume("mqtt_session_limit", "drop-newest");
     if !file.bridges.is_empty() {
         out.assume("mqtt_bridges", std::mem::take(&mut file.bridges));

@@ -62,7 +62,7 @@ impl SessionAccess {
         let client_id = client.client_id.as_bytes();
         let guard = PermissionCache::of(&identity, vhost, Some(client_id.to_vec().into()), 0);
         let exchange = Name::cut(listener.settings.mqtt_exchange.as_bytes());
-        let translation = node.settings.mqtt_translation.into();
+        let translation = node.settings.topic_translation();
         Ok(Self {
             owner: anonymous::stored_owner(node, &identity).ok_or_else(unknown)?,
             exchange: other_exchange(&node.settings, listener),

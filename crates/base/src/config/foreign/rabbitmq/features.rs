@@ -53,11 +53,8 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         }
     }
     if let Some(entry) = entries.take("mqtt.disconnect_on_unauthorized") {
-        let response = if entry.boolean()? {
-            "close"
-        } else {
-            "acknowledge"
-        };
+        let response = if entry.boolean()? { "close" } else { "silent" };
+        out.assume("mqtt_acknowledges_denied", true);
         out.set("mqtt_denied_before_5", response, &entry)?;
     }
     Ok(())

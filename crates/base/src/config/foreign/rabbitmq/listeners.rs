@@ -43,7 +43,7 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         }
     }
     if entries.take_boolean("mqtt.sparkplug")? == Some(true) {
-        out.assume("mqtt_translation", "sparkplug");
+        out.assume("mqtt_sparkplug", true);
     }
     origins("web_mqtt.allow_origins", "mqtt_ws_origins", entries, out)?;
     let mut shared = None;
