@@ -77,7 +77,11 @@ impl Outbound {
         each!(self, outbound => outbound.handle(effect));
     }
 
-    #[inline]
+    #[expect(
+        clippy::inline_always,
+        reason = "a call costs 26 instructions for each delivery"
+    )]
+    #[inline(always)]
     pub(crate) fn deliver(&mut self, delivery: &Delivering<'_>) {
         if let Self::Amqp(outbound) = self {
             outbound.deliver(delivery);
