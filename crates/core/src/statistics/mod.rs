@@ -45,4 +45,3 @@ pub struct QueueStorage {
     /// The ready and the unacknowledged messages whose bodies are in memory.
     pub in_memory: Option<(Tally, Tally)>,
 }
-

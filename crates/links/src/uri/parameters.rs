@@ -95,7 +95,9 @@ fn set_option(tls: &mut LinkTls, name: &str, value: &str) -> Result<(), &'static
                 (true, false) => Some(2),
                 (false, true) => Some(3),
                 (false, false) => {
-                    return Err("must include tlsv1.2 or tlsv1.3: older versions are not supported");
+                    return Err(
+                        "must include tlsv1.2 or tlsv1.3: older versions are not supported",
+                    );
                 }
             };
         }
