@@ -33,6 +33,8 @@ export const KEYS: (Suggestion & { operator?: true })[] = [
   { title: 'Queue mode', name: 'queue-mode', type: 'String', hint: 'default or lazy. With this key, the policy does not match quorum queues' },
   { title: 'Alternate exchange', name: 'alternate-exchange', type: 'String', hint: 'The exchange that receives unroutable messages' },
   { title: 'Federation upstream', name: 'federation-upstream', type: 'String', hint: 'The name of the upstream to receive messages from' },
+  { title: 'Empty matches any', name: 'empty-matches-any', type: 'Boolean', hint: 'true makes an empty value in a headers binding match any value' },
+  { title: 'Max weight', name: 'max-weight', type: 'Number', hint: 'Caps the binding weights of a consistent hash exchange' },
   { title: 'Retain messages', name: 'retain-messages', type: 'Number', operator: true, hint: 'Messages that an exchange keeps for replay' },
   { title: 'Retain bytes', name: 'retain-bytes', type: 'Number', operator: true, hint: 'Bytes of bodies that an exchange keeps for replay' },
   { title: 'Retain age', name: 'retain-age', type: 'String', operator: true, hint: 'How long an exchange keeps messages, such as 12h or 7D' },
@@ -42,7 +44,9 @@ export const KEYS: (Suggestion & { operator?: true })[] = [
 /** The `apply-to` value that fits these keys. */
 export function targetOf(keys: string[]): string {
   const specific = keys.filter((key) => key && key !== 'layered');
-  const forExchanges = specific.filter((key) => /^(alternate-exchange|federation-|retain-)/.test(key));
+  const forExchanges = specific.filter((key) =>
+    /^(alternate-exchange|empty-matches-any|federation-|max-weight|retain-)/.test(key),
+  );
   if (!forExchanges.length) return 'queues';
   return forExchanges.length === specific.length ? 'exchanges' : 'all';
 }
