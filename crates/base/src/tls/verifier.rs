@@ -1,6 +1,6 @@
 //! Verifies client certificates. rustls does so, except for three kinds that it rejects:
 //!
-//! - A certificate in `tls_client_certificates` is trusted whoever issued it, and can issue nothing.
+//! - A certificate in `tls_client_certificates` is trusted regardless of issuer, and can issue nothing.
 //! - A self-signed certificate is trusted if exactly that certificate is listed in `tls_client_ca`.
 //! - An X.509 version 1 certificate is trusted if a listed CA signed it directly. It has no
 //!   extensions, so only its signature, validity period and revocation status need checks.

@@ -27,7 +27,7 @@ pub struct Session {
 impl Session {
     /// Opens or resumes the session. Unless it is clean, it never expires.
     ///
-    /// A stored session is resumed whoever owns it, because an import cannot recognise every
+    /// A stored session is resumed whatever its owner, because an import cannot recognise every
     /// bridge's session. The bridge forwards only the messages that its topic lines match.
     pub fn open(
         node: Arc<Node>,
