@@ -46,11 +46,11 @@ check:
 	scripts/stages lint-python lint unit
 
 # The stages of the two builds run side by side. `lint` takes the processor time that the others leave,
-# above all `interop`, which mostly waits. The console's tests overlap its end.
+# above all `interop`, which mostly waits.
 test:
 	scripts/prerequisites test
-	CARGO_INCREMENTAL=0 scripts/stages lint-python quick instructions conformance docs interop \
-	  + unit backends lint console-check console-test
+	CARGO_INCREMENTAL=0 scripts/stages lint-python quick instructions conformance docs console-check interop console-test \
+	  + unit backends lint
 
 lint:
 	nice -n 19 scripts/lint
