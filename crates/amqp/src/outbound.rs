@@ -111,8 +111,10 @@ impl Outbound {
             buffer.count_bypass();
             let start = self.outbox.end();
             let template = buffer.template.get_or_insert_default();
-            self.outbox
-                .write(|out| template.write(&envelope, delivery, body, out));
+            self.outbox.write(
+                #[inline(always)]
+                |out| template.write(&envelope, delivery, body, out),
+            );
             self.outbox.mark(start, delivery.credit_bytes());
             return;
         }
