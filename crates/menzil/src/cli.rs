@@ -87,7 +87,7 @@ pub(crate) enum Command {
 #[command(after_help = "ADDR is HOST:PORT (port 0 picks a free port) or off.\n\
                         Flags override MENZIL_* variables, which override the configuration file.")]
 pub(crate) struct ServerArguments {
-    /// Configuration file: TOML, rabbitmq.conf or mosquitto.conf
+    /// TOML file, rabbitmq.conf or mosquitto.conf
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     /// Data directory

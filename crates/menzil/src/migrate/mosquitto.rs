@@ -29,14 +29,14 @@ const FILE_BYTES_MAX: u64 = 16 << 30;
 #[group(id = "mosquitto")]
 #[command(next_help_heading = "Mosquitto")]
 pub(super) struct Arguments {
-    /// Persistence file of a stopped mosquitto 1.4 to 2.0
+    /// Database of a stopped mosquitto 1.4 to 2.0
     #[arg(long, value_name = "FILE", conflicts_with_all = ["from", "from_ca_file", "messages", "skip_blockers"])]
     pub(super) mosquitto_db: Option<PathBuf>,
     /// Virtual host of the MQTT clients [default: /]
     #[arg(long, value_name = "NAME", requires = "mosquitto_db")]
     vhost: Option<String>,
-    /// User of the sessions that have none in the file, or
-    /// of one of them; %c is the client identifier
+    /// User of the sessions that have none, or of
+    /// one of them; %c is the client identifier
     #[arg(
         long,
         value_name = "[ID=]USER",
@@ -44,8 +44,8 @@ pub(super) struct Arguments {
         verbatim_doc_comment
     )]
     session_user: Vec<String>,
-    /// Listener of the sessions that fit several, or of
-    /// one session
+    /// Listener of the sessions that fit several,
+    /// or of one session
     #[arg(
         long,
         value_name = "[ID=]PORT",
@@ -53,10 +53,10 @@ pub(super) struct Arguments {
         verbatim_doc_comment
     )]
     session_port: Vec<SessionPort>,
-    /// Import this session as the local session of a bridge
+    /// Import this session as a bridge's own
     #[arg(long, value_name = "ID", requires = "mosquitto_db")]
     bridge: Vec<String>,
-    /// Also restore what was deleted since an earlier import
+    /// Also restore what was deleted after an import
     #[arg(long, requires = "mosquitto_db", requires = "apply")]
     again: bool,
 }
