@@ -1,12 +1,10 @@
-"""`stop_app`, `reset` and `start_app` empty a single node, and `clear_auth_backend_cache` its connections' caches."""
+"""`stop_app`, `reset` and `start_app` empty a single node."""
 
 import json
 
 from command_line import Ctl, menzil
 from mqtt_node import node  # noqa: F401
-from test_auth_backends import needs, service_paths
-from tls_fixtures import logs_in, may, pki  # noqa: F401
-from web_service import web_service
+from tls_fixtures import logs_in
 
 from management import message
 
@@ -82,15 +80,3 @@ def test_a_reset_applies_the_settings_again(node, tmp_path, until):
     assert ctl.rows("list_queues") == [["defined", "0"]]
     assert logs_in(server, user="root", password="secret") and not logs_in(server)
     assert b'"n":1' not in store(2)
-
-
-def test_open_connections_ask_their_backend_again(node, pki, tmp_path):
-    needs("http", tmp_path)
-    denied = set()
-    with web_service(pki, lambda _, form: "deny" if form.get("name") in denied else "allow") as url:
-        server = node(service_paths(url), auth_backends="http", auth_ca=pki.ca)
-        with server.amqp(user="ada", password="pw") as conn:
-            assert may(conn, "queue.declare", queue="q", durable=True)
-            denied.add("q")
-            Ctl(server)("clear_auth_backend_cache")
-            assert not may(conn, "queue.declare", queue="q", durable=True)

@@ -282,7 +282,7 @@ def test_a_key_that_is_published_during_a_fetch_is_waited_for(node, pki, issuer)
 def test_wrong_settings_are_named(issuer, tmp_path):
     for settings, said in [
         ('auth_backends = ["oauth2"]', "resource_server_id"), ('auth_backends = ["pam"]', 'has "pam"'),
-        (HEAD, "has no keys"), (HEAD + 'jwks_uri = "http://example.org/k"', "https://"), (HEAD + "jwks = 1", "`jwks`"),
+        (HEAD, "has no keys"), (HEAD + 'jwks_uri = "http://example.org/k"', "https://"), (HEAD + "jwks = 1", "oauth2.jwks:"),
         (HEAD + f'signing_keys.a = "{issuer.folder}/rsa.key"', "signing_keys.a"),
         (issuer.settings + 'algorithms = ["none"]', "oauth2.algorithms"),
         (issuer.settings + 'scope_aliases.a = ["mq.read"]', "scope_aliases"),

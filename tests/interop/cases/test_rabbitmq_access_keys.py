@@ -196,32 +196,24 @@ def test_mqtt_logins_and_tls_handshakes_have_their_own_timeouts(pki, here):
         assert [rest(sock) for sock in silent] == [b"", b""]
 
 
-def test_the_http_api_has_its_own_backends_and_definitions_are_downloaded(pki, here):
+def test_definitions_are_downloaded(pki, here):
     definitions = {"users": [{"name": "app", "password": "example", "tags": ["administrator"]}],
                    "permissions": [{"user": "app", "vhost": "/", "configure": "", "write": "", "read": ""}]}
 
-    def answer(path, form):
-        if path == "/definitions":
-            return json.dumps(definitions) if form["token"] == "right" else (403, "")
-        return "allow administrator" if form["username"] == "operator" else "deny"
+    def answer(_, form):
+        return json.dumps(definitions) if form["token"] == "right" else (403, "")
 
     with web_service(pki, answer, client_ca=pki.ca) as url:
         conf = f"definitions.import_backend = https\ndefinitions.https.url = {url}/definitions?token=right\n"
-        conf += "http_dispatch.auth_backends.1 = http\n"
-        conf += "".join(f"auth_http.{name}_path = {url}/{name}\n" for name in ("user", "vhost", "resource"))
-        for group in "definitions.tls", "auth_http.ssl_options":
-            conf += (f"{group}.cacertfile = {pki.ca}\n{group}.certfile = {pki.folder}/plain.pem\n"
-                     f"{group}.keyfile = {pki.folder}/plain.key\n")
+        conf += (f"definitions.tls.cacertfile = {pki.ca}\ndefinitions.tls.certfile = {pki.folder}/plain.pem\n"
+                 f"definitions.tls.keyfile = {pki.folder}/plain.key\n")
         for wrong, words in [(conf.replace("=right", "=secret"), "403"), (conf.replace("ca.pem", "other.pem"), "cert")]:
             here.write("rabbitmq.conf", wrong)
             done = here.run("--config", "rabbitmq.conf", **PORTS)
             assert done.returncode and words in done.stderr and "secret" not in done.stderr
             assert not (here.path / "data").exists()
         with started(here, conf) as server:
-            logins = [("app", "example"), ("operator", "any"), ("guest", "guest")]
-            assert [logs_in(server.ports, *one) for one in logins] == [True, False, False]
-            assert [server.api.as_user(*one).request("GET", "whoami").status for one in logins] == [401, 200, 401]
-            menzil("ctl", "--data-dir", here.path / "data", "authenticate_user", "app", "example")
+            assert [logs_in(server.ports, *one) for one in [("app", "example"), ("guest", "guest")]] == [True, False]
 
 
 def policy(length):

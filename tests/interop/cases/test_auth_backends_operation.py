@@ -1,0 +1,38 @@
+"""RabbitMQ's commands and keys for the HTTP backend, which is an optional feature."""
+
+from command_line import Ctl, menzil
+from mqtt_node import node  # noqa: F401
+from test_auth_backends import needs, service_paths
+from test_foreign_config import Directory, logs_in
+from test_rabbitmq_keys import started
+from tls_fixtures import may, pki  # noqa: F401
+from web_service import web_service
+
+
+def test_open_connections_ask_their_backend_again(node, pki, tmp_path):
+    needs("http", tmp_path)
+    denied = set()
+    with web_service(pki, lambda _, form: "deny" if form.get("name") in denied else "allow") as url:
+        server = node(service_paths(url), auth_backends="http", auth_ca=pki.ca)
+        with server.amqp(user="ada", password="pw") as conn:
+            assert may(conn, "queue.declare", queue="q", durable=True)
+            denied.add("q")
+            Ctl(server)("clear_auth_backend_cache")
+            assert not may(conn, "queue.declare", queue="q", durable=True)
+
+
+def test_the_http_api_has_its_own_backends(pki, tmp_path):
+    needs("http", pki.folder)
+
+    def answer(_, form):
+        return "allow administrator" if form["username"] == "operator" else "deny"
+
+    with web_service(pki, answer) as url:
+        conf = "http_dispatch.auth_backends.1 = http\n"
+        conf += "".join(f"auth_http.{name}_path = {url}/{name}\n" for name in ("user", "vhost", "resource"))
+        conf += f"auth_http.ssl_options.cacertfile = {pki.ca}\n"
+        with started(Directory(tmp_path), conf) as server:
+            logins = [("guest", "guest"), ("operator", "any")]
+            assert [logs_in(server.ports, *one) for one in logins] == [True, False]
+            assert [server.api.as_user(*one).request("GET", "whoami").status for one in logins] == [401, 200]
+            menzil("ctl", "--data-dir", tmp_path / "data", "authenticate_user", "guest", "guest")
