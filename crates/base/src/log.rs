@@ -113,7 +113,7 @@ pub fn install(settings: &Settings, sink: Option<Sink>) {
         fail(
             "cannot write log_file, so the log goes only to standard error",
             why,
-        )
+        );
     });
     let syslog = syslog::Syslog::open(settings)
         .map_err(|why| fail("cannot use log_syslog; correct it and restart", why));

@@ -119,16 +119,14 @@ impl Shard {
             if self.topology.exchange(name.as_bytes()).is_none() {
                 return Err(Refusal::NotFound(object));
             }
+        } else if let Some(current) = self.topology.exchange(name.as_bytes()) {
+            check_equivalent_exchange(current, declare)?;
         } else {
-            if let Some(current) = self.topology.exchange(name.as_bytes()) {
-                check_equivalent_exchange(current, declare)?;
-            } else {
-                (self.settings.rules).check_exchange(&name, declare.kind.as_bytes())?;
-                // An invalid declaration is reported before the limit.
-                check_new_exchange(declare)?;
-                self.check_room_for_exchange(&name)?;
-                self.create_exchange(cx, declare)?;
-            }
+            (self.settings.rules).check_exchange(&name, declare.kind.as_bytes())?;
+            // An invalid declaration is reported before the limit.
+            check_new_exchange(declare)?;
+            self.check_room_for_exchange(&name)?;
+            self.create_exchange(cx, declare)?;
         }
         let after = self.topology_index;
         cx.send_reply(key, declare.nowait, after, Reply::ExchangeDeclareOk);

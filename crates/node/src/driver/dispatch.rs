@@ -200,7 +200,9 @@ fn stamp_get_ok(effect: &mut Effect) {
             ..
         } = output
     {
-        let current = properties.as_deref().unwrap_or(message.properties());
+        let current = properties
+            .as_deref()
+            .unwrap_or_else(|| message.properties());
         *properties = Some(ShardRules::with_sent_time(current, system_ms()).into());
     }
 }

@@ -24,7 +24,7 @@ pub(super) async fn watch(node: Arc<Node>) {
         if !node.has_feature_level(2) {
             continue;
         }
-        let nodes: Vec<_> = cluster.view().alive.iter().copied().collect();
+        let nodes = cluster.view().alive.clone();
         let answers = cluster.ask::<(u64, u64)>(&nodes, SERVICE, &(), ANSWER_TIMEOUT);
         let Some(answers) = node.until_stopped(answers).await else {
             return;

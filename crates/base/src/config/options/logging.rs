@@ -37,7 +37,7 @@ impl Schedule {
         };
         let weekday = take('W', 0, 6);
         let day = weekday.is_none().then(|| take('M', 1, 31)).flatten();
-        let hour = take('D', 0, 23).or(weekday.or(day).map(|_| 0));
+        let hour = take('D', 0, 23).or_else(|| weekday.or(day).map(|_| 0));
         let minute = take('H', 0, 59).unwrap_or(0);
         rest.is_empty().then_some(Self {
             weekday,
@@ -81,7 +81,7 @@ impl SyslogOptions {
             ("identity", _) if is_word => value.clone_into(&mut self.identity),
             ("port", _) => self.port = value.parse().ok()?,
             ("facility", _) => {
-                self.facility = FACILITIES.split(' ').position(|one| one == value)?
+                self.facility = FACILITIES.split(' ').position(|one| one == value)?;
             }
             ("protocol", "rfc3164" | "rfc5424") => self.is_rfc5424 = value == "rfc5424",
             _ => return None,

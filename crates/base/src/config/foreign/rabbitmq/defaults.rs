@@ -13,7 +13,7 @@ pub(super) fn translate(entries: &mut Entries, out: &mut Translation) -> Result<
         let name = entry.value.trim_start_matches("rabbit_");
         match name.trim_end_matches("_queue") {
             name @ ("classic" | "quorum" | "stream") => {
-                out.set("default_queue_type", name, &entry)?
+                out.set("default_queue_type", name, &entry)?;
             }
             _ => return Err(entry.invalid("classic, quorum or stream")),
         }
