@@ -30,7 +30,7 @@ use menzil_model::Escaped;
 use menzil_node::changes::ChangeError;
 use menzil_node::commit_log::NotLeader;
 use menzil_node::driver::Node;
-use menzil_node::driver::shard_driver::{FlushList, ShardDriver};
+use menzil_node::driver::shard_driver::ShardDriver;
 
 use ignored::Ignored;
 use syntax::{Place, read};
@@ -156,19 +156,7 @@ pub(crate) fn parse_into(bytes: &[u8], vhost: &str) -> Result<Parsed, ImportErro
 
 /// Waits until all of it is on disk, and has reached every object. Not for tasks.
 pub fn finish(node: &Node, shard: &ShardDriver) -> Result<(), NotLeader> {
-    loop {
-        let mut touched = FlushList::new();
-        let mut batch = shard.batch(node);
-        let is_applying = batch.is_applying_policies();
-        if is_applying {
-            batch.expire(&mut touched);
-        }
-        drop(batch);
-        node.flush(&mut touched);
-        if !is_applying {
-            break;
-        }
-    }
+    shard.finish_policies(node);
     node.log.sync_blocking(&shard.marks)
 }
 

@@ -132,6 +132,8 @@ pub(crate) fn review(node: &Node, shard: &ShardDriver) {
         if shard.with_batch(node, |batch, touched| {
             batch.clear_policy(&policy, false, touched)
         }) {
+            // The exchange captures messages until its settings are recomputed.
+            shard.finish_policies(node);
             log::warn(
                 "a capture was stopped; its queue keeps its messages",
                 &[

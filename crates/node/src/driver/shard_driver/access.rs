@@ -31,6 +31,19 @@ impl ShardDriver {
         self.state.lock().shard.set_quorum_priorities(true);
     }
 
+    /// Returns once the current policies apply to every queue and exchange. Not for tasks.
+    pub fn finish_policies(&self, node: &Node) {
+        let mut is_applying = true;
+        while is_applying {
+            is_applying = self.with_batch(node, |batch, touched| {
+                if batch.is_applying_policies() {
+                    batch.expire(touched);
+                }
+                batch.is_applying_policies()
+            });
+        }
+    }
+
     /// Empties the shard and returns its former state and counters. A single node records this as
     /// the deletion of the virtual host. Remaining users of the driver see an empty shard that
     /// writes nothing to the journal.
