@@ -33,7 +33,7 @@ pub(crate) fn with_topology(
     Ok(rows)
 }
 
-fn run(options: &Options, topology: &Topology) -> Result<Row, BenchError> {
+pub(crate) fn run(options: &Options, topology: &Topology) -> Result<Row, BenchError> {
     let held = Held::take(options)?;
     let links = links(options, topology, Who::Everybody)?;
     let deliveries = options.deliveries_per_publish();
@@ -78,9 +78,17 @@ pub(crate) fn phase(
 /// The load in words.
 pub(crate) fn setup(options: &Options) -> String {
     let mut parts = vec![format!("{} B", options.body_bytes)];
-    if options.persistent {
-        parts.push("persistent".to_owned());
-    }
+    let traits = [
+        (options.persistent, "persistent"),
+        (options.real_messages, "real messages"),
+        (options.real_queues, "real queues"),
+    ];
+    parts.extend(
+        traits
+            .iter()
+            .filter(|one| one.0)
+            .map(|one| one.1.to_owned()),
+    );
     let (publishers, consumers) = (options.publisher_count, options.consumer_count);
     parts.push(match options.queue_count {
         1 => format!("{publishers}→{consumers}"),
@@ -229,6 +237,7 @@ fn publisher(
             routing_key: &address.routing_key,
             headers: &address.headers,
             persistent: options.persistent,
+            real: options.real_messages,
             delayed: options.delay.is_some(),
             expiration,
             body_bytes: options.body_bytes,
@@ -313,6 +322,7 @@ impl Held {
             routing_key: &queue,
             headers: &[],
             persistent: true,
+            real: false,
             delayed: false,
             expiration: "",
             body_bytes: options.body_bytes,

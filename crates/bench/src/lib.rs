@@ -15,6 +15,7 @@
 mod amqp1_load;
 mod backlog;
 mod blocking;
+mod bulk;
 mod churn;
 mod cli;
 mod connection;
@@ -37,6 +38,7 @@ mod options;
 mod process;
 mod progress;
 mod publisher;
+mod real;
 mod report;
 mod scenario;
 mod stomp_load;
@@ -142,6 +144,7 @@ fn amqp(args: &[String]) -> Result<String, BenchError> {
     let options = Options::from_args(args)?;
     let rows = match options.scenario.kind {
         Kind::Flow => flow::measure(&options)?,
+        Kind::BesideBulk => bulk::measure(&options)?,
         Kind::Backlog(then) => backlog::measure(&options, then)?,
         Kind::IdleConnections => idle::connections(&options)?,
         Kind::Declare(what) => idle::declared(&options, what)?,

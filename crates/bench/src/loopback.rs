@@ -140,6 +140,7 @@ fn measure<E: Running>(
         routing_key: ROUTING_KEY,
         headers: &[],
         persistent: false,
+        real: false,
         delayed: false,
         expiration: "",
         body_bytes,

@@ -101,6 +101,10 @@ pub(crate) struct Options {
     /// The x-queue-type argument, such as classic or quorum
     #[arg(long, value_name = "TYPE")]
     pub(crate) queue_type: Option<String>,
+    /// Give queues a length limit with reject-publish, a TTL of a day
+    /// and a dead-letter exchange. The limit is 100 million messages
+    #[arg(long, verbatim_doc_comment)]
+    pub(crate) real_queues: bool,
     /// default (the default) or direct: each message goes to one queue,
     /// in turn. fanout, topic or headers: it goes to all queues
     #[arg(
@@ -133,6 +137,10 @@ pub(crate) struct Options {
     #[arg(long = "size", value_name = "BYTES", default_value = "100")]
     #[arg(value_parser = bytes(0, 128 << 20))]
     pub(crate) body_bytes: usize,
+    /// Publish mandatory messages with 250 bytes of properties: their own
+    /// IDs, a timestamp, a content type and three headers
+    #[arg(long, verbatim_doc_comment)]
+    pub(crate) real_messages: bool,
     /// Publish persistent messages
     #[arg(long)]
     pub(crate) persistent: bool,
@@ -240,7 +248,7 @@ impl Options {
         self.queue_count = self.matches.unwrap_or(self.queue_count);
         self.binding_count = self.bindings.unwrap_or(self.queue_count);
         self.consumer_count = self.consumers.unwrap_or(match self.scenario.kind {
-            Kind::Flow => self.queue_count,
+            Kind::Flow | Kind::BesideBulk => self.queue_count,
             Kind::Backlog(_) => 1,
             Kind::IdleConnections | Kind::Declare(_) | Kind::Churn(_) | Kind::Deletion => 0,
         });
@@ -382,6 +390,8 @@ mod tests {
             ("--scenario backlog --seconds 5", "has no effect"),
             ("--scenario purge --ack-batch 5", "has no effect"),
             ("--scenario drain --hold 5", "has no effect"),
+            ("--scenario beside-bulk --messages 5", "has no effect"),
+            ("--scenario idle-queues --real-messages", "has no effect"),
             (
                 "--scenario idle-connections --queues 5",
                 "uses only --connections",
@@ -402,6 +412,8 @@ mod tests {
         for line in [
             "--scenario topic --matches 3",
             "--scenario drain --ack auto",
+            "--scenario drain --real-messages --real-queues",
+            "--scenario beside-bulk --size 100 --consumers 1 --ack-batch 1",
             "--scenario drain --ack-batch 5 --prefetch 10",
             "--scenario manual-ack --prefetch 10",
             "--scenario confirm --consumers 1 --ack-batch 5",

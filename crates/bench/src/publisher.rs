@@ -8,7 +8,7 @@ use crate::connection::{Connection, refuse_closing};
 use crate::engine::Tally;
 use crate::numbers::{count, length, nanos};
 use crate::unconfirmed::Unconfirmed;
-use crate::wire::{Fields, Frame, Kind, Publish, id};
+use crate::wire::{Fields, Frame, Kind, Offsets, Publish, id};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -68,10 +68,8 @@ pub(crate) struct Publisher {
     uniform: bool,
     /// Which message of the template the next run begins with.
     cursor: u64,
-    /// Where in a message its body begins, if that is written to.
-    body_at: Option<usize>,
-    /// Where in a message its delay lies, if it has one.
-    delay_at: Option<usize>,
+    /// The parts of each message that are overwritten.
+    offsets: Offsets,
     marks: Marks,
     /// Which publisher this is.
     number: u32,
@@ -91,16 +89,18 @@ impl Publisher {
     ) -> Result<Self, BenchError> {
         let (mut template, mut message_bytes, mut messages) = (Vec::new(), 0, 0usize);
         let mut channel = 1;
-        let (mut body_from_end, mut delay_from_end) = (None, None);
+        let mut offsets = Offsets::default();
         for publish in round {
             let before = template.len();
-            publish.put(&mut template);
+            let written = publish.put(&mut template);
+            if before == 0 {
+                offsets = written;
+            }
             message_bytes = template.len() - before;
             messages += 1;
             channel = publish.channel;
-            body_from_end = publish.body_from_end();
-            delay_from_end = publish.delay_from_end();
         }
+        offsets.body.take_if(|_| !marks.stamped && !marks.numbered);
         if messages == 0 || template.len() != messages * message_bytes {
             return Err(BenchError::Malformed("no messages of one length to send"));
         }
@@ -117,10 +117,7 @@ impl Publisher {
             message_bytes,
             uniform: messages == 1,
             cursor: 0,
-            body_at: body_from_end
-                .filter(|_| marks.stamped || marks.numbered)
-                .map(|distance| message_bytes - distance),
-            delay_at: delay_from_end.map(|distance| message_bytes - distance),
+            offsets,
             marks,
             number,
             limits,
@@ -161,8 +158,12 @@ impl Publisher {
         if self.limits.window.is_some() {
             self.unconfirmed.submit(messages, now);
         }
-        if self.body_at.is_some() || self.delay_at.is_some() {
+        if self.offsets.body.is_some() || self.offsets.delay.is_some() {
             self.mark(run.clone(), now);
+        }
+        if let Some(values) = &self.offsets.real {
+            let bytes = self.template.get_mut(run.clone()).unwrap_or_default();
+            values.vary(bytes.chunks_exact_mut(self.message_bytes));
         }
         self.submitted += messages;
         run
@@ -216,12 +217,12 @@ impl Publisher {
         let messages = messages.chunks_exact_mut(self.message_bytes);
         for (message_number, message) in (self.submitted..).zip(messages) {
             let mut stamp = now;
-            if let (Some(at), Some(span)) = (self.delay_at, self.marks.delay) {
+            if let (Some(at), Some(span)) = (self.offsets.delay, self.marks.delay) {
                 let delay = delay_of(span, u64::from(self.number) << 40 ^ message_number);
                 stamp += u64::from(delay) * 1_000_000;
                 fill(message, at, &delay.to_be_bytes());
             }
-            let Some(at) = self.body_at else {
+            let Some(at) = self.offsets.body else {
                 continue;
             };
             fill(message, at, &stamp.to_be_bytes());
@@ -234,6 +235,7 @@ impl Publisher {
     }
 }
 
+#[inline]
 pub(crate) fn fill(message: &mut [u8], at: usize, bytes: &[u8]) {
     if let Some(slot) = message.get_mut(at..at + bytes.len()) {
         slot.copy_from_slice(bytes);

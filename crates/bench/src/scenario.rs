@@ -8,6 +8,8 @@
 pub(crate) enum Kind {
     /// Messages flow for a time, or until so many went through.
     Flow,
+    /// Messages flow for a time, while another publisher waits for each confirm.
+    BesideBulk,
     /// Messages are stored first; then something is done with them.
     Backlog(Then),
     /// Connections with a channel each that do nothing.
@@ -100,6 +102,12 @@ impl<K: Copy> Scenario<K> {
 
 pub(crate) const SCENARIOS: &[Scenario<Kind>] = &[
     Scenario::new(
+        "real",
+        Kind::Flow,
+        "--real-messages --real-queues --persistent --confirm 1000 --ack-batch 1",
+        "Messages and a queue as applications have them",
+    ),
+    Scenario::new(
         "transient",
         Kind::Flow,
         "",
@@ -122,6 +130,12 @@ pub(crate) const SCENARIOS: &[Scenario<Kind>] = &[
         Kind::Flow,
         "--persistent --confirm 1 --consumers 0",
         "Persistent messages, confirmed one at a time",
+    ),
+    Scenario::new(
+        "beside-bulk",
+        Kind::BesideBulk,
+        "--persistent --confirm 1000 --consumers 0 --size 16k",
+        "Latency of confirm-one beside this load on another queue",
     ),
     Scenario::new(
         "spread",

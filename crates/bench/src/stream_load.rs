@@ -53,6 +53,9 @@ pub(crate) struct Options {
     /// Number of streams
     #[arg(long, value_name = "N", default_value = "1", value_parser = cli::count::<u8>(1, 255))]
     streams: u8,
+    /// Connections that each replay the first stream, at the same time
+    #[arg(long, value_name = "N", default_value = "1", value_parser = cli::count::<u8>(1, 100))]
+    readers: u8,
     /// Name the streams NAME.0, NAME.1 and so on, and keep them
     #[arg(long)]
     name: Option<String>,
@@ -75,6 +78,9 @@ pub(crate) fn report(args: &[String]) -> Result<String, BenchError> {
     let (options, _) = cli::parse::<Options>(args)?;
     if !options.runs("publish") && options.name.is_none() {
         return refuse("--only replay needs the --name of an earlier run");
+    }
+    if !options.runs("replay") && options.readers > 1 {
+        return refuse("--readers has no effect with --only publish");
     }
     if options.batch > options.window {
         return refuse("--batch must not exceed --window");
@@ -183,10 +189,37 @@ fn confirms(client: &mut Client) -> Result<u64, BenchError> {
     }
 }
 
+/// The row counts the deliveries to all readers.
 fn replay(options: &Options, name: &str) -> Result<Row, BenchError> {
-    let mut client = options.open()?;
-    let mut progress = Progress::new("replay", options.quiet);
+    let first = options.open()?;
+    let others = (1..options.readers).map(|_| options.open());
+    let others: Vec<Client> = others.collect::<Result<_, _>>()?;
     let meter = Meter::of(options.pid, None)?;
+    let received = std::thread::scope(|scope| {
+        let mut threads = Vec::new();
+        for client in others {
+            threads.push(scope.spawn(move || read(options, name, client, true)));
+        }
+        let mut received = read(options, name, first, options.quiet)?;
+        for thread in threads {
+            received += thread
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        }
+        Ok::<u64, BenchError>(received)
+    })?;
+    let mut row = options.row("replay", meter, received)?;
+    if options.readers > 1 {
+        row.setup = format!("{}, readers: {}", row.setup, options.readers);
+        // The meter sees only this thread's share of the generator's work.
+        row.own = None;
+    }
+    Ok(row)
+}
+
+/// Reads the stream from its start, and returns the number of messages.
+fn read(options: &Options, name: &str, mut client: Client, quiet: bool) -> Result<u64, BenchError> {
+    let mut progress = Progress::new("replay", quiet);
     let subscribe = Frame::request(key::SUBSCRIBE).bytes(&[0]).text(name);
     let from_first = subscribe.bytes(&[0, 1]).bytes(&CREDIT.to_be_bytes());
     client.call(
@@ -207,7 +240,7 @@ fn replay(options: &Options, name: &str) -> Result<Row, BenchError> {
         progress.count(received, Some(options.messages), "received");
     }
     progress.end();
-    options.row("replay", meter, received)
+    Ok(received)
 }
 
 /// The number in the first message of a `Deliver` frame, and the count of its messages.

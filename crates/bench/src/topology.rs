@@ -15,6 +15,9 @@ use std::hash::{BuildHasher, RandomState};
 /// The routing key of messages to a topic exchange: patterns of all shapes match it.
 const TOPIC_KEY: &str = "orders.eu.created";
 
+const REAL_QUEUE_MESSAGES_MAX: i32 = 100_000_000;
+const REAL_QUEUE_TTL_MILLISECONDS: i32 = 86_400_000;
+
 /// Where a message goes.
 #[derive(Debug, Clone)]
 pub(crate) struct Address {
@@ -30,6 +33,8 @@ pub(crate) struct Topology {
     /// It is an `x-delayed-message` exchange that routes as the kind.
     delays: bool,
     queue_type: Option<String>,
+    /// With `--real-queues`.
+    dead_letter_exchange: Option<String>,
     queue_count: u64,
     dead_queue_count: u64,
     /// Bindings that match no message.
@@ -42,8 +47,10 @@ impl Topology {
     pub(crate) fn of(options: &Options) -> Self {
         let suffix = RandomState::new().hash_one(std::process::id());
         let name = options.name.clone();
+        let name = name.unwrap_or_else(|| format!("bench.{suffix:016x}"));
         Self {
-            name: name.unwrap_or_else(|| format!("bench.{suffix:016x}")),
+            dead_letter_exchange: options.real_queues.then(|| format!("{name}.dlx")),
+            name,
             kind: options.exchange,
             delays: options.delay.is_some(),
             queue_type: options.queue_type.clone(),
@@ -115,14 +122,11 @@ impl Topology {
     pub(crate) fn declare_on(&self, connection: &mut Connection) -> Result<(), BenchError> {
         let exchange = self.exchange();
         if !exchange.is_empty() {
-            connection.call(id::EXCHANGE_DECLARE, id::EXCHANGE_DECLARE_OK, |out| {
-                out.extend_from_slice(&[0, 0]);
-                wire::put_short(out, &exchange);
-                let (kind, arguments) = self.type_and_arguments();
-                wire::put_short(out, kind);
-                out.push(0b10);
-                put_arguments(out, &arguments);
-            })?;
+            let (kind, arguments) = self.type_and_arguments();
+            declare_exchange(connection, &exchange, kind, &arguments)?;
+        }
+        if let Some(name) = &self.dead_letter_exchange {
+            declare_exchange(connection, name, "fanout", &[])?;
         }
         let queues = self.all_queues();
         connection.call_all(
@@ -206,14 +210,7 @@ impl Topology {
 
     /// Deletes the exchange, and with it all bindings.
     pub(crate) fn delete_exchange(&self, connection: &mut Connection) -> Result<(), BenchError> {
-        let exchange = self.exchange();
-        connection
-            .call(id::EXCHANGE_DELETE, id::EXCHANGE_DELETE_OK, |out| {
-                out.extend_from_slice(&[0, 0]);
-                wire::put_short(out, &exchange);
-                out.push(0);
-            })
-            .map(drop)
+        delete_exchange(connection, &self.exchange())
     }
 
     /// Deletes everything, there or not.
@@ -233,6 +230,9 @@ impl Topology {
         if self.kind != ExchangeKind::Default {
             self.delete_exchange(&mut connection)?;
         }
+        if let Some(name) = &self.dead_letter_exchange {
+            delete_exchange(&mut connection, name)?;
+        }
         connection.close(&[]);
         Ok(())
     }
@@ -245,6 +245,12 @@ impl Topology {
         wire::put_long(out, |arguments| {
             if let Some(kind) = &self.queue_type {
                 wire::put_text_entry(arguments, "x-queue-type", kind);
+            }
+            if let Some(exchange) = &self.dead_letter_exchange {
+                wire::put_integer_entry(arguments, "x-max-length", REAL_QUEUE_MESSAGES_MAX);
+                wire::put_text_entry(arguments, "x-overflow", "reject-publish");
+                wire::put_integer_entry(arguments, "x-message-ttl", REAL_QUEUE_TTL_MILLISECONDS);
+                wire::put_text_entry(arguments, "x-dead-letter-exchange", exchange);
             }
         });
     }
@@ -354,6 +360,31 @@ impl Binding {
             arguments,
         }
     }
+}
+
+fn declare_exchange(
+    connection: &mut Connection,
+    name: &str,
+    kind: &str,
+    arguments: &[(&'static str, String)],
+) -> Result<(), BenchError> {
+    let declared = connection.call(id::EXCHANGE_DECLARE, id::EXCHANGE_DECLARE_OK, |out| {
+        out.extend_from_slice(&[0, 0]);
+        wire::put_short(out, name);
+        wire::put_short(out, kind);
+        out.push(0b10);
+        put_arguments(out, arguments);
+    });
+    declared.map(drop)
+}
+
+fn delete_exchange(connection: &mut Connection, name: &str) -> Result<(), BenchError> {
+    let deleted = connection.call(id::EXCHANGE_DELETE, id::EXCHANGE_DELETE_OK, |out| {
+        out.extend_from_slice(&[0, 0]);
+        wire::put_short(out, name);
+        out.push(0);
+    });
+    deleted.map(drop)
 }
 
 fn put_arguments(out: &mut Vec<u8>, arguments: &[(&'static str, String)]) {

@@ -6,6 +6,7 @@
 //! Writing appends to a `Vec<u8>`; reading borrows from the read buffer and copies nothing.
 
 use crate::BenchError;
+use crate::real;
 
 pub(crate) const PROTOCOL_HEADER: &[u8] = b"AMQP\x00\x00\x09\x01";
 const FRAME_OVERHEAD_BYTES: usize = 8;
@@ -13,9 +14,13 @@ const FRAME_OVERHEAD_BYTES: usize = 8;
 const FRAME_HEAD_BYTES: usize = 7;
 const FRAME_END: u8 = 0xCE;
 pub(crate) const CLASS_BASIC: u16 = 60;
+const FLAG_CONTENT_TYPE: u16 = 1 << 15;
 const FLAG_HEADERS: u16 = 1 << 13;
 const FLAG_DELIVERY_MODE: u16 = 1 << 12;
+const FLAG_CORRELATION_ID: u16 = 1 << 10;
 const FLAG_EXPIRATION: u16 = 1 << 8;
+const FLAG_MESSAGE_ID: u16 = 1 << 7;
+const FLAG_TIMESTAMP: u16 = 1 << 6;
 
 /// `(class, method)` of the methods this program speaks.
 pub(crate) mod id {
@@ -217,6 +222,21 @@ pub(crate) fn put_text_entry(table: &mut Vec<u8>, key: &str, value: &str) {
     put_long(table, |text| text.extend_from_slice(value.as_bytes()));
 }
 
+/// Appends an entry of a table whose value is a signed 32-bit integer.
+pub(crate) fn put_integer_entry(table: &mut Vec<u8>, key: &str, value: i32) {
+    put_short(table, key);
+    table.push(b'I');
+    table.extend_from_slice(&value.to_be_bytes());
+}
+
+/// The offsets of the parts of an encoded message that are filled in before it is sent.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Offsets {
+    pub(crate) body: Option<usize>,
+    pub(crate) delay: Option<usize>,
+    pub(crate) real: Option<real::Values>,
+}
+
 /// One message as it is published over and over.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Publish<'a> {
@@ -226,6 +246,8 @@ pub(crate) struct Publish<'a> {
     /// The `headers` property; left out where there are none.
     pub(crate) headers: &'a [(&'static str, String)],
     pub(crate) persistent: bool,
+    /// Whether it is mandatory and has the properties of [`real`].
+    pub(crate) real: bool,
     /// Whether the last of the headers is `x-delay`, to be filled in.
     pub(crate) delayed: bool,
     /// The `expiration` property; left out where it is empty.
@@ -235,46 +257,25 @@ pub(crate) struct Publish<'a> {
 }
 
 impl Publish<'_> {
-    /// Appends `basic.publish` with header and body frames.
-    pub(crate) fn put(&self, out: &mut Vec<u8>) {
+    /// Appends `basic.publish` with header and body frames. The offsets are those in `out`.
+    pub(crate) fn put(&self, out: &mut Vec<u8>) -> Offsets {
+        let mut offsets = Offsets {
+            real: self.real.then(real::Values::default),
+            ..Offsets::default()
+        };
         put_method(out, self.channel, id::BASIC_PUBLISH, |out| {
             out.extend_from_slice(&[0, 0]);
             put_short(out, self.exchange);
             put_short(out, self.routing_key);
-            out.push(0);
+            out.push(u8::from(self.real));
         });
         put_frame(out, 2, self.channel, |out| {
             out.extend_from_slice(&CLASS_BASIC.to_be_bytes());
             out.extend_from_slice(&[0, 0]);
             out.extend_from_slice(&crate::numbers::count(self.body_bytes).to_be_bytes());
-            let headers = if self.headers.is_empty() && !self.delayed {
-                0
-            } else {
-                FLAG_HEADERS
-            };
-            let expiration = if self.expiration.is_empty() {
-                0
-            } else {
-                FLAG_EXPIRATION
-            };
-            out.extend_from_slice(&(headers | FLAG_DELIVERY_MODE | expiration).to_be_bytes());
-            if headers != 0 {
-                put_long(out, |table| {
-                    for (key, value) in self.headers {
-                        put_text_entry(table, key, value);
-                    }
-                    if self.delayed {
-                        put_short(table, "x-delay");
-                        table.push(b'I');
-                        table.extend_from_slice(&[0; 4]);
-                    }
-                });
-            }
-            out.push(if self.persistent { 2 } else { 1 });
-            if expiration != 0 {
-                put_short(out, self.expiration);
-            }
+            self.put_properties(out, &mut offsets);
         });
+        offsets.body = (self.body_bytes > 0).then_some(out.len() + FRAME_HEAD_BYTES);
         let mut left = self.body_bytes;
         while left > 0 {
             let part = left.min(self.body_bytes_per_frame());
@@ -283,26 +284,46 @@ impl Publish<'_> {
             });
             left -= part;
         }
+        offsets
     }
 
-    /// How many bytes from the end of the message its body begins; `None` where it has none.
-    pub(crate) fn body_from_end(&self) -> Option<usize> {
-        let frames = self.body_bytes.div_ceil(self.body_bytes_per_frame());
-        // Every frame adds its head and end, but the first head lies before the body.
-        (self.body_bytes > 0)
-            .then(|| self.body_bytes + FRAME_OVERHEAD_BYTES * frames - FRAME_HEAD_BYTES)
-    }
-
-    /// How many bytes from the end of the message the four of its delay begin.
-    pub(crate) fn delay_from_end(&self) -> Option<usize> {
-        let body = self.body_bytes;
-        let behind = body + FRAME_OVERHEAD_BYTES * body.div_ceil(self.body_bytes_per_frame());
-        let expiration = match self.expiration.len() {
-            0 => 0,
-            length => 1 + length,
-        };
-        // Its four bytes, the delivery mode, and the end of the frame.
-        self.delayed.then_some(4 + 1 + expiration + 1 + behind)
+    fn put_properties(&self, out: &mut Vec<u8>, offsets: &mut Offsets) {
+        const REAL: u16 =
+            FLAG_CONTENT_TYPE | FLAG_CORRELATION_ID | FLAG_MESSAGE_ID | FLAG_TIMESTAMP;
+        let has_headers = !self.headers.is_empty() || self.delayed || self.real;
+        let expires = !self.expiration.is_empty();
+        let flags = FLAG_DELIVERY_MODE
+            | (u16::from(has_headers) * FLAG_HEADERS)
+            | (u16::from(expires) * FLAG_EXPIRATION)
+            | (u16::from(self.real) * REAL);
+        out.extend_from_slice(&flags.to_be_bytes());
+        if self.real {
+            put_short(out, real::CONTENT_TYPE);
+        }
+        if has_headers {
+            put_long(out, |table| {
+                for (key, value) in self.headers {
+                    put_text_entry(table, key, value);
+                }
+                if let Some(values) = &mut offsets.real {
+                    values.put_headers(table);
+                }
+                if self.delayed {
+                    put_integer_entry(table, "x-delay", 0);
+                    offsets.delay = Some(table.len() - 4);
+                }
+            });
+        }
+        out.push(if self.persistent { 2 } else { 1 });
+        if let Some(values) = &mut offsets.real {
+            values.put_correlation_id(out);
+        }
+        if expires {
+            put_short(out, self.expiration);
+        }
+        if let Some(values) = &mut offsets.real {
+            values.put_message_id_and_timestamp(out);
+        }
     }
 
     fn body_bytes_per_frame(&self) -> usize {
@@ -320,6 +341,7 @@ mod tests {
         routing_key: "key",
         headers: &[],
         persistent: true,
+        real: false,
         delayed: false,
         expiration: "",
         body_bytes: 10_000,
@@ -359,8 +381,7 @@ mod tests {
                 ..PUBLISH
             };
             let mut bytes = Vec::new();
-            publish.put(&mut bytes);
-            let at = bytes.len() - publish.body_from_end().unwrap();
+            let at = publish.put(&mut bytes).body.unwrap();
             assert_eq!(bytes[at], b'm');
             // The head of the first body frame ends right before it.
             let size = u32::try_from(body_bytes.min(4088)).unwrap();
@@ -371,7 +392,7 @@ mod tests {
             body_bytes: 0,
             ..PUBLISH
         };
-        assert_eq!(empty.body_from_end(), None);
+        assert_eq!(empty.put(&mut Vec::new()).body, None);
     }
 
     #[test]
@@ -404,11 +425,10 @@ mod tests {
                 ..PUBLISH
             };
             let mut bytes = Vec::new();
-            publish.put(&mut bytes);
-            let at = bytes.len() - publish.delay_from_end().unwrap();
+            let at = publish.put(&mut bytes).delay.unwrap();
             assert_eq!(bytes[at - 9..at + 5], *b"\x07x-delayI\0\0\0\0\x02");
         }
-        assert_eq!(PUBLISH.delay_from_end(), None);
+        assert_eq!(PUBLISH.put(&mut Vec::new()).delay, None);
     }
 
     #[test]

@@ -105,6 +105,7 @@ impl Options {
                 "sends no messages; remove --publishers and --consumers"
             }
             Kind::Flow
+            | Kind::BesideBulk
             | Kind::Backlog(_)
             | Kind::IdleConnections
             | Kind::Declare(_)
@@ -151,8 +152,14 @@ fn only_options(kind: Kind) -> Option<&'static str> {
             "publishers size persistent transient confirm rate seconds warmup exchange bindings \
              queue-type"
         }
+        Kind::BesideBulk => {
+            "publishers consumers queues queue-type real-queues size real-messages persistent \
+             transient confirm ack ack-batch prefetch rate seconds warmup"
+        }
         Kind::IdleConnections => "connections",
-        Kind::Declare(_) => "queues matches bindings exchange queue-type dead-queues name keep",
+        Kind::Declare(_) => {
+            "queues matches bindings exchange queue-type real-queues dead-queues name keep"
+        }
         Kind::Churn(Churned::Connections | Churned::Channels) => "seconds messages",
         Kind::Churn(Churned::Queues) => "seconds messages queue-type name",
         Kind::Churn(Churned::Bindings) => {

@@ -1,0 +1,52 @@
+//! A quiet publisher that waits for each confirm, beside a bulk load on other queues.
+
+use crate::BenchError;
+use crate::cli::Common;
+use crate::flow;
+use crate::options::{Acks, ExchangeKind, Options};
+use crate::report::Row;
+
+const QUIET_BODY_BYTES: usize = 100;
+
+/// A row for the quiet publisher, and one for the bulk load. Each has its own thread, so the quiet
+/// publisher's latency includes no wait for the other's writes.
+pub(crate) fn measure(options: &Options) -> Result<Vec<Row>, BenchError> {
+    let quiet = quiet_options(options);
+    flow::with_topology(options, |bulk_queues| {
+        flow::with_topology(&quiet, |quiet_queue| {
+            let (quiet_row, bulk_row) = std::thread::scope(|scope| {
+                let thread = scope.spawn(|| flow::run(&quiet, quiet_queue));
+                let bulk_row = flow::run(options, bulk_queues);
+                (thread.join(), bulk_row)
+            });
+            let quiet_row = quiet_row.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            let named = |row: Row, part: &str| Row {
+                scenario: format!("{}: {part}", row.scenario),
+                ..row
+            };
+            Ok(vec![named(quiet_row?, "quiet"), named(bulk_row?, "bulk")])
+        })
+    })
+}
+
+fn quiet_options(options: &Options) -> Options {
+    Options {
+        publisher_count: 1,
+        consumer_count: 0,
+        queue_count: 1,
+        binding_count: 1,
+        exchange: ExchangeKind::Default,
+        acks: Acks::Auto,
+        body_bytes: QUIET_BODY_BYTES,
+        persistent: true,
+        window: Some(1),
+        rate: None,
+        common: Common {
+            pid: None,
+            data_dir: None,
+            quiet: true,
+            ..options.common.clone()
+        },
+        ..options.clone()
+    }
+}

@@ -1,0 +1,90 @@
+//! The properties of `--real-messages`.
+//!
+//! They are encoded once, with zeros. The digits that differ between messages are then overwritten
+//! in place, so a message costs a few random numbers and no encoding.
+
+use crate::publisher::fill;
+use crate::wire;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+pub(crate) const CONTENT_TYPE: &str = "application/json";
+const UUID: &str = "00000000-0000-0000-0000-000000000000";
+/// W3C Trace Context: version, trace ID, parent ID and flags.
+const TRACEPARENT: &str = "00-00000000000000000000000000000000-0000000000000000-01";
+const TENANT: &str = "tenant-0000";
+
+/// The offsets of the values that differ between messages.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Values {
+    traceparent: usize,
+    tenant_digits: usize,
+    correlation_id: usize,
+    message_id: usize,
+    timestamp: usize,
+}
+
+impl Values {
+    pub(crate) fn put_headers(&mut self, table: &mut Vec<u8>) {
+        wire::put_text_entry(table, "traceparent", TRACEPARENT);
+        self.traceparent = table.len() - TRACEPARENT.len();
+        wire::put_text_entry(table, "tenant", TENANT);
+        self.tenant_digits = table.len() - 4;
+        wire::put_text_entry(table, "event-type", "com.example.order.created");
+    }
+
+    pub(crate) fn put_correlation_id(&mut self, out: &mut Vec<u8>) {
+        wire::put_short(out, UUID);
+        self.correlation_id = out.len() - UUID.len();
+    }
+
+    pub(crate) fn put_message_id_and_timestamp(&mut self, out: &mut Vec<u8>) {
+        wire::put_short(out, UUID);
+        self.message_id = out.len() - UUID.len();
+        self.timestamp = out.len();
+        out.extend_from_slice(&[0; 8]);
+    }
+
+    /// Gives each of the messages its own values.
+    pub(crate) fn vary<'a>(&self, messages: impl Iterator<Item = &'a mut [u8]>) {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH);
+        let seconds = now.unwrap_or_default().as_secs().to_be_bytes();
+        let mut random = fastrand::Rng::new();
+        for message in messages {
+            let mut digits = || hexadecimal(random.u64(..));
+            for at in [3, 19, 36] {
+                fill(message, self.traceparent + at, &digits());
+            }
+            let [tenant @ .., _, _, _, _, _, _, _, _, _, _, _, _] = digits();
+            fill(message, self.tenant_digits, &tenant);
+            for id in [self.correlation_id, self.message_id] {
+                for at in [0, 16, 20] {
+                    fill(message, id + at, &digits());
+                }
+                for at in [8, 13, 18, 23] {
+                    fill(message, id + at, b"-");
+                }
+            }
+            fill(message, self.timestamp, &seconds);
+        }
+    }
+}
+
+/// One digit for each four bits, in no particular order. All are computed at once.
+fn hexadecimal(bits: u64) -> [u8; 16] {
+    const ONES: u128 = u128::MAX / 0xFF;
+    let values = ((u128::from(bits >> 4) << 64) | u128::from(bits)) & (ONES * 0x0F);
+    let letters = ((values + ONES * 6) >> 4) & ONES;
+    (values + ONES * u128::from(b'0') + letters * u128::from(b'a' - b'9' - 1)).to_le_bytes()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_four_bits_become_one_digit() {
+        let mut digits = hexadecimal(0x0123_4567_89AB_CDEF);
+        digits.sort_unstable();
+        assert_eq!(&digits, b"0123456789abcdef");
+    }
+}
