@@ -71,6 +71,8 @@ struct ReachedDestinations {
     delays: Vec<QueueId>,
     /// The slots of the exchanges, in the order first reached.
     exchanges: Vec<usize>,
+    /// Whether an exchange on the route decides by the message's headers.
+    used_headers: bool,
 }
 
 impl Targets {
@@ -132,6 +134,12 @@ impl Targets {
         }
     }
 
+    /// Whether the last message passed an exchange that decides by headers, so that a message with
+    /// other headers may be routed differently.
+    pub(crate) fn used_headers(&self) -> bool {
+        self.reached.used_headers
+    }
+
     /// Returns the total number of bindings and index nodes examined in topic and headers
     /// exchanges, for measuring the cost of routing.
     pub fn visits(&self) -> u64 {
@@ -146,6 +154,7 @@ impl ReachedDestinations {
         self.stores.clear();
         self.delays.clear();
         self.exchanges.clear();
+        self.used_headers = false;
     }
 
     fn add(&mut self, point: usize, destination: Destination) {
@@ -264,6 +273,9 @@ impl Topology {
         scratch: &mut BindingMatchBuffers,
     ) {
         let definition = &exchange.definition;
+        reached.used_headers |= matches!(exchange.index, BindingIndex::Headers(_))
+            || definition.kind == ExchangeKind::FederationUpstream
+            || exchange.store.is_some() && exchange.is_recent_history_exchange();
         if definition.kind == ExchangeKind::FederationUpstream
             && !federation::may_forward_message(&definition.arguments, properties)
         {
