@@ -1,5 +1,6 @@
 //! The engine's part of checkpoints, reloads, reads of the log and outgoing snapshots.
 
+use menzil_core::{Frozen, Shard};
 use menzil_journal::{CheckpointError, Disk, Journal};
 use menzil_model::{Position, ShardId};
 
@@ -38,11 +39,29 @@ impl<D: Disk> Engine<D> {
     /// Freezes the state of a follower, or of the catalog. `None` if the host has the state, or if
     /// no checkpoint may stand here.
     pub fn freeze(&mut self, group: GroupId) -> Option<Checkpoint> {
+        self.freeze_with(group, |shard| shard.freeze())
+    }
+
+    /// The state of a virtual host that this node follows, so that a checkpoint can be prepared in
+    /// slices. The state may be replaced between two calls.
+    pub fn follower(&mut self, group: GroupId) -> Option<&mut Shard> {
+        match self.replicas.get_mut(&group)?.state.as_mut()? {
+            State::Shard(shard) => Some(shard),
+            State::Catalog(_) => None,
+        }
+    }
+
+    /// As [`Engine::freeze`], but `freeze` takes the snapshot of a follower.
+    pub fn freeze_with(
+        &mut self,
+        group: GroupId,
+        freeze: impl FnOnce(&mut Shard) -> Frozen,
+    ) -> Option<Checkpoint> {
         let replica = self.replicas.get_mut(&group)?;
         let is_synced = self.shared.journal.committed(replica.shard()) >= replica.applied.record;
-        let state = replica.state.as_ref();
-        let content = match state.filter(|_| is_synced && replica.applied.ends_batch())? {
-            State::Shard(shard) => Content::Shard(Box::new(shard.freeze())),
+        let may_freeze = is_synced && replica.applied.ends_batch();
+        let content = match replica.state.as_mut().filter(|_| may_freeze)? {
+            State::Shard(shard) => Content::Shard(Box::new(freeze(shard))),
             State::Catalog(table) => Content::Catalog(table.facts()),
         };
         Some(Checkpoint {
