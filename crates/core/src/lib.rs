@@ -35,6 +35,8 @@ mod stream;
 pub mod testing;
 mod topology;
 
+#[doc(hidden)]
+pub use api::DeliveryRun;
 pub use api::mqtt::{
     Copy, CopyContent, EndReason, Filter, Options, OwnedCopy, SessionOpen, SessionOutput,
     SessionOwner, SessionRequest, TopicNotes, TopicPublish, TopicRights, Verdict, matches,

@@ -82,6 +82,14 @@ pub trait Effects {
         });
     }
 
+    /// Like [`Effects::deliver`] for each delivery of the run.
+    #[doc(hidden)]
+    fn deliver_run(&mut self, run: &DeliveryRun<'_>) {
+        for delivery in run.deliveries() {
+            self.deliver(&delivery);
+        }
+    }
+
     /// Like [`Effects::deliver`], for a message to an MQTT client.
     fn deliver_copy(&mut self, copy: &Copy<'_>) {
         self.effect(Effect::Session {
@@ -121,6 +129,36 @@ pub struct Delivering<'a> {
     pub content: DeliveryContent<'a>,
     /// Properties to send instead of the message's own, if headers are added for this delivery.
     pub properties: Option<&'a [u8]>,
+}
+
+/// Deliveries to one consumer that have consecutive delivery tags and are not redeliveries.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub struct DeliveryRun<'a> {
+    /// The recipient.
+    pub to: ChannelKey,
+    /// The consumer.
+    pub consumer_tag: &'a Name,
+    /// The delivery tag of the first message.
+    pub first_tag: DeliveryTag,
+    /// Each message, with the journal index that must be committed before it is sent.
+    pub messages: &'a [(u64, &'a Arc<Message>)],
+}
+
+impl<'a> DeliveryRun<'a> {
+    /// Iterates over the single deliveries.
+    pub fn deliveries(self) -> impl Iterator<Item = Delivering<'a>> {
+        let tagged = self.messages.iter().zip(self.first_tag.0..);
+        tagged.map(move |(&(after, message), tag)| Delivering {
+            to: self.to,
+            after,
+            consumer_tag: self.consumer_tag,
+            delivery_tag: DeliveryTag(tag),
+            redelivered: false,
+            content: DeliveryContent::Stored(message),
+            properties: None,
+        })
+    }
 }
 
 /// The content of a delivery.

@@ -20,6 +20,7 @@ pub use command::{
     PublishRef, QueueBind, QueueDeclare, Rejection, Request,
 };
 pub(crate) use context::Context;
+pub use effect::DeliveryRun;
 pub use effect::{
     ConnectionOutput, Delivering, DeliveryContent, Effect, Effects, FetchRequest, Output, PAGED,
     Reply, credit_bytes,
