@@ -50,7 +50,8 @@ impl ShardDriver {
     pub(in crate::driver) fn vacate(&self, node: &Node) -> (Shard, Totals) {
         let mut state = self.state.lock();
         if self.marks.leadership().is_none() {
-            node.log.shard(self.id).append(&Fact::VirtualHostDeleted, 0);
+            let mut log = node.log.of(self.id, &self.marks);
+            log.append(&Fact::VirtualHostDeleted, 0);
         }
         self.is_deleted.store(true, Ordering::Release);
         self.clients.lock().clear();
