@@ -31,6 +31,8 @@ pub(crate) struct Envelope {
     pub(crate) floor: u64,
     /// From a leader: this is its last heartbeat until something happens.
     pub(crate) is_quiet: bool,
+    /// See [`Message::is_bulk`]. It is not sent.
+    pub(crate) is_bulk: bool,
     pub(crate) raft: eraftpb::Message,
 }
 
@@ -63,9 +65,9 @@ const MISSING: u8 = 34;
 const MEMORY_ALARM: u8 = 4;
 
 impl Message {
-    /// Whether it belongs with the entries, where it cannot delay heartbeats and votes.
-    pub fn is_append(&self) -> bool {
-        matches!(&self.0, Body::Raft(envelope) if envelope.raft.msg_type == MessageType::MsgAppend)
+    /// Whether it belongs on the connection for large entries, where it delays no other message.
+    pub fn is_bulk(&self) -> bool {
+        matches!(&self.0, Body::Raft(envelope) if envelope.is_bulk)
     }
 
     pub fn encode(&self, out: &mut Vec<u8>) {
@@ -206,6 +208,7 @@ impl Envelope {
             group,
             floor,
             is_quiet,
+            is_bulk: false,
             raft,
         })
     }

@@ -8,6 +8,7 @@
 //! The catalog's leader keeps its state and follows its own entries, so it never reloads.
 
 mod apply;
+mod bulk;
 mod election;
 mod history;
 mod lag;
@@ -57,6 +58,7 @@ pub(crate) struct Replica<D: Disk> {
     /// The membership before a removal, until an entry is committed without the removed node.
     before_removal: Option<Members>,
     commits: lag::Commits,
+    bulk: bulk::BulkFollowers,
     pub(crate) rebuilds: rebuild::Rebuilds,
     /// The last entry that is committed and on this node's disk.
     pub(crate) committed: u64,
@@ -202,6 +204,7 @@ impl<D: Disk> Replica<D> {
             changed_at: index,
             before_removal: None,
             commits: lag::Commits::default(),
+            bulk: bulk::BulkFollowers::default(),
             rebuilds: rebuild::Rebuilds::default(),
             committed: index,
             state: Some(state),

@@ -3,6 +3,7 @@
 //! Lock order: `storage`, a shard, the engine, a group's proposal. The engine is never held across
 //! a wait.
 
+mod deferred_step;
 mod inbox;
 mod view;
 
@@ -23,7 +24,9 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-pub(crate) use inbox::Inbox;
+pub use deferred_step::DeferredStep;
+pub(crate) use deferred_step::request_step;
+pub(crate) use inbox::{Inbox, Step};
 pub use view::{Outage, Unavailable, View};
 
 use crate::catalog::Store;
@@ -91,6 +94,11 @@ impl Cluster {
     /// Locks the replication engine. Hold the lock briefly, because all replication waits for it.
     pub fn engine(&self) -> MutexGuard<'_, Engine<OsDisk>> {
         self.engine.lock()
+    }
+
+    /// `None` if the engine is locked.
+    pub(crate) fn try_engine(&self) -> Option<MutexGuard<'_, Engine<OsDisk>>> {
+        self.engine.try_lock()
     }
 
     pub fn view(&self) -> Arc<View> {

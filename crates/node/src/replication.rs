@@ -1,18 +1,21 @@
-//! Runs a member of a cluster: the engine's thread, and what carries out its events.
+//! Runs a member of a cluster: the steps of the engine, and what carries out its events.
 //!
 //! ```text
-//! peers ─► replication ─► peers
-//!              ├─► release      sends the output that waited for a commit
-//!              ├─► leadership   starts and drops shards, and puts the catalog in force
-//!              ├─► reload       rebuilds the state of a former leader
-//!              └─► tasks        send snapshots
+//! peers, clients, journal ─► step ─► peers
+//!                             ├─► release      sends the output that waited for a commit
+//!                             ├─► leadership   starts and drops shards, and applies the catalog
+//!                             ├─► reload       rebuilds the state of a former leader
+//!                             └─► tasks        send snapshots
 //! ```
-//! Invariant: the engine's thread never waits for a shard's mutex or for a commit.
+//! A step runs on the thread that has the work, or on the replication thread (`cluster/inbox.rs`).
+//!
+//! Invariant: a step never waits for a shard's mutex, a socket or a commit.
 
 mod availability;
 mod engine_loop;
 mod joining;
 mod leadership;
+mod release;
 mod snapshots;
 mod space;
 mod stale_catalog;
@@ -30,7 +33,6 @@ pub use availability::check_commits;
 pub use joining::new_token;
 
 use crate::cluster::Cluster;
-use crate::driver::shard_driver::{FlushList, ShardDriver};
 use crate::driver::{Node, fetcher};
 
 /// How long a stopping node waits for others to take over its groups.
@@ -58,16 +60,20 @@ pub(crate) fn start(
     runtime.spawn(crate::slot::cluster::watch(Arc::clone(node)));
     // Collections are copied outside the log, so `menzil-ingest` approves new voters.
     cluster.engine().require_approval();
-    let inbox = Arc::clone(&cluster.inbox);
-    (cluster.peers).start(&cluster.runtime, move |input| inbox.push(input));
     let (commits, committed) = mpsc::channel();
     let (changes, changed) = mpsc::channel();
     let (reloads, demoted) = mpsc::channel();
-    let workers = engine_loop::Workers {
+    let workers = Arc::new(engine_loop::Workers {
         commits,
         changes,
         reloads,
-    };
+    });
+    engine_loop::enable_inline_steps(node, cluster, &workers);
+    let inbox = Arc::clone(&cluster.inbox);
+    cluster.peers.start(&cluster.runtime, move |inputs| {
+        inbox.push(inputs);
+        inbox.step_or_wake(0);
+    });
     let member = |name: &str, work: MemberWork| {
         let work = move |node: Arc<Node>| {
             if let Some(cluster) = &node.cluster {
@@ -81,7 +87,7 @@ pub(crate) fn start(
             "replication",
             Box::new(|node, cluster| engine_loop::run(node, cluster, workers)),
         )?,
-        member("release", Box::new(|node, _| release_loop(node, committed)))?,
+        member("release", Box::new(|node, _| release::run(node, committed)))?,
         member(
             "leadership",
             Box::new(|node, cluster| leadership::run(node, cluster, changed)),
@@ -105,18 +111,6 @@ pub fn hand_over(cluster: &Cluster) {
 pub(crate) fn stop(cluster: &Cluster) {
     cluster.inbox.close();
     cluster.peers.stop();
-}
-
-fn release_loop(node: &Node, committed: Receiver<Arc<ShardDriver>>) {
-    let mut released = FlushList::new();
-    while let Ok(first) = committed.recv() {
-        let now = Instant::now();
-        for shard in std::iter::once(first).chain(committed.try_iter()) {
-            shard.take_committed(now, &mut released);
-        }
-        node.flush_committed(&mut released);
-    }
-    drop(committed);
 }
 
 fn reload_loop(node: &Node, cluster: &Cluster, demoted: Receiver<GroupId>) {

@@ -90,11 +90,12 @@ impl Peers {
         state.close(lane);
         let (peers, link, from) = (self.clone(), link.clone(), link.id);
         *state.receivers.get_mut(lane) = Some(self.lanes.spawn(async move {
-            let deliver = |bytes| peers.input(Input::Frame { from, bytes });
+            let frame = |bytes| Input::Frame { from, bytes };
+            let deliver = |frames: Vec<_>| peers.input(frames.into_iter().map(frame).collect());
             let work = async {
                 let end = lane::receive(*stream, link.reads.get(lane), deliver).await;
                 if end.is_err() && lane == Lane::Control {
-                    peers.input(Input::Lost(from));
+                    peers.input(vec![Input::Lost(from)]);
                 }
             };
             link.until_removed(Box::pin(work)).await;

@@ -29,9 +29,9 @@ impl Peers {
         let began = Instant::now();
         loop {
             let pause = match self.dial(link, Purpose::Lane(lane)).await {
-                Ok(mut stream) => {
+                Ok(stream) => {
                     log_change(link, lane, "connected to a cluster node");
-                    let _ = link.outboxes.get(lane).drain_into(&mut stream).await;
+                    let _ = Box::pin(link.outboxes.get(lane).drain_into(stream)).await;
                     log_change(link, lane, "lost the connection to a cluster node");
                     RETRY_AFTER
                 }

@@ -21,6 +21,7 @@ mod hello;
 mod join;
 mod lane;
 mod link;
+mod outbox;
 mod peers;
 mod pending;
 mod proof;

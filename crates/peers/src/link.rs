@@ -8,7 +8,8 @@ use tokio::task::JoinHandle;
 
 use crate::credentials::Peer;
 use crate::hello::{Boot, Version};
-use crate::lane::{Lane, Outbox};
+use crate::lane::Lane;
+use crate::outbox::Outbox;
 
 /// Keeps a burst of new streams well below the peer's limit on pending connections.
 const OPENING_MAX: usize = 48;

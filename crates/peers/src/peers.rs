@@ -1,7 +1,7 @@
 //! A member's end of the transport.
 //!
-//! One thread carries all lanes, and another accepts and authenticates connections. Services and
-//! the join hook run on the caller's runtime.
+//! One thread reads all lanes and writes their queued frames, and another accepts and authenticates
+//! connections. Services and the join hook run on the caller's runtime.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -49,7 +49,7 @@ pub struct Peers {
 
 pub(crate) struct Started {
     pub(crate) runtime: Handle,
-    pub(crate) input: Box<dyn Fn(Input) + Send + Sync>,
+    pub(crate) input: Box<dyn Fn(Vec<Input>) + Send + Sync>,
     peers: Weak<Peers>,
 }
 
@@ -104,11 +104,12 @@ impl Peers {
         Ok(Arc::new(peers))
     }
 
-    /// Starts to accept and to connect. `input` must be quick and must not block.
+    /// Starts to accept and to connect. `input` gets what has arrived together. It must be quick,
+    /// because no lane is read meanwhile.
     pub fn start(
         self: &Arc<Self>,
         runtime: &Handle,
-        input: impl Fn(Input) + Send + Sync + 'static,
+        input: impl Fn(Vec<Input>) + Send + Sync + 'static,
     ) {
         self.start_with(Started {
             runtime: runtime.clone(),
@@ -181,7 +182,7 @@ impl Peers {
         }
     }
 
-    /// Queues a frame without blocking. Frames of one lane arrive in order. A frame is dropped
+    /// Writes or queues a frame without blocking. Frames of one lane arrive in order. A frame is dropped
     /// while the lane is disconnected, or if 64 MiB are already queued.
     pub fn send(&self, to: u64, lane: Lane, frame: Vec<u8>) {
         if let Some(link) = self.links.read().get(&to) {
@@ -233,9 +234,9 @@ impl Peers {
         u64::try_from(self.bound_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    pub(crate) fn input(&self, input: Input) {
+    pub(crate) fn input(&self, inputs: Vec<Input>) {
         if let Some(started) = self.started.get() {
-            (started.input)(input);
+            (started.input)(inputs);
         }
     }
 

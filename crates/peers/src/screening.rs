@@ -105,7 +105,7 @@ impl Peers {
             was_receiving
         };
         if was_receiving {
-            self.input(Input::Lost(link.id));
+            self.input(vec![Input::Lost(link.id)]);
         }
         let before = self.roster.lock().boots.insert(link.id, hello.boot);
         if before != Some(hello.boot) {

@@ -15,6 +15,7 @@ fn raft(msg_type: MessageType, entries: u64) -> Message {
         group: GroupId(u64::MAX),
         floor: 33,
         is_quiet: msg_type == MessageType::MsgHeartbeat,
+        is_bulk: false,
         raft: eraftpb::Message {
             msg_type,
             from: FROM,

@@ -178,17 +178,22 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    fn send(&self, messages: Vec<eraftpb::Message>, shared: &mut Shared<D>) {
+    fn send(&mut self, messages: Vec<eraftpb::Message>, shared: &mut Shared<D>) {
         for mut raft in messages {
             if !Envelope::carries(raft.msg_type) {
                 continue;
             }
             self.add_fingerprint(&mut raft);
             let to = raft.to;
+            let is_bulk = raft.msg_type == MessageType::MsgAppend && {
+                let matched = self.node.raft.prs().get(to).map_or(0, |one| one.matched);
+                self.bulk.classify(&raft, matched, shared.ticks)
+            };
             let envelope = Envelope {
                 group: self.group,
                 floor: self.floor(),
                 is_quiet: self.timers.is_quiet && raft.msg_type == MessageType::MsgHeartbeat,
+                is_bulk,
                 raft,
             };
             let message = Message(Body::Raft(Box::new(envelope)));

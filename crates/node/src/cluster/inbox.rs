@@ -1,7 +1,15 @@
-//! The input queue of the replication thread.
+//! The engine's input queue, and the choice of the thread that steps the engine.
+//!
+//! A thread that has a little work for an idle engine steps it itself, which saves a thread switch.
+//! All other work goes to the replication thread, which also ticks.
+//!
+//! Invariant: one thread steps at a time, so messages and events keep their order. Only the
+//! replication thread waits for its turn. Work that is announced during a step gets another step.
 
+use std::sync::OnceLock;
 use std::time::Instant;
 
+use menzil_base::fatal::stop_node;
 use menzil_peers::Input;
 use parking_lot::{Condvar, Mutex};
 
@@ -9,40 +17,70 @@ use parking_lot::{Condvar, Mutex};
 const BYTES_MAX: usize = 256 << 20;
 const SMALL_BYTES: usize = 1024;
 const INPUTS_MAX: usize = 1 << 20;
+/// The most bytes that a step outside the replication thread handles. Above that, a thread switch
+/// costs less than it gains by running the step in parallel.
+const INLINE_BYTES_MAX: u64 = 32 << 10;
+
+/// Steps the engine on the calling thread, given the bytes that the caller has for it.
+type InlineStep = Box<dyn Fn(u64) + Send + Sync>;
 
 #[derive(Default)]
 pub(crate) struct Inbox {
     state: Mutex<State>,
     arrived: Condvar,
+    inline_step: OnceLock<InlineStep>,
 }
 
 #[derive(Default)]
 struct State {
     inputs: Vec<Input>,
     bytes: usize,
+    /// The next step belongs to the replication thread.
     is_woken: bool,
+    is_stepping: bool,
     is_closed: bool,
 }
 
+/// The right to step the engine, until it is dropped.
+pub(crate) struct Step<'a>(&'a Inbox);
+
 impl Inbox {
-    pub(crate) fn push(&self, input: Input) {
+    /// Queues inputs. The caller then calls [`Inbox::step_or_wake`].
+    pub(crate) fn push(&self, inputs: Vec<Input>) {
         let mut state = self.state.lock();
-        if let Input::Frame { bytes, .. } = &input {
-            if state.bytes > BYTES_MAX && bytes.len() > SMALL_BYTES
-                || state.inputs.len() > INPUTS_MAX
-            {
-                return;
+        for input in inputs {
+            if let Input::Frame { bytes, .. } = &input {
+                if state.bytes > BYTES_MAX && bytes.len() > SMALL_BYTES
+                    || state.inputs.len() > INPUTS_MAX
+                {
+                    continue;
+                }
+                state.bytes += bytes.len();
             }
-            state.bytes += bytes.len();
+            state.inputs.push(input);
         }
-        state.inputs.push(input);
-        drop(state);
-        self.wake();
     }
 
-    /// Wakes the replication thread to run the engine.
+    pub(crate) fn set_inline_step(&self, step: impl Fn(u64) + Send + Sync + 'static) {
+        // A node starts only once.
+        drop(self.inline_step.set(Box::new(step)));
+    }
+
+    /// Has the engine stepped, on this thread if it is idle and has little to do. `bytes` is the
+    /// size of the caller's work, apart from queued inputs. The caller must hold no lock.
+    pub(crate) fn step_or_wake(&self, bytes: u64) {
+        match self.inline_step.get() {
+            Some(step) => step(bytes),
+            None => self.wake(),
+        }
+    }
+
+    /// Has the replication thread step the engine.
     pub(crate) fn wake(&self) {
-        if !std::mem::replace(&mut self.state.lock().is_woken, true) {
+        let mut state = self.state.lock();
+        let is_asleep = !std::mem::replace(&mut state.is_woken, true) && !state.is_stepping;
+        drop(state);
+        if is_asleep {
             self.arrived.notify_one();
         }
     }
@@ -52,11 +90,132 @@ impl Inbox {
         self.wake();
     }
 
-    /// Waits for input or a wake-up, at most until `until`. `None` once the inbox is closed.
-    pub(crate) fn take(&self, until: Instant) -> Option<Vec<Input>> {
+    /// Begins a step outside the replication thread, or else wakes that thread.
+    pub(crate) fn try_begin_step(&self, bytes: u64) -> Option<Step<'_>> {
+        let mut state = self.state.lock();
+        let is_idle = !(state.is_stepping || state.is_woken || state.is_closed);
+        if is_idle && bytes.saturating_add(state.bytes as u64) <= INLINE_BYTES_MAX {
+            state.is_stepping = true;
+            return Some(Step(self));
+        }
+        drop(state);
+        self.wake();
+        None
+    }
+
+    /// Begins a step of the replication thread, after a wake-up or at `until`. `None` once the inbox
+    /// is closed; no other thread steps then.
+    pub(crate) fn begin_step(&self, until: Instant) -> Option<Step<'_>> {
         let mut state = self.state.lock();
         (self.arrived).wait_while_until(&mut state, |state| !state.is_woken, until);
-        (state.is_woken, state.bytes) = (false, 0);
-        (!state.is_closed).then(|| std::mem::take(&mut state.inputs))
+        // This keeps other threads from delaying a tick with further steps.
+        state.is_woken = true;
+        (self.arrived).wait_while(&mut state, |state| state.is_stepping);
+        (state.is_woken, state.is_stepping) = (false, true);
+        (!state.is_closed).then(|| Step(self))
+    }
+}
+
+impl Step<'_> {
+    pub(crate) fn take_inputs(&self) -> Vec<Input> {
+        let mut state = self.0.state.lock();
+        state.bytes = 0;
+        std::mem::take(&mut state.inputs)
+    }
+}
+
+impl Drop for Step<'_> {
+    fn drop(&mut self) {
+        // A task's panic would otherwise be caught, and leave the engine half changed.
+        if std::thread::panicking() {
+            stop_node("replication failed: this is a bug, please report it");
+        }
+        let mut state = self.0.state.lock();
+        state.is_stepping = false;
+        let is_woken = state.is_woken;
+        drop(state);
+        if is_woken {
+            self.0.arrived.notify_one();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// Beyond any test's duration, so that only a wake-up ends the wait.
+    fn never() -> Instant {
+        Instant::now() + Duration::from_hours(1)
+    }
+
+    fn frame(bytes: u64) -> Input {
+        let bytes = vec![0; usize::try_from(bytes).unwrap()].into();
+        Input::Frame { from: 1, bytes }
+    }
+
+    #[test]
+    fn only_small_work_for_an_idle_engine_is_done_by_the_caller() {
+        let inbox = Inbox::default();
+        let inline = |bytes| inbox.try_begin_step(bytes).map(|step| step.take_inputs());
+        let woken = || {
+            let is_woken = inbox.state.lock().is_woken;
+            is_woken.then(|| inbox.begin_step(never()).unwrap().take_inputs())
+        };
+        inbox.push(vec![frame(INLINE_BYTES_MAX)]);
+        assert_eq!(inline(0), Some(vec![frame(INLINE_BYTES_MAX)]));
+        assert_eq!(woken(), None);
+
+        inbox.push(vec![frame(INLINE_BYTES_MAX)]);
+        assert_eq!(inline(1), None);
+        assert_eq!(inline(0), None, "the replication thread is next");
+        assert_eq!(woken(), Some(vec![frame(INLINE_BYTES_MAX)]));
+
+        let running = inbox.try_begin_step(0);
+        inbox.push(vec![Input::Lost(1)]);
+        let during = inline(0);
+        assert!(running.map(drop).is_some());
+        assert_eq!((during, woken()), (None, Some(vec![Input::Lost(1)])));
+
+        inbox.close();
+        assert!(inbox.begin_step(never()).is_none());
+        assert_eq!(inline(0), None);
+    }
+
+    #[test]
+    fn inputs_are_taken_once_and_in_order_whichever_thread_steps() {
+        const EACH: u64 = 5000;
+        let (inbox, seen) = (Inbox::default(), Mutex::new(Vec::new()));
+        let step = |step: Step<'_>| {
+            let mut seen = seen.try_lock().expect("one step at a time");
+            seen.extend(step.take_inputs());
+            let is_complete = seen.len() as u64 == 2 * EACH;
+            drop(seen);
+            drop(step);
+            if is_complete {
+                inbox.close();
+            }
+        };
+        std::thread::scope(|scope| {
+            for first in [0, EACH] {
+                let (inbox, step) = (&inbox, &step);
+                scope.spawn(move || {
+                    for id in first..first + EACH {
+                        inbox.push(vec![Input::Lost(id)]);
+                        if let Some(begun) = inbox.try_begin_step(0) {
+                            step(begun);
+                        }
+                    }
+                });
+            }
+            while let Some(begun) = inbox.begin_step(never()) {
+                step(begun);
+            }
+        });
+        let is_low = |input: &Input| matches!(input, Input::Lost(id) if *id < EACH);
+        let (low, high): (Vec<_>, Vec<_>) = seen.into_inner().into_iter().partition(is_low);
+        assert!((low.into_iter().chain(high)).eq((0..2 * EACH).map(Input::Lost)));
     }
 }

@@ -1,4 +1,4 @@
-//! The thread that drives all groups of a node.
+//! Steps the engine, which has all groups of a node, and carries out its events.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,13 +13,14 @@ use menzil_cluster::{
 };
 use menzil_journal::OsDisk;
 use menzil_peers::{Input, Lane};
+use parking_lot::MutexGuard;
 
 use super::leadership::Change;
-use super::{snapshots, space};
+use super::{release, snapshots, space};
 use crate::alarms::Alarm;
-use crate::cluster::{Cluster, View};
+use crate::cluster::{Cluster, Step, View};
 use crate::driver::Node;
-use crate::driver::shard_driver::ShardDriver;
+use crate::driver::shard_driver::{FlushList, ShardDriver};
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
 /// The size at which a frame is sent without waiting for the engine's remaining messages.
@@ -27,42 +28,82 @@ const FRAME_BYTES: usize = 1 << 20;
 
 /// Channels to the worker threads. They end when this is dropped, so a failed send can be ignored.
 pub(super) struct Workers {
-    pub(super) commits: Sender<Arc<ShardDriver>>,
+    pub(super) commits: Sender<FlushList>,
     pub(super) changes: Sender<Change>,
     pub(super) reloads: Sender<GroupId>,
 }
 
-pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, workers: Workers) {
-    let (mut tick_at, mut until) = (Instant::now(), Instant::now());
-    while let Some(inputs) = cluster.inbox.take(until) {
-        let (now, now_ms) = (Instant::now(), node.clock.now_ms());
-        let mut engine = cluster.engine();
-        let alarms = &node.alarms;
-        engine.set_alarms(alarms.has_disk_room(), alarms.is_raised(Alarm::Memory));
-        let received = inputs
-            .into_iter()
-            .try_for_each(|one| receive(&mut engine, one, now_ms));
-        if now >= tick_at {
+/// The replication thread: it ticks, and does the steps that other threads leave to it.
+pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, workers: Arc<Workers>) {
+    let mut tick_at = Instant::now();
+    while let Some(step) = cluster.inbox.begin_step(tick_at) {
+        let now = Instant::now();
+        let ticks = now >= tick_at;
+        if ticks {
             tick_at = now + TICK;
-            engine.set_resources(resources(node));
-            engine.tick(now_ms);
         }
-        let has_more = received.and_then(|()| engine.turn(now_ms));
-        let has_more = has_more.unwrap_or_else(|why| stop_node(&why));
-        let (events, is_current) = (engine.take_events(), engine.is_current(GroupId::CATALOG));
-        let lacks_room = engine.lacks_room();
-        parking_lot::MutexGuard::unlock_fair(engine);
-        crate::monitor::set_majority_disk_low(node, lacks_room);
-        dispatch(node, cluster, events, &workers);
-        if is_current {
-            note_current_catalog(node, cluster, &workers);
-        }
-        until = if has_more { now } else { tick_at };
+        run_step(node, cluster, &workers, step, cluster.engine(), ticks);
     }
     cluster.engine().resign();
     let events = cluster.engine().take_events();
-    dispatch(node, cluster, events, &workers);
+    let committed = dispatch(node, cluster, events, &workers);
+    release::committed(node, &committed, &workers.commits);
     drop(workers);
+}
+
+/// Lets other threads step the engine, until [`run`] has ended.
+pub(super) fn enable_inline_steps(node: &Arc<Node>, cluster: &Cluster, workers: &Arc<Workers>) {
+    let (node, workers) = (Arc::downgrade(node), Arc::downgrade(workers));
+    cluster.inbox.set_inline_step(move |bytes| {
+        if let Some((node, workers)) = node.upgrade().zip(workers.upgrade())
+            && let Some(cluster) = &node.cluster
+        {
+            // Any step may have to propose or commit all of these.
+            let bytes = bytes.saturating_add(cluster.uncommitted.bytes());
+            let Some(step) = cluster.inbox.try_begin_step(bytes) else {
+                return;
+            };
+            match cluster.try_engine() {
+                Some(engine) => run_step(&node, cluster, &workers, step, engine, false),
+                None => cluster.inbox.wake(),
+            }
+        }
+    });
+}
+
+fn run_step(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    workers: &Workers,
+    step: Step<'_>,
+    mut engine: MutexGuard<'_, Engine<OsDisk>>,
+    ticks: bool,
+) {
+    let (alarms, now_ms) = (&node.alarms, node.clock.now_ms());
+    engine.set_alarms(alarms.has_disk_room(), alarms.is_raised(Alarm::Memory));
+    let received = (step.take_inputs())
+        .into_iter()
+        .try_for_each(|one| receive(&mut engine, one, now_ms));
+    if ticks {
+        engine.set_resources(resources(node));
+        engine.tick(now_ms);
+    }
+    let has_more = received.and_then(|()| engine.turn(now_ms));
+    let has_more = has_more.unwrap_or_else(|why| stop_node(&why));
+    let (events, is_current) = (engine.take_events(), engine.is_current(GroupId::CATALOG));
+    let lacks_room = engine.lacks_room();
+    MutexGuard::unlock_fair(engine);
+    crate::monitor::set_majority_disk_low(node, lacks_room);
+    let committed = dispatch(node, cluster, events, workers);
+    if is_current {
+        note_current_catalog(node, cluster, workers);
+    }
+    if has_more {
+        cluster.inbox.wake();
+    }
+    // A client may answer its confirm at once, and should find the engine idle.
+    drop(step);
+    release::committed(node, &committed, &workers.commits);
 }
 
 fn resources(node: &Node) -> Resources {
@@ -107,10 +148,16 @@ fn receive(engine: &mut Engine<OsDisk>, input: Input, now_ms: u64) -> Result<(),
     Ok(())
 }
 
-fn dispatch(node: &Arc<Node>, cluster: &Cluster, events: Vec<Event>, workers: &Workers) {
-    let mut frames: BTreeMap<(NodeId, bool), Vec<u8>> = BTreeMap::new();
-    let send = |(to, is_append): (NodeId, bool), frame: Vec<u8>| {
-        let lane = if is_append {
+/// Returns the shards that have new commits.
+fn dispatch(
+    node: &Arc<Node>,
+    cluster: &Cluster,
+    events: Vec<Event>,
+    workers: &Workers,
+) -> Vec<Arc<ShardDriver>> {
+    let mut frames: BTreeMap<(bool, NodeId), Vec<u8>> = BTreeMap::new();
+    let send = |(is_bulk, to): (bool, NodeId), frame: Vec<u8>| {
+        let lane = if is_bulk {
             Lane::Entries
         } else {
             Lane::Control
@@ -118,11 +165,11 @@ fn dispatch(node: &Arc<Node>, cluster: &Cluster, events: Vec<Event>, workers: &W
         cluster.peers.send(to, lane, frame);
     };
     let change = |change| drop(workers.changes.send(change));
-    let mut has_waiters = false;
+    let (mut committed, mut has_waiters) = (Vec::new(), false);
     for event in events {
         match event {
             Event::Send { to, message } => {
-                let key = (to, message.is_append());
+                let key = (message.is_bulk(), to);
                 let frame = frames.entry(key).or_default();
                 message.encode(frame);
                 if frame.len() >= FRAME_BYTES {
@@ -131,9 +178,7 @@ fn dispatch(node: &Arc<Node>, cluster: &Cluster, events: Vec<Event>, workers: &W
             }
             Event::Committed(leadership) => {
                 has_waiters = true;
-                if let Some(shard) = node.shards.of_group(leadership.group) {
-                    let _ = workers.commits.send(shard);
-                }
+                committed.extend(node.shards.of_group(leadership.group));
             }
             Event::Promoted { leadership, shard } => change(Change::Promoted(leadership, shard)),
             Event::Demoted(leadership) => {
@@ -167,6 +212,7 @@ fn dispatch(node: &Arc<Node>, cluster: &Cluster, events: Vec<Event>, workers: &W
     if has_waiters {
         node.log.notify();
     }
+    committed
 }
 
 fn read_log(node: &Arc<Node>, cluster: &Cluster, read: LogRead) {

@@ -16,7 +16,7 @@ use super::data_dir;
 use crate::catalog::cluster::{ClusterEntry, Group};
 use crate::catalog::{Catalog, Store};
 use crate::changes::{ChangeError, change};
-use crate::cluster::{Cluster, Inbox};
+use crate::cluster::{Cluster, Inbox, request_step};
 use crate::driver::Node;
 
 /// The size at which a Raft entry is ended.
@@ -55,7 +55,7 @@ pub(super) fn open(
     };
     let inbox = Arc::new(Inbox::default());
     let woken = Arc::clone(&inbox);
-    let wake = move || woken.wake();
+    let wake = move || request_step(&woken);
     let mut engine = Engine::new(
         Arc::clone(&journal),
         recovered,

@@ -61,8 +61,10 @@ impl Node {
             member.set_members(members.clone(), Vec::new());
             async { Ok(members) }
         });
-        peers.start(&tokio::runtime::Handle::current(), move |event| {
-            drop(input.send(event));
+        peers.start(&tokio::runtime::Handle::current(), move |events| {
+            for event in events {
+                drop(input.send(event));
+            }
         });
         Self {
             peers,

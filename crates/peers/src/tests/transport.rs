@@ -29,6 +29,45 @@ async fn frames_of_any_size_arrive_in_order() {
     assert_eq!(a.peers.version_of(b.id()), Some(Version::current()));
 }
 
+/// Keeps the node's lanes from being read, and its queued frames from being written, until the
+/// result is dropped.
+async fn stall_lanes(node: &Node) -> std::sync::mpsc::Sender<()> {
+    let (resume, resumed) = std::sync::mpsc::channel();
+    let (stall, stalled) = tokio::sync::oneshot::channel();
+    node.peers.lanes.spawn(async move {
+        stall.send(()).unwrap();
+        resumed.recv().unwrap_err();
+    });
+    stalled.await.unwrap();
+    resume
+}
+
+#[tokio::test]
+async fn a_small_frame_is_written_by_its_sender() {
+    let (a, mut b) = pair().await;
+    let _stalled = stall_lanes(&a).await;
+    a.peers.send(b.id(), Lane::Control, vec![7]);
+    let (from, bytes) = (a.id(), vec![7].into());
+    assert_eq!(b.input().await, Input::Frame { from, bytes });
+}
+
+#[tokio::test]
+async fn a_peer_that_does_not_read_blocks_no_sender_and_loses_no_frame() {
+    let (a, mut b) = pair().await;
+    // Each is small enough for its sender to write. Together they overfill the sockets' buffers.
+    let frames = || (0..=255).map(|number| vec![number; 30_000]);
+    let stalled = stall_lanes(&b).await;
+    for frame in frames() {
+        a.peers.send(b.id(), Lane::Entries, frame);
+    }
+    drop(stalled);
+    for frame in frames() {
+        let (from, bytes) = (a.id(), frame.into());
+        let intact = b.input().await == Input::Frame { from, bytes };
+        assert!(intact);
+    }
+}
+
 #[tokio::test]
 async fn a_stopped_peer_is_lost_and_returns_with_its_stored_members() {
     let (mut a, b) = pair().await;

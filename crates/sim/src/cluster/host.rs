@@ -127,7 +127,7 @@ impl Host {
         for event in self.engine.take_events() {
             match event {
                 Event::Send { to, message } => {
-                    let frame = frames.entry((to, message.is_append())).or_default();
+                    let frame = frames.entry((to, message.is_bulk())).or_default();
                     let start = frame.len();
                     message.encode(frame);
                     env.elections.sent(self.id, to, &frame[start..])?;

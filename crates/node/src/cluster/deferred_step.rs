@@ -1,0 +1,53 @@
+//! Lets a connection's thread replicate the facts of its own read.
+//!
+//! A shard announces new facts while it is locked, when the engine must not be stepped. Within a
+//! [`DeferredStep`], the announcement is therefore kept until the read has been processed.
+
+use std::cell::Cell;
+use std::marker::PhantomData;
+
+use super::{Cluster, Inbox};
+
+thread_local! {
+    /// `Some` within a [`DeferredStep`]: whether the engine has asked for a step.
+    static IS_WANTED: Cell<Option<bool>> = const { Cell::new(None) };
+}
+
+/// A section in which this thread does not wake the replication thread. Do not wait for a commit
+/// in it. If it is dropped without [`DeferredStep::finish`], the next tick does the step.
+#[must_use]
+pub struct DeferredStep(PhantomData<*const ()>);
+
+impl DeferredStep {
+    /// Begins the section.
+    #[inline]
+    pub fn begin() -> Self {
+        IS_WANTED.set(Some(false));
+        Self(PhantomData)
+    }
+
+    /// Has the engine stepped, if it asked for that. The caller must hold no lock.
+    #[inline]
+    pub fn finish(self, cluster: Option<&Cluster>) {
+        let is_wanted = IS_WANTED.get() == Some(true);
+        drop(self);
+        if is_wanted && let Some(cluster) = cluster {
+            cluster.inbox.step_or_wake(0);
+        }
+    }
+}
+
+impl Drop for DeferredStep {
+    #[inline]
+    fn drop(&mut self) {
+        IS_WANTED.set(None);
+    }
+}
+
+/// The engine's request for a step.
+pub(crate) fn request_step(inbox: &Inbox) {
+    match IS_WANTED.get() {
+        Some(_) => IS_WANTED.set(Some(true)),
+        None => inbox.wake(),
+    }
+}

@@ -1,0 +1,58 @@
+//! Sends the output that waited for a commit.
+//!
+//! The thread that found the commit writes a few short replies itself. Anything that can take
+//! longer, or that needs a command of the shard, goes to the release thread.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{Receiver, Sender};
+use std::time::Instant;
+
+use crate::driver::Node;
+use crate::driver::link::ConnectionHandle;
+use crate::driver::shard_driver::{FlushList, ShardDriver};
+
+/// The most connections that are written after one step, and the most output that each may have.
+const INLINE_CONNECTIONS_MAX: usize = 4;
+const INLINE_BYTES_MAX: u64 = 16 << 10;
+
+/// Releases what waited for the commits of these shards.
+pub(super) fn committed(node: &Node, shards: &[Arc<ShardDriver>], thread: &Sender<FlushList>) {
+    if shards.is_empty() {
+        return;
+    }
+    let (now, mut released) = (Instant::now(), FlushList::new());
+    for shard in shards {
+        shard.take_committed(now, &mut released);
+    }
+    if released.len() <= INLINE_CONNECTIONS_MAX {
+        released.retain(|link| !write_replies(node, link));
+    }
+    if released.is_empty() {
+        node.resume_publishers();
+    } else {
+        drop(thread.send(released));
+    }
+}
+
+/// Returns whether nothing is left to do for the connection.
+fn write_replies(node: &Node, link: &Arc<ConnectionHandle>) -> bool {
+    // A flush lasts as long as output keeps coming, as it can for a consumer.
+    let has_deliveries = || link.has_drained(1);
+    if has_deliveries() || link.pending_bytes.load(Ordering::Acquire) > INLINE_BYTES_MAX {
+        return false;
+    }
+    link.clear_awaits_commit();
+    link.flush(node);
+    // The next flush finds the requests again.
+    !link.take_has_requests() && !has_deliveries()
+}
+
+/// The release thread.
+pub(super) fn run(node: &Node, lists: Receiver<FlushList>) {
+    while let Ok(mut released) = lists.recv() {
+        released.extend(lists.try_iter().flatten());
+        node.flush_committed(&mut released);
+    }
+    drop(lists);
+}
