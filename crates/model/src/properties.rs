@@ -8,7 +8,7 @@
 //! stored properties := [0x00 0x02  size:u32  extension]  flags  list
 //! ```
 
-use crate::table::{Fields, TableError, check_table};
+use crate::table::{Fields, TableError, check_fields};
 use crate::wire::{Reader, Truncated, Writer};
 
 /// An error in parsing a property list.
@@ -106,6 +106,23 @@ impl<'a> Properties<'a> {
 
     /// Parses and validates the property flags and list.
     pub fn parse(bytes: &'a [u8]) -> Result<Self, PropertiesError> {
+        Self::parse_with_header_names(bytes, |_| ())
+    }
+
+    /// Validates the property flags and list as [`Properties::parse`] does, and keeps no values.
+    #[doc(hidden)]
+    pub fn check(bytes: &[u8]) -> Result<(), PropertiesError> {
+        Properties::parse_with_header_names(bytes, |_| ()).map(|_| ())
+    }
+
+    /// As [`Properties::parse`], and calls `each_name` with the name of each header. It is inlined,
+    /// so that properties which the caller does not use are only skipped.
+    #[doc(hidden)]
+    #[inline]
+    pub fn parse_with_header_names(
+        bytes: &'a [u8],
+        each_name: impl FnMut(&[u8]),
+    ) -> Result<Self, PropertiesError> {
         let mut reader = Reader::new(bytes);
         let flags = reader.u16()?;
         if flags & FLAGS_UNKNOWN != 0 {
@@ -121,7 +138,7 @@ impl<'a> Properties<'a> {
         }
         if has(13) {
             let headers = reader.long_string()?;
-            check_table(headers, 0).map_err(PropertiesError::Headers)?;
+            check_fields(headers, 0, each_name).map_err(PropertiesError::Headers)?;
             read.headers = Some(headers);
         }
         if has(12) {
@@ -238,6 +255,26 @@ mod tests {
                 properties.write(&mut written);
                 prop_assert_eq!(written, bytes);
             }
+        }
+    }
+
+    #[test]
+    fn a_string_header_that_is_cut_short_is_refused() {
+        let headers = b"\x01aV\x02bcS\0\0\0\x02xy";
+        for length in 0..=headers.len() {
+            let mut bytes = vec![0x20, 0];
+            bytes.put_long_string(&headers[..length]);
+            let mut names = Vec::new();
+            let read = Properties::parse_with_header_names(&bytes, |name| names.put(name));
+            let (expected, expected_names): (_, Option<&[u8]>) = match length {
+                0 => (Ok(()), Some(b"")),
+                3 => (Ok(()), Some(b"a")),
+                13 => (Ok(()), Some(b"abc")),
+                _ => (Err(PropertiesError::Headers(TableError::Truncated)), None),
+            };
+            assert_eq!(read.map(|_| ()), expected, "{length}");
+            assert_eq!(Properties::check(&bytes), expected, "{length}");
+            assert!(expected_names.is_none_or(|expected| expected == names));
         }
     }
 

@@ -98,10 +98,28 @@ impl std::fmt::Debug for Table {
 
 /// Validates table content in place, without creating a [`Table`].
 pub fn check_table(content: &[u8], depth: usize) -> Result<(), TableError> {
+    check_fields(content, depth, |_| ())
+}
+
+/// As [`check_table`], and calls `each_name` with the name of each field that is not nested.
+#[inline]
+pub(crate) fn check_fields(
+    content: &[u8],
+    depth: usize,
+    mut each_name: impl FnMut(&[u8]),
+) -> Result<(), TableError> {
     let mut reader = Reader::new(content);
     while !reader.is_empty() {
-        reader.short_string()?;
-        check_value(&mut reader, depth)?;
+        each_name(reader.short_string()?);
+        // Most headers are strings. The copy lets the compiler keep `reader` in registers.
+        if let [b'S', rest @ ..] = reader.rest() {
+            reader = Reader::new(rest);
+            reader.long_string()?;
+        } else {
+            let mut value = reader;
+            check_value(&mut value, depth)?;
+            reader = value;
+        }
     }
     Ok(())
 }

@@ -52,14 +52,12 @@ enum ExpectedFrame {
     Body(Assembly),
 }
 
-/// The exchange, routing key and properties of the last publish. Most publishers repeat them, which
-/// then needs no allocation. Long property lists are not cached, because the cache lives as long as
-/// the channel.
+/// The exchange and routing key of the last publish. Most publishers repeat them, which then needs
+/// no allocation.
 #[derive(Debug)]
 struct LastPublish {
     exchange: Name,
     routing_key: Name,
-    properties: Vec<u8>,
 }
 
 impl ChannelState {
@@ -242,7 +240,7 @@ impl Inbound {
         if header.body_bytes > BODY_BYTES_CAP {
             return Err(body_over_cap(header.body_bytes));
         }
-        let properties = open.last.properties(header.properties)?;
+        let properties = checked_properties(header.properties)?;
         if header.body_bytes > self.config.message_bytes_max {
             let violation = too_large(header.body_bytes, self.config.message_bytes_max);
             self.channel_exception(channel, violation, out);
@@ -345,7 +343,6 @@ impl Channel {
             last: LastPublish {
                 exchange: Name::empty(),
                 routing_key: Name::empty(),
-                properties: Vec::new(),
             },
         }
     }
@@ -367,11 +364,6 @@ impl Channel {
         matches!(self.expected, ExpectedFrame::Method)
     }
 
-    /// Whether the property list is valid.
-    pub(super) fn has_valid_properties(&mut self, properties: &[u8]) -> bool {
-        self.last.check(properties).is_ok()
-    }
-
     fn publish(&mut self, publish: BasicPublish<'_>) -> Result<(), Violation> {
         if publish.immediate {
             let violation = Violation::new(Code::NotImplemented, "immediate=true");
@@ -386,35 +378,17 @@ impl Channel {
     }
 }
 
-impl LastPublish {
-    /// Validates and copies the property list.
-    fn properties(&mut self, bytes: &[u8]) -> Result<Bytes, Violation> {
-        self.check(bytes).map_err(|error| {
-            let text = format!(
-                "cannot decode content header properties: {}",
-                describe_error(error)
-            );
-            Violation::new(Code::SyntaxError, text).by(BasicPublish::ID)
-        })?;
-        Ok(Bytes::copy_from_slice(bytes))
-    }
-
-    /// Validates the property list, unless it equals the last valid one.
-    fn check(&mut self, bytes: &[u8]) -> Result<(), PropertiesError> {
-        if self.properties == bytes && !bytes.is_empty() {
-            return Ok(());
-        }
-        Properties::parse(bytes)?;
-        if bytes.len() <= CACHED_PROPERTIES_BYTES_MAX {
-            self.properties.clear();
-            self.properties.extend_from_slice(bytes);
-        }
-        Ok(())
-    }
+/// Validates and copies the property list.
+fn checked_properties(bytes: &[u8]) -> Result<Bytes, Violation> {
+    Properties::check(bytes).map_err(|error| {
+        let text = format!(
+            "cannot decode content header properties: {}",
+            describe_error(error)
+        );
+        Violation::new(Code::SyntaxError, text).by(BasicPublish::ID)
+    })?;
+    Ok(Bytes::copy_from_slice(bytes))
 }
-
-/// The largest property list that a channel caches. Longer lists are rarely repeated exactly.
-const CACHED_PROPERTIES_BYTES_MAX: usize = 512;
 
 fn describe_error(error: PropertiesError) -> String {
     match error {

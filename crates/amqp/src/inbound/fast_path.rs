@@ -8,7 +8,7 @@
 
 use menzil_core::{Body, PublishRef};
 use menzil_model::wire::Reader;
-use menzil_model::{ChannelId, DeliveryTag};
+use menzil_model::{ChannelId, DeliveryTag, Properties};
 
 use super::channel::{BODY_BYTES_CAP, ChannelState};
 use super::{Inbound, Phase};
@@ -59,8 +59,8 @@ impl Inbound {
             body
         };
         let channel = ChannelId::new(channel)?;
-        let is_accepted = match self.channels.get_mut(channel)? {
-            ChannelState::Open(open) => open.is_idle() && open.has_valid_properties(properties),
+        let is_accepted = match self.channels.get(channel)? {
+            ChannelState::Open(open) => open.is_idle() && Properties::check(properties).is_ok(),
             ChannelState::ClosedByClient | ChannelState::Closing => false,
         };
         if !is_accepted {
