@@ -326,16 +326,27 @@ fn encode_sequence(sequence: u64, out: &mut Vec<u8>) {
     let [last @ 1..0x80, ..] = sequence.to_be_bytes() else {
         return out.put_varint(sequence);
     };
-    // Spread the low 56 bits over eight bytes, seven in each.
-    let bits = sequence & 0x0FFF_FFFF | (sequence & 0x00FF_FFFF_F000_0000) << 4;
-    let bits = bits & 0x0000_3FFF_0000_3FFF | (bits & 0x0FFF_C000_0FFF_C000) << 2;
-    let bits = bits & 0x007F_007F_007F_007F | (bits & 0x3F80_3F80_3F80_3F80) << 1;
-    out.put(&(bits | 0x8080_8080_8080_8080).to_le_bytes());
+    out.put(&(spread_over_bytes(sequence) | 0x8080_8080_8080_8080).to_le_bytes());
     out.put_u8(last);
 }
 
+/// Spreads the low 56 bits over eight bytes, seven in each.
+#[inline]
+fn spread_over_bytes(bits: u64) -> u64 {
+    let bits = bits & 0x0FFF_FFFF | (bits & 0x00FF_FFFF_F000_0000) << 4;
+    let bits = bits & 0x0000_3FFF_0000_3FFF | (bits & 0x0FFF_C000_0FFF_C000) << 2;
+    bits & 0x007F_007F_007F_007F | (bits & 0x3F80_3F80_3F80_3F80) << 1
+}
+
+/// Writes a flag and, if it is set, a varint. Times from 1971 to 2109 have six bytes, and take no
+/// loop.
 pub(super) fn encode_time(at: Option<u64>, out: &mut Vec<u8>) {
     match at {
+        Some(at) if (1 << 35..1 << 42).contains(&at) => {
+            let varint = spread_over_bytes(at) | 0x80_8080_8080;
+            let [bytes @ .., _] = (varint << 8 | 1).to_le_bytes();
+            out.put(&bytes);
+        }
         Some(at) => {
             out.put_u8(1);
             out.put_varint(at);
@@ -379,6 +390,14 @@ mod tests {
             encode_sequence(bits >> shift, &mut sequence);
             varint.put_varint(bits >> shift);
             prop_assert_eq!(sequence, varint);
+        }
+
+        #[test]
+        fn a_time_is_encoded_as_a_flag_and_a_varint(bits: u64, shift in 20..32_u32) {
+            let (mut time, mut expected) = (Vec::new(), vec![1]);
+            encode_time(Some(bits >> shift), &mut time);
+            expected.put_varint(bits >> shift);
+            prop_assert_eq!(time, expected);
         }
     }
 }
