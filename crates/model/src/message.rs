@@ -251,7 +251,8 @@ impl Message {
         true
     }
 
-    /// As [`Message::copied`], but reuses `spare` if it is unshared and has a suitable size.
+    /// As [`Message::copied`], but reuses `spare` if it is unshared, with its buffer if that has a
+    /// suitable size.
     pub fn copied_into(
         spare: Option<Arc<Self>>,
         exchange: &[u8],
@@ -261,8 +262,10 @@ impl Message {
     ) -> Arc<Self> {
         if let Some(mut message) = spare
             && let Some(own) = Arc::get_mut(&mut message)
-            && own.become_copied(exchange, routing_key, properties, body)
         {
+            if !own.become_copied(exchange, routing_key, properties, body) {
+                *own = Self::copied(exchange, routing_key, properties, body);
+            }
             return message;
         }
         Arc::new(Self::copied(exchange, routing_key, properties, body))
