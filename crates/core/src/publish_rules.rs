@@ -16,12 +16,11 @@ use menzil_model::fact::Entry;
 use crate::api::Log;
 use crate::queue::{Queue, SettleBatch};
 
-/// Whether the queue accepts every message unconditionally, so that the AMQP fast path need only
-/// check disk space ([`fits_on_disk`]).
+/// Whether the queue accepts every message within its length limits, so that the AMQP fast path
+/// need only check those ([`exceeds_limit`]) and the disk space ([`fits_on_disk`]).
 #[inline]
-pub(crate) fn accepts_all(id: QueueId, queue: &Queue) -> bool {
-    !queue.has_length_limit()
-        && queue.settings.deduplication.is_none()
+pub(crate) fn allows_fast_path(id: QueueId, queue: &Queue) -> bool {
+    queue.settings.deduplication.is_none()
         && queue.groups.is_none()
         && !id.is_backlog()
         && !queue.role.is_stream()

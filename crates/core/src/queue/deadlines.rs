@@ -6,6 +6,7 @@ use super::order::time_of_sequence;
 impl Queue {
     /// Returns when an entry that arrives now expires, given the message's own `ttl`. The entries
     /// of a stream do not expire, and keep their arrival time instead.
+    #[inline]
     pub(crate) fn expires_at(&self, now: u64, ttl: Option<u64>) -> Option<u64> {
         if self.role.is_stream() {
             return Some(now);
@@ -15,6 +16,13 @@ impl Queue {
             (own, of_queue) => own.or(of_queue)?,
         };
         Some(now.saturating_add(ttl))
+    }
+
+    /// Whether a new entry that expires at `expires_at` leaves the queue's timer as it is, and the
+    /// timer is not due. This holds for the entries behind the first under a queue's TTL.
+    #[inline]
+    pub(crate) fn timer_covers_expiry(&self, now: u64, expires_at: u64) -> bool {
+        self.timer.is_some_and(|at| now < at && at <= expires_at)
     }
 
     /// Whether the queue has, or may need, a timer.

@@ -16,7 +16,7 @@ impl Queue {
     /// RabbitMQ. For MQTT it is the whole message, whose topic and properties may be far larger
     /// than its payload.
     #[inline]
-    fn size_for_byte_limit(&self, body_bytes: u64, total_bytes: u64) -> u64 {
+    pub(crate) fn size_for_byte_limit(&self, body_bytes: u64, total_bytes: u64) -> u64 {
         if matches!(self.order, DeliveryOrder::Session) {
             total_bytes
         } else {
@@ -44,6 +44,7 @@ impl Queue {
     }
 
     /// Whether `pending` more entries with a total of `pending_bytes` would exceed a length limit.
+    #[inline]
     pub(crate) fn would_exceed_length_limit(&self, pending: u64, pending_bytes: u64) -> bool {
         let count = self.index.ready_count() + pending;
         let bytes = self.ready_size_for_limit() + pending_bytes;

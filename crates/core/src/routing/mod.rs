@@ -1,7 +1,9 @@
 //! Cached routing results. The routing itself is in `topology`.
 
+mod properties;
 mod route;
 mod route_cache;
 
-pub(crate) use route::Route;
-pub(crate) use route_cache::{CachedRoute, RouteCache};
+pub(crate) use properties::{EntryProperties, is_routing_header};
+pub(crate) use route::{Route, RouteMatch};
+pub(crate) use route_cache::{CachedRoute, RouteCache, TargetSummary};

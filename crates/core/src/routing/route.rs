@@ -1,11 +1,14 @@
 //! The route of a channel's last publish, reused for the next one.
 //!
 //! Invariant: it is valid while the topology's generation is unchanged, for publishes whose
-//! exchange, routing key and property list are identical byte for byte.
+//! exchange, routing key and property list are identical byte for byte. If its targets depend only
+//! on the exchange and the routing key, they are also valid for other plain messages.
 
+use menzil_model::wire::is_same;
 use menzil_model::{Name, QueueId};
 
-use super::route_cache::CachedRoute;
+use super::properties::EntryProperties;
+use super::route_cache::{CachedRoute, TargetSummary};
 use crate::api::PublishRef;
 use crate::memory::SlotIndex;
 use crate::mqtt::SessionTarget;
@@ -14,11 +17,14 @@ use crate::topology::ExchangeSlot;
 /// The result of routing one publish.
 #[derive(Debug, Default)]
 pub(crate) struct Route {
-    /// The publish's properties, exchange and routing key, concatenated.
+    /// The publish's properties (or [`UNKNOWN_PROPERTIES`]), exchange and routing key,
+    /// concatenated.
     envelope: Vec<u8>,
     properties_bytes: usize,
     exchange_bytes: usize,
     generation: u64,
+    /// How often the properties have changed since they were last copied to `envelope`.
+    property_changes: u8,
     /// A unique number for this combination of properties, exchange and routing key.
     pub(crate) number: u64,
     /// The exchange whose counters are updated.
@@ -51,29 +57,49 @@ pub(crate) struct Route {
     pub(crate) stored_properties: Option<Vec<u8>>,
     /// The properties with the direct reply-to address filled in, if the message requests one.
     pub(crate) reply_to_properties: Option<Vec<u8>>,
-    /// No target has a length limit or deduplicates, so all accept the message without a check.
-    pub(crate) is_unlimited: bool,
+    pub(crate) summary: TargetSummary,
     /// At least one target writes the message to the journal.
     pub(crate) is_durable: bool,
     /// The message or a target queue has a TTL, or the message may not get a target queue's default
     /// sequence.
     pub(crate) has_ttl_or_order: bool,
-    /// The message has no headers, so the exchange and routing key alone determine the route.
+    /// The message has no routing header; see [`super::is_routing_header`].
     pub(crate) is_plain: bool,
-    /// The fast path applies: all targets are queues that store the message unchanged and without
-    /// checks.
+    /// Every plain message with this exchange and routing key has these targets.
+    pub(crate) depends_on_key_only: bool,
+    /// The fast path applies: all targets are queues that store the message unchanged, and check
+    /// nothing but their length limits.
     pub(crate) is_fast_path: bool,
 }
 
-impl Route {
-    /// Whether this route is valid for the publish.
+/// Which parts of a route are valid for a publish.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RouteMatch {
+    /// The exchange, the routing key and the topology are unchanged.
+    pub(crate) has_same_key: bool,
+    /// The properties are unchanged, so that they need no parsing.
+    pub(crate) has_same_properties: bool,
+}
+
+impl RouteMatch {
+    /// Whether the route is valid as it is.
     #[inline]
-    pub(crate) fn is_valid_for_publish(&self, generation: u64, publish: &PublishRef<'_>) -> bool {
+    pub(crate) fn is_complete(self) -> bool {
+        self.has_same_key && self.has_same_properties
+    }
+}
+
+impl Route {
+    /// Compares the route, which must have been computed before, with a publish.
+    #[inline]
+    pub(crate) fn compare(&self, generation: u64, publish: &PublishRef<'_>) -> RouteMatch {
         let (properties, exchange, routing_key) = self.properties_exchange_and_key();
-        self.generation == generation
-            && routing_key == publish.routing_key
-            && properties == publish.properties
-            && exchange == publish.exchange
+        RouteMatch {
+            has_same_key: self.generation == generation
+                && routing_key == publish.routing_key
+                && is_same(exchange, publish.exchange),
+            has_same_properties: properties == publish.properties,
+        }
     }
 
     /// Splits `envelope` into properties, exchange and routing key.
@@ -85,24 +111,79 @@ impl Route {
         (properties, exchange, routing_key)
     }
 
-    /// Whether the publish has the same properties as the last one, so that they need no parsing.
-    #[inline]
-    pub(crate) fn has_same_properties(&self, publish: &PublishRef<'_>) -> bool {
-        let (properties, ..) = self.properties_exchange_and_key();
-        self.number != 0 && properties == publish.properties
+    /// Resets the route for another publish by the same user, reusing its buffers.
+    pub(crate) fn reset_for_publish(&mut self, generation: u64, publish: &PublishRef<'_>) {
+        self.write_envelope(publish.properties, publish);
+        self.clear_targets(generation);
     }
 
-    /// Resets the route for another publish by the same user, reusing its buffers. Returns true if
-    /// the properties are unchanged, so that their parsed values remain valid.
+    /// Replaces the targets with the cached route of the publish's exchange and routing key.
     #[inline]
-    pub(crate) fn reset_for_publish(
+    pub(crate) fn change_key(
         &mut self,
-        number: u64,
         generation: u64,
         publish: &PublishRef<'_>,
-    ) -> bool {
-        let same_properties = self.has_same_properties(publish);
-        self.number = number;
+        cached: CachedRoute,
+    ) {
+        self.write_exchange_and_key(publish);
+        self.clear_targets(generation);
+        self.fill_from_cached_route(cached);
+        self.update_fast_path_eligibility();
+    }
+
+    /// Replaces the properties with those of a plain message, and keeps the targets. Properties
+    /// that differ from the last will probably differ from the next, so they are seldom copied.
+    #[inline]
+    pub(crate) fn change_properties(&mut self, values: EntryProperties, publish: &PublishRef<'_>) {
+        self.set_entry_properties(values);
+        self.set_target_summary(self.summary);
+        self.is_plain = true;
+        self.property_changes += 1;
+        if self.property_changes == CHANGES_PER_COPY {
+            self.property_changes = 0;
+            self.write_envelope(publish.properties, publish);
+        } else if self.properties_bytes != UNKNOWN_PROPERTIES.len() {
+            self.write_envelope(UNKNOWN_PROPERTIES, publish);
+        }
+    }
+
+    #[inline]
+    pub(crate) fn set_entry_properties(&mut self, values: EntryProperties) {
+        self.persistent = values.persistent;
+        self.ttl = values.ttl;
+        self.priority = values.priority.unwrap_or_default();
+        self.has_priority = values.priority.is_some();
+    }
+
+    fn write_envelope(&mut self, properties: &[u8], publish: &PublishRef<'_>) {
+        let is_short = properties.len() <= PROPERTIES_BYTES_MAX;
+        let properties = if is_short {
+            properties
+        } else {
+            UNKNOWN_PROPERTIES
+        };
+        self.envelope.clear();
+        self.envelope
+            .reserve_exact(properties.len() + publish.exchange.len() + publish.routing_key.len());
+        self.envelope.extend_from_slice(properties);
+        self.properties_bytes = properties.len();
+        self.write_exchange_and_key(publish);
+    }
+
+    #[inline]
+    fn write_exchange_and_key(&mut self, publish: &PublishRef<'_>) {
+        self.envelope.truncate(self.properties_bytes);
+        self.envelope
+            .reserve_exact(publish.exchange.len() + publish.routing_key.len());
+        if !publish.exchange.is_empty() {
+            self.envelope.extend_from_slice(publish.exchange);
+        }
+        self.envelope.extend_from_slice(publish.routing_key);
+        self.exchange_bytes = publish.exchange.len();
+    }
+
+    #[inline]
+    fn clear_targets(&mut self, generation: u64) {
         self.generation = generation;
         self.targets.clear();
         self.stores = 0;
@@ -111,20 +192,9 @@ impl Route {
         self.groups.clear();
         self.notes.clear();
         self.retains = false;
+        self.delay = 0;
+        self.depends_on_key_only = false;
         self.is_fast_path = false;
-        let (_, exchange, _) = self.properties_exchange_and_key();
-        if same_properties && exchange == publish.exchange {
-            let prefix = self.properties_bytes + self.exchange_bytes;
-            self.envelope.truncate(prefix);
-        } else {
-            self.envelope.clear();
-            self.envelope.extend_from_slice(publish.properties);
-            self.envelope.extend_from_slice(publish.exchange);
-            self.properties_bytes = publish.properties.len();
-            self.exchange_bytes = publish.exchange.len();
-        }
-        self.envelope.extend_from_slice(publish.routing_key);
-        same_properties
     }
 
     /// Whether the message reaches no queue or MQTT session that clients consume from.
@@ -148,7 +218,7 @@ impl Route {
     /// Finishes the route by deciding whether the fast path applies.
     #[inline]
     pub(crate) fn update_fast_path_eligibility(&mut self) {
-        self.is_fast_path = self.is_unlimited
+        self.is_fast_path = self.summary.allows_fast_path
             && self.reply_to_properties.is_none()
             && self.stored_properties.is_none()
             && self.replies.is_empty()
@@ -162,13 +232,14 @@ impl Route {
         self.targets.push((cached.queue, cached.slot));
         self.exchange = cached.exchange;
         self.atomic = cached.atomic;
-        self.set_target_summary(&cached);
+        self.depends_on_key_only = true;
+        self.set_target_summary(cached.summary);
     }
 
     /// Combines what is known about the target queues with the message's properties.
     #[inline]
-    pub(crate) fn set_target_summary(&mut self, targets: &CachedRoute) {
-        self.is_unlimited = targets.is_unlimited;
+    pub(crate) fn set_target_summary(&mut self, targets: TargetSummary) {
+        self.summary = targets;
         self.is_durable = targets.writes_message_to_journal(self.persistent);
         self.has_ttl_or_order = self.ttl.is_some()
             || targets.has_ttl_or_order
@@ -182,8 +253,7 @@ impl Route {
 
     /// Whether the route is small and simple enough to keep until the next publish.
     pub(crate) fn is_cacheable(&self) -> bool {
-        self.envelope.capacity() <= ENVELOPE_BYTES_MAX
-            && self.targets.capacity() <= TARGETS_MAX
+        self.targets.capacity() <= TARGETS_MAX
             && self.sessions.capacity() <= TARGETS_MAX
             && self.stored_properties.is_none()
             && self.reply_to_properties.is_none()
@@ -194,7 +264,15 @@ impl Route {
 /// A version number that the topology never reaches, so a route with it is never valid.
 const NEVER: u64 = u64::MAX;
 
-/// The most bytes of properties, exchange and routing key in a route that is kept for reuse. It is
-/// small because every publishing channel keeps a route.
-const ENVELOPE_BYTES_MAX: usize = 1024;
+/// Stands for properties that were not copied. It equals no property list, which has two bytes of
+/// flags.
+const UNKNOWN_PROPERTIES: &[u8] = &[0xff];
+
+/// Properties that keep changing are copied once in this many publishes, to notice when they start
+/// to repeat.
+const CHANGES_PER_COPY: u8 = 32;
+
+/// The longest property list that is copied. It is short because every publishing channel keeps a
+/// route.
+const PROPERTIES_BYTES_MAX: usize = 1024;
 const TARGETS_MAX: usize = 64;

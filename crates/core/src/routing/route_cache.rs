@@ -17,7 +17,7 @@ use crate::memory::SlotIndex;
 use crate::publish_rules;
 use crate::topology::ExchangeSlot;
 
-/// The route of messages without headers, for one exchange and routing key.
+/// The route of all plain messages with one exchange and routing key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CachedRoute {
     /// The exchange whose counters are updated.
@@ -26,22 +26,30 @@ pub(crate) struct CachedRoute {
     pub(crate) queue: QueueId,
     /// The queue's slot index.
     pub(crate) slot: SlotIndex,
-    /// The queue has no length limit and does not deduplicate.
-    pub(crate) is_unlimited: bool,
-    /// The queue survives a restart.
-    pub(crate) is_durable: bool,
-    /// The queue is a quorum queue, which persists transient messages too.
-    pub(crate) is_quorum: bool,
-    /// The queue has a message TTL, or does not deliver in arrival order.
-    pub(crate) has_ttl_or_order: bool,
+    pub(crate) summary: TargetSummary,
     /// The exchange requires a message to enter all target queues or none.
     pub(crate) atomic: bool,
 }
 
-impl CachedRoute {
+/// What a publish needs to know about the target queues of its route.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct TargetSummary {
+    /// All queues allow the fast path; see [`publish_rules::allows_fast_path`].
+    pub(crate) allows_fast_path: bool,
+    /// A queue has a length limit.
+    pub(crate) has_limit: bool,
+    /// A queue survives a restart.
+    pub(crate) is_durable: bool,
+    /// A queue is a quorum queue, which persists transient messages too.
+    pub(crate) is_quorum: bool,
+    /// A queue has a message TTL, or does not deliver in arrival order.
+    pub(crate) has_ttl_or_order: bool,
+}
+
+impl TargetSummary {
     /// Whether a message with this delivery mode is written to the journal.
     #[inline]
-    pub(crate) fn writes_message_to_journal(&self, is_persistent: bool) -> bool {
+    pub(crate) fn writes_message_to_journal(self, is_persistent: bool) -> bool {
         publish_rules::is_persistent(is_persistent && self.is_durable, || self.is_quorum)
     }
 }
@@ -217,10 +225,13 @@ mod tests {
         CachedRoute {
             queue: QueueId(number),
             slot: SlotIndex::default(),
-            is_unlimited: true,
-            is_durable: number.is_multiple_of(2),
-            is_quorum: number.is_multiple_of(4),
-            has_ttl_or_order: number.is_multiple_of(3),
+            summary: TargetSummary {
+                allows_fast_path: true,
+                has_limit: number.is_multiple_of(5),
+                is_durable: number.is_multiple_of(2),
+                is_quorum: number.is_multiple_of(4),
+                has_ttl_or_order: number.is_multiple_of(3),
+            },
             atomic: false,
             exchange: ExchangeSlot::default(),
         }

@@ -1,4 +1,4 @@
-//! The fast path for publishes to queues that have no limits and so cannot refuse them.
+//! The fast path for publishes that every target queue accepts without dropping an entry.
 //!
 //! The message stays in the caller's buffer. It is written to the journal from there, and a waiting
 //! consumer receives it from there without the entry being enqueued. It is copied only when it must
@@ -72,9 +72,8 @@ impl<'a> FastPathPublish<'a> {
 }
 
 impl Shard {
-    /// Publishes on the fast path, using the channel's last route or a cached route for the same
-    /// exchange and routing key. Returns false, without publishing, if the fast path does not
-    /// apply.
+    /// Publishes on the fast path if the channel's last route can be reused. Returns false, without
+    /// publishing, if the fast path does not apply.
     #[inline]
     pub(super) fn try_publish_via_cached_route(
         &mut self,
@@ -82,7 +81,6 @@ impl Shard {
         (key, slot): (ChannelKey, SlotIndex),
         publish: &PublishRef<'_>,
     ) -> bool {
-        let generation = self.topology.generation();
         let Some(open) = self.clients.channels.get_by_slot_mut(slot, key) else {
             return false;
         };
@@ -94,31 +92,14 @@ impl Shard {
         if open.blocked.is_some() || open.publish_ids.is_some() {
             return false;
         }
-        let Some(last) = &mut open.route else {
+        let Some(mut route) = open.route.take() else {
             return false;
         };
-        if !last.is_valid_for_publish(generation, publish) {
-            if !last.is_plain || !last.has_same_properties(publish) {
-                return false;
-            }
-            let address = (publish.exchange, publish.routing_key);
-            let Some(cached) = self.route_cache.find(generation, address) else {
-                return false;
-            };
-            self.next_route += 1;
-            last.reset_for_publish(self.next_route, generation, publish);
-            last.fill_from_cached_route(cached);
-            last.update_fast_path_eligibility();
-        }
-        if !last.is_fast_path {
-            return false;
-        }
-        let Some(route) = open.route.take() else {
-            return false;
-        };
-        let is_published = self
-            .dispatcher()
-            .try_publish_on_fast_path(cx, key, publish, &route, confirm);
+        let is_published = self.reuse_route(key, publish, &mut route)
+            && route.is_fast_path
+            && self
+                .dispatcher()
+                .try_publish_on_fast_path(cx, key, publish, &route, confirm);
         self.queues.counters.published += u64::from(is_published);
         if let Some(open) = self.clients.channels.get_by_slot_mut(slot, key) {
             if is_published {
@@ -136,8 +117,8 @@ impl Shard {
 }
 
 impl Dispatcher<'_> {
-    /// Publishes an unmodified message to queues that cannot refuse it. Returns false, without
-    /// publishing, if the message needs the admission checks of the slow path.
+    /// Publishes an unmodified message to queues that have room for it. Returns false, without
+    /// publishing, if the general path must decide.
     #[inline]
     pub(super) fn try_publish_on_fast_path(
         &mut self,
@@ -151,6 +132,9 @@ impl Dispatcher<'_> {
         else {
             return false;
         };
+        if route.summary.has_limit && !self.queues.is_within_limits(&route.targets, &fast.extent) {
+            return false;
+        }
         if route.is_durable
             && !self
                 .queues
@@ -178,7 +162,8 @@ impl Dispatcher<'_> {
         if !self.deliver_directly(cx, fast, target)
             && let Some(entry) = self.queues.queue_entry_for_route(cx, target, fast.route)
         {
-            self.queues.enqueue_on_fast_path(fast, target, &entry);
+            self.queues
+                .enqueue_on_fast_path(cx.now, fast, target, &entry);
         }
     }
 
@@ -327,6 +312,18 @@ impl Dispatcher<'_> {
 }
 
 impl Queues {
+    /// Whether every queue stays within its length limits with a message of this size, and is not
+    /// being trimmed after a requeue.
+    #[inline]
+    pub(super) fn is_within_limits(&self, targets: &[(QueueId, SlotIndex)], size: &Extent) -> bool {
+        targets.iter().all(|&(id, slot)| {
+            self.by_id.get_by_slot(slot, id).is_some_and(|queue| {
+                let weight = queue.size_for_byte_limit(size.body_bytes, size.total_bytes);
+                !rules::exceeds_limit(queue, (0, 0), weight)
+            }) && !self.over_limit.has_not_resumed_deliveries(id)
+        })
+    }
+
     /// Writes the message to the journal. Returns false if the disk is full.
     fn journal_fast_path_publish(
         &mut self,
@@ -338,10 +335,12 @@ impl Queues {
             return false;
         }
         let (publish, route) = (fast.publish, fast.route);
-        let targets = route.targets.iter();
-        let entries: Entries = targets
-            .filter_map(|target| self.queue_entry_for_route(cx, *target, route))
-            .collect();
+        let mut entries = Entries::new();
+        for target in &route.targets {
+            if let Some(entry) = self.queue_entry_for_route(cx, *target, route) {
+                entries.push(entry);
+            }
+        }
         let published = PublishedRef {
             exchange: publish.exchange,
             routing_key: publish.routing_key,
@@ -359,6 +358,7 @@ impl Queues {
 
     fn enqueue_on_fast_path(
         &mut self,
+        now: u64,
         fast: &mut FastPathPublish<'_>,
         (id, slot): (QueueId, SlotIndex),
         entry: &Entry,
@@ -386,7 +386,10 @@ impl Queues {
         }
         // A message with a higher priority may overtake the messages that are being read from disk.
         let is_behind = had_ready && !queue.may_be_new_head(entry.sequence);
-        if is_behind && entry.expires_at.is_none() && !queue.role.is_delay_or_retention_queue() {
+        if is_behind
+            && (entry.expires_at).is_none_or(|at| queue.timer_covers_expiry(now, at))
+            && !queue.role.is_delay_or_retention_queue()
+        {
             // No dispatch is needed: a consumer with capacity would already have emptied the queue.
             if item.is_on_disk() || queue.content.is_usage_stale(&queue.index) {
                 self.update_message_memory_usage(id, slot);
@@ -397,7 +400,8 @@ impl Queues {
     }
 
     /// Builds the entry for appending a message with this route to the queue.
-    pub(super) fn queue_entry_for_route(
+    #[inline]
+    fn queue_entry_for_route(
         &self,
         cx: &Context<'_>,
         (id, slot): (QueueId, SlotIndex),

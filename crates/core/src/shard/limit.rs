@@ -67,6 +67,7 @@ impl OverLimitQueues {
 
     /// Whether the queue's deliveries are suspended, or have not yet resumed after its excess
     /// entries were removed.
+    #[inline]
     pub(super) fn has_not_resumed_deliveries(&self, id: QueueId) -> bool {
         !self.queues.is_empty() && self.queues.contains_key(&id)
     }

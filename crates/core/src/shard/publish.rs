@@ -143,8 +143,10 @@ impl Shard {
             self.queues.send_confirm(cx, key, confirm, 0, true);
             return Ok(());
         }
-        let is_alike =
-            route.is_unlimited && route.stored_properties.is_none() && route.notes.is_empty();
+        let is_alike = route.summary.allows_fast_path
+            && !route.is_fast_path
+            && route.stored_properties.is_none()
+            && route.notes.is_empty();
         if allows_fast_path
             && is_alike
             && self

@@ -5,13 +5,14 @@ use smallvec::SmallVec;
 
 use super::ingest::DatabaseIngestState;
 use super::session::Sessions;
-use super::{Clients, Queues, Shard, ShardSettings};
-use crate::api::{ChannelKey, Object, PublishRef, Refusal};
-use crate::arguments::parse_expiration;
+use super::{CAPTURE_PREFIX, Clients, Queues, Shard, ShardSettings};
+use crate::api::{ChannelKey, DIRECT_REPLY_TO, Object, PublishRef, Refusal};
 use crate::headers::message_delay_ms;
 use crate::memory::SlotIndex;
 use crate::publish_rules as rules;
-use crate::routing::{CachedRoute, Route, RouteCache};
+use crate::routing::{
+    CachedRoute, EntryProperties, Route, RouteMatch, TargetSummary, is_routing_header,
+};
 use crate::topology::{
     RouteDependency, Routed, RoutingKeys, Targets, Topology, TrieScratch, strip_bcc,
 };
@@ -39,29 +40,73 @@ impl Shard {
         }
     }
 
-    /// Takes the channel's last route if it is valid for this publish, and otherwise computes a new
-    /// one.
+    /// Takes the channel's last route if it is valid for this publish or can be adapted to it, and
+    /// otherwise computes a new one.
     pub(super) fn cached_or_new_route(
         &mut self,
         (key, slot): (ChannelKey, SlotIndex),
         publish: &PublishRef<'_>,
     ) -> Result<Box<Route>, Refusal> {
         let open = self.clients.channels.get_by_slot_mut(slot, key);
-        let generation = self.topology.generation();
         let mut route = match open.and_then(|open| open.route.take()) {
-            Some(route) if route.is_valid_for_publish(generation, publish) => return Ok(route),
-            last => last.unwrap_or_default(),
+            Some(mut route) => {
+                if self.reuse_route(key, publish, &mut route) {
+                    return Ok(route);
+                }
+                route
+            }
+            None => Box::default(),
         };
         self.next_route += 1;
-        let knows_properties = route.reset_for_publish(self.next_route, generation, publish);
-        if !(knows_properties
-            && route.is_plain
-            && find_cached_route(&self.route_cache, &self.topology, publish, &mut route))
-        {
-            self.find_route(key, publish, &mut route)?;
-        }
+        route.number = self.next_route;
+        route.reset_for_publish(self.topology.generation(), publish);
+        self.find_route(key, publish, &mut route)?;
         route.update_fast_path_eligibility();
         Ok(route)
+    }
+
+    /// Makes the channel's last route valid for this publish without consulting the topology.
+    /// Returns false, and leaves the route as it is, if that is not possible.
+    #[inline]
+    pub(super) fn reuse_route(
+        &mut self,
+        key: ChannelKey,
+        publish: &PublishRef<'_>,
+        route: &mut Route,
+    ) -> bool {
+        let matched = route.compare(self.topology.generation(), publish);
+        matched.is_complete() || self.adapt_route(key, publish, route, matched).is_some()
+    }
+
+    /// Adapts a route to a plain message with other properties, or with an exchange and a routing
+    /// key that are in the route cache. Every refusal is left to [`Shard::find_route`].
+    #[inline(never)]
+    fn adapt_route(
+        &mut self,
+        key: ChannelKey,
+        publish: &PublishRef<'_>,
+        route: &mut Route,
+        matched: RouteMatch,
+    ) -> Option<()> {
+        let generation = self.topology.generation();
+        let cached = if matched.has_same_key && route.depends_on_key_only {
+            None
+        } else {
+            let address = (publish.exchange, publish.routing_key);
+            Some(self.route_cache.find(generation, address)?)
+        };
+        if !matched.has_same_properties {
+            let values = self.clients.read_plain_properties(key, publish)?;
+            route.change_properties(values, publish);
+        } else if !route.is_plain {
+            return None;
+        }
+        if let Some(cached) = cached {
+            route.change_key(generation, publish, cached);
+        }
+        self.next_route += 1;
+        route.number = self.next_route;
+        Some(())
     }
 
     fn find_route(
@@ -80,24 +125,31 @@ impl Shard {
         route.exchange = slot;
         route.atomic = has_atomic_routing(&exchange.arguments);
         let exchange = exchange.id;
-        let properties = Properties::of_stored(publish.properties);
+        let (mut is_plain, list) = (true, Properties::split(publish.properties).1);
+        let properties =
+            Properties::parse_with_header_names(list, |name| is_plain &= !is_routing_header(name))
+                .unwrap_or_default();
+        route.is_plain = is_plain;
         let named = self.clients.rewrite_reply_to_property(key, &properties)?;
-        route.ttl = properties.expiration.map(parse_expiration).transpose()?;
-        route.persistent = properties.is_persistent();
-        route.priority = properties.priority.unwrap_or_default();
-        route.has_priority = properties.priority.is_some();
-        route.is_plain = properties.headers.is_none();
-        let keys = RoutingKeys::new(publish.routing_key, &properties)?;
+        route.set_entry_properties(EntryProperties::of(&properties)?);
+        let keys = if is_plain {
+            RoutingKeys::one(publish.routing_key)
+        } else {
+            RoutingKeys::new(publish.routing_key, &properties)?
+        };
         if let Some(given) = properties.user_id {
             self.clients.check_user_id_property(key, given)?;
         }
         let as_named = named.as_deref().unwrap_or(publish.properties);
-        route.stored_properties = properties.headers.and_then(|_| strip_bcc(as_named));
+        route.stored_properties = if is_plain { None } else { strip_bcc(as_named) };
         route.reply_to_properties = named;
         if publish.exchange.is_empty() {
             self.clients.find_reply_consumers(keys.iter(), route);
         }
-        if route.is_plain && find_cached_route(&self.route_cache, &self.topology, publish, route) {
+        let generation = self.topology.generation();
+        let address = (publish.exchange, publish.routing_key);
+        if is_plain && let Some(cached) = self.route_cache.find(generation, address) {
+            route.fill_from_cached_route(cached);
             return Ok(());
         }
         let mut targets = std::mem::take(&mut self.targets);
@@ -106,19 +158,28 @@ impl Shard {
             router.find_target_queues(request, (key, publish.mandatory), route, targets)
         });
         self.add_mqtt_recipients_to_route(&targets, (&keys, &properties), route);
+        route.depends_on_key_only = is_plain
+            && grounds == RouteDependency::Keys
+            && !targets.used_headers()
+            && route.notes.is_empty()
+            && route.replies.is_empty();
         self.targets = targets;
-        let known = self.queues.summarize_target_queues(route);
-        route.set_target_summary(&known);
-        match (grounds, route.targets.as_slice()) {
-            (RouteDependency::Chance, _) => route.mark_uncacheable(),
-            (RouteDependency::Keys, [_])
-                if route.is_plain && route.stores == 0 && route.notes.is_empty() =>
-            {
-                let key = (publish.exchange, publish.routing_key);
-                self.route_cache
-                    .insert(self.topology.generation(), key, known);
-            }
-            (RouteDependency::Keys | RouteDependency::Properties, _) => {}
+        let summary = self.queues.summarize_target_queues(route);
+        route.set_target_summary(summary);
+        if grounds == RouteDependency::Chance {
+            route.mark_uncacheable();
+        } else if route.depends_on_key_only
+            && route.stores == 0
+            && let [(queue, slot)] = *route.targets
+        {
+            let cached = CachedRoute {
+                exchange: route.exchange,
+                queue,
+                slot,
+                summary,
+                atomic: route.atomic,
+            };
+            self.route_cache.insert(generation, address, cached);
         }
         Ok(())
     }
@@ -145,7 +206,9 @@ impl Router<'_> {
         route: &mut Route,
         targets: &mut Targets,
     ) -> RouteDependency {
-        route.delay = message_delay_ms(properties).unwrap_or_default();
+        if !route.is_plain {
+            route.delay = message_delay_ms(properties).unwrap_or_default();
+        }
         let topology = self.topology;
         let request = (exchange, keys, properties);
         let _routed =
@@ -179,28 +242,24 @@ impl Router<'_> {
 }
 
 impl Queues {
-    /// Looks up the target queues and notes whether any has limits, a TTL or durability. With a
-    /// single target, the result can be stored in the route cache.
-    fn summarize_target_queues(&self, route: &mut Route) -> CachedRoute {
-        let mut known = CachedRoute {
-            exchange: route.exchange,
-            queue: QueueId(0),
-            slot: SlotIndex::default(),
-            is_unlimited: true,
-            is_durable: false,
-            is_quorum: false,
-            has_ttl_or_order: false,
-            atomic: route.atomic,
+    /// Looks up the target queues and notes whether any has limits, a TTL or durability.
+    fn summarize_target_queues(&self, route: &mut Route) -> TargetSummary {
+        let mut known = TargetSummary {
+            allows_fast_path: true,
+            ..TargetSummary::default()
         };
         for (id, at) in &mut route.targets {
             let slot = self.by_id.slot_of(id);
             *at = slot.unwrap_or_default();
-            (known.queue, known.slot) = (*id, *at);
             let Some(queue) = slot.and_then(|slot| self.by_id.get_by_slot(slot, *id)) else {
-                known.is_unlimited = false;
+                known.allows_fast_path = false;
                 continue;
             };
-            known.is_unlimited &= rules::accepts_all(*id, queue);
+            // Only the general path records the messages in a capture queue as unroutable.
+            let captures = queue.has_length_limit()
+                && (queue.definition.name.as_bytes()).starts_with(CAPTURE_PREFIX.as_bytes());
+            known.allows_fast_path &= rules::allows_fast_path(*id, queue) && !captures;
+            known.has_limit |= queue.has_length_limit();
             known.is_durable |= queue.is_durable();
             known.is_quorum |= queue.settings.persists_all_messages();
             known.has_ttl_or_order |= queue.settings.message_ttl.is_some();
@@ -222,6 +281,27 @@ impl Clients {
         {
             channel.route = Some(route);
         }
+    }
+
+    /// Reads the properties of a publish in one pass. Returns `None` if the message is not plain,
+    /// must be modified, or may be refused.
+    #[inline]
+    fn read_plain_properties(
+        &self,
+        key: ChannelKey,
+        publish: &PublishRef<'_>,
+    ) -> Option<EntryProperties> {
+        let (mut is_plain, list) = (true, Properties::split(publish.properties).1);
+        let properties =
+            Properties::parse_with_header_names(list, |name| is_plain &= !is_routing_header(name))
+                .ok()?;
+        if !is_plain || properties.reply_to == Some(DIRECT_REPLY_TO) {
+            return None;
+        }
+        if let Some(given) = properties.user_id {
+            self.check_user_id_property(key, given).ok()?;
+        }
+        EntryProperties::of(&properties).ok()
     }
 
     /// Checks that the `user_id` property names the connection's user, unless it may impersonate.
@@ -246,19 +326,4 @@ pub(super) fn has_atomic_routing(arguments: &menzil_model::Table) -> bool {
         arguments.find(b"atomic-routing"),
         Some(menzil_model::Value::Bool(true))
     )
-}
-
-/// Fills `route` from the route cache. Returns false on a cache miss.
-#[inline]
-fn find_cached_route(
-    route_cache: &RouteCache,
-    topology: &Topology,
-    publish: &PublishRef<'_>,
-    route: &mut Route,
-) -> bool {
-    let generation = topology.generation();
-    let cached = route_cache.find(generation, (publish.exchange, publish.routing_key));
-    cached
-        .map(|cached| route.fill_from_cached_route(cached))
-        .is_some()
 }

@@ -15,6 +15,7 @@ mod deduplication;
 mod delays;
 mod due;
 mod fairness;
+mod fast_path;
 mod follower;
 mod forwarding;
 mod groups;

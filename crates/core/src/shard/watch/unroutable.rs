@@ -229,7 +229,7 @@ impl Shard {
     }
 
     /// Records a message as unroutable if it reaches only a queue that collects such messages
-    /// (`CAPTURE_PREFIX`). That queue has a length limit, so no fast path skips this call.
+    /// (`CAPTURE_PREFIX`). Routes to such a queue do not take the fast path.
     #[inline]
     pub(in super::super) fn record_if_captured(
         &mut self,
