@@ -17,6 +17,7 @@ pub mod cluster;
 pub mod commit_log;
 mod connection_counts;
 pub mod discards;
+mod disposal;
 pub mod driver;
 pub mod events;
 pub mod ingest_rules;

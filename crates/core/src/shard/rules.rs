@@ -37,6 +37,8 @@ pub struct ShardRules {
     pub batch_bytes_max: Option<u32>,
     /// The virtual host that has `amq.rabbitmq.log`.
     pub log_virtual_host: Option<Name>,
+    /// Drops a large structure on another thread. With `None`, the shard frees it itself.
+    pub disposer: Option<fn(Box<dyn Send>)>,
 }
 
 /// The equivalent of RabbitMQ's interceptors for incoming messages.

@@ -172,6 +172,7 @@ pub(super) fn shard_settings(
             batch_bytes_max: Some(settings.stream_batch_bytes_max.as_u32()),
             log_virtual_host: Name::new(settings.log_virtual_host.as_bytes())
                 .filter(|name| !name.is_empty()),
+            disposer: Some(crate::disposal::drop_in_background),
         },
         ..ShardSettings::default()
     })
