@@ -28,6 +28,7 @@ use std::task::{Context, Poll, ready};
 
 use menzil_base::log;
 use menzil_node::access::PermissionCache;
+use menzil_node::cluster::DeferredStep;
 
 use menzil_node::driver::link::Refused;
 use tokio::time::{Instant, Sleep};
@@ -220,7 +221,9 @@ pub(crate) fn receive(handler: &mut impl Handler, bytes: &mut [u8]) {
             guard.forget_failures();
         }
     }
+    let step = DeferredStep::begin();
     handler.receive(bytes);
+    step.finish(handler.state().node.cluster.as_ref());
 }
 
 fn deadline(handler: &mut impl Handler) -> Instant {

@@ -30,7 +30,7 @@ pub(crate) fn commit_loop(node: &Arc<Node>, checkpointer: &Sender<CheckpointRequ
             }));
         }
         if let Some(cluster) = &node.cluster {
-            cluster.inbox.wake();
+            cluster.inbox.step_or_wake(commit.bytes);
         } else {
             let now = Instant::now();
             for shard in node.shards.all() {
