@@ -51,3 +51,20 @@ pub(crate) fn request_step(inbox: &Inbox) {
         None => inbox.wake(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_wakes_the_replication_thread_only_outside_the_section() {
+        let inbox = Inbox::default();
+        let is_woken = || inbox.try_begin_step(0).is_none();
+        let section = DeferredStep::begin();
+        request_step(&inbox);
+        assert_eq!((IS_WANTED.get(), is_woken()), (Some(true), false));
+        drop(section);
+        request_step(&inbox);
+        assert!(is_woken());
+    }
+}
