@@ -95,18 +95,20 @@ backends: debug
 	$(WIRE) --binary target/debug/menzil --skips none --only cases-auth_backends cases-log
 
 # OTHER names running brokers to compare with, such as OTHER='LavinMQ=amqp://localhost:5673'.
-# The cluster comes last, because a missed target fails it.
-BEFORE ?= 02c7214
+# BEFORE is a commit or a binary. The cluster comes last, because a missed target fails it.
+BEFORE ?= 9576dd49
 bench: build
 	scripts/bench --before $(BEFORE) $(foreach broker,$(OTHER),--other '$(broker)')
-	$(MAKE) bench-documents
+	$(MAKE) bench-documents bench-amqp1 bench-stomp bench-shovel bench-series
 	$(MAKE) bench-cluster
-	$(MAKE) bench-streams bench-amqp1 bench-shovel bench-series
+
+bench-streams: build
+	scripts/bench streams --before $(BEFORE)
 
 bench-client: quick
 	scripts/bench client
 
-bench-cluster bench-amqp1 bench-series bench-shovel bench-stomp bench-streams: build
+bench-cluster bench-amqp1 bench-series bench-shovel bench-stomp: build
 	scripts/bench $(@:bench-%=%) --write
 
 bench-documents:

@@ -1,7 +1,8 @@
 """Measures three Menzil nodes beside one Menzil node and three RabbitMQ nodes with quorum queues, all on loopback.
 
 Prints a table for each case, and exits with 1 if a case fails or misses a target.
---write changes nothing if a case fails to run.
+--write rewrites the table of docs/internals/benchmarks.md, unless a case fails to run. The rates, latencies and
+failover time of the main page, and their comparison with an earlier Menzil, come from scripts/bench --cases ^cluster.
 """
 
 import argparse
@@ -15,6 +16,7 @@ from .cluster_cases import CASES, FOLLOWER, FULL, LEADER, RABBITMQ, SHORT, SINGL
 from .runner import peers
 
 PLACES = (LEADER, FOLLOWER, RABBITMQ, SINGLE)
+ON_MAIN_PAGE = ("throughput", "latency", "kill")
 
 
 def main() -> None:
@@ -24,8 +26,8 @@ def main() -> None:
     with Comparison(arguments.binary, sizes, not arguments.without_rabbitmq) as comparison:
         results = {name: run(name, comparison) for name in arguments.cases or CASES}
     if arguments.write and all(results.values()):
-        page.publish("cluster", f"with RabbitMQ {peers.RABBITMQ_VERSION}. Rates and latencies are medians of "
-                                f"{sizes.rounds} rounds of {sizes.seconds} s", table(results))
+        further = {name: rows for name, rows in results.items() if name not in ON_MAIN_PAGE}
+        page.publish("cluster-further", f"with RabbitMQ {peers.RABBITMQ_VERSION}", table(further))
     if failed := [name for name, rows in results.items() if not passed(rows)]:
         sys.exit(f"\nfailed or missed a target: {', '.join(failed)}")
 

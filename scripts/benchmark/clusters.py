@@ -45,8 +45,7 @@ class RabbitMqCluster(contextlib.AbstractContextManager["RabbitMqCluster"]):
         return self
 
     def __exit__(self, *_: object) -> None:
-        for node in reversed(self.nodes):
-            discard(node)
+        discard(*reversed(self.nodes))
 
     def _form(self) -> None:
         cookie = secrets.token_hex(16)

@@ -11,6 +11,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -22,10 +23,9 @@ import peers
 import rawamqp
 
 from . import ROOT
-from .cases import BOTH, CLASSIC, LIBRARIES, MACHINE, MOSQUITTO, QUORUM, Case
+from .cases import CLASSIC, LIBRARIES, MOSQUITTO, QUORUM, RABBITMQ, STREAM, Case
 
 Result = dict[str, Any]
-MOSQUITTO_BINARY = "/usr/sbin/mosquitto"
 RUN_SECONDS_MAX = 120
 # After large files are deleted, a virtual disk stalls for up to 300 ms some seconds later.
 SETTLE_SECONDS, SETTLE_BYTES = 3, 300 << 20
@@ -67,17 +67,27 @@ class Menzil(broker.Menzil):
             settings += ("amqp_tls=127.0.0.1:0", "mqtt_tls=127.0.0.1:0", f"tls_certificate={tls}", f"tls_key={tls}")
         super().__init__(binary, settings)
         self.data = self.folder / "data"
+        self.streams: set[str] = set()  # those that an earlier round has published
+
+    @property
+    def stream_port(self) -> int:
+        return self.ports["stream"]
 
     def tls_address(self, protocol: str) -> str:
         return str(self.listening[f"{protocol}-tls"])
 
 
 class RabbitMq(peers.RabbitMq):
-    def __init__(self, tls: Path | None = None) -> None:
+    def __init__(self, tls: Path | None = None, streams: bool = False) -> None:
         super().__init__(Path())
         self.data, self.tls_port = self.folder / "data", broker.free_port()
         self.environment["RABBITMQ_MNESIA_BASE"] = str(self.data)
-        if tls:
+        self.streams: set[str] = set()
+        if streams:
+            self.stream_port = broker.free_port()
+            self.enable_streams(self.stream_port)
+            (self.folder / "plugins").write_text("[rabbitmq_stream].\n")
+        elif tls:
             (self.folder / "rabbitmq.conf").write_text(
                 f"listeners.ssl.1 = {self.host}:{self.tls_port}\nssl_options.verify = verify_none\n"
                 f"ssl_options.certfile = {tls}\nssl_options.keyfile = {tls}\n")
@@ -87,12 +97,11 @@ class RabbitMq(peers.RabbitMq):
 
 
 class Mosquitto(peers.Mosquitto):
-    """Debian's package, without the limit of 1,000 queued messages."""
+    """Without the limit of 1,000 queued messages."""
 
     def __init__(self, persistence: bool, tls: Path | None) -> None:
-        broker.Broker.__init__(self)
-        self.binary, self.data, self.mqtt_port = Path(MOSQUITTO_BINARY), self.folder / "data", broker.free_port()
-        self.tls_port = broker.free_port()
+        super().__init__(Path())
+        self.data, self.tls_port = self.folder / "data", broker.free_port()
         (self.folder / "mosquitto.conf").write_text(
             f"listener {self.mqtt_port} {self.host}\nallow_anonymous true\nuser {getpass.getuser()}\n"
             "max_queued_messages 0\nlog_type error\nlog_type warning\n"
@@ -107,13 +116,12 @@ def install_peers(names: set[str]) -> list[str]:
     """Installs those of RabbitMQ and mosquitto that are named and missing, and returns their versions."""
     versions = []
     install.debian(("taskset", "util-linux"), ("openssl", "openssl"))
-    if names & set(BOTH):
+    if names & set(RABBITMQ):
         install.conda("rabbitmq-server", peers.RABBITMQ_VERSION)
-        versions.append(f"RabbitMQ {peers.RABBITMQ_VERSION} (conda-forge)")
+        versions.append(f"RabbitMQ {peers.RABBITMQ_VERSION}")
     if MOSQUITTO in names:
-        install.debian((MOSQUITTO_BINARY, "mosquitto"))
-        version = subprocess.run([MOSQUITTO_BINARY, "-h"], capture_output=True, text=True).stdout.split()[2]
-        versions.append(f"mosquitto {version} (Debian)")
+        install.conda("mosquitto", peers.MOSQUITTO_VERSION)
+        versions.append(f"mosquitto {peers.MOSQUITTO_VERSION}")
     return versions
 
 
@@ -150,15 +158,17 @@ def build_clients(directory: Path, *options: str) -> Path:
 
 
 class Runner:
-    def __init__(self, generator: Path, seconds: float) -> None:
+    def __init__(self, generator: Path, seconds: float, prefix: tuple[str, ...] = ()) -> None:
         # The generator is either `menzil bench` or its separate build, `menzil-bench`.
-        separate = subprocess.run([generator, "bench", "--help"], capture_output=True).returncode
-        self.generator, self.seconds = [str(generator)] if separate else [str(generator), "bench"], seconds
+        self.generator, self.seconds = [*prefix, str(generator)], seconds
+        if not subprocess.run([*self.generator, "bench", "--help"], capture_output=True).returncode:
+            self.generator.append("bench")
         self.menzils: dict[str, Path] = {}
         self.others: dict[tuple[str, str], Other] = {}  # by name and protocol
         self.clients: dict[str, list[str]] = {}
         self.tls: Path | None = None
         self.shared: dict[tuple[str, bool], Any] = {}
+        self.retired: list[Any] = []  # stopped, with their data still on disk
         _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
 
@@ -171,31 +181,37 @@ class Runner:
                        check=True, capture_output=True)
 
     def close(self) -> None:
-        while self.shared:
-            discard(self.shared.popitem()[1])
+        self.stop_shared()
         if self.tls:
             shutil.rmtree(self.tls.parent)
 
+    def stop_shared(self) -> None:
+        while self.shared:
+            self.retired.append(self.shared.popitem()[1])
+        self.delete_retired()
+
+    def delete_retired(self) -> None:
+        """Called between cases, so that the disk needs to settle once for all rounds."""
+        retired, self.retired = self.retired, []
+        discard(*retired)
+
     def run(self, case: Case, name: str) -> Result:
-        try:
-            if name == MACHINE:
-                result = self.generate(self._arguments(case))[case.row]
-                time.sleep(SETTLE_SECONDS if case.tool == "disk" else 0)
-                return result
-            if other := self.others.get((name, case.protocol)):
-                return self._load(case, name, other.arguments(), other.pid)
-            with self._node(case, name) as node:
-                return self._measure(case, name, node)
-        except (broker.BrokerFailed, rawamqp.ChannelClosed, OSError, subprocess.SubprocessError) as failure:
-            raise CaseFailed(str(failure)) from failure
+        if other := self.others.get((name, case.protocol)):
+            return self._load(case, name, other.arguments(), other.pid)
+        with self.node(case, name) as node:
+            return self._measure(case, name, node)
+
+    def arguments(self, case: Case, data: Path | None = None) -> list[str]:
+        values = {"SECONDS": str(self._seconds(case)), "DATA": str(data)}
+        return [values.get(word, word) for word in case.arguments.split()]
 
     def generate(self, arguments: list[str], pinned: bool = False) -> list[Result]:
         return output_of([*pin(pinned), *self.generator, *arguments, "--json", "--quiet"])
 
     @contextlib.contextmanager
-    def _node(self, case: Case, name: str) -> Iterator[Any]:
+    def node(self, case: Case, name: str) -> Iterator[Any]:
         """A running broker. It is kept for later cases unless the case needs a new one or fails."""
-        fresh = case.memory if name in BOTH else case.fresh  # RabbitMQ takes many seconds to start.
+        fresh = case.memory if name in RABBITMQ else case.fresh  # RabbitMQ takes many seconds to start.
         key = (CLASSIC if name == QUORUM else name, case.persistence and name == MOSQUITTO)
         node, keep, tls = None if fresh else self.shared.pop(key, None), False, None if fresh else self.tls
         try:
@@ -203,7 +219,7 @@ class Runner:
                 if case.memory and name in self.menzils:
                     evict(self.menzils[name])
                 node = (Menzil(self.menzils[name], case.settings, tls) if name in self.menzils
-                        else Mosquitto(case.persistence, tls) if name == MOSQUITTO else RabbitMq(tls))
+                        else Mosquitto(case.persistence, tls) if name == MOSQUITTO else RabbitMq(tls, name == STREAM))
                 node.start()
             yield node
             keep = not fresh
@@ -211,13 +227,16 @@ class Runner:
             if keep:
                 self.shared[key] = node
             elif node:
-                discard(node)
-            os.sync()  # The next case must not wait for this one's writes and deletions.
+                node.kill9()
+                self.retired.append(node)
+            os.sync()  # The next round must not wait for this one's writes and deletions.
 
     def _measure(self, case: Case, name: str, node: Any) -> Result:
         pid = serving_process(node.process.pid)
         cores = "0" if case.pinned else ",".join(map(str, os.sched_getaffinity(0)))
         subprocess.run(["taskset", "-a", "-c", "-p", cores, str(pid)], check=True, stdout=subprocess.DEVNULL)
+        if case.vhosts:
+            return self._load_vhosts(case, name, node, pid)
         if case.tls:
             address = node.tls_address(case.protocol)
             target = ["--uri", f"amqps://{address}"] if case.protocol == "amqp" else ["--tls", "--connect", address]
@@ -227,18 +246,32 @@ class Runner:
         result = self._load(case, name, target, pid, node.data)
         return result | recover(node, result["confirmed"]) if case.recovery else result
 
+    def _load_vhosts(self, case: Case, name: str, node: Any, pid: int) -> Result:
+        """One generator for each virtual host. Each of them reports the CPU time of the whole broker."""
+        vhosts = [f"busy-{number}" for number in range(case.vhosts)]
+        for vhost in vhosts:
+            node.api().put(f"vhosts/{vhost}", {})
+            node.api().put(f"permissions/{vhost}/guest", {"configure": ".*", "write": ".*", "read": ".*"})
+        with ThreadPoolExecutor(case.vhosts) as pool:
+            targets = (["--uri", node.uri.replace("%2F", vhost)] for vhost in vhosts)
+            results = list(pool.map(lambda target: self._load(case, name, target, pid), targets))
+        rate, cpu = sum(result["per_second"] for result in results), "broker_cpu_seconds_per_million"
+        return {"per_second": rate, cpu: sum(one[cpu] * one["per_second"] for one in results) / case.vhosts / rate}
+
     def _load(self, case: Case, name: str, target: list[str], pid: int | None, data: Path | None = None) -> Result:
+        """The generator's first row, with its second one under `next`."""
         quorum = ["quorum"] if name == QUORUM else []
         if case.tool in LIBRARIES:
-            return output_of([*pin(case.pinned), *self.clients[case.tool], target[1], str(self.seconds / 4), *quorum])
-        arguments = self._arguments(case, data) + target
+            seconds = str(self._seconds(case) / 4)
+            return output_of([*pin(case.pinned), *self.clients[case.tool], target[1], seconds, *quorum])
+        arguments = self.arguments(case, data) + target
         arguments += [] if name in self.menzils else case.peer_arguments.split()
         arguments += (["--pid", str(pid)] if pid else []) + (["--queue-type", *quorum] if quorum else [])
-        return self.generate(arguments, case.pinned)[case.row]
+        first, *others = self.generate(arguments, case.pinned)
+        return first | {"next": others[0]} if others else first
 
-    def _arguments(self, case: Case, data: Path | None = None) -> list[str]:
-        values = {"SECONDS": str(self.seconds), "DATA": str(data), "TEMPORARY": tempfile.gettempdir()}
-        return [values.get(word, word) for word in case.arguments.split()]
+    def _seconds(self, case: Case) -> float:
+        return self.seconds * (2 if case.long else 1)
 
 
 def pin(pinned: bool) -> list[str]:
@@ -257,10 +290,12 @@ def recover(node: Any, confirmed: int) -> Result:
         return {"ready_seconds": time.monotonic() - began, "lost": confirmed - queue.message_count}
 
 
-def discard(node: Any) -> None:
-    node.kill9()
-    size = sum(path.stat().st_size for path in node.data.rglob("*"))
-    node.close()
+def discard(*nodes: Any) -> None:
+    size = 0
+    for node in nodes:
+        node.kill9()
+        size += sum(path.stat().st_size for path in node.data.rglob("*"))
+        node.close()
     time.sleep(SETTLE_SECONDS if size > SETTLE_BYTES else 0)
 
 

@@ -1,96 +1,101 @@
-"""Measures streams beside RabbitMQ's, with `menzil bench stream` and 100-byte messages. Needs 15 GB of disk."""
+"""Runs the stream cases, with `menzil bench stream` and 100-byte messages."""
 
 import contextlib
 import random
 import statistics
 import time
-from collections import defaultdict
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import rawstream
 
-from . import argument_parser, page
-from .runner import Menzil, Result, broker, discard, evict, generate, peers, serving_process
+from .cases import Case
+from .runner import CaseFailed, Result, Runner, evict, serving_process
 
-MENZIL, RABBITMQ = "Menzil", "RabbitMQ"
-Figures = Iterator[tuple[str, float]]
+REPLAYED_MESSAGES, RECENT_MESSAGES = "5M", "500k"
 
 
-class Bench:
-    def __init__(self, binary: Path, label: str) -> None:
-        self.binary = binary
-        if label == MENZIL:
-            self.node: Any = Menzil(binary, (), None)
-            self.node.start()
-            self.port = self.node.ports["stream"]
-        else:
-            self.node, self.port = peers.serve.RabbitMq4(), broker.free_port()
-            self.node.data = self.node.folder / "mnesia"
-            self.node.enable_streams(self.port)
-            self.node.start()
+def run(runner: Runner, case: Case, name: str) -> Result:
+    _, method, *numbers = case.arguments.split()
+    with runner.node(case, name) as node:
+        return dict(getattr(Streams(runner, node), method)(*map(int, numbers)))
 
-    def close(self) -> None:
-        discard(self.node)
 
-    def load(self, arguments: str) -> list[Result]:
-        return generate(self.binary, f"stream --connect=127.0.0.1:{self.port} --pid={self.pid()} {arguments}")
+class Streams:
+    """Each public method is a case. Streams are never deleted, because that would disturb the next case."""
 
-    def pid(self) -> int:
-        return serving_process(self.node.process.pid)
+    def __init__(self, runner: Runner, node: Any) -> None:
+        self.runner, self.node = runner, node
 
-    def counter(self, file: str, name: str) -> int:
-        return int(Path(f"/proc/{self.pid()}/{file}").read_text().split(f"\n{name}:")[1].split()[0])
+    def publish(self) -> Result:
+        published, replayed = self._load(f"--name new{time.monotonic_ns()} --messages 2M")
+        return published | {"next": replayed}
 
-    def evict(self) -> None:
-        for path in self.node.data.rglob("*"):
-            with contextlib.suppress(OSError):
-                if path.is_file():
-                    evict(path)
+    def from_disk(self) -> Result:
+        replay = self._stored("replayed", REPLAYED_MESSAGES)
+        self._evict()
+        return self._load(replay)[0]
 
-    def bursts(self) -> Figures:
-        words = f"--name burst{time.monotonic_ns()} --messages 10M --only"
-        published = self.load(f"{words} publish")[0]
-        yield "Publish, 100 messages per frame, messages/s", published["per_second"]
-        yield "Publish, broker CPU seconds per million", published["broker_cpu_seconds_per_million"]
-        rates = [self.load(f"{words} replay")[0]["per_second"] for _ in range(3)]
-        yield "First replay, messages/s", rates[0]
-        yield "Third replay, messages/s", rates[2]
-        self.evict()
-        yield "Replay from disk, messages/s", self.load(f"{words} replay")[0]["per_second"]
+    def again(self) -> Result:
+        replay = self._stored("replayed", REPLAYED_MESSAGES)
+        self._load(replay)
+        return self._load(replay)[0]
 
-    def slow(self) -> Figures:
-        self.load("--name slow --messages 50k --batch 1 --window 1 --only publish")
-        rates = [self.load("--name slow --messages 50k --only replay")[0]["per_second"] for _ in range(9)]
-        yield "Replay of a stream written one confirm at a time, messages/s", statistics.median(rates)
+    def readers(self) -> Result:
+        return self._load(f"--name recent{time.monotonic_ns()} --messages {RECENT_MESSAGES} --readers 10")[1]
 
-    def interleaved(self) -> Figures:
-        for batch, messages in (100, 200_000), (10, 50_000), (1, 30_000):
-            words = f"--name mixed{batch} --messages {messages} --streams 101 --batch {batch} --only"
-            self.load(f"{words} publish")
-            self.evict()
-            before, title = self.counter("io", "read_bytes"), f"One of 101 streams, {batch} per frame, from disk"
-            yield f"{title}, messages/s", self.load(f"{words} replay")[0]["per_second"]
-            yield f"{title}, bytes read per body byte", (self.counter("io", "read_bytes") - before) / messages / 100
+    def slow(self) -> Result:
+        return self._load(self._stored("slow", "20k", "--batch 1 --window 1"))[0]
 
-    def scale(self, millions: int) -> Figures:
-        began, title = time.time(), f"{millions} million retained"
-        self.load(f"--name large --messages {millions}M --only publish")
+    def mixed(self, batch: int, messages: int) -> Result:
+        replay = self._stored(f"mixed{batch}", str(messages), f"--streams 101 --batch {batch}")
+        self._evict()
+        before = self._counter("io", "read_bytes")
+        result = self._load(replay)[0]
+        return result | {"read_per_body_byte": (self._counter("io", "read_bytes") - before) / messages / 100}
+
+    def retained(self, millions: int) -> Result:
+        began = time.time()
+        replay = self._stored("large", f"{millions}M")
         ended = time.time()
         self.node.kill9()
         killed = time.monotonic()
         self.node.start()
-        yield f"{title}, ms from SIGKILL until ready", (time.monotonic() - killed) * 1000
-        with contextlib.closing(rawstream.Client.open((self.node.host, self.port))) as client:
-            assert client.resolve("large.0", rawstream.NEXT) == millions * 10**6
-            offsets = [rawstream.at_offset(random.randrange(millions * 10**6)) for _ in range(50)]
+        result = {"ready_seconds": time.monotonic() - killed}
+        with contextlib.closing(rawstream.Client.open((self.node.host, self.node.stream_port))) as client:
+            if (kept := client.resolve("large.0", rawstream.NEXT)) != millions * 10**6:
+                raise CaseFailed(f"the stream has {kept:,} of {millions} million messages after the restart")
+            offsets = [rawstream.at_offset(random.randrange(kept)) for _ in range(50)]
             times = [rawstream.at_time(int(1000 * random.uniform(began, ended - 0.3))) for _ in range(50)]
             for kind, starts in ("offset", offsets), ("time", times):
-                self.evict()
-                yield f"{title}, ms to seek by {kind}", statistics.median(seek(client, start) for start in starts)
-        self.load(f"--name large --messages {millions}M --only replay")
-        yield f"{title}, peak MiB from the restart through a replay", self.counter("status", "VmHWM") / 1024
+                self._evict()
+                result[f"seek_{kind}_ms"] = statistics.median(seek(client, start) for start in starts)
+        self._load(replay)
+        return result | {"peak_kib": self._counter("status", "VmHWM")}
+
+    def _stored(self, name: str, messages: str, options: str = "") -> str:
+        """Publishes the stream unless the broker has it, and returns the arguments that replay it."""
+        words = f"--name {name} --messages {messages} --only"
+        if name not in self.node.streams:
+            self._load(f"{options} {words} publish")
+            self.node.streams.add(name)
+        return f"{words} replay"
+
+    def _load(self, arguments: str) -> list[Result]:
+        return self.runner.generate(["stream", f"--connect={self.node.host}:{self.node.stream_port}",
+                                     f"--pid={self._pid()}", *arguments.split()])
+
+    def _pid(self) -> int:
+        return serving_process(self.node.process.pid)
+
+    def _counter(self, file: str, name: str) -> int:
+        return int(Path(f"/proc/{self._pid()}/{file}").read_text().split(f"\n{name}:")[1].split()[0])
+
+    def _evict(self) -> None:
+        for path in self.node.data.rglob("*"):
+            with contextlib.suppress(OSError):
+                if path.is_file():
+                    evict(path)
 
 
 def seek(client: rawstream.Client, start: bytes) -> float:
@@ -101,29 +106,3 @@ def seek(client: rawstream.Client, start: bytes) -> float:
     seconds = time.monotonic() - began
     client.call(rawstream.UNSUBSCRIBE, b"\0")
     return seconds * 1000
-
-
-def main() -> None:
-    arguments = argument_parser(__doc__).parse_args()
-    binary, results = arguments.binary, defaultdict[str, dict[str, list[float]]](lambda: defaultdict(list))
-
-    def note(label: str, figures: Figures) -> None:
-        for title, value in figures:
-            results[title][label].append(value)
-            print(f"{label}: {title}: {page.number(value)}", flush=True)
-
-    with contextlib.ExitStack() as stack:
-        both = {label: stack.enter_context(contextlib.closing(Bench(binary, label))) for label in (MENZIL, RABBITMQ)}
-        for case in [Bench.bursts] * 3 + [Bench.slow, Bench.interleaved]:
-            for label, bench in both.items():
-                note(label, case(bench))
-    for millions in 10, 100:
-        with contextlib.closing(Bench(binary, MENZIL)) as bench:
-            note(MENZIL, bench.scale(millions))
-    table = page.markdown(["100-byte messages", MENZIL, RABBITMQ], [
-        [title, *(page.number(statistics.median(row[one]) if row[one] else None) for one in (MENZIL, RABBITMQ))]
-        for title, row in results.items()])
-    print(table)
-    if arguments.write:
-        page.publish("streams", f"with RabbitMQ {peers.RABBITMQ_VERSION}. The first five rows are medians of three "
-                                "alternating rounds of 10 million messages", table)

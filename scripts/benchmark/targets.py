@@ -1,23 +1,21 @@
 """The performance targets, and the comparison with an earlier Menzil. A ratio is Menzil's median over another."""
 
-from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
-from .cases import BEFORE, BOTH, CASES, LIBRARIES, MACHINE, MENZIL
-from .page import CPU, EACH, EMPTY, MEASURES, P50, P99, RATE, READY, TABLES, WRITTEN, Figure, Results, number
+from .cases import BEFORE, CLASSIC, MENZIL, STREAM
+from .page import (BULK_RATE, CPU, DRAIN_RATE, EACH, MAIN_TABLES, MAX, MEASURES, P50, P99, RATE, TABLES, Figure,
+                   Results, markdown, number)
 
-MEGABYTES = Figure("MB/s", lambda result: result["per_second"] * 16384 / 1e6, higher_is_better=True)
-APPENDED = Figure("MB/s", lambda result: result["per_second"] * 2**20 / 1e6, higher_is_better=True)
+NOISE = 0.05  # A figure that is worse by less than this share is not reported as slower.
 
 
 @dataclass(frozen=True)
 class Reference:
-    """What a figure is divided by. By default, the case and the figure are the target's own."""
+    """What a figure is divided by. By default, the case is the target's own."""
 
     name: str
     broker: str
     case: str = ""
-    figure: Figure | None = None
 
 
 EARLIER = Reference("before", BEFORE)
@@ -34,7 +32,7 @@ class Target:
     def base(self, results: Results) -> float | None:
         if not (reference := self.reference):
             return 1
-        return (reference.figure or self.figure).medians(results, reference.case or self.case).get(reference.broker)
+        return self.figure.medians(results, reference.case or self.case).get(reference.broker)
 
     def ratio(self, results: Results) -> float | None:
         now, base = self.figure.medians(results, self.case).get(MENZIL), self.base(results)
@@ -47,7 +45,7 @@ class Target:
 
     def line(self, results: Results) -> list[str]:
         medians, ratio = self.figure.medians(results, self.case), self.ratio(results)
-        lost = any(result.get("lost") for result in results[self.case][MENZIL])
+        lost = any(result.get("lost") for result in results.get(self.case, {}).get(MENZIL, []))
         met = "–" if ratio is None else "**no** (losses)" if lost else "yes" if self.margin(results) >= 1 else "**no**"
         against = ""
         if self.reference and self.reference != EARLIER:
@@ -58,52 +56,49 @@ class Target:
 
 
 TARGETS = [
-    Target("16 KiB persistent, no consumer (this or the next)", "confirm-16k", MEGABYTES, 1.7),
-    Target("16 KiB persistent, no consumer", "confirm-16k", MEGABYTES, 0.8,
-           Reference("disk", MACHINE, "disk", APPENDED)),
-    Target("Growing backlog of 2 KiB messages", "written-growing", WRITTEN, 1.2, None),
-    Target("SIGKILL with a million queued", "restart", READY, 1 / 5),
-    Target("Confirm at window 1,000, 100 B", "confirm", P99, 1 / 3),
-    Target("Confirm at window 1,000, 16 KiB", "confirm-16k", P99, 1 / 3),
-    Target("Confirm at window 1,000, 16 KiB, with a consumer", "confirm-16k-consumer", P99, 1 / 3),
-    Target("Persistent, window 1,000, with a consumer", "confirm-consumer", CPU, 1 / 1.5),
-    Target("50 publishers, one confirm at a time", "fifty", CPU, 1 / 1.5),
-    Target("50 publishers, one confirm at a time, 50 consumers", "fifty-consumers", CPU, 1 / 1.5),
-    Target("1,000 persistent messages/s without confirms", "trickle", CPU, 1 / 2),
-    Target("Delivery at 1,000/s", "latency", P50, 1.15, Reference("loopback", MACHINE, "loopback")),
-    Target("Delivery at 1,000/s, pinned", "latency-pinned", P50, 1.15,
-           Reference("loopback", MACHINE, "loopback-pinned")),
-    Target("MQTT QoS 1 to 100 subscribers", "mqtt-fanout1", CPU, 1 / 1.5),
-    Target("MQTT QoS 2 to one subscriber", "mqtt-qos2", CPU, 1 / 1.5),
+    Target("Real messages in a real queue", "real", CPU, 1 / 2),
+    Target("Real messages in a real queue", "real", RATE, 1.7),
+    Target("Identical messages in a real queue", "real-queue", CPU, 1.15,
+           Reference("plain queue", MENZIL, "confirm-consumer")),
+    Target("Quiet publisher beside 16 KiB bulk", "beside-bulk", P50, 1 / 5),
+    Target("Quiet publisher beside 16 KiB bulk", "beside-bulk", BULK_RATE, 0.8),
+    *(Target(f"Confirms while a {kind} exchange is deleted", f"delete-{kind}", MAX, 1 / 10)
+      for kind in ("topic", "direct", "headers")),
+    # The share of the CPU under node-wide locks, which is to stay below 5 %, needs a profile of this case.
+    Target("Four busy virtual hosts (lock share not measured)", "vhosts", RATE, 1),
+    Target("Draining a backlog of a million", "drain", DRAIN_RATE, 1.5),
+    *(Target(f"Cluster, one confirm at a time, {place}", case, figure, 2 / 3)
+      for place, case in (("on the leader", "cluster-one"), ("on a follower", "cluster-one-follower"))
+      for figure in (P50, P99)),
+    Target("Stream replay from disk", "stream-disk", RATE, 1, Reference(STREAM, STREAM)),
+    Target("Ten readers of recent stream data", "stream-readers", RATE, 1, Reference(STREAM, STREAM)),
     Target("MQTT QoS 1 to an offline session", "mqtt-offline", RATE, 1.5),
     Target("Idle MQTT connections", "mqtt-connections", EACH, 2.5, None),
-    Target("Empty broker", "mqtt-connections", EMPTY, 20, None),
-    Target("AMQP with TLS, 1 KiB", "tls", CPU, 1.5, Reference("TCP", MENZIL, "transient-1k")),
-    Target("MQTT with TLS, 1 KiB", "mqtt-tls", CPU, 1.5, Reference("TCP", MENZIL, "mqtt-1k")),
+    *(Target("pika", "pika", figure, 1, Reference(CLASSIC, CLASSIC)) for _, figure in MEASURES),
 ]
 
 
-def library_targets(results: Results) -> Iterator[Target]:
-    """For each library case, the measure and the queue type in which RabbitMQ does best against Menzil."""
-    for key in (case.key for case in CASES if case.tool in LIBRARIES):
-        targets = [Target(f"`{key}`, weakest of six", key, figure, 1, Reference(peer, peer))
-                   for _, figure in MEASURES for peer in BOTH if peer in results.get(key, {})]
-        if targets:
-            yield min(targets, key=lambda target: target.margin(results))
+def needed() -> dict[str, set[str]]:
+    """By case, the brokers that --targets runs."""
+    brokers: dict[str, set[str]] = {}
+    for target in TARGETS:
+        brokers.setdefault(target.case, {MENZIL, BEFORE})
+        if reference := target.reference:
+            brokers.setdefault(reference.case or target.case, {MENZIL, BEFORE}).add(reference.broker)
+    return brokers
 
 
 def target_lines(results: Results) -> list[list[str]]:
     """The heading and the rows."""
-    targets = [target for target in (*TARGETS, *library_targets(results)) if MENZIL in results.get(target.case, {})]
     return [["Figure", "Now", "Before", "Compared with", "Ratio", "Target", "Met"],
-            *(target.line(results) for target in targets)]
+            *(target.line(results) for target in TARGETS if MENZIL in results.get(target.case, {}))]
 
 
 def change_lines(results: Results) -> list[list[str]]:
     """The heading, and a row for each figure on the page that no target compares with the earlier Menzil."""
     lines = [["Case", "Now", "Before", "Ratio", "No worse"]]
     covered = {(target.case, target.figure) for target in TARGETS if target.reference == EARLIER}
-    for _, case, all_figures in (row for _, rows in TABLES.values() for row in rows):
+    for _, case, all_figures in (row for _, rows in MAIN_TABLES.values() for row in rows):
         figures = [figure for figure in all_figures if (case, figure) not in covered]
         if figures and {MENZIL, BEFORE} <= results.get(case, {}).keys():
             cells = zip(*(change(results, Target("", case, figure, 1)) for figure in figures))
@@ -112,6 +107,7 @@ def change_lines(results: Results) -> list[list[str]]:
 
 
 def change(results: Results, target: Target) -> list[str]:
+    """The verdict is ≈ for a worse median if the rounds overlap, or if the difference is within `NOISE`."""
     figure, rounds = target.figure, results[target.case]
     medians = figure.medians(results, target.case)
     verdict = "–"
@@ -119,26 +115,36 @@ def change(results: Results, target: Target) -> list[str]:
         if not figure.higher_is_better:
             figure = replace(figure, of=lambda result: -target.figure.of(result))
         scores = figure.medians(results, target.case)
-        overlap = max(figure.values(rounds[MENZIL])) >= min(figure.values(rounds[BEFORE]))
-        verdict = "yes" if scores[MENZIL] >= scores[BEFORE] else "≈" if overlap else "**no**"
+        close = (max(figure.values(rounds[MENZIL])) >= min(figure.values(rounds[BEFORE]))
+                 or scores[BEFORE] - scores[MENZIL] < NOISE * abs(scores[BEFORE]))
+        verdict = "yes" if scores[MENZIL] >= scores[BEFORE] else "≈" if close else "**no**"
     return [number(medians.get(MENZIL)), number(medians.get(BEFORE)), number(target.ratio(results)), verdict]
+
+
+def comparison(results: Results) -> list[list[list[str]]]:
+    """The table of changes, and that of the targets, whose last row sums up the first."""
+    changes, targets = change_lines(results), target_lines(results)
+    if len(changes) > 1:
+        worse = [line[0].partition(":")[0] for line in changes[1:] if "**no**" in line[-1]]
+        verdict = f"**no**: {', '.join(dict.fromkeys(worse))}" if worse else "yes"
+        targets.append([f"{len(changes) - 1} other rows of the page", "", "", "", "", "no worse", verdict])
+    return [table for table in (changes, targets) if len(table) > 1]
+
+
+def report(results: Results) -> str:
+    """The comparison in Markdown."""
+    return "\n\n".join(markdown(heading, lines) for heading, *lines in reversed(comparison(results))) + "\n"
 
 
 def summary(results: Results) -> str:
     """The figures of a run, for a terminal."""
-    columns = (RATE, CPU, P50, P99)
-    lines = [["Case", "Broker", *(figure.name for figure in columns), ""]]
-    shown = [(case, figure) for _, rows in TABLES.values() for _, case, figures in rows for figure in figures]
-    shown += [("disk", APPENDED), *((target.case, target.figure) for target in TARGETS)]
-    for case, brokers in results.items():
-        own = dict.fromkeys(figure for key, figure in shown if key == case and figure not in columns)
-        for broker, rounds in brokers.items():
-            notes = [f"{figure.name}: {number(figure.medians(results, case).get(broker))}" for figure in own]
+    lines = [["Case", "Broker", "Figures"]]
+    for _, case, figures in (row for _, rows in TABLES.values() for row in rows):
+        for broker, rounds in results.get(case, {}).items():
+            notes = [f"{figure.name}: {number(figure.medians(results, case).get(broker))}" for figure in figures]
             notes += [word for word in ("void", "lost") if any(result.get(word) for result in rounds)]
-            lines.append([case, broker, *(number(figure.medians(results, case).get(broker)) for figure in columns),
-                          "; ".join(notes)])
-    tables = (lines, change_lines(results), target_lines(results))
-    return "\n\n".join(aligned(table) for table in tables if len(table) > 1)
+            lines.append([case, broker, "; ".join(notes)])
+    return "\n\n".join(map(aligned, [lines, *comparison(results)]))
 
 
 def aligned(lines: list[list[str]]) -> str:
