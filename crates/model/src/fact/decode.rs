@@ -217,6 +217,11 @@ fn decode_with_notes(mut reader: Reader<'_>, content: Content) -> Result<Fact, F
     if reader.rest().first() == Some(&tag::NOTED) {
         return Err(FactError::Invalid("nested annotations"));
     }
+    if matches!(content, Content::Keep)
+        && let Some(published) = decode_without_envelope(reader.rest(), notes)
+    {
+        return Ok(Fact::Published(published));
+    }
     let Fact::Published(mut published) = decode_body(reader, content, GROUP_DEPTH_MAX)? else {
         return Err(FactError::Invalid("annotations without a message"));
     };
@@ -224,6 +229,23 @@ fn decode_with_notes(mut reader: Reader<'_>, content: Content) -> Result<Fact, F
     published.message =
         message.map(|message| Arc::new(Arc::unwrap_or_clone(message).with_notes(notes)));
     Ok(Fact::Published(published))
+}
+
+/// Decodes a message that has only notes and a body, such as a batch of the stream protocol, with
+/// one copy of the body. Returns `None` for any other fact.
+fn decode_without_envelope(bytes: &[u8], notes: &[u8]) -> Option<Published> {
+    let mut reader = Reader::new(bytes.strip_prefix(&[tag::PUBLISHED])?);
+    let extent = decode_extent(&mut reader).ok()?;
+    let entries = decode_entries(&mut reader).ok()?;
+    let has_no_envelope = reader.short_string().ok()?.is_empty()
+        && reader.short_string().ok()?.is_empty()
+        && reader.long_string().ok()?.is_empty();
+    has_no_envelope.then(|| Published {
+        message: Some(Message::noted_into(None, notes, reader.rest())),
+        extent,
+        entries,
+        keys: None,
+    })
 }
 
 /// Decodes a queue id, a removal reason and the ranges of entries.
