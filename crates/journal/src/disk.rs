@@ -73,6 +73,9 @@ pub trait DiskFile: Send + Sync {
     /// Hints that a sequential reader has reached this offset. The call may block while it reads
     /// ahead.
     fn read_ahead(&self, _offset: u64) {}
+    /// Hints that the file is complete, and that it will be read in order, perhaps many times.
+    #[doc(hidden)]
+    fn expect_replays(&self) {}
     /// Makes the bytes (and the length needed to find them) durable.
     fn sync_data(&self) -> io::Result<()>;
     /// The length in bytes.

@@ -9,7 +9,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::io::{self, IoSlice};
 use std::os::unix::fs::{DirBuilderExt as _, FileExt, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use rustix::fs::{FlockOperation, flock};
@@ -80,6 +80,7 @@ impl OsDisk {
             changes: AtomicU64::new(0),
             end: AtomicU64::new(u64::MAX),
             direct: OnceLock::new(),
+            is_replayed: AtomicBool::new(false),
             history: ReadRegionTracker::default(),
             shared: Arc::clone(&self.shared),
         }
@@ -175,6 +176,9 @@ pub struct OsFile {
     end: AtomicU64,
     /// The handle for direct I/O, opened on first use.
     direct: OnceLock<Option<File>>,
+    /// All reads use the page cache; see [`DiskFile::expect_replays`]. A segment that is reused
+    /// gets a new handle.
+    is_replayed: AtomicBool,
     history: ReadRegionTracker,
     shared: Arc<SharedBuffers>,
 }
@@ -187,9 +191,12 @@ impl OsFile {
         direct.as_ref()
     }
 
-    /// Returns the state that decides which blocks a read may cache, or `None` if the file has no
-    /// handle for direct I/O.
+    /// Returns the state that decides which blocks a read may cache, or `None` if the file is read
+    /// through the page cache.
     fn direct_read_source(&self) -> Option<DirectReadSource<'_>> {
+        if self.is_replayed.load(Ordering::Relaxed) {
+            return None;
+        }
         let direct = self.direct.get()?.as_ref()?;
         let changes = self.changes.load(Ordering::SeqCst);
         Some(DirectReadSource {
@@ -366,6 +373,15 @@ impl DiskFile for OsFile {
     fn read_ahead(&self, offset: u64) {
         if let Some(source) = self.direct_read_source() {
             self.shared.blocks.read_ahead(source, offset);
+        }
+    }
+
+    /// The kernel reads ahead without blocking a thread, and its copy serves all readers.
+    #[cfg(target_os = "linux")]
+    fn expect_replays(&self) {
+        if !self.is_replayed.swap(true, Ordering::Relaxed) {
+            // Doubles the kernel's read-ahead. A failure affects only performance.
+            let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::Sequential);
         }
     }
 
