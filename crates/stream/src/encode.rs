@@ -1,7 +1,7 @@
 //! Encodes what the server sends.
 
-use crc_fast::{CrcAlgorithm, checksum};
-use menzil_core::{Chunk, StreamError, StreamReply};
+use crc32fast::Hasher;
+use menzil_core::{Chunk, Outbox, StreamError, StreamReply};
 use menzil_model::wire::Writer as _;
 
 use crate::code::Code;
@@ -184,41 +184,47 @@ pub(crate) fn confirm(
 }
 
 /// With `committed`, the first offset of the newest committed entry, it is version 2.
-pub(crate) fn deliver(out: &mut Vec<u8>, chunk: &Chunk, committed: Option<u64>) {
-    const HEADER_BYTES: usize = 48;
-    frame(
-        out,
-        key::DELIVER,
-        1 + u16::from(committed.is_some()),
-        |out| {
-            out.put_u8(chunk.subscription);
-            let start = out.len() + if committed.is_some() { 8 } else { 0 } + HEADER_BYTES;
-            let mut header = Vec::with_capacity(start - out.len());
-            out.resize(start, 0);
-            let content = chunk.write(out);
-            let data = out.get(start..).unwrap_or_default();
-            if let Some(committed) = committed {
-                header.put_u64(committed.max(content.first_offset));
+pub(crate) fn deliver(outbox: &mut Outbox, chunk: &Chunk, committed: Option<u64>) {
+    /// The key, the version, the subscription and the chunk's header.
+    const HEADER_BYTES: usize = 2 + 2 + 1 + 48;
+    let (mut parts, mut data_bytes, mut checksum) = (Vec::new(), 0, Hasher::new());
+    let content = chunk.for_each_part(|part, shared| {
+        match shared {
+            Some(shared) => {
+                let known = *shared.get_or_init(|| crc32fast::hash(&part));
+                checksum.combine(&Hasher::new_with_initial_len(known, part.len() as u64));
             }
-            // The magic number and version, and the type of a chunk with messages.
-            header.put(&[0x50, 0]);
-            header.put_u16(u16::try_from(content.entries).unwrap_or(u16::MAX));
-            header.put_u32(u32::try_from(content.messages).unwrap_or(u32::MAX));
-            header.put_u64(chunk.time_ms);
-            // The epoch.
-            header.put_u64(1);
-            header.put_u64(content.first_offset);
-            header.put_u32(
-                u32::try_from(checksum(CrcAlgorithm::Crc32IsoHdlc, data)).unwrap_or_default(),
-            );
-            header.put_u32(count(data.len()));
-            // No trailer and no Bloom filter.
-            header.put_u64(0);
-            if let Some(place) = out.get_mut(start - header.len()..start) {
-                place.copy_from_slice(&header);
-            }
-        },
-    );
+            None => checksum.update(&part),
+        }
+        data_bytes += part.len();
+        parts.push(part);
+    });
+    let committed_bytes = committed.map_or(0, |_| size_of::<u64>());
+    outbox.write(|out| {
+        out.reserve(size_of::<u32>() + HEADER_BYTES + committed_bytes);
+        out.put_u32(count(HEADER_BYTES + committed_bytes + data_bytes));
+        out.put_u16(key::DELIVER);
+        out.put_u16(1 + u16::from(committed.is_some()));
+        out.put_u8(chunk.subscription);
+        if let Some(committed) = committed {
+            out.put_u64(committed.max(content.first_offset));
+        }
+        // The magic number and version, and the type of a chunk with messages.
+        out.put(&[0x50, 0]);
+        out.put_u16(u16::try_from(content.entries).unwrap_or(u16::MAX));
+        out.put_u32(u32::try_from(content.messages).unwrap_or(u32::MAX));
+        out.put_u64(chunk.time_ms);
+        // The epoch.
+        out.put_u64(1);
+        out.put_u64(content.first_offset);
+        out.put_u32(checksum.finalize());
+        out.put_u32(count(data_bytes));
+        // No trailer and no Bloom filter.
+        out.put_u64(0);
+    });
+    for part in parts {
+        outbox.share(part);
+    }
 }
 
 pub(crate) fn consumer_update(

@@ -127,9 +127,7 @@ impl Outbound {
             self.outbox.end(),
             self.delivers_committed.then_some(committed),
         );
-        let mut frame = Vec::with_capacity(usize::try_from(chunk.credit_bytes).unwrap_or_default());
-        encode::deliver(&mut frame, chunk, committed);
-        self.outbox.share(frame.into());
+        encode::deliver(&mut self.outbox, chunk, committed);
         self.outbox.mark(start, chunk.credit_bytes);
     }
 

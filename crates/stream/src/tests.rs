@@ -1,3 +1,5 @@
+mod replay;
+
 use menzil_core::{Effect, SendBuffer, StreamOutput};
 use menzil_model::ConnectionId;
 use proptest::prelude::*;

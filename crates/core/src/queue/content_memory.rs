@@ -80,6 +80,11 @@ impl MessageMemory {
         std::mem::replace(&mut self.bytes_max, bytes_max) != bytes_max
     }
 
+    /// Returns the limit on the entries that the readers of streams share.
+    pub(crate) fn shared_stream_bytes_max(&self) -> u64 {
+        self.bytes_max / 2
+    }
+
     /// Returns the memory used by messages, in bytes.
     pub(crate) fn used_bytes(&self) -> u64 {
         self.bytes

@@ -4,12 +4,10 @@
 //! and its size is less than two disk reads (`disk_read_bytes` each) plus one entry.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
-use menzil_model::{Message, Sequence};
+use menzil_model::Sequence;
 
-use super::BatchMetadata;
-use crate::api::FetchRequest;
+use super::{BatchMetadata, LoadedEntry};
 use crate::queue::{QueueIndex, QueueItem};
 
 /// A reader's position and read-ahead window.
@@ -35,12 +33,12 @@ struct ReadAheadEntry {
     bytes: u64,
     is_requested: bool,
     /// `None` while the message is being read from disk, or if the read failed.
-    message: Option<Arc<Message>>,
+    message: Option<LoadedEntry>,
 }
 
 /// The stream entry at a reader's position, with its message in memory.
 pub(crate) struct EntryAtCursor<'a> {
-    pub(crate) message: &'a Arc<Message>,
+    pub(crate) loaded: &'a LoadedEntry,
     /// The entry's first offset; `end` is the offset after its last message.
     pub(crate) start: u64,
     pub(crate) end: u64,
@@ -67,39 +65,44 @@ impl Cursor {
         &mut self,
         start: u64,
         item: &QueueItem,
-        message: &Arc<Message>,
+        entry: &LoadedEntry,
         run_bytes: u64,
     ) {
         if self.loaded == start && self.window_bytes < run_bytes {
-            self.push_read_ahead_entry(item, Some(Arc::clone(message)));
+            self.push_read_ahead_entry(item, Some(entry.clone()));
         }
     }
 
-    /// Returns the entries to read from disk next: none while a read is in progress, or while
-    /// `disk_read_bytes` are already in memory.
-    pub(crate) fn request_read_ahead(
+    /// Adds the next entries to the read-ahead window, unless a read is in progress or
+    /// `disk_read_bytes` are already in memory. `load` returns an entry that is in memory. For any
+    /// other, it must ensure that a disk read follows.
+    pub(crate) fn read_ahead(
         &mut self,
         index: &QueueIndex,
         end: u64,
         run_bytes: u64,
-    ) -> Vec<FetchRequest> {
-        let mut wanted = Vec::new();
+        mut load: impl FnMut(&QueueItem) -> Option<LoadedEntry>,
+    ) {
         if self.pending_reads > 0 || self.loaded >= end || self.window_bytes >= run_bytes {
-            return wanted;
+            return;
         }
         let bytes_max = self.window_bytes + run_bytes;
         for item in index.ready_items_after(Sequence(self.loaded)) {
-            self.push_read_ahead_entry(&item, None);
-            wanted.push(item.disk_read_request());
+            let entry = load(&item);
+            self.pending_reads += usize::from(entry.is_none());
+            self.push_read_ahead_entry(&item, entry);
             if self.window_bytes >= bytes_max {
                 break;
             }
         }
-        self.pending_reads = wanted.len();
-        wanted
     }
 
-    fn push_read_ahead_entry(&mut self, item: &QueueItem, message: Option<Arc<Message>>) {
+    /// The offset up to which the reader has its entries, or has requested them.
+    pub(crate) fn read_ahead_end(&self) -> u64 {
+        self.loaded
+    }
+
+    fn push_read_ahead_entry(&mut self, item: &QueueItem, message: Option<LoadedEntry>) {
         self.loaded = item.sequence.0;
         self.window_bytes += item.message_memory_bytes();
         self.window.push_back(ReadAheadEntry {
@@ -114,7 +117,7 @@ impl Cursor {
 
     /// Stores the messages that this cursor waits for from the result of any reader's disk read,
     /// which is sorted by sequence.
-    pub(crate) fn store_fetched_messages(&mut self, messages: &[(Sequence, Option<Arc<Message>>)]) {
+    pub(crate) fn store_fetched_messages(&mut self, messages: &[(Sequence, Option<LoadedEntry>)]) {
         let Some((first, _)) = messages.first().filter(|_| self.pending_reads > 0) else {
             return;
         };
@@ -149,13 +152,14 @@ impl Cursor {
             (self.next, self.loaded) = (self.next.max(first), self.loaded.max(first));
             return None;
         };
-        let message = slot.message.as_ref()?;
-        let messages = BatchMetadata::from_message(message).map_or(1, |batch| batch.messages);
+        let loaded = slot.message.as_ref()?;
+        let messages =
+            BatchMetadata::from_message(&loaded.message).map_or(1, |batch| batch.messages);
         let start = slot.end.saturating_sub(messages);
         self.missed += start.saturating_sub(self.next);
         self.next = self.next.max(start);
         Some(EntryAtCursor {
-            message,
+            loaded,
             start,
             end: slot.end,
             time: slot.time,

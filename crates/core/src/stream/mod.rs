@@ -11,11 +11,12 @@ mod decompressed;
 mod messages;
 mod reader;
 mod refused;
+mod shared;
 mod tail;
 mod view;
 
 pub(crate) use crate::api::stream::{
-    BatchBuilder, BatchMetadata, Chunk, Pairs, StartOffset, StreamAction, StreamError,
+    BatchBuilder, BatchMetadata, Chunk, LoadedEntry, Pairs, StartOffset, StreamAction, StreamError,
     StreamOutput, StreamPublish, StreamReply,
 };
 pub(crate) use crate::queue::stream::{
@@ -33,5 +34,6 @@ pub(crate) use reader::{
     StreamFilter, Streams, Subscription,
 };
 pub(crate) use refused::RefusedIds;
+pub(crate) use shared::SharedEntries;
 pub(crate) use tail::DefragmentationBuffers;
 pub use view::{PublisherView, ReaderKind, ReaderView, StreamRun, StreamSummary, StreamView};

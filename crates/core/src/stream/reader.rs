@@ -6,8 +6,8 @@ use menzil_model::{ConnectionId, Map, Message, Name, Properties, QueueId, Table,
 
 use super::decompressed::DecompressionCache;
 use super::{
-    BEFORE_FIRST, BatchMetadata, Cursor, DefragmentationBuffers, StartOffset, StreamClient,
-    StreamMessages,
+    BEFORE_FIRST, BatchMetadata, Cursor, DefragmentationBuffers, SharedEntries, StartOffset,
+    StreamClient, StreamMessages,
 };
 use crate::memory::READ_BATCH_BYTES_MAX;
 use crate::queue::{ConsumerId, ConsumerRef};
@@ -33,6 +33,7 @@ pub(crate) struct Streams {
     /// The stream whose readers last used up the shard's CPU budget. It is served last next time.
     pub(crate) last_busy: Option<QueueId>,
     pub(crate) decompressed: DecompressionCache,
+    pub(crate) shared: SharedEntries,
     /// The connections of the stream protocol.
     pub(crate) clients: BTreeMap<ConnectionId, StreamClient>,
     pub(crate) tails: DefragmentationBuffers,
@@ -110,6 +111,7 @@ impl Streams {
         if readers.is_empty() {
             self.readers.remove(&stream);
             self.rotations.remove(&stream);
+            self.shared.release_stream(stream);
         }
         self.reader_count -= 1;
         Some(reader)
@@ -117,6 +119,7 @@ impl Streams {
 
     pub(crate) fn remove_stream_readers(&mut self, stream: QueueId) {
         self.tails.remove(stream);
+        self.shared.release_stream(stream);
         self.rotations.remove(&stream);
         let readers = self.readers.remove(&stream).unwrap_or_default();
         self.reader_count -= readers.len() as u64;

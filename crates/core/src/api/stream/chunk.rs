@@ -1,12 +1,20 @@
 //! Chunks: consecutive stream entries that are delivered to a subscription in one frame. They are
-//! built when reading, so their size does not depend on how the stream was written.
+//! assembled when reading, so their size does not depend on how the stream was written.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
+use bytes::Bytes;
 use menzil_model::Message;
 use menzil_model::wire::{Reader, Writer as _};
 
 use super::batch::{BatchMetadata, StreamEntry, contiguous_body};
+use crate::api::DELIVERY_OVERHEAD_BYTES;
+
+/// A smaller batch is copied into a chunk, which costs less than sending it as a part of its own.
+const SHARED_BYTES_MIN: u64 = 4 << 10;
+
+/// From this size on, combining a batch's known checksum costs less than computing it again.
+const SHARED_CHECKSUM_BYTES_MIN: usize = 16 << 10;
 
 /// The content of one `Deliver` frame.
 #[derive(Clone, Debug)]
@@ -20,11 +28,35 @@ pub struct Chunk {
     pub last_entry: (u64, u64),
     /// The bytes that the chunk counts against its connection's flow-control credit.
     pub credit_bytes: u64,
-    pub(crate) entries: Vec<Arc<Message>>,
+    pub(crate) entries: Vec<LoadedEntry>,
     /// The first offset of the first entry.
     pub(crate) start: u64,
     /// The first offset that the subscriber wants, which may be inside the first entry.
     pub(crate) from: u64,
+}
+
+/// The message of a stream entry, in memory. Its clones share the bytes and their checksum.
+#[derive(Clone, Debug)]
+pub(crate) struct LoadedEntry {
+    pub(crate) message: Arc<Message>,
+    /// The checksum of a large batch's inline body, once it has been sent to a subscription.
+    checksum: Option<Arc<OnceLock<u32>>>,
+}
+
+impl LoadedEntry {
+    pub(crate) fn new(message: &Arc<Message>) -> Self {
+        let is_large = message.inline_body().len() >= SHARED_CHECKSUM_BYTES_MIN;
+        Self {
+            message: Arc::clone(message),
+            checksum: (is_large && message.chunks().is_empty()).then(Arc::default),
+        }
+    }
+
+    /// Whether the stored bytes are sent as they are, without a copy.
+    fn is_sent_in_place(&self) -> bool {
+        self.message.body_bytes() >= SHARED_BYTES_MIN
+            && BatchMetadata::from_message(&self.message).is_some()
+    }
 }
 
 /// The first offset and the counts of the messages that [`Chunk::write`] has encoded.
@@ -41,24 +73,42 @@ pub struct ChunkContent {
 impl Chunk {
     /// Appends the entries in the protocol's encoding. Messages of other protocols are converted.
     pub fn write(&self, out: &mut Vec<u8>) -> ChunkContent {
+        self.for_each_part(|part, _| out.put(&part))
+    }
+
+    /// Passes the bytes of [`Chunk::write`] to `each`, in order. Large batches are not copied. A
+    /// part may come with a cell for its checksum, which all readers of that part share.
+    #[doc(hidden)]
+    pub fn for_each_part(
+        &self,
+        mut each: impl FnMut(Bytes, Option<&OnceLock<u32>>),
+    ) -> ChunkContent {
         let mut content = ChunkContent {
             first_offset: self.start,
             ..ChunkContent::default()
         };
-        for message in &self.entries {
-            let Some(batch) = BatchMetadata::from_message(message) else {
-                write_as_amqp1_entry(message, out);
-                (content.entries, content.messages) = (content.entries + 1, content.messages + 1);
-                continue;
-            };
-            let is_cut = content.entries == 0 && self.start < self.from;
-            content.entries += batch.entries;
-            content.messages += batch.messages;
-            if is_cut {
-                out.put(self.skip_entries_before_offset(&contiguous_body(message), &mut content));
+        let mut rest = self.entries.as_slice();
+        if let [first, others @ ..] = rest
+            && self.start < self.from
+            && let Some(batch) = BatchMetadata::from_message(&first.message)
+        {
+            (content.entries, content.messages, rest) = (batch.entries, batch.messages, others);
+            let body = contiguous_body(&first.message);
+            let wanted = self.skip_entries_before_offset(&body, &mut content);
+            each(body.slice_ref(wanted), None);
+        }
+        while let Some((first, others)) = rest.split_first() {
+            if first.is_sent_in_place() {
+                content.count(BatchMetadata::from_message(&first.message));
+                for part in first.message.body_parts() {
+                    each(part, first.checksum.as_deref());
+                }
+                rest = others;
             } else {
-                out.put(message.inline_body());
-                message.chunks().iter().for_each(|part| out.put(part));
+                let count = rest.iter().position(LoadedEntry::is_sent_in_place);
+                let (copied, others) = rest.split_at(count.unwrap_or(rest.len()));
+                each(copy_entries(copied, &mut content).into(), None);
+                rest = others;
             }
         }
         content
@@ -82,6 +132,32 @@ impl Chunk {
         }
         wanted
     }
+}
+
+impl ChunkContent {
+    /// Counts a stored batch, or else one message of another protocol.
+    fn count(&mut self, batch: Option<BatchMetadata<'_>>) {
+        self.entries += batch.map_or(1, |batch| batch.entries);
+        self.messages += batch.map_or(1, |batch| batch.messages);
+    }
+}
+
+/// Encodes small batches and messages of other protocols into one buffer.
+fn copy_entries(entries: &[LoadedEntry], content: &mut ChunkContent) -> Vec<u8> {
+    let estimate = |entry: &LoadedEntry| entry.message.total_bytes() + 2 * DELIVERY_OVERHEAD_BYTES;
+    let bytes: u64 = entries.iter().map(estimate).sum();
+    let mut out = Vec::with_capacity(usize::try_from(bytes).unwrap_or_default());
+    for LoadedEntry { message, .. } in entries {
+        let batch = BatchMetadata::from_message(message);
+        content.count(batch);
+        if batch.is_some() {
+            out.put(message.inline_body());
+            message.chunks().iter().for_each(|part| out.put(part));
+        } else {
+            write_as_amqp1_entry(message, &mut out);
+        }
+    }
+    out
 }
 
 fn write_as_amqp1_entry(message: &Message, out: &mut Vec<u8>) {

@@ -10,6 +10,7 @@ use super::Refusal;
 
 pub(crate) use batch::{BatchBuilder, BatchMetadata, contiguous_body};
 pub use batch::{StreamEntry, StreamPublish};
+pub(crate) use chunk::LoadedEntry;
 pub use chunk::{Chunk, ChunkContent};
 
 /// Where a stream consumer starts reading.

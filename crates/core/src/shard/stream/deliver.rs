@@ -38,6 +38,10 @@ const VISIT_STEPS: u64 = 32;
 /// A cost for its bytes is added if a filter expression rejects it.
 const CONVERSION_STEPS: u64 = 256;
 
+/// The CPU cost of taking an entry that another reader has loaded, and of adding it to a chunk, in
+/// steps of [`crate::budget`].
+const SHARED_ENTRY_STEPS: u64 = 64;
+
 /// Why delivery to a reader stopped.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum StopReason {
@@ -80,6 +84,7 @@ struct StreamDispatcher<'a> {
     budget: &'a mut CpuBudget,
     watch: &'a mut MonitoringState,
     settings: &'a ShardSettings,
+    has_other_readers: bool,
 }
 
 impl Shard {
@@ -125,7 +130,7 @@ impl Shard {
         self.streams
             .decompressed
             .resume_decompression(&mut self.budget);
-        let mut idle_visits = 0;
+        let (mut idle_visits, has_other_readers) = (0, readers.len() > 1);
         for _ in 0..line.waiting.len() {
             let Some(number) = line.waiting.pop_front() else {
                 break;
@@ -143,6 +148,7 @@ impl Shard {
                     budget: &mut self.budget,
                     watch: &mut self.watch,
                     settings: &self.settings,
+                    has_other_readers,
                 };
                 dispatcher.deliver_to_reader(cx, source, reader);
                 idle_visits += u64::from(reader.delivered == delivered);
@@ -156,42 +162,16 @@ impl Shard {
                 break;
             }
         }
+        if line.waiting.is_empty() {
+            // Every reader is at the end of the stream.
+            self.streams.shared.release_stream(source.id);
+        }
         // The CPU time for readers that got nothing is charged after the loop. Otherwise many
         // readers without credit would use up the budget in every call.
         self.budget.spend(idle_visits * VISIT_STEPS);
         if self.budget.is_spent() {
             self.streams.last_busy = Some(source.id);
         }
-    }
-
-    /// Passes messages that were read from disk to a stream's readers, and drops the entries whose
-    /// records are damaged.
-    pub(in crate::shard) fn handle_stream_read_result(
-        &mut self,
-        cx: &mut Context<'_>,
-        id: QueueId,
-        messages: &[(Sequence, Option<Arc<Message>>)],
-    ) {
-        for reader in self
-            .streams
-            .readers
-            .get_mut(&id)
-            .into_iter()
-            .flat_map(|all| all.values_mut())
-        {
-            reader.cursor.store_fetched_messages(messages);
-        }
-        for (sequence, _) in messages.iter().filter(|(_, message)| message.is_none()) {
-            if self
-                .queues
-                .by_id
-                .get(&id)
-                .is_some_and(|queue| queue.index.has_ready_entry(*sequence))
-            {
-                self.drop_damaged_entry(cx, id, *sequence);
-            }
-        }
-        self.queues.schedule_queue(id);
     }
 }
 
@@ -202,6 +182,22 @@ impl StreamDispatcher<'_> {
         source: &StreamSnapshot,
         reader: &mut Reader,
     ) {
+        while self.deliver_and_read_ahead(cx, source, reader) {
+            if self.budget.is_spent() {
+                self.streams.unfinished.insert(source.id);
+                break;
+            }
+        }
+        reader.cursor.shrink();
+    }
+
+    /// Returns whether the reader waits for entries and may just have found some in memory.
+    fn deliver_and_read_ahead(
+        &mut self,
+        cx: &mut Context<'_>,
+        source: &StreamSnapshot,
+        reader: &mut Reader,
+    ) -> bool {
         let stop = match reader.role {
             ReaderProtocol::Consumer {
                 consumer: Some(consumer_ref),
@@ -232,22 +228,18 @@ impl StreamDispatcher<'_> {
         // A reader that has just been served will soon want more, so its next entries are read
         // ahead.
         let may_read_ahead = reader.delivered > 0 && reader.cursor.read_ahead_bytes() > 0;
-        if (stop == StopReason::Starved || may_read_ahead)
-            && let Some(queue) = self.queues.by_id.get(&source.id)
-        {
-            let wanted = (reader.cursor).request_read_ahead(
-                &queue.index,
-                queue.stream_end_offset(),
-                self.streams.disk_read_bytes_max(self.settings),
-            );
-            if let Some(last) = wanted.last() {
-                self.streams
-                    .tails
-                    .discard_if_read_overlaps(source.id, last.sequence.0);
-            }
-            self.queues.request_disk_read(cx, source.id, wanted);
+        if stop != StopReason::Starved && !may_read_ahead {
+            return false;
         }
-        reader.cursor.shrink();
+        let shared_count = self.streams.read_ahead(
+            self.queues,
+            self.settings,
+            cx,
+            (source.id, self.has_other_readers),
+            &mut reader.cursor,
+        );
+        self.budget.spend(shared_count * SHARED_ENTRY_STEPS);
+        stop == StopReason::Starved && shared_count > 0
     }
 
     fn deliver_to_amqp_consumer(
@@ -300,7 +292,7 @@ impl StreamDispatcher<'_> {
                 break StopReason::Starved;
             };
             let (index, end) = (entry.index, entry.end);
-            let open = || StreamMessages::new(&source.name, entry.message, from, end);
+            let open = || StreamMessages::new(&source.name, &entry.loaded.message, from, end);
             let rest = messages.get_or_insert_with(open);
             if !rest.prepare_decompressed_batch(
                 source.id,
@@ -536,18 +528,17 @@ impl Streams {
         };
         let (mut after, mut entries, mut end) = (source.copied_index, 0, start);
         while let Some(entry) = cursor.peek(source.first).filter(|entry| entry.start == end) {
-            let bytes =
-                chunk.credit_bytes + entry.message.total_bytes() + 2 * DELIVERY_OVERHEAD_BYTES;
-            entries += BatchMetadata::from_message(entry.message).map_or(1, |batch| batch.entries);
+            let message = &entry.loaded.message;
+            let bytes = chunk.credit_bytes + message.total_bytes() + 2 * DELIVERY_OVERHEAD_BYTES;
+            entries += BatchMetadata::from_message(message).map_or(1, |batch| batch.entries);
             let fits = bytes <= bytes_max
                 && entries <= CHUNK_ENTRIES_MAX
                 && entry.time.saturating_sub(time) <= CHUNK_SPAN_MS;
-            if !(chunk.entries.is_empty()
-                || fits && filter.is_none_or(|one| one.matches(entry.message)))
+            if !(chunk.entries.is_empty() || fits && filter.is_none_or(|one| one.matches(message)))
             {
                 break;
             }
-            chunk.entries.push(Arc::clone(entry.message));
+            chunk.entries.push(entry.loaded.clone());
             (chunk.credit_bytes, after, end) = (bytes, after.max(entry.index), entry.end);
             cursor.next = end;
         }
@@ -565,9 +556,10 @@ fn skip_filtered_out_entries(
     while let Some(filter) = filter
         && let Some(entry) = cursor
             .peek(first)
-            .filter(|entry| !filter.matches(entry.message))
+            .filter(|entry| !filter.matches(&entry.loaded.message))
     {
-        let filtered_bytes = entry.message.notes().len() + entry.message.properties().len();
+        let message = &entry.loaded.message;
+        let filtered_bytes = message.notes().len() + message.properties().len();
         budget.spend(VISIT_STEPS + filtered_bytes as u64);
         cursor.next = entry.end;
     }

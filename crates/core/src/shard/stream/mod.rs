@@ -6,6 +6,7 @@ mod deliver;
 mod invariants;
 mod offsets;
 mod publish;
+mod read_ahead;
 mod request;
 mod subscribe;
 mod view;
@@ -32,6 +33,18 @@ impl Shard {
     /// Looks up a stream by name.
     pub fn stream_id(&self, name: &[u8]) -> Option<QueueId> {
         self.queues.stream_id(&self.topology, name)
+    }
+
+    /// Whether the queue exists and is a stream.
+    #[doc(hidden)]
+    pub fn is_stream(&self, id: QueueId) -> bool {
+        self.queues.stream(id).is_some()
+    }
+
+    /// Bytes of the stream entries that are kept for readers that have yet to reach them.
+    #[doc(hidden)]
+    pub fn shared_stream_bytes(&self) -> u64 {
+        self.streams.shared.bytes()
     }
 
     /// Writes a stream's newest entries again as one journal record, if they are so scattered that
@@ -146,8 +159,8 @@ impl Shard {
 }
 
 impl Streams {
-    /// Appends an entry to a stream. Its message stays in memory only for the readers that have
-    /// caught up with the end of the stream.
+    /// Appends an entry to a stream. Its message stays in memory only for the readers that are
+    /// near the end of the stream.
     pub(super) fn apply_stream_append(
         &mut self,
         queues: &mut Queues,
@@ -157,7 +170,6 @@ impl Streams {
         message: Option<&Arc<Message>>,
         is_only_target: bool,
     ) {
-        let run_bytes = self.disk_read_bytes_max(settings);
         let Some(queue) = queues.by_id.get_mut(&id) else {
             return;
         };
@@ -174,12 +186,8 @@ impl Streams {
         queue.counters.entered += item.sequence.0.saturating_sub(start);
         queue.index.insert(item, None, 0);
         (self.tails).add(id, start, item, message.filter(|_| is_only_target));
-        if let Some((message, readers)) = message.zip(self.readers.get_mut(&id)) {
-            for reader in readers.values_mut().filter(|reader| reader.is_active()) {
-                reader
-                    .cursor
-                    .buffer_appended_entry(start, &item, message, run_bytes);
-            }
+        if let Some(message) = message {
+            self.offer_appended_entry(queues, settings, (id, start), &item, message);
         }
     }
 }
@@ -242,12 +250,6 @@ impl Queues {
             }
         };
         offset.max(stream.first)
-    }
-}
-
-impl Streams {
-    fn disk_read_bytes_max(&self, settings: &ShardSettings) -> u64 {
-        self.disk_read_bytes(settings.content_bytes_max / 2)
     }
 }
 

@@ -20,6 +20,11 @@ impl Batch<'_> {
         (self.state.shard).open_stream_client(link.id, user, chunk_bytes);
     }
 
+    /// Whether the queue exists and is a stream.
+    pub fn is_stream(&self, queue: QueueId) -> bool {
+        self.state.shard.is_stream(queue)
+    }
+
     /// See [`menzil_core::Shard::stream_request`].
     pub fn stream_request(
         &mut self,

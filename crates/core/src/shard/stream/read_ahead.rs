@@ -1,0 +1,131 @@
+//! Brings the entries of a stream to the cursors of its readers: as they are appended, from the
+//! entries that readers share, or from disk.
+
+use std::sync::Arc;
+
+use menzil_model::{Message, QueueId, Sequence};
+
+use super::Shard;
+use crate::api::Context;
+use crate::queue::QueueItem;
+use crate::shard::ShardSettings;
+use crate::shard::queues::Queues;
+use crate::stream::{Cursor, LoadedEntry, SharedEntries, Streams};
+
+impl Shard {
+    /// Passes messages that were read from disk to a stream's readers, and drops the entries whose
+    /// records are damaged.
+    pub(in crate::shard) fn handle_stream_read_result(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        messages: &[(Sequence, Option<Arc<Message>>)],
+    ) {
+        self.streams.store_read_result(id, messages);
+        for (sequence, _) in messages.iter().filter(|(_, message)| message.is_none()) {
+            if self
+                .queues
+                .by_id
+                .get(&id)
+                .is_some_and(|queue| queue.index.has_ready_entry(*sequence))
+            {
+                self.drop_damaged_entry(cx, id, *sequence);
+            }
+        }
+        self.queues.schedule_queue(id);
+    }
+}
+
+impl Streams {
+    /// Extends a cursor's window, and requests the entries that no other reader has loaded or is
+    /// loading. Returns the number of entries that needed no request.
+    pub(super) fn read_ahead(
+        &mut self,
+        queues: &mut Queues,
+        settings: &ShardSettings,
+        cx: &mut Context<'_>,
+        (id, has_other_readers): (QueueId, bool),
+        cursor: &mut Cursor,
+    ) -> u64 {
+        let Some(queue) = queues.by_id.get(&id) else {
+            return 0;
+        };
+        let run_bytes = self.disk_read_bytes_max(settings);
+        let bytes_max = queues.content.shared_stream_bytes_max();
+        let (mut wanted, mut shared_count) = (Vec::new(), 0);
+        cursor.read_ahead(&queue.index, queue.stream_end_offset(), run_bytes, |item| {
+            if let Some(entry) = self.shared.get(id, item) {
+                shared_count += 1;
+                return entry.loaded.clone();
+            }
+            wanted.push(item.disk_read_request());
+            if has_other_readers {
+                self.shared.insert(id, item, None, bytes_max);
+            }
+            None
+        });
+        if let Some(last) = wanted.last() {
+            self.tails.discard_if_read_overlaps(id, last.sequence.0);
+        }
+        queues.request_disk_read(cx, id, wanted);
+        shared_count
+    }
+
+    fn store_read_result(&mut self, id: QueueId, messages: &[(Sequence, Option<Arc<Message>>)]) {
+        let Some(readers) = self.readers.get_mut(&id) else {
+            return;
+        };
+        let entries: Vec<_> = messages
+            .iter()
+            .map(|(sequence, message)| (*sequence, message.as_ref().map(LoadedEntry::new)))
+            .collect();
+        let mut slowest = u64::MAX;
+        for reader in readers.values_mut() {
+            reader.cursor.store_fetched_messages(&entries);
+            if reader.is_active() {
+                slowest = slowest.min(reader.cursor.read_ahead_end());
+            }
+        }
+        self.shared.release_through(id, slowest);
+        for (sequence, entry) in entries.iter().filter(|(sequence, _)| sequence.0 > slowest) {
+            self.shared.complete_read((id, sequence.0), entry.as_ref());
+        }
+    }
+
+    /// Gives a new entry, whose first offset is `start`, to the readers that have caught up, and
+    /// keeps it for those that are not far behind.
+    pub(super) fn offer_appended_entry(
+        &mut self,
+        queues: &Queues,
+        settings: &ShardSettings,
+        (id, start): (QueueId, u64),
+        item: &QueueItem,
+        message: &Arc<Message>,
+    ) {
+        let run_bytes = self.disk_read_bytes_max(settings);
+        let Some(readers) = self.readers.get_mut(&id) else {
+            return;
+        };
+        let (entry, end) = (LoadedEntry::new(message), item.sequence.0);
+        let (mut slowest, mut nearest) = (u64::MAX, None);
+        for reader in readers.values_mut().filter(|reader| reader.is_active()) {
+            (reader.cursor).buffer_appended_entry(start, item, &entry, run_bytes);
+            let position = reader.cursor.read_ahead_end();
+            slowest = slowest.min(position);
+            if position < end {
+                nearest = nearest.max(Some(position));
+            }
+        }
+        self.shared.release_through(id, slowest);
+        // The distance is estimated from the size of this entry.
+        let entries_behind = nearest.map(|position| (end - position).div_ceil(end - start));
+        let bytes_max = queues.content.shared_stream_bytes_max();
+        if entries_behind.is_some_and(|count| SharedEntries::could_hold(count, item, bytes_max)) {
+            self.shared.insert(id, item, Some(entry), bytes_max);
+        }
+    }
+
+    fn disk_read_bytes_max(&self, settings: &ShardSettings) -> u64 {
+        self.disk_read_bytes(settings.content_bytes_max / 2)
+    }
+}
