@@ -513,7 +513,12 @@ pub fn read_short_message(
     if decode_extent(&mut reader)?.chunks.count > 0 {
         return Err(FactError::Invalid("chunks do not match the message body"));
     }
-    decode_entries(&mut reader)?;
+    for _ in 0..reader.varint()? {
+        // The queue, sequence and expiry time of an entry.
+        reader.varint()?;
+        reader.varint()?;
+        decode_time(&mut reader)?;
+    }
     decode_message(&mut reader, spare)
 }
 
