@@ -27,6 +27,17 @@ pub(crate) struct QueueMemory {
 }
 
 impl QueueMemory {
+    /// Passes each field to `visit` as a number; see [`super::DormantSession`].
+    pub(super) fn visit_numbers(&mut self, visit: &mut impl FnMut(&mut u64)) {
+        visit(&mut self.bytes);
+        visit(&mut self.pinned);
+        for flag in [&mut self.is_listed, &mut self.is_recently_used] {
+            let mut number = u64::from(*flag);
+            visit(&mut number);
+            *flag = number != 0;
+        }
+    }
+
     pub(crate) fn mark_recently_used(&mut self) {
         self.is_recently_used = true;
     }
