@@ -162,6 +162,10 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
         self.tracker = None;
     }
 
+    pub(crate) fn is_tracking_changes(&self) -> bool {
+        self.tracker.is_some()
+    }
+
     /// Returns the next slot to copy, with its item if any, and marks the slot as copied.
     pub(crate) fn next_slot_to_copy(&mut self) -> Option<(usize, Option<&V>)> {
         let watch = self.tracker.as_mut()?;

@@ -5,8 +5,8 @@
 //! copied beforehand in batches ([`Draft`]); queues that change afterwards are copied again.
 
 use menzil_model::fact::{
-    Binding, Destination, ExchangeDefinition, Packed, Packing, PolicyDefinition, QueueDefinition,
-    Ranges, Returned, StoredEntry, Why,
+    Binding, Destination, Packed, Packing, PolicyDefinition, QueueDefinition, Ranges, Returned,
+    StoredEntry, Why,
 };
 use menzil_model::{ExchangeId, Fact, Map, Name, QueueId, Sequence, Set};
 
@@ -17,7 +17,7 @@ use crate::memory::drop_paged_out_entries;
 use crate::mqtt::{RetainedTopics, SessionSnapshot, SortedTopicBlock, session_checkpoint_bytes};
 use crate::queue::{DeduplicationSnapshot, IndexPageContent, Queue, QueueItem};
 use crate::stream::Stream;
-use crate::topology::BindingsSnapshot;
+use crate::topology::{BindingsSnapshot, ExchangesSnapshot};
 
 /// A snapshot of a shard's durable state.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub struct Frozen {
     users_deleted_through: u64,
     transiently_bound: Vec<ExchangeId>,
     policies: Vec<PolicyDefinition>,
-    exchanges: Vec<ExchangeDefinition>,
+    exchanges: ExchangesSnapshot,
     queues: Vec<Option<QueueSnapshot>>,
     bindings: BindingsSnapshot,
     retained: Vec<SortedTopicBlock>,
@@ -64,7 +64,7 @@ struct QueueSnapshot {
 
 impl Frozen {
     /// Passes the snapshot to `sink` as journal facts, in an order that [`Shard::apply`] accepts.
-    pub fn write(mut self, sink: &mut dyn FnMut(&Fact)) {
+    pub fn write(self, sink: &mut dyn FnMut(&Fact)) {
         sink(&Fact::VirtualHostCreated { name: self.name });
         sink(&Fact::Numbering {
             exchange: self.next_exchange,
@@ -80,16 +80,17 @@ impl Frozen {
         for policy in self.policies {
             sink(&Fact::PolicySet(policy));
         }
-        self.exchanges.sort_unstable_by_key(|exchange| exchange.id);
-        for exchange in &self.exchanges {
-            sink(&Fact::ExchangeDeclared(exchange.clone()));
+        let mut exchanges: Vec<_> = self.exchanges.iter().filter(|one| one.durable).collect();
+        exchanges.sort_unstable_by_key(|exchange| exchange.id);
+        for exchange in &exchanges {
+            sink(&Fact::ExchangeDeclared((*exchange).clone()));
         }
         for exchange in self.transiently_bound {
             sink(&super::auto_delete::transient_binding_marker(exchange));
         }
         let mut queues: Vec<_> = self.queues.into_iter().flatten().collect();
         queues.sort_unstable_by_key(|queue| queue.definition.id);
-        let exchanges = self.exchanges.iter();
+        let exchanges = exchanges.into_iter();
         let exchanges: Map<_, _> = exchanges.map(|exchange| (exchange.id, exchange)).collect();
         let ids: Set<_> = queues.iter().map(|queue| queue.definition.id).collect();
         let mut lent = Vec::new();
@@ -309,14 +310,23 @@ impl Shard {
     }
 
     /// Like [`Shard::freeze`], but reuses the unchanged queues that `draft` has already copied.
+    /// The draft is ignored if the shard was reset or replaced since it began.
     pub fn freeze_draft(&mut self, mut draft: Draft) -> Frozen {
+        if !self.queues.by_id.is_tracking_changes() {
+            return self.freeze();
+        }
         while self.queues.snapshot_next_queue(&mut draft) {}
         self.queues.by_id.stop_tracking_changes();
         self.build_snapshot(draft.queues)
     }
 
+    /// Ends an incremental checkpoint without a snapshot.
+    #[doc(hidden)]
+    pub fn abandon_draft(&mut self) {
+        self.queues.by_id.stop_tracking_changes();
+    }
+
     fn build_snapshot(&self, queues: Vec<Option<QueueSnapshot>>) -> Frozen {
-        let exchanges = self.topology.exchanges();
         Frozen {
             name: self.name.clone(),
             next_exchange: self.next_exchange,
@@ -324,7 +334,7 @@ impl Shard {
             users_deleted_through: self.users_deleted_through,
             transiently_bound: self.transiently_bound.iter().copied().collect(),
             policies: self.policies.all().cloned().collect(),
-            exchanges: exchanges.filter(|one| one.durable).cloned().collect(),
+            exchanges: self.topology.snapshot_exchanges(),
             queues,
             bindings: self.topology.snapshot_bindings(),
             retained: self.sessions.snapshot_retained(),
@@ -452,7 +462,7 @@ impl Queues {
 const QUEUES_PER_COPY: usize = 500;
 
 /// The number of queue slots that one step of [`Shard::checkpoint_bytes`] examines.
-pub const QUEUES_PER_SCAN: usize = 5000;
+pub const QUEUES_PER_SCAN: usize = 1000;
 
 /// The checkpoint size of one deduplication key.
 const DEDUPLICATION_KEY_BYTES: u64 = 20;

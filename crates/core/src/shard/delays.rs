@@ -157,12 +157,10 @@ impl Shard {
 
     /// Returns the statistics of each exchange that delays messages, sorted by exchange name.
     pub fn delays(&self) -> Vec<DelaySummary> {
-        let stores = self
-            .queues
-            .by_id
-            .values()
-            .filter(|queue| queue.holds_delayed_messages());
-        let mut all: Vec<_> = stores
+        let exchanges = self.topology.exchanges().filter(|one| one.delays());
+        let ids = exchanges.map(|one| QueueId::store_of(one.id, StorePurpose::Delay));
+        let mut all: Vec<_> = ids
+            .filter_map(|id| self.queues.by_id.get(&id))
             .map(|queue| DelaySummary {
                 exchange: queue.definition.name.clone(),
                 count: queue.index.len(),

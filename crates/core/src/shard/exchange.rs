@@ -42,6 +42,8 @@ impl Shard {
         self.watch.deleted.clear();
         self.take_discards();
         self.queues.releases.enable_reference_release();
+        // A follower may be promoted while its checkpoint is being prepared.
+        self.abandon_draft();
         self.targets.seed(now);
         let mut effects = Vec::new();
         let mut cx = Context {
@@ -493,10 +495,10 @@ pub(super) fn cascade_deleted_exchanges(
         let Some(destination) = going.pop() else {
             return gone;
         };
-        for binding in topology.bindings_to(destination) {
-            *lost.entry(binding.source).or_default() += 1;
-            if sources.last() != Some(&binding.source) {
-                sources.push(binding.source);
+        for (source, count) in topology.auto_delete_sources(destination) {
+            *lost.entry(source).or_default() += count;
+            if sources.last() != Some(&source) {
+                sources.push(source);
             }
         }
     }

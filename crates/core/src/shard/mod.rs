@@ -216,11 +216,11 @@ impl Shard {
     pub fn new(settings: ShardSettings) -> Self {
         Self {
             queues: Queues::new(&settings),
+            topology: Topology::with_disposer(settings.rules.disposer),
             settings,
             name: Name::empty(),
             terms: VirtualHostOptions::default(),
             counted: None,
-            topology: Topology::default(),
             clients: Clients::new(),
             next_exchange: 1,
             next_queue: 1,

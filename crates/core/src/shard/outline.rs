@@ -1,12 +1,12 @@
-//! A virtual host's topology for export. Queues are copied in batches, and sorting happens after
-//! the shard's lock is released.
+//! A virtual host's topology for export. Exchanges and bindings come from snapshots, queues are
+//! copied in batches, and sorting happens after the shard's lock is released.
 
 use menzil_model::fact::{Binding, Destination, ExchangeDefinition, QueueDefinition};
 use menzil_model::{Map, Name};
 
 use super::checkpoint::binding_sort_key;
 use super::{QUEUES_PER_SCAN, Shard};
-use crate::topology::BindingsSnapshot;
+use crate::topology::{BindingsSnapshot, ExchangesSnapshot};
 
 /// Exchanges, queues and bindings as they were declared.
 #[derive(Debug)]
@@ -15,11 +15,21 @@ pub struct Outline {
     pub exchanges: Vec<ExchangeDefinition>,
     /// The queues, except exclusive queues, those named `amq.…` and those of MQTT sessions.
     pub queues: Vec<QueueDefinition>,
+    /// The exchanges, until they are copied to `exchanges`.
+    uncopied: Option<ExchangesSnapshot>,
     bindings: BindingsSnapshot,
     next_slot: usize,
 }
 
 impl Outline {
+    /// Fills in the exchanges after [`Shard::begin_outline`]. This does not need the shard.
+    #[doc(hidden)]
+    pub fn copy_exchanges(&mut self) {
+        if let Some(snapshot) = self.uncopied.take() {
+            self.exchanges.extend(snapshot.iter().cloned());
+        }
+    }
+
     /// Calls `each` with the source name, the destination name and every binding between the
     /// exported objects, sorted by those names.
     pub fn each_binding(&self, each: &mut dyn FnMut(&Name, &Name, &Binding)) {
@@ -53,8 +63,17 @@ impl Outline {
 impl Shard {
     /// Begins an export. Call [`Shard::outline_queues`] until it returns false.
     pub fn outline(&self) -> Outline {
+        let mut outline = self.begin_outline();
+        outline.copy_exchanges();
+        outline
+    }
+
+    /// As [`Shard::outline`], but leaves the exchanges to [`Outline::copy_exchanges`].
+    #[doc(hidden)]
+    pub fn begin_outline(&self) -> Outline {
         Outline {
-            exchanges: self.topology.exchanges().cloned().collect(),
+            exchanges: Vec::new(),
+            uncopied: Some(self.topology.snapshot_exchanges()),
             queues: Vec::new(),
             bindings: self.topology.snapshot_bindings(),
             next_slot: 0,

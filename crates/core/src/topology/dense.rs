@@ -47,6 +47,11 @@ impl<T: Copy> DenseList<T> {
         self.0.len()
     }
 
+    /// The number of items that fit into its memory. Removals do not reduce it.
+    pub(crate) fn capacity(&self) -> usize {
+        self.0.capacity()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -24,7 +24,7 @@ impl Topology {
             "each binding is found"
         );
         let gone: Set<usize> = self.removal.deleted_nodes.iter().copied().collect();
-        let (mut outgoing, mut incoming) = (0, 0);
+        let (mut outgoing, mut incoming, mut exchanges) = (0, 0, 0);
         for (number, point) in self.nodes.iter() {
             assert!(!point.is_unused(), "a point serves nothing");
             assert_eq!(gone.contains(&number), point.is_deleted);
@@ -35,12 +35,19 @@ impl Topology {
             }
             outgoing += point.outgoing.len();
             incoming += point.incoming.len();
+            if let Some(sources) = &point.sources {
+                assert_eq!(**sources, self.count_sources(point), "sources are counted");
+            }
             if let Some(exchange) = point.exchange() {
+                exchanges += 1;
+                let copy = self.definitions.get(exchange.definition_slot);
+                assert_eq!(copy, Some(&exchange.definition), "a definition has a copy");
                 exchange
                     .index
                     .check_invariants(&self.active_bindings(point));
             }
         }
+        assert_eq!(exchanges, self.definitions.len(), "no copy is left over");
         assert_eq!(outgoing, self.bindings.len(), "each binding begins once");
         assert_eq!(incoming, self.bindings.len(), "each binding ends once");
         let dead = self

@@ -28,6 +28,7 @@ mod random;
 mod removal;
 mod single;
 mod slab;
+mod sources;
 mod subset;
 mod taps;
 mod trie;
@@ -71,6 +72,8 @@ pub struct Topology {
     node_slots: Map<Destination, usize>,
     exchange_names: Map<Name, usize>,
     queue_names: Map<Name, usize>,
+    /// Copies of the exchanges' definitions, for snapshots.
+    definitions: CowSlab<ExchangeDefinition>,
     bindings: CowSlab<BindingRecord>,
     binding_slots: BindingSlots,
     /// The total size of all binding arguments.
@@ -82,6 +85,9 @@ pub struct Topology {
     removal: PendingCleanup,
     taps: IngestRouteIndex,
 }
+
+/// A snapshot of all exchanges.
+pub(crate) type ExchangesSnapshot = SlabSnapshot<ExchangeDefinition>;
 
 /// A snapshot of all bindings.
 #[derive(Clone, Debug)]
@@ -156,9 +162,12 @@ impl Topology {
     pub fn declare_exchange(&mut self, definition: ExchangeDefinition) {
         let number = self.node_slot_or_insert(Destination::Exchange(definition.id));
         let name = definition.name.clone();
-        let role = NodeRole::Exchange(Box::new(Exchange::new(definition)));
+        let slot = self.definitions.insert(definition.clone());
+        let role = NodeRole::Exchange(Box::new(Exchange::new(definition, slot)));
         if self.declare_node(number, role) {
             self.exchange_names.insert(name, number);
+        } else {
+            self.definitions.remove(slot);
         }
     }
 
@@ -221,8 +230,11 @@ impl Topology {
 
     /// All exchanges.
     pub fn exchanges(&self) -> impl Iterator<Item = &ExchangeDefinition> {
-        let points = self.nodes.iter();
-        points.filter_map(|(_, point)| point.exchange().map(|exchange| &exchange.definition))
+        self.definitions.iter().map(|(_, definition)| definition)
+    }
+
+    pub(crate) fn snapshot_exchanges(&self) -> ExchangesSnapshot {
+        self.definitions.snapshot()
     }
 }
 
@@ -275,7 +287,7 @@ impl Topology {
         match self.binding_slots.find(&self.bindings, &binding) {
             Some(number) if self.is_binding_dead(number) => self.remove_binding(number),
             Some(_) => return false,
-            None => {}
+            None => self.free_dead_binding(),
         }
         self.generation += 1;
         self.arguments_bytes += binding.arguments.as_bytes().len() as u64;
@@ -303,6 +315,7 @@ impl Topology {
         {
             record.incoming = point.incoming.push(number);
         }
+        self.count_source(source, target);
         self.index_binding_if_declared(number);
         true
     }

@@ -5,6 +5,7 @@ use menzil_model::{Name, QueueId, StorePurpose, Table, Value};
 
 use super::dense::DenseList;
 use super::index::BindingIndex;
+use super::sources::SourceCounts;
 use crate::arguments::Retention;
 use crate::statistics::Publishes;
 
@@ -17,6 +18,9 @@ pub(crate) struct TopologyNode {
     pub(crate) outgoing: DenseList<usize>,
     /// The slots of the incoming bindings.
     pub(crate) incoming: DenseList<usize>,
+    /// The number of incoming bindings by the slot of their source, once there are many. A deletion
+    /// then visits each source instead of each binding.
+    pub(crate) sources: Option<Box<SourceCounts>>,
     /// Whether the queue or exchange is deleted, but its bindings are not freed yet.
     pub(crate) is_deleted: bool,
     /// The number of outgoing bindings whose destination is deleted.
@@ -38,6 +42,8 @@ pub(crate) enum NodeRole {
 #[derive(Clone, Debug)]
 pub(crate) struct Exchange {
     pub(crate) definition: ExchangeDefinition,
+    /// The slot of the definition's copy in the topology's table of definitions.
+    pub(crate) definition_slot: usize,
     pub(crate) index: BindingIndex,
     /// The arguments from policies that change how its bindings match.
     pub(crate) policy_arguments: Table,
@@ -64,6 +70,7 @@ impl TopologyNode {
             role: NodeRole::Undeclared,
             outgoing: DenseList::default(),
             incoming: DenseList::default(),
+            sources: None,
             is_deleted: false,
             dead_outgoing: 0,
         }
@@ -119,7 +126,7 @@ impl Exchange {
         self.definition.kind == ExchangeKind::RecentHistory
     }
 
-    pub(crate) fn new(definition: ExchangeDefinition) -> Self {
+    pub(crate) fn new(definition: ExchangeDefinition, definition_slot: usize) -> Self {
         let index = BindingIndex::new(&definition);
         let store = Retention::of_exchange(&definition)
             .map(|_| QueueId::store_of(definition.id, StorePurpose::Retention));
@@ -128,6 +135,7 @@ impl Exchange {
         let mut exchange = Self {
             is_broker_only: only_broker_may_publish(&definition.name),
             definition,
+            definition_slot,
             publishes: Publishes::default(),
             index,
             policy_arguments: Table::empty(),

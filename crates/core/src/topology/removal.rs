@@ -2,22 +2,27 @@
 //!
 //! A node can have any number of bindings, and freeing them all at once would stall the shard.
 //! Deletion therefore releases the name and marks the node as undeclared. Its bindings become
-//! *dead*: they route nothing and are not listed. Their memory is freed incrementally between other
-//! work.
+//! *dead*: they route nothing and are not listed. Their memory is freed in steps, with a pause after
+//! each. Every new binding also frees a dead one, so dead bindings cannot accumulate. Large indexes
+//! and lists, which can only be freed as a whole, go to the I/O driver's [`Disposer`].
 
 use std::collections::VecDeque;
 
 use menzil_model::fact::{Binding, Destination};
 
 use super::Topology;
-use super::index::DestinationFilter;
+use super::index::{BindingIndex, DestinationFilter};
 use super::node::{NodeRole, TopologyNode};
 
 /// How much one cleanup step may free, in units of [`binding_cleanup_cost`]. It is small in tests,
 /// so that they exercise partly finished cleanups.
 const CLEANUP_STEP_BUDGET: usize = if cfg!(test) { 3 } else { 500 };
 
-/// Returns the cost of freeing a binding, in units of about 1.5 microseconds. Long patterns and
+/// The time between two cleanup steps. Nobody waits for them, and without a pause they would take
+/// the shard and a processor from clients.
+const CLEANUP_PAUSE_MS: u64 = 1;
+
+/// Returns the cost of freeing a binding, in units of up to a microsecond. Long patterns and
 /// many arguments cost more, because each word or argument has its own index entry.
 fn binding_cleanup_cost(binding: &Binding) -> usize {
     let (key, arguments) = (binding.key.as_bytes(), binding.arguments.as_bytes());
@@ -27,6 +32,15 @@ fn binding_cleanup_cost(binding: &Binding) -> usize {
 /// How much is freed immediately when a queue or exchange is deleted, in units of
 /// [`binding_cleanup_cost`].
 const DELETE_BUDGET: usize = if cfg!(test) { 2 } else { 16 };
+
+/// How much a new binding frees. It is enough for one dead binding of any size.
+const BIND_BUDGET: usize = 1;
+
+/// The number of bindings from which a node's index and lists go to the [`Disposer`].
+const DISPOSED_BINDINGS_MIN: usize = if cfg!(test) { 4 } else { 1024 };
+
+/// Drops a structure on another thread.
+pub(crate) type Disposer = fn(Box<dyn Send>);
 
 /// The bytes of key or arguments that cost about as much to free as an empty binding.
 const BYTES_PER_COST_UNIT: usize = 16;
@@ -38,9 +52,54 @@ pub(super) struct PendingCleanup {
     pub(super) deleted_nodes: VecDeque<usize>,
     /// The number of bindings whose source or destination is deleted.
     pub(super) dead_bindings: usize,
+    /// The earliest time of the next cleanup step.
+    next_step_at: u64,
+    disposer: Option<Disposer>,
+}
+
+impl PendingCleanup {
+    /// Returns the disposer if the node has, or once had, many bindings.
+    fn disposer_for(&self, node: &TopologyNode) -> Option<Disposer> {
+        let bindings = node.outgoing.capacity().max(node.incoming.capacity());
+        self.disposer.filter(|_| bindings >= DISPOSED_BINDINGS_MIN)
+    }
 }
 
 impl Topology {
+    /// Creates an empty topology. Without a disposer, it frees everything itself.
+    pub(crate) fn with_disposer(disposer: Option<Disposer>) -> Self {
+        let removal = PendingCleanup {
+            disposer,
+            ..PendingCleanup::default()
+        };
+        Self {
+            removal,
+            ..Self::default()
+        }
+    }
+
+    /// Returns when [`Topology::run_cleanup_if_due`] has work to do.
+    #[inline]
+    pub(crate) fn cleanup_deadline(&self) -> Option<u64> {
+        self.has_pending_cleanup()
+            .then_some(self.removal.next_step_at)
+    }
+
+    /// Runs one cleanup step, unless the pause after the last one is not over.
+    pub(crate) fn run_cleanup_if_due(&mut self, now: u64) {
+        if self.cleanup_deadline().is_some_and(|at| at <= now) {
+            self.removal.next_step_at = now.saturating_add(CLEANUP_PAUSE_MS);
+            self.run_cleanup();
+        }
+    }
+
+    /// Frees a dead binding, if there is one, to make room for a new binding.
+    pub(super) fn free_dead_binding(&mut self) {
+        if self.has_pending_cleanup() {
+            self.cleanup_with_budget(BIND_BUDGET);
+        }
+    }
+
     /// Whether [`Topology::run_cleanup`] has work to do.
     pub fn has_pending_cleanup(&self) -> bool {
         !self.removal.deleted_nodes.is_empty()
@@ -63,8 +122,12 @@ impl Topology {
                 self.remove_binding(binding);
             } else {
                 left -= 1;
-                self.nodes.remove(number);
                 self.removal.deleted_nodes.pop_front();
+                if let Some(node) = self.nodes.remove(number)
+                    && let Some(dispose) = self.removal.disposer_for(&node)
+                {
+                    dispose(Box::new(node));
+                }
             }
         }
         if self.removal.deleted_nodes.is_empty() {
@@ -113,6 +176,15 @@ impl Topology {
         {
             names.remove(name);
         }
+        let disposer = self.removal.disposer_for(point);
+        if let NodeRole::Exchange(exchange) = &mut point.role {
+            self.definitions.remove(exchange.definition_slot);
+            if let Some(dispose) = disposer {
+                // The default exchange's index is empty and ignores removals.
+                let index = std::mem::replace(&mut exchange.index, BindingIndex::Default);
+                dispose(Box::new(index));
+            }
+        }
         self.count_incoming_dead_bindings(number);
         self.removal.deleted_nodes.push_back(number);
         // The budget is small, because one command may delete any number of queues and exchanges.
@@ -126,13 +198,11 @@ impl Topology {
         let Some(point) = self.nodes.get(number) else {
             return;
         };
-        let sources: Vec<usize> = (point.incoming.iter())
-            .filter_map(|binding| self.bindings.get(binding).map(|record| record.source))
-            .collect();
-        for source in sources {
+        let sources: Vec<(usize, usize)> = self.sources_of(point).collect();
+        for (source, count) in sources {
             if let Some(source) = self.nodes.get_mut(source).filter(|point| !point.is_deleted) {
-                source.dead_outgoing += 1;
-                self.removal.dead_bindings += 1;
+                source.dead_outgoing += count;
+                self.removal.dead_bindings += count;
             }
         }
     }
@@ -173,6 +243,9 @@ impl Topology {
             let moved = point.incoming.remove(record.incoming);
             if let Some(moved) = moved.and_then(|moved| self.bindings.get_mut(moved)) {
                 moved.incoming = record.incoming;
+            }
+            if let Some(sources) = &mut point.sources {
+                sources.remove(record.source);
             }
         }
         self.remove_node_if_unused(record.source);

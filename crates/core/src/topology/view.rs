@@ -4,6 +4,7 @@ use menzil_model::fact::{Destination, ExchangeDefinition};
 use menzil_model::{ExchangeId, Name, Table};
 
 use super::Topology;
+use super::dense::DenseList;
 use super::node::{NodeRole, TopologyNode};
 use crate::api::Object;
 use crate::statistics::Publishes;
@@ -107,18 +108,35 @@ impl Topology {
     /// Returns a page of bindings. Paging works as in [`crate::Shard::view_queues`].
     pub fn view_bindings(&self, which: &Bindings, from: usize) -> Option<Vec<BindingView>> {
         let positions = from..from + VIEW_PAGE_SLOTS;
-        let point = |number: Option<&usize>| self.nodes.get(*number?);
-        let list = match which {
-            Bindings::All => {
-                let some = positions.filter_map(|number| self.binding_view(number));
-                return (from < self.bindings.slot_upper_bound()).then(|| some.collect());
+        if matches!(which, Bindings::All) {
+            let some = positions.filter_map(|number| self.binding_view(number));
+            return (from < self.bindings.slot_upper_bound()).then(|| some.collect());
+        }
+        let list = self.binding_list(which)?;
+        let some = positions.filter_map(|position| self.binding_view(list.get(position)?));
+        (from < list.len()).then(|| some.collect())
+    }
+
+    /// Returns the position at which the pages of [`Topology::view_bindings`] end.
+    #[doc(hidden)]
+    pub fn binding_positions(&self, which: &Bindings) -> usize {
+        match which {
+            Bindings::All => self.bindings.slot_upper_bound(),
+            Bindings::From(_) | Bindings::To(_) => {
+                self.binding_list(which).map_or(0, DenseList::len)
             }
+        }
+    }
+
+    /// Returns the slots of the bindings from or to one queue or exchange, if it exists.
+    fn binding_list(&self, which: &Bindings) -> Option<&DenseList<usize>> {
+        let point = |number: Option<&usize>| self.nodes.get(*number?);
+        Some(match which {
+            Bindings::All => return None,
             Bindings::From(name) => &point(self.exchange_names.get(name))?.outgoing,
             Bindings::To(Object::Exchange(name)) => &point(self.exchange_names.get(name))?.incoming,
             Bindings::To(Object::Queue(name)) => &point(self.queue_names.get(name))?.incoming,
-        };
-        let some = positions.filter_map(|position| self.binding_view(list.get(position)?));
-        (from < list.len()).then(|| some.collect())
+        })
     }
 
     fn exchange_view(&self, number: usize) -> Option<ExchangeView> {

@@ -515,6 +515,69 @@ fn a_checkpoint_draft_finishes_although_queues_keep_changing() {
     world.shard.check_invariants();
 }
 
+#[test]
+fn a_checkpoint_draft_of_a_replaced_shard_is_ignored() {
+    let (mut old, mut new) = (World::new(), World::new());
+    old.declare("old");
+    new.declare("new");
+    let mut draft = old.shard.draft();
+    old.shard.copy_queues(&mut draft);
+    assert!(!new.shard.copy_queues(&mut draft));
+    let mut facts = Vec::new();
+    let frozen = new.shard.freeze_draft(draft);
+    frozen.write(&mut |fact| facts.push(fact.clone()));
+    assert_eq!(facts, checkpoint_of(&new.shard));
+}
+
+/// Deletes a queue that has all 2,000 bindings of an auto-delete exchange, and declares both again.
+fn replace_a_queue_with_many_bindings() -> World {
+    let mut world = World::new();
+    world.checks_each = false;
+    let declare = |world: &mut World| {
+        world.declare("q0");
+        let exchange = menzil_core::ExchangeDeclare {
+            exchange: name("x"),
+            kind: name("topic"),
+            passive: false,
+            durable: true,
+            auto_delete: true,
+            internal: false,
+            nowait: false,
+            arguments: Table::empty(),
+        };
+        world.request(key(1, 1), Request::ExchangeDeclare(exchange));
+    };
+    declare(&mut world);
+    for number in 0..2000 {
+        world.bind("q0", "x", &number.to_string());
+    }
+    delete(&mut world, 0);
+    assert!(world.shard.topology().exchange(b"x").is_none());
+    declare(&mut world);
+    world.bind("q0", "x", "new");
+    assert!(world.shard.topology().has_pending_cleanup());
+    world
+}
+
+#[test]
+fn bindings_that_await_cleanup_are_in_no_route_checkpoint_or_recovery() {
+    let recoveries: [fn(&mut World); 3] = [|_| {}, World::restart, World::restart_from_checkpoint];
+    for recover in recoveries {
+        let mut world = replace_a_queue_with_many_bindings();
+        recover(&mut world);
+        let facts = checkpoint_of(&world.shard);
+        let bound = facts.iter().filter(|fact| matches!(fact, Fact::Bound(_)));
+        assert_eq!(bound.count(), 1);
+        world.publish("x", "7", "old");
+        world.publish("x", "new", "new");
+        assert_eq!(world.drain("q0"), ["new"]);
+        for _ in 0..10 {
+            world.tick(1);
+        }
+        assert!(!world.shard.topology().has_pending_cleanup());
+    }
+}
+
 fn delete(world: &mut World, queue: u8) -> Vec<Seen> {
     world.request(
         key(1, 1),

@@ -7,6 +7,7 @@ mod explain;
 mod model_check;
 mod reference_model;
 mod single;
+mod slices;
 
 use menzil_model::fact::{Binding, Destination, ExchangeDefinition, ExchangeKind};
 use menzil_model::{ExchangeId, Name, Properties, QueueId, Table};

@@ -10,6 +10,7 @@ use proptest::prelude::*;
 
 use super::reference_model::ReferenceModel;
 use super::*;
+use crate::topology::removal::Disposer;
 
 #[derive(Clone, Debug)]
 enum TopologyOperation {
@@ -276,8 +277,9 @@ proptest! {
     fn routing_matches_the_reference_model_and_a_rebuilt_topology(
         steps in prop::collection::vec(operation_strategy(), 1..120),
         publishes in prop::collection::vec(publish_strategy(), 1..20),
+        has_disposer in any::<bool>(),
     ) {
-        let mut topology = Topology::default();
+        let mut topology = Topology::with_disposer(has_disposer.then_some::<Disposer>(drop));
         let mut naive = ReferenceModel::default();
         for step in &steps {
             apply_operation(&mut topology, &mut naive, step);

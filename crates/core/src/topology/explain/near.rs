@@ -1,0 +1,174 @@
+//! Searches an exchange's bindings for near misses. The bindings are copied in slices, and compared
+//! with the message between the reads.
+
+use menzil_model::fact::Destination;
+use menzil_model::{ExchangeId, Name, Properties, Table};
+
+use super::super::Topology;
+use super::super::carbon_copy::RoutingKeys;
+use super::super::criteria::{HeaderCriteria, empty_string_matches_any};
+use super::super::index::{BindingIndex, IndexedBinding};
+use super::super::node::{Exchange, NodeRole};
+use super::trace::implicit_binding;
+use super::words::{self, ComparisonBudget};
+use super::{Miss, NEAR_MISSES_MAX, Near, SLICE_ITEMS, Taken, TopologyReader, headers};
+
+/// A search among the bindings that an exchange had when the route was traced.
+pub(super) struct NearMissSearch {
+    source: ExchangeId,
+    compared: Compared,
+    /// The length of the exchange's list of bindings or, for the default exchange, of the table of
+    /// nodes.
+    positions: usize,
+    /// A binding with this or a later creation order is newer than the trace, and might match.
+    bindings_created: u64,
+}
+
+/// What is compared with the message.
+#[derive(Clone, Copy)]
+enum Compared {
+    QueueNames,
+    BindingKeys { is_topic: bool },
+    Headers { empty_matches_any: bool },
+}
+
+/// A copy of a binding. An implicit binding has the slot and the name of its queue.
+struct Candidate {
+    slot: usize,
+    key: Name,
+    arguments: Table,
+}
+
+impl NearMissSearch {
+    /// Returns `None` for an exchange type that has no near misses.
+    pub(super) fn of(topology: &Topology, exchange: &Exchange) -> Option<Self> {
+        let source = exchange.definition.id;
+        let node = topology.find_node(Destination::Exchange(source))?;
+        let mut positions = node.outgoing.len();
+        let compared = match exchange.index {
+            BindingIndex::Default => {
+                positions = topology.nodes.slot_upper_bound();
+                Compared::QueueNames
+            }
+            BindingIndex::Direct(_) => Compared::BindingKeys { is_topic: false },
+            BindingIndex::Topic(_) => Compared::BindingKeys { is_topic: true },
+            BindingIndex::Headers(_) => Compared::Headers {
+                empty_matches_any: empty_string_matches_any(&exchange.definition_with_policies()),
+            },
+            BindingIndex::Fanout(_) | BindingIndex::Single(_) => return None,
+        };
+        Some(Self {
+            source,
+            compared,
+            positions,
+            bindings_created: topology.bindings_created,
+        })
+    }
+
+    /// Returns the bindings that almost match, closest first. `matched` is sorted by slot.
+    pub(super) fn run(
+        &self,
+        reader: &impl TopologyReader,
+        message: (&RoutingKeys<'_>, &Properties<'_>),
+        matched: &[IndexedBinding],
+        budget: &mut ComparisonBudget,
+    ) -> Vec<Near> {
+        let mut near: Vec<(u32, Candidate, Vec<Miss>)> = Vec::new();
+        for from in (0..self.positions).step_by(SLICE_ITEMS) {
+            if budget.0 == 0 {
+                break;
+            }
+            for candidate in reader.read(|topology| self.copy_slice(topology, from)) {
+                let position = matched.binary_search_by_key(&candidate.slot, |end| end.binding);
+                if position.is_err()
+                    && let Some((cost, misses)) = self.compare(&candidate, message, budget)
+                {
+                    near.push((cost, candidate, misses));
+                }
+            }
+            near.sort_by_key(|(cost, candidate, _)| (*cost, candidate.slot));
+            near.truncate(NEAR_MISSES_MAX);
+        }
+        if near.is_empty() {
+            return Vec::new();
+        }
+        reader.read(|topology| {
+            let described = near.into_iter().filter_map(|(_, candidate, misses)| {
+                let binding = self.describe(topology, candidate)?;
+                Some(Near { binding, misses })
+            });
+            described.collect()
+        })
+    }
+
+    fn copy_slice(&self, topology: &Topology, from: usize) -> Vec<Candidate> {
+        let positions = from..self.positions.min(from + SLICE_ITEMS);
+        if matches!(self.compared, Compared::QueueNames) {
+            let queues = positions.filter_map(|slot| {
+                let node = topology.nodes.get(slot).filter(|node| !node.is_deleted)?;
+                let NodeRole::Queue(name) = &node.role else {
+                    return None;
+                };
+                Some(Candidate {
+                    slot,
+                    key: name.clone(),
+                    arguments: Table::empty(),
+                })
+            });
+            return queues.collect();
+        }
+        let Some(source) = topology.find_node(Destination::Exchange(self.source)) else {
+            return Vec::new();
+        };
+        let slots = positions.filter_map(|position| source.outgoing.get(position));
+        let bindings = slots.filter_map(|slot| {
+            let binding = topology.binding_at_slot(slot)?;
+            self.was_traced(topology, slot).then(|| Candidate {
+                slot,
+                key: binding.key.clone(),
+                arguments: binding.arguments.clone(),
+            })
+        });
+        bindings.collect()
+    }
+
+    /// Whether the slot has an active binding that existed when the route was traced.
+    fn was_traced(&self, topology: &Topology, slot: usize) -> bool {
+        topology.bindings.get(slot).is_some_and(|record| {
+            record.index.is_some() && record.creation_order < self.bindings_created
+        })
+    }
+
+    /// Returns why the candidate almost matches, and the cost. A lower cost is closer.
+    fn compare(
+        &self,
+        candidate: &Candidate,
+        (keys, properties): (&RoutingKeys<'_>, &Properties<'_>),
+        budget: &mut ComparisonBudget,
+    ) -> Option<(u32, Vec<Miss>)> {
+        let is_topic = match self.compared {
+            Compared::QueueNames => false,
+            Compared::BindingKeys { is_topic } => is_topic,
+            Compared::Headers { empty_matches_any } => {
+                let criteria =
+                    HeaderCriteria::from_arguments(&candidate.arguments, empty_matches_any);
+                return headers::find_near_miss(criteria, properties.header_fields(), budget);
+            }
+        };
+        let pattern = candidate.key.as_bytes();
+        let near =
+            (keys.iter()).filter_map(|key| words::find_near_miss(pattern, key, is_topic, budget));
+        let (cost, miss) = near.min_by_key(|(cost, _)| *cost)?;
+        Some((cost, vec![miss]))
+    }
+
+    /// Describes the candidate, if it still exists.
+    fn describe(&self, topology: &Topology, candidate: Candidate) -> Option<Taken> {
+        if matches!(self.compared, Compared::QueueNames) {
+            topology.queue(candidate.key.as_bytes())?;
+            return Some(implicit_binding(candidate.key));
+        }
+        let taken = topology.describe_binding(candidate.slot)?;
+        self.was_traced(topology, candidate.slot).then_some(taken)
+    }
+}

@@ -1,0 +1,282 @@
+//! Traces the route of a message through one state of the topology.
+
+use menzil_model::fact::{Destination, ExchangeKind};
+use menzil_model::{Map, Name, Properties, QueueId, Set, Table};
+
+use super::super::Topology;
+use super::super::carbon_copy::RoutingKeys;
+use super::super::criteria::empty_string_matches_any;
+use super::super::federation::may_forward_message;
+use super::super::index::{BindingIndex, BindingMatchBuffers, IndexedBinding};
+use super::super::node::{Exchange, TopologyNode};
+use super::near::NearMissSearch;
+use super::{Alternate, Arrival, Choice, ChosenBy, LISTED_MAX, Taken, Visit, Wait};
+use crate::api::{Object, Refusal};
+use crate::headers::message_delay_ms;
+
+/// The exchanges that a message visits and the bindings that it matches.
+pub(super) struct Trace {
+    /// One step for each exchange, in the order of the visits.
+    pub(super) steps: Vec<Step>,
+    /// Whether visits or matching bindings are left out of the lists.
+    pub(super) is_cut: bool,
+}
+
+/// The visit of one exchange.
+pub(super) struct Step {
+    /// The exchange's slot.
+    node: usize,
+    /// The matching bindings, in ascending order of their slots.
+    pub(super) matched: Vec<IndexedBinding>,
+    /// Whether only a random one of them is followed.
+    by_chance: bool,
+    /// The slot of the alternate exchange, if the message goes there.
+    alternate: Option<usize>,
+    /// The visit without its near misses, and the search for them. `None` if it is not listed.
+    pub(super) listed: Option<(Visit, Option<NearMissSearch>)>,
+}
+
+/// The state of the traversal that builds a [`Trace`].
+struct Traversal<'a, 'k, 'p> {
+    topology: &'a Topology,
+    keys: &'a RoutingKeys<'k>,
+    properties: &'a Properties<'p>,
+    scratch: BindingMatchBuffers,
+    /// The exchanges to visit, each with its slot, how it was reached, and whether the message was
+    /// already delayed.
+    to_visit: Vec<(usize, Arrival, bool)>,
+    /// The slots in `to_visit`.
+    seen: Set<usize>,
+    /// The message's `x-delay`, in milliseconds.
+    delay: Option<u64>,
+    trace: Trace,
+}
+
+impl Trace {
+    /// Returns each queue that the message reaches, and whether it does so only by a random choice.
+    pub(super) fn reached_queues(&self) -> Vec<(QueueId, bool)> {
+        let certain = self.certain_exchanges();
+        let mut queues = Vec::new();
+        for step in &self.steps {
+            let by_chance = step.by_chance || !certain.contains(&step.node);
+            queues.extend(step.matched.iter().filter_map(|end| match end.destination {
+                Destination::Queue(id) => Some((id, by_chance)),
+                Destination::Exchange(_) => None,
+            }));
+        }
+        // Of several routes to a queue, a certain one sorts first.
+        queues.sort_unstable();
+        queues.dedup_by_key(|(id, _)| *id);
+        queues
+    }
+
+    /// Returns the slots of the exchanges that the message reaches without a random choice.
+    fn certain_exchanges(&self) -> Set<usize> {
+        let mut unreached: Map<_, _> = self.steps.iter().map(|one| (one.node, one)).collect();
+        let mut ahead = Vec::from_iter(self.steps.first());
+        let mut certain = Set::default();
+        while let Some(step) = ahead.pop() {
+            if certain.insert(step.node) && !step.by_chance {
+                let next = step
+                    .matched
+                    .iter()
+                    .map(|end| end.node)
+                    .chain(step.alternate);
+                ahead.extend(next.filter_map(|node| unreached.remove(&node)));
+            }
+        }
+        certain
+    }
+}
+
+impl Topology {
+    /// Traces a message that is published to the named exchange.
+    pub(super) fn trace_route(
+        &self,
+        exchange: &Name,
+        keys: &RoutingKeys<'_>,
+        properties: &Properties<'_>,
+    ) -> Result<Trace, Refusal> {
+        let Some(start) = self.exchange_names.get(exchange).copied() else {
+            return Err(Refusal::NotFound(Object::Exchange(exchange.clone())));
+        };
+        let point = self.nodes.get(start).and_then(TopologyNode::exchange);
+        if point.is_some_and(|exchange| exchange.definition.internal) {
+            return Err(Refusal::InternalExchange(exchange.clone()));
+        }
+        let mut walk = Traversal {
+            topology: self,
+            keys,
+            properties,
+            scratch: BindingMatchBuffers::default(),
+            to_visit: vec![(start, Arrival::Publisher, false)],
+            seen: Set::from_iter([start]),
+            delay: message_delay_ms(properties),
+            trace: Trace {
+                steps: Vec::new(),
+                is_cut: false,
+            },
+        };
+        let mut next = 0;
+        while let Some((number, from, has_waited)) = walk.to_visit.get(next).cloned() {
+            next += 1;
+            if let Some(exchange) = self.nodes.get(number).and_then(TopologyNode::exchange) {
+                walk.visit_exchange(number, exchange, (from, has_waited));
+            }
+        }
+        Ok(walk.trace)
+    }
+
+    /// Describes the binding in a slot, unless its source or destination is deleted.
+    pub(super) fn describe_binding(&self, slot: usize) -> Option<Taken> {
+        let view = self.binding_view(slot)?;
+        let source = self.exchange_with_policies(self.binding_at_slot(slot)?.source);
+        Some(Taken {
+            key: view.key,
+            arguments: view.arguments,
+            empty_matches_any: source.as_ref().is_some_and(empty_string_matches_any),
+            to: view.destination,
+        })
+    }
+}
+
+/// Describes the default exchange's implicit binding to a queue.
+pub(super) fn implicit_binding(queue: Name) -> Taken {
+    Taken {
+        key: queue.clone(),
+        arguments: Table::empty(),
+        empty_matches_any: false,
+        to: Object::Queue(queue),
+    }
+}
+
+impl Traversal<'_, '_, '_> {
+    fn visit_exchange(
+        &mut self,
+        number: usize,
+        exchange: &Exchange,
+        (from, has_waited): (Arrival, bool),
+    ) {
+        let (topology, definition) = (self.topology, &exchange.definition);
+        let wait = definition.delays().then_some(match self.delay {
+            None => Wait::NotAsked,
+            Some(_) if has_waited => Wait::Before,
+            Some(delay) => Wait::For(delay),
+        });
+        let has_waited = has_waited || matches!(wait, Some(Wait::For(_)));
+        let is_stopped = exchange.is_broker_only
+            || definition.kind == ExchangeKind::FederationUpstream
+                && !may_forward_message(&definition.arguments, self.properties);
+        let (matched, choice) = if is_stopped {
+            (Vec::new(), None)
+        } else {
+            self.find_matches(&exchange.index)
+        };
+        let is_random = choice.as_ref().is_some_and(|c| c.by == ChosenBy::Chance);
+        let takes_alternate = matched.is_empty() && !is_stopped;
+        let alternate = (exchange.alternate.as_ref().filter(|_| takes_alternate))
+            .and_then(|name| topology.exchange_names.get(name).copied());
+        for end in &matched {
+            if matches!(end.destination, Destination::Exchange(_)) && self.seen.insert(end.node) {
+                let from = Arrival::Exchange(definition.name.clone());
+                self.to_visit.push((end.node, from, has_waited));
+            }
+        }
+        if let Some(to) = alternate.filter(|to| self.seen.insert(*to)) {
+            let from = Arrival::AlternateOf(definition.name.clone());
+            self.to_visit.push((to, from, has_waited));
+        }
+        let is_listed = self.trace.steps.len() < LISTED_MAX;
+        self.trace.is_cut |= !is_listed || matched.len() > LISTED_MAX;
+        let listed = is_listed.then(|| {
+            let visit = Visit {
+                exchange: definition.name.clone(),
+                kind: definition.kind,
+                routes_as: definition.routes_as(),
+                wait,
+                from,
+                bindings: self.binding_count(exchange),
+                matched_count: matched.len(),
+                matched: self.describe_matches(exchange, &matched),
+                near: Vec::new(),
+                choice,
+                alternate: self.describe_alternate(exchange, takes_alternate),
+            };
+            (visit, NearMissSearch::of(topology, exchange))
+        });
+        self.trace.steps.push(Step {
+            node: number,
+            by_chance: is_random && matched.len() > 1,
+            matched,
+            alternate,
+            listed,
+        });
+    }
+
+    /// Returns the matching bindings by slot, each once, and how one of them is chosen.
+    fn find_matches(&mut self, index: &BindingIndex) -> (Vec<IndexedBinding>, Option<Choice>) {
+        let living = self.topology.destination_filter();
+        let (mut ends, mut choice) = (Vec::new(), None);
+        match index {
+            BindingIndex::Default => ends.extend(self.default_exchange_matches()),
+            BindingIndex::Single(single) => {
+                let described = choice.insert(single.describe_destination_choice(self.properties));
+                if described.by == ChosenBy::Chance {
+                    ends.extend(single.live_destinations(living));
+                }
+            }
+            BindingIndex::Direct(_)
+            | BindingIndex::Fanout(_)
+            | BindingIndex::Topic(_)
+            | BindingIndex::Headers(_) => {}
+        }
+        if ends.is_empty() {
+            let found = |end| ends.push(end);
+            index.for_each_match(self.keys, self.properties, living, &mut self.scratch, found);
+        }
+        ends.sort_unstable_by_key(|end| end.binding);
+        ends.dedup_by_key(|end| end.binding);
+        (ends, choice)
+    }
+
+    /// Returns the default exchange's implicit bindings to the queues named by the routing keys.
+    /// Each has the slot of its queue.
+    fn default_exchange_matches(&self) -> impl Iterator<Item = IndexedBinding> {
+        self.keys.iter().filter_map(|key| {
+            let number = *self.topology.queue_names.get(key)?;
+            Some(IndexedBinding {
+                binding: number,
+                node: number,
+                destination: self.topology.nodes.get(number)?.destination,
+            })
+        })
+    }
+
+    fn binding_count(&self, exchange: &Exchange) -> usize {
+        if matches!(exchange.index, BindingIndex::Default) {
+            return self.topology.queue_count();
+        }
+        self.topology.count_from(exchange.definition.id)
+    }
+
+    fn describe_matches(&self, exchange: &Exchange, matched: &[IndexedBinding]) -> Vec<Taken> {
+        let described = matched.iter().take(LISTED_MAX).filter_map(|end| {
+            if matches!(exchange.index, BindingIndex::Default) {
+                let queue = self.topology.nodes.get(end.node)?.name()?;
+                return Some(implicit_binding(queue.clone()));
+            }
+            self.topology.describe_binding(end.binding)
+        });
+        described.collect()
+    }
+
+    fn describe_alternate(&self, exchange: &Exchange, is_unmatched: bool) -> Option<Alternate> {
+        let name = exchange.alternate.clone()?;
+        let is_missing = !self.topology.exchange_names.contains_key(&name);
+        Some(Alternate {
+            exchange: name,
+            is_missing,
+            is_taken: is_unmatched && !is_missing,
+        })
+    }
+}

@@ -1,0 +1,88 @@
+//! The exchanges from which a queue or exchange has bindings.
+//!
+//! A deletion must update each of them at once. A node with many incoming bindings therefore counts
+//! them by source, so that its deletion does not visit every binding.
+
+use menzil_model::fact::Destination;
+use menzil_model::{ExchangeId, Map};
+
+use super::Topology;
+use super::node::TopologyNode;
+
+/// The number of incoming bindings from which a node counts them by source.
+const COUNTED_BINDINGS_MIN: usize = if cfg!(test) { 3 } else { 256 };
+
+/// Numbers of bindings, by the slot of their source. None is zero.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SourceCounts(Map<usize, usize>);
+
+impl SourceCounts {
+    fn add(&mut self, source: usize) {
+        *self.0.entry(source).or_default() += 1;
+    }
+
+    pub(super) fn remove(&mut self, source: usize) {
+        if let Some(count) = self.0.get_mut(&source) {
+            *count -= 1;
+            if *count == 0 {
+                self.0.remove(&source);
+            }
+        }
+    }
+}
+
+impl Topology {
+    /// Returns the auto-delete exchanges that have bindings to `destination`, each with a number of
+    /// those bindings. The numbers of an exchange that appears more than once add up.
+    pub(crate) fn auto_delete_sources(
+        &self,
+        destination: Destination,
+    ) -> impl Iterator<Item = (ExchangeId, usize)> {
+        let node = self.find_node(destination).into_iter();
+        let sources = node.flat_map(|node| self.sources_of(node));
+        sources.filter_map(|(source, count)| {
+            let definition = &self.nodes.get(source)?.exchange()?.definition;
+            definition.auto_delete.then_some((definition.id, count))
+        })
+    }
+
+    /// As [`Topology::auto_delete_sources`], with the slots of all sources, even deleted ones.
+    pub(super) fn sources_of<'a>(
+        &'a self,
+        node: &'a TopologyNode,
+    ) -> impl Iterator<Item = (usize, usize)> {
+        let counted = node.sources.iter().flat_map(|counts| &counts.0);
+        let listed = node.sources.is_none().then(|| self.source_of_each(node));
+        let listed = listed.into_iter().flatten().map(|source| (source, 1));
+        counted
+            .map(|(source, count)| (*source, *count))
+            .chain(listed)
+    }
+
+    /// Counts a binding that was just added to the incoming list of the node in slot `target`.
+    pub(super) fn count_source(&mut self, source: usize, target: usize) {
+        let Some(node) = self.nodes.get_mut(target) else {
+            return;
+        };
+        if let Some(counts) = &mut node.sources {
+            counts.add(source);
+        } else if node.incoming.len() >= COUNTED_BINDINGS_MIN {
+            let counts = self.nodes.get(target).map(|node| self.count_sources(node));
+            if let Some(node) = self.nodes.get_mut(target) {
+                node.sources = counts.map(Box::new);
+            }
+        }
+    }
+
+    pub(super) fn count_sources(&self, node: &TopologyNode) -> SourceCounts {
+        let mut counts = SourceCounts::default();
+        for source in self.source_of_each(node) {
+            counts.add(source);
+        }
+        counts
+    }
+
+    fn source_of_each<'a>(&'a self, node: &'a TopologyNode) -> impl Iterator<Item = usize> {
+        (node.incoming.iter()).filter_map(|binding| Some(self.bindings.get(binding)?.source))
+    }
+}
