@@ -85,18 +85,15 @@ pub(crate) fn of_server(
         return Err(no_virtual_host(&question.vhost, &names));
     };
     let message = question.message()?;
+    let route = |exchange: &str, key: &str| {
+        let explanation = message.explain(shard, exchange, key)?;
+        let collections = shard.inspect(|shard| message.collections(shard, exchange, key));
+        Ok::<_, String>(Route::new(explanation, collections))
+    };
     let (answer, explanation) = if let Some(lines) = &question.keys {
-        let topology = shard.topology();
-        let route = |exchange: &str, key: &str| {
-            let explanation = message.explain(&topology, exchange, key)?;
-            let collections = shard.inspect(|shard| message.collections(shard, exchange, key));
-            Ok(Route::new(explanation, collections))
-        };
         (many(question, lines, route)?, None)
     } else {
-        // For one key, this holds the shard for less time than a copy of the topology does.
-        let route =
-            shard.inspect(|shard| message.route(shard, &question.exchange, &question.key))?;
+        let route = route(&question.exchange, &question.key)?;
         (
             one(&route, question),
             Some(RouteExplanation::new(&route, &question.key)),

@@ -12,6 +12,7 @@ use menzil_node::catalog::link::{
 use menzil_node::catalog::{CLUSTER_NAME, Catalog};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::views;
 use serde_json::{Map, Value, json};
 
 use crate::bridge::Bridge;
@@ -286,21 +287,10 @@ impl Planner<'_> {
     }
 
     fn bindings(&self, exchange: &Name) -> Bindings {
-        let (which, mut all) = (
-            menzil_core::Bindings::From(exchange.clone()),
-            BTreeSet::new(),
-        );
-        // In one turn, so that no binding is missed because another one moves.
-        self.shard.inspect(|shard| {
-            let parts = (0..).step_by(menzil_core::VIEW_PAGE_SLOTS);
-            let views = parts.map_while(|from| shard.topology().view_bindings(&which, from));
-            all.extend(
-                views
-                    .flatten()
-                    .map(|one| (one.key, one.arguments.as_bytes().to_vec())),
-            );
-        });
-        Arc::new(all)
+        let which = menzil_core::Bindings::From(exchange.clone());
+        let all = views::bindings_at_least_once(self.shard, &which);
+        let all = all.map(|one| (one.key, one.arguments.as_bytes().to_vec()));
+        Arc::new(all.collect::<BTreeSet<_>>())
     }
 
     fn select(&self, policy: &Applied) -> Vec<Selected<'_>> {

@@ -4,14 +4,21 @@
 //! unspecified, and two objects may reflect different moments. They block, so async tasks must not
 //! use them.
 
+use menzil_core::explain::TopologyReader;
 use menzil_core::{
     BindingView, Bindings, ChannelView, ConsumerProgress, ConsumerView, ExchangeView, QueueFlow,
-    QueueView, RetainedView, RoutingCost, SessionSummary, Shard, VIEW_PAGE_SLOTS,
+    QueueView, RetainedView, RoutingCost, SessionSummary, Shard, Topology, VIEW_PAGE_SLOTS,
 };
 
 pub use crate::driver::connection_view::{connection, connections};
 
 use crate::driver::shard_driver::ShardDriver;
+
+impl TopologyReader for ShardDriver {
+    fn read<T>(&self, read: impl FnOnce(&Topology) -> T) -> T {
+        self.inspect(|shard| read(shard.topology()))
+    }
+}
 
 pub fn queues(shard: &ShardDriver) -> impl Iterator<Item = QueueView> {
     in_slices(shard, Shard::view_queues)
@@ -47,6 +54,19 @@ pub fn bindings(shard: &ShardDriver, which: &Bindings) -> impl Iterator<Item = B
     in_slices(shard, |shard, from| {
         shard.topology().view_bindings(which, from)
     })
+}
+
+/// As [`bindings`], but misses no binding that exists throughout, and may repeat one. A removal
+/// moves a binding only towards the start of its list, so the pages are read from the end.
+pub fn bindings_at_least_once(
+    shard: &ShardDriver,
+    which: &Bindings,
+) -> impl Iterator<Item = BindingView> {
+    let end = shard.read(|topology| topology.binding_positions(which));
+    let places = (0..end).step_by(VIEW_PAGE_SLOTS).rev();
+    places
+        .filter_map(move |from| shard.read(|topology| topology.view_bindings(which, from)))
+        .flatten()
 }
 
 pub fn channels(shard: &ShardDriver) -> impl Iterator<Item = ChannelView> {

@@ -4,7 +4,8 @@ use std::cmp::Reverse;
 
 use crate::explain::corrected_key;
 use crate::finding::exchange_name;
-use menzil_core::{DIRECT_REPLY_TO, RoutingKeys, Topology, UnroutableExchange};
+use menzil_core::explain::explain_in_slices;
+use menzil_core::{DIRECT_REPLY_TO, RoutingKeys, UnroutableExchange};
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{Map, Name, Properties};
 
@@ -111,16 +112,16 @@ fn describe(
     (name, key): (&Name, &mut Key),
     others: u64,
 ) -> Option<Finding> {
-    let (kind, bindings, nearest, alternate) = host.shard.inspect(|shard| {
+    let (kind, bindings, alternate) = host.shard.inspect(|shard| {
         let topology = shard.topology();
         let definition = topology.exchange(exchange.as_bytes())?;
         let bindings = topology.count_from(definition.id);
-        key.nearest.take_if(|(searched, _)| *searched != bindings);
-        let search = || (bindings, nearest_key(topology, exchange, name));
-        let nearest = key.nearest.get_or_insert_with(search).1.clone();
         let alternate = topology.alternate_of(definition.id).cloned();
-        Some((definition.routes_as(), bindings, nearest, alternate))
+        Some((definition.routes_as(), bindings, alternate))
     })?;
+    key.nearest.take_if(|(searched, _)| *searched != bindings);
+    let search = || (bindings, nearest_key(host, exchange, name));
+    let nearest = key.nearest.get_or_insert_with(search).1.clone();
     let meant = nearest.as_ref().and_then(|near| near.routing_key.clone());
     let cause = match nearest.map(|near| near.binding_key) {
         Some(near) if exchange.is_empty() => {
@@ -162,9 +163,9 @@ fn describe(
     Some(finding.serious_if(kind != ExchangeKind::Fanout || bindings > 0))
 }
 
-fn nearest_key(topology: &Topology, exchange: &Name, key: &Name) -> Option<Nearest> {
+fn nearest_key(host: &Host<'_>, exchange: &Name, key: &Name) -> Option<Nearest> {
     let keys = RoutingKeys::one(key.as_bytes());
-    let explanation = topology.explain(exchange, &keys, &Properties::default());
+    let explanation = explain_in_slices(host.shard, exchange, &keys, &Properties::default());
     let mut near = explanation.visits.into_iter().flat_map(|visit| visit.near);
     near.next().map(|near| Nearest {
         routing_key: corrected_key(key.as_bytes(), &near.misses),

@@ -1,7 +1,7 @@
 //! The message that is asked about.
 
-use menzil_core::explain::Explanation;
-use menzil_core::{RoutingKeys, Shard, Topology};
+use menzil_core::explain::{Explanation, TopologyReader, explain_in_slices};
+use menzil_core::{RoutingKeys, Shard};
 use menzil_model::{Name, Properties, Table};
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
@@ -101,7 +101,7 @@ impl Message {
 
     pub(super) fn explain(
         &self,
-        topology: &Topology,
+        topology: &impl TopologyReader,
         exchange: &str,
         key: &str,
     ) -> Result<Explanation, String> {
@@ -109,7 +109,7 @@ impl Message {
         let properties = self.properties();
         let keys = RoutingKeys::new(key.as_bytes(), &properties)
             .map_err(|_| "--header: CC and BCC must be lists; use --cc".to_owned())?;
-        Ok(topology.explain(&exchange, &keys, &properties))
+        Ok(explain_in_slices(topology, &exchange, &keys, &properties))
     }
 
     /// The collections that would store it. [`Message::explain`] reports invalid names and headers.
