@@ -1,7 +1,12 @@
 //! The checkpoints of a cluster member. Each replica makes its own.
+//!
+//! A follower's state is behind the engine's lock, which all virtual hosts share, so it is read in
+//! slices.
 
 use menzil_base::log;
 use menzil_cluster::{Checkpoint, GroupId};
+use menzil_core::{QUEUES_PER_SCAN, Shard};
+use parking_lot::MutexGuard;
 
 use super::CHECKPOINT_FAILED;
 use crate::cluster::Cluster;
@@ -28,9 +33,17 @@ pub(super) fn checkpoint_all(node: &Node, cluster: &Cluster) {
 
 /// Estimates the total size of the followers' checkpoints, in bytes.
 pub(super) fn checkpoint_bytes(cluster: &Cluster) -> u64 {
-    let engine = cluster.engine();
-    let groups = engine.groups().into_iter();
-    groups.map(|group| engine.checkpoint_bytes(group)).sum()
+    let groups = cluster.engine().groups();
+    let sizes = groups.into_iter().filter_map(|group| {
+        let topology = with_follower(cluster, group, |shard| shard.checkpoint_bytes_of_topology())?;
+        let queues = (0..).step_by(QUEUES_PER_SCAN).map_while(|from| {
+            with_follower(cluster, group, |shard| {
+                shard.checkpoint_bytes_of_queues(from)
+            })?
+        });
+        Some(topology + queues.sum::<u64>())
+    });
+    sizes.sum()
 }
 
 /// Makes a checkpoint if the replica has changed and can have one now. The caller holds
@@ -43,8 +56,7 @@ pub(crate) fn checkpoint_replica(
     if !cluster.engine().wants_checkpoint(group) {
         return Ok(());
     }
-    let checkpoint = cluster.engine().freeze(group);
-    let checkpoint = checkpoint.or_else(|| {
+    let checkpoint = freeze_follower(cluster, group).or_else(|| {
         let (frozen, cut) = node.shards.of_group(group)?.freeze_leader(node)?;
         Some(Checkpoint::new(cut, frozen))
     });
@@ -55,4 +67,31 @@ pub(crate) fn checkpoint_replica(
         cluster.engine().checkpointed(&checkpoint);
     }
     Ok(())
+}
+
+/// As [`menzil_cluster::Engine::freeze`], but copies most queues beforehand.
+fn freeze_follower(cluster: &Cluster, group: GroupId) -> Option<Checkpoint> {
+    let Some(mut draft) = with_follower(cluster, group, Shard::draft) else {
+        return cluster.engine().freeze(group);
+    };
+    while with_follower(cluster, group, |shard| shard.copy_queues(&mut draft))? {}
+    let freeze = |shard: &mut Shard| shard.freeze_draft(std::mem::take(&mut draft));
+    let checkpoint = cluster.engine().freeze_with(group, freeze);
+    if checkpoint.is_none() {
+        with_follower(cluster, group, Shard::abandon_draft);
+    }
+    checkpoint
+}
+
+/// Locks the engine for one slice of work on a follower, then passes the lock to a waiting thread.
+/// Returns `None` unless this node follows the group.
+fn with_follower<T>(
+    cluster: &Cluster,
+    group: GroupId,
+    slice: impl FnOnce(&mut Shard) -> T,
+) -> Option<T> {
+    let mut engine = cluster.engine();
+    let result = engine.follower(group).map(slice);
+    MutexGuard::unlock_fair(engine);
+    result
 }
