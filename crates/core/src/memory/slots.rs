@@ -11,6 +11,17 @@ use menzil_model::Map;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SlotIndex(u32);
 
+impl SlotIndex {
+    /// Returns the index of the slot at this position.
+    pub(crate) fn at(position: usize) -> Self {
+        Self(u32::try_from(position).unwrap_or(u32::MAX))
+    }
+
+    pub(crate) fn position(self) -> usize {
+        self.0 as usize
+    }
+}
+
 /// A map with lookup by key or by slot index.
 #[derive(Debug)]
 pub(crate) struct SlotMap<K, V> {
@@ -122,6 +133,19 @@ impl<K: Copy + Eq + Hash, V> SlotMap<K, V> {
         self.free.push(index);
         self.record_change(index);
         Some(*item)
+    }
+
+    /// Takes the item out of a slot, which stays reserved for its key. This does not count as a
+    /// change. [`SlotMap::restore_item`] must be called before the key is removed.
+    pub(crate) fn take_item(&mut self, index: SlotIndex) -> Option<Box<V>> {
+        Some(self.items.get_mut(index.position())?.take()?.1)
+    }
+
+    /// Reverses [`SlotMap::take_item`].
+    pub(crate) fn restore_item(&mut self, index: SlotIndex, key: K, item: Box<V>) {
+        if let Some(slot) = self.items.get_mut(index.position()) {
+            *slot = Some((key, item));
+        }
     }
 
     pub(crate) fn len(&self) -> usize {
