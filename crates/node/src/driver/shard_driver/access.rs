@@ -66,10 +66,12 @@ impl ShardDriver {
     /// Collects the definitions for an export, releasing the lock between steps.
     pub fn outline(&self) -> Outline {
         let mut state = self.state.lock();
-        let mut outline = state.shard.outline();
+        let mut outline = state.shard.begin_outline();
         while state.shard.outline_queues(&mut outline) {
             state.bump();
         }
+        state.unlock_fair();
+        outline.copy_exchanges();
         outline
     }
 }
