@@ -3,8 +3,8 @@
 
 use bytes::Bytes;
 use menzil_core::{
-    Body, CAPTURE_PREFIX, Command, Consume, Effect, Log, PublishRef, QueueBind, Refusal, Rejection,
-    Request,
+    Body, CAPTURE_PREFIX, ChannelKey, Command, Consume, Effect, Log, Output, PublishRef, QueueBind,
+    Refusal, Rejection, Request,
 };
 use menzil_model::fact::PublishedRef;
 use menzil_model::{DeliveryTag, Fact, Properties, Table, TableBuilder, Value};
@@ -354,7 +354,7 @@ fn step() -> impl Strategy<Value = Step> {
 type Prefetch = Option<u16>;
 
 /// The consumer of queue `at` has its own channel.
-fn channel_of(at: usize) -> menzil_core::ChannelKey {
+fn channel_of(at: usize) -> ChannelKey {
     key(1, 2 + at as u16)
 }
 
@@ -410,30 +410,51 @@ fn forget_routes(world: &mut World) {
     assert!(world.shard.topology().generation() > generation);
 }
 
-/// Describes the effects completely, in the order of each channel.
-fn by_channel(mut effects: Vec<Effect>) -> Vec<String> {
-    effects.sort_by_key(|effect| match effect {
-        Effect::Channel { to, .. } => to.channel.number(),
-        _ => 0,
-    });
-    let describe = |effect: &Effect| match effect {
-        Effect::Channel {
-            output: menzil_core::Output::Deliver { message, .. },
-            ..
-        } => format!("{effect:?} {:?}", message.properties()),
-        _ => format!("{effect:?}"),
-    };
-    effects.iter().map(describe).collect()
+/// A description of all effects, records and counters of a run.
+#[derive(Default)]
+struct History {
+    lines: Vec<String>,
+    /// The number of records that are described.
+    records: usize,
 }
 
-/// Runs the steps. Returns a description of everything that happened, and the journal.
-fn run(
-    queues: &[(Limits, Prefetch); 2],
-    steps: &[Step],
-    is_general: bool,
-) -> (Vec<String>, Records) {
+impl History {
+    /// Adds the outcome of one command. Its queues may take their turns in any order, so records
+    /// are sorted, effects are grouped by channel, and `after` is replaced by its record.
+    fn add(&mut self, world: &World, mut effects: Vec<Effect>) {
+        effects.sort_by_key(|effect| match effect {
+            Effect::Channel { to, .. } => to.channel.number(),
+            _ => 0,
+        });
+        for effect in effects {
+            let Effect::Channel { to, after, output } = effect else {
+                panic!("{effect:?}");
+            };
+            let after = (after > 0).then(|| world.log.record(after));
+            self.lines.push(format!("{to:?} {output:?} {after:?}"));
+            if let Output::Deliver { message, .. } = output {
+                self.lines.push(format!("{:?}", message.properties()));
+            }
+        }
+        let log = &world.log;
+        let records = log.records.iter().zip(&log.references);
+        let mut records: Vec<_> = records.skip(self.records).collect();
+        records.sort();
+        self.records = log.records.len();
+        let shard = &world.shard;
+        let queues = ["a", "b", "dead"].map(|queue| shard.queue_summary(queue.as_bytes()));
+        self.lines.push(format!("{records:?}"));
+        self.lines
+            .push(format!("{queues:?} {:?}", shard.counters()));
+    }
+}
+
+fn run(queues: &[(Limits, Prefetch); 2], steps: &[Step], is_general: bool) -> Vec<String> {
     let mut world = world_with(queues);
-    let mut history = Vec::new();
+    let mut history = History {
+        records: world.log.records.len(),
+        ..History::default()
+    };
     let mut settled = [0; 2];
     for step in steps {
         match step {
@@ -444,7 +465,7 @@ fn run(
                     }
                     let (effects, is_fast) = sent.publish(&mut world, is_general);
                     assert!(!(is_general && is_fast));
-                    history.extend(by_channel(effects));
+                    history.add(&world, effects);
                 }
             }
             Step::Settle(at, how) => {
@@ -454,17 +475,17 @@ fn run(
                     settled[*at] += 1;
                     let request = settlement(DeliveryTag(settled[*at]), *how);
                     let effects = world.execute(Command::Request { channel, request });
-                    history.extend(by_channel(effects));
+                    history.add(&world, effects);
                 }
             }
-            Step::Wait(time) => history.extend(by_channel(world.pass_time(*time))),
+            Step::Wait(time) => {
+                let effects = world.pass_time(*time);
+                history.add(&world, effects);
+            }
             Step::SetDiskFull(is_full) => world.log.full = *is_full,
         }
-        let shard = &world.shard;
-        let summaries = ["a", "b", "dead"].map(|queue| shard.queue_summary(queue.as_bytes()));
-        history.push(format!("{summaries:?} {:?}", shard.counters()));
     }
-    (history, world.log.clone())
+    history.lines
 }
 
 fn settlement(delivery_tag: DeliveryTag, how: u8) -> Request {
@@ -488,13 +509,10 @@ proptest! {
         queues in prop::array::uniform2((limits(), prop::option::weighted(0.7, 0..4_u16))),
         steps in prop::collection::vec(step(), 1..25),
     ) {
-        let (history, journal) = run(&queues, &steps, false);
-        let (general_history, general_journal) = run(&queues, &steps, true);
-        for (fast, general) in history.iter().zip(&general_history) {
+        let (fast, general) = (run(&queues, &steps, false), run(&queues, &steps, true));
+        for (fast, general) in fast.iter().zip(&general) {
             prop_assert_eq!(fast, general);
         }
-        prop_assert_eq!(history.len(), general_history.len());
-        prop_assert_eq!(journal.records, general_journal.records);
-        prop_assert_eq!(journal.references, general_journal.references);
+        prop_assert_eq!(fast.len(), general.len());
     }
 }
