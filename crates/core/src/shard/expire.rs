@@ -26,7 +26,6 @@ impl Shard {
     pub fn deadline(&self) -> Option<u64> {
         if self.queues.releases.has_pending_releases()
             || self.dead_letter_state.has_pending_work()
-            || self.topology.has_pending_cleanup()
             || !self.queues.grown.is_empty()
             || !self.streams.unfinished.is_empty()
             || self.replays.can_advance()
@@ -41,6 +40,7 @@ impl Shard {
         let all = all
             .chain(of_channels)
             .chain(self.queues.content.page_out_retry_at());
+        let all = all.chain(self.topology.cleanup_deadline());
         all.chain(self.sessions.retained_deadline()).min()
     }
 
@@ -64,7 +64,7 @@ impl Shard {
     /// remains.
     pub fn expire(&mut self, now: u64, log: &mut dyn Log, effects: &mut dyn Effects) {
         let mut cx = Context { now, log, effects };
-        self.topology.run_cleanup();
+        self.topology.run_cleanup_if_due(now);
         self.apply_policies(&mut cx);
         let due: Vec<QueueId> = self
             .queues
