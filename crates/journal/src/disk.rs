@@ -73,9 +73,10 @@ pub trait DiskFile: Send + Sync {
     /// Hints that a sequential reader has reached this offset. The call may block while it reads
     /// ahead.
     fn read_ahead(&self, _offset: u64) {}
-    /// Hints that the file is complete, and that it will be read in order, perhaps many times.
+    /// Hints that what the file holds now will be read in order, perhaps many times. A complete
+    /// file gets no more appends.
     #[doc(hidden)]
-    fn expect_replays(&self) {}
+    fn expect_replays(&self, _is_complete: bool) {}
     /// Makes the bytes (and the length needed to find them) durable.
     fn sync_data(&self) -> io::Result<()>;
     /// The length in bytes.

@@ -232,3 +232,27 @@ def test_merged_batches_are_read_from_any_offset(node):
     assert client.read_all("s") == in_place(5, 150)
     client.subscribe("s", rawstream.at_offset(70))
     assert client.receive(80) == take(conn, consume(conn, "s", 70), 80) == in_place(70, 150)
+
+
+def test_readers_share_a_replay_over_tls_and_none_gets_a_damaged_batch(node, pki, until):
+    own = node(**pki.settings, stream_tls="127.0.0.1:0", segment_bytes="1 MiB")
+    client = publisher(own.place("stream"))
+    bodies = [b"<%d>" % number + bytes(20_000) for number in range(150)]
+    for body in bodies:
+        client.publish([body])
+
+    def replay(offsets):
+        readers = [Client.open(dial(own, "stream-tls", pki.context())), Client.open(own.place("stream"))]
+        for reader in readers:
+            reader.subscribe("s", credit=1)
+        for reader in readers:
+            assert reader.receive(len(offsets)) == [(offset, bodies[offset]) for offset in offsets]
+            reader.close()
+
+    replay(range(150))
+    (path,) = [path for path in own.data.glob("segment-*[0-9]") if b"<70>" in path.read_bytes()]
+    with path.open("r+b") as file:
+        file.seek(file.read().index(b"<70>") + 100)
+        file.write(b"!")
+    replay([*range(70), *range(71, 150)])
+    until(lambda: "message cannot be read and is dropped" in own.logged(), "the log line")

@@ -9,7 +9,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::io::{self, IoSlice};
 use std::os::unix::fs::{DirBuilderExt as _, FileExt, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use rustix::fs::{FlockOperation, flock};
@@ -80,7 +80,7 @@ impl OsDisk {
             changes: AtomicU64::new(0),
             end: AtomicU64::new(u64::MAX),
             direct: OnceLock::new(),
-            is_replayed: AtomicBool::new(false),
+            replayed_below: AtomicU64::new(0),
             history: ReadRegionTracker::default(),
             shared: Arc::clone(&self.shared),
         }
@@ -176,9 +176,9 @@ pub struct OsFile {
     end: AtomicU64,
     /// The handle for direct I/O, opened on first use.
     direct: OnceLock<Option<File>>,
-    /// All reads use the page cache; see [`DiskFile::expect_replays`]. A segment that is reused
-    /// gets a new handle.
-    is_replayed: AtomicBool,
+    /// Reads below this offset use the page cache; see [`DiskFile::expect_replays`]. A segment that
+    /// is reused gets a new handle.
+    replayed_below: AtomicU64,
     history: ReadRegionTracker,
     shared: Arc<SharedBuffers>,
 }
@@ -191,10 +191,10 @@ impl OsFile {
         direct.as_ref()
     }
 
-    /// Returns the state that decides which blocks a read may cache, or `None` if the file is read
-    /// through the page cache.
-    fn direct_read_source(&self) -> Option<DirectReadSource<'_>> {
-        if self.is_replayed.load(Ordering::Relaxed) {
+    /// Returns the state that decides which blocks a read may cache, or `None` if a read at
+    /// `offset` uses the page cache.
+    fn direct_read_source(&self, offset: u64) -> Option<DirectReadSource<'_>> {
+        if offset < self.replayed_below.load(Ordering::Relaxed) {
             return None;
         }
         let direct = self.direct.get()?.as_ref()?;
@@ -351,7 +351,7 @@ impl DiskFile for OsFile {
         // Use the page cache for short reads, and for files that were never accessed with direct
         // I/O, which may be fully cached.
         if bytes.len() >= DIRECT_READ_BYTES
-            && let Some(source) = self.direct_read_source()
+            && let Some(source) = self.direct_read_source(offset)
             && self.shared.blocks.read(source, bytes, offset)?
         {
             return Ok(());
@@ -371,15 +371,20 @@ impl DiskFile for OsFile {
     }
 
     fn read_ahead(&self, offset: u64) {
-        if let Some(source) = self.direct_read_source() {
+        if let Some(source) = self.direct_read_source(offset) {
             self.shared.blocks.read_ahead(source, offset);
         }
     }
 
     /// The kernel reads ahead without blocking a thread, and its copy serves all readers.
     #[cfg(target_os = "linux")]
-    fn expect_replays(&self) {
-        if !self.is_replayed.swap(true, Ordering::Relaxed) {
+    fn expect_replays(&self, is_complete: bool) {
+        let below = if is_complete {
+            u64::MAX
+        } else {
+            (self.end.load(Ordering::SeqCst)).saturating_sub(APPEND_DISTANCE_BYTES)
+        };
+        if self.replayed_below.fetch_max(below, Ordering::Relaxed) == 0 && below > 0 {
             // Doubles the kernel's read-ahead. A failure affects only performance.
             let _ = rustix::fs::fadvise(&self.file, 0, None, rustix::fs::Advice::Sequential);
         }
@@ -460,5 +465,9 @@ const ZEROS_BYTES: u64 = 1 << 20;
 const DIRECT_WRITE_BUFFER_BYTES: usize = 512 << 10;
 /// The minimum length of a read with direct I/O. Shorter reads go through the page cache.
 const DIRECT_READ_BYTES: usize = 8 << 10;
+/// A replay this close to the end of the log reads directly. The kernel would read ahead beyond the
+/// end, and each append would have to invalidate those pages.
+#[cfg(target_os = "linux")]
+const APPEND_DISTANCE_BYTES: u64 = 4 << 20;
 const DIRECTORY_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
