@@ -2,6 +2,9 @@
 //! and committed indexes, and the room left for more.
 
 pub(crate) mod batch_builder;
+pub(crate) mod chunks;
 pub(crate) mod marks;
 pub(crate) mod pending;
 pub(crate) mod space;
+pub(crate) mod sparse_index;
+pub(crate) mod staged;

@@ -12,6 +12,7 @@ pub(crate) mod reclamation;
 pub(crate) mod replica;
 pub(crate) mod reserve;
 pub(crate) mod resume;
+pub(crate) mod shard_batch;
 pub(crate) mod sparse;
 pub(crate) mod writer;
 
@@ -23,8 +24,9 @@ use std::sync::{RwLockReadGuard, RwLockWriteGuard};
 
 use menzil_model::{Class, Map, Position, ShardId};
 
+use crate::append::chunks::RecordProperties;
 use crate::append::marks::{CommitProgress, Marks};
-use crate::append::pending::{PendingAppends, RecordBuffer, RecordProperties};
+use crate::append::pending::{PendingAppends, RecordBuffer};
 use crate::append::space::{SegmentSpace, Space};
 use crate::counters::{AtomicCounters, Counters};
 use crate::disk::Disk;
@@ -378,9 +380,9 @@ impl Batch<'_> {
     /// delay.
     pub fn wait_for(&mut self, position: Position) {
         if let Some(pending) = self.pending.as_mut()
-            && pending.buffer.contains(position)
+            && pending.wait_for(position, self.deferred)
         {
-            pending.awaited = (pending.awaited + std::mem::take(&mut self.deferred)).max(1);
+            self.deferred = 0;
             self.is_awaited = true;
         }
     }
@@ -454,23 +456,14 @@ impl Drop for Batch<'_> {
         let Some(mut pending) = self.pending.take() else {
             return;
         };
-        if self.bytes > 0 || self.is_awaited {
-            self.room.add_unwritten_bytes(self.bytes);
-        } else if pending.releases.len() < REFERENCE_CHANGES_MAX {
-            return;
-        } else {
-            pending.commit_requested = true;
-        }
-        let wake = pending.should_wake_writer();
+        self.room.add_unwritten_bytes(self.bytes);
+        let wake = pending.end_batch(self.bytes > 0 || self.is_awaited);
         drop(pending);
         if wake {
             self.wake.notify_all();
         }
     }
 }
-
-/// The number of queued reference count changes that triggers a commit.
-const REFERENCE_CHANGES_MAX: usize = 16 << 10;
 
 // Poisoning is ignored: a panic under one of these locks leaves consistent data (see `pending`).
 

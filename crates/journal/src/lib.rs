@@ -8,7 +8,7 @@
 //! [`Journal::open`] replays them once and in order, or a checkpoint that covers them.
 //!
 //! ```text
-//! append → pending ──swap──► in flight ──pwritev, fdatasync──► segment ──► committed
+//! append → staged → pending ──swap──► in flight ──pwritev, fdatasync──► segment ──► committed
 //! ```
 //!
 //! A record is *live* while it has references, and *dead* afterwards. A file is freed once every
@@ -25,7 +25,7 @@
 //! - `index`: record locations and reference counts.
 //! - `error`, `report`: errors, and the findings of recovery.
 //! - `cold`: writing cold files.
-//! - `append`: pending records, batching and space accounting.
+//! - `append`: staged and pending records, batching and space accounting.
 //! - `recovery`: reading and checking the files of a directory.
 //! - `journal`: [`Journal`] and its operations, from opening and committing to reclaiming space.
 //! - `tools`: offline dump, inspection, verification and repair.
@@ -83,6 +83,8 @@ pub use journal::reclamation::Reclaimed;
 #[doc(hidden)]
 pub use journal::replica::ShardBytes;
 pub use journal::resume::ResumePoint;
+#[doc(hidden)]
+pub use journal::shard_batch::ShardBatch;
 pub use journal::writer::Commit;
 pub use journal::{Batch, Journal};
 pub use options::Options;

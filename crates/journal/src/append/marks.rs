@@ -4,7 +4,7 @@
 //! neither decreases.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use menzil_model::{Map, ShardId};
 
@@ -13,6 +13,8 @@ use menzil_model::{Map, ShardId};
 pub struct Marks {
     appended: AtomicU64,
     committed: AtomicU64,
+    /// Held by the shard's `ShardBatch`, whose records are appended but not yet pending.
+    staging: Mutex<()>,
 }
 
 impl Marks {
@@ -26,6 +28,18 @@ impl Marks {
         self.committed.load(Ordering::Acquire)
     }
 
+    /// Blocks until the shard's records appended so far are known to the writer and can be read.
+    /// The caller must not hold a batch of the shard.
+    #[doc(hidden)]
+    pub fn wait_for_hand_over(&self) {
+        drop(self.lock_staging());
+    }
+
+    pub(crate) fn lock_staging(&self) -> MutexGuard<'_, ()> {
+        self.staging.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    #[inline]
     pub(crate) fn set_appended_index(&self, index: u64) {
         self.appended.store(index, Ordering::Release);
     }

@@ -1,7 +1,6 @@
 //! The buffer of appended records that are not committed yet.
 //!
-//! The writer adds the checksums later, because they depend on a record's offset. Invariant: a
-//! shard's records are in index order without gaps, and no record spans two chunks.
+//! Invariant: a shard's records are in index order without gaps.
 //!
 //! ```text
 //! chunk 0: │ header 0 │ payload │ header │ payload │ …      chunk 1: │ header │ …
@@ -10,12 +9,15 @@
 
 use std::sync::Arc;
 
-use menzil_model::{Class, Map, Position, ShardId};
+use menzil_model::{Map, Position, ShardId};
 
+use crate::append::chunks::{Chunks, RecordProperties};
 use crate::append::marks::{CommitProgress, Marks};
-use crate::format::record::{self, HEADER, RecordHeader};
+use crate::append::sparse_index::SparseIndex;
+use crate::append::staged::StagedAppends;
+use crate::format::record::{self, RecordHeader};
 use crate::index::releases::ReferenceChangeQueue;
-use crate::layout::{to_u32, to_usize, write_field};
+use crate::layout::to_usize;
 
 /// The state protected by the append mutex.
 #[derive(Debug, Default)]
@@ -58,17 +60,6 @@ struct ShardIndexCounter {
     marks: Arc<Marks>,
 }
 
-/// The properties of a record to append.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct RecordProperties {
-    pub(crate) shard: ShardId,
-    pub(crate) class: Class,
-    /// The initial reference count.
-    pub(crate) references: u32,
-    /// The maximum payload length.
-    pub(crate) payload_max: u64,
-}
-
 impl PendingAppends {
     /// Encodes a record in place. Returns its position and its size on disk.
     pub(crate) fn append(
@@ -77,7 +68,7 @@ impl PendingAppends {
         spec: RecordProperties,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> (Position, u64) {
-        let slot = self.find_or_add_shard(all, spec.shard);
+        let slot = self.find_or_add_shard(all, spec.shard, None);
         let index = self.shards.get(slot).map_or(0, |next| next.index);
         let position = Position {
             shard: spec.shard,
@@ -89,6 +80,48 @@ impl PendingAppends {
             next.marks.set_appended_index(index);
         }
         (position, bytes)
+    }
+
+    /// Takes over staged records, which start at `first`, and their reference changes.
+    pub(crate) fn accept(
+        &mut self,
+        all: &CommitProgress,
+        first: Position,
+        staged: &mut StagedAppends,
+    ) {
+        self.releases.extend(&staged.releases);
+        self.buffer.chunks.is_corrupted |= staged.chunks.is_corrupted;
+        if staged.bytes == 0 {
+            return;
+        }
+        let slot = self.find_or_add_shard(all, first.shard, Some(first.index));
+        if let Some(next) = self.shards.get_mut(slot) {
+            self.buffer.chunks.is_corrupted |= next.index != first.index;
+            next.index += staged.index.records();
+        }
+        self.buffer.extend(first, staged);
+    }
+
+    /// Records that a caller waits for a record, and with it for `deferred` records. Returns false
+    /// if that record is already being written.
+    pub(crate) fn wait_for(&mut self, position: Position, deferred: u64) -> bool {
+        let is_pending = self.buffer.contains(position);
+        if is_pending {
+            self.awaited = (self.awaited + deferred).max(1);
+        }
+        is_pending
+    }
+
+    /// Ends a batch of appends, and returns whether the writer must be woken. `has_work` is false
+    /// if the batch has only changed references.
+    pub(crate) fn end_batch(&mut self, has_work: bool) -> bool {
+        if !has_work {
+            if self.releases.len() < REFERENCE_CHANGES_MAX {
+                return false;
+            }
+            self.commit_requested = true;
+        }
+        self.should_wake_writer()
     }
 
     /// Whether a commit should start without delay.
@@ -114,7 +147,13 @@ impl PendingAppends {
         wake
     }
 
-    fn find_or_add_shard(&mut self, all: &CommitProgress, shard: ShardId) -> usize {
+    /// `next` is the index of the shard's next record, if staged records have taken it already.
+    fn find_or_add_shard(
+        &mut self,
+        all: &CommitProgress,
+        shard: ShardId,
+        next: Option<u64>,
+    ) -> usize {
         let recent = self.shards.get(self.recent);
         if recent.is_some_and(|next| next.shard == shard) {
             return self.recent;
@@ -122,7 +161,7 @@ impl PendingAppends {
         let shards = &mut self.shards;
         self.recent = *self.slots.entry(shard).or_insert_with(|| {
             let marks = all.get_or_create(shard);
-            let index = marks.appended() + 1;
+            let index = next.unwrap_or_else(|| marks.appended() + 1);
             shards.push(ShardIndexCounter {
                 shard,
                 index,
@@ -137,28 +176,19 @@ impl PendingAppends {
 /// Encoded records, in the order in which they were appended.
 #[derive(Debug, Default)]
 pub(crate) struct RecordBuffer {
-    chunks: Vec<Vec<u8>>,
-    /// The number of chunks in use. Later chunks are empty and kept for reuse.
-    used: usize,
-    /// The end offset of the last complete record in the last used chunk.
-    tail: usize,
+    chunks: Chunks,
     runs: Vec<BufferedShardRecords>,
     /// For each shard, the position of its record list in `runs`.
     shards: Map<ShardId, usize>,
     recent: usize,
     bytes: u64,
-    /// Whether an `encode` callback truncated earlier records in the buffer. This fails the
-    /// journal.
-    broken: bool,
 }
 
 #[derive(Debug)]
 struct BufferedShardRecords {
     shard: ShardId,
     first: u64,
-    records: u64,
-    /// A sparse index: the ordinal, chunk number and offset of some of the shard's records.
-    points: Vec<(u32, u32, u32)>,
+    index: SparseIndex,
 }
 
 impl RecordBuffer {
@@ -167,7 +197,7 @@ impl RecordBuffer {
     }
 
     pub(crate) fn is_corrupted(&self) -> bool {
-        self.broken
+        self.chunks.is_corrupted
     }
 
     pub(crate) fn bytes(&self) -> u64 {
@@ -176,19 +206,16 @@ impl RecordBuffer {
 
     /// Returns the records of a chunk, or `None` if it is not in use.
     pub(crate) fn chunk(&self, chunk: usize) -> Option<&[u8]> {
-        self.chunks.get(..self.used)?.get(chunk).map(Vec::as_slice)
+        self.chunks.get(chunk)
     }
 
     /// As [`chunk`](Self::chunk), but mutable, for adding the checksums.
     pub(crate) fn chunk_mut(&mut self, chunk: usize) -> Option<&mut [u8]> {
-        self.chunks
-            .get_mut(..self.used)?
-            .get_mut(chunk)
-            .map(Vec::as_mut_slice)
+        self.chunks.get_mut(chunk)
     }
 
     /// Whether an appended record is still in this buffer, and so is not being written yet.
-    pub(crate) fn contains(&self, position: Position) -> bool {
+    fn contains(&self, position: Position) -> bool {
         let run = self.shards.get(&position.shard);
         let run = run.and_then(|at| self.runs.get(*at));
         run.is_some_and(|run| run.first <= position.index)
@@ -197,13 +224,8 @@ impl RecordBuffer {
     /// Returns the payload of a record, if it is in this buffer.
     pub(crate) fn find_payload(&self, position: Position) -> Option<&[u8]> {
         let run = self.runs.get(*self.shards.get(&position.shard)?)?;
-        let number = position.index.checked_sub(run.first)?;
-        (number < run.records).then_some(())?;
-        let after = run
-            .points
-            .partition_point(|(at, ..)| u64::from(*at) <= number);
-        let (_, chunk, offset) = *run.points.get(after.checked_sub(1)?)?;
-        let mut rest = self.chunk(chunk as usize)?.get(offset as usize..)?;
+        let place = run.index.find(position.index.checked_sub(run.first)?)?;
+        let mut rest = self.chunk(place.chunk)?.get(place.offset..)?;
         loop {
             let header = RecordHeader::decode_unchecked(rest)?;
             if header.position == position {
@@ -216,16 +238,9 @@ impl RecordBuffer {
     /// Removes all records. Allocations are kept for reuse, except those of an unusually large
     /// burst.
     pub(crate) fn clear(&mut self) {
-        self.chunks.truncate(CHUNKS_KEPT);
-        self.chunks
-            .retain(|chunk| chunk.capacity() <= 2 * CHUNK_BYTES);
-        for chunk in &mut self.chunks {
-            chunk.clear();
-        }
+        self.chunks.clear(KEPT_BYTES);
         self.runs.clear();
         self.shards.clear();
-        self.used = 0;
-        self.tail = 0;
         self.bytes = 0;
     }
 
@@ -235,97 +250,51 @@ impl RecordBuffer {
         spec: RecordProperties,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
-        let number = self.chunk_for_next_record();
-        let Some(chunk) = self.chunks.get_mut(number) else {
-            return 0;
-        };
-        let start = chunk.len();
-        let mut header = RecordHeader {
-            position,
-            class: spec.class,
-            flags: 0,
-            term: 0,
-            length: 0,
-            payload_crc: 0,
-        };
-        chunk.extend_from_slice(&header.encode(spec.references));
-        encode(chunk);
-        if chunk.len() < start + HEADER {
-            self.broken = true;
-            panic!("an encoder may only append to the buffer");
+        let (place, bytes) = self.chunks.push(position.index, spec, encode);
+        let slot = self.find_or_add_run(position);
+        if let Some(run) = self.runs.get_mut(slot) {
+            run.index.push(place);
         }
-        let length = chunk.len() - start - HEADER;
-        assert!(
-            length as u64 <= spec.payload_max,
-            "a payload of {length} bytes is over its bound"
-        );
-        header.length = to_u32(length);
-        write_field(chunk, start, &header.length.to_le_bytes());
-        let padding = start + to_usize(header.size()) - chunk.len();
-        chunk.extend_from_slice(PADDING.get(..padding).unwrap_or_default());
-        self.tail = chunk.len();
-        self.add_to_sparse_index(position, number, start);
-        self.bytes += header.size();
-        header.size()
+        self.bytes += bytes;
+        bytes
     }
 
-    /// Adds the record's location to the sparse index, unless a record shortly before it is there.
-    fn add_to_sparse_index(&mut self, position: Position, chunk: usize, offset: usize) {
+    fn extend(&mut self, first: Position, staged: &mut StagedAppends) {
+        let slot = self.find_or_add_run(first);
+        if let Some(run) = self.runs.get_mut(slot) {
+            let relocate = |chunk| self.chunks.take_chunk(&mut staged.chunks, chunk);
+            run.index.extend(&staged.index, relocate);
+        }
+        self.bytes += staged.bytes;
+    }
+
+    /// Returns the position in `runs` of the shard whose next record is `next`.
+    #[inline]
+    fn find_or_add_run(&mut self, next: Position) -> usize {
         let recent = self.runs.get(self.recent);
-        if recent.is_none_or(|run| run.shard != position.shard) {
+        if recent.is_none_or(|run| run.shard != next.shard) {
             let runs = &mut self.runs;
-            self.recent = *self.shards.entry(position.shard).or_insert_with(|| {
+            self.recent = *self.shards.entry(next.shard).or_insert_with(|| {
                 runs.push(BufferedShardRecords {
-                    shard: position.shard,
-                    first: position.index,
-                    records: 0,
-                    points: Vec::new(),
+                    shard: next.shard,
+                    first: next.index,
+                    index: SparseIndex::default(),
                 });
                 runs.len() - 1
             });
         }
-        let Some(run) = self.runs.get_mut(self.recent) else {
-            return;
-        };
-        let chunk = to_u32(chunk);
-        let last = run.points.last();
-        let is_near = |(number, of, _): &(u32, u32, u32)| {
-            *of == chunk && run.records - u64::from(*number) < INDEX_INTERVAL
-        };
-        if !last.is_some_and(is_near) {
-            let number = u32::try_from(run.records).unwrap_or(u32::MAX);
-            run.points.push((number, chunk, to_u32(offset)));
-        }
-        run.records += 1;
-    }
-
-    /// Returns the number of the chunk for the next record, starting a new chunk if necessary.
-    fn chunk_for_next_record(&mut self) -> usize {
-        if let Some(last) = self.used.checked_sub(1)
-            && let Some(chunk) = self.chunks.get_mut(last)
-        {
-            // Discard any partial record left by an encoder that panicked.
-            chunk.truncate(self.tail);
-            if chunk.len() < CHUNK_BYTES - CHUNK_BYTES / 8 {
-                return last;
-            }
-        }
-        if self.chunks.len() == self.used {
-            self.chunks.push(Vec::with_capacity(CHUNK_BYTES));
-        }
-        self.used += 1;
-        self.tail = 0;
-        self.used - 1
+        self.recent
     }
 }
 
-const PADDING: [u8; 8] = [0; 8];
-const CHUNK_BYTES: usize = 256 << 10;
-const CHUNKS_KEPT: usize = 32;
-const INDEX_INTERVAL: u64 = 32;
+const KEPT_BYTES: usize = 8 << 20;
+/// The number of queued reference count changes that triggers a commit.
+const REFERENCE_CHANGES_MAX: usize = 16 << 10;
 
 #[cfg(test)]
 mod tests {
+    use menzil_model::Class;
+
     use super::*;
 
     fn record_properties(shard: u32) -> RecordProperties {
@@ -356,7 +325,7 @@ mod tests {
                 append(&mut pending, &marks, n % 3, &payload)
             })
             .collect();
-        assert!(pending.buffer.used > 1);
+        assert!(pending.buffer.chunk(1).is_some());
         for (n, position) in positions.iter().enumerate() {
             let expected = vec![u8::try_from(n).unwrap(); 9000];
             assert_eq!(

@@ -35,7 +35,7 @@ pub(crate) struct SegmentSpace {
     prepared: AtomicU64,
     reserve: AtomicU64,
     unwritten: AtomicU64,
-    /// The free bytes that callers have set aside with a [`Reservation`].
+    /// The free bytes that callers have set aside with a [`Reservation`], or for staged records.
     promised: AtomicU64,
     full: AtomicBool,
     short: AtomicBool,
@@ -147,8 +147,16 @@ impl SegmentSpace {
     /// callers cannot use it.
     pub(crate) fn reserve_bytes(&self, bytes: u64) -> Reservation<'_> {
         let bytes = bytes.saturating_add(bytes / 4);
-        self.promised.fetch_add(bytes, Ordering::AcqRel);
+        self.promise_bytes(bytes);
         Reservation { room: self, bytes }
+    }
+
+    pub(crate) fn promise_bytes(&self, bytes: u64) {
+        self.promised.fetch_add(bytes, Ordering::AcqRel);
+    }
+
+    pub(crate) fn withdraw_promise(&self, bytes: u64) {
+        self.promised.fetch_sub(bytes, Ordering::AcqRel);
     }
 
     fn reserved_bytes(&self) -> u64 {
@@ -178,7 +186,7 @@ pub struct Reservation<'a> {
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        self.room.promised.fetch_sub(self.bytes, Ordering::AcqRel);
+        self.room.withdraw_promise(self.bytes);
     }
 }
 

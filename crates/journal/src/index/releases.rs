@@ -1,4 +1,4 @@
-//! Reference count changes, collected under the append lock and applied with the next commit.
+//! Reference count changes, queued with the appends and applied with the next commit.
 //!
 //! Invariants: a change is queued after its record was appended, so the record is in the location
 //! index when the change is applied. Changes to one record are applied in order, so a record that
@@ -79,6 +79,20 @@ impl ReferenceChangeQueue {
         self.runs.push(change);
     }
 
+    /// Adds the changes of another queue.
+    pub(crate) fn extend(&mut self, later: &Self) {
+        if let Some((first, rest)) = later.runs.split_first() {
+            self.push(*first);
+            self.runs.extend_from_slice(rest);
+        }
+    }
+
+    /// Removes all changes, and keeps memory for those of a usual batch.
+    pub(crate) fn clear(&mut self) {
+        self.runs.clear();
+        self.runs.shrink_to(CHANGES_KEPT);
+    }
+
     /// Puts reference count changes that could not be applied yet back in the queue.
     pub(crate) fn put_back(&mut self, runs: Vec<ReferenceChange>) {
         self.runs = runs;
@@ -98,6 +112,8 @@ impl ReferenceChangeQueue {
         std::mem::take(&mut self.runs)
     }
 }
+
+const CHANGES_KEPT: usize = 1024;
 
 #[cfg(test)]
 mod tests {

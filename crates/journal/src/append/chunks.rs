@@ -1,0 +1,162 @@
+//! The memory that holds encoded records until they are written.
+//!
+//! The writer adds the checksums later, because they depend on a record's offset. Invariant: no
+//! record spans two chunks.
+
+use menzil_model::{Class, Position, ShardId};
+
+use crate::format::record::{HEADER, RecordHeader};
+use crate::layout::{to_u32, to_usize, write_field};
+
+/// Encoded records, in the order in which they were appended.
+#[derive(Debug, Default)]
+pub(crate) struct Chunks {
+    all: Vec<Vec<u8>>,
+    /// The number of chunks in use. Later chunks are empty and kept for reuse.
+    used: usize,
+    /// The end offset of the last complete record in the last used chunk.
+    tail: usize,
+    /// Whether records are damaged or out of order, which fails the journal.
+    pub(crate) is_corrupted: bool,
+}
+
+/// The properties of a record to append.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RecordProperties {
+    pub(crate) shard: ShardId,
+    pub(crate) class: Class,
+    /// The initial reference count.
+    pub(crate) references: u32,
+    /// The maximum payload length.
+    pub(crate) payload_max: u64,
+}
+
+/// Where a record starts.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Place {
+    pub(crate) chunk: usize,
+    pub(crate) offset: usize,
+}
+
+impl Chunks {
+    /// Returns the records of a chunk, or `None` if it is not in use.
+    pub(crate) fn get(&self, chunk: usize) -> Option<&[u8]> {
+        self.all.get(..self.used)?.get(chunk).map(Vec::as_slice)
+    }
+
+    /// As [`get`](Self::get), but mutable, for adding the checksums.
+    pub(crate) fn get_mut(&mut self, chunk: usize) -> Option<&mut [u8]> {
+        let used = self.all.get_mut(..self.used)?;
+        used.get_mut(chunk).map(Vec::as_mut_slice)
+    }
+
+    /// Encodes a record. Returns its place and its size on disk.
+    #[inline]
+    pub(crate) fn push(
+        &mut self,
+        index: u64,
+        spec: RecordProperties,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> (Place, u64) {
+        if self.open_chunk().is_none() {
+            self.start_chunk();
+        }
+        let mut place = Place {
+            chunk: self.used - 1,
+            offset: 0,
+        };
+        let Some(chunk) = self.all.get_mut(place.chunk) else {
+            return (place, 0);
+        };
+        let start = chunk.len();
+        let mut header = RecordHeader {
+            position: Position {
+                shard: spec.shard,
+                index,
+            },
+            class: spec.class,
+            flags: 0,
+            term: 0,
+            length: 0,
+            payload_crc: 0,
+        };
+        chunk.extend_from_slice(&header.encode(spec.references));
+        encode(chunk);
+        if chunk.len() < start + HEADER {
+            self.is_corrupted = true;
+            panic!("an encoder may only append to the buffer");
+        }
+        let length = chunk.len() - start - HEADER;
+        assert!(
+            length as u64 <= spec.payload_max,
+            "a payload of {length} bytes is over its bound"
+        );
+        header.length = to_u32(length);
+        write_field(chunk, start, &header.length.to_le_bytes());
+        let padding = start + to_usize(header.size()) - chunk.len();
+        chunk.extend_from_slice(PADDING.get(..padding).unwrap_or_default());
+        self.tail = chunk.len();
+        place.offset = start;
+        (place, header.size())
+    }
+
+    /// Appends the records of one chunk of `source`, and returns the place of the first. Few bytes
+    /// are copied. Otherwise the chunk itself is taken, in exchange for an empty one.
+    pub(crate) fn take_chunk(&mut self, source: &mut Self, number: usize) -> Option<Place> {
+        source.open_chunk();
+        let records = source.all.get_mut(number)?;
+        if records.len() <= COPIED_BYTES_MAX
+            && let Some(chunk) = self.open_chunk()
+        {
+            let offset = chunk.len();
+            chunk.extend_from_slice(records);
+            self.tail = chunk.len();
+            let chunk = self.used - 1;
+            return Some(Place { chunk, offset });
+        }
+        self.open_chunk();
+        let chunk = self.used;
+        self.tail = records.len();
+        match self.all.get_mut(chunk) {
+            Some(spare) => std::mem::swap(spare, records),
+            None => self.all.push(std::mem::take(records)),
+        }
+        self.used += 1;
+        Some(Place { chunk, offset: 0 })
+    }
+
+    /// Removes all records, and keeps chunks for about `kept_bytes` of later ones.
+    pub(crate) fn clear(&mut self, kept_bytes: usize) {
+        let mut bytes = 0;
+        self.all.retain_mut(|chunk| {
+            bytes += chunk.len().clamp(CHUNK_BYTES / 4, CHUNK_BYTES);
+            chunk.clear();
+            bytes <= kept_bytes && (CHUNK_BYTES..=2 * CHUNK_BYTES).contains(&chunk.capacity())
+        });
+        self.used = 0;
+        self.tail = 0;
+        self.is_corrupted = false;
+    }
+
+    /// Returns the last used chunk, unless it is nearly full. Discards any partial record that an
+    /// encoder has left in it by panicking.
+    #[inline]
+    fn open_chunk(&mut self) -> Option<&mut Vec<u8>> {
+        let chunk = self.all.get_mut(self.used.checked_sub(1)?)?;
+        chunk.truncate(self.tail);
+        (chunk.len() < CHUNK_BYTES - CHUNK_BYTES / 8).then_some(chunk)
+    }
+
+    fn start_chunk(&mut self) {
+        if self.all.len() == self.used {
+            self.all.push(Vec::with_capacity(CHUNK_BYTES));
+        }
+        self.used += 1;
+        self.tail = 0;
+    }
+}
+
+const PADDING: [u8; 8] = [0; 8];
+const CHUNK_BYTES: usize = 256 << 10;
+/// Copying this much takes about a microsecond. Fewer bytes would waste most of a chunk.
+const COPIED_BYTES_MAX: usize = 16 << 10;

@@ -1,0 +1,56 @@
+//! Records of one shard that are encoded but not yet handed over to the pending buffer.
+//!
+//! Invariant: the records have consecutive indexes.
+
+use std::cell::Cell;
+
+use crate::append::chunks::{Chunks, RecordProperties};
+use crate::append::sparse_index::SparseIndex;
+use crate::index::releases::ReferenceChangeQueue;
+
+/// What one [`ShardBatch`](crate::ShardBatch) has collected.
+#[derive(Debug, Default)]
+pub(crate) struct StagedAppends {
+    pub(crate) chunks: Chunks,
+    pub(crate) index: SparseIndex,
+    pub(crate) bytes: u64,
+    pub(crate) releases: ReferenceChangeQueue,
+}
+
+thread_local! {
+    /// One buffer for each thread, so that an idle shard holds none.
+    static SPARE: Cell<Option<Box<StagedAppends>>> = const { Cell::new(None) };
+}
+
+impl StagedAppends {
+    /// Returns an empty buffer.
+    pub(crate) fn take_spare() -> Box<Self> {
+        let spare = SPARE.try_with(Cell::take).ok().flatten();
+        spare.unwrap_or_default()
+    }
+
+    /// Empties the buffer, and keeps it for the thread's next batch.
+    pub(crate) fn recycle(mut self: Box<Self>) {
+        self.chunks.clear(KEPT_BYTES);
+        self.index.clear();
+        self.bytes = 0;
+        self.releases.clear();
+        // This fails only while the thread ends.
+        let _ = SPARE.try_with(|spare| spare.set(Some(self)));
+    }
+
+    /// Encodes a record.
+    #[inline]
+    pub(crate) fn push(
+        &mut self,
+        index: u64,
+        spec: RecordProperties,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) {
+        let (place, bytes) = self.chunks.push(index, spec, encode);
+        self.index.push(place);
+        self.bytes += bytes;
+    }
+}
+
+const KEPT_BYTES: usize = 256 << 10;

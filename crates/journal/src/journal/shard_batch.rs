@@ -1,0 +1,214 @@
+//! Appends one shard's records without blocking the appends of other shards.
+//!
+//! The records take their indexes at once, and are encoded into a buffer of the calling thread. The
+//! pending buffer is locked only to hand them over, all together. Invariant: a shard has at most one
+//! such batch at a time, and it is not appended to in any other way meanwhile.
+//!
+//! ```text
+//! lock order: the shard's `Marks` → pending
+//! ```
+
+use std::sync::{Condvar, Mutex, MutexGuard};
+
+use menzil_model::{Class, Position, ShardId};
+
+use crate::append::chunks::RecordProperties;
+use crate::append::marks::{CommitProgress, Marks};
+use crate::append::pending::PendingAppends;
+use crate::append::space::SegmentSpace;
+use crate::append::staged::StagedAppends;
+use crate::disk::Disk;
+use crate::index::releases::{ReferenceChange, ReferenceDirection};
+use crate::journal::{Journal, lock_mutex};
+
+/// Several appends to one shard, which are handed over to the writer when this is dropped. Its
+/// methods act as those of [`Batch`](crate::Batch) do. The records cannot be read before
+/// [`Marks::wait_for_hand_over`] has returned.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct ShardBatch<'a> {
+    shard: ShardId,
+    marks: &'a Marks,
+    /// `Some` until the batch is dropped.
+    staged: Option<Box<StagedAppends>>,
+    /// The index of the first record.
+    first: u64,
+    /// The staged bytes that are set aside in `room`.
+    promised_bytes: u64,
+    awaited: u64,
+    deferred: u64,
+    /// The highest index passed to `wait_for`, or 0.
+    wanted: u64,
+    payload_max: u64,
+    pending: &'a Mutex<PendingAppends>,
+    wake: &'a Condvar,
+    progress: &'a CommitProgress,
+    room: &'a SegmentSpace,
+    _staging: MutexGuard<'a, ()>,
+}
+
+impl<D: Disk> Journal<D> {
+    /// Starts a batch of appends to one shard. `marks` must be [`Journal::marks`] of that shard.
+    #[doc(hidden)]
+    pub fn shard_batch<'a>(&'a self, shard: ShardId, marks: &'a Marks) -> ShardBatch<'a> {
+        let staging = marks.lock_staging();
+        ShardBatch {
+            shard,
+            marks,
+            staged: Some(StagedAppends::take_spare()),
+            first: marks.appended() + 1,
+            promised_bytes: 0,
+            awaited: 0,
+            deferred: 0,
+            wanted: 0,
+            payload_max: self.options.record_bytes_max,
+            pending: &self.pending,
+            wake: &self.wake,
+            progress: &self.marks,
+            room: &self.room,
+            _staging: staging,
+        }
+    }
+}
+
+impl ShardBatch<'_> {
+    /// The bytes appended so far.
+    #[inline]
+    pub fn bytes(&self) -> u64 {
+        self.staged.as_ref().map_or(0, |staged| staged.bytes)
+    }
+
+    /// The appended bytes that [`Journal::fits`] does not count yet.
+    #[inline]
+    pub fn uncounted_bytes(&self) -> u64 {
+        self.bytes() - self.promised_bytes
+    }
+
+    /// Appends a record that triggers a commit, and returns its index.
+    pub fn append(
+        &mut self,
+        class: Class,
+        references: u32,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> u64 {
+        self.awaited += 1;
+        self.push_record(class, references, encode)
+    }
+
+    /// Appends a record that no caller waits for.
+    pub fn append_lazy(&mut self, class: Class, encode: impl FnOnce(&mut Vec<u8>)) -> u64 {
+        self.push_record(class, 0, encode)
+    }
+
+    /// Appends a record that triggers a commit only if [`wait_for`](Self::wait_for) is called.
+    pub fn append_deferred(
+        &mut self,
+        class: Class,
+        references: u32,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> u64 {
+        self.deferred += 1;
+        self.push_record(class, references, encode)
+    }
+
+    /// Records that a caller waits for a record of this batch or an earlier one.
+    pub fn wait_for(&mut self, index: u64) {
+        self.wanted = self.wanted.max(index);
+    }
+
+    /// Removes `count` references from a record.
+    pub fn release(&mut self, index: u64, count: u32) {
+        self.change_references(index, 1, count, ReferenceDirection::Down);
+    }
+
+    /// Removes one reference from each of `records` consecutive records.
+    pub fn release_run(&mut self, first: u64, records: u64) {
+        self.change_references(first, records, 1, ReferenceDirection::Down);
+    }
+
+    /// Adds one reference to each of `records` consecutive records, which must still have some.
+    pub fn retain_run(&mut self, first: u64, records: u64) {
+        self.change_references(first, records, 1, ReferenceDirection::Up);
+    }
+
+    fn change_references(
+        &mut self,
+        first: u64,
+        records: u64,
+        count: u32,
+        direction: ReferenceDirection,
+    ) {
+        if let Some(staged) = &mut self.staged {
+            staged.releases.push(ReferenceChange {
+                shard: self.shard,
+                first,
+                records,
+                count,
+                direction,
+            });
+        }
+    }
+
+    #[inline]
+    fn push_record(
+        &mut self,
+        class: Class,
+        references: u32,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> u64 {
+        let Some(staged) = &mut self.staged else {
+            return 0;
+        };
+        let spec = RecordProperties {
+            shard: self.shard,
+            class,
+            references,
+            payload_max: self.payload_max,
+        };
+        let index = self.first + staged.index.records();
+        staged.push(index, spec, encode);
+        self.marks.set_appended_index(index);
+        let uncounted = staged.bytes - self.promised_bytes;
+        if uncounted >= UNCOUNTED_BYTES_MAX {
+            self.room.promise_bytes(uncounted);
+            self.promised_bytes = staged.bytes;
+        }
+        index
+    }
+
+    /// All that runs under the lock of the pending buffer. Returns whether to wake the writer. It
+    /// is never inlined, so that a profile shows the time under that lock.
+    #[inline(never)]
+    fn hand_over(&self, staged: &mut StagedAppends) -> bool {
+        let (shard, index) = (self.shard, self.first);
+        let mut pending = lock_mutex(self.pending);
+        pending.accept(self.progress, Position { shard, index }, staged);
+        pending.awaited += self.awaited;
+        let index = self.wanted;
+        let is_awaited = pending.wait_for(Position { shard, index }, self.deferred);
+        self.room.add_unwritten_bytes(staged.bytes);
+        pending.end_batch(staged.bytes > 0 || is_awaited)
+    }
+}
+
+impl Drop for ShardBatch<'_> {
+    fn drop(&mut self) {
+        let Some(mut staged) = self.staged.take() else {
+            return;
+        };
+        if self.hand_over(&mut staged) {
+            self.wake.notify_all();
+        }
+        if self.promised_bytes > 0 {
+            self.room.withdraw_promise(self.promised_bytes);
+        }
+        staged.recycle();
+    }
+}
+
+/// How much of a batch the space checks of other shards may overlook. The segment that is reserved
+/// for a full disk absorbs this error.
+const UNCOUNTED_BYTES_MAX: u64 = 8 << 10;
+
+#[cfg(test)]
+mod tests;
