@@ -16,6 +16,7 @@ use menzil_base::config::Watermark;
 use menzil_base::rate_limit::RateLimiter;
 use parking_lot::Mutex;
 
+use crate::commit_log::Turn;
 use trim::Trimmer;
 
 /// Why publishers are blocked.
@@ -224,6 +225,7 @@ pub struct Flow {
     pub is_blocked: AtomicBool,
     /// Bytes published to growing queues that throttling has not yet delayed the connection for.
     charged_bytes: AtomicU64,
+    pub turn: Turn,
 }
 
 impl Flow {

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::commit_log::NotLeader;
+use crate::commit_log::{NotLeader, Turn};
 use bytes::Bytes;
 use menzil_amqp::Violation;
 use menzil_core::{
@@ -50,6 +50,7 @@ pub struct Client {
     waiting: Option<(u64, Output)>,
     published: u64,
     confirmed: u64,
+    turn: Turn,
     /// The unacknowledged deliveries from [`Client::get`].
     unsettled: Vec<DeliveryTag>,
 }
@@ -112,6 +113,7 @@ impl Client {
             waiting: None,
             published: 0,
             confirmed: 0,
+            turn: Turn::default(),
             unsettled: Vec::new(),
         };
         client.execute(Command::ConnectionOpened {
@@ -184,6 +186,7 @@ impl Client {
         if self.node.refuses_in_process() {
             return Err(Failure::Unavailable(MAINTENANCE));
         }
+        (self.node.log.wait_for_turn(&self.shard.marks, &self.turn)).await;
         loop {
             if let Some(why) = self.node.blocked_reason() {
                 return Err(Failure::Unavailable(why));
@@ -272,7 +275,11 @@ impl Client {
                         .try_for_each(|request| batch.shard().permit(self.key, request, &mut may))
                 });
                 match verdict {
-                    Ok(()) => break work(requests, &mut batch, &mut touched),
+                    Ok(()) => {
+                        let done = work(requests, &mut batch, &mut touched);
+                        batch.count_turn(&self.turn, self.key.connection);
+                        break done;
+                    }
                     Err(refusal) => refusal,
                 }
             };

@@ -7,6 +7,7 @@
 mod facts;
 mod marks;
 mod shard_log;
+mod turns;
 
 use std::sync::Arc;
 
@@ -18,6 +19,8 @@ use tokio::sync::Notify;
 pub use facts::FactReader;
 pub use marks::{CommitMarks, NotLeader};
 pub(crate) use shard_log::ShardLog;
+pub use turns::Turn;
+pub(crate) use turns::{Appended, Turns};
 
 /// The log of all shards of a node.
 pub struct CommitLog {
@@ -25,6 +28,7 @@ pub struct CommitLog {
     /// Threads and tasks that wait. Both are woken after every commit.
     threads: (Mutex<()>, Condvar),
     tasks: Notify,
+    pub(crate) turns: Turns,
 }
 
 impl CommitLog {
@@ -33,18 +37,14 @@ impl CommitLog {
             journal: Arc::clone(journal),
             threads: Default::default(),
             tasks: Notify::new(),
+            turns: Turns::new(),
         }
-    }
-
-    /// For appending a batch of one shard's facts on a single node.
-    pub(crate) fn shard(&self, shard: ShardId) -> ShardLog<'_> {
-        ShardLog::new(&self.journal, shard, None)
     }
 
     /// For appending a batch of one shard's facts: to the journal, or in a cluster to its group.
     #[inline]
     pub(crate) fn of<'a>(&'a self, shard: ShardId, marks: &'a CommitMarks) -> ShardLog<'a> {
-        ShardLog::new(&self.journal, shard, marks.leadership().map(Arc::as_ref))
+        ShardLog::new(&self.journal, shard, marks)
     }
 
     /// Appends an encoded change of the catalog.
@@ -61,7 +61,10 @@ impl CommitLog {
 
     /// Starts the commit of delayed records now, if `index` is not committed yet.
     fn hurry(&self, marks: &CommitMarks, index: u64) {
-        if marks.leadership().is_none() && marks.committed() < index {
+        if let CommitMarks::Journal(marks) = marks
+            && marks.committed() < index
+        {
+            marks.wait_for_hand_over();
             self.journal.request_commit();
         }
     }
@@ -76,6 +79,13 @@ impl CommitLog {
             }
             commit.await;
         }
+    }
+
+    /// Completes when a client that has too many bytes waiting for a commit may publish again. It
+    /// is cancel safe.
+    pub async fn wait_for_turn(&self, marks: &CommitMarks, turn: &Turn) {
+        // When the leadership ends, the client is closed in another way.
+        turn.wait(|index| self.committed(marks, index)).await;
     }
 
     /// Completes when everything appended to the shard so far is committed.

@@ -6,7 +6,7 @@ pub mod histogram;
 
 use std::collections::VecDeque;
 use std::sync::atomic::AtomicU64;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use menzil_core::{Counters, RoutingCost, Traffic, add_by_field};
 use menzil_mqtt::Reasons;
@@ -142,6 +142,8 @@ pub struct Latencies {
     /// Measurements that wait for a commit, in index order.
     waits: VecDeque<PendingLatency>,
     pub histograms: LatencyHistograms,
+    /// The shortest time for which a reply has waited for a commit.
+    pub(crate) fastest_commit: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -166,6 +168,10 @@ impl Latencies {
 
     pub(crate) fn committed(&mut self, index: u64, now: Instant) {
         while let Some(wait) = self.waits.pop_front_if(|wait| wait.index <= index) {
+            if let Some(took) = now.checked_duration_since(wait.since) {
+                self.fastest_commit =
+                    Some(self.fastest_commit.map_or(took, |least| least.min(took)));
+            }
             self.end(&wait, now);
         }
     }

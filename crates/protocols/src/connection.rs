@@ -18,6 +18,7 @@ mod pipe;
 mod route;
 mod state;
 mod tunnel;
+mod turn;
 mod virtual_host;
 
 use std::future::poll_fn;
@@ -291,7 +292,7 @@ impl<H: Handler> Task<H> {
         let mut woken = pin!(link.wake.notified());
         let mut timer = pin!(tokio::time::sleep_until(deadline(&mut self.0)));
         let (mut is_stopping, mut is_paused, mut yields) = (false, false, false);
-        let mut gathers = false;
+        let (mut gathers, mut turn) = (false, turn::TurnWait::default());
         if *self.0.state().node.stopping.borrow() {
             link.wake.notify_one();
         }
@@ -331,8 +332,10 @@ impl<H: Handler> Task<H> {
             }
             arm(timer.as_mut(), deadline(&mut self.0));
             let writes = link.blocked.load(Ordering::Acquire);
+            let waits = turn.start_if_needed(&self.0.state().node, &link);
             tokio::select! {
-                bytes = poll_fn(|cx| self.poll_read(cx)), if !is_paused => {
+                () = poll_fn(|cx| turn.poll(cx)), if waits => {}
+                bytes = poll_fn(|cx| self.poll_read(cx)), if !is_paused && !waits => {
                     gathers = self.0.state().node.settings.gather_small_writes
                         && gathering.after_read(bytes, std::time::Instant::now);
                 }

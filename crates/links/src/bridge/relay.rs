@@ -184,6 +184,7 @@ impl<'a, 'b> Relay<'a, 'b> {
     async fn relay(&mut self) -> Result<(), Fault> {
         let mut sample = (Instant::now(), self.link.status.lock().forwarded);
         loop {
+            self.session.wait_for_turn().await;
             self.read()?;
             while self.waiting_out.has_room()
                 && !self.transport.is_full()
@@ -281,6 +282,9 @@ impl<'a, 'b> Relay<'a, 'b> {
         while self.waiting_in.len() > 0 && !self.awaits_release() {
             if let Some(why) = self.session.why_blocked() {
                 return Ok((Some(why), Some(Instant::now() + BLOCKED_POLL)));
+            }
+            if self.session.must_wait_for_turn() {
+                return Ok((None, Some(Instant::now())));
             }
             if let Some(at) = self.waiting_in.pause() {
                 return Ok((None, Some(at)));

@@ -19,7 +19,8 @@ impl Client {
         }
     }
 
-    /// Publishes all messages, or none if one is not permitted.
+    /// Publishes all messages, or none if one is not permitted. Returns when the client may publish
+    /// again.
     pub async fn publish_all(&mut self, messages: Vec<Publish>) -> Result<(), Failure> {
         if *self.node.stopping.borrow() {
             return Err(STOPPING);
@@ -33,6 +34,7 @@ impl Client {
         })
         .await?;
         self.published += count;
+        (self.node.log.wait_for_turn(&self.shard.marks, &self.turn)).await;
         Ok(())
     }
 

@@ -12,6 +12,7 @@ use menzil_model::ConnectionId;
 use tokio::sync::mpsc;
 
 use super::{DELETED, Failure, MAINTENANCE, STOPPING, next_connection};
+use crate::commit_log::Turn;
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 
@@ -22,6 +23,7 @@ pub struct Session {
     outputs: mpsc::UnboundedReceiver<(u64, SessionOutput)>,
     /// The output that waits for its commit.
     waiting: Option<(u64, SessionOutput)>,
+    turn: Turn,
 }
 
 impl Session {
@@ -51,6 +53,7 @@ impl Session {
             connection,
             outputs,
             waiting: None,
+            turn: Turn::default(),
         };
         session.send([SessionRequest::Open(Box::new(SessionOpen {
             repeats_refused: true,
@@ -84,7 +87,18 @@ impl Session {
     pub fn publish(&self, publish: &TopicPublish<'_>) {
         self.shard.with_batch(&self.node, |batch, touched| {
             batch.publish_topic(self.connection, publish, touched);
+            batch.count_turn(&self.turn, self.connection);
         });
+    }
+
+    /// Whether [`Session::wait_for_turn`] must precede the next publish.
+    pub fn must_wait_for_turn(&self) -> bool {
+        self.turn.must_wait()
+    }
+
+    /// Completes when the session may publish again. It is cancel safe.
+    pub async fn wait_for_turn(&self) {
+        (self.node.log.wait_for_turn(&self.shard.marks, &self.turn)).await;
     }
 
     /// Counts a message that is dropped because it is too large for the other broker.

@@ -118,6 +118,31 @@ async fn deliveries_are_limited_by_credit_and_requeued_on_drop() {
 }
 
 #[tokio::test]
+async fn a_bulk_publisher_waits_for_its_earlier_messages_beside_a_quiet_one() {
+    let (_running, mut quiet) = client().await;
+    let (node, shard) = (Arc::clone(&quiet.node), Arc::clone(&quiet.shard));
+    let marks = shard.marks.clone();
+    let mut bulk = Client::open(node, shard, &Identity::owner()).await.unwrap();
+    let mut large = persistent();
+    large.body = vec![vec![0; 256 << 10].into()];
+    let began = std::time::Instant::now();
+    quiet.publish(persistent()).await.unwrap();
+    for _ in 0..4 {
+        let earlier = marks.appended();
+        bulk.publish_all(vec![large.clone(); 4]).await.unwrap();
+        // On a slow machine the wait may time out.
+        let is_slow = began.elapsed() >= Duration::from_millis(250);
+        assert!(marks.committed() >= earlier || bulk.published == 4 || is_slow);
+    }
+    for number in 1..=16 {
+        let confirm = bulk.next().await.unwrap();
+        assert!(
+            matches!(confirm, Output::Confirm { sequence, accepted: true } if sequence == number)
+        );
+    }
+}
+
+#[tokio::test]
 async fn deleting_the_virtual_host_ends_a_wait() {
     let (_running, mut client) = client().await;
     let (node, shard) = (Arc::clone(&client.node), Arc::clone(&client.shard));

@@ -82,10 +82,18 @@ impl CommitMarks {
         self.leadership().map_or(Barrier::NONE, |one| one.barrier())
     }
 
-    /// The index of a committed fact's record in this node's journal.
+    /// The index of a fact's record in this node's journal. In a cluster the fact must be committed.
+    /// On a single node this blocks until the record can be read.
     #[inline]
     pub(super) fn locate(&self, fact: FactIndex) -> RecordIndex {
-        self.leadership()
-            .map_or(RecordIndex(fact.0), |one| one.offsets.locate(fact))
+        match self {
+            Self::Journal(marks) => {
+                if fact.0 > marks.committed() {
+                    marks.wait_for_hand_over();
+                }
+                RecordIndex(fact.0)
+            }
+            Self::Leader(leadership) => leadership.offsets.locate(fact),
+        }
     }
 }

@@ -1,21 +1,24 @@
 //! Appends one shard's facts, and reserves disk space for them.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 
-use menzil_cluster::{Leadership, Proposal};
+use menzil_cluster::Proposal;
 use menzil_core::Log;
-use menzil_journal::{Journal, OsDisk, Space};
+use menzil_journal::{Journal, OsDisk, ShardBatch, Space};
 use menzil_model::fact::PublishedRef;
-use menzil_model::{Class, Fact, Position, ShardId};
+use menzil_model::{Class, Fact, ShardId};
 
-/// Appends a shard's facts during one batch. The journal's buffer is locked at the first append,
-/// and unlocked at the end or when space runs short.
+use super::CommitMarks;
+
+/// Appends a shard's facts during one batch. They are handed over to the journal at the end, or
+/// when space runs short. In a cluster they go to the group's next entry instead.
 pub(crate) struct ShardLog<'a> {
     journal: &'a Journal<OsDisk>,
     shard: ShardId,
-    batch: RefCell<Option<menzil_journal::Batch<'a>>>,
-    /// In a cluster, facts go to the group's next entry instead.
-    leadership: Option<&'a Leadership>,
+    marks: &'a CommitMarks,
+    batch: RefCell<Option<ShardBatch<'a>>>,
+    /// The bytes that were handed over before `batch` began.
+    handed_bytes: Cell<u64>,
     proposal: Option<Proposal<'a>>,
     /// The last index of this batch that output may wait for, or 0.
     pub(crate) awaited: u64,
@@ -23,17 +26,24 @@ pub(crate) struct ShardLog<'a> {
     pub(crate) is_reserved: bool,
 }
 
+/// Where facts go.
+enum Target<'b, 'a> {
+    Journal(&'b mut ShardBatch<'a>),
+    Group(&'b mut Proposal<'a>),
+}
+
 impl<'a> ShardLog<'a> {
     pub(super) fn new(
         journal: &'a Journal<OsDisk>,
         shard: ShardId,
-        leadership: Option<&'a Leadership>,
+        marks: &'a CommitMarks,
     ) -> Self {
         Self {
             journal,
             shard,
+            marks,
             batch: RefCell::new(None),
-            leadership,
+            handed_bytes: Cell::new(0),
             proposal: None,
             awaited: 0,
             is_reserved: false,
@@ -43,23 +53,49 @@ impl<'a> ShardLog<'a> {
     /// `None` on a single node.
     #[inline]
     pub(crate) fn proposal(&mut self) -> Option<&mut Proposal<'a>> {
-        let leadership = self.leadership?;
+        let leadership = self.marks.leadership()?;
         Some(self.proposal.get_or_insert_with(|| leadership.propose()))
     }
 
     /// Tells the journal that output waits for `index`. Messages that no output waits for are
     /// committed with a delay.
     pub(crate) fn wait_for(&mut self, index: u64) {
-        if self.leadership.is_none() {
-            let shard = self.shard;
-            self.batch().wait_for(Position { shard, index });
+        if self.marks.leadership().is_none()
+            && let Target::Journal(batch) = self.target()
+        {
+            batch.wait_for(index);
         }
     }
 
-    fn batch(&mut self) -> &mut menzil_journal::Batch<'a> {
-        self.batch
-            .get_mut()
-            .get_or_insert_with(|| self.journal.batch())
+    /// The bytes appended so far.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.handed_bytes.get()
+            + self.batch.borrow().as_ref().map_or(0, ShardBatch::bytes)
+            + self.proposal.as_ref().map_or(0, Proposal::bytes)
+    }
+
+    #[inline]
+    fn target(&mut self) -> Target<'_, 'a> {
+        let (journal, shard) = (self.journal, self.shard);
+        match self.marks {
+            CommitMarks::Journal(marks) => {
+                let batch = self.batch.get_mut();
+                Target::Journal(batch.get_or_insert_with(|| journal.shard_batch(shard, marks)))
+            }
+            CommitMarks::Leader(leadership) => {
+                Target::Group(self.proposal.get_or_insert_with(|| leadership.propose()))
+            }
+        }
+    }
+
+    /// Hands over the facts so far, so that the journal counts them exactly and can write them
+    /// while this thread waits for the disk.
+    #[cold]
+    fn hand_over(&self) {
+        if let Some(batch) = self.batch.take() {
+            self.handed_bytes
+                .set(self.handed_bytes.get() + batch.bytes());
+        }
     }
 }
 
@@ -71,87 +107,71 @@ const OBJECT_BYTES: u64 = 128;
 
 impl Log for ShardLog<'_> {
     fn append(&mut self, fact: &Fact, references: u32) -> u64 {
-        if let Some(proposal) = self.proposal() {
-            self.awaited = proposal.append(fact, references);
-            return self.awaited;
-        }
-        let shard = self.shard;
         let encode = |bytes: &mut Vec<u8>| fact.encode(bytes);
-        let position = if references > 0 {
-            (self.batch()).append_deferred(shard, fact.class(), references, encode)
-        } else {
-            self.batch().append(shard, fact.class(), references, encode)
+        self.awaited = match self.target() {
+            Target::Journal(batch) if references > 0 => {
+                batch.append_deferred(fact.class(), references, encode)
+            }
+            Target::Journal(batch) => batch.append(fact.class(), references, encode),
+            Target::Group(proposal) => proposal.append(fact, references),
         };
-        self.awaited = position.index;
-        position.index
+        self.awaited
     }
 
     fn append_published(&mut self, published: &PublishedRef<'_>, references: u32) -> u64 {
-        if let Some(proposal) = self.proposal() {
-            self.awaited = proposal.append_published(published, references);
-            return self.awaited;
-        }
-        let shard = self.shard;
         let encode = |bytes: &mut Vec<u8>| published.encode(bytes);
-        let position = self
-            .batch()
-            .append_deferred(shard, Class::Message, references, encode);
-        self.awaited = position.index;
-        position.index
+        self.awaited = match self.target() {
+            Target::Journal(batch) => batch.append_deferred(Class::Message, references, encode),
+            Target::Group(proposal) => proposal.append_published(published, references),
+        };
+        self.awaited
     }
 
     fn append_lazy(&mut self, fact: &Fact) -> u64 {
-        if let Some(proposal) = self.proposal() {
-            return proposal.append_lazy(fact);
+        match self.target() {
+            Target::Journal(batch) => batch.append_lazy(fact.class(), |bytes| fact.encode(bytes)),
+            Target::Group(proposal) => proposal.append_lazy(fact),
         }
-        let shard = self.shard;
-        let encode = |bytes: &mut Vec<u8>| fact.encode(bytes);
-        self.batch().append_lazy(shard, fact.class(), encode).index
     }
 
     fn release(&mut self, index: u64, count: u32) {
-        if let Some(proposal) = self.proposal() {
-            return proposal.release(index, count);
+        match self.target() {
+            Target::Journal(batch) => batch.release(index, count),
+            Target::Group(proposal) => proposal.release(index, count),
         }
-        let shard = self.shard;
-        self.batch().release(shard, index, count);
     }
 
     fn release_run(&mut self, first: u64, count: u64) {
-        if let Some(proposal) = self.proposal() {
-            return proposal.release_run(first, count);
+        match self.target() {
+            Target::Journal(batch) => batch.release_run(first, count),
+            Target::Group(proposal) => proposal.release_run(first, count),
         }
-        let shard = self.shard;
-        self.batch().release_run(shard, first, count);
     }
 
     fn retain_run(&mut self, first: u64, count: u64) {
-        if let Some(proposal) = self.proposal() {
-            return proposal.retain_run(first, count);
+        match self.target() {
+            Target::Journal(batch) => batch.retain_run(first, count),
+            Target::Group(proposal) => proposal.retain_run(first, count),
         }
-        let shard = self.shard;
-        self.batch().retain_run(shard, first, count);
     }
 
     /// Checks for space, and prepares more if needed. Flow control does not cover messages that the
     /// shard moves itself, and a full disk is detected only when a segment is prepared.
     fn has_room(&self, bytes: u64) -> bool {
         let mut bytes = bytes.saturating_add(RECORD_OVERHEAD_BYTES);
-        if let Some(leadership) = self.leadership {
+        if let Some(leadership) = self.marks.leadership() {
             if !leadership.has_room() {
                 return false;
             }
             bytes +=
                 leadership.buffered_bytes() + self.proposal.as_ref().map_or(0, Proposal::bytes);
         }
-        let mut batch = self.batch.borrow_mut();
-        let uncounted = batch.as_ref().map_or(0, menzil_journal::Batch::bytes);
+        let uncounted = (self.batch.borrow().as_ref()).map_or(0, ShardBatch::uncounted_bytes);
         let space = self.journal.space();
         if space == Space::Ample && self.journal.fits(bytes.saturating_add(uncounted)) {
             return true;
         }
-        // The journal counts a batch when it ends, and preparing a segment may need its lock.
-        *batch = None;
+        self.hand_over();
         match space {
             Space::Ample => self.journal.make_room(bytes),
             Space::Full => self.journal.has_room(bytes),
@@ -163,7 +183,7 @@ impl Log for ShardLog<'_> {
             return false;
         }
         if self.journal.is_longer_than_segment(bytes) {
-            self.batch.take();
+            self.hand_over();
         }
         self.journal.make_room_for_record(self.shard, bytes)
     }
@@ -177,7 +197,7 @@ impl Log for ShardLog<'_> {
         }
         let bytes = bytes + OBJECT_BYTES;
         self.journal.admit_checkpoint_bytes(bytes) || {
-            self.batch.take();
+            self.hand_over();
             self.journal.grow_checkpoint_reserve(bytes)
         }
     }

@@ -83,8 +83,9 @@ impl Shards {
         let next = || ShardId(self.all().map(|one| one.id.0).max().unwrap_or(0) + 1);
         let id = self.vacant.lock().pop_first().unwrap_or_else(next);
         let mut shard = Shard::new(self.settings.clone());
-        shard.start(node.clock.now_ms(), name, &mut node.log.shard(id));
-        let driver = ShardDriver::new(id, name.clone(), shard, node.log.marks(id));
+        let marks = node.log.marks(id);
+        shard.start(node.clock.now_ms(), name, &mut node.log.of(id, &marks));
+        let driver = ShardDriver::new(id, name.clone(), shard, marks);
         driver.apply_catalog_entry(described);
         self.insert(Arc::new(driver));
     }
@@ -113,7 +114,7 @@ impl Shards {
         self.remove(node, driver);
         was.needs(&mut |first, count, references| {
             for _ in 0..references {
-                node.log.shard(driver.id).release_run(first, count);
+                (node.log.of(driver.id, &driver.marks)).release_run(first, count);
             }
         });
         self.vacant.lock().insert(driver.id);

@@ -75,14 +75,18 @@ pub(super) fn start_shards(
     }
     journal.needs_known();
     for mut one in recovered {
+        let marks = commit_log.marks(one.id);
         let rules = rule_checker.in_effect(&one.name);
         rules.apply(
             clock.now_ms(),
             &mut one.shard,
-            &mut commit_log.shard(one.id),
+            &mut commit_log.of(one.id, &marks),
         );
-        one.shard
-            .start(clock.now_ms(), &one.name, &mut commit_log.shard(one.id));
+        one.shard.start(
+            clock.now_ms(),
+            &one.name,
+            &mut commit_log.of(one.id, &marks),
+        );
         let objects = one.shard.summary();
         log::info(
             if one.is_new {

@@ -1,11 +1,14 @@
 //! What a batch records for monitoring: measurements, flow control, events and traces.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use menzil_base::config::Protocol;
 use menzil_core::{Command, LinkRequest, Notice, Request};
+use menzil_model::ConnectionId;
 
 use super::{Batch, FlushList, ShardDriver, State};
+use crate::commit_log::{Appended, Turn};
 use crate::driver::Node;
 use crate::driver::connection_view::ConnectionView;
 use crate::driver::connection_view::with_node_and_user;
@@ -107,12 +110,39 @@ impl Batch<'_> {
         }
     }
 
+    /// Counts what this batch has appended against the turn of an in-process client.
+    pub(crate) fn count_turn(&self, turn: &Turn, connection: ConnectionId) {
+        if self.log.awaited > 0 {
+            self.count_turn_at(turn, connection, Instant::now());
+        }
+    }
+
+    fn count_turn_at(&self, turn: &Turn, connection: ConnectionId, at: Instant) {
+        let committed = self.driver.marks.committed();
+        let appended = Appended {
+            connection,
+            at,
+            index: self.log.awaited,
+            bytes: self.log.bytes(),
+            committed,
+            is_awaited: self.open.awaited > committed,
+        };
+        self.node.log.turns.count(turn, appended);
+    }
+
     pub(super) fn record_metrics(&mut self) {
         let growth_bytes = self.state.shard.take_growth_bytes();
         let Some(visit) = self.metrics.take() else {
             return;
         };
         self.node.alarms.charge(&visit.link.flow, growth_bytes);
+        // A connection that only consumes is never delayed.
+        if self.log.awaited > 0
+            && (visit.link.flow.publisher.load(Ordering::Relaxed)
+                || visit.declares + visit.binds > 0)
+        {
+            self.count_turn_at(&visit.link.flow.turn, visit.link.id, visit.since);
+        }
         let fates = PublishCounters::of(&self.state.shard.counters()).minus(visit.before);
         let confirm = if visit.link.protocol.is_mqtt() {
             self.state.meters.mqtt += fates;
@@ -148,6 +178,9 @@ impl Batch<'_> {
                     },
                     self.driver.marks.committed(),
                 );
+                if let Some(took) = latencies.fastest_commit {
+                    self.node.log.turns.observe_commit(took);
+                }
             }
         }
     }

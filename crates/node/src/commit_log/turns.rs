@@ -1,0 +1,172 @@
+//! Limits the bytes that one client has waiting for a commit, so that the others get into the next
+//! one (ADR 0007).
+//!
+//! A client over its limit is not read until its oldest bytes are committed. Its input stays in
+//! order in its socket, and no message is split or refused. Invariant: a wait ends after
+//! [`WAIT_MAX`], whatever the disk or the cluster does, so turns cannot cause a deadlock.
+
+use std::collections::VecDeque;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use menzil_model::ConnectionId;
+use parking_lot::Mutex;
+
+/// What the limits of all clients depend on. The values are estimates, and need no lock.
+pub(crate) struct Turns {
+    created: Instant,
+    /// The last client other than a bulk publisher that waited for a commit.
+    quiet_client: AtomicU64,
+    /// Until when it counts as present, in milliseconds since `created`.
+    quiet_until_ms: AtomicU64,
+    /// The shortest commit so far, or `u64::MAX`.
+    fastest_commit_micros: AtomicU64,
+}
+
+/// One client's bytes that wait for a commit. Only the client's task uses it.
+#[derive(Default)]
+pub struct Turn {
+    /// The index whose commit the client must wait for, or 0.
+    awaited: AtomicU64,
+    backlog: Mutex<Option<Box<Backlog>>>,
+}
+
+#[derive(Default)]
+struct Backlog {
+    /// The last index and the size of each run of facts, oldest first.
+    runs: VecDeque<(u64, u64)>,
+    bytes: u64,
+    /// Until when the client counts as a bulk publisher.
+    bulk_until_ms: u64,
+}
+
+/// What one batch of a client's commands has appended.
+#[derive(Clone, Copy)]
+pub(crate) struct Appended {
+    pub(crate) connection: ConnectionId,
+    pub(crate) at: Instant,
+    /// The index of its last fact.
+    pub(crate) index: u64,
+    pub(crate) bytes: u64,
+    /// The shard's committed index.
+    pub(crate) committed: u64,
+    /// Whether output waits for a commit.
+    pub(crate) is_awaited: bool,
+}
+
+impl Turns {
+    pub(super) fn new() -> Self {
+        Self {
+            created: Instant::now(),
+            quiet_client: AtomicU64::new(0),
+            quiet_until_ms: AtomicU64::new(0),
+            fastest_commit_micros: AtomicU64::new(u64::MAX),
+        }
+    }
+
+    /// Records how long a commit took.
+    #[inline]
+    pub(crate) fn observe_commit(&self, took: Duration) {
+        let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+        if micros < self.fastest_commit_micros.load(Relaxed) {
+            self.fastest_commit_micros.fetch_min(micros, Relaxed);
+        }
+    }
+
+    /// Counts a batch, and decides whether its client must wait before the next.
+    pub(crate) fn count(&self, turn: &Turn, batch: Appended) {
+        let now_ms = batch.at.saturating_duration_since(self.created).as_millis();
+        let now_ms = u64::try_from(now_ms).unwrap_or(0);
+        let mut backlog = turn.backlog.lock();
+        let backlog = backlog.get_or_insert_default();
+        backlog.add(batch);
+        let shared_bytes = self.shared_bytes_max();
+        if backlog.bytes < shared_bytes {
+            if batch.is_awaited && now_ms >= backlog.bulk_until_ms {
+                self.quiet_client.store(batch.connection.0, Relaxed);
+                self.quiet_until_ms.store(now_ms + MEMORY_MS, Relaxed);
+            }
+            return;
+        }
+        backlog.bulk_until_ms = now_ms + MEMORY_MS;
+        let is_shared = now_ms < self.quiet_until_ms.load(Relaxed)
+            && self.quiet_client.load(Relaxed) != batch.connection.0;
+        let is_over = is_shared || backlog.bytes / ALONE_FACTOR >= shared_bytes;
+        // The next large message is read while the last one is written.
+        if let Some((oldest, _)) = backlog
+            .runs
+            .front()
+            .filter(|_| is_over && backlog.runs.len() > 1)
+        {
+            turn.awaited.store(*oldest, Relaxed);
+        }
+    }
+
+    /// The limit beside a quiet client. It grows with the cost of a commit, so that a slow sync or a
+    /// distant majority does not limit the rate of a bulk publisher.
+    fn shared_bytes_max(&self) -> u64 {
+        let micros = self.fastest_commit_micros.load(Relaxed);
+        let bytes = micros.checked_mul(BYTES_PER_MICROSECOND);
+        bytes.unwrap_or(0).max(SHARED_BYTES_MIN)
+    }
+}
+
+impl Turn {
+    /// Whether the client must wait before it publishes more.
+    #[inline]
+    pub fn must_wait(&self) -> bool {
+        self.awaited.load(Relaxed) > 0
+    }
+
+    /// Waits, if the client must, until `committed` of the awaited index completes. A client whose
+    /// wait times out starts again with its whole limit.
+    pub(super) async fn wait<F: Future>(&self, committed: impl FnOnce(u64) -> F) {
+        let index = self.awaited.load(Relaxed);
+        if index == 0 {
+            return;
+        }
+        if (tokio::time::timeout(WAIT_MAX, committed(index)).await).is_err()
+            && let Some(backlog) = &mut *self.backlog.lock()
+        {
+            backlog.runs.clear();
+            backlog.bytes = 0;
+        }
+        self.awaited.store(0, Relaxed);
+    }
+}
+
+impl Backlog {
+    fn add(&mut self, batch: Appended) {
+        while let Some((_, bytes)) = self.runs.pop_front_if(|run| run.0 <= batch.committed) {
+            self.bytes -= bytes;
+        }
+        self.bytes += batch.bytes;
+        match self.runs.back_mut() {
+            Some(run) if run.1 < RUN_BYTES_MIN => *run = (batch.index, run.1 + batch.bytes),
+            Some(_) => self.runs.push_back((batch.index, batch.bytes)),
+            None => {
+                self.runs.shrink_to(RUNS_KEPT);
+                self.runs.push_back((batch.index, batch.bytes));
+            }
+        }
+    }
+}
+
+/// A quiet client waits about as long as the disk takes to write this much. With less, the fixed
+/// cost of a sync takes more than a fifth of a bulk publisher's rate.
+const SHARED_BYTES_MIN: u64 = 896 << 10;
+/// The limit is at least what a fast disk could write in the time of the shortest commit.
+const BYTES_PER_MICROSECOND: u64 = 2000;
+/// Without a quiet client, the limit is this many times higher: enough to keep every batch full.
+const ALONE_FACTOR: u64 = 8;
+/// How long a client counts as quiet or as a bulk publisher after it last behaved like one.
+const MEMORY_MS: u64 = 2000;
+/// Shorter than the shortest heartbeat timeout and the alarm for a stalled disk.
+const WAIT_MAX: Duration = Duration::from_millis(250);
+/// Smaller batches are counted together, which bounds the number of runs.
+const RUN_BYTES_MIN: u64 = 32 << 10;
+const RUNS_KEPT: usize = 16;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,115 @@
+use super::*;
+
+const READ_BYTES: u64 = 64 << 10;
+const SHARED_READS: u64 = SHARED_BYTES_MIN / READ_BYTES;
+const ALONE_READS: u64 = SHARED_READS * ALONE_FACTOR;
+
+/// A client with a shard of its own.
+struct Publisher<'a> {
+    turns: &'a Turns,
+    turn: Turn,
+    last: Appended,
+}
+
+impl<'a> Publisher<'a> {
+    fn new(turns: &'a Turns, id: u64) -> Self {
+        let last = Appended {
+            connection: ConnectionId(id),
+            at: turns.created,
+            index: 0,
+            bytes: 0,
+            committed: 0,
+            is_awaited: true,
+        };
+        let turn = Turn::default();
+        Self { turns, turn, last }
+    }
+
+    fn publish(&mut self, bytes: u64) {
+        self.last.index += 1;
+        self.last.bytes = bytes;
+        self.turns.count(&self.turn, self.last);
+    }
+
+    /// Commits everything, then returns how many batches of that size it takes to reach the limit.
+    fn fill(&mut self, bytes: u64) -> u64 {
+        self.last.committed = self.last.index;
+        self.turn.awaited.store(0, Relaxed);
+        while !self.turn.must_wait() {
+            self.publish(bytes);
+            assert!(self.last.index < 1_000_000, "there is no limit");
+        }
+        self.last.index - self.last.committed
+    }
+}
+
+#[test]
+fn the_limit_is_low_only_while_a_quiet_client_waits_for_commits() {
+    let turns = Turns::new();
+    let (mut bulk, mut quiet) = (Publisher::new(&turns, 1), Publisher::new(&turns, 2));
+    assert_eq!(bulk.fill(READ_BYTES), ALONE_READS);
+    quiet.publish(100);
+    for _ in 0..3 {
+        assert_eq!(bulk.fill(READ_BYTES), SHARED_READS);
+        assert_eq!(bulk.turn.awaited.load(Relaxed), bulk.last.committed + 1);
+    }
+    assert!(!quiet.turn.must_wait());
+    bulk.last.at += Duration::from_millis(MEMORY_MS);
+    assert_eq!(bulk.fill(READ_BYTES), ALONE_READS);
+}
+
+#[test]
+fn bulk_publishers_and_publishers_without_confirms_do_not_lower_the_limit() {
+    let turns = Turns::new();
+    let [mut first, mut second, mut third] = [1, 2, 3].map(|id| Publisher::new(&turns, id));
+    third.last.is_awaited = false;
+    for seconds in 0..6 {
+        let at = turns.created + Duration::from_secs(seconds);
+        (first.last.at, second.last.at, third.last.at) = (at, at, at);
+        third.publish(100);
+        let reads = [first.fill(READ_BYTES), second.fill(READ_BYTES)];
+        assert!(seconds * 1000 < MEMORY_MS || reads == [ALONE_READS; 2]);
+    }
+}
+
+#[test]
+fn a_message_over_the_limit_never_waits_for_itself() {
+    let turns = Turns::new();
+    assert_eq!(Publisher::new(&turns, 1).fill(128 << 20), 2);
+}
+
+#[test]
+fn the_limit_follows_the_fastest_commit() {
+    let turns = Turns::new();
+    assert_eq!(turns.shared_bytes_max(), SHARED_BYTES_MIN);
+    for (millis, bytes) in [(10, 20_000_000), (2, 4_000_000), (50, 4_000_000)] {
+        turns.observe_commit(Duration::from_millis(millis));
+        assert_eq!(turns.shared_bytes_max(), bytes);
+    }
+    turns.observe_commit(Duration::from_micros(100));
+    assert_eq!(turns.shared_bytes_max(), SHARED_BYTES_MIN);
+}
+
+#[test]
+fn small_batches_are_counted_together() {
+    let turns = Turns::new();
+    let mut bulk = Publisher::new(&turns, 1);
+    assert_eq!(bulk.fill(1024), ALONE_READS * 64);
+    let runs = bulk.turn.backlog.lock().as_ref().unwrap().runs.len();
+    assert_eq!(runs as u64, ALONE_READS * READ_BYTES / RUN_BYTES_MIN);
+}
+
+#[tokio::test]
+async fn a_wait_ends_with_the_commit_or_without_one() {
+    let turns = Turns::new();
+    let mut bulk = Publisher::new(&turns, 1);
+    bulk.fill(READ_BYTES);
+    let commit = |index| async move { assert_eq!(index, 1) };
+    bulk.turn.wait(commit).await;
+    assert!(!bulk.turn.must_wait());
+    bulk.publish(READ_BYTES);
+    assert!(bulk.turn.must_wait());
+    bulk.turn.wait(|_| std::future::pending::<()>()).await;
+    bulk.publish(READ_BYTES);
+    assert!(!bulk.turn.must_wait(), "it has its whole limit again");
+}
