@@ -16,7 +16,7 @@ use menzil_cluster::{Barrier, Cut};
 use menzil_core::{
     ChannelKey, Command, Counters, Definition, Delay, DelaySummary, Effective, Frozen, MoveError,
     Object, Output, PublishRef, QUEUES_COUNTED, QUEUES_PER_SCAN, QueueSummary, Refusal,
-    SessionStats, Shard, Summary, TopicPublish, Topology,
+    SessionStats, Shard, Summary, TopicPublish,
 };
 use menzil_journal::Freeze;
 use menzil_model::fact::PolicyDefinition;
@@ -223,13 +223,6 @@ impl ShardDriver {
         state.shard.list_delays(exchange, after, count)
     }
 
-    /// Returns a copy of the exchanges, queues and bindings. The copy shares names and tables, but
-    /// still locks the shard for about 100 ms with 100,000 bindings. One routing query that
-    /// searches for near matches costs as much, and the copy can serve many.
-    pub fn topology(&self) -> Topology {
-        self.state.lock().shard.topology().clone()
-    }
-
     /// Returns a snapshot of the durable state and the matching journal position, or `None` if the
     /// virtual host is deleted. As much as possible is copied beforehand, releasing the lock
     /// between steps.
@@ -269,9 +262,9 @@ impl ShardDriver {
 
     /// Estimates the size of the shard's checkpoint in bytes.
     pub(crate) fn checkpoint_bytes(&self) -> u64 {
-        let mut bytes = self.state.lock().shard.checkpoint_bytes_of_topology();
+        let mut bytes = self.inspect(Shard::checkpoint_bytes_of_topology);
         let mut from = 0;
-        while let Some(queue_bytes) = self.state.lock().shard.checkpoint_bytes_of_queues(from) {
+        while let Some(queue_bytes) = self.inspect(|shard| shard.checkpoint_bytes_of_queues(from)) {
             bytes += queue_bytes;
             from += QUEUES_PER_SCAN;
         }
