@@ -13,14 +13,15 @@ mod template;
 use std::io::IoSlice;
 
 use menzil_core::{
-    ConnectionOutput, Delivering, Effect, Outbox, Output, Reply, SendBuffer, credit_bytes,
+    ConnectionOutput, Delivering, DeliveryRun, Effect, Outbox, Output, Reply, SendBuffer,
+    credit_bytes,
 };
 use menzil_model::wire::Writer;
-use menzil_model::{ChannelId, Message, Name};
+use menzil_model::{ChannelId, DeliveryTag, Message, Name};
 
 use self::channel_buffer::{ChannelBuffer, Item};
 use self::confirms::ConfirmFrame;
-use self::template::Envelope;
+use self::template::Content;
 use crate::action::Outgoing;
 use crate::channel_map::ChannelMap;
 use crate::frame::{FRAME_BYTES_MIN, FRAME_OVERHEAD_BYTES, HEARTBEAT_FRAME};
@@ -102,23 +103,63 @@ impl Outbound {
     pub fn deliver(&mut self, delivery: &Delivering<'_>) {
         if delivery.after <= self.committed
             && !self.is_closed_or_failed()
-            && let Some((envelope, body)) = Envelope::of(delivery)
-            && envelope.header_frame_bytes() <= TEMPLATE_HEADER_BYTES_MAX
-            && body.len() <= self.body_bytes_max()
+            && let Some(content) = Content::of(delivery)
+            && content.fits(self.copied_bytes_max())
             && let Some(buffer) = self.buffers.or_default(delivery.to.channel)
             && buffer.can_bypass()
         {
-            buffer.count_bypass();
+            buffer.count_bypasses(1);
             let start = self.outbox.end();
             let template = buffer.template.get_or_insert_default();
             self.outbox.write(
                 #[inline(always)]
-                |out| template.write(&envelope, delivery, body, out),
+                |out| template.write(delivery, content, out),
             );
             self.outbox.mark(start, delivery.credit_bytes());
             return;
         }
         self.channel(delivery.to.channel, delivery.after, delivery.output());
+    }
+
+    /// Like [`Outbound::deliver`] for each delivery of the run.
+    #[doc(hidden)]
+    pub fn deliver_run(&mut self, run: &DeliveryRun<'_>) {
+        let encoded = self.encode_start_of_run(run);
+        if encoded < run.messages.len() {
+            for delivery in run.deliveries().skip(encoded) {
+                self.deliver(&delivery);
+            }
+        }
+    }
+
+    /// Encodes deliveries up to the first that must wait or is large. Returns their number.
+    fn encode_start_of_run(&mut self, run: &DeliveryRun<'_>) -> usize {
+        let (is_open, max) = (!self.is_closed_or_failed(), self.copied_bytes_max());
+        let buffer = is_open.then(|| self.buffers.or_default(run.to.channel));
+        let Some(buffer) = buffer.flatten().filter(|buffer| buffer.can_bypass()) else {
+            return 0;
+        };
+        let (start, committed) = (self.outbox.end(), self.committed);
+        let template = buffer.template.get_or_insert_default();
+        let (mut count, mut credit) = (0_usize, 0);
+        self.outbox.write(|out| {
+            for (after, message) in run.messages {
+                let content = Content::of_message(message);
+                let Some(content) = content.filter(|one| *after <= committed && one.fits(max))
+                else {
+                    break;
+                };
+                let tag = (DeliveryTag(run.first_tag.0 + count as u64), false);
+                template.write_parts((run.to.channel, run.consumer_tag), tag, &content, out);
+                count += 1;
+                credit += credit_bytes(message);
+            }
+        });
+        if count > 0 {
+            buffer.count_bypasses(count as u64);
+            self.outbox.mark(start, credit);
+        }
+        count
     }
 
     /// Returns the number of publisher confirms that the channel has not sent yet.
@@ -143,9 +184,15 @@ impl Outbound {
         }
     }
 
-    /// Returns the largest body that fits in one frame and is copied instead of shared.
-    fn body_bytes_max(&self) -> usize {
-        (self.frame_bytes_max as usize - FRAME_OVERHEAD_BYTES).min(encode::COPIED_BYTES_MAX)
+    /// Returns the largest frame, and the largest body that fits in one and is copied instead of
+    /// shared.
+    #[inline]
+    fn copied_bytes_max(&self) -> (usize, usize) {
+        let frame = self.frame_bytes_max as usize;
+        (
+            frame,
+            (frame - FRAME_OVERHEAD_BYTES).min(encode::COPIED_BYTES_MAX),
+        )
     }
 
     #[inline]
@@ -177,7 +224,7 @@ impl Outbound {
                     return;
                 };
                 if after <= self.committed && buffer.can_bypass() {
-                    buffer.count_bypass();
+                    buffer.count_bypasses(1);
                     self.write_output(channel, &output);
                 } else {
                     self.push_item(channel, after, Item::Output(output));
@@ -612,11 +659,6 @@ impl Outbound {
         }
     }
 }
-
-/// The largest content header cached in a template. Longer property lists are rarely repeated, and
-/// a header of this size fits in any frame.
-const TEMPLATE_HEADER_BYTES_MAX: usize = 1024;
-const _: () = assert!(TEMPLATE_HEADER_BYTES_MAX < FRAME_BYTES_MIN as usize);
 
 fn write_confirm(outbox: &mut Outbox, channel: ChannelId, frame: ConfirmFrame) {
     let (delivery_tag, multiple) = (frame.sequence, frame.multiple);

@@ -84,9 +84,9 @@ impl ChannelBuffer {
         self.waiting.is_empty() && !self.is_closing
     }
 
-    /// Counts an output that bypassed the empty buffer.
-    pub(super) fn count_bypass(&mut self) {
-        self.released += 1;
+    /// Counts outputs that bypassed the empty buffer.
+    pub(super) fn count_bypasses(&mut self, count: u64) {
+        self.released += count;
     }
 
     /// Buffers a publisher confirm, unless the channel is closing.

@@ -64,6 +64,7 @@ fn reply_method(reply: &Reply) -> Method<'_> {
 }
 
 /// Returns the size of the content header frame.
+#[inline]
 pub(super) fn header_frame_bytes(properties: &[u8]) -> usize {
     CONTENT_HEADER_BYTES + properties.len()
 }

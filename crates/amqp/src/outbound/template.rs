@@ -1,101 +1,92 @@
-//! Caches the frames of a delivery up to its body. The next delivery to the same consumer with the
-//! same exchange, routing key and properties only patches the delivery tag, `redelivered` and
-//! sizes.
+//! Encodes deliveries on one channel from a cached copy of the previous delivery's frames.
 //!
 //! ```text
 //! │ deliver: consumer tag │ delivery tag, redelivered │ exchange, routing key │
 //! │ header: class, weight │ body size │ properties │
 //! │ body: │ size │
 //! ```
+//!
+//! The method frame is reused while the consumer, exchange and routing key stay the same.
+//! Properties are copied from the message to the output, and are never compared. The other two
+//! lines are cached only when the core reports the same envelope number twice.
 
 use menzil_core::{Body, Delivering, DeliveryContent};
 use menzil_model::wire::Writer;
-use menzil_model::{Name, Properties};
+use menzil_model::{ChannelId, DeliveryTag, Message, Name, Properties};
 
-use crate::frame::{BODY, FRAME_END, HEADER, METHOD, write_frame, write_frame_start};
+use super::encode::header_frame_bytes;
+use crate::frame::{BODY, FRAME_END, FRAME_HEADER_BYTES, HEADER, METHOD, write_frame};
 use crate::methods::BasicDeliver;
 
 /// The encoded frames of a delivery, without the body bytes.
 #[derive(Debug)]
 pub(super) struct Template {
     bytes: Vec<u8>,
-    /// The exchange, routing key and properties, concatenated.
-    envelope: Vec<u8>,
-    lengths: [usize; 3],
-    channel: u16,
     consumer_tag: Name,
-    /// The envelope number from [`DeliveryContent::Passing`], or 0 for a stored message.
+    /// The envelope number whose content header follows the method frame in `bytes`, or 0.
     envelope_number: u64,
+    /// The envelope number of the last delivery that was encoded from its parts.
+    last_number: u64,
     /// The offset of the delivery tag in `bytes`.
     tag_offset: usize,
-    /// The offset of the content header's body size in `bytes`.
-    body_size_offset: usize,
+    /// The offset of the content header frame in `bytes`.
+    header: usize,
     /// The offset of the body frame in `bytes`.
     body: usize,
 }
 
-/// The fields of a delivery that must match for a template to be reused.
+/// The parts of a message whose body is contiguous.
 #[derive(Clone, Copy)]
-pub(super) struct Envelope<'a> {
-    channel: u16,
-    consumer_tag: &'a Name,
+pub(super) struct Content<'a> {
+    /// The envelope number from [`DeliveryContent::Passing`], or 0 for a stored message.
     envelope_number: u64,
-    /// The lengths of the exchange, routing key and properties.
-    lengths: [usize; 3],
-    parts: Parts<'a>,
+    exchange: &'a [u8],
+    routing_key: &'a [u8],
+    properties: &'a [u8],
+    body: &'a [u8],
 }
 
-/// Exchange, routing key and properties.
-#[derive(Clone, Copy)]
-enum Parts<'a> {
-    /// Concatenated in one slice.
-    Contiguous(&'a [u8]),
-    Separate([&'a [u8]; 3]),
-}
-
-impl<'a> Envelope<'a> {
-    /// Returns the envelope and body of a delivery, or `None` if the body is chunked or the
-    /// delivery overrides the message's properties.
+impl<'a> Content<'a> {
+    /// Returns `None` if the body is chunked or the delivery overrides the message's properties.
     #[inline]
-    pub(super) fn of(delivery: &'a Delivering<'_>) -> Option<(Self, &'a [u8])> {
+    pub(super) fn of(delivery: &Delivering<'a>) -> Option<Self> {
         if delivery.properties.is_some() {
             return None;
         }
-        let (envelope_number, parts, lengths, body) = match delivery.content {
-            DeliveryContent::Stored(message) if message.chunks().is_empty() => (
-                0,
-                Parts::Contiguous(message.envelope()),
-                message.envelope_lengths(),
-                message.inline_body(),
-            ),
-            DeliveryContent::Stored(_) => return None,
+        match delivery.content {
+            DeliveryContent::Stored(message) => Self::of_message(message),
             DeliveryContent::Passing { publish, envelope } => match publish.body {
-                Body::Whole(body) => {
-                    let parts = [publish.exchange, publish.routing_key, publish.properties];
-                    (
-                        envelope,
-                        Parts::Separate(parts),
-                        parts.map(<[u8]>::len),
-                        body,
-                    )
-                }
-                Body::Parts(_) => return None,
+                Body::Whole(body) => Some(Self {
+                    envelope_number: envelope,
+                    exchange: publish.exchange,
+                    routing_key: publish.routing_key,
+                    properties: publish.properties,
+                    body,
+                }),
+                Body::Parts(_) => None,
             },
-        };
-        let envelope = Self {
-            channel: delivery.to.channel.number(),
-            consumer_tag: delivery.consumer_tag,
-            envelope_number,
-            lengths,
-            parts,
-        };
-        Some((envelope, body))
+        }
     }
 
-    /// Returns an upper bound on the size of the content header frame.
-    pub(super) fn header_frame_bytes(&self) -> usize {
-        let [_, _, properties] = self.lengths;
-        CONTENT_HEADER_BYTES + properties
+    /// Returns `None` if the body is chunked.
+    #[inline]
+    pub(super) fn of_message(message: &'a Message) -> Option<Self> {
+        let [exchange, routing_key, _] = message.envelope_lengths();
+        let (exchange, rest) = message.envelope().split_at_checked(exchange)?;
+        let (routing_key, properties) = rest.split_at_checked(routing_key)?;
+        message.chunks().is_empty().then(|| Self {
+            envelope_number: 0,
+            exchange,
+            routing_key,
+            properties,
+            body: message.inline_body(),
+        })
+    }
+
+    /// Whether the content header frame and the body are within these sizes.
+    #[inline]
+    pub(super) fn fits(&self, (frame_bytes_max, body_bytes_max): (usize, usize)) -> bool {
+        header_frame_bytes(self.properties) <= frame_bytes_max && self.body.len() <= body_bytes_max
     }
 }
 
@@ -104,19 +95,26 @@ impl Template {
     #[inline]
     pub(super) fn write(
         &mut self,
-        envelope: &Envelope<'_>,
         delivery: &Delivering<'_>,
-        body: &[u8],
+        content: Content<'_>,
         out: &mut Vec<u8>,
     ) {
-        if !self.matches(envelope) {
-            self.rebuild(envelope);
+        let Content {
+            envelope_number,
+            body,
+            ..
+        } = content;
+        if envelope_number != self.envelope_number
+            || envelope_number == 0
+            || !self.consumer_tag.is_clone_of(delivery.consumer_tag)
+        {
+            return self.write_uncached(delivery, out);
         }
-        self.patch(self.tag_offset, &delivery.delivery_tag.0.to_be_bytes());
-        self.patch(self.tag_offset + 8, &[u8::from(delivery.redelivered)]);
-        self.patch(self.body_size_offset, &(body.len() as u64).to_be_bytes());
-        let size = u32::try_from(body.len()).unwrap_or(u32::MAX);
-        self.patch(self.body + 3, &size.to_be_bytes());
+        let tag = tag_bytes(delivery.delivery_tag, delivery.redelivered);
+        patch(&mut self.bytes, self.tag_offset, tag);
+        let size = (body.len() as u64).to_be_bytes();
+        patch(&mut self.bytes, self.header + BODY_SIZE_OFFSET, size);
+        patch(&mut self.bytes, self.body + 3, frame_size(body.len()));
         out.reserve(self.bytes.len() + body.len() + 1);
         if body.is_empty() {
             out.put(self.bytes.get(..self.body).unwrap_or_default());
@@ -127,87 +125,76 @@ impl Template {
         out.put_u8(FRAME_END);
     }
 
-    #[inline]
-    fn patch<const N: usize>(&mut self, at: usize, bytes: &[u8; N]) {
-        if let Some(target) = self.bytes.get_mut(at..at + N) {
-            target.copy_from_slice(bytes);
-        }
-    }
-
-    #[inline]
-    fn matches(&mut self, envelope: &Envelope<'_>) -> bool {
-        if self.channel != envelope.channel || !self.consumer_tag.is_clone_of(envelope.consumer_tag)
+    /// Appends a delivery from its parts, and caches its content header if it is repeated.
+    #[inline(never)]
+    fn write_uncached(&mut self, delivery: &Delivering<'_>, out: &mut Vec<u8>) {
+        let Some(content) = Content::of(delivery) else {
+            return;
+        };
+        let (channel, number) = (delivery.to.channel, content.envelope_number);
+        let tag = (delivery.delivery_tag, delivery.redelivered);
+        self.write_parts((channel, delivery.consumer_tag), tag, &content, out);
+        if number != 0
+            && std::mem::replace(&mut self.last_number, number) == number
+            && content.properties.len() <= CACHED_PROPERTIES_BYTES_MAX
         {
-            return false;
-        }
-        if self.envelope_number == envelope.envelope_number && self.envelope_number != 0 {
-            return true;
-        }
-        let is_same = self.lengths == envelope.lengths && self.has_envelope(&envelope.parts);
-        if is_same {
-            self.envelope_number = envelope.envelope_number;
-        }
-        is_same
-    }
-
-    /// Whether the cached envelope equals `parts`. The caller has compared the lengths.
-    fn has_envelope(&self, parts: &Parts<'_>) -> bool {
-        match parts {
-            Parts::Contiguous(whole) => self.envelope == *whole,
-            Parts::Separate(parts) => self.parts().eq(parts.iter().copied()),
+            self.bytes.truncate(self.header);
+            write_header(channel, &content, &mut self.bytes);
+            self.body = self.bytes.len() + 1;
+            self.bytes.put(&header_end_and_body_start(channel, 0));
+            self.envelope_number = number;
         }
     }
 
-    fn parts(&self) -> impl Iterator<Item = &[u8]> {
-        let mut rest = self.envelope.as_slice();
-        self.lengths.iter().map(move |length| {
-            let (part, left) = rest.split_at(rest.len().min(*length));
-            rest = left;
-            part
-        })
-    }
-
-    fn rebuild(&mut self, envelope: &Envelope<'_>) {
-        self.channel = envelope.channel;
-        self.consumer_tag = envelope.consumer_tag.clone();
-        self.envelope_number = envelope.envelope_number;
-        self.lengths = envelope.lengths;
-        self.envelope.clear();
-        match envelope.parts {
-            Parts::Contiguous(whole) => self.envelope.extend_from_slice(whole),
-            Parts::Separate(parts) => parts
-                .iter()
-                .for_each(|part| self.envelope.extend_from_slice(part)),
+    /// Appends a delivery with the cached method frame and the message's own properties.
+    #[expect(clippy::inline_always, reason = "keeps the parts in registers")]
+    #[inline(always)]
+    pub(super) fn write_parts(
+        &mut self,
+        (channel, consumer_tag): (ChannelId, &Name),
+        (tag, redelivered): (DeliveryTag, bool),
+        content: &Content<'_>,
+        out: &mut Vec<u8>,
+    ) {
+        if !self.consumer_tag.is_clone_of(consumer_tag) || !self.has_address(content) {
+            self.encode_method(channel, consumer_tag, content.exchange, content.routing_key);
         }
-        self.encode();
+        let tag_offset = out.len() + self.tag_offset;
+        out.put(self.bytes.get(..self.header).unwrap_or_default());
+        patch(out, tag_offset, tag_bytes(tag, redelivered));
+        write_header(channel, content, out);
+        if !content.body.is_empty() {
+            out.put(&header_end_and_body_start(channel, content.body.len()));
+            out.put(content.body);
+        }
+        out.put_u8(FRAME_END);
     }
 
-    fn encode(&mut self) {
-        let mut bytes = std::mem::take(&mut self.bytes);
-        bytes.clear();
-        let (mut tag_offset, mut body_size_offset, channel) = (0, 0, self.channel);
-        let mut parts = self.parts();
-        write_frame(&mut bytes, METHOD, channel, |out| {
+    /// Whether the cached method frame has the message's exchange and routing key.
+    #[inline]
+    fn has_address(&self, content: &Content<'_>) -> bool {
+        (self.bytes.get(self.tag_offset + TAG_BYTES..))
+            .and_then(|rest| strip_short_string(rest, content.exchange))
+            .and_then(|rest| strip_short_string(rest, content.routing_key))
+            .is_some()
+    }
+
+    #[inline(never)]
+    fn encode_method(&mut self, channel: ChannelId, tag: &Name, exchange: &[u8], key: &[u8]) {
+        if !self.consumer_tag.is_clone_of(tag) {
+            self.consumer_tag = tag.clone();
+        }
+        (self.envelope_number, self.last_number) = (0, 0);
+        self.bytes.clear();
+        write_frame(&mut self.bytes, METHOD, channel.number(), |out| {
             BasicDeliver::ID.write(out);
-            out.put_short_string(self.consumer_tag.as_bytes());
-            tag_offset = out.len();
-            out.put_u64(0);
-            out.put_u8(0);
-            out.put_short_string(parts.next().unwrap_or_default());
-            out.put_short_string(parts.next().unwrap_or_default());
+            out.put_short_string(tag.as_bytes());
+            self.tag_offset = out.len();
+            out.put(&[0; TAG_BYTES]);
+            out.put_short_string(exchange);
+            out.put_short_string(key);
         });
-        write_frame(&mut bytes, HEADER, channel, |out| {
-            out.put_u16(BasicDeliver::ID.class);
-            out.put_u16(0);
-            body_size_offset = out.len();
-            out.put_u64(0);
-            out.put(Properties::split(parts.next().unwrap_or_default()).1);
-        });
-        drop(parts);
-        self.body = bytes.len();
-        write_frame_start(&mut bytes, BODY, channel, 0);
-        (self.tag_offset, self.body_size_offset, self.bytes) =
-            (tag_offset, body_size_offset, bytes);
+        self.header = self.bytes.len();
     }
 }
 
@@ -216,17 +203,68 @@ impl Default for Template {
     fn default() -> Self {
         Self {
             bytes: Vec::new(),
-            envelope: Vec::new(),
-            lengths: [0; 3],
-            channel: 0,
             consumer_tag: Name::empty(),
             envelope_number: 0,
+            last_number: 0,
             tag_offset: 0,
-            body_size_offset: 0,
+            header: 0,
             body: 0,
         }
     }
 }
 
-/// Frame overhead, class, weight and body size.
-const CONTENT_HEADER_BYTES: usize = 8 + 12;
+/// Appends the content header frame, except its end marker.
+#[inline]
+fn write_header(channel: ChannelId, content: &Content<'_>, out: &mut Vec<u8>) {
+    let (_, properties) = Properties::split(content.properties);
+    let mut start = [0; BODY_SIZE_OFFSET + 8];
+    let size = frame_size(start.len() - FRAME_HEADER_BYTES + properties.len());
+    patch(&mut start, 0, [HEADER]);
+    patch(&mut start, 1, channel.number().to_be_bytes());
+    patch(&mut start, 3, size);
+    patch(&mut start, 7, BasicDeliver::ID.class.to_be_bytes());
+    let body_size = (content.body.len() as u64).to_be_bytes();
+    patch(&mut start, BODY_SIZE_OFFSET, body_size);
+    out.put(&start);
+    out.put(properties);
+}
+
+#[inline]
+fn header_end_and_body_start(channel: ChannelId, body_bytes: usize) -> [u8; 8] {
+    let ([c0, c1], [s0, s1, s2, s3]) = (channel.number().to_be_bytes(), frame_size(body_bytes));
+    [FRAME_END, BODY, c0, c1, s0, s1, s2, s3]
+}
+
+#[inline]
+fn frame_size(bytes: usize) -> [u8; 4] {
+    u32::try_from(bytes).unwrap_or(u32::MAX).to_be_bytes()
+}
+
+#[inline]
+fn tag_bytes(tag: DeliveryTag, redelivered: bool) -> [u8; TAG_BYTES] {
+    let mut bytes = [u8::from(redelivered); TAG_BYTES];
+    patch(&mut bytes, 0, tag.0.to_be_bytes());
+    bytes
+}
+
+#[inline]
+fn patch<const N: usize>(bytes: &mut [u8], at: usize, value: [u8; N]) {
+    if let Some(target) = bytes.get_mut(at..).and_then(<[u8]>::first_chunk_mut) {
+        *target = value;
+    }
+}
+
+/// Returns what follows a short string at the start of `bytes`, if it equals `expected`.
+#[inline]
+fn strip_short_string<'a>(bytes: &'a [u8], expected: &[u8]) -> Option<&'a [u8]> {
+    let (length, rest) = bytes.split_first()?;
+    let (found, rest) = rest.split_at_checked(usize::from(*length))?;
+    (found.is_empty() && expected.is_empty() || found == expected).then_some(rest)
+}
+
+/// The delivery tag and the `redelivered` flag.
+const TAG_BYTES: usize = 9;
+/// The offset of the body size in a content header frame, after the class and the weight.
+const BODY_SIZE_OFFSET: usize = FRAME_HEADER_BYTES + 4;
+/// Longer property lists are not cached, which limits the memory of a channel.
+const CACHED_PROPERTIES_BYTES_MAX: usize = 1024;

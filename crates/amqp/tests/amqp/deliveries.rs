@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use menzil_amqp::{Outbound, Outgoing};
 use menzil_core::{
-    Body, ChannelKey, Delivering, DeliveryContent, Effect, Output, PublishRef, Reply,
+    Body, ChannelKey, Delivering, DeliveryContent, DeliveryRun, Effect, Output, PublishRef, Reply,
 };
 use menzil_model::{ChannelId, ConnectionId, DeliveryTag, Message, Name};
 use proptest::prelude::*;
@@ -33,7 +33,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => 9000_usize..12_000,
     ];
     let flags = (any::<bool>(), any::<bool>(), any::<bool>());
-    let to = (1_u16..3, 0_usize..2, 0_usize..4);
+    let to = (1_u16..3, 0_usize..2, 0_usize..7);
     let committed = prop::option::weighted(0.2, 0_u64..20);
     let after = prop_oneof![4 => Just(0), 1 => 0_u64..20];
     (to, body_bytes, flags, after, committed).prop_map(
@@ -83,11 +83,14 @@ proptest! {
         let consumers = [Name::from("one"), Name::from("another")];
         let long = [&b"\x80\0\xff"[..], &[b'x'; 255]].concat();
         let huge = [&b"\x20\0\0\0\x05\xdc"[..], &b"\x01kt\x01".repeat(375)].concat();
-        let envelopes: [(&[u8], &[u8], &[u8]); 4] = [
+        let envelopes: [(&[u8], &[u8], &[u8]); 7] = [
             (b"", b"queue", b"\0\0"),
             (b"exchange", b"key", b"\x10\0\x02"),
             (b"exchange", b"ke", &long),
             (b"exchange", b"key", &huge),
+            (b"exchange", b"key", b"\x10\0\x01"),
+            (b"exchangek", b"ey", b"\x10\0\x01"),
+            (b"", b"", b"\0\0"),
         ];
         let (mut immediate, mut buffered) = (outbound(), outbound());
         for (tag, step) in (1..).zip(steps) {
@@ -136,6 +139,79 @@ proptest! {
                 prop_assert_eq!(sent(&mut immediate), sent(&mut buffered));
             }
             immediate.check_invariants();
+        }
+        immediate.committed(u64::MAX);
+        buffered.committed(u64::MAX);
+        prop_assert_eq!(sent(&mut immediate), sent(&mut buffered));
+    }
+}
+
+#[test]
+fn a_repeated_envelope_is_encoded_like_a_buffered_delivery() {
+    let to = ChannelKey {
+        connection: ConnectionId(1),
+        channel: ChannelId::new(300).unwrap(),
+    };
+    let consumers = [Name::from("one"), Name::from("another")];
+    let (mut immediate, mut buffered) = (outbound(), outbound());
+    for number in 0..200_usize {
+        let envelope = number / 5 % 3;
+        let body = vec![7; number % 4 * 100];
+        let publish = PublishRef {
+            exchange: b"exchange",
+            routing_key: b"key",
+            mandatory: false,
+            properties: [&b"\0\0"[..], b"\x10\0\x01", b"\x10\0\x02"][envelope],
+            body: Body::Whole(&body),
+        };
+        let delivery = Delivering {
+            to,
+            after: 0,
+            consumer_tag: &consumers[number / 23 % 2],
+            delivery_tag: DeliveryTag(number as u64 + 1),
+            redelivered: number % 7 == 0,
+            properties: None,
+            content: DeliveryContent::Passing {
+                publish: &publish,
+                envelope: envelope as u64 + 1,
+            },
+        };
+        immediate.deliver(&delivery);
+        buffered.handle(Effect::Channel {
+            to,
+            after: 0,
+            output: delivery.output(),
+        });
+        assert_eq!(sent(&mut immediate), sent(&mut buffered), "{number}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn a_run_is_encoded_like_buffered_deliveries(steps in prop::collection::vec(step(), 1..40)) {
+        let to = ChannelKey { connection: ConnectionId(1), channel: ChannelId::new(1).unwrap() };
+        let consumer_tag = Name::from("one");
+        let (mut immediate, mut buffered) = (outbound(), outbound());
+        let message = |step: &Step| {
+            let key = ["key", "other"][step.consumer].as_bytes();
+            let properties = [0x08, 0, u8::try_from(step.envelope).unwrap()];
+            Arc::new(Message::copied(b"x", key, &properties, &vec![7; step.body_bytes]))
+        };
+        for (number, steps) in (0..).zip(steps.chunks(8)) {
+            let owned: Vec<_> = steps.iter().map(message).collect();
+            let messages: Vec<_> = steps.iter().map(|step| step.after).zip(&owned).collect();
+            let first_tag = DeliveryTag(1 + 8 * number);
+            let run = DeliveryRun { to, consumer_tag: &consumer_tag, first_tag, messages: &messages };
+            immediate.deliver_run(&run);
+            for delivery in run.deliveries() {
+                buffered.handle(Effect::Channel { to, after: delivery.after, output: delivery.output() });
+            }
+            for outbound in [&mut immediate, &mut buffered] {
+                outbound.confirm(to.channel, 0, number + 1, true);
+                outbound.committed(6 * number);
+                outbound.check_invariants();
+            }
+            prop_assert_eq!(sent(&mut immediate), sent(&mut buffered));
         }
         immediate.committed(u64::MAX);
         buffered.committed(u64::MAX);

@@ -10,8 +10,8 @@ use std::sync::atomic::Ordering;
 use menzil_base::clock::system_ms;
 use menzil_base::fatal::stop_node;
 use menzil_core::{
-    ChannelKey, Copy, Delivering, DeliveryContent, Effect, Effects, Output, Reply, SessionOutput,
-    ShardRules,
+    ChannelKey, Copy, Delivering, DeliveryContent, DeliveryRun, Effect, Effects, Output, Reply,
+    SessionOutput, ShardRules,
 };
 use menzil_model::{ChannelId, ConnectionId, Map};
 
@@ -167,6 +167,21 @@ impl Effects for EffectDispatcher<'_> {
             outbound.deliver(delivery);
         } else {
             self.send_to_client(delivery.to.connection, delivery.after, delivery.output());
+        }
+    }
+
+    fn deliver_run(&mut self, run: &DeliveryRun<'_>) {
+        if !self.stamps_deliveries()
+            && let Some(outbound) = self.outbound(run.to.connection).and_then(|any| any.amqp())
+        {
+            outbound.deliver_run(run);
+            for (after, _) in run.messages {
+                self.open.wait_for(*after);
+            }
+        } else {
+            for delivery in run.deliveries() {
+                self.deliver(&delivery);
+            }
         }
     }
 
