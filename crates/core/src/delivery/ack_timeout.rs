@@ -43,18 +43,19 @@ impl AckTimeout {
         self.limit
     }
 
-    /// Records a delivery. Tags must ascend.
-    pub(crate) fn record_delivery(&mut self, tag: DeliveryTag, now: u64) {
+    /// Records `count` deliveries from the tag `first` on. Tags must ascend.
+    #[inline]
+    pub(crate) fn record_deliveries(&mut self, first: DeliveryTag, count: u64, now: u64) {
         match self.slices.back_mut() {
             Some(last) if now.saturating_sub(last.since) <= self.limit / SLICES => {
                 last.until = now;
-                last.unacked += 1;
+                last.unacked += count;
             }
             _ => self.slices.push_back(DeliveryTimeBucket {
-                first: tag,
+                first,
                 since: now,
                 until: now,
-                unacked: 1,
+                unacked: count,
             }),
         }
     }
@@ -68,6 +69,23 @@ impl AckTimeout {
         while self.slices.front().is_some_and(|slice| slice.unacked == 0) {
             self.slices.pop_front();
         }
+    }
+
+    /// Like [`AckTimeout::record_settlement`], for ascending tags.
+    pub(crate) fn record_settlements(&mut self, tags: &[DeliveryTag]) {
+        let (Some((last, others)), Some(first)) = (tags.split_last(), tags.first()) else {
+            return;
+        };
+        if self.slices.get(1).is_none_or(|second| *last < second.first)
+            && let Some(oldest) = self.slices.front_mut().filter(|one| one.first <= *first)
+        {
+            oldest.unacked = oldest.unacked.saturating_sub(others.len() as u64);
+        } else {
+            for tag in others {
+                self.record_settlement(*tag);
+            }
+        }
+        self.record_settlement(*last);
     }
 
     /// Returns when the timeout expires if nothing is settled before then.
@@ -104,11 +122,13 @@ mod tests {
                 }
                 if is_delivery {
                     tag += 1;
-                    timeout.record_delivery(DeliveryTag(tag), now);
+                    timeout.record_deliveries(DeliveryTag(tag), 1, now);
                     unacked.insert(tag, now);
-                } else if let Some(settled) = unacked.keys().nth(at).copied() {
-                    timeout.record_settlement(DeliveryTag(settled));
-                    unacked.remove(&settled);
+                } else {
+                    let settled = unacked.keys().skip(at).take(1 + at % 3);
+                    let settled: Vec<_> = settled.copied().map(DeliveryTag).collect();
+                    timeout.record_settlements(&settled);
+                    unacked.retain(|tag, _| !settled.contains(&DeliveryTag(*tag)));
                 }
                 let exact = unacked.values().min().map(|oldest| oldest + limit);
                 prop_assert_eq!(timeout.deadline().is_some(), exact.is_some());

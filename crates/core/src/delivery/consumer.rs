@@ -41,15 +41,29 @@ impl Consumer {
         self.prefetch == 0 || self.unsettled < self.prefetch
     }
 
+    /// How many more deliveries the consumer's own prefetch limit allows.
+    pub(crate) fn remaining_prefetch(&self) -> u64 {
+        match self.prefetch {
+            0 => u64::MAX,
+            limit => limit.saturating_sub(self.unsettled),
+        }
+    }
+
     /// Records a delivery that awaits acknowledgement. Returns true if the shard must register the
     /// consumer's timeout.
     #[inline]
     pub(crate) fn record_delivery(&mut self, tag: DeliveryTag, now: u64) -> bool {
-        self.unsettled += 1;
+        self.record_deliveries(tag, 1, now)
+    }
+
+    /// Like [`Consumer::record_delivery`], for `count` tags from `first` on.
+    #[inline]
+    pub(crate) fn record_deliveries(&mut self, first: DeliveryTag, count: u64, now: u64) -> bool {
+        self.unsettled += count;
         match &mut self.ack_timeout {
             None => false,
             Some(timeout) => {
-                timeout.record_delivery(tag, now);
+                timeout.record_deliveries(first, count, now);
                 !std::mem::replace(&mut timeout.is_armed, true)
             }
         }
@@ -60,6 +74,14 @@ impl Consumer {
         self.unsettled -= 1;
         if let Some(timeout) = &mut self.ack_timeout {
             timeout.record_settlement(tag);
+        }
+    }
+
+    /// Like [`Consumer::record_settlement`], for ascending tags.
+    pub(crate) fn record_settlements(&mut self, tags: &[DeliveryTag]) {
+        self.unsettled -= tags.len() as u64;
+        if let Some(timeout) = &mut self.ack_timeout {
+            timeout.record_settlements(tags);
         }
     }
 }

@@ -79,6 +79,46 @@ impl UnackedDeliveries {
         }
     }
 
+    /// Adds `count` new deliveries whose tags and sequences count up from those of `first`.
+    pub(crate) fn insert_run(&mut self, first: Delivery, count: usize) {
+        self.live += count;
+        self.slots.extend((0..count).map(|at| {
+            let tag = DeliveryTag(first.tag.0 + at as u64);
+            let sequence = Sequence(first.sequence.0 + at as u64);
+            (
+                tag,
+                Some(Delivery {
+                    tag,
+                    sequence,
+                    ..first
+                }),
+            )
+        }));
+    }
+
+    /// Removes the oldest deliveries as long as they have these tags, the queue and consumer of
+    /// `previous`, and the sequences that follow its sequence. Returns their number.
+    #[inline]
+    pub(crate) fn take_run_after(&mut self, previous: &Delivery, tags: &[DeliveryTag]) -> usize {
+        let mut sequence = previous.sequence.0;
+        let continues = |((_, slot), tag): &(&(DeliveryTag, Option<Delivery>), &DeliveryTag)| {
+            sequence += 1;
+            slot.as_ref().is_some_and(|delivery| {
+                delivery.sequence.0 == sequence
+                    && delivery.tag == **tag
+                    && delivery.has_same_queue_and_consumer(previous)
+            })
+        };
+        let (front, _) = self.slots.as_slices();
+        let count = front.iter().zip(tags).take_while(continues).count();
+        if count > 0 {
+            self.slots.drain(..count);
+            self.live -= count;
+            self.remove_settled_deliveries();
+        }
+        count
+    }
+
     #[cold]
     fn insert_out_of_order(&mut self, delivery: Delivery) {
         let slot = (delivery.tag, Some(delivery));

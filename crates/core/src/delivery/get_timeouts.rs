@@ -25,7 +25,7 @@ impl BasicGetAckTimeouts {
     ) {
         let timeout = self.timeouts.entry(queue);
         let timeout = timeout.or_insert_with(|| AckTimeout::new(limit));
-        timeout.record_delivery(tag, now);
+        timeout.record_deliveries(tag, 1, now);
     }
 
     pub(crate) fn record_settlement(&mut self, queue: QueueId, tag: DeliveryTag) {

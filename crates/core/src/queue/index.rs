@@ -25,6 +25,7 @@ mod paging;
 mod random_access;
 mod removal;
 mod requeued;
+mod runs;
 mod scan;
 mod size;
 mod slice;

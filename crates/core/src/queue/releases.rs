@@ -44,6 +44,7 @@ impl JournalReferencesToRelease {
 
     /// Schedules the release of one reference to each of the `count` journal records starting at
     /// index `first`.
+    #[inline]
     fn add_journal_record_range(&mut self, first: u64, count: u64) {
         match self.runs.last_mut() {
             Some(last) if last.0 + last.1 == first => last.1 += count,
@@ -60,6 +61,8 @@ impl JournalReferencesToRelease {
         }
         if item.is_paged_out() {
             self.paged.push(item.origin);
+        } else if self.active && item.extent.chunks.count == 0 {
+            self.add_journal_record_range(item.origin.index, 1);
         } else if self.active {
             for_each_journal_record_of(item, &mut |first, count| {
                 self.add_journal_record_range(first, count);

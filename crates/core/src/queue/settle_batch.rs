@@ -38,7 +38,7 @@ const RANGES_MAX: usize = 1024;
 impl SettleBatch {
     pub(crate) fn add(&mut self, queue: QueueId, sequence: Sequence, why: Why) {
         self.has_client_request = true;
-        self.add_settlement(queue, sequence, why);
+        self.add_settlement(queue, single_range(sequence), why);
     }
 
     /// Records that a client settled all entries in a range.
@@ -55,7 +55,13 @@ impl SettleBatch {
 
     /// Records the automatic acknowledgement of a delivery to a `no-ack` consumer.
     pub(crate) fn add_auto_ack(&mut self, queue: QueueId, sequence: Sequence) {
-        self.add_settlement(queue, sequence, Why::Acknowledged);
+        self.add_settlement(queue, single_range(sequence), Why::Acknowledged);
+    }
+
+    /// Records the acknowledgement of each entry in the range, by a client or automatically.
+    pub(crate) fn add_acknowledged_run(&mut self, queue: QueueId, run: Range, is_automatic: bool) {
+        self.has_client_request |= !is_automatic;
+        self.add_settlement(queue, run, Why::Acknowledged);
     }
 
     pub(crate) fn add_requeued_entry(&mut self, queue: QueueId, returned: Returned) {
@@ -74,16 +80,15 @@ impl SettleBatch {
         append_to_ranges_by_key(&mut self.dead_letters, (queue, why), sequence);
     }
 
-    fn add_settlement(&mut self, queue: QueueId, sequence: Sequence, why: Why) {
+    fn add_settlement(&mut self, queue: QueueId, range: Range, why: Why) {
         let recent = self.runs.len().saturating_sub(RUNS_SEARCHED_MAX);
         let mut runs = self.runs.iter_mut().skip(recent);
         if let Some((_, _, ranges)) = runs.find(|(q, w, _)| *q == queue && *w == why)
-            && try_append_sequence(ranges, sequence)
+            && try_append_range(ranges, range)
         {
             return;
         }
-        self.runs
-            .push((queue, why, Ranges::from_slice(&[single_range(sequence)])));
+        self.runs.push((queue, why, Ranges::from_slice(&[range])));
     }
 
     /// Writes the batch if it contains a change that a client requested.

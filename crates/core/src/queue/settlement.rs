@@ -67,6 +67,37 @@ impl Queue {
         durable.is_some()
     }
 
+    /// Like [`Queue::acknowledge`] or [`Queue::auto_acknowledge`] for the `count` sequences from
+    /// `first` on. Returns the number of entries that existed.
+    pub(crate) fn acknowledge_run(
+        &mut self,
+        (first, count): (Sequence, u64),
+        is_automatic: bool,
+        settled: &mut SettleContext<'_>,
+    ) -> u64 {
+        let (mut done, durable) = match self.groups {
+            None => (self.index).settle_run((first, count), settled.releases, settled.pool),
+            Some(_) => (0, false),
+        };
+        self.counters.acknowledged += done;
+        if done > 0 && durable {
+            let last = Sequence(first.0 + done - 1);
+            let (id, run) = (self.definition.id, Range { first, last });
+            settled
+                .settle_batch
+                .add_acknowledged_run(id, run, is_automatic);
+        }
+        let rest = first.0 + done..first.0 + count;
+        for sequence in rest.map(Sequence) {
+            done += u64::from(if is_automatic {
+                self.auto_acknowledge(sequence, settled)
+            } else {
+                self.acknowledge(sequence, settled)
+            });
+        }
+        done
+    }
+
     /// Removes an acknowledged entry. Returns whether it was durable, or `None` if it does not
     /// exist.
     #[inline]

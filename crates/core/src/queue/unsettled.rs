@@ -47,6 +47,43 @@ impl UnackedEntries {
         }
     }
 
+    /// Whether an entry with this sequence would be inserted at the end.
+    #[inline]
+    pub(crate) fn is_before(&self, sequence: Sequence) -> bool {
+        self.slots.back().is_none_or(|(last, _)| *last < sequence)
+    }
+
+    /// Inserts ascending entries at the end; see [`UnackedEntries::is_before`]. `body_bytes` is
+    /// their total.
+    #[inline]
+    pub(crate) fn append(
+        &mut self,
+        entries: impl ExactSizeIterator<Item = LoadedItem>,
+        body_bytes: u64,
+    ) {
+        self.live += entries.len();
+        self.body_bytes += body_bytes;
+        self.slots
+            .extend(entries.map(|loaded| (loaded.sequence(), Some(loaded))));
+    }
+
+    /// Removes entries from the front until `removes` returns false or there is a gap.
+    #[inline]
+    pub(crate) fn remove_oldest_while(&mut self, mut removes: impl FnMut(&mut LoadedItem) -> bool) {
+        let (mut count, mut body_bytes) = (0, 0);
+        for loaded in self.slots.iter_mut().map_while(|(_, slot)| slot.as_mut()) {
+            if !removes(loaded) {
+                break;
+            }
+            count += 1;
+            body_bytes += loaded.item.extent.body_bytes;
+        }
+        self.slots.drain(..count);
+        self.live -= count;
+        self.body_bytes -= body_bytes;
+        self.remove_empty_slots();
+    }
+
     #[cold]
     fn insert_out_of_order(&mut self, loaded: LoadedItem) {
         self.late.insert(loaded.sequence(), loaded);
@@ -171,6 +208,11 @@ impl UnackedEntries {
         if self.slots.capacity() > 16 * (self.slots.len() + SLACK) {
             self.slots.shrink_to(2 * self.slots.len());
         }
+    }
+
+    /// Returns the first delivered entry, ignoring entries redelivered after later ones.
+    pub(crate) fn first(&self) -> Option<&LoadedItem> {
+        self.slots.front()?.1.as_ref()
     }
 
     /// Returns the last delivered entry, ignoring entries redelivered after later ones.

@@ -1,5 +1,7 @@
 //! Delivery of ready entries to consumers.
 
+mod run;
+
 use std::sync::Arc;
 
 use menzil_model::{ConnectionId, Fact, Message, QueueId, Sequence};
@@ -395,7 +397,9 @@ impl Dispatcher<'_> {
                 },
             };
             loop {
-                receiver.deliver(cx, (queue, slot), &mut outcome);
+                if !is_alone || !receiver.deliver_run(cx, (queue, slot), &mut outcome) {
+                    receiver.deliver(cx, (queue, slot), &mut outcome);
+                }
                 if !is_alone || !receiver.can_accept_delivery() {
                     break;
                 }

@@ -14,7 +14,11 @@ use crate::queue::{DiskReadLimits, MessageLoadState, Queue, single_range};
 /// The maximum number of messages in one disk read.
 pub(super) const READ_MESSAGES_MAX: usize = 512;
 
-/// Limits the message count of a read in proportion to its byte limit. Small messages take several
+/// The same for a read ahead of a consumer, which waits for none of its messages. Half of it must
+/// last a fast consumer until the read completes.
+const READ_AHEAD_MESSAGES_MAX: usize = 1024;
+
+/// Limits the message count of a read in proportion to the queue's share of memory. Small messages take several
 /// times their size in memory, so many queues would otherwise evict each other's reads.
 const READ_BYTES_PER_MESSAGE: u64 = 512;
 const READ_MESSAGES_MIN: usize = 32;
@@ -126,19 +130,27 @@ impl Queues {
     }
 
     pub(super) fn fetch_next_messages(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        let Some(queue) = self.by_id.get_mut(&id) else {
+            return;
+        };
         let bytes = self.content.disk_read_batch_bytes();
-        let messages = usize::try_from(bytes / READ_BYTES_PER_MESSAGE).unwrap_or(usize::MAX);
+        let readers = self.content.eviction_list_len().max(1) as u64;
+        let share = bytes.max(self.content.queue_memory_limit(true) / readers);
+        let messages = usize::try_from(share / READ_BYTES_PER_MESSAGE).unwrap_or(usize::MAX);
+        let is_ahead = queue.index.needs_read_ahead() && !queue.consumers.has_no_consumers();
+        let most = if is_ahead {
+            READ_AHEAD_MESSAGES_MAX
+        } else {
+            READ_MESSAGES_MAX
+        };
         let max = DiskReadLimits {
-            messages: messages.clamp(READ_MESSAGES_MIN, READ_MESSAGES_MAX),
+            messages: messages.clamp(READ_MESSAGES_MIN, most),
             bytes,
             below: if matches!(id.store(), Some((_, StorePurpose::Delay))) {
                 read_ahead_end_sequence(cx.now)
             } else {
                 Sequence(u64::MAX)
             },
-        };
-        let Some(queue) = self.by_id.get_mut(&id) else {
-            return;
         };
         let wanted = queue.index.plan_disk_reads(max);
         self.request_disk_read(cx, id, wanted);

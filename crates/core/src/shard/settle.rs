@@ -1,7 +1,7 @@
 //! Settling deliveries: acknowledge, reject and recover.
 
 use menzil_model::fact::Why;
-use menzil_model::{DeliveryTag, QueueId};
+use menzil_model::{DeliveryTag, QueueId, Sequence};
 
 use super::watch::MonitoringState;
 use super::{Clients, Queues, Shard, ShardSettings};
@@ -36,7 +36,8 @@ impl Shard {
 
 impl DeliverySettler<'_> {
     /// Acknowledges deliveries in order, stopping at the first unknown tag. The queue and consumer
-    /// are usually the same, so they are looked up only when they change.
+    /// are usually the same, so they are looked up only when they change. Deliveries that are
+    /// acknowledged in the order of their queue are settled together.
     pub(super) fn acknowledge_delivery_tags(
         &mut self,
         cx: &mut Context<'_>,
@@ -94,6 +95,19 @@ impl DeliverySettler<'_> {
                     && queue.acknowledge(delivery.sequence, &mut settled)
                 {
                     self.queues.counters.acknowledged += 1;
+                }
+                if let (Some(consumer), Some(queue)) = (&mut consumer, &mut queue)
+                    && let count @ 1.. =
+                        (channel.deliveries).take_run_after(&delivery, rest.as_slice())
+                    && let Some((run, others)) = rest.as_slice().split_at_checked(count)
+                {
+                    rest = others.iter();
+                    channel.acknowledged += count as u64;
+                    channel.consumer_unacked -= count as u64;
+                    consumer.record_settlements(run);
+                    let run = (Sequence(delivery.sequence.0 + 1), count as u64);
+                    self.queues.counters.acknowledged +=
+                        queue.acknowledge_run(run, false, &mut settled);
                 }
                 match take_next_delivery(channel, &mut rest) {
                     Ok(Some(other)) if first.has_same_queue_and_consumer(&other) => {

@@ -1,10 +1,10 @@
-//! A batch of acknowledgements has the same effect as single acknowledgements.
+//! Batches of acknowledgements and runs of deliveries have the same effects as single ones.
 
 use std::collections::BTreeSet;
 
 use crate::support::{Seen, World, key, name};
-use menzil_core::{QueueSummary, Refusal, Request, ShardSettings};
-use menzil_model::{DeliveryTag, Fact, Table, fact::Content};
+use menzil_core::{Command, Consume, Effect, QueueSummary, Refusal, Request, ShardSettings};
+use menzil_model::{ConnectionId, DeliveryTag, Fact, Table, fact::Content};
 use proptest::prelude::*;
 
 /// The setup of the queues and consumers in one test case.
@@ -233,4 +233,83 @@ fn acknowledgements_wait_behind_a_pending_get() {
     world.request(key(1, 2), get);
     assert_eq!(world.acknowledge_each(key(1, 2), &[1, 2]), []);
     assert!(settled(&world).is_empty());
+}
+
+/// Consumes a backlog, and returns every effect and journal record. A second consumer holds the
+/// first message and has no room for more. While it exists, messages are delivered one at a time.
+fn consume_backlog(
+    settings: &ShardSettings,
+    messages: &[(bool, bool)],
+    (prefetch, no_ack): (u16, bool),
+    has_second_consumer: bool,
+) -> (Vec<String>, Vec<Vec<u8>>) {
+    let mut world = World::with(settings.clone());
+    world.declare("q");
+    world.connect(2);
+    for (channel, prefetch) in [(key(2, 1), 1), (key(1, 2), prefetch)] {
+        world.open(channel);
+        world.qos(channel, prefetch);
+    }
+    world.consume(key(2, 1), "q", "second");
+    world.publish("", "q", "held");
+    for (number, (persistent, expires)) in messages.iter().enumerate() {
+        let (mode, ttl) = (Some(1 + u8::from(*persistent)), expires.then_some("5"));
+        world.publish_as("", "q", &number.to_string(), false, mode, ttl);
+    }
+    let consume = Consume {
+        no_ack,
+        ..world.consume_of("q", "first")
+    };
+    if !has_second_consumer {
+        let cancel = Request::Cancel {
+            consumer_tag: name("second"),
+            nowait: true,
+        };
+        world.request(key(2, 1), cancel);
+    }
+    world.now += 10;
+    let (channel, request) = (key(1, 2), Request::Consume(consume));
+    let mut effects = world.execute(Command::Request { channel, request });
+    let mut all = Vec::new();
+    while !effects.is_empty() {
+        all.extend(effects.iter().map(|effect| format!("{effect:?}")));
+        let seen = crate::support::seen(&effects);
+        all.push(format!("{seen:?}"));
+        let tags: Vec<_> = tags(&seen).filter(|_| !no_ack).map(DeliveryTag).collect();
+        let mut next: Vec<Effect> = Vec::new();
+        world
+            .shard
+            .acknowledge_each(world.now, channel, &tags, &mut world.log, &mut next);
+        effects = world.answered(next);
+        let (connection, bytes) = (ConnectionId(1), settings.credit_bytes);
+        effects.extend(world.execute(Command::Drained { connection, bytes }));
+    }
+    let queue = &world.shard.queues()[0];
+    assert_eq!((queue.ready, queue.unsettled), (0, 1));
+    all.push(format!("{:?} {:?}", queue.counters, world.shard.counters()));
+    (all, world.log.records.clone())
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    #[test]
+    fn runs_of_deliveries_equal_single_deliveries(
+        messages in prop::collection::vec((prop::bool::weighted(0.9), prop::bool::weighted(0.05)), 1..120),
+        consumer in (prop::sample::select(&[0, 2, 7, 70][..]), prop::bool::weighted(0.3)),
+        content_bytes_max in prop::sample::select(&[0, 8000, 1 << 20][..]),
+        credit_bytes in prop::sample::select(&[700, 1 << 20][..]),
+        index_page_entries in prop::sample::select(&[4, 256][..]),
+    ) {
+        let settings = ShardSettings {
+            content_bytes_max,
+            credit_bytes,
+            index_page_entries,
+            ..ShardSettings::default()
+        };
+        prop_assert_eq!(
+            consume_backlog(&settings, &messages, consumer, false),
+            consume_backlog(&settings, &messages, consumer, true)
+        );
+    }
 }

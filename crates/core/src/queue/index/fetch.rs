@@ -34,7 +34,11 @@ pub(super) struct ReadAhead {
 
 impl ReadAhead {
     pub(super) fn record_delivery(&mut self) {
-        self.undelivered = self.undelivered.saturating_sub(1);
+        self.record_deliveries(1);
+    }
+
+    pub(super) fn record_deliveries(&mut self, count: u64) {
+        self.undelivered = self.undelivered.saturating_sub(count);
     }
 
     /// Records that the messages read ahead were evicted.
@@ -68,6 +72,7 @@ impl DiskReadBatch {
 
     /// Adds the entry's message to the request, unless it is in memory or already requested.
     /// Returns false if the request is full.
+    #[inline]
     pub(super) fn add(&mut self, loaded: &mut LoadedItem) -> bool {
         if loaded.content.is_some() || loaded.is_loading {
             return true;
@@ -121,6 +126,17 @@ impl QueueIndex {
             && self.is_read_batch_half_delivered()
     }
 
+    /// Returns the number of deliveries after which [`QueueIndex::needs_read_ahead`] is true.
+    #[inline]
+    pub(super) fn deliveries_until_read_ahead(&self) -> usize {
+        let reads = self.fetching;
+        if reads.batch_size == 0 || reads.in_progress > 0 {
+            return usize::MAX;
+        }
+        let count = reads.undelivered.saturating_sub(reads.batch_size / 2);
+        usize::try_from(count).unwrap_or(usize::MAX)
+    }
+
     /// Counts a disk read as in progress, for messages that are requested outside the normal
     /// read-ahead.
     pub(super) fn record_disk_read_started(&mut self, wanted: &[FetchRequest]) {
@@ -137,27 +153,20 @@ impl QueueIndex {
         self.decode_upcoming_entries(ahead.saturating_add(max.messages));
         let mut request = DiskReadBatch::with_limits(max);
         request.wanted.reserve(self.head.len().min(max.messages));
+        let mut add = |loaded: &mut LoadedItem| {
+            request.wanted.len() < max.messages
+                && loaded.sequence() < max.below
+                && request.add(loaded)
+        };
         let mut front = self.head.iter_mut().peekable();
-        let mut returned = self.requeued.values_mut().peekable();
-        loop {
-            let is_returned = match (front.peek(), returned.peek()) {
-                (Some(f), Some(r)) => r.sequence() < f.sequence(),
-                (front, _) => front.is_none(),
-            };
-            let next = if is_returned {
-                returned.next()
-            } else {
-                front.next()
-            };
-            let Some(loaded) = next.filter(|_| request.wanted.len() < max.messages) else {
-                break;
-            };
-            if loaded.sequence() >= max.below {
-                break;
-            }
-            if !request.add(loaded) {
-                break;
-            }
+        let has_room = self.requeued.values_mut().all(|returned| {
+            let sequence = returned.sequence();
+            std::iter::from_fn(|| front.next_if(|loaded| loaded.sequence() < sequence))
+                .all(&mut add)
+                && add(returned)
+        });
+        if has_room {
+            front.all(add);
         }
         let wanted = request.wanted;
         self.fetching.in_progress += u32::from(!wanted.is_empty());
@@ -166,9 +175,10 @@ impl QueueIndex {
     }
 
     /// Decodes index pages and the newest entries until `count` entries are in the list of next
-    /// entries (the head). That list stays within two disk read batches plus one page.
+    /// entries (the head). That list stays within one and a half of the largest read batches, plus
+    /// one page.
     fn decode_upcoming_entries(&mut self, count: usize) {
-        let most = 2 * self
+        let most = 3 * self
             .entries_per_index_page()
             .max(super::insertion::HEAD_ENTRIES);
         while self.head.len() < count.min(most) {

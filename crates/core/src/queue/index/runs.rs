@@ -1,0 +1,93 @@
+//! Delivery and settlement of entries with consecutive sequences, with the totals updated once for
+//! each run. The result is the same as for one entry at a time.
+
+use std::sync::Arc;
+
+use menzil_model::{Message, Sequence};
+
+use super::QueueIndex;
+use crate::memory::MessagePool;
+use crate::queue::JournalReferencesToRelease;
+use crate::queue::item::QueueItem;
+
+impl QueueIndex {
+    /// Iterates over the next entries to deliver, as long as their sequences are consecutive, they
+    /// were never delivered, their messages are in memory and no disk read is due.
+    #[inline]
+    pub(crate) fn next_run(&self) -> impl Iterator<Item = (&QueueItem, &Arc<Message>)> {
+        let (front, _) = self.head.as_slices();
+        let first = front
+            .first()
+            .map_or(Sequence(0), |loaded| loaded.item.sequence);
+        let is_in_order = self.requeued.is_empty() && self.unsettled.is_before(first);
+        let count = if is_in_order {
+            self.deliveries_until_read_ahead()
+        } else {
+            0
+        };
+        let front = front.get(..count).unwrap_or(front);
+        (front.iter().zip(first.0..)).map_while(|(loaded, sequence)| {
+            let item = &loaded.item;
+            let is_new = item.sequence.0 == sequence
+                && !item.redelivered
+                && item.acquired == 0
+                && !self.recovered.was_delivered(item.sequence);
+            Some((item, loaded.content.as_ref().filter(|_| is_new)?))
+        })
+    }
+
+    /// Marks the first `count` entries of [`QueueIndex::next_run`] as unacknowledged. Messages that
+    /// can be read again from disk go to `pool`.
+    pub(crate) fn take_run(&mut self, count: usize, pool: &mut MessagePool) {
+        let count = count.min(self.head.len());
+        let (mut body_bytes, mut total_bytes, mut evicted_bytes) = (0, 0, 0);
+        for loaded in self.head.range_mut(..count) {
+            body_bytes += loaded.item.extent.body_bytes;
+            total_bytes += loaded.item.extent.total_bytes;
+            evicted_bytes += loaded.evictable_bytes();
+            pool.recycle(loaded.take_evictable_message());
+        }
+        self.unsettled.append(self.head.drain(..count), body_bytes);
+        self.ready_count -= count as u64;
+        self.ready_bytes -= body_bytes;
+        self.ready_total_bytes -= total_bytes;
+        self.content_bytes -= evicted_bytes;
+        self.fetching.record_deliveries(count as u64);
+        if self.head.is_empty() {
+            self.refill_head_buffer();
+        }
+    }
+
+    /// Removes up to `count` of the oldest unacknowledged entries, as long as their sequences count
+    /// up from `first` and all or none are durable. Returns their number, and whether they were
+    /// durable.
+    pub(crate) fn settle_run(
+        &mut self,
+        (first, count): (Sequence, u64),
+        releases: &mut JournalReferencesToRelease,
+        pool: &mut MessagePool,
+    ) -> (u64, bool) {
+        let durable = self
+            .unsettled
+            .first()
+            .is_some_and(|loaded| loaded.item.durable);
+        let (mut next, end) = (first.0, first.0 + count);
+        self.unsettled.remove_oldest_while(|loaded| {
+            if next == end || loaded.item.sequence.0 != next || loaded.item.durable != durable {
+                return false;
+            }
+            next += 1;
+            releases.add_removed_entry(&loaded.item);
+            self.transient_bytes -= loaded.item.memory_only_bytes();
+            if loaded.content.is_some() {
+                self.content_bytes -= loaded.evictable_bytes();
+                pool.recycle(loaded.content.take());
+            }
+            true
+        });
+        if self.is_idle() {
+            self.release_buffers();
+        }
+        (next - first.0, durable)
+    }
+}

@@ -1,0 +1,133 @@
+//! Delivery of consecutive entries to a queue's only consumer.
+//!
+//! Limits are computed and counters updated once for each run. Invariant: the deliveries and the
+//! resulting state are the same as with [`DeliveryTarget::deliver`] for each entry. A run therefore
+//! ends before any entry that needs more than the common steps.
+
+use std::sync::Arc;
+
+use menzil_model::{DeliveryTag, Message, Sequence};
+use smallvec::SmallVec;
+
+use super::{DeliveryContext, DeliveryTarget};
+use crate::api::{Context, DeliveryRun, credit_bytes};
+use crate::delivery::Delivery;
+use crate::memory::SlotIndex;
+use crate::queue::Queue;
+
+/// The most messages in a run. They stay in the CPU cache between its steps.
+const RUN_MESSAGES_MAX: usize = 64;
+
+/// A run ends once it has used this much flow-control credit, which is returned as a whole when the
+/// last of its messages has been sent.
+const RUN_CREDIT_BYTES: u64 = 16 << 10;
+
+/// For fewer messages, setting up a run costs more than it saves.
+const RUN_MESSAGES_MIN: u64 = 3;
+
+impl DeliveryTarget<'_> {
+    /// Delivers a run of entries from the head. Returns false if it delivered none.
+    #[inline]
+    pub(super) fn deliver_run(
+        &mut self,
+        cx: &mut Context<'_>,
+        (queue, slot): (&mut Queue, SlotIndex),
+        outcome: &mut DeliveryContext<'_>,
+    ) -> bool {
+        let room = (queue.index.ready_count())
+            .min(self.consumer.remaining_prefetch())
+            .min(self.channel.remaining_prefetch());
+        if room < RUN_MESSAGES_MIN || self.consumer.ids.is_some() || outcome.watch.is_tracing {
+            return false;
+        }
+        let first_tag = DeliveryTag(self.channel.last_tag + 1);
+        let Some((sequence, count)) = self.send_run(cx, queue, first_tag, room) else {
+            return false;
+        };
+        let first = Delivery {
+            tag: first_tag,
+            queue: queue.definition.id,
+            queue_slot: slot,
+            sequence,
+            consumer: Some(self.recipient),
+        };
+        self.record_run(cx.now, queue, outcome, (first, count));
+        true
+    }
+
+    /// Sends up to `room` entries and leaves them in the queue. Returns the first sequence and the
+    /// number of entries, unless that is 0.
+    #[inline(never)]
+    fn send_run(
+        &mut self,
+        cx: &mut Context<'_>,
+        queue: &mut Queue,
+        first_tag: DeliveryTag,
+        room: u64,
+    ) -> Option<(Sequence, usize)> {
+        let room =
+            usize::try_from(room).map_or(RUN_MESSAGES_MAX, |room| room.min(RUN_MESSAGES_MAX));
+        let credit = u64::try_from(self.connection.credit)
+            .ok()?
+            .min(RUN_CREDIT_BYTES);
+        let mut messages = SmallVec::<[(u64, &Arc<Message>); RUN_MESSAGES_MAX]>::new();
+        let mut spent = 0;
+        for (item, message) in queue.index.next_run().take(room) {
+            if spent >= credit || item.has_expired(cx.now) {
+                break;
+            }
+            let mut after = queue.moved.commit_index_for_delivery(item);
+            if item.durable {
+                if queue
+                    .mark
+                    .next_watermark_to_journal(item.sequence)
+                    .is_some()
+                {
+                    break;
+                }
+                after = after.max(queue.mark.record_delivery(item.sequence));
+            }
+            spent += credit_bytes(message);
+            messages.push((after, message));
+        }
+        let first = queue.index.head().filter(|_| !messages.is_empty())?;
+        self.connection.spend_flow_credit(spent);
+        cx.effects.deliver_run(&DeliveryRun {
+            to: self.consumer.channel,
+            consumer_tag: &self.consumer.tag,
+            first_tag,
+            messages: &messages,
+        });
+        Some((first.sequence, messages.len()))
+    }
+
+    /// Takes the sent entries from the queue, and settles them or registers them as unacknowledged.
+    #[inline(never)]
+    fn record_run(
+        &mut self,
+        now: u64,
+        queue: &mut Queue,
+        outcome: &mut DeliveryContext<'_>,
+        (first, length): (Delivery, usize),
+    ) {
+        let count = length as u64;
+        queue.index.take_run(length, outcome.settled.pool);
+        queue.content.mark_recently_used();
+        queue.counters.delivered += count;
+        outcome.counters.delivered += count;
+        self.channel.last_tag += count;
+        if self.consumer.no_ack {
+            queue.delivery_counters.no_ack += count;
+            self.channel.delivery_counters.no_ack += count;
+            outcome.counters.manners.no_ack += count;
+            outcome.counters.acknowledged +=
+                queue.acknowledge_run((first.sequence, count), true, &mut outcome.settled);
+            return;
+        }
+        if self.consumer.record_deliveries(first.tag, count, now) {
+            outcome.unarmed.push(self.recipient.consumer);
+        }
+        self.channel.consumer_unacked += count;
+        self.channel.deliveries.insert_run(first, length);
+    }
+}
