@@ -300,7 +300,11 @@ impl<F: DiskFile> AdjacentRecordsRead<F> {
     }
 
     fn read(&self, buffer: &mut Vec<u8>, each: &mut RecordCallback<'_>) {
-        buffer.resize(to_usize(self.extent.end - self.extent.start), 0);
+        let length = to_usize(self.extent.end - self.extent.start);
+        if buffer.len() < length {
+            buffer.resize(length, 0);
+        }
+        let buffer = buffer.get_mut(..length).unwrap_or_default();
         if let Err(error) = self.segment.file.read_at(buffer, self.extent.start) {
             for (target, _) in &self.wanted {
                 each(*target, Err(ReadError::Io(clone_error(&error))));
@@ -312,8 +316,14 @@ impl<F: DiskFile> AdjacentRecordsRead<F> {
             start: self.extent.start,
             salt: self.segment.salt,
         };
-        let mut at = 0;
+        // The offsets of the last record found and of the one after it.
+        let (mut at, mut next) = (0, 0);
         for (target, position) in &self.wanted {
+            if let Some((header, payload)) = cursor.intact_record_at(*position, next) {
+                (at, next) = (next, next + header.size());
+                each(*target, Ok((header, payload)));
+                continue;
+            }
             // Damage in an earlier record can make the fast search fail, so search again with
             // checksums.
             let found = cursor.find(*position, at, false);
@@ -325,7 +335,7 @@ impl<F: DiskFile> AdjacentRecordsRead<F> {
                 );
                 continue;
             };
-            at = offset;
+            (at, next) = (offset, offset + header.size());
             match self.payload(buffer, offset, header, *position) {
                 Ok(payload) => each(*target, Ok((header, &payload))),
                 Err(error) => each(*target, Err(error)),
@@ -397,6 +407,19 @@ impl RecordCursor<'_> {
                 None => at = self.next_offset_after_padding(at, false)?,
             }
         }
+    }
+
+    /// Returns the record at `at` if it has this position, valid checksums and its whole payload.
+    #[inline]
+    fn intact_record_at(&self, position: Position, at: u64) -> Option<(RecordHeader, &[u8])> {
+        let rest = self.bytes.get(to_usize(at)..)?;
+        let header = RecordHeader::decode_if_magic_matches(rest)?;
+        if header.position != position || header.flags & DROPPED != 0 {
+            return None;
+        }
+        RecordHeader::decode_verified(rest, self.start + at, self.salt)?;
+        let payload = record::payload(rest, &header)?;
+        (checksum(payload) == header.payload_crc).then_some((header, payload))
     }
 
     /// Finds a record from `at` on, and returns its offset and header. If `verify_headers`, only
