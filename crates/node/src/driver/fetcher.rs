@@ -17,7 +17,7 @@ use menzil_base::log;
 use menzil_core::{Command, Effect, FetchRequest};
 use menzil_model::fact::{Origin, read_chunk, read_message, read_parts, read_short_message};
 use menzil_model::{FactIndex, Map, Message, Position, QueueId, Sequence, ShardId};
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::Node;
 use super::chunks::SharedChunks;
@@ -42,6 +42,8 @@ struct Backlog {
     stalled_since: Option<Instant>,
     /// Bytes of the admitted large reads that are not finished.
     reserved_bytes: u64,
+    /// The queues for which a thread is reading the journal ahead.
+    reading_ahead: Vec<(ShardId, QueueId)>,
     closed: bool,
 }
 
@@ -145,6 +147,17 @@ impl FetchQueue {
         count * node.shards.settings.chunk_bytes as u64 + paged.sum::<u64>()
     }
 
+    /// Calls `read` unless another thread is reading ahead for the queue. Both would wait for the
+    /// same block, and so would the queue's next read.
+    fn read_ahead_once(&self, queue: (ShardId, QueueId), read: impl FnOnce()) {
+        let mut backlog = self.backlog.lock();
+        if !backlog.reading_ahead.contains(&queue) {
+            backlog.reading_ahead.push(queue);
+            MutexGuard::unlocked(&mut backlog, read);
+            backlog.reading_ahead.retain(|other| *other != queue);
+        }
+    }
+
     fn release(&self, fetch: &Fetch) {
         if fetch.reserved_bytes > 0 {
             self.backlog.lock().reserved_bytes -= fetch.reserved_bytes;
@@ -207,7 +220,7 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
         if let Some(last) = last
             && let Ok(facts) = node.log.facts_through(shard.id, &shard.marks, None)
         {
-            facts.prefetch_after(last);
+            (node.fetches).read_ahead_once((shard.id, queue), || facts.prefetch_after(last));
         }
     }
 }
