@@ -3,6 +3,10 @@
 //! Each write to a sleeping reader costs both ends a wake-up, and each read causes its own replies.
 //! Invariant: input waits only directly after a read, and for at most [`wait`]'s time. A client that
 //! waits for replies would slow down, so gathering ends as soon as the input rate falls.
+//!
+//! The rate is compared with that of a run of reads that did not wait. Each failed attempt makes the
+//! next run longer. If a client writes in bursts, as pika does, the run covers whole bursts with
+//! their pauses, so that the next pause is not taken for a fall of the rate.
 
 use std::os::fd::AsFd as _;
 use std::time::{Duration, Instant};
@@ -11,21 +15,25 @@ use tokio::net::TcpStream;
 
 /// Decides after each read of a connection whether the next one waits.
 pub(super) struct Gathering {
-    /// When the current run of reads began.
-    since: Instant,
-    reads: u32,
-    bytes: u32,
-    /// `Some` while gathering: the run before it.
-    before: Option<Run>,
-    /// Reads to ignore after an attempt that failed.
-    ignored: u16,
-    /// Grows fourfold with each failed attempt.
-    backoff: u16,
+    last_read: Instant,
+    run: Run,
+    /// While gathering, the run before it. Otherwise it has no reads.
+    before: Run,
+    /// The length of a run without gathering.
+    run_reads: u16,
+    /// Whether this run began after a pause, and should therefore end after one.
+    follows_pause: bool,
+    /// The number of consecutive gathered reads that were no longer than the others.
+    short_reads: u8,
 }
 
-/// [`RUN_READS`] reads that did not wait.
-#[derive(Clone, Copy)]
+/// Consecutive reads, of which all or none waited.
+#[derive(Clone, Copy, Default)]
 struct Run {
+    reads: u16,
+    /// The intervals above [`INTERVAL_MICROS_MAX`]: their number, and their sum.
+    pauses: u16,
+    pause_micros: u32,
     bytes: u32,
     micros: u32,
 }
@@ -33,65 +41,102 @@ struct Run {
 impl Gathering {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            since: now,
-            reads: 0,
-            bytes: 0,
-            before: None,
-            ignored: 0,
-            backoff: 0,
+            last_read: now,
+            run: Run::default(),
+            before: Run::default(),
+            run_reads: RUN_READS_MIN,
+            follows_pause: false,
+            short_reads: 0,
         }
     }
 
     /// Records a read. Returns whether to [`wait`] before the next.
     pub(super) fn after_read(&mut self, bytes: usize, now: impl FnOnce() -> Instant) -> bool {
-        if self.ignored > 0 {
-            self.ignored -= 1;
-            if self.ignored == 0 {
-                self.since = now();
-            }
-            return false;
-        }
-        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        self.reads += 1;
-        self.bytes = self.bytes.saturating_add(bytes);
-        if self.before.is_none() && self.reads < RUN_READS {
-            return false;
-        }
         let now = now();
-        let run = Run {
-            bytes: self.bytes,
-            micros: u32::try_from((now - self.since).as_micros()).unwrap_or(u32::MAX),
-        };
-        self.before = match self.before {
-            None => run.is_rapid_and_small().then_some(run),
-            Some(before) if self.reads < GATHERED_READS_MAX && before.gains(run, bytes) => {
+        let interval = now - std::mem::replace(&mut self.last_read, now);
+        let micros = u32::try_from(interval.as_micros()).unwrap_or(u32::MAX);
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
+        let is_pause = micros > INTERVAL_MICROS_MAX;
+        self.run.add(bytes, micros);
+        if self.before.reads > 0 {
+            if self.run.reads < GATHERED_READS_MAX && self.still_gains(bytes) {
                 return true;
             }
-            Some(_) if self.reads < GATHERED_READS_LEAST => {
-                self.backoff = self.backoff.saturating_mul(4).max(BACKOFF_LEAST);
-                self.ignored = self.backoff;
-                None
+            self.run_reads = self.next_run_reads();
+            self.before = Run::default();
+            self.follows_pause = false;
+        } else if micros > PAUSE_MICROS_MAX {
+            self.follows_pause = false;
+        } else if is_pause && !self.follows_pause {
+            self.follows_pause = true;
+        } else {
+            let most = self.run_reads.saturating_add(BURST_READS_MAX);
+            let is_in_burst = self.follows_pause && !is_pause && self.run.reads < most;
+            if is_in_burst || self.run.reads < self.run_reads {
+                return false;
             }
-            Some(_) => {
-                self.backoff = 0;
-                None
+            if self.run.is_rapid_and_small() {
+                self.before = self.run;
             }
+            self.follows_pause = is_pause;
+        }
+        (self.run, self.short_reads) = (Run::default(), 0);
+        self.before.reads > 0
+    }
+
+    /// Whether reads are twice as long as before, at nine tenths of the rate or more. With bursts,
+    /// the reads on both sides of a pause may be short, and input may lag by two pauses. The
+    /// required rate is higher to make up for that.
+    fn still_gains(&mut self, last_bytes: u32) -> bool {
+        let (before, pause) = (self.before, self.before.usual_pause_micros());
+        let is_short = last_bytes <= 2 * before.bytes / u32::from(before.reads);
+        self.short_reads = if is_short { self.short_reads + 1 } else { 0 };
+        let micros = self.run.micros.saturating_sub(2 * pause);
+        let product = |bytes: u32, micros: u32| u128::from(bytes) * u128::from(micros);
+        let (short_reads_max, percent) = if pause > 0 { (2, 95) } else { (0, 90) };
+        self.short_reads <= short_reads_max
+            && 100 * product(self.run.bytes, before.micros)
+                >= percent * product(before.bytes, micros)
+    }
+
+    /// The length of the run that follows gathering. The allowance for pauses delays the end of an
+    /// attempt, so with bursts it must last longer to count as a success.
+    fn next_run_reads(&self) -> u16 {
+        let (gathered_least, run_least) = match self.before.usual_pause_micros() {
+            0 => (GATHERED_READS_LEAST, RUN_READS_MIN),
+            _ => (GATHERED_READS_LEAST_IN_BURSTS, BURST_READS_MAX),
         };
-        (self.since, self.reads, self.bytes) = (now, 0, 0);
-        self.before.is_some()
+        if self.run.reads < gathered_least {
+            self.run_reads.saturating_mul(4)
+        } else {
+            (self.run_reads / 4).max(run_least)
+        }
     }
 }
 
 impl Run {
-    fn is_rapid_and_small(self) -> bool {
-        self.micros <= RUN_READS * INTERVAL_MICROS_MAX && self.bytes <= RUN_READS * READ_BYTES_MAX
+    fn add(&mut self, bytes: u32, micros: u32) {
+        self.reads += 1;
+        self.bytes = self.bytes.saturating_add(bytes);
+        self.micros = self.micros.saturating_add(micros);
+        if micros > INTERVAL_MICROS_MAX {
+            self.pauses += 1;
+            self.pause_micros = self.pause_micros.saturating_add(micros);
+        }
     }
 
-    /// Whether the last read was twice as long as before, at nine tenths of the rate or more.
-    fn gains(self, gathered: Self, last_bytes: u32) -> bool {
-        let product = |bytes: u32, micros: u32| u128::from(bytes) * u128::from(micros);
-        last_bytes > 2 * self.bytes / RUN_READS
-            && 10 * product(gathered.bytes, self.micros) >= 9 * product(self.bytes, gathered.micros)
+    fn is_rapid_and_small(self) -> bool {
+        let reads = u32::from(self.reads);
+        self.micros <= reads * INTERVAL_MICROS_MAX && self.bytes <= reads * READ_BYTES_MAX
+    }
+
+    /// The mean pause if the client writes in bursts, and otherwise 0. A client that pauses after
+    /// every few writes is probably waiting for replies.
+    fn usual_pause_micros(self) -> u32 {
+        let has_bursts =
+            self.pause_micros >= self.micros / 4 && self.pauses <= self.reads / BURST_READS_MIN;
+        let mean = self.pause_micros.checked_div(self.pauses.into());
+        mean.filter(|_| has_bursts).unwrap_or(0)
     }
 }
 
@@ -104,16 +149,22 @@ pub(super) async fn wait(socket: &TcpStream) {
     }
 }
 
-const RUN_READS: u32 = 32;
+const RUN_READS_MIN: u16 = 32;
 /// Of the reads of a run, on average.
 const INTERVAL_MICROS_MAX: u32 = 250;
 const READ_BYTES_MAX: u32 = 2048;
+/// After a longer pause the client was idle, and the run starts again.
+const PAUSE_MICROS_MAX: u32 = 100_000;
+/// The fewest reads between two pauses, on average, that count as a burst.
+const BURST_READS_MIN: u16 = 16;
+/// A run is extended by at most this many reads to reach the end of a burst.
+const BURST_READS_MAX: u16 = 512;
 const GATHERED_BYTES: u16 = 16 << 10;
 /// An attempt that ends sooner has failed.
-const GATHERED_READS_LEAST: u32 = 4;
+const GATHERED_READS_LEAST: u16 = 4;
+const GATHERED_READS_LEAST_IN_BURSTS: u16 = 128;
 /// Then the rate without gathering is measured again.
-const GATHERED_READS_MAX: u32 = 256;
-const BACKOFF_LEAST: u16 = 32;
+const GATHERED_READS_MAX: u16 = 256;
 
 #[cfg(test)]
 mod tests {
@@ -151,7 +202,56 @@ mod tests {
     #[test]
     fn a_client_that_waits_for_replies_is_rarely_delayed() {
         for window in [1, 2, 10, 19] {
-            assert_eq!(waits(150, 50, window), 7, "window {window}");
+            assert_eq!(waits(150, 50, window), 6, "window {window}");
+        }
+    }
+
+    /// Runs a client that makes 300 writes of 50 bytes, 10 µs apart, and then pauses. If
+    /// `awaits_reply`, the pause begins only when all of them are read. Returns the number of reads
+    /// and the microseconds that 2,000 such bursts take.
+    fn bursts(pause_micros: u64, awaits_reply: bool) -> (u64, u64) {
+        let start = Instant::now();
+        let mut gathering = Gathering::new(start);
+        let (mut now, mut next_write, mut written, mut reads) = (0, 0, 0, 0);
+        while written < 300 * 2000 {
+            now = next_write.max(now);
+            let before = written;
+            while next_write <= now {
+                written += 1;
+                next_write += 10;
+                if written % 300 == 0 {
+                    next_write = if awaits_reply { now } else { next_write } + pause_micros;
+                }
+            }
+            reads += 1;
+            let at = start + Duration::from_micros(now);
+            if gathering.after_read(50 * (written - before), || at) {
+                now += 1400;
+            }
+        }
+        (reads, now)
+    }
+
+    #[test]
+    fn bursts_of_small_writes_are_gathered() {
+        for pause_micros in [1500, 3000, 6000, 30_000] {
+            let (reads, _) = bursts(pause_micros, false);
+            assert!(
+                reads < 300 * 2000 / 8,
+                "{reads} reads with pauses of {pause_micros}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_client_that_awaits_a_reply_after_each_burst_keeps_its_rate() {
+        for pause_micros in [300, 500, 1500, 3000, 6000] {
+            let (_, micros) = bursts(pause_micros, true);
+            let ungathered = 2000 * (3000 + pause_micros);
+            assert!(
+                92 * micros <= 100 * ungathered,
+                "{micros} with pauses of {pause_micros}"
+            );
         }
     }
 
