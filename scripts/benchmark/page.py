@@ -289,11 +289,14 @@ def machine() -> str:
 
 
 def description(run: dict[str, Any]) -> str:
-    counts = {len(rounds) for brokers in run["results"].values() for rounds in brokers.values()} - {1} or {1}
-    rounds = " to ".join(map(str, sorted({min(counts), max(counts)})))
-    text = (f"Measured on {run['date']} at commit {run['commit']}, with {' and '.join(run['peers']) or 'no peers'}. "
-            f"Figures are medians of {rounds} rounds, except that ¹ marks a single round. A timed round lasts "
-            f"{run['seconds']:g} or {2 * run['seconds']:g} s. The machine: {run['machine']}.")
+    measured = [(broker, len(rounds)) for brokers in run["results"].values() for broker, rounds in brokers.items()]
+    peers = [peer for peer in run["peers"] if any(broker.split()[0] == peer.split()[0] for broker, _ in measured)]
+    counts = [count for _, count in measured if count > 1]
+    rounds = " to ".join(map(str, sorted({min(counts), max(counts)}))) if counts else ""
+    text = (f"Measured on {run['date']} at commit {run['commit']}, with {' and '.join(peers) or 'no peers'}. "
+            + (f"Figures are medians of {rounds} rounds, except that " if rounds else "The sign ")
+            + f"¹ marks a single round. A timed round lasts {run['seconds']:g} or {2 * run['seconds']:g} s. "
+            f"The machine: {run['machine']}.")
     if "disk" in run:
         text += (f" Its disk completed {number(run['disk']['per_second'])} syncs of 4 KiB per second. A bare loopback "
                  f"echo took {number(P50.of(run['loopback']))} µs (p50) and "

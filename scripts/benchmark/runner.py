@@ -23,12 +23,13 @@ import peers
 import rawamqp
 
 from . import ROOT
-from .cases import CLASSIC, LIBRARIES, MOSQUITTO, QUORUM, RABBITMQ, STREAM, Case
+from .cases import BOTH, CLASSIC, LIBRARIES, MOSQUITTO, QUORUM, RABBITMQ, STREAM, Case
 
 Result = dict[str, Any]
 RUN_SECONDS_MAX = 120
 # After large files are deleted, a virtual disk stalls for up to 300 ms some seconds later.
 SETTLE_SECONDS, SETTLE_BYTES = 3, 300 << 20
+WARM_UP = Case("warm-up", "amqp --scenario real --seconds 1")
 OUT = ROOT / "target" / "bench"
 CLIENTS = Path(__file__).resolve().parent / "clients"
 CLIENTS_MANIFEST = ["--locked", "--manifest-path", str(ROOT / "crates" / "bench" / "clients" / "Cargo.toml")]
@@ -83,6 +84,7 @@ class RabbitMq(peers.RabbitMq):
         self.data, self.tls_port = self.folder / "data", broker.free_port()
         self.environment["RABBITMQ_MNESIA_BASE"] = str(self.data)
         self.streams: set[str] = set()
+        self.warmed: set[str] = set()  # the queue types that have had a load
         if streams:
             self.stream_port = broker.free_port()
             self.enable_streams(self.stream_port)
@@ -199,6 +201,10 @@ class Runner:
         if other := self.others.get((name, case.protocol)):
             return self._load(case, name, other.arguments(), other.pid)
         with self.node(case, name) as node:
+            if name in BOTH and not case.memory and name not in node.warmed:
+                # RabbitMQ loads its code on first use, which a single round must not measure.
+                self._load(WARM_UP, name, ["--uri", node.uri], None)
+                node.warmed.add(name)
             return self._measure(case, name, node)
 
     def arguments(self, case: Case, data: Path | None = None) -> list[str]:
