@@ -182,6 +182,9 @@ impl<D: Disk> Engine<D> {
     fn retire(&mut self, group: GroupId, tombstone: Option<Tombstone>) {
         if let Some(mut replica) = self.replicas.remove(&group) {
             replica.demote(&mut self.shared);
+            if let Some(dispose) = self.shared.options.shard.rules.disposer {
+                dispose(Box::new(replica.state.take()));
+            }
             self.vacate(replica.shard(), tombstone);
             self.awake.remove(&group);
             self.syncing.remove(&group);
