@@ -54,6 +54,11 @@ impl Uncommitted {
     pub fn bytes(&self) -> u64 {
         self.0.uncommitted_bytes.load(Ordering::Relaxed)
     }
+
+    /// Whether some of the bytes are in proposed entries. It may be wrong while they change.
+    pub fn has_proposed(&self) -> bool {
+        self.bytes() > self.0.buffered_bytes.load(Ordering::Relaxed)
+    }
 }
 
 impl Leadership {

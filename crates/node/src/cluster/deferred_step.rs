@@ -32,7 +32,13 @@ impl DeferredStep {
         let is_wanted = IS_WANTED.get() == Some(true);
         drop(self);
         if is_wanted && let Some(cluster) = cluster {
-            cluster.inbox.step_or_wake(0);
+            if cluster.uncommitted.has_proposed() {
+                // Several requests are under way. This thread goes on to read the next ones, which
+                // then share an entry with this one.
+                cluster.inbox.wake();
+            } else {
+                cluster.inbox.step_or_wake(0);
+            }
         }
     }
 }
