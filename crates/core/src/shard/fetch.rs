@@ -87,9 +87,10 @@ impl Shard {
         self.journal_and_apply(cx, fact, durable);
     }
 
-    /// Bytes of the queued messages in memory that count against the limit.
+    /// Bytes of the queued messages in memory that count against the limit, and of the entries
+    /// that the readers of streams share.
     pub fn content_bytes(&self) -> u64 {
-        self.queues.content.used_bytes()
+        self.queues.content.used_bytes() + self.shared_stream_bytes()
     }
 
     /// Replaces [`super::ShardSettings::content_bytes_max`], and frees what is over the new limit.

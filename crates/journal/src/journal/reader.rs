@@ -76,6 +76,23 @@ impl<D: Disk> Journal<D> {
         }
     }
 
+    /// Like [`prefetch_after`](Self::prefetch_after), for data that may be read many times. Most
+    /// of the record's file is read through the page cache from now on.
+    #[doc(hidden)]
+    pub fn prefetch_for_replay(&self, shard: ShardId, RecordIndex(index): RecordIndex) {
+        let locations = read_lock(&self.locations);
+        let active = locations.active_segment_entry().map(|one| one.segment.id);
+        let location = locations.find_record(Position { shard, index });
+        drop(locations);
+        if let Some(RecordLocation {
+            segment, extent, ..
+        }) = location
+        {
+            segment.file.expect_replays(Some(segment.id) != active);
+            segment.file.read_ahead(extent.end);
+        }
+    }
+
     /// The payload of a record.
     #[deprecated(note = "use `payload`: its typed index keeps record and fact indexes apart")]
     pub fn read(&self, position: Position) -> Result<Vec<u8>, ReadError> {

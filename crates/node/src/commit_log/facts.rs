@@ -51,6 +51,11 @@ impl FactReader<'_> {
         self.log.journal.visit_payloads(self.shard, records, each);
     }
 
+    /// As [`FactReader::prefetch_after`], for a stream.
+    pub(crate) fn prefetch_for_replay(self, fact: FactIndex) {
+        (self.log.journal).prefetch_for_replay(self.shard, self.marks.locate(fact));
+    }
+
     /// Asks the operating system to read ahead after a fact.
     pub(crate) fn prefetch_after(self, fact: FactIndex) {
         (self.log.journal).prefetch_after(self.shard, self.marks.locate(fact));

@@ -207,7 +207,7 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
         }
         let fetched = Command::Fetched { queue, messages };
         let mut batch = shard.batch(node);
-        let damaged_before = batch.damaged();
+        let (damaged_before, is_stream) = (batch.damaged(), batch.is_stream(queue));
         batch.execute(fetched, &mut touched);
         // The record of a message that was settled meanwhile may be gone, which is not a loss.
         let is_lost = batch.damaged() > damaged_before;
@@ -220,7 +220,13 @@ pub(crate) fn fetch_loop(node: &Arc<Node>) {
         if let Some(last) = last
             && let Ok(facts) = node.log.facts_through(shard.id, &shard.marks, None)
         {
-            (node.fetches).read_ahead_once((shard.id, queue), || facts.prefetch_after(last));
+            node.fetches.read_ahead_once((shard.id, queue), || {
+                if is_stream {
+                    facts.prefetch_for_replay(last);
+                } else {
+                    facts.prefetch_after(last);
+                }
+            });
         }
     }
 }
