@@ -344,7 +344,9 @@ impl QueueIndex {
         } else if is_packable && self.tail.is_empty() {
             self.packed_tail.add(&item.to_stored_entry());
         } else {
-            self.decode_tail_entries();
+            if !self.packed_tail.is_empty() {
+                self.decode_tail_entries();
+            }
             self.tail.push_back(LoadedItem::new(item, content));
         }
         if self.tail_entry_count() >= self.entries_per_index_page() {

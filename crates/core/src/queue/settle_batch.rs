@@ -98,7 +98,14 @@ impl SettleBatch {
         }
     }
 
+    #[inline]
     pub(crate) fn write_to_journal(&mut self, log: &mut dyn Log) {
+        if !(self.runs.is_empty() && self.requeued.is_empty() && self.dead_letters.is_empty()) {
+            self.write_records(log);
+        }
+    }
+
+    fn write_records(&mut self, log: &mut dyn Log) {
         self.has_client_request = false;
         for (queue, entries) in self.requeued.drain(..) {
             self.written = log.append_lazy(&Fact::Returned { queue, entries });
