@@ -45,6 +45,11 @@ impl InFlightWindow {
         self.bytes
     }
 
+    /// Whether it equals a new window.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.unacked.is_empty() && self.shifts.is_empty() && self.shifts_index == 0
+    }
+
     /// Adds a delivered entry of `bytes` bytes. Returns its packet identifier.
     #[inline]
     pub(crate) fn record_sent(&mut self, sequence: Sequence, bytes: u64, is_released: bool) -> u16 {

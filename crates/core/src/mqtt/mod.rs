@@ -39,7 +39,9 @@ pub(crate) use retained::{
 pub(crate) use session::{
     DeliveryFlags, RetainedDeliveryCursor, SESSION_FLAG_BITS, Session, SessionConnection,
 };
-pub(crate) use snapshot::{SessionSnapshot, session_checkpoint_bytes};
-pub(crate) use subscriptions::{SubscriptionIds, SubscriptionSettings};
+pub(crate) use snapshot::{
+    SessionSnapshot, checkpoint_bytes_of_empty_session, session_checkpoint_bytes,
+};
+pub(crate) use subscriptions::{SubscriptionIds, SubscriptionSettings, Subscriptions};
 pub(crate) use topic_route::{SessionTarget, TopicRoute};
 pub(crate) use tree::{Subscriber, SubscriptionTree, TopicMatch};

@@ -148,6 +148,54 @@ impl Session {
         }
     }
 
+    /// Whether no exchange of packets is in progress, so that the session may become dormant once
+    /// its queue is empty.
+    pub(crate) fn is_idle(&self) -> bool {
+        let Self {
+            patterns,
+            assigned,
+            retained_cursors,
+            in_flight,
+            received,
+            released,
+            // A dormant session keeps these.
+            client_id: _,
+            user: _,
+            rights: _,
+            revoked_below: _,
+            state: _,
+            had_will: _,
+            connection: _,
+            subscriptions: _,
+            last_group: _,
+            ordered_until: _,
+            due_at: _,
+            dropped_offline: _,
+            // An empty queue does not need these.
+            retained_ids: _,
+            route: _,
+        } = self;
+        in_flight.is_unused()
+            && patterns.is_none()
+            && assigned.is_empty()
+            && retained_cursors.is_empty()
+            && received.is_empty()
+            && released.is_empty()
+    }
+
+    /// Passes each number and flag that a dormant session keeps to `visit`.
+    pub(crate) fn visit_numbers(&mut self, visit: &mut impl FnMut(&mut u64)) {
+        let (mut expiry, mut had_will) = (self.state.expiry.into(), self.had_will.into());
+        visit(&mut expiry);
+        visit(&mut had_will);
+        self.state.expiry = u32::try_from(expiry).unwrap_or(u32::MAX);
+        self.had_will = had_will != 0;
+        visit(&mut self.revoked_below.0);
+        visit(&mut self.last_group.0);
+        visit(&mut self.ordered_until.0);
+        visit(&mut self.dropped_offline);
+    }
+
     /// Whether the QoS 1 or 2 entry with this sequence can be sent now.
     #[inline]
     pub(crate) fn can_send_entry(&self, link: &SessionConnection, sequence: Sequence) -> bool {

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use menzil_model::fact::{Lent, SessionChange, SessionState, Shift, Subscription};
+use menzil_model::fact::{Lent, SessionChange, SessionState, Shift, Subscription, Will};
 use menzil_model::{Fact, Name, QueueId, Sequence};
 
 use super::session::{RetainedDeliveryCursor, Session};
+use super::subscriptions::Subscriptions;
 
 /// A snapshot of a session for a checkpoint.
 #[derive(Debug)]
@@ -109,18 +110,27 @@ impl SessionSnapshot {
 
 /// Estimates the size of a session in a checkpoint.
 pub(crate) fn session_checkpoint_bytes(session: &Session) -> u64 {
-    let filters: usize = session
-        .subscriptions
-        .filters()
-        .map(|filter| filter.len() + 16)
-        .sum();
     let noted = session.received.len() + session.released.len() + session.assigned.len();
     let sending = session.retained_cursors.iter();
     let sending: usize = sending
         .map(|(filter, sending)| filter.len() + sending.resume_after.len() + 32)
         .sum();
     let noted = 16 * (noted + session.in_flight.packet_id_offsets().len()) + sending;
-    let will = session.state.will.as_ref();
+    let will = session.state.will.as_deref();
+    noted as u64
+        + checkpoint_bytes_of_empty_session(&session.client_id, &session.subscriptions, will)
+}
+
+/// The part of [`session_checkpoint_bytes`] that does not depend on messages.
+pub(crate) fn checkpoint_bytes_of_empty_session(
+    client_id: &[u8],
+    subscriptions: &Subscriptions,
+    will: Option<&Will>,
+) -> u64 {
+    let filters: usize = subscriptions
+        .filters()
+        .map(|filter| filter.len() + 16)
+        .sum();
     let will = will.map_or(0, |will| will.message.total_bytes() + 64);
-    (session.client_id.len() + filters + noted) as u64 + will + 64
+    (client_id.len() + filters) as u64 + will + 64
 }

@@ -6,7 +6,7 @@ use smallvec::{SmallVec, smallvec};
 use crate::api::mqtt::{Options, SHARE_PREFIX, matches, plain_filter, split_shared_filter};
 
 /// A session's subscriptions, sorted by filter.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Subscriptions {
     by_filter: Vec<(Bytes, SubscriptionSettings)>,
     /// The number of subscriptions that have an identifier.

@@ -43,6 +43,46 @@ pub struct QueueCounters {
 }
 
 impl QueueCounters {
+    /// Passes each counter to `visit`; see [`super::DormantSession`].
+    pub(super) fn visit_numbers(&mut self, visit: &mut impl FnMut(&mut u64)) {
+        let Self {
+            entered,
+            delivered,
+            acknowledged,
+            rejected,
+            requeued,
+            expired,
+            overflowed,
+            limited,
+            dead_lettered,
+            purged,
+            damaged,
+            refused,
+            refused_for_disk,
+            refused_of_links,
+            deduplicated,
+        } = self;
+        for number in [
+            entered,
+            delivered,
+            acknowledged,
+            rejected,
+            requeued,
+            expired,
+            overflowed,
+            limited,
+            dead_lettered,
+            purged,
+            damaged,
+            refused,
+            refused_for_disk,
+            refused_of_links,
+            deduplicated,
+        ] {
+            visit(number);
+        }
+    }
+
     /// Returns the number of entries that were permanently removed.
     pub fn left(&self) -> u64 {
         self.acknowledged

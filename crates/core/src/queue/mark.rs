@@ -150,6 +150,28 @@ impl DeliveryWatermarks {
         }
     }
 
+    /// Passes each number of a queue without priorities to `visit`; see [`super::DormantSession`].
+    pub(super) fn visit_numbers(&mut self, visit: &mut impl FnMut(&mut u64)) {
+        let DeliveryWatermark {
+            below,
+            index,
+            earlier_below,
+            earlier_index,
+            delivered_below,
+            ahead,
+        } = &mut self.one;
+        for number in [
+            below,
+            index,
+            earlier_below,
+            earlier_index,
+            delivered_below,
+            ahead,
+        ] {
+            visit(number);
+        }
+    }
+
     /// Applies the journal record at `index`, which marks entries before `below` as possibly
     /// delivered.
     pub(crate) fn set_journaled_watermark(&mut self, below: Sequence, index: u64) {

@@ -8,6 +8,7 @@ mod content_memory;
 mod counters;
 mod dead_letters;
 mod deadlines;
+mod dormant;
 mod groups;
 mod history;
 mod index;
@@ -28,6 +29,7 @@ mod settings;
 mod settle_batch;
 mod settlement;
 pub(crate) mod stream;
+mod table;
 mod unsettled;
 mod window;
 
@@ -54,6 +56,7 @@ pub(crate) use consumer_list::ConsumerList;
 pub(crate) use content_memory::MessageMemory;
 pub use counters::QueueCounters;
 pub(crate) use dead_letters::{DeadLetterAttempt, PendingDeadLetters};
+pub(crate) use dormant::DormantSession;
 pub(crate) use groups::{GroupDispatchStep, MessageGroupKey, MessageGroups};
 pub use index::EntryState;
 pub(crate) use index::{
@@ -78,6 +81,7 @@ pub(crate) use settings::{
 };
 pub(crate) use settle_batch::{SettleBatch, sequences_to_ranges, single_range};
 pub(crate) use settlement::{SettleContext, sequence_range_ignoring_flags};
+pub(crate) use table::QueueTable;
 pub(crate) use window::{DeduplicationEntry, DeduplicationSnapshot, DeduplicationWindows};
 
 /// A queue with its entries, consumers and settings.

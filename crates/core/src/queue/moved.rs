@@ -22,6 +22,13 @@ pub(crate) struct DeliveryCommitWait {
 }
 
 impl DeliveryCommitWait {
+    /// Passes each index to `visit`; see [`super::DormantSession`].
+    pub(super) fn visit_numbers(&mut self, visit: &mut impl FnMut(&mut u64)) {
+        let Self { durable, transient } = self;
+        visit(durable);
+        visit(transient);
+    }
+
     /// Makes every later delivery wait until the journal record of its message is committed.
     pub(crate) fn hold_deliveries_until_commit(&mut self) {
         self.durable = u64::MAX;

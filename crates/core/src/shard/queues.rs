@@ -8,13 +8,13 @@ use menzil_model::{Message, QueueId};
 use super::ShardSettings;
 use super::limit::OverLimitQueues;
 use crate::delivery::SettleBatch;
-use crate::memory::{IndexMemoryBudget, MessagePool, SlotIndex, SlotMap};
-use crate::queue::{JournalReferencesToRelease, MessageMemory, Queue, QueueItem};
+use crate::memory::{IndexMemoryBudget, MessagePool, SlotIndex};
+use crate::queue::{JournalReferencesToRelease, MessageMemory, QueueItem, QueueTable};
 use crate::statistics::Counters;
 
 #[derive(Debug)]
 pub(super) struct Queues {
-    pub(super) by_id: SlotMap<QueueId, Queue>,
+    pub(super) by_id: QueueTable,
     pub(super) content: MessageMemory,
     pub(super) releases: JournalReferencesToRelease,
     pub(super) page_budget: Arc<IndexMemoryBudget>,
@@ -42,7 +42,7 @@ impl Queues {
         let page_budget =
             IndexMemoryBudget::new(settings.scratch.clone(), settings.index_bytes_max);
         Self {
-            by_id: SlotMap::default(),
+            by_id: QueueTable::new(settings.index_page_entries, Arc::clone(&page_budget)),
             content,
             releases: JournalReferencesToRelease::default(),
             page_budget,

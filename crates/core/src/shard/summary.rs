@@ -115,6 +115,10 @@ impl Shard {
         let Some(some) = self.queues.by_id.values_in_slots(from, QUEUES_COUNTED) else {
             return false;
         };
+        for session in self.queues.by_id.dormant_in_slots(from, QUEUES_COUNTED) {
+            summary.sessions += 1;
+            summary.sessions_connected += u64::from(session.connection.is_some());
+        }
         for queue in some {
             let messages = queue.index.len();
             match &queue.role {

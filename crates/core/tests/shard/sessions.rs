@@ -1,5 +1,7 @@
 //! MQTT sessions: what clients receive, and which state survives a crash.
 
+mod dormant;
+
 use std::fmt::Write as _;
 
 use bytes::Bytes;

@@ -88,8 +88,11 @@ impl Shard {
 
     /// Returns one page of sessions, like [`Shard::view_queues`].
     pub fn view_sessions(&self, from: usize) -> Option<Vec<SessionSummary>> {
-        let some = self.queues.by_id.values_in_slots(from, VIEW_PAGE_SLOTS)?;
-        Some(some.filter_map(summary_of).collect())
+        let table = &self.queues.by_id;
+        let some = table.values_in_slots(from, VIEW_PAGE_SLOTS)?;
+        let dormant = table.dormant_in_slots(from, VIEW_PAGE_SLOTS);
+        let dormant = dormant.filter_map(|session| summary_of(&table.rebuild(session)));
+        Some(some.filter_map(summary_of).chain(dormant).collect())
     }
 
     /// Returns the session with this client identifier.

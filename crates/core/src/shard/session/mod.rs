@@ -8,6 +8,7 @@ mod assign;
 mod bridge;
 mod deliver;
 mod fast_path;
+mod idle;
 mod import;
 mod manage;
 mod open;
@@ -134,6 +135,8 @@ pub(super) struct Sessions {
     /// Whether any session has had per-topic permissions since startup.
     has_rules: bool,
     pub(super) qos0: qos0::Qos0Backlogs,
+    /// The slot of the session whose client last connected, subscribed or left.
+    last_changed: Option<SlotIndex>,
 }
 
 impl Shard {
@@ -158,13 +161,17 @@ impl Shard {
                 self.set_session_topic_rules(cx, at, Some(rights), false);
             }
             SessionRequest::Leave { with_will, expiry } => {
+                self.compact_previous_session(at.1);
                 self.disconnect_session(cx, connection, (with_will, expiry));
             }
             SessionRequest::Subscribe {
                 packet_id,
                 id,
                 filters,
-            } => self.subscribe(cx, (connection, at), (packet_id, id), filters),
+            } => {
+                self.compact_previous_session(at.1);
+                self.subscribe(cx, (connection, at), (packet_id, id), filters);
+            }
             SessionRequest::Unsubscribe { packet_id, filters } => {
                 self.unsubscribe(cx, (connection, at), packet_id, filters);
             }

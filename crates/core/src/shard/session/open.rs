@@ -65,6 +65,7 @@ impl Shard {
         let Some((at, after)) = at else {
             return;
         };
+        self.compact_previous_session(at.1);
         self.set_session_topic_rules(cx, at, open.rights.clone(), true);
         let Some(slot) = self.clients.connections.slot_of(&connection) else {
             return;

@@ -73,11 +73,14 @@ impl Shard {
 
     /// Returns the sessions, connected or offline, whose owner matches the predicate.
     pub fn sessions_of(&self, is_meant: impl Fn(&Name) -> bool) -> Vec<QueueId> {
-        let meant = self.queues.by_id.iter().filter(|(_, queue)| {
+        let meant = self.queues.by_id.resident().filter(|queue| {
             let session = queue.role.session();
             session.is_some_and(|session| is_meant(&session.user))
         });
-        meant.map(|(id, _)| *id).collect()
+        let dormant = self.queues.by_id.dormant_in_slots(0, usize::MAX);
+        let dormant = dormant.filter(|session| is_meant(&session.user));
+        let ids = meant.map(|queue| queue.definition.id);
+        ids.chain(dormant.map(|session| session.id)).collect()
     }
 
     /// Records another owner for a session.

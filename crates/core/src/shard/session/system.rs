@@ -14,7 +14,7 @@ use super::publish::build_stored_message;
 use crate::api::{Body, Context, Effects, Log};
 use crate::delivery::RoutedPublish;
 use crate::memory::SlotIndex;
-use crate::mqtt::{Options, SessionTarget, TopicPublish, TopicRoute, matches};
+use crate::mqtt::{Options, SessionTarget, Subscriptions, TopicPublish, TopicRoute, matches};
 use crate::publish_rules as rules;
 
 /// Statistics of all sessions of a shard.
@@ -32,6 +32,16 @@ pub struct SessionStats {
     pub messages: u64,
     /// The payload size of the ready messages.
     pub payload_bytes: u64,
+}
+
+impl SessionStats {
+    fn add_session(&mut self, is_connected: bool, subscriptions: &Subscriptions) {
+        let shared = subscriptions.shared_subscription_filters().count();
+        self.sessions += 1;
+        self.connected += u64::from(is_connected);
+        self.subscriptions += (subscriptions.len() - shared) as u64;
+        self.shared_subscriptions += shared as u64;
+    }
 }
 
 impl Shard {
@@ -148,17 +158,16 @@ impl Shard {
         let Some(some) = some.filter(|_| !self.sessions.clients.is_empty()) else {
             return false;
         };
+        for session in self.queues.by_id.dormant_in_slots(from, QUEUES_COUNTED) {
+            census.add_session(session.connection.is_some(), &session.subscriptions);
+        }
         for queue in some.filter(|queue| {
             queue.role.session().is_some() || queue.role.shared_subscription_filter().is_some()
         }) {
             census.messages += queue.index.ready_count();
             census.payload_bytes += queue.index.ready_bytes();
             if let Some(session) = queue.role.session() {
-                let shared = session.subscriptions.shared_subscription_filters().count();
-                census.sessions += 1;
-                census.connected += u64::from(session.connection.is_some());
-                census.subscriptions += (session.subscriptions.len() - shared) as u64;
-                census.shared_subscriptions += shared as u64;
+                census.add_session(session.connection.is_some(), &session.subscriptions);
                 census.messages += queue.index.unsettled_count();
             }
         }

@@ -1,0 +1,216 @@
+//! The compact form of an MQTT session that has no messages.
+//!
+//! Invariant: the queue that is rebuilt from it behaves like the one that it replaced. Only spare
+//! capacity, cached routes and what describes past entries are lost.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_model::fact::{QueueDefinition, Will};
+use menzil_model::wire::{Reader, Writer as _};
+use menzil_model::{Name, QueueId, Table};
+
+use super::{Queue, Settings};
+use crate::memory::IndexMemoryBudget;
+use crate::mqtt::{
+    Session, SessionConnection, Subscriptions, TopicRights, checkpoint_bytes_of_empty_session,
+};
+use crate::statistics::DeliveryCounters;
+
+/// An MQTT session without messages, in place of its [`Queue`] and [`Session`].
+#[derive(Debug)]
+pub(crate) struct DormantSession {
+    pub(crate) id: QueueId,
+    durable: bool,
+    client_id: Bytes,
+    pub(crate) user: Name,
+    rights: Option<Arc<TopicRights>>,
+    will: Option<Box<Will>>,
+    exchange: Option<Name>,
+    pub(crate) connection: Option<SessionConnection>,
+    pub(crate) subscriptions: Subscriptions,
+    settings: Arc<Settings>,
+    /// The position and the value, as varints, of each number of the queue that is not 0.
+    numbers: Box<[u8]>,
+}
+
+impl DormantSession {
+    /// Takes over the state of an idle session, whose queue the caller then drops. Returns `None`,
+    /// having changed nothing, for any other queue.
+    pub(super) fn take_from(queue: &mut Queue) -> Option<Self> {
+        if !queue.is_idle_session() {
+            return None;
+        }
+        let (mut numbers, mut position) = (Vec::with_capacity(128), 0);
+        queue.visit_numbers(&mut |number| {
+            if *number != 0 {
+                numbers.put_varint(position);
+                numbers.put_varint(*number);
+            }
+            position += 1;
+        });
+        let session = queue.role.session_mut()?;
+        Some(Self {
+            id: queue.definition.id,
+            durable: queue.definition.durable,
+            client_id: std::mem::take(&mut session.client_id),
+            user: session.user.clone(),
+            rights: session.rights.take(),
+            will: session.state.will.take(),
+            exchange: session.state.exchange.take(),
+            connection: session.connection,
+            subscriptions: std::mem::take(&mut session.subscriptions),
+            settings: Arc::clone(&queue.settings),
+            numbers: numbers.as_slice().into(),
+        })
+    }
+
+    /// Rebuilds the session's queue.
+    pub(super) fn to_queue(&self, page_entries: usize, budget: Arc<IndexMemoryBudget>) -> Queue {
+        let mut session = Session::new(self.client_id.clone(), self.user.clone());
+        session.rights.clone_from(&self.rights);
+        session.state.will.clone_from(&self.will);
+        session.state.exchange.clone_from(&self.exchange);
+        session.connection = self.connection;
+        session.subscriptions = self.subscriptions.clone();
+        let definition = QueueDefinition {
+            id: self.id,
+            name: Name::empty(),
+            durable: self.durable,
+            exclusive: false,
+            auto_delete: false,
+            arguments: Table::empty(),
+        };
+        let settings = Arc::clone(&self.settings);
+        let mut queue =
+            Queue::for_mqtt_session(definition, settings, session, page_entries, budget);
+        let (mut numbers, mut position) = (Reader::new(&self.numbers), 0);
+        let mut next = numbers.varint().ok();
+        queue.visit_numbers(&mut |number| {
+            *number = 0;
+            if next == Some(position) {
+                *number = numbers.varint().unwrap_or(0);
+                next = numbers.varint().ok();
+            }
+            position += 1;
+        });
+        queue
+    }
+
+    /// Estimates the size of the session in a checkpoint.
+    pub(crate) fn checkpoint_bytes(&self) -> u64 {
+        checkpoint_bytes_of_empty_session(
+            &self.client_id,
+            &self.subscriptions,
+            self.will.as_deref(),
+        )
+    }
+}
+
+impl Queue {
+    /// Whether this is an MQTT session whose whole state fits in a [`DormantSession`].
+    pub(super) fn is_idle_session(&self) -> bool {
+        (self.role.session()).is_some_and(|session| {
+            session.is_idle() && session.subscriptions.len() <= SUBSCRIPTIONS_MAX
+        }) && self.index.len() == 0
+            && !self.index.is_reading_from_disk()
+            && self.consumers.has_no_consumers()
+            && self.groups.is_none()
+            && self.pending_dead_letters.is_none()
+            && self.requeuing.is_none()
+            && self.overdue.is_none()
+            && self.windows.is_none()
+            && self.annotations.is_none()
+    }
+
+    /// Passes each counter, position and time of a session's queue to `visit`, in a fixed order.
+    fn visit_numbers(&mut self, visit: &mut impl FnMut(&mut u64)) {
+        let DeliveryCounters {
+            no_ack,
+            redelivered,
+            get,
+            get_no_ack,
+            get_empty,
+        } = &mut self.delivery_counters;
+        for number in [no_ack, redelivered, get, get_no_ack, get_empty] {
+            visit(number);
+        }
+        visit(&mut self.next_sequence);
+        visit(&mut self.entries_at_start);
+        visit(&mut self.unused_since);
+        visit_time(&mut self.timer, visit);
+        self.content.visit_numbers(visit);
+        self.counters.visit_numbers(visit);
+        self.mark.visit_numbers(visit);
+        self.moved.visit_numbers(visit);
+        if let Some(session) = self.role.session_mut() {
+            visit_time(&mut session.due_at, visit);
+            visit_time(&mut session.state.left_at, visit);
+            session.visit_numbers(visit);
+        }
+    }
+}
+
+/// Passes `None` as 0, and a time as one more than it is.
+fn visit_time(time: &mut Option<u64>, visit: &mut impl FnMut(&mut u64)) {
+    let mut number = time.map_or(0, |at| at.saturating_add(1));
+    visit(&mut number);
+    *time = number.checked_sub(1);
+}
+
+/// A session with more stays as it is, because rebuilding one copies its subscriptions.
+const SUBSCRIPTIONS_MAX: usize = 32;
+
+#[cfg(test)]
+mod tests {
+    use menzil_model::ConnectionId;
+
+    use super::*;
+    use crate::memory::SlotIndex;
+    use crate::mqtt::{Options, SubscriptionSettings};
+
+    #[test]
+    fn a_rebuilt_queue_equals_the_original() {
+        let budget = IndexMemoryBudget::new(None, 1 << 20);
+        let mut subscriptions = Subscriptions::default();
+        let options = Options(1);
+        subscriptions.insert("t".into(), SubscriptionSettings { options, id: 3 });
+        let dormant = DormantSession {
+            id: QueueId(7),
+            durable: true,
+            client_id: "client".into(),
+            user: "user".into(),
+            rights: None,
+            will: None,
+            exchange: Some("exchange".into()),
+            connection: Some(SessionConnection {
+                connection: ConnectionId(5),
+                slot: SlotIndex::at(2),
+                receive_max: 20,
+                bytes_max: 1000,
+                repeats_refused: true,
+            }),
+            subscriptions,
+            settings: Arc::default(),
+            numbers: Box::default(),
+        };
+        // Each number is 0 in one round, and differs from all others in the rest.
+        for round in 0..3 {
+            let mut queue = dormant.to_queue(16, Arc::clone(&budget));
+            let mut position = 0_u64;
+            queue.visit_numbers(&mut |number| {
+                position += 1;
+                *number = position.pow(5) * u64::from(position % 3 != round);
+            });
+            let expected = format!("{queue:?}");
+            let dormant = DormantSession::take_from(&mut queue).unwrap();
+            let rebuilt = dormant.to_queue(16, Arc::clone(&budget));
+            assert_eq!(format!("{rebuilt:?}"), expected);
+        }
+    }
+
+    #[test]
+    fn a_dormant_session_is_small() {
+        assert!(size_of::<DormantSession>() <= 184);
+    }
+}

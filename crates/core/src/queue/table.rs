@@ -1,0 +1,228 @@
+//! The queues of a shard, by ID and by slot. Idle MQTT sessions are stored as [`DormantSession`]s.
+//!
+//! Lookups hide the difference. A shared reference to a dormant session's queue is to a copy, which
+//! stays until the slot is compacted again. A mutable one makes the session resident. Only the
+//! methods for periodic scans leave dormant sessions out, and say so.
+//!
+//! Invariant: a slot in use has either a resident queue or a dormant session.
+
+use std::sync::{Arc, OnceLock};
+
+use menzil_model::QueueId;
+
+use super::{DormantSession, Queue};
+use crate::memory::{IndexMemoryBudget, SlotIndex, SlotMap};
+
+/// A [`SlotMap`] of queues in which idle sessions take little memory.
+#[derive(Debug)]
+pub(crate) struct QueueTable {
+    resident: SlotMap<QueueId, Queue>,
+    /// By slot; may be shorter than the table.
+    dormant: Vec<Option<Box<DormantSlot>>>,
+    page_entries: usize,
+    page_budget: Arc<IndexMemoryBudget>,
+    /// The dormant session that [`QueueTable::next_slot_to_copy`] returned last.
+    copied: Option<Box<Queue>>,
+}
+
+#[derive(Debug)]
+struct DormantSlot {
+    session: DormantSession,
+    copy: OnceLock<Box<Queue>>,
+}
+
+impl QueueTable {
+    /// Creates an empty table. The arguments are those with which sessions are created.
+    pub(crate) fn new(page_entries: usize, page_budget: Arc<IndexMemoryBudget>) -> Self {
+        Self {
+            resident: SlotMap::default(),
+            dormant: Vec::new(),
+            page_entries,
+            page_budget,
+            copied: None,
+        }
+    }
+
+    /// Makes the queue in this slot dormant if it is an idle session.
+    pub(crate) fn compact(&mut self, index: SlotIndex) {
+        let at = index.position();
+        if let Some(Some(slot)) = self.dormant.get_mut(at) {
+            slot.copy.take();
+            return;
+        }
+        let Some(mut queue) = self.resident.take_item(index) else {
+            return;
+        };
+        let Some(session) = DormantSession::take_from(&mut queue) else {
+            return self
+                .resident
+                .restore_item(index, queue.definition.id, queue);
+        };
+        if self.dormant.len() <= at {
+            self.dormant.resize_with(at + 1, || None);
+        }
+        if let Some(slot) = self.dormant.get_mut(at) {
+            let copy = OnceLock::new();
+            *slot = Some(Box::new(DormantSlot { session, copy }));
+        }
+    }
+
+    /// Returns the queue in this slot if it has this ID.
+    #[inline]
+    pub(crate) fn get_by_slot(&self, index: SlotIndex, id: QueueId) -> Option<&Queue> {
+        match self.resident.get_by_slot(index, id) {
+            None => self.copy_of_dormant(index, id),
+            found => found,
+        }
+    }
+
+    /// Like [`QueueTable::get_by_slot`], but returns a mutable reference.
+    #[inline]
+    pub(crate) fn get_by_slot_mut(&mut self, index: SlotIndex, id: QueueId) -> Option<&mut Queue> {
+        if self.resident.get_by_slot(index, id).is_none() {
+            return self.wake(index, id);
+        }
+        self.resident.get_by_slot_mut(index, id)
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn copy_of_dormant(&self, index: SlotIndex, id: QueueId) -> Option<&Queue> {
+        let slot = self.dormant.get(index.position())?.as_deref()?;
+        (slot.session.id == id).then(|| self.copy_in(slot))
+    }
+
+    fn copy_in<'a>(&self, slot: &'a DormantSlot) -> &'a Queue {
+        (slot.copy).get_or_init(|| Box::new(self.rebuild(&slot.session)))
+    }
+
+    /// Makes a dormant session resident. Returns `None` if the slot has no such session.
+    #[cold]
+    #[inline(never)]
+    fn wake(&mut self, index: SlotIndex, id: QueueId) -> Option<&mut Queue> {
+        let place = self.dormant.get_mut(index.position())?;
+        let DormantSlot { session, copy } = *place.take_if(|slot| slot.session.id == id)?;
+        let queue = (copy.into_inner()).unwrap_or_else(|| Box::new(self.rebuild(&session)));
+        self.resident.restore_item(index, id, queue);
+        self.resident.get_by_slot_mut(index, id)
+    }
+
+    /// Returns a copy of a dormant session's queue that the table does not keep.
+    pub(crate) fn rebuild(&self, session: &DormantSession) -> Queue {
+        session.to_queue(self.page_entries, Arc::clone(&self.page_budget))
+    }
+
+    pub(crate) fn slot_of(&self, id: &QueueId) -> Option<SlotIndex> {
+        self.resident.slot_of(id)
+    }
+
+    pub(crate) fn get(&self, id: &QueueId) -> Option<&Queue> {
+        self.get_by_slot(self.slot_of(id)?, *id)
+    }
+
+    /// Returns the queue with this ID, and its slot.
+    pub(crate) fn get_with_slot(&self, id: &QueueId) -> Option<(usize, &Queue)> {
+        let index = self.slot_of(id)?;
+        Some((index.position(), self.get_by_slot(index, *id)?))
+    }
+
+    pub(crate) fn get_mut(&mut self, id: &QueueId) -> Option<&mut Queue> {
+        self.get_by_slot_mut(self.slot_of(id)?, *id)
+    }
+
+    pub(crate) fn contains_key(&self, id: &QueueId) -> bool {
+        self.resident.contains_key(id)
+    }
+
+    /// Inserts a queue, replacing any with the same ID.
+    pub(crate) fn insert(&mut self, id: QueueId, queue: Queue) -> SlotIndex {
+        self.get_mut(&id);
+        self.resident.insert(id, queue)
+    }
+
+    pub(crate) fn remove(&mut self, id: &QueueId) -> Option<Queue> {
+        self.get_mut(id)?;
+        self.resident.remove(id)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.resident.len()
+    }
+
+    /// Returns the number of slots, occupied or free.
+    pub(crate) fn slot_count(&self) -> usize {
+        self.resident.slot_count()
+    }
+
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &QueueId> {
+        let dormant = self.dormant_in_slots(0, usize::MAX);
+        (self.resident.keys()).chain(dormant.map(|session| &session.id))
+    }
+
+    /// Iterates over all queues. This copies every dormant session; prefer
+    /// [`QueueTable::resident`] where a session without messages does not matter.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&QueueId, &Queue)> {
+        let dormant = self.dormant.iter().flatten();
+        let dormant = dormant.map(|slot| (&slot.session.id, self.copy_in(slot)));
+        self.resident.iter().chain(dormant)
+    }
+
+    /// Like [`QueueTable::iter`], without the IDs.
+    pub(crate) fn values(&self) -> impl Iterator<Item = &Queue> {
+        self.iter().map(|(_, queue)| queue)
+    }
+
+    /// Iterates over all queues except dormant sessions.
+    pub(crate) fn resident(&self) -> impl Iterator<Item = &Queue> {
+        self.resident.values()
+    }
+
+    /// Iterates over the queues in `count` slots starting at `from`, except dormant sessions;
+    /// `None` past the last slot.
+    pub(crate) fn values_in_slots(
+        &self,
+        from: usize,
+        count: usize,
+    ) -> Option<impl Iterator<Item = &Queue>> {
+        self.resident.values_in_slots(from, count)
+    }
+
+    /// Iterates over the sessions that [`QueueTable::values_in_slots`] leaves out.
+    pub(crate) fn dormant_in_slots(
+        &self,
+        from: usize,
+        count: usize,
+    ) -> impl Iterator<Item = &DormantSession> {
+        let slots = self.dormant.get(from..).unwrap_or_default();
+        slots.iter().take(count).flatten().map(|slot| &slot.session)
+    }
+
+    /// See [`SlotMap::track_changes`].
+    pub(crate) fn track_changes(&mut self) {
+        self.resident.track_changes();
+    }
+
+    pub(crate) fn stop_tracking_changes(&mut self) {
+        self.copied = None;
+        self.resident.stop_tracking_changes();
+    }
+
+    pub(crate) fn is_tracking_changes(&self) -> bool {
+        self.resident.is_tracking_changes()
+    }
+
+    /// See [`SlotMap::next_slot_to_copy`].
+    pub(crate) fn next_slot_to_copy(&mut self) -> Option<(usize, Option<&Queue>)> {
+        let (at, queue) = self.resident.next_slot_to_copy()?;
+        let Some(Some(slot)) = self.dormant.get(at) else {
+            return Some((at, queue));
+        };
+        let queue = (slot.session).to_queue(self.page_entries, Arc::clone(&self.page_budget));
+        Some((at, Some(self.copied.insert(Box::new(queue)))))
+    }
+
+    /// See [`SlotMap::slots_left_to_copy`].
+    pub(crate) fn slots_left_to_copy(&self) -> usize {
+        self.resident.slots_left_to_copy()
+    }
+}

@@ -1,0 +1,36 @@
+//! When idle sessions become dormant; see [`crate::queue::QueueTable`].
+
+use super::super::Shard;
+use crate::memory::SlotIndex;
+
+impl Shard {
+    /// Compacts the sessions without messages in some slots of the queue table, starting at `from`.
+    /// Returns where to continue, or `None` at the end. This changes nothing but the memory in use.
+    #[doc(hidden)]
+    pub fn compact_idle_sessions(&mut self, from: usize) -> Option<usize> {
+        let table = &mut self.queues.by_id;
+        let end = table.slot_count().min(from.saturating_add(SLOTS_PER_CALL));
+        for at in from..end {
+            table.compact(SlotIndex::at(at));
+        }
+        (end < table.slot_count()).then_some(end)
+    }
+
+    /// Returns the number of sessions that are stored compactly.
+    #[doc(hidden)]
+    pub fn dormant_session_count(&self) -> usize {
+        self.queues.by_id.dormant_in_slots(0, usize::MAX).count()
+    }
+
+    /// Notes that a client has connected, subscribed or left, and compacts the session that did so
+    /// before. When many clients connect at once, each then reuses the memory of the last.
+    pub(super) fn compact_previous_session(&mut self, current: SlotIndex) {
+        let previous = self.sessions.last_changed.replace(current);
+        if let Some(previous) = previous.filter(|previous| *previous != current) {
+            self.queues.by_id.compact(previous);
+        }
+    }
+}
+
+/// Compacting a session takes about a microsecond.
+const SLOTS_PER_CALL: usize = 250;
