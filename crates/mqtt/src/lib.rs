@@ -17,3 +17,5 @@ pub use session::{
     Outbound, Outgoing, OwnedPublish, Permission, Rate, Reasons, SCRAM_SHA_256, ScramCredentials,
     ScramError, ScramExchange, ScramFirst, Secret, Sink, Traffic,
 };
+#[doc(hidden)]
+pub use session::{CompactInbound, CompactOutbound};

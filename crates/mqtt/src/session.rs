@@ -30,8 +30,8 @@ pub use action::{
 };
 pub use config::{Denied, MqttConfig};
 pub use fault::Fault;
-pub use inbound::Inbound;
-pub use outbound::{Outbound, Reasons};
+pub use inbound::{CompactInbound, Inbound};
+pub use outbound::{CompactOutbound, Outbound, Reasons};
 pub use rate::Rate;
 pub use scram::{SCRAM_SHA_256, ScramCredentials, ScramError, ScramExchange, ScramFirst};
 pub use traffic::Traffic;

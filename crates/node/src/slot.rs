@@ -13,14 +13,19 @@ use crate::access::{Identity, PermissionCheck};
 use crate::catalog::Limits;
 use crate::driver::Node;
 use crate::driver::link::ConnectionHandle;
+use crate::driver::shard_driver::ShardDriver;
 
 /// A connection's share of the connection and channel limits, released when it is dropped.
 pub struct ConnectionSlot {
     node: Arc<Node>,
     user: Name,
-    vhost: Name,
-    channels: BTreeSet<ChannelId>,
+    shard: Arc<ShardDriver>,
+    /// `None` in protocols without channels.
+    channels: Option<Box<OpenChannels>>,
 }
+
+#[derive(Default)]
+struct OpenChannels(BTreeSet<ChannelId>);
 
 impl ConnectionSlot {
     /// Admits a connection to a virtual host if permissions and limits allow it.
@@ -40,9 +45,9 @@ impl ConnectionSlot {
             return Err(OpenError::Refused);
         }
         let limited = identity.has_user_limits.then(|| identity.name.clone());
-        let (user, vhost) = (limited.unwrap_or_else(Name::empty), shard.name.clone());
+        let user = limited.unwrap_or_else(Name::empty);
         let of_user = user_limit(node, &user, Limits::CONNECTIONS);
-        let (slot, here) = Self::count(node, user, vhost, of_user)?;
+        let (slot, here) = Self::count(node, user, &shard, of_user)?;
         if node.cluster.is_some() && node.catalog.read().user_limits.get([&slot.user]).is_some() {
             let elsewhere = Box::pin(cluster::refresh(node, &slot.user)).await;
             if let Some(limit) = of_user.filter(|limit| here + elsewhere.connections > *limit) {
@@ -57,38 +62,39 @@ impl ConnectionSlot {
     fn count(
         node: &Arc<Node>,
         user: Name,
-        vhost: Name,
+        shard: &Arc<ShardDriver>,
         of_user: Option<u64>,
     ) -> Result<(Self, u64), OpenError> {
-        let of_vhost = vhost_limit(node, &vhost);
+        let vhost = &shard.name;
+        let of_vhost = vhost_limit(node, vhost);
         let mut taken = node.connection_counts.0.lock();
         taken
             .vhosts
-            .check(&vhost, of_vhost)
+            .check(vhost, of_vhost)
             .map_err(OpenError::VhostLimit)?;
         taken
             .users
             .check(&user, of_user)
             .map_err(OpenError::UserLimit)?;
-        taken.vhosts.add(&vhost);
+        taken.vhosts.add(vhost);
         taken.users.add(&user);
         let here = taken.users.of(&user);
         let slot = Self {
             node: Arc::clone(node),
             user,
-            vhost,
-            channels: BTreeSet::new(),
+            shard: Arc::clone(shard),
+            channels: None,
         };
         Ok((slot, here))
     }
 
     /// Whether its virtual host or its user is near the limit of connections.
     pub fn is_crowded(&self) -> bool {
-        let of_vhost = vhost_limit(&self.node, &self.vhost);
+        let of_vhost = vhost_limit(&self.node, &self.shard.name);
         let of_user = user_limit(&self.node, &self.user, Limits::CONNECTIONS);
         let taken = self.node.connection_counts.0.lock();
         let of_cluster = taken.users.of(&self.user) + taken.elsewhere(&self.user).connections;
-        of_vhost.is_some_and(|most| takes_last_places(taken.vhosts.of(&self.vhost), most))
+        of_vhost.is_some_and(|most| takes_last_places(taken.vhosts.of(&self.shard.name), most))
             || of_user.is_some_and(|most| takes_last_places(of_cluster, most))
     }
 
@@ -112,12 +118,12 @@ impl ConnectionSlot {
             ));
         }
         taken.channels.add(user);
-        self.channels.insert(channel);
+        self.channels.get_or_insert_default().0.insert(channel);
         Ok(())
     }
 
     pub fn close_channel(&mut self, channel: ChannelId) {
-        if self.channels.remove(&channel) {
+        if (self.channels.as_mut()).is_some_and(|open| open.0.remove(&channel)) {
             self.node
                 .connection_counts
                 .0
@@ -131,11 +137,10 @@ impl ConnectionSlot {
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let mut taken = self.node.connection_counts.0.lock();
-        taken.vhosts.subtract(&self.vhost, 1);
+        taken.vhosts.subtract(&self.shard.name, 1);
         taken.users.subtract(&self.user, 1);
-        taken
-            .channels
-            .subtract(&self.user, self.channels.len() as u64);
+        let channels = self.channels.as_ref().map_or(0, |open| open.0.len());
+        taken.channels.subtract(&self.user, channels as u64);
     }
 }
 

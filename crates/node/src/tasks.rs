@@ -1,6 +1,7 @@
 //! The node's background tasks. Each runs until the server stops.
 
 mod events;
+mod idle;
 mod object_counts;
 mod rehash;
 mod sys_topics;
@@ -18,6 +19,8 @@ use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 use crate::{monitor, stored_clock};
 
+pub use idle::compact_idle_clients;
+
 /// Starts all background tasks.
 pub fn spawn_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
     let own = || Arc::clone(node);
@@ -30,6 +33,7 @@ pub fn spawn_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
         tokio::spawn(events::announce_loop(own())),
         tokio::spawn(events::log::publish_loop(own())),
         tokio::spawn(object_counts::watch(own())),
+        tokio::spawn(idle::compact_loop(own())),
         tokio::spawn(log_discards(own())),
         tokio::spawn(watch_tls(own())),
         tokio::spawn(tunnels::watch(own())),

@@ -18,7 +18,9 @@ pub(crate) struct Service(Arc<SessionConfig>);
 
 impl service::Service for Service {
     fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]) {
-        let outbound = Outbound::Amqp(menzil_amqp::Outbound::new(incoming.node.clock.now_ms()));
+        let outbound = Outbound::Amqp(Box::new(menzil_amqp::Outbound::new(
+            incoming.node.clock.now_ms(),
+        )));
         let Some(mut state) = incoming.admit(Protocol::Amqp, outbound, None) else {
             return;
         };

@@ -21,7 +21,7 @@ pub(crate) struct Service(pub(crate) Arc<mqtt::Service>);
 
 impl service::Service for Service {
     fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]) {
-        let outbound = Outbound::Resp(menzil_resp::Outbound::default());
+        let outbound = Outbound::Resp(Box::default());
         if let Some(state) = incoming.admit(Protocol::Resp, outbound, None) {
             crate::connection::spawn(Connection::new(state, Arc::clone(&self.0)), first);
         }

@@ -15,6 +15,7 @@ mod alias;
 mod assembly;
 mod auth;
 mod close;
+mod compact;
 mod connect;
 mod mount;
 mod packet;
@@ -40,6 +41,8 @@ use super::action::{CloseReason, Sink};
 use super::config::MqttConfig;
 use super::traffic::Traffic;
 use crate::codec::{PacketType, Peer, Rules, Version};
+
+pub use self::compact::CompactInbound;
 
 /// The inbound half of one connection, owned by the connection's task.
 #[derive(Debug)]
@@ -109,13 +112,7 @@ enum Phase {
 impl Inbound {
     /// Creates the inbound half for a socket accepted at `now_ms`.
     pub fn new(config: Arc<MqttConfig>, connection: ConnectionId, now_ms: u64) -> Self {
-        let rules = Rules {
-            peer: Peer::Client,
-            packet_bytes_max: config.connect_bytes_max,
-            topic_levels_max: config.topic_levels_max,
-            text: config.text,
-            has_auth: false,
-        };
+        let rules = rules_for(&config, config.connect_bytes_max);
         Self {
             connect_deadline_ms: Some(now_ms + config.connect_ms),
             throttle: Throttle::of(&config),
@@ -377,6 +374,17 @@ impl Inbound {
             self.phase
         );
         assert!(self.aliases.len() <= usize::from(self.config.topic_alias_max) + 1);
+    }
+}
+
+/// Returns the rules for decoding the packets of a client without an authentication method.
+fn rules_for(config: &MqttConfig, packet_bytes_max: u32) -> Rules {
+    Rules {
+        peer: Peer::Client,
+        packet_bytes_max,
+        topic_levels_max: config.topic_levels_max,
+        text: config.text,
+        has_auth: false,
     }
 }
 

@@ -9,6 +9,7 @@
 //! holds deliveries and PUBREL (MQTT-4.6.0-4).
 
 mod aliases;
+mod compact;
 mod reasons;
 mod response;
 mod template;
@@ -33,9 +34,11 @@ use super::fault::Fault;
 use super::traffic::Traffic;
 use crate::codec::{Disconnect, PacketType, Properties, ReasonCode, Version};
 
+pub use self::compact::CompactOutbound;
 pub use self::reasons::Reasons;
 
 /// The outbound half of one connection.
+// A new field needs a place in `compact::Idle`, or must keep a connection from being idle.
 #[derive(Debug)]
 pub struct Outbound {
     outbox: Outbox,

@@ -1,4 +1,6 @@
 //! An in-memory broker for tests: connections, a shard, a journal and a minimal driver.
+//!
+//! Idle connections and sessions are compacted after every step, so all tests cover that too.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +13,8 @@ use menzil_model::fact::{read_chunk, read_message, read_short_message};
 use menzil_model::{ConnectionId, Fact, Name};
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{
-    Action, Admission, CloseReason, Inbound, Login, MqttConfig, Outbound, Permission, Sink,
+    Action, Admission, CloseReason, CompactInbound, CompactOutbound, Inbound, Login, MqttConfig,
+    Outbound, Permission, Sink,
 };
 
 /// The encoded facts, indexed from 1, and whether the disk is full.
@@ -41,8 +44,8 @@ impl Log for MemoryLog {
 
 /// One connection as both ends see it.
 pub(crate) struct Peer {
-    inbound: Inbound,
-    outbound: Outbound,
+    pub(crate) inbound: CompactInbound,
+    pub(crate) outbound: CompactOutbound,
     sending: SendBuffer,
     /// Bytes sent to the client that the test has not taken yet.
     received: Vec<u8>,
@@ -107,8 +110,12 @@ impl Broker {
         let id = self.next;
         self.next += 1;
         let peer = Peer {
-            inbound: Inbound::new(Arc::clone(config), ConnectionId(id), self.now),
-            outbound: Outbound::new(self.now),
+            inbound: CompactInbound::new(Inbound::new(
+                Arc::clone(config),
+                ConnectionId(id),
+                self.now,
+            )),
+            outbound: CompactOutbound::new(Outbound::new(self.now)),
             sending: SendBuffer::default(),
             received: Vec::new(),
             closed: None,
@@ -131,7 +138,7 @@ impl Broker {
         let Some(mut peer) = self.peers.remove(&id) else {
             return;
         };
-        if let Some(request) = peer.inbound.disconnected() {
+        if let Some(request) = peer.inbound.expand().disconnected() {
             self.request(id, request);
         }
         self.commit_and_flush();
@@ -174,8 +181,8 @@ impl Broker {
         self.peers[&id].closed.is_some()
     }
 
-    pub(crate) fn inbound(&self, id: u64) -> &Inbound {
-        &self.peers[&id].inbound
+    pub(crate) fn inbound(&mut self, id: u64) -> &Inbound {
+        self.peers.get_mut(&id).unwrap().inbound.expand()
     }
 
     /// Commits all appended records.
@@ -192,25 +199,30 @@ impl Broker {
     fn with_inbound(&mut self, id: u64, work: impl FnOnce(&mut Inbound, u64, &mut Executor<'_>)) {
         let now = self.now;
         let config = Arc::new(MqttConfig::default());
-        let fresh = Inbound::new(config, ConnectionId(id), now);
+        let fresh = CompactInbound::new(Inbound::new(config, ConnectionId(id), now));
         let peer = self.peers.get_mut(&id).unwrap();
         if peer.closed.is_some() {
             return;
         }
-        let mut inbound = std::mem::replace(&mut peer.inbound, fresh);
+        let mut compact = std::mem::replace(&mut peer.inbound, fresh);
+        let inbound = compact.expand();
         let mut executor = Executor {
             broker: self,
             id,
             pending_login: None,
         };
-        work(&mut inbound, now, &mut executor);
+        work(inbound, now, &mut executor);
         while let Some(login) = executor.pending_login.take() {
             let admission = (executor.broker.admit)(&login);
             inbound.authenticated(now, admission, &mut executor);
             inbound.receive(now, &[], &mut || 7, &mut executor);
         }
         inbound.check_invariants();
-        self.peers.get_mut(&id).unwrap().inbound = inbound;
+        inbound.take_traffic();
+        let deadline = inbound.deadline();
+        compact.compact();
+        assert_eq!(compact.deadline(), deadline);
+        self.peers.get_mut(&id).unwrap().inbound = compact;
     }
 
     fn commit_and_flush(&mut self) {
@@ -218,6 +230,7 @@ impl Broker {
             self.committed = self.log.0.len() as u64;
         }
         self.write_all();
+        self.shard.compact_idle_sessions(0);
         self.shard.check_invariants();
     }
 
@@ -254,8 +267,8 @@ impl Broker {
     fn write(&mut self, id: u64) -> (Vec<SessionRequest>, u64, Option<menzil_mqtt::Fault>) {
         let committed = self.committed;
         let peer = self.peers.get_mut(&id).unwrap();
-        let outbound = &mut peer.outbound;
-        outbound.committed(committed);
+        peer.outbound.committed(committed);
+        let outbound = peer.outbound.expand();
         outbound.flush();
         outbound.check_invariants();
         assert!(outbound.waits_for().is_none_or(|after| after > committed));
@@ -272,7 +285,11 @@ impl Broker {
             drained += peer.sending.advance(count);
         }
         let failure = outbound.failure().cloned();
-        (outbound.take_requests(), drained, failure)
+        let requests = outbound.take_requests();
+        outbound.take_traffic();
+        std::mem::take(outbound.reasons());
+        peer.outbound.compact_if_sparse();
+        (requests, drained, failure)
     }
 
     fn request(&mut self, id: u64, request: SessionRequest) {
@@ -334,7 +351,7 @@ impl Broker {
             // If this connection's input is being processed, its `inbound` is a placeholder.
             let peer = self.peers.get_mut(&id).unwrap();
             let mut actions = Vec::new();
-            peer.inbound.session_ended(reason, &mut actions);
+            peer.inbound.expand().session_ended(reason, &mut actions);
             for action in actions {
                 if let Action::Close { reason } = action {
                     peer.closed = peer.closed.take().or(Some(reason));
@@ -396,7 +413,7 @@ impl Effects for Dispatcher<'_> {
 
     fn deliver_copy(&mut self, copy: &Copy<'_>) {
         if let Some(peer) = self.peers.get_mut(&copy.to.0) {
-            peer.outbound.deliver_copy(copy);
+            peer.outbound.expand().deliver_copy(copy);
         }
     }
 }
@@ -416,7 +433,7 @@ impl Sink for Executor<'_> {
             Action::Publish(publish) => self.broker.publish(self.id, &publish.borrowed()),
             Action::Send(outgoing) => {
                 let peer = self.broker.peers.get_mut(&self.id).unwrap();
-                peer.outbound.send(outgoing);
+                peer.outbound.expand().send(outgoing);
             }
             Action::Denied { .. } => {
                 self.broker.peers.get_mut(&self.id).unwrap().denied += 1;
@@ -445,6 +462,7 @@ impl Sink for Executor<'_> {
     }
 
     fn answered(&mut self) -> u64 {
-        self.broker.peers[&self.id].outbound.answered()
+        let peer = self.broker.peers.get_mut(&self.id).unwrap();
+        peer.outbound.expand().answered()
     }
 }

@@ -348,3 +348,31 @@ fn connection_state_fits_in_one_kib() {
     let bytes = size_of::<menzil_mqtt::Inbound>() + size_of::<menzil_mqtt::Outbound>();
     assert!(bytes <= 1024, "{bytes} bytes");
 }
+
+#[test]
+fn a_connection_is_compact_between_packets_unless_it_writes_often() {
+    let mut clients = Clients::new();
+    let (id, _) = clients.send_connect(&v4("c"));
+    let is_busy = |clients: &Clients| {
+        let peer = &clients.broker.peers[&id];
+        (
+            peer.inbound.busy().is_some(),
+            peer.outbound.busy().is_some(),
+        )
+    };
+    assert_eq!(is_busy(&clients), (false, false));
+    clients.broker.send(id, &[0xC0]);
+    assert_eq!(is_busy(&clients), (true, false));
+    clients.broker.send(id, &[0]);
+    assert_eq!(clients.broker.take(id), [0xD0, 0]);
+    assert_eq!(is_busy(&clients), (false, false));
+
+    let outbound = &mut clients.broker.peers.get_mut(&id).unwrap().outbound;
+    outbound.expand();
+    (5000..5020).for_each(|now_ms| outbound.has_sent(now_ms));
+    assert!(!outbound.compact_if_sparse());
+    outbound.compact_if_paused(5100);
+    assert!(outbound.busy().is_some());
+    outbound.compact_if_paused(6000);
+    assert!(outbound.busy().is_none());
+}

@@ -43,6 +43,12 @@ pub trait Authority: Send + Sync {
         None
     }
 
+    /// If the answers depend only on the node's catalog: the user whose permissions apply, and
+    /// whether the client is anonymous.
+    fn account(&self) -> Option<(&menzil_model::Name, bool)> {
+        None
+    }
+
     /// Whether [`Authority::answer`] always returns an answer.
     fn is_at_hand(&self) -> bool {
         false

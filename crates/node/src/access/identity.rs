@@ -63,6 +63,37 @@ impl Identity {
         }
     }
 
+    /// Whether two logins on one node may share one identity: they are equal in every field, and
+    /// have their permissions from the same account in the catalog.
+    pub fn is_interchangeable_with(&self, other: &Self) -> bool {
+        let Self {
+            name,
+            tags,
+            expires_at_ms,
+            authority,
+            stamp,
+            is_anonymous,
+            unverified_name,
+            is_certificate_only,
+            scope,
+            has_user_limits,
+            is_owner,
+        } = self;
+        authority
+            .account()
+            .is_some_and(|own| other.authority.account() == Some(own))
+            && *name == other.name
+            && *tags == other.tags
+            && *expires_at_ms == other.expires_at_ms
+            && *stamp == other.stamp
+            && *is_anonymous == other.is_anonymous
+            && *unverified_name == other.unverified_name
+            && *is_certificate_only == other.is_certificate_only
+            && *scope == other.scope
+            && *has_user_limits == other.has_user_limits
+            && *is_owner == other.is_owner
+    }
+
     /// Checks a permission, waiting for a backend if needed. `None` if the backend is unreachable.
     pub async fn may(&self, ask: PermissionCheck<'_>) -> Option<bool> {
         match self.authority.answer(ask) {

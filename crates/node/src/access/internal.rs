@@ -105,6 +105,10 @@ impl Authority for Internal {
         (!self.is_anonymous).then(|| self.users.tags(self.user.as_bytes()))
     }
 
+    fn account(&self) -> Option<(&Name, bool)> {
+        Some((&self.user, self.is_anonymous))
+    }
+
     fn is_at_hand(&self) -> bool {
         true
     }

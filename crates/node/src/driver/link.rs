@@ -72,17 +72,14 @@ pub struct ConnectionHandle {
     /// One of the connection's channels waits for the journal, so the socket is not read.
     pub parked: AtomicBool,
     pub flow: Flow,
-    /// The shard's refusals, which the receiving side applies before its next input.
-    refusals: Mutex<Vec<Refused>>,
+    notices: Mutex<Option<Box<Notices>>>,
     has_refusals: AtomicBool,
-    identity: Mutex<Option<Identity>>,
+    identity: Mutex<Option<Arc<Identity>>>,
     /// The user or the virtual host has changed, so permissions must be checked again.
     needs_permission_check: AtomicBool,
     shard: OnceLock<Arc<ShardDriver>>,
     /// Set when the handshake is complete, and again when a Redis client changes its user or name.
     pub opened: Mutex<Option<Arc<ConnectionInfo>>>,
-    /// The reason, if an operator has asked to close the connection.
-    closing: Mutex<Option<Box<str>>>,
     /// Bytes of partly received messages. Written by the connection's task.
     pub assembling_bytes: AtomicU64,
     pub bytes_in: AtomicU64,
@@ -101,10 +98,19 @@ pub struct TunnelOrigin {
     pub tls: Option<Details>,
 }
 
+/// What other tasks have decided about a connection. Few connections ever have any.
+#[derive(Default)]
+struct Notices {
+    /// The shard's refusals, which the receiving side applies before its next input.
+    refusals: Vec<Refused>,
+    /// The reason, if an operator has asked to close the connection.
+    closing: Option<Box<str>>,
+}
+
 /// Output that is being written to a socket.
 struct SocketOutput {
-    /// Bytes of the protocol.
-    bytes: SendBuffer,
+    /// Bytes of the protocol; `None` while the connection is idle.
+    bytes: Option<Box<SendBuffer>>,
     /// The WebSocket frames that carry them.
     frames: Option<Box<Frames>>,
 }
@@ -115,7 +121,17 @@ impl SocketOutput {
             .frames
             .as_ref()
             .map_or(0, |frames| frames.pending_bytes());
-        self.bytes.pending_bytes() + of_frames
+        self.bytes.as_ref().map_or(0, |bytes| bytes.pending_bytes()) + of_frames
+    }
+
+    /// Frees the buffers if nothing is pending.
+    fn shrink(&mut self) {
+        if self.pending_bytes() == 0 {
+            self.bytes = None;
+            if let Some(frames) = &mut self.frames {
+                frames.shrink();
+            }
+        }
     }
 }
 
@@ -151,7 +167,7 @@ impl ConnectionHandle {
             writer,
             outbound: Arc::new(Mutex::new(outbound)),
             sending: Mutex::new(SocketOutput {
-                bytes: SendBuffer::default(),
+                bytes: None,
                 frames: matches!(protocol, Protocol::MqttWs).then(Box::default),
             }),
             combiner: Combiner::default(),
@@ -166,13 +182,12 @@ impl ConnectionHandle {
             wake: Notify::new(),
             parked: AtomicBool::new(false),
             flow: Flow::default(),
-            refusals: Mutex::default(),
+            notices: Mutex::default(),
             has_refusals: AtomicBool::new(false),
             identity: Mutex::default(),
             needs_permission_check: AtomicBool::new(false),
             shard: OnceLock::new(),
             opened: Mutex::default(),
-            closing: Mutex::default(),
             assembling_bytes: AtomicU64::new(0),
             bytes_in: AtomicU64::new(0),
             bytes_out: AtomicU64::new(0),
@@ -253,12 +268,12 @@ impl ConnectionHandle {
 
     /// The authenticated user.
     pub fn identity(&self) -> Option<Identity> {
-        self.identity.lock().clone()
+        self.identity.lock().as_deref().cloned()
     }
 
     /// Called at login and at each re-authentication.
-    pub fn set_identity(&self, identity: Identity) {
-        *self.identity.lock() = Some(identity);
+    pub fn set_identity(&self, identity: impl Into<Arc<Identity>>) {
+        *self.identity.lock() = Some(identity.into());
         self.needs_permission_check.store(true, Ordering::Release);
     }
 
@@ -286,12 +301,12 @@ impl ConnectionHandle {
 
     /// Asks the connection's task to close it on behalf of an operator.
     pub fn close(&self, reason: &str) {
-        *self.closing.lock() = Some(reason.into());
+        self.notices.lock().get_or_insert_default().closing = Some(reason.into());
         self.wake.notify_one();
     }
 
     pub fn take_closing(&self) -> Option<Box<str>> {
-        self.closing.lock().take()
+        self.notices.lock().as_mut()?.closing.take()
     }
 
     /// Marks the connection for flushing. Returns false if another thread will flush it anyway.
@@ -337,7 +352,7 @@ impl ConnectionHandle {
 
     /// Tells the connection's task that the shard refused a request.
     pub(crate) fn push_refusal(&self, refused: Refused) {
-        self.refusals.lock().push(refused);
+        (self.notices.lock().get_or_insert_default().refusals).push(refused);
         self.has_refusals.store(true, Ordering::Release);
         self.wake.notify_one();
     }
@@ -346,7 +361,7 @@ impl ConnectionHandle {
         if !self.has_refusals.swap(false, Ordering::AcqRel) {
             return Vec::new();
         }
-        std::mem::take(&mut *self.refusals.lock())
+        std::mem::take(&mut self.notices.lock().get_or_insert_default().refusals)
     }
 
     /// Records that the connection was removed from the list of those that wait for a commit.
@@ -370,13 +385,15 @@ impl ConnectionHandle {
             }
             self.drained
                 .fetch_add(outbound.take_credit(), Ordering::AcqRel);
-            outbound.move_output_to(&mut sending.bytes);
-            if let Some((outbound, shard)) = outbound.mqtt().zip(self.shard()) {
+            if outbound.pending_bytes() > 0 {
+                outbound.move_output_to(sending.bytes.get_or_insert_default());
+            }
+            if let Some((outbound, shard)) = outbound.busy_mqtt().zip(self.shard()) {
                 let traffic = outbound.take_traffic();
                 oversized += traffic.oversized;
                 *shard.mqtt_sent.lock() += traffic;
             }
-            if let Some(outbound) = outbound.mqtt() {
+            if let Some(outbound) = outbound.busy_mqtt() {
                 node.metrics.count_reasons(outbound.reasons());
             }
             let waits = outbound.pending_bytes() + sending.pending_bytes();
@@ -384,7 +401,12 @@ impl ConnectionHandle {
             if outbound.has_requests() {
                 self.has_requests.store(true, Ordering::Release);
             }
+            let is_idle = waits == 0 && outbound.compact_if_sparse();
             drop(outbound);
+            if is_idle {
+                sending.shrink();
+                break (0, failed);
+            }
             has_sent = !self.broken.load(Ordering::Acquire) && self.write(&mut sending);
             if !has_sent {
                 break (waits as u64, failed);
@@ -426,9 +448,10 @@ impl ConnectionHandle {
 
     /// Writes as much as the socket accepts. Returns false if nothing was written.
     fn write(&self, sending: &mut SocketOutput) -> bool {
-        match &mut sending.frames {
-            None => self.write_plain(&mut sending.bytes),
-            Some(frames) => self.write_framed(&mut sending.bytes, frames),
+        match (&mut sending.bytes, &mut sending.frames) {
+            (None, None) => false,
+            (Some(bytes), None) => self.write_plain(bytes),
+            (bytes, Some(frames)) => self.write_framed(bytes.get_or_insert_default(), frames),
         }
     }
 
@@ -504,13 +527,8 @@ impl ConnectionHandle {
     /// Sends a heartbeat if one is due, and frees the buffers of an idle connection.
     pub fn on_idle(&self, now_ms: u64) {
         self.outbound.lock().on_idle(now_ms);
-        if let Some(mut sending) = self.sending.try_lock()
-            && sending.pending_bytes() == 0
-        {
-            sending.bytes.shrink();
-            if let Some(frames) = &mut sending.frames {
-                frames.shrink();
-            }
+        if let Some(mut sending) = self.sending.try_lock() {
+            sending.shrink();
         }
     }
 }

@@ -5,20 +5,22 @@
 
 use menzil_core::{ChannelKey, Copy, Delivering, Effect, SendBuffer, SessionRequest};
 use menzil_model::ChannelId;
+use menzil_mqtt::CompactOutbound;
 
+/// The variants are small, so that no connection pays for the size of another protocol's state.
 pub enum Outbound {
     /// AMQP 0-9-1.
-    Amqp(menzil_amqp::Outbound),
+    Amqp(Box<menzil_amqp::Outbound>),
     /// AMQP 1.0, whose one state machine also receives.
     Amqp1(Box<menzil_amqp1::Endpoint>),
     /// MQTT.
-    Mqtt(menzil_mqtt::Outbound),
+    Mqtt(CompactOutbound),
     /// Redis publish/subscribe.
-    Resp(menzil_resp::Outbound),
+    Resp(Box<menzil_resp::Outbound>),
     /// STOMP, over TCP or WebSocket.
     Stomp(Box<menzil_stomp::Outbound>),
     /// The RabbitMQ stream protocol.
-    Stream(menzil_stream::Outbound),
+    Stream(Box<menzil_stream::Outbound>),
 }
 
 /// Evaluates `$body` for whichever variant it is. The variants share method names, not a trait.
@@ -57,7 +59,17 @@ impl Outbound {
     }
 
     pub fn mqtt(&mut self) -> Option<&mut menzil_mqtt::Outbound> {
-        variant!(self, Mqtt)
+        variant!(self, Mqtt).map(CompactOutbound::expand)
+    }
+
+    /// Like [`Outbound::mqtt`], but `None` for an idle connection, which has nothing to report.
+    pub fn busy_mqtt(&mut self) -> Option<&mut menzil_mqtt::Outbound> {
+        variant!(self, Mqtt)?.busy_mut()
+    }
+
+    /// Frees the output state of an MQTT connection that seldom writes. Returns whether it has none.
+    pub(crate) fn compact_if_sparse(&mut self) -> bool {
+        variant!(self, Mqtt).is_some_and(CompactOutbound::compact_if_sparse)
     }
 
     pub fn resp(&mut self) -> Option<&mut menzil_resp::Outbound> {
@@ -95,7 +107,7 @@ impl Outbound {
     #[inline]
     pub(crate) fn deliver_copy(&mut self, copy: &Copy<'_>) {
         if let Self::Mqtt(outbound) = self {
-            outbound.deliver_copy(copy);
+            outbound.expand().deliver_copy(copy);
         } else if let Self::Resp(outbound) = self {
             outbound.deliver_copy(copy);
         }
@@ -157,18 +169,15 @@ impl Outbound {
             Self::Amqp(_) | Self::Amqp1(_) | Self::Resp(_) | Self::Stomp(_) | Self::Stream(_) => {
                 false
             }
-            Self::Mqtt(outbound) => outbound.has_requests(),
+            Self::Mqtt(outbound) => outbound
+                .busy()
+                .is_some_and(menzil_mqtt::Outbound::has_requests),
         }
     }
 
     /// Takes the pending requests for the shard.
     pub(crate) fn take_requests(&mut self) -> Vec<SessionRequest> {
-        match self {
-            Self::Amqp(_) | Self::Amqp1(_) | Self::Resp(_) | Self::Stomp(_) | Self::Stream(_) => {
-                Vec::new()
-            }
-            Self::Mqtt(outbound) => outbound.take_requests(),
-        }
+        (self.busy_mqtt()).map_or_else(Vec::new, menzil_mqtt::Outbound::take_requests)
     }
 
     /// Moves encoded bytes to `sending`, if that is empty.
@@ -198,7 +207,7 @@ impl Outbound {
         match self {
             Self::Amqp(outbound) => outbound.heartbeat(now_ms),
             Self::Amqp1(endpoint) => endpoint.rest(now_ms),
-            Self::Mqtt(outbound) => outbound.shrink_buffers(),
+            Self::Mqtt(outbound) => outbound.compact_if_paused(now_ms),
             Self::Resp(outbound) => outbound.rest(),
             Self::Stomp(outbound) => outbound.rest(now_ms),
             Self::Stream(outbound) => outbound.rest(now_ms),
@@ -210,7 +219,7 @@ impl Outbound {
         match self {
             Self::Amqp(outbound) => outbound.failure().is_some(),
             Self::Amqp1(endpoint) => endpoint.has_actions(),
-            Self::Mqtt(outbound) => outbound.failure().is_some(),
+            Self::Mqtt(outbound) => outbound.busy().is_some_and(|one| one.failure().is_some()),
             Self::Stomp(outbound) => outbound.has_refusal(),
             Self::Resp(_) | Self::Stream(_) => false,
         }

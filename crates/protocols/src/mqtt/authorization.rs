@@ -22,7 +22,7 @@ use super::Service;
 
 /// An authenticated client's identity, topic rules and permissions.
 pub(crate) struct Authorization {
-    pub(crate) identity: Identity,
+    pub(crate) identity: Arc<Identity>,
     /// `None` if there are no topic rules.
     pub(crate) topics: Option<Arc<TopicRights>>,
     /// `None` where its user may do everything.
@@ -33,10 +33,10 @@ impl Authorization {
     /// A placeholder: no permission is checked before the login.
     pub(crate) fn before_login() -> Self {
         Self {
-            identity: Identity {
+            identity: Arc::new(Identity {
                 name: Name::empty(),
                 ..Identity::owner()
-            },
+            }),
             topics: None,
             permissions: None,
         }
@@ -44,7 +44,7 @@ impl Authorization {
 
     /// Applies the current topic rules and permissions to a client.
     pub(crate) fn of(
-        identity: Identity,
+        identity: Arc<Identity>,
         client_id: &Bytes,
         service: &Service,
         (node, link): (&Node, &ConnectionHandle),

@@ -11,7 +11,7 @@ use menzil_base::log;
 use menzil_base::websocket::{Came, NORMAL, Saying, WebSocket};
 use menzil_core::{Command, EndReason};
 use menzil_mqtt::codec::ReasonCode;
-use menzil_mqtt::{CloseReason, Inbound, Login};
+use menzil_mqtt::{CloseReason, CompactInbound, Inbound, Login};
 use menzil_node::access::PermissionCache;
 use menzil_node::driver::link::Refused;
 use menzil_node::slot::takes_last_places;
@@ -32,19 +32,32 @@ const GOING_AWAY_FRAME: [u8; 4] = [0x88, 2, 0x03, 0xE9];
 pub(super) struct Connection {
     state: ConnectionState<CloseReason>,
     websocket: Option<Box<WebSocket>>,
-    /// Why the WebSocket ended, and the reply. Both wait for earlier packets to be processed.
-    websocket_end: Option<Box<(String, Saying)>>,
+    /// `None` in an idle connection.
+    pending: Option<Box<Pending>>,
     service: Arc<Service>,
-    inbound: Inbound,
+    inbound: CompactInbound,
     access: Authorization,
     /// The service's reload count at the last review.
     reloads: u32,
+    has_left: bool,
+    denials_logged: admission::DenialsLogged,
+}
+
+/// The steps that a connection waits to take.
+#[derive(Default)]
+struct Pending {
+    /// Why the WebSocket ended, and the reply. Both wait for earlier packets to be processed.
+    websocket_end: Option<(String, Saying)>,
     /// The SCRAM challenge that the client must answer.
     challenge: Option<Box<Challenge>>,
     /// The login that the session waits for.
     login: Option<Box<Login>>,
-    has_left: bool,
-    denials_logged: admission::DenialsLogged,
+}
+
+impl Pending {
+    fn is_empty(&self) -> bool {
+        self.websocket_end.is_none() && self.challenge.is_none() && self.login.is_none()
+    }
 }
 
 impl Handler for Connection {
@@ -67,7 +80,8 @@ impl Handler for Connection {
     }
 
     fn set_paused(&mut self, now_ms: u64, is_paused: bool) {
-        self.inbound.hold(now_ms, is_paused);
+        self.inbound.expand().hold(now_ms, is_paused);
+        self.inbound.compact();
     }
 
     fn receive(&mut self, bytes: &mut [u8]) {
@@ -82,27 +96,28 @@ impl Handler for Connection {
     }
 
     fn resume(&mut self) -> bool {
-        let Some(end) = self.websocket_end.take_if(|_| self.inbound.wants_bytes()) else {
+        let pending = self.pending.as_mut().filter(|_| self.inbound.wants_bytes());
+        let Some((why, reply)) = pending.and_then(|pending| pending.websocket_end.take()) else {
+            self.compact();
             return false;
         };
-        let (why, reply) = *end;
         self.send_control([reply]);
         self.state.end = Some(End::Transport(why));
         true
     }
 
     fn wants_authentication(&self) -> bool {
-        self.login.is_some()
+        (self.pending.as_ref()).is_some_and(|pending| pending.login.is_some())
     }
 
     async fn authenticate(&mut self) {
-        if let Some(mut login) = self.login.take() {
+        if let Some(mut login) = self.pending().login.take() {
             self.answer(&mut login).await;
         }
     }
 
     fn restart_handshake_timer(&mut self, now_ms: u64) {
-        self.inbound.restart_connect_timer(now_ms);
+        self.inbound.expand().restart_connect_timer(now_ms);
     }
 
     fn review_permissions(&mut self) {
@@ -115,7 +130,7 @@ impl Handler for Connection {
 
     fn on_permissions_known(&mut self) {
         self.review_subscriptions();
-        self.inbound.enable_permission_precheck();
+        self.inbound.expand().enable_permission_precheck();
         self.decode(&[]);
     }
 
@@ -133,7 +148,7 @@ impl Handler for Connection {
 
     fn check_outbound(&mut self) {
         let mut outbound = self.state.link.outbound();
-        let failure = outbound.mqtt().and_then(|one| one.failure().cloned());
+        let failure = outbound.busy_mqtt().and_then(|one| one.failure().cloned());
         drop(outbound);
         if let Some(fault) = failure {
             let now_ms = self.state.now_ms();
@@ -179,7 +194,7 @@ impl Handler for Connection {
             request,
         };
         self.state
-            .leave_shard(self.inbound.disconnected().map(command));
+            .leave_shard(self.inbound.expand().disconnected().map(command));
         self.review_after_leaving();
     }
 
@@ -201,7 +216,9 @@ impl Handler for Connection {
         if self.websocket.is_some() {
             return GOING_AWAY_FRAME.to_vec();
         }
-        let packet = self.inbound.unavailable(is_open, text);
+        // A tunnelled client has no session on this node, so it is never idle.
+        let inbound = self.inbound.busy();
+        let packet = inbound.and_then(|inbound| inbound.unavailable(is_open, text));
         packet.unwrap_or_default()
     }
 
@@ -215,19 +232,29 @@ impl Handler for Connection {
 impl Connection {
     pub(super) fn new(state: ConnectionState<CloseReason>, service: Arc<Service>) -> Self {
         service.open.fetch_add(1, Ordering::Relaxed);
+        let inbound = Inbound::new(Arc::clone(&service.config), state.link.id, state.now_ms());
         Self {
             websocket: (service.websocket.clone().map(WebSocket::with_options)).map(Box::new),
-            websocket_end: None,
-            inbound: Inbound::new(Arc::clone(&service.config), state.link.id, state.now_ms()),
+            pending: None,
+            inbound: CompactInbound::new(inbound),
             access: Authorization::before_login(),
             reloads: service.reloads(),
-            challenge: None,
-            login: None,
             has_left: false,
             denials_logged: admission::DenialsLogged::default(),
             state,
             service,
         }
+    }
+
+    fn pending(&mut self) -> &mut Pending {
+        self.pending.get_or_insert_default()
+    }
+
+    /// Frees what the connection does not need while it waits, perhaps for a long time.
+    fn compact(&mut self) {
+        self.inbound.compact();
+        self.pending.take_if(|pending| pending.is_empty());
+        self.state.touched = Vec::new();
     }
 
     fn count_assembling(&mut self) {
@@ -253,14 +280,16 @@ impl Connection {
                     }
                     Came::Answer(_) if is_replayed => {}
                     Came::Answer(saying) => sayings.push(saying),
-                    Came::End(why, saying) => end = Some(Box::new((why, saying))),
+                    Came::End(why, saying) => end = Some((why, saying)),
                 }
                 if end.is_some() || executor.is_over() {
                     return;
                 }
             }
         });
-        self.websocket_end = end;
+        if end.is_some() {
+            self.pending().websocket_end = end;
+        }
         self.send_control(sayings);
     }
 
@@ -294,7 +323,7 @@ impl Connection {
             Some(CloseCause::PeerGone) => self.skim(),
             None if is_broken && state.is_outbox_full() => self.skim(),
             None if self.inbound.is_blocked() && state.has_room() => {
-                self.inbound.unblock();
+                self.inbound.expand().unblock();
                 self.decode_buffered();
             }
             None => return false,
@@ -305,7 +334,7 @@ impl Connection {
     /// Reads the rest of the input of a peer that is gone, so that its DISCONNECT is seen.
     fn skim(&mut self) {
         self.state.unblock();
-        self.inbound.scan_for_disconnect();
+        self.inbound.expand().scan_for_disconnect();
         self.decode_buffered();
     }
 
@@ -326,26 +355,27 @@ impl Connection {
         let (node, link) = (&self.state.node, &self.state.link);
         let batch = LazyBatch::new(node, link, &mut self.state.touched);
         let mut executor = Executor::new(batch, &mut self.access);
-        self.inbound.set_alarm(node.alarms.is_past_watermark());
-        if !isolation::survives(link, || work(&mut self.inbound, &mut executor)) {
+        let inbound = self.inbound.expand();
+        inbound.set_alarm(node.alarms.is_past_watermark());
+        if !isolation::survives(link, || work(inbound, &mut executor)) {
             // The session's state cannot be trusted after a panic, so tell the shard from here.
-            let _ = self.inbound.disconnected();
+            let _ = inbound.disconnected();
             executor.abandon();
             self.state.end = Some(End::Aborted("internal error".to_owned()));
         }
         let done = executor.finish();
-        if self.inbound.is_blocked() {
+        if inbound.is_blocked() {
             node.alarms.on_publish(&link.flow);
         }
         if done.login.is_some() {
-            self.login = done.login;
+            self.pending.get_or_insert_default().login = done.login;
         }
         if let Some(reason) = done.end {
             self.state.end = Some(End::Closed(reason));
         }
         node.flush(&mut self.state.touched);
         if let Some(shard) = link.shard() {
-            *shard.mqtt_received.lock() += self.inbound.take_traffic();
+            *shard.mqtt_received.lock() += inbound.take_traffic();
         }
         if let Some(filter) = &done.denied_filter {
             self.log_denied_subscription(filter);

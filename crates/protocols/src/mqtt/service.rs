@@ -10,7 +10,8 @@ use menzil_base::rate_limit::RateLimiter;
 use menzil_base::websocket;
 use menzil_model::Name;
 use menzil_mqtt::codec::{Qos, ReasonCode, TextPolicy, Version};
-use menzil_mqtt::{MqttConfig, Rate};
+use menzil_mqtt::{CompactOutbound, MqttConfig, Rate};
+use menzil_node::access::Identity;
 use menzil_node::driver::Node;
 use menzil_node::driver::outbound::Outbound;
 use menzil_node::sessions::{TopicRules, other_exchange};
@@ -50,6 +51,9 @@ pub(crate) struct Service {
     connects: Mutex<Rate>,
     reloads: AtomicU32,
     denials_logged: RateLimiter,
+    /// Of the last login. Fleets of clients often have one user, and then share one copy of each.
+    last_identity: Mutex<Option<Arc<Identity>>>,
+    last_owner: Mutex<Name>,
 }
 
 /// How a user name that is not a known user is treated where anonymous clients are allowed.
@@ -77,7 +81,8 @@ impl service::Service for Service {
     fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]) {
         let max = self.connections_max;
         let limit_reached = (self.open.load(Ordering::Relaxed) >= max).then_some(max);
-        let outbound = Outbound::Mqtt(menzil_mqtt::Outbound::new(incoming.node.clock.now_ms()));
+        let outbound = menzil_mqtt::Outbound::new(incoming.node.clock.now_ms());
+        let outbound = Outbound::Mqtt(CompactOutbound::new(outbound));
         if let Some(state) = incoming.admit(self.protocol, outbound, limit_reached) {
             connection::spawn(Connection::new(state, self), first);
         }
@@ -136,6 +141,8 @@ impl Service {
             connects: Mutex::new(Rate::new(settings.mqtt_connects_per_second)),
             reloads: AtomicU32::new(0),
             denials_logged: RateLimiter::default(),
+            last_identity: Mutex::default(),
+            last_owner: Mutex::new(Name::empty()),
         })
     }
 
@@ -163,6 +170,26 @@ impl Service {
         let is_taken = connects.ready_at_ms() <= now_ms;
         connects.take(now_ms, is_taken.into());
         is_taken
+    }
+
+    /// Returns the last login's identity if it is interchangeable with this one. A user with topic
+    /// permissions is not shared, because its identity caches an expression for one client.
+    pub(super) fn share_identity(&self, identity: Identity, vhost: &Name) -> Arc<Identity> {
+        if !(identity.authority).allows_every_topic(vhost.as_bytes(), self.exchange.as_bytes()) {
+            return Arc::new(identity);
+        }
+        let mut last = self.last_identity.lock();
+        last.take_if(|last| !last.is_interchangeable_with(&identity));
+        Arc::clone(last.get_or_insert_with(|| Arc::new(identity)))
+    }
+
+    /// Returns the owner of the last login's session if it equals this one.
+    pub(super) fn share_owner(&self, owner: Name) -> Name {
+        let mut last = self.last_owner.lock();
+        if *last != owner {
+            *last = owner;
+        }
+        last.clone()
     }
 
     /// Rate-limited: a client that is closed for a denied publish reconnects and repeats it.

@@ -83,7 +83,8 @@ impl Connection {
             self.open_session(&identity)?;
         }
         self.state.slot = Some(slot);
-        self.state.link.set_identity(identity.clone());
+        let identity = Arc::new(identity);
+        self.state.link.set_identity(Arc::clone(&identity));
         self.client.access.identity = identity;
         self.client.is_logged_in = true;
         self.review();
@@ -174,7 +175,7 @@ impl Connection {
         if let Some(why) = failover_reason(node, link) {
             return self.close_for_now(&why);
         }
-        let identity = client.access.identity.clone();
+        let identity = Arc::clone(&client.access.identity);
         let revocation = client.access.revocation(node, link, link.peer.ip());
         client.access = Authorization::of(identity, &client.id, &client.service, (node, link));
         if let Some(outbound) = link.outbound().resp() {

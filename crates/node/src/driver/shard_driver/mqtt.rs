@@ -61,6 +61,16 @@ impl ShardDriver {
         !sessions.is_empty()
     }
 
+    /// See [`menzil_core::Shard::compact_idle_sessions`].
+    pub(crate) fn compact_idle_sessions(&self, node: &Node) {
+        let mut next = self.inspect(|shard| shard.session_count() > 0).then_some(0);
+        while let Some(from) = next {
+            next = self.with_batch(node, |batch, _| {
+                batch.state.shard.compact_idle_sessions(from)
+            });
+        }
+    }
+
     /// See [`menzil_core::Shard::set_session_credit`].
     pub(crate) fn set_session_credit(&self, node: &Node, credit_bytes: u64) {
         self.with_batch(node, |batch, touched| {

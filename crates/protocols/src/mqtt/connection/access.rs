@@ -1,10 +1,12 @@
 //! Opens a virtual host for an MQTT client, and applies its permissions to its session.
 
+use std::sync::Arc;
+
 use menzil_amqp::OpenError;
 use menzil_core::{SessionClient, SessionOwner, Shard, plain_filter};
 use menzil_model::Name;
-use menzil_mqtt::Login;
 use menzil_mqtt::codec::ReasonCode;
+use menzil_mqtt::{Inbound, Login};
 use menzil_node::access::{Identity, PermissionCheck, Right};
 use menzil_node::sessions::anonymous;
 use menzil_node::slot::{ConnectionSlot, is_led_elsewhere};
@@ -47,6 +49,7 @@ impl Connection {
         identity: Identity,
         vhost: &Name,
     ) -> Result<(), Refused> {
+        let identity = self.service.share_identity(identity, vhost);
         let ask = PermissionCheck {
             client_id: Some(self.inbound.client_id()),
             ..PermissionCheck::virtual_host(vhost.as_bytes())
@@ -60,13 +63,13 @@ impl Connection {
                          remove the bridge and run `menzil ctl delete_mqtt_session`",
             });
         }
-        self.state.link.set_identity(identity.clone());
+        self.state.link.set_identity(Arc::clone(&identity));
         self.authorize(identity);
         if let Some((permissions, topic)) = self
             .access
             .permissions
             .as_mut()
-            .zip(self.inbound.will_topic())
+            .zip(self.inbound.busy().and_then(Inbound::will_topic))
         {
             while permissions.may(Right::Write, topic).is_none() {
                 permissions.guard.look_up().await;
@@ -145,13 +148,13 @@ impl Connection {
     }
 
     /// Computes the client's authorization from the current topic rules and permissions.
-    pub(super) fn authorize(&mut self, identity: Identity) {
+    pub(super) fn authorize(&mut self, identity: Arc<Identity>) {
         let (node, link) = (&self.state.node, &self.state.link);
         let is_at_hand = identity.authority.is_at_hand();
         let client_id = self.inbound.client_id();
         self.access = Authorization::of(identity, client_id, &self.service, (node, link));
         if self.access.permissions.is_some() && !is_at_hand {
-            self.inbound.enable_permission_precheck();
+            self.inbound.expand().enable_permission_precheck();
         }
     }
 
@@ -166,7 +169,7 @@ impl Connection {
         let is_due =
             self.state.link.take_permission_check() || self.service.reloads() != self.reloads;
         if is_due && self.state.link.opened.lock().is_some() {
-            self.authorize(self.access.identity.clone());
+            self.authorize(Arc::clone(&self.access.identity));
             self.review_session(false);
         }
     }

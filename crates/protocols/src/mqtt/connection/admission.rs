@@ -32,7 +32,7 @@ impl Connection {
             return;
         }
         // Checked before the password, whose hashing is the main cost of a connection storm.
-        let is_connect = !login.is_renewal && self.challenge.is_none();
+        let is_connect = !login.is_renewal && self.pending().challenge.is_none();
         if is_connect && !self.service.takes_connect(self.state.now_ms()) {
             let reason = ReasonCode::ConnectionRateExceeded;
             return self.refuse_by_limit(login, reason, "mqtt_connects_per_second");
@@ -40,11 +40,11 @@ impl Connection {
         let admission = match self.log_in(login).await {
             None => return,
             Some(Ok(Progress::Proved(identity, data))) => Admission::Granted {
-                user: self.stored_owner(&identity),
+                user: self.service.share_owner(self.stored_owner(&identity)),
                 data,
             },
             Some(Ok(Progress::Challenged(challenge, data))) => {
-                self.challenge = Some(challenge);
+                self.pending().challenge = Some(challenge);
                 Admission::Challenge { data }
             }
             Some(Err(Refused { reason, advice })) => {
@@ -78,10 +78,10 @@ impl Connection {
             self.refuse_by_limit(login, ReasonCode::QuotaExceeded, "mqtt_sessions_max");
             return;
         }
-        if opens && let Some(version) = self.inbound.version() {
+        if opens && let Some(version) = self.inbound.expand().version() {
             let handshake = Handshake {
                 protocol: protocol_name(version, self.websocket.is_some()),
-                timeout_seconds: self.inbound.keep_alive_seconds(),
+                timeout_seconds: self.inbound.expand().keep_alive_seconds(),
                 client: ClientInfo::Id(self.inbound.client_id().clone()),
                 channels: None,
             };
@@ -110,7 +110,7 @@ impl Connection {
             client_id: &login.client_id,
             vhost: vhost.as_bytes(),
         });
-        let attempt = (&*login, self.challenge.take());
+        let attempt = (&*login, self.pending().challenge.take());
         let progress = login::check(self, &service, attempt, from, session).await?;
         // Re-authentication keeps the permissions; a different user is disconnected.
         if let Ok(Progress::Proved(identity, _)) = &progress
@@ -169,7 +169,7 @@ impl Connection {
             return self.close_for_now(&why);
         }
         let reloadable = self.service.reloadable();
-        let identity = self.access.identity.clone();
+        let identity = Arc::clone(&self.access.identity);
         let user = identity.name.as_bytes();
         let end = if let Some(why) = self.access.revocation(node, link, self.address()) {
             self.warn("login is no longer valid", user, &[("why", &why)]);

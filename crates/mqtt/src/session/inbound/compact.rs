@@ -1,0 +1,212 @@
+//! An [`Inbound`] that takes little memory between packets.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_core::Options;
+use menzil_model::{ConnectionId, Name};
+
+use super::alias::TopicAliases;
+use super::precheck::Precheck;
+use super::resource_alarm::AlarmState;
+use super::{Inbound, Phase, rules_for};
+use crate::codec::Version;
+use crate::session::config::MqttConfig;
+use crate::session::traffic::Traffic;
+
+/// An [`Inbound`], or the few values from which an idle one is rebuilt.
+#[derive(Debug)]
+pub struct CompactInbound(Form);
+
+#[derive(Debug)]
+enum Form {
+    Full(Box<Inbound>),
+    Idle(Idle),
+}
+
+/// A connected client with no partial packet, topic alias, authentication method or rate limit.
+#[derive(Debug)]
+struct Idle {
+    config: Arc<MqttConfig>,
+    connection: ConnectionId,
+    client_id: Bytes,
+    user: Name,
+    published: u64,
+    last_received_ms: u64,
+    /// `published` minus `answered`. It saturates only before 5.0, where it is not used.
+    unanswered: u32,
+    peer_packet_bytes_max: u32,
+    keep_alive_seconds: u16,
+    version: Version,
+    implied_options: Options,
+    has_expiry: bool,
+    precheck: Precheck,
+    is_alarm_raised: bool,
+}
+
+impl CompactInbound {
+    /// Wraps an inbound half.
+    pub fn new(inbound: Inbound) -> Self {
+        Self(Form::Full(Box::new(inbound)))
+    }
+
+    /// Returns the inbound half, rebuilding it if it is idle.
+    #[inline]
+    pub fn expand(&mut self) -> &mut Inbound {
+        match self.0 {
+            Form::Full(ref mut inbound) => inbound,
+            Form::Idle(_) => self.rebuild(),
+        }
+    }
+
+    fn rebuild(&mut self) -> &mut Inbound {
+        if let Form::Idle(idle) = &mut self.0 {
+            self.0 = Form::Full(Box::new(idle.take_inbound()));
+        }
+        self.expand()
+    }
+
+    /// Returns the inbound half unless it is idle. An idle one wants input, and waits for nothing
+    /// else.
+    #[inline]
+    pub fn busy(&self) -> Option<&Inbound> {
+        match &self.0 {
+            Form::Full(inbound) => Some(inbound),
+            Form::Idle(_) => None,
+        }
+    }
+
+    /// Frees the inbound half if it is idle. Call [`Inbound::take_traffic`] first.
+    pub fn compact(&mut self) {
+        if let Form::Full(inbound) = &mut self.0
+            && let Some(idle) = Idle::take_from(inbound)
+        {
+            self.0 = Form::Idle(idle);
+        }
+    }
+
+    /// See [`Inbound::client_id`].
+    pub fn client_id(&self) -> &Bytes {
+        match &self.0 {
+            Form::Full(inbound) => inbound.client_id(),
+            Form::Idle(idle) => &idle.client_id,
+        }
+    }
+
+    /// See [`Inbound::deadline`].
+    pub fn deadline(&self) -> Option<u64> {
+        match &self.0 {
+            Form::Full(inbound) => inbound.deadline(),
+            Form::Idle(idle) => (idle.keep_alive_seconds > 0)
+                .then(|| idle.last_received_ms + idle.keep_alive_timeout_ms()),
+        }
+    }
+
+    /// See [`Inbound::wants_bytes`].
+    pub fn wants_bytes(&self) -> bool {
+        self.busy().is_none_or(Inbound::wants_bytes)
+    }
+
+    /// See [`Inbound::is_blocked`].
+    pub fn is_blocked(&self) -> bool {
+        self.busy().is_some_and(Inbound::is_blocked)
+    }
+
+    /// See [`Inbound::is_scanning_for_disconnect`].
+    pub fn is_scanning_for_disconnect(&self) -> bool {
+        self.busy().is_some_and(Inbound::is_scanning_for_disconnect)
+    }
+
+    /// See [`Inbound::throttled_until_ms`].
+    pub fn throttled_until_ms(&self) -> Option<u64> {
+        self.busy()?.throttled_until_ms()
+    }
+
+    /// See [`Inbound::wants_to_resume`].
+    pub fn wants_to_resume(&self) -> bool {
+        self.busy().is_some_and(Inbound::wants_to_resume)
+    }
+
+    /// See [`Inbound::assembling_bytes`].
+    pub fn assembling_bytes(&self) -> u64 {
+        self.busy().map_or(0, Inbound::assembling_bytes)
+    }
+}
+
+impl Idle {
+    /// Returns `None`, having changed nothing, unless the connection is idle.
+    fn take_from(inbound: &mut Inbound) -> Option<Self> {
+        let is_idle = inbound.phase == Phase::Running
+            && inbound.buffered.is_empty()
+            && inbound.is_registered
+            && !inbound.is_read_paused
+            && inbound.precheck != Precheck::Waiting
+            && matches!(inbound.alarm, AlarmState::Clear | AlarmState::Raised)
+            && inbound.assembly.is_none()
+            && inbound.authentication.is_none()
+            && inbound.throttle.is_none()
+            && inbound.connect_deadline_ms.is_none()
+            && inbound.aliases.len() == 0
+            && inbound.traffic == Traffic::default();
+        let keep_alive_seconds = u16::try_from(inbound.keep_alive_seconds()).ok()?;
+        let unanswered = inbound.published.saturating_sub(inbound.answered);
+        is_idle.then(|| Self {
+            config: Arc::clone(&inbound.config),
+            connection: inbound.connection,
+            client_id: std::mem::take(&mut inbound.client_id),
+            user: inbound.user.clone(),
+            published: inbound.published,
+            last_received_ms: inbound.last_received_ms,
+            unanswered: u32::try_from(unanswered).unwrap_or(u32::MAX),
+            peer_packet_bytes_max: inbound.peer_packet_bytes_max,
+            keep_alive_seconds,
+            version: inbound.version,
+            implied_options: inbound.implied_options,
+            has_expiry: inbound.has_expiry,
+            precheck: inbound.precheck,
+            is_alarm_raised: inbound.alarm == AlarmState::Raised,
+        })
+    }
+
+    fn take_inbound(&mut self) -> Inbound {
+        Inbound {
+            config: Arc::clone(&self.config),
+            connection: self.connection,
+            phase: Phase::Running,
+            buffered: Vec::new(),
+            needed: 0,
+            version: self.version,
+            implied_options: self.implied_options,
+            rules: rules_for(&self.config, self.config.packet_bytes_max),
+            client_id: std::mem::take(&mut self.client_id),
+            user: self.user.clone(),
+            peer_packet_bytes_max: self.peer_packet_bytes_max,
+            has_expiry: self.has_expiry,
+            pending_connect: None,
+            authentication: None,
+            aliases: TopicAliases::default(),
+            assembly: None,
+            scratch: Vec::new(),
+            published: self.published,
+            answered: self.published - u64::from(self.unanswered),
+            keep_alive_timeout_ms: self.keep_alive_timeout_ms(),
+            now_ms: self.last_received_ms,
+            last_received_ms: self.last_received_ms,
+            is_read_paused: false,
+            precheck: self.precheck,
+            alarm: if self.is_alarm_raised {
+                AlarmState::Raised
+            } else {
+                AlarmState::Clear
+            },
+            throttle: None,
+            connect_deadline_ms: None,
+            is_registered: true,
+            traffic: Traffic::default(),
+        }
+    }
+
+    fn keep_alive_timeout_ms(&self) -> u64 {
+        u64::from(self.keep_alive_seconds) * 1500
+    }
+}

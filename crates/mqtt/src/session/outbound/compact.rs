@@ -1,0 +1,226 @@
+//! An [`Outbound`] that takes little memory while it has nothing to send.
+
+use std::sync::Arc;
+
+use menzil_core::{Effect, SendBuffer, TopicRights};
+
+use super::aliases::Aliases;
+use super::{Extras, Outbound, Phase};
+use crate::codec::Version;
+use crate::session::config::Denied;
+use crate::session::traffic::Traffic;
+
+/// An [`Outbound`], or the few values from which an idle one is rebuilt. The methods that it
+/// shares with [`Outbound`] rebuild it only if they add output.
+#[derive(Debug)]
+pub struct CompactOutbound(Form);
+
+#[derive(Debug)]
+enum Form {
+    /// With the number of writes since the last pause of [`PAUSE_MS`].
+    Full(Box<Outbound>, u8),
+    Idle(Idle),
+}
+
+/// An open connection without output.
+#[derive(Debug)]
+struct Idle {
+    committed: u64,
+    answered: u64,
+    last_sent_ms: u64,
+    optional: Option<Box<Optional>>,
+    packet_bytes_max: u32,
+    version: Version,
+    refused_before_5: Denied,
+    has_reason_strings_and_optional_codes: (bool, bool),
+    writes: u8,
+}
+
+#[derive(Debug, Default)]
+struct Optional {
+    aliases: Option<Box<Aliases>>,
+    rights: Option<Arc<TopicRights>>,
+    extras: Option<Box<Extras>>,
+}
+
+impl CompactOutbound {
+    /// Wraps an outbound half.
+    pub fn new(outbound: Outbound) -> Self {
+        Self(Form::Full(Box::new(outbound), 0))
+    }
+
+    /// Returns the outbound half, rebuilding it if it is idle.
+    #[inline]
+    pub fn expand(&mut self) -> &mut Outbound {
+        match self.0 {
+            Form::Full(ref mut outbound, _) => outbound,
+            Form::Idle(_) => self.rebuild(),
+        }
+    }
+
+    #[cold]
+    fn rebuild(&mut self) -> &mut Outbound {
+        if let Form::Idle(idle) = &mut self.0 {
+            self.0 = Form::Full(Box::new(idle.take_outbound()), idle.writes);
+        }
+        self.expand()
+    }
+
+    /// Returns the outbound half unless it is idle.
+    #[inline]
+    pub fn busy(&self) -> Option<&Outbound> {
+        match &self.0 {
+            Form::Full(outbound, _) => Some(outbound),
+            Form::Idle(_) => None,
+        }
+    }
+
+    /// Like [`CompactOutbound::busy`], but returns a mutable reference.
+    #[inline]
+    pub fn busy_mut(&mut self) -> Option<&mut Outbound> {
+        match &mut self.0 {
+            Form::Full(outbound, _) => Some(outbound),
+            Form::Idle(_) => None,
+        }
+    }
+
+    /// Frees the outbound half if it has no output, unless it writes so often that it would soon
+    /// be rebuilt. Returns whether it is now idle. Take its counters and credit first.
+    pub fn compact_if_sparse(&mut self) -> bool {
+        if let Form::Full(outbound, writes @ ..=SPARSE_WRITES_MAX) = &mut self.0
+            && let Some(idle) = Idle::take_from(outbound, *writes)
+        {
+            self.0 = Form::Idle(idle);
+        }
+        self.busy().is_none()
+    }
+
+    /// Frees what it can of a connection that has stopped writing. Call this periodically.
+    pub fn compact_if_paused(&mut self, now_ms: u64) {
+        if let Form::Full(outbound, writes) = &mut self.0
+            && now_ms >= outbound.last_sent_ms + PAUSE_MS
+        {
+            *writes = 0;
+            outbound.shrink_buffers();
+            self.compact_if_sparse();
+        }
+    }
+
+    /// See [`Outbound::handle`].
+    #[inline]
+    pub fn handle(&mut self, effect: Effect) {
+        self.expand().handle(effect);
+    }
+
+    /// See [`Outbound::committed`].
+    pub fn committed(&mut self, index: u64) {
+        match &mut self.0 {
+            Form::Full(outbound, _) => outbound.committed(index),
+            Form::Idle(idle) => idle.committed = idle.committed.max(index),
+        }
+    }
+
+    /// See [`Outbound::has_sent`].
+    pub fn has_sent(&mut self, now_ms: u64) {
+        let (last_sent_ms, writes) = match &mut self.0 {
+            Form::Full(outbound, writes) => (&mut outbound.last_sent_ms, writes),
+            Form::Idle(idle) => (&mut idle.last_sent_ms, &mut idle.writes),
+        };
+        let is_after_pause = now_ms >= *last_sent_ms + PAUSE_MS;
+        *writes = if is_after_pause {
+            1
+        } else {
+            writes.saturating_add(1)
+        };
+        *last_sent_ms = now_ms;
+    }
+
+    /// See [`Outbound::flush`].
+    pub fn flush(&mut self) {
+        if let Some(outbound) = self.busy_mut() {
+            outbound.flush();
+        }
+    }
+
+    /// See [`Outbound::hand_over`].
+    pub fn hand_over(&mut self, sending: &mut SendBuffer) {
+        if let Some(outbound) = self.busy_mut() {
+            outbound.hand_over(sending);
+        }
+    }
+
+    /// See [`Outbound::waits_for`].
+    pub fn waits_for(&self) -> Option<u64> {
+        self.busy()?.waits_for()
+    }
+
+    /// See [`Outbound::take_credit`].
+    pub fn take_credit(&mut self) -> u64 {
+        self.busy_mut().map_or(0, Outbound::take_credit)
+    }
+
+    /// See [`Outbound::pending_bytes`].
+    pub fn pending_bytes(&self) -> usize {
+        self.busy().map_or(0, Outbound::pending_bytes)
+    }
+}
+
+impl Idle {
+    /// Returns `None`, having changed nothing, unless the connection is idle.
+    fn take_from(outbound: &mut Outbound, writes: u8) -> Option<Self> {
+        let is_idle = outbound.is_open()
+            && outbound.pending_bytes() == 0
+            && outbound.responses.is_empty()
+            && outbound.deliveries.is_empty()
+            && outbound.requests.is_empty()
+            && outbound.credit == 0
+            && outbound.traffic == Traffic::default()
+            && outbound.reasons.counts().is_empty();
+        let has_optional =
+            outbound.aliases.is_some() || outbound.rights.is_some() || outbound.extras.is_some();
+        is_idle.then(|| Self {
+            committed: outbound.committed,
+            answered: outbound.answered,
+            last_sent_ms: outbound.last_sent_ms,
+            optional: has_optional.then(|| {
+                Box::new(Optional {
+                    aliases: outbound.aliases.take(),
+                    rights: outbound.rights.take(),
+                    extras: outbound.extras.take(),
+                })
+            }),
+            packet_bytes_max: outbound.packet_bytes_max,
+            version: outbound.version,
+            refused_before_5: outbound.refused_before_5,
+            has_reason_strings_and_optional_codes: (
+                outbound.sends_reason_strings,
+                outbound.optional_codes,
+            ),
+            writes,
+        })
+    }
+
+    fn take_outbound(&mut self) -> Outbound {
+        let optional = self.optional.take().map(|all| *all).unwrap_or_default();
+        let (sends_reason_strings, optional_codes) = self.has_reason_strings_and_optional_codes;
+        Outbound {
+            version: self.version,
+            packet_bytes_max: self.packet_bytes_max,
+            refused_before_5: self.refused_before_5,
+            sends_reason_strings,
+            optional_codes,
+            phase: Phase::Open,
+            committed: self.committed,
+            aliases: optional.aliases,
+            rights: optional.rights,
+            extras: optional.extras,
+            answered: self.answered,
+            ..Outbound::new(self.last_sent_ms)
+        }
+    }
+}
+
+/// A connection that has not written for this long no longer counts as busy.
+const PAUSE_MS: u64 = 500;
+/// Enough for a client to connect, subscribe and exchange a few messages.
+const SPARSE_WRITES_MAX: u8 = 8;

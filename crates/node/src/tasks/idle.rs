@@ -1,0 +1,31 @@
+//! Frees the buffers and queues of MQTT clients that were busy and have become idle.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::driver::Node;
+
+/// Runs until the server stops.
+pub(super) async fn compact_loop(node: Arc<Node>) {
+    while node.sleep(INTERVAL).await {
+        let node = Arc::clone(&node);
+        let _ = tokio::task::spawn_blocking(move || compact_idle_clients(&node)).await;
+    }
+}
+
+/// Compacts all idle MQTT connections and sessions. It blocks, so async tasks must not call it.
+pub fn compact_idle_clients(node: &Node) {
+    let links: Vec<_> = (node.connections.lock().values())
+        .filter(|link| link.protocol.is_mqtt())
+        .cloned()
+        .collect();
+    let now_ms = node.clock.now_ms();
+    for link in links {
+        link.on_idle(now_ms);
+    }
+    for shard in node.shards.all() {
+        shard.compact_idle_sessions(node);
+    }
+}
+
+const INTERVAL: Duration = Duration::from_secs(5);

@@ -1,0 +1,94 @@
+//! What a connection's task waits for between two steps.
+//!
+//! This replaces a `select!`, whose state would take a tenth of an idle task. Invariant: no source
+//! starves another, because each wait polls a different one first.
+
+use std::pin::Pin;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+
+use menzil_node::driver::link::ConnectionHandle;
+use tokio::sync::futures::Notified;
+use tokio::time::Sleep;
+
+use super::turn::TurnWait;
+
+pub(super) enum Event {
+    /// That many bytes were read and processed.
+    Read(usize),
+    /// The publisher's turn at the journal has come.
+    Turn,
+    /// A full socket has room again.
+    Writable,
+    /// Another task has notified the link.
+    Woken,
+    Timer,
+}
+
+/// The sources of events.
+pub(super) struct Events<'a, 'l> {
+    link: &'l ConnectionHandle,
+    /// It stays registered between reads.
+    woken: Pin<&'a mut Notified<'l>>,
+    pub(super) timer: Pin<&'a mut Sleep>,
+    pub(super) turn: TurnWait,
+    /// While either is set, the socket is not read.
+    pub(super) awaits_turn: bool,
+    pub(super) is_paused: bool,
+    /// The source to poll first.
+    first: u8,
+}
+
+impl<'a, 'l> Events<'a, 'l> {
+    pub(super) fn new(
+        link: &'l ConnectionHandle,
+        woken: Pin<&'a mut Notified<'l>>,
+        timer: Pin<&'a mut Sleep>,
+    ) -> Self {
+        Self {
+            link,
+            woken,
+            timer,
+            turn: TurnWait::default(),
+            awaits_turn: false,
+            is_paused: false,
+            first: 0,
+        }
+    }
+
+    /// Stops waiting for notifications. One that has arrived passes to the link's next waiter.
+    pub(super) fn unregister(&mut self) {
+        self.woken.set(self.link.wake.notified());
+    }
+
+    /// Returns the next event. `read` reads and processes input.
+    pub(super) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut read: impl FnMut(&mut Context<'_>) -> Poll<usize>,
+    ) -> Poll<Event> {
+        for offset in 0..SOURCES {
+            let event = match (self.first + offset) % SOURCES {
+                0 if self.awaits_turn => self.turn.poll(cx).map(|()| Event::Turn),
+                0 if !self.is_paused => read(cx).map(Event::Read),
+                1 if self.link.blocked.load(Ordering::Acquire) => {
+                    let socket = self.link.socket().as_ref();
+                    socket.poll_write_ready(cx).map(|_| Event::Writable)
+                }
+                2 => self.woken.as_mut().poll(cx).map(|()| {
+                    self.woken.set(self.link.wake.notified());
+                    Event::Woken
+                }),
+                3 => self.timer.as_mut().poll(cx).map(|()| Event::Timer),
+                _ => Poll::Pending,
+            };
+            if event.is_ready() {
+                self.first = (self.first + 1) % SOURCES;
+                return event;
+            }
+        }
+        Poll::Pending
+    }
+}
+
+const SOURCES: u8 = 4;
