@@ -53,7 +53,7 @@ pub(crate) struct Options {
     /// Number of streams
     #[arg(long, value_name = "N", default_value = "1", value_parser = cli::count::<u8>(1, 255))]
     streams: u8,
-    /// Connections that each replay the first stream, at the same time
+    /// Connections that replay the first stream at once
     #[arg(long, value_name = "N", default_value = "1", value_parser = cli::count::<u8>(1, 100))]
     readers: u8,
     /// Name the streams NAME.0, NAME.1 and so on, and keep them
