@@ -67,7 +67,11 @@ impl Shard {
 
     /// Makes the channel's last route valid for this publish without consulting the topology.
     /// Returns false, and leaves the route as it is, if that is not possible.
-    #[inline]
+    #[expect(
+        clippy::inline_always,
+        reason = "identical messages need only the comparison"
+    )]
+    #[inline(always)]
     pub(super) fn reuse_route(
         &mut self,
         key: ChannelKey,
