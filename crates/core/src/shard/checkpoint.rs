@@ -15,7 +15,7 @@ use super::{Queues, Shard};
 use crate::api::Log;
 use crate::memory::drop_paged_out_entries;
 use crate::mqtt::{RetainedTopics, SessionSnapshot, SortedTopicBlock, session_checkpoint_bytes};
-use crate::queue::{DeduplicationSnapshot, IndexPageContent, Queue, QueueItem};
+use crate::queue::{DeduplicationSnapshot, DormantSession, IndexPageContent, Queue, QueueItem};
 use crate::stream::Stream;
 use crate::topology::{BindingsSnapshot, ExchangesSnapshot};
 
@@ -386,7 +386,9 @@ impl Shard {
                 + stream
                 + queue.annotation_bytes()
         });
-        Some(bytes.sum())
+        let dormant = self.queues.by_id.dormant_in_slots(from, QUEUES_PER_SCAN);
+        let dormant = dormant.map(DormantSession::checkpoint_bytes);
+        Some(bytes.chain(dormant).sum())
     }
 
     /// The part of [`Shard::checkpoint_bytes`] that is computed without iterating over the queues.
