@@ -235,23 +235,18 @@ fn acknowledgements_wait_behind_a_pending_get() {
     assert!(settled(&world).is_empty());
 }
 
-/// Consumes a backlog, and returns every effect and journal record. A second consumer holds the
-/// first message and has no room for more. While it exists, messages are delivered one at a time.
+/// Consumes a backlog, and returns every effect and journal record. With tracing, messages are
+/// delivered one at a time.
 fn consume_backlog(
     settings: &ShardSettings,
     messages: &[(bool, bool)],
     (prefetch, no_ack): (u16, bool),
-    has_second_consumer: bool,
+    is_tracing: bool,
 ) -> (Vec<String>, Vec<Vec<u8>>) {
     let mut world = World::with(settings.clone());
     world.declare("q");
-    world.connect(2);
-    for (channel, prefetch) in [(key(2, 1), 1), (key(1, 2), prefetch)] {
-        world.open(channel);
-        world.qos(channel, prefetch);
-    }
-    world.consume(key(2, 1), "q", "second");
-    world.publish("", "q", "held");
+    world.open(key(1, 2));
+    world.qos(key(1, 2), prefetch);
     for (number, (persistent, expires)) in messages.iter().enumerate() {
         let (mode, ttl) = (Some(1 + u8::from(*persistent)), expires.then_some("5"));
         world.publish_as("", "q", &number.to_string(), false, mode, ttl);
@@ -260,13 +255,7 @@ fn consume_backlog(
         no_ack,
         ..world.consume_of("q", "first")
     };
-    if !has_second_consumer {
-        let cancel = Request::Cancel {
-            consumer_tag: name("second"),
-            nowait: true,
-        };
-        world.request(key(2, 1), cancel);
-    }
+    world.shard.set_tracing(is_tracing);
     world.now += 10;
     let (channel, request) = (key(1, 2), Request::Consume(consume));
     let mut effects = world.execute(Command::Request { channel, request });
@@ -285,7 +274,7 @@ fn consume_backlog(
         effects.extend(world.execute(Command::Drained { connection, bytes }));
     }
     let queue = &world.shard.queues()[0];
-    assert_eq!((queue.ready, queue.unsettled), (0, 1));
+    assert_eq!((queue.ready, queue.unsettled), (0, 0));
     all.push(format!("{:?} {:?}", queue.counters, world.shard.counters()));
     (all, world.log.records.clone())
 }
