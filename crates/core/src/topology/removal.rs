@@ -16,7 +16,7 @@ use super::node::{NodeRole, TopologyNode};
 
 /// How much one cleanup step may free, in units of [`binding_cleanup_cost`]. It is small in tests,
 /// so that they exercise partly finished cleanups.
-const CLEANUP_STEP_BUDGET: usize = if cfg!(test) { 3 } else { 500 };
+const CLEANUP_STEP_BUDGET: usize = if cfg!(test) { 3 } else { 250 };
 
 /// The time between two cleanup steps. Nobody waits for them, and without a pause they would take
 /// the shard and a processor from clients.

@@ -518,8 +518,10 @@ fn deleting_a_queue_with_many_bindings_writes_one_record_and_cleans_up_in_slices
     assert_eq!(world.shard.summary().bindings, 1);
     assert_eq!(world.shard.deadline(), Some(0));
     world.tick(0);
-    assert_eq!(world.shard.deadline(), Some(world.now + 1), "a pause");
-    world.tick(1);
+    for _ in 0..2 {
+        assert_eq!(world.shard.deadline(), Some(world.now + 1), "a pause");
+        world.tick(1);
+    }
     assert_eq!(world.shard.deadline(), None);
 }
 
