@@ -8,15 +8,7 @@ use std::collections::VecDeque;
 use menzil_model::Sequence;
 
 use super::{BatchMetadata, LoadedEntry};
-use crate::memory::READ_BATCH_BYTES_MAX;
 use crate::queue::{QueueIndex, QueueItem};
-
-/// The size of a reader's first disk reads. They grow with what it has consumed, so that a seek
-/// reads little and a long replay needs few reads.
-const FIRST_READ_BYTES_MAX: u64 = 2 * READ_BATCH_BYTES_MAX;
-
-/// The most entries in one disk read, whose result is handled while the shard is locked.
-const READ_ENTRIES_MAX: usize = 2048;
 
 /// A reader's position and read-ahead window.
 #[derive(Debug, Default)]
@@ -26,8 +18,6 @@ pub(crate) struct Cursor {
     loaded: u64,
     window: VecDeque<ReadAheadEntry>,
     window_bytes: u64,
-    /// The size of the entries that have left the window.
-    consumed_bytes: u64,
     /// The number of entries in `window` whose message is being read from disk.
     pending_reads: usize,
     /// The number of messages that retention removed before they were delivered, and that are not
@@ -78,7 +68,7 @@ impl Cursor {
         entry: &LoadedEntry,
         run_bytes: u64,
     ) {
-        if self.loaded == start && self.window_bytes < self.read_bytes(run_bytes) {
+        if self.loaded == start && self.window_bytes < run_bytes {
             self.push_read_ahead_entry(item, Some(entry.clone()));
         }
     }
@@ -93,15 +83,11 @@ impl Cursor {
         run_bytes: u64,
         mut load: impl FnMut(&QueueItem) -> Option<LoadedEntry>,
     ) {
-        let run_bytes = self.read_bytes(run_bytes);
         if self.pending_reads > 0 || self.loaded >= end || self.window_bytes >= run_bytes {
             return;
         }
         let bytes_max = self.window_bytes + run_bytes;
-        for item in index
-            .ready_items_after(Sequence(self.loaded))
-            .take(READ_ENTRIES_MAX)
-        {
+        for item in index.ready_items_after(Sequence(self.loaded)) {
             let entry = load(&item);
             self.pending_reads += usize::from(entry.is_none());
             self.push_read_ahead_entry(&item, entry);
@@ -109,10 +95,6 @@ impl Cursor {
                 break;
             }
         }
-    }
-
-    fn read_bytes(&self, bytes_max: u64) -> u64 {
-        self.consumed_bytes.max(FIRST_READ_BYTES_MAX).min(bytes_max)
     }
 
     /// The offset up to which the reader has its entries, or has requested them.
@@ -164,7 +146,6 @@ impl Cursor {
         };
         while let Some(slot) = self.window.pop_front_if(is_done) {
             self.window_bytes -= slot.bytes;
-            self.consumed_bytes += slot.bytes;
         }
         let Some(slot) = self.window.front() else {
             self.missed += first.saturating_sub(self.next);

@@ -9,14 +9,11 @@ use super::{
     BEFORE_FIRST, BatchMetadata, Cursor, DefragmentationBuffers, SharedEntries, StartOffset,
     StreamClient, StreamMessages,
 };
+use crate::memory::READ_BATCH_BYTES_MAX;
 use crate::queue::{ConsumerId, ConsumerRef};
 
 /// The minimum size of one disk read, however many readers share the memory budget.
 const DISK_READ_BYTES_MIN: u64 = 4 << 10;
-
-/// The maximum size of one disk read. Each read costs a few thread switches and the decoding of an
-/// index page.
-const DISK_READ_BYTES_MAX: u64 = 2 << 20;
 
 /// The total size of the read-ahead entries that may be kept for readers that cannot accept a
 /// message.
@@ -132,7 +129,7 @@ impl Streams {
     /// readers share `budget_bytes`.
     pub(crate) fn disk_read_bytes(&self, budget_bytes: u64) -> u64 {
         (budget_bytes / 2 / self.reader_count.max(1))
-            .clamp(DISK_READ_BYTES_MIN, DISK_READ_BYTES_MAX)
+            .clamp(DISK_READ_BYTES_MIN, 2 * READ_BATCH_BYTES_MAX)
     }
 }
 
