@@ -101,9 +101,15 @@ impl RecordHeader {
     /// `offset`.
     pub(crate) fn decode_verified(record: &[u8], offset: u64, salt: u64) -> Option<Self> {
         let header = Self::decode_if_magic_matches(record)?;
-        let stored = u32_at(record, HEADER_CRC)?;
-        (header_crc(record.first_chunk()?, offset, salt) == stored).then_some(header)
+        has_valid_header_checksum(record, offset, salt).then_some(header)
     }
+}
+
+/// Whether `record` starts with a header whose checksum is valid for this offset in the file.
+#[inline]
+pub(crate) fn has_valid_header_checksum(record: &[u8], offset: u64, salt: u64) -> bool {
+    (record.first_chunk::<HEADER>())
+        .is_some_and(|header| u32_at(header, HEADER_CRC) == Some(header_crc(header, offset, salt)))
 }
 
 /// Reconstructs a header with one damaged byte by trying every value. Use the result only to
@@ -166,7 +172,10 @@ fn header_crc(header: &[u8; HEADER], offset: u64, salt: u64) -> u32 {
     write_field(&mut bytes, 0, &salt.to_le_bytes());
     write_field(&mut bytes, 8, &offset.to_le_bytes());
     write_field(&mut bytes, 16, header);
-    write_field(&mut bytes, 16 + HEADER_CRC, &[0; 4]);
+    // Clear the field as part of a whole word: the checksum reads words, and would stall on one
+    // that was written in two parts.
+    let cleared = u64_at(header, HEADER_CRC).unwrap_or(0) & !u64::from(u32::MAX);
+    write_field(&mut bytes, 16 + HEADER_CRC, &cleared.to_le_bytes());
     checksum(&bytes)
 }
 

@@ -5,6 +5,7 @@
 //! the salted checksum fails and the record is looked up again.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::ops::Range;
 
 use menzil_model::{Position, RecordIndex, ShardId};
@@ -21,11 +22,17 @@ use crate::journal::{Journal, lock_mutex, read_lock};
 use crate::layout::{PAGE, SECTOR, checksum, to_usize};
 
 type ReadResult = Result<Record, ReadError>;
+type RecordResult<'a> = Result<(RecordHeader, &'a [u8]), ReadError>;
 
 /// A callback that is called once for each requested record, in any order, with the record's offset
 /// in the request.
 pub(crate) type RecordCallback<'a> =
     dyn FnMut(usize, Result<(RecordHeader, &[u8]), ReadError>) + 'a;
+
+thread_local! {
+    /// The thread's read buffer, of at most [`GROUP_BYTES_MAX`]. A new one would have to be zeroed.
+    static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
 
 impl<D: Disk> Journal<D> {
     /// The payload of a record, whether it is pending, being written or on disk.
@@ -169,14 +176,14 @@ impl<D: Disk> Journal<D> {
             } else {
                 self.read_scattered_records(shard, indexes, each)
             };
-        let mut buffer = Vec::new();
+        let mut buffer = BUFFER.take();
         for attempt in 1..=ATTEMPTS_MAX {
             let mut corrupt = Vec::new();
-            let mut sort =
-                |at: usize, record: Result<(RecordHeader, &[u8]), ReadError>| match record {
-                    Err(ReadError::Corrupt { .. }) => corrupt.extend(record.err().map(|e| (at, e))),
-                    Ok(_) | Err(ReadError::Gone(_) | ReadError::Io(_)) => each(at, record),
-                };
+            let mut sort = |at: usize, record: RecordResult<'_>| match record {
+                Ok(intact) => each(at, Ok(intact)),
+                Err(error @ ReadError::Corrupt { .. }) => corrupt.push((at, error)),
+                Err(error @ (ReadError::Gone(_) | ReadError::Io(_))) => each(at, Err(error)),
+            };
             self.read_from_disk(shard, &wanted, &mut buffer, &mut sort);
             wanted.clear();
             for (at, error) in corrupt {
@@ -204,6 +211,7 @@ impl<D: Disk> Journal<D> {
                 break;
             }
         }
+        BUFFER.set(buffer);
     }
 
     /// Records move from the append buffer to the write buffer to disk, so search in that order.
@@ -224,7 +232,7 @@ impl<D: Disk> Journal<D> {
         shard: ShardId,
         wanted: &[(usize, u64)],
         buffer: &mut Vec<u8>,
-        each: &mut RecordCallback<'_>,
+        each: &mut impl FnMut(usize, RecordResult<'_>),
     ) {
         let mut group: Option<AdjacentRecordsRead<D::File>> = None;
         for (target, index) in wanted {
@@ -261,7 +269,7 @@ impl<D: Disk> Journal<D> {
         &self,
         group: &AdjacentRecordsRead<D::File>,
         buffer: &mut Vec<u8>,
-        each: &mut RecordCallback<'_>,
+        each: &mut impl FnMut(usize, RecordResult<'_>),
     ) {
         group.read(buffer, each);
         self.counts.count_read(
@@ -316,9 +324,10 @@ impl<F: DiskFile> AdjacentRecordsRead<F> {
         self.wanted.push((target, position));
     }
 
-    fn read(&self, buffer: &mut Vec<u8>, each: &mut RecordCallback<'_>) {
+    fn read(&self, buffer: &mut Vec<u8>, each: &mut impl FnMut(usize, RecordResult<'_>)) {
         let length = to_usize(self.extent.end - self.extent.start);
         if buffer.len() < length {
+            buffer.reserve_exact(length - buffer.len());
             buffer.resize(length, 0);
         }
         let buffer = buffer.get_mut(..length).unwrap_or_default();
@@ -431,10 +440,12 @@ impl RecordCursor<'_> {
     fn intact_record_at(&self, position: Position, at: u64) -> Option<(RecordHeader, &[u8])> {
         let rest = self.bytes.get(to_usize(at)..)?;
         let header = RecordHeader::decode_if_magic_matches(rest)?;
-        if header.position != position || header.flags & DROPPED != 0 {
+        if header.position != position
+            || header.flags & DROPPED != 0
+            || !record::has_valid_header_checksum(rest, self.start + at, self.salt)
+        {
             return None;
         }
-        RecordHeader::decode_verified(rest, self.start + at, self.salt)?;
         let payload = record::payload(rest, &header)?;
         (checksum(payload) == header.payload_crc).then_some((header, payload))
     }
