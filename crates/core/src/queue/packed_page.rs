@@ -4,13 +4,14 @@
 //!
 //! Invariants: sequences are unique, and a page with a delivery history has no buffered entries.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use menzil_model::fact::{Packed, Packing, StoredEntry};
 
 use super::history::DeliveryHistory;
 use super::index::for_each_journal_record_of;
-use super::item::QueueItem;
+use super::item::{LoadedItem, QueueItem};
 use crate::api::is_paged;
 use crate::memory::{IndexMemoryBudget, StoredIndexPage};
 
@@ -91,6 +92,19 @@ impl EncodedIndexPage {
         };
         let mut restore = history.delivery_count_restorer();
         self.for_each_entry(|entry| each(restore(QueueItem::from_stored_entry(entry, durable))));
+    }
+
+    /// Appends all entries to `list`, without their messages.
+    pub(crate) fn append_entries_to(&self, list: &mut VecDeque<LoadedItem>, durable: bool) {
+        if self.added.is_some() || self.history.is_some() {
+            return self.for_each_item(durable, |item| list.push_back(LoadedItem::new(item, None)));
+        }
+        for entry in self.page.load_encoded_entries().entries() {
+            list.push_back(LoadedItem::new(
+                QueueItem::from_stored_entry(entry, durable),
+                None,
+            ));
+        }
     }
 
     /// Encodes all queue entries of the page together, including the buffered insertions.

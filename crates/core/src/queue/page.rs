@@ -136,9 +136,7 @@ impl IndexPage {
     pub(crate) fn append_entries_to(self, list: &mut VecDeque<LoadedItem>, durable: bool) {
         list.reserve(usize::try_from(self.count).unwrap_or_default());
         match self.form {
-            IndexPageContent::Packed(page) => {
-                page.for_each_item(durable, |item| list.push_back(LoadedItem::new(item, None)));
-            }
+            IndexPageContent::Packed(page) => page.append_entries_to(list, durable),
             IndexPageContent::Plain(entries) => list.extend(Arc::unwrap_or_clone(entries)),
         }
     }

@@ -362,7 +362,11 @@ pub struct PackedEntries<'a> {
 impl Iterator for PackedEntries<'_> {
     type Item = StoredEntry;
 
-    #[inline]
+    #[expect(
+        clippy::inline_always,
+        reason = "copying the returned entry stalls on its stores"
+    )]
+    #[inline(always)]
     fn next(&mut self) -> Option<StoredEntry> {
         let columns = self.columns.as_mut()?;
         self.sequence = self.sequence.wrapping_add(columns.sequences.next_symbol()?);
