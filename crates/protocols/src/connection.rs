@@ -10,6 +10,7 @@
 mod batch;
 mod blocked;
 mod boundary;
+mod events;
 mod framed;
 mod gathering;
 pub(crate) mod isolation;
@@ -33,6 +34,8 @@ use menzil_node::cluster::DeferredStep;
 
 use menzil_node::driver::link::Refused;
 use tokio::time::{Instant, Sleep};
+
+use self::events::{Event, Events};
 
 pub(crate) use batch::LazyBatch;
 pub(crate) use blocked::{CloseCause, probe};
@@ -167,8 +170,16 @@ pub(crate) fn spawn(handler: impl Handler, first: &mut [u8]) {
     if !first.is_empty() {
         receive(&mut task.0, first);
     }
-    // If `run` took the task by value, the future would have room for it twice.
-    tokio::spawn(async move { isolation::contain(pin!(task.run())).await });
+    tokio::spawn(task.into_future());
+}
+
+/// The size of the future that [`spawn`] starts.
+#[cfg(test)]
+pub(crate) fn task_bytes<H: Handler>() -> usize {
+    fn size_of_result<A, F>(_: fn(A) -> F) -> usize {
+        size_of::<F>()
+    }
+    size_of_result(Task::<H>::into_future)
 }
 
 /// Waits for a login check while timers keep running; `None` if the connection ends first. The
@@ -271,35 +282,38 @@ fn lose_socket<R>(state: &mut ConnectionState<R>, why: &str) {
 struct Task<H: Handler>(H);
 
 impl<H: Handler> Task<H> {
-    async fn run(&mut self) {
-        log::debug("connected", &self.0.state().link.fields(&[]));
-        let mut end = self.serve().await;
+    #[expect(
+        clippy::manual_async_fn,
+        reason = "an `async fn` would have room for the task twice"
+    )]
+    fn into_future(mut self) -> impl Future<Output = ()> + Send {
+        async move { isolation::contain(pin!(self.serve())).await }
+    }
+
+    async fn finish(&mut self, mut end: End<H::CloseReason>) {
         self.0.leave();
         if let Some(tunnel) = self.0.state().tunnel.take() {
             end = End::Transport(Box::pin(tunnel.run(&mut self.0)).await);
-            Box::pin(self.0.state().linger()).await;
+            self.0.state().linger().await;
         } else if !matches!(end, End::Aborted(_)) {
             self.0.before_linger();
-            Box::pin(self.0.state().linger()).await;
+            self.0.state().linger().await;
         }
         self.0.log_end(&end);
     }
 
-    async fn serve(&mut self) -> End<H::CloseReason> {
+    async fn serve(&mut self) {
+        log::debug("connected", &self.0.state().link.fields(&[]));
         let link = Arc::clone(&self.0.state().link);
         let mut gathering = gathering::Gathering::new(std::time::Instant::now());
-        // It stays registered between reads.
-        let mut woken = pin!(link.wake.notified());
-        let mut timer = pin!(tokio::time::sleep_until(deadline(&mut self.0)));
-        let (mut is_stopping, mut is_paused, mut yields) = (false, false, false);
-        let (mut gathers, mut turn) = (false, turn::TurnWait::default());
+        let woken = pin!(link.wake.notified());
+        let timer = pin!(tokio::time::sleep_until(deadline(&mut self.0)));
+        let mut events = Events::new(&link, woken, timer);
+        let (mut is_stopping, mut gathers, mut yields) = (false, false, false);
         if *self.0.state().node.stopping.borrow() {
             link.wake.notify_one();
         }
-        loop {
-            if let Some(end) = self.0.state().end.take() {
-                return end;
-            }
+        while self.0.state().end.is_none() {
             if std::mem::take(&mut gathers) {
                 Box::pin(gathering::wait(link.socket().as_ref())).await;
             }
@@ -325,26 +339,24 @@ impl<H: Handler> Task<H> {
                 continue;
             }
             // Before the timer is set, because resuming changes the deadline.
-            if self.0.wants_input() == is_paused {
-                is_paused = !is_paused;
+            if self.0.wants_input() == events.is_paused {
+                events.is_paused = !events.is_paused;
                 let now_ms = self.0.state().now_ms();
-                self.0.set_paused(now_ms, is_paused);
+                self.0.set_paused(now_ms, events.is_paused);
             }
-            arm(timer.as_mut(), deadline(&mut self.0));
-            let writes = link.blocked.load(Ordering::Acquire);
-            let waits = turn.start_if_needed(&self.0.state().node, &link);
-            tokio::select! {
-                () = poll_fn(|cx| turn.poll(cx)), if waits => {}
-                bytes = poll_fn(|cx| self.poll_read(cx)), if !is_paused && !waits => {
+            arm(events.timer.as_mut(), deadline(&mut self.0));
+            events.awaits_turn = events.turn.start_if_needed(&self.0.state().node, &link);
+            match poll_fn(|cx| events.poll(cx, |cx| self.poll_read(cx))).await {
+                Event::Turn => {}
+                Event::Read(bytes) => {
                     gathers = self.0.state().node.settings.gather_small_writes
                         && gathering.after_read(bytes, std::time::Instant::now);
                 }
-                _ = poll_fn(|cx| link.socket().as_ref().poll_write_ready(cx)), if writes => {
+                Event::Writable => {
                     link.blocked.store(false, Ordering::Release);
                     self.0.state().flush();
                 }
-                () = woken.as_mut() => {
-                    woken.set(link.wake.notified());
+                Event::Woken => {
                     if !is_stopping && *self.0.state().node.stopping.borrow() {
                         is_stopping = true;
                         self.0.close(ServerClose::Shutdown);
@@ -354,9 +366,16 @@ impl<H: Handler> Task<H> {
                     }
                     yields = true;
                 }
-                () = timer.as_mut() => on_timer(&mut self.0),
+                Event::Timer => on_timer(&mut self.0),
             }
         }
+        // Its registration would take a notification that the closing steps wait for.
+        events.unregister();
+        let end = self.0.state().end.take();
+        let Some(finish) = end.map(|end| Box::pin(self.finish(end))) else {
+            return;
+        };
+        finish.await;
     }
 
     /// Reads and processes input. Returns how many bytes.
