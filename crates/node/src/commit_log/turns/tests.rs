@@ -82,7 +82,7 @@ fn a_message_over_the_limit_never_waits_for_itself() {
 fn the_limit_follows_the_fastest_commit() {
     let turns = Turns::new();
     assert_eq!(turns.shared_bytes_max(), SHARED_BYTES_MIN);
-    for (millis, bytes) in [(10, 20_000_000), (2, 4_000_000), (50, 4_000_000)] {
+    for (millis, bytes) in [(10, 10_000_000), (2, 2_000_000), (50, 2_000_000)] {
         turns.observe_commit(Duration::from_millis(millis));
         assert_eq!(turns.shared_bytes_max(), bytes);
     }
