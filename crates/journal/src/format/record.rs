@@ -142,10 +142,23 @@ pub(crate) fn payload<'a>(record: &'a [u8], header: &RecordHeader) -> Option<&'a
 /// Computes both checksums of the record at the start of `record`, for the given file offset.
 /// Returns the record's reference count.
 pub(crate) fn write_checksums(record: &mut [u8], offset: u64, salt: u64) -> Option<u32> {
+    write_payload_checksum(record)?;
+    seal(record, offset, salt)
+}
+
+/// Computes the checksum of the payload, which does not depend on the record's offset.
+#[inline]
+pub(crate) fn write_payload_checksum(record: &mut [u8]) -> Option<()> {
     let header = RecordHeader::decode_unchecked(record)?;
-    let references = u32_at(record, HEADER_CRC)?;
     let payload_crc = checksum(payload(record, &header)?);
     write_field(record, PAYLOAD_CRC, &payload_crc.to_le_bytes());
+    Some(())
+}
+
+/// As [`write_checksums`], for a record that has the checksum of its payload.
+#[inline]
+pub(crate) fn seal(record: &mut [u8], offset: u64, salt: u64) -> Option<u32> {
+    let references = u32_at(record, HEADER_CRC)?;
     write_header_checksum(record, offset, salt)?;
     Some(references)
 }
