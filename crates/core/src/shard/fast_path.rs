@@ -426,6 +426,9 @@ impl Queues {
 /// Returns the sequence that a message with this route gets in the queue.
 #[inline]
 fn sequence_for_route(queue: &Queue, route: &Route, now: u64) -> Sequence {
+    if !route.has_priority && queue.order.uses_default_sequence() {
+        return queue.default_sequence();
+    }
     let priority = (queue.order).effective_priority(route.priority, || route.has_priority);
     queue.sequence_for_new_message(priority, now, 0)
 }
