@@ -104,7 +104,12 @@ impl BatchBuilder {
                 return;
             }
             let offset = target.offset + self.length;
-            let sealed = record::write_checksums(rest, offset, target.salt);
+            // A payload whose checksum happens to be 0 is only summed twice.
+            let sealed = if header.payload_crc == 0 {
+                record::write_checksums(rest, offset, target.salt)
+            } else {
+                record::seal(rest, offset, target.salt)
+            };
             debug_assert!(sealed.is_some(), "a pending record is whole");
             let references = sealed.unwrap_or(0);
             let slot = self.find_or_add_shard(header.position.shard);

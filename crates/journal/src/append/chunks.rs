@@ -1,6 +1,6 @@
 //! The memory that holds encoded records until they are written.
 //!
-//! The writer adds the checksums later, because they depend on a record's offset. Invariant: no
+//! The writer completes the checksums, because they depend on a record's offset. Invariant: no
 //! record spans two chunks.
 
 use menzil_model::{Class, Position, ShardId};

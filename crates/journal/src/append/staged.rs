@@ -6,6 +6,7 @@ use std::cell::Cell;
 
 use crate::append::chunks::{Chunks, RecordProperties};
 use crate::append::sparse_index::SparseIndex;
+use crate::format::record;
 use crate::index::releases::ReferenceChangeQueue;
 
 /// What one [`ShardBatch`](crate::ShardBatch) has collected.
@@ -48,9 +49,19 @@ impl StagedAppends {
         encode: impl FnOnce(&mut Vec<u8>),
     ) {
         let (place, bytes) = self.chunks.push(index, spec, encode);
+        if bytes >= SUMMED_BYTES_MIN
+            && let Some(chunk) = self.chunks.get_mut(place.chunk)
+        {
+            chunk
+                .get_mut(place.offset..)
+                .and_then(record::write_payload_checksum);
+        }
         self.index.push(place);
         self.bytes += bytes;
     }
 }
 
 const KEPT_BYTES: usize = 256 << 10;
+/// From this size on, a payload's checksum is computed here, while the payload is in the cache and
+/// the disk is the bottleneck. For small records the appending thread is, so the writer does it.
+const SUMMED_BYTES_MIN: u64 = 2 << 10;

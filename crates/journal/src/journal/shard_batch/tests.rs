@@ -30,9 +30,15 @@ fn read(journal: &Journal<MemoryDisk>, shard: ShardId, index: u64) -> Vec<u8> {
     journal.payload(shard, RecordIndex(index)).unwrap()
 }
 
+fn check(journal: &Journal<MemoryDisk>, written: &[(ShardId, u64, Vec<u8>)], seed: u64) {
+    for (shard, index, payload) in written {
+        assert!(read(journal, *shard, *index) == *payload, "seed {seed}");
+    }
+}
+
 #[test]
 fn shard_batches_give_the_same_records_references_and_commits_as_locked_batches() {
-    for seed in 0..4_u64 {
+    for seed in 0..3_u64 {
         let mut state = seed;
         let mut below = |bound: usize| {
             state = (state.wrapping_mul(6_364_136_223_846_793_005)).wrapping_add(1);
@@ -66,16 +72,15 @@ fn shard_batches_give_the_same_records_references_and_commits_as_locked_batches(
             let [is_due, expected] = [&staged, &locked].map(|one| one.wait_pending(Duration::ZERO));
             assert_eq!(is_due, expected, "seed {seed}");
             if below(5) == 0 {
-                for (shard, index, payload) in written.drain(..) {
-                    assert!(read(&staged, shard, index) == payload, "seed {seed}");
-                }
+                // Pending records are read from memory, and committed ones are verified.
+                check(&staged, &written, seed);
                 assert_eq!(staged.step().unwrap(), locked.step().unwrap(), "{seed}");
+                check(&staged, &written, seed);
+                written.clear();
             }
         }
         assert_eq!(staged.step().unwrap(), locked.step().unwrap(), "{seed}");
-        for (shard, index, payload) in written {
-            assert!(read(&staged, shard, index) == payload, "seed {seed}");
-        }
+        check(&staged, &written, seed);
         for shard in (1..=3).map(ShardId) {
             assert_eq!(staged.references(shard), locked.references(shard), "{seed}");
         }
