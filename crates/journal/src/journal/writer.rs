@@ -11,6 +11,7 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -24,7 +25,7 @@ use crate::format::batch;
 use crate::format::segment::{self, Segment};
 use crate::index::releases::ReferenceChange;
 use crate::journal::{Journal, lock_mutex, read_lock, write_lock};
-use crate::layout::{PAGE, SECTOR, round_up_to_sector};
+use crate::layout::{PAGE, SECTOR, round_up_to_sector, to_usize};
 use crate::options::Options;
 
 /// The result of one group commit.
@@ -91,8 +92,28 @@ impl<F: DiskFile> ActiveSegment<F> {
             .next_multiple_of(PAGE)
             .min(self.segment.length)
     }
+
+    /// Writes the pages of zeros up to `write_end` for a batch that ends at `end`, before that batch
+    /// is written. Returns where the batch's own write ends. One write of both would start inside a
+    /// page, which in new blocks takes about twice as long.
+    fn write_zeros_ahead(&self, end: u64, write_end: u64) -> io::Result<u64> {
+        let page_end = end.next_multiple_of(PAGE);
+        if write_end < page_end + PAGE {
+            return Ok(write_end);
+        }
+        // A small batch then overwrites zeros too.
+        let start = if end - self.offset < batch::PAGE_PADDED_BYTES_MIN {
+            self.offset.next_multiple_of(PAGE)
+        } else {
+            page_end
+        };
+        let pages = vec![IoSlice::new(&ZERO_PAGE); to_usize((write_end - start) / PAGE)];
+        self.segment.file.write_sectors_at(&pages, start)?;
+        Ok(page_end)
+    }
 }
 
+static ZERO_PAGE: [u8; 4096] = [0; 4096];
 const BATCHES_AHEAD: u64 = 512;
 const ZEROS_AHEAD_BYTES_MAX: u64 = 256 << 10;
 
@@ -325,15 +346,17 @@ impl<D: Disk> Journal<D> {
         let in_flight = read_lock(&self.in_flight);
         *typical_bytes = (*typical_bytes * 7 + round_up_to_sector(builder.length)) / 8;
         let write_end = active.write_end_with_padding(next, *typical_bytes);
-        let slices = builder.io_slices(&header, &in_flight, write_end.saturating_sub(end));
         let start = Instant::now();
-        file.write_sectors_at(&slices, target.offset)
+        (active.write_zeros_ahead(next, write_end))
+            .and_then(|batch_end| {
+                let slices = builder.io_slices(&header, &in_flight, batch_end.saturating_sub(end));
+                file.write_sectors_at(&slices, target.offset)
+            })
             .map_err(|error| StorageError::Write {
                 segment,
                 offset: target.offset,
                 error: Arc::new(error),
             })?;
-        drop(slices);
         drop(in_flight);
         let error = |error| StorageError::Sync {
             segment,
