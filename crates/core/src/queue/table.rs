@@ -17,8 +17,9 @@ use crate::memory::{IndexMemoryBudget, SlotIndex, SlotMap};
 #[derive(Debug)]
 pub(crate) struct QueueTable {
     resident: SlotMap<QueueId, Queue>,
-    /// By slot; may be shorter than the table.
-    dormant: Vec<Option<Box<DormantSlot>>>,
+    /// By slot; may be shorter than the table. The box stays while its session is resident: after a
+    /// message to all sessions, new ones would lie between their queues and fragment the heap.
+    dormant: Vec<Option<Box<Option<DormantSlot>>>>,
     page_entries: usize,
     page_budget: Arc<IndexMemoryBudget>,
     /// The dormant session that [`QueueTable::next_slot_to_copy`] returned last.
@@ -46,7 +47,7 @@ impl QueueTable {
     /// Makes the queue in this slot dormant if it is an idle session.
     pub(crate) fn compact(&mut self, index: SlotIndex) {
         let at = index.position();
-        if let Some(Some(slot)) = self.dormant.get_mut(at) {
+        if let Some(Some(slot)) = self.dormant.get_mut(at).and_then(Option::as_deref_mut) {
             slot.copy.take();
             return;
         }
@@ -63,7 +64,7 @@ impl QueueTable {
         }
         if let Some(slot) = self.dormant.get_mut(at) {
             let copy = OnceLock::new();
-            *slot = Some(Box::new(DormantSlot { session, copy }));
+            **slot.get_or_insert_default() = Some(DormantSlot { session, copy });
         }
     }
 
@@ -88,7 +89,7 @@ impl QueueTable {
     #[cold]
     #[inline(never)]
     fn copy_of_dormant(&self, index: SlotIndex, id: QueueId) -> Option<&Queue> {
-        let slot = self.dormant.get(index.position())?.as_deref()?;
+        let slot = self.dormant.get(index.position())?.as_deref()?.as_ref()?;
         (slot.session.id == id).then(|| self.copy_in(slot))
     }
 
@@ -100,9 +101,13 @@ impl QueueTable {
     #[cold]
     #[inline(never)]
     fn wake(&mut self, index: SlotIndex, id: QueueId) -> Option<&mut Queue> {
-        let place = self.dormant.get_mut(index.position())?;
-        let DormantSlot { session, copy } = *place.take_if(|slot| slot.session.id == id)?;
-        let queue = (copy.into_inner()).unwrap_or_else(|| Box::new(self.rebuild(&session)));
+        let place = self.dormant.get_mut(index.position())?.as_deref_mut()?;
+        let DormantSlot { session, copy } = place.take_if(|slot| slot.session.id == id)?;
+        let mut queue = (copy.into_inner()).unwrap_or_else(|| Box::new(self.rebuild(&session)));
+        if let Some(resident) = queue.role.session_mut() {
+            // Like the box, the original list outlives the queue, so keep it rather than its copy.
+            resident.subscriptions = session.subscriptions;
+        }
         self.resident.restore_item(index, id, queue);
         self.resident.get_by_slot_mut(index, id)
     }
@@ -142,6 +147,10 @@ impl QueueTable {
 
     pub(crate) fn remove(&mut self, id: &QueueId) -> Option<Queue> {
         self.get_mut(id)?;
+        let at = self.slot_of(id)?.position();
+        if let Some(place) = self.dormant.get_mut(at) {
+            *place = None;
+        }
         self.resident.remove(id)
     }
 
@@ -162,7 +171,10 @@ impl QueueTable {
     /// Iterates over all queues. This copies every dormant session; prefer
     /// [`QueueTable::resident`] where a session without messages does not matter.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&QueueId, &Queue)> {
-        let dormant = self.dormant.iter().flatten();
+        let dormant = self
+            .dormant
+            .iter()
+            .filter_map(|place| place.as_deref()?.as_ref());
         let dormant = dormant.map(|slot| (&slot.session.id, self.copy_in(slot)));
         self.resident.iter().chain(dormant)
     }
@@ -194,7 +206,7 @@ impl QueueTable {
         count: usize,
     ) -> impl Iterator<Item = &DormantSession> {
         let slots = self.dormant.get(from..).unwrap_or_default();
-        slots.iter().take(count).flatten().map(|slot| &slot.session)
+        (slots.iter().take(count)).filter_map(|place| Some(&place.as_deref()?.as_ref()?.session))
     }
 
     /// See [`SlotMap::track_changes`].
@@ -214,7 +226,7 @@ impl QueueTable {
     /// See [`SlotMap::next_slot_to_copy`].
     pub(crate) fn next_slot_to_copy(&mut self) -> Option<(usize, Option<&Queue>)> {
         let (at, queue) = self.resident.next_slot_to_copy()?;
-        let Some(Some(slot)) = self.dormant.get(at) else {
+        let Some(Some(slot)) = self.dormant.get(at).and_then(Option::as_deref) else {
             return Some((at, queue));
         };
         let queue = (slot.session).to_queue(self.page_entries, Arc::clone(&self.page_budget));

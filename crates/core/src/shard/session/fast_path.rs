@@ -113,7 +113,7 @@ impl Sessions {
                         );
                     }
                     FastPathAction::Enqueue(entry) => {
-                        self.enqueue_in_session(queues, &mut fast, target, entry);
+                        self.enqueue_in_session(queues, cx.now, &mut fast, target, entry);
                     }
                     FastPathAction::Dropped => {
                         queues.count_qos0_dropped_offline((target.session, target.slot));
@@ -129,6 +129,7 @@ impl Sessions {
     fn enqueue_in_session(
         &mut self,
         queues: &mut Queues,
+        now: u64,
         fast: &mut FastPathPublish<'_>,
         target: &SessionTarget,
         entry: &Entry,
@@ -156,7 +157,7 @@ impl Sessions {
         if let Some(session) = queue.role.session_mut() {
             session.record_enqueued_message(item.sequence);
         }
-        if is_behind && item.expires_at.is_none() {
+        if is_behind && (item.expires_at).is_none_or(|at| queue.timer_covers_expiry(now, at)) {
             queues.update_message_memory_usage(target.session, target.slot);
         } else {
             queues.schedule_queue_at_slot(target.session, target.slot);

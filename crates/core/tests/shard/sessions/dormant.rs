@@ -32,10 +32,10 @@ fn a_session_is_dormant_again_once_its_messages_are_acknowledged() {
         assert_eq!(clients.world.shard.dormant_session_count(), 1);
         let seen = clients.publish(10, 1, "t", "a").join(", ");
         let copy = seen.split_once("copy q1 #").unwrap().1;
-        assert_eq!(copy, format!("{} t a", packet_id + 1));
+        assert_eq!(copy, format!("{packet_id} t a"));
         compact(&mut clients.world.shard);
         assert_eq!(clients.world.shard.dormant_session_count(), 0);
-        clients.puback(10, packet_id + 1);
+        clients.puback(10, packet_id);
     }
 }
 
