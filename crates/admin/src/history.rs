@@ -9,11 +9,14 @@ mod reading;
 mod series;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use menzil_base::config::Protocol;
 use menzil_ingest::Ingest;
 use menzil_links::Links;
 use menzil_model::Map;
 use menzil_node::driver::Node;
+use menzil_node::driver::link::ConnectionHandle;
 use menzil_node::views;
 use parking_lot::RwLock;
 
@@ -171,7 +174,8 @@ fn round(node: &Node, examination: &mut Examination<'_>) -> Round {
         }
     };
     note(Reading::of_node(node));
-    views::connections(node).for_each(|one| note(Reading::of_connection(&one)));
+    let connections = views::connections(node).filter(|one| !is_idle_mqtt_client(&one.link));
+    connections.for_each(|one| note(Reading::of_connection(&one)));
     for shard in node.shards.all() {
         let queues = examination
             .queues(&shard)
@@ -183,6 +187,18 @@ fn round(node: &Node, examination: &mut Examination<'_>) -> Round {
     }
     round
 }
+
+/// Whether an MQTT client has exchanged little more than its handshake and pings. Its samples would
+/// take more memory than its connection.
+fn is_idle_mqtt_client(link: &ConnectionHandle) -> bool {
+    let sum = |one: &AtomicU64, other: &AtomicU64| one.load(Relaxed) + other.load(Relaxed);
+    let of_pings = PING_BYTES * sum(&link.reads, &link.writes);
+    link.protocol == Protocol::Mqtt
+        && sum(&link.bytes_in, &link.bytes_out) <= of_pings + IDLE_BYTES_MAX
+}
+
+const PING_BYTES: u64 = 2;
+const IDLE_BYTES_MAX: u64 = 512;
 
 #[cfg(test)]
 mod tests {

@@ -19,8 +19,6 @@ use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
 use crate::{monitor, stored_clock};
 
-pub use idle::compact_idle_clients;
-
 /// Starts all background tasks.
 pub fn spawn_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
     let own = || Arc::clone(node);

@@ -14,7 +14,7 @@ pub(super) async fn compact_loop(node: Arc<Node>) {
 }
 
 /// Compacts all idle MQTT connections and sessions. It blocks, so async tasks must not call it.
-pub fn compact_idle_clients(node: &Node) {
+fn compact_idle_clients(node: &Node) {
     let links: Vec<_> = (node.connections.lock().values())
         .filter(|link| link.protocol.is_mqtt())
         .cloned()

@@ -419,3 +419,27 @@ fn describe_close(reason: &CloseReason) -> (Logger, String) {
     };
     (log::info, why.to_owned())
 }
+
+#[cfg(test)]
+mod tests {
+    use menzil_node::driver::connection_view::ConnectionInfo;
+    use menzil_node::driver::link::ConnectionHandle;
+    use menzil_node::driver::outbound::Outbound;
+
+    use super::*;
+
+    /// `docs/internals/idle-connections.md` lists all allocations of an idle connection.
+    #[test]
+    fn an_idle_connection_is_small() {
+        let sizes = [
+            // Tokio adds 96 bytes, and rounds up to a multiple of 128.
+            ("task", connection::task_bytes::<Connection>(), 672),
+            ("link", size_of::<ConnectionHandle>(), 352),
+            ("outbound", size_of::<Outbound>(), 48),
+            ("listing", size_of::<ConnectionInfo>(), 144),
+        ];
+        for (name, bytes, bytes_max) in sizes {
+            assert!(bytes <= bytes_max, "the {name} has grown to {bytes} bytes");
+        }
+    }
+}
