@@ -17,6 +17,9 @@ type CowBlock<T> = Arc<Vec<Option<T>>>;
 /// Items per block. The first write to a block after a snapshot copies this many.
 const BLOCK_ITEMS: usize = if cfg!(test) { 2 } else { 32 };
 
+/// Freeing at least 64 KiB makes glibc merge small chunks, and from 128 KiB it uses `mmap` instead.
+const MERGE_TRIGGER_BYTES: usize = 80 << 10;
+
 impl<T> Default for CowSlab<T> {
     fn default() -> Self {
         Self {
@@ -48,6 +51,20 @@ impl<T: Clone> CowSlab<T> {
         self.numbers.remove(number)?;
         let block = self.blocks.get_mut(number / BLOCK_ITEMS)?;
         Arc::make_mut(block).get_mut(number % BLOCK_ITEMS)?.take()
+    }
+
+    /// Has the allocator merge the memory that was freed with the items around this slot.
+    ///
+    /// glibc sets freed small chunks aside, and later merges all of an arena's chunks at once under
+    /// its lock. After 100,000 bindings that stalls the threads of the arena for over 10 ms. A block
+    /// is normally in the same arena as its items' data, so growing and shrinking it after each
+    /// batch of removals spreads that work.
+    pub(crate) fn merge_free_memory_near(&mut self, number: usize) {
+        let block = self.blocks.get_mut(number / BLOCK_ITEMS);
+        if let Some(block) = block.and_then(Arc::get_mut) {
+            block.reserve_exact(MERGE_TRIGGER_BYTES / size_of::<Option<T>>());
+            std::hint::black_box(&mut *block).shrink_to(BLOCK_ITEMS);
+        }
     }
 
     pub(crate) fn get(&self, number: usize) -> Option<&T> {

@@ -3,8 +3,8 @@
 //! A node can have any number of bindings, and freeing them all at once would stall the shard.
 //! Deletion therefore releases the name and marks the node as undeclared. Its bindings become
 //! *dead*: they route nothing and are not listed. Their memory is freed in steps, with a pause after
-//! each. Every new binding also frees a dead one, so dead bindings cannot accumulate. Large indexes
-//! and lists, which can only be freed as a whole, go to the I/O driver's [`Disposer`].
+//! each. Every new binding also frees a dead one, so dead bindings cannot accumulate. The emptied
+//! tables of a large node can only be freed as a whole, and go to the I/O driver's [`Disposer`].
 
 use std::collections::VecDeque;
 
@@ -107,11 +107,14 @@ impl Topology {
 
     /// Frees a bounded number of deleted nodes and bindings.
     pub fn run_cleanup(&mut self) {
-        self.cleanup_with_budget(CLEANUP_STEP_BUDGET);
+        if let Some(slot) = self.cleanup_with_budget(CLEANUP_STEP_BUDGET) {
+            self.bindings.merge_free_memory_near(slot);
+        }
     }
 
-    fn cleanup_with_budget(&mut self, cost: usize) {
-        let mut left = cost;
+    /// Returns the slot of the last binding that it freed.
+    fn cleanup_with_budget(&mut self, cost: usize) -> Option<usize> {
+        let (mut left, mut last) = (cost, None);
         while left > 0
             && let Some(number) = self.removal.deleted_nodes.front().copied()
         {
@@ -120,6 +123,7 @@ impl Topology {
                 let cost = record.map_or(1, |record| binding_cleanup_cost(&record.binding));
                 left = left.saturating_sub(cost);
                 self.remove_binding(binding);
+                last = Some(binding);
             } else {
                 left -= 1;
                 self.removal.deleted_nodes.pop_front();
@@ -133,6 +137,7 @@ impl Topology {
         if self.removal.deleted_nodes.is_empty() {
             self.removal.deleted_nodes = VecDeque::new();
         }
+        last
     }
 
     /// Returns the filter that excludes deleted destinations.
@@ -179,8 +184,9 @@ impl Topology {
         let disposer = self.removal.disposer_for(point);
         if let NodeRole::Exchange(exchange) = &mut point.role {
             self.definitions.remove(exchange.definition_slot);
-            if let Some(dispose) = disposer {
-                // The default exchange's index is empty and ignores removals.
+            if let (Some(dispose), BindingIndex::Single(_)) = (disposer, &exchange.index) {
+                // Each removal from this index shifts a sorted list. The default exchange's index
+                // is empty and ignores removals.
                 let index = std::mem::replace(&mut exchange.index, BindingIndex::Default);
                 dispose(Box::new(index));
             }

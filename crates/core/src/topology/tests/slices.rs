@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 
 use super::*;
 use crate::topology::explain::{Explanation, TopologyReader, explain_in_slices};
+use crate::topology::index::binding_order_matters;
 
 thread_local! {
     static DISPOSED: Cell<usize> = const { Cell::new(0) };
@@ -29,7 +30,7 @@ fn bind_keys(topology: &mut Topology, source: u64, prefix: &str, count: usize) {
 }
 
 #[test]
-fn the_index_and_the_lists_of_a_large_exchange_go_to_the_disposer() {
+fn the_tables_of_a_large_exchange_go_to_the_disposer() {
     for kind in [
         ExchangeKind::Direct,
         ExchangeKind::Fanout,
@@ -44,7 +45,8 @@ fn the_index_and_the_lists_of_a_large_exchange_go_to_the_disposer() {
         assert_eq!(routed_ids(&topology, 1, "7", None), [1]);
         DISPOSED.set(0);
         topology.delete_exchange(ExchangeId(1));
-        assert_eq!(DISPOSED.get(), 1, "{kind:?}");
+        let is_single = binding_order_matters(&exchange_definition(1, "x", kind));
+        assert_eq!(DISPOSED.replace(0), usize::from(is_single), "{kind:?}");
         topology.declare_exchange(exchange_definition(2, "x", kind));
         assert!(routed_ids(&topology, 2, "7", None).is_empty());
         assert_eq!(topology.binding_count(), 0);
@@ -52,9 +54,9 @@ fn the_index_and_the_lists_of_a_large_exchange_go_to_the_disposer() {
             topology.check_invariants();
             topology.run_cleanup();
         }
-        assert_eq!((DISPOSED.get(), topology.bindings.len()), (2, 0));
+        assert_eq!((DISPOSED.get(), topology.bindings.len()), (1, 0));
         topology.delete_exchange(ExchangeId(2));
-        assert_eq!(DISPOSED.get(), 2, "a small exchange is freed in place");
+        assert_eq!(DISPOSED.get(), 1, "a small exchange is freed in place");
     }
 }
 
