@@ -292,7 +292,11 @@ impl Shard {
     /// other work in between, and then [`Shard::freeze_draft`].
     pub fn draft(&mut self) -> Draft {
         self.queues.by_id.track_changes();
-        Draft::default()
+        Draft {
+            // Growing it would copy all snapshots under the lock.
+            queues: Vec::with_capacity(self.queues.by_id.slot_count() + QUEUES_PER_COPY),
+            batches: 0,
+        }
     }
 
     /// Copies a batch of queues. Returns true if another batch should be copied before the
