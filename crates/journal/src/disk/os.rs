@@ -377,12 +377,17 @@ impl DiskFile for OsFile {
     }
 
     /// The kernel reads ahead without blocking a thread, and its copy serves all readers.
+    ///
+    /// Cached pages do not outlive their contents: the kernel invalidates those that a direct write
+    /// covers, and a segment is evicted before it is reused. A reused segment also has a new salt,
+    /// so its old records would fail their checksums.
     #[cfg(target_os = "linux")]
     fn expect_replays(&self, is_complete: bool) {
-        let below = if is_complete {
-            u64::MAX
-        } else {
-            (self.end.load(Ordering::SeqCst)).saturating_sub(APPEND_DISTANCE_BYTES)
+        let below = match self.end.load(Ordering::SeqCst) {
+            _ if is_complete => u64::MAX,
+            // The end of the log is unknown until the first append through this handle.
+            u64::MAX => 0,
+            end => end.saturating_sub(APPEND_DISTANCE_BYTES),
         };
         if self.replayed_below.fetch_max(below, Ordering::Relaxed) == 0 && below > 0 {
             // Doubles the kernel's read-ahead. A failure affects only performance.
