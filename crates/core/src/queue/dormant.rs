@@ -110,17 +110,46 @@ impl DormantSession {
 impl Queue {
     /// Whether this is an MQTT session whose whole state fits in a [`DormantSession`].
     pub(super) fn is_idle_session(&self) -> bool {
-        (self.role.session()).is_some_and(|session| {
+        let Self {
+            role,
+            index,
+            consumers,
+            groups,
+            pending_dead_letters,
+            requeuing,
+            overdue,
+            windows,
+            annotations,
+            // A dormant session keeps these.
+            next_sequence: _,
+            content: _,
+            counters: _,
+            mark: _,
+            delivery_counters: _,
+            entries_at_start: _,
+            timer: _,
+            definition: _,
+            settings: _,
+            unused_since: _,
+            moved: _,
+            // These never change in a session.
+            order: _,
+            default_class: _,
+            owner: _,
+            exclusive_consumer: _,
+            lag: _,
+        } = self;
+        (role.session()).is_some_and(|session| {
             session.is_idle() && session.subscriptions.len() <= SUBSCRIPTIONS_MAX
-        }) && self.index.len() == 0
-            && !self.index.is_reading_from_disk()
-            && self.consumers.has_no_consumers()
-            && self.groups.is_none()
-            && self.pending_dead_letters.is_none()
-            && self.requeuing.is_none()
-            && self.overdue.is_none()
-            && self.windows.is_none()
-            && self.annotations.is_none()
+        }) && index.len() == 0
+            && !index.is_reading_from_disk()
+            && consumers.has_no_consumers()
+            && groups.is_none()
+            && pending_dead_letters.is_none()
+            && requeuing.is_none()
+            && overdue.is_none()
+            && windows.is_none()
+            && annotations.is_none()
     }
 
     /// Passes each counter, position and time of a session's queue to `visit`, in a fixed order.
