@@ -135,6 +135,15 @@ impl SocketOutput {
     }
 }
 
+#[inline]
+fn lock<T>(mutex: &Mutex<T>, may_wait: bool) -> Option<MutexGuard<'_, T>> {
+    if may_wait {
+        Some(mutex.lock())
+    } else {
+        mutex.try_lock()
+    }
+}
+
 /// An outbound, locked.
 pub(crate) type OutboundGuard = ArcMutexGuard<RawMutex, Outbound>;
 
@@ -319,9 +328,20 @@ impl ConnectionHandle {
     pub fn flush(self: &Arc<Self>, node: &Node) {
         self.needs_flush.store(false, Ordering::Release);
         self.combiner.enter(
-            || self.write_pending(node),
+            || _ = self.write_pending(node, true),
             || self.defer_to_connection_task(),
         );
+    }
+
+    /// As [`ConnectionHandle::flush`], but returns false instead of waiting for a batch that holds
+    /// the outbound. The caller must then have the connection flushed.
+    pub(crate) fn try_flush(self: &Arc<Self>, node: &Node) -> bool {
+        let mut is_flushed = true;
+        self.combiner.enter(
+            || is_flushed &= self.write_pending(node, false),
+            || self.defer_to_connection_task(),
+        );
+        is_flushed
     }
 
     /// Whether any output is unsent. Unlike `pending_bytes`, this includes output that another
@@ -371,11 +391,16 @@ impl ConnectionHandle {
 
     /// Writes until nothing is left or the socket is full. The outbound is locked only to take its
     /// bytes, so a thread with output for the connection never waits for a write.
-    fn write_pending(self: &Arc<Self>, node: &Node) {
-        let mut sending = self.sending.lock();
+    /// Returns false if it stopped at a lock because it may not wait.
+    fn write_pending(self: &Arc<Self>, node: &Node, may_wait: bool) -> bool {
+        let Some(mut sending) = lock(&self.sending, may_wait) else {
+            return false;
+        };
         let (mut has_sent, mut oversized) = (false, 0);
         let (pending, failed) = loop {
-            let mut outbound = self.outbound.lock();
+            let Some(mut outbound) = lock(&self.outbound, may_wait) else {
+                return false;
+            };
             match self.shard() {
                 Some(shard) => self.release(shard, &mut outbound),
                 None => outbound.flush(),
@@ -423,6 +448,7 @@ impl ConnectionHandle {
         if failed || before > most && pending <= most {
             self.wake.notify_one();
         }
+        true
     }
 
     /// Releases committed output. The link joins the waiting list before the commit index is read
