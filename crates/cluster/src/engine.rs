@@ -270,6 +270,15 @@ impl<D: Disk> Engine<D> {
         Ok(!self.dirty.is_empty())
     }
 
+    /// As [`Engine::turn`], but the facts of a shard that is in a batch of commands are left for the
+    /// next turn. Only the end of a leadership still waits for that batch.
+    pub fn turn_without_waiting(&mut self, now_ms: u64) -> Result<bool, String> {
+        self.shared.may_wait = false;
+        let has_more = self.turn(now_ms);
+        self.shared.may_wait = true;
+        has_more
+    }
+
     pub fn take_events(&mut self) -> Vec<Event> {
         std::mem::take(&mut self.shared.events)
     }

@@ -118,6 +118,8 @@ pub(crate) struct Shared<D: Disk> {
     pub(crate) has_new_claims: bool,
     /// See [`crate::Engine::require_approval`].
     pub(crate) needs_approval: bool,
+    /// False during [`crate::Engine::turn_without_waiting`].
+    pub(crate) may_wait: bool,
 }
 
 impl<D: Disk> Shared<D> {
@@ -251,12 +253,12 @@ impl<D: Disk> Replica<D> {
         self.handle_ready(shared)?;
         let has_more = self.apply(shared)?;
         self.promote(shared);
-        self.propose(crate::proposal::Urgency::Now, shared);
+        let is_postponed = !self.propose(crate::proposal::Urgency::Now, shared);
         self.handle_ready(shared)?;
         self.check_leadership(shared);
         self.request_snapshots(shared);
         self.request_reads(shared);
         self.evict(shared);
-        Ok(has_more || self.can_apply())
+        Ok(has_more || is_postponed || self.can_apply())
     }
 }

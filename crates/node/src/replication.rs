@@ -9,7 +9,8 @@
 //! ```
 //! A step runs on the thread that has the work, or on the replication thread (`cluster/inbox.rs`).
 //!
-//! Invariant: a step never waits for a shard's mutex, a socket or a commit.
+//! Invariant: a step never waits for a shard's mutex, a socket or a commit. Outside the replication
+//! thread it does not wait for disk space either, and for a batch only when a leadership ends.
 
 mod availability;
 mod engine_loop;

@@ -117,23 +117,31 @@ impl<D: Disk> Replica<D> {
         self.wake();
     }
 
-    /// Proposes the buffered facts, if they are at least that urgent.
-    pub(super) fn propose(&mut self, least: Urgency, shared: &mut Shared<D>) {
-        let Some(lead) = &self.lead else { return };
+    /// Proposes the buffered facts, if they are at least that urgent. Returns false if that is
+    /// postponed.
+    pub(super) fn propose(&mut self, least: Urgency, shared: &mut Shared<D>) -> bool {
+        let Some(lead) = &self.lead else { return true };
         let has_window = least < Urgency::Now || lead.proposed.len() < UNCOMMITTED_ENTRIES;
-        self.propose_with(None, shared, |buffer| has_window && buffer.urgency >= least);
+        self.propose_with(None, shared, |buffer| has_window && buffer.urgency >= least)
     }
 
     /// Proposes the sealed entries, the open one if `seals` says so, and a change of membership.
+    /// Returns false, and does nothing, if the turn may not wait and a batch holds the buffer.
     pub(super) fn propose_with(
         &mut self,
         mut members: Option<Members>,
         shared: &mut Shared<D>,
         seals: impl FnOnce(&Buffer) -> bool,
-    ) {
+    ) -> bool {
         self.check_leadership(shared);
-        let Some(lead) = &mut self.lead else { return };
-        let mut buffer = lead.leadership.buffer.lock();
+        let Some(lead) = &mut self.lead else {
+            return true;
+        };
+        let buffer = &lead.leadership.buffer;
+        let waited = || shared.may_wait.then(|| buffer.lock());
+        let Some(mut buffer) = buffer.try_lock().or_else(waited) else {
+            return false;
+        };
         if buffer.urgency != Urgency::Never && seals(&buffer) {
             buffer.seal(true);
         }
@@ -171,6 +179,7 @@ impl<D: Disk> Replica<D> {
                 self.demote(shared);
             }
         }
+        true
     }
 
     /// Ends the leadership and asks another voter to take over. False if it cannot.

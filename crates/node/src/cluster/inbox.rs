@@ -42,7 +42,11 @@ struct State {
 }
 
 /// The right to step the engine, until it is dropped.
-pub(crate) struct Step<'a>(&'a Inbox);
+pub(crate) struct Step<'a> {
+    inbox: &'a Inbox,
+    /// It runs outside the replication thread.
+    pub(crate) is_inline: bool,
+}
 
 impl Inbox {
     /// Queues inputs. The caller then calls [`Inbox::step_or_wake`].
@@ -96,7 +100,10 @@ impl Inbox {
         let is_idle = !(state.is_stepping || state.is_woken || state.is_closed);
         if is_idle && bytes.saturating_add(state.bytes as u64) <= INLINE_BYTES_MAX {
             state.is_stepping = true;
-            return Some(Step(self));
+            return Some(Step {
+                inbox: self,
+                is_inline: true,
+            });
         }
         drop(state);
         self.wake();
@@ -112,13 +119,20 @@ impl Inbox {
         state.is_woken = true;
         (self.arrived).wait_while(&mut state, |state| state.is_stepping);
         (state.is_woken, state.is_stepping) = (false, true);
-        (!state.is_closed).then(|| Step(self))
+        (!state.is_closed).then(|| Step {
+            inbox: self,
+            is_inline: false,
+        })
     }
 }
 
 impl Step<'_> {
     pub(crate) fn take_inputs(&self) -> Vec<Input> {
-        let mut state = self.0.state.lock();
+        let mut state = self.inbox.state.lock();
+        if self.is_inline && state.bytes as u64 > INLINE_BYTES_MAX {
+            // They came after the step began, and the thread that queued them asks for another.
+            return Vec::new();
+        }
         state.bytes = 0;
         std::mem::take(&mut state.inputs)
     }
@@ -130,12 +144,12 @@ impl Drop for Step<'_> {
         if std::thread::panicking() {
             stop_node("replication failed: this is a bug, please report it");
         }
-        let mut state = self.0.state.lock();
+        let mut state = self.inbox.state.lock();
         state.is_stepping = false;
         let is_woken = state.is_woken;
         drop(state);
         if is_woken {
-            self.0.arrived.notify_one();
+            self.inbox.arrived.notify_one();
         }
     }
 }
@@ -178,6 +192,13 @@ mod tests {
         let during = inline(0);
         assert!(running.map(drop).is_some());
         assert_eq!((during, woken()), (None, Some(vec![Input::Lost(1)])));
+
+        let running = inbox.try_begin_step(0).unwrap();
+        inbox.push(vec![frame(INLINE_BYTES_MAX + 1)]);
+        let taken = running.take_inputs();
+        drop(running);
+        assert_eq!((taken, inline(0)), (Vec::new(), None));
+        assert_eq!(woken(), Some(vec![frame(INLINE_BYTES_MAX + 1)]));
 
         inbox.close();
         assert!(inbox.begin_step(never()).is_none());

@@ -25,6 +25,9 @@ use crate::driver::shard_driver::{FlushList, ShardDriver};
 const TICK: Duration = Duration::from_millis(TICK_MS);
 /// The size at which a frame is sent without waiting for the engine's remaining messages.
 const FRAME_BYTES: usize = 1 << 20;
+/// The prepared disk space that a step outside the replication thread needs, so that it never has
+/// to prepare a segment. It covers the records of the largest input of such a step.
+const INLINE_ROOM_BYTES: u64 = 2 << 20;
 
 /// Channels to the worker threads. They end when this is dropped, so a failed send can be ignored.
 pub(super) struct Workers {
@@ -58,6 +61,9 @@ pub(super) fn enable_inline_steps(node: &Arc<Node>, cluster: &Cluster, workers: 
         if let Some((node, workers)) = node.upgrade().zip(workers.upgrade())
             && let Some(cluster) = &node.cluster
         {
+            if !node.journal.has_reserve(INLINE_ROOM_BYTES) {
+                return cluster.inbox.wake();
+            }
             // Any step may have to propose or commit all of these.
             let bytes = bytes.saturating_add(cluster.uncommitted.bytes());
             let Some(step) = cluster.inbox.try_begin_step(bytes) else {
@@ -88,7 +94,13 @@ fn run_step(
         engine.set_resources(resources(node));
         engine.tick(now_ms);
     }
-    let has_more = received.and_then(|()| engine.turn(now_ms));
+    let has_more = received.and_then(|()| {
+        if step.is_inline {
+            engine.turn_without_waiting(now_ms)
+        } else {
+            engine.turn(now_ms)
+        }
+    });
     let has_more = has_more.unwrap_or_else(|why| stop_node(&why));
     let (events, is_current) = (engine.take_events(), engine.is_current(GroupId::CATALOG));
     let lacks_room = engine.lacks_room();

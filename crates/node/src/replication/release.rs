@@ -1,7 +1,7 @@
 //! Sends the output that waited for a commit.
 //!
 //! The thread that found the commit writes a few short replies itself. Anything that can take
-//! longer, or that needs a command of the shard, goes to the release thread.
+//! longer, or that could wait for the shard or one of its batches, goes to the release thread.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -39,13 +39,16 @@ pub(super) fn committed(node: &Node, shards: &[Arc<ShardDriver>], thread: &Sende
 fn write_replies(node: &Node, link: &Arc<ConnectionHandle>) -> bool {
     // A flush lasts as long as output keeps coming, as it can for a consumer.
     let has_deliveries = || link.has_drained(1);
-    if has_deliveries() || link.pending_bytes.load(Ordering::Acquire) > INLINE_BYTES_MAX {
+    // The flush of an MQTT connection locks the shard to report an oversized message.
+    if link.protocol.accepts_mqtt()
+        || has_deliveries()
+        || link.pending_bytes.load(Ordering::Acquire) > INLINE_BYTES_MAX
+    {
         return false;
     }
     link.clear_awaits_commit();
-    link.flush(node);
     // The next flush finds the requests again.
-    !link.take_has_requests() && !has_deliveries()
+    link.try_flush(node) && !link.take_has_requests() && !has_deliveries()
 }
 
 /// The release thread.
