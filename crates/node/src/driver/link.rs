@@ -397,9 +397,9 @@ impl ConnectionHandle {
             return false;
         };
         let (mut has_sent, mut oversized) = (false, 0);
-        let (pending, failed) = loop {
+        let outcome = loop {
             let Some(mut outbound) = lock(&self.outbound, may_wait) else {
-                return false;
+                break None;
             };
             match self.shard() {
                 Some(shard) => self.release(shard, &mut outbound),
@@ -430,11 +430,11 @@ impl ConnectionHandle {
             drop(outbound);
             if is_idle {
                 sending.shrink();
-                break (0, failed);
+                break Some((0, failed));
             }
             has_sent = !self.broken.load(Ordering::Acquire) && self.write(&mut sending);
             if !has_sent {
-                break (waits as u64, failed);
+                break Some((waits as u64, failed));
             }
         };
         drop(sending);
@@ -443,6 +443,9 @@ impl ConnectionHandle {
         {
             shard.report_oversized(node, self.id, oversized);
         }
+        let Some((pending, failed)) = outcome else {
+            return false;
+        };
         let before = self.pending_bytes.swap(pending, Ordering::AcqRel);
         let most = node.outbox_bytes_max();
         if failed || before > most && pending <= most {
