@@ -32,6 +32,10 @@ struct DormantSlot {
     copy: OnceLock<Box<Queue>>,
 }
 
+#[expect(
+    clippy::trivially_copy_pass_by_ref,
+    reason = "lookups take their key as other maps do"
+)]
 impl QueueTable {
     /// Creates an empty table. The arguments are those with which sessions are created.
     pub(crate) fn new(page_entries: usize, page_budget: Arc<IndexMemoryBudget>) -> Self {

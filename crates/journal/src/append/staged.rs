@@ -25,6 +25,7 @@ thread_local! {
 
 impl StagedAppends {
     /// Returns an empty buffer.
+    #[expect(clippy::unnecessary_box_returns, reason = "the box is reused")]
     pub(crate) fn take_spare() -> Box<Self> {
         let spare = SPARE.try_with(Cell::take).ok().flatten();
         spare.unwrap_or_default()

@@ -246,7 +246,7 @@ fn readers_of_the_same_entries_share_one_read_and_one_copy() {
     assert_eq!(broker.entries_read, 60);
     assert_eq!(broker.shard.shared_stream_bytes(), 0);
     for (reader, received) in &broker.received {
-        assert_eq!(broker.offsets(*reader), Vec::from_iter(0..240));
+        assert_eq!(broker.offsets(*reader), (0..240).collect::<Vec<_>>());
         assert_eq!(received.addresses.len(), 60);
         assert_eq!(received.addresses, broker.received[&0].addresses);
     }
@@ -267,7 +267,7 @@ fn a_reader_near_the_end_needs_no_disk_read_and_a_stalled_one_holds_limited_memo
     }
     broker.credit(1, u16::MAX);
     broker.settle();
-    assert_eq!(broker.offsets(1), Vec::from_iter(0..300));
+    assert_eq!(broker.offsets(1), (0..300).collect::<Vec<_>>());
     assert!(broker.entries_read > 0);
 }
 
@@ -316,7 +316,7 @@ proptest! {
         broker.settle();
         let end = broker.published.len() as u64;
         for (reader, start) in (0..).zip(starts) {
-            prop_assert_eq!(broker.offsets(reader), Vec::from_iter(start..end));
+            prop_assert_eq!(broker.offsets(reader), (start..end).collect::<Vec<_>>());
         }
         prop_assert_eq!(broker.shard.shared_stream_bytes(), 0);
     }

@@ -218,7 +218,7 @@ pub trait TopologyReader {
 }
 
 impl TopologyReader for Topology {
-    fn read<T>(&self, read: impl FnOnce(&Topology) -> T) -> T {
+    fn read<T>(&self, read: impl FnOnce(&Self) -> T) -> T {
         read(self)
     }
 }
