@@ -107,9 +107,9 @@ CASES = [
     *(Case(f"{library}-pinned", library, BOTH, pinned=True, rounds=1, before=False) for library in LIBRARIES),
 
     Case("drain", "amqp --scenario drain --messages 1M", peer_arguments="--messages 100k", fresh=True),
-    # The warm-up lets the broker finish storing the bindings.
-    *(timed(f"delete-{kind}", f"delete-exchange --exchange {kind} --warmup 2", peer_arguments="--bindings 2000",
-            fresh=True) for kind in ("topic", "direct", "headers")),
+    # The warm-up lets the broker finish storing the bindings, and the measured time covers freeing them.
+    *(Case(f"delete-{kind}", f"amqp --scenario delete-exchange --exchange {kind} --warmup 2 --seconds 5",
+           peer_arguments="--bindings 2000", fresh=True) for kind in ("topic", "direct", "headers")),
     timed("beside-small", "beside-bulk --size 100", BOTH, fresh=True),
     timed("beside-bulk", "beside-bulk", BOTH, fresh=True, long=True),
     timed("confirm-16k", "confirm --size 16k", BOTH, fresh=True),

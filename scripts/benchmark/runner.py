@@ -242,7 +242,7 @@ class Runner:
         cores = "0" if case.pinned else ",".join(map(str, os.sched_getaffinity(0)))
         subprocess.run(["taskset", "-a", "-c", "-p", cores, str(pid)], check=True, stdout=subprocess.DEVNULL)
         if case.vhosts:
-            return self._load_vhosts(case, name, node, pid)
+            return self.load_vhosts(case, name, node, pid)
         if case.tls:
             address = node.tls_address(case.protocol)
             target = ["--uri", f"amqps://{address}"] if case.protocol == "amqp" else ["--tls", "--connect", address]
@@ -252,7 +252,7 @@ class Runner:
         result = self._load(case, name, target, pid, node.data)
         return result | recover(node, result["confirmed"]) if case.recovery else result
 
-    def _load_vhosts(self, case: Case, name: str, node: Any, pid: int) -> Result:
+    def load_vhosts(self, case: Case, name: str, node: Any, pid: int) -> Result:
         """One generator for each virtual host. Each of them reports the CPU time of the whole broker."""
         vhosts = [f"busy-{number}" for number in range(case.vhosts)]
         for vhost in vhosts:

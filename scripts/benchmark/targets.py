@@ -64,8 +64,8 @@ TARGETS = [
     Target("Quiet publisher beside 16 KiB bulk", "beside-bulk", BULK_RATE, 0.8),
     *(Target(f"Confirms while a {kind} exchange is deleted", f"delete-{kind}", MAX, 1 / 10)
       for kind in ("topic", "direct", "headers")),
-    # The share of the CPU under node-wide locks, which is to stay below 5 %, needs a profile of this case.
-    Target("Four busy virtual hosts (lock share not measured)", "vhosts", RATE, 1),
+    # The share of the CPU under node-wide locks, which is to stay below 5 %, comes from `scripts/bench locks`.
+    Target("Four busy virtual hosts", "vhosts", RATE, 1),
     Target("Draining a backlog of a million", "drain", DRAIN_RATE, 1.5),
     *(Target(f"Cluster, one confirm at a time, {place}", case, figure, 2 / 3)
       for place, case in (("on the leader", "cluster-one"), ("on a follower", "cluster-one-follower"))
