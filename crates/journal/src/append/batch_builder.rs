@@ -1,7 +1,8 @@
 //! Splits the records of a commit into batches, and computes their checksums for their offsets.
 //!
 //! This module does no I/O. Invariant: a batch takes whole records in order, as many as fit in the
-//! segment and in [`BATCH_BYTES_MAX`], and every record in it has its checksums.
+//! segment and in [`BATCH_BYTES_MAX`], and [`BatchBuilder::seal`] gives every record in it its
+//! checksums. They are computed beforehand, so that readers of the buffer need not wait for that.
 
 use std::io::IoSlice;
 
@@ -35,6 +36,8 @@ pub(crate) struct WriteTarget {
 pub(crate) struct BatchBuilder {
     /// The batch's records, as byte ranges of the record buffer: chunk number, start and end.
     slices: Vec<(usize, usize, usize)>,
+    /// The checksums and the size of each record, in order.
+    checksums: Vec<(record::Checksums, usize)>,
     /// The offsets and reference counts of each shard's records. Only the first `used` elements are
     /// valid; the rest are kept for their allocations.
     runs: Vec<(ShardId, ShardRecords)>,
@@ -61,11 +64,12 @@ impl BatchBuilder {
     /// Fills the batch with as many records as fit, starting at the cursor.
     pub(crate) fn fill_from_buffer(
         &mut self,
-        buffer: &mut RecordBuffer,
+        buffer: &RecordBuffer,
         cursor: &mut BufferCursor,
         target: WriteTarget,
     ) {
         self.slices.clear();
+        self.checksums.clear();
         self.records = 0;
         self.used = 0;
         self.recent = 0;
@@ -74,7 +78,7 @@ impl BatchBuilder {
         self.length = batch::HEADER_BYTES;
         self.classes = RecordClassSet::default();
         self.overflow_bytes = 0;
-        while let Some(chunk) = buffer.chunk_mut(cursor.chunk) {
+        while let Some(chunk) = buffer.chunk(cursor.chunk) {
             let start = cursor.at;
             self.fill_from_chunk(chunk, cursor, target);
             if cursor.at > start {
@@ -90,13 +94,8 @@ impl BatchBuilder {
         }
     }
 
-    fn fill_from_chunk(
-        &mut self,
-        chunk: &mut [u8],
-        cursor: &mut BufferCursor,
-        target: WriteTarget,
-    ) {
-        while let Some(rest) = chunk.get_mut(cursor.at..)
+    fn fill_from_chunk(&mut self, chunk: &[u8], cursor: &mut BufferCursor, target: WriteTarget) {
+        while let Some(rest) = chunk.get(cursor.at..)
             && let Some(header) = record::RecordHeader::decode_unchecked(rest)
         {
             if self.length + header.size() > target.room || self.length >= BATCH_BYTES_MAX {
@@ -104,14 +103,10 @@ impl BatchBuilder {
                 return;
             }
             let offset = target.offset + self.length;
-            // A payload whose checksum happens to be 0 is only summed twice.
-            let sealed = if header.payload_crc == 0 {
-                record::write_checksums(rest, offset, target.salt)
-            } else {
-                record::seal(rest, offset, target.salt)
-            };
-            debug_assert!(sealed.is_some(), "a pending record is whole");
-            let references = sealed.unwrap_or(0);
+            let computed = record::Checksums::compute(rest, offset, target.salt);
+            debug_assert!(computed.is_some(), "a pending record is whole");
+            let (checksums, references) = computed.unwrap_or_default();
+            self.checksums.push((checksums, to_usize(header.size())));
             let slot = self.find_or_add_shard(header.position.shard);
             if let Some((_, run)) = self.runs.get_mut(slot) {
                 let offset = to_u32(to_usize(offset));
@@ -121,6 +116,21 @@ impl BatchBuilder {
             self.classes.insert(header.class);
             self.length += header.size();
             cursor.at += to_usize(header.size());
+        }
+    }
+
+    /// Writes the checksums into the batch's records.
+    #[inline(never)] // `scripts/bench locks` looks for this function.
+    pub(crate) fn seal(&mut self, buffer: &mut RecordBuffer) {
+        let mut records = self.checksums.drain(..);
+        for &(chunk, mut at, end) in &self.slices {
+            let chunk = buffer.chunk_mut(chunk).unwrap_or_default();
+            while at < end
+                && let Some((checksums, size)) = records.next()
+            {
+                checksums.write(chunk.get_mut(at..).unwrap_or_default());
+                at += size;
+            }
         }
     }
 

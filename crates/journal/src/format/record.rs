@@ -139,11 +139,41 @@ pub(crate) fn payload<'a>(record: &'a [u8], header: &RecordHeader) -> Option<&'a
     record.get(HEADER..HEADER.checked_add(to_usize(u64::from(header.length)))?)
 }
 
-/// Computes both checksums of the record at the start of `record`, for the given file offset.
-/// Returns the record's reference count.
+/// The two checksums of a record, as its header stores them.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Checksums([u8; 8]);
+
+impl Checksums {
+    /// Computes the checksums of the record at the start of `record`, for the given file offset,
+    /// and returns them with the record's reference count. A payload's checksum that is already
+    /// there is kept; one that happens to be 0 is only computed twice.
+    #[inline]
+    pub(crate) fn compute(record: &[u8], offset: u64, salt: u64) -> Option<(Self, u32)> {
+        let mut header = *record.first_chunk::<HEADER>()?;
+        let mut payload_crc = u32_at(&header, PAYLOAD_CRC)?;
+        if payload_crc == 0 {
+            payload_crc = checksum(payload(record, &RecordHeader::decode_unchecked(record)?)?);
+            // As a whole word, for the reason given in `header_crc`.
+            let word = u64::from(u32_at(&header, 8)?) | u64::from(payload_crc) << 32;
+            write_field(&mut header, 8, &word.to_le_bytes());
+        }
+        let both = u64::from(payload_crc) | u64::from(header_crc(&header, offset, salt)) << 32;
+        Some((Self(both.to_le_bytes()), u32_at(&header, HEADER_CRC)?))
+    }
+
+    /// Seals the record at the start of `record`.
+    #[inline]
+    pub(crate) fn write(self, record: &mut [u8]) {
+        write_field(record, PAYLOAD_CRC, &self.0);
+    }
+}
+
+/// Seals the record at the start of `record`, for the given file offset. Returns the record's
+/// reference count.
 pub(crate) fn write_checksums(record: &mut [u8], offset: u64, salt: u64) -> Option<u32> {
-    write_payload_checksum(record)?;
-    seal(record, offset, salt)
+    let (checksums, references) = Checksums::compute(record, offset, salt)?;
+    checksums.write(record);
+    Some(references)
 }
 
 /// Computes the checksum of the payload, which does not depend on the record's offset.
@@ -153,14 +183,6 @@ pub(crate) fn write_payload_checksum(record: &mut [u8]) -> Option<()> {
     let payload_crc = checksum(payload(record, &header)?);
     write_field(record, PAYLOAD_CRC, &payload_crc.to_le_bytes());
     Some(())
-}
-
-/// As [`write_checksums`], for a record that has the checksum of its payload.
-#[inline]
-pub(crate) fn seal(record: &mut [u8], offset: u64, salt: u64) -> Option<u32> {
-    let references = u32_at(record, HEADER_CRC)?;
-    write_header_checksum(record, offset, salt)?;
-    Some(references)
 }
 
 /// Recomputes only the header checksum, for a record that is copied to another file or offset.

@@ -259,7 +259,7 @@ impl<D: Disk> Journal<D> {
         };
         loop {
             (writer.builder).fill_from_buffer(
-                &mut write_lock(&self.in_flight),
+                &read_lock(&self.in_flight),
                 &mut progress.cursor,
                 target,
             );
@@ -268,6 +268,7 @@ impl<D: Disk> Journal<D> {
             }
             target = self.roll_segment(writer, writer.builder.overflow_bytes)?;
         }
+        writer.builder.seal(&mut write_lock(&self.in_flight));
         commit.bytes += self.write_batch(writer, target)?;
         self.advance_committed_indexes(&writer.builder, commit);
         if writer.builder.overflow_bytes > 0 {

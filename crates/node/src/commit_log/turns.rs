@@ -155,11 +155,11 @@ impl Backlog {
 
 /// A quiet client waits about as long as the disk takes to write this much. With less, the fixed
 /// cost of a sync takes more than a fifth of a bulk publisher's rate.
-const SHARED_BYTES_MIN: u64 = 960 << 10;
+const SHARED_BYTES_MIN: u64 = 1536 << 10;
 /// The limit is at least what a fast disk could write in the time of the shortest commit.
 const BYTES_PER_MICROSECOND: u64 = 1000;
 /// Without a quiet client, the limit is this many times higher: enough to keep every batch full.
-const ALONE_FACTOR: u64 = 8;
+const ALONE_FACTOR: u64 = 5;
 /// How long a client counts as quiet or as a bulk publisher after it last behaved like one.
 const MEMORY_MS: u64 = 2000;
 /// Shorter than the shortest heartbeat timeout and the alarm for a stalled disk.
