@@ -516,6 +516,13 @@ pub struct Settings {
     pub cluster_log_bytes: Size,
     /// The silence after which a cluster node counts as down. Default 1000.
     pub cluster_node_timeout_ms: u64,
+    /// Whether AMQP 0-9-1 and MQTT connections stay open when their leader changes. Default true.
+    pub cluster_keep_connections: bool,
+    /// How long such a connection waits for a new leader. Default 30.
+    pub cluster_leader_wait_seconds: u64,
+    /// The transient messages and client state that a planned change of leader moves. Default
+    /// 256 MiB.
+    pub cluster_move_bytes_max: Size,
     /// Memory for queued messages per virtual host, capped at a third of the memory watermark.
     /// Default 64 MiB.
     pub body_cache_bytes: Size,

@@ -44,6 +44,8 @@ pub use api::mqtt::{
 };
 #[doc(hidden)]
 pub use api::mqtt::{import as mqtt_import, ordered as ordered_rules};
+#[doc(hidden)]
+pub use api::resume;
 pub use api::stream::{
     Chunk, ChunkContent, Pairs, StartOffset, StreamAction, StreamEntry, StreamError, StreamOutput,
     StreamPublish, StreamReply,

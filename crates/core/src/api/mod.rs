@@ -12,6 +12,7 @@ pub(crate) mod mqtt;
 mod outbox;
 mod permission;
 mod refusal;
+pub mod resume;
 pub(crate) mod stream;
 mod warning;
 

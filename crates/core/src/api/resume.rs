@@ -1,0 +1,316 @@
+//! What lets a client's connection continue on the next leader of its virtual host (ADR 0037).
+//!
+//! The client's *entry node* follows the connection with a [`Relay`]. The shard records each such
+//! client's [`Progress`] in the same Raft entry as the effects of its input, so after a crash the
+//! relay knows exactly which input to send again.
+
+use menzil_model::wire::{Reader, Writer as _};
+use menzil_model::{Name, Table};
+
+/// Identifies a connection in a cluster, across leaders.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ClientId {
+    /// The entry node.
+    pub node: u64,
+    /// A random number.
+    pub number: u64,
+}
+
+/// How much of a client's input was executed. A channel that is not listed has not changed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// An MQTT connection has only channel 0.
+    pub channels: Vec<ChannelProgress>,
+}
+
+/// The counts of one channel since it was opened. They continue across leaders.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ChannelProgress {
+    /// The channel's number.
+    pub channel: u16,
+    /// Which `channel.open` of the connection opened it, from 1.
+    pub opening: u64,
+    /// Publishes that were executed, or buffered in a transaction. One that closed the channel does
+    /// not count.
+    pub publishes: u64,
+    /// Other requests that succeeded, except acknowledgements and rejections.
+    pub requests: u64,
+    /// Publishes that were returned as unroutable.
+    pub returned: u64,
+    /// Recent publishes that were not simply accepted, in ascending order.
+    pub outcomes: Vec<Outcome>,
+    /// Outcomes of publishes up to this number may be missing.
+    pub forgotten: u64,
+}
+
+/// Consecutive publishes with the same unusual outcome. A channel's first publish has number 1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Outcome {
+    /// The first publish.
+    pub first: u64,
+    /// The last publish.
+    pub last: u64,
+    /// [`Outcome::NACKED`] or [`Outcome::RETURNED`]; for MQTT, the reason code.
+    pub code: u8,
+}
+
+/// The channels of an AMQP 0-9-1 connection, as its client knows them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClientState {
+    /// The number of times that the client has opened a channel.
+    pub openings: u64,
+    /// The open channels.
+    pub channels: Vec<ChannelState>,
+}
+
+/// An open channel, without its deliveries.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ChannelState {
+    /// The counts from which the channel continues.
+    pub progress: ChannelProgress,
+    /// The last delivery tag.
+    pub last_tag: u64,
+    /// In confirm mode: the sequence number of the last executed publish.
+    pub last_confirm: Option<u64>,
+    /// Whether the channel is in transaction mode.
+    pub is_transactional: bool,
+    /// Whether a transaction has uncommitted work, or the channel has unsettled deliveries.
+    pub has_open_work: bool,
+    /// The prefetch count for new consumers.
+    pub prefetch_next: u64,
+    /// The channel-wide prefetch count.
+    pub prefetch_channel: u64,
+    /// The queue to which an empty name refers.
+    pub last_queue: Option<Name>,
+    /// The consumers, oldest first.
+    pub consumers: Vec<ConsumerState>,
+}
+
+/// A consumer, which may be that of direct replies.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ConsumerState {
+    /// The consumer tag.
+    pub tag: Name,
+    /// The queue's name, which is never empty.
+    pub queue: Name,
+    /// As in `basic.consume`.
+    pub no_ack: bool,
+    /// As in `basic.consume`.
+    pub exclusive: bool,
+    /// The consumer's prefetch count.
+    pub prefetch: u64,
+    /// As in `basic.consume`.
+    pub arguments: Table,
+}
+
+/// A protocol's state machine on the entry node, between the client and its current leader.
+///
+/// Invariants: the client gets only whole messages, and input is kept until a [`Progress`] covers it.
+pub trait Relay: Send + Sync {
+    /// Takes bytes from the client, starting with its handshake, of which nothing is kept.
+    fn on_client_input(&mut self, now_ms: u64, bytes: &[u8], out: &mut RelayOutput);
+
+    /// Takes bytes from the leader.
+    fn on_leader_output(&mut self, now_ms: u64, bytes: &[u8], out: &mut RelayOutput);
+
+    /// Takes committed progress, which may overtake the leader's output.
+    fn on_progress(&mut self, progress: &Progress);
+
+    /// Says whether the connection waits for a leader. Meanwhile the relay answers heartbeats, and
+    /// tells a publisher when it is blocked. Both byte streams may still continue where they stopped.
+    fn set_waiting(&mut self, now_ms: u64, is_waiting: bool, out: &mut RelayOutput);
+
+    /// Continues after a crash, from all the progress that the new leader has. It answers what was
+    /// executed, replaces `out.to_leader` with what was not, and ends the wait. Returns the state
+    /// from which the leader rebuilds the connection, or the reason why it must be closed.
+    fn resume(
+        &mut self,
+        now_ms: u64,
+        progress: &Progress,
+        out: &mut RelayOutput,
+    ) -> Result<Vec<u8>, String>;
+
+    /// False while the relay keeps as much input as it may.
+    fn wants_input(&self) -> bool;
+
+    /// The memory that the relay holds, in bytes.
+    fn buffered_bytes(&self) -> usize;
+
+    /// When [`Relay::on_timer`] is due.
+    fn deadline_ms(&self) -> Option<u64>;
+
+    /// Sends heartbeats during a wait, and frees idle buffers. May be called early.
+    fn on_timer(&mut self, now_ms: u64, out: &mut RelayOutput);
+
+    /// Whether the client has been told that the connection is closed.
+    fn is_closed(&self) -> bool;
+
+    /// Whether the leader has completed the handshake.
+    fn is_open(&self) -> bool;
+}
+
+/// The bytes that a [`Relay`] has produced. It appends, and the caller removes what it has sent.
+#[derive(Debug, Default)]
+pub struct RelayOutput {
+    /// For the client.
+    pub to_client: Vec<u8>,
+    /// For the leader.
+    pub to_leader: Vec<u8>,
+}
+
+impl Outcome {
+    /// The publish was refused.
+    pub const NACKED: u8 = 1;
+    /// The publish was returned as unroutable, and accepted.
+    pub const RETURNED: u8 = 2;
+}
+
+impl Progress {
+    /// Appends the encoding.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        put_list(&self.channels, ChannelProgress::encode, out);
+    }
+
+    /// The inverse of [`Progress::encode`].
+    pub fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+        let channels = read_list(reader, ChannelProgress::decode)?;
+        Some(Self { channels })
+    }
+}
+
+impl ChannelProgress {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u16(self.channel);
+        let counts = [self.publishes, self.requests, self.returned, self.forgotten];
+        out.put_varint(self.opening);
+        put_numbers(counts, out);
+        let put = |one: &Outcome, out: &mut Vec<u8>| {
+            put_numbers([one.first, one.last], out);
+            out.put_u8(one.code);
+        };
+        put_list(&self.outcomes, put, out);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+        let channel = reader.u16().ok()?;
+        let [opening, publishes, requests, returned, forgotten] = read_numbers(reader)?;
+        let outcomes = read_list(reader, |reader| {
+            let [first, last] = read_numbers(reader)?;
+            let code = reader.u8().ok()?;
+            Some(Outcome { first, last, code })
+        })?;
+        Some(Self {
+            channel,
+            opening,
+            publishes,
+            requests,
+            returned,
+            outcomes,
+            forgotten,
+        })
+    }
+}
+
+impl ClientState {
+    /// Appends the encoding.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.put_varint(self.openings);
+        put_list(&self.channels, ChannelState::encode, out);
+    }
+
+    /// The inverse of [`ClientState::encode`].
+    pub fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+        Some(Self {
+            openings: reader.varint().ok()?,
+            channels: read_list(reader, ChannelState::decode)?,
+        })
+    }
+}
+
+impl ChannelState {
+    fn encode(&self, out: &mut Vec<u8>) {
+        self.progress.encode(out);
+        let confirm = self.last_confirm.map_or(0, |last| last + 1);
+        let flags = u64::from(self.is_transactional) | u64::from(self.has_open_work) << 1;
+        put_numbers([self.last_tag, confirm, flags], out);
+        put_numbers([self.prefetch_next, self.prefetch_channel], out);
+        out.put_short_string(self.last_queue.as_ref().map_or(b"", Name::as_bytes));
+        put_list(&self.consumers, ConsumerState::encode, out);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+        let progress = ChannelProgress::decode(reader)?;
+        let [last_tag, confirm, flags, prefetch_next, prefetch_channel] = read_numbers(reader)?;
+        Some(Self {
+            progress,
+            last_tag,
+            last_confirm: confirm.checked_sub(1),
+            is_transactional: flags & 1 != 0,
+            has_open_work: flags & 2 != 0,
+            prefetch_next,
+            prefetch_channel,
+            last_queue: Some(read_name(reader)?).filter(|name| !name.as_bytes().is_empty()),
+            consumers: read_list(reader, ConsumerState::decode)?,
+        })
+    }
+}
+
+impl ConsumerState {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.put_short_string(self.tag.as_bytes());
+        out.put_short_string(self.queue.as_bytes());
+        let flags = u64::from(self.no_ack) | u64::from(self.exclusive) << 1;
+        put_numbers([flags, self.prefetch], out);
+        out.put_long_string(self.arguments.as_bytes());
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+        let (tag, queue) = (read_name(reader)?, read_name(reader)?);
+        let [flags, prefetch] = read_numbers(reader)?;
+        Some(Self {
+            tag,
+            queue,
+            no_ack: flags & 1 != 0,
+            exclusive: flags & 2 != 0,
+            prefetch,
+            arguments: Table::copy_from(reader.long_string().ok()?).ok()?,
+        })
+    }
+}
+
+/// Appends the number of items and each item.
+pub fn put_list<T>(items: &[T], put: impl Fn(&T, &mut Vec<u8>), out: &mut Vec<u8>) {
+    out.put_varint(items.len() as u64);
+    for item in items {
+        put(item, out);
+    }
+}
+
+/// The inverse of [`put_list`]. `read` must consume at least one byte.
+pub fn read_list<T>(
+    reader: &mut Reader<'_>,
+    mut read: impl FnMut(&mut Reader<'_>) -> Option<T>,
+) -> Option<Vec<T>> {
+    (0..reader.varint().ok()?).map(|_| read(reader)).collect()
+}
+
+/// Appends each number as a varint.
+pub fn put_numbers<const N: usize>(numbers: [u64; N], out: &mut Vec<u8>) {
+    for number in numbers {
+        out.put_varint(number);
+    }
+}
+
+/// The inverse of [`put_numbers`].
+pub fn read_numbers<const N: usize>(reader: &mut Reader<'_>) -> Option<[u64; N]> {
+    let mut numbers = [0; N];
+    for number in &mut numbers {
+        *number = reader.varint().ok()?;
+    }
+    Some(numbers)
+}
+
+/// Reads a short string.
+pub fn read_name(reader: &mut Reader<'_>) -> Option<Name> {
+    Name::new(reader.short_string().ok()?)
+}

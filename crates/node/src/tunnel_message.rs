@@ -1,0 +1,141 @@
+//! The control messages of a tunnel, which accompany the client's bytes (ADR 0037).
+//!
+//! ```text
+//! opening        entry: Open            leader: Accepted | Refused, then Ticket, Progress…
+//! planned move   old leader: Pause      entry: Paused      old leader: Moved
+//!                new leader: Offer without progress, on a new substream
+//! crash          new leader: Offer with progress, on a new substream
+//!                entry: Resume          new leader: Refused | Ticket, Progress…
+//! ```
+
+use menzil_core::resume::{ClientId, Progress, read_numbers};
+use menzil_model::wire::{Reader, Writer as _};
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TunnelMessage {
+    /// A new client. It has a number if its entry node can resume it.
+    Open {
+        number: Option<u64>,
+        handover: Vec<u8>,
+    },
+    Accepted,
+    /// Why the leader does not take the client.
+    Refused(String),
+    /// The connection can be resumed after this term. The ticket describes its login and
+    /// handshake, without a secret. It is opaque to the entry node, and replaces any earlier one.
+    Ticket {
+        term: u64,
+        ticket: Vec<u8>,
+    },
+    /// Committed progress.
+    Progress(Progress),
+    /// The entry node is to send no more input to this leader.
+    Pause,
+    /// No more input follows.
+    Paused,
+    /// No more output follows, and the next leader has the rest of the connection's state.
+    Moved,
+    /// The leader of that term takes over a client. After a planned move there is no progress, and
+    /// both byte streams continue where they stopped.
+    Offer {
+        client: ClientId,
+        term: u64,
+        progress: Option<Progress>,
+    },
+    /// The last ticket, and the result of [`menzil_core::resume::Relay::resume`].
+    Resume {
+        ticket: Vec<u8>,
+        state: Vec<u8>,
+    },
+}
+
+impl TunnelMessage {
+    pub fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        match self {
+            Self::Open { number, handover } => {
+                out.put_u8(1);
+                out.put_u8(number.is_some().into());
+                out.put_varint(number.unwrap_or(0));
+                out.put_long_string(handover);
+            }
+            Self::Accepted => out.put_u8(2),
+            Self::Refused(why) => {
+                out.put_u8(3);
+                out.put_long_string(why.as_bytes());
+            }
+            Self::Ticket { term, ticket } => {
+                out.put_u8(4);
+                out.put_varint(*term);
+                out.put_long_string(ticket);
+            }
+            Self::Progress(progress) => {
+                out.put_u8(5);
+                progress.encode(&mut out);
+            }
+            Self::Pause => out.put_u8(6),
+            Self::Paused => out.put_u8(7),
+            Self::Moved => out.put_u8(8),
+            Self::Offer {
+                client,
+                term,
+                progress,
+            } => {
+                out.put_u8(9);
+                for number in [client.node, client.number, *term, progress.is_some().into()] {
+                    out.put_varint(number);
+                }
+                if let Some(progress) = progress {
+                    progress.encode(&mut out);
+                }
+            }
+            Self::Resume { ticket, state } => {
+                out.put_u8(10);
+                out.put_long_string(ticket);
+                out.put_long_string(state);
+            }
+        }
+        out
+    }
+
+    /// Bytes after the known fields are ignored, for later versions.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let reader = &mut Reader::new(bytes);
+        let string = |reader: &mut Reader<'_>| Some(reader.long_string().ok()?.to_vec());
+        Some(match reader.u8().ok()? {
+            1 => {
+                let [has_number, number] = read_numbers(reader)?;
+                Self::Open {
+                    number: (has_number != 0).then_some(number),
+                    handover: string(reader)?,
+                }
+            }
+            2 => Self::Accepted,
+            3 => Self::Refused(String::from_utf8(string(reader)?).ok()?),
+            4 => Self::Ticket {
+                term: reader.varint().ok()?,
+                ticket: string(reader)?,
+            },
+            5 => Self::Progress(Progress::decode(reader)?),
+            6 => Self::Pause,
+            7 => Self::Paused,
+            8 => Self::Moved,
+            9 => {
+                let [node, number, term, has_progress] = read_numbers(reader)?;
+                Self::Offer {
+                    client: ClientId { node, number },
+                    term,
+                    progress: match has_progress {
+                        0 => None,
+                        _ => Some(Progress::decode(reader)?),
+                    },
+                }
+            }
+            10 => Self::Resume {
+                ticket: string(reader)?,
+                state: string(reader)?,
+            },
+            _ => return None,
+        })
+    }
+}
