@@ -57,7 +57,7 @@ use std::io::Write;
 
 /// What `menzil bench --help` prints.
 pub const USAGE: &str = "\
-Generate load on an AMQP or MQTT broker and measure it.
+Generate load on a message broker and measure it.
 
   menzil bench amqp [options]      Load an AMQP 0-9-1 broker
   menzil bench amqp1 [options]     Load an AMQP 1.0 broker
@@ -90,7 +90,7 @@ pub fn command() -> clap::Command {
          (default: MENZIL_URL)");
     let [any, api] = [any, api].map(|url| url.help_heading("Server"));
     let command = clap::Command::new("bench")
-        .about("Generate load on an AMQP or MQTT broker and measure it")
+        .about("Generate load on a message broker and measure it")
         .subcommand(cli::command::<Options>().arg(any.clone()))
         .subcommand(cli::command::<amqp1_load::Options>().arg(any))
         .subcommand(cli::command::<mqtt::Options>().arg(api.clone()))

@@ -258,6 +258,10 @@ impl Options {
         };
         let prefetch_default = if self.acks == Acks::Auto { 0 } else { 200 };
         self.prefetch_count = self.prefetch.unwrap_or(prefetch_default);
+        if self.expiration.is_some() {
+            // Expired messages would count as a backlog for ever.
+            self.backlog_max = u64::MAX / 2;
+        }
         self.window.take_if(|window| *window == 0);
         self.rate.take_if(|rate| *rate == 0);
     }
@@ -386,6 +390,8 @@ mod tests {
             ("--ack auto --prefetch 10", "--ack manual"),
             ("--scenario confirm --ack-batch 5", "--consumers N"),
             ("--consumers 0 --backlog 5", "--consumers N"),
+            ("--expiration 100 --backlog 5", "turns this limit off"),
+            ("--scenario beside-bulk --stamp", "--stamp has no effect"),
             ("--messages 10 --seconds 5", "--messages ends the run"),
             ("--scenario backlog --seconds 5", "has no effect"),
             ("--scenario purge --ack-batch 5", "has no effect"),

@@ -135,7 +135,7 @@ pub(crate) const SCENARIOS: &[Scenario<Kind>] = &[
         "beside-bulk",
         Kind::BesideBulk,
         "--persistent --confirm 1000 --consumers 0 --size 16k",
-        "Latency of confirm-one beside this load on another queue",
+        "Latency of confirm-one beside the load that the options set",
     ),
     Scenario::new(
         "spread",

@@ -5,6 +5,7 @@ mod client;
 use self::client::{Client, Frame, key};
 use crate::BenchError;
 use crate::cli::{self, refuse};
+use crate::engine::Counts;
 use crate::meter::Meter;
 use crate::numbers::{count, length};
 use crate::progress::Progress;
@@ -112,12 +113,14 @@ impl Options {
         Client::open(&self.connect, (&self.user, &self.password), &self.vhost)
     }
 
-    fn row(&self, phase: &str, meter: Meter, done: u64) -> Result<Row, BenchError> {
+    fn row(&self, phase: &str, meter: Meter, counts: Counts) -> Result<Row, BenchError> {
+        let done = counts.confirmed + counts.delivered;
         let (size, batch, streams) = (self.size, self.batch, self.streams);
         Ok(Row {
             setup: format!("{size} B, {batch} per frame, streams: {streams}"),
             unit: "messages",
             done,
+            counts,
             body_bytes: Some(done * count(size)),
             ..meter.stop()?.row(format!("stream {phase}"))
         })
@@ -174,7 +177,12 @@ fn publish(options: &Options, names: &[String]) -> Result<Row, BenchError> {
         confirmed += confirms(&mut client)?;
     }
     progress.end();
-    options.row("publish", meter, total)
+    let counts = Counts {
+        published: sent,
+        confirmed,
+        ..Counts::default()
+    };
+    options.row("publish", meter, counts)
 }
 
 /// Waits for the next frame, and returns how many messages it confirms.
@@ -208,7 +216,11 @@ fn replay(options: &Options, name: &str) -> Result<Row, BenchError> {
         }
         Ok::<u64, BenchError>(received)
     })?;
-    let mut row = options.row("replay", meter, received)?;
+    let counts = Counts {
+        delivered: received,
+        ..Counts::default()
+    };
+    let mut row = options.row("replay", meter, counts)?;
     if options.readers > 1 {
         row.setup = format!("{}, readers: {}", row.setup, options.readers);
         // The meter sees only this thread's share of the generator's work.
@@ -224,7 +236,7 @@ fn read(options: &Options, name: &str, mut client: Client, quiet: bool) -> Resul
     let from_first = subscribe.bytes(&[0, 1]).bytes(&CREDIT.to_be_bytes());
     client.call(
         from_first.bytes(&[0; 4]),
-        "Subscribe (the stream must exist)",
+        "Subscribe (the stream NAME.0 of --name must exist)",
     )?;
     let mut received = 0;
     while received < options.messages {

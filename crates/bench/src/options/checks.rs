@@ -12,15 +12,14 @@ impl Options {
     /// `given` names the options on the user's command line.
     pub(super) fn check(&self, given: &[String]) -> Result<(), BenchError> {
         self.common.check()?;
-        self.check_consumers()?;
-        self.check_topology()?;
-        self.check_scenario()?;
         for name in given {
             if let Some(reason) = self.why_unused(name, given) {
                 return refuse(format!("--{name} has no effect: {reason}"));
             }
         }
-        Ok(())
+        self.check_consumers()?;
+        self.check_topology()?;
+        self.check_scenario()
     }
 
     fn check_consumers(&self) -> Result<(), BenchError> {
@@ -128,13 +127,17 @@ impl Options {
             "it is for --exchange topic or headers; use --queues N"
         } else if let Some(used) = only_options(kind) {
             let options = used.replace(' ', ", --");
-            return (!is(used)).then(|| format!("scenario {scenario} uses only --{options}"));
+            return (!is(used)).then(|| {
+                format!("scenario {scenario} uses only --{options}, and those for the broker and the output")
+            });
         } else if matches!(kind, Kind::Backlog(_)) && is("seconds warmup hold backlog reach")
             || stores_only && is("consumers ack ack-batch prefetch stamp check-order")
         {
             "this scenario does not use it"
         } else if self.consumer_count == 0 && is("ack ack-batch prefetch backlog") {
             "there are no consumers; add --consumers N"
+        } else if self.expiration.is_some() && is("backlog") {
+            "expired messages are never delivered, so --expiration turns this limit off"
         } else if self.acks == Acks::Auto && is("ack-batch prefetch") {
             "--ack auto sends no acknowledgements; use --ack manual"
         } else {
