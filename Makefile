@@ -16,7 +16,7 @@ TEST := cargo test --workspace --all-features --locked
 
 .PHONY: run quick build dist deb check test lint lint-python unit debug wire interop instructions conformance backends docs
 .PHONY: console-check console-test bench bench-client bench-documents differential soak soak-random soak-tests
-.PHONY: soak-tiny soak-client soak-console bench-cluster bench-streams bench-amqp1 bench-stomp bench-shovel bench-series cluster
+.PHONY: soak-tiny soak-client soak-console bench-cluster bench-failover bench-streams bench-amqp1 bench-stomp bench-shovel bench-series cluster
 
 run: quick
 	$(QUICK) server
@@ -110,6 +110,9 @@ bench-client: quick
 
 bench-cluster bench-amqp1 bench-series bench-shovel bench-stomp: build
 	scripts/bench $(@:bench-%=%) --write
+
+bench-failover: build
+	scripts/bench failover
 
 bench-documents:
 	cargo build --release --locked -p menzil -p menzil-documents --bins --example bare_insert

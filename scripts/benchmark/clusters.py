@@ -9,7 +9,7 @@ import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 from .runner import CaseFailed, RabbitMq, discard, serving_process
 
@@ -36,7 +36,7 @@ class RabbitMqCluster(contextlib.AbstractContextManager["RabbitMqCluster"]):
     def __init__(self) -> None:
         self.nodes: list[Any] = []
 
-    def __enter__(self) -> "RabbitMqCluster":
+    def __enter__(self) -> Self:
         try:
             self._form()
         except BaseException:
@@ -47,6 +47,9 @@ class RabbitMqCluster(contextlib.AbstractContextManager["RabbitMqCluster"]):
     def __exit__(self, *_: object) -> None:
         discard(*reversed(self.nodes))
 
+    def prepare(self, node: Any) -> None:
+        """Changes a node's files before its first start."""
+
     def _form(self) -> None:
         cookie = secrets.token_hex(16)
         for number in range(SIZE):
@@ -56,6 +59,7 @@ class RabbitMqCluster(contextlib.AbstractContextManager["RabbitMqCluster"]):
             node.environment |= {"RABBITMQ_NODENAME": node.name, "ERL_EPMD_PORT": str(self.nodes[0].names_port)}
             (node.folder / ".erlang.cookie").write_text(cookie)
             (node.folder / ".erlang.cookie").chmod(0o400)
+            self.prepare(node)
         with ThreadPoolExecutor(SIZE) as pool:
             list(pool.map(RabbitMq.start, self.nodes))
         for node in self.nodes:

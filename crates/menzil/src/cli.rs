@@ -49,7 +49,7 @@ pub(crate) enum Command {
     Backup(BackupArguments),
     /// Restore a backup, optionally to a point in time
     Restore(RestoreArguments),
-    /// Generate load on an AMQP or MQTT broker and measure it
+    /// Generate load on a message broker and measure it
     #[command(disable_help_flag = true, override_help = menzil_bench::USAGE)]
     Bench(BenchArguments),
     #[command(flatten)]

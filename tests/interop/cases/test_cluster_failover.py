@@ -1,0 +1,339 @@
+"""AMQP 0-9-1 and MQTT connections stay open when their leader moves, and on the other nodes when it is lost."""
+
+import contextlib
+import itertools
+import queue
+import socket
+
+import paho.mqtt.client as paho
+import pytest
+from tls_fixtures import Pki, until
+
+import management
+import rawamqp
+import rawmqtt
+from cluster import Cluster
+
+WAIT = 60
+PERSISTENT = {"delivery_mode": 2}
+REPLY_TO = "amq.rabbitmq.reply-to"
+STORED = {"clean": False, "properties": b"\x11\0\0\x10\0"}
+NUMBERS = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def pki(tmp_path_factory):
+    return Pki(tmp_path_factory.mktemp("failover") / "tls")
+
+
+@pytest.fixture(scope="module")
+def shared(pki):
+    # With the longest timeout, a busy machine causes no election that a test has not planned.
+    settings = pki.settings | {"cluster_node_timeout_ms": 5000, "cluster_move_bytes_max": 4 << 20}
+    with Cluster(3, [f"{key}={value}" for key, value in settings.items()]) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def scene(shared, pki):
+    scene = Scene(shared, pki)
+    with scene.cleanup:
+        yield scene
+    shared.print_logs(25)
+
+
+class Scene:
+    """The nodes' roles at the start of a test."""
+
+    def __init__(self, cluster, pki=None):
+        for node in cluster:
+            node.resume()
+            if not node.alive():
+                node.start()
+        cluster.wait_until_replicated()
+        self.cluster, self.pki, self.name, self.cleanup = cluster, pki, f"n{next(NUMBERS)}", contextlib.ExitStack()
+        self.leader = cluster.leader()
+        self.entry, self.third = [node for node in cluster if node is not self.leader]
+        self.nodes = self.leader, self.entry, self.third
+
+    def amqp(self, node, **options):
+        conn = rawamqp.Conn.open(node.target(), timeout=WAIT, **options)
+        self.cleanup.callback(conn.abort)
+        conn.channel(1)
+        conn.call(1, "confirm.select", timeout=WAIT)
+        return conn
+
+    def mqtt(self, node, client_id="", **options):
+        client = rawmqtt.Client.connect(*node.address("mqtt"), client_id, level=5, **options)
+        self.cleanup.callback(client.abort)
+        return client
+
+    def paho(self, node, listener):
+        """A subscriber of its own topic that never reconnects, and the payloads that it receives."""
+        client = paho.Client(paho.CallbackAPIVersion.VERSION2, reconnect_on_failure=False,
+                             transport="websockets" if "ws" in listener else "tcp")
+        if listener in ("mqtt-tls", "mqtt-wss"):
+            client.tls_set_context(self.pki.context(self.pki.guest))
+        client.ws_set_options("/ws")
+        seen, topic = queue.Queue(), f"{self.name}/{node.port}/{listener}"
+        client.on_message = lambda _client, _data, message: seen.put(message.payload)
+        client.connect_timeout = WAIT
+        client.connect(*place(node, listener))
+        client.subscribe(topic, 2)
+        client.loop_start()
+        self.cleanup.callback(client.loop_stop)
+        self.cleanup.callback(client.disconnect)
+
+        def echo(payload):
+            client.publish(topic, payload, 2)
+            assert seen.get(timeout=WAIT) == payload, topic
+        return echo
+
+    def move(self, to):
+        until(lambda: to.api("POST", "cluster/transfers", {"vhost": "/", "node": to.name})["moved"])
+        assert self.cluster.leader() is to
+
+    def kill_leader(self):
+        self.cluster.leader().kill()
+
+
+def place(node, listener):
+    return node.host, int(node.listening[listener].rsplit(":", 1)[1])
+
+
+def confirmed(conn, exchange, key, body=b"", **properties):
+    conn.publish(1, exchange, key, body, properties)
+    return conn.expect(1, "basic.ack", timeout=WAIT).delivery_tag
+
+
+def delivered(conn, count, channel=1):
+    return [conn.expect(channel, "basic.deliver", timeout=WAIT) for _ in range(count)]
+
+
+def ready(conn, name):
+    return conn.call(1, "queue.declare", queue=name, passive=True, timeout=WAIT).message_count
+
+
+def numbered(count, start=0):
+    return [b"%d" % number for number in range(start, start + count)]
+
+
+def await_confirms(conn, last, seen=0):
+    while seen < last:
+        ack = conn.expect(1, "basic.ack", timeout=WAIT)
+        assert ack.delivery_tag == seen + 1 or ack.multiple and ack.delivery_tag > seen
+        seen = ack.delivery_tag
+    assert seen == last
+
+
+def test_a_move_keeps_queues_messages_and_deliveries_on_every_node(scene):
+    conns = [scene.amqp(node) for node in scene.nodes]
+    conns[0].call(1, "exchange.declare", exchange=scene.name, type="fanout")
+    names = []
+    for conn, options in zip(conns, ({"exclusive": True}, {"auto_delete": True}, {"durable": True}), strict=True):
+        names.append(conn.call(1, "queue.declare", **options).queue)
+        conn.call(1, "queue.bind", queue=names[-1], exchange=scene.name)
+        conn.call(1, "basic.qos", prefetch_count=2)
+        conn.call(1, "basic.consume", queue=names[-1], consumer_tag="c")
+    for number, body in enumerate(numbered(8)):
+        confirmed(conns[0], scene.name, "", body, delivery_mode=1 + number % 2)
+    seen = [delivered(conn, 2) for conn in conns]
+    for to in scene.entry, scene.third, scene.leader:
+        scene.move(to)
+        for conn, events in zip(conns, seen, strict=True):
+            conn.send(1, "basic.ack", delivery_tag=events[-1].delivery_tag, multiple=True)
+            events += delivered(conn, 2)
+    for conn, name, events in zip(conns, names, seen, strict=True):
+        assert [(one.delivery_tag, one.body, one.redelivered, one.consumer_tag) for one in events] == [
+            (number + 1, body, False, "c") for number, body in enumerate(numbered(8))]
+        assert ready(conn, name) == 0
+    assert confirmed(conns[0], scene.name, "") == 9
+    conns[1].send(1, "queue.declare", queue=names[0], passive=True)
+    conns[1].expect_close(1, 405, timeout=WAIT)
+    assert len(scene.entry.api("GET", "connections")) == 3
+
+
+def test_a_move_keeps_a_partial_message_a_transaction_and_a_reply_address(scene):
+    for node, to in (scene.leader, scene.entry), (scene.third, scene.leader):
+        conn, name = scene.amqp(node), f"{scene.name}-{node.port}"
+        conn.call(1, "queue.declare", queue=name, durable=True)
+        conn.call(1, "basic.consume", queue=REPLY_TO, no_ack=True)
+        confirmed(conn, "", name, reply_to=REPLY_TO)
+        address = conn.call(1, "basic.get", queue=name, no_ack=True).props["reply_to"]
+        conn.call(conn.channel(2), "tx.select")
+        conn.publish(2, "", name, b"in a transaction", PERSISTENT)
+        frames = conn.publish_frames(1, "", name, b"x" * 200_000, PERSISTENT)
+        conn.send_bytes(frames[:150_000])
+        scene.move(to)
+        conn.send_bytes(frames[150_000:])
+        assert conn.expect(1, "basic.ack", timeout=WAIT).delivery_tag == 2
+        conn.call(2, "tx.commit", timeout=WAIT)
+        bodies = [conn.call(1, "basic.get", queue=name, no_ack=True).body for _ in range(2)]
+        assert bodies == [b"x" * 200_000, b"in a transaction"]
+        confirmed(scene.amqp(to), "", address, b"reply")
+        assert delivered(conn, 1)[0].body == b"reply"
+
+
+def test_a_move_keeps_mqtt_sessions_and_publishes_no_will(scene):
+    clients = [scene.mqtt(node, will=(f"{scene.name}/will", b"will", 1, False)) for node in scene.nodes]
+    for client in clients:
+        client.subscribe((f"{scene.name}/#", 2))
+    clients[0].ack(rawmqtt.PUBREC, clients[0].publish(f"{scene.name}/a", b"before", 2, packet_id=7, wait=False))
+    scene.move(scene.entry)
+    clients[0].send_ack(rawmqtt.PUBREL, 7)
+    assert clients[0].ack(rawmqtt.PUBCOMP, 7).reason == 0
+    for client in clients:
+        assert client.payloads(1) == [b"before"]
+    clients[1].publish(f"{scene.name}/a", b"after", 1)
+    for client in clients:
+        assert client.payloads(1) == [b"after"]
+        client.silence()
+    clients[0].abort()
+    assert clients[2].payloads(1) == [b"will"]
+
+
+def test_every_transport_survives_a_move_and_then_a_crash(scene):
+    echoes = [scene.paho(node, listener) for node in (scene.leader, scene.third)
+              for listener in ("mqtt", "mqtt-tls", "mqtt-ws", "mqtt-wss")]
+    sock = socket.create_connection(place(scene.leader, "amqp-tls"), WAIT)
+    secure = scene.pki.context(scene.pki.guest).wrap_socket(sock, server_hostname="localhost")
+    conn = scene.amqp(scene.leader, sock=secure)
+    name = conn.call(1, "queue.declare", exclusive=True).queue
+    conn.call(1, "basic.consume", queue=name, no_ack=True)
+    for step, change in enumerate((lambda: None, lambda: scene.move(scene.entry), scene.kill_leader)):
+        change()
+        scene.cluster.leader()
+        for echo in echoes:
+            echo(b"%d" % step * 70_000)
+        assert confirmed(conn, "", name, b"%d" % step) == step + 1
+        assert delivered(conn, 1)[0].body == b"%d" % step
+
+
+def test_a_crash_keeps_amqp_connections_and_stores_each_publish_once(scene):
+    name, (direct, publisher, consumer) = scene.name, [scene.amqp(node) for node in scene.nodes]
+    publisher.call(1, "exchange.declare", exchange=name, type="fanout")
+    for suffix in "stored", "held":
+        publisher.call(1, "queue.declare", queue=f"{name}-{suffix}", durable=True)
+    publisher.call(1, "queue.bind", queue=f"{name}-stored", exchange=name)
+    exclusive = consumer.call(1, "queue.declare", exclusive=True).queue
+    consumer.call(1, "queue.bind", queue=exclusive, exchange=name)
+    for body in numbered(3):
+        confirmed(direct, "", f"{name}-held", body, **PERSISTENT)
+    confirmed(direct, "", exclusive, b"transient")
+    consumer.call(1, "basic.qos", prefetch_count=2)
+    consumer.call(1, "basic.consume", queue=f"{name}-held", consumer_tag="c")
+    assert [one.body for one in delivered(consumer, 2)] == numbered(2)
+    consumer.call(consumer.channel(2), "basic.consume", queue=REPLY_TO, no_ack=True)
+    consumer.publish(2, "", f"{name}-stored", b"", {"reply_to": REPLY_TO})
+    until(lambda: ready(direct, f"{name}-stored"))
+    address = direct.call(1, "basic.get", queue=f"{name}-stored", no_ack=True).props["reply_to"]
+
+    plain, bodies = publisher.channel(2), numbered(3000)
+    publisher.call(1, "queue.declare", queue=f"{name}-plain", durable=True)
+    frames = b"".join(publisher.publish_frames(1, name, "", body, PERSISTENT)
+                      + publisher.publish_frames(plain, "", f"{name}-plain", body, PERSISTENT) for body in bodies)
+    publisher.send_bytes(frames[:len(frames) // 2], timeout=WAIT)
+    scene.kill_leader()
+    publisher.send_bytes(frames[len(frames) // 2:], timeout=WAIT)
+    await_confirms(publisher, len(bodies))
+    publisher.call(plain, "basic.qos", timeout=WAIT)
+    for suffix in "stored", "plain":
+        assert ready(publisher, f"{name}-{suffix}") == len(bodies)
+        publisher.call(1, "basic.consume", queue=f"{name}-{suffix}", no_ack=True)
+        assert [one.body for one in delivered(publisher, len(bodies))] == bodies
+
+    again = delivered(consumer, 2)
+    assert [(one.delivery_tag, one.body, one.redelivered, one.consumer_tag) for one in again] == [
+        (3, b"0", True, "c"), (4, b"1", True, "c")]
+    consumer.send(1, "basic.ack", delivery_tag=2, multiple=True)
+    assert ready(consumer, f"{name}-held") == 1
+    consumer.send(1, "basic.ack", delivery_tag=3)
+    assert delivered(consumer, 1)[0].body == b"2"
+    assert ready(consumer, exclusive) >= len(bodies) // 2
+    confirmed(publisher, "", address, b"reply")
+    assert delivered(consumer, 1, channel=2)[0].body == b"reply"
+    leader = scene.cluster.leader()
+    metrics = management.Api(*leader.address("metrics")).request("GET", "/metrics").body.decode()
+    assert "transient" in leader.log and "transient_loss" in metrics
+
+
+def test_a_crash_keeps_mqtt_connections_and_publishes_only_the_dead_nodes_wills(scene):
+    def connect(node, client_id, **options):
+        will = (f"{scene.name}/will", client_id.encode(), 1, False)
+        return scene.mqtt(node, f"{scene.name}-{client_id}", will=will, **options)
+
+    connect(scene.leader, "direct")
+    publisher, stored, clean = (connect(scene.entry, "publisher"), connect(scene.third, "stored", **STORED),
+                                connect(scene.third, "clean"))
+    stored.subscribe((f"{scene.name}/#", 2))
+    clean.subscribe((f"{scene.name}/last", 1))
+    publisher.publish(f"{scene.name}/a", b"in flight", 1)
+    held = stored.message()
+    publisher.ack(rawmqtt.PUBREC, publisher.publish(f"{scene.name}/a", b"two", 2, packet_id=999, wait=False))
+    assert stored.payloads(1) == [b"two"]
+    ids = [publisher.publish(f"{scene.name}/a", body, 1, wait=False) for body in numbered(10)]
+    scene.kill_leader()
+    ids += [publisher.publish(f"{scene.name}/a", body, 1, wait=False) for body in numbered(10, 10)]
+    assert [publisher.ack(rawmqtt.PUBACK, one).reason for one in ids] == [0] * 20
+    publisher.send_ack(rawmqtt.PUBREL, 999)
+    assert publisher.ack(rawmqtt.PUBCOMP, 999).reason == 0
+    stored.send_ack(rawmqtt.PUBACK, held.packet_id)
+    payloads = stored.payloads(21)
+    payloads.remove(b"direct")
+    assert payloads == numbered(20)
+    publisher.publish(f"{scene.name}/last", b"last", 1)
+    assert clean.payloads(1) == stored.payloads(1) == [b"last"]
+    stored.silence()
+
+
+def test_a_user_who_lost_access_is_not_resumed(scene):
+    scene.leader.api().put(f"users/{scene.name}", {"password": "secret", "tags": ""})
+    scene.leader.api().put(f"permissions/%2F/{scene.name}", {"configure": ".*", "write": ".*", "read": ".*"})
+    until(lambda: scene.entry.api("GET", f"users/{scene.name}/permissions"))
+    conn = scene.amqp(scene.entry, user=scene.name, password="secret")
+    conn.call(1, "queue.declare", queue=scene.name, durable=True)
+    conn.call(1, "basic.consume", queue=scene.name)
+    scene.move(scene.third)
+    scene.kill_leader()
+    scene.cluster.leader(None)
+    assert confirmed(conn, "", "nowhere") == 1
+    scene.entry.api().put(f"permissions/%2F/{scene.name}", {"configure": ".*", "write": ".*", "read": "^$"})
+    conn.expect(1, "basic.cancel", "channel.close", timeout=WAIT)
+    scene.entry.api("DELETE", f"users/{scene.name}")
+    conn.expect_connection_close(320, "is deleted", timeout=WAIT)
+
+
+def test_a_rolling_restart_closes_each_client_only_with_its_own_node(scene):
+    conns = {node: scene.amqp(node) for node in scene.nodes}
+    clients = {node: scene.mqtt(node) for node in scene.nodes}
+    for _ in range(2):
+        node = scene.cluster.leader()
+        node.process.terminate()
+        if node in conns:
+            conns[node].expect_connection_close(320, "shutdown", timeout=WAIT)
+            conns.pop(node).abort()
+            assert clients.pop(node).closed() is not None
+        node.stop()
+        node.start()
+        scene.cluster.wait_until_replicated()
+        for other, conn in conns.items():
+            confirmed(conn, "", "nowhere")
+            clients[other].silence()
+    assert conns
+
+
+def test_without_a_leader_a_flood_is_blocked_and_connections_close_in_the_end():
+    with Cluster(3, ["cluster_leader_wait_seconds=3"]) as cluster:
+        scene = Scene(cluster)
+        with scene.cleanup:
+            conn, client = scene.amqp(scene.entry, heartbeat=1), scene.mqtt(scene.entry)
+            scene.third.kill()
+            scene.leader.kill()
+            assert client.ping()
+            with contextlib.suppress(rawamqp.Timeout, rawamqp.Closed):
+                for _ in range(500):
+                    conn.send_bytes(conn.publish_frames(1, "", "nowhere", b"x" * (1 << 20)), timeout=0.5)
+                pytest.fail("the node read 500 MiB without a leader")
+            conn.expect(0, "connection.blocked", timeout=WAIT)
+            conn.expect_connection_close(320, "has lost its leader", timeout=WAIT)
+            assert client.closed() == 0x8B
