@@ -130,6 +130,13 @@ pub trait Relay: Send + Sync {
         out: &mut RelayOutput,
     ) -> Result<Vec<u8>, String>;
 
+    /// The leader has opened the connection without a ticket, so no progress will come. Drops the
+    /// kept input, and from now on only passes both byte streams on.
+    fn stop_keeping(&mut self);
+
+    /// How long the client may be silent, by its heartbeat or keep-alive. `None` for no limit.
+    fn silence_ms_max(&self) -> Option<u64>;
+
     /// False while the relay keeps as much input as it may.
     fn wants_input(&self) -> bool;
 
