@@ -17,12 +17,14 @@ mod channel;
 mod connection;
 mod fast_path;
 pub(crate) mod request;
+mod suspend;
 
 use std::sync::Arc;
 
 use menzil_core::Command;
 use menzil_model::{ChannelId, ConnectionId, Name, Table};
 
+pub(crate) use self::channel::BODY_BYTES_CAP;
 use self::channel::ChannelState;
 use crate::action::{Action, CloseReason, Outgoing, Sink};
 use crate::channel_map::ChannelMap;

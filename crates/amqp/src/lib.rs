@@ -24,8 +24,10 @@ mod handshake;
 mod inbound;
 mod outbound;
 pub mod refusal;
+mod relay;
 mod sasl;
 mod session;
+mod suspended;
 mod term;
 mod violation;
 
@@ -37,6 +39,10 @@ pub use inbound::request::request;
 pub use inbound::{Inbound, Negotiated};
 pub use menzil_amqp_codec::{frame, method, methods};
 pub use outbound::Outbound;
+#[doc(hidden)]
+pub use relay::AmqpRelay;
 pub use sasl::{Mechanism, Secret};
 pub use session::AmqpSession;
+#[doc(hidden)]
+pub use suspended::SuspendedSession;
 pub use violation::{Code, Violation};

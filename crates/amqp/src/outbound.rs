@@ -8,6 +8,7 @@
 mod channel_buffer;
 mod confirms;
 mod encode;
+mod suspend;
 mod template;
 
 use std::io::IoSlice;
@@ -46,6 +47,8 @@ pub struct Outbound {
     heartbeat_ms: u64,
     last_sent_ms: u64,
     blocked_notify: bool,
+    /// Whether the last notice was `connection.blocked`.
+    is_blocked: bool,
     vhost: Name,
     close_state: CloseState,
     /// The flow-control credit of dropped deliveries, to be returned to the core.
@@ -78,6 +81,7 @@ impl Outbound {
             heartbeat_ms: 0,
             last_sent_ms: now_ms,
             blocked_notify: false,
+            is_blocked: false,
             vhost: Name::empty(),
             close_state: CloseState::Open,
             credit: 0,
@@ -277,6 +281,7 @@ impl Outbound {
 
     fn notify(&mut self, method: &Method<'_>) {
         if self.blocked_notify && !self.is_closed_or_failed() {
+            self.is_blocked = matches!(method, Method::ConnectionBlocked(_));
             encode::method(&mut self.outbox, 0, method);
         }
     }

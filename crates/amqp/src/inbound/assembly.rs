@@ -4,6 +4,10 @@ use bytes::Bytes;
 
 use menzil_core::Publish;
 use menzil_model::Name;
+use menzil_model::wire::Writer as _;
+
+use crate::frame::{BODY, HEADER, METHOD, write_frame};
+use crate::methods::BasicPublish;
 
 /// The fields of `basic.publish`, stored until the content arrives.
 #[derive(Clone, Debug)]
@@ -11,6 +15,20 @@ pub(super) struct PublishFields {
     pub(super) exchange: Name,
     pub(super) routing_key: Name,
     pub(super) mandatory: bool,
+}
+
+impl PublishFields {
+    /// Appends the `basic.publish` frame.
+    pub(super) fn write_frame(&self, channel: u16, out: &mut Vec<u8>) {
+        let publish = BasicPublish {
+            ticket: 0,
+            exchange: self.exchange.as_bytes(),
+            routing_key: self.routing_key.as_bytes(),
+            mandatory: self.mandatory,
+            immediate: false,
+        };
+        write_frame(out, METHOD, channel, |out| publish.write(out));
+    }
 }
 
 /// A message whose body is not complete.
@@ -99,6 +117,22 @@ impl Assembly {
         if needed > self.part.capacity() {
             let capacity = needed.saturating_mul(GROWTH_FACTOR).min(part_bytes_max);
             self.part.reserve_exact(capacity - self.part.len());
+        }
+    }
+
+    /// Appends what has been received, as frames.
+    pub(super) fn write_frames(&self, channel: u16, payload_max: usize, out: &mut Vec<u8>) {
+        self.head.write_frame(channel, out);
+        write_frame(out, HEADER, channel, |out| {
+            out.put_u16(BasicPublish::ID.class);
+            out.put_u16(0);
+            out.put_u64(self.received + self.missing);
+            out.put(&self.properties);
+        });
+        let parts = self.parts.iter().map(Bytes::as_ref);
+        let parts = parts.chain([self.part.as_slice()]);
+        for payload in parts.flat_map(|part| part.chunks(payload_max)) {
+            write_frame(out, BODY, channel, |out| out.put(payload));
         }
     }
 

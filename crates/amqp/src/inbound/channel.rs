@@ -61,6 +61,22 @@ struct LastPublish {
 }
 
 impl ChannelState {
+    /// Returns the state of a channel that was just opened.
+    pub(super) fn open() -> Self {
+        Self::Open(Box::new(Channel::new()))
+    }
+
+    /// Appends the channel's partially received message as frames.
+    pub(super) fn write_incomplete(&self, channel: u16, payload_max: usize, out: &mut Vec<u8>) {
+        if let Self::Open(open) = self {
+            match &open.expected {
+                ExpectedFrame::Method => {}
+                ExpectedFrame::Header(head) => head.write_frame(channel, out),
+                ExpectedFrame::Body(assembly) => assembly.write_frames(channel, payload_max, out),
+            }
+        }
+    }
+
     /// Returns the memory used by the channel's partially received message.
     pub(super) fn memory_bytes(&self) -> u64 {
         match self {
@@ -133,8 +149,7 @@ impl Inbound {
         let Method::ChannelOpen(_) = decode(id, fields)? else {
             return Err(Violation::new(Code::ChannelError, "expected 'channel.open'").by(id));
         };
-        self.channels
-            .insert(channel, ChannelState::Open(Box::new(Channel::new())));
+        self.channels.insert(channel, ChannelState::open());
         out.action(Action::Command(Command::ChannelOpened(self.key(channel))));
         Ok(())
     }
@@ -514,4 +529,4 @@ pub(super) fn method_frame(channel: u16, method: &Method<'_>) -> Bytes {
 }
 
 /// The hard limit on a message body, regardless of the configuration.
-pub(super) const BODY_BYTES_CAP: u64 = 512 << 20;
+pub(crate) const BODY_BYTES_CAP: u64 = 512 << 20;

@@ -192,7 +192,7 @@ pub fn request(method: Method<'_>, entropy: &mut dyn FnMut() -> u128) -> Option<
 }
 
 /// Removes line breaks from a name, as RabbitMQ does in declarations.
-fn strip_line_breaks(bytes: &[u8]) -> Name {
+pub(crate) fn strip_line_breaks(bytes: &[u8]) -> Name {
     let is_line_break = |byte: &u8| matches!(byte, b'\r' | b'\n');
     if bytes.iter().any(is_line_break) {
         let stripped: Vec<u8> = bytes

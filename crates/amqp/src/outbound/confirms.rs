@@ -6,6 +6,8 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
+use crate::suspended::SentConfirms;
+
 /// The publisher confirms of one channel that have not been sent yet.
 #[derive(Debug)]
 pub(super) struct Confirms {
@@ -119,6 +121,22 @@ impl Run {
 }
 
 impl Confirms {
+    /// Continues after the confirms that another node has sent.
+    pub(super) fn after(sent: &SentConfirms) -> Self {
+        Self {
+            pending: VecDeque::new(),
+            next: sent.through.saturating_add(1),
+            sent_out_of_order: sent.ahead.iter().copied().collect(),
+        }
+    }
+
+    pub(super) fn sent(&self) -> SentConfirms {
+        SentConfirms {
+            through: self.next - 1,
+            ahead: self.sent_out_of_order.iter().copied().collect(),
+        }
+    }
+
     pub(super) fn pending_count(&self) -> u64 {
         self.pending.iter().map(Run::len).sum()
     }

@@ -8,5 +8,7 @@ mod handshake;
 mod input;
 mod outputs;
 mod peer;
+mod relay;
 mod requests;
+mod suspension;
 mod violations;

@@ -1,0 +1,63 @@
+//! The inbound half's part of a [`SuspendedSession`].
+
+use menzil_model::ChannelId;
+
+use super::channel::ChannelState;
+use super::{Inbound, Phase};
+use crate::frame::FRAME_OVERHEAD_BYTES;
+use crate::suspended::SuspendedSession;
+
+impl Inbound {
+    /// Whether the connection is open and not closing, and no new secret is being checked.
+    #[doc(hidden)]
+    pub fn can_suspend(&self) -> bool {
+        matches!(self.phase, Phase::Running)
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        matches!(self.phase, Phase::Running | Phase::UpdatingSecret)
+    }
+
+    /// The channels that are open, and with `true` those that wait for the client's close-ok.
+    pub(crate) fn channels_in_use(&self) -> impl Iterator<Item = (ChannelId, bool)> {
+        self.channels.iter().filter_map(|(id, state)| match state {
+            ChannelState::Open(_) => Some((id, false)),
+            ChannelState::Closing => Some((id, true)),
+            ChannelState::ClosedByClient => None,
+        })
+    }
+
+    /// The frames of the incomplete messages, followed by the buffered input.
+    pub(crate) fn unexecuted_input(&self) -> Vec<u8> {
+        let payload_bytes_max = self.frame_bytes_max as usize - FRAME_OVERHEAD_BYTES;
+        let mut out = Vec::new();
+        for (id, state) in self.channels.iter() {
+            state.write_incomplete(id.number(), payload_bytes_max, &mut out);
+        }
+        out.extend_from_slice(&self.buffered);
+        out
+    }
+
+    pub(crate) fn restore(&mut self, session: &SuspendedSession) {
+        let negotiated = &session.negotiated;
+        self.phase = Phase::Running;
+        self.phase_deadline_ms = None;
+        self.is_registered = true;
+        self.frame_bytes_max = negotiated.frame_max;
+        self.channel_max = negotiated.channel_max;
+        self.heartbeat_ms = negotiated.heartbeat_seconds * 1000;
+        self.capabilities = session.capabilities();
+        self.client_properties = negotiated.client_properties.clone();
+        self.mechanism = negotiated.mechanism;
+        self.user = session.user().clone();
+        self.vhost = session.vhost().clone();
+        for channel in &session.channels {
+            let state = if channel.is_closing {
+                ChannelState::Closing
+            } else {
+                ChannelState::open()
+            };
+            self.channels.insert(channel.id, state);
+        }
+    }
+}

@@ -1,0 +1,328 @@
+//! Follows an AMQP 0-9-1 connection on its entry node, so that it can continue on the next leader
+//! of its virtual host (ADR 0037).
+//!
+//! ```text
+//!          input ──> keeps publishes and requests, drops stale acknowledgements ──>
+//!  client                                                                           leader
+//!         <── whole messages <── learns replies, confirms and delivery tags <── output
+//! ```
+//!
+//! The relay never refuses input: it passes on what it does not understand, and the connection can
+//! then no longer be resumed. It relies on the leader to send a reply or a confirm only after the
+//! progress that covers it is committed.
+
+mod answers;
+mod channel;
+mod channels;
+mod content;
+mod deliveries;
+mod frame_log;
+mod input;
+mod notices;
+mod output;
+mod publishes;
+mod requests;
+mod resume;
+mod settings;
+
+use std::collections::VecDeque;
+
+use menzil_core::resume::{ClientState, Progress, Relay, RelayOutput};
+
+use self::channel::Channel;
+use self::channels::Channels;
+use self::input::InputBuffer;
+use self::notices::Notices;
+use self::output::OutputBuffer;
+use crate::config::SessionConfig;
+use crate::frame::{FRAME_BYTES_MIN, HEARTBEAT_FRAME};
+use crate::sasl::Secret;
+use crate::suspended::SuspendedSession;
+
+/// The [`Relay`] of an AMQP 0-9-1 connection.
+#[derive(Debug)]
+pub struct AmqpRelay {
+    input: InputBuffer,
+    output: OutputBuffer,
+    channels: Channels,
+    notices: Notices,
+    frame_bytes_max: u32,
+    /// The limit on the frames of all incomplete publishes. Beyond it, a message is not kept.
+    incomplete_bytes_max: usize,
+    /// Numbers the client's frames, so that kept input is sent again in its order.
+    order: u64,
+    /// The number of times that the client has opened a channel.
+    openings: u64,
+    /// The frames of `connection.update-secret` that are not answered yet, with their order.
+    secrets: VecDeque<(u64, Secret)>,
+    secret_bytes: usize,
+    has_published: bool,
+    has_client_closed: bool,
+    is_open: bool,
+    is_closed: bool,
+    /// Why the connection cannot be resumed. Its input is then passed on without being parsed.
+    obstacle: Option<&'static str>,
+    wait: Option<Wait>,
+    last_to_leader_ms: u64,
+    /// When to free the buffers that are empty.
+    shrink_at_ms: Option<u64>,
+}
+
+/// A period without a leader.
+#[derive(Debug)]
+struct Wait {
+    since_ms: u64,
+    /// The input since then, which the caller buffers.
+    input_bytes: usize,
+}
+
+impl AmqpRelay {
+    /// Creates a relay whose input starts with the protocol header.
+    pub fn new(config: &SessionConfig, now_ms: u64) -> Self {
+        let message_bytes_max = usize::try_from(config.message_bytes_max).unwrap_or(usize::MAX);
+        Self {
+            input: InputBuffer::before_handshake(),
+            output: OutputBuffer::default(),
+            channels: Channels::default(),
+            notices: Notices::new(now_ms),
+            frame_bytes_max: (config.frame_bytes_max).max(config.frame_bytes_max_before_tune),
+            incomplete_bytes_max: message_bytes_max.saturating_add(KEPT_BYTES_MAX),
+            order: 0,
+            openings: 0,
+            secrets: VecDeque::new(),
+            secret_bytes: 0,
+            has_published: false,
+            has_client_closed: false,
+            is_open: false,
+            is_closed: false,
+            obstacle: None,
+            wait: None,
+            last_to_leader_ms: now_ms,
+            shrink_at_ms: None,
+        }
+    }
+
+    /// Creates a relay for a client of the old leader itself, which has been given all its output.
+    /// Its input continues with what [`SuspendedSession::capture`] gave back.
+    pub fn after_move(
+        config: &SessionConfig,
+        session: &SuspendedSession,
+        state: &ClientState,
+        now_ms: u64,
+    ) -> Self {
+        let mut relay = Self::new(config, now_ms);
+        relay.input = InputBuffer::default();
+        relay.tune(
+            session.negotiated.frame_max,
+            session.negotiated.heartbeat_seconds,
+        );
+        relay.notices.blocked_notify = session.capabilities().blocked_notify;
+        relay.notices.is_leader_blocking = session.is_blocked;
+        relay.openings = state.openings;
+        relay.is_open = true;
+        for channel in &state.channels {
+            let suspended = session.channel(channel.progress.channel);
+            let confirms = suspended.map(|one| &one.confirms);
+            relay.channels.add(Channel::after_move(channel, confirms));
+        }
+        for closing in session.channels.iter().filter(|one| one.is_closing) {
+            let number = closing.id.number();
+            relay.channels.add(Channel::closed_by_leader(number));
+        }
+        relay
+    }
+
+    fn tune(&mut self, frame_bytes_max: u32, heartbeat_seconds: u64) {
+        self.frame_bytes_max = frame_bytes_max.max(FRAME_BYTES_MIN);
+        self.notices.heartbeat_ms = heartbeat_seconds.saturating_mul(1000);
+    }
+
+    /// Drops the kept input for good.
+    fn give_up(&mut self, obstacle: &'static str) {
+        self.obstacle.get_or_insert(obstacle);
+        self.channels = Channels::default();
+        self.secrets = VecDeque::new();
+        self.secret_bytes = 0;
+    }
+
+    fn kept_bytes(&self) -> usize {
+        self.channels.usage().complete + self.secret_bytes
+    }
+
+    /// An open transaction may be larger than the limit, and must still reach its commit.
+    fn make_room(&mut self) {
+        if self.kept_bytes() >= KEPT_BYTES_MAX {
+            self.channels.update_all(Channel::drop_executed_publishes);
+        }
+    }
+
+    /// When a waiting publisher is told that it is blocked, unless its buffer fills up sooner.
+    fn block_at_ms(&self) -> Option<u64> {
+        let wait = self.wait.as_ref()?;
+        let is_due = self.has_published && self.kept_bytes() > 0 && self.notices.can_block();
+        (is_due && self.is_running()).then_some(wait.since_ms + BLOCK_AFTER_MS)
+    }
+
+    fn block_if_due(&mut self, now_ms: u64, out: &mut RelayOutput) {
+        if (self.block_at_ms()).is_some_and(|at| at <= now_ms || !self.wants_input()) {
+            self.notices.block(now_ms, &mut out.to_client);
+        }
+    }
+
+    fn is_running(&self) -> bool {
+        self.is_open && !self.is_closed
+    }
+
+    fn client_heartbeat_at_ms(&self) -> Option<u64> {
+        let at = self.notices.heartbeat_at_ms(self.wait.is_some());
+        at.filter(|_| self.is_running() && !self.output.is_broken)
+    }
+
+    /// While the relay holds back a client's input, the leader must not take the client for dead.
+    fn leader_heartbeat_at_ms(&self) -> Option<u64> {
+        (self.wait.is_none() && !self.wants_input() && self.can_add_heartbeat())
+            .then_some(self.last_to_leader_ms + self.notices.heartbeat_ms / 2)
+    }
+
+    fn can_add_heartbeat(&self) -> bool {
+        self.notices.heartbeat_ms > 0
+            && self.is_running()
+            && self.obstacle.is_none()
+            && self.input.has_passed_whole_frames()
+    }
+
+    fn add_heartbeat(&mut self, now_ms: u64, out: &mut RelayOutput) {
+        out.to_leader.extend_from_slice(&HEARTBEAT_FRAME);
+        self.last_to_leader_ms = now_ms;
+    }
+}
+
+impl Relay for AmqpRelay {
+    fn on_client_input(&mut self, now_ms: u64, bytes: &[u8], out: &mut RelayOutput) {
+        let before = out.to_leader.len();
+        self.follow_input(bytes, out);
+        if out.to_leader.len() > before {
+            self.last_to_leader_ms = now_ms;
+        } else if !bytes.is_empty()
+            && now_ms >= self.last_to_leader_ms + HELD_INPUT_SILENCE_MS_MAX
+            && self.can_add_heartbeat()
+        {
+            self.add_heartbeat(now_ms, out);
+        }
+        if let Some(wait) = &mut self.wait {
+            wait.input_bytes += out.to_leader.len() - before;
+        }
+        self.shrink_at_ms.get_or_insert(now_ms + SHRINK_AFTER_MS);
+        self.make_room();
+        self.block_if_due(now_ms, out);
+    }
+
+    fn on_leader_output(&mut self, now_ms: u64, bytes: &[u8], out: &mut RelayOutput) {
+        let before = out.to_client.len();
+        self.follow_output(bytes, &mut out.to_client);
+        if out.to_client.len() > before {
+            self.notices.last_sent_ms = now_ms;
+        }
+        if self.output.capacity() > 0 {
+            self.shrink_at_ms.get_or_insert(now_ms + SHRINK_AFTER_MS);
+        }
+    }
+
+    fn on_progress(&mut self, progress: &Progress) {
+        for one in &progress.channels {
+            let record = |channel: &mut Channel| channel.record_progress(one);
+            self.channels.update(one.channel, one.opening, record);
+        }
+        self.make_room();
+    }
+
+    fn set_waiting(&mut self, now_ms: u64, is_waiting: bool, out: &mut RelayOutput) {
+        if is_waiting {
+            self.wait.get_or_insert(Wait {
+                since_ms: now_ms,
+                input_bytes: 0,
+            });
+            self.block_if_due(now_ms, out);
+        } else if self.wait.take().is_some() && self.is_running() {
+            self.notices.unblock(&mut out.to_client);
+        }
+    }
+
+    fn resume(
+        &mut self,
+        now_ms: u64,
+        progress: &Progress,
+        out: &mut RelayOutput,
+    ) -> Result<Vec<u8>, String> {
+        self.on_progress(progress);
+        let state = self.continue_after_crash(out).map_err(|reason| {
+            self.give_up(reason);
+            reason.to_owned()
+        })?;
+        self.wait = None;
+        self.last_to_leader_ms = now_ms;
+        self.notices.forget_leader(&mut out.to_client);
+        let mut encoded = Vec::new();
+        state.encode(&mut encoded);
+        Ok(encoded)
+    }
+
+    fn stop_keeping(&mut self) {
+        self.give_up("its leader kept no record of the connection");
+    }
+
+    fn silence_ms_max(&self) -> Option<u64> {
+        Some(2 * self.notices.heartbeat_ms).filter(|ms| *ms > 0)
+    }
+
+    fn wants_input(&self) -> bool {
+        let buffered = self.wait.as_ref().map_or(0, |wait| wait.input_bytes);
+        self.kept_bytes() < KEPT_BYTES_MAX && buffered < WAITING_BYTES_MAX
+    }
+
+    fn buffered_bytes(&self) -> usize {
+        let partial = self.input.capacity() + self.output.capacity();
+        self.kept_bytes() + self.channels.usage().incomplete + partial
+    }
+
+    fn deadline_ms(&self) -> Option<u64> {
+        let heartbeats = [self.client_heartbeat_at_ms(), self.leader_heartbeat_at_ms()];
+        let others = [self.block_at_ms(), self.shrink_at_ms];
+        heartbeats.into_iter().chain(others).flatten().min()
+    }
+
+    fn on_timer(&mut self, now_ms: u64, out: &mut RelayOutput) {
+        let is_due = |at: Option<u64>| at.is_some_and(|at| at <= now_ms);
+        self.block_if_due(now_ms, out);
+        if is_due(self.client_heartbeat_at_ms()) {
+            self.notices.heartbeat(now_ms, &mut out.to_client);
+        }
+        if is_due(self.leader_heartbeat_at_ms()) {
+            self.add_heartbeat(now_ms, out);
+        }
+        if is_due(self.shrink_at_ms) {
+            self.input.shrink();
+            self.output.shrink();
+            self.channels.update_all(Channel::shrink);
+            self.shrink_at_ms = (self.kept_bytes() > 0).then_some(now_ms + SHRINK_AFTER_MS);
+        }
+    }
+
+    fn is_closed(&self) -> bool {
+        self.is_closed
+    }
+
+    fn is_open(&self) -> bool {
+        self.is_open
+    }
+}
+
+/// No input is read while this much is kept, not counting incomplete messages.
+const KEPT_BYTES_MAX: usize = 4 << 20;
+/// No input is read after this much has arrived during one wait for a leader.
+const WAITING_BYTES_MAX: usize = 1 << 20;
+/// A shorter wait is not worth a `connection.blocked`.
+const BLOCK_AFTER_MS: u64 = 1000;
+/// After this time, the leader gets a heartbeat in place of input that is held or dropped.
+const HELD_INPUT_SILENCE_MS_MAX: u64 = 250;
+const SHRINK_AFTER_MS: u64 = 5000;

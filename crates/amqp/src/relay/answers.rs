@@ -1,0 +1,216 @@
+//! The confirms and returns that one channel's client has not received yet.
+//!
+//! A publish has a *number*, which counts from the opening of the channel, and in confirm mode a
+//! *sequence number*, which counts from `confirm.select`.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use menzil_core::resume::{ChannelProgress, ChannelState, Outcome};
+
+use super::content::{first_method, write_method};
+use super::publishes::Publishes;
+use crate::methods::{BasicAck, BasicNack, BasicReturn, Method};
+use crate::suspended::SentConfirms;
+use crate::violation::Code;
+
+#[derive(Debug, Default)]
+pub(super) struct Answers {
+    /// The number of publishes before the client's first `confirm.select`.
+    pub(super) confirm_offset: Option<u64>,
+    /// The client has the confirms up to this sequence number, and those in `confirmed_ahead`.
+    confirmed: u64,
+    confirmed_ahead: BTreeSet<u64>,
+    /// Refused publishes, in ascending order, whose nacks the client may lack.
+    nacked: VecDeque<Outcome>,
+    /// The outcomes of the publishes up to this number may be unknown.
+    unknown_through: u64,
+    /// The number of returns that the shard has produced, and that the client has received.
+    pub(super) returned: u64,
+    returns_passed: u64,
+    /// The frames of returned publishes that the client lacks, each with its return's number.
+    returns: VecDeque<(u64, Vec<u8>)>,
+    pub(super) return_bytes: usize,
+}
+
+impl Answers {
+    pub(super) fn after_move(state: &ChannelState, sent: Option<&SentConfirms>) -> Self {
+        let progress = &state.progress;
+        Self {
+            confirm_offset: (state.last_confirm).map(|n| progress.publishes.saturating_sub(n)),
+            confirmed: sent.map_or(0, |sent| sent.through),
+            confirmed_ahead: sent.iter().flat_map(|sent| &sent.ahead).copied().collect(),
+            unknown_through: progress.publishes,
+            returned: progress.returned,
+            returns_passed: progress.returned,
+            ..Self::default()
+        }
+    }
+
+    /// Notes the outcomes of the publishes that `progress` is the first to count. Publishes up to
+    /// `droppable` may be dropped to reach those that were returned.
+    pub(super) fn record(
+        &mut self,
+        progress: &ChannelProgress,
+        publishes: &mut Publishes,
+        droppable: u64,
+    ) {
+        let (known, executed) = (publishes.executed, progress.publishes);
+        if progress.forgotten > known {
+            self.unknown_through = self.unknown_through.max(progress.forgotten);
+        }
+        for outcome in &progress.outcomes {
+            let (first, last) = (outcome.first.max(known + 1), outcome.last.min(executed));
+            if outcome.code == Outcome::RETURNED {
+                for number in first..=last.min(droppable) {
+                    self.keep_return(publishes.skip_to(number));
+                }
+            } else if first <= last && self.confirm_offset.is_some() {
+                let code = outcome.code;
+                self.nacked.push_back(Outcome { first, last, code });
+            }
+        }
+        self.returned = self.returned.max(progress.returned);
+        self.drop_passed_nacks();
+    }
+
+    fn keep_return(&mut self, frames: Option<&[u8]>) {
+        self.returned += 1;
+        if let Some(frames) = frames.filter(|_| self.returned > self.returns_passed) {
+            self.return_bytes += frames.len();
+            self.returns.push_back((self.returned, frames.to_vec()));
+        }
+    }
+
+    /// Treats the publishes up to `number` as executed with an unknown outcome.
+    pub(super) fn forget_through(&mut self, number: u64) {
+        self.unknown_through = self.unknown_through.max(number);
+    }
+
+    /// The client gets a `basic.return`.
+    pub(super) fn pass_return(&mut self) {
+        self.returns_passed += 1;
+        while let Some((number, frames)) = self.returns.front()
+            && *number <= self.returns_passed
+        {
+            self.return_bytes -= frames.len();
+            self.returns.pop_front();
+        }
+    }
+
+    /// The client gets a `basic.ack` or `basic.nack`.
+    pub(super) fn pass_confirm(&mut self, sequence: u64, multiple: bool) {
+        if sequence <= self.confirmed {
+            return;
+        }
+        if !multiple && sequence - 1 > self.confirmed {
+            self.confirmed_ahead.insert(sequence);
+            return;
+        }
+        self.confirmed = sequence;
+        while let Some(&next) = self.confirmed_ahead.first()
+            && next - 1 <= self.confirmed
+        {
+            self.confirmed = self.confirmed.max(next);
+            self.confirmed_ahead.pop_first();
+        }
+        self.drop_passed_nacks();
+    }
+
+    fn drop_passed_nacks(&mut self) {
+        let number = self.number_of(self.confirmed);
+        while self.nacked.front().is_some_and(|one| one.last <= number) {
+            self.nacked.pop_front();
+        }
+    }
+
+    fn number_of(&self, sequence: u64) -> u64 {
+        sequence.saturating_add(self.confirm_offset.unwrap_or(0))
+    }
+
+    /// The number of the last publish whose confirm the client has, or 0.
+    pub(super) fn last_confirmed(&self) -> u64 {
+        match self.confirmed_ahead.last().unwrap_or(&self.confirmed) {
+            0 => 0,
+            sequence => self.number_of(*sequence),
+        }
+    }
+
+    /// Writes the returns that the client lacks, or nothing if one of them is not kept.
+    pub(super) fn write_returns(&mut self, out: &mut Vec<u8>) -> Result<(), &'static str> {
+        if self.returned > self.returns_passed + self.returns.len() as u64 {
+            return Err("a returned message was lost");
+        }
+        for (_, frames) in std::mem::take(&mut self.returns) {
+            let Some((channel, Method::BasicPublish(publish), content)) = first_method(&frames)
+            else {
+                return Err("a returned message was lost");
+            };
+            let method = Method::BasicReturn(BasicReturn {
+                reply_code: Code::NoRoute.number(),
+                reply_text: Code::NoRoute.name().as_bytes(),
+                exchange: publish.exchange,
+                routing_key: publish.routing_key,
+            });
+            write_method(channel, &method, out);
+            out.extend_from_slice(content);
+        }
+        self.returned = self.returned.max(self.returns_passed);
+        (self.returns_passed, self.return_bytes) = (self.returned, 0);
+        Ok(())
+    }
+
+    /// Writes the confirms that the client lacks for the publishes up to number `executed`, or
+    /// nothing if the outcome of one is unknown.
+    pub(super) fn write_confirms(
+        &mut self,
+        channel: u16,
+        executed: u64,
+        out: &mut Vec<u8>,
+    ) -> Result<(), &'static str> {
+        let offset = self.confirm_offset.unwrap_or(0);
+        while self.number_of(self.confirmed) < executed {
+            let number = self.number_of(self.confirmed) + 1;
+            if number <= self.unknown_through {
+                return Err("the outcome of a publish is unknown");
+            }
+            let (is_accepted, last) = match self.nacked.front() {
+                Some(nacked) if nacked.first <= number => (false, nacked.last),
+                Some(nacked) => (true, nacked.first - 1),
+                None => (true, executed),
+            };
+            self.write_run(channel, last.min(executed) - offset, is_accepted, out);
+        }
+        Ok(())
+    }
+
+    /// Writes nacks for the publishes up to number `received`, after all executed ones have their
+    /// confirms.
+    pub(super) fn write_nacks(&mut self, channel: u16, received: u64, out: &mut Vec<u8>) {
+        if let Some(offset) = self.confirm_offset
+            && self.number_of(self.confirmed) < received
+        {
+            self.write_run(channel, received - offset, false, out);
+        }
+    }
+
+    /// Writes one confirm for the next publishes, up to sequence number `last` or the first that
+    /// has its confirm.
+    fn write_run(&mut self, channel: u16, last: u64, is_accepted: bool, out: &mut Vec<u8>) {
+        let delivery_tag = (self.confirmed_ahead.first()).map_or(last, |next| last.min(next - 1));
+        let multiple = delivery_tag > self.confirmed + 1;
+        let method = if is_accepted {
+            Method::BasicAck(BasicAck {
+                delivery_tag,
+                multiple,
+            })
+        } else {
+            Method::BasicNack(BasicNack {
+                delivery_tag,
+                multiple,
+                requeue: false,
+            })
+        };
+        write_method(channel, &method, out);
+        self.pass_confirm(delivery_tag, true);
+    }
+}

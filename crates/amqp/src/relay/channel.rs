@@ -1,0 +1,362 @@
+//! One opening of a channel, from the client's `channel.open` to the end of its closing handshake.
+#![expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "all other methods are requests or their replies"
+)]
+
+use menzil_core::resume::{ChannelProgress, ChannelState};
+
+use super::answers::Answers;
+use super::channels::Usage;
+use super::content::{Expected, method_of, write_method};
+use super::deliveries::{Deliveries, Settles};
+use super::publishes::Publishes;
+use super::requests::{self, INVALID_INPUT, Pending, Requests};
+use super::settings::Settings;
+use crate::frame::{Frame, METHOD};
+use crate::methods::{ChannelCloseOk, Method};
+use crate::suspended::SentConfirms;
+
+#[derive(Debug, Default)]
+pub(super) struct Channel {
+    pub(super) number: u16,
+    pub(super) opening: u64,
+    /// The order of the client's `channel.open` and `channel.close`, while they are unanswered.
+    pub(super) open_order: Option<u64>,
+    pub(super) close_order: Option<u64>,
+    /// Whether progress has shown that the shard opened the channel.
+    pub(super) is_recorded: bool,
+    /// Who has sent the client a `channel.close`.
+    pub(super) closed_by: Option<Closer>,
+    /// Whether the client has yet to answer that close.
+    pub(super) awaits_close_ok: bool,
+    /// Why the channel cannot be rebuilt. Its input is then not kept.
+    pub(super) obstacle: Option<&'static str>,
+    pub(super) publishes: Publishes,
+    pub(super) answers: Answers,
+    pub(super) requests: Requests,
+    pub(super) settings: Settings,
+    pub(super) deliveries: Deliveries,
+    /// Present from the client's `tx.select` on, even before it is executed.
+    pub(super) transaction: Option<Transaction>,
+    /// The unanswered `channel.flow` and `access.request` methods, which the shard never sees.
+    pub(super) flows: u64,
+    pub(super) access_requests: u64,
+    /// The number of the last publish before a complete request.
+    pub(super) publishes_before_reply: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Closer {
+    Leader,
+    /// The current leader does not know the channel, so the relay completes the handshake.
+    Relay,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Transaction {
+    /// The number of the last publish before the first transaction that has not ended.
+    pub(super) start: u64,
+    /// The order of the last settlement, until a later commit or rollback is complete.
+    pub(super) last_settlement: Option<u64>,
+    /// The deliveries that a rollback would make unsettled again.
+    settled: u64,
+}
+
+impl Channel {
+    pub(super) fn new(number: u16, opening: u64, order: u64) -> Self {
+        Self {
+            number,
+            opening,
+            open_order: Some(order),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn after_move(state: &ChannelState, confirms: Option<&SentConfirms>) -> Self {
+        let progress = &state.progress;
+        // The publishes of an open transaction are not kept, which an earlier start records.
+        let transaction = state.is_transactional.then(|| Transaction {
+            start: (progress.publishes).saturating_sub(state.has_open_work.into()),
+            ..Transaction::default()
+        });
+        Self {
+            number: progress.channel,
+            opening: progress.opening,
+            is_recorded: true,
+            publishes: Publishes::after(progress.publishes),
+            answers: Answers::after_move(state, confirms),
+            requests: Requests {
+                completed: progress.requests,
+                executed: progress.requests,
+                ..Requests::default()
+            },
+            settings: Settings::after_move(state),
+            deliveries: Deliveries::after_move(state),
+            transaction,
+            ..Self::default()
+        }
+    }
+
+    /// A channel that only awaits the client's `channel.close-ok`.
+    pub(super) fn closed_by_leader(number: u16) -> Self {
+        let mut channel = Self {
+            number,
+            ..Self::default()
+        };
+        channel.close(Closer::Leader);
+        channel
+    }
+
+    /// The client is sent a `channel.close`.
+    pub(super) fn close(&mut self, closer: Closer) {
+        *self = Self {
+            number: self.number,
+            opening: self.opening,
+            close_order: self.close_order,
+            closed_by: Some(closer),
+            awaits_close_ok: true,
+            ..Self::default()
+        };
+    }
+
+    /// Whether both sides have finished with this opening.
+    #[inline]
+    pub(super) fn is_over(&self) -> bool {
+        self.closed_by.is_some() && !self.awaits_close_ok && self.close_order.is_none()
+    }
+
+    pub(super) fn give_up(&mut self, obstacle: &'static str) {
+        self.obstacle.get_or_insert(obstacle);
+        self.publishes = Publishes::default();
+        self.answers = Answers::default();
+        self.requests = Requests::default();
+    }
+
+    #[inline]
+    pub(super) fn usage(&self) -> Usage {
+        let logs = self.publishes.log.complete_bytes() + self.requests.log.complete_bytes();
+        let unopened = usize::from(self.open_order.is_some()) * size_of::<Self>();
+        Usage {
+            complete: logs + self.answers.return_bytes + unopened,
+            incomplete: self.publishes.log.incomplete_bytes(),
+        }
+    }
+
+    pub(super) fn shrink(&mut self) {
+        self.publishes.log.shrink();
+        self.requests.log.shrink();
+    }
+
+    /// Follows a frame from the client, other than `channel.open`. Returns whether the leader gets it.
+    #[inline]
+    pub(super) fn on_input(
+        &mut self,
+        (frame, bytes): (Frame<'_>, &[u8]),
+        order: u64,
+        to_client: &mut Vec<u8>,
+    ) -> bool {
+        if self.closed_by.is_some() || self.close_order.is_some() {
+            return self.on_input_while_closing(frame, order, to_client);
+        }
+        let is_content = frame.kind != METHOD
+            || frame.payload.starts_with(&[0, 60, 0, 40])
+            || self.publishes.expected != Expected::Method;
+        if !is_content {
+            return self.on_method((method_of(frame), bytes), order);
+        }
+        if self.obstacle.is_none() && !self.publishes.add_frame(frame, bytes, order) {
+            self.give_up(INVALID_INPUT);
+        }
+        true
+    }
+
+    fn on_input_while_closing(&mut self, frame: Frame<'_>, order: u64, out: &mut Vec<u8>) -> bool {
+        let is_local = self.closed_by == Some(Closer::Relay);
+        match method_of(frame) {
+            Some(Method::ChannelCloseOk(_)) => self.awaits_close_ok = false,
+            Some(Method::ChannelClose(_)) if is_local => self.write_close_ok(out),
+            Some(Method::ChannelClose(_)) => self.close_order = Some(order),
+            _ => {}
+        }
+        !is_local
+    }
+
+    pub(super) fn write_close_ok(&self, out: &mut Vec<u8>) {
+        write_method(self.number, &Method::ChannelCloseOk(ChannelCloseOk {}), out);
+    }
+
+    fn on_method(&mut self, (method, bytes): (Option<Method<'_>>, &[u8]), order: u64) -> bool {
+        match method {
+            Some(Method::BasicAck(m)) => return self.settle(m.delivery_tag, m.multiple, order),
+            Some(Method::BasicNack(m)) => return self.settle(m.delivery_tag, m.multiple, order),
+            Some(Method::BasicReject(m)) => return self.settle(m.delivery_tag, false, order),
+            Some(Method::ChannelClose(_)) => self.close_order = Some(order),
+            Some(Method::ChannelFlow(flow)) if flow.active => self.flows += 1,
+            Some(Method::AccessRequest(_)) => self.access_requests += 1,
+            Some(request) => self.keep_request(&request, bytes, order),
+            None => self.give_up(INVALID_INPUT),
+        }
+        true
+    }
+
+    /// Returns whether the leader gets the settlement.
+    #[inline]
+    fn settle(&mut self, tag: u64, multiple: bool, order: u64) -> bool {
+        let settles = self.deliveries.settle(tag, multiple);
+        let Some(transaction) = &mut self.transaction else {
+            return matches!(settles, Settles::Current(_));
+        };
+        match settles {
+            Settles::Current(count) => transaction.settled += count,
+            // The transaction must not commit without it, so the leader is left to refuse it.
+            Settles::Stale => {}
+            Settles::Ambiguous => return false,
+        }
+        transaction.last_settlement = Some(order);
+        true
+    }
+
+    fn keep_request(&mut self, request: &Method<'_>, bytes: &[u8], order: u64) {
+        let has_reply = match requests::has_reply(request) {
+            Ok(has_reply) if self.obstacle.is_none() => has_reply,
+            Ok(_) => return,
+            Err(obstacle) => return self.give_up(obstacle),
+        };
+        let publishes = self.publishes.received;
+        match (request, &mut self.transaction) {
+            (Method::ConfirmSelect(_), _) => {
+                self.answers.confirm_offset.get_or_insert(publishes);
+            }
+            (Method::TxSelect(_), none @ None) => {
+                none.insert(Transaction::default()).start = publishes;
+            }
+            (Method::TxCommit(_), Some(open)) => open.settled = 0,
+            (Method::TxRollback(_), Some(open)) => {
+                self.deliveries.unsettled += std::mem::take(&mut open.settled);
+            }
+            _ => {}
+        }
+        self.requests.log.append(bytes);
+        self.requests.log.complete(Pending {
+            order,
+            publishes,
+            has_reply,
+        });
+    }
+
+    /// Follows a method from the leader.
+    #[inline]
+    pub(super) fn on_output(&mut self, method: &Method<'_>) {
+        match method {
+            Method::BasicDeliver(m) => {
+                let consumer = self.settings.consumer(m.consumer_tag);
+                let needs_ack = consumer.is_none_or(|consumer| !consumer.no_ack);
+                self.deliveries.deliver(m.delivery_tag, needs_ack);
+            }
+            Method::BasicAck(m) => self.answers.pass_confirm(m.delivery_tag, m.multiple),
+            Method::BasicNack(m) => self.answers.pass_confirm(m.delivery_tag, m.multiple),
+            Method::BasicReturn(_) => self.answers.pass_return(),
+            Method::BasicCancel(m) => self.on_cancelled(m.consumer_tag),
+            Method::ChannelOpenOk(_) => self.open_order = None,
+            Method::ChannelFlowOk(_) => self.flows = self.flows.saturating_sub(1),
+            Method::AccessRequestOk(_) => {
+                self.access_requests = self.access_requests.saturating_sub(1);
+            }
+            Method::ChannelClose(_) => self.close(Closer::Leader),
+            Method::ChannelCloseOk(_) => {
+                self.closed_by.get_or_insert(Closer::Leader);
+                self.close_order = None;
+            }
+            reply => self.on_reply(reply),
+        }
+    }
+
+    /// The consumer's request may have no reply, and its progress may not have arrived.
+    fn on_cancelled(&mut self, tag: &[u8]) {
+        if self.settings.consumer(tag).is_none() {
+            for _ in 0..self.requests.count_through_consume(tag) {
+                self.complete_first_request(None);
+            }
+        }
+        self.settings.cancel(tag);
+    }
+
+    /// Completes the request that `reply` answers, and those without a reply before it.
+    pub(super) fn on_reply(&mut self, reply: &Method<'_>) {
+        while self.first_request_has_reply() == Some(false) {
+            self.complete_first_request(None);
+        }
+        let request = self.requests.iter().next().map(|(_, request)| request);
+        if let Method::BasicGetOk(got) = reply {
+            let needs_ack = !matches!(request, Some(Method::BasicGet(get)) if get.no_ack);
+            self.deliveries.deliver(got.delivery_tag, needs_ack);
+        }
+        if !request.is_some_and(|request| requests::is_reply_to(&request, reply)) {
+            return self.give_up("a channel's replies do not match its requests");
+        }
+        self.complete_first_request(match reply {
+            Method::QueueDeclareOk(m) => Some(m.queue),
+            Method::BasicConsumeOk(m) => Some(m.consumer_tag),
+            _ => None,
+        });
+        self.complete_executed_requests();
+    }
+
+    fn first_request_has_reply(&self) -> Option<bool> {
+        let first = self.requests.log.iter().next();
+        first.map(|(pending, _)| pending.has_reply)
+    }
+
+    /// `name` is the queue or consumer tag in the reply.
+    pub(super) fn complete_first_request(&mut self, name: Option<&[u8]>) {
+        let Some((pending, request)) = self.requests.iter().next() else {
+            return;
+        };
+        self.settings.apply(&request, name);
+        self.publishes_before_reply = pending.publishes;
+        if let (Method::TxCommit(_) | Method::TxRollback(_), Some(ended)) =
+            (request, &mut self.transaction)
+        {
+            ended.start = pending.publishes;
+            ended.last_settlement.take_if(|last| *last < pending.order);
+        }
+        self.requests.complete_first();
+    }
+
+    /// Completes the executed requests that have no reply, and drops what is no longer needed.
+    pub(super) fn complete_executed_requests(&mut self) {
+        while self.requests.executed_count() > 0 && self.first_request_has_reply() == Some(false) {
+            self.complete_first_request(None);
+        }
+        let droppable = self.droppable(self.publishes.executed);
+        self.publishes.drop_through(droppable);
+    }
+
+    /// The last of the `executed` publishes that is not in an open transaction.
+    fn droppable(&self, executed: u64) -> u64 {
+        (self.transaction.as_ref()).map_or(executed, |open| executed.min(open.start))
+    }
+
+    /// Also drops those of an open transaction, which can then not be sent again.
+    pub(super) fn drop_executed_publishes(&mut self) {
+        self.publishes.drop_through(self.publishes.executed);
+    }
+
+    pub(super) fn record_progress(&mut self, progress: &ChannelProgress) {
+        self.is_recorded = true;
+        if self.closed_by.is_some() || self.obstacle.is_some() {
+            return;
+        }
+        if progress.publishes > self.publishes.received
+            || progress.requests > self.requests.completed + self.requests.log.count()
+        {
+            return self.give_up("the leader counted more input than the client sent");
+        }
+        let droppable = self.droppable(progress.publishes);
+        (self.answers).record(progress, &mut self.publishes, droppable);
+        self.publishes.executed = self.publishes.executed.max(progress.publishes);
+        self.requests.executed = self.requests.executed.max(progress.requests);
+        self.complete_executed_requests();
+    }
+}

@@ -1,0 +1,111 @@
+//! The channels of a connection, and the memory that they hold.
+//!
+//! A client may open a channel again before its close is answered, so a number can have several
+//! openings. Input belongs to the newest, and output to the oldest.
+
+use std::collections::VecDeque;
+
+use menzil_model::ChannelId;
+
+use super::channel::Channel;
+use crate::channel_map::ChannelMap;
+
+/// Invariant: `usage` is the sum over all openings, of which none is over.
+#[derive(Debug, Default)]
+pub(super) struct Channels {
+    openings: ChannelMap<VecDeque<Channel>>,
+    usage: Usage,
+}
+
+/// Bytes of kept input.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Usage {
+    pub(super) complete: usize,
+    /// The frames of incomplete publishes.
+    pub(super) incomplete: usize,
+}
+
+impl Usage {
+    #[inline]
+    fn replace(&mut self, before: Self, after: Self) {
+        self.complete = self.complete + after.complete - before.complete;
+        self.incomplete = self.incomplete + after.incomplete - before.incomplete;
+    }
+}
+
+impl Channels {
+    pub(super) fn usage(&self) -> Usage {
+        self.usage
+    }
+
+    /// Adds the newest opening of its number.
+    pub(super) fn add(&mut self, channel: Channel) {
+        if let Some(id) = ChannelId::new(channel.number)
+            && let Some(openings) = self.openings.or_default(id)
+        {
+            self.usage.replace(Usage::default(), channel.usage());
+            if openings.is_empty() {
+                openings.reserve_exact(1);
+            }
+            openings.push_back(channel);
+        }
+    }
+
+    #[inline]
+    pub(super) fn update_newest<R>(
+        &mut self,
+        number: u16,
+        change: impl FnOnce(&mut Channel) -> R,
+    ) -> Option<R> {
+        self.update_at(number, |all| all.len().checked_sub(1), change)
+    }
+
+    #[inline]
+    pub(super) fn update_oldest(&mut self, number: u16, change: impl FnOnce(&mut Channel)) {
+        self.update_at(number, |_| Some(0), change);
+    }
+
+    pub(super) fn update(&mut self, number: u16, opening: u64, change: impl FnOnce(&mut Channel)) {
+        let find = |all: &VecDeque<Channel>| all.iter().position(|one| one.opening == opening);
+        self.update_at(number, find, change);
+    }
+
+    #[inline]
+    fn update_at<R>(
+        &mut self,
+        number: u16,
+        find: impl FnOnce(&VecDeque<Channel>) -> Option<usize>,
+        change: impl FnOnce(&mut Channel) -> R,
+    ) -> Option<R> {
+        let id = ChannelId::new(number)?;
+        let openings = self.openings.get_mut(id)?;
+        let at = find(openings)?;
+        let channel = openings.get_mut(at)?;
+        let before = channel.usage();
+        let result = change(channel);
+        if channel.is_over() {
+            self.usage.replace(before, Usage::default());
+            openings.remove(at);
+            if openings.is_empty() {
+                self.openings.remove(id);
+            }
+        } else {
+            self.usage.replace(before, channel.usage());
+        }
+        Some(result)
+    }
+
+    /// `change` must not end a channel.
+    pub(super) fn update_all(&mut self, mut change: impl FnMut(&mut Channel)) {
+        for channel in self.openings.values_mut().flatten() {
+            let before = channel.usage();
+            change(channel);
+            self.usage.replace(before, channel.usage());
+        }
+    }
+
+    /// Removes and returns the openings of each number, oldest first.
+    pub(super) fn take_all(&mut self) -> Vec<VecDeque<Channel>> {
+        std::mem::take(self).openings.drain().collect()
+    }
+}

@@ -1,0 +1,78 @@
+//! What the relay tells the client in the leader's place: heartbeats, and that it is blocked.
+
+use super::content::write_method;
+use crate::frame::HEARTBEAT_FRAME;
+use crate::methods::{ConnectionBlocked, ConnectionUnblocked, Method};
+
+/// Invariant: the client's last notice is `connection.blocked` while the leader or the relay blocks
+/// it, and no notice repeats the one before.
+#[derive(Debug)]
+pub(super) struct Notices {
+    pub(super) heartbeat_ms: u64,
+    pub(super) last_sent_ms: u64,
+    /// Whether the client supports `connection.blocked`.
+    pub(super) blocked_notify: bool,
+    pub(super) is_leader_blocking: bool,
+    is_relay_blocking: bool,
+}
+
+impl Notices {
+    pub(super) fn new(now_ms: u64) -> Self {
+        Self {
+            heartbeat_ms: 0,
+            last_sent_ms: now_ms,
+            blocked_notify: false,
+            is_leader_blocking: false,
+            is_relay_blocking: false,
+        }
+    }
+
+    /// A leader sends heartbeats after half an interval. The relay also sends them for one that is
+    /// late, because a frozen leader is not noticed at once.
+    pub(super) fn heartbeat_at_ms(&self, is_waiting: bool) -> Option<u64> {
+        let quarters = if is_waiting { 2 } else { 3 };
+        (self.heartbeat_ms > 0).then_some(self.last_sent_ms + self.heartbeat_ms / 4 * quarters)
+    }
+
+    pub(super) fn heartbeat(&mut self, now_ms: u64, out: &mut Vec<u8>) {
+        out.extend_from_slice(&HEARTBEAT_FRAME);
+        self.last_sent_ms = now_ms;
+    }
+
+    /// Takes the leader's notice. Returns whether the client gets it.
+    pub(super) fn on_leader(&mut self, is_blocking: bool) -> bool {
+        let was_blocked = self.is_blocked();
+        self.is_leader_blocking = is_blocking;
+        self.is_blocked() != was_blocked
+    }
+
+    pub(super) fn can_block(&self) -> bool {
+        self.blocked_notify && !self.is_relay_blocking
+    }
+
+    pub(super) fn block(&mut self, now_ms: u64, out: &mut Vec<u8>) {
+        if !self.is_blocked() {
+            let reason = b"waiting for a leader of the virtual host";
+            let blocked = Method::ConnectionBlocked(ConnectionBlocked { reason });
+            write_method(0, &blocked, out);
+            self.last_sent_ms = now_ms;
+        }
+        self.is_relay_blocking = true;
+    }
+
+    pub(super) fn unblock(&mut self, out: &mut Vec<u8>) {
+        if std::mem::take(&mut self.is_relay_blocking) && !self.is_leader_blocking {
+            write_method(0, &Method::ConnectionUnblocked(ConnectionUnblocked {}), out);
+        }
+    }
+
+    /// After a crash, the next leader assumes that the client is not blocked.
+    pub(super) fn forget_leader(&mut self, out: &mut Vec<u8>) {
+        self.is_relay_blocking |= std::mem::take(&mut self.is_leader_blocking);
+        self.unblock(out);
+    }
+
+    fn is_blocked(&self) -> bool {
+        self.is_leader_blocking || self.is_relay_blocking
+    }
+}

@@ -1,0 +1,174 @@
+//! Splits the leader's output into messages, and passes on the whole ones.
+//!
+//! A message is a heartbeat, or a method with its content. The leader never interleaves messages.
+
+use super::AmqpRelay;
+use super::content::{Expected, first_method};
+use crate::frame::{self, Split};
+use crate::methods::Method;
+
+/// The start of the leader's next message.
+#[derive(Debug, Default)]
+pub(super) struct OutputBuffer {
+    bytes: Vec<u8>,
+    scanner: Scanner,
+    /// Whether the output was malformed. It is then passed on as it comes.
+    pub(super) is_broken: bool,
+}
+
+/// The position in a message.
+#[derive(Debug, Default)]
+struct Scanner {
+    /// The length of its whole frames so far.
+    length: usize,
+    expected: Expected,
+}
+
+enum Scanned {
+    /// The message has this length.
+    Whole(usize),
+    /// The message has at least this length.
+    Incomplete(usize),
+    Malformed,
+}
+
+impl Scanner {
+    /// Continues to look for the end of the message at the start of `bytes`.
+    #[inline]
+    fn scan(&mut self, bytes: &[u8], frame_bytes_max: u32) -> Scanned {
+        loop {
+            let rest = bytes.get(self.length..).unwrap_or_default();
+            let (frame, length) = match frame::split(rest, frame_bytes_max) {
+                Split::Whole(frame, length) => (frame, length),
+                Split::Incomplete(needed) => return Scanned::Incomplete(self.length + needed),
+                Split::TooLarge { .. } | Split::BadEnd(..) => return Scanned::Malformed,
+            };
+            let Some(expected) = self.expected.after(frame) else {
+                return Scanned::Malformed;
+            };
+            (self.length, self.expected) = (self.length + length, expected);
+            if expected == Expected::Method {
+                return Scanned::Whole(std::mem::take(&mut self.length));
+            }
+        }
+    }
+}
+
+impl OutputBuffer {
+    pub(super) fn capacity(&self) -> usize {
+        self.bytes.capacity()
+    }
+
+    pub(super) fn shrink(&mut self) {
+        if self.bytes.is_empty() {
+            self.bytes = Vec::new();
+        }
+    }
+
+    fn move_to(&mut self, out: &mut Vec<u8>) {
+        if out.is_empty() && self.bytes.len() > COPIED_BYTES_MAX {
+            *out = std::mem::take(&mut self.bytes);
+        } else {
+            out.append(&mut self.bytes);
+        }
+    }
+}
+
+impl AmqpRelay {
+    pub(super) fn follow_output(&mut self, mut rest: &[u8], out: &mut Vec<u8>) {
+        let mut buffer = std::mem::take(&mut self.output);
+        if !buffer.bytes.is_empty() {
+            rest = self.complete_message(&mut buffer, rest, out);
+        }
+        if buffer.bytes.is_empty() && !buffer.is_broken {
+            rest = self.follow_whole_messages(&mut buffer, rest, out);
+        }
+        buffer.bytes.extend_from_slice(rest);
+        if buffer.is_broken {
+            self.give_up("the leader sent an invalid frame");
+            self.is_closed = true;
+            buffer.move_to(out);
+        }
+        self.output = buffer;
+    }
+
+    /// Adds to the buffered message, and passes it on if it is complete. Returns the other bytes.
+    fn complete_message<'a>(
+        &mut self,
+        buffer: &mut OutputBuffer,
+        mut rest: &'a [u8],
+        out: &mut Vec<u8>,
+    ) -> &'a [u8] {
+        loop {
+            match buffer.scanner.scan(&buffer.bytes, self.frame_bytes_max) {
+                Scanned::Whole(_) if self.on_message(&buffer.bytes) => buffer.move_to(out),
+                Scanned::Whole(_) => buffer.bytes.clear(),
+                Scanned::Incomplete(needed) if !rest.is_empty() => {
+                    let missing = needed.saturating_sub(buffer.bytes.len());
+                    let (taken, left) = rest.split_at_checked(missing).unwrap_or((rest, &[]));
+                    buffer.bytes.extend_from_slice(taken);
+                    rest = left;
+                    continue;
+                }
+                Scanned::Incomplete(_) => {}
+                Scanned::Malformed => buffer.is_broken = true,
+            }
+            return rest;
+        }
+    }
+
+    /// Passes on the whole messages at the start of `bytes`. Returns the other bytes.
+    fn follow_whole_messages<'a>(
+        &mut self,
+        buffer: &mut OutputBuffer,
+        bytes: &'a [u8],
+        out: &mut Vec<u8>,
+    ) -> &'a [u8] {
+        let (mut start, mut end) = (0, 0);
+        let mut pass =
+            |start, end| out.extend_from_slice(bytes.get(start..end).unwrap_or_default());
+        loop {
+            let rest = bytes.get(end..).unwrap_or_default();
+            match buffer.scanner.scan(rest, self.frame_bytes_max) {
+                Scanned::Whole(length) => {
+                    if !self.on_message(rest) {
+                        pass(start, end);
+                        start = end + length;
+                    }
+                    end += length;
+                    continue;
+                }
+                Scanned::Incomplete(_) => {}
+                Scanned::Malformed => buffer.is_broken = true,
+            }
+            pass(start, end);
+            return rest;
+        }
+    }
+
+    /// Follows the whole message at the start of `bytes`. Returns whether the client gets it.
+    #[inline]
+    fn on_message(&mut self, bytes: &[u8]) -> bool {
+        match first_method(bytes) {
+            Some((0, Method::ConnectionOpenOk(_), _)) => self.is_open = true,
+            Some((0, Method::ConnectionClose(_) | Method::ConnectionCloseOk(_), _)) => {
+                self.is_closed = true;
+                self.give_up("the connection is closed");
+            }
+            Some((0, Method::ConnectionBlocked(_), _)) => return self.notices.on_leader(true),
+            Some((0, Method::ConnectionUnblocked(_), _)) => return self.notices.on_leader(false),
+            Some((0, Method::ConnectionUpdateSecretOk(_), _)) => {
+                let answered = self.secrets.pop_front();
+                self.secret_bytes -= answered.map_or(0, |(_, frame)| frame.as_bytes().len());
+            }
+            Some((number, method, _)) => {
+                (self.channels).update_oldest(number, |channel| channel.on_output(&method));
+            }
+            None => {}
+        }
+        true
+    }
+}
+
+/// A larger message is handed to the caller with its buffer, if that is possible.
+const COPIED_BYTES_MAX: usize = 64 << 10;

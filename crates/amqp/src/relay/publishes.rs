@@ -1,0 +1,76 @@
+//! The publishes of one channel that may have to be sent again. The first has number 1.
+
+use super::content::Expected;
+use super::frame_log::FrameLog;
+use crate::frame::Frame;
+
+#[derive(Debug, Default)]
+pub(super) struct Publishes {
+    /// The latest publishes, each with its order. One that was too large to keep has no bytes.
+    pub(super) log: FrameLog<u64>,
+    pub(super) expected: Expected,
+    /// Whether the incomplete message is too large to keep.
+    is_discarding: bool,
+    /// The number of the last complete publish.
+    pub(super) received: u64,
+    /// The number of the last publish that is known to be executed.
+    pub(super) executed: u64,
+}
+
+impl Publishes {
+    /// Continues after `count` publishes, which were all executed.
+    pub(super) fn after(count: u64) -> Self {
+        Self {
+            received: count,
+            executed: count,
+            ..Self::default()
+        }
+    }
+
+    /// Keeps a frame of a publish. Returns false if the frame is out of place.
+    #[inline]
+    pub(super) fn add_frame(&mut self, frame: Frame<'_>, bytes: &[u8], order: u64) -> bool {
+        let Some(expected) = self.expected.after(frame) else {
+            return false;
+        };
+        self.expected = expected;
+        if !self.is_discarding {
+            self.log.append(bytes);
+        }
+        if expected == Expected::Method {
+            self.log.complete(order);
+            self.received += 1;
+            self.is_discarding = false;
+        }
+        true
+    }
+
+    /// Stops keeping the incomplete message, which is still counted.
+    pub(super) fn discard_incomplete(&mut self) {
+        if self.log.incomplete_bytes() > 0 {
+            self.log.discard_incomplete();
+            self.is_discarding = true;
+        }
+    }
+
+    /// The number of the last publish that is no longer kept.
+    pub(super) fn dropped(&self) -> u64 {
+        self.received - self.log.count()
+    }
+
+    pub(super) fn drop_through(&mut self, number: u64) {
+        self.log.remove_first(number.saturating_sub(self.dropped()));
+    }
+
+    /// Drops the publishes before `number`, and returns the frames of that one if they are kept.
+    pub(super) fn skip_to(&mut self, number: u64) -> Option<&[u8]> {
+        self.drop_through(number.saturating_sub(1));
+        let (_, frames) = self.log.iter().next()?;
+        (self.dropped() + 1 == number && !frames.is_empty()).then_some(frames)
+    }
+
+    /// Whether a message that may have to be sent again was too large to keep.
+    pub(super) fn lacks_a_message(&self) -> bool {
+        self.is_discarding || self.log.iter().any(|(_, frames)| frames.is_empty())
+    }
+}

@@ -1,0 +1,158 @@
+//! The requests of one channel that are not complete, and what each kind needs after a crash.
+//!
+//! A request is *complete* when the client has its reply or, if it has none, when it is known to be
+//! executed. Requests complete in order. They are numbered as in `ChannelProgress::requests`.
+#![expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "each table names a few of all methods"
+)]
+
+use menzil_core::forwarding;
+use menzil_model::table::Fields;
+
+use super::content::first_method;
+use super::frame_log::FrameLog;
+use crate::inbound::request::strip_line_breaks;
+use crate::methods::{
+    BasicCancelOk, BasicConsumeOk, BasicQosOk, BasicRecoverOk, ConfirmSelectOk, ExchangeBindOk,
+    ExchangeDeclareOk, ExchangeDeleteOk, ExchangeUnbindOk, Method, QueueBindOk, QueueUnbindOk,
+    TxCommitOk, TxRollbackOk, TxSelectOk,
+};
+
+#[derive(Debug, Default)]
+pub(super) struct Requests {
+    pub(super) log: FrameLog<Pending>,
+    /// The number of the last complete request.
+    pub(super) completed: u64,
+    /// The number of the last request that is known to be executed.
+    pub(super) executed: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pending {
+    pub(super) order: u64,
+    /// The number of the last publish before the request.
+    pub(super) publishes: u64,
+    pub(super) has_reply: bool,
+}
+
+impl Requests {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (Pending, Method<'_>)> {
+        (self.log.iter()).map_while(|(pending, frame)| Some((*pending, first_method(frame)?.1)))
+    }
+
+    /// The number of executed requests that are not complete.
+    pub(super) fn executed_count(&self) -> usize {
+        usize::try_from(self.executed - self.completed).unwrap_or(usize::MAX)
+    }
+
+    /// The number of requests up to the `basic.consume` with this tag, if none of them has a reply.
+    pub(super) fn count_through_consume(&self, tag: &[u8]) -> usize {
+        let mut silent = self.iter().take_while(|(pending, _)| !pending.has_reply);
+        let position = silent.position(
+            |(_, request)| matches!(request, Method::BasicConsume(m) if m.consumer_tag == tag),
+        );
+        position.map_or(0, |at| at + 1)
+    }
+
+    pub(super) fn complete_first(&mut self) {
+        self.log.remove_first(1);
+        self.completed += 1;
+        self.executed = self.executed.max(self.completed);
+    }
+}
+
+/// Whether the shard replies to a request. An error says why the channel cannot be followed.
+pub(super) fn has_reply(request: &Method<'_>) -> Result<bool, &'static str> {
+    let nowait = match request {
+        Method::ConfirmIdentify(_) => return Err(LINK_EXTENSION),
+        Method::BasicConsume(m)
+            if Fields::of(m.arguments).any(|(name, _)| name == forwarding::ARGUMENT.as_bytes()) =>
+        {
+            return Err(LINK_EXTENSION);
+        }
+        Method::BasicConsume(m) if m.nowait && m.consumer_tag.is_empty() => return Err(NAMELESS),
+        Method::QueueDeclare(m) if m.nowait && is_generated(m.queue) => return Err(NAMELESS),
+        Method::ExchangeDeclare(m) => m.nowait,
+        Method::ExchangeDelete(m) => m.nowait,
+        Method::ExchangeBind(m) => m.nowait,
+        Method::ExchangeUnbind(m) => m.nowait,
+        Method::QueueDeclare(m) => m.nowait,
+        Method::QueueBind(m) => m.nowait,
+        Method::QueuePurge(m) => m.nowait,
+        Method::QueueDelete(m) => m.nowait,
+        Method::BasicConsume(m) => m.nowait,
+        Method::BasicCancel(m) => m.nowait,
+        Method::ConfirmSelect(m) => m.nowait,
+        Method::BasicCancelOk(_) | Method::BasicRecoverAsync(_) => true,
+        Method::QueueUnbind(_)
+        | Method::BasicQos(_)
+        | Method::BasicGet(_)
+        | Method::BasicRecover(_)
+        | Method::TxSelect(_)
+        | Method::TxCommit(_)
+        | Method::TxRollback(_) => false,
+        _ => return Err(INVALID_INPUT),
+    };
+    Ok(!nowait)
+}
+
+/// Whether `reply` is of the kind that answers `request`.
+pub(super) fn is_reply_to(request: &Method<'_>, reply: &Method<'_>) -> bool {
+    let (asked, answered) = (request.id(), reply.id());
+    match reply {
+        Method::ExchangeUnbindOk(_) => matches!(request, Method::ExchangeUnbind(_)),
+        Method::BasicGetEmpty(_) => matches!(request, Method::BasicGet(_)),
+        _ => asked.class == answered.class && asked.method + 1 == answered.method,
+    }
+}
+
+/// The reply to a request that has succeeded, unless only the shard knew its content.
+pub(super) fn known_reply<'a>(request: &Method<'a>) -> Option<Method<'a>> {
+    Some(match request {
+        Method::ExchangeDeclare(_) => Method::ExchangeDeclareOk(ExchangeDeclareOk {}),
+        Method::ExchangeDelete(_) => Method::ExchangeDeleteOk(ExchangeDeleteOk {}),
+        Method::ExchangeBind(_) => Method::ExchangeBindOk(ExchangeBindOk {}),
+        Method::ExchangeUnbind(_) => Method::ExchangeUnbindOk(ExchangeUnbindOk {}),
+        Method::QueueBind(_) => Method::QueueBindOk(QueueBindOk {}),
+        Method::QueueUnbind(_) => Method::QueueUnbindOk(QueueUnbindOk {}),
+        Method::BasicQos(_) => Method::BasicQosOk(BasicQosOk {}),
+        Method::BasicConsume(m) if !m.consumer_tag.is_empty() => {
+            let consumer_tag = m.consumer_tag;
+            Method::BasicConsumeOk(BasicConsumeOk { consumer_tag })
+        }
+        Method::BasicCancel(m) => {
+            let consumer_tag = m.consumer_tag;
+            Method::BasicCancelOk(BasicCancelOk { consumer_tag })
+        }
+        Method::BasicRecover(_) => Method::BasicRecoverOk(BasicRecoverOk {}),
+        Method::ConfirmSelect(_) => Method::ConfirmSelectOk(ConfirmSelectOk {}),
+        Method::TxSelect(_) => Method::TxSelectOk(TxSelectOk {}),
+        Method::TxCommit(_) => Method::TxCommitOk(TxCommitOk {}),
+        Method::TxRollback(_) => Method::TxRollbackOk(TxRollbackOk {}),
+        _ => return None,
+    })
+}
+
+/// Whether an executed request may be executed again, followed by those after it. A queue that gets
+/// a second generated name must not have been used by a later request.
+pub(super) fn is_repeatable(request: &Method<'_>, is_last: bool) -> bool {
+    match request {
+        Method::QueueDeclare(m) => is_last || !is_generated(m.queue),
+        Method::BasicGet(m) => !m.no_ack,
+        Method::ExchangeDeclare(_)
+        | Method::ExchangeBind(_)
+        | Method::QueueBind(_)
+        | Method::BasicQos(_)
+        | Method::BasicConsume(_) => true,
+        _ => false,
+    }
+}
+
+fn is_generated(queue: &[u8]) -> bool {
+    strip_line_breaks(queue).is_empty()
+}
+
+pub(super) const INVALID_INPUT: &str = "the client sent an invalid frame";
+const LINK_EXTENSION: &str = "a channel uses message identifiers";
+const NAMELESS: &str = "a channel uses a generated name that the client did not wait for";

@@ -1,0 +1,287 @@
+//! Continues after the leader's crash: answers what was executed, and sends the rest again.
+//!
+//! Input that is sent again gets numbers above all progress so far, and a `channel.open` gets a new
+//! opening. If the next leader crashes too, old progress therefore covers none of it.
+
+use std::collections::VecDeque;
+
+use menzil_core::DIRECT_REPLY_TO;
+use menzil_core::resume::{ChannelProgress, ChannelState, ClientState, RelayOutput};
+
+use super::AmqpRelay;
+use super::channel::{Channel, Closer};
+use super::content::write_method;
+use super::output::OutputBuffer;
+use super::requests::{is_repeatable, known_reply};
+use crate::methods::{
+    AccessRequestOk, ChannelClose, ChannelFlowOk, ChannelOpen, ChannelOpenOk, ConnectionClose,
+    Method,
+};
+use crate::violation::{Code, Violation};
+
+/// Kept input, with its order.
+enum Input<'a> {
+    Frames(&'a [u8]),
+    /// The channel's `channel.open`, and its `channel.close`.
+    Open(u16),
+    Close(u16),
+}
+
+impl AmqpRelay {
+    /// An error is the reason for closing the connection.
+    pub(super) fn continue_after_crash(
+        &mut self,
+        out: &mut RelayOutput,
+    ) -> Result<ClientState, &'static str> {
+        if let Some(obstacle) = self.obstacle {
+            return Err(obstacle);
+        }
+        if !self.is_open {
+            return Err("the connection was not open yet");
+        }
+        self.output = OutputBuffer::default();
+        self.input.forget_leader();
+        let mut state = ClientState {
+            openings: self.openings,
+            channels: Vec::new(),
+        };
+        let mut remaining = Vec::new();
+        for mut openings in self.channels.take_all() {
+            (state.channels).extend(resume_number(&mut openings, &mut out.to_client)?);
+            remaining.extend(openings);
+        }
+        let mut unopened: Vec<_> = (remaining.iter_mut())
+            .filter(|channel| channel.open_order.is_some())
+            .collect();
+        unopened.sort_unstable_by_key(|channel| channel.open_order);
+        for channel in unopened {
+            self.openings += 1;
+            channel.opening = self.openings;
+        }
+        out.to_leader.clear();
+        self.write_kept_input(&remaining, &mut out.to_leader);
+        for channel in remaining {
+            self.channels.add(channel);
+        }
+        Ok(state)
+    }
+
+    fn write_kept_input(&self, channels: &[Channel], out: &mut Vec<u8>) {
+        let secrets = self.secrets.iter();
+        let mut all: Vec<_> = secrets
+            .map(|(order, frame)| (*order, Input::Frames(frame.as_bytes())))
+            .chain(channels.iter().flat_map(Channel::kept_input))
+            .collect();
+        all.sort_by_key(|(order, _)| *order);
+        for (_, input) in all {
+            match input {
+                Input::Frames(frames) => out.extend_from_slice(frames),
+                Input::Open(number) => {
+                    let open = ChannelOpen { out_of_band: b"" };
+                    write_method(number, &Method::ChannelOpen(open), out);
+                }
+                Input::Close(number) => write_method(number, &CHANNEL_CLOSE, out),
+            }
+        }
+        if self.has_client_closed {
+            write_method(0, &CONNECTION_CLOSE, out);
+        }
+    }
+}
+
+/// Finishes the openings of one number that the shard has closed, and resumes the next. Later ones
+/// were not executed, and are sent again whole. Returns the state of an open channel.
+fn resume_number(
+    openings: &mut VecDeque<Channel>,
+    out: &mut Vec<u8>,
+) -> Result<Option<ChannelState>, &'static str> {
+    let obstacle = |one: &Channel| one.obstacle;
+    if let Some(obstacle) = openings.iter().find_map(obstacle) {
+        return Err(obstacle);
+    }
+    while let Some(mut channel) = openings.pop_front() {
+        if channel.closed_by.is_some() {
+            channel.take_over_close(out);
+        } else if openings.iter().any(|later| later.is_recorded) {
+            channel.finish_executed_close(out)?;
+            continue;
+        } else if let Err(reason) = channel.resume(out) {
+            let text = format!("the leader of the virtual host changed, and {reason}");
+            Violation::new(Code::PreconditionFailed, text).write_channel_close(channel.number, out);
+            channel.close(Closer::Relay);
+            channel.take_over_close(out);
+        }
+        if channel.is_over() {
+            continue;
+        }
+        let has_own_replies = |later: &Channel| later.flows + later.access_requests > 0;
+        let is_open = channel.closed_by.is_none();
+        if !(is_open || openings.is_empty()) || openings.iter().any(has_own_replies) {
+            return Err(REOPENED);
+        }
+        let state = is_open.then(|| channel.state());
+        openings.push_front(channel);
+        return Ok(state);
+    }
+    Ok(None)
+}
+
+impl Channel {
+    /// Completes a closing handshake that the next leader knows nothing of.
+    fn take_over_close(&mut self, out: &mut Vec<u8>) {
+        self.closed_by = Some(Closer::Relay);
+        if self.close_order.take().is_some() {
+            self.write_close_ok(out);
+        }
+    }
+
+    /// The shard has opened the number again, so it executed everything up to the close. It may no
+    /// longer have this opening's progress.
+    fn finish_executed_close(&mut self, out: &mut Vec<u8>) -> Result<(), &'static str> {
+        self.answer_executed(out).map_err(|_| REOPENED)?;
+        let lacks_confirms = self.answers.confirm_offset.is_some()
+            && self.publishes.executed < self.publishes.received;
+        if lacks_confirms || self.requests.iter().any(|(pending, _)| pending.has_reply) {
+            return Err(REOPENED);
+        }
+        self.write_close_ok(out);
+        Ok(())
+    }
+
+    /// Prepares the channel for the next leader. An error is the reason for closing it.
+    fn resume(&mut self, out: &mut Vec<u8>) -> Result<(), &'static str> {
+        self.answer_executed(out)?;
+        if let Err(reason) = self.check_kept_input() {
+            if self.settings.is_confirming {
+                (self.answers).write_nacks(self.number, self.publishes.received, out);
+            }
+            return Err(reason);
+        }
+        self.deliveries.make_stale();
+        self.requests.completed = self.requests.executed;
+        if let Some(open) = &mut self.transaction {
+            let repeated = self.publishes.executed.saturating_sub(open.start);
+            open.start += repeated;
+            self.publishes.received += repeated;
+            for pending in self.requests.log.items_mut() {
+                pending.publishes += repeated;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the replies, returns and confirms that the client lacks, up to the first request whose
+    /// reply is unknown.
+    fn answer_executed(&mut self, out: &mut Vec<u8>) -> Result<(), &'static str> {
+        let number = self.number;
+        if self.open_order.take().is_some() {
+            let open_ok = ChannelOpenOk { channel_id: b"" };
+            write_method(number, &Method::ChannelOpenOk(open_ok), out);
+        }
+        let proven = (self.answers.last_confirmed()).max(self.publishes_before_reply);
+        if proven > self.publishes.executed {
+            self.publishes.executed = proven.min(self.publishes.received);
+            self.answers.forget_through(proven);
+        }
+        // The returns of a transaction precede its commit-ok.
+        self.answers.write_returns(out)?;
+        self.complete_executed_requests();
+        while self.requests.executed_count() > 0 {
+            let first = self.requests.iter().next();
+            let Some(reply) = first.and_then(|(_, request)| known_reply(&request)) else {
+                break;
+            };
+            write_method(number, &reply, out);
+            self.complete_first_request(None);
+            self.complete_executed_requests();
+        }
+        for _ in 0..std::mem::take(&mut self.flows) {
+            let flow_ok = ChannelFlowOk { active: true };
+            write_method(number, &Method::ChannelFlowOk(flow_ok), out);
+        }
+        for _ in 0..std::mem::take(&mut self.access_requests) {
+            let request_ok = AccessRequestOk { ticket: 1 };
+            write_method(number, &Method::AccessRequestOk(request_ok), out);
+        }
+        if self.settings.is_confirming {
+            (self.answers).write_confirms(number, self.publishes.executed, out)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that sending the kept input again has the effect that the client expects.
+    fn check_kept_input(&self) -> Result<(), &'static str> {
+        let count = self.requests.executed_count();
+        let mut executed = self.requests.iter().take(count).zip(1..);
+        if !executed.all(|((_, request), position)| is_repeatable(&request, position == count)) {
+            return Err("the reply to an executed request was lost");
+        }
+        if let Some(open) = &self.transaction {
+            if open.last_settlement.is_some() || self.deliveries.unsettled > 0 {
+                return Err("the deliveries of this transactional channel were requeued");
+            }
+            if self.publishes.dropped() > open.start {
+                return Err("the open transaction was rolled back");
+            }
+        }
+        if self.publishes.lacks_a_message() {
+            return Err("a message was too large to be sent again");
+        }
+        Ok(())
+    }
+
+    fn state(&self) -> ChannelState {
+        let (settings, publishes) = (&self.settings, self.publishes.executed);
+        let offset = (self.answers.confirm_offset).filter(|_| settings.is_confirming);
+        let mut consumers = settings.consumers();
+        if self.close_order.is_some() {
+            // The client would discard their messages.
+            consumers.retain(|one| !one.no_ack || one.queue.as_bytes() == DIRECT_REPLY_TO);
+        }
+        ChannelState {
+            progress: ChannelProgress {
+                channel: self.number,
+                opening: self.opening,
+                publishes,
+                requests: self.requests.executed,
+                returned: self.answers.returned,
+                outcomes: Vec::new(),
+                forgotten: 0,
+            },
+            last_tag: self.deliveries.last_tag,
+            last_confirm: offset.map(|offset| publishes.saturating_sub(offset)),
+            is_transactional: settings.is_transactional,
+            prefetch_next: settings.prefetch_next,
+            prefetch_channel: settings.prefetch_channel,
+            last_queue: settings.last_queue.clone(),
+            consumers,
+            ..ChannelState::default()
+        }
+    }
+
+    fn kept_input(&self) -> impl Iterator<Item = (u64, Input<'_>)> {
+        let publishes = (self.publishes.log.iter()).map(|(order, frames)| (*order, frames));
+        let requests = (self.requests.log.iter()).map(|(pending, frame)| (pending.order, frame));
+        let incomplete = (u64::MAX, self.publishes.log.incomplete());
+        (publishes.chain(requests).chain([incomplete]))
+            .map(|(order, frames)| (order, Input::Frames(frames)))
+            .chain((self.open_order).map(|order| (order, Input::Open(self.number))))
+            .chain((self.close_order).map(|order| (order, Input::Close(self.number))))
+    }
+}
+
+const REOPENED: &str = "a channel was opened again before its earlier requests were answered";
+
+const CHANNEL_CLOSE: Method<'static> = Method::ChannelClose(ChannelClose {
+    reply_code: 200,
+    reply_text: b"",
+    class_id: 0,
+    method_id: 0,
+});
+
+const CONNECTION_CLOSE: Method<'static> = Method::ConnectionClose(ConnectionClose {
+    reply_code: 200,
+    reply_text: b"",
+    class_id: 0,
+    method_id: 0,
+});

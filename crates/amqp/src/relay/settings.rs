@@ -1,0 +1,111 @@
+//! The modes, prefetch counts and consumers of one channel, after its completed requests.
+
+use std::collections::BTreeMap;
+
+use menzil_core::resume::{ChannelState, ConsumerState};
+use menzil_model::{Name, Table};
+
+use crate::inbound::request::strip_line_breaks;
+use crate::methods::{BasicConsume, BasicQos, Method};
+
+#[derive(Debug, Default)]
+pub(super) struct Settings {
+    pub(super) is_confirming: bool,
+    pub(super) is_transactional: bool,
+    pub(super) prefetch_next: u64,
+    pub(super) prefetch_channel: u64,
+    pub(super) last_queue: Option<Name>,
+    /// By tag, each with the value of `consumers_added` before it.
+    consumers: BTreeMap<Name, (u64, ConsumerState)>,
+    consumers_added: u64,
+}
+
+impl Settings {
+    pub(super) fn after_move(state: &ChannelState) -> Self {
+        let mut settings = Self {
+            is_confirming: state.last_confirm.is_some(),
+            is_transactional: state.is_transactional,
+            prefetch_next: state.prefetch_next,
+            prefetch_channel: state.prefetch_channel,
+            last_queue: state.last_queue.clone(),
+            ..Self::default()
+        };
+        for consumer in &state.consumers {
+            settings.add(consumer.clone());
+        }
+        settings
+    }
+
+    /// Applies a request that has succeeded. `name` is the queue or consumer tag in its reply.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "other requests leave the channel as it is"
+    )]
+    pub(super) fn apply(&mut self, request: &Method<'_>, name: Option<&[u8]>) {
+        match request {
+            Method::QueueDeclare(declare) => {
+                self.last_queue = Some(strip_line_breaks(name.unwrap_or(declare.queue)));
+            }
+            Method::BasicQos(qos) => self.set_prefetch(*qos),
+            Method::BasicConsume(consume) => {
+                self.consume(consume, name.unwrap_or(consume.consumer_tag));
+            }
+            Method::BasicCancel(cancel) => self.cancel(cancel.consumer_tag),
+            Method::BasicCancelOk(cancel) => self.cancel(cancel.consumer_tag),
+            Method::ConfirmSelect(_) => self.is_confirming = true,
+            Method::TxSelect(_) => self.is_transactional = true,
+            _ => {}
+        }
+    }
+
+    /// As in the shard, a higher prefetch count also applies to running consumers.
+    fn set_prefetch(&mut self, qos: BasicQos) {
+        let prefetch = u64::from(qos.prefetch_count);
+        let is_above = |other: u64| other != 0 && (prefetch == 0 || prefetch > other);
+        if qos.global {
+            self.prefetch_channel = prefetch;
+        } else if is_above(std::mem::replace(&mut self.prefetch_next, prefetch)) {
+            for (_, consumer) in self.consumers.values_mut() {
+                if is_above(consumer.prefetch) {
+                    consumer.prefetch = prefetch;
+                }
+            }
+        }
+    }
+
+    fn consume(&mut self, consume: &BasicConsume<'_>, tag: &[u8]) {
+        let queue = match consume.queue {
+            [] => self.last_queue.clone().unwrap_or_else(Name::empty),
+            name => Name::cut(name),
+        };
+        self.add(ConsumerState {
+            tag: Name::cut(tag),
+            queue,
+            no_ack: consume.no_ack,
+            exclusive: consume.exclusive,
+            prefetch: self.prefetch_next,
+            arguments: Table::copy_from(consume.arguments).unwrap_or_default(),
+        });
+    }
+
+    fn add(&mut self, consumer: ConsumerState) {
+        (self.consumers).insert(consumer.tag.clone(), (self.consumers_added, consumer));
+        self.consumers_added += 1;
+    }
+
+    pub(super) fn cancel(&mut self, tag: &[u8]) {
+        self.consumers.remove(tag);
+    }
+
+    #[inline]
+    pub(super) fn consumer(&self, tag: &[u8]) -> Option<&ConsumerState> {
+        self.consumers.get(tag).map(|(_, consumer)| consumer)
+    }
+
+    /// The consumers, oldest first.
+    pub(super) fn consumers(&self) -> Vec<ConsumerState> {
+        let mut all: Vec<_> = self.consumers.values().collect();
+        all.sort_unstable_by_key(|(added, _)| *added);
+        all.into_iter().map(|(_, one)| one.clone()).collect()
+    }
+}
