@@ -1,0 +1,82 @@
+//! What an MQTT client has in flight when its connection continues on another leader (ADR 0037).
+
+use menzil_model::wire::{Reader, Writer as _};
+
+use crate::api::resume::{put_list, put_numbers, read_list, read_numbers};
+
+/// The packet exchanges of a connection, as its client knows them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClientInFlight {
+    /// The client's Receive Maximum.
+    pub receive_max: u16,
+    /// As in [`crate::SessionOpen::repeats_refused`].
+    pub repeats_refused: bool,
+    /// The deliveries that the client has not completed, oldest first.
+    pub deliveries: Vec<HeldDelivery>,
+    /// Whether the connection has repeated every PUBREL of the session's earlier connections. If
+    /// so, a released message that is not in `deliveries` is complete.
+    pub has_earlier_releases: bool,
+    /// The packet identifiers of the client's QoS 2 publishes between PUBREC and PUBCOMP.
+    pub received: Vec<u16>,
+    /// The number of publishes that were executed.
+    pub publishes: u64,
+    /// How many of the next publishes an earlier leader has received, without durable effect.
+    pub resent_publishes: u64,
+    /// The number of SUBSCRIBE and UNSUBSCRIBE packets that were answered.
+    pub requests: u64,
+    /// How many of the next such packets were executed, but not answered.
+    pub repeated_requests: u64,
+}
+
+/// A QoS 1 or 2 delivery whose packet identifier the client holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HeldDelivery {
+    /// The packet identifier.
+    pub packet_id: u16,
+    /// 1 or 2.
+    pub qos: u8,
+    /// Whether the client has received PUBREL.
+    pub is_released: bool,
+}
+
+impl ClientInFlight {
+    /// Appends the encoding.
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        out.put_u16(self.receive_max);
+        out.put_u8(u8::from(self.repeats_refused) | u8::from(self.has_earlier_releases) << 1);
+        let put = |one: &HeldDelivery, out: &mut Vec<u8>| {
+            out.put_u16(one.packet_id);
+            out.put_u8(one.qos | u8::from(one.is_released) << 2);
+        };
+        put_list(&self.deliveries, put, out);
+        put_list(&self.received, |id, out| out.put_u16(*id), out);
+        put_numbers([self.publishes, self.resent_publishes], out);
+        put_numbers([self.requests, self.repeated_requests], out);
+    }
+
+    /// The inverse of [`ClientInFlight::encode`].
+    pub fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+        let (receive_max, flags) = (reader.u16().ok()?, reader.u8().ok()?);
+        let deliveries = read_list(reader, |reader| {
+            let (packet_id, bits) = (reader.u16().ok()?, reader.u8().ok()?);
+            matches!(bits, 1 | 2 | 6).then_some(HeldDelivery {
+                packet_id,
+                qos: bits & 3,
+                is_released: bits & 4 != 0,
+            })
+        })?;
+        let received = read_list(reader, |reader| reader.u16().ok())?;
+        let [publishes, resent_publishes, requests, repeated_requests] = read_numbers(reader)?;
+        Some(Self {
+            receive_max,
+            repeats_refused: flags & 1 != 0,
+            deliveries,
+            has_earlier_releases: flags & 2 != 0,
+            received,
+            publishes,
+            resent_publishes,
+            requests,
+            repeated_requests,
+        })
+    }
+}
