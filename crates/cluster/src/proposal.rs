@@ -2,10 +2,13 @@
 //!
 //! Invariant: every fact index is given out here, including those of trailers, and the engine takes
 //! entries only between two batches of commands.
+//!
+//! A shard that records the progress of its clients needs each batch in one entry, so that a new
+//! leader has all of it or nothing. Only a huge batch is split then, and the entries say so.
 
 use std::sync::atomic::Ordering;
 
-use menzil_core::Log;
+use menzil_core::{Log, batch_split_fact, is_resume_fact};
 use menzil_model::Fact;
 use menzil_model::fact::PublishedRef;
 use parking_lot::MutexGuard;
@@ -13,6 +16,10 @@ use parking_lot::MutexGuard;
 use crate::counts::Counts;
 use crate::entry::push_fact;
 use crate::leadership::Leadership;
+
+/// The size from which even an entry with progress takes no further message. With the largest
+/// message, the entry still fits in a frame between nodes.
+const WHOLE_BATCH_BYTES_MAX: usize = 64 << 20;
 
 /// An entry that is not proposed yet.
 #[derive(Debug, Default)]
@@ -32,6 +39,8 @@ pub(crate) struct Buffer {
     /// The fact index after which a checkpoint is wanted.
     pub(crate) cut_after: Option<u64>,
     is_after_chunk: bool,
+    /// The shard records progress, so entries end only between batches.
+    keeps_batches_whole: bool,
 }
 
 /// When the open entry is to be proposed.
@@ -55,6 +64,7 @@ impl Buffer {
             urgency: Urgency::Never,
             cut_after: None,
             is_after_chunk: false,
+            keeps_batches_whole: false,
         }
     }
 
@@ -83,6 +93,8 @@ pub struct Proposal<'a> {
     buffer: MutexGuard<'a, Buffer>,
     urgency_before: Urgency,
     must_signal: bool,
+    /// The batch was split although it may have progress.
+    is_split: bool,
     bytes: u64,
 }
 
@@ -94,6 +106,7 @@ impl<'a> Proposal<'a> {
             urgency_before: buffer.urgency,
             buffer,
             must_signal: false,
+            is_split: false,
             bytes: 0,
         }
     }
@@ -101,6 +114,15 @@ impl<'a> Proposal<'a> {
     /// Bytes appended so far.
     pub fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// Ends a full entry now. A [`crate::Barrier`] that is taken afterwards lies in the entry of
+    /// this batch, so that no reply overtakes the batch's progress.
+    pub fn begin_batch(&mut self) {
+        if self.buffer.open.data.len() >= self.leadership.signal.entry_bytes {
+            self.seal(true);
+            (self.leadership.appended).store(self.buffer.appended(), Ordering::Release);
+        }
     }
 
     /// Appends a fact that is already encoded and has no references.
@@ -133,13 +155,41 @@ impl<'a> Proposal<'a> {
         urgency: Urgency,
         encode: impl FnOnce(&mut Vec<u8>),
     ) -> u64 {
-        let buffer = &mut *self.buffer;
-        // The chunks of a body have consecutive indexes, so no trailer may come between them.
-        let continues_body = std::mem::replace(&mut buffer.is_after_chunk, is_chunk) && is_chunk;
-        if buffer.open.data.len() >= self.leadership.signal.entry_bytes && !continues_body {
-            buffer.seal(self.bytes == 0);
-            self.must_signal = true;
+        let is_after_chunk = std::mem::replace(&mut self.buffer.is_after_chunk, is_chunk);
+        let length = self.buffer.open.data.len();
+        if self.buffer.keeps_batches_whole && self.bytes > 0 {
+            if length >= WHOLE_BATCH_BYTES_MAX && references > 0 && !is_after_chunk {
+                self.mark_split(true);
+                self.seal(false);
+            }
+        } else if length >= self.leadership.signal.entry_bytes && !(is_after_chunk && is_chunk) {
+            // The chunks of a body have consecutive indexes, so no trailer may come between them.
+            self.seal(self.bytes == 0);
         }
+        self.write(references, urgency, encode)
+    }
+
+    fn seal(&mut self, ends_batch: bool) {
+        self.buffer.seal(ends_batch);
+        self.must_signal = true;
+    }
+
+    #[cold]
+    fn mark_split(&mut self, is_split: bool) {
+        self.is_split = is_split;
+        self.write(0, Urgency::Now, |out| {
+            batch_split_fact(is_split).encode(out)
+        });
+    }
+
+    #[inline]
+    fn write(
+        &mut self,
+        references: u32,
+        urgency: Urgency,
+        encode: impl FnOnce(&mut Vec<u8>),
+    ) -> u64 {
+        let buffer = &mut *self.buffer;
         let open = &mut buffer.open;
         let (index, before) = (open.first_fact + open.count, open.data.len());
         push_fact(&mut open.data, encode);
@@ -154,6 +204,7 @@ impl<'a> Proposal<'a> {
 /// It always has room: the host asks its journal and [`Leadership::has_room`].
 impl Log for Proposal<'_> {
     fn append(&mut self, fact: &Fact, references: u32) -> u64 {
+        self.buffer.keeps_batches_whole |= is_resume_fact(fact);
         let is_chunk = matches!(fact, Fact::Chunk(_));
         self.push(is_chunk, references, Urgency::Now, |out| fact.encode(out))
     }
@@ -168,6 +219,10 @@ impl Log for Proposal<'_> {
 
     fn has_room(&self, _: u64) -> bool {
         true
+    }
+
+    fn has_appended(&self) -> bool {
+        self.bytes > 0
     }
 
     fn release(&mut self, index: u64, count: u32) {
@@ -189,6 +244,9 @@ impl Log for Proposal<'_> {
 
 impl Drop for Proposal<'_> {
     fn drop(&mut self) {
+        if self.is_split {
+            self.mark_split(false);
+        }
         let (leadership, buffer) = (self.leadership, &mut *self.buffer);
         (leadership.appended).store(buffer.appended(), Ordering::Release);
         if leadership.is_over() {

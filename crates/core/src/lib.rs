@@ -89,6 +89,8 @@ pub use shard::{Discard, DiscardReason, DiscardSource, Permitted, SessionClient}
 pub use shard::{Holder, PeekedEntry, QueueHead, QueueSlice, ReplayTarget};
 #[doc(hidden)]
 pub use shard::{ObjectLimit, ObjectLimits, ShardRules, Stamp, Stamps};
+#[doc(hidden)]
+pub use shard::{batch_split_fact, is_resume_fact};
 pub use statistics::{Consumed, Counters, DeliveryCounters, Publishes, Traffic};
 pub use stream::{
     PublisherView, ReaderKind, ReaderView, StreamMessages, StreamRun, StreamSummary, StreamView,

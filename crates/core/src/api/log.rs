@@ -35,6 +35,12 @@ pub trait Log {
         self.has_room(bytes)
     }
 
+    /// Whether the current batch of commands may have appended a fact.
+    #[doc(hidden)]
+    fn has_appended(&self) -> bool {
+        true
+    }
+
     /// Decrements by `count` the reference count of the journal record at `index`.
     fn release(&mut self, index: u64, count: u32);
 

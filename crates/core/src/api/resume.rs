@@ -76,6 +76,8 @@ pub struct ChannelState {
     pub is_transactional: bool,
     /// Whether a transaction has uncommitted work, or the channel has unsettled deliveries.
     pub has_open_work: bool,
+    /// After a crash: how many of the next publishes an earlier leader may have executed.
+    pub resent: u64,
     /// The prefetch count for new consumers.
     pub prefetch_next: u64,
     /// The channel-wide prefetch count.
@@ -240,20 +242,25 @@ impl ChannelState {
         let confirm = self.last_confirm.map_or(0, |last| last + 1);
         let flags = u64::from(self.is_transactional) | u64::from(self.has_open_work) << 1;
         put_numbers([self.last_tag, confirm, flags], out);
-        put_numbers([self.prefetch_next, self.prefetch_channel], out);
+        put_numbers(
+            [self.resent, self.prefetch_next, self.prefetch_channel],
+            out,
+        );
         out.put_short_string(self.last_queue.as_ref().map_or(b"", Name::as_bytes));
         put_list(&self.consumers, ConsumerState::encode, out);
     }
 
     fn decode(reader: &mut Reader<'_>) -> Option<Self> {
         let progress = ChannelProgress::decode(reader)?;
-        let [last_tag, confirm, flags, prefetch_next, prefetch_channel] = read_numbers(reader)?;
+        let [last_tag, confirm, flags] = read_numbers(reader)?;
+        let [resent, prefetch_next, prefetch_channel] = read_numbers(reader)?;
         Some(Self {
             progress,
             last_tag,
             last_confirm: confirm.checked_sub(1),
             is_transactional: flags & 1 != 0,
             has_open_work: flags & 2 != 0,
+            resent,
             prefetch_next,
             prefetch_channel,
             last_queue: Some(read_name(reader)?).filter(|name| !name.as_bytes().is_empty()),

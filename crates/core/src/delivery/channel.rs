@@ -22,6 +22,8 @@ pub(crate) struct Channel {
     pub(crate) deliveries: UnackedDeliveries,
     /// The last delivery tag assigned.
     pub(crate) last_tag: u64,
+    /// The last delivery tag that an earlier leader assigned.
+    pub(crate) earlier_tags: u64,
     /// The prefetch count for new consumers, and the minimum for existing ones; 0 means unlimited.
     pub(crate) prefetch_next: u64,
     /// The channel-wide prefetch count; 0 means unlimited.
@@ -177,7 +179,9 @@ impl Channel {
     pub(crate) fn delivery_counts(&self) -> Consumed {
         Consumed {
             ack: self.acknowledged,
-            ..self.delivery_counters.counts_by_kind(self.last_tag, 0)
+            ..self
+                .delivery_counters
+                .counts_by_kind(self.last_tag - self.earlier_tags, 0)
         }
     }
 

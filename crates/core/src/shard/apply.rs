@@ -10,12 +10,12 @@ use menzil_model::{Fact, Name, QueueId, Sequence, StorePurpose};
 use super::policy::PolicyRefresh;
 use super::session::Sessions;
 use super::watch::MonitoringState;
-use super::{Queues, Shard, ShardSettings, auto_delete, deleted_users};
+use super::{Queues, Shard, ShardSettings, auto_delete, deleted_users, resume};
 use crate::memory::SlotIndex;
 use crate::mqtt::shared_filter_of_queue;
 use crate::policy::queue_settings_with_warnings;
 use crate::publish_rules as rules;
-use crate::queue::{DeduplicationEntry, Queue, QueueItem, RemovedEntryCounter};
+use crate::queue::{DeduplicationEntry, Queue, QueueItem, QueueRole, RemovedEntryCounter};
 use crate::stream::Streams;
 use crate::topology::Topology;
 
@@ -66,13 +66,17 @@ impl Shard {
                 }
                 self.topology.delete_exchange(id);
                 self.transiently_bound.remove(&id);
+                self.resume.table.remove_exchange(id);
                 for purpose in [StorePurpose::Retention, StorePurpose::Delay] {
                     self.apply_queue_deleted(QueueId::store_of(id, purpose));
                 }
                 self.watch.forget_exchange(id);
             }
             Fact::QueueDeclared(queue) => self.apply_queue_declared(queue),
-            Fact::QueueDeleted { id } => self.apply_queue_deleted(id),
+            Fact::QueueDeleted { id } => {
+                self.resume.table.remove_queue(id);
+                self.apply_queue_deleted(id);
+            }
             Fact::Bound(binding) => {
                 self.topology.bind(binding);
             }
@@ -92,16 +96,7 @@ impl Shard {
                 section,
                 key,
                 value,
-            } => {
-                let marked =
-                    auto_delete::parse_transient_binding_marker(&self.topology, &section, &key);
-                self.transiently_bound.extend(marked);
-                if let Some(number) =
-                    deleted_users::parse_user_deletion_marker(&section, value.as_deref())
-                {
-                    self.users_deleted_through = number;
-                }
-            }
+            } => self.apply_metadata(&section, &key, value.as_deref()),
             Fact::Published(published) => self.queues.apply_published_message(
                 &self.settings,
                 &self.topology,
@@ -156,7 +151,12 @@ impl Shard {
                     queue.add_message_annotations(sequence, headers);
                 }
             }
-            Fact::Session { session, change } => self.apply_session_change(origin, session, change),
+            Fact::Session { session, change } => {
+                if self.resume.table.is_active {
+                    self.resume.table.change_session(session, &change);
+                }
+                self.apply_session_change(origin, session, change);
+            }
             Fact::Retained { topic, kept } => {
                 self.sessions
                     .apply_retained_message(&mut self.queues, origin, &topic, kept);
@@ -181,6 +181,17 @@ impl Shard {
                     queue.mark.set_journaled_watermark(below, 0);
                 }
             }
+        }
+    }
+
+    fn apply_metadata(&mut self, section: &Name, key: &[Name], value: Option<&[u8]>) {
+        if resume::is_resume_section(section) {
+            return self.apply_resume_fact(value.unwrap_or_default());
+        }
+        let marked = auto_delete::parse_transient_binding_marker(&self.topology, section, key);
+        self.transiently_bound.extend(marked);
+        if let Some(number) = deleted_users::parse_user_deletion_marker(section, value) {
+            self.users_deleted_through = number;
         }
     }
 
@@ -341,6 +352,7 @@ impl Queues {
         };
         if self.is_replicated {
             queue.moved.wait_for_enqueue_commit(index);
+            self.has_transient_messages |= !queue.is_durable();
         }
         let summary = entries.summary();
         if !queue.holds_delayed_messages() {
@@ -390,6 +402,11 @@ impl Queues {
             };
             if self.is_replicated {
                 queue.mark_entry_non_durable(&mut item);
+                self.has_transient_messages |= !entry.durable;
+                if self.is_resending && !stored && matches!(queue.role, QueueRole::Classic) {
+                    // The compact encoding of new entries has no room for the flag.
+                    (item.redelivered, item.stays_unpacked) = (true, true);
+                }
             }
             let key = keys.as_deref().and_then(|keys| keys.in_queue(entry.queue));
             if let (Some(keys), Some(key)) = (keys.as_deref(), key) {

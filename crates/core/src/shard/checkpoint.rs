@@ -11,7 +11,7 @@ use menzil_model::fact::{
 use menzil_model::{ExchangeId, Fact, Map, Name, QueueId, Sequence, Set};
 
 use super::forwarded::ForwardedIdsSnapshot;
-use super::{Queues, Shard};
+use super::{Queues, Shard, resume};
 use crate::api::Log;
 use crate::memory::drop_paged_out_entries;
 use crate::mqtt::{RetainedTopics, SessionSnapshot, SortedTopicBlock, session_checkpoint_bytes};
@@ -33,6 +33,7 @@ pub struct Frozen {
     bindings: BindingsSnapshot,
     retained: Vec<SortedTopicBlock>,
     forwarded: ForwardedIdsSnapshot,
+    resume: resume::Table,
     page_entries: usize,
 }
 
@@ -121,6 +122,7 @@ impl Frozen {
         for (_, binding) in bindings {
             sink(&Fact::Bound(binding.clone()));
         }
+        self.resume.write_to_checkpoint(sink);
     }
 }
 
@@ -343,6 +345,7 @@ impl Shard {
             bindings: self.topology.snapshot_bindings(),
             retained: self.sessions.snapshot_retained(),
             forwarded: self.forwarded.snapshot(),
+            resume: self.resume.table.clone(),
             page_entries: self.settings.index_page_entries.max(1),
         }
     }
@@ -404,7 +407,9 @@ impl Shard {
             .all()
             .map(|policy| 320 + policy.pattern.len() + policy.definition.as_bytes().len())
             .sum();
-        let kept = self.sessions.retained_checkpoint_bytes() + self.forwarded.checkpoint_bytes();
+        let kept = self.sessions.retained_checkpoint_bytes()
+            + self.forwarded.checkpoint_bytes()
+            + self.resume.table.checkpoint_bytes();
         4096 + kept + 320 * objects + self.topology.arguments_bytes() + policies as u64
     }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use menzil_model::{ChannelId, ConnectionId, Map, Name, QueueId};
 
 use super::fairness::CreditReservation;
+use super::resume::Tracker;
 use crate::api::ChannelKey;
 use crate::delivery::{Channel, Consumer, ConsumerId};
 use crate::memory::{SlotIndex, SlotMap};
@@ -29,6 +30,8 @@ pub(super) struct Clients {
     pub(super) channel_timers: BTreeSet<(u64, ChannelKey)>,
     /// Consumers whose acknowledgement timer starts at the end of the current call into the shard.
     pub(super) pending_ack_timers: Vec<ConsumerId>,
+    /// `Some` once the shard has been made resumable.
+    pub(super) tracker: Option<Box<Tracker>>,
 }
 
 impl Clients {
@@ -45,6 +48,7 @@ impl Clients {
             consumer_timers: BTreeSet::new(),
             channel_timers: BTreeSet::new(),
             pending_ack_timers: Vec::new(),
+            tracker: None,
         }
     }
 }

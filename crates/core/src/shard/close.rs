@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use menzil_model::{ConnectionId, Name};
 
+use super::method::NO_METHOD;
 use super::{Clients, Connection, Shard, ShardSettings};
 use crate::api::{ChannelKey, ConnectionOutput, Context, Log, Reply, Request};
 use crate::delivery::{Channel, ChannelMode, Settlement};
@@ -67,8 +68,12 @@ impl Shard {
         };
         self.clients.parked.retain(|other| *other != key);
         self.replays.detach_closed_channel(&parked);
+        // Dropped requests count too, so that the counts stay positions in the channel's input.
+        self.count_request(cx.log, key, NO_METHOD);
         for request in parked.queued {
-            if !matches!(request, Request::Get { .. }) {
+            if matches!(request, Request::Get { .. }) {
+                self.count_request(cx.log, key, NO_METHOD);
+            } else {
                 self.execute_or_defer_request(cx, key, request);
             }
         }
@@ -92,6 +97,7 @@ impl Shard {
         let Some(state) = self.clients.connections.remove(&connection) else {
             return;
         };
+        self.unregister_client(cx.log, connection);
         self.streams.close_stream_client(cx, connection);
         for queue in state.owned {
             self.delete_queue(cx, queue);
@@ -107,6 +113,7 @@ impl Shard {
         self.queues.counters.channels_opened += 1;
         self.clients.last_channel = None;
         self.clients.channels.insert(key, Channel::default());
+        self.clients.count_channel_opening(key);
         cx.send_reply(key, false, 0, Reply::ChannelOpened);
         self.watch
             .emit_channel_event(&self.settings, "channel.created", key);
@@ -125,6 +132,7 @@ impl Shard {
                 .deleted_totals_for_slot(slot)
                 .add_channel_counters(channel);
         }
+        self.clients.count_channel_closing(key);
         let Some(channel) = self.clients.channels.remove(&key) else {
             return;
         };

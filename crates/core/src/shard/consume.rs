@@ -2,6 +2,7 @@
 
 use menzil_model::{Name, QueueId};
 
+use super::reply::reply_address;
 use super::settle::DeliverySettler;
 use super::{Clients, Queues, Shard};
 use crate::api::{
@@ -41,6 +42,7 @@ impl Shard {
             return Err(Refusal::ConsumerLimit(limit));
         }
         if queue.as_bytes() == DIRECT_REPLY_TO {
+            self.record_channel_extras(cx.log, key, Some(reply_address(&consume)));
             return self
                 .clients
                 .add_direct_reply_consumer(cx, self.topology_index, key, consume);
@@ -153,6 +155,7 @@ impl Shard {
             channel.forwards |= has_ids;
             channel.reads_streams |= reading.is_some();
         }
+        self.record_queue_consumer(cx.log, id);
         if let Some(arguments) = reading {
             self.streams.add_stream_consumer(
                 &self.queues,

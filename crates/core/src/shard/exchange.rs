@@ -12,6 +12,7 @@ use crate::arguments::{
     compare_text, invalid_argument,
 };
 use crate::headers::check_delayed_exchange;
+use crate::queue::Queue;
 use crate::retention::{ReplayRequester, Retention};
 use crate::statistics::Counters;
 use crate::topology::{
@@ -37,6 +38,18 @@ impl Shard {
     /// missing, and starts its timers. Call it once, after the last [`Shard::apply`] and after
     /// [`Shard::needs`].
     pub fn start(&mut self, now: u64, name: &Name, log: &mut dyn Log) {
+        let mut effects = Vec::new();
+        let mut cx = Context {
+            now,
+            log,
+            effects: &mut effects,
+        };
+        self.recover_state(&mut cx, name);
+        self.begin_service(&mut cx);
+    }
+
+    /// The first half of [`Shard::start`]: all exchanges, queues and sessions exist afterwards.
+    pub(super) fn recover_state(&mut self, cx: &mut Context<'_>, name: &Name) {
         // Reset the counters: what recovery replayed was already counted when it first happened.
         self.queues.counters = Counters::default();
         self.watch.deleted.clear();
@@ -44,20 +57,11 @@ impl Shard {
         self.queues.releases.enable_reference_release();
         // A follower may be promoted while its checkpoint is being prepared.
         self.abandon_draft();
-        self.targets.seed(now);
-        let mut effects = Vec::new();
-        let mut cx = Context {
-            now,
-            log,
-            effects: &mut effects,
-        };
-        if self.name.is_empty() {
-            self.journal_and_apply(
-                &mut cx,
-                Fact::VirtualHostCreated { name: name.clone() },
-                true,
-            );
-            self.add_first_policies(&mut cx, name);
+        self.targets.seed(cx.now);
+        let is_new = self.name.is_empty();
+        if is_new {
+            self.journal_and_apply(cx, Fact::VirtualHostCreated { name: name.clone() }, true);
+            self.add_first_policies(cx, name);
         }
         let has_events = self.settings.event_virtual_host.as_ref() == Some(name);
         let of_events = has_events.then_some((EVENT_EXCHANGE, ExchangeKind::Topic, true));
@@ -76,33 +80,43 @@ impl Shard {
                 internal,
                 arguments: Table::empty(),
             };
-            self.journal_and_apply(&mut cx, Fact::ExchangeDeclared(definition), true);
+            self.journal_and_apply(cx, Fact::ExchangeDeclared(definition), true);
         }
-        self.delete_unbound_exchanges(&mut cx);
-        self.begin_message_id_epoch(&mut cx);
-        self.start_database_ingest(&mut cx);
-        self.policy_applier().apply_policies_after_recovery(now);
+        self.restore_transient_state(cx, is_new);
+        self.delete_unbound_exchanges(cx);
+        self.begin_message_id_epoch(cx);
+        self.start_database_ingest(cx);
+        self.policy_applier().apply_policies_after_recovery(cx.now);
+        for id in self.queues.by_id.keys().copied().collect::<Vec<_>>() {
+            if let Some(queue) = self.queues.by_id.get_mut(&id) {
+                queue.reset_counters();
+                if !queue.holds_delayed_messages() {
+                    queue.finish_recovery(cx.now);
+                }
+            }
+        }
+    }
+
+    /// The second half of [`Shard::start`]: does what is due, and starts the timers.
+    pub(super) fn begin_service(&mut self, cx: &mut Context<'_>) {
+        self.delete_unclaimed_queues(cx);
         let mut ids: Vec<_> = self.queues.by_id.keys().copied().collect();
         ids.sort_unstable();
         for id in ids {
-            if let Some(queue) = self.queues.by_id.get_mut(&id) {
-                queue.reset_counters();
-                if queue.holds_delayed_messages() {
-                    // Leave disk reads to the timer: read requests are discarded during startup.
-                    self.queues.reset_queue_timer(id);
-                    continue;
-                }
-                queue.finish_recovery(now);
+            if (self.queues.by_id.get(&id)).is_some_and(Queue::holds_delayed_messages) {
+                // Leave disk reads to the timer: read requests are discarded during startup.
+                self.queues.reset_queue_timer(id);
+                continue;
             }
             if let Some(slot) = self.queues.by_id.slot_of(&id) {
                 self.queues.suspend_if_over_limit(id, slot);
             }
             self.queues.schedule_queue(id);
         }
-        self.recover_sessions(&mut cx);
+        self.recover_sessions(cx);
         // Disk reads are not possible yet, so dead-lettering waits for the first call after
         // startup.
-        self.process_scheduled_queues(&mut cx);
+        self.process_scheduled_queues(cx);
         self.finish(cx.log);
     }
 

@@ -135,10 +135,11 @@ impl Dispatcher<'_> {
         if route.summary.has_limit && !self.queues.is_within_limits(&route.targets, &fast.extent) {
             return false;
         }
-        if route.is_durable
-            && !self
-                .queues
-                .journal_fast_path_publish(cx, &mut fast, confirm.is_some())
+        if !route.is_durable {
+            self.queues.has_transient_messages = true;
+        } else if !self
+            .queues
+            .journal_fast_path_publish(cx, &mut fast, confirm.is_some())
         {
             return false;
         }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use menzil_model::{ConnectionId, Name, QueueId};
 
 use super::groups::MessageGroupSearchResult;
+use super::method::NO_METHOD;
 use super::requeue::properties_for_delivery;
 use super::{Clients, Queues, Shard};
 use crate::api::{ChannelKey, Context, Output, Refusal, Reply};
@@ -228,6 +229,7 @@ impl Shard {
             if let ChannelBlockReason::Get { queue, no_ack } = parked.waiting {
                 self.answer_basic_get(cx, key, queue, no_ack);
             }
+            self.count_request(cx.log, key, NO_METHOD);
             for request in parked.queued {
                 self.execute_or_defer_request(cx, key, request);
             }

@@ -8,6 +8,15 @@ pub(super) const PUBLISH: (u16, u16) = (60, 40);
 /// Class and method number of `basic.ack`.
 pub(super) const ACK: (u16, u16) = (60, 80);
 
+/// Class and method number of `basic.reject`.
+pub(super) const REJECT: (u16, u16) = (60, 90);
+
+/// Class and method number of `basic.nack`.
+pub(super) const NACK: (u16, u16) = (60, 120);
+
+/// Class and method number of `confirm.identify`.
+pub(super) const IDENTIFY: (u16, u16) = (85, 200);
+
 /// Class and method number for an error that no method caused.
 pub(super) const NO_METHOD: (u16, u16) = (0, 0);
 
@@ -32,15 +41,15 @@ pub(super) fn amqp_method_id_of(request: &Request) -> (u16, u16) {
         Request::Reject {
             method: Rejection::Reject,
             ..
-        } => (60, 90),
+        } => REJECT,
         Request::Reject {
             method: Rejection::Nack,
             ..
-        } => (60, 120),
+        } => NACK,
         Request::Recover { reply: false, .. } => (60, 100),
         Request::Recover { reply: true, .. } => (60, 110),
         Request::ConfirmSelect { .. } => (85, 10),
-        Request::Identify(_) => (85, 200),
+        Request::Identify(_) => IDENTIFY,
         Request::TxSelect => (90, 10),
         Request::TxCommit => (90, 20),
         Request::TxRollback => (90, 30),

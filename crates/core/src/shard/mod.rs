@@ -49,6 +49,7 @@ mod replicated;
 mod reply;
 mod requeue;
 mod reroute;
+mod resume;
 mod route;
 mod rules;
 mod session;
@@ -93,6 +94,7 @@ pub use object_limits::{ObjectLimit, ObjectLimits};
 pub use outline::Outline;
 pub use peek::{Holder, PeekedEntry, QueueHead, QueueSlice};
 pub use reroute::{MoveError, ReplayTarget};
+pub use resume::{batch_split_fact, is_resume_fact};
 pub use rules::{ShardRules, Stamp, Stamps};
 pub use session::{Permitted, SessionClient};
 pub use session::{
@@ -209,6 +211,7 @@ pub struct Shard {
     users_deleted_through: u64,
     /// Durable auto-delete exchanges that have had a transient binding.
     transiently_bound: BTreeSet<ExchangeId>,
+    resume: resume::Resumption,
 }
 
 impl Shard {
@@ -243,6 +246,7 @@ impl Shard {
             forwarded: forwarded::ForwardedIds::default(),
             users_deleted_through: 0,
             transiently_bound: BTreeSet::new(),
+            resume: resume::Resumption::default(),
         }
     }
 
@@ -399,6 +403,9 @@ impl Shard {
         self.enforce_retention_limits(log);
         self.enforce_qos0_memory_limit(log);
         self.queues.settle_batch.write_to_journal(log);
+        if self.clients.tracker.is_some() {
+            self.finish_resumable_batch(log);
+        }
         self.queues
             .releases
             .release_next_batch(log, &self.queues.page_budget);
@@ -437,6 +444,8 @@ impl Shard {
         let before = self.watch.actor.replace(key.connection);
         if let Err(refusal) = self.handle_request(cx, key, request) {
             self.refuse_request(cx, key, refusal, method);
+        } else if self.clients.tracker.is_some() {
+            self.count_request(cx.log, key, method);
         }
         self.watch.actor = before;
     }
@@ -529,12 +538,15 @@ impl Shard {
     }
 
     /// Applies a state change (a fact), after writing it to the journal if `durable`. Returns its
-    /// journal index, or 0 if it was not written.
+    /// journal index, or 0 if it was not written. For a transient object of a resumable shard, it
+    /// returns the index of the fact that replicates it.
     fn journal_and_apply(&mut self, cx: &mut Context<'_>, fact: Fact, durable: bool) -> u64 {
         add_journal_record_references(cx.log, &fact);
         let index = if durable {
             self.queues.settle_batch.write_to_journal(cx.log);
             cx.log.append(&fact, count_journal_references(&fact))
+        } else if self.resume.table.is_active {
+            self.record_transient_fact(cx.log, &fact)
         } else {
             0
         };
@@ -546,7 +558,7 @@ impl Shard {
             self.watch
                 .emit_fact_events(&self.queues, &self.topology, &fact);
         }
-        self.apply(index, fact);
+        self.apply(if durable { index } else { 0 }, fact);
         index
     }
 
@@ -699,6 +711,9 @@ impl Clients {
         }
         let slot = self.channels.slot_of(&key)?;
         self.last_channel = Some((key, slot));
+        if let Some(tracker) = &mut self.tracker {
+            tracker.touch(key.connection, key.channel.number());
+        }
         Some(slot)
     }
 

@@ -46,8 +46,16 @@ impl Shard {
             self.watch
                 .observe_publish(&self.queues, &self.settings, channel.0, publish, &route);
         }
+        if self.queues.is_replicated {
+            self.queues.is_resending = self.begin_replicated_publish(channel.0, &route);
+        }
         let done = self.publish_along_route(cx, channel, publish, &route);
-        self.clients.cache_route_in_channel(channel, route);
+        if self.queues.is_resending {
+            // Without a cached route, the next publish does not take the fast path either.
+            self.queues.is_resending = false;
+        } else {
+            self.clients.cache_route_in_channel(channel, route);
+        }
         done
     }
 
@@ -80,7 +88,7 @@ impl Shard {
             .publish_ids
             .as_deref_mut()
             .and_then(AnnouncedMessageIds::take_next_id);
-        let allows_fast_path = !transactional && id.is_none();
+        let allows_fast_path = !transactional && id.is_none() && !self.queues.is_resending;
         if let Some(after) = id.and_then(|id| self.forwarded.find_original_of_resend(id)) {
             self.queues.counters.deduplicated += 1;
             self.queues.send_confirm(cx, key, confirm, after, true);
@@ -127,9 +135,11 @@ impl Shard {
             self.queues.counters.unroutable_returned += 1;
             let message = Arc::new(publish.message(self.settings.chunk_bytes));
             cx.send_to_channel(key, 0, Output::Return { message });
+            self.clients.count_return(key, true);
             // A `basic.return` does not identify its publish, so a shovel or federation link needs
             // a nack to know which one to resend.
             if id.is_some() {
+                self.clients.count_nack(key);
                 self.queues.send_confirm(cx, key, confirm, 0, false);
                 return Ok(());
             }
@@ -219,6 +229,9 @@ impl Shard {
             return self.queues.send_confirm(cx, key, confirm, index, true);
         }
         self.queues.counters.refused += 1;
+        if confirm.is_some() {
+            self.clients.count_nack(key);
+        }
         if id.is_some() && !admission.is_disk_full {
             for queue in &admission.refused_by {
                 if let Some(queue) = self.queues.by_id.get_mut(queue) {

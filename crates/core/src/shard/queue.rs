@@ -135,6 +135,7 @@ impl Shard {
             if let Some(connection) = self.clients.connections.get_mut(&key.connection) {
                 connection.owned.insert(id);
             }
+            self.record_queue_owner(cx.log, key.connection, id);
         }
         Ok(id)
     }

@@ -34,6 +34,10 @@ pub(super) struct Queues {
     pub(super) is_replicated: bool,
     /// See `Shard::set_quorum_priorities`.
     pub(super) has_quorum_priorities: bool,
+    /// Whether a message has been queued that the next leader would lack. Exact only if replicated.
+    pub(super) has_transient_messages: bool,
+    /// The previous leader may have delivered the current publish, unless it is stored.
+    pub(super) is_resending: bool,
 }
 
 impl Queues {
@@ -56,6 +60,8 @@ impl Queues {
             counters: Counters::default(),
             is_replicated: false,
             has_quorum_priorities: true,
+            has_transient_messages: false,
+            is_resending: false,
         }
     }
 }

@@ -25,6 +25,11 @@ pub(super) fn is_direct_reply_name(name: &[u8]) -> bool {
     name.starts_with(PREFIX.as_bytes())
 }
 
+/// The address that a new consumer of direct replies gets.
+pub(super) fn reply_address(consume: &Consume) -> Name {
+    generated_name(PREFIX, consume.reply_entropy)
+}
+
 impl Dispatcher<'_> {
     /// Sends a borrowed publish to the direct reply-to consumers in its route.
     pub(super) fn send_direct_replies_on_route(
@@ -97,7 +102,7 @@ impl Dispatcher<'_> {
             after: 0,
             consumer_tag: &replies.consumer_tag,
             delivery_tag,
-            redelivered: false,
+            redelivered: self.queues.is_resending,
             properties: None,
             content,
         };
@@ -181,12 +186,12 @@ impl Clients {
         if channel.replies.is_some() {
             return Err(Refusal::ReplyConsumerExists);
         }
+        let name = reply_address(&consume);
         let consumer_tag = if consume.consumer_tag.is_empty() {
             generated_name("amq.ctag-", consume.entropy)
         } else {
             consume.consumer_tag
         };
-        let name = generated_name(PREFIX, consume.reply_entropy);
         self.reply_consumers.insert(name.clone(), key);
         channel.replies = Some(Box::new(DirectReplyConsumer {
             consumer_tag: consumer_tag.clone(),

@@ -59,9 +59,11 @@ impl Shard {
             self.clients.restore_unacked_deliveries(key, &transaction);
             return Err(Refusal::TransactionRefused);
         }
+        self.queues.is_resending = self.clients.take_resent_commit(key);
         let index = self.journal_transaction(cx, &transaction, admissions, &pending);
         for held in transaction.publishes.iter().filter(|held| held.unroutable) {
             self.queues.counters.unroutable_returned += 1;
+            self.clients.count_return(key, false);
             cx.send_to_channel(
                 key,
                 0,
@@ -77,6 +79,7 @@ impl Shard {
                 DeliveryContent::Stored(&held.message),
             );
         }
+        self.queues.is_resending = false;
         for held in &transaction.settles {
             if let Some(slot) = self.clients.channel_slot(key) {
                 self.clients
@@ -303,10 +306,9 @@ impl Clients {
         let entries = entries as u64 * HELD_ENTRY_BYTES;
         transaction.bytes += publish.message.total_bytes() + entries;
         if transaction.bytes > bytes_max {
-            return Err(Refusal::TransactionTooLarge {
-                bytes: transaction.bytes,
-                bytes_max,
-            });
+            let bytes = transaction.bytes;
+            self.uncount_publish(key);
+            return Err(Refusal::TransactionTooLarge { bytes, bytes_max });
         }
         transaction.publishes.push(publish);
         Ok(())

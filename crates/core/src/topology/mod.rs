@@ -483,7 +483,7 @@ impl Topology {
 }
 
 /// Sorts a binding's arguments by name, because RabbitMQ compares them in that order.
-fn sort_arguments(binding: Binding) -> Binding {
+pub(crate) fn sort_arguments(binding: Binding) -> Binding {
     let mut fields: Vec<_> = binding.arguments.fields().collect();
     fields.sort_by_key(|(name, _)| *name);
     let mut content = Vec::with_capacity(binding.arguments.as_bytes().len());

@@ -32,6 +32,7 @@ mod reference;
 mod replays;
 mod replication;
 mod replies;
+mod resume;
 mod retention_policies;
 mod retries;
 mod returns;

@@ -22,6 +22,8 @@ pub(crate) struct Records {
     /// The reference count of each record, as the shard reports it.
     pub(crate) references: Vec<u32>,
     pub(crate) full: bool,
+    /// The number of records before the current batch, if a test tracks it.
+    pub(crate) batch_start: Option<usize>,
 }
 
 impl Records {
@@ -88,6 +90,10 @@ impl Log for Records {
 
     fn has_room(&self, _bytes: u64) -> bool {
         !self.full
+    }
+
+    fn has_appended(&self) -> bool {
+        self.batch_start != Some(self.records.len())
     }
 }
 

@@ -134,6 +134,10 @@ impl Log for ShardLog<'_> {
         }
     }
 
+    fn has_appended(&self) -> bool {
+        self.bytes() > 0
+    }
+
     fn release(&mut self, index: u64, count: u32) {
         match self.target() {
             Target::Journal(batch) => batch.release(index, count),

@@ -134,13 +134,19 @@ impl ShardDriver {
     pub fn batch<'a>(&'a self, node: &'a Node) -> Batch<'a> {
         node.pause.wait_if_needed(&node.journal);
         let state = self.state.lock().into_yielding();
+        let mut log = node.log.of(self.id, &self.marks);
+        if state.shard.is_resumable()
+            && let Some(proposal) = log.proposal()
+        {
+            proposal.begin_batch();
+        }
         Batch {
             node,
             driver: self,
             now_ms: self.now_ms(node),
             barrier: self.marks.barrier(),
             state,
-            log: node.log.of(self.id, &self.marks),
+            log,
             open: LockedOutbounds::default(),
             metrics: None,
             removed_connection: None,

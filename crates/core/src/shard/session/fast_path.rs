@@ -36,6 +36,12 @@ pub(super) enum FastPathAction {
     Dropped,
 }
 
+impl FastPathAction {
+    fn is_transient_entry(&self) -> bool {
+        matches!(self, Self::DeliverUnacked(_, entry) | Self::Enqueue(entry) if !entry.durable)
+    }
+}
+
 /// A PUBLISH on the fast path.
 struct FastPathPublish<'a> {
     notes: &'a [u8],
@@ -91,6 +97,10 @@ impl Sessions {
             );
             queues.send_puback_or_pubrec(cx, publisher, publish, verdict);
             let after = rules::delivery_waits_for(fast.origin.index, 0, queues.is_replicated);
+            if queues.is_replicated && !queues.has_transient_messages {
+                queues.has_transient_messages =
+                    steps.iter().any(FastPathAction::is_transient_entry);
+            }
             for (target, step) in route.sessions.iter().zip(&steps) {
                 match step {
                     FastPathAction::Deliver(client) => {

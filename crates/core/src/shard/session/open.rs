@@ -290,44 +290,50 @@ impl Shard {
         }
     }
 
-    /// Marks all sessions as offline after recovery.
+    /// Marks the sessions as offline after recovery, except those whose clients may continue.
     pub(in super::super) fn recover_sessions(&mut self, cx: &mut Context<'_>) {
         let mut ids: Vec<QueueId> = self.sessions.clients.values().copied().collect();
         ids.sort_unstable();
         for id in ids {
-            let Some(slot) = self.queues.by_id.slot_of(&id) else {
+            if (self.queues.session_by_id(id)).is_none_or(|session| session.connection.is_some()) {
                 continue;
-            };
-            let state = self
-                .queues
-                .session((id, slot))
-                .map(|session| session.state.clone());
-            // A disconnect time in the future means that the clock was set back.
-            let leaves_now = |state: &SessionState| state.left_at.is_none_or(|at| at > cx.now);
-            if let Some(state) = state.filter(leaves_now) {
-                let left_at = Some(cx.now);
-                let will_bytes = state
-                    .will
-                    .as_ref()
-                    .map_or(0, |will| will.message.total_bytes());
-                let change = SessionChange::State(SessionState { left_at, ..state });
-                // On a full disk the disconnect time is not written now: the next checkpoint
-                // records it, or the next start sets it again.
-                let is_written = cx.log.has_room(will_bytes);
-                self.journal_and_apply(
-                    cx,
-                    Fact::Session {
-                        session: id,
-                        change,
-                    },
-                    is_written,
-                );
             }
-            self.handle_shared_member_disconnect(cx, id);
-            self.queues.reset_queue_timer(id);
+            if self.pending_owner_of(id).is_some() {
+                self.handle_shared_member_disconnect(cx, id);
+            } else {
+                self.mark_session_offline(cx, id);
+            }
         }
         self.sessions.groups.keep_all_queued_messages();
         self.delete_unused_shared_queues(cx);
+    }
+
+    /// Starts the timers of a session whose connection ended with an earlier process or leader.
+    pub(in super::super) fn mark_session_offline(&mut self, cx: &mut Context<'_>, id: QueueId) {
+        let state = (self.queues.session_by_id(id)).map(|session| session.state.clone());
+        // A disconnect time in the future means that the clock was set back.
+        let leaves_now = |state: &SessionState| state.left_at.is_none_or(|at| at > cx.now);
+        if let Some(state) = state.filter(leaves_now) {
+            let left_at = Some(cx.now);
+            let will_bytes = state
+                .will
+                .as_ref()
+                .map_or(0, |will| will.message.total_bytes());
+            let change = SessionChange::State(SessionState { left_at, ..state });
+            // On a full disk the disconnect time is not written now: the next checkpoint records
+            // it, or the next start sets it again.
+            let is_written = cx.log.has_room(will_bytes);
+            self.journal_and_apply(
+                cx,
+                Fact::Session {
+                    session: id,
+                    change,
+                },
+                is_written,
+            );
+        }
+        self.handle_shared_member_disconnect(cx, id);
+        self.queues.reset_queue_timer(id);
     }
 }
 

@@ -1,0 +1,64 @@
+//! The bindings that have a transient exchange or queue at either end.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use menzil_model::Map;
+use menzil_model::fact::{Binding, Destination};
+
+use crate::topology::sort_arguments;
+
+/// Bindings, numbered in the order of their creation, which matters to hash exchanges.
+#[derive(Clone, Debug, Default)]
+pub(super) struct TransientBindings {
+    by_number: BTreeMap<u64, Binding>,
+    numbers: Map<Binding, u64>,
+    /// The numbers of the bindings from and to each exchange or queue.
+    by_end: BTreeSet<(Destination, u64)>,
+    next: u64,
+}
+
+impl TransientBindings {
+    pub(super) fn add(&mut self, binding: Binding) {
+        let binding = sort_arguments(binding);
+        if self.numbers.contains_key(&binding) {
+            return;
+        }
+        self.next += 1;
+        self.by_end
+            .extend(ends_of(&binding).map(|end| (end, self.next)));
+        self.numbers.insert(binding.clone(), self.next);
+        self.by_number.insert(self.next, binding);
+    }
+
+    pub(super) fn remove(&mut self, binding: Binding) {
+        if let Some(number) = self.numbers.get(&sort_arguments(binding)) {
+            self.remove_number(*number);
+        }
+    }
+
+    /// Removes the bindings from and to an exchange or queue.
+    pub(super) fn remove_end(&mut self, end: Destination) {
+        let numbers = self.by_end.range((end, 0)..=(end, u64::MAX));
+        for number in numbers.map(|(_, number)| *number).collect::<Vec<_>>() {
+            self.remove_number(number);
+        }
+    }
+
+    fn remove_number(&mut self, number: u64) {
+        if let Some(binding) = self.by_number.remove(&number) {
+            self.numbers.remove(&binding);
+            for end in ends_of(&binding) {
+                self.by_end.remove(&(end, number));
+            }
+        }
+    }
+
+    /// Oldest first.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Binding> {
+        self.by_number.values()
+    }
+}
+
+fn ends_of(binding: &Binding) -> [Destination; 2] {
+    [Destination::Exchange(binding.source), binding.destination]
+}

@@ -1,0 +1,177 @@
+//! The facts that change the table of resumable clients and transient objects.
+//!
+//! ```text
+//! value  := version:u8 kind:u8 fields       of a `Catalogued` fact in the section "resume"
+//! client := node number                     numbers are varints
+//! ```
+
+use menzil_model::fact::{Content, SessionChange};
+use menzil_model::wire::{Reader, Writer as _};
+use menzil_model::{Fact, Name, QueueId};
+
+use super::record::ChannelExtras;
+use crate::api::resume::{ClientId, Progress, put_numbers, read_name, read_numbers};
+
+pub(super) const SECTION: &str = "resume";
+const VERSION: u8 = 1;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Change {
+    /// The table is empty and active.
+    Started,
+    /// The table is empty, and ignores all changes until the next start.
+    Stopped,
+    /// Whether the rest of a batch of commands is in a later Raft entry.
+    Split(bool),
+    /// Whether the leader has queued a transient message.
+    TransientMessages(bool),
+    /// A client has a new, empty record.
+    Opened(ClientId),
+    Closed(ClientId),
+    /// New counts of some channels. Their outcomes replace only those from the first listed one on.
+    Progress(ClientId, Progress),
+    Extras(ClientId, ChannelExtras),
+    /// The client owns an exclusive queue.
+    Owned(ClientId, QueueId),
+    /// The client is attached to an MQTT session.
+    Session(ClientId, QueueId),
+    /// An auto-delete queue has had a consumer.
+    Consumed(QueueId),
+    /// A fact about a transient exchange, queue, binding or MQTT session.
+    Transient(Fact),
+}
+
+impl Change {
+    /// Returns the fact, and the size of its value.
+    pub(super) fn to_fact(&self) -> (Fact, u64) {
+        let mut value = Vec::with_capacity(64);
+        value.put_u8(VERSION);
+        self.encode(&mut value);
+        let bytes = value.len() as u64;
+        let fact = Fact::Catalogued {
+            section: Name::from(SECTION),
+            key: Vec::new(),
+            value: Some(value.into()),
+        };
+        (fact, bytes)
+    }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        let mut begin = |kind: u8, client: &ClientId| {
+            out.put_u8(kind);
+            put_numbers([client.node, client.number], out);
+        };
+        match self {
+            Self::Started => out.put_u8(1),
+            Self::Stopped => out.put_u8(2),
+            Self::Split(flag) => out.put(&[3, u8::from(*flag)]),
+            Self::TransientMessages(flag) => out.put(&[4, u8::from(*flag)]),
+            Self::Opened(client) => begin(5, client),
+            Self::Closed(client) => begin(6, client),
+            Self::Progress(client, progress) => {
+                begin(7, client);
+                progress.encode(out);
+            }
+            Self::Extras(client, extras) => {
+                begin(8, client);
+                out.put_u16(extras.channel);
+                put_numbers([extras.opening, extras.announces_ids.into()], out);
+                out.put_short_string(extras.reply_address.as_ref().map_or(b"", Name::as_bytes));
+            }
+            Self::Owned(client, queue) => {
+                begin(9, client);
+                out.put_varint(queue.0);
+            }
+            Self::Session(client, session) => {
+                begin(10, client);
+                out.put_varint(session.0);
+            }
+            Self::Consumed(queue) => {
+                out.put_u8(11);
+                out.put_varint(queue.0);
+            }
+            Self::Transient(fact) => {
+                out.put_u8(12);
+                fact.encode(out);
+            }
+        }
+    }
+
+    /// Returns `None` for a value of another version.
+    pub(super) fn decode(value: &[u8]) -> Option<Self> {
+        let reader = &mut Reader::new(value.strip_prefix(&[VERSION])?);
+        let queue = |reader: &mut Reader<'_>| reader.varint().ok().map(QueueId);
+        Some(match reader.u8().ok()? {
+            1 => Self::Started,
+            2 => Self::Stopped,
+            3 => Self::Split(reader.u8().ok()? != 0),
+            4 => Self::TransientMessages(reader.u8().ok()? != 0),
+            5 => Self::Opened(read_client(reader)?),
+            6 => Self::Closed(read_client(reader)?),
+            7 => Self::Progress(read_client(reader)?, Progress::decode(reader)?),
+            8 => Self::Extras(read_client(reader)?, read_extras(reader)?),
+            9 => Self::Owned(read_client(reader)?, queue(reader)?),
+            10 => Self::Session(read_client(reader)?, queue(reader)?),
+            11 => Self::Consumed(queue(reader)?),
+            12 => Self::Transient(Fact::decode(reader.rest(), Content::Keep).ok()?),
+            _ => return None,
+        })
+    }
+
+    /// Whether the change needs disk space beyond the reserve for deletions.
+    pub(super) fn grows_checkpoints(&self) -> bool {
+        match self {
+            Self::Started
+            | Self::Stopped
+            | Self::Split(_)
+            | Self::TransientMessages(_)
+            | Self::Closed(_)
+            | Self::Consumed(_) => false,
+            Self::Opened(_)
+            | Self::Progress(..)
+            | Self::Extras(..)
+            | Self::Owned(..)
+            | Self::Session(..) => true,
+            Self::Transient(fact) => !matches!(
+                fact,
+                Fact::QueueDeleted { .. }
+                    | Fact::ExchangeDeleted { .. }
+                    | Fact::Unbound(_)
+                    | Fact::Session {
+                        change: SessionChange::Unsubscribed { .. },
+                        ..
+                    }
+            ),
+        }
+    }
+}
+
+/// Whether the fact shows that its shard records the progress of clients. From then on, a batch of
+/// commands must be in one Raft entry, or be marked with [`batch_split_fact`].
+#[doc(hidden)]
+pub fn is_resume_fact(fact: &Fact) -> bool {
+    matches!(fact, Fact::Catalogued { section, .. } if section.as_bytes() == SECTION.as_bytes())
+}
+
+/// The fact that ends an entry in the middle of a batch (`true`), or ends such a batch (`false`). A
+/// leader whose log ends between the two resumes no client.
+#[doc(hidden)]
+pub fn batch_split_fact(is_split: bool) -> Fact {
+    Change::Split(is_split).to_fact().0
+}
+
+fn read_client(reader: &mut Reader<'_>) -> Option<ClientId> {
+    let [node, number] = read_numbers(reader)?;
+    Some(ClientId { node, number })
+}
+
+fn read_extras(reader: &mut Reader<'_>) -> Option<ChannelExtras> {
+    let channel = reader.u16().ok()?;
+    let [opening, announces_ids] = read_numbers(reader)?;
+    Some(ChannelExtras {
+        channel,
+        opening,
+        announces_ids: announces_ids != 0,
+        reply_address: Some(read_name(reader)?).filter(|name| !name.is_empty()),
+    })
+}

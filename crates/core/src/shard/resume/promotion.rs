@@ -1,0 +1,181 @@
+//! What a new leader does with the table: it creates the transient objects, and keeps those of
+//! pending clients until each has resumed or is abandoned.
+
+use std::sync::Arc;
+
+use menzil_model::fact::{Range, Why};
+use menzil_model::{ConnectionId, Fact, QueueId, Sequence};
+
+use super::change::Change;
+use super::record::Record;
+use crate::api::resume::{ClientId, Progress};
+use crate::api::{Context, Effects, Log};
+use crate::shard::Shard;
+
+/// The owner of a pending client's exclusive queues. No connection has this id.
+const PENDING_OWNER: ConnectionId = ConnectionId(0);
+
+impl Shard {
+    /// Makes [`Shard::start`] keep the records and transient objects of the previous leader. Call
+    /// it if this replica has had a leader since its process started. Otherwise the whole cluster
+    /// may have been restarted or restored, which transient objects must not survive.
+    #[doc(hidden)]
+    pub fn keep_transient_state(&mut self) {
+        self.resume.keeps_table = true;
+    }
+
+    /// Creates the transient objects of the table, or drops it.
+    pub(in crate::shard) fn restore_transient_state(&mut self, cx: &mut Context<'_>, is_new: bool) {
+        let resume = &mut self.resume;
+        let table = &resume.table;
+        resume.is_started = true;
+        resume.may_have_lost_messages =
+            !is_new && (!table.is_active || table.has_transient_messages || table.is_split);
+        let is_usable = table.is_active && !table.is_split;
+        if !(is_usable && resume.is_wanted && resume.keeps_table) || self.has_name_conflict() {
+            self.stop_table(cx.log);
+            return;
+        }
+        self.record_change(cx.log, Change::TransientMessages(false));
+        for fact in self.resume.table.topology_facts().collect::<Vec<_>>() {
+            self.apply(0, fact);
+        }
+        for (client, record) in self.resume.table.records.clone() {
+            self.add_pending_client(cx, client, record);
+        }
+        let mut ownerless = Vec::new();
+        for (id, queue) in &self.resume.table.queues {
+            if queue.definition.exclusive && queue.owner.is_none() {
+                ownerless.push(*id);
+            } else if queue.has_had_consumer {
+                self.resume.unclaimed.insert(*id);
+            }
+        }
+        for id in ownerless {
+            self.delete_queue(cx, id);
+        }
+    }
+
+    /// Whether a durable object has the name of a transient one, as after a repair of the journal.
+    fn has_name_conflict(&self) -> bool {
+        let (table, topology) = (&self.resume.table, &self.topology);
+        (table.exchanges.values()).any(|one| topology.exchange(one.name.as_bytes()).is_some())
+            || (table.queues.values())
+                .any(|one| topology.queue(one.definition.name.as_bytes()).is_some())
+    }
+
+    fn add_pending_client(&mut self, cx: &mut Context<'_>, client: ClientId, record: Arc<Record>) {
+        for id in &record.queues {
+            if let Some(queue) = self.queues.by_id.get_mut(id) {
+                queue.owner = Some(PENDING_OWNER);
+            }
+        }
+        if let Some(id) = record.session {
+            if let Some(session) = &record.clean_session {
+                self.purge_replicated_clean_session(cx, id);
+                for fact in session.facts(id) {
+                    self.apply(0, fact);
+                }
+            }
+            self.resume.pending_sessions.insert(id, client);
+        }
+        self.resume.pending.insert(client, record);
+    }
+
+    /// A clean session with a will exists on followers. It gets entries from the facts of durable
+    /// messages there, but not their acknowledgements.
+    fn purge_replicated_clean_session(&mut self, cx: &mut Context<'_>, queue: QueueId) {
+        if self.queues.by_id.contains_key(&queue) {
+            let all = Range {
+                first: Sequence(1),
+                last: Sequence(u64::MAX >> 1),
+            };
+            let (ranges, why) = ([all].into_iter().collect(), Why::Purged);
+            self.journal_and_apply(cx, Fact::Settled { queue, ranges, why }, true);
+        }
+    }
+
+    /// The clients of earlier leaders that have neither resumed nor been abandoned.
+    #[doc(hidden)]
+    pub fn pending_clients(&self) -> Vec<(ClientId, Progress)> {
+        let pending = self.resume.pending.iter();
+        pending
+            .map(|(client, record)| (*client, record.progress.clone()))
+            .collect()
+    }
+
+    /// The pending client whose MQTT session this is.
+    pub(in crate::shard) fn pending_owner_of(&self, session: QueueId) -> Option<ClientId> {
+        self.resume.pending_sessions.get(&session).copied()
+    }
+
+    /// The MQTT session of a pending client, if it still exists.
+    pub(in crate::shard) fn pending_session_of(&self, client: ClientId) -> Option<QueueId> {
+        let session = self.resume.pending.get(&client)?.session;
+        session.filter(|id| self.queues.by_id.contains_key(id))
+    }
+
+    /// Acts as if the connection of a pending client was lost. Does nothing for another client.
+    #[doc(hidden)]
+    pub fn abandon_client(
+        &mut self,
+        now: u64,
+        client: ClientId,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        let mut cx = Context { now, log, effects };
+        self.abandon_pending_client(&mut cx, client);
+        self.process_pending_work(&mut cx);
+    }
+
+    pub(in crate::shard) fn abandon_pending_client(
+        &mut self,
+        cx: &mut Context<'_>,
+        client: ClientId,
+    ) {
+        let session = self.pending_session_of(client);
+        self.remove_pending_record(cx, client);
+        if let Some(id) = session {
+            self.mark_session_offline(cx, id);
+            self.handle_session_timer(cx, id);
+        }
+    }
+
+    /// Removes a pending client's record and exclusive queues, but leaves its session as it is.
+    pub(in crate::shard) fn remove_pending_record(
+        &mut self,
+        cx: &mut Context<'_>,
+        client: ClientId,
+    ) {
+        let Some(record) = self.take_pending_client(client) else {
+            return;
+        };
+        self.record_change(cx.log, Change::Closed(client));
+        for queue in &record.queues {
+            self.delete_queue(cx, *queue);
+        }
+        self.delete_unclaimed_queues(cx);
+    }
+
+    pub(super) fn take_pending_client(&mut self, client: ClientId) -> Option<Arc<Record>> {
+        let record = self.resume.pending.remove(&client)?;
+        if let Some(session) = record.session {
+            self.resume.pending_sessions.remove(&session);
+        }
+        Some(record)
+    }
+
+    /// Once no client is pending, deletes the auto-delete queues whose consumers have not returned.
+    pub(in crate::shard) fn delete_unclaimed_queues(&mut self, cx: &mut Context<'_>) {
+        if !self.resume.pending.is_empty() {
+            return;
+        }
+        for id in std::mem::take(&mut self.resume.unclaimed) {
+            let queue = self.queues.by_id.get(&id);
+            if queue.is_some_and(|queue| queue.consumers.has_no_consumers()) {
+                self.delete_queue(cx, id);
+            }
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! The replicated record of one resumable client.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use menzil_model::fact::{SessionChange, SessionState, Subscription};
+use menzil_model::{Fact, Name, QueueId};
+
+use super::change::Change;
+use crate::api::resume::{ChannelProgress, ClientId, Progress};
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Record {
+    /// By channel number. A closed channel stays until it is opened again.
+    pub(super) progress: Progress,
+    /// By channel number.
+    extras: Vec<ChannelExtras>,
+    /// The exclusive queues.
+    pub(super) queues: BTreeSet<QueueId>,
+    pub(super) session: Option<QueueId>,
+    /// The content of the session, if it ends with its connection.
+    pub(super) clean_session: Option<Box<CleanSession>>,
+}
+
+/// The state of a channel that its client does not know.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct ChannelExtras {
+    pub(super) channel: u16,
+    /// As in [`ChannelProgress`]. The extras do not apply to a later opening.
+    pub(super) opening: u64,
+    /// The channel has used `confirm.identify`, whose identifiers are not replicated.
+    pub(super) announces_ids: bool,
+    /// The address of its last direct reply-to consumer.
+    pub(super) reply_address: Option<Name>,
+}
+
+/// An MQTT session that ends with its connection, without its messages.
+#[derive(Clone, Debug)]
+pub(super) struct CleanSession {
+    pub(super) client_id: Bytes,
+    pub(super) user: Name,
+    pub(super) state: SessionState,
+    /// In the order of their filters.
+    pub(super) subscriptions: Vec<Subscription>,
+}
+
+impl Record {
+    pub(super) fn add_progress(&mut self, mut new: ChannelProgress) {
+        let channels = &mut self.progress.channels;
+        let at = channels.binary_search_by_key(&new.channel, |one| one.channel);
+        if let Some(old) = at.ok().and_then(|at| channels.get_mut(at))
+            && old.opening == new.opening
+        {
+            let listed = new.outcomes.first().map_or(u64::MAX, |one| one.first);
+            let mut outcomes = std::mem::take(&mut old.outcomes);
+            outcomes.retain(|one| {
+                new.forgotten < one.last && one.last <= new.publishes && one.first < listed
+            });
+            outcomes.append(&mut new.outcomes);
+            new.outcomes = outcomes;
+        }
+        put(channels, at, new);
+    }
+
+    pub(super) fn set_extras(&mut self, extras: ChannelExtras) {
+        let at = (self.extras).binary_search_by_key(&extras.channel, |one| one.channel);
+        put(&mut self.extras, at, extras);
+    }
+
+    pub(super) fn extras_of(&self, channel: &ChannelProgress) -> Option<&ChannelExtras> {
+        let at = (self.extras).binary_search_by_key(&channel.channel, |one| one.channel);
+        (self.extras.get(at.ok()?)).filter(|extras| extras.opening == channel.opening)
+    }
+
+    /// Applies a change of the record's session, for which [`describes_clean_session`] holds.
+    pub(super) fn change_session(&mut self, change: &SessionChange) {
+        if let SessionChange::Opened {
+            client_id, user, ..
+        } = change
+        {
+            let session = self.clean_session.get_or_insert_with(|| {
+                Box::new(CleanSession {
+                    client_id: client_id.clone(),
+                    user: user.clone(),
+                    state: SessionState::default(),
+                    subscriptions: Vec::new(),
+                })
+            });
+            session.user = user.clone();
+        } else if let Some(session) = &mut self.clean_session {
+            session.apply(change);
+        }
+    }
+
+    /// Passes the changes that create the record to `sink`.
+    pub(super) fn describe(&self, client: ClientId, sink: &mut dyn FnMut(Change)) {
+        sink(Change::Opened(client));
+        if !self.progress.channels.is_empty() {
+            sink(Change::Progress(client, self.progress.clone()));
+        }
+        for extras in &self.extras {
+            sink(Change::Extras(client, extras.clone()));
+        }
+        for queue in &self.queues {
+            sink(Change::Owned(client, *queue));
+        }
+        if let Some(session) = self.session {
+            sink(Change::Session(client, session));
+            for fact in self.clean_session.iter().flat_map(|one| one.facts(session)) {
+                sink(Change::Transient(fact));
+            }
+        }
+    }
+
+    /// An upper bound on the size of [`Record::describe`]'s facts.
+    pub(super) fn checkpoint_bytes(&self) -> u64 {
+        let channels = self.progress.channels.iter();
+        let counts: usize = channels.map(|one| 64 + 24 * one.outcomes.len()).sum();
+        let session = self.clean_session.as_deref().map_or(0, |session| {
+            let filters = session.subscriptions.iter();
+            let filters: usize = filters.map(|one| 64 + one.filter.len()).sum();
+            let will = session.state.will.as_ref();
+            (768 + session.client_id.len() + filters) as u64
+                + will.map_or(0, |will| will.message.total_bytes())
+        });
+        (192 + counts + 128 * self.extras.len() + 64 * self.queues.len()) as u64 + session
+    }
+}
+
+impl CleanSession {
+    fn apply(&mut self, change: &SessionChange) {
+        let find = |filter: &Bytes| {
+            (self.subscriptions).binary_search_by(|subscription| subscription.filter.cmp(filter))
+        };
+        if let SessionChange::State(state) = change {
+            self.state = state.clone();
+        } else if let SessionChange::Subscribed(subscription) = change {
+            let at = find(&subscription.filter);
+            put(&mut self.subscriptions, at, subscription.clone());
+        } else if let SessionChange::Unsubscribed { filter } = change
+            && let Ok(at) = find(filter)
+        {
+            self.subscriptions.remove(at);
+        }
+    }
+
+    /// The facts that create the session.
+    pub(super) fn facts(&self, session: QueueId) -> impl Iterator<Item = Fact> {
+        let opened = SessionChange::Opened {
+            client_id: self.client_id.clone(),
+            user: self.user.clone(),
+            durable: false,
+        };
+        let subscriptions = self.subscriptions.iter().cloned();
+        [opened, SessionChange::State(self.state.clone())]
+            .into_iter()
+            .chain(subscriptions.map(SessionChange::Subscribed))
+            .map(move |change| Fact::Session { session, change })
+    }
+}
+
+/// Whether a [`CleanSession`] keeps what the change sets.
+pub(super) fn describes_clean_session(change: &SessionChange) -> bool {
+    matches!(
+        change,
+        SessionChange::Opened { durable: false, .. }
+            | SessionChange::State(_)
+            | SessionChange::Subscribed(_)
+            | SessionChange::Unsubscribed { .. }
+    )
+}
+
+/// Replaces or inserts an item at the result of a binary search. Most lists have only one.
+pub(super) fn put<T>(items: &mut Vec<T>, at: Result<usize, usize>, item: T) {
+    match at {
+        Ok(at) => {
+            if let Some(place) = items.get_mut(at) {
+                *place = item;
+            }
+        }
+        Err(at) => {
+            if items.is_empty() {
+                items.reserve_exact(1);
+            }
+            items.insert(at, item);
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! The table of resumable clients and transient objects, which all replicas have alike.
+//!
+//! A follower keeps transient objects only here, so that durable facts which mention them have no
+//! effect on it. Invariant: an inactive table is empty.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use menzil_model::fact::{Destination, ExchangeDefinition, QueueDefinition, SessionChange};
+use menzil_model::{ExchangeId, Fact, Map, QueueId};
+
+use super::bindings::TransientBindings;
+use super::change::Change;
+use super::record::{Record, describes_clean_session};
+use crate::api::resume::ClientId;
+
+/// An upper bound on the size of an object's fact in a checkpoint, without its arguments.
+const OBJECT_BYTES: usize = 384;
+
+#[derive(Clone, Debug, Default)]
+pub(in crate::shard) struct Table {
+    pub(in crate::shard) is_active: bool,
+    /// The log ends in the middle of a batch, so the records may lack its progress.
+    pub(super) is_split: bool,
+    pub(super) has_transient_messages: bool,
+    pub(super) records: BTreeMap<ClientId, Arc<Record>>,
+    /// The clients of the MQTT sessions in `records`.
+    session_owners: Map<QueueId, ClientId>,
+    pub(super) exchanges: BTreeMap<ExchangeId, ExchangeDefinition>,
+    pub(super) queues: BTreeMap<QueueId, TransientQueue>,
+    bindings: TransientBindings,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct TransientQueue {
+    pub(super) definition: QueueDefinition,
+    /// The owner of an exclusive queue, if it has a record.
+    pub(super) owner: Option<ClientId>,
+    /// Set only for an auto-delete queue.
+    pub(super) has_had_consumer: bool,
+}
+
+impl Table {
+    pub(super) fn apply(&mut self, change: Change) {
+        match change {
+            Change::Started | Change::Stopped => {
+                *self = Self {
+                    is_active: matches!(change, Change::Started),
+                    ..Self::default()
+                };
+            }
+            _ if !self.is_active => {}
+            Change::Split(is_split) => self.is_split = is_split,
+            Change::TransientMessages(has_any) => self.has_transient_messages = has_any,
+            Change::Opened(client) => {
+                self.remove_record(client);
+                self.records.insert(client, Arc::default());
+            }
+            Change::Closed(client) => self.remove_record(client),
+            Change::Progress(client, progress) => self.change_record(client, |record| {
+                for channel in progress.channels {
+                    record.add_progress(channel);
+                }
+            }),
+            Change::Extras(client, extras) => {
+                self.change_record(client, |record| record.set_extras(extras));
+            }
+            Change::Owned(client, id) => {
+                if let (Some(record), Some(queue)) =
+                    (self.records.get_mut(&client), self.queues.get_mut(&id))
+                {
+                    Arc::make_mut(record).queues.insert(id);
+                    queue.owner = Some(client);
+                }
+            }
+            Change::Session(client, session) => {
+                if let Some(record) = self.records.get_mut(&client) {
+                    Arc::make_mut(record).session = Some(session);
+                    self.session_owners.insert(session, client);
+                }
+            }
+            Change::Consumed(id) => {
+                if let Some(queue) = self.queues.get_mut(&id) {
+                    queue.has_had_consumer = true;
+                }
+            }
+            Change::Transient(fact) => self.apply_transient(fact),
+        }
+    }
+
+    #[expect(clippy::wildcard_enum_match_arm, reason = "others are not recorded")]
+    fn apply_transient(&mut self, fact: Fact) {
+        match fact {
+            Fact::ExchangeDeclared(exchange) => {
+                self.exchanges.insert(exchange.id, exchange);
+            }
+            Fact::QueueDeclared(definition) => {
+                let queue = TransientQueue {
+                    definition,
+                    owner: None,
+                    has_had_consumer: false,
+                };
+                self.queues.insert(queue.definition.id, queue);
+            }
+            Fact::ExchangeDeleted { id } => self.remove_exchange(id),
+            Fact::QueueDeleted { id } => self.remove_queue(id),
+            Fact::Bound(binding) => self.bindings.add(binding),
+            Fact::Unbound(binding) => self.bindings.remove(binding),
+            Fact::Session { session, change } => self.change_session(session, &change),
+            _ => {}
+        }
+    }
+
+    fn change_record(&mut self, client: ClientId, change: impl FnOnce(&mut Record)) {
+        if let Some(record) = self.records.get_mut(&client) {
+            change(Arc::make_mut(record));
+        }
+    }
+
+    fn remove_record(&mut self, client: ClientId) {
+        let Some(record) = self.records.remove(&client) else {
+            return;
+        };
+        for id in &record.queues {
+            if let Some(queue) = self.queues.get_mut(id) {
+                queue.owner = None;
+            }
+        }
+        if let Some(session) = record.session {
+            self.session_owners.remove(&session);
+        }
+    }
+
+    /// Forgets a durable or transient exchange, with its bindings.
+    pub(in crate::shard) fn remove_exchange(&mut self, id: ExchangeId) {
+        self.exchanges.remove(&id);
+        self.bindings.remove_end(Destination::Exchange(id));
+    }
+
+    /// Forgets a durable or transient queue, with its bindings.
+    pub(in crate::shard) fn remove_queue(&mut self, id: QueueId) {
+        if let Some(owner) = self.queues.remove(&id).and_then(|queue| queue.owner) {
+            self.change_record(owner, |record| {
+                record.queues.remove(&id);
+            });
+        }
+        self.bindings.remove_end(Destination::Queue(id));
+    }
+
+    /// Follows a change of any MQTT session. Those that concern a will are durable facts.
+    pub(in crate::shard) fn change_session(&mut self, id: QueueId, change: &SessionChange) {
+        if *change == SessionChange::Ended {
+            if let Some(owner) = self.session_owners.remove(&id) {
+                self.change_record(owner, |record| {
+                    (record.session, record.clean_session) = (None, None);
+                });
+            }
+        } else if describes_clean_session(change)
+            && let Some(owner) = self.session_owners.get(&id)
+        {
+            self.change_record(*owner, |record| record.change_session(change));
+        }
+    }
+
+    pub(super) fn has_session(&self, id: QueueId) -> bool {
+        self.session_owners.contains_key(&id)
+    }
+
+    /// The facts that create the exchanges, queues and bindings.
+    pub(super) fn topology_facts(&self) -> impl Iterator<Item = Fact> {
+        let exchanges = self.exchanges.values().cloned().map(Fact::ExchangeDeclared);
+        let queues = self.queues.values().map(|queue| queue.definition.clone());
+        exchanges
+            .chain(queues.map(Fact::QueueDeclared))
+            .chain(self.bindings.iter().cloned().map(Fact::Bound))
+    }
+
+    pub(in crate::shard) fn write_to_checkpoint(&self, sink: &mut dyn FnMut(&Fact)) {
+        if !self.is_active {
+            return;
+        }
+        let mut put = |change: Change| sink(&change.to_fact().0);
+        put(Change::Started);
+        put(Change::Split(self.is_split));
+        put(Change::TransientMessages(self.has_transient_messages));
+        self.topology_facts()
+            .for_each(|fact| put(Change::Transient(fact)));
+        for (id, _) in self.queues.iter().filter(|(_, one)| one.has_had_consumer) {
+            put(Change::Consumed(*id));
+        }
+        for (client, record) in &self.records {
+            record.describe(*client, &mut put);
+        }
+    }
+
+    /// An upper bound on the size of [`Table::write_to_checkpoint`]'s facts.
+    pub(in crate::shard) fn checkpoint_bytes(&self) -> u64 {
+        let arguments = (self.exchanges.values().map(|one| &one.arguments))
+            .chain(self.queues.values().map(|one| &one.definition.arguments))
+            .chain(self.bindings.iter().map(|one| &one.arguments));
+        let objects = arguments.map(|one| (OBJECT_BYTES + one.as_bytes().len()) as u64);
+        let records = self.records.values().map(|one| one.checkpoint_bytes());
+        objects.chain(records).sum()
+    }
+}
