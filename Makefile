@@ -33,8 +33,10 @@ build:
 	cargo build --release --locked -p menzil
 
 # Every package of a release, in target/dist. PLATFORMS=host, or a name such as linux-aarch64, builds for one platform.
+# PGO= leaves out profile-guided optimisation, which compiles this machine's platform twice.
+PGO ?= --pgo
 dist:
-	packaging/compile $(PLATFORMS)
+	packaging/compile $(PGO) $(PLATFORMS)
 	packaging/pack $(PLATFORMS)
 
 deb:

@@ -53,9 +53,9 @@ def emulator(platform: Platform) -> list[str]:
     return [qemu, "-L", libraries]
 
 
-def cargo(platform: Platform, subcommand: str, *arguments: str) -> None:
+def cargo(platform: Platform, subcommand: str, *arguments: str, variables: dict[str, str] | None = None) -> None:
     """Runs `cargo rustc` or `cargo test` with the release profile."""
-    environment = os.environ | {"CARGO_TARGET_DIR": str(TARGET)}
+    environment = os.environ | {"CARGO_TARGET_DIR": str(TARGET)} | (variables or {})
     if platform.system == "linux":
         tools = python_tools()
         program, target = str(tools / "cargo-zigbuild"), f"{platform.triple}.{GLIBC}"

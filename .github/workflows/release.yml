@@ -19,7 +19,7 @@ jobs:
           - { platform: linux-aarch64, runner: ubuntu-24.04-arm }
           - { platform: macos-arm64, runner: macos-15 }
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 90
+    timeout-minutes: 150
     env:
       PLATFORMS: ${{ matrix.platform }}
       RUSTUP_TOOLCHAIN: "1.95"
