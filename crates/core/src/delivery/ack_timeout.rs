@@ -39,6 +39,26 @@ impl AckTimeout {
         }
     }
 
+    /// The inverse of [`AckTimeout::buckets`]. The timeout is not armed.
+    pub(crate) fn with_buckets(limit: u64, buckets: Vec<[u64; 4]>) -> Self {
+        let bucket = |[first, since, until, unacked]: [u64; 4]| DeliveryTimeBucket {
+            first: DeliveryTag(first),
+            since,
+            until,
+            unacked,
+        };
+        Self {
+            slices: buckets.into_iter().map(bucket).collect(),
+            ..Self::new(limit)
+        }
+    }
+
+    /// Returns the time buckets as numbers, for the next leader.
+    pub(crate) fn buckets(&self) -> Vec<[u64; 4]> {
+        let slices = self.slices.iter();
+        (slices.map(|one| [one.first.0, one.since, one.until, one.unacked])).collect()
+    }
+
     pub(crate) fn timeout_ms(&self) -> u64 {
         self.limit
     }

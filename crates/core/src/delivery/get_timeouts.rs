@@ -9,7 +9,7 @@ use super::ack_timeout::AckTimeout;
 /// A channel's `basic.get` timeouts. Invariant: each listed queue has an unacknowledged message.
 #[derive(Debug, Default)]
 pub(crate) struct BasicGetAckTimeouts {
-    timeouts: BTreeMap<QueueId, AckTimeout>,
+    pub(crate) timeouts: BTreeMap<QueueId, AckTimeout>,
     /// The deadline registered in the shard's timers.
     pub(crate) timer: Option<u64>,
 }

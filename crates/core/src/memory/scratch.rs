@@ -4,9 +4,10 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use menzil_model::fact::Packed;
+use menzil_model::Message;
+use menzil_model::fact::{Origin, Packed};
 
 use super::pager::Pager;
 
@@ -47,6 +48,7 @@ pub(crate) struct IndexMemoryBudget {
     scratch_bytes: AtomicU64,
     stored: AtomicU64,
     loaded: AtomicU64,
+    has_paged_out: AtomicBool,
 }
 
 impl IndexMemoryBudget {
@@ -62,6 +64,18 @@ impl IndexMemoryBudget {
     /// Returns the temporary disk storage for messages that are not in the journal.
     pub(crate) fn message_pager(&self) -> Option<&dyn Pager> {
         self.pager.as_deref()
+    }
+
+    /// Stores a message in temporary disk space; see [`Pager::store`].
+    pub(crate) fn page_out(&self, message: &Arc<Message>) -> Option<Origin> {
+        let origin = self.message_pager()?.store(message)?;
+        self.has_paged_out.store(true, Ordering::Relaxed);
+        Some(origin)
+    }
+
+    /// Whether the shard has ever paged out a message.
+    pub(crate) fn has_paged_out_messages(&self) -> bool {
+        self.has_paged_out.load(Ordering::Relaxed)
     }
 
     /// Whether there is temporary disk storage for messages, and it has room.

@@ -41,6 +41,10 @@ impl InFlightWindow {
         self.unacked.len()
     }
 
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &InFlightMessage> {
+        self.unacked.iter()
+    }
+
     pub(crate) fn total_bytes(&self) -> u64 {
         self.bytes
     }

@@ -28,7 +28,7 @@ pub(crate) use group::{
     GROUP_ARGUMENT, GROUP_PREFIX, GroupMember, SharedMessageAssignment, SharedSubscriptionGroup,
     SharedSubscriptions, shared_filter_of_queue, shared_queue_name,
 };
-pub(crate) use in_flight::InFlightMessage;
+pub(crate) use in_flight::{InFlightMessage, InFlightWindow};
 pub use properties::mqtt_properties_as_amqp;
 pub(crate) use properties::{
     PublisherIdentity, RETAIN_HEADER, as_valid_mqtt_string, from_amqp, to_amqp,

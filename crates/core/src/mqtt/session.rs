@@ -103,7 +103,7 @@ pub(crate) struct Session {
     pub(crate) retained_cursors: BTreeMap<Bytes, RetainedDeliveryCursor>,
     /// The sequences of queued retained messages, with the identifier of the subscription that
     /// requested them. They are lost at a restart.
-    retained_ids: Vec<(std::ops::Range<Sequence>, u32)>,
+    pub(crate) retained_ids: Vec<(std::ops::Range<Sequence>, u32)>,
     /// The unacknowledged deliveries, in order.
     pub(crate) in_flight: InFlightWindow,
     /// Packet identifiers of incoming QoS 2 messages that await PUBREL, each with the journal index

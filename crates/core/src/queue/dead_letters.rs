@@ -124,6 +124,14 @@ impl PendingDeadLetters {
         all.copied()
     }
 
+    /// Iterates over the entries that follow [`PendingDeadLetters::journaled_entries`].
+    pub(crate) fn unjournaled_entries(
+        &self,
+    ) -> impl Iterator<Item = (Sequence, DeadLetterReason)> + '_ {
+        let noted = self.untried.len().saturating_sub(self.unrecorded);
+        self.untried.range(noted..).copied()
+    }
+
     /// Returns the next entry to dead-letter. Entries that a target queue refused earlier come
     /// first.
     pub(crate) fn next_attempt(&self, now: u64) -> Option<DeadLetterAttempt> {

@@ -20,6 +20,7 @@ mod dead_letters;
 mod delayed;
 mod expiry;
 mod fetch;
+mod handoff;
 mod insertion;
 mod paging;
 mod random_access;
@@ -48,6 +49,7 @@ use crate::memory::IndexMemoryBudget;
 
 pub(crate) use dead_letters::DeadLetterLoadState;
 pub(crate) use fetch::{DiskReadLimits, MessageLoadState};
+pub(crate) use handoff::{MovedEntry, Placement, RecoveredMarks};
 pub(crate) use removal::RemovedEntryVisitor;
 pub(crate) use scan::ScannedEntry;
 pub(crate) use slice::EntriesSnapshot;

@@ -209,7 +209,7 @@ impl Reader {
 }
 
 /// The acknowledgement state of a named stream consumer, from which its stored offset is computed.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ConsumerOffsetTracker {
     pub(crate) name: Name,
     pub(crate) unacked: BTreeSet<u64>,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use menzil_model::{Message, QueueId, Set};
+use menzil_model::{ConnectionId, Message, QueueId, Set};
 
 use crate::api::{ChannelKey, Context};
 use crate::delivery::RoutedPublish;
@@ -78,6 +78,19 @@ impl DeadLetterState {
     /// Drops the deferred publisher nacks of a closed channel.
     pub(in crate::shard) fn drop_deferred_nacks(&mut self, channel: ChannelKey) {
         self.held_nacks.retain(|_, held| held.channel != channel);
+    }
+
+    /// Whether a nack for the connection waits for dead-letter copies.
+    pub(in crate::shard) fn holds_nack_of(&self, connection: ConnectionId) -> bool {
+        (self.held_nacks.values()).any(|held| held.channel.connection == connection)
+    }
+
+    /// Iterates over the refused publishes that wait to be dead-lettered, each with the queue that
+    /// refused it and whether it was on disk.
+    pub(in crate::shard) fn refused_publishes(
+        &self,
+    ) -> impl Iterator<Item = (QueueId, &Arc<Message>, bool)> {
+        (self.refused.iter()).map(|one| (one.by, &one.message, one.was_durable))
     }
 
     /// Whether any queue or refused publish has work left for the next call into the shard.
@@ -265,7 +278,7 @@ impl DeadLetterState {
 
     /// Schedules a refused message for the dead-letter exchange of each queue in `by`. The deferred
     /// publisher nack `nack_id`, if any, waits for these dead letters.
-    fn schedule_dead_letter_copies(
+    pub(in crate::shard) fn schedule_dead_letter_copies(
         &mut self,
         queues: &mut Queues,
         watch: &mut MonitoringState,

@@ -1,0 +1,174 @@
+//! The entries that a planned change of leader transfers, because the journal does not describe
+//! them fully: transient entries, and durable ones that have been delivered.
+
+use std::sync::Arc;
+
+use menzil_model::fact::{Chunks, Entry, Extent, Origin};
+use menzil_model::{Message, QueueId, Sequence};
+
+use super::QueueIndex;
+use crate::queue::item::{LoadedItem, QueueItem};
+use crate::queue::page::{IndexPage, IndexPageContent};
+use crate::queue::settle_batch::sequences_to_ranges;
+
+/// The state of an entry on the previous leader.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct MovedEntry {
+    pub(crate) sequence: Sequence,
+    pub(crate) placement: Placement,
+    pub(crate) redelivered: bool,
+    pub(crate) failed: u16,
+    pub(crate) acquired: u16,
+    /// The message group that an unacknowledged or delayed entry blocks.
+    pub(crate) group: Option<u64>,
+    /// For a transient entry, the position of its message among those that are transferred.
+    pub(crate) message: Option<usize>,
+    /// When a transient entry expires.
+    pub(crate) expires_at: Option<u64>,
+}
+
+/// The part of the index that an entry is in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Placement {
+    Ready,
+    Unacked,
+    /// The entry waits for a retry until this time.
+    Delayed(u64),
+}
+
+/// The arguments of [`QueueIndex::set_delivered_before_crash`].
+#[derive(Debug)]
+pub(crate) struct RecoveredMarks {
+    pub(crate) below: Vec<u64>,
+    pub(crate) sent_bits: u64,
+    pub(crate) end: u64,
+}
+
+impl QueueIndex {
+    /// Iterates over the entries to transfer, in no particular order. Encoded pages are decoded
+    /// only if they may have such an entry.
+    pub(crate) fn entries_to_move(&self) -> impl Iterator<Item = (LoadedItem, Placement)> {
+        let may_be_transient = !self.durable || self.page_budget.has_paged_out_messages();
+        let may_have_any = move |page: &&IndexPage| match &page.form {
+            IndexPageContent::Packed(page) => may_be_transient || page.has_delivery_history(),
+            IndexPageContent::Plain(_) => true,
+        };
+        let is_moved = |loaded: &LoadedItem| !loaded.item.durable || loaded.item.redelivered;
+        let pages = self.pages.iter().filter(may_have_any);
+        let paged = pages.flat_map(|page| page.clone().into_entries(self.durable));
+        let tail = self.decoded_tail_items();
+        let tail = tail.take_while(move |_| may_be_transient);
+        let encoded = paged.chain(tail.map(|item| LoadedItem::new(item, None)));
+        let listed = (self.head.iter().chain(&self.tail)).chain(self.requeued.values());
+        let listed = listed.filter(move |loaded| is_moved(loaded)).cloned();
+        let ready = listed.chain(encoded.filter(is_moved));
+        let unacked = self.unsettled.iter().cloned();
+        let delayed = (self.delayed.iter()).flat_map(|all| all.iter_from(Sequence(0)));
+        (ready.map(|loaded| (loaded, Placement::Ready)))
+            .chain(unacked.map(|loaded| (loaded, Placement::Unacked)))
+            .chain(delayed.map(|(at, loaded)| (loaded.clone(), Placement::Delayed(*at))))
+    }
+
+    /// Returns which entries may have been delivered before the last crash.
+    pub(crate) fn recovered_marks(&self) -> RecoveredMarks {
+        let recovered = &self.recovered;
+        let classes = recovered.classes.as_deref();
+        RecoveredMarks {
+            below: classes.map_or_else(|| vec![recovered.below], <[u64]>::to_vec),
+            sent_bits: recovered.sent_bits,
+            end: recovered.end,
+        }
+    }
+
+    /// Tells for each of the ascending sequences whether the index has that entry, in any state.
+    pub(crate) fn contains_each(
+        &self,
+        ascending: impl Iterator<Item = Sequence>,
+    ) -> impl Iterator<Item = bool> {
+        let seek = move |sequence: Sequence| {
+            let before = Sequence(sequence.0.saturating_sub(1));
+            self.ready_items_after(before).peekable()
+        };
+        let mut ready = None;
+        ascending.map(move |sequence| {
+            let is_requeued = self.requeued.contains_key(&sequence);
+            if is_requeued || self.is_unacked(sequence) || self.is_delayed(sequence) {
+                return true;
+            }
+            let items = ready.get_or_insert_with(|| seek(sequence));
+            let mut steps = 0..self.page_entries;
+            while items.next_if(|item| item.sequence < sequence).is_some() {
+                if steps.next().is_none() {
+                    *items = seek(sequence);
+                }
+            }
+            items.peek().is_some_and(|item| item.sequence == sequence)
+        })
+    }
+
+    /// Adds the transient ones of these ascending entries, and gives the durable ones their state.
+    /// Afterwards no other entry is unacknowledged. `reach` is as in [`QueueIndex::insert`].
+    pub(crate) fn restore_entries(
+        &mut self,
+        entries: &[MovedEntry],
+        messages: &[Arc<Message>],
+        reach: u64,
+    ) {
+        let durable = entries.iter().filter(|entry| entry.message.is_none());
+        let durable = sequences_to_ranges(durable.map(|entry| entry.sequence).collect());
+        if !durable.is_empty() {
+            self.take_for_dead_letter(&durable);
+        }
+        let mut taken = std::mem::take(&mut self.unsettled);
+        for entry in entries {
+            let loaded = match entry.message {
+                None => taken.remove(entry.sequence),
+                Some(number) => messages.get(number).map(|message| entry.load(message)),
+            };
+            if let Some(loaded) = loaded {
+                self.restore_entry(entry, loaded, reach);
+            }
+        }
+        for loaded in taken.iter() {
+            self.make_entry_ready(loaded.clone());
+        }
+    }
+
+    fn restore_entry(&mut self, entry: &MovedEntry, mut loaded: LoadedItem, reach: u64) {
+        let item = &mut loaded.item;
+        (item.failed, item.acquired) = (entry.failed, entry.acquired);
+        item.redelivered = entry.redelivered;
+        let item = *item;
+        if entry.placement == Placement::Ready && !item.redelivered && !item.durable {
+            return self.insert(item, loaded.content, reach);
+        }
+        self.transient_bytes += item.memory_only_bytes();
+        match entry.placement {
+            Placement::Ready => self.make_entry_ready(loaded),
+            Placement::Unacked => self.unsettled.insert(loaded),
+            Placement::Delayed(at) => {
+                self.unsettled.insert(loaded);
+                self.apply_requeue(&item.to_requeue_record(Some(at)));
+            }
+        }
+    }
+}
+
+impl MovedEntry {
+    /// Builds the transient entry, whose message is only in memory.
+    fn load(&self, message: &Arc<Message>) -> LoadedItem {
+        let entry = Entry {
+            queue: QueueId(0),
+            sequence: self.sequence,
+            expires_at: self.expires_at,
+            durable: false,
+        };
+        let extent = Extent {
+            body_bytes: message.body_bytes(),
+            total_bytes: message.total_bytes(),
+            chunks: Chunks::default(),
+        };
+        let item = QueueItem::from_entry(&entry, Origin::default(), extent);
+        LoadedItem::new(item, Some(Arc::clone(message)))
+    }
+}

@@ -1,0 +1,342 @@
+//! Describes the state of a shard for its next leader.
+
+use std::collections::BTreeSet;
+
+use menzil_model::{ConnectionId, Sequence};
+
+use super::Export;
+use super::messages::MessageTable;
+use super::state::{
+    MovedChannel, MovedConnection, MovedConsumer, MovedDelivery, MovedPublish, MovedQueue,
+    MovedReader, MovedRefusal, MovedSession, MovedTransaction, State,
+};
+use crate::api::resume::Progress;
+use crate::api::{ChannelKey, Log};
+use crate::delivery::{Channel, ChannelMode, Delivery, RoutedPublish};
+use crate::headers::DeadLetterReason;
+use crate::queue::{MovedEntry, PendingDeadLetters, Placement, Queue};
+use crate::shard::Shard;
+use crate::stream::ReaderProtocol;
+
+/// The typical encoded size of an entry, a delivery or a deduplication key.
+const ENTRY_BYTES: u64 = 24;
+
+/// The typical encoded size of a queue, a connection, a channel or a consumer.
+const OBJECT_BYTES: u64 = 64;
+
+impl Shard {
+    /// Returns why the connection cannot move to another leader now, or `None` if it can.
+    #[doc(hidden)]
+    pub fn move_obstacle(&self, connection: ConnectionId) -> Option<&'static str> {
+        let open = self.clients.connections.get(&connection);
+        let Some(open) = open.filter(|open| !open.is_interrupted) else {
+            return Some("it is closing");
+        };
+        let session = (open.session).and_then(|(id, _)| self.queues.by_id.get(&id));
+        let session = session.and_then(|queue| queue.role.session());
+        if self.streams.clients.contains_key(&connection)
+            || session.is_some_and(|session| session.patterns.is_some())
+        {
+            return Some(OTHER_PROTOCOL);
+        }
+        if self.dead_letter_state.holds_nack_of(connection) {
+            return Some(UNFINISHED);
+        }
+        open.channels.iter().find_map(|&channel| {
+            let key = ChannelKey {
+                connection,
+                channel,
+            };
+            obstacle_of(self.clients.channels.get(&key)?)
+        })
+    }
+
+    /// Estimates the size of a handoff. It stops counting once the result exceeds `bytes_max`.
+    #[doc(hidden)]
+    pub fn handoff_bytes(&self, bytes_max: u64) -> u64 {
+        let (clients, mut messages) = (&self.clients, MessageTable::default());
+        let objects = clients.connections.len() + clients.channels.len() + clients.consumers.len();
+        let mut bytes = (objects + self.queues.by_id.len()) as u64 * OBJECT_BYTES;
+        for channel in clients.channels.values() {
+            bytes += channel.deliveries.len() as u64 * ENTRY_BYTES;
+            if let ChannelMode::Transaction(transaction) = &channel.mode {
+                bytes += transaction.bytes;
+            }
+        }
+        for queue in self.queues.by_id.resident().filter(|one| is_exported(one)) {
+            let windows = queue.windows.as_ref();
+            bytes += windows.map_or(0, |both| both.transient.len()) * ENTRY_BYTES;
+            for (loaded, _) in queue.index.entries_to_move() {
+                bytes += ENTRY_BYTES;
+                if !loaded.item.durable {
+                    messages.add_entry(&loaded);
+                }
+                if bytes + messages.bytes > bytes_max {
+                    return bytes + messages.bytes;
+                }
+            }
+        }
+        bytes + messages.bytes
+    }
+
+    /// Writes the shard's last facts, and describes what its log lacks, including those of the
+    /// `connections` that are registered and have no [`Shard::move_obstacle`]. The shard must
+    /// execute nothing more.
+    #[doc(hidden)]
+    pub fn export(&mut self, connections: &[ConnectionId], log: &mut dyn Log) -> Export {
+        for id in self.queues.over_limit.suspended_queues() {
+            self.queues.finish_deferred_requeues(&mut self.watch, id);
+        }
+        self.finish(log);
+        self.record_undelivered(log);
+        let can_move =
+            |id: &ConnectionId| self.client_of(*id).is_some() && self.move_obstacle(*id).is_none();
+        let mut exporter = Exporter {
+            shard: self,
+            moved: connections.iter().copied().filter(can_move).collect(),
+            messages: MessageTable::default(),
+        };
+        let state = exporter.describe();
+        let mut messages = exporter.messages;
+        messages.unread.sort_unstable_by_key(|wanted| wanted.origin);
+        Export { state, messages }
+    }
+}
+
+const OTHER_PROTOCOL: &str = "its protocol is not AMQP 0-9-1 or MQTT";
+const UNFINISHED: &str = "a request is in progress";
+
+fn obstacle_of(channel: &Channel) -> Option<&'static str> {
+    if channel.link.is_some() {
+        Some(OTHER_PROTOCOL)
+    } else if channel.forwards || channel.publish_ids.is_some() {
+        // Their duplicate detection depends on identifiers that change with the leader.
+        Some("it belongs to a shovel or a federation link")
+    } else {
+        channel.blocked.as_ref().map(|_| UNFINISHED)
+    }
+}
+
+/// The journal has everything that a stream or the backlog of a collection needs.
+pub(super) fn is_exported(queue: &Queue) -> bool {
+    !queue.role.is_stream() && !queue.role.is_database_ingest_queue()
+}
+
+struct Exporter<'a> {
+    shard: &'a Shard,
+    moved: BTreeSet<ConnectionId>,
+    messages: MessageTable,
+}
+
+impl Exporter<'_> {
+    fn describe(&mut self) -> State {
+        let (shard, table) = (self.shard, &self.shard.queues.by_id);
+        let resident = table.resident().filter(|queue| is_exported(queue));
+        let mut queues: Vec<_> = resident.map(|queue| self.queue(queue)).collect();
+        let dormant = table.dormant_in_slots(0, usize::MAX);
+        queues.extend(dormant.map(|session| self.queue(&table.rebuild(session))));
+        queues.sort_unstable_by_key(|queue| queue.id);
+        let refused = shard.dead_letter_state.refused_publishes();
+        let refused = refused.map(|(by, message, was_durable)| MovedRefusal {
+            by,
+            message: self.messages.add(message),
+            was_durable,
+        });
+        let refused = refused.collect();
+        let moved = self.moved.clone().into_iter();
+        State {
+            next_queue: shard.next_queue,
+            next_consumer: shard.clients.next_consumer,
+            connections: moved.filter_map(|id| self.connection(id)).collect(),
+            consumers: self.consumers(),
+            readers: self.readers(),
+            queues,
+            rotations: shard.sessions.shared_rotations(),
+            refused,
+        }
+    }
+
+    fn connection(&mut self, id: ConnectionId) -> Option<MovedConnection> {
+        let (shard, clients) = (self.shard, &self.shard.clients);
+        let open = clients.connections.get(&id)?;
+        let channels = open.channels.iter().filter_map(|&channel| {
+            let key = ChannelKey {
+                connection: id,
+                channel,
+            };
+            Some((channel, self.channel(clients.channels.get(&key)?)))
+        });
+        let described = shard.describe_client(id)?;
+        let counts = described.channels.into_iter().map(|one| one.progress);
+        Some(MovedConnection {
+            id,
+            client: shard.client_of(id)?,
+            openings: described.openings,
+            progress: Progress {
+                channels: counts.collect(),
+            },
+            user: open.user.clone(),
+            is_impersonator: open.is_impersonator,
+            cancel_notify: open.cancel_notify,
+            dispatch_count: open.dispatch_count,
+            channels: channels.collect(),
+        })
+    }
+
+    fn channel(&mut self, channel: &Channel) -> MovedChannel {
+        let (last_confirm, transaction) = match &channel.mode {
+            ChannelMode::Plain => (None, None),
+            ChannelMode::Confirm { last } => (Some(*last), None),
+            ChannelMode::Transaction(transaction) => (None, Some(transaction)),
+        };
+        let transaction = transaction.map(|open| MovedTransaction {
+            publishes: open.publishes.iter().map(|one| self.publish(one)).collect(),
+            settles: (open.settles.iter())
+                .map(|held| (moved_delivery(&held.delivery), held.verdict))
+                .collect(),
+            bytes: open.bytes,
+        });
+        let gets = channel.get_timeouts.as_ref();
+        MovedChannel {
+            last_tag: channel.last_tag,
+            prefetch_next: channel.prefetch_next,
+            prefetch_channel: channel.prefetch_channel,
+            last_confirm,
+            transaction,
+            reads_streams: channel.reads_streams,
+            last_queue: channel.last_queue.clone(),
+            replies: (channel.replies.as_ref())
+                .map(|one| (one.consumer_tag.clone(), one.name.clone())),
+            deliveries: channel.deliveries.iter().map(moved_delivery).collect(),
+            get_timeouts: gets.map(|gets| gets.timeouts.clone()).unwrap_or_default(),
+        }
+    }
+
+    fn publish(&mut self, held: &RoutedPublish) -> MovedPublish {
+        let sessions = held.sessions.iter();
+        MovedPublish {
+            message: self.messages.add(&held.message),
+            persistent: held.persistent,
+            ttl: held.ttl,
+            priority: held.priority,
+            delay: held.delay,
+            targets: held.targets.clone(),
+            sessions: sessions.map(|one| (one.session, one.options)).collect(),
+            groups: held.groups.iter().map(|(id, _)| *id).collect(),
+            retain: held.retain,
+            replies: held.replies.clone(),
+            unroutable: held.unroutable,
+        }
+    }
+
+    fn consumers(&self) -> Vec<MovedConsumer> {
+        let (queues, consumers) = (&self.shard.queues.by_id, &self.shard.clients.consumers);
+        let in_order = queues.resident().flat_map(|one| one.consumers.iter_all());
+        let moved = in_order.filter_map(|recipient| {
+            let consumer = consumers.get_by_slot(recipient.slot, recipient.consumer)?;
+            let is_moved = self.moved.contains(&consumer.channel.connection);
+            is_moved.then(|| MovedConsumer {
+                id: recipient.consumer,
+                channel: consumer.channel,
+                tag: consumer.tag.clone(),
+                queue: consumer.queue,
+                no_ack: consumer.no_ack,
+                exclusive: consumer.exclusive,
+                priority: consumer.priority,
+                prefetch: consumer.prefetch,
+                last_served: consumer.last_served,
+                ack_timeout: consumer.ack_timeout.clone(),
+                arguments: consumer.arguments.clone(),
+            })
+        });
+        moved.collect()
+    }
+
+    /// Lists the readers of all AMQP consumers. The import drops those whose connections stay.
+    fn readers(&self) -> Vec<MovedReader> {
+        let mut moved = Vec::new();
+        for (stream, readers) in &self.shard.streams.readers {
+            for (consumer, reader) in readers {
+                if let ReaderProtocol::Consumer { progress, .. } = &reader.role {
+                    moved.push(MovedReader {
+                        stream: *stream,
+                        consumer: *consumer,
+                        next: reader.cursor.next,
+                        delivered: reader.delivered,
+                        progress: progress.clone(),
+                    });
+                }
+            }
+        }
+        moved.sort_unstable_by_key(|reader| reader.consumer);
+        moved
+    }
+
+    fn queue(&mut self, queue: &Queue) -> MovedQueue {
+        let session = queue.role.session();
+        let client = session.and_then(|session| Some(session.connection?.connection));
+        let mut keys = Vec::new();
+        if let (Some(windows), Some(rule)) = (&queue.windows, &queue.settings.deduplication) {
+            let window = windows.transient.snapshot(rule);
+            window.for_each_key_batch(|batch| keys.extend(batch));
+        }
+        let letters = || queue.pending_dead_letters.as_deref().into_iter();
+        let is_there =
+            |(sequence, _): &(Sequence, DeadLetterReason)| queue.index.is_unacked(*sequence);
+        let journaled = letters().flat_map(PendingDeadLetters::journaled_entries);
+        let others = letters().flat_map(PendingDeadLetters::unjournaled_entries);
+        MovedQueue {
+            id: queue.definition.id,
+            ends_with_owner: queue.definition.exclusive || session.is_some() && !queue.is_durable(),
+            owner: queue.owner.or(client).filter(|id| self.moved.contains(id)),
+            next_sequence: queue.next_sequence,
+            unused_since: (queue.consumers.has_no_consumers()).then_some(queue.unused_since),
+            recovered: queue.index.recovered_marks(),
+            entries: self.entries(queue),
+            journaled_letters: journaled.filter(is_there).collect(),
+            other_letters: others.filter(is_there).collect(),
+            keys,
+            session: session.map(|session| Box::new(MovedSession::of(session))),
+        }
+    }
+
+    fn entries(&mut self, queue: &Queue) -> Vec<MovedEntry> {
+        let mut entries = Vec::new();
+        let groups = queue.groups.as_deref();
+        for (loaded, mut placement) in queue.index.entries_to_move() {
+            let item = loaded.item;
+            if queue.role.is_delay_or_retention_queue() {
+                if item.durable {
+                    continue;
+                }
+                // The successor routes a refused delayed message again, as after a restart.
+                placement = Placement::Ready;
+            }
+            entries.push(MovedEntry {
+                sequence: item.sequence,
+                placement,
+                redelivered: item.redelivered,
+                failed: item.failed,
+                acquired: item.acquired,
+                group: groups.and_then(|groups| match placement {
+                    Placement::Ready => None,
+                    Placement::Unacked => groups.group_of_unacked(item.sequence),
+                    Placement::Delayed(_) => groups.group_of_delayed(item.sequence),
+                }),
+                message: (!item.durable).then(|| self.messages.add_entry(&loaded)),
+                expires_at: item.expires_at.filter(|_| !item.durable),
+            });
+        }
+        entries.sort_by_key(|entry| entry.sequence);
+        entries
+    }
+}
+
+fn moved_delivery(delivery: &Delivery) -> MovedDelivery {
+    MovedDelivery {
+        tag: delivery.tag,
+        queue: delivery.queue,
+        sequence: delivery.sequence,
+        consumer: delivery.consumer.map(|recipient| recipient.consumer),
+    }
+}

@@ -1,0 +1,159 @@
+//! The messages of a handoff. Each is sent once, however many entries refer to it.
+//!
+//! ```text
+//! messages := count message*
+//! message  := 0 exchange routing_key properties notes inline_body count chunk*
+//!           | position + 1                  the same content as that earlier message
+//! ```
+
+use std::collections::hash_map::Entry;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_model::fact::Origin;
+use menzil_model::wire::{Reader, Writer as _};
+use menzil_model::{Map, Message, Name, Sequence};
+use twox_hash::XxHash3_64;
+
+use super::wire::Wire;
+use crate::api::FetchRequest;
+use crate::api::resume::put_list;
+use crate::queue::LoadedItem;
+
+/// The encoded size of a message, apart from its content.
+const MESSAGE_OVERHEAD_BYTES: u64 = 16;
+
+/// The messages that an export has collected.
+#[derive(Debug, Default)]
+pub(super) struct MessageTable {
+    /// `None` for a message that must be read from disk.
+    messages: Vec<Option<Arc<Message>>>,
+    /// The disk reads. The sequence of each is the position of its message.
+    pub(super) unread: Vec<FetchRequest>,
+    positions: Map<Location, usize>,
+    /// The approximate size of the encoding.
+    pub(super) bytes: u64,
+}
+
+/// Identifies a message that several entries may share.
+#[derive(Debug, PartialEq, Eq, Hash)]
+enum Location {
+    Memory(usize),
+    Disk(Origin),
+}
+
+impl MessageTable {
+    /// Adds a message unless it is there. Returns its position.
+    pub(super) fn add(&mut self, message: &Arc<Message>) -> usize {
+        let location = Location::Memory(Arc::as_ptr(message).addr());
+        self.add_at(location, Some(message), message.total_bytes())
+    }
+
+    /// Like [`MessageTable::add`], for the message of an entry.
+    pub(super) fn add_entry(&mut self, LoadedItem { item, content, .. }: &LoadedItem) -> usize {
+        if let Some(message) = content.as_ref().filter(|_| !item.is_on_disk()) {
+            return self.add(message);
+        }
+        let (location, new) = (Location::Disk(item.origin), self.messages.len());
+        let position = self.add_at(location, content.as_ref(), item.extent.total_bytes);
+        if position == new && content.is_none() {
+            self.unread.push(FetchRequest {
+                sequence: Sequence(position as u64),
+                ..item.disk_read_request()
+            });
+        }
+        position
+    }
+
+    fn add_at(&mut self, location: Location, message: Option<&Arc<Message>>, bytes: u64) -> usize {
+        *self.positions.entry(location).or_insert_with(|| {
+            self.bytes += bytes + MESSAGE_OVERHEAD_BYTES;
+            self.messages.push(message.cloned());
+            self.messages.len() - 1
+        })
+    }
+
+    /// Appends the encoding. `read` is the result of the reads in `unread`.
+    pub(super) fn encode(
+        self,
+        read: Vec<(Sequence, Option<Arc<Message>>)>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), String> {
+        let read: Map<_, _> = read.into_iter().collect();
+        let mut written = Map::default();
+        self.messages.len().write(out);
+        for (position, message) in self.messages.iter().enumerate() {
+            if let Some(message) = message {
+                write_message(message, out);
+            } else if let Some(Some(message)) = read.get(&Sequence(position as u64)) {
+                write_unless_repeated(message, position, &mut written, out);
+            } else {
+                return Err("a transient message cannot be read from disk".to_owned());
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Each queue pages out its own copy of a message, so the copies are recognized by their content.
+/// `written` has the position and the encoding of earlier messages, by their hash.
+fn write_unless_repeated(
+    message: &Message,
+    position: usize,
+    written: &mut Map<u64, (usize, Range<usize>)>,
+    out: &mut Vec<u8>,
+) {
+    let start = out.len();
+    write_message(message, out);
+    let own = out.get(start..).unwrap_or_default();
+    match written.entry(XxHash3_64::oneshot(own)) {
+        Entry::Vacant(vacant) => _ = vacant.insert((position, start..out.len())),
+        Entry::Occupied(known) => {
+            let (earlier, range) = known.get();
+            if out.get(range.clone()) == Some(own) {
+                out.truncate(start);
+                (earlier + 1).write(out);
+            }
+        }
+    }
+}
+
+fn write_message(message: &Message, out: &mut Vec<u8>) {
+    out.put_u8(0);
+    out.put_short_string(message.exchange());
+    out.put_short_string(message.routing_key());
+    out.put_long_string(message.properties());
+    out.put_long_string(message.notes());
+    out.put_long_string(message.inline_body());
+    put_list(message.chunks(), Bytes::write, out);
+}
+
+/// The inverse of [`MessageTable::encode`].
+pub(super) fn read_messages(reader: &mut Reader<'_>) -> Option<Vec<Arc<Message>>> {
+    let mut messages: Vec<Arc<Message>> = Vec::new();
+    for _ in 0..usize::read(reader)? {
+        let message = match usize::read(reader)?.checked_sub(1) {
+            Some(earlier) => Arc::clone(messages.get(earlier)?),
+            None => Arc::new(read_message(reader)?),
+        };
+        messages.push(message);
+    }
+    Some(messages)
+}
+
+fn read_message(reader: &mut Reader<'_>) -> Option<Message> {
+    let (exchange, routing_key) = (reader.short_string().ok()?, reader.short_string().ok()?);
+    let (properties, notes) = (reader.long_string().ok()?, reader.long_string().ok()?);
+    let (body, chunks) = (reader.long_string().ok()?, Vec::<Bytes>::read(reader)?);
+    let message = if chunks.is_empty() {
+        Message::copied(exchange, routing_key, properties, body)
+    } else {
+        let (exchange, routing_key) = (Name::new(exchange)?, Name::new(routing_key)?);
+        Message::new(&exchange, &routing_key, properties, chunks, 0)
+    };
+    Some(match notes {
+        [] => message,
+        notes => message.with_notes(notes),
+    })
+}

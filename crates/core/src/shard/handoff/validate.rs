@@ -1,0 +1,274 @@
+//! Checks a handoff against itself and against the successor's state, before anything is changed.
+
+use menzil_model::{ConnectionId, Map, QueueId, Sequence, Set};
+
+use super::Handoff;
+use super::export::is_exported;
+use super::state::{MovedChannel, MovedQueue, MovedSession, State};
+use crate::api::ChannelKey;
+use crate::delivery::ConsumerId;
+use crate::queue::{Placement, Queue};
+use crate::shard::Shard;
+
+/// The unacknowledged entries that stay so, each with the consumer that has it, if any.
+pub(super) type Holders = Map<(QueueId, Sequence), Option<ConsumerId>>;
+
+/// The result of a check, with what is wrong.
+type Checked = Result<(), &'static str>;
+
+/// Counters are below this, so that they cannot overflow.
+const COUNTER_MAX: u64 = 1 << 63;
+
+impl Shard {
+    pub(super) fn validate_handoff(&self, handoff: &Handoff) -> Result<Holders, &'static str> {
+        let mut validator = Validator {
+            shard: self,
+            state: &handoff.state,
+            message_count: handoff.messages.len(),
+            connections: Map::default(),
+            channels: Set::default(),
+            holders: Holders::default(),
+        };
+        validator.check()?;
+        Ok(validator.holders)
+    }
+}
+
+struct Validator<'a> {
+    shard: &'a Shard,
+    state: &'a State,
+    message_count: usize,
+    /// Each connection, with the session that its record names.
+    connections: Map<ConnectionId, Option<QueueId>>,
+    channels: Set<ChannelKey>,
+    holders: Holders,
+}
+
+impl Validator<'_> {
+    fn check(&mut self) -> Checked {
+        let (shard, state) = (self.shard, self.state);
+        ensure(shard.is_resumable(), "the log has no transient objects")?;
+        ensure_counters([state.next_queue, state.next_consumer])?;
+        let is_sorted = state.queues.is_sorted_by(|a, b| a.id < b.id);
+        ensure(is_sorted, "queues are out of order")?;
+        // An exchange's store may have been created by a policy that the old leader had not applied.
+        let is_known = |queue: &Queue| {
+            let id = queue.definition.id;
+            state.queue(id).is_some() == is_exported(queue) || id.is_store()
+        };
+        let are_known = shard.queues.by_id.values().all(is_known);
+        ensure(are_known, "a queue is unknown to the old leader")?;
+        self.check_connections()?;
+        self.check_consumers()?;
+        for moved in &state.queues {
+            self.check_queue(moved)?;
+        }
+        self.check_messages(state.refused.iter().map(|one| one.message))
+    }
+
+    fn check_connections(&mut self) -> Checked {
+        let pending = self.shard.pending_clients().into_iter();
+        let mut pending: Set<_> = pending.map(|(client, _)| client).collect();
+        for moved in &self.state.connections {
+            ensure(pending.remove(&moved.client), "a connection has no record")?;
+            let session = self.shard.pending_session_of(moved.client);
+            let is_new = self.connections.insert(moved.id, session).is_none();
+            ensure(is_new, "a connection id is used twice")?;
+            let owner_of = |id| self.state.queue(id)?.owner;
+            let is_attached = session.is_none_or(|id| owner_of(id) == Some(moved.id));
+            ensure(is_attached, "a connection lacks its session")?;
+            ensure_counters([moved.dispatch_count, moved.openings])?;
+            for counts in &moved.progress.channels {
+                let last = counts.outcomes.last().map_or(0, |outcome| outcome.last);
+                ensure_counters([counts.publishes, counts.requests, counts.returned, last])?;
+            }
+            for (&channel, state) in &moved.channels {
+                self.channels.insert(ChannelKey {
+                    connection: moved.id,
+                    channel,
+                });
+                self.check_channel(state)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_channel(&mut self, channel: &MovedChannel) -> Checked {
+        ensure_counters([channel.last_tag, channel.last_confirm.unwrap_or(0)])?;
+        let mut tags: Vec<u64> = channel.all_deliveries().map(|one| one.tag.0).collect();
+        tags.sort_unstable();
+        tags.push(channel.last_tag + 1);
+        ensure(tags.is_sorted_by(|a, b| a < b), "a delivery tag is invalid")?;
+        for delivery in channel.all_deliveries() {
+            let is_assigned = |id: ConsumerId| id.0 < self.state.next_consumer;
+            ensure(
+                delivery.consumer.is_none_or(is_assigned),
+                "a consumer id is invalid",
+            )?;
+            let Some(queue) = self.shard.queues.by_id.get(&delivery.queue) else {
+                let was_deleted = delivery.queue.0 < self.state.next_queue;
+                ensure(was_deleted, "a delivery has no queue")?;
+                continue;
+            };
+            ensure(
+                queue.role.is_visible_to_clients(),
+                "a delivery has no queue",
+            )?;
+            if !queue.role.is_stream() {
+                self.hold(delivery.queue, delivery.sequence, delivery.consumer)?;
+            }
+        }
+        let Some(transaction) = &channel.transaction else {
+            return Ok(());
+        };
+        ensure_counters([transaction.bytes])?;
+        self.check_messages(transaction.publishes.iter().map(|one| one.message))
+    }
+
+    fn check_consumers(&self) -> Checked {
+        let (queues, sessions) = (&self.shard.queues, &self.shard.sessions);
+        let (mut queue_of, mut tags) = (Map::default(), Set::default());
+        let mut of_streams = Set::default();
+        for moved in &self.state.consumers {
+            let is_new = moved.id.0 < self.state.next_consumer
+                && queue_of.insert(moved.id, moved.queue).is_none()
+                && tags.insert((moved.channel, &moved.tag));
+            ensure(is_new, "a consumer is listed twice")?;
+            ensure(
+                self.channels.contains(&moved.channel),
+                "a consumer has no channel",
+            )?;
+            let queue = queues.by_id.get(&moved.queue);
+            let queue = queue.filter(|queue| queue.role.is_visible_to_clients());
+            let queue = queue.ok_or("a consumer has no queue")?;
+            // The start may delete such a queue, and could not tell its consumers.
+            let is_abandoned = queue.role.shared_subscription_filter().is_some()
+                && !sessions.shared_queue_has_members(queues, moved.queue);
+            ensure(
+                !is_abandoned,
+                "a consumer's shared subscription has no members",
+            )?;
+            of_streams.extend(queue.role.is_stream().then_some(moved.id));
+        }
+        let mut readers = Set::default();
+        for moved in &self.state.readers {
+            ensure_counters([moved.delivered])?;
+            let has_consumer = match queue_of.get(&moved.consumer) {
+                Some(queue) => *queue == moved.stream,
+                None => moved.progress.is_some(),
+            };
+            let is_valid = has_consumer && self.shard.is_stream(moved.stream);
+            ensure(
+                is_valid && readers.insert(moved.consumer),
+                "a stream reader is invalid",
+            )?;
+        }
+        ensure(
+            of_streams.is_subset(&readers),
+            "a stream consumer has no position",
+        )
+    }
+
+    fn check_queue(&mut self, moved: &MovedQueue) -> Checked {
+        let Some(queue) = self.shard.queues.by_id.get(&moved.id) else {
+            // An owner without a record has ended, and an auto-delete exchange may have ended with it.
+            let has_ended = moved.ends_with_owner && moved.owner.is_none() || moved.id.is_store();
+            return ensure(has_ended, "a queue is missing");
+        };
+        self.check_entries(moved, queue)?;
+        for (sequence, _) in moved.journaled_letters.iter().chain(&moved.other_letters) {
+            ensure(
+                queue.role.is_visible_to_clients(),
+                "a dead letter has no queue",
+            )?;
+            self.hold(moved.id, *sequence, None)?;
+        }
+        match (&moved.session, queue.role.session()) {
+            (Some(session), Some(_)) => self.check_session(moved, session, queue),
+            (None, None) => Ok(()),
+            (Some(_), None) | (None, Some(_)) => Err("a session and a queue have the same id"),
+        }
+    }
+
+    fn check_entries(&self, moved: &MovedQueue, queue: &Queue) -> Checked {
+        ensure_counters([moved.next_sequence])?;
+        let entries = &moved.entries;
+        let is_sorted = entries.is_sorted_by(|a, b| a.sequence < b.sequence);
+        ensure(is_sorted, "entries are out of order")?;
+        self.check_messages(entries.iter().filter_map(|entry| entry.message))?;
+        let found = (queue.index).contains_each(entries.iter().map(|entry| entry.sequence));
+        for (entry, is_found) in entries.iter().zip(found) {
+            let is_durable = entry.message.is_none();
+            ensure(
+                is_found == is_durable,
+                "the durable entries of a queue differ",
+            )?;
+            let counter = queue.order.arrival_counter_of(entry.sequence);
+            let is_assigned = counter < moved.next_sequence || queue.holds_delayed_messages();
+            ensure(is_assigned, "an entry's sequence is invalid")?;
+            let is_possible = match entry.placement {
+                Placement::Ready if moved.id.is_store() => !is_durable && !entry.redelivered,
+                Placement::Ready => true,
+                Placement::Unacked => !moved.id.is_store(),
+                Placement::Delayed(_) => queue.role.is_visible_to_clients(),
+            };
+            ensure(is_possible, "an entry's state is invalid")?;
+        }
+        Ok(())
+    }
+
+    fn check_session(
+        &mut self,
+        moved: &MovedQueue,
+        session: &MovedSession,
+        queue: &Queue,
+    ) -> Checked {
+        ensure_counters([session.dropped_offline])?;
+        if let Some(owner) = moved.owner {
+            let is_valid =
+                session.client.is_some() && self.connections.get(&owner) == Some(&Some(moved.id));
+            ensure(is_valid, "a session's connection is invalid")?;
+            ensure(
+                session.has_unique_packet_ids(),
+                "a packet identifier is used twice",
+            )?;
+            for sequence in session.in_flight.keys() {
+                self.hold(moved.id, *sequence, None)?;
+            }
+        }
+        let found = queue.index.contains_each(session.assigned.keys().copied());
+        for ((sequence, assignment), is_found) in session.assigned.iter().zip(found) {
+            let is_there = is_found || moved.entry(*sequence).is_some();
+            ensure(is_there, "an assigned entry is missing")?;
+            if let Some(group) = self.shard.queues.by_id.get(&assignment.group) {
+                let is_shared = group.role.shared_subscription_filter().is_some();
+                ensure(is_shared, "an assigned entry has no shared subscription")?;
+                self.hold(assignment.group, assignment.group_sequence, None)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that a delivery, a session or a pending dead letter keeps an entry unacknowledged.
+    fn hold(&mut self, queue: QueueId, sequence: Sequence, by: Option<ConsumerId>) -> Checked {
+        let entry = self.state.queue(queue).and_then(|one| one.entry(sequence));
+        let is_unacked = entry.is_some_and(|entry| entry.placement == Placement::Unacked);
+        ensure(is_unacked, "an unacknowledged entry is missing")?;
+        let is_first = self.holders.insert((queue, sequence), by).is_none();
+        ensure(is_first, "an entry is delivered twice")
+    }
+
+    fn check_messages(&self, mut positions: impl Iterator<Item = usize>) -> Checked {
+        let are_there = positions.all(|position| position < self.message_count);
+        ensure(are_there, "a message is missing")
+    }
+}
+
+fn ensure(holds: bool, otherwise: &'static str) -> Checked {
+    if holds { Ok(()) } else { Err(otherwise) }
+}
+
+fn ensure_counters<const N: usize>(counters: [u64; N]) -> Checked {
+    let are_small = counters.iter().all(|counter| *counter < COUNTER_MAX);
+    ensure(are_small, "a counter is out of range")
+}

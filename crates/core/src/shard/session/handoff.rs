@@ -1,0 +1,191 @@
+//! MQTT sessions and shared subscriptions in a planned change of leader.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use menzil_model::{ConnectionId, Message, QueueId, Set};
+
+use super::Sessions;
+use crate::api::Context;
+use crate::memory::SlotIndex;
+use crate::mqtt::{
+    DeliveryFlags, InFlightWindow, Session, SessionConnection, SharedSubscriptionGroup,
+};
+use crate::queue::{MovedEntry, Placement};
+use crate::shard::Shard;
+use crate::shard::handoff::{MovedSession, MovedSessionClient};
+
+impl MovedSession {
+    pub(in crate::shard) fn of(session: &Session) -> Self {
+        let Session {
+            rights,
+            revoked_below,
+            had_will,
+            connection,
+            assigned,
+            last_group,
+            retained_cursors,
+            retained_ids,
+            in_flight,
+            received,
+            released,
+            ordered_until,
+            dropped_offline,
+            // The journal has these.
+            client_id: _,
+            user: _,
+            state: _,
+            subscriptions: _,
+            due_at: _,
+            // A Redis client does not move, and the route is only a cache.
+            patterns: _,
+            route: _,
+        } = session;
+        Self {
+            client: connection.map(|client| MovedSessionClient {
+                receive_max: client.receive_max,
+                bytes_max: client.bytes_max,
+                repeats_refused: client.repeats_refused,
+                rights: rights.as_deref().cloned(),
+            }),
+            revoked_below: *revoked_below,
+            had_will: *had_will,
+            assigned: assigned.clone(),
+            last_group: *last_group,
+            retained_cursors: retained_cursors.clone(),
+            retained_ids: retained_ids.clone(),
+            in_flight: in_flight
+                .iter()
+                .map(|one| (one.sequence, one.is_released))
+                .collect(),
+            shifts: in_flight.packet_id_offsets().to_vec(),
+            received: received
+                .iter()
+                .map(|(id, index)| (*id, *index > 0))
+                .collect(),
+            released: released.clone(),
+            ordered_until: *ordered_until,
+            dropped_offline: *dropped_offline,
+        }
+    }
+
+    pub(in crate::shard) fn has_unique_packet_ids(&self) -> bool {
+        let (mut window, mut used) = (InFlightWindow::default(), Set::default());
+        window.set_packet_id_offsets(self.shifts.clone(), 0);
+        let mut sequences = self.in_flight.keys();
+        sequences.all(|sequence| used.insert(window.record_sent(*sequence, 0, false)))
+    }
+}
+
+impl Sessions {
+    /// Returns the filter of each shared subscription, and its members in round-robin order.
+    pub(in crate::shard) fn shared_rotations(&self) -> Vec<(Bytes, Vec<QueueId>)> {
+        let rotations = self.groups.iter().map(|(filter, group)| {
+            let members = group.connected_members().map(|(id, _)| id);
+            (filter.clone(), members.collect())
+        });
+        rotations.collect()
+    }
+}
+
+impl Shard {
+    /// Restores a session whose entries, and those of its shared subscriptions, are imported.
+    /// Without an `owner` the session is offline, and the entries that were in flight are ready.
+    pub(in crate::shard) fn import_session(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: QueueId,
+        moved: MovedSession,
+        owner: Option<ConnectionId>,
+    ) -> Option<()> {
+        let slot = self.queues.by_id.slot_of(&id)?;
+        let queue = self.queues.by_id.get_by_slot_mut(slot, id)?;
+        let (session, index) = (queue.role.session_mut()?, &queue.index);
+        session.revoked_below = moved.revoked_below;
+        session.had_will |= moved.had_will;
+        session.assigned = moved.assigned;
+        session.last_group = moved.last_group;
+        session.retained_cursors = moved.retained_cursors;
+        session.retained_ids = moved.retained_ids;
+        // The whole log is committed, so any index above 0 will do.
+        let received = moved.received.into_iter();
+        session.received = received
+            .map(|(id, is_journaled)| (id, is_journaled.into()))
+            .collect();
+        session.released = moved.released;
+        session.ordered_until = moved.ordered_until;
+        session.dropped_offline = moved.dropped_offline;
+        session.in_flight.set_packet_id_offsets(moved.shifts, 0);
+        for (sequence, is_released) in moved.in_flight {
+            if let Some(item) = index.unacked_item(sequence) {
+                (session.in_flight).record_sent(sequence, item.extent.total_bytes, is_released);
+            } else if is_released {
+                session.released.insert(sequence);
+            }
+        }
+        self.attach_moved_client(cx, (id, slot), owner?, moved.client?)
+    }
+
+    fn attach_moved_client(
+        &mut self,
+        cx: &mut Context<'_>,
+        at: (QueueId, SlotIndex),
+        connection: ConnectionId,
+        client: MovedSessionClient,
+    ) -> Option<()> {
+        self.set_session_topic_rules(cx, at, client.rights.map(Arc::new), true);
+        let slot = self.clients.connections.slot_of(&connection)?;
+        let open = self.clients.connections.get_by_slot_mut(slot, connection)?;
+        open.session = Some(at);
+        open.spend_flow_credit(self.sessions.qos0.withheld_flow_credit_bytes());
+        self.queues.session_mut(at)?.connection = Some(SessionConnection {
+            connection,
+            slot,
+            receive_max: client.receive_max,
+            bytes_max: client.bytes_max,
+            repeats_refused: client.repeats_refused,
+        });
+        Some(())
+    }
+
+    /// Restores the result of [`Sessions::shared_rotations`], for the members that are attached.
+    pub(in crate::shard) fn import_shared_rotations(
+        &mut self,
+        rotations: Vec<(Bytes, Vec<QueueId>)>,
+    ) {
+        for (filter, members) in rotations {
+            for id in members {
+                let is_member = self.queues.session_by_id(id).is_some_and(|session| {
+                    session.connection.is_some() && session.subscriptions.get(&filter).is_some()
+                });
+                if is_member {
+                    self.sessions.groups.mark_member_connected(&filter, id);
+                }
+            }
+        }
+    }
+
+    /// Counts the QoS 0 messages among a queue's imported entries against their memory limit.
+    pub(in crate::shard) fn count_imported_qos0(
+        &mut self,
+        id: QueueId,
+        entries: &[MovedEntry],
+        messages: &[Arc<Message>],
+    ) -> Option<()> {
+        let queue = self.queues.by_id.get(&id)?;
+        let group = self.sessions.shared_subscription_of(&self.queues, id);
+        (group.is_some() || queue.role.session().is_some()).then_some(())?;
+        let is_all_qos0 = group.is_some_and(SharedSubscriptionGroup::is_connected_and_all_qos0);
+        for entry in entries
+            .iter()
+            .filter(|one| one.placement == Placement::Ready)
+        {
+            if let Some(message) = entry.message.and_then(|number| messages.get(number))
+                && (is_all_qos0 || DeliveryFlags::from_sequence(entry.sequence).qos == 0)
+            {
+                (self.sessions.qos0).add(queue, entry.sequence, message.total_bytes());
+            }
+        }
+        Some(())
+    }
+}

@@ -1,0 +1,303 @@
+//! Planned changes of leader: what the successor keeps, and what it does with a wrong handoff.
+
+mod leader;
+mod workload;
+
+use std::sync::Arc;
+
+use menzil_core::{
+    Command, Consume, Effect, ExchangeDeclare, Handoff, QueueDeclare, Request, SessionOpen,
+    SessionRequest, ShardSettings, TopicPublish, TopicRights, forwarding,
+};
+use menzil_model::{Properties, Table, Value};
+
+use crate::pager::paging_scratch;
+use crate::sessions::lines;
+use crate::support::{arguments, delivered, name, seen};
+use leader::{CHUNK_BYTES, Leader, consume, declare, publish, session, subscribe, topic_publish};
+use workload::{Workload, bind, will};
+
+/// `HANDOFF_SEED=N cargo test -p menzil-core --test shard cannot_tell` runs only that seed.
+#[test]
+fn clients_cannot_tell_that_their_shard_has_moved() {
+    let only = std::env::var("HANDOFF_SEED").ok();
+    let only = only.map(|seed| seed.parse::<u64>().unwrap());
+    for seed in only.map_or(0..14, |seed| seed..seed + 1) {
+        let mut workload = Workload::new(seed);
+        for _ in 0..400 {
+            workload.step();
+        }
+        workload.moved.check();
+        assert!(
+            workload.moved.offset > 0 && workload.deliveries > 0,
+            "seed {seed}"
+        );
+    }
+}
+
+fn leader() -> Leader {
+    let mut leader = Leader::new(ShardSettings {
+        chunk_bytes: CHUNK_BYTES,
+        scratch: Some(paging_scratch()),
+        ..ShardSettings::default()
+    });
+    leader.connect(1, 1);
+    leader
+}
+
+fn send(leader: &mut Leader, queue: &str, body: &str, delivery_mode: u8) -> Vec<Effect> {
+    let properties = Properties {
+        delivery_mode: Some(delivery_mode),
+        ..Properties::default()
+    };
+    leader.request((1, 1), publish(("", queue), body, &properties))
+}
+
+#[test]
+fn a_connection_that_stays_behind_is_treated_as_after_a_crash() {
+    let mut leader = leader();
+    leader.connect(2, 1);
+    leader.request((1, 1), Request::QueueDeclare(declare("q", true, &[])));
+    let own = QueueDeclare {
+        exclusive: true,
+        ..declare("own", false, &[])
+    };
+    leader.request((2, 1), Request::QueueDeclare(own));
+    leader.request((2, 1), Request::Consume(consume("q", "stays")));
+    for (queue, body, mode) in [("q", "a", 2), ("q", "b", 1), ("own", "c", 1)] {
+        send(&mut leader, queue, body, mode);
+    }
+    leader.request((1, 1), Request::Consume(consume("q", "moves")));
+    let effects = leader.move_with(&[1], false);
+    assert_eq!(
+        seen(&effects),
+        [delivered(1, "a", true), delivered(2, "b", true)]
+    );
+    let pending = leader.shard.pending_clients();
+    assert_eq!(
+        Vec::from_iter(pending.iter().map(|(one, _)| one.number)),
+        [2]
+    );
+    assert_eq!(leader.shard.view_queue(b"own").unwrap().ready, 1);
+}
+
+#[test]
+fn the_queues_of_a_connection_without_a_record_end_with_it() {
+    let mut leader = leader();
+    leader.execute(Command::ConnectionOpened {
+        connection: leader.id(2),
+        user: name("guest"),
+        cancel_notify: true,
+    });
+    leader.execute(Command::ChannelOpened(leader.key((2, 1))));
+    for (queue, exclusive) in [("own", true), ("used", false)] {
+        let declare = QueueDeclare {
+            exclusive,
+            auto_delete: !exclusive,
+            ..declare(queue, false, &[])
+        };
+        leader.request((2, 1), Request::QueueDeclare(declare));
+        leader.request((2, 1), Request::Consume(consume(queue, queue)));
+        assert_eq!(seen(&send(&mut leader, queue, "a", 1)).len(), 1);
+    }
+    for moved in [&[1, 2][..], &[2]] {
+        let handoff = Handoff::decode(&leader.export(moved)).unwrap();
+        let (successor, result) = leader.successor(handoff, false);
+        assert_eq!(result, Ok(()));
+        assert!(successor.shard.view_queue(b"own").is_none());
+        assert_eq!(successor.shard.view_queue(b"used").is_some(), moved == [2]);
+    }
+}
+
+#[test]
+fn a_message_in_several_queues_is_sent_once() {
+    for mode in ["default", "lazy"] {
+        let mut leader = leader();
+        let exchange = ExchangeDeclare {
+            exchange: name("all"),
+            kind: name("fanout"),
+            passive: false,
+            durable: false,
+            auto_delete: false,
+            internal: false,
+            nowait: false,
+            arguments: Table::empty(),
+        };
+        leader.request((1, 1), Request::ExchangeDeclare(exchange));
+        for queue in ["a", "b", "c"] {
+            let fields = [("x-queue-mode", Value::LongString(mode.as_bytes()))];
+            leader.request(
+                (1, 1),
+                Request::QueueDeclare(declare(queue, false, &fields)),
+            );
+            leader.request((1, 1), bind(queue, "all", ""));
+            send(&mut leader, queue, "first", 1);
+        }
+        let body = "x".repeat(10_000);
+        leader.request((1, 1), publish(("all", ""), &body, &Properties::default()));
+        assert!(leader.shard.handoff_bytes(u64::MAX) > 10_000);
+        assert!(leader.shard.handoff_bytes(0) < 10_000);
+        let export = leader.shard.export(&[], &mut leader.log);
+        assert_eq!(export.unread().len(), if mode == "lazy" { 3 } else { 0 });
+        assert_eq!(export.encode(Vec::new()).is_err(), mode == "lazy");
+        assert!(leader.export(&[1]).len() < 12_000);
+        leader.move_with(&[1], false);
+        let effects = leader.request((1, 1), Request::Consume(consume("c", "c")));
+        assert_eq!(seen(&effects)[2], delivered(2, &body, false));
+    }
+}
+
+#[test]
+fn a_session_keeps_its_backlog_its_permissions_and_its_will() {
+    let mut leader = Leader::new(ShardSettings {
+        credit_bytes: 1,
+        ..ShardSettings::default()
+    });
+    let rights = TopicRights {
+        read: vec!["t/open".into()],
+        write: vec!["#".into()],
+        ..TopicRights::default()
+    };
+    let open = SessionOpen {
+        rights: Some(Arc::new(rights)),
+        ..session("slow", 0)
+    };
+    leader.open_session(1, open);
+    leader.session(1, subscribe("t/#", 0, 0));
+    let open = SessionOpen {
+        will: Some(will("t/open")),
+        ..session("source", 0)
+    };
+    leader.open_session(2, open);
+    for body in ["a", "b"] {
+        leader.publish_topic(2, &topic_publish("t/open", body));
+    }
+    let backlog_bytes = leader.shard.qos0_bytes();
+    let handoff = Handoff::decode(&leader.export(&[1, 2])).unwrap();
+    let (mut leader, result) = leader.successor(handoff, false);
+    assert_eq!(result, Ok(()));
+    assert!(backlog_bytes > 0 && leader.shard.qos0_bytes() == backlog_bytes);
+    assert!(leader.settle(Vec::new()).is_empty());
+    let secret = TopicPublish {
+        qos: 1,
+        packet_id: 1,
+        ..topic_publish("t/secret", "c")
+    };
+    assert_eq!(
+        lines(&leader.publish_topic(2, &secret)),
+        ["100002: puback 1 no match"]
+    );
+    let (connection, bytes) = (leader.id(1), 1 << 20);
+    let drained = Command::Drained { connection, bytes };
+    assert_eq!(
+        lines(&leader.execute(drained.clone())),
+        ["100001: copy q0 #0 t/open b"]
+    );
+    assert!(leader.execute(drained).is_empty());
+    let leave = SessionRequest::Leave {
+        with_will: true,
+        expiry: None,
+    };
+    assert_eq!(
+        lines(&leader.session(2, leave)),
+        ["100001: copy q0 #0 t/open will"]
+    );
+}
+
+#[test]
+fn a_parked_request_and_a_shovel_do_not_move() {
+    let mut leader = leader();
+    leader.connect(2, 1);
+    leader.connect(3, 1);
+    leader.request((1, 1), Request::QueueDeclare(declare("q", true, &[])));
+    leader.request((1, 1), Request::QueueDeclare(declare("source", true, &[])));
+    let shovel = Consume {
+        arguments: arguments(&[(forwarding::ARGUMENT, Value::LongString(b"shovel"))]),
+        ..consume("source", "shovel")
+    };
+    leader.request((2, 1), Request::Consume(shovel));
+    send(&mut leader, "q", "a", 2);
+    send(&mut leader, "q", "b", 2);
+    for _ in 0..2 {
+        let request = Request::Get {
+            queue: name("q"),
+            no_ack: true,
+        };
+        let get = Command::Request {
+            channel: leader.key((3, 1)),
+            request,
+        };
+        (leader.shard).execute(leader.now, get, &mut leader.log, &mut Vec::new());
+    }
+    let ids = [1, 2, 3, 4].map(|connection| leader.id(connection));
+    let expected = [
+        None,
+        Some("it belongs to a shovel or a federation link"),
+        Some("a request is in progress"),
+        Some("it is closing"),
+    ];
+    assert_eq!(ids.map(|id| leader.shard.move_obstacle(id)), expected);
+    let export = leader.shard.export(&ids, &mut leader.log);
+    assert_eq!(export.connections(), [ids[0]]);
+}
+
+#[test]
+fn a_handoff_for_another_log_is_refused() {
+    let mut leader = leader();
+    leader.request((1, 1), Request::QueueDeclare(declare("q", true, &[])));
+    leader.request((1, 1), Request::Consume(consume("q", "c")));
+    send(&mut leader, "q", "a", 2);
+    send(&mut leader, "q", "b", 1);
+    let handoff = Handoff::decode(&leader.export(&[1])).unwrap();
+    leader.request(
+        (1, 1),
+        Request::Ack {
+            delivery_tag: menzil_model::DeliveryTag(1),
+            multiple: false,
+        },
+    );
+    let (successor, result) = leader.successor(handoff, false);
+    assert!(
+        result
+            .unwrap_err()
+            .ends_with("the durable entries of a queue differ")
+    );
+    let queue = successor.shard.view_queue(b"q").unwrap();
+    assert_eq!((queue.ready, queue.unsettled, queue.consumers), (0, 0, 0));
+    assert_eq!(successor.shard.pending_clients().len(), 1);
+    assert!(successor.shard.may_have_lost_transient_messages());
+}
+
+/// [`Leader::successor`] checks the invariants, whether or not the import succeeds.
+#[test]
+fn a_damaged_handoff_leaves_a_consistent_shard() {
+    let mut leader = leader();
+    leader.request((1, 1), Request::QueueDeclare(declare("q", true, &[])));
+    leader.request((1, 1), Request::Consume(consume("q", "c")));
+    send(&mut leader, "q", "a", 2);
+    send(&mut leader, "q", "b", 1);
+    leader.open_session(2, session("m", 10));
+    leader.session(2, subscribe("$share/g/t", 1, 0));
+    let publish = TopicPublish {
+        qos: 2,
+        packet_id: 1,
+        ..topic_publish("t", "c")
+    };
+    leader.publish_topic(2, &publish);
+    let bytes = leader.export(&[1, 2]);
+    let mut refused = 0;
+    for at in 0..bytes.len() {
+        assert!(Handoff::decode(&bytes[..at]).is_err());
+        for mask in [1, 2, 32] {
+            let mut damaged = bytes.clone();
+            damaged[at] ^= mask;
+            if let Ok(handoff) = Handoff::decode(&damaged) {
+                let (mut successor, result) = leader.successor(handoff, false);
+                refused += usize::from(result.is_err());
+                successor.give_credit();
+                successor.check();
+            }
+        }
+    }
+    assert!(refused > 0);
+}
