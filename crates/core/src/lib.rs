@@ -86,6 +86,8 @@ pub use shard::{
 };
 pub use shard::{ConsumerProgress, Notice, NoticeKind, RoutingCost};
 pub use shard::{Discard, DiscardReason, DiscardSource, Permitted, SessionClient};
+#[doc(hidden)]
+pub use shard::{Export, Handoff};
 pub use shard::{Holder, PeekedEntry, QueueHead, QueueSlice, ReplayTarget};
 #[doc(hidden)]
 pub use shard::{ObjectLimit, ObjectLimits, ShardRules, Stamp, Stamps};

@@ -5,6 +5,9 @@
 //! (MQTT-2.2.1-4), an offset (a shift) is added to it and all later ones. That takes one record per
 //! 65,535 messages for each message that the client leaves unacknowledged that long.
 //!
+//! After a crash of the leader, a connected client may hold the identifier of a message that was
+//! lost. An entry without a message then reserves it. Its sequence is above all others.
+//!
 //! Invariant: entries are sorted by sequence, and their identifiers are unique.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -13,7 +16,8 @@ use std::ops::Range;
 use menzil_model::Sequence;
 use menzil_model::fact::Shift;
 
-use super::SESSION_FLAG_BITS;
+use super::resume::HeldDelivery;
+use super::{DeliveryFlags, SESSION_FLAG_BITS};
 
 /// The in-flight entries of a session.
 #[derive(Debug, Default)]
@@ -34,6 +38,21 @@ pub(crate) struct InFlightMessage {
     packet_id: u16,
     /// Whether PUBREC was received and PUBREL sent.
     pub(crate) is_released: bool,
+}
+
+impl InFlightMessage {
+    /// Whether the entry only reserves the packet identifier of a lost message.
+    pub(crate) fn is_reservation(&self) -> bool {
+        self.sequence >= FIRST_RESERVATION
+    }
+
+    pub(crate) fn as_held(&self) -> HeldDelivery {
+        HeldDelivery {
+            packet_id: self.packet_id,
+            qos: DeliveryFlags::from_sequence(self.sequence).qos,
+            is_released: self.is_released,
+        }
+    }
 }
 
 impl InFlightWindow {
@@ -59,7 +78,7 @@ impl InFlightWindow {
     pub(crate) fn record_sent(&mut self, sequence: Sequence, bytes: u64, is_released: bool) -> u16 {
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         self.bytes += u64::from(bytes);
-        let packet_id = packet_id_for_sequence(sequence, self.packet_id_offset_at(sequence));
+        let packet_id = self.packet_id_of(sequence);
         let one = InFlightMessage {
             sequence,
             bytes,
@@ -74,6 +93,40 @@ impl InFlightWindow {
         packet_id
     }
 
+    /// Reserves the packet identifier of a lost message, which must not be in use. It counts against
+    /// Receive Maximum until the client completes the delivery.
+    pub(crate) fn reserve_packet_id(&mut self, held: HeldDelivery) {
+        let low_bits = u64::from(held.packet_id) << SESSION_FLAG_BITS | u64::from(held.qos & 3);
+        self.insert(InFlightMessage {
+            sequence: Sequence(FIRST_RESERVATION.0 | low_bits),
+            bytes: 0,
+            packet_id: held.packet_id,
+            is_released: held.is_released,
+        });
+    }
+
+    /// Adds the entry again if its sequence is that of a reservation, and returns its identifier.
+    pub(crate) fn restore_reservation(
+        &mut self,
+        sequence: Sequence,
+        is_released: bool,
+    ) -> Option<u16> {
+        let low_bits = sequence.0.checked_sub(FIRST_RESERVATION.0)?;
+        let packet_id = u16::try_from(low_bits >> SESSION_FLAG_BITS).ok()?;
+        self.reserve_packet_id(HeldDelivery {
+            packet_id,
+            qos: DeliveryFlags::from_sequence(sequence).qos,
+            is_released,
+        });
+        Some(packet_id)
+    }
+
+    /// Returns the packet identifier of an entry of the session's queue.
+    #[inline]
+    pub(crate) fn packet_id_of(&self, sequence: Sequence) -> u16 {
+        packet_id_for_sequence(sequence, self.packet_id_offset_at(sequence))
+    }
+
     #[cold]
     fn insert(&mut self, one: InFlightMessage) {
         let at = self
@@ -84,6 +137,10 @@ impl InFlightWindow {
 
     /// Whether a later message is in flight, as when a shared subscription's was sent out of order.
     /// The offset added to packet identifiers must not change before that message.
+    pub(crate) fn has_message_after(&self, sequence: Sequence) -> bool {
+        self.has_entry_in_range(&(Sequence(sequence.0 + 1)..FIRST_RESERVATION))
+    }
+
     #[inline]
     pub(crate) fn has_entry_after(&self, sequence: Sequence) -> bool {
         self.unacked
@@ -145,7 +202,7 @@ impl InFlightWindow {
             && self.shifts.last().is_none_or(|last| last.from <= first)
             && !self.has_entry_after(sequence);
         !is_one_round && {
-            let wanted = packet_id_for_sequence(sequence, self.packet_id_offset_at(sequence));
+            let wanted = self.packet_id_of(sequence);
             self.unacked.iter().any(|one| one.packet_id == wanted)
         }
     }
@@ -187,11 +244,10 @@ impl InFlightWindow {
         assert_eq!(self.bytes, bytes.sum::<u64>());
         let mut packets = BTreeSet::new();
         for one in &self.unacked {
-            assert!(is_out(one.sequence));
-            assert_eq!(
-                one.packet_id,
-                packet_id_for_sequence(one.sequence, self.packet_id_offset_at(one.sequence))
-            );
+            if !one.is_reservation() {
+                assert!(is_out(one.sequence));
+                assert_eq!(one.packet_id, self.packet_id_of(one.sequence));
+            }
             assert!(
                 packets.insert(one.packet_id),
                 "a packet identifier is out twice"
@@ -210,6 +266,9 @@ fn packet_id_for_sequence(sequence: Sequence, shift: u16) -> u16 {
     let number = sequence_without_flags(sequence) + u64::from(shift) + PACKET_IDS - 1;
     u16::try_from(number % PACKET_IDS).unwrap_or(0) + 1
 }
+
+/// The sequences from here on consist of a reserved packet identifier and a QoS.
+const FIRST_RESERVATION: Sequence = Sequence(1 << 62);
 
 /// How many packet identifiers there are.
 const PACKET_IDS: u64 = 65_535;

@@ -8,6 +8,7 @@ mod glob;
 mod group;
 mod in_flight;
 mod properties;
+mod resume;
 mod retained;
 mod session;
 mod snapshot;
@@ -18,6 +19,7 @@ mod tree;
 pub use glob::Glob;
 pub use menzil_model::mqtt::Translation;
 pub use properties::is_plain_character;
+pub use resume::{ClientInFlight, HeldDelivery};
 
 pub(crate) use crate::api::mqtt::{
     Copy, CopyContent, EndReason, Filter, Options, SessionOpen, SessionOutput, SessionOwner,

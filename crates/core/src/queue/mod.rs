@@ -60,8 +60,8 @@ pub(crate) use dormant::DormantSession;
 pub(crate) use groups::{GroupDispatchStep, MessageGroupKey, MessageGroups};
 pub use index::EntryState;
 pub(crate) use index::{
-    DeadLetterLoadState, DiskReadLimits, EntriesSnapshot, MessageLoadState, QueueIndex,
-    RemovedEntryVisitor, ScannedEntry, for_each_journal_record_of,
+    DeadLetterLoadState, DiskReadLimits, EntriesSnapshot, MessageLoadState, MovedEntry, Placement,
+    QueueIndex, RecoveredMarks, RemovedEntryVisitor, ScannedEntry, for_each_journal_record_of,
 };
 pub(crate) use item::{LoadedItem, QueueItem};
 pub(crate) use key::deduplication_key_of;

@@ -228,12 +228,9 @@ impl Validator<'_> {
             let is_valid =
                 session.client.is_some() && self.connections.get(&owner) == Some(&Some(moved.id));
             ensure(is_valid, "a session's connection is invalid")?;
-            ensure(
-                session.has_unique_packet_ids(),
-                "a packet identifier is used twice",
-            )?;
-            for sequence in session.in_flight.keys() {
-                self.hold(moved.id, *sequence, None)?;
+            let sent = session.sent_entries();
+            for sequence in sent.ok_or("a packet identifier is used twice")? {
+                self.hold(moved.id, sequence, None)?;
             }
         }
         let found = queue.index.contains_each(session.assigned.keys().copied());

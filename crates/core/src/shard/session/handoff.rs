@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use menzil_model::{ConnectionId, Message, QueueId, Set};
+use menzil_model::{ConnectionId, Message, QueueId, Sequence, Set};
 
 use super::Sessions;
 use crate::api::Context;
@@ -69,11 +69,19 @@ impl MovedSession {
         }
     }
 
-    pub(in crate::shard) fn has_unique_packet_ids(&self) -> bool {
+    /// Returns the entries in flight, without those that only reserve a packet identifier. `None`
+    /// if two have the same identifier.
+    pub(in crate::shard) fn sent_entries(&self) -> Option<Vec<Sequence>> {
         let (mut window, mut used) = (InFlightWindow::default(), Set::default());
         window.set_packet_id_offsets(self.shifts.clone(), 0);
-        let mut sequences = self.in_flight.keys();
-        sequences.all(|sequence| used.insert(window.record_sent(*sequence, 0, false)))
+        let mut sent = Vec::new();
+        for &sequence in self.in_flight.keys() {
+            let reserved = window.restore_reservation(sequence, false);
+            sent.extend(reserved.is_none().then_some(sequence));
+            let packet_id = reserved.unwrap_or_else(|| window.packet_id_of(sequence));
+            used.insert(packet_id).then_some(())?;
+        }
+        Some(sent)
     }
 }
 
@@ -119,7 +127,9 @@ impl Shard {
         for (sequence, is_released) in moved.in_flight {
             if let Some(item) = index.unacked_item(sequence) {
                 (session.in_flight).record_sent(sequence, item.extent.total_bytes, is_released);
-            } else if is_released {
+            } else if owner.is_some() {
+                session.in_flight.restore_reservation(sequence, is_released);
+            } else if is_released && index.find_ready_entry(sequence).is_some() {
                 session.released.insert(sequence);
             }
         }

@@ -8,6 +8,7 @@ mod assign;
 mod bridge;
 mod deliver;
 mod fast_path;
+mod handoff;
 mod idle;
 mod import;
 mod manage;
