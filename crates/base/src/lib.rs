@@ -27,6 +27,7 @@ pub mod text_file;
 pub mod tls;
 pub mod topic_pattern;
 pub mod transport;
+pub mod trunk;
 pub mod websocket;
 
 pub use secret::{Secret, masked};

@@ -1,4 +1,5 @@
-//! A client's byte stream, plain or TLS, and the PROXY header that may precede it.
+//! A client's byte stream (plain, TLS or a substream of a trunk), and the PROXY header that may
+//! precede it.
 //!
 //! Invariant: bytes that a write did not accept must be offered again unchanged.
 
@@ -15,6 +16,7 @@ use tokio_rustls::server::TlsStream;
 
 use crate::config::LoginField;
 use crate::tls::Records;
+use crate::trunk::{Ending, Substream};
 
 /// HTTP headers that show that a request came through a reverse proxy.
 pub const PROXY_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "x-real-ip"];
@@ -23,57 +25,151 @@ pub const PROXY_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "x-real-ip
 pub enum Stream {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>, LoginField),
+    /// A client of another node.
+    Tunnel(Substream),
 }
 
-/// The half of a stream that anybody may write to.
-pub struct Writer {
-    pub socket: OwnedWriteHalf,
-    /// All that a plain connection has of TLS is this word.
-    pub records: Option<Box<Records>>,
+/// The half of a stream that only its task reads. A substream is read through its [`Writer`].
+pub struct Reader(Option<OwnedReadHalf>);
+
+/// The half of a stream that any thread may write to.
+pub enum Writer {
+    Socket {
+        socket: OwnedWriteHalf,
+        records: Option<Box<Records>>,
+    },
+    Tunnel(Substream),
 }
 
 impl Stream {
-    /// What is read from the one half is to go through the other's `records`.
-    pub fn into_split(self) -> (OwnedReadHalf, Writer) {
-        let (socket, records) = match self {
-            Self::Plain(socket) => (socket, None),
+    pub fn into_split(self) -> (Reader, Writer) {
+        match self {
+            Self::Plain(socket) => split(socket, None),
             Self::Tls(stream, login_field) => {
                 let (socket, connection) = stream.into_inner();
-                let records = Records::new(connection.into(), login_field);
-                (socket, Some(Box::new(records)))
+                split(socket, Some(Records::new(connection.into(), login_field)))
             }
-        };
-        let (reader, socket) = socket.into_split();
-        (reader, Writer { socket, records })
+            Self::Tunnel(substream) => (Reader(None), Writer::Tunnel(substream)),
+        }
     }
 
     fn writing(&mut self) -> Pin<&mut (dyn AsyncWrite + Unpin)> {
         Pin::new(match self {
             Self::Plain(socket) => socket,
             Self::Tls(stream, _) => stream,
+            Self::Tunnel(substream) => substream,
         })
     }
 }
 
 /// As [`Stream::into_split`], for a TLS connection that this node has opened.
-pub fn split_outgoing(
-    stream: tokio_rustls::client::TlsStream<TcpStream>,
-) -> (OwnedReadHalf, Writer) {
+pub fn split_outgoing(stream: tokio_rustls::client::TlsStream<TcpStream>) -> (Reader, Writer) {
     let (socket, connection) = stream.into_inner();
-    let records = Records::new(connection.into(), LoginField::default());
-    let (records, (reader, socket)) = (Some(Box::new(records)), socket.into_split());
-    (reader, Writer { socket, records })
+    split(
+        socket,
+        Some(Records::new(connection.into(), LoginField::default())),
+    )
+}
+
+fn split(socket: TcpStream, records: Option<Records>) -> (Reader, Writer) {
+    let ((reader, socket), records) = (socket.into_split(), records.map(Box::new));
+    (Reader(Some(reader)), Writer::Socket { socket, records })
+}
+
+impl Reader {
+    /// Reads about `most` bytes into a buffer of [`crate::tls::READ_BYTES`]; 0 is the end. `writer`
+    /// is the other half of the stream.
+    #[inline]
+    pub fn poll_read(
+        &mut self,
+        cx: &mut Context<'_>,
+        writer: &Writer,
+        most: usize,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        match (&mut self.0, writer.records()) {
+            (Some(socket), Some(records)) => records.poll_read(cx, socket, most, buffer),
+            _ => self.poll_read_raw(cx, writer, buffer.get_mut(..most).unwrap_or_default()),
+        }
+    }
+
+    /// As [`Reader::poll_read`], but without decrypting.
+    #[inline]
+    pub fn poll_read_raw(
+        &mut self,
+        cx: &mut Context<'_>,
+        writer: &Writer,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        match (&mut self.0, writer) {
+            (Some(socket), _) => {
+                let mut read = ReadBuf::new(buffer);
+                let result = Pin::new(socket).poll_read(cx, &mut read);
+                result.map_ok(|()| read.filled().len())
+            }
+            (None, Writer::Tunnel(substream)) => substream.poll_read(cx, buffer),
+            (None, Writer::Socket { .. }) => Poll::Ready(Ok(0)),
+        }
+    }
 }
 
 impl Writer {
-    /// Writes what the socket takes now. What it did not take is to be offered again, unchanged.
+    /// Writes what the stream takes now. The rest must be offered again, unchanged.
     #[inline]
     pub fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        match (&self.records, slices) {
-            // `send` is spared the way through the file system that `writev` takes.
-            (None, [only]) => self.socket.try_write(only),
-            (None, _) => self.socket.try_write_vectored(slices),
-            (Some(records), _) => records.try_write(self.socket.as_ref(), slices),
+        match self {
+            Self::Socket { socket, records } => match (records, slices) {
+                // `send` is faster than `writev`, which goes through the file system.
+                (None, [only]) => socket.try_write(only),
+                (None, _) => socket.try_write_vectored(slices),
+                (Some(records), _) => records.try_write(socket.as_ref(), slices),
+            },
+            Self::Tunnel(substream) => substream.try_write(slices),
+        }
+    }
+
+    /// Ready when [`Writer::try_write`] may have room again, or will fail.
+    pub fn poll_write_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        match self {
+            Self::Socket { socket, .. } => socket.as_ref().poll_write_ready(cx),
+            Self::Tunnel(substream) => substream.poll_write_ready(cx),
+        }
+    }
+
+    /// `None` for a substream.
+    #[inline]
+    pub fn socket(&self) -> Option<&TcpStream> {
+        match self {
+            Self::Socket { socket, .. } => Some(socket.as_ref()),
+            Self::Tunnel(_) => None,
+        }
+    }
+
+    /// `None` for a socket.
+    #[inline]
+    pub fn substream(&self) -> Option<&Substream> {
+        match self {
+            Self::Socket { .. } => None,
+            Self::Tunnel(substream) => Some(substream),
+        }
+    }
+
+    /// The TLS record layer, if this is a socket that uses TLS.
+    #[inline]
+    pub fn records(&self) -> Option<&Records> {
+        match self {
+            Self::Socket { records, .. } => records.as_deref(),
+            Self::Tunnel(_) => None,
+        }
+    }
+
+    /// Whether the other end of a tunnel has closed it in order, as opposed to a failure.
+    pub fn is_closed_by_peer(&self) -> bool {
+        match self {
+            Self::Socket { records, .. } => {
+                records.as_deref().is_some_and(Records::is_closed_by_peer)
+            }
+            Self::Tunnel(substream) => substream.ending() == Some(Ending::Closed),
         }
     }
 }
@@ -87,6 +183,7 @@ impl AsyncRead for Stream {
         match self.get_mut() {
             Self::Plain(socket) => Pin::new(socket).poll_read(cx, buffer),
             Self::Tls(stream, _) => Pin::new(stream).poll_read(cx, buffer),
+            Self::Tunnel(substream) => AsyncRead::poll_read(Pin::new(substream), cx, buffer),
         }
     }
 }

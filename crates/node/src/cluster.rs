@@ -5,6 +5,7 @@
 
 mod deferred_step;
 mod inbox;
+mod trunks;
 mod view;
 
 use std::collections::BTreeMap;
@@ -27,6 +28,7 @@ use tokio::task::JoinSet;
 pub use deferred_step::DeferredStep;
 pub(crate) use deferred_step::request_step;
 pub(crate) use inbox::{Inbox, Step};
+pub use trunks::Trunks;
 pub use view::{Outage, Unavailable, View};
 
 use crate::catalog::Store;
@@ -38,6 +40,7 @@ const FIRST_PING_PATIENCE: Duration = Duration::from_secs(2);
 
 pub struct Cluster {
     pub peers: Arc<Peers>,
+    pub trunks: Arc<Trunks>,
     engine: Mutex<Engine<OsDisk>>,
     pub(crate) uncommitted: Uncommitted,
     pub(crate) inbox: Arc<Inbox>,
@@ -70,6 +73,7 @@ impl Cluster {
         catalog: Arc<Store>,
     ) -> Self {
         Self {
+            trunks: Trunks::new(&peers, &runtime),
             peers,
             uncommitted: engine.uncommitted(),
             engine: Mutex::new(engine),

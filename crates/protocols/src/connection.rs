@@ -195,7 +195,7 @@ pub(crate) async fn await_login<T>(
             () = tokio::time::sleep_until(deadline(handler)) => {}
         }
         let state = handler.state();
-        if !is_renewal && blocked::has_peer_closed(state.link.socket().as_ref()) {
+        if !is_renewal && blocked::has_peer_closed(&state.link) {
             state.abort(state::CLOSED_BY_PEER);
         } else {
             let now_ms = state.now_ms();
@@ -263,14 +263,11 @@ fn on_timer(handler: &mut impl Handler) {
     handler.state().flush();
 }
 
-/// Ends a connection whose socket has failed. An entry node sends `close_notify` only when its
-/// client has left, so a tunnel that ends without it was cut by that node's stop or failure.
+/// Ends a connection whose stream has failed. An entry node closes a tunnel in order only when its
+/// client has left, so any other end was caused by that node's stop or failure.
 fn lose_socket<R>(state: &mut ConnectionState<R>, why: &str) {
-    let tunnel = state
-        .link
-        .tls_records()
-        .filter(|_| state.link.tunnel_origin.is_some());
-    if tunnel.is_some_and(|records| !records.is_closed_by_peer())
+    if state.link.tunnel_origin.is_some()
+        && !state.link.writer().is_closed_by_peer()
         && let Some(shard) = state.link.shard()
     {
         shard.batch(&state.node).interrupt(state.link.id);
@@ -315,7 +312,7 @@ impl<H: Handler> Task<H> {
         }
         while self.0.state().end.is_none() {
             if std::mem::take(&mut gathers) {
-                Box::pin(gathering::wait(link.socket().as_ref())).await;
+                Box::pin(gathering::wait(link.writer())).await;
             }
             if std::mem::take(&mut yields) {
                 // A long backlog takes many rounds; other tasks run in between.

@@ -7,8 +7,10 @@ use std::time::Duration;
 
 use menzil_base::config::LoginField;
 use menzil_base::transport::Stream;
+use menzil_base::trunk::Substream;
 use menzil_node::cluster::{Cluster, Unavailable};
 use menzil_node::driver::Node;
+use menzil_node::tunnel_message::TunnelMessage;
 use menzil_peers::{PeerStream, read_frame, write_frame};
 use tokio::time::timeout;
 
@@ -28,6 +30,17 @@ pub fn serve_tunnels(node: &Arc<Node>, services: Services) {
         return;
     };
     let (node, services) = (Arc::clone(node), Arc::new(services));
+    let shared = (Arc::clone(&node), Arc::clone(&services));
+    cluster.trunks.serve(move |from, substream| {
+        let (node, services) = shared.clone();
+        async move {
+            let _ = timeout(
+                HANDOVER_TIMEOUT,
+                dispatch(&node, &services, from, substream),
+            )
+            .await;
+        }
+    });
     cluster.peers.serve(handover::SERVICE, move |from, stream| {
         let (node, services) = (Arc::clone(&node), Arc::clone(&services));
         async move {
@@ -37,6 +50,29 @@ pub fn serve_tunnels(node: &Arc<Node>, services: Services) {
     });
 }
 
+/// Acts on the first control message of a substream. Any other substream is reset.
+async fn dispatch(
+    node: &Arc<Node>,
+    services: &Services,
+    from: u64,
+    substream: Substream,
+) -> Option<()> {
+    let TunnelMessage::Open { handover, .. } = TunnelMessage::decode(&substream.control().await?)?
+    else {
+        return None;
+    };
+    let client = Handover::decode(from, &handover)?;
+    match choose(node, node.cluster.as_ref()?, services, &client).await {
+        Ok(service) => {
+            substream.send_control(&TunnelMessage::Accepted.encode());
+            start(node, service, client, Stream::Tunnel(substream));
+        }
+        Err(why) => substream.send_control(&TunnelMessage::Refused(why).encode()),
+    }
+    Some(())
+}
+
+/// Accepts a tunnel that has a connection of its own, as below feature level 2.
 async fn accept(
     node: &Arc<Node>,
     services: &Services,
@@ -44,22 +80,31 @@ async fn accept(
     mut stream: PeerStream,
 ) -> Option<()> {
     let bytes_max = handover::input_bytes_max(&node.settings) + handover::DETAILS_BYTES_MAX;
-    let mut client = Handover::decode(from, &read_frame(&mut stream, bytes_max).await.ok()?)?;
+    let client = Handover::decode(from, &read_frame(&mut stream, bytes_max).await.ok()?)?;
     let service = choose(node, node.cluster.as_ref()?, services, &client).await;
     let answer = service.as_ref().err().map_or("", String::as_str);
     write_frame(&mut stream, answer.as_bytes()).await.ok()?;
     let (Ok(service), PeerStream::Server(stream)) = (service, stream) else {
         return None;
     };
+    start(
+        node,
+        service,
+        client,
+        Stream::Tls(Box::new(stream), LoginField::default()),
+    );
+    Some(())
+}
+
+fn start(node: &Arc<Node>, service: Arc<dyn Service>, mut client: Handover, stream: Stream) {
     let incoming = Incoming {
         node,
-        stream: Stream::Tls(Box::new(stream), LoginField::default()),
+        stream,
         peer: client.peer,
         listener: &client.listener,
         entry: Some(Box::new(client.entry)),
     };
     service.accept(incoming, &mut client.input);
-    Some(())
 }
 
 /// The service for a client, or why this node does not take it.

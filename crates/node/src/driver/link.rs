@@ -12,14 +12,15 @@ use std::sync::{Arc, OnceLock};
 use menzil_base::combiner::Combiner;
 use menzil_base::config::Protocol;
 use menzil_base::log::Field;
-use menzil_base::tls::{Certificate, Details, Records};
+use menzil_base::tls::{Certificate, Details};
 use menzil_base::transport::Writer;
+use menzil_base::trunk::Substream;
 use menzil_base::websocket::Saying;
 use menzil_cluster::NodeId;
 use menzil_core::{EndReason, SendBuffer};
 use menzil_model::{ChannelId, ConnectionId};
 use parking_lot::{ArcMutexGuard, Mutex, MutexGuard, RawMutex};
-use tokio::net::tcp::OwnedWriteHalf;
+use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
 use super::Node;
@@ -39,7 +40,7 @@ pub struct ConnectionHandle {
     is_amqp1: AtomicBool,
     /// The client's host name, if `reverse_dns_lookups` has found one.
     pub peer_name: OnceLock<Box<str>>,
-    /// `Some` if the client is connected to another node, and the socket is a tunnel from there.
+    /// `Some` if the client is connected to another node, and the stream is a tunnel from there.
     pub tunnel_origin: Option<Box<TunnelOrigin>>,
     /// This node only copies the client's bytes to and from the leader of its virtual host.
     pub is_forwarded: AtomicBool,
@@ -240,16 +241,18 @@ impl ConnectionHandle {
         self.outbound.lock_arc()
     }
 
-    pub fn socket(&self) -> &OwnedWriteHalf {
-        &self.writer.socket
+    /// `None` if a substream takes its place.
+    pub fn socket(&self) -> Option<&TcpStream> {
+        self.writer.socket()
     }
 
-    /// The TLS record layer, if the socket uses TLS.
-    pub fn tls_records(&self) -> Option<&Records> {
-        self.writer.records.as_deref()
+    /// `Some` if the client came through a trunk.
+    pub fn substream(&self) -> Option<&Substream> {
+        self.writer.substream()
     }
 
-    /// The socket's writer, for a forwarded connection, whose bytes bypass the outbound.
+    /// The writing half. Only a forwarded connection, whose bytes bypass the outbound, writes to it.
+    #[inline]
     pub fn writer(&self) -> &Writer {
         &self.writer
     }
@@ -258,7 +261,7 @@ impl ConnectionHandle {
     pub fn local(&self) -> std::io::Result<SocketAddr> {
         match &self.tunnel_origin {
             Some(entry) => Ok(entry.local),
-            None => self.socket().local_addr(),
+            None => (self.socket().ok_or(std::io::ErrorKind::NotConnected)?).local_addr(),
         }
     }
 
@@ -266,7 +269,7 @@ impl ConnectionHandle {
     pub fn tls(&self) -> Option<&Details> {
         match &self.tunnel_origin {
             Some(entry) => entry.tls.as_ref(),
-            None => Some(&self.tls_records()?.details),
+            None => Some(&self.writer.records()?.details),
         }
     }
 

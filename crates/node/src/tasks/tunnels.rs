@@ -1,5 +1,5 @@
-//! Wakes both ends of client tunnels when a node or a leader comes or goes, so that an idle tunnel
-//! need not watch the cluster itself.
+//! Keeps the trunks connected, and wakes both ends of client tunnels when a node or a leader comes
+//! or goes, so that an idle tunnel need not watch the cluster itself.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,6 +10,10 @@ pub(super) async fn watch(node: Arc<Node>) {
     let Some(cluster) = &node.cluster else {
         return;
     };
+    let own = Arc::clone(&node);
+    let is_enabled = move || own.has_feature_level(2);
+    // It outlives this task, because a stopping node's clients still need their trunks.
+    tokio::spawn(Arc::clone(&cluster.trunks).run(cluster.view.subscribe(), is_enabled));
     let (mut changes, mut seen) = (cluster.view.subscribe(), Arc::default());
     loop {
         let view = cluster.view();

@@ -15,7 +15,6 @@ use menzil_node::driver::link::ConnectionHandle;
 use menzil_node::slot::takes_last_places;
 use rustix::net::sockopt;
 use tokio::io::{Interest, Ready};
-use tokio::net::TcpStream;
 
 /// Times are in the node's milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -61,14 +60,13 @@ impl BlockedState {
         link: &ConnectionHandle,
         is_near_limit: impl FnOnce() -> bool,
     ) -> Option<CloseCause> {
-        let socket = link.socket().as_ref();
         if !node.alarms.needs_consumers() {
-            self.end(socket);
+            self.end(link);
             return None;
         }
         if node.alarms.blocked_reason(&link.flow).is_none() {
             if *self != Self::Newcomer {
-                self.end(socket);
+                self.end(link);
             }
             return None;
         }
@@ -85,10 +83,10 @@ impl BlockedState {
             }
             Self::Free | Self::Newcomer => {
                 // This fails if the peer is gone, which the next check detects.
-                let _ = probe(socket);
+                let _ = probe(link);
                 Self::Blocked { check_at_ms }
             }
-            Self::Blocked { .. } if has_peer_closed(socket) => Self::Left {
+            Self::Blocked { .. } if has_peer_closed(link) => Self::Left {
                 until_ms: now_ms + node.settings.blocked_linger_seconds * 1000,
             },
             Self::Blocked { .. } => Self::Blocked { check_at_ms },
@@ -98,8 +96,10 @@ impl BlockedState {
     }
 
     /// The socket is read again.
-    pub(super) fn end(&mut self, socket: &TcpStream) {
-        if std::mem::replace(self, Self::Free).deadline().is_some() {
+    pub(super) fn end(&mut self, link: &ConnectionHandle) {
+        if std::mem::replace(self, Self::Free).deadline().is_some()
+            && let Some(socket) = link.socket()
+        {
             let _ = sockopt::set_socket_keepalive(socket, false);
         }
     }
@@ -121,7 +121,10 @@ pub(super) fn report(node: &Node, link: &ConnectionHandle) {
 }
 
 /// Whether a close or a reset has arrived, even behind unread bytes.
-pub(super) fn has_peer_closed(socket: &TcpStream) -> bool {
+pub(super) fn has_peer_closed(link: &ConnectionHandle) -> bool {
+    let Some(socket) = link.socket() else {
+        return link.substream().is_some_and(|one| one.ending().is_some());
+    };
     let ready = pin!(socket.ready(Interest::READABLE));
     match ready.poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(ready) => ready.map_or(true, Ready::is_read_closed),
@@ -130,7 +133,11 @@ pub(super) fn has_peer_closed(socket: &TcpStream) -> bool {
 }
 
 /// Turns on TCP keep-alive: a dead host sends no close, and a close cannot pass a full window.
-pub(crate) fn probe(socket: &TcpStream) -> rustix::io::Result<()> {
+/// A tunnelled client is probed by its entry node.
+pub(crate) fn probe(link: &ConnectionHandle) -> rustix::io::Result<()> {
+    let Some(socket) = link.socket() else {
+        return Ok(());
+    };
     sockopt::set_tcp_keepidle(socket, PROBE_EVERY)?;
     sockopt::set_tcp_keepintvl(socket, PROBE_EVERY)?;
     sockopt::set_tcp_keepcnt(socket, PROBES)?;

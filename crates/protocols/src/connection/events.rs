@@ -72,8 +72,8 @@ impl<'a, 'l> Events<'a, 'l> {
                 0 if self.awaits_turn => self.turn.poll(cx).map(|()| Event::Turn),
                 0 if !self.is_paused => read(cx).map(Event::Read),
                 1 if self.link.blocked.load(Ordering::Acquire) => {
-                    let socket = self.link.socket().as_ref();
-                    socket.poll_write_ready(cx).map(|_| Event::Writable)
+                    let writer = self.link.writer();
+                    writer.poll_write_ready(cx).map(|_| Event::Writable)
                 }
                 2 => self.woken.as_mut().poll(cx).map(|()| {
                     self.woken.set(self.link.wake.notified());

@@ -8,9 +8,11 @@
 //! next run longer. If a client writes in bursts, as pika does, the run covers whole bursts with
 //! their pauses, so that the next pause is not taken for a fall of the rate.
 
+use std::future::poll_fn;
 use std::os::fd::AsFd as _;
 use std::time::{Duration, Instant};
 
+use menzil_base::transport::Writer;
 use tokio::net::TcpStream;
 
 /// Decides after each read of a connection whether the next one waits.
@@ -141,14 +143,26 @@ impl Run {
 }
 
 /// Returns when [`GATHERED_BYTES`] have arrived, or after the timer's next tick: 1 to 2 ms.
-pub(super) async fn wait(socket: &TcpStream) {
+pub(super) async fn wait(stream: &Writer) {
+    match stream {
+        Writer::Socket { socket, .. } => wait_for_socket(socket.as_ref()).await,
+        Writer::Tunnel(substream) => {
+            let arrived = poll_fn(|cx| substream.poll_buffered(cx, GATHERED_BYTES.into()));
+            let _ = tokio::time::timeout(WAIT, arrived).await;
+        }
+    }
+}
+
+async fn wait_for_socket(socket: &TcpStream) {
     // Below this mark, arriving data wakes nobody. Lowering it reports what has arrived meanwhile.
     if menzil_heap::set_receive_low_water(socket.as_fd(), GATHERED_BYTES) {
-        let _ = tokio::time::timeout(Duration::from_micros(50), socket.readable()).await;
+        let _ = tokio::time::timeout(WAIT, socket.readable()).await;
         menzil_heap::set_receive_low_water(socket.as_fd(), 1);
     }
 }
 
+/// The timer rounds it up to its next tick.
+const WAIT: Duration = Duration::from_micros(50);
 const RUN_READS_MIN: u16 = 32;
 /// Of the reads of a run, on average.
 const INTERVAL_MICROS_MAX: u32 = 250;
@@ -262,10 +276,10 @@ mod tests {
         let mut client = TcpStream::connect(address).await.unwrap();
         let (mut server, _) = listener.accept().await.unwrap();
         let mut buffer = [0; 8];
-        let ((), written) = tokio::join!(wait(&server), client.write_all(b"a"));
+        let ((), written) = tokio::join!(wait_for_socket(&server), client.write_all(b"a"));
         written.unwrap();
         assert_eq!(server.read(&mut buffer).await.unwrap(), 1);
-        wait(&server).await;
+        wait_for_socket(&server).await;
         client.write_all(b"b").await.unwrap();
         assert_eq!(server.read(&mut buffer).await.unwrap(), 1);
     }

@@ -28,7 +28,7 @@ impl Pipe {
     /// Ready once the pipe is empty.
     pub(super) fn poll_flush(&mut self, cx: &mut Context<'_>, to: &Writer) -> Poll<()> {
         while !self.is_empty() {
-            self.is_broken |= ready!(to.socket.as_ref().poll_write_ready(cx)).is_err();
+            self.is_broken |= ready!(to.poll_write_ready(cx)).is_err();
             let pending = std::mem::take(&mut self.pending);
             self.push(to, &pending);
         }
@@ -48,5 +48,21 @@ impl Pipe {
             }
         }
         bytes.len()
+    }
+}
+
+/// Ends the output of a stream in order. Returns false if the peer is gone.
+pub(super) fn close_write(writer: &Writer) -> bool {
+    match writer {
+        Writer::Socket { socket, records } => {
+            if let Some(records) = records {
+                records.close(socket.as_ref());
+            }
+            rustix::net::shutdown(socket.as_ref(), rustix::net::Shutdown::Write).is_ok()
+        }
+        Writer::Tunnel(substream) => {
+            substream.close();
+            !substream.is_reset()
+        }
     }
 }

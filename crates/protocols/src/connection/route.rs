@@ -3,11 +3,13 @@
 use std::io;
 use std::time::Duration;
 
+use menzil_base::transport::Stream;
 use menzil_model::{Name, text_of};
 use menzil_node::cluster::{Cluster, Unavailable};
 use menzil_node::driver::Node;
 use menzil_node::driver::link::{ConnectionHandle, TunnelOrigin};
 use menzil_node::replication::check_commits;
+use menzil_node::tunnel_message::TunnelMessage;
 use menzil_peers::{PeerStream, read_frame, write_frame};
 use tokio::time::{Instant, timeout};
 
@@ -141,7 +143,7 @@ async fn reach(
         };
         let mut changes = cluster.view.subscribe();
         let opened = tokio::select! {
-            opened = timeout(OPEN_TIMEOUT, open(cluster, leader, &client)) => {
+            opened = timeout(OPEN_TIMEOUT, open(node, cluster, leader, &client)) => {
                 opened.unwrap_or_else(|late| Err(late.into()))
             }
             () = replacement(cluster, vhost, leader) => Err(io::Error::other("it is unreachable")),
@@ -159,7 +161,35 @@ async fn reach(
     }
 }
 
-async fn open(cluster: &Cluster, leader: u64, client: &Handover) -> io::Result<Box<Tunnel>> {
+async fn open(
+    node: &Node,
+    cluster: &Cluster,
+    leader: u64,
+    client: &Handover,
+) -> io::Result<Box<Tunnel>> {
+    if !node.has_feature_level(2) {
+        return open_connection(cluster, leader, client).await;
+    }
+    let substream = cluster.trunks.open(leader).await?;
+    let (number, handover) = (None, client.encode());
+    substream.send_control(&TunnelMessage::Open { number, handover }.encode());
+    let answer = substream.control().await;
+    match answer.as_deref().and_then(TunnelMessage::decode) {
+        Some(TunnelMessage::Accepted) => {
+            let halves = Stream::Tunnel(substream).into_split();
+            Ok(Tunnel::new(leader, client.vhost.clone(), halves))
+        }
+        Some(TunnelMessage::Refused(why)) => Err(io::Error::other(why)),
+        _ => Err(io::Error::other("it did not answer")),
+    }
+}
+
+/// Below feature level 2, each tunnel has a connection of its own.
+async fn open_connection(
+    cluster: &Cluster,
+    leader: u64,
+    client: &Handover,
+) -> io::Result<Box<Tunnel>> {
     let mut stream = cluster.peers.open(leader, handover::SERVICE).await?;
     write_frame(&mut stream, &client.encode()).await?;
     let refusal = read_frame(&mut stream, handover::DETAILS_BYTES_MAX).await?;

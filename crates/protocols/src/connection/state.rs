@@ -2,7 +2,6 @@
 
 use std::cell::RefCell;
 use std::future::poll_fn;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
@@ -10,6 +9,7 @@ use std::time::Duration;
 
 use menzil_base::log;
 use menzil_base::tls::READ_BYTES;
+use menzil_base::transport::Reader;
 use menzil_core::Command;
 use menzil_model::Name;
 use menzil_node::alarms::Alarm;
@@ -18,12 +18,11 @@ use menzil_node::driver::connection_view::{ConnectionInfo, Handshake};
 use menzil_node::driver::link::ConnectionHandle;
 use menzil_node::driver::shard_driver::FlushList;
 use menzil_node::slot::ConnectionSlot;
-use tokio::io::{AsyncRead as _, ReadBuf};
-use tokio::net::tcp::OwnedReadHalf;
 
 use super::blocked::{self, BlockedState, CloseCause};
 #[cfg(test)]
 use super::isolation::planted;
+use super::pipe::close_write;
 use super::route::Recording;
 use super::tunnel::Tunnel;
 use super::{End, Logger};
@@ -32,7 +31,7 @@ use super::{End, Logger};
 pub(crate) struct ConnectionState<R> {
     pub(crate) node: Arc<Node>,
     pub(crate) link: Arc<ConnectionHandle>,
-    reader: OwnedReadHalf,
+    reader: Reader,
     /// Links to flush. Kept between batches to reuse its memory.
     pub(crate) touched: FlushList,
     blocked: BlockedState,
@@ -61,7 +60,7 @@ impl<R> ConnectionState<R> {
     pub(crate) fn new(
         node: &Arc<Node>,
         link: ConnectionHandle,
-        reader: OwnedReadHalf,
+        reader: Reader,
         listener: &str,
     ) -> Self {
         let link = Arc::new(link);
@@ -127,14 +126,7 @@ impl<R> ConnectionState<R> {
         } else {
             READ_BYTES
         };
-        let read = if let Some(records) = self.link.tls_records() {
-            records.poll_read(cx, &mut self.reader, most, buffer)
-        } else {
-            let mut read = ReadBuf::new(buffer.get_mut(..most).unwrap_or_default());
-            Pin::new(&mut self.reader)
-                .poll_read(cx, &mut read)
-                .map_ok(|()| read.filled().len())
-        };
+        let read = self.reader.poll_read(cx, self.link.writer(), most, buffer);
         let count = ready!(read).map_err(|error| error.to_string())?;
         if count == 0 {
             return Poll::Ready(Err(CLOSED_BY_PEER.to_owned()));
@@ -194,7 +186,7 @@ impl<R> ConnectionState<R> {
 
     /// The socket is read again although an alarm is active.
     pub(crate) fn unblock(&mut self) {
-        self.blocked.end(self.link.socket().as_ref());
+        self.blocked.end(&self.link);
     }
 
     /// False while flow control or an alarm holds back input.
@@ -291,8 +283,9 @@ impl<R> ConnectionState<R> {
                 if link.shard().is_some_and(|shard| shard.marks.is_over()) {
                     discard_uncommitted(&node, &link);
                 }
+                let writable = poll_fn(|cx| link.writer().poll_write_ready(cx));
                 tokio::select! {
-                    _ = link.socket().writable(), if link.blocked.load(Ordering::Acquire) => {
+                    _ = writable, if link.blocked.load(Ordering::Acquire) => {
                         link.blocked.store(false, Ordering::Release);
                         link.flush(&node);
                     }
@@ -302,11 +295,7 @@ impl<R> ConnectionState<R> {
             }
         };
         let _ = tokio::time::timeout(LINGER_MAX, sent).await;
-        let socket = link.socket().as_ref();
-        if let Some(records) = link.tls_records() {
-            records.close(socket);
-        }
-        if rustix::net::shutdown(socket, rustix::net::Shutdown::Write).is_err() {
+        if !close_write(link.writer()) {
             return;
         }
         let rest = poll_fn(|cx| self.poll_discard(cx));
@@ -316,10 +305,9 @@ impl<R> ConnectionState<R> {
     fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         with_buffer(|buffer| {
             loop {
-                let mut read = ReadBuf::new(buffer);
-                match ready!(Pin::new(&mut self.reader).poll_read(cx, &mut read)) {
-                    Ok(()) if !read.filled().is_empty() => {}
-                    Ok(()) | Err(_) => return Poll::Ready(()),
+                match ready!(self.reader.poll_read_raw(cx, self.link.writer(), buffer)) {
+                    Ok(1..) => {}
+                    Ok(0) | Err(_) => return Poll::Ready(()),
                 }
             }
         })
@@ -331,6 +319,10 @@ impl<R> Drop for ConnectionState<R> {
     fn drop(&mut self) {
         self.count_assembling(0);
         let (node, link) = (&self.node, &self.link);
+        if let Some(substream) = link.substream() {
+            // The link may live on for a while, in a list of its shard.
+            substream.reset();
+        }
         blocked::report(node, link);
         node.remove_connection(link);
         if link.opened.lock().is_some() {

@@ -10,16 +10,15 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use menzil_base::tls::{READ_BYTES, Records};
-use menzil_base::transport::Writer;
+use menzil_base::tls::READ_BYTES;
+use menzil_base::transport::{Reader, Writer};
 use menzil_model::Name;
 use menzil_node::driver::link::ConnectionHandle;
 use menzil_node::slot::lost_leader_text;
-use tokio::net::tcp::OwnedReadHalf;
 use tokio::time::{Sleep, sleep, timeout};
 
 use super::boundary::Boundary;
-use super::pipe::Pipe;
+use super::pipe::{Pipe, close_write};
 use super::state::{CLOSED_BY_PEER, with_buffer};
 use super::{ConnectionState, Handler, ServerClose, blocked};
 
@@ -31,18 +30,20 @@ const CLOSE_PATIENCE: Duration = Duration::from_secs(5);
 pub(crate) struct Tunnel {
     leader: u64,
     vhost: Name,
-    reader: OwnedReadHalf,
+    reader: Reader,
     writer: Writer,
     to_leader: Pipe,
     to_client: Pipe,
     boundary: Boundary,
     has_client_left: bool,
+    /// The leader has closed in order, and all of its output was read.
+    has_leader_closed: bool,
     /// Runs while the leader does not read, because the client's close would then go unnoticed.
     stall: Option<Pin<Box<Sleep>>>,
 }
 
 impl Tunnel {
-    pub(super) fn new(leader: u64, vhost: Name, halves: (OwnedReadHalf, Writer)) -> Box<Self> {
+    pub(super) fn new(leader: u64, vhost: Name, halves: (Reader, Writer)) -> Box<Self> {
         Box::new(Self {
             leader,
             vhost,
@@ -52,6 +53,7 @@ impl Tunnel {
             to_client: Pipe::default(),
             boundary: Boundary::default(),
             has_client_left: false,
+            has_leader_closed: false,
             stall: None,
         })
     }
@@ -64,7 +66,7 @@ impl Tunnel {
         }
         link.is_forwarded.store(true, Ordering::Release);
         // Not every protocol has heartbeats, and the leader cannot probe this socket.
-        let _ = blocked::probe(link.socket().as_ref());
+        let _ = blocked::probe(&link);
         let Some(why) = self.copy(handler).await else {
             let why = if self.has_client_left {
                 CLOSED_BY_PEER
@@ -97,8 +99,7 @@ impl Tunnel {
                 () = node.stopped() => return Some(ServerClose::Shutdown.text().to_owned()),
             }
         }
-        let records = self.writer.records.as_deref();
-        let is_orderly = self.has_client_left || records.is_some_and(Records::is_closed_by_peer);
+        let is_orderly = self.has_client_left || self.has_leader_closed;
         (!is_orderly).then(|| lost_leader_text(&self.vhost))
     }
 
@@ -138,11 +139,7 @@ impl Tunnel {
 
     fn close_write(&mut self) {
         self.has_client_left = true;
-        let socket = self.writer.socket.as_ref();
-        if let Some(records) = &self.writer.records {
-            records.close(socket);
-        }
-        let _ = rustix::net::shutdown(socket, rustix::net::Shutdown::Write);
+        close_write(&self.writer);
     }
 
     /// Passes on one read from the leader, with `stops` only up to a frame's end. False at its close.
@@ -154,12 +151,10 @@ impl Tunnel {
         stops: bool,
     ) -> Poll<bool> {
         ready!(self.to_client.poll_flush(cx, link.writer()));
-        let Some(records) = &self.writer.records else {
-            return Poll::Ready(false);
-        };
         with_buffer(|buffer| {
-            let count = ready!(records.poll_read(cx, &mut self.reader, READ_BYTES, buffer));
+            let count = ready!(self.reader.poll_read(cx, &self.writer, READ_BYTES, buffer));
             let bytes = buffer.get(..count.unwrap_or(0)).unwrap_or_default();
+            self.has_leader_closed = bytes.is_empty() && self.writer.is_closed_by_peer();
             let read_head = |boundary: &mut Boundary| handler.read_frame_head(boundary);
             let passed = self.boundary.pass(read_head, bytes, stops);
             (self.to_client).push(link.writer(), bytes.get(..passed).unwrap_or_default());
@@ -174,7 +169,7 @@ impl Tunnel {
             let timer = self.stall.get_or_insert_with(|| Box::pin(sleep(interval)));
             ready!(timer.as_mut().poll(cx));
             self.stall = None;
-            if blocked::has_peer_closed(state.link.socket().as_ref()) {
+            if blocked::has_peer_closed(&state.link) {
                 self.has_client_left = true;
                 return Poll::Ready(());
             }

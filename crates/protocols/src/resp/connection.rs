@@ -173,7 +173,7 @@ impl Handler for Connection {
         }
         self.state.link.on_idle(now_ms);
         // The protocol has no heartbeat. This is repeated because the end of an alarm undoes it.
-        let _ = connection::probe(self.state.link.socket().as_ref());
+        let _ = connection::probe(&self.state.link);
     }
 
     /// The protocol has no closing handshake, and clients would take an error for a reply.

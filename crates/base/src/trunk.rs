@@ -1,0 +1,295 @@
+//! A trunk: one connection between two nodes that carries many [`Substream`]s (ADR 0037).
+//!
+//! Any thread may write. A write to a quiet trunk goes to the socket at once, on that thread. Writes
+//! in quick succession are left to the trunk's task, so that they share TLS records and system
+//! calls. `window.rs` has the limits.
+//!
+//! Lock order: `sending`, then `state`. Nothing outside this module is called under `state`.
+
+mod frame;
+mod mux;
+mod socket;
+mod substream;
+#[cfg(test)]
+mod tests;
+mod window;
+
+use std::future::poll_fn;
+use std::io::{self, ErrorKind};
+use std::pin::pin;
+use std::sync::{Arc, Weak};
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use self::mux::Mux;
+use crate::combiner::Combiner;
+
+pub use substream::{Corked, Ending, Substream};
+
+/// This much queued output is written at once, because waiting for more would save little.
+const BATCH_BYTES: usize = 32 << 10;
+/// After [`RAPID_WRITES_MAX`] writes with shorter pauses than this, writes are left to the task.
+const RAPID_INTERVAL: Duration = Duration::from_micros(50);
+const RAPID_WRITES_MAX: u32 = 2;
+/// The capacity that each of the two output buffers keeps.
+const KEPT_BYTES: usize = 256 << 10;
+
+/// One end of a trunk.
+#[derive(Clone)]
+pub struct Trunk(Arc<Shared>);
+
+/// Takes a substream that the other end has opened. It must not block.
+type Accept = Box<dyn Fn(Substream) + Send + Sync>;
+
+/// What carries a trunk's output. Bytes that a write did not accept are offered again unchanged.
+trait Wire: Send + Sync {
+    fn try_write(&self, bytes: &[u8]) -> io::Result<usize>;
+
+    fn poll_write_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>>;
+}
+
+struct Shared {
+    state: Mutex<State>,
+    /// Used by the thread that the combiner admits.
+    sending: Mutex<Sending>,
+    combiner: Combiner,
+    /// Wakes the trunk's task, which then writes.
+    deferred: Notify,
+    /// A ping was answered, or the trunk has failed.
+    answered: Notify,
+    accept: Accept,
+}
+
+struct State {
+    mux: Mux,
+    /// The trunk's task is going to write.
+    is_deferred: bool,
+    /// The number of [`Corked`] guards.
+    corks: usize,
+    last_write: Instant,
+    rapid_writes: u32,
+}
+
+#[derive(Default)]
+struct Sending {
+    /// `None` once the trunk's task has ended, so that substreams do not keep the socket open.
+    wire: Option<Arc<dyn Wire>>,
+    bytes: Vec<u8>,
+    written: usize,
+}
+
+impl Trunk {
+    /// A trunk from a node to itself, and the task that it needs. Dropping the task fails the trunk.
+    pub fn in_process<A: Fn(Substream) + Send + Sync + 'static>(
+        accept: A,
+    ) -> (Self, impl Future<Output = ()> + Send + use<A>) {
+        let (near, far) = (
+            Self::new(true, Box::new(drop)),
+            Self::new(false, Box::new(accept)),
+        );
+        let near_task = near.attach(Arc::new(Arc::downgrade(&far.0)));
+        let far_task = far.attach(Arc::new(Arc::downgrade(&near.0)));
+        let task = async move {
+            tokio::select! {
+                _ = near_task.write_deferred() => {}
+                _ = far_task.write_deferred() => {}
+            }
+        };
+        (near, task)
+    }
+
+    /// Opens a substream. It is reset from the start if the trunk has failed.
+    pub fn open(&self) -> Substream {
+        Substream::new(self.clone(), self.update(Mux::open))
+    }
+
+    /// Whether the trunk has failed, which has reset its substreams.
+    pub fn has_failed(&self) -> bool {
+        self.0.state.lock().mux.has_failed()
+    }
+
+    /// Completes when the other end has received all that was written so far, or the trunk fails.
+    pub async fn flush(&self) {
+        let ping = self.update(Mux::ping);
+        loop {
+            let mut answered = pin!(self.0.answered.notified());
+            answered.as_mut().enable();
+            if self.0.state.lock().mux.is_answered(ping) {
+                return;
+            }
+            answered.await;
+        }
+    }
+
+    /// The two ends must differ in `is_first`.
+    fn new(is_first: bool, accept: Accept) -> Self {
+        Self(Arc::new(Shared {
+            state: Mutex::new(State {
+                mux: Mux::new(is_first),
+                is_deferred: false,
+                corks: 0,
+                last_write: Instant::now(),
+                rapid_writes: 0,
+            }),
+            sending: Mutex::default(),
+            combiner: Combiner::default(),
+            deferred: Notify::new(),
+            answered: Notify::new(),
+            accept,
+        }))
+    }
+
+    fn attach(&self, wire: Arc<dyn Wire>) -> Task {
+        self.0.sending.lock().wire = Some(Arc::clone(&wire));
+        let trunk = self.clone();
+        Task { trunk, wire }
+    }
+
+    /// Runs `work`, then wakes the tasks that it has made ready, and has its output written.
+    fn update<T>(&self, work: impl FnOnce(&mut Mux) -> T) -> T {
+        let mut state = self.0.state.lock();
+        let before = state.mux.output.queued();
+        let result = work(&mut state.mux);
+        let writes = state.mux.output.queued() > before && state.writes_now(&self.0.deferred);
+        let wakers = state.mux.take_wakers();
+        drop(state);
+        wakers.into_iter().for_each(Waker::wake);
+        if writes {
+            self.write();
+        }
+        result
+    }
+
+    /// Takes bytes from the other end.
+    fn receive(&self, bytes: &[u8]) -> io::Result<()> {
+        let arrived = self.update(|mux| mux.receive(bytes))?;
+        for id in arrived.opened {
+            (self.0.accept)(Substream::new(self.clone(), id));
+        }
+        if arrived.has_pong {
+            self.0.answered.notify_waiters();
+        }
+        Ok(())
+    }
+
+    /// On return the output is written, or another thread or the trunk's task will write it.
+    fn write(&self) {
+        self.0.combiner.enter(|| self.write_once(), || self.defer());
+    }
+
+    fn write_once(&self) {
+        let sending = &mut *self.0.sending.lock();
+        // The rest of an earlier write comes first, and then the queue.
+        let written = self.write_rest(sending).and_then(|()| {
+            self.0.state.lock().mux.output.swap(&mut sending.bytes);
+            self.write_rest(sending)
+        });
+        match written {
+            Ok(()) => {}
+            Err(error)
+                if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) =>
+            {
+                self.defer();
+            }
+            Err(_) => self.fail(),
+        }
+    }
+
+    /// Empties `sending`, unless it fails.
+    fn write_rest(&self, sending: &mut Sending) -> io::Result<()> {
+        let wire = sending.wire.as_ref().ok_or(ErrorKind::NotConnected)?;
+        while let Some(rest @ [_, ..]) = sending.bytes.get(sending.written..) {
+            let count = wire.try_write(rest)?;
+            sending.written += count;
+            self.0.state.lock().last_write = Instant::now();
+            self.update(|mux| mux.advance(count));
+        }
+        sending.written = 0;
+        sending.bytes.clear();
+        sending.bytes.shrink_to(KEPT_BYTES);
+        Ok(())
+    }
+
+    fn defer(&self) {
+        self.0.state.lock().defer(&self.0.deferred);
+    }
+
+    fn fail(&self) {
+        self.update(Mux::fail);
+        self.0.deferred.notify_one();
+        self.0.answered.notify_waiters();
+    }
+}
+
+impl State {
+    /// Whether the caller is to write the queue. Otherwise somebody else will.
+    fn writes_now(&mut self, deferred: &Notify) -> bool {
+        if self.mux.output.waiting_bytes() >= BATCH_BYTES {
+            return true;
+        }
+        if self.is_deferred || self.corks > 0 {
+            return false;
+        }
+        let is_rapid = self.last_write.elapsed() < RAPID_INTERVAL;
+        self.rapid_writes = if is_rapid {
+            self.rapid_writes.saturating_add(1)
+        } else {
+            0
+        };
+        if self.rapid_writes >= RAPID_WRITES_MAX {
+            self.defer(deferred);
+        }
+        !self.is_deferred
+    }
+
+    fn defer(&mut self, deferred: &Notify) {
+        if !std::mem::replace(&mut self.is_deferred, true) {
+            deferred.notify_one();
+        }
+    }
+}
+
+/// The writing part of a trunk's task. Dropping it fails the trunk.
+struct Task {
+    trunk: Trunk,
+    wire: Arc<dyn Wire>,
+}
+
+impl Task {
+    /// Writes what other threads have left, until the trunk fails.
+    async fn write_deferred(&self) -> io::Error {
+        while !self.trunk.has_failed() {
+            self.trunk.0.deferred.notified().await;
+            // The other tasks that are ready add their output first.
+            tokio::task::yield_now().await;
+            if let Err(error) = poll_fn(|cx| self.wire.poll_write_ready(cx)).await {
+                return error;
+            }
+            self.trunk.0.state.lock().is_deferred = false;
+            self.trunk.write();
+        }
+        io::Error::other("writing to the connection failed")
+    }
+}
+
+impl Drop for Task {
+    fn drop(&mut self) {
+        self.trunk.fail();
+        *self.trunk.0.sending.lock() = Sending::default();
+    }
+}
+
+/// The other end of an in-process trunk.
+impl Wire for Weak<Shared> {
+    fn try_write(&self, bytes: &[u8]) -> io::Result<usize> {
+        let other = Trunk(self.upgrade().ok_or(ErrorKind::NotConnected)?);
+        other.receive(bytes).map(|()| bytes.len())
+    }
+
+    fn poll_write_ready(&self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}

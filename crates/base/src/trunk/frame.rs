@@ -1,0 +1,149 @@
+//! The frames of a trunk. The name of the service between nodes has the version of this format.
+//!
+//! ```text
+//! kind: u8 | substream or ping number: u64 | value: u32 | payload       (big-endian)
+//! ```
+//! The value is the length of the payload of `Data` and `Control`, and the bytes of a `Credit`.
+
+use std::io;
+
+use menzil_model::wire::{Reader, Writer as _};
+
+use super::window::CONTROL_BYTES_MAX;
+
+const HEADER_BYTES: usize = 13;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Open = 1,
+    Data,
+    Control,
+    /// The receiver has read that many more bytes.
+    Credit,
+    /// The sender has written everything. It still reads.
+    Close,
+    /// The sender neither writes nor reads any more.
+    Reset,
+    Ping,
+    Pong,
+}
+
+const KINDS: [Kind; 8] = [
+    Kind::Open,
+    Kind::Data,
+    Kind::Control,
+    Kind::Credit,
+    Kind::Close,
+    Kind::Reset,
+    Kind::Ping,
+    Kind::Pong,
+];
+
+/// A whole frame, or for `Data` a part of one.
+pub(super) struct Frame<'a> {
+    pub(super) kind: Kind,
+    pub(super) id: u64,
+    pub(super) value: usize,
+    pub(super) data: &'a [u8],
+    pub(super) control: Vec<u8>,
+}
+
+/// Finds frames in input that is split anywhere.
+#[derive(Default)]
+pub(super) struct Decoder {
+    header: Vec<u8>,
+    /// The bytes of the current payload that have arrived.
+    payload_bytes: usize,
+    control: Vec<u8>,
+}
+
+impl Decoder {
+    /// Advances `input` past the next frame. `None` if all of the input is used up.
+    pub(super) fn next<'a>(&mut self, input: &mut &'a [u8]) -> io::Result<Option<Frame<'a>>> {
+        let missing = HEADER_BYTES - self.header.len();
+        self.header.extend_from_slice(take(input, missing));
+        if self.header.len() < HEADER_BYTES {
+            return Ok(None);
+        }
+        let mut frame = decode_header(&self.header).ok_or_else(|| malformed("an invalid frame"))?;
+        if matches!(frame.kind, Kind::Data | Kind::Control) {
+            frame.data = take(input, frame.value - self.payload_bytes);
+            self.payload_bytes += frame.data.len();
+            if frame.kind == Kind::Control {
+                self.control
+                    .extend_from_slice(std::mem::take(&mut frame.data));
+            }
+            if self.payload_bytes < frame.value {
+                return Ok((!frame.data.is_empty()).then_some(frame));
+            }
+        }
+        self.header.clear();
+        self.payload_bytes = 0;
+        frame.control = std::mem::take(&mut self.control);
+        Ok(Some(frame))
+    }
+}
+
+fn decode_header(header: &[u8]) -> Option<Frame<'static>> {
+    let mut reader = Reader::new(header);
+    let frame = Frame {
+        kind: *KINDS.get(usize::from(reader.u8().ok()?.checked_sub(1)?))?,
+        id: reader.u64().ok()?,
+        value: reader.u32().ok()? as usize,
+        data: &[],
+        control: Vec::new(),
+    };
+    (frame.kind != Kind::Control || frame.value <= CONTROL_BYTES_MAX).then_some(frame)
+}
+
+fn take<'a>(input: &mut &'a [u8], most: usize) -> &'a [u8] {
+    let (first, rest) = input.split_at(most.min(input.len()));
+    *input = rest;
+    first
+}
+
+pub(super) fn malformed(what: &str) -> io::Error {
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        format!("the other node sent {what}"),
+    )
+}
+
+/// The frames that wait for the socket. Positions count the bytes since the trunk was opened.
+#[derive(Default)]
+pub(super) struct Output {
+    queue: Vec<u8>,
+    queued: u64,
+    /// The position up to which the socket has taken the output.
+    pub(super) sent: u64,
+}
+
+impl Output {
+    /// Appends a header. The caller appends the payload. A value above `u32::MAX` is cut.
+    pub(super) fn put_header(&mut self, kind: Kind, id: u64, value: usize) {
+        self.queue.put_u8(kind as u8);
+        self.queue.put_u64(id);
+        self.queue.put_u32(u32::try_from(value).unwrap_or(u32::MAX));
+        self.queued += HEADER_BYTES as u64;
+    }
+
+    pub(super) fn put_payload(&mut self, bytes: &[u8]) {
+        self.queue.extend_from_slice(bytes);
+        self.queued += bytes.len() as u64;
+    }
+
+    /// The position of the end of the output.
+    pub(super) fn queued(&self) -> u64 {
+        self.queued
+    }
+
+    /// The bytes that no thread has begun to write.
+    pub(super) fn waiting_bytes(&self) -> usize {
+        self.queue.len()
+    }
+
+    /// Exchanges the queue for an empty buffer.
+    pub(super) fn swap(&mut self, empty: &mut Vec<u8>) {
+        std::mem::swap(&mut self.queue, empty);
+    }
+}

@@ -1,0 +1,374 @@
+//! The state of one end of a trunk, without I/O.
+//!
+//! Invariant: a substream's state exists until its last handle is dropped, and identifiers are
+//! never reused, so a frame for an unknown substream is late and can be ignored.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::io::{self, ErrorKind, IoSlice, Read as _};
+use std::task::{Poll, Waker};
+
+use menzil_model::Map;
+
+use super::frame::{Decoder, Frame, Kind, Output, malformed};
+use super::window::{self, CONTROL_BYTES_MAX, FRAME_BYTES_MAX, SUBSTREAMS_MAX, Wait, Window};
+
+/// How the other end has stopped writing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    /// In order: everything that it wrote has arrived.
+    Closed,
+    /// Either end has reset or dropped the substream, or the trunk has failed.
+    Reset,
+}
+
+#[derive(Default)]
+pub(super) struct Mux {
+    substreams: Map<u64, Entry>,
+    /// One end uses the odd identifiers, and the other the even ones.
+    next_id: u64,
+    decoder: Decoder,
+    pub(super) output: Output,
+    /// The used part of the windows' shared bytes.
+    shared_bytes: usize,
+    /// The substreams that wait for the socket: a position, and the identifier.
+    waiting: BTreeSet<(u64, u64)>,
+    /// To be woken once the lock is released.
+    wakers: Vec<Waker>,
+    pings: u64,
+    pongs: u64,
+    has_failed: bool,
+}
+
+/// The state of one substream.
+#[derive(Default)]
+pub(super) struct Entry {
+    window: Window,
+    /// Its position in [`Mux::waiting`], unless that is reached.
+    awaited: u64,
+    /// Has no capacity while it is empty.
+    pub(super) input: VecDeque<u8>,
+    /// Bytes that were read and not yet reported to the sender.
+    read_bytes: usize,
+    controls: VecDeque<Vec<u8>>,
+    control_bytes: usize,
+    pub(super) ending: Option<Ending>,
+    /// This end has written everything.
+    is_closed: bool,
+    pub(super) is_reset: bool,
+    /// The reader is woken only when that many bytes are buffered.
+    wanted_bytes: usize,
+    reader: Option<Waker>,
+    control_reader: Option<Waker>,
+    writer: Option<Waker>,
+}
+
+/// What input has brought for the trunk itself.
+#[derive(Default)]
+pub(super) struct Arrived {
+    pub(super) opened: Vec<u64>,
+    pub(super) has_pong: bool,
+}
+
+/// One substream's state, with the parts of the trunk that it changes.
+pub(super) struct Access<'a> {
+    id: u64,
+    pub(super) entry: &'a mut Entry,
+    output: &'a mut Output,
+    shared_bytes: &'a mut usize,
+    waiting: &'a mut BTreeSet<(u64, u64)>,
+    wakers: &'a mut Vec<Waker>,
+}
+
+impl Mux {
+    pub(super) fn new(is_first: bool) -> Self {
+        Self {
+            next_id: is_first.into(),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn has_failed(&self) -> bool {
+        self.has_failed
+    }
+
+    pub(super) fn take_wakers(&mut self) -> Vec<Waker> {
+        std::mem::take(&mut self.wakers)
+    }
+
+    pub(super) fn open(&mut self) -> u64 {
+        let (id, has_failed) = (self.next_id, self.has_failed);
+        self.next_id += 2;
+        let mut substream = self.access(id);
+        if has_failed {
+            substream.end();
+        } else {
+            substream.output.put_header(Kind::Open, id, 0);
+        }
+        id
+    }
+
+    /// Creates the state if there is none.
+    pub(super) fn access(&mut self, id: u64) -> Access<'_> {
+        Access {
+            id,
+            entry: self.substreams.entry(id).or_default(),
+            output: &mut self.output,
+            shared_bytes: &mut self.shared_bytes,
+            waiting: &mut self.waiting,
+            wakers: &mut self.wakers,
+        }
+    }
+
+    /// The substream's last handle is dropped.
+    pub(super) fn remove(&mut self, id: u64) {
+        self.access(id).reset();
+        self.substreams.remove(&id);
+    }
+
+    pub(super) fn ping(&mut self) -> u64 {
+        self.pings += 1;
+        if !self.has_failed {
+            self.output.put_header(Kind::Ping, self.pings, 0);
+        }
+        self.pings
+    }
+
+    pub(super) fn is_answered(&self, ping: u64) -> bool {
+        self.has_failed || self.pongs >= ping
+    }
+
+    /// The socket has taken that many bytes.
+    pub(super) fn advance(&mut self, count: usize) {
+        self.output.sent += count as u64;
+        while let Some(&(position, id)) = self.waiting.first()
+            && position <= self.output.sent
+        {
+            self.waiting.pop_first();
+            let entry = self.substreams.get_mut(&id);
+            self.wakers
+                .extend(entry.and_then(|entry| entry.writer.take()));
+        }
+    }
+
+    pub(super) fn fail(&mut self) {
+        self.has_failed = true;
+        self.output.swap(&mut Vec::new());
+        for id in self.substreams.keys().copied().collect::<Vec<_>>() {
+            self.access(id).end();
+        }
+    }
+
+    pub(super) fn receive(&mut self, mut input: &[u8]) -> io::Result<Arrived> {
+        let mut arrived = Arrived::default();
+        while !self.has_failed
+            && let Some(frame) = self.decoder.next(&mut input)?
+        {
+            let (id, is_known) = (frame.id, self.substreams.contains_key(&frame.id));
+            match frame.kind {
+                Kind::Open if is_known || id % 2 == self.next_id % 2 => {
+                    return Err(malformed("an invalid substream number"));
+                }
+                Kind::Open if self.substreams.len() >= SUBSTREAMS_MAX => {
+                    self.output.put_header(Kind::Reset, id, 0);
+                }
+                Kind::Open => arrived.opened.push(self.access(id).id),
+                Kind::Ping => self.output.put_header(Kind::Pong, id, 0),
+                Kind::Pong => (self.pongs, arrived.has_pong) = (id, true),
+                Kind::Data | Kind::Control | Kind::Credit | Kind::Close | Kind::Reset => {
+                    if is_known {
+                        self.access(id).receive(frame);
+                    }
+                }
+            }
+        }
+        Ok(arrived)
+    }
+}
+
+impl Access<'_> {
+    /// Writes at most one frame.
+    pub(super) fn try_write(&mut self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.check_writable()?;
+        let room = self.entry.window.room(*self.shared_bytes, self.output);
+        let room = room.map_err(|_| ErrorKind::WouldBlock)?;
+        let count = room.min(slices.iter().map(|slice| slice.len()).sum());
+        self.put_data(slices, count);
+        Ok(count)
+    }
+
+    pub(super) fn write_past_window(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.check_writable()?;
+        for chunk in bytes.chunks(FRAME_BYTES_MAX) {
+            self.put_data(&[IoSlice::new(chunk)], chunk.len());
+        }
+        Ok(())
+    }
+
+    pub(super) fn lift_window(&mut self) {
+        self.entry.window.is_lifted = true;
+        self.wakers.extend(self.entry.writer.take());
+    }
+
+    pub(super) fn poll_write_ready(&mut self, waker: &Waker) -> Poll<io::Result<()>> {
+        self.check_writable()?;
+        match self.entry.window.room(*self.shared_bytes, self.output) {
+            Ok(_) => return Poll::Ready(Ok(())),
+            Err(Wait::Sent(position)) if self.entry.awaited <= self.output.sent => {
+                self.entry.awaited = position;
+                self.waiting.insert((position, self.id));
+            }
+            Err(Wait::Credit | Wait::Sent(_)) => {}
+        }
+        register(&mut self.entry.writer, waker)
+    }
+
+    pub(super) fn send_control(&mut self, message: &[u8]) {
+        if message.len() > CONTROL_BYTES_MAX {
+            self.reset();
+        } else if self.check_writable().is_ok() {
+            self.output
+                .put_header(Kind::Control, self.id, message.len());
+            self.output.put_payload(message);
+        }
+    }
+
+    pub(super) fn poll_control(&mut self, waker: &Waker) -> Poll<Option<Vec<u8>>> {
+        let entry = &mut *self.entry;
+        let Some(message) = entry.controls.pop_front() else {
+            entry.controls = VecDeque::new();
+            if entry.ending.is_some() {
+                return Poll::Ready(None);
+            }
+            return register(&mut entry.control_reader, waker);
+        };
+        entry.control_bytes -= control_cost(&message);
+        Poll::Ready(Some(message))
+    }
+
+    pub(super) fn poll_buffered(&mut self, waker: &Waker, least: usize) -> Poll<()> {
+        if self.entry.input.len() >= least || self.entry.ending.is_some() {
+            return Poll::Ready(());
+        }
+        self.entry.wanted_bytes = least;
+        register(&mut self.entry.reader, waker)
+    }
+
+    /// Call it when [`Access::poll_buffered`] is ready.
+    pub(super) fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.entry.input.is_empty() && self.entry.ending == Some(Ending::Reset) {
+            return Err(reset_error());
+        }
+        let count = buffer.len().min(self.entry.input.len());
+        (self.entry.input).read_exact(buffer.get_mut(..count).unwrap_or_default())?;
+        self.count_read(count);
+        Ok(count)
+    }
+
+    pub(super) fn take_buffered(&mut self) -> Vec<u8> {
+        let bytes = Vec::from(std::mem::take(&mut self.entry.input));
+        self.count_read(bytes.len());
+        bytes
+    }
+
+    pub(super) fn close(&mut self) {
+        if self.check_writable().is_ok() {
+            self.entry.is_closed = true;
+            self.output.put_header(Kind::Close, self.id, 0);
+            self.wakers.extend(self.entry.writer.take());
+        }
+    }
+
+    pub(super) fn reset(&mut self) {
+        if !self.entry.is_reset {
+            self.output.put_header(Kind::Reset, self.id, 0);
+            self.end();
+        }
+    }
+
+    fn check_writable(&self) -> io::Result<()> {
+        if self.entry.is_reset || self.entry.is_closed {
+            return Err(reset_error());
+        }
+        Ok(())
+    }
+
+    /// Appends a frame with the first `count` bytes.
+    fn put_data(&mut self, slices: &[IoSlice<'_>], count: usize) {
+        self.output.put_header(Kind::Data, self.id, count);
+        let mut left = count;
+        for slice in slices {
+            let part = slice.get(..left).unwrap_or(slice);
+            self.output.put_payload(part);
+            left -= part.len();
+        }
+        self.entry.window.spend(count, self.shared_bytes);
+        self.entry.window.queued = self.output.queued();
+    }
+
+    fn count_read(&mut self, count: usize) {
+        let entry = &mut *self.entry;
+        entry.read_bytes += count;
+        if entry.input.is_empty() {
+            entry.input = VecDeque::new();
+        }
+        if !entry.is_reset && window::is_credit_due(entry.read_bytes, entry.input.is_empty()) {
+            let bytes = std::mem::take(&mut entry.read_bytes);
+            self.output.put_header(Kind::Credit, self.id, bytes);
+        }
+    }
+
+    fn receive(&mut self, frame: Frame<'_>) {
+        let entry = &mut *self.entry;
+        match frame.kind {
+            Kind::Credit => {
+                entry.window.credit(frame.value, self.shared_bytes);
+                self.wakers.extend(entry.writer.take());
+            }
+            Kind::Reset => self.end(),
+            Kind::Data | Kind::Control | Kind::Close if entry.ending.is_some() => {}
+            Kind::Data => {
+                entry.input.extend(frame.data);
+                if entry.input.len() >= entry.wanted_bytes {
+                    self.wakers.extend(entry.reader.take());
+                }
+            }
+            Kind::Control if entry.control_bytes + frame.value > CONTROL_BYTES_MAX => self.reset(),
+            Kind::Control => {
+                entry.control_bytes += control_cost(&frame.control);
+                entry.controls.push_back(frame.control);
+                self.wakers.extend(entry.control_reader.take());
+            }
+            Kind::Close => self.end_input(Ending::Closed),
+            Kind::Open | Kind::Ping | Kind::Pong => {}
+        }
+    }
+
+    /// Ends both directions. What has arrived can still be read.
+    fn end(&mut self) {
+        self.entry.is_reset = true;
+        self.entry.window.credit(usize::MAX, self.shared_bytes);
+        self.wakers.extend(self.entry.writer.take());
+        self.end_input(Ending::Reset);
+    }
+
+    fn end_input(&mut self, ending: Ending) {
+        self.entry.ending.get_or_insert(ending);
+        self.wakers.extend(self.entry.reader.take());
+        self.wakers.extend(self.entry.control_reader.take());
+    }
+}
+
+fn register<T>(slot: &mut Option<Waker>, waker: &Waker) -> Poll<T> {
+    if !slot.as_ref().is_some_and(|old| old.will_wake(waker)) {
+        *slot = Some(waker.clone());
+    }
+    Poll::Pending
+}
+
+fn control_cost(message: &[u8]) -> usize {
+    message.len() + size_of::<Vec<u8>>()
+}
+
+fn reset_error() -> io::Error {
+    io::Error::new(ErrorKind::ConnectionReset, "the tunnel was interrupted")
+}

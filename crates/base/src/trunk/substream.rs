@@ -1,0 +1,195 @@
+//! One of the byte streams of a trunk, with its control messages.
+
+use std::future::poll_fn;
+use std::io::{self, ErrorKind, IoSlice};
+use std::marker::PhantomData;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::task::coop;
+
+use super::Trunk;
+use super::mux::Access;
+pub use super::mux::Ending;
+
+/// A handle that any thread may use without waiting. Dropping the last clone resets the substream.
+///
+/// Bytes, control messages and the ending arrive in the order in which they were sent, and what has
+/// arrived can be read even after a reset. Bytes and control messages are read separately, so the
+/// end of one says nothing about what is left of the other. One task at a time may wait for bytes,
+/// one for control messages, and one for room.
+#[derive(Clone)]
+pub struct Substream(pub(super) Arc<Handle>);
+
+pub(super) struct Handle {
+    pub(super) trunk: Trunk,
+    pub(super) id: u64,
+}
+
+/// Holds back the small writes to a trunk until it is dropped, so that they leave together.
+#[must_use]
+pub struct Corked<'a> {
+    trunk: &'a Trunk,
+    /// It must not be held across an await.
+    not_send: PhantomData<*const ()>,
+}
+
+impl Substream {
+    pub(super) fn new(trunk: Trunk, id: u64) -> Self {
+        Self(Arc::new(Handle { trunk, id }))
+    }
+
+    /// Takes as many bytes as the window allows, or fails with [`ErrorKind::WouldBlock`].
+    pub fn try_write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.update(|own| own.try_write(slices))
+    }
+
+    /// Ready when [`Substream::try_write`] has room. Fails after a reset or this end's close.
+    pub fn poll_write_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.update(|own| own.poll_write_ready(cx.waker()))
+    }
+
+    /// Takes all bytes, whatever the window. The caller limits how many these are.
+    pub fn write_past_window(&self, bytes: &[u8]) -> io::Result<()> {
+        self.update(|own| own.write_past_window(bytes))
+    }
+
+    /// From now on, [`Substream::try_write`] always has room. The caller limits what it writes.
+    pub fn lift_window(&self) {
+        self.update(|own| own.lift_window());
+    }
+
+    /// Sends a message of up to 16 MiB, whatever the window; a larger one resets the substream. It
+    /// does nothing after a reset or this end's close.
+    pub fn send_control(&self, message: &[u8]) {
+        self.update(|own| own.send_control(message));
+    }
+
+    /// The next control message; all bytes that were sent before it have arrived. `None` when there
+    /// are no more, because the substream has an [`Ending`].
+    pub fn poll_control(&self, cx: &mut Context<'_>) -> Poll<Option<Vec<u8>>> {
+        self.update(|own| own.poll_control(cx.waker()))
+    }
+
+    /// See [`Substream::poll_control`]. It is cancel safe.
+    pub async fn control(&self) -> Option<Vec<u8>> {
+        poll_fn(|cx| self.poll_control(cx)).await
+    }
+
+    /// Reads into a buffer that is not empty. After the last byte, it returns 0 for
+    /// [`Ending::Closed`], and fails for [`Ending::Reset`].
+    pub fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
+        let budget = ready!(coop::poll_proceed(cx));
+        let read = ready!(
+            self.update(|own| { own.poll_buffered(cx.waker(), 1).map(|()| own.read(buffer)) })
+        );
+        budget.made_progress();
+        Poll::Ready(read)
+    }
+
+    /// Ready when that many bytes have arrived, or the substream has an [`Ending`].
+    pub fn poll_buffered(&self, cx: &mut Context<'_>, least: usize) -> Poll<()> {
+        self.update(|own| own.poll_buffered(cx.waker(), least))
+    }
+
+    /// The number of bytes that have arrived and are not yet read.
+    pub fn buffered_bytes(&self) -> usize {
+        self.update(|own| own.entry.input.len())
+    }
+
+    /// Reads all bytes that have arrived.
+    pub fn take_buffered(&self) -> Vec<u8> {
+        self.update(|own| own.take_buffered())
+    }
+
+    /// Ends this end's bytes and control messages in order. It can still read.
+    pub fn close(&self) {
+        self.update(|own| own.close());
+    }
+
+    /// Ends both directions. If this end has closed before, the other still sees [`Ending::Closed`].
+    pub fn reset(&self) {
+        self.update(|own| own.reset());
+    }
+
+    /// `Some` when nothing more will arrive. Bytes and control messages may still be unread.
+    pub fn ending(&self) -> Option<Ending> {
+        self.update(|own| own.entry.ending)
+    }
+
+    /// Whether either end has reset or dropped the substream, or the trunk has failed.
+    pub fn is_reset(&self) -> bool {
+        self.update(|own| own.entry.is_reset)
+    }
+
+    /// Use it around several writes, such as a reply and its control message.
+    pub fn cork(&self) -> Corked<'_> {
+        let trunk = &self.0.trunk;
+        trunk.0.state.lock().corks += 1;
+        let not_send = PhantomData;
+        Corked { trunk, not_send }
+    }
+
+    fn update<T>(&self, work: impl FnOnce(&mut Access<'_>) -> T) -> T {
+        (self.0.trunk).update(|mux| work(&mut mux.access(self.0.id)))
+    }
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.trunk.update(|mux| mux.remove(self.id));
+    }
+}
+
+impl Drop for Corked<'_> {
+    fn drop(&mut self) {
+        let shared = &self.trunk.0;
+        let mut state = shared.state.lock();
+        // Other guards are ignored, because overlapping ones could hold the output back for ever.
+        let others = std::mem::take(&mut state.corks) - 1;
+        let writes = state.mux.output.waiting_bytes() > 0 && state.writes_now(&shared.deferred);
+        state.corks = others;
+        drop(state);
+        if writes {
+            self.trunk.write();
+        }
+    }
+}
+
+impl AsyncRead for Substream {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let read = Self::poll_read(&self, cx, buffer.initialize_unfilled());
+        read.map_ok(|count| buffer.advance(count))
+    }
+}
+
+impl AsyncWrite for Substream {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        loop {
+            match self.try_write(&[IoSlice::new(bytes)]) {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+                written => return Poll::Ready(written),
+            }
+            ready!(self.poll_write_ready(cx))?;
+        }
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.close();
+        Poll::Ready(Ok(()))
+    }
+}

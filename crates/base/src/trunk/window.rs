@@ -1,0 +1,92 @@
+//! How much a substream may write. The sender enforces these limits, for each direction.
+//!
+//! A substream's *unread* bytes are those that the receiver has not yet reported as read. Each
+//! substream may have 32 KiB of them. Beyond that, a trunk's substreams share 32 MiB, of which each
+//! may take a 32nd of what is free. So stalled substreams never stop the others, an idle one holds
+//! nothing of the shared part, and a trunk buffers at most 32 MiB plus 32 KiB for each substream.
+//!
+//! While the socket is full, the substreams take turns, so a quiet one waits for at most one turn
+//! of each busy one.
+
+use super::frame::Output;
+
+pub(super) const OWN_BYTES: usize = 32 << 10;
+pub(super) const SHARED_BYTES: usize = 32 << 20;
+const SHARES: usize = 32;
+/// The largest payload of a `Data` frame.
+pub(super) const FRAME_BYTES_MAX: usize = 64 << 10;
+/// With this much output waiting for the socket, substreams take turns of [`TURN_BYTES`].
+pub(super) const BACKLOG_BYTES: u64 = 256 << 10;
+pub(super) const TURN_BYTES: usize = 16 << 10;
+/// With this much, no substream writes.
+const BACKLOG_BYTES_MAX: u64 = 8 << 20;
+/// The most control bytes that may wait to be read on one substream. More reset it.
+pub(super) const CONTROL_BYTES_MAX: usize = 16 << 20;
+/// The most substreams on one trunk. Further ones are reset.
+pub(super) const SUBSTREAMS_MAX: usize = 1 << 20;
+
+/// Why a substream cannot write.
+pub(super) enum Wait {
+    Credit,
+    /// Until the socket has taken the output up to that position.
+    Sent(u64),
+}
+
+/// The sending side of one substream. `shared` is the used part of [`SHARED_BYTES`].
+#[derive(Default)]
+pub(super) struct Window {
+    unread: usize,
+    /// The position of the end of its last frame.
+    pub(super) queued: u64,
+    /// No limit applies any more.
+    pub(super) is_lifted: bool,
+}
+
+impl Window {
+    /// The most bytes for the next frame, which is at least one.
+    pub(super) fn room(&self, shared: usize, output: &Output) -> Result<usize, Wait> {
+        let size = OWN_BYTES + SHARED_BYTES.saturating_sub(shared) / SHARES;
+        let (credit, backlog) = (
+            size.saturating_sub(self.unread),
+            output.queued() - output.sent,
+        );
+        if self.is_lifted {
+            Ok(FRAME_BYTES_MAX)
+        } else if credit == 0 {
+            Err(Wait::Credit)
+        } else if backlog < BACKLOG_BYTES {
+            Ok(credit.min(FRAME_BYTES_MAX))
+        } else if self.queued > output.sent {
+            Err(Wait::Sent(self.queued))
+        } else if backlog < BACKLOG_BYTES_MAX {
+            Ok(credit.min(TURN_BYTES))
+        } else {
+            Err(Wait::Sent(output.queued() - BACKLOG_BYTES_MAX / 2))
+        }
+    }
+
+    pub(super) fn spend(&mut self, bytes: usize, shared: &mut usize) {
+        self.set_unread(self.unread + bytes, shared);
+    }
+
+    pub(super) fn credit(&mut self, bytes: usize, shared: &mut usize) {
+        self.set_unread(self.unread.saturating_sub(bytes), shared);
+    }
+
+    fn set_unread(&mut self, unread: usize, shared: &mut usize) {
+        *shared -= self.unread.saturating_sub(OWN_BYTES);
+        *shared += unread.saturating_sub(OWN_BYTES);
+        self.unread = unread;
+    }
+}
+
+/// Whether the receiver reports the bytes that it has read. A sender without credit has at least
+/// [`OWN_BYTES`] unread, so it gets a report once those are read.
+pub(super) fn is_credit_due(read_bytes: usize, is_buffer_empty: bool) -> bool {
+    read_bytes
+        >= if is_buffer_empty {
+            OWN_BYTES
+        } else {
+            4 * OWN_BYTES
+        }
+}

@@ -1,0 +1,199 @@
+//! The trunks between this node and each other one, which carry the tunnels of clients (ADR 0037).
+//!
+//! A node connects [`TRUNKS_PER_NODE`] trunks to each live node ahead of need, and opens substreams
+//! only on those. Invariant: a trunk lasts only while the other node is alive in this node's view.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use menzil_base::log;
+use menzil_base::trunk::{Substream, Trunk};
+use menzil_cluster::NodeId;
+use menzil_peers::{PeerStream, Peers};
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::{FIRST_PING_PATIENCE, View};
+
+/// The name of the service between nodes, with the version of its frames.
+const SERVICE: &str = "trunk-1";
+const TRUNKS_PER_NODE: usize = 2;
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+const OPEN_PATIENCE: Duration = Duration::from_secs(5);
+/// A trunk fails if the other host takes none of its output for this long.
+#[cfg(target_os = "linux")]
+const UNACKNOWLEDGED_MS_MAX: u32 = 30_000;
+
+/// A substream that another node has opened, and that node.
+type Opened = (NodeId, Substream);
+type Views = watch::Receiver<Arc<View>>;
+
+/// This node's trunks. They last until the runtime ends.
+pub struct Trunks {
+    peers: Arc<Peers>,
+    runtime: Handle,
+    in_process: Trunk,
+    connected: watch::Sender<Vec<Connected>>,
+    /// Counts substreams, to spread them over the trunks.
+    opened: AtomicUsize,
+    /// Limited by the number of substreams that a trunk may have.
+    arrivals: mpsc::UnboundedSender<Opened>,
+    unserved: Mutex<Option<mpsc::UnboundedReceiver<Opened>>>,
+}
+
+struct Connected {
+    node: NodeId,
+    is_outgoing: bool,
+    trunk: Trunk,
+}
+
+impl Trunks {
+    pub(super) fn new(peers: &Arc<Peers>, runtime: &Handle) -> Arc<Self> {
+        let (arrivals, unserved) = mpsc::unbounded_channel();
+        let (in_process, task) = Trunk::in_process(acceptor(peers.me().id, arrivals.clone()));
+        runtime.spawn(task);
+        Arc::new(Self {
+            peers: Arc::clone(peers),
+            runtime: runtime.clone(),
+            in_process,
+            connected: watch::Sender::default(),
+            opened: AtomicUsize::new(0),
+            arrivals,
+            unserved: Mutex::new(Some(unserved)),
+        })
+    }
+
+    /// Opens a substream to a node, which may be this one. Waits up to 5 seconds for a trunk.
+    pub async fn open(&self, node: NodeId) -> io::Result<Substream> {
+        let mut changes = self.connected.subscribe();
+        let opened = async {
+            loop {
+                if let Some(substream) = self.try_open(node) {
+                    return Some(substream);
+                }
+                changes.changed().await.ok()?;
+            }
+        };
+        let opened = timeout(OPEN_PATIENCE, opened).await.ok().flatten();
+        opened.ok_or_else(|| io::Error::new(io::ErrorKind::NotConnected, "it is unreachable"))
+    }
+
+    /// As [`Trunks::open`], but `None` if no trunk is connected now.
+    pub fn try_open(&self, node: NodeId) -> Option<Substream> {
+        if node == self.peers.me().id {
+            return Some(self.in_process.open());
+        }
+        let connected = self.connected.borrow();
+        let usable = connected
+            .iter()
+            .filter(|one| one.node == node && one.is_outgoing && !one.trunk.has_failed());
+        let turn = self.opened.fetch_add(1, Ordering::Relaxed) % TRUNKS_PER_NODE;
+        let trunk = usable.take(turn + 1).last()?.trunk.clone();
+        drop(connected);
+        Some(trunk.open())
+    }
+
+    /// Starts a task for each substream that a node opens, including those that came earlier.
+    /// `handler` gets that node's ID. Only the first call has an effect.
+    pub fn serve<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        handler: impl Fn(NodeId, Substream) -> F + Send + 'static,
+    ) {
+        let Some(mut arrivals) = self.unserved.lock().take() else {
+            return;
+        };
+        self.runtime.spawn(async move {
+            while let Some((from, substream)) = arrivals.recv().await {
+                tokio::spawn(handler(from, substream));
+            }
+        });
+    }
+
+    /// Waits until the other nodes have received all that was written so far, for at most `limit`.
+    pub async fn flush(&self, limit: Duration) {
+        let mut flushes = JoinSet::new();
+        for one in &*self.connected.borrow() {
+            let trunk = one.trunk.clone();
+            flushes.spawn(async move { trunk.flush().await });
+        }
+        let _ = timeout(limit, flushes.join_all()).await;
+    }
+
+    /// Accepts trunks, and once `is_enabled`, keeps this node's own connected.
+    pub(crate) async fn run(self: Arc<Self>, mut views: Views, is_enabled: impl Fn() -> bool) {
+        let (own, watched) = (Arc::clone(&self), views.clone());
+        self.peers.serve(SERVICE, move |from, stream| {
+            Arc::clone(&own).accept(from, stream, watched.clone())
+        });
+        let mut connecting: BTreeMap<NodeId, JoinSet<()>> = BTreeMap::new();
+        loop {
+            let view = Arc::clone(&views.borrow_and_update());
+            connecting.retain(|node, _| view.alive.contains(node));
+            let others = view
+                .alive
+                .iter()
+                .filter(|node| **node != self.peers.me().id);
+            for &node in others {
+                if !connecting.contains_key(&node) && is_enabled() {
+                    let tasks = (0..TRUNKS_PER_NODE).map(|_| Arc::clone(&self).connect(node));
+                    connecting.insert(node, tasks.collect());
+                }
+            }
+            if views.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Keeps one trunk connected, until it is dropped.
+    async fn connect(self: Arc<Self>, node: NodeId) {
+        loop {
+            // The lanes to that node report why it cannot be reached.
+            if let Ok(stream) = self.peers.open(node, SERVICE).await {
+                Box::pin(self.carry(node, stream)).await;
+            }
+            sleep(RETRY_AFTER).await;
+        }
+    }
+
+    async fn accept(self: Arc<Self>, from: NodeId, stream: PeerStream, mut views: Views) {
+        let lost = async {
+            let heard = views.wait_for(|view| view.alive.contains(&from));
+            drop(timeout(FIRST_PING_PATIENCE, heard).await);
+            drop(views.wait_for(|view| !view.alive.contains(&from)).await);
+        };
+        tokio::select! {
+            () = Box::pin(self.carry(from, stream)) => {}
+            () = lost => {}
+        }
+    }
+
+    /// Runs a trunk until it fails.
+    async fn carry(&self, node: NodeId, stream: PeerStream) {
+        #[cfg(target_os = "linux")]
+        let _ =
+            rustix::net::sockopt::set_tcp_user_timeout(stream.get_ref().0, UNACKNOWLEDGED_MS_MAX);
+        let is_outgoing = matches!(stream, PeerStream::Client(_));
+        let (trunk, task) = Trunk::over_tls(stream, acceptor(node, self.arrivals.clone()));
+        self.connected.send_modify(|all| {
+            all.retain(|one| !one.trunk.has_failed());
+            all.push(Connected {
+                node,
+                is_outgoing,
+                trunk,
+            });
+        });
+        let why = task.await;
+        log::debug("a trunk was closed", &[("node", &node), ("why", &why)]);
+    }
+}
+
+fn acceptor(from: NodeId, arrivals: mpsc::UnboundedSender<Opened>) -> impl Fn(Substream) {
+    move |substream| drop(arrivals.send((from, substream)))
+}
