@@ -19,6 +19,7 @@ mod fast_path;
 mod follower;
 mod forwarding;
 mod groups;
+mod handoff;
 mod hashes;
 mod history;
 mod outcomes;
