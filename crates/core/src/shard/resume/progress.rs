@@ -6,15 +6,12 @@
 use menzil_model::{ChannelId, ConnectionId, Map};
 
 use super::change::Change;
-use super::record::put;
+use super::record::{limit_outcomes, put};
 use crate::api::resume::{ChannelProgress, ClientId, Outcome, Progress};
 use crate::api::{ChannelKey, Log};
 use crate::delivery::ChannelMode;
 use crate::shard::method::{ACK, IDENTIFY, NACK, PUBLISH, REJECT};
 use crate::shard::{Clients, Shard};
-
-/// The most outcomes that a channel keeps.
-pub(super) const OUTCOMES_MAX: usize = 256;
 
 /// The progress of a leader's resumable clients.
 #[derive(Debug, Default)]
@@ -86,9 +83,7 @@ impl Counts {
                 code,
             }),
         }
-        if outcomes.len() > OUTCOMES_MAX {
-            self.progress.forgotten = outcomes.remove(0).last;
-        }
+        limit_outcomes(&mut self.progress);
     }
 }
 

@@ -3,8 +3,7 @@
 
 use std::sync::Arc;
 
-use menzil_model::fact::{Range, Why};
-use menzil_model::{ConnectionId, Fact, QueueId, Sequence};
+use menzil_model::{ConnectionId, QueueId};
 
 use super::change::Change;
 use super::record::Record;
@@ -41,7 +40,7 @@ impl Shard {
             self.apply(0, fact);
         }
         for (client, record) in self.resume.table.records.clone() {
-            self.add_pending_client(cx, client, record);
+            self.add_pending_client(client, record);
         }
         let mut ownerless = Vec::new();
         for (id, queue) in &self.resume.table.queues {
@@ -64,7 +63,7 @@ impl Shard {
                 .any(|one| topology.queue(one.definition.name.as_bytes()).is_some())
     }
 
-    fn add_pending_client(&mut self, cx: &mut Context<'_>, client: ClientId, record: Arc<Record>) {
+    fn add_pending_client(&mut self, client: ClientId, record: Arc<Record>) {
         for id in &record.queues {
             if let Some(queue) = self.queues.by_id.get_mut(id) {
                 queue.owner = Some(PENDING_OWNER);
@@ -72,7 +71,6 @@ impl Shard {
         }
         if let Some(id) = record.session {
             if let Some(session) = &record.clean_session {
-                self.purge_replicated_clean_session(cx, id);
                 for fact in session.facts(id) {
                     self.apply(0, fact);
                 }
@@ -80,19 +78,6 @@ impl Shard {
             self.resume.pending_sessions.insert(id, client);
         }
         self.resume.pending.insert(client, record);
-    }
-
-    /// A clean session with a will exists on followers. It gets entries from the facts of durable
-    /// messages there, but not their acknowledgements.
-    fn purge_replicated_clean_session(&mut self, cx: &mut Context<'_>, queue: QueueId) {
-        if self.queues.by_id.contains_key(&queue) {
-            let all = Range {
-                first: Sequence(1),
-                last: Sequence(u64::MAX >> 1),
-            };
-            let (ranges, why) = ([all].into_iter().collect(), Why::Purged);
-            self.journal_and_apply(cx, Fact::Settled { queue, ranges, why }, true);
-        }
     }
 
     /// The clients of earlier leaders that have neither resumed nor been abandoned.

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use menzil_model::{ChannelId, ConnectionId, Name};
 
 use super::change::Change;
-use super::progress::{Counts, OUTCOMES_MAX, TrackedClient};
-use super::record::Record;
+use super::progress::{Counts, TrackedClient};
+use super::record::{Record, limit_outcomes};
 use crate::api::resume::{ChannelState, ClientId, ClientState, ConsumerState, Progress};
 use crate::api::{
     ChannelKey, Consume, Context, DIRECT_REPLY_TO, Effects, Log, Object, Output, Refusal,
@@ -87,11 +87,7 @@ impl Shard {
         }
         let channels = state.channels.iter().map(|one| one.progress.clone());
         let mut channels: Vec<_> = channels.collect();
-        for one in &mut channels {
-            let excess = one.outcomes.len().saturating_sub(OUTCOMES_MAX);
-            let forgotten = one.outcomes.drain(..excess).next_back();
-            one.forgotten = forgotten.map_or(one.forgotten, |outcome| outcome.last);
-        }
+        channels.iter_mut().for_each(limit_outcomes);
         let mut tracked = TrackedClient {
             id: client,
             openings: state.openings,

@@ -9,6 +9,9 @@ use menzil_model::{Fact, Name, QueueId};
 use super::change::Change;
 use crate::api::resume::{ChannelProgress, ClientId, Progress};
 
+/// The most outcomes that a channel keeps.
+const OUTCOMES_MAX: usize = 256;
+
 #[derive(Clone, Debug, Default)]
 pub(super) struct Record {
     /// By channel number. A closed channel stays until it is opened again.
@@ -59,6 +62,7 @@ impl Record {
             outcomes.append(&mut new.outcomes);
             new.outcomes = outcomes;
         }
+        limit_outcomes(&mut new);
         put(channels, at, new);
     }
 
@@ -156,6 +160,14 @@ impl CleanSession {
             .into_iter()
             .chain(subscriptions.map(SessionChange::Subscribed))
             .map(move |change| Fact::Session { session, change })
+    }
+}
+
+/// Forgets the oldest outcomes of a channel that has too many.
+pub(super) fn limit_outcomes(progress: &mut ChannelProgress) {
+    let excess = progress.outcomes.len().saturating_sub(OUTCOMES_MAX);
+    if let Some(newest) = progress.outcomes.drain(..excess).next_back() {
+        progress.forgotten = newest.last;
     }
 }
 

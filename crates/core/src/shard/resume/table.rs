@@ -1,7 +1,7 @@
 //! The table of resumable clients and transient objects, which all replicas have alike.
 //!
-//! A follower keeps transient objects only here, so that durable facts which mention them have no
-//! effect on it. Invariant: an inactive table is empty.
+//! A follower keeps transient objects only here, so that one change can drop them all.
+//! Invariant: an inactive table is empty.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
