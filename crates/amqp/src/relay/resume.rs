@@ -251,11 +251,12 @@ impl Channel {
             last_tag: self.deliveries.last_tag,
             last_confirm: offset.map(|offset| publishes.saturating_sub(offset)),
             is_transactional: settings.is_transactional,
+            has_open_work: false,
+            resent: self.publishes.log.count(),
             prefetch_next: settings.prefetch_next,
             prefetch_channel: settings.prefetch_channel,
             last_queue: settings.last_queue.clone(),
             consumers,
-            ..ChannelState::default()
         }
     }
 
