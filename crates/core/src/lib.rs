@@ -62,7 +62,7 @@ pub use headers::LastDeath;
 pub use memory::{Pager, Scratch};
 pub use menzil_amqp1_codec::plain_body;
 #[doc(hidden)]
-pub use mqtt::mqtt_properties_as_amqp;
+pub use mqtt::{ClientInFlight, HeldDelivery, mqtt_properties_as_amqp};
 pub use mqtt::{Glob, Translation, is_plain_character};
 #[doc(hidden)]
 pub use policy::Inclusion;
@@ -90,7 +90,7 @@ pub use shard::{Discard, DiscardReason, DiscardSource, Permitted, SessionClient}
 pub use shard::{Export, Handoff};
 pub use shard::{Holder, PeekedEntry, QueueHead, QueueSlice, ReplayTarget};
 #[doc(hidden)]
-pub use shard::{ObjectLimit, ObjectLimits, ShardRules, Stamp, Stamps};
+pub use shard::{ObjectLimit, ObjectLimits, ResumedSessionClient, ShardRules, Stamp, Stamps};
 #[doc(hidden)]
 pub use shard::{batch_split_fact, is_resume_fact};
 pub use statistics::{Consumed, Counters, DeliveryCounters, Publishes, Traffic};

@@ -10,12 +10,15 @@
 pub mod codec;
 #[doc(hidden)]
 pub mod mosquitto_db;
+mod relay;
 mod session;
 
+#[doc(hidden)]
+pub use relay::MqttRelay;
 pub use session::{
     Accepted, Action, Admission, AuthStep, CloseReason, Denied, Fault, Inbound, Login, MqttConfig,
     Outbound, Outgoing, OwnedPublish, Permission, Rate, Reasons, SCRAM_SHA_256, ScramCredentials,
     ScramError, ScramExchange, ScramFirst, Secret, Sink, Traffic,
 };
 #[doc(hidden)]
-pub use session::{CompactInbound, CompactOutbound};
+pub use session::{CompactInbound, CompactOutbound, Parameters, SuspendedState};

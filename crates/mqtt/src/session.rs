@@ -21,6 +21,7 @@ mod fault;
 mod inbound;
 mod outbound;
 mod rate;
+mod resume;
 mod scram;
 mod traffic;
 
@@ -33,5 +34,6 @@ pub use fault::Fault;
 pub use inbound::{CompactInbound, Inbound};
 pub use outbound::{CompactOutbound, Outbound, Reasons};
 pub use rate::Rate;
+pub use resume::{Parameters, SuspendedState};
 pub use scram::{SCRAM_SHA_256, ScramCredentials, ScramError, ScramExchange, ScramFirst};
 pub use traffic::Traffic;

@@ -98,7 +98,7 @@ pub use peek::{Holder, PeekedEntry, QueueHead, QueueSlice};
 pub use reroute::{MoveError, ReplayTarget};
 pub use resume::{batch_split_fact, is_resume_fact};
 pub use rules::{ShardRules, Stamp, Stamps};
-pub use session::{Permitted, SessionClient};
+pub use session::{Permitted, ResumedSessionClient, SessionClient};
 pub use session::{
     RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionStats, SessionSummary,
     SharedStrategy,

@@ -12,7 +12,7 @@ use super::decode::{
 };
 use super::header::{FixedHeader, PacketType, fixed_header};
 use super::packet::Version;
-use super::property::{Place, Properties};
+use super::property::{Place, Properties, Property};
 use super::publish::Qos;
 use super::text::check_text;
 use super::topic::TopicName;
@@ -40,6 +40,13 @@ pub struct Connect<'a> {
     pub user_name: Option<&'a [u8]>,
     /// The password. Before 5.0 it requires a user name (MQTT 3.1.1 MQTT-3.1.2-22).
     pub password: Option<&'a [u8]>,
+}
+
+impl Connect<'_> {
+    /// Whether the client resends a refused publish.
+    pub(crate) fn repeats_refused(&self) -> bool {
+        !self.version.is_5() || (self.properties.iter()).any(|one| one == Property::REPEATS_REFUSED)
+    }
 }
 
 /// The will message, which is published if the connection closes abnormally.

@@ -27,6 +27,15 @@ pub trait Sink {
         self.action(Action::Publish(Box::new(OwnedPublish::of(publish))));
     }
 
+    /// Handles a PUBLISH that does not reach the core, with its answer if it gets one. Each PUBLISH
+    /// that does not end the connection is passed either to this method or to [`Sink::publish`].
+    #[doc(hidden)]
+    fn discard(&mut self, _reason: ReasonCode, answer: Option<Outgoing>) {
+        if let Some(answer) = answer {
+            self.action(Action::Send(answer));
+        }
+    }
+
     /// Whether the client may publish to the topic. Called once for each incoming message, and for
     /// the will when the connection is accepted.
     fn may_publish(&mut self, _topic: &[u8]) -> bool {

@@ -22,6 +22,7 @@ mod packet;
 mod precheck;
 mod publish;
 mod resource_alarm;
+mod resume;
 mod throttle;
 
 use std::sync::Arc;

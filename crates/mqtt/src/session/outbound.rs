@@ -12,6 +12,7 @@ mod aliases;
 mod compact;
 mod reasons;
 mod response;
+mod resume;
 mod template;
 
 use std::collections::VecDeque;
@@ -583,17 +584,7 @@ impl Outbound {
     #[cold]
     fn withhold(&mut self, copy: &Copy<'_>) {
         self.credit += copy.credit_bytes();
-        let packet_id = copy.packet_id;
-        match copy.qos {
-            0 => {}
-            1 => self
-                .requests
-                .push(SessionRequest::Acknowledge { packet_id }),
-            _ => self.requests.push(SessionRequest::Received {
-                packet_id,
-                is_refused: true,
-            }),
-        }
+        (self.requests).extend(acknowledgement_of_withheld(copy.packet_id, copy.qos));
     }
 
     #[inline]
@@ -667,6 +658,18 @@ impl Outbound {
                 self.credit += copy.borrowed(ConnectionId(0), after).credit_bytes();
             }
         }
+    }
+}
+
+/// The request that settles a delivery which is not sent.
+fn acknowledgement_of_withheld(packet_id: u16, qos: u8) -> Option<SessionRequest> {
+    match qos {
+        0 => None,
+        1 => Some(SessionRequest::Acknowledge { packet_id }),
+        _ => Some(SessionRequest::Received {
+            packet_id,
+            is_refused: true,
+        }),
     }
 }
 

@@ -13,6 +13,7 @@ mod client;
 mod codec_sequences;
 mod connecting;
 mod corpus;
+mod failover;
 mod mosquitto_db;
 mod operations;
 mod properties;

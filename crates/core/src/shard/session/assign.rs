@@ -188,6 +188,8 @@ impl Shard {
         // subscription's queue before it is sent.
         let may_come_again =
             is_durable && DeliveryFlags::from_sequence(loan.entry.sequence).qos == 1;
+        let held = queue.filter(|_| self.queues.is_replicated);
+        let held = held.map_or(0, |queue| queue.moved.commit_index_for_transient());
         let marked = match due.filter(|_| may_come_again) {
             Some(below) => self.journal_and_apply(
                 cx,
@@ -218,7 +220,9 @@ impl Shard {
         if is_droppable_qos0(&item, false) {
             (self.sessions.qos0).add(queue, item.sequence, item.extent.total_bytes);
         }
-        queue.moved.wait_for_queue_move_commit(false, marked);
+        queue
+            .moved
+            .wait_for_queue_move_commit(false, marked.max(held));
         queue.advance_sequence_past(item.sequence);
         queue.counters.entered += 1;
         queue.index.insert(item, loan.content, u64::MAX);

@@ -240,7 +240,7 @@ impl Queues {
             // A message that the client may have seen keeps its packet identifier.
             let waits = session.is_in_flight_limit_reached(client)
                 || queue.index.is_exempt_from_expiry(head)
-                || session.in_flight.has_entry_after(head.sequence);
+                || session.in_flight.has_message_after(head.sequence);
             return Some(if waits {
                 SessionStopReason::End
             } else {
@@ -270,7 +270,9 @@ impl Queues {
                     .next_watermark_to_journal(head.sequence)
                     .filter(|_| is_due);
                 due.map(|_| {
-                    SessionStopReason::Mark(end_of_deliverable_sequences(queue, client, credit))
+                    let end =
+                        end_of_deliverable_sequences(queue, client, credit, self.is_replicated);
+                    SessionStopReason::Mark(end)
                 })
             }
             MessageLoadState::OnDisk => Some(SessionStopReason::Fetch { waits: true }),
@@ -375,10 +377,14 @@ pub(super) fn seconds_until_expiry(expires_at: u64, now: u64) -> u32 {
 
 /// Returns the sequence after the last entry that can be delivered now, so that one journal record
 /// marks exactly those entries as delivered.
+///
+/// A new leader takes a marked entry for the message that a connected client holds under its packet
+/// identifier. So a replicated shard marks no entry whose identifier belongs to another message.
 fn end_of_deliverable_sequences(
     queue: &Queue,
     link: &SessionConnection,
     mut credit: i64,
+    is_replicated: bool,
 ) -> Sequence {
     let session = queue.role.session();
     let out = session.map_or(0, |session| session.in_flight.len());
@@ -392,7 +398,9 @@ fn end_of_deliverable_sequences(
     {
         let needs_room = DeliveryFlags::from_sequence(item.sequence).qos > 0;
         let is_full = room == 0 || bytes_out >= u64::from(link.bytes_max);
-        if credit <= 0 || needs_room && is_full {
+        let is_taken =
+            || session.is_some_and(|one| one.in_flight.is_packet_id_in_use(item.sequence));
+        if credit <= 0 || needs_room && (is_full || is_replicated && is_taken()) {
             break;
         }
         if needs_room {

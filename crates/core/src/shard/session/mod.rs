@@ -15,9 +15,11 @@ mod manage;
 mod open;
 mod overtake;
 mod patterns;
+mod progress;
 mod publish;
 mod qos0;
 mod restrict;
+mod resume;
 mod retain;
 mod settle;
 mod share;
@@ -46,6 +48,7 @@ pub(super) use bridge::{Subscribers, with_mqtt_metadata};
 pub use manage::{RetainedSlice, RetainedView, SessionSummary};
 pub(super) use publish::message_with_amqp_fields;
 pub use restrict::{Permitted, SessionClient};
+pub use resume::ResumedSessionClient;
 pub use system::SessionStats;
 
 pub use menzil_model::mqtt::SessionLimit;
@@ -138,6 +141,8 @@ pub(super) struct Sessions {
     pub(super) qos0: qos0::Qos0Backlogs,
     /// The slot of the session whose client last connected, subscribed or left.
     last_changed: Option<SlotIndex>,
+    /// The resumed connections whose entry nodes have yet to send some input again.
+    resent: Map<ConnectionId, progress::ResentInput>,
 }
 
 impl Shard {
@@ -249,7 +254,8 @@ impl Sessions {
             assert_eq!(self.clients.get(&session.client_id), Some(id));
             let out = &session.in_flight;
             out.check_invariants(|sequence| queue.index.is_unacked(sequence));
-            assert_eq!(out.len() as u64, queue.index.unsettled_count());
+            let messages = out.iter().filter(|one| !one.is_reservation()).count();
+            assert_eq!(messages as u64, queue.index.unsettled_count());
             let all = session.subscriptions.iter();
             subscriptions += all
                 .filter(|(filter, one)| {

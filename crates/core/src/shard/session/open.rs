@@ -67,6 +67,21 @@ impl Shard {
         };
         self.compact_previous_session(at.1);
         self.set_session_topic_rules(cx, at, open.rights.clone(), true);
+        self.attach_connection(at, connection, (open.receive_max, open.repeats_refused));
+        let output = SessionOutput::Opened {
+            session_present: present.is_some(),
+        };
+        cx.send_to_mqtt_client(connection, after.max(self.sessions.ended_index), output);
+        self.start_session_deliveries(at.0);
+    }
+
+    /// Makes an open connection that of the session's client.
+    pub(super) fn attach_connection(
+        &mut self,
+        at: (QueueId, SlotIndex),
+        connection: ConnectionId,
+        (receive_max, repeats_refused): (u16, bool),
+    ) {
         let Some(slot) = self.clients.connections.slot_of(&connection) else {
             return;
         };
@@ -79,23 +94,25 @@ impl Shard {
             session.connection = Some(SessionConnection {
                 connection,
                 slot,
-                receive_max: open.receive_max.max(1),
+                receive_max: receive_max.max(1),
                 bytes_max,
-                repeats_refused: open.repeats_refused,
+                repeats_refused,
             });
         }
-        let output = SessionOutput::Opened {
-            session_present: present.is_some(),
-        };
-        cx.send_to_mqtt_client(connection, after.max(self.sessions.ended_index), output);
+    }
+
+    pub(super) fn start_session_deliveries(&mut self, id: QueueId) {
         self.sessions
-            .handle_shared_member_connect(&mut self.queues, at.0);
-        self.queues.schedule_queue(at.0);
-        self.queues.reset_queue_timer(at.0);
+            .handle_shared_member_connect(&mut self.queues, id);
+        self.queues.schedule_queue(id);
+        self.queues.reset_queue_timer(id);
     }
 
     /// Closes the session's connection in favour of a new one. With `ends`, also ends the session.
     fn take_over_session(&mut self, cx: &mut Context<'_>, id: QueueId, ends: bool) {
+        if let Some(client) = self.pending_owner_of(id) {
+            self.abandon_pending_client(cx, client);
+        }
         let queue = self.queues.by_id.get(&id);
         let link = queue.and_then(|queue| queue.role.session()?.connection);
         if let Some(link) = link {
@@ -116,17 +133,7 @@ impl Shard {
         open: &SessionOpen,
     ) -> ((QueueId, SlotIndex), u64) {
         let state = self.settings.sessions.initial_session_state(open);
-        if let Some(queue) = self.queues.by_id.get_by_slot_mut(at.1, at.0) {
-            // Checkpoints do not record which queued messages predate a loss of permission
-            // (`revoked_below`), so assume that any of them may.
-            let end = queue.sequence_for_new_message(0, 0, 0);
-            let session = queue.role.session_mut();
-            if let Some(session) =
-                session.filter(|one| one.subscriptions.has_suspended_subscription())
-            {
-                session.revoked_below = end;
-            }
-        }
+        self.queues.suspect_queued_messages(at);
         (at, self.journal_session_state(cx, at, state))
     }
 
@@ -187,6 +194,7 @@ impl Shard {
         };
         let is_interrupted = self.clients.is_closed_by_broker(connection);
         self.drop_connection(cx, connection);
+        self.sessions.resent.remove(&connection);
         let now = cx.now;
         let expiry_max = self.settings.sessions.expiry_max;
         let Some(session) = self.queues.session_mut(at) else {
@@ -202,7 +210,7 @@ impl Shard {
         }
         state.will.take_if(|_| !with_will);
         if let Some(queue) = self.queues.by_id.get_by_slot_mut(at.1, at.0) {
-            for one in out {
+            for one in out.iter().filter(|one| !one.is_reservation()) {
                 queue.requeue(one.sequence);
             }
             queue.index.compact_requeued_entries();
@@ -334,6 +342,22 @@ impl Shard {
         }
         self.handle_shared_member_disconnect(cx, id);
         self.queues.reset_queue_timer(id);
+    }
+}
+
+impl Queues {
+    /// Checkpoints do not record which queued messages predate a loss of permission
+    /// (`revoked_below`), so a session that is resumed assumes that any of them may.
+    pub(super) fn suspect_queued_messages(&mut self, (id, slot): (QueueId, SlotIndex)) {
+        let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
+            return;
+        };
+        let end = queue.sequence_for_new_message(0, 0, 0);
+        let session = queue.role.session_mut();
+        if let Some(session) = session.filter(|one| one.subscriptions.has_suspended_subscription())
+        {
+            session.revoked_below = end;
+        }
     }
 }
 

@@ -49,6 +49,12 @@ impl Shard {
         {
             return;
         }
+        // In a cluster, redeliveries go first: a new leader must be able to tell from a packet
+        // identifier which message a connected client holds.
+        let head = queue.index.head().filter(|_| self.queues.is_replicated);
+        if head.is_some_and(|head| queue.index.is_exempt_from_expiry(head)) {
+            return;
+        }
         let groups = session.subscriptions.shared_subscription_filters();
         let groups = groups.filter_map(|filter| {
             self.sessions.shared_queue_for_early_send(

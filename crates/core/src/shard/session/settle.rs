@@ -65,7 +65,7 @@ impl Shard {
             }
             return;
         };
-        let sequence = one.sequence;
+        let (sequence, is_reservation) = (one.sequence, one.is_reservation());
         if DeliveryFlags::from_sequence(sequence).qos != 2 {
             self.disconnect_for_wrong_ack(cx, connection);
             return;
@@ -78,7 +78,7 @@ impl Shard {
         }
         // A transient session needs no journal record: the flag on its in-flight entry is
         // sufficient.
-        let after = if was_released || !self.queues.is_session_durable(at) {
+        let after = if was_released || !self.queues.is_session_durable(at) || is_reservation {
             0
         } else {
             let fact = Fact::Session {
@@ -139,7 +139,11 @@ impl Queues {
     }
 
     /// Removes an acknowledged entry from a session's queue.
-    fn settle_in_session(&mut self, (id, slot): (QueueId, SlotIndex), sequence: Sequence) {
+    pub(super) fn settle_in_session(
+        &mut self,
+        (id, slot): (QueueId, SlotIndex),
+        sequence: Sequence,
+    ) {
         let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
             return;
         };

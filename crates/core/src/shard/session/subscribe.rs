@@ -7,12 +7,10 @@ use menzil_model::fact::{SessionChange, Subscription};
 use menzil_model::{ConnectionId, Fact, QueueId};
 
 use super::super::Shard;
+use super::progress::QUOTA_EXCEEDED;
 use crate::api::Context;
 use crate::memory::SlotIndex;
 use crate::mqtt::{Filter, Options, SessionOutput, SharedSubscriptions, split_shared_filter};
-
-/// Quota exceeded (MQTT 5.0 §3.9.3).
-const QUOTA_EXCEEDED: u8 = 0x97;
 
 /// The most shared subscriptions per session. Each is checked whenever the client can accept more.
 const SHARED_SUBSCRIPTIONS_MAX: usize = 256;
@@ -55,6 +53,7 @@ impl Shard {
         (packet_id, id): (u16, u32),
         filters: Vec<Filter>,
     ) {
+        let is_repeated = self.count_subscription_request(connection);
         let to_create_max = self.room_for_queues();
         let Some(session) = self.queues.session(at) else {
             return;
@@ -101,11 +100,11 @@ impl Shard {
             room -= usize::from(is_new);
             codes.push(options.qos());
             let handling = options.retain_handling();
-            if handling == 0 || handling == 1 && is_new {
-                wanted.extend(
-                    self.sessions
-                        .retained_delivery_start_record(at.0, &filter, options),
-                );
+            if handling == 0 || handling == 1 && (is_new || is_repeated) {
+                // A durable session still has the retained messages of the first execution.
+                let start =
+                    || (self.sessions).retained_delivery_start_record(at.0, &filter, options);
+                wanted.extend((is_new || !(is_repeated && is_kept)).then(start).flatten());
                 of_system.extend(filter.starts_with(b"$SYS/").then(|| filter.clone()));
             }
             let subscription = Subscription {
@@ -143,6 +142,7 @@ impl Shard {
         packet_id: u16,
         filters: Vec<Bytes>,
     ) {
+        let is_repeated = self.count_subscription_request(connection);
         let Some(session) = self.queues.session(at) else {
             return;
         };
@@ -152,7 +152,7 @@ impl Shard {
             subscribed.is_some_and(|one| one.options != Options::WITHDRAWN)
         };
         let were_there = (filters.into_iter())
-            .map(|filter| is_there(&filter) && gone.insert(filter))
+            .map(|filter| is_there(&filter) && gone.insert(filter) || is_repeated)
             .collect();
         let fact = |filter| Fact::Session {
             session: at.0,

@@ -38,8 +38,14 @@ impl TopicAliases {
         Ok(topic.as_bytes())
     }
 
+    /// Returns each alias that is set, with its topic.
+    pub(super) fn mappings(&self) -> Vec<(u16, Box<[u8]>)> {
+        let all = (0..=u16::MAX).zip(self.topics.iter().cloned());
+        all.filter(|(_, topic)| !topic.is_empty()).collect()
+    }
+
     /// Maps the alias to the topic.
-    fn set(&mut self, alias: u16, topic: &[u8], max: u16) -> Result<(), Fault> {
+    pub(super) fn set(&mut self, alias: u16, topic: &[u8], max: u16) -> Result<(), Fault> {
         check(alias, max)?;
         let at = usize::from(alias);
         if self.topics.len() <= at {

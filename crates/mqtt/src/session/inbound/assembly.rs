@@ -8,6 +8,8 @@ use crate::session::action::OwnedPublish;
 #[derive(Debug)]
 pub(super) struct Assembly {
     publish: OwnedPublish,
+    /// The packet up to its payload, as it was received.
+    head: Vec<u8>,
     /// Bytes that are still to come.
     missing: usize,
     /// The chunk that is being filled.
@@ -18,9 +20,14 @@ pub(super) struct Assembly {
 
 impl Assembly {
     /// Starts a message with a payload of `payload_bytes` bytes.
-    pub(super) fn new(publish: OwnedPublish, payload_bytes: usize, chunk_bytes: usize) -> Self {
+    pub(super) fn new(
+        (publish, head): (OwnedPublish, &[u8]),
+        payload_bytes: usize,
+        chunk_bytes: usize,
+    ) -> Self {
         Self {
             publish,
+            head: head.to_vec(),
             missing: payload_bytes,
             part: Vec::new(),
             chunk_bytes: chunk_bytes.max(1),
@@ -34,7 +41,7 @@ impl Assembly {
 
     /// Returns the memory used, including a fixed overhead.
     pub(super) fn memory_bytes(&self) -> u64 {
-        let head = self.publish.topic.len() + self.publish.properties.len();
+        let head = self.head.len() + self.publish.topic.len() + self.publish.properties.len();
         (OVERHEAD_BYTES + head + self.received) as u64
     }
 
@@ -75,6 +82,17 @@ impl Assembly {
 
     pub(super) fn is_complete(&self) -> bool {
         self.missing == 0
+    }
+
+    /// Returns the bytes of the packet that were received so far.
+    pub(super) fn into_input(self) -> Vec<u8> {
+        let mut input = self.head;
+        input.reserve(self.received);
+        for part in self.publish.payload {
+            input.extend_from_slice(&part);
+        }
+        input.extend_from_slice(&self.part);
+        input
     }
 
     /// Returns the complete message.

@@ -10,11 +10,11 @@ use crate::session::fault::Fault;
 /// A connection's authentication method and progress.
 #[derive(Debug)]
 pub(super) struct Authentication {
-    method: Bytes,
+    pub(super) method: Bytes,
     /// The number of the next step.
     round: u32,
     /// The client has a challenge to answer.
-    is_challenged: bool,
+    pub(super) is_challenged: bool,
 }
 
 impl Authentication {

@@ -21,12 +21,12 @@ use crate::session::fault::Fault;
 /// The parameters of CONNECT, stored until authentication completes.
 #[derive(Debug)]
 pub(super) struct PendingConnect {
-    open: SessionOpen,
+    pub(super) open: SessionOpen,
     /// CONNACK's properties so far.
     properties: PropertyList,
-    topic_alias_max: u16,
-    explains: bool,
-    keep_alive_s: u16,
+    pub(super) topic_alias_max: u16,
+    pub(super) explains: bool,
+    pub(super) keep_alive_s: u16,
     /// The user name, repeated in each authentication step.
     user: Option<Bytes>,
     password: Option<Secret>,
@@ -191,8 +191,7 @@ impl Inbound {
         let copy = |bytes: Option<&[u8]>| bytes.map(Bytes::copy_from_slice);
         PendingConnect {
             open: SessionOpen {
-                repeats_refused: !connect.version.is_5()
-                    || requested.iter().any(|one| one == Property::REPEATS_REFUSED),
+                repeats_refused: connect.repeats_refused(),
                 client_id: self.client_id.clone(),
                 user: Name::empty(),
                 clean_start: connect.clean_start,

@@ -141,7 +141,8 @@ impl Inbound {
             payload: Vec::new(),
         };
         let chunk_bytes = self.config.chunk_bytes;
-        let assembly = Assembly::new(message, start.payload_bytes, chunk_bytes);
+        let head = input.get(..head_bytes).unwrap_or_default();
+        let assembly = Assembly::new((message, head), start.payload_bytes, chunk_bytes);
         self.assembly = Some(Box::new(assembly));
         Ok(head_bytes)
     }
@@ -192,18 +193,18 @@ impl Inbound {
             // loop.
             ReasonCode::Success
         } else {
-            if self.config.denied_before_5 == Denied::Close {
-                self.close_denied(out);
+            match self.config.denied_before_5 {
+                Denied::Close => self.close_denied(out),
+                Denied::Silent => out.discard(ReasonCode::NotAuthorized, None),
             }
             return;
         };
-        if qos > 0 {
-            out.action(Action::Send(Outgoing::Refused {
-                packet_id,
-                qos,
-                reason,
-            }));
-        }
+        let answer = Outgoing::Refused {
+            packet_id,
+            qos,
+            reason,
+        };
+        out.discard(reason, (qos > 0).then_some(answer));
     }
 }
 
@@ -241,11 +242,12 @@ fn refuse_format(packet_id: u16, qos: u8, out: &mut dyn Sink) -> Result<(), Faul
         let text = "PUBLISH: the payload is not UTF-8 [§3.3.2.3.2]";
         return Err(Fault::new(reason, text));
     }
-    out.action(Action::Send(Outgoing::Refused {
+    let answer = Outgoing::Refused {
         packet_id,
         qos,
         reason,
-    }));
+    };
+    out.discard(reason, Some(answer));
     Ok(())
 }
 

@@ -33,6 +33,16 @@ impl Throttle {
         self.until_ms.is_some()
     }
 
+    /// See [`Rate::debt_ns`].
+    pub(super) fn debts_ns(&self, now_ms: u64) -> [u64; 2] {
+        [self.publishes.debt_ns(now_ms), self.bytes.debt_ns(now_ms)]
+    }
+
+    pub(super) fn set_debts_ns(&mut self, now_ms: u64, [publishes, bytes]: [u64; 2]) {
+        self.publishes.set_debt_ns(now_ms, publishes);
+        self.bytes.set_debt_ns(now_ms, bytes);
+    }
+
     /// Charges processed input to the rate limits.
     pub(super) fn count(&mut self, now_ms: u64, is_publish: bool, bytes: usize) {
         self.publishes.take(now_ms, is_publish.into());

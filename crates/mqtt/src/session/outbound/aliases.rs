@@ -4,7 +4,7 @@
 #[derive(Debug)]
 pub(super) struct Aliases {
     /// The lower of the client's and the server's alias limit; never 0.
-    max: u16,
+    pub(super) max: u16,
     /// Topic and alias, the most recently used last.
     used: Vec<(Box<[u8]>, u16)>,
 }

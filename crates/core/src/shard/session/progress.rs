@@ -1,0 +1,191 @@
+//! Executes the input of a resumable client, and counts it for the client's record (ADR 0037).
+//!
+//! Only such a client's publishes come here, so the others pay nothing for it.
+//!
+//! Invariant: a publish that the entry node may send again after a crash was delivered to nobody.
+//! With QoS 1 or 2, its deliveries wait until its progress is committed. With QoS 0 they wait only
+//! if the message is stored, and the new leader drops the others.
+
+use menzil_model::{ConnectionId, QueueId};
+
+use super::super::Shard;
+use super::super::queues::Queues;
+use super::Sessions;
+use crate::api::{ChannelKey, Delivering, DeliveryRun, Effect, Effects, Log};
+use crate::memory::SlotIndex;
+use crate::mqtt::{Copy, SessionOutput, TopicPublish, TopicRoute, Verdict};
+
+/// The input that a resumed client's entry node sends again, and that has not arrived yet.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct ResentInput {
+    /// As in [`crate::ClientInFlight::resent_publishes`].
+    pub(super) publishes: u64,
+    /// As in [`crate::ClientInFlight::repeated_requests`].
+    pub(super) requests: u64,
+}
+
+impl Shard {
+    /// As [`Shard::publish_topic`], for a client that has a record. The commit of the journal index
+    /// `after` must imply that of this batch. It is not used for QoS 0 without the retain flag.
+    #[doc(hidden)]
+    pub fn publish_topic_with_progress(
+        &mut self,
+        now: u64,
+        (connection, after): (ConnectionId, u64),
+        publish: &TopicPublish<'_>,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        let Some(at) = self.clients.session_of(connection) else {
+            return;
+        };
+        let is_resent = (self.sessions).take_resent(connection, |left| &mut left.publishes);
+        if publish.qos == 0 && !publish.retain {
+            self.queues.has_transient_messages = true;
+            if !is_resent || self.with_route(at, publish, Queues::stores_every_message) {
+                self.publish_topic(now, connection, publish, log, effects);
+            }
+            return self.clients.count_session_publish(connection, false, None);
+        }
+        self.with_route(at, publish, |queues, route| {
+            queues.hold_transient_deliveries(route, publish.qos, after);
+        });
+        let mut held = HeldEffects {
+            effects,
+            after,
+            verdict: Verdict::Accepted,
+        };
+        self.publish_topic(now, connection, publish, log, &mut held);
+        let code = match held.verdict {
+            Verdict::Accepted => None,
+            Verdict::NoMatch => Some(NO_MATCHING_SUBSCRIBERS),
+            Verdict::Full => Some(QUOTA_EXCEEDED),
+        };
+        self.clients.count_session_publish(connection, true, code);
+    }
+
+    /// Counts a PUBLISH of a client with a record that its protocol session has discarded with
+    /// that reason code. Its answer, if it gets one, must wait for the commit of this batch.
+    #[doc(hidden)]
+    pub fn count_discarded_publish(&mut self, connection: ConnectionId, code: u8) {
+        (self.sessions).take_resent(connection, |left| &mut left.publishes);
+        let code = Some(code).filter(|code| *code != 0);
+        self.clients.count_session_publish(connection, true, code);
+    }
+
+    /// Counts a SUBSCRIBE or UNSUBSCRIBE. Returns whether an earlier leader has executed it.
+    pub(super) fn count_subscription_request(&mut self, connection: ConnectionId) -> bool {
+        self.clients.count_session_request(connection);
+        (self.sessions).take_resent(connection, |left| &mut left.requests)
+    }
+
+    /// Uses the route that the publish is about to take.
+    fn with_route<T>(
+        &mut self,
+        at: (QueueId, SlotIndex),
+        publish: &TopicPublish<'_>,
+        work: impl FnOnce(&mut Queues, &TopicRoute) -> T,
+    ) -> T {
+        let route = self.cached_or_new_topic_route(at, publish);
+        let result = work(&mut self.queues, &route);
+        if let Some(session) = self.queues.session_mut(at) {
+            session.route = Some(route);
+        }
+        result
+    }
+}
+
+impl Sessions {
+    /// Counts down one of a connection's numbers of resent packets. Returns false if it is 0.
+    fn take_resent(
+        &mut self,
+        connection: ConnectionId,
+        which: impl FnOnce(&mut ResentInput) -> &mut u64,
+    ) -> bool {
+        let Some(resent) = self.resent.get_mut(&connection) else {
+            return false;
+        };
+        let left = which(resent);
+        let is_resent = *left > 0;
+        *left -= u64::from(is_resent);
+        if *resent == ResentInput::default() {
+            self.resent.remove(&connection);
+        }
+        is_resent
+    }
+}
+
+impl Queues {
+    /// Whether even a QoS 0 message on this route is written to the journal.
+    fn stores_every_message(&mut self, route: &TopicRoute) -> bool {
+        route.queues.iter().any(|id| {
+            let queue = self.by_id.get(id);
+            id.is_backlog() || queue.is_some_and(|queue| queue.settings.persists_all_messages())
+        })
+    }
+
+    /// Makes the recipients that get no durable entry deliver nothing before `after` is committed.
+    fn hold_transient_deliveries(&mut self, route: &TopicRoute, qos: u8, after: u64) {
+        for target in &route.sessions {
+            if let Some(queue) = self.by_id.get_by_slot_mut(target.slot, target.session)
+                && !(queue.is_durable() && qos.min(target.options.qos()) > 0)
+            {
+                queue.moved.wait_for_enqueue_commit(after);
+            }
+        }
+        for id in &route.queues {
+            if let Some(queue) = self.by_id.get_mut(id)
+                && !(queue.is_durable() && qos > 0)
+            {
+                queue.moved.wait_for_enqueue_commit(after);
+            }
+        }
+        for (id, slot) in &route.groups {
+            if let Some(queue) = self.by_id.get_by_slot_mut(*slot, *id) {
+                queue.moved.wait_for_enqueue_commit(after);
+            }
+        }
+    }
+}
+
+/// Makes the MQTT deliveries of one publish wait, including those that bypass the sessions' queues,
+/// and notes its result.
+struct HeldEffects<'a> {
+    effects: &'a mut dyn Effects,
+    after: u64,
+    verdict: Verdict,
+}
+
+impl Effects for HeldEffects<'_> {
+    fn effect(&mut self, effect: Effect) {
+        if let Effect::Session {
+            output: SessionOutput::Published { verdict, .. },
+            ..
+        } = effect
+        {
+            self.verdict = verdict;
+        }
+        self.effects.effect(effect);
+    }
+
+    fn deliver(&mut self, delivery: &Delivering<'_>) {
+        self.effects.deliver(delivery);
+    }
+
+    fn deliver_run(&mut self, run: &DeliveryRun<'_>) {
+        self.effects.deliver_run(run);
+    }
+
+    fn deliver_copy(&mut self, copy: &Copy<'_>) {
+        let after = copy.after.max(self.after);
+        self.effects.deliver_copy(&Copy { after, ..*copy });
+    }
+
+    fn confirm(&mut self, to: ChannelKey, after: u64, sequence: u64, accepted: bool) {
+        self.effects.confirm(to, after, sequence, accepted);
+    }
+}
+
+/// Reason codes of PUBACK and PUBREC (MQTT 5.0 §3.4.2.1).
+const NO_MATCHING_SUBSCRIBERS: u8 = 0x10;
+pub(super) const QUOTA_EXCEEDED: u8 = 0x97;

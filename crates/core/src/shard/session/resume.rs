@@ -1,0 +1,170 @@
+//! Attaches a client to its session after a crash of the leader, on the same connection (ADR 0037).
+//!
+//! Nothing that the client has in flight is sent again. A delivery whose entry has survived is in
+//! flight as before. For any other, the packet identifier is reserved until the client completes it.
+
+use std::sync::Arc;
+
+use menzil_model::{ConnectionId, Map, Name, QueueId};
+
+use super::super::Shard;
+use super::super::queues::Queues;
+use super::progress::ResentInput;
+use crate::api::resume::{ChannelProgress, ChannelState, ClientId, ClientState};
+use crate::api::{Context, Effects, Log};
+use crate::memory::SlotIndex;
+use crate::mqtt::{ClientInFlight, DeliveryFlags, HeldDelivery, TopicRights};
+
+/// No real counter gets this high, and adding to it cannot overflow.
+const COUNT_MAX: u64 = 1 << 62;
+
+/// A client whose login the new leader has verified.
+#[derive(Clone, Debug)]
+pub struct ResumedSessionClient<'a> {
+    /// The client identifier.
+    pub client_id: &'a [u8],
+    /// As in [`crate::SessionOpen::user`].
+    pub user: Name,
+    /// As in [`crate::SessionOpen::rights`].
+    pub rights: Option<Arc<TopicRights>>,
+    /// What the client's entry node knows.
+    pub in_flight: &'a ClientInFlight,
+}
+
+impl Shard {
+    /// Continues a pending MQTT client on a new connection, without CONNACK. It has no delivery
+    /// credit until a [`crate::Command::Drained`] gives it some, so review its permissions first.
+    ///
+    /// # Errors
+    /// The reason, if nothing was changed because the client has no pending session.
+    #[doc(hidden)]
+    pub fn resume_session_client(
+        &mut self,
+        now: u64,
+        (connection, client): (ConnectionId, ClientId),
+        resumed: ResumedSessionClient<'_>,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) -> Result<(), &'static str> {
+        let cx = &mut Context { now, log, effects };
+        let id = self.pending_session_of(client);
+        let at = id.and_then(|id| Some((id, self.queues.by_id.slot_of(&id)?)));
+        let at = at.ok_or("the session has ended, or another connection has taken it over")?;
+        let session = self.queues.session(at);
+        if !session
+            .is_some_and(|one| one.client_id == resumed.client_id && one.user == resumed.user)
+        {
+            return Err("the session belongs to another user");
+        }
+        let in_flight = resumed.in_flight;
+        if in_flight.publishes.max(in_flight.requests) >= COUNT_MAX {
+            return Err("the connection's state is invalid");
+        }
+        (self.clients).open_connection(&self.settings, connection, resumed.user, false);
+        if let Some(open) = self.clients.connections.get_mut(&connection) {
+            open.credit = 0;
+        }
+        self.adopt_record(cx, connection, client, &counts_of(in_flight));
+        let resent = ResentInput {
+            publishes: in_flight.resent_publishes,
+            requests: in_flight.repeated_requests,
+        };
+        if resent != ResentInput::default() {
+            self.sessions.resent.insert(connection, resent);
+        }
+        self.queues.suspect_queued_messages(at);
+        self.queues.restore_in_flight(at, in_flight);
+        let limits = (in_flight.receive_max, in_flight.repeats_refused);
+        // Shared subscriptions that the rules deny must leave the client its messages in flight.
+        self.attach_connection(at, connection, limits);
+        self.set_session_topic_rules(cx, at, resumed.rights, true);
+        self.start_session_deliveries(at.0);
+        self.delete_unclaimed_queues(cx);
+        self.process_pending_work(cx);
+        Ok(())
+    }
+
+    /// What a connection's client has in flight once it has received all output so far. The counts
+    /// are 0, as in a new record.
+    #[doc(hidden)]
+    pub fn describe_session_client(&self, connection: ConnectionId) -> Option<ClientInFlight> {
+        let (id, slot) = self.clients.session_of(connection)?;
+        let queue = self.queues.by_id.get_by_slot(slot, id)?;
+        let session = queue.role.session()?;
+        let client = session.connection?;
+        Some(ClientInFlight {
+            receive_max: client.receive_max,
+            repeats_refused: client.repeats_refused,
+            deliveries: session.in_flight.iter().map(|one| one.as_held()).collect(),
+            has_earlier_releases: (session.released.iter()).all(|one| queue.index.is_unacked(*one)),
+            received: session.received.keys().copied().collect(),
+            ..ClientInFlight::default()
+        })
+    }
+}
+
+impl Queues {
+    /// Makes the in-flight state of an offline session agree with its client's.
+    fn restore_in_flight(&mut self, at: (QueueId, SlotIndex), client: &ClientInFlight) {
+        let Some(queue) = self.by_id.get_by_slot_mut(at.1, at.0) else {
+            return;
+        };
+        let (Some(session), index) = (queue.role.session_mut(), &mut queue.index) else {
+            return;
+        };
+        for packet_id in &client.received {
+            session.received.entry(*packet_id).or_insert(0);
+        }
+        let held = client.deliveries.iter().map(|one| (one.packet_id, *one));
+        let mut held: Map<u16, HeldDelivery> = held.collect();
+        // Durable entries are delivered in order, and only after the journal has marked them.
+        let sent: Vec<_> = (index.ready_items())
+            .filter(|item| DeliveryFlags::from_sequence(item.sequence).qos > 0)
+            .take_while(|item| index.is_exempt_from_expiry(item))
+            .collect();
+        let mut completed = Vec::new();
+        for item in sent {
+            let (sequence, is_released) =
+                (item.sequence, session.released.contains(&item.sequence));
+            let packet_id = session.in_flight.packet_id_of(sequence);
+            let is_held = held.get(&packet_id).is_some_and(|one| {
+                one.qos == DeliveryFlags::from_sequence(sequence).qos
+                    && (is_released || !one.is_released)
+            });
+            let is_complete = is_released && client.has_earlier_releases;
+            if !(is_held || is_complete) || index.take_for_delivery(sequence).is_none() {
+                continue;
+            }
+            if is_held {
+                held.remove(&packet_id);
+                (session.in_flight).record_sent(sequence, item.extent.total_bytes, is_released);
+            } else {
+                session.released.remove(&sequence);
+                completed.push(sequence);
+            }
+        }
+        for one in held.into_values() {
+            session.in_flight.reserve_packet_id(one);
+        }
+        for sequence in completed {
+            self.settle_in_session(at, sequence);
+        }
+    }
+}
+
+/// The counts from which the client's record continues. The entry node has answered all executed
+/// publishes, so it needs none of their outcomes.
+fn counts_of(in_flight: &ClientInFlight) -> ClientState {
+    let progress = ChannelProgress {
+        publishes: in_flight.publishes,
+        requests: in_flight.requests,
+        ..ChannelProgress::default()
+    };
+    ClientState {
+        openings: 0,
+        channels: vec![ChannelState {
+            progress,
+            ..ChannelState::default()
+        }],
+    }
+}

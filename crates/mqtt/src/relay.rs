@@ -1,0 +1,438 @@
+//! Follows a tunnelled connection on its entry node, so that it can continue on another leader
+//! (ADR 0037).
+//!
+//! Input is passed on at once, except while the connection waits for a leader. It is then only
+//! buffered, so no leader has seen it, and acknowledgements that arrive during an election still
+//! settle their messages afterwards.
+
+mod deliveries;
+mod input;
+mod packet;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use menzil_core::ClientInFlight;
+use menzil_core::resume::{Progress, Relay, RelayOutput};
+
+use self::deliveries::Deliveries;
+use self::input::KeptInput;
+use self::packet::RawPacket;
+use crate::codec::{
+    Decoded, Packet, PacketType, Peer, PropertyId, Rules, TextPolicy, Version, decode,
+    decode_connect, fixed_header,
+};
+use crate::session::{MqttConfig, Parameters, SuspendedState};
+
+/// The [`Relay`] of MQTT.
+#[derive(Debug)]
+pub struct MqttRelay {
+    config: Arc<MqttConfig>,
+    phase: Phase,
+    version: Version,
+    keep_alive_s: u16,
+    receive_max: u16,
+    repeats_refused: bool,
+    is_authenticating: bool,
+    /// Why the connection cannot be resumed. Input is then only passed on.
+    obstacle: Option<&'static str>,
+    /// The client's incomplete packet, and during a wait its later input.
+    unread: Vec<u8>,
+    /// How much of `unread` the leader has.
+    forwarded_bytes: usize,
+    /// During a wait: how much of `unread` was searched for PINGREQ.
+    searched_bytes: Option<usize>,
+    /// The leader's incomplete packet.
+    partial_output: Vec<u8>,
+    input: KeptInput,
+    deliveries: Deliveries,
+    /// The PINGREQ packets that the leader has yet to answer.
+    pings_at_leader: u64,
+    /// How many of the leader's next PINGRESP packets the relay has already sent.
+    pings_answered: u64,
+    shrink_at_ms: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Connecting,
+    Open,
+    /// The leader has refused the client.
+    Refused,
+    /// The leader has sent DISCONNECT.
+    Disconnected,
+}
+
+impl MqttRelay {
+    /// Creates the relay of a client whose first input is CONNECT.
+    pub fn new(config: Arc<MqttConfig>) -> Self {
+        Self {
+            config,
+            phase: Phase::Connecting,
+            version: Version::V3_1_1,
+            keep_alive_s: 0,
+            receive_max: u16::MAX,
+            repeats_refused: false,
+            is_authenticating: false,
+            obstacle: None,
+            unread: Vec::new(),
+            forwarded_bytes: 0,
+            searched_bytes: None,
+            partial_output: Vec::new(),
+            input: KeptInput::default(),
+            deliveries: Deliveries::default(),
+            pings_at_leader: 0,
+            pings_answered: 0,
+            shrink_at_ms: None,
+        }
+    }
+
+    /// Creates the relay of a client whose own node was the leader until now. `in_flight` is from
+    /// the shard at the time of its export, and the client gets all output up to then.
+    pub fn after_move(
+        config: Arc<MqttConfig>,
+        (parameters, state): (&Parameters, &SuspendedState),
+        mut in_flight: ClientInFlight,
+    ) -> Self {
+        let is_withheld = |packet_id| state.withheld.iter().any(|(id, _)| *id == packet_id);
+        (in_flight.deliveries).retain(|one| !is_withheld(one.packet_id));
+        Self {
+            phase: Phase::Open,
+            version: parameters.version,
+            keep_alive_s: parameters.keep_alive_s,
+            receive_max: in_flight.receive_max,
+            repeats_refused: in_flight.repeats_refused,
+            deliveries: Deliveries::of(&in_flight),
+            input: KeptInput::after_move(&state.aliases, &in_flight),
+            ..Self::new(config)
+        }
+    }
+
+    /// Passes on `unread` and then `bytes`, and takes note of the whole packets.
+    fn forward(&mut self, bytes: &[u8], out: &mut RelayOutput) {
+        let mut unread = std::mem::take(&mut self.unread);
+        let unsent = unread.get(self.forwarded_bytes..).unwrap_or_default();
+        out.to_leader.extend_from_slice(unsent);
+        out.to_leader.extend_from_slice(bytes);
+        if self.obstacle.is_none() {
+            for_each_packet(&mut unread, bytes, |packet| self.on_client_packet(&packet));
+            let max = self
+                .config
+                .packet_bytes_max
+                .max(self.config.connect_bytes_max) as usize;
+            if !fixed_header(&unread)
+                .is_ok_and(|one| one.is_none_or(|one| one.packet_bytes() <= max))
+            {
+                self.give_up(INVALID_PACKET);
+            }
+        }
+        if self.obstacle.is_none() {
+            self.unread = unread;
+        }
+        self.forwarded_bytes = self.unread.len();
+    }
+
+    fn on_client_packet(&mut self, packet: &RawPacket<'_>) {
+        let Some(kind) = PacketType::of(packet.first).filter(|_| self.obstacle.is_none()) else {
+            return self.give_up(INVALID_PACKET);
+        };
+        match kind {
+            PacketType::Publish => match packet.publish_head() {
+                Some(head) => self.input.keep_publish(packet.bytes, &head, self.version),
+                None => self.give_up(INVALID_PACKET),
+            },
+            PacketType::PubAck => self.deliveries.on_puback(packet.packet_id()),
+            PacketType::PubRec => {
+                (self.deliveries).on_pubrec(packet.packet_id(), packet.is_refusal());
+            }
+            PacketType::PubComp => self.deliveries.on_pubcomp(packet.packet_id()),
+            PacketType::PubRel
+            | PacketType::Subscribe
+            | PacketType::Unsubscribe
+            | PacketType::Disconnect => self.input.keep_request(kind, packet),
+            PacketType::PingReq => self.pings_at_leader += 1,
+            PacketType::Auth => self.is_authenticating = true,
+            PacketType::Connect if self.phase == Phase::Connecting => self.on_connect(packet),
+            PacketType::Connect
+            | PacketType::ConnAck
+            | PacketType::SubAck
+            | PacketType::UnsubAck
+            | PacketType::PingResp => self.give_up(INVALID_PACKET),
+        }
+    }
+
+    fn on_connect(&mut self, packet: &RawPacket<'_>) {
+        let Ok(Decoded::Packet(connect, _)) = decode_connect(packet.bytes, &rules(Peer::Client))
+        else {
+            return self.give_up(INVALID_PACKET);
+        };
+        let receive_max = connect.properties.number(PropertyId::ReceiveMaximum);
+        self.version = connect.version;
+        self.keep_alive_s = connect.keep_alive_s;
+        self.receive_max = receive_max
+            .and_then(|max| max.try_into().ok())
+            .unwrap_or(u16::MAX);
+        self.repeats_refused = connect.repeats_refused();
+    }
+
+    /// Returns whether the client gets the packet.
+    fn on_leader_packet(&mut self, packet: &RawPacket<'_>) -> bool {
+        let (input, packet_id) = (&mut self.input, packet.packet_id());
+        let Some(kind) = PacketType::of(packet.first) else {
+            return true;
+        };
+        match kind {
+            PacketType::ConnAck => self.on_conn_ack(packet),
+            PacketType::Disconnect => self.phase = Phase::Disconnected,
+            PacketType::PingResp => {
+                self.pings_at_leader = self.pings_at_leader.saturating_sub(1);
+                let is_answered = self.pings_answered > 0;
+                self.pings_answered -= u64::from(is_answered);
+                return !is_answered;
+            }
+            _ if self.obstacle.is_some() => {}
+            PacketType::Publish => {
+                if let Some(head) = packet.publish_head() {
+                    self.deliveries.on_publish(&head);
+                }
+            }
+            PacketType::PubRel => self.deliveries.on_pubrel(packet_id),
+            PacketType::PubAck => input.on_publish_answered(packet_id, 1, false),
+            PacketType::PubRec => input.on_publish_answered(packet_id, 2, packet.is_refusal()),
+            PacketType::PubComp => input.on_request_answered(PacketType::PubRel, packet_id),
+            PacketType::SubAck => input.on_request_answered(PacketType::Subscribe, packet_id),
+            PacketType::UnsubAck => input.on_request_answered(PacketType::Unsubscribe, packet_id),
+            PacketType::Auth => self.is_authenticating = packet.body.first() != Some(&0),
+            PacketType::Connect
+            | PacketType::Subscribe
+            | PacketType::Unsubscribe
+            | PacketType::PingReq => {}
+        }
+        true
+    }
+
+    fn on_conn_ack(&mut self, packet: &RawPacket<'_>) {
+        let is_accepted = packet.body.get(1) == Some(&0);
+        self.phase = if is_accepted {
+            Phase::Open
+        } else {
+            Phase::Refused
+        };
+        self.is_authenticating = false;
+        // MQTT 3.1 has no Session Present flag.
+        if packet.body.first() == Some(&0) && self.version != Version::V3_1 {
+            self.deliveries.has_earlier_releases = true;
+        }
+        if let Ok(Decoded::Packet(Packet::ConnAck(ack), _)) =
+            decode(packet.bytes, self.version, &rules(Peer::Server))
+            && let Some(seconds) = ack.properties.number(PropertyId::ServerKeepAlive)
+        {
+            self.keep_alive_s = seconds.try_into().unwrap_or(u16::MAX);
+        }
+    }
+
+    /// During a wait, answers every PINGREQ that has no answer yet. The leader still gets them.
+    fn answer_pings(&mut self, out: &mut RelayOutput) {
+        let Some(searched) = self
+            .searched_bytes
+            .as_mut()
+            .filter(|_| self.phase == Phase::Open)
+        else {
+            return;
+        };
+        let mut count = self.pings_at_leader.saturating_sub(self.pings_answered);
+        while let Some(packet) = self.unread.get(*searched..).and_then(RawPacket::first_of) {
+            *searched += packet.bytes.len();
+            count += u64::from(PacketType::of(packet.first) == Some(PacketType::PingReq));
+        }
+        self.pings_answered += count;
+        for _ in 0..count {
+            out.to_client.extend([PacketType::PingResp.first_byte(), 0]);
+        }
+    }
+
+    /// Drops what is kept. The caller has passed on `unread`, or will.
+    #[cold]
+    fn give_up(&mut self, why: &'static str) {
+        self.obstacle.get_or_insert(why);
+        self.input = KeptInput::default();
+        self.deliveries = Deliveries::default();
+    }
+}
+
+impl Relay for MqttRelay {
+    fn on_client_input(&mut self, now_ms: u64, bytes: &[u8], out: &mut RelayOutput) {
+        self.shrink_at_ms.get_or_insert(now_ms + SHRINK_MS);
+        if self.searched_bytes.is_some() {
+            self.unread.extend_from_slice(bytes);
+            self.answer_pings(out);
+        } else {
+            self.forward(bytes, out);
+        }
+    }
+
+    fn on_leader_output(&mut self, now_ms: u64, bytes: &[u8], out: &mut RelayOutput) {
+        self.shrink_at_ms.get_or_insert(now_ms + SHRINK_MS);
+        out.to_client.reserve(bytes.len());
+        let mut partial = std::mem::take(&mut self.partial_output);
+        for_each_packet(&mut partial, bytes, |packet| {
+            if self.on_leader_packet(&packet) {
+                out.to_client.extend_from_slice(packet.bytes);
+            }
+        });
+        self.partial_output = partial;
+        // Only a client that acknowledges messages before it has them can exceed the limit.
+        if self.deliveries.len() > usize::from(self.config.in_flight_max) + HELD_EXCESS_MAX {
+            self.give_up("the client has too many messages in flight");
+        }
+    }
+
+    fn on_progress(&mut self, progress: &Progress) {
+        let Some(progress) = progress
+            .channels
+            .first()
+            .filter(|_| self.obstacle.is_none())
+        else {
+            return;
+        };
+        if !self
+            .input
+            .on_progress(progress, (self.version, &self.config))
+        {
+            self.give_up("the leader has counted more publishes than the client has sent");
+        } else if self.input.unanswered_count() > UNANSWERED_MAX {
+            self.give_up("the client has too many publishes in flight");
+        }
+    }
+
+    fn set_waiting(&mut self, _now_ms: u64, is_waiting: bool, out: &mut RelayOutput) {
+        if !is_waiting {
+            self.searched_bytes = None;
+            self.forward(&[], out);
+        } else if self.obstacle.is_none() {
+            self.searched_bytes.get_or_insert(0);
+            self.answer_pings(out);
+        }
+    }
+
+    fn resume(
+        &mut self,
+        now_ms: u64,
+        progress: &Progress,
+        out: &mut RelayOutput,
+    ) -> Result<Vec<u8>, String> {
+        self.on_progress(progress);
+        if let Some(why) = self.obstacle {
+            return Err(why.to_owned());
+        } else if self.phase != Phase::Open {
+            return Err("the leader was lost while the connection was not open".to_owned());
+        } else if self.is_authenticating {
+            return Err("the leader was lost during a re-authentication".to_owned());
+        }
+        self.set_waiting(now_ms, true, out);
+        self.pings_answered -= std::mem::take(&mut self.pings_at_leader);
+        self.partial_output = Vec::new();
+        self.forwarded_bytes = 0;
+        out.to_leader.clear();
+        let mut state = SuspendedState::default();
+        state.in_flight.receive_max = self.receive_max;
+        state.in_flight.repeats_refused = self.repeats_refused;
+        (self.deliveries).resume(&mut state.in_flight, &mut out.to_leader);
+        (self.input).resume((self.version, &self.config), &mut state, out)?;
+        self.set_waiting(now_ms, false, out);
+        Ok(state.encode())
+    }
+
+    fn stop_keeping(&mut self) {
+        self.give_up("the leader does not resume this connection");
+    }
+
+    fn silence_ms_max(&self) -> Option<u64> {
+        (self.keep_alive_s > 0).then(|| u64::from(self.keep_alive_s) * 1500)
+    }
+
+    fn wants_input(&self) -> bool {
+        // A packet of any allowed size can be completed.
+        let is_one_partial_packet = self.input.bytes() == 0 && self.searched_bytes.is_none();
+        self.input.bytes() + self.unread.len() < KEPT_BYTES_MAX || is_one_partial_packet
+    }
+
+    fn buffered_bytes(&self) -> usize {
+        self.input.bytes() + self.unread.len() + self.partial_output.len()
+    }
+
+    fn deadline_ms(&self) -> Option<u64> {
+        self.shrink_at_ms
+    }
+
+    fn on_timer(&mut self, now_ms: u64, _out: &mut RelayOutput) {
+        if self
+            .shrink_at_ms
+            .take_if(|at_ms| *at_ms <= now_ms)
+            .is_none()
+        {
+            return;
+        }
+        for buffer in [&mut self.unread, &mut self.partial_output] {
+            if buffer.is_empty() {
+                *buffer = Vec::new();
+            }
+        }
+        self.deliveries.shrink();
+        if !self.input.shrink() {
+            self.shrink_at_ms = Some(now_ms + SHRINK_MS);
+        }
+    }
+
+    fn is_closed(&self) -> bool {
+        matches!(self.phase, Phase::Refused | Phase::Disconnected)
+    }
+
+    fn is_open(&self) -> bool {
+        matches!(self.phase, Phase::Open | Phase::Disconnected)
+    }
+}
+
+/// Calls `each` for the whole packets of `partial` and `bytes`, and leaves the rest in `partial`.
+fn for_each_packet(partial: &mut Vec<u8>, bytes: &[u8], mut each: impl FnMut(RawPacket<'_>)) {
+    let is_buffered = !partial.is_empty();
+    if is_buffered {
+        partial.extend_from_slice(bytes);
+    }
+    let input = if is_buffered {
+        partial.as_slice()
+    } else {
+        bytes
+    };
+    let mut used = 0;
+    while let Some(packet) = input.get(used..).and_then(RawPacket::first_of) {
+        used += packet.bytes.len();
+        each(packet);
+    }
+    if is_buffered {
+        partial.drain(..used);
+    } else {
+        partial.extend_from_slice(bytes.get(used..).unwrap_or_default());
+    }
+}
+
+/// Rules that accept whatever the leader does.
+fn rules(peer: Peer) -> Rules {
+    Rules {
+        peer,
+        topic_levels_max: u16::MAX,
+        text: TextPolicy::Any,
+        ..Rules::default()
+    }
+}
+
+const INVALID_PACKET: &str = "the client has sent an invalid packet";
+/// The client is not read while this much of its input is kept.
+const KEPT_BYTES_MAX: usize = 4 << 20;
+/// Room for a leader whose `mqtt_in_flight_max` is higher than the entry node's.
+const HELD_EXCESS_MAX: usize = 4096;
+/// More than a client has packet identifiers, and than the leader answers before it stops reading.
+const UNANSWERED_MAX: usize = 1 << 20;
+/// How often buffers that are not in use are freed.
+const SHRINK_MS: u64 = 1000;

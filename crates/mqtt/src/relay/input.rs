@@ -1,0 +1,269 @@
+//! The client's packets that a new leader may need again, and the answers that the client awaits.
+//!
+//! Every PUBLISH has a number, from 1. It is kept until progress or its answer shows that it was
+//! executed; an answer implies progress, because the leader sends it after that is committed. Other
+//! requests can be executed twice, so they are simply kept until they are answered.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use menzil_core::ClientInFlight;
+use menzil_core::resume::{ChannelProgress, RelayOutput};
+
+use super::packet::{PublishHead, RawPacket};
+use crate::codec::{Ack, PacketId, PacketType, Properties, ReasonCode, Version};
+use crate::session::{Denied, MqttConfig, SuspendedState};
+
+#[derive(Debug, Default)]
+pub(super) struct KeptInput {
+    /// The number of publishes that were executed.
+    executed: u64,
+    /// The later publishes, and their bytes.
+    publishes: VecDeque<KeptPublish>,
+    publish_bytes: VecDeque<u8>,
+    /// Executed publishes whose answers the client awaits.
+    unanswered: VecDeque<Answer>,
+    /// The topic aliases that the executed publishes have set.
+    aliases: BTreeMap<u16, Box<[u8]>>,
+    /// QoS 2 publishes between PUBREC and PUBCOMP.
+    received: BTreeSet<u16>,
+    requests: VecDeque<KeptRequest>,
+    request_bytes: usize,
+    /// The numbers of SUBSCRIBE and UNSUBSCRIBE packets that were answered, and executed.
+    requests_answered: u64,
+    requests_executed: u64,
+}
+
+#[derive(Debug)]
+struct KeptPublish {
+    bytes: usize,
+    packet_id: u16,
+    qos: u8,
+    new_alias: Option<Box<(u16, Box<[u8]>)>>,
+}
+
+#[derive(Debug)]
+struct Answer {
+    packet_id: u16,
+    qos: u8,
+    /// `None` if the leader no longer knew it.
+    reason: Option<ReasonCode>,
+}
+
+/// A SUBSCRIBE, UNSUBSCRIBE, PUBREL or DISCONNECT.
+#[derive(Debug)]
+struct KeptRequest {
+    kind: PacketType,
+    packet_id: u16,
+    /// The number of publishes before it.
+    position: u64,
+    bytes: Box<[u8]>,
+}
+
+impl KeptInput {
+    pub(super) fn after_move(aliases: &[(u16, Box<[u8]>)], in_flight: &ClientInFlight) -> Self {
+        Self {
+            executed: in_flight.publishes,
+            aliases: aliases.iter().cloned().collect(),
+            received: in_flight.received.iter().copied().collect(),
+            requests_answered: in_flight.requests,
+            ..Self::default()
+        }
+    }
+
+    /// The memory of what is kept until the leader has executed it.
+    pub(super) fn bytes(&self) -> usize {
+        self.publish_bytes.len()
+            + self.publishes.len() * size_of::<KeptPublish>()
+            + self.request_bytes
+            + self.requests.len() * size_of::<KeptRequest>()
+    }
+
+    /// The number of executed publishes whose answers the client awaits.
+    pub(super) fn unanswered_count(&self) -> usize {
+        self.unanswered.len()
+    }
+
+    #[inline]
+    pub(super) fn keep_publish(&mut self, bytes: &[u8], head: &PublishHead<'_>, version: Version) {
+        let new_alias = version.is_5().then(|| head.new_alias());
+        self.publish_bytes.extend(bytes);
+        self.publishes.push_back(KeptPublish {
+            bytes: bytes.len(),
+            packet_id: head.packet_id,
+            qos: head.qos,
+            new_alias: new_alias.flatten().map(Box::new),
+        });
+    }
+
+    pub(super) fn keep_request(&mut self, kind: PacketType, packet: &RawPacket<'_>) {
+        self.request_bytes += packet.bytes.len();
+        self.requests.push_back(KeptRequest {
+            kind,
+            packet_id: packet.packet_id(),
+            position: self.executed + self.publishes.len() as u64,
+            bytes: packet.bytes.into(),
+        });
+    }
+
+    /// Handles the answer to a request of that kind.
+    pub(super) fn on_request_answered(&mut self, kind: PacketType, packet_id: u16) {
+        let is_it = |one: &KeptRequest| one.kind == kind && one.packet_id == packet_id;
+        let at = self.requests.iter().position(is_it);
+        let Some(request) = at.and_then(|at| self.requests.remove(at)) else {
+            return;
+        };
+        self.request_bytes -= request.bytes.len();
+        if kind == PacketType::PubRel {
+            self.received.remove(&packet_id);
+        } else {
+            self.requests_answered += 1;
+        }
+    }
+
+    /// Handles PUBACK or PUBREC. Answers are in order, so no earlier publish will get one.
+    pub(super) fn on_publish_answered(&mut self, packet_id: u16, qos: u8, is_refusal: bool) {
+        let wanted = (packet_id, qos);
+        if let Some(at) =
+            (self.unanswered.iter()).position(|one| (one.packet_id, one.qos) == wanted)
+        {
+            self.unanswered.drain(..=at);
+        } else if let Some(at) =
+            (self.publishes.iter()).position(|one| (one.packet_id, one.qos) == wanted)
+        {
+            self.unanswered.clear();
+            for _ in 0..=at {
+                self.release_publish();
+            }
+        }
+        if qos == 2 && !is_refusal {
+            self.received.insert(packet_id);
+        }
+    }
+
+    /// Frees the oldest publish, which was executed. Returns its packet identifier and QoS.
+    #[inline]
+    fn release_publish(&mut self) -> Option<(u16, u8)> {
+        let publish = self.publishes.pop_front()?;
+        self.publish_bytes.drain(..publish.bytes);
+        self.executed += 1;
+        self.aliases.extend(publish.new_alias.map(|alias| *alias));
+        Some((publish.packet_id, publish.qos))
+    }
+
+    /// Returns false if the progress covers a publish that the client has not sent.
+    pub(super) fn on_progress(
+        &mut self,
+        progress: &ChannelProgress,
+        (version, config): (Version, &MqttConfig),
+    ) -> bool {
+        self.requests_executed = self.requests_executed.max(progress.requests);
+        while self.executed < progress.publishes {
+            let Some((packet_id, qos)) = self.release_publish() else {
+                return false;
+            };
+            if qos == 0 {
+                continue;
+            }
+            let reason = reason_of(progress, self.executed);
+            let closes = reason == Some(ReasonCode::QuotaExceeded)
+                && config.refused_before_5 == Denied::Close;
+            // Before 5.0, a refused publish gets no answer.
+            if version.is_5() || closes || !reason.is_some_and(ReasonCode::is_error) {
+                self.unanswered.push_back(Answer {
+                    packet_id,
+                    qos,
+                    reason,
+                });
+            }
+        }
+        true
+    }
+
+    /// Answers the executed publishes, sends everything else again, and fills in the state.
+    pub(super) fn resume(
+        &mut self,
+        (version, config): (Version, &MqttConfig),
+        state: &mut SuspendedState,
+        out: &mut RelayOutput,
+    ) -> Result<(), &'static str> {
+        while let Some(answer) = self.unanswered.pop_front() {
+            let reason = answer.encode(version, config, &mut out.to_client)?;
+            if answer.qos == 2 && !reason.is_error() {
+                self.received.insert(answer.packet_id);
+            }
+        }
+        let mut bytes: &[u8] = self.publish_bytes.make_contiguous();
+        let mut requests = self.requests.iter().peekable();
+        for (position, publish) in (self.executed..).zip(&self.publishes) {
+            while let Some(request) = requests.next_if(|one| one.position <= position) {
+                out.to_leader.extend_from_slice(&request.bytes);
+            }
+            let (packet, rest) = bytes.split_at_checked(publish.bytes).unwrap_or_default();
+            out.to_leader.extend_from_slice(packet);
+            bytes = rest;
+        }
+        requests.for_each(|request| out.to_leader.extend_from_slice(&request.bytes));
+        state.aliases = self.aliases.clone().into_iter().collect();
+        state.open_publishes = self.received.len() as u64;
+        let in_flight = &mut state.in_flight;
+        in_flight.received = self.received.iter().copied().collect();
+        in_flight.publishes = self.executed;
+        in_flight.resent_publishes = self.publishes.len() as u64;
+        in_flight.requests = self.requests_answered;
+        in_flight.repeated_requests = (self.requests_executed).saturating_sub(in_flight.requests);
+        Ok(())
+    }
+
+    /// Frees the buffers if nothing is kept. Returns whether it did.
+    pub(super) fn shrink(&mut self) -> bool {
+        let is_empty = self.bytes() == 0;
+        if is_empty {
+            self.publishes = VecDeque::new();
+            self.publish_bytes = VecDeque::new();
+            self.requests = VecDeque::new();
+            self.unanswered.shrink_to_fit();
+        }
+        is_empty
+    }
+}
+
+impl Answer {
+    /// Appends the packet, and returns its reason code.
+    fn encode(
+        &self,
+        version: Version,
+        config: &MqttConfig,
+        out: &mut Vec<u8>,
+    ) -> Result<ReasonCode, &'static str> {
+        let unknown = "the result of a publish is no longer known";
+        let (packet_id, mut reason) = PacketId::new(self.packet_id)
+            .zip(self.reason)
+            .ok_or(unknown)?;
+        if reason.is_error() && !version.is_5() {
+            return Err("a publish was refused: a queue, a collection or the disk is full");
+        }
+        let kind = match self.qos {
+            1 => PacketType::PubAck,
+            _ => PacketType::PubRec,
+        };
+        if kind == PacketType::PubRec && !reason.is_error() && !config.optional_codes {
+            reason = ReasonCode::Success;
+        }
+        let ack = Ack {
+            packet_id,
+            reason,
+            properties: Properties::EMPTY,
+        };
+        ack.encode(kind, version, out).map_err(|_| unknown)?;
+        Ok(reason)
+    }
+}
+
+/// Returns the reason code of the publish with that number, if it is known.
+fn reason_of(progress: &ChannelProgress, number: u64) -> Option<ReasonCode> {
+    let at = progress.outcomes.partition_point(|one| one.last < number);
+    match progress.outcomes.get(at).filter(|one| one.first <= number) {
+        Some(outcome) => ReasonCode::new(outcome.code),
+        None => (number > progress.forgotten).then_some(ReasonCode::Success),
+    }
+}

@@ -1,0 +1,81 @@
+//! Reads the few fields that the relay needs. The leader validates the packets.
+
+use menzil_model::wire::Reader;
+
+use crate::codec::{Place, Properties, PropertyId, TextPolicy, fixed_header};
+
+/// A whole packet.
+#[derive(Clone, Copy)]
+pub(super) struct RawPacket<'a> {
+    pub(super) bytes: &'a [u8],
+    pub(super) first: u8,
+    /// What follows the fixed header.
+    pub(super) body: &'a [u8],
+}
+
+/// The fields of a PUBLISH up to its packet identifier.
+pub(super) struct PublishHead<'a> {
+    pub(super) qos: u8,
+    pub(super) is_duplicate: bool,
+    /// 0 for QoS 0.
+    pub(super) packet_id: u16,
+    topic: &'a [u8],
+    rest: &'a [u8],
+}
+
+impl<'a> RawPacket<'a> {
+    /// Returns the first packet, unless it is incomplete or its length is malformed.
+    #[inline]
+    pub(super) fn first_of(input: &'a [u8]) -> Option<Self> {
+        let header = fixed_header(input).ok()??;
+        let bytes = input.get(..header.packet_bytes())?;
+        Some(Self {
+            bytes,
+            first: header.first,
+            body: bytes.get(header.header_bytes..)?,
+        })
+    }
+
+    /// The packet identifier of any packet that has one, except PUBLISH.
+    pub(super) fn packet_id(&self) -> u16 {
+        (self.body.first_chunk()).map_or(0, |bytes| u16::from_be_bytes(*bytes))
+    }
+
+    /// Whether a PUBREC has a reason code of failure.
+    pub(super) fn is_refusal(&self) -> bool {
+        self.body.get(2).is_some_and(|code| *code >= 0x80)
+    }
+
+    /// `None` if the PUBLISH is malformed.
+    #[inline]
+    pub(super) fn publish_head(&self) -> Option<PublishHead<'a>> {
+        let (mut reader, qos) = (Reader::new(self.body), self.first >> 1 & 3);
+        let length = reader.u16().ok()?;
+        let topic = reader.bytes(length.into()).ok()?;
+        let packet_id = if qos == 0 { 0 } else { reader.u16().ok()? };
+        Some(PublishHead {
+            qos,
+            is_duplicate: self.first & 8 != 0,
+            packet_id,
+            topic,
+            rest: reader.rest(),
+        })
+    }
+}
+
+impl PublishHead<'_> {
+    /// The topic alias that a client's MQTT 5.0 PUBLISH sets, with its topic.
+    #[inline]
+    pub(super) fn new_alias(&self) -> Option<(u16, Box<[u8]>)> {
+        let mut reader = Reader::new(self.rest);
+        let length = reader.varint().ok().filter(|length| *length > 0)?;
+        let bytes = reader.bytes(usize::try_from(length).ok()?).ok()?;
+        if self.topic.is_empty() {
+            return None;
+        }
+        let properties =
+            Properties::parse(bytes, Place::PublishFromClient, TextPolicy::Any).ok()?;
+        let alias = u16::try_from(properties.number(PropertyId::TopicAlias)?).ok()?;
+        Some((alias, self.topic.into()))
+    }
+}

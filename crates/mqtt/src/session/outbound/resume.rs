@@ -1,0 +1,75 @@
+//! The outbound half's part in a change of leader.
+
+use menzil_core::SessionRequest;
+
+use super::{Outbound, Phase, acknowledgement_of_withheld};
+use crate::codec::PropertyList;
+use crate::session::action::{Accepted, Outgoing};
+use crate::session::config::MqttConfig;
+use crate::session::resume::{Parameters, SuspendedState};
+
+impl Outbound {
+    /// Rebuilds the outbound half of a client that has its CONNACK. The driver must set its topic
+    /// permissions before the first delivery.
+    #[doc(hidden)]
+    pub fn restore(
+        config: &MqttConfig,
+        (parameters, state): (&Parameters, &SuspendedState),
+        now_ms: u64,
+    ) -> Self {
+        let mut outbound = Self::new(now_ms);
+        outbound.send(Outgoing::Accepted(Box::new(Accepted {
+            version: parameters.version,
+            properties: PropertyList::default(),
+            packet_bytes_max: parameters.peer_packet_bytes_max,
+            topic_alias_max: parameters.topic_alias_out_max,
+            refused_before_5: config.refused_before_5,
+            explains: parameters.explains,
+            optional_codes: config.optional_codes,
+            mount_point: config.mount_point.clone(),
+        })));
+        outbound.phase = Phase::Open;
+        let withheld = state.withheld.iter();
+        outbound.requests = withheld
+            .filter_map(|(packet_id, qos)| acknowledgement_of_withheld(*packet_id, *qos))
+            .collect();
+        outbound
+    }
+
+    /// As [`Outbound::send`], but an [`Outgoing::Refused`] waits for journal index `after`.
+    #[doc(hidden)]
+    pub fn send_after(&mut self, after: u64, outgoing: Outgoing) {
+        if let Outgoing::Refused {
+            packet_id,
+            qos,
+            reason,
+        } = outgoing
+        {
+            self.published(after, packet_id, qos, reason);
+        } else {
+            self.send(outgoing);
+        }
+    }
+
+    pub(in crate::session) fn alias_max_and_reason_strings(&self) -> (u16, bool) {
+        let max = self.aliases.as_ref().map_or(0, |aliases| aliases.max);
+        (max, self.sends_reason_strings)
+    }
+
+    /// Takes the withheld deliveries that are not settled yet. `None` unless all output is encoded.
+    pub(in crate::session) fn suspend(&mut self) -> Option<Vec<(u16, u8)>> {
+        if !(self.is_open() && self.responses.is_empty() && self.deliveries.is_empty()) {
+            return None;
+        }
+        let withheld = self.take_requests().into_iter().filter_map(|request| {
+            if let SessionRequest::Acknowledge { packet_id } = request {
+                Some((packet_id, 1))
+            } else if let SessionRequest::Received { packet_id, .. } = request {
+                Some((packet_id, 2))
+            } else {
+                None
+            }
+        });
+        Some(withheld.collect())
+    }
+}
