@@ -6,6 +6,7 @@ mod resources;
 mod start;
 mod status;
 mod storage;
+mod transfers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -68,6 +69,13 @@ pub enum Event {
     },
     /// Release what waited for [`Leadership::committed`] or [`Leadership::take_cut`].
     Committed(Arc<Leadership>),
+    /// Prepare the transfer of a virtual host; see [`Engine::set_prepares_transfers`]. An optional
+    /// one comes from [`Engine::transfer`]. Any other is planned again if it is cancelled.
+    TransferPlanned {
+        leadership: Arc<Leadership>,
+        to: NodeId,
+        is_optional: bool,
+    },
     /// Close the clients of the shard, and drop it.
     Demoted(Arc<Leadership>),
     /// Run [`Engine::begin_reload`].
@@ -296,13 +304,6 @@ impl<D: Disk> Engine<D> {
             self.ping_all();
             (self.shared.signal.wake)();
         }
-    }
-
-    /// Hands a group to a voter that has caught up and has no alarm. False if this node cannot do that now.
-    pub fn transfer(&mut self, group: GroupId, to: NodeId) -> bool {
-        self.touch(group);
-        let replica = (self.replicas.get_mut(&group)).filter(|_| !self.shared.nodes.has_alarm(to));
-        replica.is_some_and(|replica| replica.transfer(to, &mut self.shared))
     }
 
     /// Ends all leaderships, before the host stops turning.

@@ -18,6 +18,8 @@ use crate::proposal::{Buffer, Proposal};
 pub struct Leadership {
     pub group: GroupId,
     pub term: u64,
+    /// Where the previous leader's log ended.
+    pub follows: LogPosition,
     /// Where this node's journal has the group.
     pub shard: ShardId,
     pub offsets: Offsets,
@@ -28,11 +30,41 @@ pub struct Leadership {
     pub(crate) buffer: Mutex<Buffer>,
     pub(crate) appended: AtomicU64,
     pub(crate) committed: AtomicU64,
+    pub(crate) is_paused: AtomicBool,
     pub(crate) is_over: AtomicBool,
+    pub(crate) has_ended: AtomicBool,
     pub(crate) has_room: AtomicBool,
     pub(crate) cut: Mutex<Option<Cut>>,
     pub(crate) approved_voters: Mutex<Option<Vec<NodeId>>>,
     pub(crate) signal: Arc<Signal>,
+}
+
+/// The end of one leader's log. Entries without facts do not change it.
+///
+/// Every leader commits an entry of its own term before it is promoted. So if a leadership follows
+/// the position of a [`ClosedLog`], it has exactly those facts, and no node has led in between.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogPosition {
+    /// The leader's term.
+    pub term: u64,
+    /// The number of facts, plus a constant of the group.
+    pub facts: u64,
+}
+
+impl LogPosition {
+    /// After the entry with that Raft index, whose trailer has that fact index.
+    pub(crate) fn new(term: u64, entry: u64, fact: u64) -> Self {
+        let facts = fact.wrapping_sub(entry);
+        Self { term, facts }
+    }
+}
+
+/// The result of [`crate::Engine::close_log`].
+#[derive(Clone, Copy, Debug)]
+pub struct ClosedLog {
+    /// The fact index that [`Leadership::committed`] has yet to reach.
+    pub last_fact: u64,
+    pub position: LogPosition,
 }
 
 /// How leaders reach the engine without locking it.
@@ -77,9 +109,25 @@ impl Leadership {
         self.committed.load(Ordering::Acquire)
     }
 
-    /// Whether nothing more will be committed. The outcome of the rest is unknown.
+    /// Whether new facts are discarded. The outcome of the uncommitted ones is unknown.
     pub fn is_over(&self) -> bool {
         self.is_over.load(Ordering::Acquire)
+    }
+
+    /// Whether the commit index has stopped for good. Only after [`crate::Engine::close_log`] is
+    /// that later than [`Leadership::is_over`].
+    pub fn has_ended(&self) -> bool {
+        self.has_ended.load(Ordering::Acquire)
+    }
+
+    /// Notes that a transfer is about to end the leadership, so new clients wait for the next one.
+    pub fn pause_admission(&self) {
+        self.is_paused.store(true, Ordering::Release);
+    }
+
+    /// Whether new clients are served.
+    pub fn admits_clients(&self) -> bool {
+        !self.is_paused.load(Ordering::Acquire) && !self.is_over()
     }
 
     /// Whether a majority has disk space for more messages.

@@ -10,6 +10,8 @@ pub(crate) struct Nodes {
     pub(crate) me: NodeId,
     pub(crate) resources: Resources,
     pub(crate) is_draining: bool,
+    /// See [`crate::Engine::set_outdated`].
+    pub(crate) outdated: Vec<NodeId>,
     others: BTreeMap<NodeId, Other>,
 }
 
@@ -32,6 +34,7 @@ impl Nodes {
                 spare_bytes: u64::MAX,
             },
             is_draining: false,
+            outdated: Vec::new(),
             others: BTreeMap::new(),
         }
     }

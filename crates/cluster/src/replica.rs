@@ -18,6 +18,7 @@ mod reads;
 mod ready;
 mod rebuild;
 mod retention;
+mod transfer;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -68,6 +69,10 @@ pub(crate) struct Replica<D: Disk> {
     /// The state has work left from facts that it has applied.
     has_housekeeping: bool,
     pub(crate) lead: Option<lead::Lead>,
+    /// Whether it has followed a leader or been promoted since the process started.
+    has_had_leader: bool,
+    /// The last term in which this node was promoted, or 0.
+    promoted_term: u64,
     /// The Raft index of the current checkpoint.
     pub(crate) checkpointed: u64,
     /// Every member has the log up to this index, as the leader last said.
@@ -88,6 +93,8 @@ pub(crate) struct Applied {
     pub(crate) record: u64,
     /// The last fact index that ended a batch of commands.
     pub(crate) batch_end: u64,
+    /// The term of the last entry before those of the point's term, or 0 if it is not known.
+    previous_term: u64,
 }
 
 /// A replica as it is stored.
@@ -118,6 +125,8 @@ pub(crate) struct Shared<D: Disk> {
     pub(crate) has_new_claims: bool,
     /// See [`crate::Engine::require_approval`].
     pub(crate) needs_approval: bool,
+    /// See [`crate::Engine::set_prepares_transfers`].
+    pub(crate) prepares_transfers: bool,
     /// False during [`crate::Engine::turn_without_waiting`].
     pub(crate) may_wait: bool,
 }
@@ -133,12 +142,16 @@ impl Applied {
     pub(crate) fn at(point: Point, record: u64) -> Self {
         Self {
             batch_end: point.fact,
+            previous_term: 0,
             point,
             record,
         }
     }
 
     pub(crate) fn pass(&mut self, slot: &crate::log::Slot) {
+        if slot.term != self.point.term {
+            self.previous_term = self.point.term;
+        }
         self.point.pass(slot.term, &slot.summary);
         self.record = slot.record;
         if slot.summary.ends_batch {
@@ -213,6 +226,8 @@ impl<D: Disk> Replica<D> {
             applied,
             has_housekeeping: false,
             lead: None,
+            has_had_leader: false,
+            promoted_term: 0,
             checkpointed,
             floor: 0,
             unsynced: VecDeque::new(),
@@ -252,6 +267,7 @@ impl<D: Disk> Replica<D> {
         self.check_leadership(shared);
         self.handle_ready(shared)?;
         let has_more = self.apply(shared)?;
+        self.leave_used_term(shared);
         self.promote(shared);
         let is_postponed = !self.propose(crate::proposal::Urgency::Now, shared);
         self.handle_ready(shared)?;

@@ -94,6 +94,7 @@ impl<D: Disk> Engine<D> {
                 alarm_ticks: 0,
                 has_new_claims: false,
                 needs_approval: false,
+                prepares_transfers: false,
                 may_wait: true,
             },
             replicas: BTreeMap::new(),

@@ -84,7 +84,7 @@ impl<D: Disk> Replica<D> {
         }
     }
 
-    fn step_down(&mut self) {
+    pub(super) fn step_down(&mut self) {
         let term = self.node.raft.term;
         self.node.raft.become_follower(term, raft::INVALID_ID);
         self.wake();

@@ -17,27 +17,28 @@ use crate::counts::Counts;
 use crate::engine::Event;
 use crate::entry::Summary;
 use crate::group::{Claim, Members, NodeId};
-use crate::leadership::Leadership;
+use crate::leadership::{Leadership, LogPosition};
 use crate::log::raft_entry;
 use crate::proposal::{Buffer, Draft, Urgency};
 use crate::state::State;
 
 /// Uncommitted entries above which the next one collects more facts.
 const UNCOMMITTED_ENTRIES: usize = 3;
-/// Ticks that a write may take before the leader gives way to a follower with a faster disk.
-const STALL_TICKS: u64 = 60;
 
 pub(crate) struct Lead {
     pub(crate) leadership: Arc<Leadership>,
     /// For each uncommitted entry, its references and its size.
     pub(super) proposed: VecDeque<(Counts, u64)>,
     pub(super) cut_after: Option<u64>,
+    /// The node to which the host is preparing a transfer.
+    pub(super) successor: Option<NodeId>,
 }
 
 impl<D: Disk> Replica<D> {
     /// Hands the state to the host once all of the log, with an entry of this term, is applied.
     pub(super) fn promote(&mut self, shared: &mut Shared<D>) {
         let (raft, point) = (&self.node.raft, &self.applied.point);
+        self.has_had_leader |= raft.leader_id != raft::INVALID_ID && raft.leader_id != raft.id;
         let is_due = self.lead.is_none()
             && self.state.is_some()
             && self.may_propose(point.term)
@@ -53,6 +54,7 @@ impl<D: Disk> Replica<D> {
         let leadership = Arc::new(Leadership {
             group: self.group,
             term: raft.term,
+            follows: LogPosition::new(self.applied.previous_term, point.index, point.fact),
             shard: self.shard(),
             offsets: self.slots().offsets.clone(),
             clock_offset_ms: start_ms.checked_signed_diff(shared.now_ms).unwrap_or(0),
@@ -60,7 +62,9 @@ impl<D: Disk> Replica<D> {
             buffer: Mutex::new(Buffer::after(point.fact)),
             appended: AtomicU64::new(point.fact),
             committed: AtomicU64::new(point.fact),
+            is_paused: AtomicBool::new(false),
             is_over: AtomicBool::new(false),
+            has_ended: AtomicBool::new(false),
             has_room: AtomicBool::new(true),
             cut: Mutex::new(None),
             approved_voters: Mutex::new(None),
@@ -70,12 +74,19 @@ impl<D: Disk> Replica<D> {
             leadership: Arc::clone(&leadership),
             proposed: VecDeque::new(),
             cut_after: None,
+            successor: None,
         });
+        self.promoted_term = leadership.term;
         self.update_room(shared);
-        let shard = match self.state.take_if(|state| matches!(state, State::Shard(_))) {
+        let mut shard = match self.state.take_if(|state| matches!(state, State::Shard(_))) {
             Some(State::Shard(shard)) => Some(shard),
             Some(State::Catalog(_)) | None => None,
         };
+        if std::mem::replace(&mut self.has_had_leader, true)
+            && let Some(shard) = &mut shard
+        {
+            shard.keep_transient_state();
+        }
         shared.events.push(Event::Promoted { leadership, shard });
         shared.counters.promotions += 1;
         shared.has_new_claims = true;
@@ -102,6 +113,7 @@ impl<D: Disk> Replica<D> {
         let leadership = lead.leadership;
         let mut buffer = leadership.buffer.lock();
         leadership.is_over.store(true, Ordering::Release);
+        leadership.has_ended.store(true, Ordering::Release);
         buffer.seal(true);
         let buffered: usize = buffer.sealed.drain(..).map(|draft| draft.data.len()).sum();
         drop(buffer);
@@ -134,7 +146,7 @@ impl<D: Disk> Replica<D> {
         seals: impl FnOnce(&Buffer) -> bool,
     ) -> bool {
         self.check_leadership(shared);
-        let Some(lead) = &mut self.lead else {
+        let Some(lead) = (self.lead.as_mut()).filter(|lead| !lead.leadership.is_over()) else {
             return true;
         };
         let buffer = &lead.leadership.buffer;
@@ -180,68 +192,6 @@ impl<D: Disk> Replica<D> {
             }
         }
         true
-    }
-
-    /// Ends the leadership and asks another voter to take over. False if it cannot.
-    pub(crate) fn transfer(&mut self, to: NodeId, shared: &mut Shared<D>) -> bool {
-        let is_fit = to != shared.nodes.me
-            && self.members.voters.contains(&to)
-            && self.has_caught_up(to, shared);
-        if !is_fit || self.node.raft.lead_transferee.is_some() {
-            return false;
-        }
-        self.propose_with(None, shared, |_| true);
-        self.node.transfer_leader(to);
-        self.demote(shared);
-        self.wake();
-        true
-    }
-
-    /// Transfers the leadership to the candidate that has the most of the log. One with an alarm
-    /// is chosen only if no other is near.
-    pub(super) fn transfer_to_best(
-        &mut self,
-        is_candidate: impl Fn(NodeId, &Progress) -> bool,
-        shared: &mut Shared<D>,
-    ) -> bool {
-        let possible = self.followers().filter(|(id, progress)| {
-            self.members.voters.contains(id)
-                && !shared.nodes.is_draining(*id)
-                && is_candidate(*id, progress)
-        });
-        let (alarmed, mut candidates): (Vec<_>, Vec<_>) =
-            possible.partition(|(id, _)| shared.nodes.has_alarm(*id));
-        if !candidates.iter().any(|(id, _)| self.is_near(*id, shared)) {
-            candidates = alarmed;
-        }
-        let candidates = (candidates.into_iter()).filter(|(id, _)| self.has_caught_up(*id, shared));
-        let spread = |id: NodeId| (id ^ self.group.0).wrapping_mul(0x9E37_79B9_7F4A_7C15);
-        let best = candidates.max_by_key(|(id, progress)| (progress.matched, spread(*id)));
-        (best.map(|(id, _)| id)).is_some_and(|to| self.transfer(to, shared))
-    }
-
-    /// Gives way if this node is draining, its disk has stalled, or it has an alarm that blocks
-    /// publishers whom another leader could serve. Returns whether it did.
-    pub(super) fn hand_over_if_unfit(&mut self, shared: &mut Shared<D>) -> bool {
-        let oldest = self.unsynced.front();
-        let is_stalled = oldest.is_some_and(|one| one.since_tick + STALL_TICKS < shared.ticks);
-        let (persisted, is_draining) =
-            (self.node.raft.raft_log.persisted, shared.nodes.is_draining);
-        if is_stalled || is_draining {
-            return self
-                .transfer_to_best(|_, other| is_draining || other.matched > persisted, shared);
-        }
-        let nodes = &shared.nodes;
-        let has_room = |id| nodes.is_alive(id) && nodes.has_room(id);
-        if !shared.has_lasting_alarm() || !self.members.has_quorum(has_room) {
-            return false;
-        }
-        let fit: Vec<_> = self
-            .members
-            .all()
-            .filter(|id| !nodes.has_alarm(*id))
-            .collect();
-        self.transfer_to_best(|id, _| fit.contains(&id), shared)
     }
 
     pub(super) fn update_room(&self, shared: &Shared<D>) {

@@ -25,7 +25,7 @@ impl<D: Disk> Replica<D> {
             return true;
         }
         !intended.voters.contains(&shared.nodes.me)
-            && self.transfer_to_best(|id, _| intended.voters.contains(&id), shared)
+            && self.transfer_to_best(|id| intended.voters.contains(&id), shared)
     }
 
     /// Proposes an empty entry, whose trailer records that the last change is committed. Returns

@@ -39,6 +39,7 @@ impl<D: Disk> Replica<D> {
         let holds_all = |id| id == me || id != node && self.has_caught_up(id, shared);
         let is_safe = self.group != GroupId::CATALOG
             && self.lead.is_some()
+            && !self.is_planned()
             && self.followers().any(|(id, _)| id == node)
             && self.members.has_quorum(holds_all)
             && self.members == self.saved_members

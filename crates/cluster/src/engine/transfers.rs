@@ -1,0 +1,77 @@
+//! Planned changes of leader, which the host may prepare (ADR 0037).
+//!
+//! ```text
+//! Event::TransferPlanned ─► confirm_transfer ─► close_log ─► complete_transfer | cancel_transfer
+//! ```
+//! The host may skip steps, but must end every plan with one of the last two. The calls do nothing
+//! once the leadership has ended.
+//!
+//! Invariant: while transfers are prepared, a virtual host has at most one leadership in each term.
+
+use menzil_journal::Disk;
+
+use super::Engine;
+use crate::group::{GroupId, NodeId};
+use crate::leadership::{ClosedLog, Leadership};
+use crate::replica::{Replica, Shared};
+
+impl<D: Disk> Engine<D> {
+    /// Sets whether a virtual host's planned transfers begin with [`crate::Event::TransferPlanned`].
+    /// A leader whose disk has stalled gives way at once regardless.
+    pub fn set_prepares_transfers(&mut self, prepares: bool) {
+        self.shared.prepares_transfers = prepares;
+    }
+
+    /// Sets the nodes that have yet to be upgraded. They are chosen last as the next leader.
+    pub fn set_outdated(&mut self, nodes: Vec<NodeId>) {
+        self.shared.nodes.outdated = nodes;
+    }
+
+    /// Hands a group to a voter that has caught up and has no alarm, or plans that. False if this
+    /// node cannot do that now.
+    pub fn transfer(&mut self, group: GroupId, to: NodeId) -> bool {
+        self.touch(group);
+        let replica = (self.replicas.get_mut(&group)).filter(|_| !self.shared.nodes.has_alarm(to));
+        replica.is_some_and(|replica| replica.plan_transfer(to, true, &mut self.shared))
+    }
+
+    /// Whether the planned successor can still take over, and is not draining.
+    pub fn confirm_transfer(&mut self, leadership: &Leadership) -> bool {
+        let successor = self.with_plan(leadership, |replica, shared| replica.successor(shared));
+        (successor.flatten()).is_some_and(|to| !self.shared.nodes.is_draining(to))
+    }
+
+    /// Proposes all that was appended, and discards whatever is appended later. The leadership is
+    /// then over for its users, although its commit index still advances. Call it with the shard
+    /// locked, and without a [`crate::Proposal`].
+    pub fn close_log(&mut self, leadership: &Leadership) -> Option<ClosedLog> {
+        self.with_plan(leadership, Replica::close_log)?
+    }
+
+    /// Ends the leadership and asks the successor to take over. If that node no longer can, this
+    /// acts as [`Engine::cancel_transfer`] and returns false.
+    pub fn complete_transfer(&mut self, leadership: &Leadership) -> bool {
+        self.with_plan(leadership, Replica::complete_transfer) == Some(true)
+    }
+
+    /// Gives up the plan. If the log is closed, the leadership ends and this node stands for
+    /// election in the next term.
+    pub fn cancel_transfer(&mut self, leadership: &Leadership) {
+        self.with_plan(leadership, Replica::cancel_transfer);
+    }
+
+    fn with_plan<T>(
+        &mut self,
+        leadership: &Leadership,
+        work: impl FnOnce(&mut Replica<D>, &mut Shared<D>) -> T,
+    ) -> Option<T> {
+        let replica = self.replicas.get_mut(&leadership.group);
+        let replica = replica.filter(|one| one.is_planned() && !leadership.has_ended())?;
+        let done = work(replica, &mut self.shared);
+        self.touch(leadership.group);
+        Some(done)
+    }
+}
+
+#[cfg(test)]
+mod tests;

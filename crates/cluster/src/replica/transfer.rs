@@ -1,0 +1,189 @@
+//! Gives the leadership to another voter, at once or after the host has prepared that.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use menzil_journal::Disk;
+use raft::Progress;
+
+use super::{Replica, Shared};
+use crate::engine::Event;
+use crate::group::{GroupId, NodeId};
+use crate::leadership::{ClosedLog, LogPosition};
+
+/// Ticks that a write may take before the leader gives way to a follower with a faster disk.
+const STALL_TICKS: u64 = 60;
+
+impl<D: Disk> Replica<D> {
+    /// Gives way if this node is draining, its disk has stalled, or it has an alarm that blocks
+    /// publishers whom another leader could serve. Returns whether it did, or plans to.
+    pub(super) fn hand_over_if_unfit(&mut self, shared: &mut Shared<D>) -> bool {
+        let oldest = self.unsynced.front();
+        let is_stalled = oldest.is_some_and(|one| one.since_tick + STALL_TICKS < shared.ticks);
+        let (persisted, is_draining) =
+            (self.node.raft.raft_log.persisted, shared.nodes.is_draining);
+        if is_stalled {
+            let best = self.best(|_, other| is_draining || other.matched > persisted, shared);
+            return best.is_some_and(|to| self.transfer(to, shared)) || self.is_planned();
+        }
+        if self.is_planned() {
+            return true;
+        }
+        if is_draining {
+            return self.transfer_to_best(|_| true, shared);
+        }
+        let nodes = &shared.nodes;
+        let has_room = |id| nodes.is_alive(id) && nodes.has_room(id);
+        if !shared.has_lasting_alarm() || !self.members.has_quorum(has_room) {
+            return false;
+        }
+        let members = self.members.all();
+        let fit: Vec<_> = members.filter(|id| !nodes.has_alarm(*id)).collect();
+        self.transfer_to_best(|id| fit.contains(&id), shared)
+    }
+
+    pub(super) fn transfer_to_best(
+        &mut self,
+        is_candidate: impl Fn(NodeId) -> bool,
+        shared: &mut Shared<D>,
+    ) -> bool {
+        let best = self.best(|id, _| is_candidate(id), shared);
+        best.is_some_and(|to| self.plan_transfer(to, false, shared))
+    }
+
+    /// The candidate that has the most of the log, among the upgraded ones if any has caught up. One
+    /// with an alarm is chosen only if no other is near.
+    fn best(
+        &self,
+        is_candidate: impl Fn(NodeId, &Progress) -> bool,
+        shared: &Shared<D>,
+    ) -> Option<NodeId> {
+        let possible = self.followers().filter(|(id, progress)| {
+            self.members.voters.contains(id)
+                && !shared.nodes.is_draining(*id)
+                && is_candidate(*id, progress)
+        });
+        let (alarmed, mut candidates): (Vec<_>, Vec<_>) =
+            possible.partition(|(id, _)| shared.nodes.has_alarm(*id));
+        if !candidates.iter().any(|(id, _)| self.is_near(*id, shared)) {
+            candidates = alarmed;
+        }
+        let candidates = (candidates.into_iter()).filter(|(id, _)| self.has_caught_up(*id, shared));
+        let spread = |id: NodeId| (id ^ self.group.0).wrapping_mul(0x9E37_79B9_7F4A_7C15);
+        let best = candidates.max_by_key(|(id, progress)| {
+            let is_upgraded = !shared.nodes.outdated.contains(id);
+            (is_upgraded, progress.matched, spread(*id))
+        });
+        best.map(|(id, _)| id)
+    }
+
+    /// As [`Replica::transfer`], but lets a host that has asked for it prepare the transfer.
+    pub(crate) fn plan_transfer(
+        &mut self,
+        to: NodeId,
+        is_optional: bool,
+        shared: &mut Shared<D>,
+    ) -> bool {
+        if !self.is_prepared(shared) {
+            return self.transfer(to, shared);
+        }
+        let is_fit = self.is_fit(to, shared);
+        // A leader that is not promoted yet waits for that, because its host may have a handoff.
+        let Some(lead) = self.lead.as_mut().filter(|_| is_fit) else {
+            return false;
+        };
+        if lead.successor.is_none() {
+            lead.successor = Some(to);
+            shared.events.push(Event::TransferPlanned {
+                leadership: Arc::clone(&lead.leadership),
+                to,
+                is_optional,
+            });
+        }
+        lead.successor == Some(to)
+    }
+
+    fn is_prepared(&self, shared: &Shared<D>) -> bool {
+        shared.prepares_transfers && self.group != GroupId::CATALOG
+    }
+
+    pub(crate) fn is_planned(&self) -> bool {
+        (self.lead.as_ref()).is_some_and(|lead| lead.successor.is_some())
+    }
+
+    /// The planned successor, unless it is lost or has fallen far behind.
+    pub(crate) fn successor(&self, shared: &Shared<D>) -> Option<NodeId> {
+        let to = self.lead.as_ref()?.successor?;
+        (self.members.voters.contains(&to) && self.is_near(to, shared)).then_some(to)
+    }
+
+    /// See [`crate::Engine::close_log`].
+    pub(crate) fn close_log(&mut self, shared: &mut Shared<D>) -> Option<ClosedLog> {
+        self.propose_with(None, shared, |_| true);
+        let leadership = &self.lead.as_ref()?.leadership;
+        let buffer = leadership.buffer.lock();
+        leadership.is_over.store(true, Ordering::Release);
+        let last_fact = buffer.appended();
+        drop(buffer);
+        Some(ClosedLog {
+            last_fact,
+            position: LogPosition::new(leadership.term, self.last_index(), last_fact),
+        })
+    }
+
+    /// See [`crate::Engine::complete_transfer`].
+    pub(crate) fn complete_transfer(&mut self, shared: &mut Shared<D>) -> bool {
+        let successor = self.successor(shared);
+        match successor {
+            Some(to) => self.give_to(to, shared),
+            None => self.cancel_transfer(shared),
+        }
+        successor.is_some()
+    }
+
+    /// See [`crate::Engine::cancel_transfer`].
+    pub(crate) fn cancel_transfer(&mut self, shared: &mut Shared<D>) {
+        match &mut self.lead {
+            Some(lead) if !lead.leadership.is_over() => lead.successor = None,
+            Some(_) | None => self.demote(shared),
+        }
+    }
+
+    /// Stands for election if this node would otherwise be promoted twice in one term, as after a
+    /// transfer that failed. Other nodes tell leaderships apart by their terms.
+    pub(super) fn leave_used_term(&mut self, shared: &Shared<D>) {
+        let raft = &self.node.raft;
+        if self.lead.is_none()
+            && self.is_raft_leader()
+            && raft.term == self.promoted_term
+            && raft.lead_transferee.is_none()
+            && self.is_prepared(shared)
+        {
+            self.step_down();
+            self.hurry(0);
+        }
+    }
+
+    /// Ends the leadership and asks another voter to take over. False if it cannot.
+    fn transfer(&mut self, to: NodeId, shared: &mut Shared<D>) -> bool {
+        let is_fit = self.is_fit(to, shared);
+        if is_fit {
+            self.give_to(to, shared);
+        }
+        is_fit
+    }
+
+    fn is_fit(&self, to: NodeId, shared: &Shared<D>) -> bool {
+        to != shared.nodes.me
+            && self.members.voters.contains(&to)
+            && self.has_caught_up(to, shared)
+            && self.node.raft.lead_transferee.is_none()
+    }
+
+    fn give_to(&mut self, to: NodeId, shared: &mut Shared<D>) {
+        self.propose_with(None, shared, |_| true);
+        self.node.transfer_leader(to);
+        self.demote(shared);
+        self.wake();
+    }
+}
