@@ -81,6 +81,17 @@ impl CommitLog {
         }
     }
 
+    /// Completes when the condition holds, which is checked after every commit and demotion.
+    pub(crate) async fn wait_until(&self, condition: impl Fn() -> bool) {
+        loop {
+            let commit = self.tasks.notified();
+            if condition() {
+                return;
+            }
+            commit.await;
+        }
+    }
+
     /// Completes when a client that has too many bytes waiting for a commit may publish again. It
     /// is cancel safe.
     pub async fn wait_for_turn(&self, marks: &CommitMarks, turn: &Turn) {

@@ -4,6 +4,8 @@
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
+use tokio::sync::Notify;
+
 /// The stage of a drain.
 #[derive(Clone, Copy, Debug)]
 pub enum Stage {
@@ -16,17 +18,43 @@ pub enum Stage {
     Stopped,
 }
 
+impl Stage {
+    pub(crate) fn closes_connections(self) -> bool {
+        self as u8 >= Self::Closing as u8
+    }
+}
+
+/// A flag beside the stage: connections stay open until the leaderships have moved.
+const DEFERRED: u8 = 0x80;
+
 /// The node's current maintenance stage.
 #[derive(Debug, Default)]
-pub struct Maintenance(AtomicU8);
+pub struct Maintenance {
+    state: AtomicU8,
+    /// Notified when the closing of connections is deferred.
+    pub(crate) deferred: Notify,
+}
 
 impl Maintenance {
-    pub(crate) fn set(&self, stage: Stage) {
-        self.0.store(stage as u8, Ordering::Release);
+    pub(crate) fn set(&self, stage: Stage, defers: bool) {
+        let flag = if defers { DEFERRED } else { 0 };
+        self.state.store(stage as u8 | flag, Ordering::Release);
+        if defers {
+            self.deferred.notify_one();
+        }
+    }
+
+    pub(crate) fn end_deferral(&self) {
+        self.state.fetch_and(!DEFERRED, Ordering::AcqRel);
+    }
+
+    /// Whether the drain waits for the leaderships to move before it closes connections.
+    pub fn is_deferred(&self) -> bool {
+        self.state() & DEFERRED != 0
     }
 
     pub fn is_draining(&self) -> bool {
-        self.0.load(Ordering::Acquire) != Stage::Serving as u8
+        self.state() != Stage::Serving as u8
     }
 
     pub(crate) fn refuses(&self, is_forwarded: bool) -> bool {
@@ -34,11 +62,15 @@ impl Maintenance {
     }
 
     pub fn closes_connections(&self) -> bool {
-        self.0.load(Ordering::Acquire) >= Stage::Closing as u8
+        (Stage::Closing as u8..DEFERRED).contains(&self.state())
     }
 
     pub fn is_stopped(&self) -> bool {
-        self.0.load(Ordering::Acquire) == Stage::Stopped as u8
+        self.state() & !DEFERRED == Stage::Stopped as u8
+    }
+
+    fn state(&self) -> u8 {
+        self.state.load(Ordering::Acquire)
     }
 }
 

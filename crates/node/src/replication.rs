@@ -5,7 +5,7 @@
 //!                             ├─► release      sends the output that waited for a commit
 //!                             ├─► leadership   starts and drops shards, and applies the catalog
 //!                             ├─► reload       rebuilds the state of a former leader
-//!                             └─► tasks        send snapshots
+//!                             └─► tasks        send snapshots, and prepare transfers
 //! ```
 //! A step runs on the thread that has the work, or on the replication thread (`cluster/inbox.rs`).
 //!
@@ -20,12 +20,12 @@ mod release;
 mod snapshots;
 mod space;
 mod stale_catalog;
+mod versions;
 
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
 
 use menzil_base::fatal::stop_node;
 use menzil_cluster::GroupId;
@@ -35,9 +35,6 @@ pub use joining::new_token;
 
 use crate::cluster::Cluster;
 use crate::driver::{Node, fetcher};
-
-/// How long a stopping node waits for others to take over its groups.
-const HAND_OVER_PATIENCE: Duration = Duration::from_secs(3);
 
 type Work = Box<dyn FnOnce(Arc<Node>) + Send>;
 type MemberWork = Box<dyn FnOnce(&Arc<Node>, &Cluster) + Send>;
@@ -54,6 +51,7 @@ pub(crate) fn start(
     fetcher::serve_records(node, cluster);
     snapshots::serve(node, cluster);
     joining::serve(node, cluster);
+    crate::moves::start(node, cluster);
     crate::operations::start(node, cluster);
     let runtime = &cluster.runtime;
     runtime.spawn(availability::watch(Arc::clone(node)));
@@ -98,15 +96,6 @@ pub(crate) fn start(
             Box::new(|node, cluster| reload_loop(node, cluster, demoted)),
         )?,
     ])
-}
-
-/// Gives this node's groups to others, as far as they can take them. Blocks for a bounded time.
-pub fn hand_over(cluster: &Cluster) {
-    cluster.engine().set_draining(true);
-    let deadline = Instant::now() + HAND_OVER_PATIENCE;
-    while Instant::now() < deadline && cluster.engine().is_handing_over() {
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }
 
 pub(crate) fn stop(cluster: &Cluster) {

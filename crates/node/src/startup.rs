@@ -31,6 +31,7 @@ use crate::backends::Backends;
 use crate::catalog::Catalog;
 use crate::commit_log::CommitLog;
 use crate::connection_counts::ConnectionCounts;
+use crate::driver::move_state::Moves;
 use crate::driver::pause::ReservePause;
 use crate::driver::recovery::{Recovered, Recovery};
 use crate::driver::{Node, fetcher};
@@ -142,6 +143,7 @@ impl Startup {
             journal,
             pause: ReservePause::new(call.clone()),
             shards,
+            moves: Moves::new(settings.cluster_move_bytes_max.0),
             fetches: fetcher::FetchQueue::default(),
             pager,
             connections: parking_lot::Mutex::default(),

@@ -23,7 +23,7 @@ pub struct Version {
 
 impl Version {
     /// This build's. In debug builds, `MENZIL_TEST_CLUSTER_PROTOCOL=MIN-MAX` replaces the range.
-    /// `MENZIL_TEST_CLUSTER_RELEASE` replaces the release, which is only displayed.
+    /// `MENZIL_TEST_CLUSTER_RELEASE` replaces the release, which affects no format.
     pub fn current() -> Self {
         let (protocol_min, protocol_max) = range_for_tests().unwrap_or((1, 2));
         Self {

@@ -15,6 +15,7 @@ use menzil_base::systemd::notify;
 use menzil_ingest::Ingest;
 use menzil_links::Links;
 use menzil_node::driver::Node;
+use menzil_node::moves;
 use menzil_node::startup::{self, Startup, Threads};
 use menzil_node::tasks::spawn_tasks;
 use tokio::runtime::Runtime;
@@ -318,20 +319,22 @@ fn raise_file_limit(connections_max: usize) {
 /// Segments, sockets of the process itself.
 const OTHER_FILES: u64 = 128;
 
-/// Connections say goodbye, a bounded time long.
+/// Hands the leaderships over and closes the connections, each within a time limit.
 async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
     let node = &admin.node;
-    node.interrupt_clients();
-    admin.links.stop().await;
-    node.begin_stop();
-    // First, so that the clients find a leader when they reconnect to another node.
-    let own = Arc::clone(node);
-    let hand_over = move || {
-        own.cluster
-            .as_ref()
-            .map(menzil_node::replication::hand_over)
-    };
-    let _ = tokio::task::spawn_blocking(hand_over).await;
+    if node.keeps_connections() {
+        moves::interrupt_in_process_clients(node);
+        admin.links.stop().await;
+        moves::hand_over(node).await;
+        node.interrupt_clients();
+        node.begin_stop();
+    } else {
+        node.interrupt_clients();
+        admin.links.stop().await;
+        node.begin_stop();
+        // First, so that the clients find a leader when they reconnect to another node.
+        moves::hand_over(node).await;
+    }
     for task in tasks {
         let _ = task.await;
     }
@@ -359,9 +362,14 @@ async fn stop_serving(admin: &Admin, tasks: Vec<JoinHandle<()>>) {
             &[("connections", &left)],
         );
     }
+    if let Some(cluster) = &node.cluster {
+        cluster.trunks.flush(TRUNKS_PATIENCE).await;
+    }
     admin.backups.finish().await;
 }
 
+/// How long other nodes may take to receive the last output of their clients.
+const TRUNKS_PATIENCE: Duration = Duration::from_secs(2);
 const STOP_LOOK_EVERY: Duration = Duration::from_millis(10);
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
-//! Metrics of a cluster's member. Their number depends only on the number of nodes.
+//! Metrics of a cluster's member. Only those for each object grow with the virtual hosts.
 
 use std::sync::Arc;
 
 use menzil_cluster::Counters;
 use menzil_node::driver::Node;
+use menzil_node::driver::move_state::MoveCounters;
 
-use super::page::{Family, Labels, Page, ratio};
+use super::page::{Family, Labels, Page, UNLABELLED, ratio};
 use crate::cluster_status::{ClusterStatus, GroupState, GroupStatus, Report, Reports};
 
 const GROUPS: &[&str] = &["menzil_cluster"];
@@ -25,7 +26,28 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node) {
         uncommitted.bytes(),
         "Data of the groups that this node leads that a majority does not have on disk yet.",
     );
+    let moves = *node.moves.counters.lock();
+    page.singles(MOVES, &moves);
+    write_losses(page, node, moves.transient_losses);
     write_peers(page, &status);
+}
+
+fn write_losses(page: &mut Page<'_>, node: &Node, total: u64) {
+    page.family(
+        "menzil_cluster_transient_losses_total",
+        "Times that this node took over a virtual host whose transient messages may have been lost.",
+    );
+    if !page.scope.has_objects() {
+        page.sample(UNLABELLED, total);
+        return;
+    }
+    let losses = node.moves.transient_losses.lock().clone();
+    for name in node.vhost_names() {
+        if page.scope.has_host(&name) {
+            let count = losses.get(&name).copied().unwrap_or(0);
+            page.sample(&Labels::of("vhost", name.as_bytes()), count);
+        }
+    }
 }
 
 fn write_peers(page: &mut Page<'_>, status: &ClusterStatus) {
@@ -105,4 +127,16 @@ const COUNTERS: &[Family<Counters>] = &[
         "Snapshots sent to replicas that could not catch up from the log."),
     ("menzil_cluster_snapshots_installed_total", |all| all.snapshots_installed,
         "Snapshots received and installed."),
+];
+
+#[rustfmt::skip]
+const MOVES: &[Family<MoveCounters>] = &[
+    ("menzil_cluster_moves_total", |all| all.moves,
+        "Virtual hosts that this node handed over with their connections and transient messages."),
+    ("menzil_cluster_move_failures_total", |all| all.failures,
+        "Planned changes of leader that were cancelled, or made without the transient messages."),
+    ("menzil_cluster_moved_connections_total", |all| all.connections,
+        "Connections that this node handed over."),
+    ("menzil_cluster_moved_bytes_total", |all| all.bytes,
+        "Transient messages and client state that this node handed over."),
 ];

@@ -217,6 +217,12 @@ fn rebalance(context: &Context, vhosts: Option<&[String]>) -> Result<(), Error> 
     if !rows.is_empty() {
         output.table(&["node", "vhosts_led"], &rows);
     }
+    for (vhost, why) in field(&step, "not_moved").as_object().into_iter().flatten() {
+        let why = why.as_str().unwrap_or_default();
+        warning(&format!(
+            "menzil: warning: vhost {vhost:?} was not moved: {why}"
+        ));
+    }
     Ok(())
 }
 

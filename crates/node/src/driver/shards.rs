@@ -8,14 +8,15 @@ use std::sync::Arc;
 
 use menzil_cluster::GroupId;
 use menzil_core::Log as _;
+use menzil_core::resume::ClientId;
 use menzil_core::{Shard, ShardSettings};
 use menzil_journal::Freeze;
-use menzil_model::{Name, ShardId};
+use menzil_model::{ConnectionId, Name, ShardId};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
 use super::Node;
-use super::shard_driver::ShardDriver;
+use super::shard_driver::{ShardDriver, ShardExport};
 use crate::catalog::VirtualHost;
 use crate::meters::Totals;
 
@@ -133,10 +134,21 @@ impl Shards {
     fn vacate(&self, node: &Node, driver: &ShardDriver) -> Shard {
         let mut deleted = self.deleted.lock();
         let (was, totals) = driver.vacate(node);
-        *deleted += totals;
-        let slices = (0..).map_while(|slice| was.traffic(slice));
-        slices.for_each(|traffic| deleted.traffic += traffic);
+        count(&mut deleted, &was, &totals);
         was
+    }
+
+    /// Empties a shard for a move; see [`ShardDriver::export`]. It stays listed until its demotion.
+    pub(crate) fn export(
+        &self,
+        node: &Node,
+        driver: &ShardDriver,
+        clients: &[(ConnectionId, ClientId)],
+    ) -> Option<ShardExport> {
+        let mut deleted = self.deleted.lock();
+        let (export, totals) = driver.export(node, clients)?;
+        count(&mut deleted, &export.shard, &totals);
+        Some(export)
     }
 
     fn remove(&self, node: &Node, driver: &ShardDriver) {
@@ -158,4 +170,11 @@ impl Shards {
             .map(|id| node.journal.freeze(*id))
             .collect()
     }
+}
+
+/// Adds the counters of a shard that was emptied to the sum.
+fn count(sum: &mut Totals, was: &Shard, totals: &Totals) {
+    *sum += *totals;
+    let slices = (0..).map_while(|slice| was.traffic(slice));
+    slices.for_each(|traffic| sum.traffic += traffic);
 }

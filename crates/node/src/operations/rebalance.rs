@@ -1,13 +1,14 @@
 //! Spreads the replicas and leaders of virtual hosts evenly over the nodes that are in service.
 //!
 //! It works in steps, which the caller repeats: first the catalog gets the new voters, and once the
-//! groups have them, the leaders move.
+//! groups have them, the leaders move. A leader stays if a move would lose transient messages.
 
 mod plan;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use menzil_base::log;
 use menzil_cluster::{Claim, GroupId, NodeId};
 use menzil_model::Name;
 
@@ -16,15 +17,26 @@ use crate::catalog::Catalog;
 use crate::changes::{ChangeError, change};
 use crate::cluster::{Cluster, View};
 use crate::driver::Node;
+use crate::moves::ask_obstacles;
 
 const TRANSFER: &str = "transfer-leaders";
 
 pub enum Step {
     /// These groups are moving, or have no leader.
     Waiting(String),
-    /// The number of virtual hosts that each node leads.
-    Balanced(BTreeMap<String, usize>),
+    Balanced(Balance),
 }
+
+#[derive(Default)]
+pub struct Balance {
+    /// The number of virtual hosts that each node leads.
+    pub leaders: BTreeMap<String, usize>,
+    /// The virtual hosts that would have moved, each with the reason why it has not.
+    pub not_moved: BTreeMap<String, String>,
+}
+
+/// The groups that must stay with their leaders, each with the reason.
+type Obstacles = BTreeMap<GroupId, String>;
 
 pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
     let node = Arc::clone(node);
@@ -40,17 +52,32 @@ pub(super) fn serve(node: &Arc<Node>, cluster: &Cluster) {
 pub fn step(node: &Node, cluster: &Cluster, by: &Name) -> Result<Step, ChangeError> {
     (cluster.catalog_leader()).map_err(|why| ChangeError::Unavailable(why.to_string()))?;
     let nodes = in_service(&node.catalog.read(), cluster);
-    if move_replicas(&mut Catalog::clone(&node.catalog.read()), &nodes) {
+    let obstacles = ask_obstacles(node, cluster, all_groups(&node.catalog.read()));
+    let view = cluster.view();
+    let claims = obstacles.keys().filter_map(|group| view.claims.get(group));
+    let fixed: Vec<_> = claims.map(|claim| (claim.group.0, claim.leader)).collect();
+    if move_replicas(&mut Catalog::clone(&node.catalog.read()), &nodes, &fixed) {
         change(node, by, |draft| {
-            Ok(move_replicas(&mut draft.catalog, &nodes))
+            Ok(move_replicas(&mut draft.catalog, &nodes, &fixed))
         })?;
     }
     let (catalog, view) = (node.catalog.read(), cluster.view());
     if let Some(groups) = unsettled(&catalog, &view) {
         return Ok(Step::Waiting(groups));
     }
-    let groups = catalog.groups.iter().map(|(_, one)| GroupId(one.id));
-    Ok(spread_leaders(node, cluster, &catalog, &groups.collect()))
+    let mut step = spread_leaders(node, cluster, &catalog, &all_groups(&catalog), &obstacles);
+    if let Step::Balanced(balance) = &mut step
+        && !fixed.is_empty()
+        && move_replicas(&mut Catalog::clone(&catalog), &nodes, &[])
+    {
+        balance.not_moved = name_obstacles(&catalog, &obstacles);
+    }
+    Ok(logged(step))
+}
+
+fn all_groups(catalog: &Catalog) -> BTreeSet<GroupId> {
+    let groups = catalog.groups.iter();
+    groups.map(|(_, one)| GroupId(one.id)).collect()
 }
 
 /// Takes the next step for the leaders of these virtual hosts alone. No replica moves. Blocks the
@@ -59,8 +86,23 @@ pub fn step_of(node: &Node, cluster: &Cluster, vhosts: &[String]) -> Result<Step
     (cluster.catalog_leader()).map_err(|why| ChangeError::Unavailable(why.to_string()))?;
     let catalog = node.catalog.read();
     let groups = vhosts.iter().filter_map(|name| catalog.groups.get([name]));
-    let groups = groups.map(|one| GroupId(one.id));
-    Ok(spread_leaders(node, cluster, &catalog, &groups.collect()))
+    let groups: BTreeSet<_> = groups.map(|one| GroupId(one.id)).collect();
+    let obstacles = ask_obstacles(node, cluster, groups.iter().copied());
+    Ok(logged(spread_leaders(
+        node, cluster, &catalog, &groups, &obstacles,
+    )))
+}
+
+fn logged(step: Step) -> Step {
+    if let Step::Balanced(balance) = &step {
+        for (name, why) in &balance.not_moved {
+            log::warn(
+                "the rebalance leaves a virtual host with its leader",
+                &[("virtual_host", name), ("why", why)],
+            );
+        }
+    }
+    step
 }
 
 fn spread_leaders(
@@ -68,6 +110,7 @@ fn spread_leaders(
     cluster: &Cluster,
     catalog: &Catalog,
     groups: &BTreeSet<GroupId>,
+    obstacles: &Obstacles,
 ) -> Step {
     let (nodes, view) = (in_service(catalog, cluster), cluster.view());
     let lacks_leader = |group| groups.contains(&group) && !view.claims.contains_key(&group);
@@ -75,12 +118,10 @@ fn spread_leaders(
         return Step::Waiting(groups);
     }
     let claims: Vec<_> = (groups.iter().filter_map(|group| view.claims.get(group))).collect();
-    let mut moves = plan::leaders(&claims, &nodes);
-    moves.extend(
-        claims
-            .iter()
-            .filter_map(|one| leave_alarm(one, &view, &nodes)),
-    );
+    let is_fixed = |group: GroupId| obstacles.contains_key(&group);
+    let mut moves = plan::leaders(&claims, &nodes, is_fixed);
+    let movable = claims.iter().filter(|one| !is_fixed(one.group));
+    moves.extend(movable.filter_map(|one| leave_alarm(one, &view, &nodes)));
     if let Some(groups) = name_groups(catalog, |group| moves.contains_key(&group)) {
         transfer(node, cluster, &view, &moves);
         return Step::Waiting(groups);
@@ -89,17 +130,41 @@ fn spread_leaders(
         let led = claims.iter().filter(|one| one.leader == member.peer.id);
         (member.peer.name.clone(), led.count())
     });
-    Step::Balanced(counts.collect())
+    let is_uneven = !plan::leaders(&claims, &nodes, |_| false).is_empty();
+    Step::Balanced(Balance {
+        leaders: counts.collect(),
+        not_moved: if is_uneven {
+            name_obstacles(catalog, obstacles)
+        } else {
+            BTreeMap::new()
+        },
+    })
 }
 
-/// Asks a group's leader to hand over to `to`. False if that node is not in service. Blocks the
-/// thread.
-pub fn move_leader(node: &Node, cluster: &Cluster, group: GroupId, to: NodeId) -> bool {
-    let is_fit = in_service(&node.catalog.read(), cluster).contains(&to);
-    if is_fit {
-        transfer(node, cluster, &cluster.view(), &[(group, to)].into());
+fn name_obstacles(catalog: &Catalog, obstacles: &Obstacles) -> BTreeMap<String, String> {
+    let named = catalog.groups.iter().filter_map(|([name], group)| {
+        let why = obstacles.get(&GroupId(group.id))?;
+        Some((name.to_string(), why.clone()))
+    });
+    named.collect()
+}
+
+/// Asks a group's leader to hand over to `to`. False if that node is not in service; an error says
+/// why the move would lose messages. Blocks the thread.
+pub fn move_leader(
+    node: &Node,
+    cluster: &Cluster,
+    group: GroupId,
+    to: NodeId,
+) -> Result<bool, String> {
+    if !in_service(&node.catalog.read(), cluster).contains(&to) {
+        return Ok(false);
     }
-    is_fit
+    if let Some(why) = ask_obstacles(node, cluster, [group]).remove(&group) {
+        return Err(why);
+    }
+    transfer(node, cluster, &cluster.view(), &[(group, to)].into());
+    Ok(true)
 }
 
 /// The nodes that are running without an alarm, and neither drained nor leaving.
@@ -118,11 +183,11 @@ fn leave_alarm(claim: &Claim, view: &View, nodes: &[NodeId]) -> Option<(GroupId,
 }
 
 /// Plans a rebalance of voters in the catalog. Returns whether any replica moves.
-fn move_replicas(catalog: &mut Catalog, nodes: &[NodeId]) -> bool {
+fn move_replicas(catalog: &mut Catalog, nodes: &[NodeId], fixed: &[(u64, NodeId)]) -> bool {
     let groups = catalog.groups.iter();
     let (keys, mut groups): (Vec<_>, Vec<_>) =
         groups.map(|(key, one)| (key.clone(), one.clone())).unzip();
-    let has_moved = plan::replicas(&mut groups, nodes);
+    let has_moved = plan::replicas(&mut groups, nodes, fixed);
     for (key, group) in keys.into_iter().zip(groups) {
         catalog.groups.set(key, group);
     }
@@ -163,7 +228,9 @@ fn transfer(node: &Node, cluster: &Cluster, view: &View, moves: &BTreeMap<GroupI
 
 fn transfer_here(node: &Node, cluster: &Cluster, transfers: &[(u64, NodeId)]) {
     for (group, to) in transfers {
-        if let Some(shard) = node.shards.of_group(GroupId(*group)) {
+        let shard = node.shards.of_group(GroupId(*group));
+        // A move does that as its last step.
+        if let Some(shard) = shard.filter(|_| !node.keeps_connections()) {
             shard.with_batch(node, |batch, _| batch.record_undelivered());
         }
         cluster.engine().transfer(GroupId(*group), *to);

@@ -16,11 +16,12 @@ use menzil_peers::{Input, Lane};
 use parking_lot::MutexGuard;
 
 use super::leadership::Change;
-use super::{release, snapshots, space};
+use super::{release, snapshots, space, versions};
 use crate::alarms::Alarm;
 use crate::cluster::{Cluster, Step, View};
 use crate::driver::Node;
 use crate::driver::shard_driver::{FlushList, ShardDriver};
+use crate::moves::Plan;
 
 const TICK: Duration = Duration::from_millis(TICK_MS);
 /// The size at which a frame is sent without waiting for the engine's remaining messages.
@@ -193,6 +194,15 @@ fn dispatch(
                 committed.extend(node.shards.of_group(leadership.group));
             }
             Event::Promoted { leadership, shard } => change(Change::Promoted(leadership, shard)),
+            Event::TransferPlanned {
+                leadership,
+                to,
+                is_optional,
+            } => change(Change::TransferPlanned(Plan {
+                leadership,
+                to,
+                is_optional,
+            })),
             Event::Demoted(leadership) => {
                 has_waiters = true;
                 change(Change::Demoted(leadership));
@@ -254,9 +264,12 @@ fn warn(node: &Node, group: GroupId, follower: NodeId, what: &Warning) {
 
 pub(super) fn update_view(cluster: &Cluster) {
     let members = cluster.peers.members();
-    // The engine stays locked, so that an older view never replaces a newer one.
-    let engine = cluster.engine();
     let nodes = members.iter().map(|peer| peer.id);
+    let known = (nodes.clone()).filter_map(|id| Some((id, cluster.peers.version_of(id)?)));
+    let outdated = versions::outdated(&known.collect::<Vec<_>>());
+    // The engine stays locked, so that an older view never replaces a newer one.
+    let mut engine = cluster.engine();
+    engine.set_outdated(outdated);
     let view = View {
         alarmed: nodes.clone().filter(|id| engine.has_alarm(*id)).collect(),
         alive: nodes.filter(|id| engine.is_alive(*id)).collect(),

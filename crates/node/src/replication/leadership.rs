@@ -20,10 +20,11 @@ use crate::cluster::Cluster;
 use crate::commit_log::CommitMarks;
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
-use crate::{changes, owners, sessions};
+use crate::{changes, moves, owners, sessions};
 
 pub(super) enum Change {
     Promoted(Arc<Leadership>, Option<Box<Shard>>),
+    TransferPlanned(moves::Plan),
     Demoted(Arc<Leadership>),
     Catalog {
         facts: Vec<Fact>,
@@ -34,7 +35,7 @@ pub(super) enum Change {
     CatalogIsCurrent(u64),
 }
 
-pub(super) fn run(node: &Node, cluster: &Cluster, changes: Receiver<Change>) {
+pub(super) fn run(node: &Arc<Node>, cluster: &Cluster, changes: Receiver<Change>) {
     // Groups that this node leads, but whose virtual hosts its catalog does not list or is not
     // current for yet.
     let mut unnamed: BTreeMap<GroupId, (Arc<Leadership>, Box<Shard>)> = BTreeMap::new();
@@ -50,6 +51,7 @@ pub(super) fn run(node: &Node, cluster: &Cluster, changes: Receiver<Change>) {
                     .lock()
                     .insert(leadership.group, leadership);
             }
+            Change::TransferPlanned(plan) => moves::begin(node, cluster, plan),
             Change::Demoted(leadership) => {
                 unnamed.remove(&leadership.group);
                 demote(node, cluster, leadership.group);
@@ -76,10 +78,12 @@ pub(super) fn run(node: &Node, cluster: &Cluster, changes: Receiver<Change>) {
         }
         cluster.notify();
     }
+    // It may refer to the node.
+    drop(node.moves.hook.lock().take());
 }
 
 fn promote(
-    node: &Node,
+    node: &Arc<Node>,
     cluster: &Cluster,
     (name, catalog): (&Name, &Catalog),
     leadership: Arc<Leadership>,
@@ -89,12 +93,16 @@ fn promote(
     let now_ms = leadership.time_ms(node.clock.now_ms());
     let rules = owners::rule_checker(node).in_effect(name);
     shard.set_replicated();
+    shard.set_resumable(node.keeps_connections());
     shard.set_quorum_priorities(catalog.cluster_entry().feature_level >= 2);
     shard.set_clock_lead(leadership.clock_lead_ms);
     let mut log = node.log.of(leadership.shard, &marks);
     rules.apply(now_ms, &mut shard, &mut log);
-    shard.start(now_ms, name, &mut log);
+    let moved = moves::start_shard(node, (name, &leadership), &mut shard, now_ms, &mut log);
     drop(log);
+    // Otherwise every client is disconnected, and so learns of the change.
+    let has_loss =
+        node.keeps_connections() && moved.is_none() && shard.may_have_lost_transient_messages();
     let driver = Arc::new(ShardDriver::new(
         leadership.shard,
         name.clone(),
@@ -102,13 +110,22 @@ fn promote(
         marks,
     ));
     driver.apply_catalog_entry(catalog.vhost(name.as_bytes()));
+    // First, because the hook may publish wills.
     sessions::review::after_promotion(node, &driver);
+    let hook = node.moves.hook.lock();
+    if let Some(hook) = &*hook {
+        moves::take_clients(node, hook, &driver, moved.unwrap_or_default());
+    }
     node.shards.insert(driver);
+    drop(hook);
     node.ingest_changed.notify_one();
     log::info(
         "leading a virtual host",
         &[("virtual_host", name), ("term", &leadership.term)],
     );
+    if has_loss {
+        moves::report_loss(node, name, leadership.term);
+    }
     cluster
         .leaderships
         .lock()
@@ -145,7 +162,11 @@ fn apply_catalog(
         .iter()
         .try_for_each(|fact| changed.apply_as_change(fact))?;
     changed.enforce_feature_level(&cluster.peers)?;
+    let kept_connections = node.keeps_connections();
     node.catalog.replace(&changed, &facts);
+    if !kept_connections {
+        moves::apply_feature_level(node, cluster);
+    }
     let has_members = is_whole || changed.members.changes().next().is_some();
     if has_members && changed.members.iter().next().is_some() {
         let members = changed.members_by_rank().into_iter();

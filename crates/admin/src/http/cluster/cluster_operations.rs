@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use menzil_base::log;
 use menzil_node::cluster::Cluster;
-use menzil_node::operations::rebalance::{self, Step};
+use menzil_node::operations::rebalance::{self, Balance, Step};
 use menzil_node::operations::recovery;
 use menzil_node::operations::removal::{self, Progress};
 
@@ -144,7 +144,7 @@ pub(crate) async fn rebalance_leaders(
     blocking(move || {
         progress(match &node.cluster {
             Some(cluster) => rebalance::step_of(&node, cluster, &asked.vhosts)?,
-            None => Step::Balanced(std::collections::BTreeMap::new()),
+            None => Step::Balanced(Balance::default()),
         })
     })
     .await
@@ -153,7 +153,12 @@ pub(crate) async fn rebalance_leaders(
 fn progress(step: Step) -> Reply {
     ok(&match step {
         Step::Waiting(groups) => json!({"balanced": false, "waiting_for": groups}),
-        Step::Balanced(leaders) => json!({"balanced": true, "leaders": leaders}),
+        Step::Balanced(Balance { leaders, not_moved }) if not_moved.is_empty() => {
+            json!({"balanced": true, "leaders": leaders})
+        }
+        Step::Balanced(Balance { leaders, not_moved }) => {
+            json!({"balanced": true, "leaders": leaders, "not_moved": not_moved})
+        }
     })
 }
 
@@ -191,7 +196,7 @@ pub(crate) struct LeaderTransfer {
     node: String,
 }
 
-/// Moves the leader of a virtual host, which closes its connections. Repeat it until `moved` is true.
+/// Moves the leader of a virtual host. Repeat it until `moved` is true.
 #[cfg_attr(test, utoipa::path(post, path = "/api/cluster/transfers", tag = "service", request_body = LeaderTransfer))]
 pub(crate) async fn transfer_leader(
     State(node): State<Arc<Node>>,
@@ -204,7 +209,12 @@ pub(crate) async fn transfer_leader(
         let is_moved = status.leader.as_ref() == Some(name);
         let mut members = cluster.peers.members().into_iter();
         let to = members.find(|peer| peer.name == *name && status.members.contains(name));
-        if is_moved || to.is_some_and(|to| rebalance::move_leader(&node, cluster, group, to.id)) {
+        let ask = |to: menzil_peers::Peer| rebalance::move_leader(&node, cluster, group, to.id);
+        let stays = |why| {
+            let reason = format!("the leader of vhost {:?} cannot move: {why}", asked.vhost);
+            ApiError::new(StatusCode::CONFLICT, "not_movable", reason)
+        };
+        if is_moved || to.map_or(Ok(false), ask).map_err(stays)? {
             return ok(&json!({ "moved": is_moved }));
         }
         Err(ApiError::bad_request(format_args!(
@@ -218,7 +228,7 @@ pub(crate) async fn transfer_leader(
 async fn step(node: Arc<Node>, by: menzil_model::Name) -> Result<Step, ApiError> {
     blocking(move || match &node.cluster {
         Some(cluster) => Ok(rebalance::step(&node, cluster, &by)?),
-        None => Ok(Step::Balanced(std::collections::BTreeMap::new())),
+        None => Ok(Step::Balanced(Balance::default())),
     })
     .await
 }

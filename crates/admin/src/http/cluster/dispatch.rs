@@ -177,7 +177,7 @@ impl Front {
         body: &mut Option<Content>,
     ) -> Option<Response> {
         let response = if node == self.cluster().ok()?.me() {
-            let shards = here::shards(&self.admin.node, vhosts)?;
+            let (shards, _admissions) = here::shards(&self.admin.node, vhosts)?;
             here::answer(self, shards, parts.clone(), body.take().unwrap_or_default()).await
         } else {
             let remote = forward::open(self, node, parts, vhosts).await?;

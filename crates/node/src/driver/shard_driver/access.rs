@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use menzil_core::{ChannelKey, Log as _, Outline, Refusal, Request, Shard, Subject};
 use menzil_model::{ConnectionId, Fact, ShardId};
 
-use super::{Batch, FlushList, ShardDriver};
+use super::{Batch, FlushList, ShardDriver, State};
 use crate::catalog::VirtualHost;
 use crate::driver::Node;
 use crate::meters::Totals;
@@ -48,7 +48,15 @@ impl ShardDriver {
     /// the deletion of the virtual host. Remaining users of the driver see an empty shard that
     /// writes nothing to the journal.
     pub(in crate::driver) fn vacate(&self, node: &Node) -> (Shard, Totals) {
-        let mut state = self.state.lock();
+        self.vacate_locked(node, &mut self.state.lock())
+    }
+
+    pub(super) fn vacate_locked(&self, node: &Node, state: &mut State) -> (Shard, Totals) {
+        let empty = Shard::new(node.shards.settings.clone());
+        if self.is_deleted() {
+            // A move has exported it.
+            return (empty, Totals::default());
+        }
         if self.marks.leadership().is_none() {
             let mut log = node.log.of(self.id, &self.marks);
             log.append(&Fact::VirtualHostDeleted, 0);
@@ -58,8 +66,7 @@ impl ShardDriver {
         self.bridges.lock().clear();
         node.subscriber_memory.limit_for(&self.subscriber_share, 0);
         state.null_log = Some(NullLog::default());
-        let totals = self.totals_of(&state);
-        let empty = Shard::new(node.shards.settings.clone());
+        let totals = self.totals_of(state);
         (std::mem::replace(&mut state.shard, empty), totals)
     }
 

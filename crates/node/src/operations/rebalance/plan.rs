@@ -9,8 +9,8 @@ use crate::catalog::cluster::Group;
 type Counts = BTreeMap<NodeId, usize>;
 
 /// Changes voters until the nodes' numbers of replicas differ by at most one. Returns whether it
-/// changed any.
-pub(super) fn replicas(groups: &mut [Group], nodes: &[NodeId]) -> bool {
+/// changed any. `fixed` lists replicas that must stay, each as its group and its node.
+pub(super) fn replicas(groups: &mut [Group], nodes: &[NodeId], fixed: &[(u64, NodeId)]) -> bool {
     let mut counts = count(nodes, groups.iter().flat_map(|group| &group.voters));
     let (mut has_moved, mut next) = (false, 0);
     while let Some(((&from, &most), (&to, &least))) =
@@ -18,7 +18,11 @@ pub(super) fn replicas(groups: &mut [Group], nodes: &[NodeId]) -> bool {
         && most > least + 1
     {
         // Resume after the last group used, which spreads the moves over the groups.
-        let fits = |one: &Group| one.voters.contains(&from) && !one.voters.contains(&to);
+        let fits = |one: &Group| {
+            one.voters.contains(&from)
+                && !one.voters.contains(&to)
+                && !fixed.contains(&(one.id, from))
+        };
         let mut places = (next..groups.len()).chain(0..next);
         let place = places.find(|place| groups.get(*place).is_some_and(fits));
         let Some((place, group)) = place.and_then(|at| Some((at, groups.get_mut(at)?))) else {
@@ -32,10 +36,21 @@ pub(super) fn replicas(groups: &mut [Group], nodes: &[NodeId]) -> bool {
     has_moved
 }
 
-/// The new leaders that make the nodes' numbers of leaderships as equal as the voters allow.
-pub(super) fn leaders(claims: &[&Claim], nodes: &[NodeId]) -> BTreeMap<GroupId, NodeId> {
+/// The new leaders that make the nodes' numbers of leaderships as equal as the voters allow. A
+/// group that `is_fixed` counts for its leader, but does not move.
+pub(super) fn leaders(
+    claims: &[&Claim],
+    nodes: &[NodeId],
+    is_fixed: impl Fn(GroupId) -> bool,
+) -> BTreeMap<GroupId, NodeId> {
+    let counts = count(nodes, claims.iter().map(|claim| &claim.leader));
+    let movable = claims
+        .iter()
+        .copied()
+        .filter(|claim| !is_fixed(claim.group));
+    let claims = &movable.collect::<Vec<_>>();
     let mut plan = Leaders {
-        counts: count(nodes, claims.iter().map(|claim| &claim.leader)),
+        counts,
         leaders: claims.iter().map(|claim| claim.leader).collect(),
         claims,
     };
@@ -114,8 +129,26 @@ mod tests {
         let claims = [claim(1, &[1, 2]), claim(2, &[1, 2]), claim(3, &[2, 3])];
         let claims: Vec<_> = claims.iter().collect();
         let moves = BTreeMap::from([(GroupId(1), 2), (GroupId(3), 3)]);
-        assert_eq!(leaders(&claims, &[1, 2, 3]), moves);
-        assert_eq!(leaders(&claims, &[1, 2]), BTreeMap::new());
+        assert_eq!(leaders(&claims, &[1, 2, 3], |_| false), moves);
+        assert_eq!(leaders(&claims, &[1, 2], |_| false), BTreeMap::new());
+    }
+
+    #[test]
+    fn a_fixed_leader_keeps_its_group_and_its_replica() {
+        let claims = [claim(1, &[1, 2]), claim(2, &[1, 2])];
+        let claims: Vec<_> = claims.iter().collect();
+        let moves = leaders(&claims, &[1, 2], |group| group == GroupId(1));
+        assert_eq!(moves, BTreeMap::from([(GroupId(2), 2)]));
+        assert_eq!(leaders(&claims, &[1, 2], |_| true), BTreeMap::new());
+
+        let mut groups = [1, 2].map(|id| Group {
+            id,
+            founders: Vec::new(),
+            voters: vec![1],
+        });
+        assert!(!replicas(&mut groups, &[1, 2], &[(1, 1), (2, 1)]));
+        assert!(replicas(&mut groups, &[1, 2], &[(1, 1)]));
+        assert_eq!(groups.map(|group| group.voters), [[1], [2]]);
     }
 
     #[test]
@@ -126,9 +159,9 @@ mod tests {
             voters: vec![1, 2, 3],
         };
         let (mut groups, nodes) = ((0..10).map(group).collect::<Vec<_>>(), [1, 2, 3, 4, 5]);
-        assert!(replicas(&mut groups, &nodes));
+        assert!(replicas(&mut groups, &nodes, &[]));
         let counts = count(&nodes, groups.iter().flat_map(|group| &group.voters));
         assert!(counts.values().all(|count| *count == 6), "{counts:?}");
-        assert!(!replicas(&mut groups, &nodes));
+        assert!(!replicas(&mut groups, &nodes, &[]));
     }
 }

@@ -135,7 +135,7 @@ async fn serve_one(
     let envelope = read_frame(&mut stream, ENVELOPE_BYTES_MAX).await.ok()?;
     let envelope: Envelope = serde_json::from_slice(&envelope).ok()?;
     let vhosts: Vec<_> = envelope.vhosts.iter().map(|name| Name::cut(name)).collect();
-    let shards = here::shards(node, &vhosts);
+    let (shards, admissions) = here::shards(node, &vhosts).unzip();
     write_frame(&mut stream, &[u8::from(shards.is_some())])
         .await
         .ok()?;
@@ -167,6 +167,7 @@ async fn serve_one(
     let served = builder
         .serve_connection(TokioIo::new(&mut stream), service)
         .await;
+    drop(admissions);
     // Closing with a refused body unread would take the refusal back.
     let _ = timeout(
         DISCARD_MAX,

@@ -11,7 +11,7 @@ use axum::http::{HeaderMap, Method};
 use axum::response::{IntoResponse as _, Response};
 use menzil_model::Name;
 use menzil_node::commit_log::CommitMarks;
-use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::driver::shard_driver::{Admission, ShardDriver};
 use tokio::time::timeout;
 
 use super::rule::{Merge, Rule, classify};
@@ -26,12 +26,17 @@ pub(super) const DEPOSED: StatusCode = StatusCode::MISDIRECTED_REQUEST;
 /// The processor time of a live stream's request, which paces the stream.
 const COST_US: &str = "menzil-cost-us";
 
-/// `None` unless this node leads them all.
-pub(super) fn shards(node: &Node, vhosts: &[Name]) -> Option<Vec<Arc<ShardDriver>>> {
-    vhosts
-        .iter()
-        .map(|name| node.shards.get(name.as_bytes()))
-        .collect()
+/// `None` unless this node leads them all, and none is moving. Hold the admissions until the
+/// response is ready, so that a move waits for it.
+pub(super) fn shards(
+    node: &Node,
+    vhosts: &[Name],
+) -> Option<(Vec<Arc<ShardDriver>>, Vec<Admission>)> {
+    let admitted = vhosts.iter().map(|name| {
+        let shard = node.shards.get(name.as_bytes())?;
+        shard.admit().map(|admission| (shard, admission))
+    });
+    admitted.collect()
 }
 
 pub(super) async fn answer(

@@ -1,0 +1,58 @@
+//! What a planned change of leader asks of a connection's task (ADR 0037).
+//!
+//! ```text
+//! task:  stops executing input ─► MoveRequest::quiesced ─► releases its output ─► Exported::suspend
+//! node:                           exports the shard, and commits its log          sends the handoff
+//! ```
+//! Invariant: a request is made only once this node's leadership is certain to end. A task may drop
+//! either value at any time. Its connection is then left out, and is treated as after a crash.
+
+use menzil_core::resume::{ClientId, ClientState};
+use tokio::sync::oneshot;
+
+/// Asks a connection to stop executing input, and to finish its deferred and parked requests.
+pub struct MoveRequest(oneshot::Sender<Quiesced>);
+
+/// The node's end of [`MoveRequest::quiesced`].
+pub(crate) struct Quiesced {
+    pub(crate) client: ClientId,
+    pub(crate) exported: oneshot::Sender<Exported>,
+}
+
+/// The connection is in the shard's export, and all of its output is committed. The shard on this
+/// node is empty.
+pub struct Exported {
+    /// The term of the leadership that ends.
+    pub term: u64,
+    /// For a client that is connected to this node: its channels, from which its relay starts.
+    pub channels: Option<ClientState>,
+    pub(crate) suspended: oneshot::Sender<Vec<u8>>,
+}
+
+impl MoveRequest {
+    pub(crate) fn new() -> (Self, oneshot::Receiver<Quiesced>) {
+        let (sender, receiver) = oneshot::channel();
+        (Self(sender), receiver)
+    }
+
+    /// Completes when the node no longer waits for this connection.
+    pub async fn expired(&mut self) {
+        self.0.closed().await;
+    }
+
+    /// Reports that the connection executes nothing more, and waits for the export. A client that is
+    /// connected to this node gets a record under `client`. `None` if the connection is left out.
+    pub async fn quiesced(self, client: ClientId) -> Option<Exported> {
+        let (exported, receiver) = oneshot::channel();
+        self.0.send(Quiesced { client, exported }).ok()?;
+        receiver.await.ok()
+    }
+}
+
+impl Exported {
+    /// Adds the connection's state to the handoff. The next leader's hook gets it unchanged.
+    pub fn suspend(self, state: Vec<u8>) {
+        // If this is too late, the next leader resumes the client from its record.
+        let _ = self.suspended.send(state);
+    }
+}

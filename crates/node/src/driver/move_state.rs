@@ -1,0 +1,163 @@
+//! A node's state for planned changes of leader. [`crate::moves`] acts on it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::time::Instant;
+
+use menzil_cluster::{GroupId, LogPosition};
+use menzil_core::resume::{ClientId, Progress};
+use menzil_model::{ConnectionId, Name};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::Node;
+use super::shard_driver::ShardDriver;
+
+/// The virtual hosts that move away from a node at once.
+const MOVES_MAX: usize = 8;
+
+pub(crate) type Hook = Box<dyn Fn(&Arc<Node>, Promotion) + Send>;
+
+pub struct Moves {
+    /// Locked while a shard starts, so that the hook sees each shard once.
+    pub(crate) hook: Mutex<Option<Hook>>,
+    pub(crate) has_hook: AtomicBool,
+    /// The moves that run or wait for their turn.
+    pub(crate) running: AtomicUsize,
+    pub(crate) turns: Semaphore,
+    pub(crate) sending: Budget,
+    pub(crate) receiving: Budget,
+    /// The handoffs that wait for this node's promotion.
+    pub(crate) handoffs: Mutex<BTreeMap<GroupId, Handoff>>,
+    /// When and why an optional move last failed.
+    pub(crate) failures: Mutex<BTreeMap<GroupId, (Instant, String)>>,
+    pub counters: Mutex<MoveCounters>,
+    /// For each virtual host, the promotions after which transient messages may have been missing.
+    pub transient_losses: Mutex<BTreeMap<Name, u64>>,
+}
+
+/// Since the start of the process.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct MoveCounters {
+    /// Handoffs that a successor has acknowledged, with their connections and bytes.
+    pub moves: u64,
+    pub connections: u64,
+    pub bytes: u64,
+    /// Planned transfers that were cancelled, or made without a handoff.
+    pub failures: u64,
+    /// Promotions after which transient messages may have been missing.
+    pub transient_losses: u64,
+}
+
+/// The clients that a new leader takes over.
+pub struct Promotion {
+    /// It is not among the node's shards yet.
+    pub shard: Arc<ShardDriver>,
+    pub term: u64,
+    /// The shard has their state. They have no delivery credit yet.
+    pub moved: Vec<MovedClient>,
+    /// The shard has only their records.
+    pub pending: Vec<(ClientId, Progress)>,
+}
+
+/// A connection in a handoff.
+pub struct MovedClient {
+    pub client: ClientId,
+    /// Its ID in the shard.
+    pub connection: ConnectionId,
+    /// What it passed to [`super::move_request::Exported::suspend`].
+    pub state: Vec<u8>,
+}
+
+/// What a leader passes to the next one outside the log.
+pub(crate) struct Handoff {
+    /// Only a leadership that follows this position may use it.
+    pub(crate) position: LogPosition,
+    pub(crate) shard: ShardState,
+    pub(crate) clients: Vec<MovedClient>,
+}
+
+pub(crate) enum ShardState {
+    /// The old leader's own copy, which is seldom needed.
+    Encoded(Vec<u8>),
+    Decoded(Box<menzil_core::Handoff>),
+}
+
+/// Limits the total size of the handoffs in one direction.
+pub(crate) struct Budget {
+    kibibytes: Arc<Semaphore>,
+    kibibytes_max: u32,
+}
+
+impl Moves {
+    pub(crate) fn new(bytes_max: u64) -> Self {
+        Self {
+            hook: Mutex::default(),
+            has_hook: AtomicBool::new(false),
+            running: AtomicUsize::new(0),
+            turns: Semaphore::new(MOVES_MAX),
+            sending: Budget::new(bytes_max),
+            receiving: Budget::new(bytes_max),
+            handoffs: Mutex::default(),
+            failures: Mutex::default(),
+            counters: Mutex::default(),
+            transient_losses: Mutex::default(),
+        }
+    }
+}
+
+impl Budget {
+    fn new(bytes_max: u64) -> Self {
+        let kibibytes_max = kibibytes(bytes_max);
+        Self {
+            kibibytes: Arc::new(Semaphore::new(kibibytes_max as usize)),
+            kibibytes_max,
+        }
+    }
+
+    /// Waits until that much is free, or all of the budget if it is smaller.
+    pub(crate) async fn reserve(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
+        let count = kibibytes(bytes).min(self.kibibytes_max);
+        let reserved = Arc::clone(&self.kibibytes).acquire_many_owned(count);
+        reserved.await.ok()
+    }
+}
+
+fn kibibytes(bytes: u64) -> u32 {
+    u32::try_from(bytes.div_ceil(1024)).unwrap_or(u32::MAX)
+}
+
+impl Node {
+    /// Whether AMQP 0-9-1 and MQTT connections stay open when their leader changes.
+    pub fn keeps_connections(&self) -> bool {
+        self.cluster.is_some()
+            && self.settings.cluster_keep_connections
+            && self.has_feature_level(2)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Poll, Waker};
+
+    use super::*;
+
+    #[test]
+    fn a_handoff_waits_until_the_earlier_ones_leave_room_for_it() {
+        let (budget, cx) = (
+            Budget::new(1 << 20),
+            &mut Context::from_waker(Waker::noop()),
+        );
+        let mut now = |bytes| pin!(budget.reserve(bytes)).poll(cx);
+        let (first, second) = (now(600 << 10), now(400 << 10));
+        assert!(matches!(second, Poll::Ready(Some(_))));
+        assert!(now(25 << 10).is_pending());
+        drop(first);
+        assert!(now(25 << 10).is_ready());
+        assert!(now(2 << 20).is_pending());
+        drop(second);
+        assert!(now(2 << 20).is_ready());
+    }
+}

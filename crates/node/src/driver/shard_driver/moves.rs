@@ -1,0 +1,120 @@
+//! Shard operations for a planned change of leader.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use menzil_base::config::Protocol;
+use menzil_cluster::ClosedLog;
+use menzil_core::resume::{ClientId, ClientState};
+use menzil_core::{Export, Shard};
+use menzil_model::ConnectionId;
+use tokio::sync::{OwnedRwLockReadGuard, oneshot};
+
+use super::ShardDriver;
+use crate::driver::Node;
+use crate::driver::move_request::{MoveRequest, Quiesced};
+use crate::meters::Totals;
+
+/// Held while a new client or a request is on its way into a shard. A move waits briefly for it.
+pub struct Admission {
+    _guard: OwnedRwLockReadGuard<()>,
+}
+
+/// A shard's last state on the old leader.
+pub(crate) struct ShardExport {
+    pub(crate) export: Export,
+    pub(crate) log: ClosedLog,
+    /// The exported connections, with the channels of those whose clients are connected to this node.
+    pub(crate) connections: BTreeMap<ConnectionId, Option<ClientState>>,
+    /// It owns the pages that the export has yet to read.
+    pub(crate) shard: Shard,
+}
+
+impl ShardDriver {
+    /// `None` once a move has begun: the caller then waits for the next leader.
+    pub fn admit(&self) -> Option<Admission> {
+        let guard = Arc::clone(&self.admissions).try_read_owned().ok()?;
+        let admits = (self.marks.leadership()).is_none_or(|one| one.admits_clients());
+        admits.then_some(Admission { _guard: guard })
+    }
+
+    /// Completes when no [`Admission`] is held.
+    pub(crate) async fn admissions_ended(&self) {
+        drop(self.admissions.write().await);
+    }
+
+    /// Asks the AMQP 0-9-1 and MQTT connections to quiesce. One that leaves the shard drops its
+    /// request.
+    pub(crate) fn request_move(&self) -> Vec<(ConnectionId, oneshot::Receiver<Quiesced>)> {
+        let state = self.state.lock();
+        let links = state.connections.values();
+        let links = links
+            .filter(|link| link.protocol.is_mqtt() || link.client_protocol() == Protocol::Amqp);
+        let asked = links.map(|link| {
+            let (request, answer) = MoveRequest::new();
+            link.request_move(request);
+            (link.id, answer)
+        });
+        asked.collect()
+    }
+
+    /// Exports the shard with those connections, closes its log, and empties it. `None` if the
+    /// leadership has ended.
+    pub(in crate::driver) fn export(
+        &self,
+        node: &Node,
+        clients: &[(ConnectionId, ClientId)],
+    ) -> Option<(ShardExport, Totals)> {
+        let (cluster, leadership) = node.cluster.as_ref().zip(self.marks.leadership())?;
+        let mut state = self.state.lock();
+        if leadership.is_over() {
+            return None;
+        }
+        let (mut log, mut connections) = (node.log.of(self.id, &self.marks), BTreeMap::new());
+        for &(id, client) in clients {
+            let link = state.connections.get(&id);
+            let is_direct = link.map(|link| link.tunnel_origin.is_none());
+            let Some(is_direct) = is_direct.filter(|_| state.shard.move_obstacle(id).is_none())
+            else {
+                continue;
+            };
+            if is_direct && state.shard.register_client(id, client, &mut log).is_none() {
+                continue;
+            }
+            let channels = is_direct.then(|| state.shard.describe_client(id)).flatten();
+            connections.insert(id, channels);
+        }
+        let ids: Vec<ConnectionId> = connections.keys().copied().collect();
+        let export = state.shard.export(&ids, &mut log);
+        drop(log);
+        let closed = cluster.engine().close_log(leadership)?;
+        let exported = export.connections().into_iter();
+        let connections: BTreeMap<_, _> = exported
+            .filter_map(|id| connections.remove_entry(&id))
+            .collect();
+        (state.connections).retain(|id, _| !connections.contains_key(id));
+        let (shard, totals) = self.vacate_locked(node, &mut state);
+        let export = ShardExport {
+            export,
+            log: closed,
+            connections,
+            shard,
+        };
+        Some((export, totals))
+    }
+
+    /// See [`Shard::set_resumable`].
+    pub(crate) fn set_resumable(&self, node: &Node) {
+        self.with_batch(node, |batch, _| batch.state.shard.set_resumable(true));
+    }
+
+    /// Calls [`Shard::interrupt`] for the in-process clients, such as the local ends of links.
+    pub(crate) fn interrupt_in_process_clients(&self) {
+        let mut ids: Vec<ConnectionId> = self.clients.lock().keys().copied().collect();
+        ids.extend(self.bridges.lock().keys());
+        let mut state = self.state.lock();
+        for id in ids {
+            state.shard.interrupt(id);
+        }
+    }
+}
