@@ -47,7 +47,7 @@ pub use engine::{
 };
 pub use group::{Claim, GroupId, Members, NodeId, Placement};
 pub use inspect::{Logs, describe_record};
-pub use leadership::{Barrier, Leadership, Uncommitted};
+pub use leadership::{Barrier, ClosedLog, Leadership, LogPosition, Uncommitted};
 pub use log_read::{LogData, LogRead};
 pub use message::Message;
 pub use offline::Offline;

@@ -144,7 +144,10 @@ impl Cluster {
     ) -> Result<NodeId, Unavailable> {
         let view = self.view();
         let leader = view.claims.get(&group).map(|claim| claim.leader);
-        let is_serving = || self.leadership(group).is_some_and(|one| !one.is_over());
+        let is_serving = || {
+            self.leadership(group)
+                .is_some_and(|one| one.admits_clients())
+        };
         match leader {
             Some(leader) if leader != self.me() || is_serving() => Ok(leader),
             Some(_) | None => Err(Unavailable::NoLeader {

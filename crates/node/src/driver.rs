@@ -12,6 +12,8 @@ pub mod connection_view;
 mod dispatch;
 pub(crate) mod fetcher;
 pub mod link;
+pub mod move_request;
+pub mod move_state;
 pub mod outbound;
 pub(crate) mod pause;
 pub mod recovery;
@@ -84,6 +86,7 @@ pub struct Node {
     pub(crate) pause: pause::ReservePause,
     /// In a cluster, the virtual hosts that this node leads.
     pub shards: shards::Shards,
+    pub moves: move_state::Moves,
     pub(crate) fetches: FetchQueue,
     pub pager: Arc<crate::pager::Pager>,
     pub connections: Mutex<HashMap<ConnectionId, Arc<ConnectionHandle>>>,
@@ -324,16 +327,19 @@ impl Node {
         self.cluster.is_none() && matches!(asked, Some(menzil_model::Value::Bool(true)))
     }
 
-    /// Enters a maintenance stage, and wakes each connection's task to act on it.
+    /// Enters a maintenance stage, and wakes each connection's task to act on it. If connections
+    /// survive a change of leader, none is closed until the leaderships have moved.
     pub fn enter_maintenance(&self, stage: crate::maintenance::Stage) {
-        if matches!(stage, crate::maintenance::Stage::Closing) {
+        let closes = stage.closes_connections();
+        let defers = closes && self.keeps_connections() && !self.maintenance.closes_connections();
+        if matches!(stage, crate::maintenance::Stage::Closing) && !defers {
             self.interrupt_clients();
         }
-        self.maintenance.set(stage);
         if let Some(cluster) = &self.cluster {
-            // A transfer closes the virtual host's connections, so it waits for the last stage.
-            (cluster.engine()).set_draining(self.maintenance.closes_connections());
+            // A transfer closes some connections, so it waits for the last stage.
+            cluster.engine().set_draining(closes);
         }
+        self.maintenance.set(stage, defers);
         self.wake_connections();
     }
 

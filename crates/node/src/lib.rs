@@ -25,6 +25,7 @@ pub mod login;
 pub mod maintenance;
 pub mod meters;
 pub mod monitor;
+pub mod moves;
 pub mod null_log;
 pub mod operations;
 pub mod owners;

@@ -24,6 +24,7 @@ use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
 use super::Node;
+use super::move_request::MoveRequest;
 use super::outbound::Outbound;
 use super::shard_driver::ShardDriver;
 use super::websocket::Frames;
@@ -106,6 +107,7 @@ struct Notices {
     refusals: Vec<Refused>,
     /// The reason, if an operator has asked to close the connection.
     closing: Option<Box<str>>,
+    move_request: Option<MoveRequest>,
 }
 
 /// Output that is being written to a socket.
@@ -319,6 +321,16 @@ impl ConnectionHandle {
 
     pub fn take_closing(&self) -> Option<Box<str>> {
         self.notices.lock().as_mut()?.closing.take()
+    }
+
+    /// Asks the connection's task to take part in a planned change of leader.
+    pub(crate) fn request_move(&self, request: MoveRequest) {
+        self.notices.lock().get_or_insert_default().move_request = Some(request);
+        self.wake.notify_one();
+    }
+
+    pub fn take_move_request(&self) -> Option<MoveRequest> {
+        self.notices.lock().as_mut()?.move_request.take()
     }
 
     /// Marks the connection for flushing. Returns false if another thread will flush it anyway.

@@ -7,6 +7,7 @@
 //! Invariant: a request is made only once this node's leadership is certain to end. A task may drop
 //! either value at any time. Its connection is then left out, and is treated as after a crash.
 
+use menzil_core::ClientInFlight;
 use menzil_core::resume::{ClientId, ClientState};
 use tokio::sync::oneshot;
 
@@ -26,7 +27,16 @@ pub struct Exported {
     pub term: u64,
     /// For a client that is connected to this node: its channels, from which its relay starts.
     pub channels: Option<ClientState>,
+    /// For such a client of MQTT: its packet exchanges.
+    pub session: Option<ClientInFlight>,
     pub(crate) suspended: oneshot::Sender<Vec<u8>>,
+}
+
+/// The fields of [`Exported`] that come from the shard.
+#[derive(Default)]
+pub(crate) struct RelaySeed {
+    pub(crate) channels: Option<ClientState>,
+    pub(crate) session: Option<ClientInFlight>,
 }
 
 impl MoveRequest {

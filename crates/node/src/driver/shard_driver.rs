@@ -4,6 +4,7 @@
 mod access;
 mod ingest;
 mod lock;
+mod moves;
 mod mqtt;
 mod observe;
 mod stomp;
@@ -26,6 +27,8 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 
 use self::lock::{TimedMutex, YieldingGuard};
+pub use self::moves::Admission;
+pub(crate) use self::moves::ShardExport;
 use super::Node;
 use super::dispatch::{EffectDispatcher, LockedOutbounds, stop_if_panicking};
 use super::link::{ConnectionHandle, OutboundGuard};
@@ -41,6 +44,8 @@ pub struct ShardDriver {
     pub marks: CommitMarks,
     state: TimedMutex<State>,
     is_deleted: AtomicBool,
+    /// Each [`Admission`] holds it for reading.
+    admissions: Arc<tokio::sync::RwLock<()>>,
     /// Distinguishes this driver from earlier and later drivers of the same shard.
     serial: u64,
     /// Connections whose output waits for a commit.
@@ -91,6 +96,7 @@ impl ShardDriver {
                 null_log: None,
             }),
             is_deleted: AtomicBool::new(false),
+            admissions: Arc::default(),
             waiting: Mutex::default(),
             timer: Notify::new(),
             latencies: Mutex::default(),
@@ -315,6 +321,8 @@ impl Batch<'_> {
 
     pub fn remove_connection(&mut self, id: ConnectionId) {
         if let Some(link) = self.state.connections.remove(&id) {
+            // A move must not wait for it.
+            drop(link.take_move_request());
             self.removed_connection = Some(link);
         }
     }

@@ -5,27 +5,27 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use menzil_core::resume::ClientState;
 use menzil_model::ConnectionId;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::{Instant, timeout_at};
 
-use crate::driver::move_request::{Exported, Quiesced};
+use crate::driver::move_request::{Exported, Quiesced, RelaySeed};
 use crate::driver::move_state::MovedClient;
 
 /// Tells the exported connections that their output is committed, and collects their states.
 pub(super) async fn suspend(
     quiesced: Vec<(ConnectionId, Quiesced)>,
-    mut exported: BTreeMap<ConnectionId, Option<ClientState>>,
+    mut exported: BTreeMap<ConnectionId, RelaySeed>,
     term: u64,
     patience: Duration,
 ) -> Vec<MovedClient> {
     let asked = quiesced.into_iter().filter_map(|(connection, one)| {
-        let (channels, (suspended, state)) = (exported.remove(&connection)?, oneshot::channel());
+        let (seed, (suspended, state)) = (exported.remove(&connection)?, oneshot::channel());
         let step = Exported {
             term,
-            channels,
+            channels: seed.channels,
+            session: seed.session,
             suspended,
         };
         one.exported.send(step).ok()?;
@@ -99,7 +99,9 @@ mod tests {
         silent.expired().await;
         assert!(quiesced.iter().map(|(id, _)| id.0).eq(1..=3));
 
-        let exported = [2, 3].map(|number| (ConnectionId(number), None)).into();
+        let exported = [2, 3]
+            .map(|number| (ConnectionId(number), RelaySeed::default()))
+            .into();
         let moved = suspend(quiesced, exported, 7, Duration::from_hours(1)).await;
         let moved = moved.into_iter();
         let moved = moved.map(|one| (one.connection.0, one.client.number, one.state));

@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use menzil_base::config::Protocol;
 use menzil_cluster::ClosedLog;
-use menzil_core::resume::{ClientId, ClientState};
+use menzil_core::resume::ClientId;
 use menzil_core::{Export, Shard};
 use menzil_model::ConnectionId;
 use tokio::sync::{OwnedRwLockReadGuard, oneshot};
 
 use super::ShardDriver;
 use crate::driver::Node;
-use crate::driver::move_request::{MoveRequest, Quiesced};
+use crate::driver::move_request::{MoveRequest, Quiesced, RelaySeed};
 use crate::meters::Totals;
 
 /// Held while a new client or a request is on its way into a shard. A move waits briefly for it.
@@ -24,8 +24,8 @@ pub struct Admission {
 pub(crate) struct ShardExport {
     pub(crate) export: Export,
     pub(crate) log: ClosedLog,
-    /// The exported connections, with the channels of those whose clients are connected to this node.
-    pub(crate) connections: BTreeMap<ConnectionId, Option<ClientState>>,
+    /// The exported connections.
+    pub(crate) connections: BTreeMap<ConnectionId, RelaySeed>,
     /// It owns the pages that the export has yet to read.
     pub(crate) shard: Shard,
 }
@@ -78,11 +78,13 @@ impl ShardDriver {
             else {
                 continue;
             };
-            if is_direct && state.shard.register_client(id, client, &mut log).is_none() {
-                continue;
+            if !is_direct {
+                connections.insert(id, RelaySeed::default());
+            } else if state.shard.register_client(id, client, &mut log).is_some() {
+                let channels = state.shard.describe_client(id);
+                let session = state.shard.describe_session_client(id);
+                connections.insert(id, RelaySeed { channels, session });
             }
-            let channels = is_direct.then(|| state.shard.describe_client(id)).flatten();
-            connections.insert(id, channels);
         }
         let ids: Vec<ConnectionId> = connections.keys().copied().collect();
         let export = state.shard.export(&ids, &mut log);
