@@ -8,6 +8,9 @@
 //! ```
 //! The last row is the oracle. A run has faults for some steps, and must then recover: every group
 //! gets a leader, the queues are drained, all replicas catch up, and disk space is freed.
+//!
+//! The clients of [`run`] reconnect when their leader changes. Those of `run_resuming` stay
+//! connected, and have their own oracle; see the `resume` module.
 
 mod amqp;
 mod audit;
@@ -22,6 +25,7 @@ mod mqtt;
 mod network;
 mod plan;
 mod recovery;
+mod resume;
 mod scenario;
 mod single;
 mod storage;
@@ -29,6 +33,8 @@ mod stream;
 mod transfer;
 mod world;
 
+#[doc(hidden)]
+pub use resume::RelayBug;
 pub use scenario::{Bug, Report, Settings};
 
 use crate::Failure;
@@ -38,7 +44,19 @@ type CheckResult<T = ()> = Result<T, String>;
 
 /// Runs one seed. A panic counts as a failure too.
 pub fn run(settings: &Settings) -> Result<Report, Failure> {
+    run_world(settings, world::World::new(settings))
+}
+
+/// Runs one seed with clients that stay connected across changes of leader.
+#[doc(hidden)]
+pub fn run_resuming(settings: &Settings, bug: Option<RelayBug>) -> Result<Report, Failure> {
     let mut world = world::World::new(settings);
+    world.env.scenario.prepare_resumption(&mut world.env.prng);
+    world.env.relay_bug = bug;
+    run_world(settings, world)
+}
+
+fn run_world(settings: &Settings, mut world: world::World) -> Result<Report, Failure> {
     let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| world.run()));
     let outcome = outcome.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);

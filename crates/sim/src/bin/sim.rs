@@ -4,6 +4,7 @@
 //! cargo run -p menzil-sim -- --seed 1 --seeds 100 --steps 20000
 //! cargo run -p menzil-sim -- --seed 7 --steps 5000 --sabotage SettleLost --trace 60
 //! cargo run -p menzil-sim -- cluster --seed 1 --operations 10000000
+//! cargo run -p menzil-sim -- resume --seed 1 --seeds 100
 //! ```
 #![expect(clippy::print_stdout, reason = "a command-line tool")]
 
@@ -17,8 +18,8 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
-    if std::env::args().nth(1).as_deref() == Some("cluster") {
-        return run_cluster(std::env::args().skip(2)).unwrap_or_else(|why| {
+    if let Some(mode @ ("cluster" | "resume")) = std::env::args().nth(1).as_deref() {
+        return run_cluster(mode, std::env::args().skip(2)).unwrap_or_else(|why| {
             println!("{why}\n{USAGE}");
             ExitCode::from(2)
         });
@@ -51,8 +52,9 @@ fn main() -> ExitCode {
 }
 
 /// Runs `--seeds` seeds, then continues until `--operations` is reached or a seed has failed.
-fn run_cluster(mut words: impl Iterator<Item = String>) -> Result<ExitCode, String> {
+fn run_cluster(mode: &str, mut words: impl Iterator<Item = String>) -> Result<ExitCode, String> {
     let (mut settings, mut seeds, mut operations) = (cluster::Settings::new(1, 3000), 1, 0);
+    let (resumes, mut relay_bug) = (mode == "resume", None);
     while let Some(option) = words.next() {
         let value = words
             .next()
@@ -65,6 +67,9 @@ fn run_cluster(mut words: impl Iterator<Item = String>) -> Result<ExitCode, Stri
             "--seeds" => seeds = number()?,
             "--operations" => operations = number()?,
             "--trace" => settings.trace_lines = usize::try_from(number()?).unwrap_or(usize::MAX),
+            "--sabotage" if resumes => {
+                relay_bug = Some(cluster::RelayBug::from_name(&value).ok_or_else(invalid)?);
+            }
             "--sabotage" => {
                 settings.bug = Some(cluster::Bug::from_name(&value).ok_or_else(invalid)?);
             }
@@ -73,11 +78,17 @@ fn run_cluster(mut words: impl Iterator<Item = String>) -> Result<ExitCode, Stri
     }
     let (mut total, mut failures, end) = (cluster::Report::default(), 0, settings.seed + seeds);
     while settings.seed < end || failures == 0 && total.count("operations") < operations {
-        match cluster::run(&settings) {
+        let (outcome, command) = if resumes {
+            let command = settings.resuming_command(relay_bug);
+            (cluster::run_resuming(&settings, relay_bug), command)
+        } else {
+            (cluster::run(&settings), settings.command())
+        };
+        match outcome {
             Ok(report) => total.add(&report),
             Err(failure) => {
                 failures += 1;
-                println!("{failure}\nrepeat: {}\n", settings.command());
+                println!("{failure}\nrepeat: {command}\n");
             }
         }
         settings.seed += 1;
@@ -184,4 +195,4 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Arguments, String> {
 }
 
 const USAGE: &str = "menzil-sim [--seed N] [--steps M] [--seeds COUNT] [--trace LINES] [--later 1|2] [--sabotage BUG]
-menzil-sim cluster [--seed N] [--steps M] [--seeds COUNT] [--operations COUNT] [--trace LINES] [--sabotage BUG]";
+menzil-sim cluster|resume [--seed N] [--steps M] [--seeds COUNT] [--operations COUNT] [--trace LINES] [--sabotage BUG]";

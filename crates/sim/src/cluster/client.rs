@@ -13,6 +13,7 @@ use menzil_model::{ConnectionId, Name};
 use super::driver::Input;
 use super::history::Target;
 use super::host::Host;
+use super::resume::ArchiveReader;
 use super::stream::StreamClient;
 use super::world::Env;
 use super::{Bug, CheckResult, amqp, mqtt};
@@ -118,10 +119,12 @@ impl<'a> ClientContext<'a> {
 }
 
 impl Client {
-    pub(super) fn all_of(group: GroupId, bug: Option<Bug>) -> impl Iterator<Item = Self> {
+    pub(super) fn all_of(group: GroupId, env: &Env) -> impl Iterator<Item = Self> + use<> {
         let mut roles: Vec<_> = amqp::roles().into_iter().chain(mqtt::roles()).collect();
-        // The other planted bugs are found sooner without a stream client.
-        if matches!(bug, None | Some(Bug::EarlyStream)) {
+        if env.scenario.resumes {
+            roles = vec![Box::<ArchiveReader>::default()];
+        } else if matches!(env.bug, None | Some(Bug::EarlyStream)) {
+            // The other planted bugs are found sooner without a stream client.
             roles.push(Box::<StreamClient>::default());
         }
         roles.into_iter().map(move |role| Self {
@@ -144,7 +147,7 @@ impl Client {
             return Ok(());
         };
         let (connection, now_ms) = (link.connection, host.now_ms(env));
-        let is_served = host.paused_until <= env.step && !host.journal.is_reserve_exhausted();
+        let is_served = host.is_serving(env);
         let Some(driver) = host.drivers.get_mut(&self.group) else {
             return Ok(());
         };

@@ -5,11 +5,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_cluster::{Leadership, Proposal};
-use menzil_core::{Body, Command, Effect, FetchRequest, Log, Shard, TopicPublish};
+use menzil_core::resume::{ClientId, Progress};
+use menzil_core::{Body, Command, Effect, Effects, FetchRequest, Log, Shard, TopicPublish};
 use menzil_journal::{Journal, Space};
 use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
 use super::disk::NodeDisk;
+use super::resume::{Move, MovedClient};
+use super::world::Env;
 use super::{Bug, stream};
 
 pub(super) struct Driver {
@@ -18,6 +21,13 @@ pub(super) struct Driver {
     journal: Arc<Journal<NodeDisk>>,
     /// The pending output of each connection, with the fact index that must commit first.
     pub(super) outputs: BTreeMap<ConnectionId, VecDeque<(u64, Effect)>>,
+    /// Likewise, the progress of each connection of a resuming client.
+    pub(super) reports: BTreeMap<ConnectionId, VecDeque<(u64, Progress)>>,
+    /// The imported connections whose clients have yet to arrive.
+    pub(super) moved: BTreeMap<ClientId, MovedClient>,
+    pub(super) planned_move: Option<Move>,
+    /// The shard has been exported, and executes nothing more.
+    pub(super) is_exported: bool,
     pub(super) fetches: VecDeque<(QueueId, Vec<FetchRequest>)>,
     /// Commands that run before the next batch.
     pub(super) queued: Vec<Input>,
@@ -61,6 +71,10 @@ impl Driver {
             shard,
             journal,
             outputs: BTreeMap::new(),
+            reports: BTreeMap::new(),
+            moved: BTreeMap::new(),
+            planned_move: None,
+            is_exported: false,
             fetches: VecDeque::new(),
             queued: vec![Input::Start],
             bug,
@@ -74,9 +88,37 @@ impl Driver {
         !self.queued.is_empty() || self.shard.deadline().is_some_and(|at| at <= now)
     }
 
+    /// Adds a connection of a resuming client.
+    pub(super) fn add_relayed(&mut self, env: &mut Env) -> ConnectionId {
+        env.last_connection += 1;
+        let connection = ConnectionId(env.last_connection);
+        self.outputs.insert(connection, VecDeque::new());
+        self.reports.insert(connection, VecDeque::new());
+        connection
+    }
+
+    /// Whether a move is under way, or clients of an earlier leader have yet to arrive.
+    pub(super) fn is_changing_leader(&self) -> bool {
+        self.planned_move.is_some()
+            || !self.moved.is_empty()
+            || !self.shard.pending_clients().is_empty()
+    }
+
     pub(super) fn batch(&mut self, node_ms: u64, inputs: Vec<Input>) {
-        let (now, shard) = (self.leadership.time_ms(node_ms), &mut self.shard);
-        let (mut barrier, mut effects) = (self.leadership.barrier(), Vec::new());
+        self.queued.extend(inputs);
+        self.batch_with(node_ms, |_, _, _, _| ());
+    }
+
+    /// Runs the queued commands and then `work` as one batch. `None` if the shard is exported.
+    pub(super) fn batch_with<T>(
+        &mut self,
+        node_ms: u64,
+        work: impl FnOnce(&mut Shard, u64, &mut dyn Log, &mut dyn Effects) -> T,
+    ) -> Option<T> {
+        if self.is_exported {
+            return None;
+        }
+        let (now, shard) = (self.leadership.time_ms(node_ms), &mut *self.shard);
         let mut log = GroupLog {
             leadership: &self.leadership,
             proposal: None,
@@ -85,25 +127,20 @@ impl Driver {
             facts: &mut self.facts,
             regrouped: &mut self.regrouped,
         };
-        for input in self.queued.drain(..).chain(inputs) {
-            match input {
-                Input::Command(command) => shard.execute(now, command, &mut log, &mut effects),
-                Input::Topic(connection, publish, parts) => {
-                    let payload = match parts.as_slice() {
-                        [whole] => Body::Whole(whole),
-                        parts => Body::Parts(parts),
-                    };
-                    let publish = TopicPublish { payload, ..publish };
-                    shard.publish_topic(now, connection, &publish, &mut log, &mut effects);
-                }
-                Input::Stream(connection, request) => {
-                    request.execute((shard, connection, now), &mut log, &mut effects);
-                }
-                Input::Start => shard.start(now, &Name::from("/"), &mut log),
-                Input::Expire => shard.expire(now, &mut log, &mut effects),
+        if shard.is_resumable() {
+            log.proposal().begin_batch();
+        }
+        let (mut barrier, mut effects) = (self.leadership.barrier(), Vec::new());
+        for input in self.queued.drain(..) {
+            input.execute(shard, now, &mut log, &mut effects);
+        }
+        let result = work(shard, now, &mut log, &mut effects);
+        shard.finish(&mut log);
+        for (connection, after, progress) in shard.take_progress() {
+            if let Some(reports) = self.reports.get_mut(&connection) {
+                reports.push_back((after, progress));
             }
         }
-        shard.finish(&mut log);
         for mut effect in effects {
             if self.bug != Some(Bug::NoBarrier) {
                 barrier.delay(&mut effect);
@@ -124,6 +161,28 @@ impl Driver {
         }
         if let Some(index) = barrier.awaited() {
             log.proposal().reach(index);
+        }
+        Some(result)
+    }
+}
+
+impl Input {
+    fn execute(self, shard: &mut Shard, now: u64, log: &mut dyn Log, effects: &mut Vec<Effect>) {
+        match self {
+            Self::Command(command) => shard.execute(now, command, log, effects),
+            Self::Topic(connection, publish, parts) => {
+                let payload = match parts.as_slice() {
+                    [whole] => Body::Whole(whole),
+                    parts => Body::Parts(parts),
+                };
+                let publish = TopicPublish { payload, ..publish };
+                shard.publish_topic(now, connection, &publish, log, effects);
+            }
+            Self::Stream(connection, request) => {
+                request.execute((shard, connection, now), log, effects);
+            }
+            Self::Start => shard.start(now, &Name::from("/"), log),
+            Self::Expire => shard.expire(now, log, effects),
         }
     }
 }
@@ -167,6 +226,10 @@ impl Log for GroupLog<'_> {
                 Space::Ample => self.journal.fits(bytes) || self.journal.make_room(bytes),
                 Space::Full => self.journal.has_room(bytes),
             }
+    }
+
+    fn has_appended(&self) -> bool {
+        self.proposal.as_ref().is_some_and(Proposal::has_appended)
     }
 
     fn release(&mut self, index: u64, count: u32) {

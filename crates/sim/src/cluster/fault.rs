@@ -55,10 +55,32 @@ const WEIGHTS: [(Fault, u64); 19] = [
     (Fault::NewPlan, 10),
 ];
 
+/// With resuming clients, most faults change a leader. A full disk excuses many outcomes, so it is
+/// rare.
+const RESUMPTION_WEIGHTS: [(Fault, u64); 14] = [
+    (Fault::Transfer, 60),
+    (Fault::Kill, 30),
+    (Fault::Isolation, 20),
+    (Fault::PowerCut, 6),
+    (Fault::Partition, 6),
+    (Fault::Pause, 6),
+    (Fault::Drain, 6),
+    (Fault::ClosedConnection, 6),
+    (Fault::UnreliableNetwork, 4),
+    (Fault::StalledDisk, 4),
+    (Fault::NewPlan, 4),
+    (Fault::Rebuild, 4),
+    (Fault::FullDisk, 1),
+    (Fault::PowerCutOfAll, 1),
+];
+
 impl Fault {
     /// A run with a planted bug has only the faults that expose it, so that it can be short.
-    fn any(bug: Option<Bug>, prng: &mut Prng) -> Self {
+    fn any(bug: Option<Bug>, resumes: bool, prng: &mut Prng) -> Self {
         match bug {
+            None if resumes => {
+                RESUMPTION_WEIGHTS[prng.weighted(&RESUMPTION_WEIGHTS.map(|one| one.1))].0
+            }
             None => WEIGHTS[prng.weighted(&WEIGHTS.map(|one| one.1))].0,
             Some(Bug::OldConfirm | Bug::EarlyStream | Bug::StaleFacts | Bug::NoBarrier) => {
                 Self::Isolation
@@ -75,7 +97,9 @@ impl Fault {
 impl World {
     pub(super) fn inject_fault(&mut self) {
         let nodes: Vec<NodeId> = self.hosts.keys().copied().collect();
-        if nodes.is_empty() {
+        // Resuming clients get nothing done unless the cluster has a leader most of the time.
+        let has_leader = self.hosts.values().any(|host| !host.drivers.is_empty());
+        if nodes.is_empty() || self.env.scenario.resumes && !has_leader {
             return;
         }
         let leaders = self.hosts.values().filter(|host| !host.drivers.is_empty());
@@ -86,7 +110,7 @@ impl World {
         let until = step + prng.pick(&[5, 40, 150, 300]) + prng.below(50);
         let host = self.hosts.get_mut(&id).expect("it runs");
         let machine = self.machines.get_mut(&id).expect("it exists");
-        let kind = match Fault::any(self.env.bug, prng) {
+        let kind = match Fault::any(self.env.bug, self.env.scenario.resumes, prng) {
             Fault::Partition => self.partition(id, other, until),
             Fault::Isolation => self.isolate(id, until),
             Fault::UnreliableNetwork => {
@@ -127,6 +151,7 @@ impl World {
                 memory.set_capacity(Some(memory.used() + prng.below(20_000)));
                 machine.full_until = until + 100;
                 self.was_full.insert(id);
+                self.env.ledger.has_had_full_disk = true;
                 "full disks"
             }
             Fault::MemoryAlarm => {
@@ -267,7 +292,8 @@ impl World {
                 host.journal.counters().records_evacuated,
             );
         }
-        machine.starts_at = step + 1 + prng.pick(&[0, 20, 100, 300]);
+        let longest = if self.env.scenario.resumes { 40 } else { 300 };
+        machine.starts_at = step + 1 + prng.pick(&[0, 20, 100, 300]).min(longest);
         machine.fails_after_checkpoint = false;
         if cuts_power {
             machine.disk.memory.crash(&mut |bound| prng.below(bound));

@@ -1,6 +1,7 @@
 //! A running node. Each `run_` method simulates one iteration of a server thread.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
 use std::sync::Arc;
 
 use menzil_cluster::{
@@ -13,6 +14,7 @@ use menzil_model::{Class, Position, RecordIndex, ShardId};
 use super::disk::NodeDisk;
 use super::driver::{Driver, Input};
 use super::network;
+use super::resume::{Move, StoredHandoff};
 use super::storage::{Job, Storage};
 use super::world::{Env, STEP_MS};
 use super::{Bug, CheckResult, ensure, plan};
@@ -26,6 +28,9 @@ pub(super) struct Host {
     pub(super) engine: Engine<NodeDisk>,
     pub(super) drivers: BTreeMap<GroupId, Driver>,
     pub(super) catalog_leadership: Option<Arc<Leadership>>,
+    pub(super) handoffs: BTreeMap<GroupId, Rc<StoredHandoff>>,
+    /// Groups whose leader the node has known since it started. The engine may know of more.
+    pub(super) has_had_leader: BTreeSet<GroupId>,
     /// The version of the plan in the node's catalog.
     pub(super) plan: Option<usize>,
     pub(super) storage: Storage,
@@ -72,6 +77,7 @@ impl Host {
             format!("{missing} records that queues need cannot be read")
         })?;
         engine.set_nodes(&env.plans.last().expect("a first plan").nodes);
+        engine.set_prepares_transfers(env.scenario.resumes);
         Ok(Self {
             id,
             started: env.step,
@@ -80,6 +86,8 @@ impl Host {
             engine,
             drivers: BTreeMap::new(),
             catalog_leadership: None,
+            handoffs: BTreeMap::new(),
+            has_had_leader: BTreeSet::new(),
             plan: None,
             storage: Storage::default(),
             changes: VecDeque::new(),
@@ -95,6 +103,11 @@ impl Host {
 
     pub(super) fn now_ms(&self, env: &Env) -> u64 {
         self.epoch_ms + env.step * STEP_MS
+    }
+
+    /// Whether the node executes the commands of clients.
+    pub(super) fn is_serving(&self, env: &Env) -> bool {
+        self.paused_until <= env.step && !self.journal.is_reserve_exhausted()
     }
 
     pub(super) fn run_engine(&mut self, env: &mut Env) -> CheckResult {
@@ -117,6 +130,9 @@ impl Host {
                 spare_bytes: env.scenario.spare_bytes,
             });
             self.engine.tick(now_ms);
+            if env.scenario.resumes {
+                self.note_leaders();
+            }
         }
         self.has_more = self.engine.turn(now_ms)?;
         self.dispatch(env)
@@ -163,6 +179,17 @@ impl Host {
         Ok(())
     }
 
+    fn note_leaders(&mut self) {
+        let groups = self.engine.groups();
+        self.has_had_leader.retain(|group| groups.contains(group));
+        for group in groups {
+            let leader = self.engine.status(group).and_then(|status| status.leader);
+            if leader.is_some_and(|leader| leader != self.id) {
+                self.has_had_leader.insert(group);
+            }
+        }
+    }
+
     fn note_voters(&self, group: GroupId, env: &mut Env) {
         if let Some(status) = self.engine.status(group) {
             env.history.note_voters(group, status.members.voters);
@@ -187,8 +214,16 @@ impl Host {
                     leadership.propose().append_encoded(&fact);
                 }
                 let mut driver = Driver::new(leadership, shard, Arc::clone(&self.journal), env.bug);
+                if env.scenario.resumes {
+                    self.prepare_resumption(&mut driver, env)?;
+                }
                 driver.batch(self.now_ms(env), Vec::new());
                 self.drivers.insert(group, driver);
+            }
+            Some(Event::TransferPlanned { leadership, to, .. }) => {
+                if let Some(driver) = self.drivers.get_mut(&leadership.group) {
+                    driver.planned_move = Some(Move::to(to));
+                }
             }
             Some(Event::Demoted(leadership)) => {
                 let group = leadership.group;

@@ -3,6 +3,7 @@
 use menzil_cluster::{GroupId, NodeId};
 
 use super::host::Host;
+use super::resume::ResumingClient;
 use super::world::World;
 use super::{CheckResult, ensure};
 
@@ -24,8 +25,18 @@ impl World {
             self.stop(id, false);
         }
         self.recover_without_one()?;
-        self.wait_for(Self::check_converged)?;
+        if self.env.scenario.resumes {
+            self.wait_for(Self::check_resuming_clients)?;
+            self.env.ledger.is_final = true;
+        }
+        self.wait_for(|world| {
+            world
+                .check_converged()
+                .and_then(|()| world.check_resuming_clients())
+        })?;
         let plan = self.plan();
+        (plan.virtual_hosts().into_iter())
+            .try_for_each(|one| self.env.ledger.check_drained(one))?;
         (self.env.history).check_drained(|group| plan.placements.contains_key(&group))?;
         self.wait_for(|world| world.check_converged().and_then(|()| world.check_space()))?;
         self.audit_all()
@@ -89,6 +100,12 @@ impl World {
             }
         }
         check(self).map_err(|why| format!("no recovery: {why}"))
+    }
+
+    fn check_resuming_clients(&self) -> CheckResult {
+        self.resuming
+            .iter()
+            .try_for_each(ResumingClient::check_done)
     }
 
     fn check_converged(&self) -> CheckResult {

@@ -6,6 +6,7 @@ use std::fmt;
 use menzil_core::ShardSettings;
 use menzil_core::testing::MemoryScratch;
 
+use super::RelayBug;
 use crate::prng::Prng;
 
 /// The settings of a run.
@@ -64,6 +65,8 @@ pub(super) struct Scenario {
     pub(super) has_damage: bool,
     pub(super) fault_one_in: u64,
     pub(super) checkpoint_one_in: u64,
+    /// The clients stay connected across changes of leader.
+    pub(super) resumes: bool,
 }
 
 impl Settings {
@@ -79,9 +82,19 @@ impl Settings {
 
     /// The command that repeats this run.
     pub fn command(&self) -> String {
-        let bug = (self.bug).map_or_else(String::new, |bug| format!(" --sabotage {bug:?}"));
+        self.command_of("cluster", self.bug)
+    }
+
+    /// The command that repeats this run with resuming clients.
+    #[doc(hidden)]
+    pub fn resuming_command(&self, bug: Option<RelayBug>) -> String {
+        self.command_of("resume", bug)
+    }
+
+    fn command_of(&self, mode: &str, bug: Option<impl fmt::Debug>) -> String {
+        let bug = bug.map_or_else(String::new, |bug| format!(" --sabotage {bug:?}"));
         let (seed, steps) = (self.seed, self.steps);
-        format!("cargo run -p menzil-sim -- cluster --seed {seed} --steps {steps}{bug}")
+        format!("cargo run -p menzil-sim -- {mode} --seed {seed} --steps {steps}{bug}")
     }
 }
 
@@ -141,6 +154,11 @@ impl Scenario {
         scenario
     }
 
+    pub(super) fn prepare_resumption(&mut self, prng: &mut Prng) {
+        (self.resumes, self.has_damage) = (true, false);
+        self.fault_one_in = prng.pick(&[15, 30, 60]);
+    }
+
     fn any(seed: u64, prng: &mut Prng) -> Self {
         Self {
             nodes: 3 + seed % 2 * 2,
@@ -169,6 +187,7 @@ impl Scenario {
             has_damage: prng.one_in(4),
             fault_one_in: prng.pick(&[30, 80, 200]),
             checkpoint_one_in: prng.pick(&[10, 30, 100]),
+            resumes: false,
         }
     }
 }

@@ -32,7 +32,8 @@ pub(super) fn write_journal(disk: &NodeDisk, env: &mut Env) -> CheckResult {
     let mut publisher = Publisher::confirming();
     let mut context = ClientContext::new(env, group, ConnectionId(1), 0);
     publisher.connect(&mut context);
-    for round in 0..8 {
+    // No resuming client would consume these messages.
+    for round in 0..if context.env.scenario.resumes { 0 } else { 8 } {
         publisher.act(&mut context);
         let mut effects = Vec::new();
         for input in context.inputs.drain(..) {

@@ -1,16 +1,20 @@
 //! Transfers that use separate connections between nodes: snapshots, and requests for records.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use menzil_cluster::{GroupId, Incoming, NodeId, Outgoing, RecordCopy, Staged};
 use menzil_core::{Command, FetchRequest};
-use menzil_model::FactIndex;
 use menzil_model::fact::{read_chunk, read_message};
+use menzil_model::{FactIndex, Message, Sequence};
 
 use super::driver::Input;
 use super::host::Host;
 use super::world::World;
 use super::{Bug, CheckResult, ensure};
+
+/// The messages of a fetch; `None` for one that is damaged on every replica.
+type Fetched = Vec<(Sequence, Option<Arc<Message>>)>;
 
 pub(super) struct Transfer {
     group: GroupId,
@@ -151,30 +155,16 @@ impl World {
             let Some((queue, wanted)) = driver.fetches.front() else {
                 continue;
             };
-            let (queue, mut messages) = (*queue, Vec::new());
             let is_committed =
                 |one: &FetchRequest| one.origin.index <= driver.leadership.committed();
             if driver.leadership.is_over() || !wanted.iter().all(is_committed) {
                 continue;
             }
-            let mut repairs = 0;
-            for wanted in wanted {
-                let Some(mut records) = self.read(id, group, wanted, &mut repairs) else {
-                    break;
-                };
-                let message = records.pop().map(|record| {
-                    let chunks: Result<_, _> = records.iter().map(|one| read_chunk(one)).collect();
-                    read_message(&record, wanted.origin.part, chunks?)
-                });
-                let message = message
-                    .transpose()
-                    .map_err(|why| format!("a fetch fails: {why}"))?;
-                messages.push((wanted.sequence, message));
-            }
-            let is_complete = messages.len() == wanted.len();
+            let (queue, mut repairs) = (*queue, 0);
+            let messages = self.read_messages(id, group, wanted, &mut repairs)?;
             let host = self.hosts.get_mut(&id).expect("it runs");
             let driver = host.drivers.get_mut(&group).expect("it leads");
-            if is_complete {
+            if let Some(messages) = messages {
                 driver.fetches.pop_front();
                 (driver.queued).push(Input::Command(Command::Fetched { queue, messages }));
                 self.env
@@ -185,6 +175,31 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Returns `None` if the read must be retried.
+    pub(super) fn read_messages(
+        &self,
+        id: NodeId,
+        group: GroupId,
+        wanted: &[FetchRequest],
+        repairs: &mut u64,
+    ) -> CheckResult<Option<Fetched>> {
+        let mut messages = Vec::new();
+        for wanted in wanted {
+            let Some(mut records) = self.read(id, group, wanted, repairs) else {
+                return Ok(None);
+            };
+            let message = records.pop().map(|record| {
+                let chunks: Result<_, _> = records.iter().map(|one| read_chunk(one)).collect();
+                read_message(&record, wanted.origin.part, chunks?)
+            });
+            let message = message
+                .transpose()
+                .map_err(|why| format!("a fetch fails: {why}"))?;
+            messages.push((wanted.sequence, message));
+        }
+        Ok(Some(messages))
     }
 
     /// Reads a message's records. Returns an empty list if one is damaged on every replica, and

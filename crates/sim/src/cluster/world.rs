@@ -9,11 +9,13 @@ use menzil_journal::StorageError;
 use super::audit::States;
 use super::client::Client;
 use super::disk::NodeDisk;
+use super::driver::Driver;
 use super::elections::Elections;
 use super::history::History;
 use super::host::Host;
 use super::network::Network;
 use super::plan::{Operator, Plan};
+use super::resume::{Ledger, RelayBug, ResumingClient};
 use super::scenario::Scenario;
 use super::transfer::Transfer;
 use super::{Bug, CheckResult, Report, Settings, single};
@@ -32,6 +34,7 @@ pub(super) struct World {
     /// The running nodes.
     pub(super) hosts: BTreeMap<NodeId, Host>,
     pub(super) clients: Vec<Client>,
+    pub(super) resuming: Vec<ResumingClient>,
     pub(super) operator: Operator,
     pub(super) states: States,
     pub(super) damaged: Option<NodeId>,
@@ -48,10 +51,12 @@ pub(super) struct Env {
     pub(super) prng: Prng,
     pub(super) scenario: Scenario,
     pub(super) bug: Option<Bug>,
+    pub(super) relay_bug: Option<RelayBug>,
     pub(super) network: Network,
     pub(super) transfers: Vec<Transfer>,
     pub(super) plans: Vec<Plan>,
     pub(super) history: History,
+    pub(super) ledger: Ledger,
     pub(super) elections: Elections,
     pub(super) trace: Trace,
     pub(super) report: Report,
@@ -94,9 +99,11 @@ impl World {
                 plans: vec![Plan::first(scenario.nodes)],
                 scenario,
                 bug: settings.bug,
+                relay_bug: None,
                 network: Network::default(),
                 transfers: Vec::new(),
                 history: History::default(),
+                ledger: Ledger::default(),
                 elections: Elections::default(),
                 trace: Trace::new(settings.trace_lines),
                 report: Report::default(),
@@ -109,6 +116,7 @@ impl World {
             machines: BTreeMap::new(),
             hosts: BTreeMap::new(),
             clients: Vec::new(),
+            resuming: Vec::new(),
             operator: Operator::default(),
             states: States::default(),
             damaged: None,
@@ -125,7 +133,7 @@ impl World {
         single::write_journal(&self.machines[&1].disk, &mut self.env)?;
         while self.env.step < self.steps {
             self.step()?;
-            if self.env.prng.one_in(self.env.scenario.fault_one_in) {
+            if self.env.prng.one_in(self.fault_one_in()) {
                 self.inject_fault();
             }
         }
@@ -136,6 +144,16 @@ impl World {
         report.note("elections won", self.env.elections.won());
         report.trace = self.env.trace.hash();
         Ok(report)
+    }
+
+    /// Faults are more likely while a client resumes or a move is under way.
+    fn fault_one_in(&self) -> u64 {
+        let mut drivers = self.hosts.values().flat_map(|host| host.drivers.values());
+        if self.env.scenario.resumes && drivers.any(Driver::is_changing_leader) {
+            10
+        } else {
+            self.env.scenario.fault_one_in
+        }
     }
 
     /// Adds the machines and clients of the last plan, and ends the clients of deleted groups.
@@ -152,9 +170,14 @@ impl World {
             });
         }
         self.clients.retain(|client| groups.contains(&client.group));
+        self.resuming.retain(|one| groups.contains(&one.group));
         for group in groups {
-            if self.clients.iter().all(|client| client.group != group) {
-                self.clients.extend(Client::all_of(group, self.env.bug));
+            if self.clients.iter().any(|client| client.group == group) {
+                continue;
+            }
+            self.clients.extend(Client::all_of(group, &self.env));
+            if self.env.scenario.resumes {
+                self.resuming.extend(ResumingClient::all_of(group));
             }
         }
     }
@@ -165,9 +188,13 @@ impl World {
         self.start_nodes()?;
         let nodes: Vec<NodeId> = self.machines.keys().copied().collect();
         let is_idle = self.env.step < self.idle_until;
-        let clients = if is_idle { 0 } else { self.clients.len() / 2 };
-        for _ in 0..nodes.len() * THREAD_RUNS + clients {
-            if self.env.prng.index(nodes.len() * THREAD_RUNS + clients) < clients {
+        let clients = usize::from(!is_idle) * (self.clients.len() / 2).max(1);
+        let all_clients = clients + self.resuming.len();
+        for _ in 0..nodes.len() * THREAD_RUNS + all_clients {
+            let choice = self.env.prng.index(nodes.len() * THREAD_RUNS + all_clients);
+            if (clients..all_clients).contains(&choice) {
+                self.run_resuming_client()?;
+            } else if choice < clients {
                 let at = self.env.prng.index(self.clients.len());
                 self.clients[at].run(&mut self.hosts, &mut self.env)?;
             } else {
@@ -177,6 +204,10 @@ impl World {
         }
         self.run_transfers()?;
         self.run_operator();
+        if self.env.scenario.resumes {
+            self.run_moves()?;
+            self.end_lost_clients();
+        }
         if self.env.prng.one_in(AUDIT_ONE_IN) {
             self.retire_replaced();
             self.audit()?;

@@ -3,3 +3,4 @@
 mod cluster;
 mod fixed_seeds;
 mod planted_bugs;
+mod resumption;

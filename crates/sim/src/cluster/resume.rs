@@ -1,0 +1,132 @@
+//! AMQP 0-9-1 clients that stay connected across changes of leader (ADR 0037). They exchange bytes
+//! with the real relay and protocol session, and the shards keep records and make handoffs.
+//!
+//! ```text
+//! application ◄─► connection (relay) ◄─► served (session) ◄─► driver (shard)
+//!      │                                    │
+//!      └───────────────► ledger ◄───────────┘ ◄─── archive
+//! ```
+//! Entry nodes do not fail, and all byte streams are cut at random places.
+
+mod application;
+mod archive;
+mod channel;
+mod connection;
+mod ledger;
+mod moves;
+mod requests;
+mod roles;
+mod served;
+
+use std::collections::BTreeMap;
+
+use menzil_cluster::{GroupId, NodeId};
+use menzil_core::Command;
+use menzil_model::ConnectionId;
+
+pub(super) use self::archive::ArchiveReader;
+use self::connection::Connection;
+pub(super) use self::ledger::Ledger;
+pub(super) use self::moves::{Move, MovedClient, StoredHandoff};
+use self::roles::Role;
+use super::CheckResult;
+use super::driver::Input;
+use super::host::Host;
+use super::world::{Env, World};
+
+/// A bug that can be planted in the simulated entry node; see `PLANTED.md`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RelayBug {
+    /// The progress in a new leader's offer is ignored, so executed publishes are sent again.
+    ResentPublish,
+    /// A delivery tag from before a crash is taken for one of the new leader's.
+    StaleTag,
+}
+
+impl RelayBug {
+    /// Looks up a bug by its variant name.
+    pub fn from_name(name: &str) -> Option<Self> {
+        let mut all = [Self::ResentPublish, Self::StaleTag].into_iter();
+        all.find(|bug| format!("{bug:?}") == name)
+    }
+}
+
+/// A client that connects again whenever its connection has ended.
+pub(super) struct ResumingClient {
+    pub(super) group: GroupId,
+    roles: &'static [Role],
+    connection: Option<Connection>,
+}
+
+impl ResumingClient {
+    pub(super) fn all_of(group: GroupId) -> impl Iterator<Item = Self> {
+        roles::CLIENTS.into_iter().map(move |roles| Self {
+            group,
+            roles,
+            connection: None,
+        })
+    }
+
+    fn run(&mut self, hosts: &mut BTreeMap<NodeId, Host>, env: &mut Env) -> CheckResult {
+        let Some(connection) = &mut self.connection else {
+            self.connection = Connection::open(self.group, self.roles, hosts, env);
+            return Ok(());
+        };
+        let id = connection.id.number;
+        let is_open = (connection.run(hosts, env)).map_err(|why| format!("client {id}: {why}"))?;
+        if !is_open || !env.is_recovering && env.prng.one_in(2000) {
+            env.note(format_args!("client {id} ends"));
+            self.connection = None;
+        }
+        Ok(())
+    }
+
+    /// Checks that the client has no outstanding work.
+    pub(super) fn check_done(&self) -> CheckResult {
+        let connection = self
+            .connection
+            .as_ref()
+            .ok_or("a client is not connected")?;
+        connection.check_done()
+    }
+}
+
+impl World {
+    /// Runs a random resuming client, with its entry node and its task on the leader.
+    pub(super) fn run_resuming_client(&mut self) -> CheckResult {
+        let at = self.env.prng.index(self.resuming.len());
+        self.resuming[at].run(&mut self.hosts, &mut self.env)
+    }
+
+    /// Makes the leaders close the connections, and abandon the records, that have no client.
+    pub(super) fn end_lost_clients(&mut self) {
+        let all = self.resuming.iter();
+        let live: Vec<&Connection> = all.filter_map(|one| one.connection.as_ref()).collect();
+        let is_live = |id| live.iter().any(|one| one.id == id);
+        for host in self.hosts.values_mut() {
+            let now_ms = host.now_ms(&self.env);
+            if !host.is_serving(&self.env) {
+                continue;
+            }
+            for driver in host.drivers.values_mut() {
+                driver.moved.retain(|id, _| is_live(*id));
+                let is_lost = |id: &ConnectionId| {
+                    live.iter().all(|one| one.served.connection != *id)
+                        && driver.moved.values().all(|one| one.connection != *id)
+                };
+                let lost: Vec<_> = driver.reports.keys().copied().filter(is_lost).collect();
+                for connection in lost {
+                    driver.reports.remove(&connection);
+                    driver.outputs.remove(&connection);
+                    (driver.queued).push(Input::Command(Command::ConnectionClosed { connection }));
+                }
+                let pending = driver.shard.pending_clients().into_iter();
+                for (id, _) in pending.filter(|(id, _)| !is_live(*id)) {
+                    driver.batch_with(now_ms, |shard, now, log, effects| {
+                        shard.abandon_client(now, id, log, effects);
+                    });
+                }
+            }
+        }
+    }
+}

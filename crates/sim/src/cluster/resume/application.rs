@@ -1,0 +1,233 @@
+//! The client's side of one connection: it reads and writes the frames of its channels.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use menzil_amqp::frame::{self, BODY, FRAME_BYTES_MIN, Frame, HEADER, METHOD, Split};
+use menzil_amqp::method::MethodId;
+use menzil_amqp::methods::{ConnectionClose, Method};
+use menzil_cluster::GroupId;
+use menzil_model::Properties;
+
+use super::channel::{Channel, DeliveryId};
+use super::ledger::Fate;
+use super::requests::{handshake, method_frame};
+use super::roles::{Role, Style};
+use crate::body::{self, MessageNumber};
+use crate::cluster::world::Env;
+use crate::cluster::{CheckResult, ensure};
+
+pub(super) struct Application {
+    group: GroupId,
+    slots: Vec<Slot>,
+    /// Whole frames for the socket.
+    pub(super) written: Vec<Vec<u8>>,
+    /// What the socket has for the client.
+    pub(super) unread: VecDeque<Received>,
+    pub(super) settled: BTreeSet<DeliveryId>,
+    is_open: bool,
+    is_blocked: bool,
+    pub(super) has_sent_close: bool,
+    pub(super) is_closed: bool,
+}
+
+pub(super) enum Received {
+    /// Whole messages.
+    Frames(Vec<u8>),
+    /// The place in the stream at which a leader crashed. Only the oracle uses it.
+    Crash,
+}
+
+/// A channel number.
+struct Slot {
+    role: Role,
+    /// Oldest first. There is a second one if the client has not waited for a close-ok.
+    openings: VecDeque<Channel>,
+    /// Frames that are not written yet.
+    frames: VecDeque<Vec<u8>>,
+}
+
+pub(super) struct Content {
+    pub(super) number: MessageNumber,
+    pub(super) reply_to: Option<Vec<u8>>,
+}
+
+impl Application {
+    pub(super) fn new(group: GroupId, roles: &[Role]) -> Self {
+        let slot = |role: &Role| Slot {
+            role: *role,
+            openings: VecDeque::new(),
+            frames: VecDeque::new(),
+        };
+        Self {
+            group,
+            slots: roles.iter().map(slot).collect(),
+            written: vec![handshake()],
+            unread: VecDeque::new(),
+            settled: BTreeSet::new(),
+            is_open: false,
+            is_blocked: false,
+            has_sent_close: false,
+            is_closed: false,
+        }
+    }
+
+    /// Acts on each channel, and writes some frames. Those of different channels are interleaved.
+    pub(super) fn act(&mut self, env: &mut Env) -> CheckResult {
+        if !self.is_open || self.has_sent_close {
+            return Ok(());
+        }
+        for (number, slot) in (1..).zip(&mut self.slots) {
+            let reopens = |last: &Channel| last.has_sent_close && last.pipelines;
+            // A refusal would cross with the next opening, and a full disk refuses bindings.
+            if slot.openings.is_empty()
+                || slot.openings.len() == 1
+                    && reopens(&slot.openings[0])
+                    && !env.ledger.has_had_full_disk
+                    && env.prng.one_in(4)
+            {
+                (slot.openings).push_back(Channel::new(self.group, number, slot.role, env));
+            }
+            let channel = slot.openings.back_mut().expect("an opening");
+            if slot.frames.len() < 200 {
+                channel.act(env)?;
+            }
+            slot.frames.append(&mut channel.frames);
+            self.settled.extend(channel.settled.drain(..));
+        }
+        for _ in 0..20 {
+            let at = env.prng.index(self.slots.len());
+            let frames = &mut self.slots[at].frames;
+            let count = frames.len().min(env.prng.pick(&[1, 2, 30]));
+            self.written.extend(frames.drain(..count));
+        }
+        if !env.is_recovering && env.prng.one_in(600) {
+            self.close();
+        }
+        Ok(())
+    }
+
+    fn close(&mut self) {
+        let frames = self.slots.iter_mut().flat_map(|slot| slot.frames.drain(..));
+        self.written.extend(frames);
+        let close = Method::ConnectionClose(ConnectionClose {
+            reply_code: 200,
+            reply_text: b"",
+            class_id: 0,
+            method_id: 0,
+        });
+        self.written.push(method_frame(0, &close));
+        self.has_sent_close = true;
+    }
+
+    /// Reads the next thing that the socket has.
+    pub(super) fn read(&mut self, env: &mut Env) -> CheckResult {
+        match self.unread.pop_front() {
+            None => {}
+            Some(Received::Crash) => self.channels().for_each(Channel::note_crash),
+            Some(Received::Frames(bytes)) => {
+                let mut rest = bytes.as_slice();
+                while !rest.is_empty() && !self.is_closed {
+                    self.read_message(&mut rest, env)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn read_message(&mut self, rest: &mut &[u8], env: &mut Env) -> CheckResult {
+        let frame = next_frame(rest, METHOD)?;
+        let number = |at: usize| u16::from_be_bytes([frame.payload[at], frame.payload[at + 1]]);
+        let id = MethodId {
+            class: number(0),
+            method: number(2),
+        };
+        let method = Method::decode(id, &frame.payload[4..]).map_err(|why| why.to_string())?;
+        let Some(at) = frame.channel.checked_sub(1) else {
+            return self.on_connection_method(&method, env);
+        };
+        let has_content = id.description().is_some_and(|one| one.content);
+        let content = has_content.then(|| read_content(rest)).transpose()?;
+        let slot = &mut self.slots[usize::from(at)];
+        let is_reopened = slot.openings.len() > 1;
+        let channel = slot.openings.front_mut();
+        let channel = channel.ok_or_else(|| format!("{id} on a closed channel"))?;
+        channel.receive((method, content), is_reopened, env)?;
+        slot.frames.append(&mut channel.frames);
+        slot.openings.pop_front_if(|channel| channel.is_over);
+        Ok(())
+    }
+
+    fn on_connection_method(&mut self, method: &Method<'_>, env: &mut Env) -> CheckResult {
+        match method {
+            Method::ConnectionOpenOk(_) => self.is_open = true,
+            Method::ConnectionBlocked(_) | Method::ConnectionUnblocked(_) => {
+                self.is_blocked ^= true;
+                let is_blocked = matches!(method, Method::ConnectionBlocked(_));
+                ensure(is_blocked == self.is_blocked, || "a notice repeats".into())?;
+                env.report.note("blocked notices", is_blocked.into());
+            }
+            Method::ConnectionCloseOk(_) => {
+                self.is_closed = true;
+                let is_certain = !env.ledger.has_had_full_disk;
+                let plain = |one: &&mut Channel| one.role == Role::Plain && !one.is_closing();
+                for channel in self.channels().filter(plain).filter(|_| is_certain) {
+                    for number in &channel.published {
+                        env.ledger.set_fate(*number, Fate::Stored)?;
+                    }
+                }
+            }
+            Method::ConnectionClose(close) => {
+                self.is_closed = true;
+                ensure(env.ledger.has_had_full_disk, || {
+                    let reason = String::from_utf8_lossy(close.reply_text);
+                    format!("the leader closes the connection: {reason}")
+                })?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// The client's own node has handed its leadership over.
+    pub(super) fn note_late_relay(&mut self) {
+        let transactional = self.channels().filter(|one| one.role == Role::Transactions);
+        transactional.for_each(|channel| channel.style = Style::OnOldLeader);
+    }
+
+    fn channels(&mut self) -> impl Iterator<Item = &mut Channel> {
+        self.slots.iter_mut().flat_map(|slot| &mut slot.openings)
+    }
+
+    pub(super) fn check_done(&self) -> CheckResult {
+        ensure(!self.is_blocked, || "the client stays blocked".into())?;
+        self.slots.iter().try_for_each(|slot| {
+            ensure(slot.frames.is_empty(), || "frames are unwritten".into())?;
+            (slot.openings.front().ok_or("a channel is not open")?).check_done()
+        })
+    }
+}
+
+fn next_frame<'a>(rest: &mut &'a [u8], kind: u8) -> CheckResult<Frame<'a>> {
+    match frame::split(rest, FRAME_BYTES_MIN) {
+        Split::Whole(frame, length) if frame.kind == kind => {
+            *rest = &rest[length..];
+            Ok(frame)
+        }
+        other => Err(format!("instead of a frame of type {kind}: {other:?}")),
+    }
+}
+
+fn read_content(rest: &mut &[u8]) -> CheckResult<Content> {
+    let header = next_frame(rest, HEADER)?.payload;
+    let length = u64::from_be_bytes(*header[4..].first_chunk().expect("a body size"));
+    let properties = Properties::parse(&header[12..]).map_err(|why| format!("{why:?}"))?;
+    let mut whole = Vec::new();
+    while (whole.len() as u64) < length {
+        whole.extend(next_frame(rest, BODY)?.payload);
+    }
+    Ok(Content {
+        number: body::number(&[Bytes::from(whole)])?.0,
+        reply_to: properties.reply_to.map(<[u8]>::to_vec),
+    })
+}

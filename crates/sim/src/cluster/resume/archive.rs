@@ -1,0 +1,83 @@
+//! Reads the queue that has kept every message of the resuming clients. A second copy of a message
+//! in another queue could pass for a redelivery; here it cannot.
+
+use menzil_core::{ChannelKey, Command, Effect, Output, Reply, Request};
+use menzil_model::{ChannelId, DeliveryTag};
+
+use super::ledger::number_of;
+use super::requests::{self, ARCHIVE};
+use crate::body::MessageNumber;
+use crate::cluster::CheckResult;
+use crate::cluster::client::{ClientContext, Role};
+use crate::cluster::driver::Input;
+
+/// It acknowledges nothing until it has the whole queue from one leader.
+#[derive(Default)]
+pub(in crate::cluster) struct ArchiveReader {
+    has_started: bool,
+    /// The length of the queue.
+    count: Option<usize>,
+    received: Vec<MessageNumber>,
+    is_done: bool,
+}
+
+impl Role for ArchiveReader {
+    fn connect(&mut self, _: &mut ClientContext<'_>) {
+        *self = Self::default();
+    }
+
+    fn receive(&mut self, effect: Effect, context: &mut ClientContext<'_>) -> CheckResult {
+        let Effect::Channel { output, .. } = effect else {
+            return Ok(());
+        };
+        match output {
+            Output::Reply(Reply::QueueDeclareOk { message_count, .. }) => {
+                self.count = Some(message_count as usize);
+            }
+            Output::Deliver { message, .. } => self.received.push(number_of(&message)?),
+            Output::Refused { .. } => context.closes = true,
+            _ => {}
+        }
+        if self.count == Some(self.received.len()) && !self.is_done {
+            self.is_done = true;
+            let (ledger, group) = (&mut context.env.ledger, context.group);
+            if !ledger.has_checked_archive(group) {
+                ledger.check_archive(group, &self.received)?;
+            }
+            let all = Request::Ack {
+                delivery_tag: DeliveryTag(0),
+                multiple: true,
+            };
+            send(context, all);
+        }
+        Ok(())
+    }
+
+    fn act(&mut self, context: &mut ClientContext<'_>) {
+        if context.env.ledger.is_final && !std::mem::replace(&mut self.has_started, true) {
+            let opened = Command::ChannelOpened(channel_of(context));
+            context.inputs.push(Input::Command(opened));
+            let consume = requests::consume(ARCHIVE, b"archive", false, false);
+            for method in [requests::declare(ARCHIVE, b"", false), consume] {
+                let request = menzil_amqp::request(method, &mut || 0);
+                send(context, request.expect("a request"));
+            }
+        }
+    }
+
+    fn is_done(&self) -> bool {
+        self.is_done
+    }
+}
+
+fn send(context: &mut ClientContext<'_>, request: Request) {
+    let channel = channel_of(context);
+    (context.inputs).push(Input::Command(Command::Request { channel, request }));
+}
+
+fn channel_of(context: &ClientContext<'_>) -> ChannelKey {
+    ChannelKey {
+        connection: context.connection,
+        channel: ChannelId::new(1).expect("not 0"),
+    }
+}

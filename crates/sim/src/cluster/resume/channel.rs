@@ -1,0 +1,283 @@
+//! One opening of a client's channel. It checks that every request and publish gets one answer.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use menzil_amqp::frame::{METHOD, write_frame};
+use menzil_amqp::methods::{BasicGet, ChannelClose, ChannelCloseOk, Method, TxCommit, TxRollback};
+use menzil_cluster::GroupId;
+
+use super::application::Content;
+use super::ledger::{Fate, Queue, Route};
+use super::requests::{Request, method_frame};
+use super::roles::{Role, Style};
+use crate::body::MessageNumber;
+use crate::cluster::world::Env;
+use crate::cluster::{CheckResult, ensure};
+
+/// A delivery: its channel number, its tag and its message.
+pub(super) type DeliveryId = (u16, u64, MessageNumber);
+
+pub(super) struct Channel {
+    pub(super) id: u64,
+    pub(super) group: GroupId,
+    pub(super) number: u16,
+    pub(super) role: Role,
+    pub(super) style: Style,
+    /// Whether it sends requests and publishes behind an unanswered request.
+    pub(super) pipelines: bool,
+    /// Whether it was opened after the faults ended, and so consumes quickly.
+    pub(super) is_final: bool,
+    /// Frames that are not written yet.
+    pub(super) frames: VecDeque<Vec<u8>>,
+    /// Requests that are not sent yet, and those that are not answered.
+    pub(super) script: VecDeque<Request>,
+    pub(super) unanswered: VecDeque<Request>,
+    pub(super) sequence: u64,
+    pub(super) unconfirmed: BTreeMap<u64, MessageNumber>,
+    /// Without confirms: the publishes, and the acknowledgements, since the last request or commit.
+    pub(super) published: Vec<MessageNumber>,
+    pub(super) acknowledged: Vec<MessageNumber>,
+    last_tag: u64,
+    pub(super) unsettled: VecDeque<(u64, MessageNumber)>,
+    /// Every delivery that the client has settled.
+    pub(super) settled: Vec<DeliveryId>,
+    /// Transient messages that must come back unless a leader crashes.
+    pub(super) awaited: BTreeSet<MessageNumber>,
+    /// Direct reply-to addresses that are due a reply.
+    pub(super) reply_to: Vec<Vec<u8>>,
+    crashes: u64,
+    pub(super) has_sent_close: bool,
+    is_closed_by_broker: bool,
+    pub(super) is_over: bool,
+}
+
+impl Channel {
+    pub(super) fn new(group: GroupId, number: u16, role: Role, env: &mut Env) -> Self {
+        let mut channel = Self {
+            id: env.ledger.new_id(),
+            group,
+            number,
+            role,
+            style: Style::any(role, env),
+            pipelines: role != Role::Echo && env.prng.one_in(3),
+            is_final: env.is_recovering,
+            frames: VecDeque::new(),
+            script: VecDeque::new(),
+            unanswered: VecDeque::new(),
+            sequence: 0,
+            unconfirmed: BTreeMap::new(),
+            published: Vec::new(),
+            acknowledged: Vec::new(),
+            last_tag: 0,
+            unsettled: VecDeque::new(),
+            settled: Vec::new(),
+            awaited: BTreeSet::new(),
+            reply_to: Vec::new(),
+            crashes: 0,
+            has_sent_close: false,
+            is_closed_by_broker: false,
+            is_over: false,
+        };
+        channel.plan_setup(env);
+        channel
+    }
+
+    pub(super) fn is_closing(&self) -> bool {
+        self.has_sent_close || self.is_closed_by_broker
+    }
+
+    pub(super) fn send(&mut self, mut request: Request) {
+        let mut frame = Vec::new();
+        write_frame(&mut frame, METHOD, self.number, |out| {
+            out.append(&mut request.payload);
+        });
+        self.frames.push_back(frame);
+        self.has_sent_close |= request.id == ChannelClose::ID;
+        if request.has_reply {
+            if self.role == Role::Plain {
+                request.stores = std::mem::take(&mut self.published);
+            }
+            self.unanswered.push_back(request);
+        }
+    }
+
+    /// The client has read all that came before a leader's crash.
+    pub(super) fn note_crash(&mut self) {
+        self.crashes += 1;
+        self.awaited.clear();
+    }
+
+    /// `is_reopened` says that the client has already sent the next `channel.open` of this number.
+    pub(super) fn receive(
+        &mut self,
+        (method, content): (Method<'_>, Option<Content>),
+        is_reopened: bool,
+        env: &mut Env,
+    ) -> CheckResult {
+        match (method, content) {
+            (Method::BasicDeliver(m), Some(content)) => {
+                self.on_delivery((m.delivery_tag, m.redelivered), content, env)
+            }
+            (Method::BasicGetOk(m), Some(content)) => {
+                self.on_delivery((m.delivery_tag, m.redelivered), content, env)?;
+                self.on_reply(&method, env)
+            }
+            (Method::BasicReturn(_), Some(content)) => self.on_return(content.number, env),
+            (Method::BasicAck(m), _) => self.on_confirm((m.delivery_tag, m.multiple), true, env),
+            (Method::BasicNack(m), _) => self.on_confirm((m.delivery_tag, m.multiple), false, env),
+            (Method::BasicCancel(_), _) => Err("a consumer is cancelled".into()),
+            (Method::ChannelClose(close), _) => {
+                self.check_reason(&String::from_utf8_lossy(close.reply_text), env)?;
+                (self.is_closed_by_broker, self.is_over) = (true, !self.has_sent_close);
+                if !is_reopened {
+                    let close_ok = Method::ChannelCloseOk(ChannelCloseOk {});
+                    self.frames.push_back(method_frame(self.number, &close_ok));
+                }
+                Ok(())
+            }
+            (Method::ChannelCloseOk(_), _) if self.is_closed_by_broker => {
+                self.is_over = true;
+                Ok(())
+            }
+            _ => self.on_reply(&method, env),
+        }
+    }
+
+    fn on_reply(&mut self, reply: &Method<'_>, env: &mut Env) -> CheckResult {
+        let id = reply.id();
+        let request = self.unanswered.pop_front();
+        let request = request.ok_or_else(|| format!("{id} answers no request"))?;
+        let step = 1 + u16::from(matches!(reply, Method::BasicGetEmpty(_)));
+        let is_its_reply = (id.class, id.method) == (request.id.class, request.id.method + step);
+        ensure(is_its_reply, || format!("{id} answers {}", request.id))?;
+        // A full disk drops a publish without confirms.
+        let is_certain = request.id == TxCommit::ID || !env.ledger.has_had_full_disk;
+        for number in request.stores {
+            if request.id == TxRollback::ID {
+                env.ledger.set_fate(number, Fate::Absent)?;
+            } else if is_certain {
+                env.ledger.set_fate(number, Fate::Stored)?;
+            }
+        }
+        for number in request.removes {
+            env.ledger.copy(number, self.role.queue()).is_removed = true;
+        }
+        env.report
+            .note("commits", (request.id == TxCommit::ID).into());
+        self.is_over = request.id == ChannelClose::ID;
+        ensure(!self.is_over || self.unconfirmed.is_empty(), || {
+            format!(
+                "a channel is closed before {:?} are confirmed",
+                self.unconfirmed
+            )
+        })
+    }
+
+    fn on_delivery(
+        &mut self,
+        (tag, is_redelivered): (u64, bool),
+        content: Content,
+        env: &mut Env,
+    ) -> CheckResult {
+        self.last_tag += 1;
+        ensure(tag == self.last_tag, || {
+            format!("delivery {} has tag {tag}", self.last_tag)
+        })?;
+        let (number, queue) = (content.number, self.role.queue());
+        (env.ledger).delivered((number, queue), (self.id, self.crashes), is_redelivered)?;
+        env.report.note("redeliveries", is_redelivered.into());
+        self.awaited.remove(&number);
+        if queue != Queue::Own || content.reply_to.is_some() {
+            self.unsettled.push_back((tag, number));
+        }
+        self.reply_to.extend(content.reply_to);
+        Ok(())
+    }
+
+    fn on_return(&mut self, number: MessageNumber, env: &mut Env) -> CheckResult {
+        let is_unconfirmed = self.unconfirmed.values().any(|other| *other == number);
+        let sent = env.ledger.message(number);
+        let is_first = !std::mem::replace(&mut sent.is_returned, true);
+        ensure(
+            sent.route == Route::Nowhere && is_first && is_unconfirmed,
+            || format!("message {number} to {:?} is returned wrongly", sent.route),
+        )
+    }
+
+    fn on_confirm(
+        &mut self,
+        (sequence, multiple): (u64, bool),
+        is_ack: bool,
+        env: &mut Env,
+    ) -> CheckResult {
+        ensure(self.unconfirmed.contains_key(&sequence), || {
+            format!("publish {sequence} gets a second confirm")
+        })?;
+        let first = if multiple { 0 } else { sequence };
+        let covered = self.unconfirmed.range(first..=sequence);
+        for (sequence, number) in covered.map(|(a, b)| (*a, *b)).collect::<Vec<_>>() {
+            self.unconfirmed.remove(&sequence);
+            let is_full = env.ledger.has_had_full_disk;
+            let sent = env.ledger.message(number);
+            let route = sent.route;
+            // The relay refuses the publishes that are behind a request which closes the channel.
+            let is_expected = match route {
+                _ if !is_ack => route == Route::Limited || is_full || self.pipelines,
+                _ => sent.is_returned == (route == Route::Nowhere),
+            };
+            ensure(is_expected, || {
+                format!("message {number} to {route:?} gets a wrong confirm; an ack: {is_ack}")
+            })?;
+            if is_ack {
+                env.ledger.set_fate(number, Fate::Stored)?;
+            } else if !is_full {
+                env.ledger.set_fate(number, Fate::Absent)?;
+            }
+            (env.report).note(
+                ["messages refused", "messages confirmed"][usize::from(is_ack)],
+                1,
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks that the channel could not have been kept open.
+    fn check_reason(&self, reason: &str, env: &mut Env) -> CheckResult {
+        let is_of_relay = reason.contains("the leader of the virtual host changed");
+        let mut unanswered = self.unanswered.iter();
+        let is_expected = if reason.ends_with("were requeued") {
+            matches!(self.role, Role::TransactionalConsumer(_))
+        } else if reason.ends_with("rolled back") {
+            self.style == Style::OnOldLeader
+        } else if reason.ends_with("request was lost") {
+            self.pipelines && (unanswered.len() > 1 || unanswered.all(|one| one.id != BasicGet::ID))
+        } else {
+            !is_of_relay && env.ledger.has_had_full_disk
+        };
+        env.report
+            .note("channels closed by a relay", is_of_relay.into());
+        let (role, count) = (self.role, self.unconfirmed.len());
+        ensure(is_expected, || {
+            format!("a channel of {role:?} is closed: {reason}")
+        })?;
+        ensure(count == 0 || self.pipelines || !is_of_relay, || {
+            format!("{count} publishes get no confirm: {reason}")
+        })
+    }
+
+    pub(super) fn check_done(&self) -> CheckResult {
+        let counts = [
+            self.frames.len() + self.script.len(),
+            self.unanswered.len(),
+            self.unconfirmed.len() + self.published.len(),
+            self.unsettled.len() + self.acknowledged.len(),
+            self.awaited.len() + self.reply_to.len(),
+        ];
+        ensure(counts == [0; 5] && self.is_final, || {
+            let role = self.role;
+            format!(
+                "{role:?} waits: {counts:?} unsent, unanswered, unconfirmed, unsettled, awaited"
+            )
+        })
+    }
+}

@@ -1,0 +1,283 @@
+//! A client's connection on its entry node, which drives the relay and follows the leader.
+
+use std::collections::BTreeMap;
+
+use menzil_amqp::{AmqpRelay, SessionConfig, SuspendedSession};
+use menzil_cluster::{GroupId, NodeId};
+use menzil_core::resume::{ClientId, ClientState, Progress, Relay as _, RelayOutput};
+use menzil_model::wire::Reader;
+
+use super::RelayBug;
+use super::application::{Application, Received};
+use super::roles::Role;
+use super::served::{Peer, Served, give_credit, take_some};
+use crate::cluster::driver::Driver;
+use crate::cluster::host::Host;
+use crate::cluster::world::{Env, STEP_MS};
+use crate::cluster::{CheckResult, ensure};
+
+pub(super) struct Connection {
+    pub(super) id: ClientId,
+    pub(super) group: GroupId,
+    pub(super) application: Application,
+    /// What the client has sent and the entry node has not read.
+    socket: Vec<u8>,
+    /// `None` while the client is connected to the leader's own node.
+    pub(super) relay: Option<AmqpRelay>,
+    pub(super) ticket: Option<Vec<u8>>,
+    pub(super) served: Served,
+    /// Whether the old leader has sent all its output in a move.
+    pub(super) is_moved: bool,
+    /// Neither output nor progress arrives before these steps.
+    output_held_until: u64,
+    progress_held_until: u64,
+    /// With [`RelayBug::StaleTag`]: each channel's last tag at the last crash.
+    stale_tags: BTreeMap<u16, u64>,
+}
+
+impl Connection {
+    /// Connects to the group's latest leader, if it admits clients.
+    pub(super) fn open(
+        group: GroupId,
+        roles: &[Role],
+        hosts: &mut BTreeMap<NodeId, Host>,
+        env: &mut Env,
+    ) -> Option<Self> {
+        let term = *env.ledger.terms.get(&group)?;
+        let (node, driver) = hosts.iter_mut().find_map(|(node, host)| {
+            let driver = host.drivers.get_mut(&group)?;
+            (driver.leadership.term == term && driver.planned_move.is_none())
+                .then_some((*node, driver))
+        })?;
+        let (number, is_direct) = (env.ledger.new_id(), env.prng.one_in(4));
+        env.note(format_args!(
+            "client {number} connects to {group:?} in term {term}; directly: {is_direct}"
+        ));
+        Some(Self {
+            id: ClientId { node, number },
+            group,
+            application: Application::new(group, roles),
+            socket: Vec::new(),
+            relay: (!is_direct).then(|| AmqpRelay::new(&SessionConfig::default(), 0)),
+            ticket: None,
+            served: Served::new((node, term), driver.add_relayed(env), None, env),
+            is_moved: false,
+            output_held_until: 0,
+            progress_held_until: 0,
+            stale_tags: BTreeMap::new(),
+        })
+    }
+
+    /// Returns whether the connection is still open.
+    pub(super) fn run(
+        &mut self,
+        hosts: &mut BTreeMap<NodeId, Host>,
+        env: &mut Env,
+    ) -> CheckResult<bool> {
+        if env.is_recovering || !env.prng.one_in(4) {
+            for _ in 0..3 {
+                self.application.read(env)?;
+            }
+        }
+        if self.socket.len() < 20_000 {
+            self.application.act(env)?;
+        }
+        for mut frame in self.application.written.drain(..) {
+            plant_stale_tag(&mut frame, &self.stale_tags);
+            self.socket.append(&mut frame);
+        }
+        self.pass_input(env);
+        let (has_leader, is_waiting) = self.run_leader(hosts, env)?;
+        self.pass_output(is_waiting, env);
+        if self.application.is_closed {
+            return Ok(false);
+        }
+        match self.ticket {
+            Some(_) => self.follow_leader(hosts, env),
+            None => Ok(has_leader),
+        }
+    }
+
+    /// Returns whether the connection's leader still exists, and whether the entry node waits.
+    fn run_leader(
+        &mut self,
+        hosts: &mut BTreeMap<NodeId, Host>,
+        env: &mut Env,
+    ) -> CheckResult<(bool, bool)> {
+        let Some(host) = hosts.get_mut(&self.served.node) else {
+            return Ok((false, true));
+        };
+        let (now_ms, is_serving) = (host.now_ms(env), host.is_serving(env));
+        let driver = host.drivers.get_mut(&self.group);
+        let Some(driver) = driver.filter(|one| one.leadership.term == self.served.term) else {
+            return Ok((false, true));
+        };
+        if is_serving && !self.is_moved {
+            let peer = Peer {
+                id: self.relay.as_ref().map(|_| self.id),
+                settled: &self.application.settled,
+            };
+            self.served.run((driver, now_ms), peer, env)?;
+        }
+        Ok((true, !is_serving || driver.leadership.is_over()))
+    }
+
+    fn pass_input(&mut self, env: &mut Env) {
+        let (now_ms, mut out) = (env.step * STEP_MS, RelayOutput::default());
+        match &mut self.relay {
+            None => out.to_leader = std::mem::take(&mut self.socket),
+            Some(relay) if relay.wants_input() => {
+                let bytes = take_some(&mut self.socket, &mut env.prng);
+                relay.on_client_input(now_ms, &bytes, &mut out);
+            }
+            Some(_) => {}
+        }
+        self.send(out);
+    }
+
+    /// Output and progress are held up independently, so that either overtakes the other.
+    fn pass_output(&mut self, is_waiting: bool, env: &mut Env) {
+        let (now_ms, mut out) = (env.step * STEP_MS, RelayOutput::default());
+        let Some(relay) = &mut self.relay else {
+            out.to_client = std::mem::take(&mut self.served.output);
+            return self.send(out);
+        };
+        for until in [&mut self.output_held_until, &mut self.progress_held_until] {
+            if !env.is_recovering && env.prng.one_in(40) {
+                *until = env.step + env.prng.pick(&[3, 10, 50]);
+            }
+        }
+        if env.step >= self.progress_held_until {
+            (self.served.progress.drain(..)).for_each(|one| relay.on_progress(&one));
+        }
+        if env.step >= self.output_held_until {
+            let bytes = take_some(&mut self.served.output, &mut env.prng);
+            relay.on_leader_output(now_ms, &bytes, &mut out);
+        }
+        if relay.is_open() && self.ticket.is_none() {
+            self.ticket = self.served.ticket.take();
+            if self.ticket.is_none() {
+                relay.stop_keeping();
+            }
+        }
+        relay.set_waiting(now_ms, is_waiting, &mut out);
+        relay.on_timer(now_ms, &mut out);
+        self.send(out);
+    }
+
+    pub(super) fn send(&mut self, mut out: RelayOutput) {
+        self.served.input.append(&mut out.to_leader);
+        if !out.to_client.is_empty() {
+            (self.application.unread).push_back(Received::Frames(out.to_client));
+        }
+    }
+
+    /// Takes the offer of a later leader. Returns whether the connection is still open.
+    fn follow_leader(
+        &mut self,
+        hosts: &mut BTreeMap<NodeId, Host>,
+        env: &mut Env,
+    ) -> CheckResult<bool> {
+        let (group, term) = (self.group, self.served.term);
+        let later = hosts.iter_mut().find_map(|(node, host)| {
+            let is_serving = host.is_serving(env);
+            let driver = host.drivers.get_mut(&group).filter(|_| is_serving)?;
+            let is_later = driver.leadership.term > term && !driver.leadership.is_over();
+            is_later.then_some((*node, driver))
+        });
+        let Some((node, driver)) = later.filter(|_| env.prng.one_in(2)) else {
+            return Ok(true);
+        };
+        if driver.moved.contains_key(&self.id) {
+            self.continue_after_move(node, driver, env);
+            return Ok(true);
+        }
+        let mut pending = driver.shard.pending_clients().into_iter();
+        if let Some((_, progress)) = pending.find(|(id, _)| *id == self.id) {
+            return self.resume_after_crash((node, driver), progress, env);
+        }
+        let is_expected = self.application.has_sent_close
+            || env.ledger.has_had_full_disk
+            || env.ledger.restart_terms.get(&group) > Some(&term);
+        env.report.note("connections without a record", 1);
+        ensure(is_expected, || format!("node {node} has no record"))?;
+        Ok(false)
+    }
+
+    fn continue_after_move(&mut self, node: NodeId, driver: &mut Driver, env: &mut Env) {
+        if !self.served.output.is_empty() || !self.served.progress.is_empty() {
+            return;
+        }
+        let moved = driver.moved.remove(&self.id).expect("a moved client");
+        let session = SuspendedSession::decode(&moved.session).expect("a suspended session");
+        let leader = (node, driver.leadership.term);
+        let next = Served::new(leader, moved.connection, Some(&session), env);
+        let old = std::mem::replace(&mut self.served, next);
+        self.served.input = [moved.input, old.input].concat();
+        (self.served.unsettled, self.is_moved) = (old.unsettled, false);
+        give_credit(driver, moved.connection, env.scenario.shard.credit_bytes);
+        env.note(format_args!("client {} moves to {node}", self.id.number));
+        env.report.note("connections moved", 1);
+    }
+
+    fn resume_after_crash(
+        &mut self,
+        (node, driver): (NodeId, &mut Driver),
+        mut progress: Progress,
+        env: &mut Env,
+    ) -> CheckResult<bool> {
+        let id = self.id.number;
+        env.note(format_args!("client {id} resumes on {node}: {progress:?}"));
+        if env.relay_bug == Some(RelayBug::ResentPublish) {
+            progress.channels.clear();
+        }
+        let (relay, mut out) = (self.relay.as_mut(), RelayOutput::default());
+        let relay = relay.expect("a client with a ticket has a relay");
+        let state = match relay.resume(env.step * STEP_MS, &progress, &mut out) {
+            Ok(state) => ClientState::decode(&mut Reader::new(&state)).expect("a state"),
+            Err(reason) => {
+                env.report.note("connections closed by a relay", 1);
+                let is_expected = reason.contains("opened again") || relay.is_closed();
+                return ensure(is_expected, || reason).map(|()| false);
+            }
+        };
+        let ticket = self.ticket.as_deref().and_then(SuspendedSession::decode);
+        let mut session = ticket.expect("a ticket");
+        session.add_channels(&state);
+        if env.relay_bug == Some(RelayBug::StaleTag) {
+            let channels = state.channels.iter();
+            self.stale_tags = (channels.map(|one| (one.progress.channel, one.last_tag))).collect();
+        }
+        let (leader, connection) = ((node, driver.leadership.term), driver.add_relayed(env));
+        let next = Served::new(leader, connection, Some(&session), env);
+        let old = std::mem::replace(&mut self.served, next);
+        (self.served.resume, self.is_moved) = (Some(state), false);
+        env.report.note("connections resumed", 1);
+        (env.report).note("crashes during a resumption", old.resume.is_some().into());
+        (env.report).note(
+            "crashes with unread output",
+            (!old.output.is_empty()).into(),
+        );
+        (env.report).note("bytes sent again", out.to_leader.len() as u64);
+        self.application.unread.push_back(Received::Crash);
+        self.send(out);
+        Ok(true)
+    }
+
+    pub(super) fn check_done(&self) -> CheckResult {
+        let id = self.id.number;
+        (self.application.check_done()).map_err(|why| format!("client {id}: {why}"))?;
+        let is_idle = self.socket.is_empty() && self.served.input.is_empty();
+        ensure(is_idle, || format!("client {id} has unread input"))
+    }
+}
+
+/// Gives a `basic.ack` with a stale tag the first tag of the current leader.
+fn plant_stale_tag(frame: &mut [u8], stale_tags: &BTreeMap<u16, u64>) {
+    if let [1, 0, channel, _, _, _, _, 0, 60, 0, 80, tag @ .., _, _] = frame
+        && let Some(last) = stale_tags.get(&u16::from(*channel))
+        && *tag <= last.to_be_bytes()[..]
+    {
+        tag.copy_from_slice(&(last + 1).to_be_bytes());
+    }
+}

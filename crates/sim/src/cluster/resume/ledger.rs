@@ -1,0 +1,203 @@
+//! Records what the resuming clients were told about each message, and checks that it was true.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use menzil_cluster::GroupId;
+
+use crate::body::{self, MessageNumber};
+use crate::cluster::{CheckResult, ensure};
+
+#[derive(Default)]
+pub(in crate::cluster) struct Ledger {
+    messages: Vec<Sent>,
+    /// A full disk refuses messages and declarations, and makes a leader drop its records.
+    pub(in crate::cluster) has_had_full_disk: bool,
+    /// Nothing more is published, so the archives are read.
+    pub(in crate::cluster) is_final: bool,
+    archives_checked: BTreeSet<GroupId>,
+    /// The highest term in which each group had a leader.
+    pub(super) terms: BTreeMap<GroupId, u64>,
+    /// The highest term whose leader may have known no other leader since it started. It cannot rule
+    /// out a restart of the whole cluster, and drops the records.
+    pub(super) restart_terms: BTreeMap<GroupId, u64>,
+    last_id: u64,
+}
+
+/// Where a message is published to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Route {
+    /// Both work queues, and the archive.
+    FanOut,
+    /// A queue that refuses messages beyond its length limit.
+    Limited,
+    /// No queue.
+    Nowhere,
+    /// The publisher's exclusive queue or its direct reply-to address.
+    Echo,
+}
+
+/// A queue with a consumer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Queue {
+    FirstWork,
+    SecondWork,
+    Limited,
+    Own,
+}
+
+/// What the publisher knows of a message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fate {
+    Unknown,
+    Stored,
+    /// Refused, rolled back or not committed.
+    Absent,
+}
+
+pub(super) struct Sent {
+    group: GroupId,
+    /// The identifier of the channel.
+    publisher: u64,
+    pub(super) route: Route,
+    pub(super) is_persistent: bool,
+    /// The first message of the transaction, or this message if there is no transaction.
+    pub(super) transaction: MessageNumber,
+    pub(super) is_returned: bool,
+    fate: Fate,
+    is_archived: bool,
+    copies: [QueuedCopy; 4],
+}
+
+/// A message in one [`Queue`].
+#[derive(Clone, Copy, Default)]
+pub(super) struct QueuedCopy {
+    was_delivered: bool,
+    /// The channel that has the last delivery, and the crashes that it had seen by then.
+    pub(super) holder: Option<(u64, u64)>,
+    pub(super) is_acknowledged: bool,
+    /// A transaction with the acknowledgement was committed.
+    pub(super) is_removed: bool,
+}
+
+impl Ledger {
+    /// A number for a client or a channel.
+    pub(super) fn new_id(&mut self) -> u64 {
+        self.last_id += 1;
+        self.last_id
+    }
+
+    pub(super) fn send(&mut self, group: GroupId, publisher: u64, route: Route) -> MessageNumber {
+        let number = self.messages.len() as u64;
+        self.messages.push(Sent {
+            group,
+            publisher,
+            route,
+            is_persistent: route != Route::Echo,
+            transaction: number,
+            is_returned: false,
+            fate: Fate::Unknown,
+            is_archived: false,
+            copies: Default::default(),
+        });
+        number
+    }
+
+    pub(super) fn message(&mut self, number: MessageNumber) -> &mut Sent {
+        &mut self.messages[usize::try_from(number).expect("a message's number")]
+    }
+
+    pub(super) fn copy(&mut self, number: MessageNumber, queue: Queue) -> &mut QueuedCopy {
+        &mut self.message(number).copies[queue as usize]
+    }
+
+    pub(super) fn set_fate(&mut self, number: MessageNumber, fate: Fate) -> CheckResult {
+        let sent = self.message(number);
+        sent.fate = fate;
+        let was_delivered = sent.copies.iter().any(|copy| copy.was_delivered);
+        ensure(fate != Fate::Absent || !was_delivered, || {
+            format!("message {number} was delivered, but is refused or rolled back")
+        })
+    }
+
+    pub(super) fn delivered(
+        &mut self,
+        (number, queue): (MessageNumber, Queue),
+        holder: (u64, u64),
+        is_redelivered: bool,
+    ) -> CheckResult {
+        let is_absent = self.message(number).fate == Fate::Absent;
+        let copy = self.copy(number, queue);
+        let fault = match *copy {
+            _ if is_absent => "although it is refused or not committed",
+            QueuedCopy {
+                is_removed: true, ..
+            } => "after its acknowledgement was committed",
+            _ if copy.was_delivered && !is_redelivered => "again without the redelivered flag",
+            _ if copy.holder == Some(holder) => "again although no leader has crashed",
+            _ => {
+                (copy.was_delivered, copy.holder) = (true, Some(holder));
+                return Ok(());
+            }
+        };
+        Err(format!(
+            "message {number} is delivered from {queue:?} {fault}"
+        ))
+    }
+
+    pub(super) fn has_checked_archive(&self, group: GroupId) -> bool {
+        self.archives_checked.contains(&group)
+    }
+
+    /// Checks everything that was ever stored in a group's archive, which was never consumed from.
+    pub(super) fn check_archive(&mut self, group: GroupId, all: &[MessageNumber]) -> CheckResult {
+        let mut newest = BTreeMap::new();
+        for &number in all {
+            let sent = self.message(number);
+            ensure(!std::mem::replace(&mut sent.is_archived, true), || {
+                format!("message {number} is stored twice")
+            })?;
+            ensure(sent.fate != Fate::Absent, || {
+                format!("message {number} is stored although it is refused or not committed")
+            })?;
+            let before = newest.insert(sent.publisher, number);
+            ensure(before < Some(number), || {
+                format!("message {before:?} is stored before message {number}")
+            })?;
+        }
+        self.archives_checked.insert(group);
+        Ok(())
+    }
+
+    /// Checks, once a group's queues are drained, that no message was lost. If any message of a
+    /// transaction was stored, all were.
+    pub(in crate::cluster) fn check_drained(&self, group: GroupId) -> CheckResult {
+        let archived = self.messages.iter().filter(|sent| sent.is_archived);
+        let committed: BTreeSet<_> = archived.map(|sent| sent.transaction).collect();
+        for (number, sent) in self.messages.iter().enumerate() {
+            let is_stored = sent.fate == Fate::Stored || committed.contains(&sent.transaction);
+            let is_consumed = |queue: Queue| sent.copies[queue as usize].is_acknowledged;
+            let is_complete = match sent.route {
+                Route::FanOut => {
+                    sent.is_archived
+                        && is_consumed(Queue::FirstWork)
+                        && is_consumed(Queue::SecondWork)
+                }
+                Route::Limited => is_consumed(Queue::Limited),
+                Route::Nowhere | Route::Echo => true,
+            };
+            let is_due = sent.group == group && sent.is_persistent && is_stored;
+            ensure(is_complete || !is_due, || {
+                let (route, is_archived) = (sent.route, sent.is_archived);
+                format!("message {number} to {route:?} is lost; in the archive: {is_archived}")
+            })?;
+        }
+        Ok(())
+    }
+}
+
+/// The number of a stored message.
+pub(super) fn number_of(message: &menzil_model::Message) -> CheckResult<MessageNumber> {
+    let parts: Vec<Bytes> = message.body_parts().collect();
+    Ok(body::number(&parts)?.0)
+}

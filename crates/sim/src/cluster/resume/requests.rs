@@ -1,0 +1,179 @@
+//! The topology of the resuming clients, and the methods that they send.
+
+use menzil_amqp::PROTOCOL_HEADER;
+use menzil_amqp::frame::{FRAME_BYTES_MIN, METHOD, write_frame};
+use menzil_amqp::method::MethodId;
+use menzil_amqp::methods::{
+    BasicConsume, BasicQos, ConnectionOpen, ConnectionStartOk, ConnectionTuneOk, Method, QueueBind,
+    QueueDeclare,
+};
+use menzil_model::Value;
+use menzil_model::table::TableBuilder;
+
+use super::ledger::Queue;
+use crate::body::MessageNumber;
+
+pub(super) const ARCHIVE: &[u8] = b"archive";
+pub(super) const FAN_OUT: &[u8] = b"amq.fanout";
+pub(super) const DIRECT: &[u8] = b"amq.direct";
+
+/// A method to send on a channel, and what its reply will prove.
+pub(super) struct Request {
+    pub(super) id: MethodId,
+    pub(super) payload: Vec<u8>,
+    pub(super) has_reply: bool,
+    /// The messages that are then stored, and those that are then removed from their queue.
+    pub(super) stores: Vec<MessageNumber>,
+    pub(super) removes: Vec<MessageNumber>,
+}
+
+impl Request {
+    pub(super) fn new(method: &Method<'_>) -> Self {
+        let nowait = match method {
+            Method::QueueDeclare(m) => m.nowait,
+            Method::QueueBind(m) => m.nowait,
+            Method::BasicConsume(m) => m.nowait,
+            Method::ConfirmSelect(m) => m.nowait,
+            _ => false,
+        };
+        let mut payload = Vec::new();
+        method.write(&mut payload);
+        Self {
+            id: method.id(),
+            payload,
+            has_reply: !nowait,
+            stores: Vec::new(),
+            removes: Vec::new(),
+        }
+    }
+}
+
+pub(super) fn name_of(queue: Queue) -> &'static [u8] {
+    match queue {
+        Queue::FirstWork => b"first",
+        Queue::SecondWork => b"second",
+        Queue::Limited => b"limited",
+        // The queue that the channel has declared last.
+        Queue::Own => b"",
+    }
+}
+
+/// Declares and binds the durable queues.
+pub(super) fn topology(nowait: bool) -> Vec<Request> {
+    let limit = TableBuilder::new()
+        .field("x-max-length", Value::I64(4))
+        .field("x-overflow", Value::LongString(b"reject-publish"))
+        .build();
+    let limited = declare(name_of(Queue::Limited), limit.as_bytes(), true);
+    let mut all = vec![Request::new(&limited)];
+    for queue in [
+        name_of(Queue::FirstWork),
+        name_of(Queue::SecondWork),
+        ARCHIVE,
+    ] {
+        all.push(Request::new(&declare(queue, b"", true)));
+    }
+    // Each is bound after all are declared, and nothing is published before the last is bound.
+    for queue in [
+        name_of(Queue::FirstWork),
+        name_of(Queue::SecondWork),
+        ARCHIVE,
+    ] {
+        let nowait = nowait || queue != ARCHIVE;
+        all.push(Request::new(&bind(queue, FAN_OUT, b"", nowait)));
+    }
+    all
+}
+
+/// A queue without a name is exclusive, and any other is durable.
+pub(super) fn declare<'a>(queue: &'a [u8], arguments: &'a [u8], nowait: bool) -> Method<'a> {
+    Method::QueueDeclare(QueueDeclare {
+        ticket: 0,
+        queue,
+        passive: false,
+        durable: !queue.is_empty(),
+        exclusive: queue.is_empty(),
+        auto_delete: false,
+        nowait,
+        arguments,
+    })
+}
+
+pub(super) fn bind<'a>(
+    queue: &'a [u8],
+    exchange: &'a [u8],
+    routing_key: &'a [u8],
+    nowait: bool,
+) -> Method<'a> {
+    Method::QueueBind(QueueBind {
+        ticket: 0,
+        queue,
+        exchange,
+        routing_key,
+        nowait,
+        arguments: b"",
+    })
+}
+
+pub(super) fn qos(prefetch_count: u16) -> Method<'static> {
+    Method::BasicQos(BasicQos {
+        prefetch_size: 0,
+        prefetch_count,
+        global: false,
+    })
+}
+
+pub(super) fn consume<'a>(
+    queue: &'a [u8],
+    tag: &'a [u8],
+    no_ack: bool,
+    nowait: bool,
+) -> Method<'a> {
+    Method::BasicConsume(BasicConsume {
+        ticket: 0,
+        queue,
+        consumer_tag: tag,
+        no_local: false,
+        no_ack,
+        exclusive: false,
+        nowait,
+        arguments: b"",
+    })
+}
+
+pub(super) fn method_frame(channel: u16, method: &Method<'_>) -> Vec<u8> {
+    let mut frame = Vec::new();
+    write_frame(&mut frame, METHOD, channel, |out| method.write(out));
+    frame
+}
+
+/// A whole handshake, without heartbeats.
+pub(super) fn handshake() -> Vec<u8> {
+    let capabilities = TableBuilder::new()
+        .field("consumer_cancel_notify", Value::Bool(true))
+        .field("connection.blocked", Value::Bool(true))
+        .build();
+    let properties = TableBuilder::new()
+        .field("capabilities", Value::Table(capabilities.fields()))
+        .build();
+    let methods = [
+        Method::ConnectionStartOk(ConnectionStartOk {
+            client_properties: properties.as_bytes(),
+            mechanism: b"PLAIN",
+            response: b"\0guest\0guest",
+            locale: b"en_US",
+        }),
+        Method::ConnectionTuneOk(ConnectionTuneOk {
+            channel_max: 100,
+            frame_max: FRAME_BYTES_MIN,
+            heartbeat: 0,
+        }),
+        Method::ConnectionOpen(ConnectionOpen {
+            virtual_host: b"/",
+            capabilities: b"",
+            insist: false,
+        }),
+    ];
+    let frames = methods.iter().flat_map(|method| method_frame(0, method));
+    PROTOCOL_HEADER.into_iter().chain(frames).collect()
+}

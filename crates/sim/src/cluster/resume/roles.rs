@@ -1,0 +1,306 @@
+//! What a client sends on each kind of channel.
+
+use menzil_amqp::frame::{BODY, HEADER, write_frame};
+use menzil_amqp::methods::{
+    BasicAck, BasicGet, BasicNack, BasicPublish, ChannelClose, ChannelOpen, ConfirmSelect, Method,
+    TxCommit, TxRollback, TxSelect,
+};
+use menzil_core::DIRECT_REPLY_TO;
+use menzil_model::Properties;
+use menzil_model::wire::Writer as _;
+
+use super::channel::Channel;
+use super::ledger::{Fate, Queue, Route};
+use super::requests::{self, ARCHIVE, DIRECT, FAN_OUT, Request, method_frame, name_of};
+use crate::body;
+use crate::cluster::CheckResult;
+use crate::cluster::world::Env;
+
+/// The channels of each client of a group.
+pub(super) const CLIENTS: [&[Role]; 3] = [
+    &[
+        Role::Confirms,
+        Role::Plain,
+        Role::Consumer(Queue::FirstWork),
+    ],
+    &[
+        Role::Transactions,
+        Role::Consumer(Queue::Limited),
+        Role::Echo,
+    ],
+    &[
+        Role::TransactionalConsumer(Queue::SecondWork),
+        Role::Confirms,
+    ],
+];
+
+const OUTSTANDING_MAX: usize = 40;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    Confirms,
+    /// Publishes without confirms. The reply to a later request shows that a message is stored.
+    Plain,
+    Transactions,
+    Consumer(Queue),
+    TransactionalConsumer(Queue),
+    /// Sends transient requests to its own exclusive queue, and answers them by direct reply-to.
+    Echo,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Style {
+    Usual,
+    /// Has a prefetch count of 1, and acknowledges with tag 0.
+    AcknowledgesAll,
+    /// Uses `basic.get`.
+    Polls,
+    /// Had a transaction on the leader to which it was connected, so its relay came too late.
+    OnOldLeader,
+}
+
+impl Role {
+    pub(super) fn queue(self) -> Queue {
+        match self {
+            Self::Consumer(queue) | Self::TransactionalConsumer(queue) => queue,
+            _ => Queue::Own,
+        }
+    }
+}
+
+impl Style {
+    pub(super) fn any(role: Role, env: &mut Env) -> Self {
+        let all = [Self::Usual, Self::Usual, Self::AcknowledgesAll, Self::Polls];
+        match role {
+            Role::Consumer(_) if !env.is_recovering => env.prng.pick(&all),
+            _ => Self::Usual,
+        }
+    }
+}
+
+impl Channel {
+    pub(super) fn plan_setup(&mut self, env: &mut Env) {
+        let (nowait, key) = (env.prng.one_in(2), self.id.to_string());
+        let prefetch = match self.style {
+            _ if self.is_final => 200,
+            Style::AcknowledgesAll => 1,
+            _ => env.prng.pick(&[2, 10, 50]),
+        };
+        let tag: &[u8] = if nowait { b"consumer" } else { b"" };
+        let consume = requests::consume(name_of(self.role.queue()), tag, false, nowait);
+        let confirms = Method::ConfirmSelect(ConfirmSelect { nowait });
+        let transactions = Method::TxSelect(TxSelect {});
+        let methods = match self.role {
+            Role::Confirms => vec![confirms],
+            Role::Transactions => vec![transactions],
+            Role::Consumer(_) if self.style != Style::Polls => {
+                vec![requests::qos(prefetch), consume]
+            }
+            Role::Plain | Role::Consumer(_) => Vec::new(),
+            Role::TransactionalConsumer(_) => vec![transactions, requests::qos(prefetch), consume],
+            Role::Echo => vec![
+                requests::declare(b"", b"", false),
+                requests::bind(b"", DIRECT, key.as_bytes(), nowait),
+                requests::qos(2),
+                consume,
+                requests::consume(DIRECT_REPLY_TO, b"", true, false),
+                confirms,
+            ],
+        };
+        let open = Method::ChannelOpen(ChannelOpen { out_of_band: b"" });
+        self.script.push_back(Request::new(&open));
+        self.script.extend(requests::topology(nowait));
+        self.script.extend(methods.iter().map(Request::new));
+    }
+
+    pub(super) fn act(&mut self, env: &mut Env) -> CheckResult {
+        while self.may_ask()
+            && let Some(request) = self.script.pop_front()
+        {
+            self.send(request);
+        }
+        if self.is_closing() || !self.script.is_empty() || self.frames.len() > OUTSTANDING_MAX {
+            return Ok(());
+        }
+        self.settle(env);
+        if !self.may_ask() || self.unanswered.len() > 3 {
+            return Ok(());
+        }
+        if !env.is_recovering && self.unconfirmed.len() + self.published.len() < OUTSTANDING_MAX {
+            for _ in 0..env.prng.pick(&[0, 0, 0, 1, 1, 4]) {
+                self.publish(None, env)?;
+            }
+        }
+        for address in std::mem::take(&mut self.reply_to) {
+            self.publish(Some(&address), env)?;
+        }
+        self.ask(env)
+    }
+
+    fn may_ask(&self) -> bool {
+        !self.is_closing() && (self.pipelines || self.unanswered.is_empty())
+    }
+
+    fn ask(&mut self, env: &mut Env) -> CheckResult {
+        let has_work = !self.published.is_empty() || !self.acknowledged.is_empty();
+        let is_transactional = matches!(
+            self.role,
+            Role::Transactions | Role::TransactionalConsumer(_)
+        );
+        let method = if is_transactional && has_work && env.prng.one_in(2) {
+            return self.end_transaction(env);
+        } else if env.is_recovering && !self.is_final && self.awaited.is_empty()
+            || !env.is_recovering && env.prng.one_in(150)
+        {
+            Method::ChannelClose(ChannelClose {
+                reply_code: 200,
+                reply_text: b"",
+                class_id: 0,
+                method_id: 0,
+            })
+        } else if self.style == Style::Polls && self.unsettled.len() < OUTSTANDING_MAX {
+            Method::BasicGet(BasicGet {
+                ticket: 0,
+                queue: name_of(self.role.queue()),
+                no_ack: false,
+            })
+        } else if (has_work || !env.is_recovering) && env.prng.one_in(12) {
+            let declare = requests::declare(ARCHIVE, b"", env.prng.one_in(3));
+            let bind = requests::bind(ARCHIVE, FAN_OUT, b"", env.prng.one_in(3));
+            env.prng.pick(&[declare, bind])
+        } else {
+            return Ok(());
+        };
+        env.operations += 1;
+        self.send(Request::new(&method));
+        Ok(())
+    }
+
+    fn end_transaction(&mut self, env: &mut Env) -> CheckResult {
+        let commits = self.role != Role::Transactions || !env.prng.one_in(5);
+        let mut request = Request::new(&if commits {
+            Method::TxCommit(TxCommit {})
+        } else {
+            Method::TxRollback(TxRollback {})
+        });
+        request.stores = std::mem::take(&mut self.published);
+        request.removes = std::mem::take(&mut self.acknowledged);
+        for number in request.stores.iter().filter(|_| commits) {
+            env.ledger.set_fate(*number, Fate::Unknown)?;
+        }
+        env.operations += 1;
+        self.send(request);
+        Ok(())
+    }
+
+    fn publish(&mut self, reply_address: Option<&[u8]>, env: &mut Env) -> CheckResult {
+        let route = match self.role {
+            Role::Confirms => env
+                .prng
+                .pick(&[Route::FanOut, Route::Limited, Route::Nowhere]),
+            Role::Plain | Role::Transactions => Route::FanOut,
+            Role::Echo if self.awaited.len() < 8 || reply_address.is_some() => Route::Echo,
+            _ => return Ok(()),
+        };
+        let number = env.ledger.send(self.group, self.id, route);
+        let sent = env.ledger.message(number);
+        match self.role {
+            Role::Plain => sent.is_persistent = !env.prng.one_in(3),
+            Role::Transactions => sent.transaction = *self.published.first().unwrap_or(&number),
+            _ => self.sequence += 1,
+        }
+        let key = self.id.to_string();
+        let (exchange, routing_key): (&[u8], &[u8]) = match (route, reply_address) {
+            (_, Some(address)) => (b"", address),
+            (Route::FanOut, _) => (FAN_OUT, b""),
+            (Route::Limited, _) => (b"", name_of(Queue::Limited)),
+            (Route::Nowhere, _) => (DIRECT, b"nowhere"),
+            (Route::Echo, _) => (DIRECT, key.as_bytes()),
+        };
+        let properties = Properties {
+            delivery_mode: Some(1 + u8::from(sent.is_persistent)),
+            reply_to: (route == Route::Echo && reply_address.is_none()).then_some(DIRECT_REPLY_TO),
+            ..Properties::default()
+        };
+        let method = BasicPublish {
+            ticket: 0,
+            exchange,
+            routing_key,
+            mandatory: true,
+            immediate: false,
+        };
+        let length = 8 + env.prng.pick(&[0, 10, 10, 10, 30, 30, 30, 300]);
+        let length = if env.prng.one_in(100) { 4500 } else { length };
+        let content = (&properties, &*body::body(number, length));
+        self.write_message(method, content, env.prng.pick(&[200, 4088]));
+        env.operations += 1;
+        match self.role {
+            Role::Plain | Role::Transactions => self.published.push(number),
+            _ => drop(self.unconfirmed.insert(self.sequence, number)),
+        }
+        self.awaited
+            .extend((route == Route::Echo).then_some(number));
+        match self.role {
+            Role::Transactions => env.ledger.set_fate(number, Fate::Absent),
+            _ => Ok(()),
+        }
+    }
+
+    fn write_message(
+        &mut self,
+        method: BasicPublish<'_>,
+        (properties, body): (&Properties<'_>, &[u8]),
+        payload_bytes: usize,
+    ) {
+        let (number, mut header) = (self.number, Vec::new());
+        write_frame(&mut header, HEADER, number, |out| {
+            out.put(&[0, 60, 0, 0]);
+            out.put_u64(body.len() as u64);
+            properties.write(out);
+        });
+        (self.frames).extend([method_frame(number, &Method::BasicPublish(method)), header]);
+        for part in body.chunks(payload_bytes) {
+            let mut frame = Vec::new();
+            write_frame(&mut frame, BODY, number, |out| out.put(part));
+            self.frames.push_back(frame);
+        }
+    }
+
+    /// Settles some deliveries. Others stay unsettled long enough to see a change of leader.
+    fn settle(&mut self, env: &mut Env) {
+        let is_quick = self.is_final || self.style == Style::AcknowledgesAll;
+        while !self.unsettled.is_empty() && (self.is_final || !env.prng.one_in(3)) {
+            let at = env.prng.index(self.unsettled.len());
+            let multiple = is_quick || env.prng.one_in(4);
+            let requeue = matches!(self.role, Role::Consumer(_)) && !is_quick && env.prng.one_in(8);
+            let mut delivery_tag = self.unsettled[at].0;
+            let mut range = if multiple { 0..=at } else { at..=at };
+            if self.style == Style::AcknowledgesAll {
+                (delivery_tag, range) = (0, 0..=0);
+            }
+            for (tag, number) in self.unsettled.drain(range) {
+                let copy = env.ledger.copy(number, self.role.queue());
+                copy.holder.take_if(|_| requeue);
+                copy.is_acknowledged |= !requeue;
+                self.settled.push((self.number, tag, number));
+                if matches!(self.role, Role::TransactionalConsumer(_)) {
+                    self.acknowledged.push(number);
+                }
+            }
+            let method = if requeue {
+                Method::BasicNack(BasicNack {
+                    delivery_tag,
+                    multiple,
+                    requeue,
+                })
+            } else {
+                Method::BasicAck(BasicAck {
+                    delivery_tag,
+                    multiple,
+                })
+            };
+            env.operations += 1;
+            self.frames.push_back(method_frame(self.number, &method));
+        }
+    }
+}

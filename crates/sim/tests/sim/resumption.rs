@@ -1,0 +1,57 @@
+//! Runs the cluster simulation with clients that stay connected across changes of leader, and checks
+//! that it catches each planted bug (`PLANTED.md`).
+
+use menzil_sim::cluster::{self, RelayBug, Report, Settings};
+
+const STEPS: u64 = 250;
+/// Any change to the broker changes what a seed does, so each test tries seeds until it is satisfied.
+const SEEDS: std::ops::Range<u64> = 2..60;
+
+fn run_seed(seed: u64) -> Report {
+    let settings = Settings::new(seed, STEPS);
+    cluster::run_resuming(&settings, None)
+        .unwrap_or_else(|why| panic!("{why}\nrepeat: {}", settings.resuming_command(None)))
+}
+
+fn assert_caught(bug: RelayBug, symptom: &str) {
+    let mut others = Vec::new();
+    for seed in SEEDS.step_by(2) {
+        match cluster::run_resuming(&Settings::new(seed, STEPS), Some(bug)) {
+            Err(failure) if failure.what.contains(symptom) => return,
+            Err(failure) => others.push((seed, failure.what)),
+            Ok(_) => {}
+        }
+    }
+    panic!("no seed shows {bug:?} as {symptom:?}; other failures: {others:#?}");
+}
+
+#[test]
+fn connections_survive_moves_and_crashes() {
+    let wanted = [
+        "connections moved",
+        "connections resumed",
+        "crashes with unread output",
+        "bytes sent again",
+        "redeliveries",
+        "messages refused",
+        "commits",
+    ];
+    let mut total = Report::default();
+    for seed in SEEDS {
+        total.add(&run_seed(seed));
+        if seed > SEEDS.start && wanted.iter().all(|what| total.count(what) > 0) {
+            return;
+        }
+    }
+    panic!("the seeds lack one of {wanted:?}:\n{total}");
+}
+
+#[test]
+fn a_publish_that_is_sent_again_after_it_was_executed_is_caught() {
+    assert_caught(RelayBug::ResentPublish, "is stored twice");
+}
+
+#[test]
+fn a_stale_tag_that_settles_another_message_is_caught() {
+    assert_caught(RelayBug::StaleTag, "settles another message");
+}
