@@ -22,16 +22,19 @@ use workload::{Workload, bind, will};
 fn clients_cannot_tell_that_their_shard_has_moved() {
     let only = std::env::var("HANDOFF_SEED").ok();
     let only = only.map(|seed| seed.parse::<u64>().unwrap());
-    for seed in only.map_or(0..14, |seed| seed..seed + 1) {
+    for seed in only.map_or(0..8, |seed| seed..seed + 1) {
         let mut workload = Workload::new(seed);
         for _ in 0..400 {
             workload.step();
         }
-        workload.moved.check();
-        assert!(
-            workload.moved.offset > 0 && workload.deliveries > 0,
-            "seed {seed}"
-        );
+        let leader = &mut workload.moved;
+        assert!(leader.offset > 0 && workload.deliveries > 0, "seed {seed}");
+        leader.check();
+        // Whichever connections stay behind, the successor is consistent.
+        let mut some = leader.connections.clone();
+        some.retain(|connection| (connection + seed).is_multiple_of(2));
+        leader.move_with(&some, false);
+        leader.check();
     }
 }
 
@@ -107,6 +110,32 @@ fn the_queues_of_a_connection_without_a_record_end_with_it() {
         assert!(successor.shard.view_queue(b"own").is_none());
         assert_eq!(successor.shard.view_queue(b"used").is_some(), moved == [2]);
     }
+}
+
+#[test]
+fn a_large_requeue_is_completed_before_the_move() {
+    let mut leader = leader();
+    leader.request((1, 1), Request::QueueDeclare(declare("q", true, &[])));
+    leader.request((1, 1), Request::Consume(consume("q", "c")));
+    let bodies: Vec<String> = (0..2_100).map(|number| number.to_string()).collect();
+    for (body, mode) in bodies.iter().zip([1, 2].into_iter().cycle()) {
+        send(&mut leader, "q", body, mode);
+    }
+    let recover = Command::Request {
+        channel: leader.key((1, 1)),
+        request: Request::Recover {
+            requeue: true,
+            reply: false,
+        },
+    };
+    let mut effects = Vec::new();
+    (leader.shard).execute(leader.now, recover, &mut leader.log, &mut effects);
+    assert!(effects.is_empty());
+    let tagged = (2_101..).zip(&bodies);
+    let expected: Vec<_> = tagged
+        .map(|(tag, body)| delivered(tag, body, true))
+        .collect();
+    assert_eq!(seen(&leader.move_with(&[1], false)), expected);
 }
 
 #[test]

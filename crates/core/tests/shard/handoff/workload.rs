@@ -1,7 +1,8 @@
 //! A random workload on two shards, of which one moves now and then. Clients must see no difference.
 //!
 //! The two read from disk at different times. So each channel consumes from only one queue, and
-//! each queue has its own dead-letter queue; otherwise the reads would decide the order.
+//! each queue has its own dead-letter queue; otherwise the reads would decide the order. For the same
+//! reason stream consumers share no prefetch limit, and sessions have short backlogs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -119,6 +120,7 @@ impl Workload {
             scratch: Some(paging_scratch()),
             sessions: SessionSettings {
                 queue_qos0: true,
+                messages_max: 24,
                 ..SessionSettings::default()
             },
             ..ShardSettings::default()
@@ -524,6 +526,7 @@ fn prepare_channel(leader: &mut Leader, client: Client) -> Vec<Effect> {
     let mut requests = vec![qos(2, false)];
     match client.0 {
         1 => requests.push(Request::ConfirmSelect { nowait: false }),
+        _ if QUEUES[usize::from(client.1) - 1].0 == "stream" => requests.push(Request::TxSelect),
         _ => requests.extend([qos(3, true), Request::TxSelect]),
     }
     (requests
