@@ -313,9 +313,8 @@ impl Connection {
             takes_last_places(open as u64, service.connections_max as u64)
         });
         let is_broken = state.link.broken.load(Ordering::Acquire);
-        if is_broken {
+        if is_broken && let Some(socket) = state.link.socket() {
             // Input that has already arrived is still read, and then the stream ends.
-            let socket = state.link.socket().as_ref();
             let _ = rustix::net::shutdown(socket, rustix::net::Shutdown::Read);
         }
         match cause {
