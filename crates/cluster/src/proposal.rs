@@ -6,6 +6,9 @@
 //! A shard that records the progress of its clients needs each batch in one entry, so that a new
 //! leader has all of it or nothing. Only a huge batch is split then, and the entries say so.
 
+#[cfg(test)]
+mod tests;
+
 use std::sync::atomic::Ordering;
 
 use menzil_core::{Log, batch_split_fact, is_resume_fact};
@@ -177,9 +180,8 @@ impl<'a> Proposal<'a> {
     #[cold]
     fn mark_split(&mut self, is_split: bool) {
         self.is_split = is_split;
-        self.write(0, Urgency::Now, |out| {
-            batch_split_fact(is_split).encode(out)
-        });
+        let marker = batch_split_fact(is_split);
+        self.write(0, Urgency::Now, |out| marker.encode(out));
     }
 
     #[inline]

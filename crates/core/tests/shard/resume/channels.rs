@@ -1,10 +1,12 @@
 //! Channels and consumers that continue after a crash.
 
 use menzil_core::forwarding::Identify;
-use menzil_core::{Consume, Refusal, Request};
+use menzil_core::{Consume, Refusal, Request, ShardSettings};
 use menzil_model::{ConnectionId, Properties, Table, Value};
 
-use super::{client, describe, fail_over, leader, publish_transient, recorded, resume};
+use super::{
+    client, describe, fail_over, leader, leader_with, publish_transient, recorded, resume,
+};
 use crate::support::{Seen, arguments, delivered, key, name};
 
 #[test]
@@ -49,6 +51,26 @@ fn only_resent_transient_messages_are_flagged_as_redelivered() {
         let seen = publish_transient(&mut world, "q", "m");
         assert_eq!(seen, [delivered(tag, "m", is_resent)]);
     }
+}
+
+#[test]
+fn a_resent_message_keeps_its_flag_when_it_is_paged_out() {
+    let mut world = leader_with(ShardSettings {
+        content_bytes_max: 0,
+        index_page_entries: 4,
+        scratch: Some(crate::pager::paging_scratch()),
+        ..ShardSettings::default()
+    });
+    world.declare("q");
+    let mut state = describe(&world, 1);
+    state.channels[0].resent = 20;
+    fail_over(&mut world);
+    resume(&mut world, 1, &state, true);
+    for _ in 0..40 {
+        publish_transient(&mut world, "q", "m");
+    }
+    let expected: Vec<_> = (1..=40).map(|tag| delivered(tag, "m", tag <= 20)).collect();
+    assert_eq!(world.consume(key(1, 1), "q", "tag")[1..], expected);
 }
 
 #[test]
