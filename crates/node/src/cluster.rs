@@ -5,6 +5,7 @@
 
 mod deferred_step;
 mod inbox;
+mod relays;
 mod trunks;
 mod view;
 
@@ -28,6 +29,7 @@ use tokio::task::JoinSet;
 pub use deferred_step::DeferredStep;
 pub(crate) use deferred_step::request_step;
 pub(crate) use inbox::{Inbox, Step};
+pub use relays::{Offer, Registration, Relays};
 pub use trunks::Trunks;
 pub use view::{Outage, Unavailable, View};
 
@@ -41,6 +43,7 @@ const FIRST_PING_PATIENCE: Duration = Duration::from_secs(2);
 pub struct Cluster {
     pub peers: Arc<Peers>,
     pub trunks: Arc<Trunks>,
+    pub relays: Arc<Relays>,
     engine: Mutex<Engine<OsDisk>>,
     pub(crate) uncommitted: Uncommitted,
     pub(crate) inbox: Arc<Inbox>,
@@ -74,6 +77,7 @@ impl Cluster {
     ) -> Self {
         Self {
             trunks: Trunks::new(&peers, &runtime),
+            relays: Arc::default(),
             peers,
             uncommitted: engine.uncommitted(),
             engine: Mutex::new(engine),

@@ -10,6 +10,7 @@
 mod batch;
 mod blocked;
 mod boundary;
+mod entry;
 mod events;
 mod framed;
 mod gathering;
@@ -29,6 +30,8 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use menzil_base::log;
+use menzil_base::websocket::WebSocket;
+use menzil_core::resume::Relay;
 use menzil_node::access::PermissionCache;
 use menzil_node::cluster::DeferredStep;
 
@@ -40,6 +43,7 @@ use self::events::{Event, Events};
 pub(crate) use batch::LazyBatch;
 pub(crate) use blocked::{CloseCause, probe};
 pub(crate) use boundary::{Boundary, big_endian};
+pub(crate) use entry::accept_offer;
 pub(crate) use framed::{FrameHandler, Framed, Wait};
 pub(crate) use permissions::{Permissions, Revocation};
 pub(crate) use route::{Route, await_catalog};
@@ -53,6 +57,9 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
 
     /// Whether input is still processed after writing to the socket has failed.
     const READS_AFTER_WRITE_ERROR: bool;
+
+    /// Whether a tunnel can continue on another leader. It then needs [`Handler::new_relay`].
+    const IS_RESUMABLE: bool = false;
 
     fn state(&mut self) -> &mut ConnectionState<Self::CloseReason>;
 
@@ -120,6 +127,17 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     /// whether that has answered the last frame of the handshake.
     fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8>;
 
+    /// A relay that has seen nothing yet, for a client that is tunnelled to another node.
+    fn new_relay(&self) -> Option<Box<dyn Relay>> {
+        None
+    }
+
+    /// Gives up the transport's decoder, because a resumable tunnel carries the plain protocol.
+    /// [`Handler::closing_bytes`] then returns plain bytes too.
+    fn take_websocket(&mut self) -> Option<Box<WebSocket>> {
+        None
+    }
+
     fn log_end(&self, end: &End<Self::CloseReason>);
 
     /// Ends the connection once pending output is sent, and logs the reason at that level.
@@ -165,7 +183,10 @@ impl<'a> ServerClose<'a> {
 }
 
 /// Starts the connection's task. `first` is input that was read before.
-pub(crate) fn spawn(handler: impl Handler, first: &mut [u8]) {
+pub(crate) fn spawn<H: Handler>(mut handler: H, first: &mut [u8]) {
+    if let Some(recording) = &mut handler.state().recording {
+        recording.is_resumable = H::IS_RESUMABLE;
+    }
     let mut task = Task(handler);
     if !first.is_empty() {
         receive(&mut task.0, first);
@@ -321,6 +342,7 @@ impl<H: Handler> Task<H> {
             // Rare waits are boxed, so that an idle task has no room for their state.
             if self.0.wants_authentication() {
                 Box::pin(self.0.authenticate()).await;
+                self.0.state().end_admission();
                 continue;
             }
             if self.0.handle_alarms() {

@@ -8,12 +8,13 @@ use std::time::Duration;
 use menzil_base::config::LoginField;
 use menzil_base::transport::Stream;
 use menzil_base::trunk::Substream;
-use menzil_node::cluster::{Cluster, Unavailable};
+use menzil_node::cluster::{Cluster, Offer, Unavailable};
 use menzil_node::driver::Node;
 use menzil_node::tunnel_message::TunnelMessage;
 use menzil_peers::{PeerStream, read_frame, write_frame};
 use tokio::time::timeout;
 
+use crate::connection::accept_offer;
 use crate::handover::{self, Handover};
 use crate::service::{Incoming, Service};
 
@@ -57,8 +58,23 @@ async fn dispatch(
     from: u64,
     substream: Substream,
 ) -> Option<()> {
-    let TunnelMessage::Open { handover, .. } = TunnelMessage::decode(&substream.control().await?)?
-    else {
+    let first = TunnelMessage::decode(&substream.control().await?)?;
+    if let TunnelMessage::Offer {
+        client,
+        term,
+        progress,
+    } = first
+    {
+        let offer = Offer {
+            leader: from,
+            term,
+            progress,
+            substream,
+        };
+        accept_offer(node, client, offer);
+        return Some(());
+    }
+    let TunnelMessage::Open { handover, .. } = first else {
         return None;
     };
     let client = Handover::decode(from, &handover)?;

@@ -4,17 +4,21 @@ use std::io;
 use std::time::Duration;
 
 use menzil_base::transport::Stream;
+use menzil_base::trunk::Substream;
 use menzil_model::{Name, text_of};
-use menzil_node::cluster::{Cluster, Unavailable};
+use menzil_node::cluster::{Cluster, Registration, Unavailable};
 use menzil_node::driver::Node;
 use menzil_node::driver::link::{ConnectionHandle, TunnelOrigin};
+use menzil_node::driver::shard_driver::Admission;
 use menzil_node::replication::check_commits;
+use menzil_node::slot::lost_leader_text;
 use menzil_node::tunnel_message::TunnelMessage;
 use menzil_peers::{PeerStream, read_frame, write_frame};
 use tokio::time::{Instant, timeout};
 
+use super::entry::{self, Opened, Start};
 use super::tunnel::Tunnel;
-use super::{ConnectionState, End, ServerClose};
+use super::{ConnectionState, End, Handler, ServerClose};
 use crate::handover::{self, Handover};
 
 /// How long a client waits for a leader or for the catalog.
@@ -25,6 +29,8 @@ const MINORITY_PATIENCE: Duration = Duration::from_secs(1);
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 
+const MOVING: &str = "it is handing over to the next leader";
+
 pub(crate) enum Route {
     Here,
     /// The connection's end is set, and its session must do nothing more.
@@ -33,10 +39,41 @@ pub(crate) enum Route {
     Refused(String),
 }
 
+/// The entry node's end of a tunnel.
+pub(crate) enum Forwarding {
+    /// It ends with its leader.
+    Plain(Box<Tunnel>),
+    Resumable(Box<Start>),
+}
+
 /// What a leader needs to repeat the handshake.
 pub(crate) struct Recording {
     listener: String,
     input: Vec<u8>,
+    pub(super) is_resumable: bool,
+    /// Set once this node serves the client, after which nothing is recorded. A move waits for it.
+    admission: Option<Admission>,
+}
+
+enum Reached {
+    Here(Option<Admission>),
+    Tunnel(Forwarding),
+}
+
+/// A tunnel that the leader has accepted.
+enum Accepted {
+    Plain(Box<Tunnel>),
+    Resumable(Registration, Substream),
+}
+
+impl Forwarding {
+    /// Forwards until the tunnel ends, and returns why it did.
+    pub(super) async fn run(self, handler: &mut impl Handler) -> String {
+        match self {
+            Self::Plain(tunnel) => tunnel.run(handler).await,
+            Self::Resumable(start) => start.run(handler).await,
+        }
+    }
 }
 
 impl Recording {
@@ -44,6 +81,8 @@ impl Recording {
         Self {
             listener: listener.to_owned(),
             input: Vec::new(),
+            is_resumable: false,
+            admission: None,
         }
     }
 }
@@ -51,12 +90,19 @@ impl Recording {
 impl<R> ConnectionState<R> {
     /// Whether [`Self::route`] has yet to decide.
     pub(crate) fn needs_route(&self) -> bool {
-        self.recording.is_some()
+        (self.recording.as_ref()).is_some_and(|recording| recording.admission.is_none())
+    }
+
+    /// The client has opened its virtual host, or has failed to.
+    pub(super) fn end_admission(&mut self) {
+        (self.recording).take_if(|recording| recording.admission.is_some());
     }
 
     #[inline]
     pub(super) fn record(&mut self, bytes: &[u8]) {
-        if let Some(recording) = &mut self.recording {
+        if let Some(recording) = &mut self.recording
+            && recording.admission.is_none()
+        {
             recording.input.extend_from_slice(bytes);
             if recording.input.len() > handover::input_bytes_max(&self.node.settings) {
                 self.abort("the client sent too much data during its handshake");
@@ -76,15 +122,23 @@ impl<R> ConnectionState<R> {
 
     /// Decides once; later calls return [`Route::Here`]. So does a virtual host that does not exist.
     pub(crate) async fn route(&mut self, vhost: &Name) -> Route {
-        let Some(recording) = self.recording.take() else {
+        let Some(recording) = self.recording.take_if(|one| one.admission.is_none()) else {
             return Route::Here;
         };
         let (node, link) = (&*self.node, &*self.link);
         let reached = Box::pin(node.until_stopped(reach(node, link, vhost, *recording))).await;
         match reached.unwrap_or_else(|| Err(ServerClose::Shutdown.text().to_owned())) {
-            Ok(None) => Route::Here,
-            Ok(Some(tunnel)) => {
-                self.tunnel = Some(tunnel);
+            Ok(Reached::Here(admission)) => {
+                self.recording = admission.is_some().then(|| {
+                    Box::new(Recording {
+                        admission,
+                        ..Recording::new("")
+                    })
+                });
+                Route::Here
+            }
+            Ok(Reached::Tunnel(tunnel)) => {
+                self.tunnel = Some(Box::new(tunnel));
                 self.end = Some(End::Transport(String::new()));
                 Route::Tunnel
             }
@@ -103,21 +157,26 @@ pub(crate) async fn await_catalog(node: &Node, link: &ConnectionHandle) -> Resul
     checked.map_err(|why| logged(node, link, why.to_string()))
 }
 
-/// A tunnel to the leader, or `None` if this node is to answer. A leader that fails meanwhile is
-/// replaced by the next one.
+/// Finds the leader, and opens a tunnel to it if it is another node. A leader that fails or moves
+/// meanwhile is replaced by the next one.
 async fn reach(
     node: &Node,
     link: &ConnectionHandle,
     vhost: &Name,
     recording: Recording,
-) -> Result<Option<Box<Tunnel>>, String> {
+) -> Result<Reached, String> {
     let Some(cluster) = &node.cluster else {
-        return Ok(None);
+        return Ok(Reached::Here(None));
     };
-    let here = async { check_commits(node, cluster, vhost).await.map(|()| None) };
     // A client that came through a tunnel is never tunnelled further.
     if link.tunnel_origin.is_some() {
-        return here.await;
+        return admit(node, cluster, vhost).await.unwrap_or_else(|| {
+            // Nothing was executed, so the entry node may try the next leader.
+            if let Some(substream) = link.substream() {
+                substream.send_control(&TunnelMessage::Refused(MOVING.to_owned()).encode());
+            }
+            Err(lost_leader_text(vhost))
+        });
     }
     if node.maintenance.is_draining() {
         return Err(ServerClose::Maintenance.text().to_owned());
@@ -134,31 +193,68 @@ async fn reach(
         entry,
         input: recording.input,
     };
+    let is_resumable = recording.is_resumable && node.keeps_connections();
     let (deadline, find) = (deadline(), || cluster.leader_of(vhost.as_bytes()));
     loop {
         let leader = match wait(node, cluster, deadline, find).await {
-            Ok(leader) if leader != cluster.me() => leader,
-            Ok(_) | Err(Unavailable::NoVirtualHost) => return here.await,
+            Ok(leader) => leader,
+            Err(Unavailable::NoVirtualHost) => cluster.me(),
             Err(why) => return Err(why.to_string()),
         };
         let mut changes = cluster.view.subscribe();
-        let opened = tokio::select! {
-            opened = timeout(OPEN_TIMEOUT, open(node, cluster, leader, &client)) => {
-                opened.unwrap_or_else(|late| Err(late.into()))
+        let why = if leader == cluster.me() {
+            match admit(node, cluster, vhost).await {
+                Some(reached) => return reached,
+                None => MOVING.to_owned(),
             }
-            () = replacement(cluster, vhost, leader) => Err(io::Error::other("it is unreachable")),
+        } else {
+            match tunnel_to(node, cluster, leader, &client, is_resumable).await {
+                Ok(tunnel) => return Ok(Reached::Tunnel(tunnel)),
+                Err(why) => why,
+            }
         };
-        match opened {
-            Ok(tunnel) => return Ok(Some(tunnel)),
-            Err(why) if Instant::now() >= deadline => {
-                return Err(format!(
-                    "the leader of vhost '{vhost}' takes no clients: {why}"
-                ));
-            }
-            Err(_) if cluster.has_replaced(vhost.as_bytes(), leader) => {}
-            Err(_) => drop(timeout(RETRY_AFTER, changes.changed()).await),
+        if Instant::now() >= deadline {
+            return Err(format!(
+                "the leader of vhost '{vhost}' takes no clients: {why}"
+            ));
+        }
+        if !cluster.has_replaced(vhost.as_bytes(), leader) {
+            drop(timeout(RETRY_AFTER, changes.changed()).await);
         }
     }
+}
+
+/// Has this node serve the client. `None` if a move of the virtual host has begun.
+async fn admit(node: &Node, cluster: &Cluster, vhost: &Name) -> Option<Result<Reached, String>> {
+    let admission = match node.shards.get(vhost.as_bytes()) {
+        Some(shard) => Some(shard.admit()?),
+        None => None,
+    };
+    let checked = check_commits(node, cluster, vhost).await;
+    Some(checked.map(|()| Reached::Here(admission)))
+}
+
+/// After an error, another leader may be tried.
+async fn tunnel_to(
+    node: &Node,
+    cluster: &Cluster,
+    leader: u64,
+    client: &Handover,
+    is_resumable: bool,
+) -> Result<Forwarding, String> {
+    let accepted = tokio::select! {
+        accepted = timeout(OPEN_TIMEOUT, open(node, cluster, leader, client, is_resumable)) => {
+            accepted.unwrap_or_else(|late| Err(late.into()))
+        }
+        () = replacement(cluster, &client.vhost, leader) => Err(io::Error::other("it is unreachable")),
+    };
+    Ok(match accepted.map_err(|error| error.to_string())? {
+        Accepted::Plain(tunnel) => Forwarding::Plain(tunnel),
+        Accepted::Resumable(registration, substream) => {
+            let opened = Opened::confirm(leader, substream, &client.input).await?;
+            Forwarding::Resumable(opened.into_start(registration))
+        }
+    })
 }
 
 async fn open(
@@ -166,20 +262,34 @@ async fn open(
     cluster: &Cluster,
     leader: u64,
     client: &Handover,
-) -> io::Result<Box<Tunnel>> {
+    is_resumable: bool,
+) -> io::Result<Accepted> {
     if !node.has_feature_level(2) {
-        return open_connection(cluster, leader, client).await;
+        return (open_connection(cluster, leader, client).await).map(Accepted::Plain);
     }
     let substream = cluster.trunks.open(leader).await?;
-    let (number, handover) = (None, client.encode());
+    // Each attempt has a number of its own, because an earlier one may have left a record.
+    let registration = is_resumable.then(|| entry::register(cluster, &client.vhost));
+    let number = registration.as_ref().map(Registration::number);
+    let handover = client.encode();
     substream.send_control(&TunnelMessage::Open { number, handover }.encode());
     let answer = substream.control().await;
-    match answer.as_deref().and_then(TunnelMessage::decode) {
-        Some(TunnelMessage::Accepted) => {
-            let halves = Stream::Tunnel(substream).into_split();
-            Ok(Tunnel::new(leader, client.vhost.clone(), halves))
+    match (
+        answer.as_deref().and_then(TunnelMessage::decode),
+        registration,
+    ) {
+        (Some(TunnelMessage::Accepted), Some(registration)) => {
+            Ok(Accepted::Resumable(registration, substream))
         }
-        Some(TunnelMessage::Refused(why)) => Err(io::Error::other(why)),
+        (Some(TunnelMessage::Accepted), None) => {
+            let halves = Stream::Tunnel(substream).into_split();
+            Ok(Accepted::Plain(Tunnel::new(
+                leader,
+                client.vhost.clone(),
+                halves,
+            )))
+        }
+        (Some(TunnelMessage::Refused(why)), _) => Err(io::Error::other(why)),
         _ => Err(io::Error::other("it did not answer")),
     }
 }

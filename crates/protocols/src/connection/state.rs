@@ -23,8 +23,7 @@ use super::blocked::{self, BlockedState, CloseCause};
 #[cfg(test)]
 use super::isolation::planted;
 use super::pipe::close_write;
-use super::route::Recording;
-use super::tunnel::Tunnel;
+use super::route::{Forwarding, Recording};
 use super::{End, Logger};
 
 /// What every connection has. `R` is the protocol's reason for closing.
@@ -37,10 +36,10 @@ pub(crate) struct ConnectionState<R> {
     blocked: BlockedState,
     /// Counts against the limits of the user and the virtual host.
     pub(crate) slot: Option<ConnectionSlot>,
-    /// In a cluster: the input so far, until it is known which node serves the client.
+    /// In a cluster: the input so far, until the client is tunnelled or has opened its virtual host.
     pub(super) recording: Option<Box<Recording>>,
     /// Set with `end` if another node serves the client.
-    pub(super) tunnel: Option<Box<Tunnel>>,
+    pub(super) tunnel: Option<Box<Forwarding>>,
     /// Set to end the connection.
     pub(crate) end: Option<End<R>>,
 }

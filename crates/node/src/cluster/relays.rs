@@ -1,0 +1,209 @@
+//! The clients of this node that another leader can resume, and what became of them (ADR 0037).
+//!
+//! Invariant: a client is listed before a leader can learn its number, and until its task ends. So
+//! an offer for a number that is not listed is refused with certainty.
+
+use std::collections::hash_map::{Entry, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use menzil_base::log;
+use menzil_base::trunk::Substream;
+use menzil_cluster::NodeId;
+use menzil_core::resume::Progress;
+use menzil_model::Name;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+/// A leader change is logged at the first such interval after which no client waits.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub struct Relays {
+    clients: Mutex<HashMap<u64, Client>>,
+    /// The leader changes that are not logged yet, by virtual host.
+    changes: Mutex<HashMap<Name, Change>>,
+    /// The memory of all relays and their tunnels.
+    pub bytes: AtomicU64,
+    /// Clients that wait for a leader.
+    pub waiting: AtomicU64,
+    /// How often a client has continued on another leader.
+    pub resumed: AtomicU64,
+    /// Clients that were closed because no leader resumed them.
+    pub not_resumed: AtomicU64,
+}
+
+/// A leader's offer to take over a client. Dropping it tells the leader that the client is gone.
+pub struct Offer {
+    pub leader: NodeId,
+    pub term: u64,
+    /// `None` after a planned move.
+    pub progress: Option<Progress>,
+    pub substream: Substream,
+}
+
+/// A client's place in [`Relays`], which it leaves when this is dropped.
+pub struct Registration {
+    relays: Arc<Relays>,
+    number: u64,
+    vhost: Name,
+    offered: Arc<Notify>,
+    bytes: u64,
+    is_waiting: bool,
+}
+
+struct Client {
+    offered: Arc<Notify>,
+    offer: Option<Box<Offer>>,
+}
+
+#[derive(Default)]
+struct Change {
+    waiting: u64,
+    resumed: u64,
+    not_resumed: u64,
+    /// Why the first client was not resumed.
+    why: Option<String>,
+}
+
+impl Relays {
+    /// Lists a client under a random number.
+    pub fn register(self: &Arc<Self>, number: u64, vhost: &Name) -> Registration {
+        let offered = Arc::new(Notify::new());
+        let client = Client {
+            offered: Arc::clone(&offered),
+            offer: None,
+        };
+        self.clients.lock().insert(number, client);
+        Registration {
+            relays: Arc::clone(self),
+            number,
+            vhost: vhost.clone(),
+            offered,
+            bytes: 0,
+            is_waiting: false,
+        }
+    }
+
+    /// Passes an offer to a client's task. Of the offers that it has not taken, the one with the
+    /// highest term is kept.
+    pub fn offer(&self, number: u64, offer: Offer) {
+        let mut spare = Some(Box::new(offer));
+        let term = |offer: &Option<Box<Offer>>| offer.as_ref().map(|offer| offer.term);
+        if let Some(client) = self.clients.lock().get_mut(&number)
+            && term(&spare) > term(&client.offer)
+        {
+            std::mem::swap(&mut client.offer, &mut spare);
+            client.offered.notify_one();
+        }
+    }
+
+    fn update(self: &Arc<Self>, vhost: &Name, work: impl FnOnce(&mut Change)) {
+        match self.changes.lock().entry(vhost.clone()) {
+            Entry::Occupied(change) => work(change.into_mut()),
+            Entry::Vacant(place) => {
+                work(place.insert(Change::default()));
+                tokio::spawn(Arc::clone(self).report(vhost.clone()));
+            }
+        }
+    }
+
+    async fn report(self: Arc<Self>, vhost: Name) {
+        loop {
+            tokio::time::sleep(REPORT_INTERVAL).await;
+            let over = match self.changes.lock().entry(vhost.clone()) {
+                Entry::Occupied(change) if change.get().waiting == 0 => Some(change.remove()),
+                Entry::Occupied(_) | Entry::Vacant(_) => None,
+            };
+            if let Some(change) = over {
+                return change.log(&vhost);
+            }
+        }
+    }
+}
+
+impl Change {
+    fn log(&self, vhost: &Name) {
+        let fields: [log::Field<'_>; 2] = [("virtual_host", vhost), ("resumed", &self.resumed)];
+        if let Some(why) = &self.why {
+            let more: [log::Field<'_>; 2] = [("closed", &self.not_resumed), ("why", why)];
+            log::warn(
+                "connections were closed because no leader resumed them",
+                &[fields, more].concat(),
+            );
+        } else if self.resumed > 0 {
+            log::info("connections continue after a leader change", &fields);
+        }
+    }
+}
+
+impl Registration {
+    pub fn vhost(&self) -> &Name {
+        &self.vhost
+    }
+
+    pub fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// Is notified when an offer arrives.
+    pub fn offered(&self) -> Arc<Notify> {
+        Arc::clone(&self.offered)
+    }
+
+    pub fn take_offer(&self) -> Option<Box<Offer>> {
+        self.relays
+            .clients
+            .lock()
+            .get_mut(&self.number)?
+            .offer
+            .take()
+    }
+
+    /// Sets this client's part of [`Relays::bytes`], and returns the total.
+    pub fn set_bytes(&mut self, bytes: u64) -> u64 {
+        let all = &self.relays.bytes;
+        let change = bytes.wrapping_sub(std::mem::replace(&mut self.bytes, bytes));
+        if change != 0 {
+            all.fetch_add(change, Ordering::Relaxed);
+        }
+        all.load(Ordering::Relaxed)
+    }
+
+    pub fn set_waiting(&mut self, is_waiting: bool) {
+        if std::mem::replace(&mut self.is_waiting, is_waiting) == is_waiting {
+            return;
+        }
+        let (relays, vhost) = (&self.relays, &self.vhost);
+        if is_waiting {
+            relays.waiting.fetch_add(1, Ordering::Relaxed);
+            relays.update(vhost, |change| change.waiting += 1);
+        } else {
+            relays.waiting.fetch_sub(1, Ordering::Relaxed);
+            relays.update(vhost, |change| change.waiting -= 1);
+        }
+    }
+
+    pub fn count_resumed(&self) {
+        self.relays.resumed.fetch_add(1, Ordering::Relaxed);
+        (self.relays).update(&self.vhost, |change| change.resumed += 1);
+    }
+
+    pub fn count_not_resumed(&self, why: &str) {
+        self.relays.not_resumed.fetch_add(1, Ordering::Relaxed);
+        self.relays.update(&self.vhost, |change| {
+            change.not_resumed += 1;
+            change.why.get_or_insert_with(|| why.to_owned());
+        });
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.set_bytes(0);
+        self.set_waiting(false);
+        // Bound to a name, so that its offer is reset after the lock is released.
+        let _client = self.relays.clients.lock().remove(&self.number);
+    }
+}

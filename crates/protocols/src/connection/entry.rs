@@ -1,0 +1,334 @@
+//! The entry node's end of a tunnel that can continue on another leader (ADR 0037).
+//!
+//! ```text
+//! socket ◄──► Downstream ◄──► Upstream: Relay ◄──► substream to the current leader
+//! ```
+//! Invariant: while there is a leader, each side is read only when the previous read from it is
+//! written. Control messages and offers are handled whether or not either side reads.
+
+mod downstream;
+mod memory;
+mod opening;
+mod queue;
+#[cfg(test)]
+mod tests;
+mod upstream;
+mod wait;
+
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use menzil_base::websocket::{GOING_AWAY, NORMAL};
+use menzil_node::cluster::Registration;
+use menzil_node::driver::Node;
+use menzil_node::slot::lost_leader_text;
+use tokio::time::{Sleep, sleep, timeout};
+
+use self::downstream::Downstream;
+use self::memory::Memory;
+use self::upstream::{Stage, Upstream};
+use self::wait::Wait;
+use super::state::{CLOSED_BY_PEER, with_buffer};
+use super::{ConnectionState, Handler, ServerClose, arm, blocked};
+
+pub(crate) use opening::{MovedClient, accept_offer};
+pub(super) use opening::{Opened, Start, register};
+
+/// How long the client may take to read what is pending when this node closes it.
+const CLOSE_PATIENCE: Duration = Duration::from_secs(5);
+/// The same after the leader has closed, which gives a direct client as long.
+const LINGER_PATIENCE: Duration = Duration::from_secs(30);
+
+/// Why a tunnel ends.
+#[derive(Debug, PartialEq, Eq)]
+enum End {
+    /// The leader has ended the connection.
+    Closed,
+    /// The client is gone, and the leader does not read the rest of its input.
+    Stalled,
+    /// The leader is lost, and no other can continue the connection.
+    Lost,
+    /// The same, with a more specific reason for the client.
+    NotResumed(String),
+    /// This node closes the client for a reason of its own.
+    Forced(String),
+}
+
+struct ResumableTunnel {
+    registration: Registration,
+    /// The virtual host's group when the tunnel started.
+    group: u64,
+    downstream: Downstream,
+    upstream: Upstream,
+    memory: Memory,
+    wait: Option<Wait>,
+    /// The upstream's stage when `wait` was last brought up to date.
+    reviewed: Stage,
+    /// When the client last sent something, or reading resumed.
+    heard_ms: u64,
+    /// While the client is not read: when to check next whether it has closed its socket.
+    stall_check_ms: Option<u64>,
+}
+
+impl ResumableTunnel {
+    /// Relays until the tunnel ends, and returns why it did.
+    async fn run(mut self: Box<Self>, handler: &mut impl Handler) -> String {
+        let state = handler.state();
+        let (node, link) = (Arc::clone(&state.node), Arc::clone(&state.link));
+        // Not every client has heartbeats, and the leader cannot probe this socket.
+        let _ = blocked::probe(&link);
+        let (offered, mut timer) = (self.registration.offered(), pin!(sleep(Duration::ZERO)));
+        let end = loop {
+            if let Err(end) = self.review(state) {
+                break end;
+            }
+            tokio::select! {
+                biased;
+                () = link.wake.notified() => {}
+                () = offered.notified() => {}
+                end = poll_fn(|cx| self.poll(cx, state, timer.as_mut())) => break end,
+            }
+        };
+        let (patience, status) = match end {
+            End::Closed => (LINGER_PATIENCE, NORMAL),
+            End::Stalled | End::Lost | End::NotResumed(_) | End::Forced(_) => {
+                (CLOSE_PATIENCE, GOING_AWAY)
+            }
+        };
+        let (mut downstream, why) = self.close(handler, end);
+        downstream.close(status);
+        let state = handler.state();
+        let flushed = timeout(
+            patience,
+            poll_fn(move |cx| downstream.poll_flush(cx, state)),
+        );
+        let stopped = async {
+            node.stopped().await;
+            sleep(CLOSE_PATIENCE).await;
+        };
+        tokio::select! {
+            _ = flushed => {}
+            () = stopped => {}
+        }
+        why
+    }
+
+    /// Leaves the leader and the registry, and queues the client's last message.
+    fn close(mut self: Box<Self>, handler: &impl Handler, end: End) -> (Downstream, String) {
+        self.downstream.push(self.upstream.take_output());
+        let not_resumed = |why: String| {
+            self.registration.count_not_resumed(&why);
+            why
+        };
+        let why = match end {
+            End::Closed | End::Stalled => {
+                let left = self.downstream.why_left();
+                let why = left.unwrap_or(if end == End::Closed {
+                    "closed by the leader"
+                } else {
+                    CLOSED_BY_PEER
+                });
+                let why = why.to_owned();
+                return (self.downstream, why);
+            }
+            End::Lost => not_resumed(lost_leader_text(self.registration.vhost())),
+            End::NotResumed(why) => not_resumed(why),
+            End::Forced(why) => why,
+        };
+        let relay = self.upstream.relay();
+        if !relay.is_closed() {
+            (self.downstream).push(handler.closing_bytes(relay.is_open(), &why));
+        }
+        (self.downstream, why)
+    }
+
+    /// Acts on what other tasks have changed: an offer, the cluster, a drain or a stop.
+    fn review<R>(&mut self, state: &ConnectionState<R>) -> Result<(), End> {
+        let node = &state.node;
+        if *node.stopping.borrow() {
+            return Err(End::Forced(ServerClose::Shutdown.text().to_owned()));
+        }
+        if node.maintenance.closes_connections() {
+            return Err(End::Forced(ServerClose::Maintenance.text().to_owned()));
+        }
+        if let Some(reason) = state.link.take_closing() {
+            return Err(End::Forced(reason.into()));
+        }
+        let now_ms = state.now_ms();
+        // The leader's last messages come before any conclusion from its absence.
+        self.upstream.drain_control(now_ms)?;
+        if let Some(offer) = self.registration.take_offer() {
+            self.upstream.on_offer(now_ms, *offer)?;
+        }
+        self.review_wait(node, now_ms)
+    }
+
+    /// Starts, limits or ends the wait for a leader.
+    fn review_wait(&mut self, node: &Node, now_ms: u64) -> Result<(), End> {
+        let cluster = node.cluster.as_ref().ok_or(End::Lost)?;
+        self.reviewed = self.upstream.stage();
+        let (vhost, view) = (self.registration.vhost(), cluster.view());
+        let group = (cluster.group_of(vhost.as_bytes())).filter(|group| group.0 == self.group);
+        let claim = group.and_then(|group| view.claims.get(&group));
+        let (is_replaced, prospect) = self.upstream.compare(
+            view.alive.contains(&self.upstream.leader()),
+            claim.map(|claim| (claim.leader, claim.term)),
+        );
+        let is_waiting = is_replaced || self.reviewed != Stage::Serving;
+        if is_waiting && group.is_none() {
+            return Err(End::Forced(format!("vhost '{vhost}' is deleted")));
+        }
+        self.upstream.set_replaced(now_ms, is_replaced)?;
+        if self.upstream.take_resumed() {
+            self.registration.count_resumed();
+            self.wait = None;
+        }
+        self.registration.set_waiting(is_waiting);
+        if !is_waiting {
+            self.wait = None;
+            return Ok(());
+        }
+        let limit_ms = node.settings.cluster_leader_wait_seconds * 1000;
+        let wait = self.wait.get_or_insert_with(|| Wait::new(now_ms));
+        if wait.is_over(now_ms, prospect, limit_ms) {
+            return Err(End::Lost);
+        }
+        Ok(())
+    }
+
+    fn poll<R>(
+        &mut self,
+        cx: &mut Context<'_>,
+        state: &mut ConnectionState<R>,
+        mut timer: Pin<&mut Sleep>,
+    ) -> Poll<End> {
+        loop {
+            match self.step(cx, state, timer.as_mut()) {
+                Ok(true) => {}
+                Ok(false) => return Poll::Pending,
+                Err(end) => return Poll::Ready(end),
+            }
+        }
+    }
+
+    /// Gives each direction one turn, so that neither starves the other. False if nothing happened.
+    fn step<R>(
+        &mut self,
+        cx: &mut Context<'_>,
+        state: &mut ConnectionState<R>,
+        mut timer: Pin<&mut Sleep>,
+    ) -> Result<bool, End> {
+        let now_ms = state.now_ms();
+        self.upstream.poll_control(cx, now_ms)?;
+        if self.upstream.stage() != self.reviewed {
+            self.review_wait(&state.node, now_ms)?;
+        }
+        let has_read = self.pass_output(cx, state, now_ms) | self.pass_input(cx, state, now_ms);
+        let held = self.upstream.buffered_bytes() + self.downstream.buffered_bytes();
+        (self.memory).count(&state.node, &mut self.registration, held)?;
+        if self.due_ms(now_ms).is_some_and(|due_ms| due_ms <= now_ms) {
+            self.on_timer(state, now_ms)?;
+            // The timer's output is sent at the next step. Other tasks run first.
+            cx.waker().wake_by_ref();
+            return Ok(false);
+        }
+        if has_read {
+            return Ok(true);
+        }
+        let Some(due_ms) = self.due_ms(now_ms) else {
+            return Ok(false);
+        };
+        arm(timer.as_mut(), state.node.clock.instant(due_ms).into());
+        Ok(timer.poll(cx).is_ready())
+    }
+
+    /// Passes on one read from the leader. Returns whether there was one.
+    fn pass_output<R>(
+        &mut self,
+        cx: &mut Context<'_>,
+        state: &ConnectionState<R>,
+        now_ms: u64,
+    ) -> bool {
+        self.downstream.push(self.upstream.take_output());
+        if self.downstream.poll_flush(cx, state).is_pending()
+            || !with_buffer(|buffer| self.upstream.poll_output(cx, now_ms, buffer))
+        {
+            return false;
+        }
+        self.downstream.push(self.upstream.take_output());
+        let _ = self.downstream.poll_flush(cx, state);
+        true
+    }
+
+    /// Passes on one read from the client, or its close. Returns whether there was one.
+    fn pass_input<R>(
+        &mut self,
+        cx: &mut Context<'_>,
+        state: &mut ConnectionState<R>,
+        now_ms: u64,
+    ) -> bool {
+        let has_left = self.downstream.why_left().is_some();
+        self.upstream.poll_send(cx, has_left);
+        if has_left {
+            self.stall_check_ms = None;
+            return false;
+        }
+        let has_room = self.upstream.wants_input() && self.downstream.may_reply();
+        if !has_room || !self.memory.allows_read(now_ms, self.wait.is_some()) {
+            (self.stall_check_ms).get_or_insert_with(|| now_ms + stall_interval_ms(&state.node));
+            return false;
+        }
+        if self.stall_check_ms.take().is_some() {
+            self.heard_ms = now_ms;
+        }
+        let upstream = &mut self.upstream;
+        let take = |bytes: &[u8]| upstream.on_client_input(now_ms, bytes);
+        let Poll::Ready(count) = self.downstream.poll_read(cx, state, take) else {
+            return false;
+        };
+        self.heard_ms = now_ms;
+        self.memory.count_read(count);
+        self.downstream.push_reply(self.upstream.take_output());
+        self.upstream.poll_send(cx, false);
+        true
+    }
+
+    fn due_ms(&self, now_ms: u64) -> Option<u64> {
+        let all = [
+            self.upstream.relay().deadline_ms(),
+            self.wait.as_ref().map(Wait::due_ms),
+            self.stall_check_ms,
+            self.memory.due_ms(now_ms),
+            self.downstream.due_ms(now_ms),
+        ];
+        all.into_iter().flatten().min()
+    }
+
+    fn on_timer<R>(&mut self, state: &ConnectionState<R>, now_ms: u64) -> Result<(), End> {
+        self.upstream.on_timer(now_ms);
+        if self.stall_check_ms.is_some_and(|at_ms| at_ms <= now_ms) {
+            // During a wait, the unread input is for the next leader.
+            if self.wait.is_none() && blocked::has_peer_closed(&state.link) {
+                return Err(End::Stalled);
+            }
+            self.stall_check_ms = Some(now_ms + stall_interval_ms(&state.node));
+        }
+        let Some(wait) = &self.wait else {
+            return Ok(());
+        };
+        // No leader watches the client's heartbeats now.
+        let silent_ms = now_ms.saturating_sub(self.heard_ms.max(wait.since_ms()));
+        let limit_ms = self.upstream.relay().silence_ms_max();
+        if self.stall_check_ms.is_none() && limit_ms.is_some_and(|limit_ms| silent_ms > limit_ms) {
+            (self.downstream).abandon(&state.link, "the client fell silent during a leader change");
+        }
+        self.review_wait(&state.node, now_ms)
+    }
+}
+
+fn stall_interval_ms(node: &Node) -> u64 {
+    node.settings.blocked_linger_seconds.max(1) * 1000
+}

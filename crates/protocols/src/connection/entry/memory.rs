@@ -1,0 +1,108 @@
+//! Limits the memory of all of a node's relays together, by `assembling_bytes_per_node`.
+//!
+//! Above half of that, or during a memory alarm, a client whose tunnel holds more than 64 KiB is
+//! read slowly, and not at all during a wait. It cannot be stopped while there is a leader, because
+//! only the rest of an incomplete message frees its start. Above the whole limit, a tunnel that
+//! grows beyond 1 MiB is closed.
+
+use menzil_base::log;
+use menzil_node::alarms::Alarm;
+use menzil_node::cluster::Registration;
+use menzil_node::driver::Node;
+
+use super::End;
+
+/// Memory is counted in these steps, so that most reads leave the node's counter alone.
+const STEP_BYTES: u64 = 16 << 10;
+const SMALL_BYTES: u64 = 64 << 10;
+const LARGE_BYTES: u64 = 1 << 20;
+/// A throttled client may send [`SMALL_BYTES`] in this time.
+const THROTTLE_INTERVAL_MS: u64 = 100;
+
+/// One tunnel's part.
+#[derive(Default)]
+pub(super) struct Memory {
+    bytes: u64,
+    is_throttled: bool,
+    /// Bytes that were read in the current interval.
+    read_bytes: u64,
+    interval_end_ms: u64,
+}
+
+impl Memory {
+    /// Records what the tunnel holds.
+    pub(super) fn count(
+        &mut self,
+        node: &Node,
+        registration: &mut Registration,
+        bytes: usize,
+    ) -> Result<(), End> {
+        let bytes = bytes as u64 / STEP_BYTES * STEP_BYTES;
+        let total = registration.set_bytes(bytes);
+        let limit = node.settings.assembling_bytes_per_node.0;
+        if self.fits(bytes, (total, limit), node.alarms.is_raised(Alarm::Memory)) {
+            return Ok(());
+        }
+        if node.alarms.log_limiter.take(node.clock.uptime_ms()) {
+            log::warn(
+                "connection closed: the messages that this node keeps for other leaders exceed \
+                 assembling_bytes_per_node",
+                &[("virtual_host", registration.vhost()), ("bytes", &bytes)],
+            );
+        }
+        Err(End::Forced("not enough memory for its message".to_owned()))
+    }
+
+    fn fits(&mut self, bytes: u64, (total, limit): (u64, u64), has_alarm: bool) -> bool {
+        let has_grown = bytes > std::mem::replace(&mut self.bytes, bytes);
+        self.is_throttled = bytes > SMALL_BYTES && (has_alarm || total > limit / 2);
+        !(has_grown && bytes > LARGE_BYTES && total > limit)
+    }
+
+    pub(super) fn allows_read(&mut self, now_ms: u64, is_waiting: bool) -> bool {
+        if !self.is_throttled {
+            return true;
+        }
+        if now_ms >= self.interval_end_ms {
+            (self.read_bytes, self.interval_end_ms) = (0, now_ms + THROTTLE_INTERVAL_MS);
+        }
+        !is_waiting && self.read_bytes < SMALL_BYTES
+    }
+
+    pub(super) fn count_read(&mut self, bytes: usize) {
+        self.read_bytes += bytes as u64;
+    }
+
+    /// When a throttled client may be read again.
+    pub(super) fn due_ms(&self, now_ms: u64) -> Option<u64> {
+        (self.read_bytes >= SMALL_BYTES && now_ms < self.interval_end_ms)
+            .then_some(self.interval_end_ms)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LIMIT: u64 = 100 << 20;
+
+    #[test]
+    fn large_holders_are_throttled_and_then_closed() {
+        let mut memory = Memory::default();
+        assert!(memory.fits(SMALL_BYTES, (2 * LIMIT, LIMIT), true));
+        assert!(memory.allows_read(0, true));
+        assert!(memory.fits(8 << 20, (LIMIT / 2, LIMIT), false));
+        assert!(memory.allows_read(0, true));
+
+        assert!(memory.fits(9 << 20, (LIMIT, LIMIT), false));
+        assert!(!memory.allows_read(1000, true));
+        assert!(memory.allows_read(1000, false));
+        memory.count_read(64 << 10);
+        assert!(!memory.allows_read(1099, false));
+        assert_eq!(memory.due_ms(1099), Some(1100));
+        assert!(memory.allows_read(1100, false));
+
+        assert!(memory.fits(9 << 20, (LIMIT + 1, LIMIT), false));
+        assert!(!memory.fits(10 << 20, (LIMIT + 1, LIMIT), false));
+    }
+}

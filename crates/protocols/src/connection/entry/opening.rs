@@ -1,0 +1,184 @@
+//! How a resumable tunnel starts: with a new client, or with a direct client during a move.
+
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::Duration;
+
+use menzil_base::entropy::entropy;
+use menzil_base::trunk::Substream;
+use menzil_base::websocket::WebSocket;
+use menzil_core::resume::{ClientId, Relay};
+use menzil_model::Name;
+use menzil_node::cluster::{Cluster, Offer, Registration};
+use menzil_node::driver::Node;
+use menzil_node::tunnel_message::TunnelMessage;
+use tokio::time::timeout;
+
+use super::ResumableTunnel;
+use super::downstream::Downstream;
+use super::memory::Memory;
+use super::upstream::Upstream;
+use crate::connection::route::Forwarding;
+use crate::connection::{ConnectionState, End, Handler};
+
+/// How long a leader that has accepted a client may still send it to the next leader.
+const REFUSAL_PATIENCE: Duration = Duration::from_secs(1);
+
+/// A tunnel that waits for its connection's loop to end.
+pub(crate) struct Start {
+    registration: Registration,
+    origin: Origin,
+}
+
+enum Origin {
+    Opened(Opened),
+    Moved(MovedClient),
+}
+
+/// A new client that a leader has accepted.
+pub(crate) struct Opened {
+    leader: u64,
+    substream: Substream,
+    /// A control message that was read while waiting for a refusal.
+    first_message: Option<Vec<u8>>,
+    /// The input that the leader has received with `Open`. It contains the client's password.
+    recorded: Vec<u8>,
+}
+
+/// A client of this node whose shard was exported for a move.
+pub(crate) struct MovedClient {
+    pub(crate) client: ClientId,
+    /// The term of the leadership that ends.
+    pub(crate) term: u64,
+    pub(crate) ticket: Vec<u8>,
+    pub(crate) relay: Box<dyn Relay>,
+    /// Input that was not executed, without the transport's framing.
+    pub(crate) input: Vec<u8>,
+}
+
+/// Lists a new client under a random number.
+pub(crate) fn register(cluster: &Cluster, vhost: &Name) -> Registration {
+    let number = u64::try_from(entropy() >> 64).unwrap_or_default();
+    cluster.relays.register(number, vhost)
+}
+
+/// Handles a substream that starts with `Offer`. It is reset if the client is not here.
+pub(crate) fn accept_offer(node: &Node, client: ClientId, offer: Offer) {
+    if let Some(cluster) = node.cluster.as_ref().filter(|one| one.me() == client.node) {
+        cluster.relays.offer(client.number, offer);
+    }
+}
+
+impl Opened {
+    /// Waits for the leader's first answer. An error is its refusal, before which it has executed
+    /// nothing. After any other failure it may have, so the input must not go to another leader.
+    pub(crate) async fn confirm(
+        leader: u64,
+        substream: Substream,
+        recorded: &[u8],
+    ) -> Result<Self, String> {
+        let answer = poll_fn(|cx| {
+            let has_output = substream.poll_buffered(cx, 1).is_ready();
+            match substream.poll_control(cx) {
+                Poll::Pending if has_output => Poll::Ready(None),
+                message @ (Poll::Pending | Poll::Ready(_)) => message,
+            }
+        });
+        let first_message = timeout(REFUSAL_PATIENCE, answer).await.ok().flatten();
+        if let Some(TunnelMessage::Refused(why)) =
+            first_message.as_deref().and_then(TunnelMessage::decode)
+        {
+            return Err(why);
+        }
+        Ok(Self {
+            leader,
+            substream,
+            first_message,
+            recorded: recorded.to_vec(),
+        })
+    }
+
+    pub(crate) fn into_start(self, registration: Registration) -> Box<Start> {
+        Box::new(Start {
+            registration,
+            origin: Origin::Opened(self),
+        })
+    }
+}
+
+impl<R> ConnectionState<R> {
+    /// Ends the connection's loop, after which its task is the entry node's end of a tunnel. It must
+    /// be called before the next leader can learn of the client. The link's output must be committed.
+    pub(crate) fn become_tunnel(&mut self, moved: MovedClient) {
+        let Some((cluster, shard)) = self.node.cluster.as_ref().zip(self.link.shard()) else {
+            return self.abort("the connection has no virtual host in a cluster");
+        };
+        let link = &self.link;
+        let registration = (cluster.relays).register(moved.client.number, &shard.name);
+        // The leader lists and counts the connection from now on.
+        *link.opened.lock() = None;
+        link.flow.publisher.store(false, Ordering::Relaxed);
+        link.flow.is_blocked.store(false, Ordering::Relaxed);
+        self.release_limits();
+        self.tunnel = Some(Box::new(Forwarding::Resumable(Box::new(Start {
+            registration,
+            origin: Origin::Moved(moved),
+        }))));
+        self.end = Some(End::Transport(String::new()));
+    }
+}
+
+impl Start {
+    /// Relays until the tunnel ends, and returns why it did.
+    pub(crate) async fn run(self: Box<Self>, handler: &mut impl Handler) -> String {
+        let link = &handler.state().link;
+        link.is_forwarded.store(true, Ordering::Release);
+        let Some(tunnel) = Self::into_tunnel(self, handler) else {
+            return "the connection cannot be relayed".to_owned();
+        };
+        tunnel.run(handler).await
+    }
+
+    fn into_tunnel(start: Box<Self>, handler: &mut impl Handler) -> Option<Box<ResumableTunnel>> {
+        let Self {
+            registration,
+            origin,
+        } = *start;
+        let node = Arc::clone(&handler.state().node);
+        let (cluster, now_ms) = (node.cluster.as_ref()?, node.clock.now_ms());
+        let (downstream, upstream) = match origin {
+            Origin::Opened(mut opened) => {
+                let relay = handler.new_relay()?;
+                // The listener has accepted the upgrade, so default options do too.
+                let websocket = handler.take_websocket().map(|_| Box::new(WebSocket::new()));
+                let mut downstream = Downstream::new(websocket);
+                let mut upstream = Upstream::opened(relay, opened.leader, opened.substream);
+                let take = |bytes: &[u8]| upstream.on_handshake(now_ms, bytes);
+                downstream.replay(&mut opened.recorded, take);
+                if let Some(message) = opened.first_message {
+                    upstream.on_message(now_ms, &message).ok()?;
+                }
+                (downstream, upstream)
+            }
+            Origin::Moved(moved) => {
+                let mut upstream =
+                    Upstream::moved(moved.relay, cluster.me(), moved.term, moved.ticket);
+                upstream.on_client_input(now_ms, &moved.input);
+                (Downstream::new(handler.take_websocket()), upstream)
+            }
+        };
+        Some(Box::new(ResumableTunnel {
+            group: (cluster.group_of(registration.vhost().as_bytes())).map_or(0, |group| group.0),
+            registration,
+            reviewed: upstream.stage(),
+            downstream,
+            upstream,
+            memory: Memory::default(),
+            wait: None,
+            heard_ms: now_ms,
+            stall_check_ms: None,
+        }))
+    }
+}

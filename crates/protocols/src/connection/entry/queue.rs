@@ -1,0 +1,56 @@
+//! Bytes that wait for a socket or a substream.
+//!
+//! Invariant: an empty queue holds no memory.
+
+use std::io::{self, ErrorKind, IoSlice};
+use std::task::{Context, Poll, ready};
+
+#[derive(Default)]
+pub(super) struct Queue {
+    bytes: Vec<u8>,
+    sent: usize,
+}
+
+impl Queue {
+    pub(super) fn len(&self) -> usize {
+        self.bytes.len() - self.sent
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Copies nothing if the queue is empty.
+    pub(super) fn push(&mut self, bytes: Vec<u8>) {
+        if bytes.is_empty() {
+            return;
+        }
+        if self.is_empty() {
+            *self = Self { bytes, sent: 0 };
+            return;
+        }
+        if self.sent >= self.len() {
+            self.bytes.drain(..std::mem::take(&mut self.sent));
+        }
+        self.bytes.extend_from_slice(&bytes);
+    }
+
+    /// Ready once everything is written, or writing has failed.
+    pub(super) fn poll_flush(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut write: impl FnMut(&[IoSlice<'_>]) -> io::Result<usize>,
+        poll_ready: impl Fn(&mut Context<'_>) -> Poll<io::Result<()>>,
+    ) -> Poll<io::Result<()>> {
+        while let Some(rest @ [_, ..]) = self.bytes.get(self.sent..) {
+            match write(&[IoSlice::new(rest)]) {
+                Ok(count) => self.sent += count,
+                Err(error) if error.kind() == ErrorKind::WouldBlock => ready!(poll_ready(cx))?,
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) => return Poll::Ready(Err(error)),
+            }
+        }
+        *self = Self::default();
+        Poll::Ready(Ok(()))
+    }
+}

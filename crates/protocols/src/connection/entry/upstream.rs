@@ -1,0 +1,360 @@
+//! The leader's side of a resumable tunnel: the relay, and the substream that it currently uses.
+//!
+//! ```text
+//!            Pause           Moved          offer without progress
+//! Serving ─────────► Paused ───────► Moved ───────────────────────► Serving
+//! any stage ── reset ──► Lost
+//! any stage ── offer with progress ──► Resuming ── Ticket ──► Serving
+//! ```
+//! Invariant: each byte of input is written to one substream only, until the relay replaces all
+//! unsent input at a resume. Everything that a leader has delivered reaches the relay before
+//! anything from the next leader does.
+
+use std::task::{Context, Poll, Waker};
+
+use menzil_base::trunk::{Ending, Substream};
+use menzil_core::resume::{Progress, Relay, RelayOutput};
+use menzil_node::cluster::Offer;
+use menzil_node::tunnel_message::TunnelMessage;
+
+use super::End;
+use super::queue::Queue;
+use super::wait::Prospect;
+
+/// During a wait, unsent input may exceed what the relay keeps by this much, for acknowledgements.
+const UNKEPT_BYTES_MAX: usize = 256 << 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stage {
+    Serving,
+    /// The leader gets no more input, and still sends output.
+    Paused,
+    /// The leader has sent all of its output.
+    Moved,
+    /// The substream was reset. During a move, the next leader may take a while.
+    Lost {
+        was_paused: bool,
+    },
+    /// The leader has not answered `Resume` yet.
+    Resuming,
+}
+
+enum Ticket {
+    Awaited,
+    Granted(Vec<u8>),
+    /// The connection was opened without one.
+    Denied,
+}
+
+pub(super) struct Upstream {
+    relay: Box<dyn Relay>,
+    /// `to_leader` is empty between calls of the relay.
+    out: RelayOutput,
+    unsent: Queue,
+    stage: Stage,
+    substream: Option<Substream>,
+    leader: u64,
+    /// The highest term of a ticket or an accepted offer; 0 before the first.
+    term: u64,
+    ticket: Ticket,
+    /// The offer after a move, if it has overtaken `Moved`.
+    early_offer: Option<Box<Offer>>,
+    is_relay_waiting: bool,
+    has_resumed: bool,
+}
+
+impl Upstream {
+    /// For a client that the leader has just accepted.
+    pub(super) fn opened(relay: Box<dyn Relay>, leader: u64, substream: Substream) -> Self {
+        Self {
+            stage: Stage::Serving,
+            substream: Some(substream),
+            ticket: Ticket::Awaited,
+            ..Self::moved(relay, leader, 0, Vec::new())
+        }
+    }
+
+    /// For a client that this node has served as the leader of that term.
+    pub(super) fn moved(relay: Box<dyn Relay>, leader: u64, term: u64, ticket: Vec<u8>) -> Self {
+        Self {
+            relay,
+            out: RelayOutput::default(),
+            unsent: Queue::default(),
+            stage: Stage::Moved,
+            substream: None,
+            leader,
+            term,
+            ticket: Ticket::Granted(ticket),
+            early_offer: None,
+            is_relay_waiting: false,
+            has_resumed: false,
+        }
+    }
+
+    pub(super) fn relay(&self) -> &dyn Relay {
+        &*self.relay
+    }
+
+    pub(super) fn stage(&self) -> Stage {
+        self.stage
+    }
+
+    pub(super) fn leader(&self) -> u64 {
+        self.leader
+    }
+
+    pub(super) fn buffered_bytes(&self) -> usize {
+        self.relay.buffered_bytes() + self.unsent.len()
+    }
+
+    /// The bytes for the client.
+    pub(super) fn take_output(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.out.to_client)
+    }
+
+    /// Whether a new leader has taken over since the last call.
+    pub(super) fn take_resumed(&mut self) -> bool {
+        std::mem::take(&mut self.has_resumed)
+    }
+
+    /// Compares the tunnel's leader with the leader and term in this node's view, which may be older
+    /// than an offer. Returns whether the leader is replaced, and what a wait may expect.
+    pub(super) fn compare(&self, is_alive: bool, claim: Option<(u64, u64)>) -> (bool, Prospect) {
+        let is_later = |(leader, term): &(u64, u64)| {
+            *term > self.term && (self.term > 0 || *leader != self.leader)
+        };
+        let later = claim.filter(is_later);
+        let is_in_place = is_alive && claim == Some((self.leader, self.term));
+        let prospect = match (self.stage, later) {
+            _ if self.early_offer.is_some() => Prospect::Move,
+            (_, Some((_, term))) => Prospect::LaterLeader(term),
+            (Stage::Paused | Stage::Moved, None) if is_alive => Prospect::Move,
+            (Stage::Lost { was_paused: false }, None) if is_in_place => Prospect::SameLeader,
+            (_, None) => Prospect::Unknown,
+        };
+        (!is_alive || later.is_some(), prospect)
+    }
+
+    /// Starts or ends the relay's wait. A replaced leader's substream stays in use, because the view
+    /// may change back, and `Moved` may still be on its way.
+    pub(super) fn set_replaced(&mut self, now_ms: u64, is_replaced: bool) -> Result<(), End> {
+        let is_waiting = is_replaced || !self.takes_input();
+        let is_moving = matches!(self.stage, Stage::Paused | Stage::Moved);
+        if is_waiting && !is_moving {
+            self.ticket_for_resume()?;
+        }
+        if std::mem::replace(&mut self.is_relay_waiting, is_waiting) != is_waiting {
+            self.relay.set_waiting(now_ms, is_waiting, &mut self.out);
+            self.queue_input();
+        }
+        Ok(())
+    }
+
+    pub(super) fn wants_input(&self) -> bool {
+        let unsent_max = if self.is_relay_waiting {
+            self.relay.buffered_bytes() + UNKEPT_BYTES_MAX
+        } else {
+            0
+        };
+        self.relay.wants_input() && self.unsent.len() <= unsent_max
+    }
+
+    pub(super) fn on_client_input(&mut self, now_ms: u64, bytes: &[u8]) {
+        self.out.to_leader.reserve(bytes.len());
+        self.relay.on_client_input(now_ms, bytes, &mut self.out);
+        self.queue_input();
+    }
+
+    /// Takes input that the leader has received with `Open`.
+    pub(super) fn on_handshake(&mut self, now_ms: u64, bytes: &[u8]) {
+        (self.relay).on_client_input(now_ms, bytes, &mut RelayOutput::default());
+    }
+
+    pub(super) fn on_timer(&mut self, now_ms: u64) {
+        self.relay.on_timer(now_ms, &mut self.out);
+        self.queue_input();
+    }
+
+    /// Writes unsent input. With `is_last`, it then closes this direction of the substream.
+    pub(super) fn poll_send(&mut self, cx: &mut Context<'_>, is_last: bool) {
+        let takes_input = self.takes_input();
+        let Some(substream) = self.substream.as_ref().filter(|_| takes_input) else {
+            return;
+        };
+        let write = |slices: &[std::io::IoSlice<'_>]| substream.try_write(slices);
+        let sent = (self.unsent).poll_flush(cx, write, |cx| substream.poll_write_ready(cx));
+        // A failure is a reset, which `poll_control` reports. A waiting relay may hold input back.
+        if is_last && !self.is_relay_waiting && matches!(sent, Poll::Ready(Ok(()))) {
+            substream.close();
+        }
+    }
+
+    /// Gives the relay one read from the leader. Returns whether there was one.
+    pub(super) fn poll_output(
+        &mut self,
+        cx: &mut Context<'_>,
+        now_ms: u64,
+        buffer: &mut [u8],
+    ) -> bool {
+        let read = self.substream.as_ref().map(|one| one.poll_read(cx, buffer));
+        // The substream's end is reported by `poll_control`.
+        let Some(Poll::Ready(Ok(count @ 1..))) = read else {
+            return false;
+        };
+        self.on_output(now_ms, buffer.get(..count).unwrap_or_default());
+        true
+    }
+
+    /// Handles the control messages that have arrived, and the end of the substream.
+    pub(super) fn poll_control(&mut self, cx: &mut Context<'_>, now_ms: u64) -> Result<(), End> {
+        while let Some(Poll::Ready(next)) = self.substream.as_ref().map(|one| one.poll_control(cx))
+        {
+            match next {
+                Some(message) => self.on_message(now_ms, &message)?,
+                None => self.on_ending(now_ms)?,
+            }
+        }
+        // A ticket precedes the reply that opens the connection.
+        if matches!(self.ticket, Ticket::Awaited) && self.relay.is_open() {
+            self.ticket = Ticket::Denied;
+            self.relay.stop_keeping();
+        }
+        Ok(())
+    }
+
+    /// As [`Upstream::poll_control`], which must be called again before the task waits.
+    pub(super) fn drain_control(&mut self, now_ms: u64) -> Result<(), End> {
+        self.poll_control(&mut Context::from_waker(Waker::noop()), now_ms)
+    }
+
+    pub(super) fn on_message(&mut self, now_ms: u64, message: &[u8]) -> Result<(), End> {
+        match TunnelMessage::decode(message).ok_or(End::Lost)? {
+            TunnelMessage::Progress(progress) => self.relay.on_progress(&progress),
+            TunnelMessage::Ticket { term, ticket } => {
+                self.term = self.term.max(term);
+                if !matches!(self.ticket, Ticket::Denied) {
+                    self.ticket = Ticket::Granted(ticket);
+                }
+                if self.stage == Stage::Resuming {
+                    (self.stage, self.has_resumed) = (Stage::Serving, true);
+                }
+            }
+            TunnelMessage::Pause => {
+                self.stage = Stage::Paused;
+                self.send(&TunnelMessage::Paused);
+            }
+            TunnelMessage::Moved => {
+                self.leave_substream(now_ms);
+                self.stage = Stage::Moved;
+                if let Some(offer) = self.early_offer.take() {
+                    self.on_offer(now_ms, *offer)?;
+                }
+            }
+            TunnelMessage::Refused(why) => {
+                self.leave_substream(now_ms);
+                return Err(End::NotResumed(why));
+            }
+            TunnelMessage::Open { .. }
+            | TunnelMessage::Accepted
+            | TunnelMessage::Paused
+            | TunnelMessage::Offer { .. }
+            | TunnelMessage::Resume { .. } => return Err(End::Lost),
+        }
+        Ok(())
+    }
+
+    fn on_ending(&mut self, now_ms: u64) -> Result<(), End> {
+        if self.leave_substream(now_ms) == Some(Ending::Closed) {
+            return Err(End::Closed);
+        }
+        self.ticket_for_resume()?;
+        if self.early_offer.is_some() {
+            // The next leader continues after output that will never arrive.
+            return Err(End::Lost);
+        }
+        let was_paused = self.stage == Stage::Paused;
+        (self.stage, self.unsent) = (Stage::Lost { was_paused }, Queue::default());
+        Ok(())
+    }
+
+    /// An offer that is not accepted is dropped, which resets its substream.
+    pub(super) fn on_offer(&mut self, now_ms: u64, mut offer: Offer) -> Result<(), End> {
+        let term = self.early_offer.as_ref().map_or(self.term, |one| one.term);
+        if offer.term <= term {
+            return Ok(());
+        }
+        self.early_offer = None;
+        match offer.progress.take() {
+            Some(progress) => return self.resume(now_ms, offer, &progress),
+            None if self.stage == Stage::Moved => {
+                self.switch(offer, Stage::Serving);
+                self.has_resumed = true;
+            }
+            None if self.substream.is_some() => self.early_offer = Some(Box::new(offer)),
+            None => return Err(End::Lost),
+        }
+        Ok(())
+    }
+
+    fn resume(&mut self, now_ms: u64, offer: Offer, progress: &Progress) -> Result<(), End> {
+        // Nothing arrives after the reset, so the relay gets a consistent prefix of both queues.
+        if let Some(substream) = &self.substream {
+            substream.reset();
+        }
+        self.drain_control(now_ms)?;
+        let ticket = self.ticket_for_resume()?.to_vec();
+        let state = self.relay.resume(now_ms, progress, &mut self.out);
+        let state = state.map_err(End::NotResumed)?;
+        (self.unsent, self.is_relay_waiting) = (Queue::default(), false);
+        self.switch(offer, Stage::Resuming);
+        self.queue_input();
+        self.send(&TunnelMessage::Resume { ticket, state });
+        Ok(())
+    }
+
+    fn switch(&mut self, offer: Offer, stage: Stage) {
+        (self.leader, self.term, self.stage) = (offer.leader, offer.term, stage);
+        self.substream = Some(offer.substream);
+    }
+
+    /// The ticket, or why the connection ends with its leader.
+    fn ticket_for_resume(&self) -> Result<&[u8], End> {
+        match &self.ticket {
+            _ if self.relay.is_closed() => Err(End::Closed),
+            Ticket::Granted(ticket) if self.relay.is_open() => Ok(ticket),
+            Ticket::Granted(_) | Ticket::Awaited | Ticket::Denied => Err(End::Lost),
+        }
+    }
+
+    /// Gives the relay all output that has arrived, whether or not the client reads.
+    fn leave_substream(&mut self, now_ms: u64) -> Option<Ending> {
+        let substream = self.substream.take()?;
+        let ending = substream.ending();
+        self.on_output(now_ms, &substream.take_buffered());
+        ending
+    }
+
+    fn on_output(&mut self, now_ms: u64, bytes: &[u8]) {
+        self.out.to_client.reserve(bytes.len());
+        self.relay.on_leader_output(now_ms, bytes, &mut self.out);
+        self.queue_input();
+    }
+
+    fn queue_input(&mut self) {
+        let bytes = std::mem::take(&mut self.out.to_leader);
+        // After a reset only a resume can follow, for which the relay has kept what is needed.
+        if !matches!(self.stage, Stage::Lost { .. }) {
+            self.unsent.push(bytes);
+        }
+    }
+
+    fn takes_input(&self) -> bool {
+        matches!(self.stage, Stage::Serving | Stage::Resuming)
+    }
+
+    fn send(&self, message: &TunnelMessage) {
+        if let Some(substream) = &self.substream {
+            substream.send_control(&message.encode());
+        }
+    }
+}

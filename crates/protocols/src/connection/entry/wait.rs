@@ -1,0 +1,95 @@
+//! How long a client waits for a leader.
+
+/// How often a wait is checked, which bounds the delay of each of its limits.
+const CHECK_INTERVAL_MS: u64 = 200;
+/// A leader's failure or successor appears in this node's view within this time after a reset.
+const SAME_LEADER_MS: u64 = 3000;
+/// A leader makes its offers when its shard has started, which may be after its first ping.
+const LATER_LEADER_MS: u64 = 5000;
+/// A planned move may take this long, even if `cluster_leader_wait_seconds` is lower.
+const MOVE_MS: u64 = 30_000;
+
+/// What a waiting client can expect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Prospect {
+    /// An election, or the answer to a resume.
+    Unknown,
+    /// The end of a planned move.
+    Move,
+    /// Nothing, if the leader that has dropped the tunnel stays in its term.
+    SameLeader,
+    /// An offer from the leader of that term.
+    LaterLeader(u64),
+}
+
+pub(super) struct Wait {
+    since_ms: u64,
+    checked_ms: u64,
+    prospect: Prospect,
+    prospect_since_ms: u64,
+}
+
+impl Wait {
+    pub(super) fn new(now_ms: u64) -> Self {
+        Self {
+            since_ms: now_ms,
+            checked_ms: now_ms,
+            prospect: Prospect::Unknown,
+            prospect_since_ms: now_ms,
+        }
+    }
+
+    pub(super) fn since_ms(&self) -> u64 {
+        self.since_ms
+    }
+
+    /// When [`Wait::is_over`] is to be called next.
+    pub(super) fn due_ms(&self) -> u64 {
+        self.checked_ms + CHECK_INTERVAL_MS
+    }
+
+    pub(super) fn is_over(&mut self, now_ms: u64, prospect: Prospect, limit_ms: u64) -> bool {
+        self.checked_ms = now_ms;
+        if std::mem::replace(&mut self.prospect, prospect) != prospect {
+            self.prospect_since_ms = now_ms;
+        }
+        let (limit_ms, patience_ms) = match prospect {
+            Prospect::Unknown => (limit_ms, u64::MAX),
+            Prospect::Move => (limit_ms.max(MOVE_MS), u64::MAX),
+            Prospect::SameLeader => (limit_ms, SAME_LEADER_MS),
+            Prospect::LaterLeader(_) => (limit_ms, LATER_LEADER_MS),
+        };
+        now_ms.saturating_sub(self.since_ms) >= limit_ms
+            || now_ms.saturating_sub(self.prospect_since_ms) >= patience_ms
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The time at which a wait ends, if its prospect changes at these times.
+    fn end_ms(limit_ms: u64, prospects: &[(u64, Prospect)]) -> u64 {
+        let (mut wait, mut now_ms) = (Wait::new(0), 0);
+        loop {
+            let (_, prospect) = prospects.iter().rfind(|(at, _)| *at <= now_ms).unwrap();
+            if wait.is_over(now_ms, *prospect, limit_ms) {
+                return now_ms;
+            }
+            now_ms = wait.due_ms();
+        }
+    }
+
+    #[test]
+    fn a_wait_ends_at_its_limit_or_when_no_offer_can_be_expected() {
+        use Prospect::{LaterLeader, Move, SameLeader, Unknown};
+        assert_eq!(end_ms(30_000, &[(0, Unknown)]), 30_000);
+        assert_eq!(end_ms(30_000, &[(0, SameLeader)]), 3000);
+        assert_eq!(end_ms(30_000, &[(0, SameLeader), (1000, Unknown)]), 30_000);
+        let elections = [(0, Unknown), (2000, LaterLeader(2)), (6000, LaterLeader(3))];
+        assert_eq!(end_ms(30_000, &elections), 11_000);
+        assert_eq!(end_ms(8000, &elections), 8000);
+        assert_eq!(end_ms(1000, &[(0, Move)]), 30_000);
+        assert_eq!(end_ms(1000, &[(0, Move), (4000, Unknown)]), 4000);
+    }
+}
