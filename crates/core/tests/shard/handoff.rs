@@ -117,7 +117,7 @@ fn a_large_requeue_is_completed_before_the_move() {
     let mut leader = leader();
     leader.request((1, 1), Request::QueueDeclare(declare("q", true, &[])));
     leader.request((1, 1), Request::Consume(consume("q", "c")));
-    let bodies: Vec<String> = (0..2_100).map(|number| number.to_string()).collect();
+    let bodies: Vec<String> = (0..4_200).map(|number| number.to_string()).collect();
     for (body, mode) in bodies.iter().zip([1, 2].into_iter().cycle()) {
         send(&mut leader, "q", body, mode);
     }
@@ -131,7 +131,7 @@ fn a_large_requeue_is_completed_before_the_move() {
     let mut effects = Vec::new();
     (leader.shard).execute(leader.now, recover, &mut leader.log, &mut effects);
     assert!(effects.is_empty());
-    let tagged = (2_101..).zip(&bodies);
+    let tagged = (4_201..).zip(&bodies);
     let expected: Vec<_> = tagged
         .map(|(tag, body)| delivered(tag, body, true))
         .collect();

@@ -85,7 +85,9 @@ const QUEUES: [(&str, bool, Arguments); 14] = [
     ("exclusive", false, &[]),
 ];
 
-const FILTERS: [&str; 4] = ["t/a", "t/+", "$share/g/t/#", "$share/h/t/b"];
+/// Which member gets a QoS 0 message depends on disk reads. So `t/b` has none, and only one client
+/// uses the last filter.
+const FILTERS: [&str; 4] = ["t/a", "t/+", "$share/h/t/b", "$share/g/t/#"];
 
 /// A connection's number and a channel, which is 0 for MQTT.
 type Client = (u64, u16);
@@ -378,7 +380,7 @@ impl Workload {
         let Some(connection) = self.sessions.get(&client).copied() else {
             return self.connect_session(client);
         };
-        let filter = FILTERS[self.below(4) as usize];
+        let filter = FILTERS[self.below(3 + u64::from(client == self.seed % 3)) as usize];
         let answers = self.answers.entry(connection).or_default().len() as u64;
         let request = match self.below(40) {
             0..12 => return self.publish_topic(connection),
@@ -421,7 +423,7 @@ impl Workload {
             ["t/a", "t/b"][self.below(2) as usize],
             self.steps.to_string(),
         );
-        let qos = self.below(3) as u8;
+        let qos = (self.below(3) as u8).max(u8::from(topic == "t/b"));
         let publish = TopicPublish {
             qos,
             packet_id: u16::from(qos) * (1 + self.below(3) as u16),
