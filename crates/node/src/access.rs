@@ -13,11 +13,10 @@ mod owner;
 pub(crate) use attempts::Logins;
 #[cfg(feature = "auth-http")]
 pub(crate) use authority::Lookup;
-pub use authority::{Authority, PermissionCheck};
+pub use authority::{Authority, AuthorityKind, PermissionCheck};
 pub use guard::PermissionCache;
 pub use identity::Identity;
-pub(crate) use internal::certificate_only;
-pub use internal::known;
-pub use internal::{absent, anonymous};
+pub use internal::{absent, anonymous, known};
+pub(crate) use internal::{certificate_only, restore_account};
 pub use menzil_core::{Right, Subject};
 pub use owner::{Denial, Owner};

@@ -9,7 +9,7 @@ mod internal;
 mod ldap;
 mod oauth2;
 pub(crate) mod rehash;
-mod scopes;
+pub(crate) mod scopes;
 mod secret;
 
 use std::net::IpAddr;
@@ -21,7 +21,7 @@ use menzil_base::clock::Clock;
 use menzil_base::config::{Protocol, Settings};
 use menzil_base::login::LoginRefused;
 
-use crate::access::Identity;
+use crate::access::{Authority, AuthorityKind, Identity};
 use crate::users::Users;
 use internal::Internal;
 pub use oauth2::{AuthorizationServer, Grant, TokenError, Tokens};
@@ -78,6 +78,11 @@ type Verdict<'a> = Pin<Box<dyn Future<Output = Result<Identity, LoginRefused>> +
 trait Backend: Send + Sync {
     fn identify<'a>(&'a self, clock: &'a Clock, claim: Claim<'a>) -> Verdict<'a>;
 
+    /// The inverse of [`Authority::encode`]. `None` unless the backend grants that kind.
+    fn restore(&self, _kind: AuthorityKind, _encoded: &[u8]) -> Option<Arc<dyn Authority>> {
+        None
+    }
+
     /// `None` unless the backend verifies signatures.
     fn add_signing_key(&self, _id: &str, _text: &str) -> Option<Result<(), &'static str>> {
         None
@@ -120,6 +125,19 @@ impl Backends {
         let steps = self.steps.iter().chain(&self.http_steps);
         let outcomes = steps.filter_map(|step| step.authentication.add_signing_key(id, text));
         (outcomes.reduce(Result::and)).unwrap_or(Err("auth_backends does not list oauth2"))
+    }
+
+    /// Rebuilds the permissions that another node's backend granted. `None` if no backend in
+    /// `auth_backends` grants that kind.
+    pub(crate) fn restore_authority(
+        &self,
+        kind: AuthorityKind,
+        encoded: &[u8],
+    ) -> Option<Arc<dyn Authority>> {
+        self.steps.iter().find_map(|step| {
+            let backend = step.authorization.as_ref().unwrap_or(&step.authentication);
+            backend.restore(kind, encoded)
+        })
     }
 
     /// If all refuse, a temporary refusal wins, because that backend might have accepted the

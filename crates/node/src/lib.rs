@@ -42,4 +42,5 @@ mod topic_rules;
 pub mod tunnel_message;
 pub mod users;
 pub mod views;
+pub mod voucher;
 mod warnings;

@@ -44,8 +44,7 @@ impl ConnectionSlot {
         if !identity.may(ask).await.ok_or(OpenError::Down)? {
             return Err(OpenError::Refused);
         }
-        let limited = identity.has_user_limits.then(|| identity.name.clone());
-        let user = limited.unwrap_or_else(Name::empty);
+        let user = limited_user(identity);
         let of_user = user_limit(node, &user, Limits::CONNECTIONS);
         let (slot, here) = Self::count(node, user, &shard, of_user)?;
         if node.cluster.is_some() && node.catalog.read().user_limits.get([&slot.user]).is_some() {
@@ -56,6 +55,34 @@ impl ConnectionSlot {
         }
         link.set_shard(shard);
         Ok(slot)
+    }
+
+    /// Counts a connection that comes from the previous leader, where the limits have admitted it.
+    pub fn resume(
+        node: &Arc<Node>,
+        link: &ConnectionHandle,
+        identity: &Identity,
+        shard: &Arc<ShardDriver>,
+    ) -> Self {
+        let user = limited_user(identity);
+        let mut taken = node.connection_counts.0.lock();
+        taken.vhosts.add(&shard.name);
+        taken.users.add(&user);
+        link.set_shard(Arc::clone(shard));
+        Self {
+            node: Arc::clone(node),
+            user,
+            shard: Arc::clone(shard),
+            channels: None,
+        }
+    }
+
+    /// As [`ConnectionSlot::resume`], for one of its channels.
+    pub fn resume_channel(&mut self, channel: ChannelId) {
+        if self.channels.get_or_insert_default().0.insert(channel) {
+            let mut taken = self.node.connection_counts.0.lock();
+            taken.channels.add(&self.user);
+        }
     }
 
     /// Counts the connection on this node. Also returns how many its user then has here.
@@ -142,6 +169,12 @@ impl Drop for ConnectionSlot {
         let channels = self.channels.as_ref().map_or(0, |open| open.0.len());
         taken.channels.subtract(&self.user, channels as u64);
     }
+}
+
+/// The user whose limits apply; empty for none.
+fn limited_user(identity: &Identity) -> Name {
+    let limited = identity.has_user_limits.then(|| identity.name.clone());
+    limited.unwrap_or_else(Name::empty)
 }
 
 fn vhost_limit(node: &Node, vhost: &Name) -> Option<u64> {

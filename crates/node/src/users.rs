@@ -264,6 +264,15 @@ impl Users {
     }
 }
 
+impl Account<'_> {
+    /// As [`Users::stamp`], but the same on all nodes that store the same hash. It does not help to
+    /// guess a password, because that needs the salt.
+    pub(crate) fn password_digest(self) -> u64 {
+        let digest = ring::digest::digest(&ring::digest::SHA256, &self.marks().concat());
+        (digest.as_ref().first_chunk()).map_or(0, |first| u64::from_be_bytes(*first))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use menzil_base::password::PasswordHash;

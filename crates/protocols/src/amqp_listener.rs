@@ -6,15 +6,15 @@ use menzil_amqp::SessionConfig;
 use menzil_base::config::{Protocol, Settings};
 use menzil_node::driver::outbound::Outbound;
 
-use crate::amqp::Connection;
-use crate::connection::spawn;
+use crate::amqp::{Connection, Listener};
+use crate::connection::{Arrival, spawn};
 use crate::sasl;
 use crate::service::{self, Incoming};
 
 const PROTOCOL_HEADER_BYTES: usize = 8;
 
-/// The configuration that the connections of an AMQP listener share.
-pub(crate) struct Service(Arc<SessionConfig>);
+/// The service of an AMQP listener.
+pub(crate) struct Service(Arc<Listener>);
 
 impl service::Service for Service {
     fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]) {
@@ -26,22 +26,27 @@ impl service::Service for Service {
         };
         let (mut input, since_ms) = (first.to_vec(), state.now_ms());
         tokio::spawn(async move {
-            let deadline_ms = since_ms.saturating_add(self.0.handshake_ms);
+            let deadline_ms = since_ms.saturating_add(self.0.config.handshake_ms);
             state
                 .read_ahead(&mut input, PROTOCOL_HEADER_BYTES, deadline_ms)
                 .await;
             if menzil_amqp1::is_protocol_header(&input) {
                 spawn(crate::amqp1::Connection::new(state, since_ms), &mut input);
             } else {
-                spawn(Connection::new(state, &self.0, since_ms), &mut input);
+                let listener = Arc::clone(&self.0);
+                spawn(Connection::new(state, listener, since_ms), &mut input);
             }
         });
+    }
+
+    fn restore(self: Arc<Self>, arrival: Arrival) -> Result<(), String> {
+        Connection::restore(Arc::clone(&self.0), arrival)
     }
 }
 
 impl Service {
-    pub(crate) fn new(settings: &Settings) -> Self {
-        Self(Arc::new(SessionConfig {
+    pub(crate) fn new(settings: &Settings, name: &str) -> Self {
+        let config = Arc::new(SessionConfig {
             product: settings.product.clone(),
             version: menzil_base::host::RABBITMQ_VERSION.to_owned(),
             mechanisms: sasl::offered(settings, false),
@@ -54,6 +59,8 @@ impl Service {
             chunk_bytes: settings.chunk_bytes(),
             handshake_ms: settings.handshake_timeout_seconds.saturating_mul(1000),
             ..SessionConfig::default()
-        }))
+        });
+        let name = name.to_owned();
+        Self(Arc::new(Listener { name, config }))
     }
 }

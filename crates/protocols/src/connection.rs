@@ -17,8 +17,11 @@ mod gathering;
 pub(crate) mod isolation;
 mod permissions;
 mod pipe;
+mod restoration;
+mod resumable;
 mod route;
 mod state;
+mod suspension;
 mod tunnel;
 mod turn;
 mod virtual_host;
@@ -36,6 +39,7 @@ use menzil_node::access::PermissionCache;
 use menzil_node::cluster::DeferredStep;
 
 use menzil_node::driver::link::Refused;
+use menzil_node::moves::Exported;
 use tokio::time::{Instant, Sleep};
 
 use self::events::{Event, Events};
@@ -46,6 +50,9 @@ pub(crate) use boundary::{Boundary, big_endian};
 pub(crate) use entry::accept_offer;
 pub(crate) use framed::{FrameHandler, Framed, Wait};
 pub(crate) use permissions::{Permissions, Revocation};
+pub use restoration::Arrival;
+pub(crate) use restoration::{Offered, Start, StartBarrier};
+pub(crate) use resumable::{Negotiation, Origin, Restored, Suspended};
 pub(crate) use route::{Route, await_catalog};
 pub(crate) use state::{ConnectionState, discard_uncommitted};
 pub(crate) use virtual_host::{NotOpened, log_denial, why_not_opened};
@@ -138,6 +145,23 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
         None
     }
 
+    /// What the handshake has established. `None` unless the connection is open, is not closing, and
+    /// can continue on another leader.
+    fn negotiation(&mut self) -> Option<Negotiation> {
+        None
+    }
+
+    /// Whether all that was decoded is executed, so that a move can begin.
+    fn can_suspend(&self) -> bool {
+        false
+    }
+
+    /// Stops the session after its shard's export, when all of its output is encoded. After that,
+    /// [`Handler::leave`] executes no command. `None` changes nothing.
+    fn suspend(&mut self, _exported: &Exported) -> Option<Suspended> {
+        None
+    }
+
     fn log_end(&self, end: &End<Self::CloseReason>);
 
     /// Ends the connection once pending output is sent, and logs the reason at that level.
@@ -187,11 +211,7 @@ pub(crate) fn spawn<H: Handler>(mut handler: H, first: &mut [u8]) {
     if let Some(recording) = &mut handler.state().recording {
         recording.is_resumable = H::IS_RESUMABLE;
     }
-    let mut task = Task(handler);
-    if !first.is_empty() {
-        receive(&mut task.0, first);
-    }
-    tokio::spawn(task.into_future());
+    Task(handler).spawn(first);
 }
 
 /// The size of the future that [`spawn`] starts.
@@ -300,6 +320,13 @@ fn lose_socket<R>(state: &mut ConnectionState<R>, why: &str) {
 struct Task<H: Handler>(H);
 
 impl<H: Handler> Task<H> {
+    fn spawn(mut self, first: &mut [u8]) {
+        if !first.is_empty() {
+            receive(&mut self.0, first);
+        }
+        tokio::spawn(self.into_future());
+    }
+
     #[expect(
         clippy::manual_async_fn,
         reason = "an `async fn` would have room for the task twice"
@@ -310,12 +337,17 @@ impl<H: Handler> Task<H> {
 
     async fn finish(&mut self, mut end: End<H::CloseReason>) {
         self.0.leave();
+        let state = self.0.state();
+        suspension::await_last_commit(&state.node, &state.link).await;
         if let Some(tunnel) = self.0.state().tunnel.take() {
             end = End::Transport(Box::pin(tunnel.run(&mut self.0)).await);
             self.0.state().linger().await;
         } else if !matches!(end, End::Aborted(_)) {
             self.0.before_linger();
             self.0.state().linger().await;
+        } else if self.0.state().is_resumable() {
+            // After a reset, the entry node would wait for another leader.
+            pipe::close_write(self.0.state().link.writer());
         }
         self.0.log_end(&end);
     }
@@ -328,6 +360,7 @@ impl<H: Handler> Task<H> {
         let timer = pin!(tokio::time::sleep_until(deadline(&mut self.0)));
         let mut events = Events::new(&link, woken, timer);
         let (mut is_stopping, mut gathers, mut yields) = (false, false, false);
+        let mut is_asked_to_move = false;
         if *self.0.state().node.stopping.borrow() {
             link.wake.notify_one();
         }
@@ -357,6 +390,11 @@ impl<H: Handler> Task<H> {
                 yields = true;
                 continue;
             }
+            if is_asked_to_move && suspension::can_answer(&mut self.0) {
+                is_asked_to_move = false;
+                Box::pin(suspension::take_part(&mut self.0)).await;
+                continue;
+            }
             // Before the timer is set, because resuming changes the deadline.
             if self.0.wants_input() == events.is_paused {
                 events.is_paused = !events.is_paused;
@@ -383,7 +421,7 @@ impl<H: Handler> Task<H> {
                     } else {
                         self.on_wake();
                     }
-                    yields = true;
+                    (yields, is_asked_to_move) = (true, link.has_move_request());
                 }
                 Event::Timer => on_timer(&mut self.0),
             }

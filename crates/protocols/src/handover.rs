@@ -7,12 +7,16 @@
 //! The client's bytes follow in both directions. The leader replays the input, so it authenticates
 //! the client itself, and omits the replies that the entry node has sent.
 
+mod ticket;
+
 use std::net::SocketAddr;
 
 use menzil_base::tls::{Certificate, Details};
 use menzil_model::Name;
 use menzil_model::wire::{Reader, Writer as _};
 use menzil_node::driver::link::TunnelOrigin;
+
+pub(crate) use ticket::{MovedConnection, TICKET_BYTES_MAX, Ticket};
 
 /// The name of the service between nodes.
 pub(crate) const SERVICE: &str = "client";
@@ -58,7 +62,7 @@ impl Handover {
             0 => None,
             _ => Some(tls(reader)?),
         };
-        let entry = TunnelOrigin { node, local, tls };
+        let entry = TunnelOrigin::new(node, local, tls);
         Some(Self {
             vhost,
             listener,

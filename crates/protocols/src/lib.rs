@@ -12,6 +12,7 @@ mod handover;
 mod mqtt;
 pub mod preamble;
 mod resp;
+mod resume;
 mod reverse_dns;
 mod sasl;
 mod service;
@@ -27,6 +28,7 @@ use menzil_base::config::{Listener, Protocol};
 use menzil_node::driver::Node;
 use menzil_node::sessions::TopicRules;
 
+pub use connection::Arrival;
 pub use service::{Incoming, Service};
 pub use tunnels::serve_tunnels;
 
@@ -37,7 +39,9 @@ pub fn service_for(
     rules: Option<Arc<TopicRules>>,
 ) -> Option<Arc<dyn Service>> {
     Some(match listener.protocol {
-        Protocol::Amqp | Protocol::Amqp1 => Arc::new(amqp_listener::Service::new(&node.settings)),
+        Protocol::Amqp | Protocol::Amqp1 => {
+            Arc::new(amqp_listener::Service::new(&node.settings, &listener.name))
+        }
         Protocol::Mqtt | Protocol::MqttWs | Protocol::Http => {
             Arc::new(mqtt::Service::new(node, listener, rules)?)
         }

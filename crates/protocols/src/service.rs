@@ -13,13 +13,21 @@ use menzil_node::driver::link::{ConnectionHandle, TunnelOrigin};
 use menzil_node::driver::outbound::Outbound;
 use menzil_node::sessions::TopicRules;
 
-use crate::connection::ConnectionState;
+use crate::connection::{Arrival, ConnectionState};
+
+/// Each listener's name and service.
+pub(crate) type Services = Vec<(String, Arc<dyn Service>)>;
 
 /// The state that the connections of one listener share.
 pub trait Service: Send + Sync {
     /// Starts a connection, or drops it if a connection limit is reached. `first` is input that
     /// was already read from the stream.
     fn accept(self: Arc<Self>, incoming: Incoming<'_>, first: &mut [u8]);
+
+    /// Continues a connection of the previous leader. An error is the reason for the client.
+    fn restore(self: Arc<Self>, _arrival: Arrival) -> Result<(), String> {
+        Err("the new leader's listener has another protocol".to_owned())
+    }
 
     /// Applies the listener's reloaded settings.
     fn reload(&self, _settings: &Settings, _rules: Option<Arc<TopicRules>>) {}
@@ -58,9 +66,8 @@ impl Incoming<'_> {
         let of_protocol = || reached_limit_of(node, protocol);
         let Some(limit) = limit_reached.or_else(of_node).or_else(of_protocol) else {
             let (reader, writer) = stream.into_split();
-            let mut link =
-                ConnectionHandle::new((ConnectionId(number), peer, protocol), writer, outbound);
-            link.tunnel_origin = entry;
+            let names = (ConnectionId(number), peer, protocol);
+            let link = ConnectionHandle::new(names, writer, outbound).with_tunnel(entry);
             let state = ConnectionState::new(node, link, reader, listener);
             if node.settings.reverse_dns_lookups {
                 crate::reverse_dns::look_up(&state.link);

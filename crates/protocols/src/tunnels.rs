@@ -8,29 +8,29 @@ use std::time::Duration;
 use menzil_base::config::LoginField;
 use menzil_base::transport::Stream;
 use menzil_base::trunk::Substream;
+use menzil_core::resume::ClientId;
 use menzil_node::cluster::{Cluster, Offer, Unavailable};
 use menzil_node::driver::Node;
+use menzil_node::driver::link::Resumption;
 use menzil_node::tunnel_message::TunnelMessage;
 use menzil_peers::{PeerStream, read_frame, write_frame};
 use tokio::time::timeout;
 
 use crate::connection::accept_offer;
 use crate::handover::{self, Handover};
-use crate::service::{Incoming, Service};
+use crate::service::{Incoming, Service, Services};
 
 /// Other nodes may learn of a leader just before its shard has started.
 const PROMOTION_PATIENCE: Duration = Duration::from_secs(1);
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Each listener's name and service.
-type Services = Vec<(String, Arc<dyn Service>)>;
-
-/// Accepts the clients of other nodes. Does nothing on a single node.
+/// Accepts the clients of other nodes and of previous leaders. Does nothing on a single node.
 pub fn serve_tunnels(node: &Arc<Node>, services: Services) {
     let Some(cluster) = &node.cluster else {
         return;
     };
     let (node, services) = (Arc::clone(node), Arc::new(services));
+    crate::resume::serve(&node, cluster, Arc::clone(&services));
     let shared = (Arc::clone(&node), Arc::clone(&services));
     cluster.trunks.serve(move |from, substream| {
         let (node, services) = shared.clone();
@@ -74,10 +74,11 @@ async fn dispatch(
         accept_offer(node, client, offer);
         return Some(());
     }
-    let TunnelMessage::Open { handover, .. } = first else {
+    let TunnelMessage::Open { number, handover } = first else {
         return None;
     };
-    let client = Handover::decode(from, &handover)?;
+    let mut client = Handover::decode(from, &handover)?;
+    client.entry.resumption = number.map(|number| Resumption::new(ClientId { node: from, number }));
     match choose(node, node.cluster.as_ref()?, services, &client).await {
         Ok(service) => {
             substream.send_control(&TunnelMessage::Accepted.encode());

@@ -28,6 +28,24 @@ impl<'a> PermissionCheck<'a> {
 /// A pending answer from a remote backend; `None` if the backend is unreachable.
 pub(crate) type Lookup<'a> = Pin<Box<dyn Future<Output = Option<bool>> + Send + 'a>>;
 
+/// The authorities that another node can rebuild. The numbers are sent between nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AuthorityKind {
+    /// A user's permissions in the catalog.
+    Account = 1,
+    /// The scopes of a token or of LDAP groups, as of the login.
+    Scopes = 2,
+    /// The HTTP backend.
+    WebService = 3,
+}
+
+impl AuthorityKind {
+    pub(crate) fn from_number(number: u8) -> Option<Self> {
+        let all = [Self::Account, Self::Scopes, Self::WebService];
+        all.into_iter().find(|kind| *kind as u8 == number)
+    }
+}
+
 /// The source of one user's permissions. Connections cache its answers.
 pub trait Authority: Send + Sync {
     /// Returns the answer if it is available without waiting. The caller may hold a shard's lock.
@@ -46,6 +64,12 @@ pub trait Authority: Send + Sync {
     /// If the answers depend only on the node's catalog: the user whose permissions apply, and
     /// whether the client is anonymous.
     fn account(&self) -> Option<(&menzil_model::Name, bool)> {
+        None
+    }
+
+    /// Appends what another node needs to rebuild this, without a password or token. `None` if that
+    /// is not possible.
+    fn encode(&self, _out: &mut Vec<u8>) -> Option<AuthorityKind> {
         None
     }
 

@@ -9,7 +9,7 @@ use menzil_model::Name;
 use parking_lot::Mutex;
 
 use super::Identity;
-use super::{Authority, PermissionCheck, Right, Subject};
+use super::{Authority, AuthorityKind, PermissionCheck, Right, Subject};
 use crate::catalog::{Expression, Permission};
 use crate::users::Tags;
 use crate::users::{Directory, Users};
@@ -109,6 +109,12 @@ impl Authority for Internal {
         Some((&self.user, self.is_anonymous))
     }
 
+    fn encode(&self, out: &mut Vec<u8>) -> Option<AuthorityKind> {
+        out.push(self.is_anonymous.into());
+        out.extend_from_slice(self.user.as_bytes());
+        Some(AuthorityKind::Account)
+    }
+
     fn is_at_hand(&self) -> bool {
         true
     }
@@ -134,6 +140,12 @@ impl Authority for Internal {
         self.users
             .look(|all| all.catalog.topic_permissions.get(key).is_none())
     }
+}
+
+/// The inverse of [`Authority::encode`] for [`AuthorityKind::Account`].
+pub(crate) fn restore_account(users: &Arc<Users>, encoded: &[u8]) -> Option<Arc<dyn Authority>> {
+    let (is_anonymous, user) = encoded.split_first()?;
+    Some(Internal::of(users, &Name::new(user)?, *is_anonymous != 0))
 }
 
 /// The identity of an internal user who is already authenticated.

@@ -11,11 +11,13 @@ use menzil_base::config::Settings;
 use menzil_base::http_client::{self, Failure, Remote};
 use menzil_base::login::LoginRefused::{self, Credentials};
 use menzil_base::tls::ClientOptions;
+use menzil_core::resume::read_name;
 use menzil_model::Name;
+use menzil_model::wire::{Reader, Writer as _};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
 use super::{Backend, Claim, Proof, Verdict};
-use crate::access::{Authority, Identity, Lookup, PermissionCheck, Right, Subject};
+use crate::access::{Authority, AuthorityKind, Identity, Lookup, PermissionCheck, Right, Subject};
 use crate::users::Tags;
 
 /// The client of the authentication web service.
@@ -141,9 +143,29 @@ impl Backend for Arc<WebService> {
             Ok(Identity::new(name, tags, Arc::new(admitted)))
         })
     }
+
+    fn restore(&self, kind: AuthorityKind, encoded: &[u8]) -> Option<Arc<dyn Authority>> {
+        if kind != AuthorityKind::WebService {
+            return None;
+        }
+        let reader = &mut Reader::new(encoded);
+        Some(Arc::new(Admitted {
+            service: Self::clone(self),
+            name: read_name(reader)?,
+            tags: str::from_utf8(reader.long_string().ok()?).ok()?.to_owned(),
+            from: str::from_utf8(reader.rest()).ok()?.parse().ok()?,
+        }))
+    }
 }
 
 impl Authority for Admitted {
+    fn encode(&self, out: &mut Vec<u8>) -> Option<AuthorityKind> {
+        out.put_short_string(self.name.as_bytes());
+        out.put_long_string(self.tags.as_bytes());
+        out.put(self.from.to_string().as_bytes());
+        Some(AuthorityKind::WebService)
+    }
+
     fn answer(&self, ask: PermissionCheck<'_>) -> Option<bool> {
         (matches!(ask.subject, Subject::Topic { .. }) && self.service.topic.is_none())
             .then_some(true)

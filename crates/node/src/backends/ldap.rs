@@ -19,6 +19,7 @@ use menzil_model::Name;
 use parking_lot::Mutex;
 
 use super::{Backend, Claim, Proof, Verdict, scopes};
+use crate::access::{Authority, AuthorityKind};
 use connection::Connection;
 use queries::Queries;
 
@@ -110,6 +111,10 @@ impl Server {
 }
 
 impl Backend for Directory {
+    fn restore(&self, kind: AuthorityKind, encoded: &[u8]) -> Option<Arc<dyn Authority>> {
+        scopes::restore(kind, encoded)
+    }
+
     fn identify<'a>(&'a self, _: &'a Clock, claim: Claim<'a>) -> Verdict<'a> {
         Box::pin(async move {
             let user = str::from_utf8(claim.user)

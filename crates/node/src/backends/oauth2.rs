@@ -28,7 +28,8 @@ use claims::Expectations;
 use key::{ALGORITHMS, Key};
 use key_set::KeySet;
 
-use super::{Backend, Claim, Proof, Verdict};
+use super::{Backend, Claim, Proof, Verdict, scopes};
+use crate::access::{Authority, AuthorityKind};
 
 /// The backend that verifies access tokens.
 pub(super) struct OAuth2 {
@@ -187,6 +188,10 @@ impl Backend for OAuth2 {
                 .map(|at_ms| clock.at_system_ms(at_ms));
             Ok(identity)
         })
+    }
+
+    fn restore(&self, kind: AuthorityKind, encoded: &[u8]) -> Option<Arc<dyn Authority>> {
+        scopes::restore(kind, encoded)
     }
 
     fn add_signing_key(&self, id: &str, text: &str) -> Option<Result<(), &'static str>> {

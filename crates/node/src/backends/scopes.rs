@@ -7,20 +7,31 @@
 use std::sync::Arc;
 
 use menzil_base::topic_pattern::has_wildcard;
+use menzil_core::resume::{put_list, read_list};
 use menzil_model::Name;
+use menzil_model::wire::{Reader, Writer as _};
 use percent_encoding::percent_decode_str;
 
-use crate::access::{Authority, Identity, PermissionCheck, Right, Subject};
+use crate::access::{Authority, AuthorityKind, Identity, PermissionCheck, Right, Subject};
 
 /// Resolves a `{word}` variable in a scope.
-pub(super) type Words<'a> = &'a dyn Fn(&str) -> Option<String>;
+pub(crate) type Words<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// Builds an identity from scopes. A scope that is malformed or has an unknown variable grants
 /// nothing.
-pub(super) fn identity(name: Name, scopes: &[&str], words: Words<'_>) -> Identity {
+pub(crate) fn identity(name: Name, scopes: &[&str], words: Words<'_>) -> Identity {
     let tags = scopes.iter().filter_map(|scope| scope.strip_prefix("tag:"));
     let grants = scopes.iter().filter_map(|scope| Grant::read(scope, words));
     Identity::new(name, tags.collect(), Arc::new(Grants(grants.collect())))
+}
+
+/// The inverse of [`Authority::encode`] for [`AuthorityKind::Scopes`].
+pub(super) fn restore(kind: AuthorityKind, encoded: &[u8]) -> Option<Arc<dyn Authority>> {
+    if kind != AuthorityKind::Scopes {
+        return None;
+    }
+    let grants = read_list(&mut Reader::new(encoded), Grant::decode)?;
+    Some(Arc::new(Grants(grants)))
 }
 
 /// Validates a scope given in a setting.
@@ -67,6 +78,11 @@ impl Grants {
 }
 
 impl Authority for Grants {
+    fn encode(&self, out: &mut Vec<u8>) -> Option<AuthorityKind> {
+        put_list(&self.0, Grant::encode, out);
+        Some(AuthorityKind::Scopes)
+    }
+
     fn is_at_hand(&self) -> bool {
         true
     }
@@ -119,9 +135,39 @@ impl Grant {
         };
         parts.next().is_none().then_some(grant)
     }
+
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.put_short_string(self.right.name().as_bytes());
+        for pattern in [&self.vhost, &self.name, &self.key] {
+            pattern.encode(out);
+        }
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+        let right = reader.short_string().ok()?;
+        Some(Self {
+            right: (RIGHTS.into_iter()).find(|one| one.name().as_bytes() == right)?,
+            vhost: Pattern::decode(reader)?,
+            name: Pattern::decode(reader)?,
+            key: Pattern::decode(reader)?,
+        })
+    }
 }
 
 impl Pattern {
+    /// The pieces are encoded, not the text, so that a substituted value stays a literal.
+    fn encode(&self, out: &mut Vec<u8>) {
+        let put = |piece: &Piece, out: &mut Vec<u8>| {
+            put_list(&piece.0, |bytes, out| out.put_long_string(bytes), out);
+        };
+        put_list(&self.0, put, out);
+    }
+
+    fn decode(reader: &mut Reader<'_>) -> Option<Self> {
+        let fragment = |reader: &mut Reader<'_>| Some(reader.long_string().ok()?.to_vec());
+        read_list(reader, |reader| read_list(reader, fragment).map(Piece)).map(Self)
+    }
+
     fn read(text: &str, words: Words<'_>) -> Option<Self> {
         text.split('*')
             .map(|piece| Piece::read(piece, words))

@@ -4,6 +4,8 @@
 //! socket is full. Lock order: the shard or `sending`, then the outbound, then the shard's list of
 //! waiting links. No lock is held across an await.
 
+mod resumption;
+
 use std::io::IoSlice;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -23,6 +25,7 @@ use parking_lot::{ArcMutexGuard, Mutex, MutexGuard, RawMutex};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
+pub use self::resumption::Resumption;
 use super::Node;
 use super::move_request::MoveRequest;
 use super::outbound::Outbound;
@@ -92,12 +95,24 @@ pub struct ConnectionHandle {
 }
 
 /// The node that a tunnelled client is connected to, and that end of its connection.
-#[derive(Clone, Debug)]
 pub struct TunnelOrigin {
     pub node: NodeId,
     /// The address that the client connected to.
     pub local: SocketAddr,
     pub tls: Option<Details>,
+    /// On the leader: `Some` if that node can resume the client.
+    pub resumption: Option<Resumption>,
+}
+
+impl TunnelOrigin {
+    pub fn new(node: NodeId, local: SocketAddr, tls: Option<Details>) -> Self {
+        Self {
+            node,
+            local,
+            tls,
+            resumption: None,
+        }
+    }
 }
 
 /// What other tasks have decided about a connection. Few connections ever have any.
@@ -206,6 +221,17 @@ impl ConnectionHandle {
             reads: AtomicU64::new(0),
             writes: AtomicU64::new(0),
         }
+    }
+
+    /// Sets [`ConnectionHandle::tunnel_origin`]. The entry node of a resumable client adds the
+    /// WebSocket frames itself.
+    #[must_use]
+    pub fn with_tunnel(mut self, origin: Option<Box<TunnelOrigin>>) -> Self {
+        self.tunnel_origin = origin;
+        if self.resumption().is_some() {
+            self.sending.get_mut().frames = None;
+        }
+        self
     }
 
     /// The client's host name if it is known, and otherwise its address.
@@ -416,10 +442,19 @@ impl ConnectionHandle {
             let Some(mut outbound) = lock(&self.outbound, may_wait) else {
                 break None;
             };
-            match self.shard() {
-                Some(shard) => self.release(shard, &mut outbound),
-                None => outbound.flush(),
-            }
+            let _corked = match (self.shard(), self.resumption()) {
+                (Some(shard), Some(resumption)) => {
+                    self.release_resumable(node, shard, resumption, &mut outbound)
+                }
+                (Some(shard), None) => {
+                    self.release(shard, &mut outbound);
+                    None
+                }
+                (None, _) => {
+                    outbound.flush();
+                    None
+                }
+            };
             if has_sent {
                 outbound.record_write(node.clock.now_ms());
             }

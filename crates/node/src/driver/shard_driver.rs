@@ -7,6 +7,7 @@ mod lock;
 mod moves;
 mod mqtt;
 mod observe;
+mod resumption;
 mod stomp;
 mod stream;
 
@@ -323,6 +324,11 @@ impl Batch<'_> {
         if let Some(link) = self.state.connections.remove(&id) {
             // A move must not wait for it.
             drop(link.take_move_request());
+            if let Some(resumption) = link.resumption()
+                && !self.driver.marks.is_over()
+            {
+                resumption.set_left();
+            }
             self.removed_connection = Some(link);
         }
     }
@@ -580,6 +586,9 @@ impl Drop for Batch<'_> {
         if self.state.null_log.is_none() {
             self.update_qos0_limit();
             self.state.shard.finish(&mut self.log);
+            if self.driver.marks.leadership().is_some() {
+                self.queue_progress();
+            }
         }
         if self.open.awaited > self.driver.marks.committed() {
             self.log.wait_for(self.open.awaited);

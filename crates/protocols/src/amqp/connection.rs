@@ -1,37 +1,50 @@
 //! The AMQP 0-9-1 side of the connection loop.
 
 mod handshake;
+mod resumption;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use menzil_amqp::{
-    Action, CloseReason, Code, Inbound, Outgoing, SessionConfig, Sink as _, Violation,
+    Action, AmqpRelay, CloseReason, Code, Inbound, Outgoing, SessionConfig, Sink as _, Violation,
 };
 use menzil_base::entropy::entropy;
 use menzil_base::log;
 use menzil_core::Command;
+use menzil_core::resume::Relay;
 use menzil_model::{Name, text_of};
 use menzil_node::access::PermissionCache;
 use menzil_node::driver::Node;
 use menzil_node::driver::link::Refused;
+use menzil_node::moves::Exported;
 
+use self::resumption::Rejoining;
 use crate::amqp::executor::{AuthRequest, Executor};
 use crate::connection::{
-    self, Boundary, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, Permissions,
-    ServerClose, isolation,
+    self, Boundary, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, Negotiation,
+    Permissions, ServerClose, Suspended, isolation,
 };
 use crate::sasl;
+
+/// What the connections of one listener share.
+pub(crate) struct Listener {
+    pub(crate) name: String,
+    pub(crate) config: Arc<SessionConfig>,
+}
 
 /// One AMQP connection.
 pub(crate) struct Connection {
     state: ConnectionState<CloseReason>,
+    listener: Arc<Listener>,
     inbound: Inbound,
     user: Name,
     permissions: Permissions,
     /// Actions that were decoded but not executed yet, in order.
     actions: Vec<Action>,
     auth_request: Option<AuthRequest>,
+    /// After a crash of the previous leader, until the shard has the connection.
+    rejoining: Option<Box<Rejoining>>,
     /// The closing handshake has begun: input is always read, and discarded.
     is_closing: bool,
     blocked_sent: bool,
@@ -41,6 +54,7 @@ impl Handler for Connection {
     type CloseReason = CloseReason;
 
     const READS_AFTER_WRITE_ERROR: bool = false;
+    const IS_RESUMABLE: bool = true;
 
     fn state(&mut self) -> &mut ConnectionState<CloseReason> {
         &mut self.state
@@ -198,6 +212,23 @@ impl Handler for Connection {
         frame
     }
 
+    fn new_relay(&self) -> Option<Box<dyn Relay>> {
+        let relay = AmqpRelay::new(&self.listener.config, self.state.now_ms());
+        Some(Box::new(relay))
+    }
+
+    fn negotiation(&mut self) -> Option<Negotiation> {
+        self.describe_handshake()
+    }
+
+    fn can_suspend(&self) -> bool {
+        self.actions.is_empty() && self.inbound.can_suspend()
+    }
+
+    fn suspend(&mut self, exported: &Exported) -> Option<Suspended> {
+        self.suspend_session(exported)
+    }
+
     fn log_end(&self, end: &End<CloseReason>) {
         let describe = |reason: &_| describe_close(&self.state.node, reason);
         self.state.log_end(end, describe, &[("user", &self.user)]);
@@ -207,10 +238,10 @@ impl Handler for Connection {
 impl Connection {
     pub(crate) fn new(
         state: ConnectionState<CloseReason>,
-        config: &Arc<SessionConfig>,
+        listener: Arc<Listener>,
         since_ms: u64,
     ) -> Self {
-        let config = sasl::session_config(&state.node, config, &state.link);
+        let config = sasl::session_config(&state.node, &listener.config, &state.link);
         let config = with_cluster_name(&state.node, config);
         let mut inbound = Inbound::new(config, state.link.id, since_ms);
         if state.link.tunnel_origin.is_some() {
@@ -219,10 +250,12 @@ impl Connection {
         Self {
             inbound,
             state,
+            listener,
             user: Name::empty(),
             permissions: Permissions::default(),
             actions: Vec::new(),
             auth_request: None,
+            rejoining: None,
             is_closing: false,
             blocked_sent: false,
         }

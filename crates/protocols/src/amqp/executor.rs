@@ -140,6 +140,7 @@ impl<'a> Executor<'a> {
         batch.execute(command, touched);
         if is_first && let Some(entry) = &link.tunnel_origin {
             batch.set_connection_node(link.id, entry.node);
+            batch.register_client(link);
         }
         batch.park(link);
         if asks_for_content

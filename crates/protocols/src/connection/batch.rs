@@ -74,6 +74,10 @@ impl<'a> LazyBatch<'a> {
                 .shard()?
                 .batch_for_connection(self.node, self.link);
             batch.return_credit(self.link, touched);
+            // Its progress is sent by a flush, even if it has no output.
+            if self.link.resumption().is_some() && self.link.mark_for_flush() {
+                touched.push(Arc::clone(self.link));
+            }
             self.locked = Some(batch);
         }
         self.locked.as_mut().map(|batch| (batch, touched))

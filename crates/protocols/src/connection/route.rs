@@ -181,11 +181,8 @@ async fn reach(
     if node.maintenance.is_draining() {
         return Err(ServerClose::Maintenance.text().to_owned());
     }
-    let entry = TunnelOrigin {
-        node: cluster.me(),
-        local: link.local().map_err(|error| error.to_string())?,
-        tls: link.tls().cloned(),
-    };
+    let local = link.local().map_err(|error| error.to_string())?;
+    let entry = TunnelOrigin::new(cluster.me(), local, link.tls().cloned());
     let client = Handover {
         vhost: vhost.clone(),
         listener: recording.listener,

@@ -98,7 +98,8 @@ impl<R> ConnectionState<R> {
             return;
         };
         let since_ms = self.link.opened.lock().as_ref().map(|opened| opened.at_ms);
-        let at_ms = since_ms.unwrap_or_else(menzil_base::clock::system_ms);
+        let ticket_ms = self.link.resumption().map(|one| one.connected_at_ms);
+        let at_ms = (since_ms.or(ticket_ms)).unwrap_or_else(menzil_base::clock::system_ms);
         let opened = Arc::new(ConnectionInfo {
             at_ms,
             local,

@@ -1,6 +1,6 @@
 //! The decisions of the handshake: the login and the virtual host.
 
-use menzil_amqp::{AuthError, Negotiated, OpenError};
+use menzil_amqp::{Action, AuthError, Negotiated, OpenError};
 use menzil_base::log;
 use menzil_base::login::LoginRefused;
 use menzil_model::Name;
@@ -31,6 +31,7 @@ impl Connection {
             verdict => {
                 let verdict = verdict.map_err(auth_error);
                 (self.inbound).authenticated(now_ms, verdict, &mut self.actions);
+                self.send_ticket();
             }
         }
     }
@@ -64,8 +65,25 @@ impl Connection {
         } else {
             (self.inbound).opened(self.state.now_ms(), verdict, &mut self.actions);
         }
+        if verdict.is_ok() && self.state.is_resumable() {
+            self.register().await;
+        }
         self.execute_actions();
         self.review();
+    }
+
+    /// Holds back `connection.open-ok` until the client's record is committed, so that any next
+    /// leader can resume a client that has received it.
+    async fn register(&mut self) {
+        self.send_ticket();
+        let reply = (self.actions).pop_if(|last| matches!(last, Action::Send(_)));
+        self.execute_actions();
+        let ConnectionState { node, link, .. } = &self.state;
+        if let Some(shard) = link.shard() {
+            // If the leadership ends instead, the review that follows closes the connection.
+            let _ = node.until_stopped(node.log.sync(&shard.marks)).await;
+        }
+        self.actions.extend(reply);
     }
 
     fn refuse_for_now(&mut self, text: &str) {
@@ -82,7 +100,7 @@ fn auth_error(refused: LoginRefused) -> AuthError {
     }
 }
 
-fn handshake(negotiated: Negotiated) -> Handshake {
+pub(super) fn handshake(negotiated: Negotiated) -> Handshake {
     Handshake {
         protocol: "AMQP 0-9-1",
         timeout_seconds: negotiated.heartbeat_seconds,

@@ -1,0 +1,292 @@
+//! What a leader tells the entry node of a resumable client, beside the client's output (ADR 0037).
+//!
+//! Invariants: the ticket precedes the output that was produced after it, progress precedes the
+//! output that the same commit releases, and a deposed leader sends such a client nothing more.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use menzil_base::clock::system_ms;
+use menzil_base::trunk::{Corked, Substream};
+use menzil_core::resume::{ChannelProgress, ClientId, Progress};
+use parking_lot::Mutex;
+
+use super::ConnectionHandle;
+use crate::driver::Node;
+use crate::driver::outbound::Outbound;
+use crate::driver::shard_driver::ShardDriver;
+use crate::tunnel_message::TunnelMessage;
+
+/// The leader's state for a client that its entry node can resume.
+pub struct Resumption {
+    pub client: ClientId,
+    /// When the first leader accepted the client, in milliseconds since 1970.
+    pub connected_at_ms: u64,
+    reports: Mutex<Reports>,
+}
+
+#[derive(Default)]
+struct Reports {
+    stage: Stage,
+    /// A ticket that is not sent yet.
+    ticket: Option<Vec<u8>>,
+    /// Each with the index that it waits for. The input that a relay keeps limits their number.
+    progress: VecDeque<(u64, Progress)>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Stage {
+    /// The client has no record, and gets no ticket.
+    #[default]
+    Unregistered,
+    Registered,
+    /// The connection's task takes part in a move, and ends the substream itself.
+    Moving,
+    /// The connection left the shard while this node led.
+    Left,
+}
+
+impl Resumption {
+    pub fn new(client: ClientId) -> Self {
+        Self {
+            client,
+            connected_at_ms: system_ms(),
+            reports: Mutex::default(),
+        }
+    }
+
+    /// For a client whose record the previous leader wrote.
+    pub fn continued(client: ClientId, connected_at_ms: u64) -> Self {
+        let reports = Reports {
+            stage: Stage::Registered,
+            ..Reports::default()
+        };
+        Self {
+            client,
+            connected_at_ms,
+            reports: Mutex::new(reports),
+        }
+    }
+
+    /// The next flush sends it, once the client has a record.
+    pub fn set_ticket(&self, ticket: Vec<u8>) {
+        self.reports.lock().ticket = Some(ticket);
+    }
+
+    /// Whether the client has or had a record.
+    pub fn is_registered(&self) -> bool {
+        self.reports.lock().stage != Stage::Unregistered
+    }
+
+    /// While this is set, the end of the leadership does not reset the substream.
+    pub fn set_moving(&self, is_moving: bool) {
+        if is_moving {
+            self.change_stage(Stage::Registered, Stage::Moving);
+        } else {
+            self.change_stage(Stage::Moving, Stage::Registered);
+        }
+    }
+
+    pub(in crate::driver) fn has_ticket(&self) -> bool {
+        self.reports.lock().ticket.is_some()
+    }
+
+    pub(in crate::driver) fn set_registered(&self) {
+        self.change_stage(Stage::Unregistered, Stage::Registered);
+    }
+
+    pub(in crate::driver) fn set_left(&self) {
+        self.change_stage(Stage::Registered, Stage::Left);
+        self.change_stage(Stage::Moving, Stage::Left);
+    }
+
+    fn change_stage(&self, from: Stage, to: Stage) {
+        let mut reports = self.reports.lock();
+        if reports.stage == from {
+            reports.stage = to;
+        }
+    }
+}
+
+impl Reports {
+    /// The next message that may be sent when `committed` is the commit index.
+    fn take_due(&mut self, term: u64, committed: u64) -> Option<TunnelMessage> {
+        if self.stage != Stage::Unregistered
+            && let Some(ticket) = self.ticket.take()
+        {
+            return Some(TunnelMessage::Ticket { term, ticket });
+        }
+        let is_due = |(index, _): &&(u64, Progress)| *index <= committed;
+        loop {
+            self.progress.front().filter(is_due)?;
+            let (_, progress) = self.progress.pop_front()?;
+            let next = self.progress.front().filter(is_due);
+            if !next.is_some_and(|(_, next)| supersedes(next, &progress)) {
+                return Some(TunnelMessage::Progress(progress));
+            }
+        }
+    }
+}
+
+/// Whether `later` says all that `earlier` does. One commit often covers many small batches.
+fn supersedes(later: &Progress, earlier: &Progress) -> bool {
+    let key = |one: &ChannelProgress| (one.channel, one.opening);
+    earlier.channels.iter().all(|one| one.outcomes.is_empty())
+        && (earlier.channels.iter().map(key)).eq(later.channels.iter().map(key))
+}
+
+impl ConnectionHandle {
+    /// `Some` if the client's entry node can resume it.
+    #[inline]
+    pub fn resumption(&self) -> Option<&Resumption> {
+        self.tunnel_origin.as_ref()?.resumption.as_ref()
+    }
+
+    pub fn has_move_request(&self) -> bool {
+        (self.notices.lock().as_ref()).is_some_and(|notices| notices.move_request.is_some())
+    }
+
+    /// Encodes all committed output without writing it, even if another thread is writing.
+    pub fn release_committed(self: &Arc<Self>, node: &Node) {
+        let Some(shard) = self.shard() else {
+            return;
+        };
+        let mut outbound = self.outbound.lock();
+        match self.resumption() {
+            Some(resumption) => {
+                drop(self.release_resumable(node, shard, resumption, &mut outbound))
+            }
+            None => self.release(shard, &mut outbound),
+        }
+    }
+
+    /// The connection continues on another leader, so its end on this node is not reported.
+    pub fn hand_on(&self) {
+        *self.opened.lock() = None;
+        self.flow.publisher.store(false, Ordering::Relaxed);
+        self.flow.is_blocked.store(false, Ordering::Relaxed);
+    }
+
+    /// Has the progress sent once `index` is committed.
+    pub(in crate::driver) fn queue_progress(&self, index: u64, progress: Progress) {
+        let Some(resumption) = self.resumption() else {
+            return;
+        };
+        (resumption.reports.lock().progress).push_back((index, progress));
+        // The connection's own batches have marked it, so its task is seldom woken.
+        if !self.needs_flush.load(Ordering::Acquire) {
+            self.wake.notify_one();
+        }
+    }
+
+    /// As [`ConnectionHandle::release`], and sends the control messages that are due. They leave with
+    /// the output that is written while the result is held.
+    pub(super) fn release_resumable<'a>(
+        self: &'a Arc<Self>,
+        node: &Node,
+        shard: &ShardDriver,
+        resumption: &Resumption,
+        outbound: &mut Outbound,
+    ) -> Option<Corked<'a>> {
+        let (substream, leadership) = self.substream().zip(shard.marks.leadership())?;
+        let (mut reports, mut corked) = (resumption.reports.lock(), None);
+        let mut release = || {
+            let committed = leadership.committed();
+            while let Some(message) = reports.take_due(leadership.term, committed) {
+                corked.get_or_insert_with(|| substream.cork());
+                substream.send_control(&message.encode());
+            }
+            outbound.committed(committed);
+            outbound.flush();
+            outbound.awaited_index().is_some() || !reports.progress.is_empty()
+        };
+        let mut waits = release();
+        if waits && !self.awaits_commit.swap(true, Ordering::AcqRel) {
+            shard.waiting.lock().push(Arc::clone(self));
+            waits = release();
+        }
+        // This is checked with the outbound locked, so no close that the end of the leadership has
+        // caused can pass.
+        let is_deposed = match reports.stage {
+            Stage::Unregistered | Stage::Moving => false,
+            Stage::Registered => leadership.is_over(),
+            Stage::Left => waits && leadership.has_ended(),
+        };
+        if is_deposed {
+            self.leave_to_successor(node, shard, substream);
+        }
+        corked
+    }
+
+    /// Resets the substream, unless the virtual host was deleted and so has no next leader.
+    #[cold]
+    fn leave_to_successor(&self, node: &Node, shard: &ShardDriver, substream: &Substream) {
+        let group = (node.cluster.as_ref()).and_then(|one| one.group_of(shard.name.as_bytes()));
+        if group != shard.marks.leadership().map(|one| one.group) {
+            return;
+        }
+        substream.reset();
+        self.hand_on();
+        if !self.broken.swap(true, Ordering::AcqRel) {
+            self.wake.notify_one();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use menzil_core::resume::Outcome;
+
+    use super::*;
+
+    fn progress(channel: u16, publishes: u64, is_nacked: bool) -> Progress {
+        let nack = Outcome {
+            first: publishes,
+            last: publishes,
+            code: Outcome::NACKED,
+        };
+        let channels = vec![ChannelProgress {
+            channel,
+            opening: channel.into(),
+            publishes,
+            outcomes: is_nacked.then_some(nack).into_iter().collect(),
+            ..ChannelProgress::default()
+        }];
+        Progress { channels }
+    }
+
+    fn due(reports: &mut Reports, committed: u64) -> Vec<TunnelMessage> {
+        std::iter::from_fn(|| reports.take_due(3, committed)).collect()
+    }
+
+    #[test]
+    fn a_ticket_waits_for_the_record() {
+        let resumption = Resumption::new(ClientId { node: 1, number: 2 });
+        resumption.set_ticket(vec![7]);
+        assert_eq!(due(&mut resumption.reports.lock(), u64::MAX), []);
+        resumption.set_registered();
+        let (term, ticket) = (3, vec![7]);
+        let sent = due(&mut resumption.reports.lock(), 0);
+        assert_eq!(sent, [TunnelMessage::Ticket { term, ticket }]);
+    }
+
+    #[test]
+    fn progress_waits_for_its_commit_and_is_skipped_only_if_nothing_is_lost() {
+        let all = [
+            (10, progress(1, 1, false)),
+            (11, progress(1, 2, true)),
+            (12, progress(1, 3, false)),
+            (13, progress(2, 1, false)),
+            (20, progress(2, 2, false)),
+        ];
+        let mut reports = Reports {
+            progress: all.iter().cloned().collect(),
+            ..Reports::default()
+        };
+        let message = |at: usize| TunnelMessage::Progress(all[at].1.clone());
+        assert_eq!(due(&mut reports, 9), []);
+        assert_eq!(due(&mut reports, 19), [1, 2, 3].map(message));
+        assert_eq!(due(&mut reports, 20), [message(4)]);
+    }
+}

@@ -1,0 +1,88 @@
+//! Shard operations for the records of resumable clients (ADR 0037).
+
+use std::sync::Arc;
+
+use menzil_core::resume::{ClientId, ClientState};
+use menzil_core::{Command, SessionRequest};
+use menzil_model::{ConnectionId, Name};
+
+use super::{Batch, FlushList, ShardDriver};
+use crate::driver::Node;
+use crate::driver::link::ConnectionHandle;
+
+/// The number of clients that are abandoned each time the shard is locked.
+const CLIENTS_PER_BATCH: usize = 16;
+
+impl ShardDriver {
+    /// See [`menzil_core::Shard::abandon_client`].
+    pub fn abandon_clients(&self, node: &Node, clients: &[ClientId]) {
+        for some in clients.chunks(CLIENTS_PER_BATCH) {
+            self.with_batch(node, |batch, touched| {
+                let (shard, mut outlet, log) = batch.parts(touched);
+                for client in some {
+                    shard.abandon_client(outlet.now_ms, *client, log, &mut outlet);
+                }
+            });
+        }
+    }
+
+    /// Closes a connection that was imported from a handoff and gets no task, as if it was lost.
+    pub fn close_imported(&self, node: &Node, connection: ConnectionId) {
+        self.with_batch(node, |batch, touched| {
+            batch.interrupt(connection);
+            let command = if batch.shard().session_of_connection(connection).is_some() {
+                let request = SessionRequest::Leave {
+                    with_will: true,
+                    expiry: None,
+                };
+                Command::Session {
+                    connection,
+                    request,
+                }
+            } else {
+                Command::ConnectionClosed { connection }
+            };
+            batch.execute(command, touched);
+        });
+    }
+}
+
+impl Batch<'_> {
+    /// Writes the record of a connection that this batch has opened, if it has a ticket.
+    pub fn register_client(&mut self, link: &ConnectionHandle) {
+        let Some(resumption) = link.resumption().filter(|one| one.has_ticket()) else {
+            return;
+        };
+        let mut touched = FlushList::new();
+        let (shard, _outlet, log) = self.parts(&mut touched);
+        if (shard.register_client(link.id, resumption.client, log)).is_some() {
+            resumption.set_registered();
+        }
+    }
+
+    /// Adds an AMQP 0-9-1 connection with [`menzil_core::Shard::resume_client`].
+    pub fn resume_client(
+        &mut self,
+        link: &Arc<ConnectionHandle>,
+        login: (Name, bool),
+        state: &ClientState,
+        touched: &mut FlushList,
+    ) -> Result<(), &'static str> {
+        let resumption = link.resumption().ok_or("the connection has no record")?;
+        self.add_connection(link);
+        let (shard, mut outlet, log) = self.parts(touched);
+        let ids = (link.id, resumption.client);
+        shard.resume_client(outlet.now_ms, ids, login, state, log, &mut outlet)
+    }
+
+    /// Gives each connection the progress that this batch has made.
+    pub(super) fn queue_progress(&mut self) {
+        for (connection, index, progress) in self.state.shard.take_progress() {
+            let left = self.removed_connection.as_ref();
+            let left = left.filter(|link| link.id == connection);
+            if let Some(link) = left.or_else(|| self.state.connections.get(&connection)) {
+                link.queue_progress(index, progress);
+            }
+        }
+    }
+}

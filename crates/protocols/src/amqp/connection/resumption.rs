@@ -1,0 +1,124 @@
+//! Suspends an AMQP 0-9-1 connection for a move, and restores it on the next leader (ADR 0037).
+
+use std::sync::Arc;
+
+use menzil_amqp::{AmqpRelay, SuspendedSession};
+use menzil_base::config::Protocol;
+use menzil_core::resume::{ClientState, Relay};
+use menzil_model::wire::Reader;
+use menzil_node::driver::outbound::Outbound;
+use menzil_node::moves::Exported;
+
+use super::handshake::handshake;
+use super::{Connection, Listener};
+use crate::connection::{Arrival, Negotiation, Origin, Permissions, Restored, Suspended};
+
+const UNREADABLE: &str = "the new leader cannot read the state of the connection; reconnect";
+
+/// What the shard needs to create the connection after a crash.
+pub(super) struct Rejoining {
+    state: ClientState,
+    cancel_notify: bool,
+}
+
+impl Connection {
+    /// See [`crate::Service::restore`].
+    pub(crate) fn restore(listener: Arc<Listener>, arrival: Arrival) -> Result<(), String> {
+        let (session, rejoining) = decode(&arrival).ok_or(UNREADABLE)?;
+        let now_ms = arrival.node.clock.now_ms();
+        let inbound = session.inbound(Arc::clone(&listener.config), arrival.id, now_ms);
+        let outbound = Outbound::Amqp(Box::new(session.outbound(now_ms)));
+        let listing = handshake(inbound.negotiated());
+        let (mut state, start) = arrival.into_state(Protocol::Amqp, outbound, listing);
+        if let Some(slot) = &mut state.slot {
+            (session.open_channels()).for_each(|channel| slot.resume_channel(channel));
+        }
+        start.spawn(Self {
+            state,
+            listener,
+            inbound,
+            user: session.user().clone(),
+            permissions: Permissions::default(),
+            actions: Vec::new(),
+            auth_request: None,
+            rejoining,
+            is_closing: false,
+            blocked_sent: session.is_blocked(),
+        });
+        Ok(())
+    }
+
+    pub(super) fn describe_handshake(&self) -> Option<Negotiation> {
+        Some(Negotiation {
+            parameters: SuspendedSession::without_channels(&self.inbound)?.encode(),
+            listener: self.listener.name.clone(),
+            address: self.state.link.peer.ip(),
+        })
+    }
+
+    /// Call it after each login, before its reply is sent.
+    pub(super) fn send_ticket(&self) {
+        if self.state.is_resumable()
+            && let Some(negotiation) = self.describe_handshake()
+        {
+            self.state.send_ticket(&negotiation);
+        }
+    }
+
+    pub(super) fn suspend_session(&mut self, exported: &Exported) -> Option<Suspended> {
+        if !self.actions.is_empty() {
+            return None;
+        }
+        let mut outbound = self.state.link.outbound();
+        let (session, input) = SuspendedSession::capture(&self.inbound, outbound.amqp()?)?;
+        drop(outbound);
+        let (config, now_ms) = (&self.listener.config, self.state.now_ms());
+        let relay = exported.channels.as_ref().map(|channels| {
+            Box::new(AmqpRelay::after_move(config, &session, channels, now_ms)) as Box<dyn Relay>
+        });
+        // The connection stays open, so the shard gets no command.
+        let _ = self.inbound.disconnected();
+        Some(Suspended {
+            state: session.encode(),
+            input,
+            relay,
+        })
+    }
+
+    fn rejoin_shard(&mut self) -> Result<(), &'static str> {
+        let state = &mut self.state;
+        let (rejoining, shard) =
+            (self.rejoining.take().zip(state.link.shard())).ok_or(UNREADABLE)?;
+        let login = (self.user.clone(), rejoining.cancel_notify);
+        let mut batch = shard.batch(&state.node);
+        let resumed = batch.resume_client(&state.link, login, &rejoining.state, &mut state.touched);
+        drop(batch);
+        state.node.flush(&mut state.touched);
+        resumed
+    }
+}
+
+impl Restored for Connection {
+    fn rejoin(&mut self) -> impl Future<Output = Result<(), String>> + Send {
+        std::future::ready(self.rejoin_shard().map_err(str::to_owned))
+    }
+}
+
+/// `None` also unless the session is that of the verified user and virtual host.
+fn decode(arrival: &Arrival) -> Option<(SuspendedSession, Option<Box<Rejoining>>)> {
+    let (session, rejoining) = match &arrival.origin {
+        Origin::Move(state) => (SuspendedSession::decode(state)?, None),
+        Origin::Crash(state) => {
+            let mut session = SuspendedSession::decode(&arrival.parameters)?;
+            let state = ClientState::decode(&mut Reader::new(state))?;
+            session.add_channels(&state);
+            let rejoining = Rejoining {
+                state,
+                cancel_notify: session.cancel_notify(),
+            };
+            (session, Some(Box::new(rejoining)))
+        }
+    };
+    let is_own = *session.user() == arrival.identity.name && session.vhost() == arrival.vhost();
+    is_own.then_some((session, rejoining))
+}

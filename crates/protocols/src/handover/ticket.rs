@@ -1,0 +1,146 @@
+//! What the next leader needs to continue a connection, apart from its state in the shard (ADR 0037).
+//!
+//! ```text
+//! ticket   version | client | connection time | is MQTT | handover | address | voucher | parameters
+//! moved    version | ticket | protocol state | input | is closed | the operator's reason
+//! ```
+//! Bytes after the known fields are ignored, for later versions. Invariant: a ticket has no password
+//! or token, because the entry node keeps it for as long as the connection lasts.
+
+use std::net::IpAddr;
+
+use menzil_core::resume::{ClientId, put_numbers, read_numbers};
+use menzil_model::wire::{Reader, Writer as _};
+
+use super::{Handover, text};
+
+const VERSION: u8 = 1;
+
+/// A larger ticket is not issued. Only a token with thousands of scopes needs one.
+pub(crate) const TICKET_BYTES_MAX: usize = 512 << 10;
+
+/// A connection's origin, login and handshake.
+pub(crate) struct Ticket {
+    pub(crate) client: ClientId,
+    /// In milliseconds since 1970.
+    pub(crate) connected_at_ms: u64,
+    pub(crate) is_mqtt: bool,
+    /// Without input.
+    pub(crate) handover: Handover,
+    /// The client's address for access checks.
+    pub(crate) address: IpAddr,
+    /// See [`menzil_node::voucher`].
+    pub(crate) voucher: Vec<u8>,
+    /// In the protocol's own format.
+    pub(crate) parameters: Vec<u8>,
+}
+
+/// A connection in the handoff of a move.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct MovedConnection {
+    pub(crate) ticket: Vec<u8>,
+    /// In the protocol's own format.
+    pub(crate) state: Vec<u8>,
+    /// What the old leader has received through a tunnel, and not executed.
+    pub(crate) input: Vec<u8>,
+    /// The reason, if an operator has asked to close the connection during the move.
+    pub(crate) closing: Option<String>,
+}
+
+impl Ticket {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut out = vec![VERSION];
+        put_numbers([self.client.node, self.client.number], &mut out);
+        put_numbers([self.connected_at_ms, self.is_mqtt.into()], &mut out);
+        out.put_long_string(&self.handover.encode());
+        out.put_long_string(self.address.to_string().as_bytes());
+        out.put_long_string(&self.voucher);
+        out.put_long_string(&self.parameters);
+        out
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let reader = &mut Reader::new(bytes.strip_prefix(&[VERSION])?);
+        let [node, number, connected_at_ms, is_mqtt] = read_numbers(reader)?;
+        Some(Self {
+            client: ClientId { node, number },
+            connected_at_ms,
+            is_mqtt: is_mqtt != 0,
+            handover: Handover::decode(node, reader.long_string().ok()?)?,
+            address: text(reader)?.parse().ok()?,
+            voucher: string(reader)?,
+            parameters: string(reader)?,
+        })
+    }
+}
+
+impl MovedConnection {
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut out = vec![VERSION];
+        for part in [&self.ticket, &self.state, &self.input] {
+            out.put_long_string(part);
+        }
+        out.put_u8(self.closing.is_some().into());
+        out.put_long_string(self.closing.as_deref().unwrap_or_default().as_bytes());
+        out
+    }
+
+    pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
+        let reader = &mut Reader::new(bytes.strip_prefix(&[VERSION])?);
+        Some(Self {
+            ticket: string(reader)?,
+            state: string(reader)?,
+            input: string(reader)?,
+            closing: (reader.u8().ok()? != 0).then_some(text(reader)?),
+        })
+    }
+}
+
+fn string(reader: &mut Reader<'_>) -> Option<Vec<u8>> {
+    Some(reader.long_string().ok()?.to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use menzil_node::driver::link::TunnelOrigin;
+
+    use super::*;
+
+    #[test]
+    fn a_moved_connection_and_its_ticket_are_read_only_when_whole_and_of_this_version() {
+        let ticket = Ticket {
+            client: ClientId { node: 2, number: 9 },
+            connected_at_ms: 1_700_000_000_000,
+            is_mqtt: true,
+            handover: Handover {
+                vhost: "/".into(),
+                listener: "mqtt".to_owned(),
+                peer: "[::1]:40000".parse().unwrap(),
+                entry: TunnelOrigin::new(2, "127.0.0.1:1883".parse().unwrap(), None),
+                input: Vec::new(),
+            },
+            address: "0.0.0.0".parse().unwrap(),
+            voucher: vec![1, 2],
+            parameters: vec![3],
+        };
+        let moved = MovedConnection {
+            ticket: ticket.encode(),
+            state: vec![4],
+            input: vec![5, 6],
+            closing: Some(String::new()),
+        };
+        let bytes = moved.encode();
+        assert_eq!(MovedConnection::decode(&bytes).as_ref(), Some(&moved));
+        let read = Ticket::decode(&moved.ticket).unwrap();
+        assert_eq!(
+            (read.encode(), read.handover.entry.node),
+            (ticket.encode(), 2)
+        );
+
+        assert!((0..bytes.len()).all(|end| MovedConnection::decode(&bytes[..end]).is_none()));
+        assert!((0..moved.ticket.len()).all(|end| Ticket::decode(&moved.ticket[..end]).is_none()));
+        let later = |bytes: &[u8]| [&[VERSION + 1], &bytes[1..]].concat();
+        assert!(MovedConnection::decode(&later(&bytes)).is_none());
+        assert!(Ticket::decode(&later(&moved.ticket)).is_none());
+    }
+}

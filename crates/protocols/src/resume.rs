@@ -1,0 +1,232 @@
+//! A new leader takes over the clients of the previous one (ADR 0037).
+//!
+//! ```text
+//! moved client     Offer                          ─► verify ─► Service::restore
+//! pending record   Offer with progress ─► Resume  ─► verify ─► Service::restore
+//! ```
+//! Invariant: each client either gets a connection or is removed from the shard, within a bounded
+//! time. Only the node that its record names is asked for it.
+
+mod former_leaders;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use menzil_base::config::Protocol;
+use menzil_base::trunk::Substream;
+use menzil_core::resume::{ClientId, Progress};
+use menzil_model::ConnectionId;
+use menzil_node::cluster::{Cluster, Unavailable};
+use menzil_node::driver::Node;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::moves::{MovedClient, Promotion, on_promotion};
+use menzil_node::tunnel_message::TunnelMessage;
+use menzil_node::voucher;
+use tokio::time::timeout;
+
+use self::former_leaders::FormerLeaders;
+use crate::connection::{Arrival, Offered, Origin, Start, StartBarrier};
+use crate::handover::{MovedConnection, Ticket};
+use crate::service::Services;
+
+/// How long an entry node may be unreachable before its clients are abandoned.
+const NODE_PATIENCE: Duration = Duration::from_secs(2);
+/// How long a reachable entry node may take to answer an offer.
+const ANSWER_PATIENCE: Duration = Duration::from_secs(10);
+/// How long a move waits for the trunks of a node that has just become reachable.
+const TRUNK_PATIENCE: Duration = Duration::from_millis(500);
+
+const UNREADABLE: &str = "the new leader cannot verify the connection; reconnect";
+
+/// One promotion.
+struct Succession {
+    node: Arc<Node>,
+    services: Arc<Services>,
+    shard: Arc<ShardDriver>,
+    term: u64,
+}
+
+/// Takes over the clients of each virtual host that this node leads, now or later.
+pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster, services: Arc<Services>) {
+    let former_leaders = FormerLeaders::watch(cluster);
+    on_promotion(node, move |node, promotion| {
+        let Promotion {
+            shard,
+            term,
+            moved,
+            pending,
+        } = promotion;
+        let Some(cluster) = &node.cluster else { return };
+        let lost_leader = former_leaders.take_lost(cluster, &shard);
+        let succession = Arc::new(Succession {
+            node: Arc::clone(node),
+            services: Arc::clone(&services),
+            shard,
+            term,
+        });
+        succession.take_pending(pending, lost_leader);
+        succession.take_moved(cluster, moved);
+    });
+}
+
+impl Succession {
+    /// The clients of the lost leader go at once: they may already be reconnecting, and would find
+    /// their exclusive queues locked.
+    fn take_pending(
+        self: &Arc<Self>,
+        pending: Vec<(ClientId, Progress)>,
+        lost_leader: Option<u64>,
+    ) {
+        let (barrier, mut lost) = (StartBarrier::new(), Vec::new());
+        for (client, progress) in pending {
+            if Some(client.node) == lost_leader {
+                lost.push(client);
+                continue;
+            }
+            let (succession, barrier) = (Arc::clone(self), barrier.clone());
+            tokio::spawn(async move {
+                if (succession.resume(client, progress, barrier).await).is_none() {
+                    (succession.shard).abandon_clients(&succession.node, &[client]);
+                }
+            });
+        }
+        self.shard.abandon_clients(&self.node, &lost);
+    }
+
+    /// `None` if the client's entry node does not ask to resume it.
+    async fn resume(
+        &self,
+        client: ClientId,
+        progress: Progress,
+        mut barrier: StartBarrier,
+    ) -> Option<()> {
+        let cluster = self.node.cluster.as_ref()?;
+        let is_alive = || {
+            let is_alive = cluster.view().alive.contains(&client.node);
+            is_alive.then_some(()).ok_or(Unavailable::CatchingUp)
+        };
+        if is_alive().is_err() {
+            barrier.arrive();
+            cluster.wait_for(NODE_PATIENCE, is_alive).await.ok()?;
+        }
+        let substream = cluster.trunks.open(client.node).await.ok()?;
+        let offered = self.offer(client, Some(progress), substream);
+        let answer = timeout(ANSWER_PATIENCE, offered.substream.control()).await;
+        let TunnelMessage::Resume { ticket, state } = TunnelMessage::decode(&answer.ok()??)? else {
+            return None;
+        };
+        let start = Start {
+            offered: offered.clone(),
+            barrier,
+            ticket: Some(ticket.clone()),
+            input: Vec::new(),
+            closing: None,
+        };
+        let id = ConnectionId(
+            self.node
+                .connections_accepted
+                .fetch_add(1, Ordering::Relaxed)
+                + 1,
+        );
+        if let Err(why) = self.restore(id, &ticket, Origin::Crash(state), start) {
+            offered.refuse(&self.node, &why);
+        }
+        Some(())
+    }
+
+    /// Moved connections do not wait for pending ones, whose entry nodes may be slow to answer.
+    fn take_moved(&self, cluster: &Cluster, moved: Vec<MovedClient>) {
+        let nodes: BTreeSet<u64> = moved.iter().map(|one| one.client.node).collect();
+        for node in nodes {
+            await_trunk(cluster, node);
+        }
+        let barrier = StartBarrier::new();
+        for one in moved {
+            let Some(substream) = cluster.trunks.try_open(one.client.node) else {
+                self.shard.close_imported(&self.node, one.connection);
+                continue;
+            };
+            let offered = self.offer(one.client, None, substream);
+            if let Err(why) = self.restore_moved(&one, offered.clone(), barrier.clone()) {
+                self.shard.close_imported(&self.node, one.connection);
+                offered.refuse(&self.node, &why);
+            }
+        }
+    }
+
+    fn restore_moved(
+        &self,
+        client: &MovedClient,
+        offered: Offered,
+        barrier: StartBarrier,
+    ) -> Result<(), String> {
+        let moved = MovedConnection::decode(&client.state).ok_or(UNREADABLE)?;
+        let start = Start {
+            offered,
+            barrier,
+            ticket: None,
+            input: moved.input,
+            closing: moved.closing,
+        };
+        let origin = Origin::Move(moved.state);
+        self.restore(client.connection, &moved.ticket, origin, start)
+    }
+
+    fn offer(&self, client: ClientId, progress: Option<Progress>, substream: Substream) -> Offered {
+        let offer = TunnelMessage::Offer {
+            client,
+            term: self.term,
+            progress,
+        };
+        substream.send_control(&offer.encode());
+        Offered {
+            shard: Arc::clone(&self.shard),
+            client,
+            substream,
+        }
+    }
+
+    /// Verifies the ticket, and has its listener create the connection. An error is the reason for
+    /// the client.
+    fn restore(
+        &self,
+        id: ConnectionId,
+        ticket: &[u8],
+        origin: Origin,
+        start: Start,
+    ) -> Result<(), String> {
+        let is_own = |ticket: &Ticket| {
+            ticket.client == start.offered.client && ticket.handover.vhost == self.shard.name
+        };
+        let ticket = Ticket::decode(ticket).filter(is_own).ok_or(UNREADABLE)?;
+        let listener = &ticket.handover.listener;
+        let (_, service) = (self.services.iter().find(|(name, _)| name == listener))
+            .ok_or_else(|| format!("the new leader has no listener named {listener}"))?;
+        let protocol = if ticket.is_mqtt {
+            Protocol::Mqtt
+        } else {
+            Protocol::Amqp
+        };
+        Arc::clone(service).restore(Arrival {
+            node: Arc::clone(&self.node),
+            id,
+            identity: voucher::redeem(&self.node, &ticket.voucher, ticket.address, protocol)?,
+            address: ticket.address,
+            parameters: ticket.parameters,
+            origin,
+            handover: ticket.handover,
+            connected_at_ms: ticket.connected_at_ms,
+            start,
+        })
+    }
+}
+
+/// Blocks the thread, but only if the node is reachable and has no trunk yet.
+fn await_trunk(cluster: &Cluster, node: u64) {
+    if cluster.view().alive.contains(&node) && cluster.trunks.try_open(node).is_none() {
+        let trunks = Arc::clone(&cluster.trunks);
+        cluster.block_on(async move { timeout(TRUNK_PATIENCE, trunks.open(node)).await.is_ok() });
+    }
+}
