@@ -55,6 +55,14 @@ impl Requests {
         position.map_or(0, |at| at + 1)
     }
 
+    /// A close drops a `basic.get` that still waits for its message, without counting it. The count
+    /// then no longer tells which of the later requests were executed.
+    pub(super) fn may_have_skipped_a_get(&self) -> bool {
+        let mut executed = self.iter().take(self.executed_count());
+        self.executed < self.completed + self.log.count()
+            && executed.any(|(_, request)| matches!(request, Method::BasicGet(_)))
+    }
+
     pub(super) fn complete_first(&mut self) {
         self.log.remove_first(1);
         self.completed += 1;

@@ -213,7 +213,9 @@ impl Channel {
     fn check_kept_input(&self) -> Result<(), &'static str> {
         let count = self.requests.executed_count();
         let mut executed = self.requests.iter().take(count).zip(1..);
-        if !executed.all(|((_, request), position)| is_repeatable(&request, position == count)) {
+        if !executed.all(|((_, request), position)| is_repeatable(&request, position == count))
+            || self.close_order.is_some() && self.requests.may_have_skipped_a_get()
+        {
             return Err("the reply to an executed request was lost");
         }
         if let Some(open) = &self.transaction {

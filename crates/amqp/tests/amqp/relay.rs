@@ -164,6 +164,17 @@ fn executed_requests_are_answered_or_repeated_or_close_the_channel() {
 }
 
 #[test]
+fn a_commit_behind_a_get_that_a_close_may_have_dropped_is_not_sent_again() {
+    let mut entry = Entry::transactional();
+    entry.ask(get(false));
+    entry.client(&[messages(1..=1), method(1, &COMMIT), channel_close(1)].concat());
+    let resumed = entry.crash(counts(1, 2));
+    assert!(resumed.answers[0].starts_with("channel.close 406"));
+    assert_eq!(resumed.answers[1], "channel.close-ok");
+    assert!(resumed.resent.is_empty());
+}
+
+#[test]
 fn progress_belongs_to_one_opening() {
     let pipeline = || {
         let mut entry = Entry::open();
