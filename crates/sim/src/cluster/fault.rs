@@ -76,8 +76,9 @@ const RESUMPTION_WEIGHTS: [(Fault, u64); 14] = [
 
 impl Fault {
     /// A run with a planted bug has only the faults that expose it, so that it can be short.
-    fn any(bug: Option<Bug>, resumes: bool, prng: &mut Prng) -> Self {
+    fn any(bug: Option<Bug>, (resumes, has_relay_bug): (bool, bool), prng: &mut Prng) -> Self {
         match bug {
+            None if has_relay_bug => Self::Kill,
             None if resumes => {
                 RESUMPTION_WEIGHTS[prng.weighted(&RESUMPTION_WEIGHTS.map(|one| one.1))].0
             }
@@ -107,10 +108,12 @@ impl World {
             (leaders.flat_map(|host| [host.id; 3]).chain(nodes.clone())).collect();
         let (prng, step) = (&mut self.env.prng, self.env.step);
         let (id, other) = (prng.pick(&likely), prng.pick(&nodes));
-        let until = step + prng.pick(&[5, 40, 150, 300]) + prng.below(50);
+        let resumes = self.env.scenario.resumes;
+        let steps = prng.pick(&[5, 40, 150, 300]) + prng.below(50);
+        let until = step + if resumes { steps / 2 } else { steps };
         let host = self.hosts.get_mut(&id).expect("it runs");
         let machine = self.machines.get_mut(&id).expect("it exists");
-        let kind = match Fault::any(self.env.bug, self.env.scenario.resumes, prng) {
+        let kind = match Fault::any(self.env.bug, (resumes, self.env.relay_bug.is_some()), prng) {
             Fault::Partition => self.partition(id, other, until),
             Fault::Isolation => self.isolate(id, until),
             Fault::UnreliableNetwork => {
@@ -165,8 +168,11 @@ impl World {
                 "clock changes"
             }
             Fault::Transfer => {
-                let is_begun = (host.engine.groups().into_iter())
-                    .filter(|group| host.engine.transfer(*group, other));
+                let others = if resumes { nodes } else { Vec::new() };
+                let is_begun = host.engine.groups().into_iter().filter(|group| {
+                    let mut candidates = [other].into_iter().chain(others.iter().copied());
+                    candidates.any(|to| host.engine.transfer(*group, to))
+                });
                 let count = is_begun.count() as u64;
                 self.env.report.note("leader transfers", count);
                 "requests for leader transfers"
@@ -292,8 +298,13 @@ impl World {
                 host.journal.counters().records_evacuated,
             );
         }
-        let longest = if self.env.scenario.resumes { 40 } else { 300 };
-        machine.starts_at = step + 1 + prng.pick(&[0, 20, 100, 300]).min(longest);
+        // A node that is elected as soon as it has started drops the records of all clients.
+        let delays: &[u64] = if self.env.scenario.resumes {
+            &[0, 30, 30, 40, 40, 40, 60, 60]
+        } else {
+            &[0, 20, 100, 300]
+        };
+        machine.starts_at = step + 1 + prng.pick(delays);
         machine.fails_after_checkpoint = false;
         if cuts_power {
             machine.disk.memory.crash(&mut |bound| prng.below(bound));

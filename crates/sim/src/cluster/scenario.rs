@@ -156,7 +156,8 @@ impl Scenario {
 
     pub(super) fn prepare_resumption(&mut self, prng: &mut Prng) {
         (self.resumes, self.has_damage) = (true, false);
-        self.fault_one_in = prng.pick(&[15, 30, 60]);
+        self.fault_one_in = prng.pick(&[20, 40, 80]);
+        self.checkpoint_one_in = prng.pick(&[30, 100, 300]);
     }
 
     fn any(seed: u64, prng: &mut Prng) -> Self {

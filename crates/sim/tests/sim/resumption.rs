@@ -30,7 +30,7 @@ fn connections_survive_moves_and_crashes() {
     let wanted = [
         "connections moved",
         "connections resumed",
-        "crashes with unread output",
+        "bytes of output lost",
         "bytes sent again",
         "redeliveries",
         "messages refused",

@@ -38,6 +38,9 @@ pub(super) struct Channel {
     pub(super) published: Vec<MessageNumber>,
     pub(super) acknowledged: Vec<MessageNumber>,
     last_tag: u64,
+    pub(super) prefetch: u16,
+    /// Deliveries up to this tag do not count against the prefetch count.
+    uncounted_tag: u64,
     pub(super) unsettled: VecDeque<(u64, MessageNumber)>,
     /// Every delivery that the client has settled.
     pub(super) settled: Vec<DeliveryId>,
@@ -69,6 +72,8 @@ impl Channel {
             published: Vec::new(),
             acknowledged: Vec::new(),
             last_tag: 0,
+            prefetch: 0,
+            uncounted_tag: 0,
             unsettled: VecDeque::new(),
             settled: Vec::new(),
             awaited: BTreeSet::new(),
@@ -104,6 +109,7 @@ impl Channel {
     /// The client has read all that came before a leader's crash.
     pub(super) fn note_crash(&mut self) {
         self.crashes += 1;
+        self.uncounted_tag = self.last_tag;
         self.awaited.clear();
     }
 
@@ -125,7 +131,10 @@ impl Channel {
             (Method::BasicReturn(_), Some(content)) => self.on_return(content.number, env),
             (Method::BasicAck(m), _) => self.on_confirm((m.delivery_tag, m.multiple), true, env),
             (Method::BasicNack(m), _) => self.on_confirm((m.delivery_tag, m.multiple), false, env),
-            (Method::BasicCancel(_), _) => Err("a consumer is cancelled".into()),
+            // An executed close may have deleted the queue of a consumer that is then rebuilt.
+            (Method::BasicCancel(_), _) => {
+                ensure(self.has_sent_close, || "a consumer is cancelled".into())
+            }
             (Method::ChannelClose(close), _) => {
                 self.check_reason(&String::from_utf8_lossy(close.reply_text), env)?;
                 (self.is_closed_by_broker, self.is_over) = (true, !self.has_sent_close);
@@ -145,11 +154,25 @@ impl Channel {
 
     fn on_reply(&mut self, reply: &Method<'_>, env: &mut Env) -> CheckResult {
         let id = reply.id();
+        // A close drops a `basic.get` that waits for its message.
+        while self.has_sent_close
+            && !matches!(reply, Method::BasicGetOk(_) | Method::BasicGetEmpty(_))
+            && (self.unanswered)
+                .pop_front_if(|one| one.id == BasicGet::ID)
+                .is_some()
+        {}
         let request = self.unanswered.pop_front();
         let request = request.ok_or_else(|| format!("{id} answers no request"))?;
         let step = 1 + u16::from(matches!(reply, Method::BasicGetEmpty(_)));
         let is_its_reply = (id.class, id.method) == (request.id.class, request.id.method + step);
         ensure(is_its_reply, || format!("{id} answers {}", request.id))?;
+        match reply {
+            Method::QueueDeclareOk(m) if request.needs_consumer && m.consumer_count == 0 => {
+                return Err("a consumer is lost".into());
+            }
+            Method::BasicCancelOk(_) => self.uncounted_tag = self.last_tag,
+            _ => {}
+        }
         // A full disk drops a publish without confirms.
         let is_certain = request.id == TxCommit::ID || !env.ledger.has_had_full_disk;
         for number in request.stores {
@@ -191,7 +214,14 @@ impl Channel {
             self.unsettled.push_back((tag, number));
         }
         self.reply_to.extend(content.reply_to);
-        Ok(())
+        let counted = self
+            .unsettled
+            .iter()
+            .filter(|one| one.0 > self.uncounted_tag);
+        let is_within = self.style == Style::Polls || counted.count() <= self.prefetch.into();
+        ensure(is_within, || {
+            format!("the prefetch count of {} is exceeded", self.prefetch)
+        })
     }
 
     fn on_return(&mut self, number: MessageNumber, env: &mut Env) -> CheckResult {

@@ -88,6 +88,9 @@ impl Connection {
         }
         self.pass_input(env);
         let (has_leader, is_waiting) = self.run_leader(hosts, env)?;
+        if !has_leader && !self.is_moved {
+            self.lose_some_output(env);
+        }
         self.pass_output(is_waiting, env);
         if self.application.is_closed {
             return Ok(false);
@@ -122,6 +125,18 @@ impl Connection {
         Ok((true, !is_serving || driver.leadership.is_over()))
     }
 
+    /// The end of what a lost leader has sent may never arrive.
+    fn lose_some_output(&mut self, env: &mut Env) {
+        let (output, progress) = (&mut self.served.output, &mut self.served.progress);
+        let (length, count) = (
+            env.prng.index(output.len() + 1),
+            env.prng.index(progress.len() + 1),
+        );
+        (env.report).note("bytes of output lost", (output.len() - length) as u64);
+        output.truncate(length);
+        progress.truncate(count);
+    }
+
     fn pass_input(&mut self, env: &mut Env) {
         let (now_ms, mut out) = (env.step * STEP_MS, RelayOutput::default());
         match &mut self.relay {
@@ -143,8 +158,8 @@ impl Connection {
             return self.send(out);
         };
         for until in [&mut self.output_held_until, &mut self.progress_held_until] {
-            if !env.is_recovering && env.prng.one_in(40) {
-                *until = env.step + env.prng.pick(&[3, 10, 50]);
+            if !env.is_recovering && env.prng.one_in(25) {
+                *until = env.step + env.prng.pick(&[3, 10, 30]);
             }
         }
         if env.step >= self.progress_held_until {
@@ -254,10 +269,6 @@ impl Connection {
         (self.served.resume, self.is_moved) = (Some(state), false);
         env.report.note("connections resumed", 1);
         (env.report).note("crashes during a resumption", old.resume.is_some().into());
-        (env.report).note(
-            "crashes with unread output",
-            (!old.output.is_empty()).into(),
-        );
         (env.report).note("bytes sent again", out.to_leader.len() as u64);
         self.application.unread.push_back(Received::Crash);
         self.send(out);

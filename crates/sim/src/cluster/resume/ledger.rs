@@ -33,7 +33,7 @@ pub(super) enum Route {
     Limited,
     /// No queue.
     Nowhere,
-    /// The publisher's exclusive queue or its direct reply-to address.
+    /// The publisher's own queue or its direct reply-to address.
     Echo,
 }
 

@@ -222,7 +222,8 @@ impl Host {
         let (group, term) = (driver.leadership.group, driver.leadership.term);
         let latest = env.ledger.terms.entry(group).or_default();
         *latest = term.max(*latest);
-        if self.has_had_leader.insert(group) {
+        let is_restarted = self.has_had_leader.insert(group);
+        if is_restarted {
             let latest = env.ledger.restart_terms.entry(group).or_default();
             *latest = term.max(*latest);
         }
@@ -244,7 +245,7 @@ impl Host {
         env.report.note("handoffs imported", 1);
         if let Some(Err(why)) = started {
             driver.moved.clear();
-            ensure(env.ledger.has_had_full_disk, || why)?;
+            ensure(is_restarted || env.ledger.has_had_full_disk, || why)?;
         }
         Ok(())
     }

@@ -4,8 +4,8 @@ use menzil_amqp::PROTOCOL_HEADER;
 use menzil_amqp::frame::{FRAME_BYTES_MIN, METHOD, write_frame};
 use menzil_amqp::method::MethodId;
 use menzil_amqp::methods::{
-    BasicConsume, BasicQos, ConnectionOpen, ConnectionStartOk, ConnectionTuneOk, Method, QueueBind,
-    QueueDeclare,
+    BasicConsume, BasicQos, ConnectionOpen, ConnectionStartOk, ConnectionTuneOk, ExchangeDeclare,
+    Method, QueueBind, QueueDeclare,
 };
 use menzil_model::Value;
 use menzil_model::table::TableBuilder;
@@ -22,6 +22,8 @@ pub(super) struct Request {
     pub(super) id: MethodId,
     pub(super) payload: Vec<u8>,
     pub(super) has_reply: bool,
+    /// Whether it declares a queue from which the channel consumes.
+    pub(super) needs_consumer: bool,
     /// The messages that are then stored, and those that are then removed from their queue.
     pub(super) stores: Vec<MessageNumber>,
     pub(super) removes: Vec<MessageNumber>,
@@ -42,6 +44,7 @@ impl Request {
             id: method.id(),
             payload,
             has_reply: !nowait,
+            needs_consumer: false,
             stores: Vec::new(),
             removes: Vec::new(),
         }
@@ -71,16 +74,8 @@ pub(super) fn topology(nowait: bool) -> Vec<Request> {
         name_of(Queue::SecondWork),
         ARCHIVE,
     ] {
-        all.push(Request::new(&declare(queue, b"", true)));
-    }
-    // Each is bound after all are declared, and nothing is published before the last is bound.
-    for queue in [
-        name_of(Queue::FirstWork),
-        name_of(Queue::SecondWork),
-        ARCHIVE,
-    ] {
-        let nowait = nowait || queue != ARCHIVE;
-        all.push(Request::new(&bind(queue, FAN_OUT, b"", nowait)));
+        let bind = bind(queue, FAN_OUT, b"", nowait || queue != ARCHIVE);
+        all.extend([declare(queue, b"", true), bind].iter().map(Request::new));
     }
     all
 }
@@ -96,6 +91,35 @@ pub(super) fn declare<'a>(queue: &'a [u8], arguments: &'a [u8], nowait: bool) ->
         auto_delete: false,
         nowait,
         arguments,
+    })
+}
+
+/// Declares a transient auto-delete queue, or with `passive` looks any queue up.
+pub(super) fn declare_auto_delete(queue: &[u8], passive: bool) -> Method<'_> {
+    Method::QueueDeclare(QueueDeclare {
+        ticket: 0,
+        queue,
+        passive,
+        durable: false,
+        exclusive: false,
+        auto_delete: true,
+        nowait: false,
+        arguments: b"",
+    })
+}
+
+/// Declares a transient auto-delete exchange.
+pub(super) fn declare_exchange(exchange: &[u8]) -> Method<'_> {
+    Method::ExchangeDeclare(ExchangeDeclare {
+        ticket: 0,
+        exchange,
+        kind: b"fanout",
+        passive: false,
+        durable: false,
+        auto_delete: true,
+        internal: false,
+        nowait: false,
+        arguments: b"",
     })
 }
 

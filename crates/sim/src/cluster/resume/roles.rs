@@ -2,8 +2,8 @@
 
 use menzil_amqp::frame::{BODY, HEADER, write_frame};
 use menzil_amqp::methods::{
-    BasicAck, BasicGet, BasicNack, BasicPublish, ChannelClose, ChannelOpen, ConfirmSelect, Method,
-    TxCommit, TxRollback, TxSelect,
+    BasicAck, BasicCancel, BasicGet, BasicNack, BasicPublish, ChannelClose, ChannelOpen,
+    ConfirmSelect, Method, TxCommit, TxRollback, TxSelect,
 };
 use menzil_core::DIRECT_REPLY_TO;
 use menzil_model::Properties;
@@ -35,6 +35,7 @@ pub(super) const CLIENTS: [&[Role]; 3] = [
 ];
 
 const OUTSTANDING_MAX: usize = 40;
+const TAG: &[u8] = b"consumer";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
@@ -44,7 +45,7 @@ pub(super) enum Role {
     Transactions,
     Consumer(Queue),
     TransactionalConsumer(Queue),
-    /// Sends transient requests to its own exclusive queue, and answers them by direct reply-to.
+    /// Sends transient requests to its own transient queue, and answers them by direct reply-to.
     Echo,
 }
 
@@ -82,11 +83,17 @@ impl Channel {
     pub(super) fn plan_setup(&mut self, env: &mut Env) {
         let (nowait, key) = (env.prng.one_in(2), self.id.to_string());
         let prefetch = match self.style {
+            _ if self.role == Role::Echo => 2,
             _ if self.is_final => 200,
             Style::AcknowledgesAll => 1,
             _ => env.prng.pick(&[2, 10, 50]),
         };
-        let tag: &[u8] = if nowait { b"consumer" } else { b"" };
+        self.prefetch = prefetch;
+        let tag = if nowait || self.style == Style::Usual {
+            TAG
+        } else {
+            b""
+        };
         let consume = requests::consume(name_of(self.role.queue()), tag, false, nowait);
         let confirms = Method::ConfirmSelect(ConfirmSelect { nowait });
         let transactions = Method::TxSelect(TxSelect {});
@@ -99,9 +106,14 @@ impl Channel {
             Role::Plain | Role::Consumer(_) => Vec::new(),
             Role::TransactionalConsumer(_) => vec![transactions, requests::qos(prefetch), consume],
             Role::Echo => vec![
-                requests::declare(b"", b"", false),
-                requests::bind(b"", DIRECT, key.as_bytes(), nowait),
-                requests::qos(2),
+                requests::declare_exchange(key.as_bytes()),
+                if env.prng.one_in(2) {
+                    requests::declare(b"", b"", false)
+                } else {
+                    requests::declare_auto_delete(key.as_bytes(), false)
+                },
+                requests::bind(b"", key.as_bytes(), b"any", nowait),
+                requests::qos(prefetch),
                 consume,
                 requests::consume(DIRECT_REPLY_TO, b"", true, false),
                 confirms,
@@ -164,6 +176,9 @@ impl Channel {
                 queue: name_of(self.role.queue()),
                 no_ack: false,
             })
+        } else if self.role.queue() != Queue::Own && !env.is_recovering && env.prng.one_in(12) {
+            self.check_or_replace_consumer(env);
+            return Ok(());
         } else if (has_work || !env.is_recovering) && env.prng.one_in(12) {
             let declare = requests::declare(ARCHIVE, b"", env.prng.one_in(3));
             let bind = requests::bind(ARCHIVE, FAN_OUT, b"", env.prng.one_in(3));
@@ -174,6 +189,24 @@ impl Channel {
         env.operations += 1;
         self.send(Request::new(&method));
         Ok(())
+    }
+
+    fn check_or_replace_consumer(&mut self, env: &mut Env) {
+        let queue = name_of(self.role.queue());
+        if self.style == Style::Usual && env.prng.one_in(2) {
+            let cancel = Method::BasicCancel(BasicCancel {
+                consumer_tag: TAG,
+                nowait: false,
+            });
+            let consume = requests::consume(queue, TAG, false, env.prng.one_in(2));
+            self.script
+                .extend([cancel, consume].iter().map(Request::new));
+        } else {
+            self.send(Request {
+                needs_consumer: self.style != Style::Polls,
+                ..Request::new(&requests::declare_auto_delete(queue, true))
+            });
+        }
     }
 
     fn end_transaction(&mut self, env: &mut Env) -> CheckResult {
@@ -215,7 +248,7 @@ impl Channel {
             (Route::FanOut, _) => (FAN_OUT, b""),
             (Route::Limited, _) => (b"", name_of(Queue::Limited)),
             (Route::Nowhere, _) => (DIRECT, b"nowhere"),
-            (Route::Echo, _) => (DIRECT, key.as_bytes()),
+            (Route::Echo, _) => (key.as_bytes(), b""),
         };
         let properties = Properties {
             delivery_mode: Some(1 + u8::from(sent.is_persistent)),
