@@ -1,8 +1,10 @@
 //! Metrics of a cluster's member. Only those for each object grow with the virtual hosts.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use menzil_cluster::Counters;
+use menzil_node::cluster::Relays;
 use menzil_node::driver::Node;
 use menzil_node::driver::move_state::MoveCounters;
 
@@ -28,6 +30,7 @@ pub(super) fn write(page: &mut Page<'_>, node: &Node) {
     );
     let moves = *node.moves.counters.lock();
     page.singles(MOVES, &moves);
+    page.singles(RELAYS, &*cluster.relays);
     write_losses(page, node, moves.transient_losses);
     write_peers(page, &status);
 }
@@ -139,4 +142,16 @@ const MOVES: &[Family<MoveCounters>] = &[
         "Connections that this node handed over."),
     ("menzil_cluster_moved_bytes_total", |all| all.bytes,
         "Transient messages and client state that this node handed over."),
+];
+
+#[rustfmt::skip]
+const RELAYS: &[Family<Relays>] = &[
+    ("menzil_cluster_connections_waiting", |all| all.waiting.load(Ordering::Relaxed),
+        "Clients of this node that wait for the next leader of their virtual host."),
+    ("menzil_cluster_connections_resumed_total", |all| all.resumed.load(Ordering::Relaxed),
+        "Times that a client of this node continued after a leader change."),
+    ("menzil_cluster_connections_not_resumed_total", |all| all.not_resumed.load(Ordering::Relaxed),
+        "Forwarded AMQP 0-9-1 and MQTT clients that this node closed because no leader resumed them."),
+    ("menzil_cluster_relay_bytes", |all| all.bytes.load(Ordering::Relaxed),
+        "Memory for forwarded clients: uncommitted input, and output that is incomplete or unread."),
 ];
