@@ -218,14 +218,18 @@ impl Node {
     }
 
     /// Executes the requests that a connection's outbound has queued for its shard.
-    fn execute_outbound_requests(&self, link: &ConnectionHandle, touched: &mut FlushList) {
-        let requests = link.outbound().take_requests();
-        let Some(shard) = link.shard().filter(|_| !requests.is_empty()) else {
+    fn execute_outbound_requests(&self, link: &Arc<ConnectionHandle>, touched: &mut FlushList) {
+        let Some(shard) = link.shard() else {
             return;
         };
         let connection = link.id;
         let mut batch = shard.batch(self);
-        for request in requests {
+        if shard.is_deleted() {
+            // After an export, the requests move to the next leader with their connection.
+            return;
+        }
+        let requests = (batch.outbound(link, touched)).map(|outbound| outbound.take_requests());
+        for request in requests.unwrap_or_default() {
             let command = Command::Session {
                 connection,
                 request,

@@ -2,6 +2,7 @@
 
 mod access;
 mod admission;
+mod resume;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -9,11 +10,13 @@ use std::sync::atomic::Ordering;
 use menzil_base::entropy::entropy;
 use menzil_base::log;
 use menzil_base::websocket::{Came, NORMAL, Saying, WebSocket};
-use menzil_core::{Command, EndReason};
+use menzil_core::resume::Relay;
+use menzil_core::{ClientInFlight, Command, EndReason};
 use menzil_mqtt::codec::ReasonCode;
-use menzil_mqtt::{CloseReason, CompactInbound, Inbound, Login};
+use menzil_mqtt::{CloseReason, CompactInbound, Inbound, Login, MqttRelay};
 use menzil_node::access::PermissionCache;
 use menzil_node::driver::link::Refused;
+use menzil_node::moves::Exported;
 use menzil_node::slot::takes_last_places;
 
 use super::Service;
@@ -21,8 +24,8 @@ use super::authorization::Authorization;
 use super::executor::Executor;
 use super::login::Challenge;
 use crate::connection::{
-    self, Boundary, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, ServerClose,
-    isolation,
+    self, Boundary, CloseCause, ConnectionState, End, Handler, LazyBatch, Logger, Negotiation,
+    ServerClose, Suspended, isolation,
 };
 
 /// A WebSocket close frame with status 1001. Unlike DISCONNECT, it may interrupt a packet.
@@ -43,7 +46,7 @@ pub(super) struct Connection {
     denials_logged: admission::DenialsLogged,
 }
 
-/// The steps that a connection waits to take.
+/// The steps that a connection waits to take, and what else few connections have.
 #[derive(Default)]
 struct Pending {
     /// Why the WebSocket ended, and the reply. Both wait for earlier packets to be processed.
@@ -52,11 +55,19 @@ struct Pending {
     challenge: Option<Box<Challenge>>,
     /// The login that the session waits for.
     login: Option<Box<Login>>,
+    /// After a crash of the leader: what the connection rejoins its session with.
+    in_flight: Option<Box<ClientInFlight>>,
+    /// [`WebSocket::why_foreign`], if the client's entry node has the WebSocket.
+    why_foreign: Option<String>,
 }
 
 impl Pending {
     fn is_empty(&self) -> bool {
-        self.websocket_end.is_none() && self.challenge.is_none() && self.login.is_none()
+        self.websocket_end.is_none()
+            && self.challenge.is_none()
+            && self.login.is_none()
+            && self.in_flight.is_none()
+            && self.why_foreign.is_none()
     }
 }
 
@@ -65,6 +76,8 @@ impl Handler for Connection {
 
     /// A client may publish and disconnect without reading.
     const READS_AFTER_WRITE_ERROR: bool = true;
+
+    const IS_RESUMABLE: bool = true;
 
     fn state(&mut self) -> &mut ConnectionState<CloseReason> {
         &mut self.state
@@ -89,7 +102,12 @@ impl Handler for Connection {
             None => self.decode(bytes),
             Some(mut websocket) => {
                 self.decode_frames(&mut websocket, bytes);
-                self.websocket = Some(websocket);
+                if !self.state.is_resumable() {
+                    self.websocket = Some(websocket);
+                } else if let Some(why) = websocket.why_foreign() {
+                    // Only the replayed handshake has frames; the entry node decodes the rest.
+                    self.pending().why_foreign = Some(why.to_owned());
+                }
             }
         }
         self.count_assembling();
@@ -216,10 +234,30 @@ impl Handler for Connection {
         if self.websocket.is_some() {
             return GOING_AWAY_FRAME.to_vec();
         }
-        // A tunnelled client has no session on this node, so it is never idle.
+        // A tunnelled or moved client has no session on this node, so it is never idle.
         let inbound = self.inbound.busy();
         let packet = inbound.and_then(|inbound| inbound.unavailable(is_open, text));
         packet.unwrap_or_default()
+    }
+
+    fn new_relay(&self) -> Option<Box<dyn Relay>> {
+        Some(Box::new(MqttRelay::new(Arc::clone(&self.service.config))))
+    }
+
+    fn take_websocket(&mut self) -> Option<Box<WebSocket>> {
+        self.websocket.take()
+    }
+
+    fn negotiation(&mut self) -> Option<Negotiation> {
+        self.may_move_now().then(|| self.describe_handshake())?
+    }
+
+    fn can_suspend(&self) -> bool {
+        self.may_move_now()
+    }
+
+    fn suspend(&mut self, exported: &Exported) -> Option<Suspended> {
+        self.suspend_session(exported)
     }
 
     fn log_end(&self, end: &End<CloseReason>) {

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use menzil_core::{Command, Right, SessionRequest, TopicPublish, TopicRights};
-use menzil_mqtt::{Action, CloseReason, Login, Permission, Sink};
+use menzil_mqtt::codec::ReasonCode;
+use menzil_mqtt::{Action, CloseReason, Login, Outgoing, Permission, Sink};
 
 use super::authorization::Authorization;
 use crate::connection::LazyBatch;
@@ -13,6 +14,8 @@ pub(super) struct Executor<'a> {
     access: &'a mut Authorization,
     /// The alarms were already checked for a publish of this batch.
     is_past_alarms: bool,
+    /// The same, and the client has no record whose progress must be counted.
+    is_plain: bool,
     done: Done,
 }
 
@@ -34,6 +37,7 @@ impl<'a> Executor<'a> {
             batch,
             access,
             is_past_alarms: false,
+            is_plain: false,
             done: Done::default(),
         }
     }
@@ -69,6 +73,19 @@ impl<'a> Executor<'a> {
         self.done
     }
 
+    /// Whether the client can continue on another leader.
+    fn has_record(&self) -> bool {
+        (self.batch.link.resumption()).is_some_and(|one| one.is_registered())
+    }
+
+    #[inline(never)]
+    fn publish_with_progress(&mut self, publish: &TopicPublish<'_>) {
+        let link = self.batch.link;
+        if let Some((batch, touched)) = self.batch.lock() {
+            batch.publish_topic_with_progress(link.id, publish, touched);
+        }
+    }
+
     /// Alarms do not block a client that only clears retained messages.
     fn makes_room(&mut self, publish: &TopicPublish<'_>) -> bool {
         self.batch
@@ -100,25 +117,46 @@ impl Sink for Executor<'_> {
         let Some((batch, touched)) = self.batch.lock() else {
             return;
         };
-        if let SessionRequest::Open(_) = &request {
-            batch.add_connection(link);
-        }
-        let command = Command::Session {
+        let command = |request| Command::Session {
             connection,
             request,
         };
-        batch.execute(command, touched);
+        if let SessionRequest::Open(_) = &request {
+            batch.add_connection(link);
+            batch.execute(command(request), touched);
+            batch.register_client(link);
+        } else {
+            batch.execute(command(request), touched);
+        }
     }
 
     fn publish(&mut self, publish: &TopicPublish<'_>) {
-        if !self.is_past_alarms && !self.makes_room(publish) {
-            self.is_past_alarms = true;
-            // A publish that began before an alarm is accepted; the next read waits.
-            self.batch.node.alarms.on_publish(&self.batch.link.flow);
+        if !self.is_plain {
+            if !self.is_past_alarms && !self.makes_room(publish) {
+                self.is_past_alarms = true;
+                // A publish that began before an alarm is accepted; the next read waits.
+                self.batch.node.alarms.on_publish(&self.batch.link.flow);
+            }
+            if self.has_record() {
+                return self.publish_with_progress(publish);
+            }
+            self.is_plain = self.is_past_alarms;
         }
         let link = self.batch.link;
         if let Some((batch, touched)) = self.batch.lock() {
             batch.publish_topic(link.id, publish, touched);
+        }
+    }
+
+    fn discard(&mut self, reason: ReasonCode, answer: Option<Outgoing>) {
+        let (connection, mut after) = (self.batch.link.id, 0);
+        if self.has_record()
+            && let Some((batch, _)) = self.batch.lock()
+        {
+            after = batch.count_discarded_publish(connection, reason.number());
+        }
+        if let Some(answer) = answer {
+            (self.batch).send(|out| out.mqtt().map(|mqtt| mqtt.send_after(after, answer)));
         }
     }
 

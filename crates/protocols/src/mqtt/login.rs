@@ -64,6 +64,32 @@ pub(crate) async fn check(
     }))
 }
 
+/// Applies the listener's rules to a client of an earlier leader, whose login is verified.
+pub(super) fn check_resumed(
+    node: &Node,
+    service: &Service,
+    (client_id, identity): (&[u8], &Identity),
+    (from, vhost): (IpAddr, &Name),
+) -> Result<(), Refused> {
+    if identity.is_anonymous {
+        check_anonymous(service, from)?;
+    }
+    let takes_any_name = service.certificate_login && service.certificate_any_user;
+    let is_confined = service.is_confined || identity.is_anonymous || identity.is_certificate_only;
+    if identity.scope != service.scope
+        || is_confined && *vhost != service.vhost
+        || identity.is_anonymous && identity.name != service.anonymous_user
+        || identity.is_certificate_only && !takes_any_name
+        || identity.unverified_name.is_some() && service.unknown_user != UnknownUser::Unverified
+    {
+        return Err(Refused {
+            reason: ReasonCode::NotAuthorized,
+            advice: "the new leader's listener has other login settings",
+        });
+    }
+    check_scope(node, service, client_id, identity)
+}
+
 /// Applies the listener's files to a client, however it was authenticated.
 fn check_scope(
     node: &Node,
@@ -255,6 +281,12 @@ fn finish_scram(
 }
 
 fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Identity, Refused> {
+    check_anonymous(service, from)?;
+    node.logins.count(service.login_protocol(), true);
+    Ok(anonymous::identity(node, service.anonymous_user.clone()))
+}
+
+fn check_anonymous(service: &Service, from: IpAddr) -> Result<(), Refused> {
     match service.anonymous {
         Anonymous::Loopback if !is_loopback(from) => Err(Refused {
             reason: ReasonCode::NotAuthorized,
@@ -265,11 +297,7 @@ fn anonymous(node: &Node, service: &Service, from: IpAddr) -> Result<Identity, R
             reason: ReasonCode::NotAuthorized,
             advice: "mqtt_anonymous is \"never\": configure a user name and password in the client",
         }),
-        Anonymous::Loopback | Anonymous::Always => {
-            node.logins.count(service.login_protocol(), true);
-            let user = service.anonymous_user.clone();
-            Ok(anonymous::identity(node, user))
-        }
+        Anonymous::Loopback | Anonymous::Always => Ok(()),
     }
 }
 

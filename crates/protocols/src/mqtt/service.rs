@@ -18,12 +18,14 @@ use menzil_node::sessions::{TopicRules, other_exchange};
 use parking_lot::Mutex;
 
 use super::connection::Connection;
-use crate::connection;
+use crate::connection::{self, Arrival};
 use crate::service::{self, Incoming};
 
 pub(crate) struct Service {
     /// MQTT over TCP or over WebSocket, or Redis.
     pub(crate) protocol: Protocol,
+    /// The listener's name.
+    pub(super) listener: String,
     pub(crate) config: Arc<MqttConfig>,
     /// `None` unless the protocol is MQTT over WebSocket.
     pub(super) websocket: Option<Arc<websocket::Options>>,
@@ -88,6 +90,10 @@ impl service::Service for Service {
         }
     }
 
+    fn restore(self: Arc<Self>, arrival: Arrival) -> Result<(), String> {
+        Connection::restore(self, arrival)
+    }
+
     /// Connections apply the change when they next wake or read.
     fn reload(&self, settings: &Settings, rules: Option<Arc<TopicRules>>) {
         *self.reloadable.lock() = Arc::new(Reloadable::new(settings, rules));
@@ -115,6 +121,7 @@ impl Service {
             } else {
                 listener.protocol
             },
+            listener: listener.name.clone(),
             config: Arc::new(config(listener, other_exchange(&node.settings, listener))),
             websocket: websocket_options(listener).map(Arc::new),
             scope: Name::cut(listener.scope.as_bytes()),

@@ -8,14 +8,15 @@ use crate::commit_log::NotLeader;
 use bytes::Bytes;
 use menzil_core::mqtt_import::{Refusal, Step};
 use menzil_core::{
-    Discard, DiscardReason, DiscardSource, Glob, Permitted, SessionClient, SessionOwner,
-    SessionSummary, TopicPublish, TopicRights,
+    Discard, DiscardReason, DiscardSource, Glob, Permitted, ResumedSessionClient, SessionClient,
+    SessionOwner, SessionSummary, TopicPublish, TopicRights,
 };
 use menzil_model::{ConnectionId, Name, QueueId};
 
 use super::{Batch, FlushList, ShardDriver};
 use crate::driver::Node;
 use crate::driver::link::ConnectionHandle;
+use crate::meters::histogram::BYTES;
 
 /// The number of sessions changed each time the shard is locked.
 const SESSIONS_PER_BATCH: usize = 16;
@@ -216,6 +217,43 @@ impl Batch<'_> {
             outbound.subscribers = subscribers as u64;
         }
         self.publish_topic(link.id, publish, touched);
+    }
+
+    /// [`Batch::publish_topic`] for a client that has a record.
+    pub fn publish_topic_with_progress(
+        &mut self,
+        connection: ConnectionId,
+        publish: &TopicPublish<'_>,
+        touched: &mut FlushList,
+    ) {
+        let waits = publish.qos > 0 || publish.retain;
+        let from = (connection, if waits { self.barrier.after(0) } else { 0 });
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.publish_topic_with_progress(outlet.now_ms, from, publish, log, &mut outlet);
+        drop(outlet);
+        let sizes = &mut self.state.meters.mqtt_sizes;
+        sizes.observe(&BYTES, publish.payload_bytes(), 1);
+    }
+
+    /// See [`menzil_core::Shard::count_discarded_publish`]. Returns the index that the answer waits
+    /// for.
+    pub fn count_discarded_publish(&mut self, connection: ConnectionId, code: u8) -> u64 {
+        self.state.shard.count_discarded_publish(connection, code);
+        self.barrier.after(0)
+    }
+
+    /// Adds a connection with [`menzil_core::Shard::resume_session_client`].
+    pub fn resume_session_client(
+        &mut self,
+        link: &Arc<ConnectionHandle>,
+        resumed: ResumedSessionClient<'_>,
+        touched: &mut FlushList,
+    ) -> Result<(), &'static str> {
+        let resumption = link.resumption().ok_or("the connection has no record")?;
+        self.add_connection(link);
+        let (shard, mut outlet, log) = self.parts(touched);
+        let ids = (link.id, resumption.client);
+        shard.resume_session_client(outlet.now_ms, ids, resumed, log, &mut outlet)
     }
 
     /// Reports the shard's queued QoS 0 bytes to the node, and updates the shard's limit for them.

@@ -67,6 +67,9 @@ impl Connection {
         };
         let now_ms = self.state.now_ms();
         let opens = !login.is_renewal && matches!(admission, Admission::Granted { .. });
+        if opens {
+            self.send_ticket();
+        }
         let mut is_full = false;
         self.in_batch(|inbound, executor| {
             is_full = opens && !executor.has_place_for(inbound.client_id());
@@ -80,7 +83,7 @@ impl Connection {
         }
         if opens && let Some(version) = self.inbound.expand().version() {
             let handshake = Handshake {
-                protocol: protocol_name(version, self.websocket.is_some()),
+                protocol: protocol_name(version, self.service.websocket.is_some()),
                 timeout_seconds: self.inbound.expand().keep_alive_seconds(),
                 client: ClientInfo::Id(self.inbound.client_id().clone()),
                 channels: None,
@@ -209,7 +212,7 @@ impl Connection {
     }
 
     /// The client's address for access checks.
-    fn address(&self) -> IpAddr {
+    pub(super) fn address(&self) -> IpAddr {
         match self.why_foreign() {
             Some(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
             None => self.state.link.peer.ip(),
@@ -218,7 +221,10 @@ impl Connection {
 
     /// Why a WebSocket client with a loopback address does not count as a loopback client.
     fn why_foreign(&self) -> Option<&str> {
-        let why = self.websocket.as_deref()?.why_foreign();
+        let why = match self.websocket.as_deref() {
+            Some(websocket) => websocket.why_foreign(),
+            None => self.pending.as_ref()?.why_foreign.as_deref(),
+        };
         why.filter(|_| is_loopback(self.state.link.peer.ip()))
     }
 
@@ -269,7 +275,7 @@ pub(super) fn shown(name: &[u8]) -> Escaped<'_> {
     Escaped(name.get(..SHOWN_BYTES_MAX).unwrap_or(name))
 }
 
-fn protocol_name(version: Version, is_websocket: bool) -> &'static str {
+pub(super) fn protocol_name(version: Version, is_websocket: bool) -> &'static str {
     match (version, is_websocket) {
         (Version::V3_1, false) => "MQTT 3-1",
         (Version::V3_1_1, false) => "MQTT 3-1-1",

@@ -1,0 +1,132 @@
+//! Suspends an MQTT connection for a move, and restores it on the next leader (ADR 0037).
+
+use std::sync::Arc;
+
+use menzil_core::ResumedSessionClient;
+use menzil_core::resume::Relay;
+use menzil_mqtt::{
+    CompactInbound, CompactOutbound, Inbound, MqttRelay, Outgoing, Parameters, SuspendedState,
+};
+use menzil_node::driver::connection_view::{ClientInfo, Handshake};
+use menzil_node::driver::outbound::Outbound;
+use menzil_node::moves::Exported;
+use menzil_node::sessions::anonymous;
+
+use super::super::{Service, login};
+use super::Connection;
+use super::admission::protocol_name;
+use crate::connection::{Arrival, Negotiation, Origin, Restored, Suspended};
+
+const UNREADABLE: &str = "the new leader cannot read the state of the connection; reconnect";
+
+impl Connection {
+    /// See [`crate::Service::restore`].
+    pub(in crate::mqtt) fn restore(service: Arc<Service>, arrival: Arrival) -> Result<(), String> {
+        let (Origin::Move(state) | Origin::Crash(state)) = &arrival.origin;
+        let suspended = SuspendedState::decode(state).ok_or(UNREADABLE)?;
+        let parameters = Parameters::decode(&arrival.parameters).ok_or(UNREADABLE)?;
+        let config = parameters.config_on(&service.config)?;
+        let (node, identity, address) = (&arrival.node, &arrival.identity, arrival.address);
+        let client = (&*parameters.client_id, identity);
+        login::check_resumed(node, &service, client, (address, arrival.vhost()))
+            .map_err(|refused| refused.advice)?;
+        let owner = service.share_owner(anonymous::stored_owner(node, identity).ok_or(UNREADABLE)?);
+        let identity = service.share_identity(identity.clone(), arrival.vhost());
+        let (now_ms, both) = (node.clock.now_ms(), (&parameters, &suspended));
+        let outbound = menzil_mqtt::Outbound::restore(&config, both, now_ms);
+        let inbound = Inbound::restore(config, (arrival.id, owner), both, now_ms);
+        let handshake = Handshake {
+            protocol: protocol_name(parameters.version, service.websocket.is_some()),
+            timeout_seconds: parameters.keep_alive_s.into(),
+            client: ClientInfo::Id(parameters.client_id),
+            channels: None,
+        };
+        let is_crash = matches!(arrival.origin, Origin::Crash(_));
+        let outbound = Outbound::Mqtt(CompactOutbound::new(outbound));
+        let (state, start) = arrival.into_state(service.protocol, outbound, handshake);
+        let (link, mut connection) = (Arc::clone(&state.link), Self::new(state, service));
+        connection.websocket = None;
+        connection.inbound = CompactInbound::new(inbound);
+        connection.pending().in_flight = is_crash.then(|| Box::new(suspended.in_flight));
+        if address != link.peer.ip() {
+            connection.pending().why_foreign = Some("its WebSocket request was not local".into());
+        }
+        link.set_identity(Arc::clone(&identity));
+        connection.authorize(identity);
+        if let Some(outbound) = link.outbound().mqtt() {
+            outbound.send(Outgoing::Rights(connection.access.topics.clone()));
+        }
+        start.spawn(connection);
+        Ok(())
+    }
+
+    /// What the handshake has established, or will once the login is granted.
+    pub(super) fn describe_handshake(&mut self) -> Option<Negotiation> {
+        Some(Negotiation {
+            parameters: self.parameters()?.encode(),
+            listener: self.service.listener.clone(),
+            address: self.address(),
+        })
+    }
+
+    fn parameters(&mut self) -> Option<Parameters> {
+        let mut outbound = self.state.link.outbound();
+        self.inbound.expand().parameters(outbound.mqtt()?)
+    }
+
+    /// Call it before the batch that opens the session.
+    pub(super) fn send_ticket(&mut self) {
+        if self.state.is_resumable()
+            && let Some(negotiation) = self.describe_handshake()
+        {
+            self.state.send_ticket(&negotiation);
+        }
+    }
+
+    /// Whether the client is connected, and is not re-authenticating or closing.
+    pub(super) fn may_move_now(&self) -> bool {
+        self.inbound.busy().is_none_or(Inbound::can_suspend)
+            && (self.pending.as_ref()).is_none_or(|pending| pending.websocket_end.is_none())
+    }
+
+    pub(super) fn suspend_session(&mut self, exported: &Exported) -> Option<Suspended> {
+        let (parameters, now_ms) = (self.parameters()?, self.state.now_ms());
+        let mut outbound = self.state.link.outbound();
+        let (state, input) = self.inbound.expand().suspend(now_ms, outbound.mqtt()?)?;
+        drop(outbound);
+        self.count_assembling();
+        let relay = exported.session.clone().map(|in_flight| {
+            let config = Arc::clone(&self.service.config);
+            let relay = MqttRelay::after_move(config, (&parameters, &state), in_flight);
+            Box::new(relay) as Box<dyn Relay>
+        });
+        Some(Suspended {
+            state: state.encode(),
+            input,
+            relay,
+        })
+    }
+
+    fn rejoin_shard(&mut self) -> Result<(), &'static str> {
+        let mut in_flight = self.pending().in_flight.take().ok_or(UNREADABLE)?;
+        in_flight.receive_max = (in_flight.receive_max).min(self.service.config.in_flight_max);
+        let resumed = ResumedSessionClient {
+            user: self.inbound.expand().user().clone(),
+            client_id: self.inbound.client_id(),
+            rights: self.access.topics.clone(),
+            in_flight: &in_flight,
+        };
+        let state = &mut self.state;
+        let mut batch = state.link.shard().ok_or(UNREADABLE)?.batch(&state.node);
+        let result = batch.resume_session_client(&state.link, resumed, &mut state.touched);
+        drop(batch);
+        state.node.flush(&mut state.touched);
+        result
+    }
+}
+
+impl Restored for Connection {
+    fn rejoin(&mut self) -> impl Future<Output = Result<(), String>> + Send {
+        std::future::ready(self.rejoin_shard().map_err(str::to_owned))
+    }
+}
