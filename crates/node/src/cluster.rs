@@ -4,6 +4,7 @@
 //! a wait.
 
 mod deferred_step;
+mod drain;
 mod inbox;
 mod relays;
 mod trunks;
@@ -28,6 +29,7 @@ use tokio::task::JoinSet;
 
 pub use deferred_step::DeferredStep;
 pub(crate) use deferred_step::request_step;
+pub(crate) use drain::Listener;
 pub(crate) use inbox::{Inbox, Step};
 pub use relays::{Offer, Registration, Relays};
 pub use trunks::Trunks;
@@ -43,6 +45,7 @@ const FIRST_PING_PATIENCE: Duration = Duration::from_secs(2);
 pub struct Cluster {
     pub peers: Arc<Peers>,
     pub trunks: Arc<Trunks>,
+    pub(crate) drain: drain::Drain,
     pub relays: Arc<Relays>,
     engine: Mutex<Engine<OsDisk>>,
     pub(crate) uncommitted: Uncommitted,
@@ -77,6 +80,7 @@ impl Cluster {
     ) -> Self {
         Self {
             trunks: Trunks::new(&peers, &runtime),
+            drain: drain::Drain::default(),
             relays: Arc::default(),
             peers,
             uncommitted: engine.uncommitted(),

@@ -1,5 +1,6 @@
 //! The node's background tasks. Each runs until the server stops.
 
+mod drain;
 mod events;
 mod idle;
 mod object_counts;
@@ -35,6 +36,7 @@ pub fn spawn_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
         tokio::spawn(log_discards(own())),
         tokio::spawn(watch_tls(own())),
         tokio::spawn(tunnels::watch(own())),
+        tokio::spawn(drain::run(own())),
     ]
 }
 

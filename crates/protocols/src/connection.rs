@@ -130,6 +130,9 @@ pub(crate) trait Handler: Send + Sync + Sized + 'static {
     /// [`Boundary::head`] is complete, it returns how many bytes of the frame follow.
     fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize>;
 
+    /// Sees the client's input in a tunnel that cannot resume; at the tunnel's start it is empty.
+    fn on_forwarded(&mut self, _bytes: &[u8]) {}
+
     /// The bytes that close a client whose connection is tunnelled to another node. `is_open` says
     /// whether that has answered the last frame of the handshake.
     fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8>;
@@ -457,7 +460,8 @@ impl<H: Handler> Task<H> {
         if handler.state().is_entry_lost() {
             return lose_socket(handler.state(), "the client's node is unreachable");
         }
-        if handler.state().node.maintenance.closes_connections() {
+        let state = handler.state();
+        if state.node.is_drained(&state.link) {
             handler.close(ServerClose::Maintenance);
         }
         if !H::READS_AFTER_WRITE_ERROR && handler.state().link.broken.load(Ordering::Acquire) {

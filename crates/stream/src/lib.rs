@@ -11,6 +11,7 @@
 mod code;
 mod command;
 mod encode;
+mod in_use;
 mod key;
 mod outbound;
 #[cfg(test)]
@@ -19,4 +20,6 @@ mod tests;
 pub use code::Code;
 pub use command::{Command, FrameError, Publishes, Tag, split_frame};
 pub use encode::Outgoing;
+#[doc(hidden)]
+pub use in_use::StreamsInUse;
 pub use outbound::Outbound;

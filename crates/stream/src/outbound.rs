@@ -10,6 +10,7 @@ use menzil_core::{Chunk, Effect, Outbox, SendBuffer, StreamOutput};
 use crate::code::Code;
 use crate::command::Tag;
 use crate::encode::{self, Outgoing};
+use crate::in_use::StreamsInUse;
 
 /// The sending half of one connection.
 #[derive(Debug, Default)]
@@ -44,6 +45,15 @@ impl Outbound {
         let mut bytes = Vec::new();
         outgoing.write(&mut bytes);
         self.push(0, bytes);
+    }
+
+    /// Sends [`StreamsInUse::updates`] after all earlier output.
+    #[doc(hidden)]
+    pub fn send_updates(&mut self, streams: &StreamsInUse) {
+        let frames = streams.updates();
+        if !frames.is_empty() {
+            self.push(0, frames);
+        }
     }
 
     /// Takes an effect for this connection.

@@ -95,6 +95,9 @@ pub(crate) trait FrameHandler: Send + Sync + Sized + 'static {
     /// As [`Handler::read_frame_head`].
     fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize>;
 
+    /// As [`Handler::on_forwarded`].
+    fn on_forwarded(&mut self, _bytes: &[u8]) {}
+
     /// As [`Handler::closing_bytes`].
     fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8>;
 
@@ -257,6 +260,10 @@ impl<P: FrameHandler> Handler for P {
 
     fn read_frame_head(&self, boundary: &mut Boundary) -> Option<usize> {
         FrameHandler::read_frame_head(self, boundary)
+    }
+
+    fn on_forwarded(&mut self, bytes: &[u8]) {
+        FrameHandler::on_forwarded(self, bytes);
     }
 
     fn closing_bytes(&self, is_open: bool, text: &str) -> Vec<u8> {

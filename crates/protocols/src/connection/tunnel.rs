@@ -67,6 +67,7 @@ impl Tunnel {
         link.is_forwarded.store(true, Ordering::Release);
         // Not every protocol has heartbeats, and the leader cannot probe this socket.
         let _ = blocked::probe(&link);
+        handler.on_forwarded(&[]);
         let Some(why) = self.copy(handler).await else {
             let why = if self.has_client_left {
                 CLOSED_BY_PEER
@@ -90,7 +91,7 @@ impl Tunnel {
         let (node, link) = (Arc::clone(&state.node), Arc::clone(&state.link));
         let cluster = node.cluster.as_ref()?;
         while !cluster.has_replaced(self.vhost.as_bytes(), self.leader) {
-            if node.maintenance.closes_connections() {
+            if node.is_drained(&link) {
                 return Some(ServerClose::Maintenance.text().to_owned());
             }
             tokio::select! {
@@ -112,7 +113,7 @@ impl Tunnel {
         link: &ConnectionHandle,
     ) -> Poll<()> {
         loop {
-            let sent = self.poll_client(cx, handler.state());
+            let sent = self.poll_client(cx, handler);
             match self.poll_leader(cx, handler, link, false) {
                 Poll::Ready(false) => return Poll::Ready(()),
                 Poll::Pending if sent.is_pending() => return self.poll_stall(cx, handler.state()),
@@ -122,15 +123,18 @@ impl Tunnel {
     }
 
     /// Passes on one read from the client, or its close.
-    fn poll_client<R>(&mut self, cx: &mut Context<'_>, state: &mut ConnectionState<R>) -> Poll<()> {
+    fn poll_client(&mut self, cx: &mut Context<'_>, handler: &mut impl Handler) -> Poll<()> {
         ready!(self.to_leader.poll_flush(cx, &self.writer));
         self.stall = None;
         if self.has_client_left {
             return Poll::Pending;
         }
         with_buffer(|buffer| {
-            match ready!(state.poll_read(cx, buffer)) {
-                Ok(bytes) => self.to_leader.push(&self.writer, bytes),
+            match ready!(handler.state().poll_read(cx, buffer)) {
+                Ok(bytes) => {
+                    self.to_leader.push(&self.writer, bytes);
+                    handler.on_forwarded(bytes);
+                }
                 Err(_) => self.close_write(),
             }
             Poll::Ready(())

@@ -3,7 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use menzil_base::log;
-use menzil_stream::{Code, FrameError, Outgoing};
+use menzil_node::slot::lost_leader_text;
+use menzil_stream::{Code, FrameError, Outgoing, StreamsInUse};
 
 use super::executor::{Executor, PART_BYTES, Stop};
 use super::handshake::{AuthRequest, Handshake};
@@ -145,8 +146,17 @@ impl FrameHandler for Connection {
         super::framing::read_head(boundary)
     }
 
-    fn closing_bytes(&self, _is_open: bool, _text: &str) -> Vec<u8> {
-        Vec::new()
+    fn on_forwarded(&mut self, bytes: &[u8]) {
+        if let Some(streams) = &mut self.handshake.streams {
+            // What followed `Open` has reached the leader with the handshake.
+            streams.follow(&std::mem::take(&mut self.framed.input));
+            streams.follow(bytes);
+        }
+    }
+
+    fn closing_bytes(&self, _is_open: bool, text: &str) -> Vec<u8> {
+        self.streams_to_look_up(text)
+            .map_or_else(Vec::new, StreamsInUse::updates)
     }
 
     fn log_end(&self, end: &End<CloseReason>) {
@@ -185,8 +195,25 @@ impl Connection {
         }
         if let Some(code) = error {
             self.send(Outgoing::Close(code, why));
+        } else if self.state.end.is_none()
+            && let Some(streams) = self.streams_to_look_up(why)
+            && let Some(outbound) = link.outbound().stream()
+        {
+            outbound.send_updates(streams);
         }
         self.end(log::info, &format!("closed by the server: {why}"));
+    }
+
+    /// The client's streams, if the connection is closed because their leader changes. As in
+    /// RabbitMQ, the client then gets a `MetadataUpdate` for each.
+    fn streams_to_look_up(&self, why: &str) -> Option<&StreamsInUse> {
+        let is_leader_leaving = self.state.link.tunnel_origin.is_some()
+            && [ServerClose::Shutdown, ServerClose::Maintenance]
+                .map(ServerClose::text)
+                .contains(&why);
+        let streams = self.handshake.streams.as_ref()?;
+        (is_leader_leaving || why == lost_leader_text(&self.handshake.virtual_host))
+            .then_some(streams)
     }
 
     /// Answers a request of the handshake with an error, which ends the connection.

@@ -206,7 +206,11 @@ impl<'a> Executor<'a> {
                 .map_or(Some(true), |guard| guard.may(subject))
         };
         match batch.stream_request(request, may, touched) {
-            StreamOutcome::Done => {}
+            StreamOutcome::Done => {
+                if let Some(streams) = &mut self.handshake.streams {
+                    streams.note(action);
+                }
+            }
             // Credit routinely crosses a subscription's deactivation.
             StreamOutcome::Failed(_) if matches!(action, StreamAction::Credit { .. }) => {}
             StreamOutcome::Failed(error) => self.failure = Some((describe(action), error)),

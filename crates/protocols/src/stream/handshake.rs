@@ -8,7 +8,7 @@ use menzil_model::{Name, Table};
 use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::{self, ChannelHandshake, ClientInfo};
 use menzil_node::driver::link::ConnectionHandle;
-use menzil_stream::{Code, Command, Outgoing, Tag};
+use menzil_stream::{Code, Command, Outgoing, StreamsInUse, Tag};
 
 use super::connection::Connection;
 use super::executor::Stop;
@@ -31,6 +31,10 @@ pub(super) struct Handshake {
     mechanism: Mechanism,
     properties: Table,
     pub(super) is_java_client: bool,
+    /// `None` if the client is not told when the leader changes.
+    pub(super) streams: Option<StreamsInUse>,
+    /// The virtual host that the client has asked for.
+    pub(super) virtual_host: Name,
     /// The negotiated frame size, which limits the frames that are sent to the client.
     frame_max: u32,
     /// The limits of the client's frames after and before its login. They do not depend on the
@@ -73,6 +77,8 @@ impl Handshake {
             properties: Table::empty(),
             frame_max: settings.stream_frame_max.as_u32(),
             is_java_client: false,
+            streams: None,
+            virtual_host: Name::empty(),
             input_frame_max: settings.stream_frame_max.as_u32(),
             initial_frame_max: match settings.stream_initial_frame_max.as_u32() {
                 0 => settings.initial_frame_max.as_u32(),
@@ -115,6 +121,11 @@ impl Handshake {
             (Command::PeerProperties(tag, properties), Stage::Login) => {
                 self.properties = menzil_core::table_of(&properties);
                 self.is_java_client = properties.contains(&(b"platform", b"Java"));
+                // The JavaScript client would discard its publishers and consumers, and then throw
+                // an uncaught exception, because it expects its connections to stay open.
+                let is_javascript = properties.contains(&(b"platform", b"javascript"));
+                self.streams =
+                    (node.cluster.is_some() && !is_javascript).then(StreamsInUse::default);
                 let cluster_name = node.catalog.read().cluster_name().to_owned();
                 send(Outgoing::Properties(
                     tag,
@@ -229,6 +240,7 @@ impl Connection {
     }
 
     pub(super) async fn open(&mut self, tag: Tag, virtual_host: &Name) {
+        self.handshake.virtual_host = virtual_host.clone();
         let error = match self.state.open_virtual_host(virtual_host).await {
             Ok(()) => return self.accept_open(tag),
             Err(NotOpened::Tunnelled) => return,

@@ -1,0 +1,99 @@
+//! Disconnects the clients of a drained cluster node gradually, so that the other nodes do not get
+//! all of their logins at once: 200 a second, or faster if that would take more than 20 seconds.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use menzil_model::ConnectionId;
+
+use crate::cluster::{Cluster, Listener};
+use crate::driver::Node;
+use crate::driver::link::ConnectionHandle;
+
+const SERVICE: &str = "listeners";
+const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
+const ROUND: Duration = Duration::from_millis(100);
+const ROUND_CLIENTS_MIN: usize = 20;
+const ROUNDS_MAX: usize = 200;
+
+impl Node {
+    /// Whether a drain closes the connection now. Its task is woken when that becomes true.
+    pub fn is_drained(&self, link: &ConnectionHandle) -> bool {
+        self.maintenance.closes_connections()
+            && self.cluster.as_ref().is_none_or(|cluster| {
+                !is_own_client(link)
+                    || link.id.0 <= cluster.drain.last_connection.load(Ordering::Acquire)
+            })
+    }
+
+    /// While a drain closes connections: where another node serves this MQTT client, as `HOST:PORT`.
+    pub fn other_server(&self, link: &ConnectionHandle) -> Option<String> {
+        let is_sent_away = self.maintenance.closes_connections() && is_own_client(link);
+        let cluster = self.cluster.as_ref().filter(|_| is_sent_away)?;
+        (cluster.drain).counterpart(&listeners(self, cluster), link.local().ok()?, link.id.0)
+    }
+}
+
+/// Runs until the server stops, which closes the remaining clients at once.
+pub(super) async fn run(node: Arc<Node>) {
+    let Some(cluster) = &node.cluster else { return };
+    let own = Arc::clone(&node);
+    cluster.peers.answer(SERVICE, move |_, ()| {
+        let is_serving = !own.maintenance.is_draining() && !*own.stopping.borrow();
+        let cluster = own.cluster.as_ref().filter(|_| is_serving);
+        std::future::ready(cluster.map_or_else(Vec::new, |cluster| listeners(&own, cluster)))
+    });
+    while node.sleep(ROUND).await {
+        if node.maintenance.closes_connections() {
+            node.until_stopped(disconnect(&node, cluster)).await;
+        }
+    }
+}
+
+async fn disconnect(node: &Node, cluster: &Cluster) {
+    let last = &cluster.drain.last_connection;
+    let (mut clients, mut has_mqtt) = (Vec::<ConnectionId>::new(), false);
+    for link in node.connections.lock().values() {
+        if is_own_client(link) && link.id.0 > last.load(Ordering::Acquire) {
+            clients.push(link.id);
+            has_mqtt |= link.protocol.accepts_mqtt();
+        }
+    }
+    if has_mqtt {
+        let alive = cluster.view().alive.clone();
+        let answers = cluster.ask(&alive, SERVICE, &(), ANSWER_PATIENCE).await;
+        *cluster.drain.other_nodes.lock() = answers.into_values().collect();
+    }
+    clients.sort_unstable();
+    for round in clients.chunks(clients.len().div_ceil(ROUNDS_MAX).max(ROUND_CLIENTS_MIN)) {
+        if !node.maintenance.closes_connections() {
+            return;
+        }
+        for id in round {
+            last.store(id.0, Ordering::Release);
+            if let Some(link) = node.connections.lock().get(id) {
+                link.wake.notify_one();
+            }
+        }
+        tokio::time::sleep(ROUND).await;
+    }
+}
+
+/// Whether this node has the client's socket, and the client has opened a virtual host.
+fn is_own_client(link: &ConnectionHandle) -> bool {
+    link.tunnel_origin.is_none()
+        && (link.shard().is_some() || link.is_forwarded.load(Ordering::Acquire))
+}
+
+fn listeners(node: &Node, cluster: &Cluster) -> Vec<Listener> {
+    let address = &cluster.peers.me().address;
+    let host = address.rsplit_once(':').map_or("", |(host, _)| host);
+    let listening = node.listening.lock();
+    let all = listening.iter().map(|one| Listener {
+        protocol: one.protocol.api_name(one.is_tls).to_owned(),
+        address: one.address,
+        host: host.to_owned(),
+    });
+    all.collect()
+}
