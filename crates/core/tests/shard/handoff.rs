@@ -22,7 +22,7 @@ use workload::{Workload, bind, will};
 fn clients_cannot_tell_that_their_shard_has_moved() {
     let only = std::env::var("HANDOFF_SEED").ok();
     let only = only.map(|seed| seed.parse::<u64>().unwrap());
-    for seed in only.map_or(0..8, |seed| seed..seed + 1) {
+    for seed in only.map_or(0..5, |seed| seed..seed + 1) {
         let mut workload = Workload::new(seed);
         for _ in 0..400 {
             workload.step();

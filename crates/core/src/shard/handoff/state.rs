@@ -167,7 +167,6 @@ pub(in crate::shard) struct MovedSession {
 #[derive(Debug)]
 pub(in crate::shard) struct MovedSessionClient {
     pub(in crate::shard) receive_max: u16,
-    pub(in crate::shard) bytes_max: u32,
     pub(in crate::shard) repeats_refused: bool,
     pub(in crate::shard) rights: Option<TopicRights>,
 }
@@ -209,7 +208,7 @@ wire_struct! {
         client, revoked_below, had_will, assigned, last_group, retained_cursors, retained_ids,
         in_flight, shifts, received, released, ordered_until, dropped_offline,
     }
-    MovedSessionClient { receive_max, bytes_max, repeats_refused, rights }
+    MovedSessionClient { receive_max, repeats_refused, rights }
     MovedRefusal { by, message, was_durable }
 }
 

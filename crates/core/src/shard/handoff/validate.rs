@@ -51,7 +51,7 @@ impl Validator<'_> {
         ensure_counters([state.next_queue, state.next_consumer])?;
         let is_sorted = state.queues.is_sorted_by(|a, b| a.id < b.id);
         ensure(is_sorted, "queues are out of order")?;
-        // An exchange's store may have been created by a policy that the old leader had not applied.
+        // A policy that the old leader had yet to apply may have created an exchange's store.
         let is_known = |queue: &Queue| {
             let id = queue.definition.id;
             state.queue(id).is_some() == is_exported(queue) || id.is_store()
@@ -171,7 +171,7 @@ impl Validator<'_> {
 
     fn check_queue(&mut self, moved: &MovedQueue) -> Checked {
         let Some(queue) = self.shard.queues.by_id.get(&moved.id) else {
-            // An owner without a record has ended, and an auto-delete exchange may have ended with it.
+            // An owner without a record has ended, possibly with an auto-delete exchange.
             let has_ended = moved.ends_with_owner && moved.owner.is_none() || moved.id.is_store();
             return ensure(has_ended, "a queue is missing");
         };

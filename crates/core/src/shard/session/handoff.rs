@@ -7,10 +7,7 @@ use menzil_model::{ConnectionId, Message, QueueId, Sequence, Set};
 
 use super::Sessions;
 use crate::api::Context;
-use crate::memory::SlotIndex;
-use crate::mqtt::{
-    DeliveryFlags, InFlightWindow, Session, SessionConnection, SharedSubscriptionGroup,
-};
+use crate::mqtt::{DeliveryFlags, InFlightWindow, Session, SharedSubscriptionGroup};
 use crate::queue::{MovedEntry, Placement};
 use crate::shard::Shard;
 use crate::shard::handoff::{MovedSession, MovedSessionClient};
@@ -44,7 +41,6 @@ impl MovedSession {
         Self {
             client: connection.map(|client| MovedSessionClient {
                 receive_max: client.receive_max,
-                bytes_max: client.bytes_max,
                 repeats_refused: client.repeats_refused,
                 rights: rights.as_deref().cloned(),
             }),
@@ -133,28 +129,10 @@ impl Shard {
                 session.released.insert(sequence);
             }
         }
-        self.attach_moved_client(cx, (id, slot), owner?, moved.client?)
-    }
-
-    fn attach_moved_client(
-        &mut self,
-        cx: &mut Context<'_>,
-        at: (QueueId, SlotIndex),
-        connection: ConnectionId,
-        client: MovedSessionClient,
-    ) -> Option<()> {
-        self.set_session_topic_rules(cx, at, client.rights.map(Arc::new), true);
-        let slot = self.clients.connections.slot_of(&connection)?;
-        let open = self.clients.connections.get_by_slot_mut(slot, connection)?;
-        open.session = Some(at);
-        open.spend_flow_credit(self.sessions.qos0.withheld_flow_credit_bytes());
-        self.queues.session_mut(at)?.connection = Some(SessionConnection {
-            connection,
-            slot,
-            receive_max: client.receive_max,
-            bytes_max: client.bytes_max,
-            repeats_refused: client.repeats_refused,
-        });
+        let (connection, client) = (owner?, moved.client?);
+        self.set_session_topic_rules(cx, (id, slot), client.rights.map(Arc::new), true);
+        let limits = (client.receive_max, client.repeats_refused);
+        self.attach_connection((id, slot), connection, limits);
         Some(())
     }
 
