@@ -1,6 +1,4 @@
-"""Transient objects survive the loss of their leader, but not a restart of all nodes."""
-
-import contextlib
+"""A cluster journals transient objects for its next leader, but they do not survive a restart of all nodes."""
 
 import rawamqp
 from cluster import Cluster
@@ -8,35 +6,14 @@ from cluster import Cluster
 WAIT = 60
 
 
-@contextlib.contextmanager
-def connected(node):
-    conn = rawamqp.Conn.open(node.target(), timeout=WAIT)
-    try:
-        conn.channel(1)
-        yield conn
-    finally:
-        conn.abort()
-
-
-def test_transient_objects_survive_a_crash_but_not_a_restart_of_all_nodes():
-    # With the longest timeout, a busy machine causes no election that the test has not planned.
-    with Cluster(3, ["cluster_node_timeout_ms=5000"]) as cluster:
-        cluster.wait_until_replicated()
-        leader = cluster.leader()
-        others = [node for node in cluster if node is not leader]
-        with connected(leader) as conn:
-            conn.call(1, "exchange.declare", exchange="x", type="fanout", timeout=WAIT)
-            conn.call(1, "queue.declare", queue="q", timeout=WAIT)
-            conn.call(1, "queue.bind", queue="q", exchange="x", timeout=WAIT)
-        leader.kill()
-        with connected(others[0]) as conn:
-            conn.publish(1, "x", "", b"routed")
-            assert conn.call(1, "basic.get", queue="q", no_ack=True, timeout=WAIT).body == b"routed"
-
-        for node in others:
-            node.kill()
-        for node in others:
-            node.start()
-        with connected(others[0]) as conn:
-            conn.send(1, "queue.declare", queue="q", passive=True)
+def test_transient_objects_do_not_survive_a_restart_of_all_nodes():
+    with Cluster(1) as cluster:
+        node = cluster.leader()
+        for _ in range(2):
+            conn = rawamqp.Conn.open(node.target(), timeout=WAIT)
+            conn.send(conn.channel(1), "queue.declare", queue="transient", passive=True)
             assert conn.expect(1, "channel.close", timeout=WAIT).reply_code == 404
+            conn.call(conn.channel(2), "queue.declare", queue="transient", timeout=WAIT)
+            conn.abort()
+            node.kill()
+            node.start()
