@@ -69,6 +69,21 @@ impl Inbound {
         }
     }
 
+    /// A DISCONNECT that sends the client to another server (§4.11); `None` before 5.0.
+    #[doc(hidden)]
+    pub fn redirection(&self, server: &str, text: &str) -> Option<Vec<u8>> {
+        let mut properties = self.final_properties(ReasonCode::ShuttingDown, Some(text));
+        properties.push(Property::Text(
+            PropertyId::ServerReference,
+            server.as_bytes(),
+        ));
+        let disconnect = Packet::Disconnect(Disconnect {
+            reason: ReasonCode::UseAnotherServer,
+            properties: properties.as_properties(),
+        });
+        (self.version == Version::V5).then(|| self.encode_final(&disconnect))?
+    }
+
     /// Like [`Inbound::close`], but overrides the configured server reference (§4.11).
     pub fn redirect(
         &mut self,
