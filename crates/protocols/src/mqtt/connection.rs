@@ -236,7 +236,11 @@ impl Handler for Connection {
         }
         // A tunnelled or moved client has no session on this node, so it is never idle.
         let inbound = self.inbound.busy();
-        let packet = inbound.and_then(|inbound| inbound.unavailable(is_open, text));
+        let server = self.other_server().filter(|_| is_open);
+        let packet = inbound.and_then(|inbound| match server {
+            Some(server) => inbound.redirection(&server, text),
+            None => inbound.unavailable(is_open, text),
+        });
         packet.unwrap_or_default()
     }
 

@@ -195,8 +195,20 @@ impl Connection {
         }
     }
 
-    /// Redirects the client if another server is configured, and otherwise disconnects it.
+    /// Where a drain sends the client: to the configured server, or else to another cluster node.
+    pub(super) fn other_server(&self) -> Option<String> {
+        let (node, link) = (&self.state.node, &self.state.link);
+        let reloadable = node.is_drained(link).then(|| self.service.reloadable())?;
+        (reloadable.server_reference.clone()).or_else(|| node.other_server(link))
+    }
+
+    /// Redirects the client if another server is known, and otherwise disconnects it.
     pub(super) fn redirect_or(&mut self, otherwise: ReasonCode) {
+        if let Some(server) = self.other_server() {
+            let (now_ms, reason) = (self.state.now_ms(), ReasonCode::UseAnotherServer);
+            self.in_batch(|inbound, out| inbound.redirect(now_ms, reason, Some(&server), out));
+            return;
+        }
         let reloadable = self.service.reloadable();
         let reason = match reloadable.server_reference {
             Some(_) => ReasonCode::UseAnotherServer,
