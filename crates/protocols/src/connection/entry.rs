@@ -151,7 +151,7 @@ impl ResumableTunnel {
         if *node.stopping.borrow() {
             return Err(End::Forced(ServerClose::Shutdown.text().to_owned()));
         }
-        if node.maintenance.closes_connections() {
+        if node.is_drained(&state.link) {
             return Err(End::Forced(ServerClose::Maintenance.text().to_owned()));
         }
         if let Some(reason) = state.link.take_closing() {
