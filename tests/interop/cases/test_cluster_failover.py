@@ -249,7 +249,7 @@ def test_a_crash_keeps_amqp_connections_and_stores_each_publish_once(scene):
     assert ready(consumer, f"{name}-held") == 1
     consumer.send(1, "basic.ack", delivery_tag=3)
     assert delivered(consumer, 1)[0].body == b"2"
-    assert ready(consumer, exclusive) >= len(bodies) // 2
+    assert ready(consumer, exclusive) >= frames[len(frames) // 2:].count(b"%s-plain" % name.encode()) - 1
     confirmed(publisher, "", address, b"reply")
     assert delivered(consumer, 1, channel=2)[0].body == b"reply"
     leader = scene.cluster.leader()
