@@ -1,4 +1,7 @@
-"""Clients of a cluster: any node serves any protocol, a failover closes them, and a minority refuses them."""
+"""Clients of a cluster: any node serves any protocol, and a minority refuses them.
+
+Without `cluster_keep_connections`, a failover closes them; test_cluster_failover.py covers the default.
+"""
 
 import contextlib
 import itertools
@@ -34,6 +37,12 @@ def shared(pki):
                                "amqp_mechanisms": "PLAIN,EXTERNAL", "tls_login_from": "common_name",
                                "proxy_listeners": "resp_tls,amqp_tls", "proxy_trusted": "127.0.0.1"}
     with Cluster(3, [f"{key}={value}" for key, value in settings.items()]) as cluster:
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def closing():
+    with Cluster(3, ["resp=127.0.0.1:0", "cluster_keep_connections=false"]) as cluster:
         yield cluster
 
 
@@ -81,10 +90,11 @@ class Scene:
         return amqp, mqtt, resp
 
 
-def scenario(planned=0):
+def scenario(planned=0, cluster="shared"):
     """Repeats a failed test if the cluster had more elections and outages than planned, as on a busy machine."""
     def decorate(test):
-        def run(shared, pki):
+        def run(request, pki):
+            shared = request.getfixturevalue(cluster)
             for attempts_left in (2, 1, 0):
                 scene = Scene(shared, pki)
                 try:
@@ -253,7 +263,7 @@ def test_a_majority_without_disk_space_blocks_publishers(scene):
     conn.expect(1, "basic.ack", timeout=WAIT)
 
 
-@scenario(planned=3)
+@scenario(planned=3, cluster="closing")
 def test_what_survives_a_killed_leader(scene):
     name, conn = scene.name, scene.amqp(scene.entry)
     conn.call(1, "confirm.select")
@@ -297,7 +307,7 @@ def test_what_survives_a_killed_leader(scene):
     assert publisher.message().payload == b"retained"
 
 
-@scenario(planned=5)
+@scenario(planned=5, cluster="closing")
 def test_a_silent_leader_loses_its_clients(scene):
     tunnelled, direct = scene.clients(scene.entry), scene.clients(scene.leader)
     scene.leader.pause()
@@ -354,7 +364,7 @@ def test_a_minority_confirms_nothing_and_says_why(scene):
     assert resp.read().text.startswith("LOADING no quorum")
 
 
-@scenario(planned=3)
+@scenario(planned=3, cluster="closing")
 def test_a_stopping_leader_closes_its_clients_and_hands_over(scene):
     conns = [scene.amqp(node) for node in (scene.leader, scene.entry)]
     scene.leader.process.terminate()
