@@ -249,7 +249,7 @@ fn credit_of(effect: &Effect) -> u64 {
     }
 }
 
-fn closing(connection: ConnectionId) -> [Input; 2] {
+pub(super) fn closing(connection: ConnectionId) -> [Input; 2] {
     let request = SessionRequest::Leave {
         with_will: true,
         expiry: None,

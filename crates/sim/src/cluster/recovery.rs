@@ -3,7 +3,7 @@
 use menzil_cluster::{GroupId, NodeId};
 
 use super::host::Host;
-use super::resume::ResumingClient;
+
 use super::world::World;
 use super::{CheckResult, ensure};
 
@@ -103,9 +103,7 @@ impl World {
     }
 
     fn check_resuming_clients(&self) -> CheckResult {
-        self.resuming
-            .iter()
-            .try_for_each(ResumingClient::check_done)
+        (self.resuming.iter()).try_for_each(|client| client.check_done(&self.env.ledger))
     }
 
     fn check_converged(&self) -> CheckResult {

@@ -1,4 +1,4 @@
-//! AMQP 0-9-1 clients that stay connected across changes of leader (ADR 0037). They exchange bytes
+//! AMQP 0-9-1 and MQTT clients that stay connected across changes of leader (ADR 0037). They exchange bytes
 //! with the real relay and protocol session, and the shards keep records and make handoffs.
 //!
 //! ```text
@@ -8,29 +8,26 @@
 //! ```
 //! Entry nodes do not fail, and all byte streams are cut at random places.
 
-mod application;
-mod archive;
-mod channel;
+mod amqp;
 mod connection;
 mod ledger;
 mod moves;
-mod requests;
-mod roles;
+mod mqtt;
+mod protocol;
 mod served;
 
 use std::collections::BTreeMap;
 
 use menzil_cluster::{GroupId, NodeId};
-use menzil_core::Command;
 use menzil_model::ConnectionId;
 
-pub(super) use self::archive::ArchiveReader;
+pub(super) use self::amqp::ArchiveReader;
 use self::connection::Connection;
 pub(super) use self::ledger::Ledger;
 pub(super) use self::moves::{Move, MovedClient, StoredHandoff};
-use self::roles::Role;
+use self::protocol::{Application, Session};
 use super::CheckResult;
-use super::driver::Input;
+use super::client::closing;
 use super::host::Host;
 use super::world::{Env, World};
 
@@ -54,40 +51,72 @@ impl RelayBug {
 /// A client that connects again whenever its connection has ended.
 pub(super) struct ResumingClient {
     pub(super) group: GroupId,
-    roles: &'static [Role],
+    kind: Kind,
     connection: Option<Connection>,
 }
 
+#[derive(Clone, Copy)]
+enum Kind {
+    /// With these channels.
+    Amqp(&'static [amqp::Role]),
+    Mqtt,
+}
+
+impl Kind {
+    /// Creates both ends of the connection of the client with that number.
+    fn start(
+        self,
+        (group, number): (GroupId, u64),
+        connection: ConnectionId,
+        env: &mut Env,
+    ) -> (Box<dyn Application>, Box<dyn Session>) {
+        match self {
+            Self::Amqp(roles) => (
+                Box::new(amqp::AmqpApplication::new(group, roles)),
+                Box::new(amqp::LeaderSession::new(connection, env)),
+            ),
+            Self::Mqtt => (
+                Box::new(mqtt::MqttApplication::new(group, number, env)),
+                Box::new(mqtt::LeaderSession::new(connection, env)),
+            ),
+        }
+    }
+}
+
 impl ResumingClient {
-    pub(super) fn all_of(group: GroupId) -> impl Iterator<Item = Self> {
-        roles::CLIENTS.into_iter().map(move |roles| Self {
+    pub(super) fn all_of(group: GroupId, env: &Env) -> impl Iterator<Item = Self> + use<> {
+        // The planted bugs are in the entry node of an AMQP client.
+        let mqtt = std::iter::repeat_n(Kind::Mqtt, 2 * usize::from(env.relay_bug.is_none()));
+        let kinds = amqp::CLIENTS.into_iter().map(Kind::Amqp).chain(mqtt);
+        kinds.map(move |kind| Self {
             group,
-            roles,
+            kind,
             connection: None,
         })
     }
 
     fn run(&mut self, hosts: &mut BTreeMap<NodeId, Host>, env: &mut Env) -> CheckResult {
         let Some(connection) = &mut self.connection else {
-            self.connection = Connection::open(self.group, self.roles, hosts, env);
+            self.connection = Connection::open(self.group, self.kind, hosts, env);
             return Ok(());
         };
         let id = connection.id.number;
         let is_open = (connection.run(hosts, env)).map_err(|why| format!("client {id}: {why}"))?;
         if !is_open || !env.is_recovering && env.prng.one_in(2000) {
             env.note(format_args!("client {id} ends"));
+            env.ledger.ended.insert(id);
             self.connection = None;
         }
         Ok(())
     }
 
     /// Checks that the client has no outstanding work.
-    pub(super) fn check_done(&self) -> CheckResult {
+    pub(super) fn check_done(&self, ledger: &Ledger) -> CheckResult {
         let connection = self
             .connection
             .as_ref()
             .ok_or("a client is not connected")?;
-        connection.check_done()
+        connection.check_done(ledger)
     }
 }
 
@@ -108,7 +137,11 @@ impl World {
             if !host.is_serving(&self.env) {
                 continue;
             }
-            for driver in host.drivers.values_mut() {
+            // The clients that a deposed leader has lost may be connected to its successor.
+            let terms = &self.env.ledger.terms;
+            let drivers = host.drivers.values_mut();
+            for driver in drivers.filter(|one| terms[&one.leadership.group] == one.leadership.term)
+            {
                 driver.moved.retain(|id, _| is_live(*id));
                 let is_lost = |id: &ConnectionId| {
                     live.iter().all(|one| one.served.connection != *id)
@@ -118,7 +151,7 @@ impl World {
                 for connection in lost {
                     driver.reports.remove(&connection);
                     driver.outputs.remove(&connection);
-                    (driver.queued).push(Input::Command(Command::ConnectionClosed { connection }));
+                    driver.queued.extend(closing(connection));
                 }
                 let pending = driver.shard.pending_clients().into_iter();
                 for (id, _) in pending.filter(|(id, _)| !is_live(*id)) {

@@ -177,7 +177,8 @@ impl World {
             }
             self.clients.extend(Client::all_of(group, &self.env));
             if self.env.scenario.resumes {
-                self.resuming.extend(ResumingClient::all_of(group));
+                self.resuming
+                    .extend(ResumingClient::all_of(group, &self.env));
             }
         }
     }

@@ -35,6 +35,7 @@ fn connections_survive_moves_and_crashes() {
         "redeliveries",
         "messages refused",
         "commits",
+        "MQTT messages acknowledged",
     ];
     let mut total = Report::default();
     for seed in SEEDS {

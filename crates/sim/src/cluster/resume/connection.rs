@@ -1,16 +1,15 @@
 //! A client's connection on its entry node, which drives the relay and follows the leader.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
-use menzil_amqp::{AmqpRelay, SessionConfig, SuspendedSession};
 use menzil_cluster::{GroupId, NodeId};
-use menzil_core::resume::{ClientId, ClientState, Progress, Relay as _, RelayOutput};
+use menzil_core::resume::{ClientId, ClientState, Progress, Relay, RelayOutput};
 use menzil_model::wire::Reader;
 
-use super::RelayBug;
-use super::application::{Application, Received};
-use super::roles::Role;
-use super::served::{Peer, Served, give_credit, take_some};
+use super::ledger::Ledger;
+use super::protocol::{Application, Origin};
+use super::served::{Served, give_credit, take_some};
+use super::{Kind, RelayBug};
 use crate::cluster::driver::Driver;
 use crate::cluster::host::Host;
 use crate::cluster::world::{Env, STEP_MS};
@@ -19,12 +18,14 @@ use crate::cluster::{CheckResult, ensure};
 pub(super) struct Connection {
     pub(super) id: ClientId,
     pub(super) group: GroupId,
-    pub(super) application: Application,
+    pub(super) application: Box<dyn Application>,
     /// What the client has sent and the entry node has not read.
     socket: Vec<u8>,
+    /// What the client has not read: whole messages, or `None` where a leader crashed.
+    unread: VecDeque<Option<Vec<u8>>>,
     /// `None` while the client is connected to the leader's own node.
-    pub(super) relay: Option<AmqpRelay>,
-    pub(super) ticket: Option<Vec<u8>>,
+    pub(super) relay: Option<Box<dyn Relay>>,
+    pub(super) has_ticket: bool,
     pub(super) served: Served,
     /// Whether the old leader has sent all its output in a move.
     pub(super) is_moved: bool,
@@ -39,7 +40,7 @@ impl Connection {
     /// Connects to the group's latest leader, if it admits clients.
     pub(super) fn open(
         group: GroupId,
-        roles: &[Role],
+        kind: Kind,
         hosts: &mut BTreeMap<NodeId, Host>,
         env: &mut Env,
     ) -> Option<Self> {
@@ -53,14 +54,17 @@ impl Connection {
         env.note(format_args!(
             "client {number} connects to {group:?} in term {term}; directly: {is_direct}"
         ));
+        let connection = driver.add_relayed(env);
+        let (application, session) = kind.start((group, number), connection, env);
         Some(Self {
             id: ClientId { node, number },
             group,
-            application: Application::new(group, roles),
+            application,
             socket: Vec::new(),
-            relay: (!is_direct).then(|| AmqpRelay::new(&SessionConfig::default(), 0)),
-            ticket: None,
-            served: Served::new((node, term), driver.add_relayed(env), None, env),
+            unread: VecDeque::new(),
+            relay: (!is_direct).then(|| session.new_relay()),
+            has_ticket: false,
+            served: Served::new((node, term), connection, session),
             is_moved: false,
             output_held_until: 0,
             progress_held_until: 0,
@@ -74,31 +78,39 @@ impl Connection {
         hosts: &mut BTreeMap<NodeId, Host>,
         env: &mut Env,
     ) -> CheckResult<bool> {
-        if env.is_recovering || !env.prng.one_in(4) {
-            for _ in 0..3 {
-                self.application.read(env)?;
-            }
-        }
-        if self.socket.len() < 20_000 {
-            self.application.act(env)?;
-        }
-        for mut frame in self.application.written.drain(..) {
-            plant_stale_tag(&mut frame, &self.stale_tags);
-            self.socket.append(&mut frame);
-        }
+        self.run_application(env)?;
         self.pass_input(env);
         let (has_leader, is_waiting) = self.run_leader(hosts, env)?;
         if !has_leader && !self.is_moved {
             self.lose_some_output(env);
         }
         self.pass_output(is_waiting, env);
-        if self.application.is_closed {
-            return Ok(false);
+        match (self.application.is_closed(), self.has_ticket) {
+            (true, _) => Ok(false),
+            (false, true) => self.follow_leader(hosts, env),
+            (false, false) => Ok(has_leader),
         }
-        match self.ticket {
-            Some(_) => self.follow_leader(hosts, env),
-            None => Ok(has_leader),
+    }
+
+    fn run_application(&mut self, env: &mut Env) -> CheckResult {
+        let count = if env.is_recovering || !env.prng.one_in(4) {
+            3
+        } else {
+            0
+        };
+        for unread in self.unread.drain(..count.min(self.unread.len())) {
+            match unread {
+                Some(bytes) => self.application.read(&bytes, env)?,
+                None => self.application.note_crash(&env.ledger),
+            }
         }
+        if self.socket.len() < 20_000 {
+            for mut frame in self.application.act(env)? {
+                plant_stale_tag(&mut frame, &self.stale_tags);
+                self.socket.append(&mut frame);
+            }
+        }
+        Ok(())
     }
 
     /// Returns whether the connection's leader still exists, and whether the entry node waits.
@@ -116,11 +128,8 @@ impl Connection {
             return Ok((false, true));
         };
         if is_serving && !self.is_moved {
-            let peer = Peer {
-                id: self.relay.as_ref().map(|_| self.id),
-                settled: &self.application.settled,
-            };
-            self.served.run((driver, now_ms), peer, env)?;
+            let client = self.relay.as_ref().map(|_| self.id);
+            self.served.run((driver, now_ms), client, env)?;
         }
         Ok((true, !is_serving || driver.leadership.is_over()))
     }
@@ -169,9 +178,9 @@ impl Connection {
             let bytes = take_some(&mut self.served.output, &mut env.prng);
             relay.on_leader_output(now_ms, &bytes, &mut out);
         }
-        if relay.is_open() && self.ticket.is_none() {
-            self.ticket = self.served.ticket.take();
-            if self.ticket.is_none() {
+        if relay.is_open() && !self.has_ticket {
+            self.has_ticket = self.served.record.is_some();
+            if !self.has_ticket {
                 relay.stop_keeping();
             }
         }
@@ -183,7 +192,7 @@ impl Connection {
     pub(super) fn send(&mut self, mut out: RelayOutput) {
         self.served.input.append(&mut out.to_leader);
         if !out.to_client.is_empty() {
-            (self.application.unread).push_back(Received::Frames(out.to_client));
+            self.unread.push_back(Some(out.to_client));
         }
     }
 
@@ -211,7 +220,7 @@ impl Connection {
         if let Some((_, progress)) = pending.find(|(id, _)| *id == self.id) {
             return self.resume_after_crash((node, driver), progress, env);
         }
-        let is_expected = self.application.has_sent_close
+        let is_expected = self.application.has_sent_close()
             || env.ledger.has_had_full_disk
             || env.ledger.restart_terms.get(&group) > Some(&term);
         env.report.note("connections without a record", 1);
@@ -224,12 +233,10 @@ impl Connection {
             return;
         }
         let moved = driver.moved.remove(&self.id).expect("a moved client");
-        let session = SuspendedSession::decode(&moved.session).expect("a suspended session");
         let leader = (node, driver.leadership.term);
-        let next = Served::new(leader, moved.connection, Some(&session), env);
-        let old = std::mem::replace(&mut self.served, next);
-        self.served.input = [moved.input, old.input].concat();
-        (self.served.unsettled, self.is_moved) = (old.unsettled, false);
+        (self.served).switch(leader, moved.connection, Origin::Move(&moved.state));
+        self.served.input.splice(..0, moved.input);
+        self.is_moved = false;
         give_credit(driver, moved.connection, env.scenario.shard.credit_bytes);
         env.note(format_args!("client {} moves to {node}", self.id.number));
         env.report.note("connections moved", 1);
@@ -249,35 +256,36 @@ impl Connection {
         let (relay, mut out) = (self.relay.as_mut(), RelayOutput::default());
         let relay = relay.expect("a client with a ticket has a relay");
         let state = match relay.resume(env.step * STEP_MS, &progress, &mut out) {
-            Ok(state) => ClientState::decode(&mut Reader::new(&state)).expect("a state"),
+            Ok(state) => state,
             Err(reason) => {
                 env.report.note("connections closed by a relay", 1);
                 let is_expected = reason.contains("opened again") || relay.is_closed();
                 return ensure(is_expected, || reason).map(|()| false);
             }
         };
-        let ticket = self.ticket.as_deref().and_then(SuspendedSession::decode);
-        let mut session = ticket.expect("a ticket");
-        session.add_channels(&state);
         if env.relay_bug == Some(RelayBug::StaleTag) {
+            let state = ClientState::decode(&mut Reader::new(&state)).expect("an AMQP state");
             let channels = state.channels.iter();
             self.stale_tags = (channels.map(|one| (one.progress.channel, one.last_tag))).collect();
         }
-        let (leader, connection) = ((node, driver.leadership.term), driver.add_relayed(env));
-        let next = Served::new(leader, connection, Some(&session), env);
-        let old = std::mem::replace(&mut self.served, next);
-        (self.served.resume, self.is_moved) = (Some(state), false);
         env.report.note("connections resumed", 1);
-        (env.report).note("crashes during a resumption", old.resume.is_some().into());
+        (env.report).note(
+            "crashes during a resumption",
+            self.served.must_rebuild.into(),
+        );
         (env.report).note("bytes sent again", out.to_leader.len() as u64);
-        self.application.unread.push_back(Received::Crash);
+        let (leader, connection) = ((node, driver.leadership.term), driver.add_relayed(env));
+        (self.served).switch(leader, connection, Origin::Crash(&state));
+        self.served.input.clear();
+        self.is_moved = false;
+        self.unread.push_back(None);
         self.send(out);
         Ok(true)
     }
 
-    pub(super) fn check_done(&self) -> CheckResult {
+    pub(super) fn check_done(&self, ledger: &Ledger) -> CheckResult {
         let id = self.id.number;
-        (self.application.check_done()).map_err(|why| format!("client {id}: {why}"))?;
+        (self.application.check_done(ledger)).map_err(|why| format!("client {id}: {why}"))?;
         let is_idle = self.socket.is_empty() && self.served.input.is_empty();
         ensure(is_idle, || format!("client {id} has unread input"))
     }

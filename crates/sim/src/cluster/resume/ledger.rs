@@ -21,6 +21,12 @@ pub(in crate::cluster) struct Ledger {
     /// The highest term whose leader may have known no other leader since it started. It cannot rule
     /// out a restart of the whole cluster, and drops the records.
     pub(super) restart_terms: BTreeMap<GroupId, u64>,
+    /// Every AMQP delivery that a client has settled: its channel number, tag and message.
+    pub(super) settled: BTreeSet<(u16, u64, MessageNumber)>,
+    /// The groups whose queues are certainly bound.
+    pub(super) bound: BTreeSet<GroupId>,
+    /// The numbers of the clients that have ended.
+    pub(super) ended: BTreeSet<u64>,
     last_id: u64,
 }
 
@@ -29,6 +35,8 @@ pub(in crate::cluster) struct Ledger {
 pub(super) enum Route {
     /// Both work queues, and the archive.
     FanOut,
+    /// The same queues, and the MQTT subscribers.
+    Topic,
     /// A queue that refuses messages beyond its length limit.
     Limited,
     /// No queue.
@@ -88,7 +96,7 @@ impl Ledger {
     }
 
     pub(super) fn send(&mut self, group: GroupId, publisher: u64, route: Route) -> MessageNumber {
-        let number = self.messages.len() as u64;
+        let number = self.next_number();
         self.messages.push(Sent {
             group,
             publisher,
@@ -103,6 +111,23 @@ impl Ledger {
         number
     }
 
+    pub(super) fn next_number(&self) -> MessageNumber {
+        self.messages.len() as u64
+    }
+
+    /// The messages from number `first` on that a group's MQTT publishers know to be stored.
+    pub(super) fn stored_topic_messages(
+        &self,
+        group: GroupId,
+        first: MessageNumber,
+    ) -> impl Iterator<Item = MessageNumber> {
+        (0..).zip(&self.messages).filter_map(move |(number, sent)| {
+            let is_stored =
+                (sent.group, sent.route, sent.fate) == (group, Route::Topic, Fate::Stored);
+            (is_stored && number >= first).then_some(number)
+        })
+    }
+
     pub(super) fn message(&mut self, number: MessageNumber) -> &mut Sent {
         &mut self.messages[usize::try_from(number).expect("a message's number")]
     }
@@ -115,6 +140,8 @@ impl Ledger {
         let sent = self.message(number);
         sent.fate = fate;
         let was_delivered = sent.copies.iter().any(|copy| copy.was_delivered);
+        let is_bound = (sent.route == Route::FanOut && fate == Fate::Stored).then_some(sent.group);
+        self.bound.extend(is_bound);
         ensure(fate != Fate::Absent || !was_delivered, || {
             format!("message {number} was delivered, but is refused or rolled back")
         })
@@ -178,7 +205,7 @@ impl Ledger {
             let is_stored = sent.fate == Fate::Stored || committed.contains(&sent.transaction);
             let is_consumed = |queue: Queue| sent.copies[queue as usize].is_acknowledged;
             let is_complete = match sent.route {
-                Route::FanOut => {
+                Route::FanOut | Route::Topic => {
                     sent.is_archived
                         && is_consumed(Queue::FirstWork)
                         && is_consumed(Queue::SecondWork)

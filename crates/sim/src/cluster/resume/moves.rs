@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use menzil_amqp::{AmqpRelay, SessionConfig, SuspendedSession};
 use menzil_cluster::{ClosedLog, GroupId, LogPosition, NodeId};
-use menzil_core::resume::{ClientId, ClientState, Relay as _, RelayOutput};
-use menzil_core::{Export, Handoff};
+use menzil_core::resume::{ClientId, RelayOutput};
+use menzil_core::{Export, Handoff, Log, Shard};
 use menzil_model::{ConnectionId, Name};
 
 use super::connection::Connection;
@@ -24,8 +23,6 @@ pub(in crate::cluster) struct Move {
 struct Exported {
     export: Export,
     log: ClosedLog,
-    /// The channels of the leader's own clients.
-    direct: BTreeMap<ConnectionId, ClientState>,
 }
 
 /// A handoff that waits for a promotion.
@@ -38,7 +35,7 @@ pub(in crate::cluster) struct StoredHandoff {
 #[derive(Clone)]
 pub(in crate::cluster) struct MovedClient {
     pub(super) connection: ConnectionId,
-    pub(super) session: Vec<u8>,
+    pub(super) state: Vec<u8>,
     pub(super) input: Vec<u8>,
 }
 
@@ -88,35 +85,24 @@ impl World {
         let mut quiesced = Vec::new();
         for one in connections_of(&mut self.resuming, group, driver) {
             one.served.take_effects(driver)?;
-            let is_ready = one.served.session.inbound.can_suspend() && one.served.resume.is_none();
-            if is_ready && (one.ticket.is_some() || one.relay.is_none()) && !self.env.prng.one_in(8)
-            {
-                quiesced.push((one.served.connection, one.relay.is_none().then_some(one.id)));
+            let is_ready = one.served.session.can_suspend() && !one.served.must_rebuild;
+            if is_ready && (one.has_ticket || one.relay.is_none()) && !self.env.prng.one_in(8) {
+                quiesced.push(one);
             }
         }
-        let exported = driver.batch_with(now_ms, |shard, _, log, _| {
-            let (mut ids, mut direct) = (Vec::new(), BTreeMap::new());
-            for (id, new_client) in quiesced {
-                if shard.move_obstacle(id).is_none()
-                    && new_client.is_none_or(|one| shard.register_client(id, one, log).is_some())
-                {
-                    let state = new_client.and_then(|_| shard.describe_client(id));
-                    direct.extend(state.map(|state| (id, state)));
-                    ids.push(id);
-                }
-            }
+        let export = driver.batch_with(now_ms, |shard, _, log, _| {
+            let each = quiesced.into_iter();
+            let ids: Vec<_> = each
+                .filter_map(|one| one.prepare_export(shard, log))
+                .collect();
             shard.record_undelivered(log);
-            (shard.export(&ids, log), direct)
+            shard.export(&ids, log)
         });
         driver.is_exported = true;
-        match exported.zip(host.engine.close_log(&driver.leadership)) {
-            Some(((export, direct), log)) => {
+        match export.zip(host.engine.close_log(&driver.leadership)) {
+            Some((export, log)) => {
                 let planned = driver.planned_move.as_mut().expect("a move");
-                planned.exported = Some(Box::new(Exported {
-                    export,
-                    log,
-                    direct,
-                }));
+                planned.exported = Some(Box::new(Exported { export, log }));
             }
             None => driver.planned_move = None,
         }
@@ -141,8 +127,7 @@ impl World {
         let (ids, mut clients) = (exported.export.connections(), BTreeMap::new());
         for one in connections_of(&mut self.resuming, group, driver) {
             if ids.contains(&one.served.connection) {
-                let state = exported.direct.get(&one.served.connection);
-                clients.insert(one.id, one.suspend(driver, state, &self.env)?);
+                clients.insert(one.id, one.suspend(driver, &self.env)?);
             }
         }
         let (unread, mut repairs) = (exported.export.unread(), 0);
@@ -179,34 +164,37 @@ fn connections_of<'a>(
 }
 
 impl Connection {
-    /// `direct` is the state of a client of the leader's own node, which now gets a relay.
-    fn suspend(
-        &mut self,
-        driver: &mut Driver,
-        direct: Option<&ClientState>,
-        env: &Env,
-    ) -> CheckResult<MovedClient> {
-        let served = &mut self.served;
-        served.take_effects(driver)?;
-        served.release(driver);
-        let captured = SuspendedSession::capture(&served.session.inbound, &served.session.outbound);
-        let (session, mut input) = captured.ok_or("a quiesced session cannot be suspended")?;
-        input.append(&mut served.input);
+    /// Gives a client of the leader's own node a record. `None` if the connection cannot move.
+    fn prepare_export(&mut self, shard: &mut Shard, log: &mut dyn Log) -> Option<ConnectionId> {
+        let id = Some(self.served.connection).filter(|id| shard.move_obstacle(*id).is_none())?;
+        if self.relay.is_none() {
+            shard.register_client(id, self.id, log)?;
+            self.served.session.describe(shard);
+        }
+        Some(id)
+    }
+
+    /// A client of the leader's own node gets a relay, which keeps its unexecuted input.
+    fn suspend(&mut self, driver: &mut Driver, env: &Env) -> CheckResult<MovedClient> {
+        let (served, now_ms) = (&mut self.served, env.step * STEP_MS);
+        served.release(driver)?;
+        let suspended = served.session.suspend(now_ms);
+        let suspended = suspended.ok_or("a quiesced session cannot be suspended")?;
+        let mut input = [suspended.input, std::mem::take(&mut served.input)].concat();
         self.is_moved = true;
-        if let Some(state) = direct {
-            let ticket = SuspendedSession::without_channels(&served.session.inbound);
-            let (now_ms, mut out) = (env.step * STEP_MS, RelayOutput::default());
-            let mut relay =
-                AmqpRelay::after_move(&SessionConfig::default(), &session, state, now_ms);
-            out.to_client = std::mem::take(&mut served.output);
+        if let Some(mut relay) = suspended.relay {
+            let mut out = RelayOutput {
+                to_client: std::mem::take(&mut served.output),
+                to_leader: Vec::new(),
+            };
             relay.on_client_input(now_ms, &std::mem::take(&mut input), &mut out);
-            (self.relay, self.ticket) = (Some(relay), ticket.map(|one| one.encode()));
+            (self.relay, self.has_ticket) = (Some(relay), true);
             self.application.note_late_relay();
             self.send(out);
         }
         Ok(MovedClient {
             connection: self.served.connection,
-            session: session.encode(),
+            state: suspended.state,
             input,
         })
     }

@@ -7,15 +7,12 @@ use menzil_amqp::methods::{BasicGet, ChannelClose, ChannelCloseOk, Method, TxCom
 use menzil_cluster::GroupId;
 
 use super::application::Content;
-use super::ledger::{Fate, Queue, Route};
 use super::requests::{Request, method_frame};
 use super::roles::{Role, Style};
 use crate::body::MessageNumber;
+use crate::cluster::resume::ledger::{Fate, Queue, Route};
 use crate::cluster::world::Env;
 use crate::cluster::{CheckResult, ensure};
-
-/// A delivery: its channel number, its tag and its message.
-pub(super) type DeliveryId = (u16, u64, MessageNumber);
 
 pub(super) struct Channel {
     pub(super) id: u64,
@@ -42,8 +39,7 @@ pub(super) struct Channel {
     /// Deliveries up to this tag do not count against the prefetch count.
     uncounted_tag: u64,
     pub(super) unsettled: VecDeque<(u64, MessageNumber)>,
-    /// Every delivery that the client has settled.
-    pub(super) settled: Vec<DeliveryId>,
+
     /// Transient messages that must come back unless a leader crashes.
     pub(super) awaited: BTreeSet<MessageNumber>,
     /// Direct reply-to addresses that are due a reply.
@@ -75,7 +71,6 @@ impl Channel {
             prefetch: 0,
             uncounted_tag: 0,
             unsettled: VecDeque::new(),
-            settled: Vec::new(),
             awaited: BTreeSet::new(),
             reply_to: Vec::new(),
             crashes: 0,

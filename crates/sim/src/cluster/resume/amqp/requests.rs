@@ -10,8 +10,8 @@ use menzil_amqp::methods::{
 use menzil_model::Value;
 use menzil_model::table::TableBuilder;
 
-use super::ledger::Queue;
 use crate::body::MessageNumber;
+use crate::cluster::resume::ledger::Queue;
 
 pub(super) const ARCHIVE: &[u8] = b"archive";
 pub(super) const FAN_OUT: &[u8] = b"amq.fanout";
@@ -74,8 +74,12 @@ pub(super) fn topology(nowait: bool) -> Vec<Request> {
         name_of(Queue::SecondWork),
         ARCHIVE,
     ] {
-        let bind = bind(queue, FAN_OUT, b"", nowait || queue != ARCHIVE);
-        all.extend([declare(queue, b"", true), bind].iter().map(Request::new));
+        let bindings = [
+            bind(queue, b"amq.topic", b"data", true),
+            bind(queue, FAN_OUT, b"", nowait || queue != ARCHIVE),
+        ];
+        all.push(Request::new(&declare(queue, b"", true)));
+        all.extend(bindings.iter().map(Request::new));
     }
     all
 }

@@ -10,14 +10,14 @@ use menzil_model::Properties;
 use menzil_model::wire::Writer as _;
 
 use super::channel::Channel;
-use super::ledger::{Fate, Queue, Route};
 use super::requests::{self, ARCHIVE, DIRECT, FAN_OUT, Request, method_frame, name_of};
 use crate::body;
 use crate::cluster::CheckResult;
+use crate::cluster::resume::ledger::{Fate, Queue, Route};
 use crate::cluster::world::Env;
 
 /// The channels of each client of a group.
-pub(super) const CLIENTS: [&[Role]; 3] = [
+pub(in crate::cluster::resume) const CLIENTS: [&[Role]; 3] = [
     &[
         Role::Confirms,
         Role::Plain,
@@ -38,7 +38,7 @@ const OUTSTANDING_MAX: usize = 40;
 const TAG: &[u8] = b"consumer";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Role {
+pub(in crate::cluster::resume) enum Role {
     Confirms,
     /// Publishes without confirms. The reply to a later request shows that a message is stored.
     Plain,
@@ -245,7 +245,7 @@ impl Channel {
         let key = self.id.to_string();
         let (exchange, routing_key): (&[u8], &[u8]) = match (route, reply_address) {
             (_, Some(address)) => (b"", address),
-            (Route::FanOut, _) => (FAN_OUT, b""),
+            (Route::FanOut | Route::Topic, _) => (FAN_OUT, b""),
             (Route::Limited, _) => (b"", name_of(Queue::Limited)),
             (Route::Nowhere, _) => (DIRECT, b"nowhere"),
             (Route::Echo, _) => (key.as_bytes(), b""),
@@ -315,7 +315,7 @@ impl Channel {
                 let copy = env.ledger.copy(number, self.role.queue());
                 copy.holder.take_if(|_| requeue);
                 copy.is_acknowledged |= !requeue;
-                self.settled.push((self.number, tag, number));
+                env.ledger.settled.insert((self.number, tag, number));
                 if matches!(self.role, Role::TransactionalConsumer(_)) {
                     self.acknowledged.push(number);
                 }

@@ -4,12 +4,12 @@
 use menzil_core::{ChannelKey, Command, Effect, Output, Reply, Request};
 use menzil_model::{ChannelId, DeliveryTag};
 
-use super::ledger::number_of;
 use super::requests::{self, ARCHIVE};
 use crate::body::MessageNumber;
 use crate::cluster::CheckResult;
 use crate::cluster::client::{ClientContext, Role};
 use crate::cluster::driver::Input;
+use crate::cluster::resume::ledger::number_of;
 
 /// It acknowledges nothing until it has the whole queue from one leader.
 #[derive(Default)]

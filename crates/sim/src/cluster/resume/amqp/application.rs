@@ -1,6 +1,6 @@
 //! The client's side of one connection: it reads and writes the frames of its channels.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 use menzil_amqp::frame::{self, BODY, FRAME_BYTES_MIN, Frame, HEADER, METHOD, Split};
@@ -9,33 +9,24 @@ use menzil_amqp::methods::{ConnectionClose, Method};
 use menzil_cluster::GroupId;
 use menzil_model::Properties;
 
-use super::channel::{Channel, DeliveryId};
-use super::ledger::Fate;
+use super::channel::Channel;
 use super::requests::{handshake, method_frame};
 use super::roles::{Role, Style};
 use crate::body::{self, MessageNumber};
+use crate::cluster::resume::ledger::{Fate, Ledger};
+use crate::cluster::resume::protocol::Application;
 use crate::cluster::world::Env;
 use crate::cluster::{CheckResult, ensure};
 
-pub(super) struct Application {
+pub(in crate::cluster::resume) struct AmqpApplication {
     group: GroupId,
     slots: Vec<Slot>,
     /// Whole frames for the socket.
-    pub(super) written: Vec<Vec<u8>>,
-    /// What the socket has for the client.
-    pub(super) unread: VecDeque<Received>,
-    pub(super) settled: BTreeSet<DeliveryId>,
+    written: Vec<Vec<u8>>,
     is_open: bool,
     is_blocked: bool,
-    pub(super) has_sent_close: bool,
-    pub(super) is_closed: bool,
-}
-
-pub(super) enum Received {
-    /// Whole messages.
-    Frames(Vec<u8>),
-    /// The place in the stream at which a leader crashed. Only the oracle uses it.
-    Crash,
+    has_sent_close: bool,
+    is_closed: bool,
 }
 
 /// A channel number.
@@ -52,8 +43,8 @@ pub(super) struct Content {
     pub(super) reply_to: Option<Vec<u8>>,
 }
 
-impl Application {
-    pub(super) fn new(group: GroupId, roles: &[Role]) -> Self {
+impl AmqpApplication {
+    pub(in crate::cluster::resume) fn new(group: GroupId, roles: &[Role]) -> Self {
         let slot = |role: &Role| Slot {
             role: *role,
             openings: VecDeque::new(),
@@ -63,8 +54,6 @@ impl Application {
             group,
             slots: roles.iter().map(slot).collect(),
             written: vec![handshake()],
-            unread: VecDeque::new(),
-            settled: BTreeSet::new(),
             is_open: false,
             is_blocked: false,
             has_sent_close: false,
@@ -73,7 +62,7 @@ impl Application {
     }
 
     /// Acts on each channel, and writes some frames. Those of different channels are interleaved.
-    pub(super) fn act(&mut self, env: &mut Env) -> CheckResult {
+    fn write(&mut self, env: &mut Env) -> CheckResult {
         if !self.is_open || self.has_sent_close {
             return Ok(());
         }
@@ -93,7 +82,6 @@ impl Application {
                 channel.act(env)?;
             }
             slot.frames.append(&mut channel.frames);
-            self.settled.extend(channel.settled.drain(..));
         }
         for _ in 0..20 {
             let at = env.prng.index(self.slots.len());
@@ -118,21 +106,6 @@ impl Application {
         });
         self.written.push(method_frame(0, &close));
         self.has_sent_close = true;
-    }
-
-    /// Reads the next thing that the socket has.
-    pub(super) fn read(&mut self, env: &mut Env) -> CheckResult {
-        match self.unread.pop_front() {
-            None => {}
-            Some(Received::Crash) => self.channels().for_each(Channel::note_crash),
-            Some(Received::Frames(bytes)) => {
-                let mut rest = bytes.as_slice();
-                while !rest.is_empty() && !self.is_closed {
-                    self.read_message(&mut rest, env)?;
-                }
-            }
-        }
-        Ok(())
     }
 
     fn read_message(&mut self, rest: &mut &[u8], env: &mut Env) -> CheckResult {
@@ -189,17 +162,42 @@ impl Application {
         Ok(())
     }
 
-    /// The client's own node has handed its leadership over.
-    pub(super) fn note_late_relay(&mut self) {
+    fn channels(&mut self) -> impl Iterator<Item = &mut Channel> {
+        self.slots.iter_mut().flat_map(|slot| &mut slot.openings)
+    }
+}
+
+impl Application for AmqpApplication {
+    fn act(&mut self, env: &mut Env) -> CheckResult<Vec<Vec<u8>>> {
+        self.write(env)?;
+        Ok(std::mem::take(&mut self.written))
+    }
+
+    fn read(&mut self, mut bytes: &[u8], env: &mut Env) -> CheckResult {
+        while !bytes.is_empty() && !self.is_closed {
+            self.read_message(&mut bytes, env)?;
+        }
+        Ok(())
+    }
+
+    fn note_crash(&mut self, _: &Ledger) {
+        self.channels().for_each(Channel::note_crash);
+    }
+
+    fn note_late_relay(&mut self) {
         let transactional = self.channels().filter(|one| one.role == Role::Transactions);
         transactional.for_each(|channel| channel.style = Style::OnOldLeader);
     }
 
-    fn channels(&mut self) -> impl Iterator<Item = &mut Channel> {
-        self.slots.iter_mut().flat_map(|slot| &mut slot.openings)
+    fn has_sent_close(&self) -> bool {
+        self.has_sent_close
     }
 
-    pub(super) fn check_done(&self) -> CheckResult {
+    fn is_closed(&self) -> bool {
+        self.is_closed
+    }
+
+    fn check_done(&self, _: &Ledger) -> CheckResult {
         ensure(!self.is_blocked, || "the client stays blocked".into())?;
         self.slots.iter().try_for_each(|slot| {
             ensure(slot.frames.is_empty(), || "frames are unwritten".into())?;

@@ -1,0 +1,250 @@
+//! The real AMQP 0-9-1 session on a leader, with a check of what each acknowledgement settles.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use menzil_amqp::{Action, AmqpRelay, AmqpSession, Outgoing, SessionConfig, SuspendedSession};
+use menzil_core::resume::{ClientId, ClientState, Relay};
+use menzil_core::{Command, DIRECT_REPLY_TO, Effect, Effects, Log, Output, Reply, Request, Shard};
+use menzil_model::wire::Reader;
+use menzil_model::{ConnectionId, Name};
+
+use crate::body::MessageNumber;
+use crate::cluster::driver::Driver;
+use crate::cluster::resume::ledger::{Ledger, number_of};
+use crate::cluster::resume::protocol::{Origin, Session, Suspended};
+use crate::cluster::world::Env;
+use crate::cluster::{CheckResult, ensure};
+
+pub(in crate::cluster::resume) struct LeaderSession {
+    config: Arc<SessionConfig>,
+    connection: ConnectionId,
+    session: AmqpSession,
+    /// The session's own output, which follows the effects of its batch.
+    sends: Vec<Outgoing>,
+    ticket: Vec<u8>,
+    /// What the shard has yet to rebuild, or what a late relay starts from.
+    state: Option<ClientState>,
+    /// The messages that the leader has delivered and that are not settled, by channel and tag.
+    unsettled: BTreeMap<(u16, u64), MessageNumber>,
+}
+
+impl LeaderSession {
+    pub(in crate::cluster::resume) fn new(connection: ConnectionId, env: &Env) -> Self {
+        let config = Arc::new(SessionConfig {
+            chunk_bytes: env.scenario.shard.chunk_bytes,
+            ..SessionConfig::default()
+        });
+        Self {
+            session: AmqpSession::new(Arc::clone(&config), connection, 0),
+            config,
+            connection,
+            sends: Vec::new(),
+            ticket: Vec::new(),
+            state: None,
+            unsettled: BTreeMap::new(),
+        }
+    }
+
+    /// Decodes input, and grants the login.
+    fn decode(&mut self, bytes: &[u8], env: &mut Env) -> Vec<Action> {
+        let (inbound, mut actions) = (&mut self.session.inbound, Vec::new());
+        let entropy = &mut || u128::from(env.prng.next());
+        inbound.receive(0, bytes, entropy, &mut actions);
+        while let Some(question) =
+            actions.pop_if(|last| matches!(last, Action::Authenticate { .. } | Action::Open { .. }))
+        {
+            if let Action::Open { .. } = question {
+                inbound.opened(0, Ok(()), &mut actions);
+                let ticket = SuspendedSession::without_channels(inbound);
+                self.ticket = ticket.expect("an open connection").encode();
+            } else {
+                inbound.authenticated(0, Ok(Name::from("guest")), &mut actions);
+            }
+            inbound.receive(0, &[], entropy, &mut actions);
+        }
+        inbound.check_invariants();
+        actions
+    }
+
+    /// Checks that the client meant to settle the messages that the shard is about to settle.
+    fn check_settlement(&mut self, command: &Command, ledger: &Ledger) -> CheckResult {
+        let Command::Request {
+            channel,
+            request:
+                Request::Ack {
+                    delivery_tag,
+                    multiple,
+                }
+                | Request::Reject {
+                    delivery_tag,
+                    multiple,
+                    ..
+                },
+        } = command
+        else {
+            return Ok(());
+        };
+        let (channel, tag) = (channel.channel.number(), delivery_tag.0);
+        let first = if *multiple { 0 } else { tag };
+        let last = if tag == 0 { u64::MAX } else { tag };
+        let covered = self.unsettled.range((channel, first)..=(channel, last));
+        for (covered, number) in covered.map(|(key, n)| (key.1, *n)).collect::<Vec<_>>() {
+            self.unsettled.remove(&(channel, covered));
+            ensure(ledger.settled.contains(&(channel, covered, number)), || {
+                format!("tag {tag} settles another message: {number}, with tag {covered}")
+            })?;
+        }
+        Ok(())
+    }
+}
+
+impl Session for LeaderSession {
+    fn new_relay(&self) -> Box<dyn Relay> {
+        Box::new(AmqpRelay::new(&self.config, 0))
+    }
+
+    fn execute(
+        &mut self,
+        (driver, now_ms): (&mut Driver, u64),
+        (bytes, client): (&[u8], Option<ClientId>),
+        env: &mut Env,
+    ) -> CheckResult<Option<u64>> {
+        let mut commands = Vec::new();
+        for action in self.decode(bytes, env) {
+            match action {
+                Action::Command(command) => {
+                    self.check_settlement(&command, &env.ledger)?;
+                    commands.push(command);
+                }
+                Action::Send(outgoing) => self.sends.push(outgoing),
+                _ => {}
+            }
+        }
+        let record = driver.batch_with(now_ms, |shard, now, log, effects| {
+            let each = commands.into_iter();
+            (each.filter_map(|one| execute(shard, now, (one, client), log, effects))).max()
+        });
+        Ok(record.flatten())
+    }
+
+    fn handle(&mut self, effect: Effect) -> CheckResult {
+        if let Effect::Channel { to, output, .. } = &effect {
+            let channel = to.channel.number();
+            match output {
+                Output::Deliver {
+                    delivery_tag,
+                    message,
+                    ..
+                }
+                | Output::GetOk {
+                    delivery_tag,
+                    message,
+                    ..
+                } if !message.routing_key().starts_with(DIRECT_REPLY_TO) => {
+                    (self.unsettled).insert((channel, delivery_tag.0), number_of(message)?);
+                }
+                Output::Reply(Reply::ChannelOpened) => {
+                    self.unsettled.retain(|key, _| key.0 != channel);
+                }
+                _ => {}
+            }
+        }
+        self.session.handle(effect);
+        Ok(())
+    }
+
+    fn transmit(&mut self, committed: u64) -> (Vec<u8>, u64) {
+        for outgoing in self.sends.drain(..) {
+            self.session.send(outgoing);
+        }
+        self.session.committed(committed);
+        self.session.outbound.check_invariants();
+        self.session.poll_transmit(0)
+    }
+
+    fn can_suspend(&self) -> bool {
+        self.session.inbound.can_suspend()
+    }
+
+    fn describe(&mut self, shard: &Shard) {
+        self.state = shard.describe_client(self.connection);
+    }
+
+    fn suspend(&mut self, now_ms: u64) -> Option<Suspended> {
+        let AmqpSession { inbound, outbound } = &self.session;
+        let (session, input) = SuspendedSession::capture(inbound, outbound)?;
+        let relay = |state| -> Box<dyn Relay> {
+            Box::new(AmqpRelay::after_move(
+                &self.config,
+                &session,
+                &state,
+                now_ms,
+            ))
+        };
+        Some(Suspended {
+            state: session.encode(),
+            input,
+            relay: self.state.take().map(relay),
+        })
+    }
+
+    fn restore(&mut self, connection: ConnectionId, origin: Origin<'_>) {
+        let session = match origin {
+            Origin::Move(state) => SuspendedSession::decode(state).expect("a session"),
+            Origin::Crash(state) => {
+                let mut session = SuspendedSession::decode(&self.ticket).expect("a ticket");
+                let state = ClientState::decode(&mut Reader::new(state)).expect("a state");
+                session.add_channels(&state);
+                self.state = Some(state);
+                self.unsettled.clear();
+                session
+            }
+        };
+        self.connection = connection;
+        self.sends.clear();
+        self.session = AmqpSession {
+            inbound: session.inbound(Arc::clone(&self.config), connection, 0),
+            outbound: session.outbound(0),
+        };
+    }
+
+    fn rebuild(&mut self, (driver, now_ms): (&mut Driver, u64), client: ClientId) -> CheckResult {
+        let state = self.state.take().expect("a restored session");
+        let (ids, login) = ((self.connection, client), (Name::from("guest"), true));
+        let resumed = driver.batch_with(now_ms, |shard, now, log, effects| {
+            shard.resume_client(now, ids, login, &state, log, effects)
+        });
+        Ok(resumed.unwrap_or(Ok(()))?)
+    }
+}
+
+/// Executes a command as the server does. Returns the index of a new record of the client.
+fn execute(
+    shard: &mut Shard,
+    now: u64,
+    (command, client): (Command, Option<ClientId>),
+    log: &mut dyn Log,
+    effects: &mut dyn Effects,
+) -> Option<u64> {
+    match command {
+        Command::Request {
+            channel,
+            request: Request::Publish(publish),
+        } => shard.publish_in_place(now, channel, &publish.borrowed(), log, effects),
+        Command::Request {
+            channel,
+            request:
+                Request::Ack {
+                    delivery_tag,
+                    multiple: false,
+                },
+        } => shard.acknowledge_each(now, channel, &[delivery_tag], log, effects),
+        Command::ConnectionOpened { connection, .. } => {
+            shard.execute(now, command, log, effects);
+            return shard.register_client(connection, client?, log);
+        }
+        _ => shard.execute(now, command, log, effects),
+    }
+    None
+}

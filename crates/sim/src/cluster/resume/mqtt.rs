@@ -1,0 +1,247 @@
+//! A resuming MQTT 5.0 client, which publishes and subscribes with QoS 1 and 2. It checks every
+//! packet against what it has in flight.
+
+mod session;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use menzil_cluster::GroupId;
+use menzil_model::wire::Writer as _;
+use menzil_mqtt::codec::{Decoded, Packet, Peer, Publish, ReasonCode, Rules, Version, decode};
+
+pub(super) use self::session::LeaderSession;
+use super::ledger::{Fate, Ledger, Route};
+use super::protocol::Application;
+use crate::body::{self, MessageNumber};
+use crate::cluster::world::Env;
+use crate::cluster::{CheckResult, ensure};
+
+const RECEIVE_MAX: u8 = 20;
+/// The first bytes of packets.
+const PUBACK: u8 = 0x40;
+const PUBREC: u8 = 0x50;
+const PUBREL: u8 = 0x62;
+const PUBCOMP: u8 = 0x70;
+
+pub(super) struct MqttApplication {
+    group: GroupId,
+    number: u64,
+    /// Whether the session is stored. A clean one loses its messages in a crash.
+    is_stored: bool,
+    written: Vec<Vec<u8>>,
+    last_packet_id: u16,
+    /// The publishes without an answer, oldest first.
+    unanswered: VecDeque<(u16, MessageNumber)>,
+    /// The packet identifiers that await PUBCOMP or SUBACK.
+    awaited: BTreeSet<u16>,
+    /// The deliveries in flight, each with the packet that the client sends next.
+    held: BTreeMap<u16, Option<u8>>,
+    /// Each message received, with the crashes that the client had seen by then.
+    received: BTreeMap<MessageNumber, u64>,
+    /// From this message on, the client must get every stored one.
+    first_due: Option<MessageNumber>,
+    crashes: u64,
+    is_closed: bool,
+}
+
+impl MqttApplication {
+    /// Connects with a will that holds the client's number, and subscribes to everything.
+    pub(super) fn new(group: GroupId, number: u64, env: &mut Env) -> Self {
+        let mut client = Self {
+            group,
+            number,
+            is_stored: env.prng.one_in(2),
+            written: Vec::new(),
+            last_packet_id: 0,
+            unanswered: VecDeque::new(),
+            awaited: BTreeSet::new(),
+            held: BTreeMap::new(),
+            received: BTreeMap::new(),
+            first_due: None,
+            crashes: 0,
+            is_closed: false,
+        };
+        let expiry_s = u8::from(client.is_stored);
+        let properties = [8, 0x11, 0, 0, 0, expiry_s, 0x21, 0, RECEIVE_MAX];
+        let will = [&[0], &*field(b"will"), &field(&body::body(number, 8))].concat();
+        let id = field(number.to_string().as_bytes());
+        client.write(0x10, &[b"\0\x04MQTT\x05\x0E\0\0", &properties, &id, &will]);
+        let packet_id = client.next_packet_id();
+        client.awaited.insert(packet_id);
+        client.write(0x82, &[&packet_id.to_be_bytes(), &[0], &field(b"+"), &[2]]);
+        client
+    }
+
+    fn write(&mut self, first: u8, parts: &[&[u8]]) {
+        let (mut packet, rest) = (vec![first], parts.concat());
+        packet.put_varint(rest.len() as u64);
+        packet.extend(rest);
+        self.written.push(packet);
+    }
+
+    fn next_packet_id(&mut self) -> u16 {
+        self.last_packet_id = self.last_packet_id % 1000 + 1;
+        self.last_packet_id
+    }
+
+    fn publish(&mut self, env: &mut Env) {
+        let number = env.ledger.send(self.group, self.number, Route::Topic);
+        let (packet_id, first) = (self.next_packet_id(), env.prng.pick(&[0x32, 0x34]));
+        let payload = body::body(number, env.prng.pick(&[8, 20, 20, 40, 40, 300]));
+        self.write(
+            first,
+            &[&field(b"data"), &packet_id.to_be_bytes(), &[0], &payload],
+        );
+        self.unanswered.push_back((packet_id, number));
+        env.operations += 1;
+    }
+
+    fn on_packet(&mut self, packet: &Packet<'_>, env: &mut Env) -> CheckResult {
+        let is_full = env.ledger.has_had_full_disk;
+        let is_expected = match packet {
+            Packet::Publish(publish) => return self.on_publish(publish, env),
+            Packet::ConnAck(_) => true,
+            Packet::PubAck(ack) | Packet::PubRec(ack) => {
+                let id = ack.packet_id.number();
+                let oldest = self.unanswered.pop_front_if(|(oldest, _)| *oldest == id);
+                let (_, number) = oldest.ok_or_else(|| format!("{packet:?} is out of order"))?;
+                if ack.reason == ReasonCode::Success {
+                    env.ledger.set_fate(number, Fate::Stored)?;
+                    env.report.note("MQTT messages acknowledged", 1);
+                }
+                if matches!(packet, Packet::PubRec(_)) && !ack.reason.is_error() {
+                    self.awaited.insert(id);
+                    self.write(PUBREL, &[&id.to_be_bytes()]);
+                }
+                ack.reason == ReasonCode::Success || is_full
+            }
+            Packet::PubRel(ack) => {
+                self.held.insert(ack.packet_id.number(), Some(PUBCOMP)) == Some(None)
+            }
+            Packet::PubComp(ack) => {
+                self.awaited.remove(&ack.packet_id.number()) && ack.reason == ReasonCode::Success
+            }
+            Packet::SubAck(ack) => {
+                self.first_due =
+                    Some(env.ledger.next_number()).filter(|_| matches!(ack.codes, [2]));
+                self.awaited.remove(&ack.packet_id.number()) && self.first_due.is_some()
+            }
+            _ => false,
+        };
+        // A full disk refuses wills and subscriptions.
+        let is_refusal = matches!(packet, Packet::SubAck(_) | Packet::Disconnect(_));
+        self.is_closed =
+            !is_expected || matches!(packet, Packet::ConnAck(connack) if connack.code != 0);
+        ensure(is_expected || is_refusal && is_full, || {
+            format!("unexpected {packet:?}")
+        })
+    }
+
+    fn on_publish(&mut self, publish: &Publish<'_>, env: &mut Env) -> CheckResult {
+        let is_once = publish.qos.number() == 2;
+        if let Some(id) = publish.packet_id {
+            let next = if is_once { PUBREC } else { PUBACK };
+            ensure(self.held.insert(id.number(), Some(next)).is_none(), || {
+                format!("{id:?} is in flight")
+            })?;
+        }
+        ensure(self.held.len() <= RECEIVE_MAX.into(), || {
+            "the Receive Maximum is exceeded".into()
+        })?;
+        let number = body::number(&[Bytes::from(publish.payload.to_vec())])?.0;
+        if publish.topic.as_bytes() == b"will" {
+            env.report.note("wills", 1);
+            return ensure(
+                env.ledger.ended.contains(&number) || self.may_lack_records(env),
+                || format!("the will of client {number} is published while it is connected"),
+            );
+        }
+        match self.received.insert(number, self.crashes) {
+            Some(crashes) if is_once || !publish.dup || crashes == self.crashes => {
+                let (qos, dup) = (publish.qos.number(), publish.dup);
+                Err(format!(
+                    "message {number} with QoS {qos} comes again; DUP: {dup}"
+                ))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// A leader without records publishes wills before their clients learn that they are closed.
+    fn may_lack_records(&self, env: &Env) -> bool {
+        let (ledger, group) = (&env.ledger, &self.group);
+        ledger.has_had_full_disk || ledger.terms.get(group) == ledger.restart_terms.get(group)
+    }
+}
+
+impl Application for MqttApplication {
+    fn act(&mut self, env: &mut Env) -> CheckResult<Vec<Vec<u8>>> {
+        for (id, next) in self.held.clone() {
+            if !env.is_recovering && env.prng.one_in(4) {
+                break;
+            }
+            let Some(next) = next else { continue };
+            self.write(next, &[&id.to_be_bytes()]);
+            if next == PUBREC {
+                self.held.insert(id, None);
+            } else {
+                self.held.remove(&id);
+            }
+        }
+        if env.ledger.bound.contains(&self.group)
+            && self.first_due.is_some()
+            && !env.is_recovering
+            && self.unanswered.len() + self.awaited.len() < 20
+        {
+            for _ in 0..env.prng.pick(&[0, 0, 0, 0, 1, 2]) {
+                self.publish(env);
+            }
+        }
+        Ok(std::mem::take(&mut self.written))
+    }
+
+    fn read(&mut self, mut bytes: &[u8], env: &mut Env) -> CheckResult {
+        let rules = Rules {
+            peer: Peer::Server,
+            ..Rules::default()
+        };
+        while !bytes.is_empty() && !self.is_closed {
+            let Ok(Decoded::Packet(packet, length)) = decode(bytes, Version::V5, &rules) else {
+                return Err(format!("not a whole packet: {bytes:?}"));
+            };
+            self.on_packet(&packet, env)?;
+            bytes = &bytes[length..];
+        }
+        Ok(())
+    }
+
+    fn note_crash(&mut self, ledger: &Ledger) {
+        self.crashes += 1;
+        if !self.is_stored {
+            self.first_due = self.first_due.map(|_| ledger.next_number());
+        }
+    }
+
+    fn is_closed(&self) -> bool {
+        self.is_closed
+    }
+
+    fn check_done(&self, ledger: &Ledger) -> CheckResult {
+        let counts = [self.unanswered.len(), self.awaited.len(), self.held.len()];
+        ensure(counts == [0; 3], || {
+            format!("{counts:?} unanswered, awaited, held")
+        })?;
+        let first = self.first_due.ok_or("it has no subscription")?;
+        let mut due = ledger.stored_topic_messages(self.group, first);
+        let missing = due.find(|number| !self.received.contains_key(number));
+        ensure(missing.is_none(), || {
+            format!("a subscriber lacks message {missing:?}")
+        })
+    }
+}
+
+fn field(bytes: &[u8]) -> Vec<u8> {
+    let length = u16::try_from(bytes.len()).expect("a short field");
+    [&length.to_be_bytes(), bytes].concat()
+}

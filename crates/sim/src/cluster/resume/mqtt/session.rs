@@ -1,0 +1,197 @@
+//! The real MQTT session on a leader.
+
+use std::sync::Arc;
+
+use menzil_core::resume::{ClientId, Relay};
+use menzil_core::{
+    ClientInFlight, Command, Effect, ResumedSessionClient, SendBuffer, SessionRequest, Shard,
+};
+use menzil_model::{ConnectionId, Name};
+use menzil_mqtt::{
+    Action, Admission, Inbound, MqttConfig, MqttRelay, Outbound, Parameters, Sink, SuspendedState,
+};
+
+use crate::cluster::CheckResult;
+use crate::cluster::driver::Driver;
+use crate::cluster::resume::protocol::{Origin, Session, Suspended};
+use crate::cluster::world::Env;
+
+pub(in crate::cluster::resume) struct LeaderSession {
+    config: Arc<MqttConfig>,
+    inbound: Inbound,
+    outbound: Outbound,
+    ticket: Vec<u8>,
+    has_record: bool,
+    /// What the shard has yet to rebuild, or what a late relay starts from.
+    in_flight: Option<ClientInFlight>,
+}
+
+struct Actions(Vec<Action>);
+
+impl Sink for Actions {
+    fn action(&mut self, action: Action) {
+        self.0.push(action);
+    }
+}
+
+impl LeaderSession {
+    pub(in crate::cluster::resume) fn new(connection: ConnectionId, env: &Env) -> Self {
+        let config = Arc::new(MqttConfig {
+            chunk_bytes: env.scenario.shard.chunk_bytes,
+            ..MqttConfig::default()
+        });
+        Self {
+            inbound: Inbound::new(Arc::clone(&config), connection, 0),
+            outbound: Outbound::new(0),
+            config,
+            ticket: Vec::new(),
+            has_record: false,
+            in_flight: None,
+        }
+    }
+
+    /// Decodes input, and grants the login.
+    fn decode(&mut self, bytes: &[u8]) -> Vec<Action> {
+        let (inbound, mut actions) = (&mut self.inbound, Actions(Vec::new()));
+        inbound.receive(0, bytes, &mut || 0, &mut actions);
+        if matches!(actions.0.last(), Some(Action::Authenticate(_))) {
+            let parameters = inbound.parameters(&self.outbound);
+            self.ticket = parameters.expect("a CONNECT").encode();
+            let (user, data) = (Name::from("guest"), None);
+            inbound.authenticated(0, Admission::Granted { user, data }, &mut actions);
+            inbound.receive(0, &[], &mut || 0, &mut actions);
+        }
+        inbound.check_invariants();
+        actions.0
+    }
+
+    fn parameters(&self) -> Parameters {
+        Parameters::decode(&self.ticket).expect("a ticket")
+    }
+}
+
+impl Session for LeaderSession {
+    fn new_relay(&self) -> Box<dyn Relay> {
+        Box::new(MqttRelay::new(Arc::clone(&self.config)))
+    }
+
+    fn execute(
+        &mut self,
+        (driver, now_ms): (&mut Driver, u64),
+        (bytes, client): (&[u8], Option<ClientId>),
+        _: &mut Env,
+    ) -> CheckResult<Option<u64>> {
+        let (actions, connection) = (self.decode(bytes), self.inbound.connection());
+        let (leadership, mut record, mut awaited) = (Arc::clone(&driver.leadership), None, None);
+        driver.batch_with(now_ms, |shard, now, log, effects| {
+            let after = leadership.appended() + 1;
+            for action in actions {
+                match action {
+                    Action::Request(request) => {
+                        let opens = matches!(request, SessionRequest::Open(_));
+                        shard.execute(
+                            now,
+                            Command::Session {
+                                connection,
+                                request,
+                            },
+                            log,
+                            effects,
+                        );
+                        if let Some(client) = client.filter(|_| opens) {
+                            record = shard.register_client(connection, client, log);
+                            self.has_record = record.is_some();
+                        }
+                    }
+                    Action::Publish(publish) if self.has_record => {
+                        let (from, publish) = ((connection, after), publish.borrowed());
+                        shard.publish_topic_with_progress(now, from, &publish, log, effects);
+                        awaited = Some(after);
+                    }
+                    Action::Publish(publish) => {
+                        shard.publish_topic(now, connection, &publish.borrowed(), log, effects);
+                    }
+                    Action::Send(outgoing) => self.outbound.send(outgoing),
+                    _ => {}
+                }
+            }
+        });
+        if let Some(index) = awaited {
+            leadership.propose().reach(index);
+        }
+        Ok(record)
+    }
+
+    fn handle(&mut self, effect: Effect) -> CheckResult {
+        self.outbound.handle(effect);
+        Ok(())
+    }
+
+    fn transmit(&mut self, committed: u64) -> (Vec<u8>, u64) {
+        let (mut sending, mut bytes) = (SendBuffer::default(), Vec::new());
+        self.outbound.committed(committed);
+        self.outbound.flush();
+        self.outbound.check_invariants();
+        self.outbound.hand_over(&mut sending);
+        let mut credit = self.outbound.take_credit();
+        while sending.pending_bytes() > 0 {
+            let (mut slices, before) = (Vec::new(), bytes.len());
+            sending.transmit(&mut slices);
+            for slice in &slices {
+                bytes.extend_from_slice(slice);
+            }
+            credit += sending.advance(bytes.len() - before);
+        }
+        (bytes, credit)
+    }
+
+    fn can_suspend(&self) -> bool {
+        self.inbound.can_suspend()
+    }
+
+    fn describe(&mut self, shard: &Shard) {
+        self.in_flight = shard.describe_session_client(self.inbound.connection());
+    }
+
+    fn suspend(&mut self, _: u64) -> Option<Suspended> {
+        let (state, input) = self.inbound.suspend(0, &mut self.outbound)?;
+        let (config, parameters) = (Arc::clone(&self.config), self.parameters());
+        let relay = |in_flight| -> Box<dyn Relay> {
+            Box::new(MqttRelay::after_move(
+                config,
+                (&parameters, &state),
+                in_flight,
+            ))
+        };
+        Some(Suspended {
+            state: state.encode(),
+            input,
+            relay: self.in_flight.take().map(relay),
+        })
+    }
+
+    fn restore(&mut self, connection: ConnectionId, origin: Origin<'_>) {
+        let (Origin::Move(state) | Origin::Crash(state)) = origin;
+        let (parameters, state) = (self.parameters(), SuspendedState::decode(state));
+        let (state, login) = (state.expect("a state"), (connection, Name::from("guest")));
+        self.outbound = Outbound::restore(&self.config, (&parameters, &state), 0);
+        self.inbound = Inbound::restore(Arc::clone(&self.config), login, (&parameters, &state), 0);
+        self.has_record = true;
+        self.in_flight = matches!(origin, Origin::Crash(_)).then_some(state.in_flight);
+    }
+
+    fn rebuild(&mut self, (driver, now_ms): (&mut Driver, u64), client: ClientId) -> CheckResult {
+        let in_flight = self.in_flight.take().expect("a restored session");
+        let resumed = ResumedSessionClient {
+            client_id: self.inbound.client_id(),
+            user: Name::from("guest"),
+            rights: None,
+            in_flight: &in_flight,
+        };
+        let ids = (self.inbound.connection(), client);
+        let resumed = driver.batch_with(now_ms, |shard, now, log, effects| {
+            shard.resume_session_client(now, ids, resumed, log, effects)
+        });
+        Ok(resumed.unwrap_or(Ok(()))?)
+    }
+}

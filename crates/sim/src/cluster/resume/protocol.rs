@@ -1,0 +1,68 @@
+//! What the simulation needs of a protocol: its client, and its session on the leader.
+
+use menzil_core::resume::{ClientId, Relay};
+use menzil_core::{Effect, Shard};
+use menzil_model::ConnectionId;
+
+use super::ledger::Ledger;
+use crate::cluster::CheckResult;
+use crate::cluster::driver::Driver;
+use crate::cluster::world::Env;
+
+/// The client's side of one connection.
+pub(super) trait Application {
+    /// Returns the whole frames or packets that the client writes next.
+    fn act(&mut self, env: &mut Env) -> CheckResult<Vec<Vec<u8>>>;
+    /// Takes whole messages.
+    fn read(&mut self, bytes: &[u8], env: &mut Env) -> CheckResult;
+    /// The client has read all that came before a leader's crash. Only the oracle may use that.
+    fn note_crash(&mut self, ledger: &Ledger);
+    /// The client's own node has handed its leadership over.
+    fn note_late_relay(&mut self) {}
+    /// Whether the client has asked to close the connection.
+    fn has_sent_close(&self) -> bool {
+        false
+    }
+    fn is_closed(&self) -> bool;
+    /// Checks that the client has no outstanding work.
+    fn check_done(&self, ledger: &Ledger) -> CheckResult;
+}
+
+/// A connection's protocol session on its current leader. It also keeps the connection's ticket.
+pub(super) trait Session {
+    fn new_relay(&self) -> Box<dyn Relay>;
+    /// Executes input as one batch. Returns the index of a new record of `client`, which is `None`
+    /// on the leader's own node.
+    fn execute(
+        &mut self,
+        leader: (&mut Driver, u64),
+        input: (&[u8], Option<ClientId>),
+        env: &mut Env,
+    ) -> CheckResult<Option<u64>>;
+    fn handle(&mut self, effect: Effect) -> CheckResult;
+    /// Returns the output that may be sent, and the credit of its deliveries.
+    fn transmit(&mut self, committed: u64) -> (Vec<u8>, u64);
+    fn can_suspend(&self) -> bool;
+    /// Notes what the relay of a client of the leader's own node will start from.
+    fn describe(&mut self, shard: &Shard);
+    fn suspend(&mut self, now_ms: u64) -> Option<Suspended>;
+    /// Becomes the session on the next leader.
+    fn restore(&mut self, connection: ConnectionId, origin: Origin<'_>);
+    /// Creates the connection in the shard, if it was restored after a crash.
+    fn rebuild(&mut self, leader: (&mut Driver, u64), client: ClientId) -> CheckResult;
+}
+
+pub(super) struct Suspended {
+    pub(super) state: Vec<u8>,
+    pub(super) input: Vec<u8>,
+    /// Only after [`Session::describe`].
+    pub(super) relay: Option<Box<dyn Relay>>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Origin<'a> {
+    /// [`Suspended::state`].
+    Move(&'a [u8]),
+    /// The result of [`Relay::resume`].
+    Crash(&'a [u8]),
+}
