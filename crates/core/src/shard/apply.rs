@@ -403,7 +403,10 @@ impl Queues {
             if self.is_replicated {
                 queue.mark_entry_non_durable(&mut item);
                 self.has_transient_messages |= !entry.durable;
-                if self.is_resending && !stored && matches!(queue.role, QueueRole::Classic) {
+                if self.is_resending
+                    && !stored
+                    && matches!(queue.role, QueueRole::Classic | QueueRole::Session(_))
+                {
                     // The compact encoding of new entries has no room for the flag.
                     (item.redelivered, item.stays_unpacked) = (true, true);
                 }

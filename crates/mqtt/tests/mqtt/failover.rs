@@ -214,7 +214,7 @@ proptest! {
             for one in &tunnel.client.messages {
                 prop_assert!(one.payload.starts_with(&one.topic), "{:?}", one);
                 if !seen.insert(&one.payload) {
-                    let may_repeat = at == DURABLE && one.payload.starts_with("t/both 1");
+                    let may_repeat = one.payload.starts_with(&format!("{} 1", one.topic));
                     prop_assert!(may_repeat && one.is_duplicate, "{:?}", one);
                 } else if !one.payload.starts_with("t/both 0") {
                     first.push(one.payload.clone());
@@ -228,12 +228,17 @@ proptest! {
 }
 
 #[test]
-fn a_held_packet_identifier_delays_no_other_message() {
+fn a_held_packet_identifier_neither_delays_nor_settles_another_message() {
     let mut scene = Scene::new();
     scene.client(PUBLISHER).publish(QOS_1, "t/clean", "lost");
     scene.exchange(false);
-    scene.crash_and_resume();
+    // The new leader queues this one as a possible duplicate, before its subscriber resumes.
     scene.client(PUBLISHER).publish(QOS_1, "t/clean", "new");
+    scene.send(PUBLISHER, (usize::MAX, 0));
+    scene.crash(usize::MAX);
+    scene.resume(PUBLISHER);
+    scene.exchange(false);
+    scene.resume(CLEAN);
     scene.exchange(false);
     assert_eq!(scene.client(CLEAN).payloads(), ["lost", "new"]);
     scene.client(CLEAN).acknowledge();
@@ -292,6 +297,23 @@ fn a_qos_0_publish_is_sent_again_only_if_it_is_stored() {
     scene.exchange(true);
     assert_eq!(scene.client(CLEAN).payloads(), ["plain", "retained"]);
     assert_eq!(scene.leader.shard.retained_count(), 1);
+}
+
+#[test]
+fn a_transient_message_that_is_sent_again_is_a_duplicate_only_with_qos_1() {
+    for (qos, expected) in [(QOS_1, &[false, true][..]), (QOS_2, &[false])] {
+        let mut scene = Scene::new();
+        scene.client(PUBLISHER).publish(qos, "t/clean", "body");
+        scene.send(PUBLISHER, (usize::MAX, usize::MAX));
+        scene.receive(CLEAN, usize::MAX);
+        scene.crash(0);
+        (0..3).for_each(|at| scene.resume(at));
+        scene.exchange(false);
+        let messages = &scene.client(CLEAN).messages;
+        let flags: Vec<_> = messages.iter().map(|one| one.is_duplicate).collect();
+        assert_eq!(flags, expected);
+        assert!(messages.iter().all(|one| one.payload == "body"));
+    }
 }
 
 #[test]

@@ -237,9 +237,10 @@ impl Queues {
         }
         let flags = DeliveryFlags::from_sequence(head.sequence);
         if flags.qos > 0 && !session.can_send_entry(client, head.sequence) {
-            // A message that the client may have seen keeps its packet identifier.
+            // A message that the client may have seen on an earlier connection keeps its packet
+            // identifier.
             let waits = session.is_in_flight_limit_reached(client)
-                || queue.index.is_exempt_from_expiry(head)
+                || queue.is_durable() && queue.index.is_exempt_from_expiry(head)
                 || session.in_flight.has_message_after(head.sequence);
             return Some(if waits {
                 SessionStopReason::End

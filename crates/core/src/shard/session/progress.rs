@@ -2,16 +2,18 @@
 //!
 //! Only such a client's publishes come here, so the others pay nothing for it.
 //!
-//! Invariant: a publish that the entry node may send again after a crash was delivered to nobody.
-//! With QoS 1 or 2, its deliveries wait until its progress is committed. With QoS 0 they wait only
-//! if the message is stored, and the new leader drops the others.
+//! After a crash the entry node sends again what the progress does not cover. Deliveries of a stored
+//! message wait for its commit, and so for the progress. Other messages keep their QoS as follows:
+//! with QoS 2 the deliveries wait too, with QoS 1 the new leader marks them as duplicates, and with
+//! QoS 0 it drops the message.
 
+use bytes::Bytes;
 use menzil_model::{ConnectionId, QueueId};
 
 use super::super::Shard;
 use super::super::queues::Queues;
 use super::Sessions;
-use crate::api::{ChannelKey, Delivering, DeliveryRun, Effect, Effects, Log};
+use crate::api::{Body, ChannelKey, Delivering, DeliveryRun, Effect, Effects, Log};
 use crate::memory::SlotIndex;
 use crate::mqtt::{Copy, SessionOutput, TopicPublish, TopicRoute, Verdict};
 
@@ -26,7 +28,7 @@ pub(super) struct ResentInput {
 
 impl Shard {
     /// As [`Shard::publish_topic`], for a client that has a record. The commit of the journal index
-    /// `after` must imply that of this batch. It is not used for QoS 0 without the retain flag.
+    /// `after` must imply that of this batch. It is used for QoS 2, and for QoS 0 with the retain flag.
     #[doc(hidden)]
     pub fn publish_topic_with_progress(
         &mut self,
@@ -47,15 +49,22 @@ impl Shard {
             }
             return self.clients.count_session_publish(connection, false, None);
         }
-        self.with_route(at, publish, |queues, route| {
-            queues.hold_transient_deliveries(route, publish.qos, after);
-        });
         let mut held = HeldEffects {
             effects,
-            after,
+            after: 0,
             verdict: Verdict::Accepted,
         };
-        self.publish_topic(now, connection, publish, log, &mut held);
+        if publish.qos != 1 {
+            held.after = after;
+            self.with_route(at, publish, |queues, route| {
+                queues.hold_transient_deliveries(route, publish.qos, after);
+            });
+        }
+        if publish.qos == 1 && is_resent {
+            self.publish_as_duplicate(now, connection, publish, log, &mut held);
+        } else {
+            self.publish_topic(now, connection, publish, log, &mut held);
+        }
         let code = match held.verdict {
             Verdict::Accepted => None,
             Verdict::NoMatch => Some(NO_MATCHING_SUBSCRIBERS),
@@ -77,6 +86,39 @@ impl Shard {
     pub(super) fn count_subscription_request(&mut self, connection: ConnectionId) -> bool {
         self.clients.count_session_request(connection);
         (self.sessions).take_resent(connection, |left| &mut left.requests)
+    }
+
+    /// Publishes a message that the previous leader may have delivered, unless it is stored.
+    #[cold]
+    fn publish_as_duplicate(
+        &mut self,
+        now: u64,
+        connection: ConnectionId,
+        publish: &TopicPublish<'_>,
+        log: &mut dyn Log,
+        effects: &mut dyn Effects,
+    ) {
+        // A payload in parts keeps the message off the fast path, which marks no entries.
+        let parts = match publish.payload {
+            Body::Whole(body) => body
+                .chunks(self.settings.chunk_bytes.max(1))
+                .map(Bytes::copy_from_slice)
+                .collect(),
+            Body::Parts(parts) => parts.to_vec(),
+        };
+        let payload = Body::Parts(&parts);
+        self.queues.is_resending = true;
+        self.publish_topic(
+            now,
+            connection,
+            &TopicPublish {
+                payload,
+                ..*publish
+            },
+            log,
+            effects,
+        );
+        self.queues.is_resending = false;
     }
 
     /// Uses the route that the publish is about to take.

@@ -120,7 +120,7 @@ impl Queues {
         // Durable entries are delivered in order, and only after the journal has marked them.
         let sent: Vec<_> = (index.ready_items())
             .filter(|item| DeliveryFlags::from_sequence(item.sequence).qos > 0)
-            .take_while(|item| index.is_exempt_from_expiry(item))
+            .take_while(|item| item.durable && index.is_exempt_from_expiry(item))
             .collect();
         let mut completed = Vec::new();
         for item in sent {
