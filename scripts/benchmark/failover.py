@@ -29,7 +29,6 @@ from .runner import install_peers
 import broker
 import install
 import rawamqp
-from faults import main as faults
 from faults import network
 
 CLIENTS = Path(__file__).with_name("clients")
@@ -245,7 +244,7 @@ def main() -> int:
         install.npm()
         if arguments.rabbitmq:
             install_peers(set(RABBITMQ))
-        faults.enter_namespaces()
+        network.enter_namespaces()
     network.become_router()
     failures = list(itertools.islice(itertools.cycle(FAILURES), arguments.failures))
     with Menzil(3, [], arguments.binary, clustered=True) as menzil:

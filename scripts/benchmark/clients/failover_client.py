@@ -77,6 +77,7 @@ def run_paho(host: str, port: int, name: str) -> None:
             close(reason)
         confirm(numbers.pop(packet_id))
 
+    client.username_pw_set("guest", "guest")
     client.on_publish = on_publish
     client.on_message = lambda _client, _data, one: report("delivered", int(one.payload), int(one.dup))
     client.on_disconnect = lambda _client, _data, _flags, reason, _properties: close(reason)

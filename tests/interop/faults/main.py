@@ -9,7 +9,6 @@ import os
 import random
 import shlex
 import shutil
-import subprocess
 import sys
 import tempfile
 import traceback
@@ -22,13 +21,11 @@ from .history import History
 from .schedule import Schedule
 from .workload import Workload
 
-UNAVAILABLE = 77
-
 
 def main() -> int:
     arguments = parse()
     if os.getpid() != 1:
-        enter_namespaces()
+        network.enter_namespaces()
     network.become_router()
     # A stock client waits without limit for a broker that sends heartbeats but no answer.
     faulthandler.dump_traceback_later(2 * arguments.seconds + 900, exit=True)
@@ -57,14 +54,6 @@ def parse() -> argparse.Namespace:
     add("--unclustered", action="store_true", help="start independent brokers, to test the checker")
     add("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting for all nodes")
     return parser.parse_args()
-
-
-def enter_namespaces() -> None:
-    install.debian(("ip", "iproute2"), ("faketime", "faketime"), ("unshare", "util-linux"))
-    if subprocess.run([*network.UNSHARE, "ip", "link", "add", "type", "veth"]).returncode:
-        print("needs user, PID and network namespaces")
-        sys.exit(UNAVAILABLE)
-    os.execvp(network.UNSHARE[0], [*network.UNSHARE, sys.executable, *sys.orig_argv[1:]])
 
 
 def run(arguments: argparse.Namespace, out: Path) -> bool:

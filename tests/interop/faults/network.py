@@ -8,19 +8,30 @@ import os
 import shlex
 import socket
 import subprocess
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
 import cluster
+import install
 
 # When the first process of a PID namespace ends, so do all others, and their network namespaces with them.
 UNSHARE = ["unshare", "--map-root-user", "--net", "--pid", "--mount-proc", "--kill-child"]
 PORTS = {"amqp": 5672, "mqtt": 1883, "mqtt-ws": 15675, "http": 15672, "metrics": 15692, "stream": 5552}
 CLUSTER_PORT = 25672
+UNAVAILABLE = 77
 
 
 def ip(words: str, inside: Sequence[str] = ()) -> None:
     subprocess.run([*inside, "ip", *words.split()], check=True)
+
+
+def enter_namespaces() -> None:
+    install.debian(("ip", "iproute2"), ("faketime", "faketime"), ("unshare", "util-linux"))
+    if subprocess.run([*UNSHARE, "ip", "link", "add", "type", "veth"]).returncode:
+        print("needs user, PID and network namespaces")
+        sys.exit(UNAVAILABLE)
+    os.execvp(UNSHARE[0], [*UNSHARE, sys.executable, *sys.orig_argv[1:]])
 
 
 def become_router() -> None:
