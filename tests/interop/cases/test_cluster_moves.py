@@ -86,6 +86,7 @@ def test_above_the_limit_a_rebalance_leaves_the_leader_and_a_drain_reports_the_l
     cluster.wait_until_replicated()
     for name in names:
         move(name, leader)
+    move("events", entry)
     listener, conns = connect(entry, "events"), [connect(entry, name) for name in names]
     events = listener.call(1, "queue.declare", exclusive=True, timeout=WAIT_SECONDS).queue
     listener.call(1, "queue.bind", queue=events, exchange="amq.rabbitmq.event", routing_key="vhost.transient_loss")

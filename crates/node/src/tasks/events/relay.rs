@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::Cluster;
 use crate::driver::Node;
+use crate::driver::shard_driver::Admission;
 
 const SERVICE: &str = "events";
 /// How long events wait for a leader, and for its answer.
@@ -66,7 +67,7 @@ impl Relay {
             return due;
         };
         let deadline = Instant::now() + LEADER_TIMEOUT;
-        while node.shards.get(vhost.as_bytes()).is_none() {
+        while admit(node, vhost).is_none() {
             let frame = || encode(due.iter().filter(|notice| is_event(notice)));
             match self.send(cluster, vhost, frame).await {
                 Some(true) => {
@@ -131,12 +132,19 @@ async fn receive(node: &Node, mut stream: PeerStream, announce: Announce) -> Opt
     let vhost = crate::events::virtual_host(&node.settings)?;
     loop {
         let frame = read_frame(&mut stream, FRAME_BYTES_MAX).await.ok()?;
-        let leads = node.shards.get(vhost.as_bytes()).is_some();
+        let admission = admit(node, &vhost);
+        let leads = admission.is_some();
         if leads {
             announce(node, &vhost, decode(&Table::new(frame).ok()?)?);
         }
+        drop(admission);
         write_frame(&mut stream, &[u8::from(leads)]).await.ok()?;
     }
+}
+
+/// `None` unless this node leads the virtual host, and is not moving it.
+fn admit(node: &Node, vhost: &Name) -> Option<Admission> {
+    node.shards.get(vhost.as_bytes())?.admit()
 }
 
 fn encode<'a>(events: impl Iterator<Item = &'a Notice>) -> Table {
