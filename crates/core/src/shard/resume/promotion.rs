@@ -16,7 +16,7 @@ const PENDING_OWNER: ConnectionId = ConnectionId(0);
 
 impl Shard {
     /// Makes [`Shard::start`] keep the records and transient objects of the previous leader. Call
-    /// it if this replica has had a leader since its process started. Otherwise the whole cluster
+    /// it if this replica or a voter has had a leader since its start. Otherwise the whole cluster
     /// may have been restarted or restored, which transient objects must not survive.
     #[doc(hidden)]
     pub fn keep_transient_state(&mut self) {
@@ -28,8 +28,10 @@ impl Shard {
         let resume = &mut self.resume;
         let table = &resume.table;
         resume.is_started = true;
+        // The first start of a cluster finds no table, and follows no leader.
+        let is_unknown = !table.is_active && (table.is_stopped || resume.keeps_table && !is_new);
         resume.may_have_lost_messages =
-            !is_new && (!table.is_active || table.has_transient_messages || table.is_split);
+            is_unknown || table.has_transient_messages || table.is_split;
         let is_usable = table.is_active && !table.is_split;
         if !(is_usable && resume.is_wanted && resume.keeps_table) || self.has_name_conflict() {
             self.stop_table(cx.log);

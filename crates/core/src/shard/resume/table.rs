@@ -20,6 +20,8 @@ const OBJECT_BYTES: usize = 384;
 #[derive(Clone, Debug, Default)]
 pub(in crate::shard) struct Table {
     pub(in crate::shard) is_active: bool,
+    /// The table was active, and has been dropped.
+    pub(super) is_stopped: bool,
     /// The log ends in the middle of a batch, so the records may lack its progress.
     pub(super) is_split: bool,
     pub(super) has_transient_messages: bool,
@@ -46,6 +48,7 @@ impl Table {
             Change::Started | Change::Stopped => {
                 *self = Self {
                     is_active: matches!(change, Change::Started),
+                    is_stopped: matches!(change, Change::Stopped),
                     ..Self::default()
                 };
             }
@@ -176,10 +179,13 @@ impl Table {
     }
 
     pub(in crate::shard) fn write_to_checkpoint(&self, sink: &mut dyn FnMut(&Fact)) {
+        let mut put = |change: Change| sink(&change.to_fact().0);
+        if self.is_stopped {
+            put(Change::Stopped);
+        }
         if !self.is_active {
             return;
         }
-        let mut put = |change: Change| sink(&change.to_fact().0);
         put(Change::Started);
         put(Change::Split(self.is_split));
         put(Change::TransientMessages(self.has_transient_messages));

@@ -121,6 +121,21 @@ fn only_a_leader_that_queued_a_transient_message_may_have_lost_one() {
 }
 
 #[test]
+fn a_loss_is_assumed_without_a_table_except_at_the_first_start_of_a_cluster() {
+    let mut single = World::new();
+    let first = promote(follower_of(&single), &mut single.log.clone(), single.now);
+    assert!(!first.may_have_lost_transient_messages());
+    fail_over(&mut single);
+    assert!(single.shard.may_have_lost_transient_messages());
+
+    let mut world = leader();
+    world.log.full = true;
+    world.declare_with("transient", false, Table::empty());
+    let restarted = copy_of(&world.shard, &world.settings);
+    assert!(promote(restarted, &mut world.log, world.now).may_have_lost_transient_messages());
+}
+
+#[test]
 fn a_clean_session_and_its_will_wait_for_their_client() {
     for is_from_checkpoint in [false, true] {
         let mut clients = Clients { world: leader() };
