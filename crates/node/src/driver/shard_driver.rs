@@ -324,11 +324,6 @@ impl Batch<'_> {
         if let Some(link) = self.state.connections.remove(&id) {
             // A move must not wait for it.
             drop(link.take_move_request());
-            if let Some(resumption) = link.resumption()
-                && !self.driver.marks.is_over()
-            {
-                resumption.set_left();
-            }
             self.removed_connection = Some(link);
         }
     }
@@ -588,6 +583,7 @@ impl Drop for Batch<'_> {
             self.state.shard.finish(&mut self.log);
             if self.driver.marks.leadership().is_some() {
                 self.queue_progress();
+                self.note_removed_records();
             }
         }
         if self.open.awaited > self.driver.marks.committed() {

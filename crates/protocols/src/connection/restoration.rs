@@ -161,6 +161,8 @@ impl Start {
             if let Some(reason) = &self.closing {
                 link.close(reason);
             }
+            // The wait does not count against the client's heartbeats.
+            task.0.set_paused(node.clock.now_ms(), false);
             task.spawn(&mut self.input);
         });
     }

@@ -95,13 +95,17 @@ async fn pause(substream: &Substream) -> bool {
     }
 }
 
-/// The second step. `None` if the connection is closing instead.
+/// The second step. `None` if the connection is closing, or must close.
 async fn suspend(
     handler: &mut impl Handler,
     link: &Arc<ConnectionHandle>,
     exported: Exported,
     (client, ticket): (ClientId, Vec<u8>),
 ) -> Option<()> {
+    if link.substream().is_none() && exported.channels.is_none() && exported.session.is_none() {
+        // The client has no record, so no relay can start.
+        return None;
+    }
     let node = Arc::clone(&handler.state().node);
     apply_refusals(handler);
     link.release_committed(&node);
@@ -158,15 +162,10 @@ async fn finish_tunnel(node: &Node, link: &Arc<ConnectionHandle>, substream: &Su
 /// client's input when the substream is closed. If the commit fails, the substream is reset, so
 /// that the next leader gets that input.
 pub(super) async fn await_last_commit(node: &Node, link: &Arc<ConnectionHandle>) {
-    let resumption = link.resumption().filter(|one| one.is_registered());
-    let Some((substream, shard)) = resumption.and(link.substream()).zip(link.shard()) else {
+    let Some(substream) = link.substream().filter(|one| !one.is_reset()) else {
         return;
     };
-    if substream.is_reset() {
-        return;
-    }
-    let commit = timeout(COMMIT_PATIENCE, node.log.sync(&shard.marks)).await;
-    if !matches!(commit, Ok(Ok(()))) {
+    if timeout(COMMIT_PATIENCE, link.commit_removal(node)).await != Ok(true) {
         link.flush(node);
         substream.reset();
     }

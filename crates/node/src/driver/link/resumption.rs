@@ -43,8 +43,8 @@ enum Stage {
     Registered,
     /// The connection's task takes part in a move, and ends the substream itself.
     Moving,
-    /// The connection left the shard while this node led.
-    Left,
+    /// The connection has left the shard. Its record is gone once that index is committed.
+    Left(u64),
 }
 
 impl Resumption {
@@ -96,9 +96,9 @@ impl Resumption {
         self.change_stage(Stage::Unregistered, Stage::Registered);
     }
 
-    pub(in crate::driver) fn set_left(&self) {
-        self.change_stage(Stage::Registered, Stage::Left);
-        self.change_stage(Stage::Moving, Stage::Left);
+    pub(in crate::driver) fn set_left(&self, index: u64) {
+        self.change_stage(Stage::Registered, Stage::Left(index));
+        self.change_stage(Stage::Moving, Stage::Left(index));
     }
 
     fn change_stage(&self, from: Stage, to: Stage) {
@@ -168,6 +168,28 @@ impl ConnectionHandle {
         self.flow.is_blocked.store(false, Ordering::Relaxed);
     }
 
+    /// For a connection that has ended: whether the removal of its record gets committed. That may
+    /// happen even after a move has closed the log. True if it has had no record.
+    pub async fn commit_removal(&self, node: &Node) -> bool {
+        let stage = self.resumption().map(|one| one.reports.lock().stage);
+        let leadership = self.shard().and_then(|shard| shard.marks.leadership());
+        let Some((stage, leadership)) = stage.zip(leadership) else {
+            return true;
+        };
+        let index = match stage {
+            Stage::Unregistered => return true,
+            Stage::Left(index) => index,
+            Stage::Registered | Stage::Moving if leadership.is_over() => return false,
+            Stage::Registered | Stage::Moving => leadership.sync(),
+        };
+        let is_committed = || leadership.committed() >= index;
+        (node
+            .log
+            .wait_until(|| is_committed() || leadership.has_ended()))
+        .await;
+        is_committed()
+    }
+
     /// Has the progress sent once `index` is committed.
     pub(in crate::driver) fn queue_progress(&self, index: u64, progress: Progress) {
         let Some(resumption) = self.resumption() else {
@@ -201,17 +223,16 @@ impl ConnectionHandle {
             outbound.flush();
             outbound.awaited_index().is_some() || !reports.progress.is_empty()
         };
-        let mut waits = release();
-        if waits && !self.awaits_commit.swap(true, Ordering::AcqRel) {
+        if release() && !self.awaits_commit.swap(true, Ordering::AcqRel) {
             shard.waiting.lock().push(Arc::clone(self));
-            waits = release();
+            release();
         }
         // This is checked with the outbound locked, so no close that the end of the leadership has
         // caused can pass.
         let is_deposed = match reports.stage {
             Stage::Unregistered | Stage::Moving => false,
             Stage::Registered => leadership.is_over(),
-            Stage::Left => waits && leadership.has_ended(),
+            Stage::Left(index) => leadership.has_ended() && leadership.committed() < index,
         };
         if is_deposed {
             self.leave_to_successor(node, shard, substream);

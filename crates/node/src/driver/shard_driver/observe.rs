@@ -18,7 +18,7 @@ use crate::meters::{PendingLatency, PublishCounters, ReplyKind, Totals};
 
 /// Measurements of a batch of commands from one connection.
 pub(super) struct BatchMetrics<'a> {
-    link: &'a ConnectionHandle,
+    pub(super) link: &'a ConnectionHandle,
     since: Instant,
     before: PublishCounters,
     declares: u64,

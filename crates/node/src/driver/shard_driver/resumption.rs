@@ -75,6 +75,22 @@ impl Batch<'_> {
         shard.resume_client(outlet.now_ms, ids, login, state, log, &mut outlet)
     }
 
+    /// Notes it if the batch's own connection, or the one that it has removed, no longer has a record.
+    pub(super) fn note_removed_records(&self) {
+        let (own, marks) = (
+            self.metrics.as_ref().map(|one| one.link),
+            &self.driver.marks,
+        );
+        for link in own.into_iter().chain(self.removed_connection.as_deref()) {
+            if let Some(resumption) = link.resumption()
+                && self.state.shard.client_of(link.id).is_none()
+                && !marks.is_over()
+            {
+                resumption.set_left(self.log.awaited.max(marks.appended()));
+            }
+        }
+    }
+
     /// Gives each connection the progress that this batch has made.
     pub(super) fn queue_progress(&mut self) {
         for (connection, index, progress) in self.state.shard.take_progress() {
