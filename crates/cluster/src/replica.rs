@@ -69,7 +69,7 @@ pub(crate) struct Replica<D: Disk> {
     /// The state has work left from facts that it has applied.
     has_housekeeping: bool,
     pub(crate) lead: Option<lead::Lead>,
-    /// Whether it has followed a leader or been promoted since the process started.
+    /// Whether it, or a replica that has voted for it, has had a leader since its process started.
     has_had_leader: bool,
     /// The last term in which this node was promoted, or 0.
     promoted_term: u64,

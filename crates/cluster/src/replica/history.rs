@@ -63,7 +63,14 @@ impl<D: Disk> Replica<D> {
     }
 
     /// Steps Raft, and adds the entry's term to the acknowledgements that result.
+    ///
+    /// A vote says whether the voter has had a leader since its start. If so, the group was not
+    /// restarted as a whole, and even a candidate that was keeps the transient state.
     pub(super) fn step(&mut self, message: eraftpb::Message) {
+        let is_vote = |message: &eraftpb::Message| {
+            message.msg_type == MessageType::MsgRequestVoteResponse && !message.reject
+        };
+        self.has_had_leader |= is_vote(&message) && message.reject_hint != 0;
         let queued = self.node.raft.msgs.len();
         // The only errors are for a response from a node that is no member.
         let _ = self.node.step(message);
@@ -71,6 +78,10 @@ impl<D: Disk> Replica<D> {
         for response in messages.iter_mut().skip(queued) {
             if is_acknowledgement(response) {
                 response.log_term = self.term_at(response.index).unwrap_or(0);
+            } else if is_vote(response) {
+                // A repeated vote must not count the leader that it has elected.
+                let is_first = self.node.raft.leader_id == raft::INVALID_ID;
+                response.reject_hint = (self.has_had_leader && is_first).into();
             }
         }
         self.node.raft.msgs = messages;
