@@ -120,11 +120,6 @@ impl Leadership {
         self.has_ended.load(Ordering::Acquire)
     }
 
-    /// Whether the group has had no leader before. Its log starts in term 1, which has none.
-    pub fn is_first(&self) -> bool {
-        self.follows.term == 1
-    }
-
     /// Notes that a transfer is about to end the leadership, so new clients wait for the next one.
     pub fn pause_admission(&self) {
         self.is_paused.store(true, Ordering::Release);

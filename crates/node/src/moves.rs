@@ -45,8 +45,9 @@ pub(crate) fn apply_feature_level(node: &Node, cluster: &Cluster) {
     }
 }
 
-/// How long a move waits for its connections in each of their two steps. A tunnel's answer takes
-/// longer only if its node counts as lost.
-fn step_patience(node: &Node) -> Duration {
-    Duration::from_millis(node.settings.cluster_node_timeout_ms.max(1000))
+/// How long a move waits for so many connections in each of their two steps. A tunnel's answer takes
+/// longer than the node timeout only if its node counts as lost.
+fn step_patience(node: &Node, connections: usize) -> Duration {
+    let for_connections_ms = (connections as u64).min(5000);
+    Duration::from_millis(node.settings.cluster_node_timeout_ms.max(1000) + for_connections_ms)
 }

@@ -30,7 +30,7 @@ pub struct Moves {
     pub(crate) receiving: Budget,
     /// The handoffs that wait for this node's promotion.
     pub(crate) handoffs: Mutex<BTreeMap<GroupId, Handoff>>,
-    /// When and why an optional move last failed.
+    /// When and why a move was last cancelled.
     pub(crate) failures: Mutex<BTreeMap<GroupId, (Instant, String)>>,
     pub counters: Mutex<MoveCounters>,
     /// For each virtual host, the promotions after which transient messages may have been missing.

@@ -90,7 +90,7 @@ pub(super) fn note_failure(node: &Node, group: GroupId, why: &str) {
     failures.insert(group, (Instant::now(), why.to_owned()));
 }
 
-fn recent_failure(node: &Node, group: GroupId) -> Option<String> {
+pub(super) fn recent_failure(node: &Node, group: GroupId) -> Option<String> {
     let failure = node.moves.failures.lock().get(&group).cloned();
     let (_, why) = failure.filter(|(at, _)| at.elapsed() < RETRY_AFTER)?;
     Some(why)

@@ -3,6 +3,7 @@
 //! Invariant: every step has a time limit, and however the move ends, the engine's plan is completed
 //! or cancelled. The old leader keeps a copy of the handoff, in case it is elected again.
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -98,7 +99,7 @@ impl Move {
             let connect = async { Some(within(deadline, connect).await) };
             match cluster.while_alive(*to, connect).await? {
                 Err(Refusal::Failed(_)) if Instant::now() < deadline => {
-                    sleep(OFFER_RETRY_AFTER).await
+                    sleep(OFFER_RETRY_AFTER).await;
                 }
                 answer => return is_confirmed().then_some(answer),
             }
@@ -111,7 +112,7 @@ impl Move {
         if !cluster.engine().confirm_transfer(&self.plan.leadership) {
             return;
         }
-        let transfers = self.report_failure(cluster, refusal);
+        let transfers = self.report_failure(cluster, refusal, false);
         if transfers {
             let record = |node: &Node, shard: &ShardDriver| {
                 shard.with_batch(node, |batch, _| batch.record_undelivered());
@@ -128,9 +129,9 @@ impl Move {
         cluster: &Cluster,
         mut successor: Successor,
     ) -> Option<promotion::Kept<'a>> {
-        let (began, patience) = (Instant::now(), step_patience(node));
+        let began = Instant::now();
         let asked = self.blocking(|_, shard| shard.request_move()).await?;
-        let asked_count = asked.len();
+        let (asked_count, patience) = (asked.len(), step_patience(node, asked.len()));
         let quiesced = connections::collect(asked, patience).await;
         let clients: Vec<_> = quiesced.iter().map(|(id, one)| (*id, one.client)).collect();
         let export =
@@ -181,7 +182,12 @@ impl Move {
             clients,
         };
         let own_copy = promotion::keep(node, self.plan.leadership.group, handoff);
-        let transfers = (sent.as_ref().err()).is_none_or(|why| self.report_failure(cluster, why));
+        let transfers = sent.as_ref().err().is_none_or(|refusal| {
+            // With its own copy this node loses nothing, so it tries once more.
+            let retries = matches!(refusal, Refusal::Failed(_))
+                && obstacles::recent_failure(node, self.plan.leadership.group).is_none();
+            self.report_failure(cluster, refusal, retries)
+        });
         if self.settle(cluster, transfers) && sent.is_ok() {
             self.report_success(cluster, (count, asked_count), size, began);
         }
@@ -209,14 +215,10 @@ impl Move {
             return Err(Refusal::Refused(obstacles::too_large(&self.node)));
         }
         let patience =
-            2 * step_patience(&self.node) + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN);
+            2 * step_patience(&self.node, 0) + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN);
         let send = async { Some(within(Instant::now() + patience, send).await) };
         let sent = cluster.while_alive(self.plan.to, send).await;
-        sent.unwrap_or_else(|| {
-            Err(Refusal::Refused(
-                "the next leader is unreachable".to_owned(),
-            ))
-        })
+        sent.unwrap_or_else(|| Err(io::Error::from(io::ErrorKind::HostUnreachable).into()))
     }
 
     /// Returns whether the successor was asked to take over.
@@ -229,8 +231,8 @@ impl Move {
     }
 
     /// Returns whether the leadership is to be transferred regardless.
-    fn report_failure(&self, cluster: &Cluster, refusal: &Refusal) -> bool {
-        let stays = self.plan.is_optional && !matches!(refusal, Refusal::Disabled);
+    fn report_failure(&self, cluster: &Cluster, refusal: &Refusal, retries: bool) -> bool {
+        let stays = retries || self.plan.is_optional && !matches!(refusal, Refusal::Disabled);
         let (group, why) = (self.plan.leadership.group, refusal.to_string());
         if stays {
             obstacles::note_failure(&self.node, group, &why);
@@ -318,5 +320,5 @@ async fn within<T>(
     work: impl Future<Output = Result<T, Refusal>>,
 ) -> Result<T, Refusal> {
     let done = tokio::time::timeout_at(deadline, work).await;
-    done.map_err(std::io::Error::from)?
+    done.map_err(io::Error::from)?
 }

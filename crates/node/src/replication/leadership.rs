@@ -101,10 +101,8 @@ fn promote(
     let moved = moves::start_shard(node, (name, &leadership), &mut shard, now_ms, &mut log);
     drop(log);
     // Where connections are not kept, every client learns of the change by its disconnection.
-    let has_loss = node.keeps_connections()
-        && !leadership.is_first()
-        && moved.is_none()
-        && shard.may_have_lost_transient_messages();
+    let has_loss =
+        node.keeps_connections() && moved.is_none() && shard.may_have_lost_transient_messages();
     let driver = Arc::new(ShardDriver::new(
         leadership.shard,
         name.clone(),

@@ -146,7 +146,6 @@ fn only_the_next_leadership_follows_a_closed_log_and_it_needs_no_tick() {
     cluster.settle();
     let (node, next) = cluster.leader();
     assert_eq!((node, next.follows), (2, closed.position));
-    assert!(old.is_first() && !next.is_first());
 
     // Node 2 writes no fact, but may have delivered transient messages.
     assert!(cluster.engine(2).transfer(GROUP, 1));
