@@ -93,5 +93,7 @@ pub(super) fn note_failure(node: &Node, group: GroupId, why: &str) {
 pub(super) fn recent_failure(node: &Node, group: GroupId) -> Option<String> {
     let failure = node.moves.failures.lock().get(&group).cloned();
     let (_, why) = failure.filter(|(at, _)| at.elapsed() < RETRY_AFTER)?;
-    Some(why)
+    Some(format!(
+        "the last attempt failed ({why}); try again in 10 seconds"
+    ))
 }
