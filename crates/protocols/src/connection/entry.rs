@@ -117,7 +117,7 @@ impl ResumableTunnel {
     }
 
     /// Leaves the leader and the registry, and queues the client's last message.
-    fn close(mut self: Box<Self>, handler: &impl Handler, end: End) -> (Downstream, String) {
+    fn close(mut self, handler: &impl Handler, end: End) -> (Downstream, String) {
         self.downstream.push(self.upstream.take_output());
         let not_resumed = |why: String| {
             self.registration.count_not_resumed(&why);

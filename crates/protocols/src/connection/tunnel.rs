@@ -1,4 +1,5 @@
-//! The entry node's end of a tunnel: copies bytes between a client and the leader.
+//! The entry node's end of a tunnel that ends with its leader: it only copies bytes. `entry.rs` has
+//! the tunnel that can be resumed.
 //!
 //! Invariant: a socket is read only when the previous read from it is written, so back-pressure
 //! reaches the sender and an idle tunnel holds no buffer.

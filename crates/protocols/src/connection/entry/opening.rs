@@ -135,17 +135,17 @@ impl Start {
     pub(crate) async fn run(self: Box<Self>, handler: &mut impl Handler) -> String {
         let link = &handler.state().link;
         link.is_forwarded.store(true, Ordering::Release);
-        let Some(tunnel) = Self::into_tunnel(self, handler) else {
+        let Some(tunnel) = self.into_tunnel(handler) else {
             return "the connection cannot be relayed".to_owned();
         };
         tunnel.run(handler).await
     }
 
-    fn into_tunnel(start: Box<Self>, handler: &mut impl Handler) -> Option<Box<ResumableTunnel>> {
+    fn into_tunnel(self, handler: &mut impl Handler) -> Option<Box<ResumableTunnel>> {
         let Self {
             registration,
             origin,
-        } = *start;
+        } = self;
         let node = Arc::clone(&handler.state().node);
         let (cluster, now_ms) = (node.cluster.as_ref()?, node.clock.now_ms());
         let (downstream, upstream) = match origin {
