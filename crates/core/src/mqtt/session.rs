@@ -106,6 +106,8 @@ pub(crate) struct Session {
     pub(crate) retained_ids: Vec<(std::ops::Range<Sequence>, u32)>,
     /// The unacknowledged deliveries, in order.
     pub(crate) in_flight: InFlightWindow,
+    /// The entries that were in flight when the client was left out of a move, until it is attached.
+    pub(crate) left_in_flight: Vec<Sequence>,
     /// Packet identifiers of incoming QoS 2 messages that await PUBREL, each with the journal index
     /// that its PUBREC waits for.
     pub(crate) received: BTreeMap<u16, u64>,
@@ -139,6 +141,7 @@ impl Session {
             last_group: QueueId(0),
             retained_cursors: BTreeMap::new(),
             in_flight: InFlightWindow::default(),
+            left_in_flight: Vec::new(),
             received: BTreeMap::new(),
             released: BTreeSet::new(),
             ordered_until: Sequence(0),
@@ -173,6 +176,7 @@ impl Session {
             dropped_offline: _,
             // An empty queue does not need these.
             retained_ids: _,
+            left_in_flight: _,
             route: _,
         } = self;
         in_flight.is_unused()

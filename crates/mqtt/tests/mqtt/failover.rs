@@ -117,6 +117,15 @@ impl Scene {
 
     fn crash(&mut self, batches: usize) {
         self.leader.crash(batches);
+        self.wait_for_leader();
+    }
+
+    fn move_without_connections(&mut self) {
+        self.leader.move_without_connections();
+        self.wait_for_leader();
+    }
+
+    fn wait_for_leader(&mut self) {
         for tunnel in &mut self.tunnels {
             tunnel.is_waiting = true;
             tunnel.with_relay(|relay, out| relay.set_waiting(0, true, out));
@@ -184,6 +193,7 @@ fn step(scene: &mut Scene, number: usize, [kind, who, a, b]: [u8; 4], stored: &m
             scene.client(at).subscribe("t/other");
             scene.client(at).unsubscribe("t/other");
         }
+        27 if a % 8 == 0 => scene.move_without_connections(),
         27 if a % 2 == 0 => scene.crash(usize::from(b % 4)),
         27 if !scene.tunnels[at].is_waiting => {
             let output = scene.leader.suspend_and_restore(at as u64);
@@ -313,6 +323,21 @@ fn a_transient_message_that_is_sent_again_is_a_duplicate_only_with_qos_1() {
         let flags: Vec<_> = messages.iter().map(|one| one.is_duplicate).collect();
         assert_eq!(flags, expected);
         assert!(messages.iter().all(|one| one.payload == "body"));
+    }
+}
+
+#[test]
+fn a_client_that_is_left_out_of_moves_gets_no_held_message_again() {
+    for moves in 1..=2 {
+        let mut scene = Scene::new();
+        scene.client(PUBLISHER).publish(QOS_2, "t/clean", "once");
+        scene.exchange(false);
+        (0..moves).for_each(|_| scene.move_without_connections());
+        (0..3).for_each(|at| scene.resume(at));
+        scene.exchange(true);
+        assert_eq!(scene.client(CLEAN).payloads(), ["once"]);
+        let session = scene.leader.shard.view_session(b"clean").unwrap();
+        assert_eq!(session.ready + session.in_flight, 0);
     }
 }
 

@@ -24,6 +24,7 @@ impl MovedSession {
             retained_cursors,
             retained_ids,
             in_flight,
+            left_in_flight,
             received,
             released,
             ordered_until,
@@ -53,6 +54,7 @@ impl MovedSession {
             in_flight: in_flight
                 .iter()
                 .map(|one| (one.sequence, one.is_released))
+                .chain(left_in_flight.iter().map(|sequence| (*sequence, false)))
                 .collect(),
             shifts: in_flight.packet_id_offsets().to_vec(),
             received: received
@@ -125,8 +127,9 @@ impl Shard {
                 (session.in_flight).record_sent(sequence, item.extent.total_bytes, is_released);
             } else if owner.is_some() {
                 session.in_flight.restore_reservation(sequence, is_released);
-            } else if is_released && index.find_ready_entry(sequence).is_some() {
-                session.released.insert(sequence);
+            } else if index.find_ready_entry(sequence).is_some() {
+                session.left_in_flight.push(sequence);
+                session.released.extend(is_released.then_some(sequence));
             }
         }
         let (connection, client) = (owner?, moved.client?);

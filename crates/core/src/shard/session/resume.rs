@@ -117,10 +117,15 @@ impl Queues {
         }
         let held = client.deliveries.iter().map(|one| (one.packet_id, *one));
         let mut held: Map<u16, HeldDelivery> = held.collect();
-        // Durable entries are delivered in order, and only after the journal has marked them.
-        let sent: Vec<_> = (index.ready_items())
+        // A move lists the entries in flight. After a crash only durable ones are left, which are
+        // delivered in order, and only after the journal has marked them.
+        let listed = session.left_in_flight.iter();
+        let marked = (index.ready_items())
             .filter(|item| DeliveryFlags::from_sequence(item.sequence).qos > 0)
-            .take_while(|item| item.durable && index.is_exempt_from_expiry(item))
+            .take_while(|item| item.durable && index.is_exempt_from_expiry(item));
+        let sent: Vec<_> = listed
+            .filter_map(|sequence| index.find_ready_entry(*sequence))
+            .chain(marked)
             .collect();
         let mut completed = Vec::new();
         for item in sent {

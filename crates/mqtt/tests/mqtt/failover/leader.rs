@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use menzil_core::resume::{ClientId, Progress};
 use menzil_core::{
-    Command, Effect, Log, ResumedSessionClient, SendBuffer, SessionRequest, Shard, ShardSettings,
-    TopicPublish,
+    Command, Effect, FetchRequest, Handoff, Log, ResumedSessionClient, SendBuffer, SessionRequest,
+    Shard, ShardSettings, TopicPublish,
 };
 use menzil_model::fact::{Content, read_short_message};
-use menzil_model::{ConnectionId, Fact, Name};
+use menzil_model::{ConnectionId, Fact, Message, Name, Sequence};
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{
     Action, Admission, Inbound, MqttConfig, Outbound, Outgoing, Parameters, Sink, SuspendedState,
@@ -20,6 +20,16 @@ struct BatchedLog {
     facts: Vec<Vec<u8>>,
     /// The number of facts before the current batch.
     batch_start: usize,
+}
+
+impl BatchedLog {
+    fn read(&self, wanted: &FetchRequest) -> (Sequence, Option<Arc<Message>>) {
+        let fact = &self.facts[wanted.origin.index as usize - 1];
+        (
+            wanted.sequence,
+            read_short_message(fact, wanted.origin.part, None).ok(),
+        )
+    }
 }
 
 impl Log for BatchedLog {
@@ -89,6 +99,32 @@ impl Leader {
 
     /// Starts the next leader, which has that many of the uncommitted batches.
     pub(super) fn crash(&mut self, batches: usize) {
+        self.replace_shard(batches);
+        self.shard.start(NOW, &Name::from("/"), &mut self.log);
+        self.end_batch();
+        self.commit(usize::MAX);
+    }
+
+    /// Starts the next leader with a handoff that leaves out every connection.
+    pub(super) fn move_without_connections(&mut self) {
+        let export = self.shard.export(&[], &mut self.log);
+        self.end_batch();
+        let read = export
+            .unread()
+            .iter()
+            .map(|one| self.log.read(one))
+            .collect();
+        let handoff = Handoff::decode(&export.encode(read).unwrap()).unwrap();
+        self.replace_shard(usize::MAX);
+        let (name, ids) = (Name::from("/"), BTreeMap::new());
+        (self.shard)
+            .start_after_move(NOW, &name, handoff, &ids, &mut self.log)
+            .unwrap();
+        self.end_batch();
+        self.commit(usize::MAX);
+    }
+
+    fn replace_shard(&mut self, batches: usize) {
         self.commit(batches);
         self.log.facts.truncate(self.committed);
         self.uncommitted.clear();
@@ -100,9 +136,6 @@ impl Leader {
         self.shard.set_replicated();
         self.shard.set_resumable(true);
         self.shard.keep_transient_state();
-        self.shard.start(NOW, &Name::from("/"), &mut self.log);
-        self.end_batch();
-        self.commit(usize::MAX);
     }
 
     pub(super) fn commit(&mut self, batches: usize) {
@@ -250,14 +283,7 @@ impl Leader {
                 }
                 self.links.get_mut(&to.0).unwrap().outbound.handle(effect);
             } else if let Effect::Fetch { queue, wanted, .. } = effect {
-                let messages = wanted.iter().map(|one| {
-                    let fact = &self.log.facts[one.origin.index as usize - 1];
-                    (
-                        one.sequence,
-                        read_short_message(fact, one.origin.part, None).ok(),
-                    )
-                });
-                let messages = messages.collect();
+                let messages = wanted.iter().map(|one| self.log.read(one)).collect();
                 reads.push(Command::Fetched { queue, messages });
             }
         }
