@@ -13,7 +13,7 @@ mod view;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use menzil_cluster::{Engine, GroupId, Leadership, NodeId, Uncommitted};
@@ -45,6 +45,8 @@ const FIRST_PING_PATIENCE: Duration = Duration::from_secs(2);
 pub struct Cluster {
     pub peers: Arc<Peers>,
     pub trunks: Arc<Trunks>,
+    /// The connections for which [`crate::driver::Node::is_own_tunnel`] holds.
+    pub(crate) own_tunnels: AtomicUsize,
     pub(crate) drain: drain::Drain,
     pub relays: Arc<Relays>,
     engine: Mutex<Engine<OsDisk>>,
@@ -79,6 +81,7 @@ impl Cluster {
         catalog: Arc<Store>,
     ) -> Self {
         Self {
+            own_tunnels: AtomicUsize::new(0),
             trunks: Trunks::new(&peers, &runtime),
             drain: drain::Drain::default(),
             relays: Arc::default(),

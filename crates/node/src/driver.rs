@@ -121,10 +121,36 @@ pub struct Node {
 }
 
 impl Node {
+    /// Lists a connection until [`Node::remove_connection`].
+    pub fn add_connection(&self, link: &Arc<ConnectionHandle>) {
+        let mut links = self.connections.lock();
+        links.insert(link.id, Arc::clone(link));
+        if let Some(cluster) = self.cluster.as_ref().filter(|_| self.is_own_tunnel(link)) {
+            cluster.own_tunnels.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether this is the leader's end of a tunnel from this same node. Its client already counts
+    /// against the limits of the node and the listener, with its socket.
+    pub fn is_own_tunnel(&self, link: &ConnectionHandle) -> bool {
+        let both = link.tunnel_origin.as_ref().zip(self.cluster.as_ref());
+        both.is_some_and(|(entry, cluster)| entry.node == cluster.me())
+    }
+
+    /// The number of connections that count against `connections_max`.
+    pub fn connection_count(&self) -> usize {
+        let (links, cluster) = (self.connections.lock(), self.cluster.as_ref());
+        let own_tunnels = cluster.map_or(0, |one| one.own_tunnels.load(Ordering::Relaxed));
+        links.len().saturating_sub(own_tunnels)
+    }
+
     /// Forgets a closed connection, and keeps its byte counts in the node's totals.
     pub fn remove_connection(&self, link: &ConnectionHandle) {
         let mut links = self.connections.lock();
         links.remove(&link.id);
+        if let Some(cluster) = self.cluster.as_ref().filter(|_| self.is_own_tunnel(link)) {
+            cluster.own_tunnels.fetch_sub(1, Ordering::Relaxed);
+        }
         (self.bytes_in).fetch_add(link.bytes_in.load(Ordering::Relaxed), Ordering::Relaxed);
         (self.bytes_out).fetch_add(link.bytes_out.load(Ordering::Relaxed), Ordering::Relaxed);
     }

@@ -62,7 +62,7 @@ impl Incoming<'_> {
         } = self;
         let number = node.connections_accepted.fetch_add(1, Ordering::Relaxed) + 1;
         let max = node.settings.connections_max;
-        let of_node = || (node.connections.lock().len() >= max).then_some(max);
+        let of_node = || (node.connection_count() >= max).then_some(max);
         let of_protocol = || reached_limit_of(node, protocol);
         let Some(limit) = limit_reached.or_else(of_node).or_else(of_protocol) else {
             let (reader, writer) = stream.into_split();
@@ -91,7 +91,9 @@ fn reached_limit_of(node: &Node, protocol: Protocol) -> Option<usize> {
     let mut limits = pairs(&node.settings.protocol_connections_max);
     let (_, limit) = limits.find(|(name, _)| Some(*name) == protocol.names().stats)?;
     let (limit, all) = (limit.parse().ok()?, node.connections.lock());
-    let own = all.values().filter(|link| link.protocol == protocol);
+    let own = all
+        .values()
+        .filter(|link| link.protocol == protocol && !node.is_own_tunnel(link));
     (all.len() >= limit && own.count() >= limit).then_some(limit)
 }
 

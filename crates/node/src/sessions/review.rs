@@ -69,11 +69,24 @@ pub fn after_reload(node: &Node, rules: Option<&TopicRules>) {
 }
 
 /// Applies the changes made while this node did not lead the virtual host. Clients connect
-/// afterwards, so their replies follow these changes in the log.
+/// afterwards, so their replies follow these changes in the log. The sessions of moved connections
+/// are included, because one that is refused publishes its will without a review of its own.
 pub(crate) fn after_promotion(node: &Node, shard: &ShardDriver) {
     end_sessions_of_deleted(node, shard, &node.catalog.read());
     let rules = node.topic_rules.lock().clone();
-    review_offline(node, shard, rules.as_deref());
+    shard.change_sessions(
+        node,
+        |_| true,
+        |client, batch, touched| {
+            review_session(
+                node,
+                (&shard.name, client),
+                rules.as_deref(),
+                batch,
+                touched,
+            );
+        },
+    );
     crate::owners::review(node, shard);
 }
 
@@ -101,7 +114,7 @@ fn review_offline(node: &Node, shard: &ShardDriver, rules: Option<&TopicRules>) 
     );
 }
 
-/// Applies the rules and permissions to a session whose client is offline.
+/// Applies the rules and permissions to a session that no connection's task reviews.
 pub(super) fn review_session(
     node: &Node,
     (vhost, client): (&Name, &SessionClient),

@@ -89,11 +89,12 @@ impl Arrival {
 
     /// Registers and lists the connection. No limit applies, and no event is raised.
     pub(crate) fn into_state<R>(
-        self,
+        mut self,
         protocol: Protocol,
         outbound: Outbound,
         handshake: Handshake,
     ) -> (ConnectionState<R>, Start) {
+        let input = std::mem::take(&mut self.start.input);
         let (node, offered, mut entry) = (&self.node, &self.start.offered, self.handover.entry);
         let info = ConnectionInfo {
             at_ms: self.connected_at_ms,
@@ -101,7 +102,7 @@ impl Arrival {
             user: self.identity.name.clone(),
             handshake,
         };
-        entry.resumption = Some(Resumption::continued(offered.client, info.at_ms));
+        entry.resumption = Some(Resumption::continued(offered.client, info.at_ms, input));
         let (reader, writer) = Stream::Tunnel(offered.substream.clone()).into_split();
         let names = (self.id, self.handover.peer, protocol);
         let link =
@@ -151,6 +152,10 @@ impl Start {
         tokio::spawn(async move {
             if let Err(why) = self.prepare(&mut task.0, &node, &link).await {
                 self.offered.shard.batch(&node).interrupt(link.id);
+                if link.protocol.is_mqtt() {
+                    // Removes a will that the client may no longer publish.
+                    super::catch_up(&mut task.0);
+                }
                 task.0.leave();
                 if self.offered.shard.marks.is_over() {
                     link.hand_on();
@@ -163,7 +168,7 @@ impl Start {
             }
             // The wait does not count against the client's heartbeats.
             task.0.set_paused(node.clock.now_ms(), false);
-            task.spawn(&mut self.input);
+            task.spawn(&mut []);
         });
     }
 

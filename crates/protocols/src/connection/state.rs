@@ -63,7 +63,7 @@ impl<R> ConnectionState<R> {
         listener: &str,
     ) -> Self {
         let link = Arc::new(link);
-        node.connections.lock().insert(link.id, Arc::clone(&link));
+        node.add_connection(&link);
         menzil_node::monitor::make_room_for_connection(node);
         if link.tunnel_origin.is_some() {
             // The entry node may have been lost before the link was registered.
@@ -126,7 +126,11 @@ impl<R> ConnectionState<R> {
         } else {
             READ_BYTES
         };
-        let read = self.reader.poll_read(cx, self.link.writer(), most, buffer);
+        let resumption = self.link.resumption();
+        let read = match resumption.and_then(|one| one.read_moved_input(buffer.get_mut(..most)?)) {
+            Some(count) => Poll::Ready(Ok(count)),
+            None => self.reader.poll_read(cx, self.link.writer(), most, buffer),
+        };
         let count = ready!(read).map_err(|error| error.to_string())?;
         if count == 0 {
             return Poll::Ready(Err(CLOSED_BY_PEER.to_owned()));

@@ -123,6 +123,9 @@ async fn suspend(
             if !finish_tunnel(&node, link, substream).await {
                 return Some(());
             }
+            if let Some(resumption) = link.resumption() {
+                moved.input.append(&mut resumption.take_moved_input());
+            }
             moved.input.append(&mut substream.take_buffered());
         }
         (None, Some(relay)) => handler.state().become_tunnel(MovedClient {

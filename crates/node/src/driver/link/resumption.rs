@@ -4,6 +4,7 @@
 //! output that the same commit releases, and a deposed leader sends such a client nothing more.
 
 use std::collections::VecDeque;
+use std::io::Read as _;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -24,6 +25,8 @@ pub struct Resumption {
     /// When the first leader accepted the client, in milliseconds since 1970.
     pub connected_at_ms: u64,
     reports: Mutex<Reports>,
+    /// What the previous leader did not execute. It is read before the substream.
+    moved_input: Mutex<VecDeque<u8>>,
 }
 
 #[derive(Default)]
@@ -53,11 +56,12 @@ impl Resumption {
             client,
             connected_at_ms: system_ms(),
             reports: Mutex::default(),
+            moved_input: Mutex::default(),
         }
     }
 
     /// For a client whose record the previous leader wrote.
-    pub fn continued(client: ClientId, connected_at_ms: u64) -> Self {
+    pub fn continued(client: ClientId, connected_at_ms: u64, moved_input: Vec<u8>) -> Self {
         let reports = Reports {
             stage: Stage::Registered,
             ..Reports::default()
@@ -66,7 +70,23 @@ impl Resumption {
             client,
             connected_at_ms,
             reports: Mutex::new(reports),
+            moved_input: Mutex::new(moved_input.into()),
         }
+    }
+
+    /// Reads input that has come with a move. `None` once there is no more.
+    pub fn read_moved_input(&self, buffer: &mut [u8]) -> Option<usize> {
+        let mut input = self.moved_input.lock();
+        let count = input.read(buffer).ok().filter(|count| *count > 0)?;
+        if input.is_empty() {
+            *input = VecDeque::new();
+        }
+        Some(count)
+    }
+
+    /// Takes the rest of that input.
+    pub fn take_moved_input(&self) -> Vec<u8> {
+        std::mem::take(&mut *self.moved_input.lock()).into()
     }
 
     /// The next flush sends it, once the client has a record.
