@@ -41,6 +41,9 @@ impl Shard {
             let limit = self.settings.consumers_per_channel_max as u64;
             return Err(Refusal::ConsumerLimit(limit));
         }
+        // A crash loses such deliveries on their way, and the client would not notice.
+        self.queues.has_transient_messages |=
+            consume.no_ack && self.client_of(key.connection).is_some();
         if queue.as_bytes() == DIRECT_REPLY_TO {
             self.record_channel_extras(cx.log, key, Some(reply_address(&consume)));
             return self

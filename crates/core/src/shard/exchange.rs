@@ -100,6 +100,9 @@ impl Shard {
     /// The second half of [`Shard::start`]: does what is due, and starts the timers.
     pub(super) fn begin_service(&mut self, cx: &mut Context<'_>) {
         self.delete_unclaimed_queues(cx);
+        // The `no-ack` consumers of a handoff count as in `basic.consume`.
+        self.queues.has_transient_messages |= !self.clients.reply_consumers.is_empty()
+            || self.clients.consumers.values().any(|one| one.no_ack);
         let mut ids: Vec<_> = self.queues.by_id.keys().copied().collect();
         ids.sort_unstable();
         for id in ids {

@@ -208,6 +208,7 @@ impl Shard {
         if consumer.queue.as_bytes() == DIRECT_REPLY_TO {
             let address = reply_address.filter(|_| channel.replies.is_none());
             let name = address.ok_or(Refusal::NoReplyConsumer)?;
+            self.queues.has_transient_messages = true;
             self.clients.reply_consumers.insert(name.clone(), key);
             channel.replies = Some(Box::new(DirectReplyConsumer {
                 consumer_tag: consumer.tag.clone(),

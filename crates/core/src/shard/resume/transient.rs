@@ -84,8 +84,9 @@ impl Shard {
         (self.clients.tracker.as_mut()).is_some_and(|tracker| tracker.take_resent_publish(key))
     }
 
-    /// Whether the previous leader may have held transient messages, which only a handoff keeps.
-    /// It is known after [`Shard::start`], and true if that leader was not resumable.
+    /// Whether the previous leader may have held transient messages or `no-ack` deliveries, which
+    /// only a handoff keeps. It is known after [`Shard::start`], and true if that leader was
+    /// not resumable.
     #[doc(hidden)]
     pub fn may_have_lost_transient_messages(&self) -> bool {
         self.resume.may_have_lost_messages

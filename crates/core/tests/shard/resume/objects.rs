@@ -1,6 +1,6 @@
 //! Transient queues and sessions on the next leader.
 
-use menzil_core::{QueueDeclare, Refusal, Request};
+use menzil_core::{Consume, QueueDeclare, Refusal, Request};
 use menzil_model::Table;
 
 use super::{
@@ -117,6 +117,24 @@ fn only_a_leader_that_queued_a_transient_message_may_have_lost_one() {
         assert_eq!(world.shard.may_have_lost_transient_messages(), is_lost);
         fail_over(&mut world);
         assert!(!world.shard.may_have_lost_transient_messages());
+    }
+}
+
+#[test]
+fn a_resumable_no_ack_consumer_may_lose_persistent_messages() {
+    let mut world = leader();
+    world.declare("q");
+    let consume = Consume {
+        no_ack: true,
+        ..world.consume_of("q", "tag")
+    };
+    world.request(key(1, 1), Request::Consume(consume));
+    let state = describe(&world, 1);
+    for _ in 0..2 {
+        world.publish("", "q", "stored");
+        fail_over(&mut world);
+        assert!(world.shard.may_have_lost_transient_messages());
+        resume(&mut world, 1, &state, true);
     }
 }
 
