@@ -116,7 +116,10 @@ fn kept_input_is_limited_but_one_large_packet_is_completed() {
 proptest! {
     #[test]
     fn any_input_reaches_the_leader_unchanged(
-        parts in prop::collection::vec((prop::collection::vec(any::<u8>(), 0..9), any::<bool>()), 0..40),
+        parts in prop::collection::vec(
+            (prop::collection::vec(any::<u8>(), 0..9), any::<bool>()),
+            0..40,
+        ),
     ) {
         let (mut relay, mut out) = (open(MqttConfig::default()), RelayOutput::default());
         for (bytes, is_waiting) in &parts {

@@ -2,10 +2,10 @@
 //!
 //! Only such a client's publishes come here, so the others pay nothing for it.
 //!
-//! After a crash the entry node sends again what the progress does not cover. Deliveries of a stored
-//! message wait for its commit, and so for the progress. Other messages keep their QoS as follows:
-//! with QoS 2 the deliveries wait too, with QoS 1 the new leader marks them as duplicates, and with
-//! QoS 0 it drops the message.
+//! After a crash the entry node sends again what the progress does not cover. Deliveries of a
+//! stored message wait for its commit, and so for the progress. Other messages keep their QoS as
+//! follows: with QoS 2 the deliveries wait too, with QoS 1 the new leader marks them as duplicates,
+//! and with QoS 0 it drops the message.
 
 use bytes::Bytes;
 use menzil_model::{ConnectionId, QueueId};
@@ -28,7 +28,8 @@ pub(super) struct ResentInput {
 
 impl Shard {
     /// As [`Shard::publish_topic`], for a client that has a record. The commit of the journal index
-    /// `after` must imply that of this batch. It is used for QoS 2, and for QoS 0 with the retain flag.
+    /// `after` must imply that of this batch. It is used for QoS 2, and for QoS 0 with the retain
+    /// flag.
     #[doc(hidden)]
     pub fn publish_topic_with_progress(
         &mut self,

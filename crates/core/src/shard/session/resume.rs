@@ -1,7 +1,8 @@
 //! Attaches a client to its session after a crash of the leader, on the same connection (ADR 0037).
 //!
 //! Nothing that the client has in flight is sent again. A delivery whose entry has survived is in
-//! flight as before. For any other, the packet identifier is reserved until the client completes it.
+//! flight as before. For any other, the packet identifier is reserved until the client completes
+//! it.
 
 use std::sync::Arc;
 
