@@ -273,7 +273,9 @@ impl Handler for Connection {
 
 impl Connection {
     pub(super) fn new(state: ConnectionState<CloseReason>, service: Arc<Service>) -> Self {
-        service.open.fetch_add(1, Ordering::Relaxed);
+        if !state.node.is_own_tunnel(&state.link) {
+            service.open.fetch_add(1, Ordering::Relaxed);
+        }
         let inbound = Inbound::new(Arc::clone(&service.config), state.link.id, state.now_ms());
         Self {
             websocket: (service.websocket.clone().map(WebSocket::with_options)).map(Box::new),
@@ -429,7 +431,9 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.service.open.fetch_sub(1, Ordering::Relaxed);
+        if !self.state.node.is_own_tunnel(&self.state.link) {
+            self.service.open.fetch_sub(1, Ordering::Relaxed);
+        }
     }
 }
 
