@@ -118,11 +118,11 @@ def place(node, listener):
     return node.host, int(node.listening[listener].rsplit(":", 1)[1])
 
 
-def assert_closed(clients, text):
+def assert_closed(clients, text, mqtt_code=0x8B):
     amqp, mqtt, resp = clients
     amqp.expect_connection_close(320, text, timeout=WAIT)
     disconnect = mqtt.expect(rawmqtt.DISCONNECT)
-    assert disconnect[0] == 0x8B and text.encode() in disconnect
+    assert disconnect[0] == mqtt_code and text.encode() in disconnect
     last = resp.rest()
     assert last.startswith(b"-LOADING ") and text.encode() in last and last.count(b"\n") == 1
 
@@ -387,7 +387,7 @@ def test_a_new_node_knows_users_and_counts_and_closes_its_tunnels(scene):
         scene.amqp(node)
     assert node.api("GET", "maintenance")["connections"] == 3
     node.api().put("maintenance")
-    assert_closed(clients, "maintenance mode")
+    assert_closed(clients, "maintenance mode", mqtt_code=0x9C)
     node.ctl("revive")
     until(lambda: node.api("GET", "stats")["connections"]["open"] == 0)
     clients = scene.clients(node)
