@@ -46,6 +46,7 @@ impl SessionSnapshot {
         // Omit QoS 2 packet identifiers that are not in the journal, because their PUBREL is not
         // written to it either.
         let received = session.received.iter().filter(|(_, index)| **index > 0);
+        let shifts = session.in_flight.packet_id_offsets().iter();
         let sending = session.retained_cursors.iter();
         let sending = sending.map(|(filter, sending)| (filter.clone(), sending.clone()));
         Self {
@@ -59,7 +60,7 @@ impl SessionSnapshot {
                 .take(all)
                 .collect(),
             released: session.released.iter().copied().take(all).collect(),
-            shifts: session.in_flight.packet_id_offsets().to_vec(),
+            shifts: shifts.copied().take(all).collect(),
             retained_cursors: sending.take(all).collect(),
             assigned: lent,
         }
