@@ -34,7 +34,7 @@ use super::world::{Env, World};
 /// A bug that can be planted in the simulated entry node; see `PLANTED.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RelayBug {
-    /// The progress in a new leader's offer is ignored, so executed publishes are sent again.
+    /// Progress is ignored, so executed publishes are sent again after a crash.
     ResentPublish,
     /// A delivery tag from before a crash is taken for one of the new leader's.
     StaleTag,

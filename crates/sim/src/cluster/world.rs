@@ -146,10 +146,12 @@ impl World {
         Ok(report)
     }
 
-    /// Faults are more likely while a client resumes or a move is under way.
+    /// Faults are more likely with a planted relay bug, and while clients change their leader.
     fn fault_one_in(&self) -> u64 {
         let mut drivers = self.hosts.values().flat_map(|host| host.drivers.values());
-        if self.env.scenario.resumes && drivers.any(Driver::is_changing_leader) {
+        if self.env.relay_bug.is_some() {
+            25
+        } else if self.env.scenario.resumes && drivers.any(Driver::is_changing_leader) {
             10
         } else {
             self.env.scenario.fault_one_in

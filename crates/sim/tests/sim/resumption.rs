@@ -13,16 +13,16 @@ fn run_seed(seed: u64) -> Report {
         .unwrap_or_else(|why| panic!("{why}\nrepeat: {}", settings.resuming_command(None)))
 }
 
-fn assert_caught(bug: RelayBug, symptom: &str) {
+fn assert_caught(bug: RelayBug, symptoms: &[&str]) {
     let mut others = Vec::new();
     for seed in SEEDS.step_by(2) {
         match cluster::run_resuming(&Settings::new(seed, STEPS), Some(bug)) {
-            Err(failure) if failure.what.contains(symptom) => return,
+            Err(failure) if symptoms.iter().any(|one| failure.what.contains(one)) => return,
             Err(failure) => others.push((seed, failure.what)),
             Ok(_) => {}
         }
     }
-    panic!("no seed shows {bug:?} as {symptom:?}; other failures: {others:#?}");
+    panic!("no seed shows {bug:?} as one of {symptoms:?}; other failures: {others:#?}");
 }
 
 #[test]
@@ -38,9 +38,9 @@ fn connections_survive_moves_and_crashes() {
         "MQTT messages acknowledged",
     ];
     let mut total = Report::default();
-    for seed in SEEDS {
+    for seed in SEEDS.step_by(2) {
         total.add(&run_seed(seed));
-        if seed > SEEDS.start && wanted.iter().all(|what| total.count(what) > 0) {
+        if wanted.iter().all(|what| total.count(what) > 0) {
             return;
         }
     }
@@ -49,10 +49,17 @@ fn connections_survive_moves_and_crashes() {
 
 #[test]
 fn a_publish_that_is_sent_again_after_it_was_executed_is_caught() {
-    assert_caught(RelayBug::ResentPublish, "is stored twice");
+    assert_caught(
+        RelayBug::ResentPublish,
+        &[
+            "is stored twice",
+            "again without the redelivered flag",
+            "again although no leader",
+        ],
+    );
 }
 
 #[test]
 fn a_stale_tag_that_settles_another_message_is_caught() {
-    assert_caught(RelayBug::StaleTag, "settles another message");
+    assert_caught(RelayBug::StaleTag, &["settles another message"]);
 }

@@ -29,6 +29,8 @@ pub(super) struct Connection {
     pub(super) served: Served,
     /// Whether the old leader has sent all its output in a move.
     pub(super) is_moved: bool,
+    /// The client does nothing before this step.
+    paused_until: u64,
     /// Neither output nor progress arrives before these steps.
     output_held_until: u64,
     progress_held_until: u64,
@@ -50,7 +52,8 @@ impl Connection {
             (driver.leadership.term == term && driver.planned_move.is_none())
                 .then_some((*node, driver))
         })?;
-        let (number, is_direct) = (env.ledger.new_id(), env.prng.one_in(4));
+        let is_direct = env.relay_bug.is_none() && env.prng.one_in(4);
+        let number = env.ledger.new_id();
         env.note(format_args!(
             "client {number} connects to {group:?} in term {term}; directly: {is_direct}"
         ));
@@ -66,6 +69,7 @@ impl Connection {
             has_ticket: false,
             served: Served::new((node, term), connection, session),
             is_moved: false,
+            paused_until: 0,
             output_held_until: 0,
             progress_held_until: 0,
             stale_tags: BTreeMap::new(),
@@ -93,6 +97,12 @@ impl Connection {
     }
 
     fn run_application(&mut self, env: &mut Env) -> CheckResult {
+        if env.step < self.paused_until {
+            return Ok(());
+        }
+        if !env.is_recovering && env.prng.one_in(150) {
+            self.paused_until = env.step + env.prng.pick(&[10, 40]);
+        }
         let count = if env.is_recovering || !env.prng.one_in(4) {
             3
         } else {
@@ -171,7 +181,7 @@ impl Connection {
                 *until = env.step + env.prng.pick(&[3, 10, 30]);
             }
         }
-        if env.step >= self.progress_held_until {
+        if env.step >= self.progress_held_until && env.relay_bug != Some(RelayBug::ResentPublish) {
             (self.served.progress.drain(..)).for_each(|one| relay.on_progress(&one));
         }
         if env.step >= self.output_held_until {

@@ -302,7 +302,9 @@ impl Channel {
     /// Settles some deliveries. Others stay unsettled long enough to see a change of leader.
     fn settle(&mut self, env: &mut Env) {
         let is_quick = self.is_final || self.style == Style::AcknowledgesAll;
-        while !self.unsettled.is_empty() && (self.is_final || !env.prng.one_in(3)) {
+        let keeps_some = !is_quick && !matches!(self.role, Role::TransactionalConsumer(_));
+        let kept = usize::from(keeps_some) * usize::from(self.prefetch / 2).min(3);
+        while self.unsettled.len() > kept && (self.is_final || !env.prng.one_in(3)) {
             let at = env.prng.index(self.unsettled.len());
             let multiple = is_quick || env.prng.one_in(4);
             let requeue = matches!(self.role, Role::Consumer(_)) && !is_quick && env.prng.one_in(8);
