@@ -22,7 +22,8 @@ impl Node {
     pub fn is_drained(&self, link: &ConnectionHandle) -> bool {
         self.maintenance.closes_connections()
             && self.cluster.as_ref().is_none_or(|cluster| {
-                !is_own_client(link)
+                !is_gradual(self)
+                    || !is_own_client(link)
                     || link.id.0 <= cluster.drain.last_connection.load(Ordering::Acquire)
             })
     }
@@ -45,7 +46,7 @@ pub(super) async fn run(node: Arc<Node>) {
         std::future::ready(cluster.map_or_else(Vec::new, |cluster| listeners(&own, cluster)))
     });
     while node.sleep(ROUND).await {
-        if node.maintenance.closes_connections() {
+        if node.maintenance.closes_connections() && is_gradual(&node) {
             node.until_stopped(disconnect(&node, cluster)).await;
         }
     }
@@ -78,6 +79,11 @@ async fn disconnect(node: &Node, cluster: &Cluster) {
         }
         tokio::time::sleep(ROUND).await;
     }
+}
+
+/// `stop_app` closes all clients at once, and so does a drain before the cluster's upgrade is complete.
+fn is_gradual(node: &Node) -> bool {
+    !node.maintenance.is_stopped() && node.has_feature_level(2)
 }
 
 /// Whether this node has the client's socket, and the client has opened a virtual host.

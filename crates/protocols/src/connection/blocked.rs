@@ -73,7 +73,7 @@ impl BlockedState {
         let now_ms = node.clock.now_ms();
         let check_at_ms = now_ms + CHECK_INTERVAL_MS;
         let is_node_near_limit = || {
-            let open = node.connections.lock().len();
+            let open = node.connection_count();
             takes_last_places(open as u64, node.settings.connections_max as u64)
         };
         *self = match *self {
