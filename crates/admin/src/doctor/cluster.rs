@@ -244,9 +244,10 @@ fn unbalanced(status: &ClusterStatus, node: &NodeStatus) -> Option<Finding> {
     (leads_all && status.nodes.iter().any(could_lead)).then(|| {
         let all = count(node.leaders as u64, "virtual host");
         let text = format!("Node {} leads all {all}.", node.name);
-        let fix = "Run `menzil ctl rebalance` at a quiet time. The clients of a virtual host whose \
-                   leader moves have to reconnect, and its exclusive and transient queues and \
-                   transient messages are lost.";
+        let fix = "Run `menzil ctl rebalance` at a quiet time. When a leader moves, its AMQP 1.0, \
+                   STOMP, stream and Redis clients have to reconnect. If cluster_keep_connections \
+                   is off or a node runs 0.2.0, all clients do, and exclusive and transient queues \
+                   and transient messages are lost.";
         finding(Kind::UnbalancedLeaders, &node.name, text, fix)
     })
 }
