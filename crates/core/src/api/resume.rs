@@ -132,6 +132,9 @@ pub trait Relay: Send + Sync {
         out: &mut RelayOutput,
     ) -> Result<Vec<u8>, String>;
 
+    /// The client has disconnected, so a resume must restore nothing that would lose messages.
+    fn on_client_gone(&mut self) {}
+
     /// The leader has opened the connection without a ticket, so no progress will come. Drops the
     /// kept input, and from now on only passes both byte streams on.
     fn stop_keeping(&mut self);
