@@ -40,6 +40,12 @@ pub fn redeem(
     Verifier::of(node).redeem(voucher, from, protocol)
 }
 
+/// The name of a voucher's user, without any check.
+pub fn user(voucher: &[u8]) -> Option<Name> {
+    let rest = voucher.strip_prefix(&[VERSION])?;
+    read_name(&mut Reader::new(rest))
+}
+
 /// The parts of a node that decide about logins.
 struct Verifier<'a> {
     users: &'a Arc<Users>,
