@@ -56,6 +56,10 @@ pub struct Registration {
 struct Client {
     offered: Arc<Notify>,
     offer: Option<Box<Offer>>,
+    /// Known once the client has a ticket.
+    user: Option<Name>,
+    /// The reason, if an operator has closed the user's connections.
+    closing: Option<Box<str>>,
 }
 
 #[derive(Default)]
@@ -74,6 +78,8 @@ impl Relays {
         let client = Client {
             offered: Arc::clone(&offered),
             offer: None,
+            user: None,
+            closing: None,
         };
         self.clients.lock().insert(number, client);
         Registration {
@@ -96,6 +102,17 @@ impl Relays {
         {
             std::mem::swap(&mut client.offer, &mut spare);
             client.offered.notify_one();
+        }
+    }
+
+    /// Keeps the user's clients from continuing on another leader. A client that has a leader is
+    /// closed by that leader.
+    pub fn close_of_user(&self, user: &[u8], reason: &str) {
+        for client in self.clients.lock().values_mut() {
+            if (client.user.as_ref()).is_some_and(|name| name.as_bytes() == user) {
+                client.closing = Some(reason.into());
+                client.offered.notify_one();
+            }
         }
     }
 
@@ -147,7 +164,7 @@ impl Registration {
         self.number
     }
 
-    /// Is notified when an offer arrives.
+    /// Is notified when an offer arrives, or an operator closes the client.
     pub fn offered(&self) -> Arc<Notify> {
         Arc::clone(&self.offered)
     }
@@ -159,6 +176,22 @@ impl Registration {
             .get_mut(&self.number)?
             .offer
             .take()
+    }
+
+    pub fn set_user(&self, user: Option<Name>) {
+        if let Some(client) = self.relays.clients.lock().get_mut(&self.number) {
+            client.user = user;
+        }
+    }
+
+    /// See [`Relays::close_of_user`].
+    pub fn closing(&self) -> Option<Box<str>> {
+        self.relays
+            .clients
+            .lock()
+            .get(&self.number)?
+            .closing
+            .clone()
     }
 
     /// Sets this client's part of [`Relays::bytes`], and returns the total.

@@ -25,6 +25,7 @@ use menzil_base::websocket::{GOING_AWAY, NORMAL};
 use menzil_node::cluster::Registration;
 use menzil_node::driver::Node;
 use menzil_node::slot::lost_leader_text;
+use menzil_node::voucher;
 use tokio::time::{Sleep, sleep, timeout};
 
 use self::downstream::Downstream;
@@ -33,6 +34,7 @@ use self::upstream::{Stage, Upstream};
 use self::wait::Wait;
 use super::state::{CLOSED_BY_PEER, with_buffer};
 use super::{ConnectionState, Handler, ServerClose, arm, blocked};
+use crate::handover::Ticket;
 
 pub(crate) use opening::{MovedClient, accept_offer};
 pub(super) use opening::{Opened, Start, register};
@@ -69,7 +71,7 @@ struct ResumableTunnel {
     reviewed: Stage,
     /// When the client last sent something, or reading resumed.
     heard_ms: u64,
-    /// While the client is not read: when to check next whether it has closed its socket.
+    /// While input is held up: when to check next whether the client is gone.
     stall_check_ms: Option<u64>,
 }
 
@@ -161,6 +163,9 @@ impl ResumableTunnel {
         // The leader's last messages come before any conclusion from its absence.
         self.upstream.drain_control(now_ms)?;
         if let Some(offer) = self.registration.take_offer() {
+            if self.downstream.why_left().is_some() {
+                self.upstream.on_client_gone();
+            }
             self.upstream.on_offer(now_ms, *offer)?;
         }
         self.review_wait(node, now_ms)
@@ -181,10 +186,17 @@ impl ResumableTunnel {
         if is_waiting && group.is_none() {
             return Err(End::Forced(format!("vhost '{vhost}' is deleted")));
         }
+        if is_waiting && let Some(reason) = self.registration.closing() {
+            return Err(End::Forced(reason.into()));
+        }
         self.upstream.set_replaced(now_ms, is_replaced)?;
         if self.upstream.take_resumed() {
             self.registration.count_resumed();
             self.wait = None;
+            // The new leader gets the whole interval to read the client's input.
+            if let Some(at_ms) = &mut self.stall_check_ms {
+                *at_ms = now_ms + stall_interval_ms(node);
+            }
         }
         self.registration.set_waiting(is_waiting);
         if !is_waiting {
@@ -223,6 +235,10 @@ impl ResumableTunnel {
     ) -> Result<bool, End> {
         let now_ms = state.now_ms();
         self.upstream.poll_control(cx, now_ms)?;
+        if let Some(ticket) = self.upstream.take_new_ticket() {
+            let user = Ticket::decode(ticket).and_then(|ticket| voucher::user(&ticket.voucher));
+            self.registration.set_user(user);
+        }
         if self.upstream.stage() != self.reviewed {
             self.review_wait(&state.node, now_ms)?;
         }
@@ -271,9 +287,14 @@ impl ResumableTunnel {
         now_ms: u64,
     ) -> bool {
         let has_left = self.downstream.why_left().is_some();
+        let unsent_before = self.upstream.unsent_bytes();
         self.upstream.poll_send(cx, has_left);
         if has_left {
-            self.stall_check_ms = None;
+            // The leader learns of the close only after the rest of the input.
+            let unsent = self.upstream.unsent_bytes();
+            let at_ms = self.stall_check_ms.filter(|_| unsent == unsent_before);
+            let at_ms = at_ms.unwrap_or_else(|| now_ms + stall_interval_ms(&state.node));
+            self.stall_check_ms = (unsent > 0).then_some(at_ms);
             return false;
         }
         let has_room = self.upstream.wants_input() && self.downstream.may_reply();
@@ -311,7 +332,8 @@ impl ResumableTunnel {
         self.upstream.on_timer(now_ms);
         if self.stall_check_ms.is_some_and(|at_ms| at_ms <= now_ms) {
             // During a wait, the unread input is for the next leader.
-            if self.wait.is_none() && blocked::has_peer_closed(&state.link) {
+            let has_left = self.downstream.why_left().is_some();
+            if self.wait.is_none() && (has_left || blocked::has_peer_closed(&state.link)) {
                 return Err(End::Stalled);
             }
             self.stall_check_ms = Some(now_ms + stall_interval_ms(&state.node));

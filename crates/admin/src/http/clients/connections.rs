@@ -89,7 +89,15 @@ pub(crate) async fn close_of_user(
         NOT_OWN,
     )?;
     request
-        .answer(move |request, _| close_all(&request.caller, of_user(request, &user), &headers))
+        .answer(move |request, _| {
+            // Clients that wait for a leader are in no listing.
+            if let Some(cluster) = &request.node.cluster
+                && request.caller.has(Tag::Administrator)
+            {
+                (cluster.relays).close_of_user(user.as_bytes(), &close_reason(&headers));
+            }
+            close_all(&request.caller, of_user(request, &user), &headers)
+        })
         .await
 }
 
@@ -98,10 +106,7 @@ fn close_all(
     all: impl IntoIterator<Item = ConnectionView>,
     headers: &HeaderMap,
 ) -> Reply {
-    let reason = headers
-        .get("x-reason")
-        .map(axum::http::HeaderValue::as_bytes);
-    let reason = text_of(reason.unwrap_or(b"Closed via management plugin"));
+    let reason = close_reason(headers);
     for ConnectionView { link, .. } in all.into_iter().filter(|one| may_close(caller, one)) {
         log::info(
             "connection closed by an operator",
@@ -110,6 +115,13 @@ fn close_all(
         link.close(&reason);
     }
     no_content()
+}
+
+fn close_reason(headers: &HeaderMap) -> String {
+    let reason = headers
+        .get("x-reason")
+        .map(axum::http::HeaderValue::as_bytes);
+    text_of(reason.unwrap_or(b"Closed via management plugin"))
 }
 
 fn may_close(caller: &Caller, connection: &ConnectionView) -> bool {

@@ -61,6 +61,7 @@ pub(super) struct Upstream {
     early_offer: Option<Box<Offer>>,
     is_relay_waiting: bool,
     has_resumed: bool,
+    has_new_ticket: bool,
 }
 
 impl Upstream {
@@ -88,6 +89,7 @@ impl Upstream {
             early_offer: None,
             is_relay_waiting: false,
             has_resumed: false,
+            has_new_ticket: true,
         }
     }
 
@@ -110,6 +112,24 @@ impl Upstream {
     /// The bytes for the client.
     pub(super) fn take_output(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.out.to_client)
+    }
+
+    /// The input that waits for room in the substream, or for the next leader.
+    pub(super) fn unsent_bytes(&self) -> usize {
+        self.unsent.len()
+    }
+
+    /// The ticket, if it has changed since the last call.
+    pub(super) fn take_new_ticket(&mut self) -> Option<&[u8]> {
+        let is_new = std::mem::take(&mut self.has_new_ticket);
+        match &self.ticket {
+            Ticket::Granted(ticket) if is_new => Some(ticket),
+            Ticket::Granted(_) | Ticket::Awaited | Ticket::Denied => None,
+        }
+    }
+
+    pub(super) fn on_client_gone(&mut self) {
+        self.relay.on_client_gone();
     }
 
     /// Whether a new leader has taken over since the last call.
@@ -233,7 +253,7 @@ impl Upstream {
             TunnelMessage::Ticket { term, ticket } => {
                 self.term = self.term.max(term);
                 if !matches!(self.ticket, Ticket::Denied) {
-                    self.ticket = Ticket::Granted(ticket);
+                    (self.ticket, self.has_new_ticket) = (Ticket::Granted(ticket), true);
                 }
                 if self.stage == Stage::Resuming {
                     (self.stage, self.has_resumed) = (Stage::Serving, true);
