@@ -362,7 +362,7 @@ impl Node {
     pub fn enter_maintenance(&self, stage: crate::maintenance::Stage) {
         let closes = stage.closes_connections();
         let defers = closes && self.keeps_connections() && !self.maintenance.closes_connections();
-        if matches!(stage, crate::maintenance::Stage::Closing) && !defers {
+        if matches!(stage, crate::maintenance::Stage::Closing) && !self.keeps_connections() {
             self.interrupt_clients();
         }
         if let Some(cluster) = &self.cluster {

@@ -462,6 +462,14 @@ impl<H: Handler> Task<H> {
         }
         let state = handler.state();
         if state.node.is_drained(&state.link) {
+            // Not at the start of the drain, because the node may be revived before this client's turn.
+            if let Some(shard) = state
+                .link
+                .shard()
+                .filter(|_| state.node.keeps_connections())
+            {
+                shard.batch(&state.node).interrupt(state.link.id);
+            }
             handler.close(ServerClose::Maintenance);
         }
         if !H::READS_AFTER_WRITE_ERROR && handler.state().link.broken.load(Ordering::Acquire) {

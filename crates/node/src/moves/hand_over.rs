@@ -41,7 +41,6 @@ pub(super) async fn complete_drains(node: Arc<Node>) {
             node.maintenance.deferred.notified().await;
             wait(&node, cluster, || node.maintenance.is_deferred()).await;
             if node.maintenance.is_deferred() {
-                node.interrupt_clients();
                 node.maintenance.end_deferral();
                 node.wake_connections();
             }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use menzil_cluster::GroupId;
+use menzil_core::Shard;
 
 use crate::cluster::Cluster;
 use crate::driver::Node;
@@ -66,8 +67,16 @@ fn find(node: &Node, groups: &[u64]) -> Obstacles {
     found.collect()
 }
 
-/// The approximate size of the shard's handoff, or why it is too large. Blocks the thread.
+/// The approximate size of the shard's handoff, or why there can be none. Blocks the thread.
 pub(super) fn estimate(node: &Node, shard: &ShardDriver) -> Result<u64, String> {
+    if !shard.inspect(Shard::is_resumable) {
+        // The end of a batch starts the replication of transient objects, if there is room.
+        shard.with_batch(node, |_, _| ());
+    }
+    // A shard that was exported is empty, and its move is already under way.
+    if !shard.inspect(Shard::is_resumable) && !shard.is_deleted() {
+        return Err("its transient queues are not replicated while disk space is low".to_owned());
+    }
     let bytes_max = node.settings.cluster_move_bytes_max.0;
     let bytes = shard.inspect(|shard| shard.handoff_bytes(bytes_max));
     if bytes > bytes_max {

@@ -101,8 +101,10 @@ fn promote(
     let moved = moves::start_shard(node, (name, &leadership), &mut shard, now_ms, &mut log);
     drop(log);
     // Where connections are not kept, every client learns of the change by its disconnection.
-    let has_loss =
-        node.keeps_connections() && moved.is_none() && shard.may_have_lost_transient_messages();
+    // A client that a move has left out may have lost the deliveries that were on their way to it.
+    let has_loss = node.keeps_connections()
+        && shard.may_have_lost_transient_messages()
+        && (moved.is_none() || !shard.pending_clients().is_empty());
     let driver = Arc::new(ShardDriver::new(
         leadership.shard,
         name.clone(),
