@@ -71,3 +71,47 @@ def test_quorum_queues_get_priorities_once_every_member_can_read_them():
         waiting += reversed(publish(0, None, 9))
         cluster.leader().kill()
         assert take(len(waiting)) == waiting
+
+
+def test_connections_are_kept_once_every_member_can_resume_them():
+    def connect():
+        conns = [rawamqp.Conn.open(node.target()) for node in cluster]
+        for conn in conns:
+            conn.call(conn.channel(), "queue.declare", exclusive=True)
+        return dict(zip(cluster, conns, strict=True))
+
+    def restart_leader(binary):
+        leader = cluster.leader()
+        leader.stop()
+        successor = cluster.leader()
+        leader.binary = type(leader.binary)(binary)
+        leader.start()
+        cluster.wait_until_replicated()
+        return leader, successor
+
+    new = os.environ["MENZIL_BINARY"]
+    with Cluster(3, binary=release_0_2_0()) as cluster:
+        upgraded = set()
+        while len(upgraded) < 2:
+            conns = connect()
+            upgraded.add(restart_leader(new)[0])
+            for conn in conns.values():
+                conn.expect_connection_close(320, timeout=60)
+        [old] = set(cluster) - upgraded
+        for _ in range(4):
+            conns = connect()
+            if cluster.leader() is old:
+                restart_leader(old.binary)
+            else:
+                assert restart_leader(new)[1] is not old
+            for conn in conns.values():
+                conn.expect_connection_close(320, timeout=60)
+        old.stop()
+        old.binary = type(old.binary)(new)
+        old.start()
+        eventually(lambda: all(node.status()["feature_level"] == 2 for node in cluster))
+        cluster.wait_until_replicated()
+        conns = connect()
+        del conns[restart_leader(new)[0]]
+        for conn in conns.values():
+            assert conn.call(1, "basic.get", queue="").name == "basic.get-empty"
