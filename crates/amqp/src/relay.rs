@@ -58,6 +58,7 @@ pub struct AmqpRelay {
     secret_bytes: usize,
     has_published: bool,
     has_client_closed: bool,
+    is_client_gone: bool,
     is_open: bool,
     is_closed: bool,
     /// Why the connection cannot be resumed. Its input is then passed on without being parsed.
@@ -93,6 +94,7 @@ impl AmqpRelay {
             secret_bytes: 0,
             has_published: false,
             has_client_closed: false,
+            is_client_gone: false,
             is_open: false,
             is_closed: false,
             obstacle: None,
@@ -265,6 +267,10 @@ impl Relay for AmqpRelay {
         let mut encoded = Vec::new();
         state.encode(&mut encoded);
         Ok(encoded)
+    }
+
+    fn on_client_gone(&mut self) {
+        self.is_client_gone = true;
     }
 
     fn stop_keeping(&mut self) {

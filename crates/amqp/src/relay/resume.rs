@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use menzil_core::DIRECT_REPLY_TO;
-use menzil_core::resume::{ChannelProgress, ChannelState, ClientState, RelayOutput};
+use menzil_core::resume::{ChannelProgress, ChannelState, ClientState, ConsumerState, RelayOutput};
 
 use super::AmqpRelay;
 use super::channel::{Channel, Closer};
@@ -49,6 +49,9 @@ impl AmqpRelay {
         for mut openings in self.channels.take_all() {
             (state.channels).extend(resume_number(&mut openings, &mut out.to_client)?);
             remaining.extend(openings);
+        }
+        if self.has_client_closed || self.is_client_gone {
+            (state.channels.iter_mut()).for_each(|channel| channel.consumers.retain(loses_nothing));
         }
         let mut unopened: Vec<_> = (remaining.iter_mut())
             .filter(|channel| channel.open_order.is_some())
@@ -237,8 +240,7 @@ impl Channel {
         let offset = (self.answers.confirm_offset).filter(|_| settings.is_confirming);
         let mut consumers = settings.consumers();
         if self.close_order.is_some() {
-            // The client would discard their messages.
-            consumers.retain(|one| !one.no_ack || one.queue.as_bytes() == DIRECT_REPLY_TO);
+            consumers.retain(loses_nothing);
         }
         ChannelState {
             progress: ChannelProgress {
@@ -271,6 +273,11 @@ impl Channel {
             .chain((self.open_order).map(|order| (order, Input::Open(self.number))))
             .chain((self.close_order).map(|order| (order, Input::Close(self.number))))
     }
+}
+
+/// Whether a consumer whose client no longer reads can continue without a loss of messages.
+fn loses_nothing(consumer: &ConsumerState) -> bool {
+    !consumer.no_ack || consumer.queue.as_bytes() == DIRECT_REPLY_TO
 }
 
 const REOPENED: &str = "a channel was opened again before its earlier requests were answered";

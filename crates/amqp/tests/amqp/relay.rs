@@ -175,6 +175,35 @@ fn a_commit_behind_a_get_that_a_close_may_have_dropped_is_not_sent_again() {
 }
 
 #[test]
+fn a_consumer_without_acknowledgements_is_not_resumed_for_a_client_that_is_leaving() {
+    let tags_after = |leave: fn(&mut Entry)| {
+        let mut entry = Entry::open();
+        let Method::BasicConsume(manual) = consume(b"q", b"manual", true) else {
+            unreachable!("it is a consume");
+        };
+        entry.ask(Method::BasicConsume(manual));
+        entry.ask(Method::BasicConsume(BasicConsume {
+            consumer_tag: b"automatic",
+            no_ack: true,
+            ..manual
+        }));
+        leave(&mut entry);
+        let channel = entry.crash(counts(0, 2)).state.channels.remove(0);
+        let tags = channel.consumers.iter().map(|one| one.tag.to_string());
+        tags.collect::<Vec<_>>()
+    };
+    assert_eq!(tags_after(|_| ()), ["manual", "automatic"]);
+    let ways: [fn(&mut Entry); 3] = [
+        |entry| drop(entry.client(&channel_close(1))),
+        |entry| drop(entry.client(&connection_close())),
+        |entry| entry.relay.on_client_gone(),
+    ];
+    for leave in ways {
+        assert_eq!(tags_after(leave), ["manual"]);
+    }
+}
+
+#[test]
 fn progress_belongs_to_one_opening() {
     let pipeline = || {
         let mut entry = Entry::open();
