@@ -104,8 +104,10 @@ impl ResumingClient {
         let is_open = (connection.run(hosts, env)).map_err(|why| format!("client {id}: {why}"))?;
         if !is_open || !env.is_recovering && env.prng.one_in(2000) {
             env.note(format_args!("client {id} ends"));
-            env.ledger.ended.insert(id);
+            env.ledger.resumable.remove(&id);
             self.connection = None;
+        } else if connection.has_ticket {
+            env.ledger.resumable.insert(id);
         }
         Ok(())
     }

@@ -4,8 +4,12 @@
 use menzil_sim::cluster::{self, RelayBug, Report, Settings};
 
 const STEPS: u64 = 250;
-/// Any change to the broker changes what a seed does, so each test tries seeds until it is satisfied.
-const SEEDS: std::ops::Range<u64> = 2..60;
+
+/// Any change to the broker changes what a seed does, so each test tries seeds of three nodes until
+/// it is satisfied. It starts with one that is likely to do.
+fn seeds(first: u64) -> impl Iterator<Item = u64> {
+    (first..).step_by(2).take(40)
+}
 
 fn run_seed(seed: u64) -> Report {
     let settings = Settings::new(seed, STEPS);
@@ -13,9 +17,9 @@ fn run_seed(seed: u64) -> Report {
         .unwrap_or_else(|why| panic!("{why}\nrepeat: {}", settings.resuming_command(None)))
 }
 
-fn assert_caught(bug: RelayBug, symptoms: &[&str]) {
+fn assert_caught(bug: RelayBug, first_seed: u64, symptoms: &[&str]) {
     let mut others = Vec::new();
-    for seed in SEEDS.step_by(2) {
+    for seed in seeds(first_seed) {
         match cluster::run_resuming(&Settings::new(seed, STEPS), Some(bug)) {
             Err(failure) if symptoms.iter().any(|one| failure.what.contains(one)) => return,
             Err(failure) => others.push((seed, failure.what)),
@@ -38,7 +42,7 @@ fn connections_survive_moves_and_crashes() {
         "MQTT messages acknowledged",
     ];
     let mut total = Report::default();
-    for seed in SEEDS.step_by(2) {
+    for seed in seeds(14) {
         total.add(&run_seed(seed));
         if wanted.iter().all(|what| total.count(what) > 0) {
             return;
@@ -51,6 +55,7 @@ fn connections_survive_moves_and_crashes() {
 fn a_publish_that_is_sent_again_after_it_was_executed_is_caught() {
     assert_caught(
         RelayBug::ResentPublish,
+        8,
         &[
             "is stored twice",
             "again without the redelivered flag",
@@ -61,5 +66,5 @@ fn a_publish_that_is_sent_again_after_it_was_executed_is_caught() {
 
 #[test]
 fn a_stale_tag_that_settles_another_message_is_caught() {
-    assert_caught(RelayBug::StaleTag, &["settles another message"]);
+    assert_caught(RelayBug::StaleTag, 6, &["settles another message"]);
 }

@@ -25,8 +25,8 @@ pub(in crate::cluster) struct Ledger {
     pub(super) settled: BTreeSet<(u16, u64, MessageNumber)>,
     /// The groups whose queues are certainly bound.
     pub(super) bound: BTreeSet<GroupId>,
-    /// The numbers of the clients that have ended.
-    pub(super) ended: BTreeSet<u64>,
+    /// The numbers of the connected clients that have a ticket.
+    pub(super) resumable: BTreeSet<u64>,
     last_id: u64,
 }
 

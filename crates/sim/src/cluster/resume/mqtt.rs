@@ -153,7 +153,7 @@ impl MqttApplication {
         if publish.topic.as_bytes() == b"will" {
             env.report.note("wills", 1);
             return ensure(
-                env.ledger.ended.contains(&number) || self.may_lack_records(env),
+                !env.ledger.resumable.contains(&number) || self.may_lack_records(env),
                 || format!("the will of client {number} is published while it is connected"),
             );
         }
