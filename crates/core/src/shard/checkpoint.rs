@@ -33,7 +33,7 @@ pub struct Frozen {
     bindings: BindingsSnapshot,
     retained: Vec<SortedTopicBlock>,
     forwarded: ForwardedIdsSnapshot,
-    resume: resume::Table,
+    resume: resume::TableSnapshot,
     page_entries: usize,
 }
 
@@ -345,7 +345,7 @@ impl Shard {
             bindings: self.topology.snapshot_bindings(),
             retained: self.sessions.snapshot_retained(),
             forwarded: self.forwarded.snapshot(),
-            resume: self.resume.table.clone(),
+            resume: self.resume.table.snapshot(),
             page_entries: self.settings.index_page_entries.max(1),
         }
     }

@@ -100,6 +100,7 @@ impl Shard {
     /// The second half of [`Shard::start`]: does what is due, and starts the timers.
     pub(super) fn begin_service(&mut self, cx: &mut Context<'_>) {
         self.delete_unclaimed_queues(cx);
+        self.resume.note_pending_sessions();
         // The `no-ack` consumers of a handoff count as in `basic.consume`.
         self.queues.has_transient_messages |= !self.clients.reply_consumers.is_empty()
             || self.clients.consumers.values().any(|one| one.no_ack);

@@ -30,6 +30,7 @@ impl Shard {
             || !self.streams.unfinished.is_empty()
             || self.replays.can_advance()
             || self.is_applying_policies()
+            || self.resume.has_unclaimed_queues()
         {
             return Some(0);
         }
@@ -66,6 +67,7 @@ impl Shard {
         let mut cx = Context { now, log, effects };
         self.topology.run_cleanup_if_due(now);
         self.apply_policies(&mut cx);
+        self.delete_unclaimed_queues(&mut cx);
         let due: Vec<QueueId> = self
             .queues
             .timers

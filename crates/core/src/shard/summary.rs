@@ -171,6 +171,7 @@ impl Shard {
     /// # Panics
     /// If an invariant is violated.
     pub fn check_invariants(&self) {
+        self.resume.table.check_invariants();
         self.topology.check_invariants();
         for queue in self.queues.by_id.values() {
             queue.check_invariants();

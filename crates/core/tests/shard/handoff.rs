@@ -6,10 +6,11 @@ mod workload;
 use std::sync::Arc;
 
 use menzil_core::{
-    Command, Consume, Effect, ExchangeDeclare, Handoff, QueueDeclare, Request, SessionOpen,
-    SessionRequest, ShardSettings, TopicPublish, TopicRights, forwarding,
+    Command, Consume, Effect, ExchangeDeclare, Handoff, Log as _, QueueDeclare, Request,
+    SessionOpen, SessionRequest, ShardSettings, TopicPublish, TopicRights, forwarding,
 };
-use menzil_model::{Properties, Table, Value};
+use menzil_model::fact::SessionChange;
+use menzil_model::{Fact, Properties, QueueId, Table, Value};
 
 use crate::pager::paging_scratch;
 use crate::sessions::lines;
@@ -268,6 +269,25 @@ fn a_parked_request_and_a_shovel_do_not_move() {
     assert_eq!(ids.map(|id| leader.shard.move_obstacle(id)), expected);
     let export = leader.shard.export(&ids, &mut leader.log);
     assert_eq!(export.connections(), [ids[0]]);
+}
+
+#[test]
+fn a_clean_session_that_only_the_successor_has_does_not_prevent_a_move() {
+    for durable in [false, true] {
+        let mut leader = leader();
+        let handoff = Handoff::decode(&leader.export(&[1])).unwrap();
+        let change = SessionChange::Opened {
+            client_id: "leftover".into(),
+            user: name("guest"),
+            durable,
+        };
+        let session = QueueId(1000);
+        leader.log.append(&Fact::Session { session, change }, 0);
+        let (mut successor, result) = leader.successor(handoff, false);
+        assert_eq!(result.is_err(), durable);
+        successor.give_credit();
+        assert_eq!(successor.shard.view_session(b"leftover").is_some(), durable);
+    }
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! A shard with an in-memory log, and helpers for common requests.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -22,6 +23,8 @@ pub(crate) struct Records {
     /// The reference count of each record, as the shard reports it.
     pub(crate) references: Vec<u32>,
     pub(crate) full: bool,
+    /// If set, checkpoints must not grow, and this collects the refused sizes.
+    pub(crate) refused_growth: Option<RefCell<Vec<u64>>>,
     /// The number of records before the current batch, if a test tracks it.
     pub(crate) batch_start: Option<usize>,
 }
@@ -90,6 +93,13 @@ impl Log for Records {
 
     fn has_room(&self, _bytes: u64) -> bool {
         !self.full
+    }
+
+    fn may_grow(&self, bytes: u64) -> bool {
+        if let Some(refused) = &self.refused_growth {
+            refused.borrow_mut().push(bytes);
+        }
+        !self.full && self.refused_growth.is_none()
     }
 
     fn has_appended(&self) -> bool {

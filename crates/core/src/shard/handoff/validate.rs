@@ -54,7 +54,12 @@ impl Validator<'_> {
         // A policy that the old leader had yet to apply may have created an exchange's store.
         let is_known = |queue: &Queue| {
             let id = queue.definition.id;
-            state.queue(id).is_some() == is_exported(queue) || id.is_store()
+            // A follower keeps a clean session that had a will until it is promoted, if a leader
+            // without that session never ended it.
+            let is_leftover = queue.role.session().is_some()
+                && !queue.is_durable()
+                && shard.pending_owner_of(id).is_none();
+            state.queue(id).is_some() == is_exported(queue) || id.is_store() || is_leftover
         };
         let are_known = shard.queues.by_id.values().all(is_known);
         ensure(are_known, "a queue is unknown to the old leader")?;

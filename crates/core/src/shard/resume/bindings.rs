@@ -8,13 +8,14 @@ use menzil_model::fact::{Binding, Destination};
 use crate::topology::sort_arguments;
 
 /// Bindings, numbered in the order of their creation, which matters to hash exchanges.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(super) struct TransientBindings {
     by_number: BTreeMap<u64, Binding>,
     numbers: Map<Binding, u64>,
     /// The numbers of the bindings from and to each exchange or queue.
     by_end: BTreeSet<(Destination, u64)>,
     next: u64,
+    arguments_bytes: usize,
 }
 
 impl TransientBindings {
@@ -24,6 +25,7 @@ impl TransientBindings {
             return;
         }
         self.next += 1;
+        self.arguments_bytes += binding.arguments.as_bytes().len();
         self.by_end
             .extend(ends_of(&binding).map(|end| (end, self.next)));
         self.numbers.insert(binding.clone(), self.next);
@@ -47,10 +49,20 @@ impl TransientBindings {
     fn remove_number(&mut self, number: u64) {
         if let Some(binding) = self.by_number.remove(&number) {
             self.numbers.remove(&binding);
+            self.arguments_bytes -= binding.arguments.as_bytes().len();
             for end in ends_of(&binding) {
                 self.by_end.remove(&(end, number));
             }
         }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.by_number.len()
+    }
+
+    /// The total size of the bindings' arguments.
+    pub(super) fn arguments_bytes(&self) -> usize {
+        self.arguments_bytes
     }
 
     /// Oldest first.

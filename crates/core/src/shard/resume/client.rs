@@ -212,7 +212,7 @@ impl Shard {
     ) {
         let tracker = self.clients.tracker.as_mut();
         if let Some(client) = tracker.and_then(|tracker| tracker.clients.remove(&connection)) {
-            self.record_change(log, Change::Closed(client.id));
+            self.record_closing(log, client.id);
         }
     }
 

@@ -30,7 +30,7 @@ use crate::api::resume::ClientId;
 
 pub use change::{batch_split_fact, is_resume_fact};
 pub(super) use progress::Tracker;
-pub(super) use table::Table;
+pub(super) use table::{Table, TableSnapshot};
 
 /// The replicated table, and what only the leader knows about it.
 #[derive(Debug, Default)]
@@ -50,8 +50,9 @@ pub(super) struct Resumption {
     unclaimed: BTreeSet<QueueId>,
     /// The index of the last change that all reports of progress wait for.
     report_after: u64,
-    /// The number of batches before the next attempt to start a table that did not fit.
-    retry_in_batches: u32,
+    /// Once this index is committed, no later leader resumes a client that has been removed here.
+    pub(super) closed_index: u64,
+    retry: snapshot::Retry,
 }
 
 impl Shard {
@@ -105,6 +106,13 @@ impl Shard {
         } else {
             self.stop_table(log)
         }
+    }
+
+    /// Removes a client's record.
+    fn record_closing(&mut self, log: &mut dyn Log, client: ClientId) {
+        let index = self.record_change(log, Change::Closed(client));
+        // If the table is stopped, the fact that stopped it has removed the record.
+        self.resume.closed_index = index.max(self.resume.report_after);
     }
 
     fn write_change(&mut self, log: &mut dyn Log, change: Change, fact: &Fact) -> u64 {

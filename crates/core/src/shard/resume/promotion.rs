@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use menzil_model::{ConnectionId, QueueId};
 
+use super::Resumption;
 use super::change::Change;
 use super::record::Record;
 use crate::api::resume::{ClientId, Progress};
@@ -13,6 +14,23 @@ use crate::shard::Shard;
 
 /// The owner of a pending client's exclusive queues. No connection has this id.
 const PENDING_OWNER: ConnectionId = ConnectionId(0);
+
+/// The most auto-delete queues that one call of [`Shard::delete_unclaimed_queues`] examines.
+const UNCLAIMED_PER_CALL: usize = 64;
+
+impl Resumption {
+    /// Notes a possible loss if an MQTT client is pending. Its resent QoS 0 publishes are dropped,
+    /// and the previous leader may not have received them, or not have recorded that it had any.
+    pub(in crate::shard) fn note_pending_sessions(&mut self) {
+        self.may_have_lost_messages |= !self.pending_sessions.is_empty();
+    }
+
+    /// Whether [`Shard::delete_unclaimed_queues`] has work to do.
+    #[inline]
+    pub(in crate::shard) fn has_unclaimed_queues(&self) -> bool {
+        !self.unclaimed.is_empty() && self.pending.is_empty()
+    }
+}
 
 impl Shard {
     /// Makes [`Shard::start`] keep the records and transient objects of the previous leader. Call
@@ -138,7 +156,7 @@ impl Shard {
         let Some(record) = self.take_pending_client(client) else {
             return;
         };
-        self.record_change(cx.log, Change::Closed(client));
+        self.record_closing(cx.log, client);
         for queue in &record.queues {
             self.delete_queue(cx, *queue);
         }
@@ -154,11 +172,15 @@ impl Shard {
     }
 
     /// Once no client is pending, deletes the auto-delete queues whose consumers have not returned.
+    /// [`Shard::expire`] continues if there are many.
     pub(in crate::shard) fn delete_unclaimed_queues(&mut self, cx: &mut Context<'_>) {
-        if !self.resume.pending.is_empty() {
+        if !self.resume.has_unclaimed_queues() {
             return;
         }
-        for id in std::mem::take(&mut self.resume.unclaimed) {
+        for _ in 0..UNCLAIMED_PER_CALL {
+            let Some(id) = self.resume.unclaimed.pop_first() else {
+                return;
+            };
             let queue = self.queues.by_id.get(&id);
             if queue.is_some_and(|queue| queue.consumers.has_no_consumers()) {
                 self.delete_queue(cx, id);

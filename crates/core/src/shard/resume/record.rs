@@ -23,6 +23,10 @@ pub(super) struct Record {
     pub(super) session: Option<QueueId>,
     /// The content of the session, if it ends with its connection.
     pub(super) clean_session: Option<Box<CleanSession>>,
+    /// The number of outcomes in `progress`. Only the records of a table keep this and the next.
+    outcome_count: usize,
+    /// The total length of the filters in `clean_session`, if there is one.
+    filter_bytes: usize,
 }
 
 /// The state of a channel that its client does not know.
@@ -51,9 +55,9 @@ impl Record {
     pub(super) fn add_progress(&mut self, mut new: ChannelProgress) {
         let channels = &mut self.progress.channels;
         let at = channels.binary_search_by_key(&new.channel, |one| one.channel);
-        if let Some(old) = at.ok().and_then(|at| channels.get_mut(at))
-            && old.opening == new.opening
-        {
+        let old = at.ok().and_then(|at| channels.get_mut(at));
+        self.outcome_count -= old.as_ref().map_or(0, |old| old.outcomes.len());
+        if let Some(old) = old.filter(|old| old.opening == new.opening) {
             let listed = new.outcomes.first().map_or(u64::MAX, |one| one.first);
             let mut outcomes = std::mem::take(&mut old.outcomes);
             outcomes.retain(|one| {
@@ -63,6 +67,7 @@ impl Record {
             new.outcomes = outcomes;
         }
         limit_outcomes(&mut new);
+        self.outcome_count += new.outcomes.len();
         put(channels, at, new);
     }
 
@@ -83,6 +88,7 @@ impl Record {
         } = change
         {
             let session = self.clean_session.get_or_insert_with(|| {
+                self.filter_bytes = 0;
                 Box::new(CleanSession {
                     client_id: client_id.clone(),
                     user: user.clone(),
@@ -92,7 +98,7 @@ impl Record {
             });
             session.user = user.clone();
         } else if let Some(session) = &mut self.clean_session {
-            session.apply(change);
+            session.apply(change, &mut self.filter_bytes);
         }
     }
 
@@ -118,21 +124,28 @@ impl Record {
 
     /// An upper bound on the size of [`Record::describe`]'s facts.
     pub(super) fn checkpoint_bytes(&self) -> u64 {
-        let channels = self.progress.channels.iter();
-        let counts: usize = channels.map(|one| 64 + 24 * one.outcomes.len()).sum();
+        let counts = 64 * self.progress.channels.len() + 24 * self.outcome_count;
         let session = self.clean_session.as_deref().map_or(0, |session| {
-            let filters = session.subscriptions.iter();
-            let filters: usize = filters.map(|one| 64 + one.filter.len()).sum();
+            let filters = 64 * session.subscriptions.len() + self.filter_bytes;
             let will = session.state.will.as_ref();
             (768 + session.client_id.len() + filters) as u64
                 + will.map_or(0, |will| will.message.total_bytes())
         });
         (192 + counts + 128 * self.extras.len() + 64 * self.queues.len()) as u64 + session
     }
+
+    pub(super) fn check_invariants(&self) {
+        let outcomes = self.progress.channels.iter().map(|one| one.outcomes.len());
+        assert_eq!(self.outcome_count, outcomes.sum::<usize>());
+        if let Some(session) = &self.clean_session {
+            let filters = session.subscriptions.iter().map(|one| one.filter.len());
+            assert_eq!(self.filter_bytes, filters.sum::<usize>());
+        }
+    }
 }
 
 impl CleanSession {
-    fn apply(&mut self, change: &SessionChange) {
+    fn apply(&mut self, change: &SessionChange, filter_bytes: &mut usize) {
         let find = |filter: &Bytes| {
             (self.subscriptions).binary_search_by(|subscription| subscription.filter.cmp(filter))
         };
@@ -140,11 +153,14 @@ impl CleanSession {
             self.state = state.clone();
         } else if let SessionChange::Subscribed(subscription) = change {
             let at = find(&subscription.filter);
+            if at.is_err() {
+                *filter_bytes += subscription.filter.len();
+            }
             put(&mut self.subscriptions, at, subscription.clone());
         } else if let SessionChange::Unsubscribed { filter } = change
             && let Ok(at) = find(filter)
         {
-            self.subscriptions.remove(at);
+            *filter_bytes -= self.subscriptions.remove(at).filter.len();
         }
     }
 

@@ -9,8 +9,21 @@ use crate::api::Log;
 use crate::queue::{Queue, QueueRole};
 use crate::shard::Shard;
 
-/// The batches between two attempts that build a table which may not fit on the disk.
+/// The batches between two attempts to start a table that did not fit on the disk.
 const RETRY_BATCHES: u32 = 256;
+
+/// The attempts after which the size of such a table is measured again, because it may have shrunk.
+const ATTEMPTS_PER_MEASUREMENT: u32 = 256;
+
+/// When to try again to start a table that did not fit on the disk.
+#[derive(Debug, Default)]
+pub(super) struct Retry {
+    batches_left: u32,
+    /// The size that did not fit, or 0 if it must be measured.
+    bytes: u64,
+    /// How many more attempts use `bytes`.
+    attempts_left: u32,
+}
 
 impl Shard {
     pub(super) fn start_table_if_possible(&mut self, log: &mut dyn Log) {
@@ -23,16 +36,33 @@ impl Shard {
         {
             return;
         }
-        if let Some(left) = resume.retry_in_batches.checked_sub(1) {
-            resume.retry_in_batches = left;
+        let retry = &mut resume.retry;
+        if let Some(left) = retry.batches_left.checked_sub(1) {
+            retry.batches_left = left;
+            return;
+        }
+        // Building the table takes long, so first reserve the size that it had.
+        let reserved = retry.bytes;
+        if reserved > 0 && !log.may_grow(reserved) {
+            retry.batches_left = RETRY_BATCHES;
+            retry.attempts_left = retry.attempts_left.saturating_sub(1);
+            if retry.attempts_left == 0 {
+                retry.bytes = 0;
+            }
             return;
         }
         let changes = self.changes_of_new_table();
         let facts: Vec<(Fact, u64)> = changes.iter().map(Change::to_fact).collect();
-        if !log.may_grow(facts.iter().map(|(_, bytes)| 2 * bytes).sum()) {
-            self.resume.retry_in_batches = RETRY_BATCHES;
+        let bytes: u64 = facts.iter().map(|(_, bytes)| 2 * bytes).sum();
+        if bytes > reserved && !log.may_grow(bytes - reserved) {
+            self.resume.retry = Retry {
+                batches_left: RETRY_BATCHES,
+                bytes,
+                attempts_left: ATTEMPTS_PER_MEASUREMENT,
+            };
             return;
         }
+        self.resume.retry = Retry::default();
         for (change, (fact, _)) in changes.into_iter().zip(facts) {
             self.resume.report_after = self.write_change(log, change, &fact);
         }

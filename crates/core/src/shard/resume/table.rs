@@ -17,7 +17,7 @@ use crate::api::resume::ClientId;
 /// An upper bound on the size of an object's fact in a checkpoint, without its arguments.
 const OBJECT_BYTES: usize = 384;
 
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(in crate::shard) struct Table {
     pub(in crate::shard) is_active: bool,
     /// The table was active, and has been dropped.
@@ -31,9 +31,20 @@ pub(in crate::shard) struct Table {
     pub(super) exchanges: BTreeMap<ExchangeId, ExchangeDefinition>,
     pub(super) queues: BTreeMap<QueueId, TransientQueue>,
     bindings: TransientBindings,
+    /// The sum of [`Record::checkpoint_bytes`] over `records`.
+    record_bytes: u64,
+    /// The total size of the arguments in `exchanges` and `queues`.
+    arguments_bytes: usize,
 }
 
-#[derive(Clone, Debug)]
+/// What a checkpoint writes of a table.
+#[derive(Debug, Default)]
+pub(in crate::shard) struct TableSnapshot {
+    changes: Vec<Change>,
+    records: Vec<(ClientId, Arc<Record>)>,
+}
+
+#[derive(Debug)]
 pub(super) struct TransientQueue {
     pub(super) definition: QueueDefinition,
     /// The owner of an exclusive queue, if it has a record.
@@ -57,7 +68,9 @@ impl Table {
             Change::TransientMessages(has_any) => self.has_transient_messages = has_any,
             Change::Opened(client) => {
                 self.remove_record(client);
-                self.records.insert(client, Arc::default());
+                let record = Record::default();
+                self.record_bytes += record.checkpoint_bytes();
+                self.records.insert(client, Arc::new(record));
             }
             Change::Closed(client) => self.remove_record(client),
             Change::Progress(client, progress) => self.change_record(client, |record| {
@@ -69,16 +82,18 @@ impl Table {
                 self.change_record(client, |record| record.set_extras(extras));
             }
             Change::Owned(client, id) => {
-                if let (Some(record), Some(queue)) =
-                    (self.records.get_mut(&client), self.queues.get_mut(&id))
+                if self.records.contains_key(&client)
+                    && let Some(queue) = self.queues.get_mut(&id)
                 {
-                    Arc::make_mut(record).queues.insert(id);
                     queue.owner = Some(client);
+                    self.change_record(client, |record| {
+                        record.queues.insert(id);
+                    });
                 }
             }
             Change::Session(client, session) => {
-                if let Some(record) = self.records.get_mut(&client) {
-                    Arc::make_mut(record).session = Some(session);
+                if self.records.contains_key(&client) {
+                    self.change_record(client, |record| record.session = Some(session));
                     self.session_owners.insert(session, client);
                 }
             }
@@ -95,15 +110,21 @@ impl Table {
     fn apply_transient(&mut self, fact: Fact) {
         match fact {
             Fact::ExchangeDeclared(exchange) => {
-                self.exchanges.insert(exchange.id, exchange);
+                self.arguments_bytes += exchange.arguments.as_bytes().len();
+                if let Some(old) = self.exchanges.insert(exchange.id, exchange) {
+                    self.arguments_bytes -= old.arguments.as_bytes().len();
+                }
             }
             Fact::QueueDeclared(definition) => {
+                self.arguments_bytes += definition.arguments.as_bytes().len();
                 let queue = TransientQueue {
                     definition,
                     owner: None,
                     has_had_consumer: false,
                 };
-                self.queues.insert(queue.definition.id, queue);
+                if let Some(old) = self.queues.insert(queue.definition.id, queue) {
+                    self.arguments_bytes -= old.definition.arguments.as_bytes().len();
+                }
             }
             Fact::ExchangeDeleted { id } => self.remove_exchange(id),
             Fact::QueueDeleted { id } => self.remove_queue(id),
@@ -116,7 +137,9 @@ impl Table {
 
     fn change_record(&mut self, client: ClientId, change: impl FnOnce(&mut Record)) {
         if let Some(record) = self.records.get_mut(&client) {
+            self.record_bytes -= record.checkpoint_bytes();
             change(Arc::make_mut(record));
+            self.record_bytes += record.checkpoint_bytes();
         }
     }
 
@@ -124,6 +147,7 @@ impl Table {
         let Some(record) = self.records.remove(&client) else {
             return;
         };
+        self.record_bytes -= record.checkpoint_bytes();
         for id in &record.queues {
             if let Some(queue) = self.queues.get_mut(id) {
                 queue.owner = None;
@@ -136,16 +160,21 @@ impl Table {
 
     /// Forgets a durable or transient exchange, with its bindings.
     pub(in crate::shard) fn remove_exchange(&mut self, id: ExchangeId) {
-        self.exchanges.remove(&id);
+        if let Some(exchange) = self.exchanges.remove(&id) {
+            self.arguments_bytes -= exchange.arguments.as_bytes().len();
+        }
         self.bindings.remove_end(Destination::Exchange(id));
     }
 
     /// Forgets a durable or transient queue, with its bindings.
     pub(in crate::shard) fn remove_queue(&mut self, id: QueueId) {
-        if let Some(owner) = self.queues.remove(&id).and_then(|queue| queue.owner) {
-            self.change_record(owner, |record| {
-                record.queues.remove(&id);
-            });
+        if let Some(queue) = self.queues.remove(&id) {
+            self.arguments_bytes -= queue.definition.arguments.as_bytes().len();
+            if let Some(owner) = queue.owner {
+                self.change_record(owner, |record| {
+                    record.queues.remove(&id);
+                });
+            }
         }
         self.bindings.remove_end(Destination::Queue(id));
     }
@@ -178,34 +207,52 @@ impl Table {
             .chain(self.bindings.iter().cloned().map(Fact::Bound))
     }
 
-    pub(in crate::shard) fn write_to_checkpoint(&self, sink: &mut dyn FnMut(&Fact)) {
-        let mut put = |change: Change| sink(&change.to_fact().0);
+    pub(in crate::shard) fn snapshot(&self) -> TableSnapshot {
+        let mut snapshot = TableSnapshot::default();
+        let changes = &mut snapshot.changes;
         if self.is_stopped {
-            put(Change::Stopped);
+            changes.push(Change::Stopped);
         }
-        if !self.is_active {
-            return;
+        if self.is_active {
+            changes.push(Change::Started);
+            changes.push(Change::Split(self.is_split));
+            changes.push(Change::TransientMessages(self.has_transient_messages));
+            changes.extend(self.topology_facts().map(Change::Transient));
+            let consumed = self.queues.iter().filter(|(_, one)| one.has_had_consumer);
+            changes.extend(consumed.map(|(id, _)| Change::Consumed(*id)));
+            let records = self.records.iter();
+            snapshot.records = records.map(|(id, one)| (*id, Arc::clone(one))).collect();
         }
-        put(Change::Started);
-        put(Change::Split(self.is_split));
-        put(Change::TransientMessages(self.has_transient_messages));
-        self.topology_facts()
-            .for_each(|fact| put(Change::Transient(fact)));
-        for (id, _) in self.queues.iter().filter(|(_, one)| one.has_had_consumer) {
-            put(Change::Consumed(*id));
-        }
-        for (client, record) in &self.records {
-            record.describe(*client, &mut put);
-        }
+        snapshot
     }
 
-    /// An upper bound on the size of [`Table::write_to_checkpoint`]'s facts.
+    /// An upper bound on the size of [`TableSnapshot::write_to_checkpoint`]'s facts.
     pub(in crate::shard) fn checkpoint_bytes(&self) -> u64 {
+        let objects = self.exchanges.len() + self.queues.len() + self.bindings.count();
+        let arguments = self.arguments_bytes + self.bindings.arguments_bytes();
+        (OBJECT_BYTES * objects + arguments) as u64 + self.record_bytes
+    }
+
+    /// Asserts that the running totals are exact.
+    pub(in crate::shard) fn check_invariants(&self) {
         let arguments = (self.exchanges.values().map(|one| &one.arguments))
             .chain(self.queues.values().map(|one| &one.definition.arguments))
             .chain(self.bindings.iter().map(|one| &one.arguments));
         let objects = arguments.map(|one| (OBJECT_BYTES + one.as_bytes().len()) as u64);
         let records = self.records.values().map(|one| one.checkpoint_bytes());
-        objects.chain(records).sum()
+        assert_eq!(self.checkpoint_bytes(), objects.chain(records).sum::<u64>());
+        for record in self.records.values() {
+            record.check_invariants();
+        }
+    }
+}
+
+impl TableSnapshot {
+    pub(in crate::shard) fn write_to_checkpoint(self, sink: &mut dyn FnMut(&Fact)) {
+        let mut put = |change: Change| sink(&change.to_fact().0);
+        self.changes.into_iter().for_each(&mut put);
+        for (client, record) in self.records {
+            record.describe(client, &mut put);
+        }
     }
 }

@@ -86,7 +86,7 @@ impl Shard {
 
     /// Whether the previous leader may have held transient messages or `no-ack` deliveries, which
     /// only a handoff keeps. It is known after [`Shard::start`], and true if that leader was
-    /// not resumable.
+    /// not resumable, or if an MQTT client was pending at the start.
     #[doc(hidden)]
     pub fn may_have_lost_transient_messages(&self) -> bool {
         self.resume.may_have_lost_messages

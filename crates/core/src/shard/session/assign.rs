@@ -216,6 +216,7 @@ impl Shard {
         };
         if self.queues.is_replicated {
             queue.mark_entry_non_durable(&mut item);
+            self.queues.has_transient_messages |= !may_come_again;
         }
         if is_droppable_qos0(&item, false) {
             (self.sessions.qos0).add(queue, item.sequence, item.extent.total_bytes);

@@ -50,11 +50,7 @@ impl Shard {
             }
             return self.clients.count_session_publish(connection, false, None);
         }
-        let mut held = HeldEffects {
-            effects,
-            after: 0,
-            verdict: Verdict::Accepted,
-        };
+        let mut held = HeldEffects::new(effects, 0);
         if publish.qos != 1 {
             held.after = after;
             self.with_route(at, publish, |queues, route| {
@@ -168,7 +164,7 @@ impl Queues {
     }
 
     /// Makes the recipients that get no durable entry deliver nothing before `after` is committed.
-    fn hold_transient_deliveries(&mut self, route: &TopicRoute, qos: u8, after: u64) {
+    pub(super) fn hold_transient_deliveries(&mut self, route: &TopicRoute, qos: u8, after: u64) {
         for target in &route.sessions {
             if let Some(queue) = self.by_id.get_by_slot_mut(target.slot, target.session)
                 && !(queue.is_durable() && qos.min(target.options.qos()) > 0)
@@ -193,10 +189,20 @@ impl Queues {
 
 /// Makes the MQTT deliveries of one publish wait, including those that bypass the sessions' queues,
 /// and notes its result.
-struct HeldEffects<'a> {
+pub(super) struct HeldEffects<'a> {
     effects: &'a mut dyn Effects,
     after: u64,
     verdict: Verdict,
+}
+
+impl<'a> HeldEffects<'a> {
+    pub(super) fn new(effects: &'a mut dyn Effects, after: u64) -> Self {
+        Self {
+            effects,
+            after,
+            verdict: Verdict::Accepted,
+        }
+    }
 }
 
 impl Effects for HeldEffects<'_> {

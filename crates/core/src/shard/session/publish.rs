@@ -10,6 +10,7 @@ use super::super::queues::Queues;
 use super::super::{Shard, ShardSettings};
 use super::Sessions;
 use super::bridge::to_amqp_properties;
+use super::progress::HeldEffects;
 use crate::api::{Context, Effects, Log};
 use crate::delivery::RoutedPublish;
 use crate::memory::SlotIndex;
@@ -143,6 +144,17 @@ impl Shard {
             session,
             client: None,
             force_persistent: must_last,
+        };
+        // Until the removal of the client's record is committed, the next leader could resume the
+        // client or publish its will again.
+        let after = self.resume.closed_index;
+        if after > 0 {
+            (self.queues).hold_transient_deliveries(&route, publish.qos, after);
+        }
+        let cx = &mut Context {
+            now: cx.now,
+            log: &mut *cx.log,
+            effects: &mut HeldEffects::new(&mut *cx.effects, after),
         };
         self.publish_on_mqtt_slow_path(cx, publisher, publish, &route);
     }

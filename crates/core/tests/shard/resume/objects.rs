@@ -1,11 +1,13 @@
 //! Transient queues and sessions on the next leader.
 
-use menzil_core::{Consume, QueueDeclare, Refusal, Request};
-use menzil_model::Table;
+use menzil_core::{
+    Command, Consume, Effect, QueueDeclare, Refusal, Request, SessionOutput, SessionRequest,
+};
+use menzil_model::{ConnectionId, Table};
 
 use super::{
-    abandon, copy_of, declare_exclusive, describe, fail_over, follower_of, has_queue, leader,
-    promote, publish_transient, register, resume, transient_queue,
+    abandon, client, copy_of, declare_exclusive, describe, fail_over, follower_of, has_queue,
+    leader, promote, publish_transient, register, resume, transient_queue,
 };
 use crate::sessions::{Clients, clean, lasting, lines};
 use crate::support::{Seen, World, key, name};
@@ -64,6 +66,25 @@ fn an_auto_delete_queue_waits_for_its_consumers_until_no_client_is_pending() {
     abandon(&mut world, 2);
     let found = ["returns", "leaves", "unused"].map(|queue| has_queue(&world, queue));
     assert_eq!(found, [true, false, true]);
+}
+
+#[test]
+fn many_unclaimed_queues_are_deleted_in_several_batches() {
+    let mut world = leader();
+    world.checks_each = false;
+    let queues: Vec<_> = (0..150).map(|number| format!("q{number}")).collect();
+    for queue in &queues {
+        declare_auto_delete(&mut world, queue);
+        world.consume(key(1, 1), queue, queue);
+    }
+    let left = |world: &World| queues.iter().filter(|one| has_queue(world, one)).count();
+    fail_over(&mut world);
+    world.pass_time(0);
+    assert_eq!(left(&world), 150);
+    abandon(&mut world, 1);
+    assert!((1..150).contains(&left(&world)));
+    world.pass_time(0);
+    assert_eq!(left(&world), 0);
 }
 
 #[test]
@@ -185,4 +206,74 @@ fn a_clean_session_and_its_will_wait_for_their_client() {
         fail_over(&mut clients.world);
         assert_eq!(clients.world.shard.view_sessions(0).unwrap().len(), 1);
     }
+}
+
+#[test]
+fn a_will_is_not_delivered_while_a_next_leader_could_resume_its_client() {
+    for (qos, is_abandoned) in [(0, false), (1, false), (0, true), (1, true)] {
+        let mut clients = Clients { world: leader() };
+        clients.connect(2, clean().will("gone", 0));
+        register(&mut clients.world, 2);
+        if is_abandoned {
+            fail_over(&mut clients.world);
+        }
+        clients.connect(3, clean());
+        clients.subscribe(3, "gone", qos);
+        let world = &mut clients.world;
+        let effects = if is_abandoned {
+            abandon(world, 2)
+        } else {
+            let (with_will, expiry) = (true, None);
+            world.execute(Command::Session {
+                connection: ConnectionId(2),
+                request: SessionRequest::Leave { with_will, expiry },
+            })
+        };
+        let [
+            Effect::Session {
+                after,
+                output: SessionOutput::Copy(_),
+                ..
+            },
+        ] = effects.as_slice()
+        else {
+            panic!("{effects:?}");
+        };
+        assert!(*after > 0, "{qos} {is_abandoned}");
+        world.log.records.truncate(*after as usize);
+        fail_over(world);
+        let pending = world.shard.pending_clients();
+        assert!(pending.iter().all(|(id, _)| *id != client(2)));
+    }
+}
+
+#[test]
+fn a_shared_message_that_is_settled_before_it_is_sent_may_be_lost() {
+    for (qos, is_lost) in [(1, false), (2, true)] {
+        let mut clients = Clients { world: leader() };
+        clients.connect(2, lasting());
+        clients.subscribe(2, "$share/g/t", 2);
+        clients.leave(2, false);
+        clients.connect(3, lasting());
+        clients.publish(3, qos, "t", "stored");
+        clients.connect(4, clean());
+        let seen = clients.subscribe_as(4, "$share/g/t", 2, 0);
+        assert!(seen.iter().any(|line| line.ends_with("stored")), "{seen:?}");
+        let world = &mut clients.world;
+        fail_over(world);
+        assert_eq!(world.shard.may_have_lost_transient_messages(), is_lost);
+    }
+}
+
+#[test]
+fn a_pending_mqtt_client_may_lose_its_resent_qos_0_publishes() {
+    let mut clients = Clients { world: leader() };
+    clients.connect(2, lasting());
+    let world = &mut clients.world;
+    register(world, 2);
+    fail_over(world);
+    assert!(world.shard.may_have_lost_transient_messages());
+    abandon(world, 2);
+    fail_over(world);
+    assert!(!world.shard.may_have_lost_transient_messages());
 }

@@ -1,11 +1,13 @@
 //! The record says exactly which input has taken durable effect.
 
+use std::cell::RefCell;
+
 use menzil_core::Log as _;
 use menzil_core::resume::Outcome;
 use menzil_core::{Command, Effect, Request, ShardSettings, batch_split_fact};
-use menzil_model::{ConnectionId, Value};
+use menzil_model::{ConnectionId, Table, Value};
 
-use super::{fail_over, leader, leader_with, publish_transient, recorded, register};
+use super::{fail_over, has_queue, leader, leader_with, publish_transient, recorded, register};
 use crate::support::{Seen, World, arguments, key, name};
 
 /// The recorded publishes and requests of channel 1.
@@ -143,6 +145,31 @@ fn a_full_disk_drops_all_records_until_there_is_room() {
     world.publish("", "q", "b");
     assert_eq!(counts(&world).0, 2);
     assert_eq!(recorded(&world, 2, 1).unwrap().opening, 1);
+}
+
+#[test]
+fn a_table_that_did_not_fit_is_seldom_measured_again() {
+    let mut world = leader();
+    let sizes_asked_in = |world: &mut World, batches: u32| {
+        world.log.refused_growth = Some(RefCell::default());
+        (0..batches).for_each(|_| world.shard.finish(&mut world.log));
+        let mut sizes = world.log.refused_growth.as_ref().unwrap().take();
+        sizes.dedup();
+        sizes
+    };
+    world.log.refused_growth = Some(RefCell::default());
+    world.declare_with("first", false, Table::empty());
+    let measured = sizes_asked_in(&mut world, 1000);
+    assert_eq!(measured.len(), 1);
+    world.declare_with("second", false, Table::empty());
+    assert_eq!(sizes_asked_in(&mut world, 1000), measured);
+    assert!(sizes_asked_in(&mut world, 66_000).last() > measured.last());
+    assert!(!world.shard.is_resumable());
+
+    world.log.refused_growth = None;
+    (0..257).for_each(|_| world.shard.finish(&mut world.log));
+    fail_over(&mut world);
+    assert!(has_queue(&world, "first") && has_queue(&world, "second"));
 }
 
 #[test]
