@@ -103,7 +103,7 @@ impl BatchBuilder {
                 return;
             }
             let offset = target.offset + self.length;
-            let computed = record::Checksums::compute(rest, offset, target.salt);
+            let computed = record::Checksums::compute(rest, &header, offset, target.salt);
             debug_assert!(computed.is_some(), "a pending record is whole");
             let (checksums, references) = computed.unwrap_or_default();
             self.checksums.push((checksums, to_usize(header.size())));

@@ -148,11 +148,16 @@ impl Checksums {
     /// and returns them with the record's reference count. A payload's checksum that is already
     /// there is kept; one that happens to be 0 is only computed twice.
     #[inline]
-    pub(crate) fn compute(record: &[u8], offset: u64, salt: u64) -> Option<(Self, u32)> {
+    pub(crate) fn compute(
+        record: &[u8],
+        decoded: &RecordHeader,
+        offset: u64,
+        salt: u64,
+    ) -> Option<(Self, u32)> {
         let mut header = *record.first_chunk::<HEADER>()?;
-        let mut payload_crc = u32_at(&header, PAYLOAD_CRC)?;
+        let mut payload_crc = decoded.payload_crc;
         if payload_crc == 0 {
-            payload_crc = checksum(payload(record, &RecordHeader::decode_unchecked(record)?)?);
+            payload_crc = checksum(payload(record, decoded)?);
             // As a whole word, for the reason given in `header_crc`.
             let word = u64::from(u32_at(&header, 8)?) | u64::from(payload_crc) << 32;
             write_field(&mut header, 8, &word.to_le_bytes());
@@ -171,7 +176,8 @@ impl Checksums {
 /// Seals the record at the start of `record`, for the given file offset. Returns the record's
 /// reference count.
 pub(crate) fn write_checksums(record: &mut [u8], offset: u64, salt: u64) -> Option<u32> {
-    let (checksums, references) = Checksums::compute(record, offset, salt)?;
+    let header = RecordHeader::decode_unchecked(record)?;
+    let (checksums, references) = Checksums::compute(record, &header, offset, salt)?;
     checksums.write(record);
     Some(references)
 }
