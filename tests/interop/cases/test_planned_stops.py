@@ -21,6 +21,7 @@ from cluster import Cluster, Node
 WAIT = 60
 LARGE = 1_100_000  # Stored in two chunks.
 PERSISTENT = {"delivery_mode": 2}
+CLOSING = ["cluster_keep_connections=false"]  # A change of leader then closes the clients of all nodes.
 NUMBERS = itertools.count()
 
 
@@ -30,8 +31,15 @@ def three():
         yield cluster
 
 
+@pytest.fixture(scope="module")
+def closing():
+    with Cluster(3, CLOSING) as cluster:
+        yield cluster
+
+
 @pytest.fixture
-def cluster(three):
+def cluster(request):
+    three = request.getfixturevalue(getattr(request, "param", "three"))
     for node in three:
         if node.alive():
             node.api("DELETE", "maintenance")
@@ -116,7 +124,7 @@ def test_k3_a_single_node_keeps_what_its_clients_held(single, amqp, begin):
     holdings.assert_kept(amqp(single))
 
 
-@pytest.mark.parametrize("role", ["leader", "entry"])
+@pytest.mark.parametrize(("cluster", "role"), [("closing", "leader"), ("three", "entry")], indirect=["cluster"])
 @pytest.mark.parametrize("begin", [begin_drain, begin_stop])
 def test_k3_a_cluster_keeps_what_the_clients_of_another_node_held(cluster, amqp, begin, role):
     leader, (entry, third) = cluster.leader(), cluster.followers()
@@ -172,7 +180,7 @@ def test_k17_only_what_may_have_been_delivered_is_flagged(cluster, amqp, end, ta
 
 
 def test_k17_a_rebalance_flags_only_what_was_delivered(amqp):
-    with Cluster(3) as cluster:
+    with Cluster(3, CLOSING) as cluster:
         first, vhosts = cluster.leader(), ["a", "b", "c"]
         for vhost in vhosts:
             add_vhost(first, vhost)
