@@ -286,7 +286,8 @@ fn a_clean_session_that_only_the_successor_has_does_not_prevent_a_move() {
         let (mut successor, result) = leader.successor(handoff, false);
         assert_eq!(result.is_err(), durable);
         successor.give_credit();
-        assert_eq!(successor.shard.view_session(b"leftover").is_some(), durable);
+        // Its expiry interval is 0.
+        assert!(successor.shard.view_session(b"leftover").is_none());
     }
 }
 
