@@ -255,10 +255,12 @@ def test_a_backlog_does_not_hold_back_the_other_direction(node, qos, is_outgoing
     source, destination = (edge, hub) if is_outgoing else (hub, edge)
     with neighbours.watcher(source.address(), "back") as reader:
         writer, other = source.mqtt(), destination.mqtt()
+        # Pipelined, or on a slow disk the bridge would forward them as fast as they are published.
         for payload in numbers(0, 4000):
-            writer.publish("t", payload, qos)
-        for payload in numbers(0, 250):
-            other.publish("back", payload, 1)
+            writer.publish("t", payload, qos, wait=False)
+        for _ in range(4000 * qos):
+            writer.ack(rawmqtt.PUBACK)
+        other.publish_all(("back", payload) for payload in numbers(0, 250))
         assert reader.payloads(250) == numbers(0, 250)
         assert status(edge)["forwarded"] < 4000 and status(edge)["pending"] > 0
 

@@ -36,6 +36,10 @@ pub struct Corked<'a> {
     not_send: PhantomData<*const ()>,
 }
 
+#[expect(
+    clippy::redundant_closure_for_method_calls,
+    reason = "a method's path would fix the lifetime of `Access`"
+)]
 impl Substream {
     pub(super) fn new(trunk: Trunk, id: u64) -> Self {
         Self(Arc::new(Handle { trunk, id }))

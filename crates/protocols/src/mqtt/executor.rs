@@ -5,6 +5,7 @@ use std::sync::Arc;
 use menzil_core::{Command, Right, SessionRequest, TopicPublish, TopicRights};
 use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{Action, CloseReason, Login, Outgoing, Permission, Sink};
+use menzil_node::driver::link::Resumption;
 
 use super::authorization::Authorization;
 use crate::connection::LazyBatch;
@@ -75,7 +76,7 @@ impl<'a> Executor<'a> {
 
     /// Whether the client can continue on another leader.
     fn has_record(&self) -> bool {
-        (self.batch.link.resumption()).is_some_and(|one| one.is_registered())
+        (self.batch.link.resumption()).is_some_and(Resumption::is_registered)
     }
 
     #[inline(never)]

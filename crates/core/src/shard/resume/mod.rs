@@ -97,9 +97,10 @@ impl Shard {
             return 0;
         }
         let (fact, bytes) = change.to_fact();
-        let has_room = match &change {
-            Change::Progress(..) => log.has_room(bytes),
-            change => !change.grows_checkpoints() || log.may_grow(bytes),
+        let has_room = if matches!(change, Change::Progress(..)) {
+            log.has_room(bytes)
+        } else {
+            !change.grows_checkpoints() || log.may_grow(bytes)
         };
         if has_room {
             self.write_change(log, change, &fact)

@@ -14,7 +14,7 @@ use super::progress::ResentInput;
 use crate::api::resume::{ChannelProgress, ChannelState, ClientId, ClientState};
 use crate::api::{Context, Effects, Log};
 use crate::memory::SlotIndex;
-use crate::mqtt::{ClientInFlight, DeliveryFlags, HeldDelivery, TopicRights};
+use crate::mqtt::{ClientInFlight, DeliveryFlags, HeldDelivery, InFlightMessage, TopicRights};
 
 /// No real counter gets this high, and adding to it cannot overflow.
 const COUNT_MAX: u64 = 1 << 62;
@@ -96,7 +96,11 @@ impl Shard {
         Some(ClientInFlight {
             receive_max: client.receive_max,
             repeats_refused: client.repeats_refused,
-            deliveries: session.in_flight.iter().map(|one| one.as_held()).collect(),
+            deliveries: session
+                .in_flight
+                .iter()
+                .map(InFlightMessage::as_held)
+                .collect(),
             has_earlier_releases: (session.released.iter()).all(|one| queue.index.is_unacked(*one)),
             received: session.received.keys().copied().collect(),
             ..ClientInFlight::default()

@@ -175,7 +175,7 @@ impl ConnectionHandle {
         let mut outbound = self.outbound.lock();
         match self.resumption() {
             Some(resumption) => {
-                drop(self.release_resumable(node, shard, resumption, &mut outbound))
+                drop(self.release_resumable(node, shard, resumption, &mut outbound));
             }
             None => self.release(shard, &mut outbound),
         }
