@@ -260,13 +260,17 @@ fn a_quiet_substream_waits_for_one_turn_of_each_busy_one() {
     let [near, far] = pair.open(0);
     for _ in 0..30 {
         pair.carry(0, usize::MAX);
-        busy.iter().for_each(|[near, _]| _ = fill(near));
+        for [near, _] in &busy {
+            fill(near);
+        }
     }
     near.try_write(&[IoSlice::new(b"quiet")]).unwrap();
     let mut carried = 0;
     while far.buffered_bytes() == 0 {
         carried += pair.carry(0, 10_000);
-        busy.iter().for_each(|[near, _]| _ = fill(near));
+        for [near, _] in &busy {
+            fill(near);
+        }
     }
     let backlog = usize::try_from(BACKLOG_BYTES).unwrap();
     assert!(carried <= BUFFER_BYTES + backlog + FRAME_BYTES_MAX + 9 * TURN_BYTES);

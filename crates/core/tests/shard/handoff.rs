@@ -79,7 +79,10 @@ fn a_connection_that_stays_behind_is_treated_as_after_a_crash() {
     );
     let pending = leader.shard.pending_clients();
     assert_eq!(
-        Vec::from_iter(pending.iter().map(|(one, _)| one.number)),
+        pending
+            .iter()
+            .map(|(one, _)| one.number)
+            .collect::<Vec<_>>(),
         [2]
     );
     assert_eq!(leader.shard.view_queue(b"own").unwrap().ready, 1);
@@ -195,7 +198,7 @@ fn a_session_keeps_its_backlog_its_permissions_and_its_will() {
     leader.open_session(1, open);
     leader.session(1, subscribe("t/#", 0, 0));
     let open = SessionOpen {
-        will: Some(will("t/open")),
+        will: Some(Box::new(will("t/open"))),
         ..session("source", 0)
     };
     leader.open_session(2, open);

@@ -143,7 +143,7 @@ impl Workload {
         workload
     }
 
-    /// A number below `limit`, from SplitMix64.
+    /// A number below `limit`, from `SplitMix64`.
     fn below(&mut self, limit: u64) -> u64 {
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.random ^ self.random >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -410,7 +410,7 @@ impl Workload {
         let connection = 10 + self.steps;
         self.sessions.insert(client, connection);
         let open = SessionOpen {
-            will: (self.below(2) == 0).then(|| will("t/a")),
+            will: (self.below(2) == 0).then(|| Box::new(will("t/a"))),
             ..session(&format!("m{client}"), if client == 0 { 0 } else { 1_000 })
         };
         self.both("connect", |leader| {
@@ -435,7 +435,7 @@ impl Workload {
     }
 }
 
-pub(super) fn will(topic: &str) -> Box<Will> {
+pub(super) fn will(topic: &str) -> Will {
     let mut notes = Vec::new();
     let of_will = TopicNotes {
         qos: 1,
@@ -444,13 +444,13 @@ pub(super) fn will(topic: &str) -> Box<Will> {
         properties: b"",
     };
     of_will.write(&mut notes);
-    Box::new(Will {
+    Will {
         message: Arc::new(Message::copied(b"", b"", b"", b"will").with_notes(&notes)),
         qos: 1,
         retain: false,
         delay: 0,
         expiry: None,
-    })
+    }
 }
 
 fn prepare(leader: &mut Leader) -> Vec<Effect> {

@@ -116,7 +116,8 @@ fn a_shard_that_stops_being_resumable_leaves_nothing_to_its_successor() {
 
 #[test]
 fn only_a_leader_that_queued_a_transient_message_may_have_lost_one() {
-    let cases: [(fn(&mut World), bool); 5] = [
+    type Action = fn(&mut World);
+    let cases: [(Action, bool); 5] = [
         (|world| drop(world.publish("", "q", "stored")), false),
         (
             |world| drop(publish_transient(world, "none", "lost")),
