@@ -97,7 +97,7 @@ class Menzil(network.Hosts):
 class RabbitMq(RabbitMqCluster):
     def prepare(self, node: Any) -> None:
         node.ports = {"amqp": node.port, "mqtt": broker.free_port()}
-        (node.folder / "plugins").write_text("[rabbitmq_management, rabbitmq_mqtt].\n")
+        (node.folder / "plugins").write_text("[rabbitmq_mqtt].\n")
         with (node.folder / "rabbitmq.conf").open("a") as file:
             file.write(f"mqtt.listeners.tcp.1 = {node.host}:{node.ports['mqtt']}\n")
 
