@@ -21,7 +21,8 @@ pub(crate) enum Verb {
     MetadataStoreStatus,
     /// Move the leader of a queue's virtual host
     ///
-    /// All queues of the virtual host move, and its connections are closed.
+    /// All queues of the virtual host move. Its AMQP 1.0, STOMP, stream and Redis
+    /// connections are closed.
     TransferLeadership {
         queue: String,
         /// As `cluster_status` shows it

@@ -48,7 +48,8 @@ pub(crate) enum Verb {
     },
     /// Spread leaders and replicas over the nodes
     ///
-    /// Closes the connections of each virtual host whose leader moves.
+    /// Closes the AMQP 1.0, STOMP, stream and Redis connections of each virtual
+    /// host whose leader moves.
     #[command(alias = "post_upgrade")]
     Rebalance {
         /// The type of the queues that --queue-pattern matches
