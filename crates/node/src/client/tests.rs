@@ -124,7 +124,7 @@ async fn a_bulk_publisher_waits_for_its_earlier_messages_beside_a_quiet_one() {
     let marks = shard.marks.clone();
     let mut bulk = Client::open(node, shard, &Identity::owner()).await.unwrap();
     let mut large = persistent();
-    large.body = vec![vec![0; 256 << 10].into()];
+    large.body = vec![vec![0; 512 << 10].into()];
     let began = std::time::Instant::now();
     quiet.publish(persistent()).await.unwrap();
     for _ in 0..4 {
