@@ -21,8 +21,7 @@ pub(crate) enum Verb {
     MetadataStoreStatus,
     /// Move the leader of a queue's virtual host
     ///
-    /// All queues of the virtual host move. Its AMQP 1.0, STOMP, stream and Redis
-    /// connections are closed.
+    /// All its queues move. Only AMQP 0-9-1 and MQTT connections stay open.
     TransferLeadership {
         queue: String,
         /// As `cluster_status` shows it

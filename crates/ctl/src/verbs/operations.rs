@@ -48,8 +48,7 @@ pub(crate) enum Verb {
     },
     /// Spread leaders and replicas over the nodes
     ///
-    /// Closes the AMQP 1.0, STOMP, stream and Redis connections of each virtual
-    /// host whose leader moves.
+    /// When a leader moves, only AMQP 0-9-1 and MQTT connections stay open.
     #[command(alias = "post_upgrade")]
     Rebalance {
         /// The type of the queues that --queue-pattern matches
