@@ -225,7 +225,7 @@ impl Trunk {
 }
 
 impl State {
-    /// Whether the caller is to write the queue. Otherwise somebody else will.
+    /// Whether the caller is to write the queue. Otherwise another thread will.
     fn writes_now(&mut self, deferred: &Notify) -> bool {
         if self.mux.output.waiting_bytes() >= BATCH_BYTES {
             return true;
