@@ -8,7 +8,7 @@ use menzil_core::resume::{ChannelProgress, ChannelState};
 
 use super::answers::Answers;
 use super::channels::Usage;
-use super::content::{Expected, method_of, write_method};
+use super::content::{Expected, PUBLISH, method_of, usual_message_length, write_method};
 use super::deliveries::{Deliveries, Settles};
 use super::publishes::Publishes;
 use super::requests::{self, INVALID_INPUT, Pending, Requests};
@@ -160,7 +160,7 @@ impl Channel {
             return self.on_input_while_closing(frame, order, to_client);
         }
         let is_content = frame.kind != METHOD
-            || frame.payload.starts_with(&[0, 60, 0, 40])
+            || frame.payload.starts_with(&PUBLISH)
             || self.publishes.expected != Expected::Method;
         if !is_content {
             return self.on_method((method_of(frame), bytes), order);
@@ -169,6 +169,23 @@ impl Channel {
             self.give_up(INVALID_INPUT);
         }
         true
+    }
+
+    /// Keeps the publishes of the usual form at the start of `bytes`, and returns their length.
+    #[inline]
+    pub(super) fn on_publishes(&mut self, bytes: &[u8], frame_max: u32, order: &mut u64) -> usize {
+        let is_open = self.closed_by.is_none() && self.close_order.is_none();
+        if !is_open || self.obstacle.is_some() || self.publishes.expected != Expected::Method {
+            return 0;
+        }
+        let before = *order;
+        let length = self.publishes.log.append_run(bytes, |rest| {
+            let length = usual_message_length(rest, (self.number, PUBLISH), frame_max)?;
+            *order += 1;
+            Some((length, *order))
+        });
+        self.publishes.received += *order - before;
+        length
     }
 
     fn on_input_while_closing(&mut self, frame: Frame<'_>, order: u64, out: &mut Vec<u8>) -> bool {
@@ -249,11 +266,7 @@ impl Channel {
     #[inline]
     pub(super) fn on_output(&mut self, method: &Method<'_>) {
         match method {
-            Method::BasicDeliver(m) => {
-                let consumer = self.settings.consumer(m.consumer_tag);
-                let needs_ack = consumer.is_none_or(|consumer| !consumer.no_ack);
-                self.deliveries.deliver(m.delivery_tag, needs_ack);
-            }
+            Method::BasicDeliver(m) => self.on_deliveries(m.consumer_tag, m.delivery_tag, 1),
             Method::BasicAck(m) => self.answers.pass_confirm(m.delivery_tag, m.multiple),
             Method::BasicNack(m) => self.answers.pass_confirm(m.delivery_tag, m.multiple),
             Method::BasicReturn(_) => self.answers.pass_return(),
@@ -270,6 +283,13 @@ impl Channel {
             }
             reply => self.on_reply(reply),
         }
+    }
+
+    /// Follows `count` deliveries to one consumer.
+    pub(super) fn on_deliveries(&mut self, consumer_tag: &[u8], last_tag: u64, count: u64) {
+        let consumer = self.settings.consumer(consumer_tag);
+        let needs_ack = consumer.is_none_or(|consumer| !consumer.no_ack);
+        (self.deliveries).deliver(last_tag, u64::from(needs_ack) * count);
     }
 
     /// The consumer's request may have no reply, and its progress may not have arrived.
@@ -290,7 +310,7 @@ impl Channel {
         let request = self.requests.iter().next().map(|(_, request)| request);
         if let Method::BasicGetOk(got) = reply {
             let needs_ack = !matches!(request, Some(Method::BasicGet(get)) if get.no_ack);
-            self.deliveries.deliver(got.delivery_tag, needs_ack);
+            self.deliveries.deliver(got.delivery_tag, needs_ack.into());
         }
         if !request.is_some_and(|request| requests::is_reply_to(&request, reply)) {
             return self.give_up("a channel's replies do not match its requests");

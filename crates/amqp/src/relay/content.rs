@@ -2,10 +2,13 @@
 
 use menzil_model::wire::Reader;
 
-use crate::frame::{self, BODY, Frame, HEADER, HEARTBEAT, METHOD, Split, write_frame};
+use crate::frame::{self, BODY, FRAME_END, Frame, HEADER, HEARTBEAT, METHOD, Split, write_frame};
 use crate::inbound::BODY_BYTES_CAP;
 use crate::method::MethodId;
 use crate::methods::Method;
+
+pub(super) const PUBLISH: [u8; 4] = [0, 60, 0, 40];
+pub(super) const DELIVER: [u8; 4] = [0, 60, 0, 60];
 
 /// The frame that must come next.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,6 +41,40 @@ impl Expected {
             _ => Self::Body(missing),
         })
     }
+}
+
+/// The channel of the frame at the start of `bytes`, if it is the method with those `id` bytes.
+#[inline]
+pub(super) fn channel_of(bytes: &[u8], id: [u8; 4]) -> Option<u16> {
+    let &[kind, high, low, _, _, _, _, method @ ..] = bytes.first_chunk::<11>()?;
+    (kind == METHOD && method == id).then_some(u16::from_be_bytes([high, low]))
+}
+
+/// The length of the message at the start of `bytes`, if it is whole and has the usual form: the
+/// method with those four `id` bytes, a header and at most one body frame, all on that channel.
+#[inline]
+pub(super) fn usual_message_length(
+    bytes: &[u8],
+    (channel, id): (u16, [u8; 4]),
+    frame_bytes_max: u32,
+) -> Option<usize> {
+    let [high, low] = channel.to_be_bytes();
+    let split = |kind: u8, bytes| {
+        let (&[first, second, third, size @ ..], rest) = <[u8]>::split_first_chunk::<7>(bytes)?;
+        let size = u32::from_be_bytes(size);
+        let (payload, rest) = rest.split_at_checked(size as usize)?;
+        let fits = size <= frame::payload_bytes_max(kind, frame_bytes_max);
+        (fits && [first, second, third] == [kind, high, low])
+            .then_some((payload, rest.strip_prefix(&[FRAME_END])?))
+    };
+    let (_, rest) = split(METHOD, bytes).filter(|(method, _)| method.starts_with(&id))?;
+    let (header, mut rest) = split(HEADER, rest)?;
+    // class, weight, body size
+    let body_bytes = u64::from_be_bytes(*header.get(4..)?.first_chunk()?);
+    if body_bytes > 0 {
+        (_, rest) = split(BODY, rest).filter(|(body, _)| body.len() as u64 == body_bytes)?;
+    }
+    Some(bytes.len() - rest.len())
 }
 
 /// Decodes a method frame.

@@ -37,9 +37,9 @@ impl Deliveries {
     }
 
     #[inline]
-    pub(super) fn deliver(&mut self, tag: u64, needs_ack: bool) {
-        self.last_tag = tag;
-        self.unsettled += u64::from(needs_ack);
+    pub(super) fn deliver(&mut self, last_tag: u64, unsettled: u64) {
+        self.last_tag = last_tag;
+        self.unsettled += unsettled;
     }
 
     #[inline]

@@ -38,6 +38,23 @@ impl<T> FrameLog<T> {
         self.items.push_back((length, item));
     }
 
+    /// Adds the whole messages at the start of `bytes` in one copy, and returns their length. `next`
+    /// finds each in the remaining bytes. No message may be incomplete.
+    #[inline]
+    pub(super) fn append_run(
+        &mut self,
+        bytes: &[u8],
+        mut next: impl FnMut(&[u8]) -> Option<(usize, T)>,
+    ) -> usize {
+        let mut end = 0;
+        while let Some((length, item)) = bytes.get(end..).and_then(&mut next) {
+            self.items.push_back((length, item));
+            end += length;
+        }
+        (self.bytes).extend_from_slice(bytes.get(..end).unwrap_or_default());
+        end
+    }
+
     pub(super) fn discard_incomplete(&mut self) {
         let complete = self.bytes.len() - std::mem::take(&mut self.incomplete_bytes);
         self.bytes = BytesMut::from(self.bytes.get(..complete).unwrap_or_default());

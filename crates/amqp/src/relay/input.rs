@@ -7,7 +7,7 @@ use menzil_core::resume::RelayOutput;
 
 use super::AmqpRelay;
 use super::channel::{Channel, Closer};
-use super::content::method_of;
+use super::content::{PUBLISH, channel_of, method_of};
 use super::requests::INVALID_INPUT;
 use crate::frame::{self, Frame, HEARTBEAT, METHOD, Split};
 use crate::handshake::{Capabilities, PROTOCOL_HEADER};
@@ -131,6 +131,7 @@ impl AmqpRelay {
             }
         };
         loop {
+            end += self.follow_publishes(bytes.get(end..).unwrap_or_default());
             let rest = bytes.get(end..).unwrap_or_default();
             match frame::split(rest, self.frame_bytes_max) {
                 Split::Whole(frame, length) => {
@@ -148,6 +149,17 @@ impl AmqpRelay {
             pass(start, end);
             return rest;
         }
+    }
+
+    /// Follows a run of publishes on one channel, all of which the leader gets. Returns its length.
+    #[inline]
+    fn follow_publishes(&mut self, bytes: &[u8]) -> usize {
+        let number = channel_of(bytes, PUBLISH).filter(|_| !self.has_client_closed);
+        let follow =
+            |one: &mut Channel| one.on_publishes(bytes, self.frame_bytes_max, &mut self.order);
+        let length = number.and_then(|number| self.channels.update_newest(number, follow));
+        self.has_published |= length > Some(0);
+        length.unwrap_or(0)
     }
 
     /// Returns whether the leader gets the frame.

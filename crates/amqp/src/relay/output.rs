@@ -3,8 +3,8 @@
 //! A message is a heartbeat, or a method with its content. The leader never interleaves messages.
 
 use super::AmqpRelay;
-use super::content::{Expected, first_method};
-use crate::frame::{self, Split};
+use super::content::{DELIVER, Expected, channel_of, first_method, usual_message_length};
+use crate::frame::{self, FRAME_HEADER_BYTES, Split};
 use crate::methods::Method;
 
 /// The start of the leader's next message.
@@ -128,6 +128,7 @@ impl AmqpRelay {
         let mut pass =
             |start, end| out.extend_from_slice(bytes.get(start..end).unwrap_or_default());
         loop {
+            end += self.follow_deliveries(bytes.get(end..).unwrap_or_default());
             let rest = bytes.get(end..).unwrap_or_default();
             match buffer.scanner.scan(rest, self.frame_bytes_max) {
                 Scanned::Whole(length) => {
@@ -144,6 +145,27 @@ impl AmqpRelay {
             pass(start, end);
             return rest;
         }
+    }
+
+    /// Follows a run of deliveries to one consumer, all of which the client gets. Returns its length.
+    #[inline]
+    fn follow_deliveries(&mut self, bytes: &[u8]) -> usize {
+        let Some(number) = channel_of(bytes, DELIVER) else {
+            return 0;
+        };
+        let (mut end, mut count, mut last) = (0, 0, None);
+        while let Some(rest) = bytes.get(end..)
+            && let Some(length) =
+                usual_message_length(rest, (number, DELIVER), self.frame_bytes_max)
+            && let Some((consumer, tag)) = delivery_tags(rest)
+            && last.is_none_or(|(earlier, _)| earlier == consumer)
+        {
+            (end, count, last) = (end + length, count + 1, Some((consumer, tag)));
+        }
+        if let Some((consumer, tag)) = last {
+            (self.channels).update_oldest(number, |one| one.on_deliveries(consumer, tag, count));
+        }
+        end
     }
 
     /// Follows the whole message at the start of `bytes`. Returns whether the client gets it.
@@ -168,6 +190,16 @@ impl AmqpRelay {
         }
         true
     }
+}
+
+/// The consumer tag and the delivery tag of the `basic.deliver` frame at the start of `bytes`.
+#[inline]
+fn delivery_tags(bytes: &[u8]) -> Option<(&[u8], u64)> {
+    let (length, rest) = bytes
+        .get(FRAME_HEADER_BYTES + DELIVER.len()..)?
+        .split_first()?;
+    let (consumer, rest) = rest.split_at_checked(usize::from(*length))?;
+    Some((consumer, u64::from_be_bytes(*rest.first_chunk()?)))
 }
 
 /// A larger message is handed to the caller with its buffer, if that is possible.
