@@ -705,12 +705,16 @@ impl Clients {
         self.channels.get_by_slot_mut(slot, key)
     }
 
+    #[inline]
     fn channel_slot(&mut self, key: ChannelKey) -> Option<SlotIndex> {
-        if let Some((last, slot)) = self.last_channel
-            && last == key
-        {
-            return Some(slot);
+        match self.last_channel {
+            Some((last, slot)) if last == key => Some(slot),
+            Some(_) | None => self.switch_channel(key),
         }
+    }
+
+    #[inline(never)]
+    fn switch_channel(&mut self, key: ChannelKey) -> Option<SlotIndex> {
         let slot = self.channels.slot_of(&key)?;
         self.last_channel = Some((key, slot));
         if let Some(tracker) = &mut self.tracker {

@@ -67,20 +67,25 @@ impl<'a> LazyBatch<'a> {
     /// Like [`Self::lock`], but no other client's command comes between this one and the last.
     #[inline]
     pub(crate) fn keep_locked(&mut self) -> Option<(&mut Batch<'a>, &mut FlushList)> {
-        let touched = &mut *self.touched;
         if self.locked.is_none() {
-            let mut batch = self
-                .link
-                .shard()?
-                .batch_for_connection(self.node, self.link);
-            batch.return_credit(self.link, touched);
-            // Its progress is sent by a flush, even if it has no output.
-            if self.link.resumption().is_some() && self.link.mark_for_flush() {
-                touched.push(Arc::clone(self.link));
-            }
-            self.locked = Some(batch);
+            self.begin();
         }
-        self.locked.as_mut().map(|batch| (batch, touched))
+        Some((self.locked.as_mut()?, self.touched))
+    }
+
+    /// Locks the connection's shard, if it has one.
+    #[inline(never)]
+    fn begin(&mut self) {
+        let Some(shard) = self.link.shard() else {
+            return;
+        };
+        let mut batch = shard.batch_for_connection(self.node, self.link);
+        batch.return_credit(self.link, self.touched);
+        // Its progress is sent by a flush, even if it has no output.
+        if self.link.resumption().is_some() && self.link.mark_for_flush() {
+            self.touched.push(Arc::clone(self.link));
+        }
+        self.locked = Some(batch);
     }
 
     /// Uses the connection's outbound, whose lock a running batch may already hold.
