@@ -3,9 +3,11 @@
 import contextlib
 import random
 import re
+import time
 
 import pytest
 from test_cluster_failover import PERSISTENT, WAIT, Scene, await_confirms, confirmed, delivered, numbered, ready
+from test_cluster_resumed_logins import SharedKeyIssuer, configured_cluster
 from tls_fixtures import until
 
 import management
@@ -82,6 +84,22 @@ def test_a_client_that_is_closed_or_gone_during_a_wait_gets_no_messages(scene):
     scene.third.start()
     await_confirms(publisher, 50)
     assert ready(publisher, name) == 50
+
+
+def test_a_token_that_expires_during_a_wait_publishes_nothing(tmp_path):
+    issuer = SharedKeyIssuer(tmp_path)
+    with configured_cluster(tmp_path, issuer.settings()) as cluster, (scene := Scene(cluster)).cleanup:
+        expiry = int(time.time()) + 12
+        expiring, other = scene.amqp(scene.entry, password=issuer.token(exp=expiry)), scene.amqp(scene.entry)
+        other.call(1, "queue.declare", queue=scene.name, durable=True)
+        lose_the_quorum(scene, 2)
+        until(lambda: time.time() > expiry + 1)
+        for conn in expiring, other:
+            conn.publish(1, "", scene.name, b"", PERSISTENT)
+        scene.third.start()
+        expiring.expect_connection_close(320, "credential expired", timeout=WAIT)
+        await_confirms(other, 1)
+        assert ready(other, scene.name) == 1
 
 
 def test_consumers_that_do_not_read_move_with_their_unsent_output(scene):

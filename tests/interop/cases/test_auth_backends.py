@@ -11,6 +11,8 @@ import threading
 import ldap_directory
 import pytest
 from mqtt_node import node, puback, user_entry  # noqa: F401
+from test_cluster_failover import Scene
+from test_cluster_resumed_logins import configured_cluster
 from test_login_storms import outcomes
 from tls_fixtures import complaint, dial, logs_in, may, pki  # noqa: F401
 from web_service import web_service
@@ -173,6 +175,17 @@ def test_a_directory_decides(node, pki, slapd, tmp_path, way):
     assert logs_in(broker)
     assert logs_in(node(settings, auth_backends="ldap"), 320, user="bob", password="secret") == (way == "plain"), \
         "without auth_ca its certificate is a stranger's"
+
+
+def test_a_directory_login_continues_on_the_next_leader(slapd, tmp_path):
+    settings = f'auth_backends = ["ldap", "internal"]\n[ldap]\nservers = ["{slapd[0]}"]\n{PATTERN}{RIGHTS}'
+    with configured_cluster(tmp_path, settings) as cluster, (scene := Scene(cluster)).cleanup:
+        conns = [scene.amqp(node, user="bob", password="secret") for node in (scene.leader, scene.third)]
+        for change in lambda: scene.move(scene.entry), scene.kill_leader:
+            change()
+            cluster.leader()
+            for conn in conns:
+                assert [may(conn, "queue.declare", queue=name, durable=True) for name in ("bob.q", "q")] == [True, False]
 
 
 def test_proof_and_rights_from_different_places(node, pki, slapd, tmp_path):

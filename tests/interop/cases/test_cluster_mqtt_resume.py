@@ -1,6 +1,7 @@
 """The new leader applies its own topic rules and login settings to the MQTT clients that it resumes."""
 
-from test_cluster_failover import STORED, Scene
+from test_cluster_failover import STORED, Scene, delivered
+from tls_fixtures import until
 
 import rawmqtt
 from cluster import Cluster
@@ -22,6 +23,8 @@ def test_the_new_leaders_rules_apply_to_moved_clients(tmp_path):
             one_at_a_time = STORED | {"properties": STORED["properties"] + b"\x21\0\x01"}
             readers = [scene.mqtt(node, node.name, **login, **one_at_a_time) for node in (lenient, strict)]
             writer, anonymous = scene.mqtt(strict, **login), scene.mqtt(lenient)
+            wills = [scene.mqtt(lenient, will=(topic, topic.encode(), 1, False), **login)
+                     for topic in ("secret/will", "open/will")]
             for reader in readers:
                 reader.subscribe(("#", 1))
             for topic in "open/1", "secret", "open/2":
@@ -33,3 +36,11 @@ def test_the_new_leaders_rules_apply_to_moved_clients(tmp_path):
             for reader, message in zip(readers, held, strict=True):
                 reader.send_ack(rawmqtt.PUBACK, message.packet_id)
                 assert reader.payloads(1) == [b"open/2"]
+            watcher = scene.amqp(strict)
+            watcher.call(1, "queue.declare", exclusive=True)
+            watcher.call(1, "queue.bind", exchange="amq.topic", routing_key="*.will")
+            watcher.call(1, "basic.consume", no_ack=True)
+            for number, client in enumerate(wills):
+                client.abort()
+                until(lambda: len(strict.api("GET", "connections")) == 5 - number)
+            assert delivered(watcher, 1)[0].body == b"open/will"

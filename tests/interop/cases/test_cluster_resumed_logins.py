@@ -1,13 +1,18 @@
 """What a new leader makes of a connection's login, listing, limits and flow control."""
 
+import contextlib
 import itertools
 import json
 
 import pytest
+from mqtt_node import puback, user_entry
+from real_mosquitto import password_file
 from test_cluster_failover import PERSISTENT, WAIT, Scene, await_confirms, confirmed, delivered, ready
+from test_mqtt_scram import data_of, prove, renew, saying
 from test_oauth2 import Issuer
 from tls_fixtures import until
 
+import rawmqtt
 from cluster import Cluster
 
 EVERYTHING = {"configure": ".*", "write": ".*", "read": ".*"}
@@ -20,25 +25,35 @@ class SharedKeyIssuer(Issuer):
         self.folder = folder
         (folder / "shared").write_text(json.dumps(self.jwk("shared")))
 
+    def settings(self):
+        return ('auth_backends = ["oauth2", "internal"]\n[oauth2]\nresource_server_id = "mq"\n'
+                f'signing_keys.shared = "{self.folder / "shared"}"\n')
+
 
 @pytest.fixture(scope="module")
 def issuer(tmp_path_factory):
     return SharedKeyIssuer(tmp_path_factory.mktemp("issuer"))
 
 
-@pytest.fixture(scope="module")
-def shared(issuer):
-    config = issuer.folder / "menzil.toml"
-    config.write_text('auth_backends = ["oauth2", "internal"]\n[oauth2]\nresource_server_id = "mq"\n'
-                      f'signing_keys.shared = "{issuer.folder / "shared"}"\n')
+@contextlib.contextmanager
+def configured_cluster(folder, text, *settings):
+    (folder / "menzil.toml").write_text(text)
     # With the longest timeout, a busy machine causes no election that a test has not planned.
-    with Cluster(0, ["cluster_node_timeout_ms=5000", "event_virtual_host=/"]) as cluster:
+    with Cluster(0, ["cluster_node_timeout_ms=5000", *settings]) as cluster:
         nodes = [cluster.new_node() for _ in range(3)]
         for node in nodes:
-            node.settings += ["--config", str(config)]
+            node.settings += ["--config", str(folder / "menzil.toml")]
         nodes[0].init()
         for node in nodes[1:]:
             node.join(nodes[0].token())
+        yield cluster
+
+
+@pytest.fixture(scope="module")
+def shared(issuer):
+    passwords = password_file(issuer.folder / "passwords", device="pw")
+    with configured_cluster(issuer.folder, issuer.settings() + user_entry("ada", "--scram"), "event_virtual_host=/",
+                            f"mqtt_password_file={passwords}") as cluster:
         yield cluster
 
 
@@ -103,6 +118,27 @@ def test_a_renewed_token_continues_with_its_own_scopes(scene, issuer):
         assert confirmed(conn, "", "nowhere") == 1
         conn.send(1, "queue.declare", queue=scene.name, durable=True)
         conn.expect_close(1, 403, timeout=WAIT)
+
+
+def test_logins_by_scram_and_from_a_password_file_continue(scene):
+    def by_scram(node):
+        client = rawmqtt.Client(*node.address("mqtt"), 5)
+        scene.cleanup.callback(client.abort)
+        client.send_connect("", properties=saying("n,,n=ada,r=nonce"))
+        prove(client, "ada", "pw")
+        assert client.connack().reason == 0
+        return client
+
+    proven = [by_scram(node) for node in (scene.leader, scene.third)]
+    devices = [scene.mqtt(node, user="device", password="pw") for node in (scene.leader, scene.third)]
+    devices[0].subscribe((scene.name, 0))
+    for change in lambda: scene.move(scene.entry), scene.kill_leader:
+        change()
+        scene.cluster.leader()
+        assert [puback(client, scene.name) for client in proven + devices] == [0] * 4
+        assert devices[0].payloads(4) == [b"x"] * 4
+        for client in proven:
+            assert renew(client, "ada", "pw") == data_of(client.expect(rawmqtt.AUTH)[1:])
 
 
 def test_a_connection_without_access_to_its_virtual_host_is_closed_with_the_reason(scene):

@@ -67,7 +67,7 @@ async fn disconnect(node: &Node, cluster: &Cluster) {
         *cluster.drain.other_nodes.lock() = answers.into_values().collect();
     }
     clients.sort_unstable();
-    for round in clients.chunks(clients.len().div_ceil(ROUNDS_MAX).max(ROUND_CLIENTS_MIN)) {
+    for round in clients.chunks(clients_per_round(clients.len())) {
         if !node.maintenance.closes_connections() {
             return;
         }
@@ -79,6 +79,10 @@ async fn disconnect(node: &Node, cluster: &Cluster) {
         }
         tokio::time::sleep(ROUND).await;
     }
+}
+
+fn clients_per_round(clients: usize) -> usize {
+    clients.div_ceil(ROUNDS_MAX).max(ROUND_CLIENTS_MIN)
 }
 
 /// `stop_app` closes all clients at once, and so does a drain before the cluster's upgrade is complete.
@@ -102,4 +106,21 @@ fn listeners(node: &Node, cluster: &Cluster) -> Vec<Listener> {
         host: host.to_owned(),
     });
     all.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_drain_closes_200_clients_a_second_and_takes_at_most_20_seconds() {
+        let seconds = |clients: usize| {
+            let rounds = clients.div_ceil(clients_per_round(clients));
+            (ROUND * u32::try_from(rounds).unwrap()).as_secs()
+        };
+        assert_eq!(
+            [0, 200, 1000, 4000, 1_000_000].map(seconds),
+            [0, 1, 5, 20, 20]
+        );
+    }
 }
