@@ -3,6 +3,7 @@
   import { MediaQuery } from 'svelte/reactivity';
   import { copy } from '../../lib/download';
   import { bytes as size, visible } from '../../lib/format';
+  import Json from './Json.svelte';
   import { bytesOf, hex, hexDump, indented, SHOWN_BYTES_MAX, textOf, type Message } from './payload';
 
   let { message, ondownload }: { message: Message; ondownload: () => void } = $props();
@@ -11,13 +12,13 @@
   const bytes = $derived(bytesOf(message, SHOWN_BYTES_MAX));
   const isCut = $derived(bytes.length < message.payload_bytes);
   const text = $derived(textOf(bytes, isCut));
-  const json = $derived(text && indented(text));
+  const json = $derived(text && indented(text, isCut));
   const views = $derived(json ? ['JSON', 'Text', 'Hex'] : text === undefined ? ['Hex', 'Text'] : ['Text', 'Hex']);
   let chosen = $state('');
   const view = $derived(views.includes(chosen) ? chosen : views[0]);
   const shown = $derived.by(() => {
     if (view === 'Hex') return hexDump(bytes, isNarrow.current ? 8 : 16);
-    return visible((view === 'JSON' ? json : text) ?? new TextDecoder().decode(bytes), true);
+    return visible(text ?? new TextDecoder().decode(bytes), true);
   });
 </script>
 
@@ -40,7 +41,12 @@
 </div>
 {#if message.payload_bytes}
   <!-- svelte-ignore a11y_no_noninteractive_tabindex -->
-  <pre class={{ hex: view === 'Hex' }} role="group" aria-label="Payload" tabindex="0" dir="ltr">{shown}</pre>
+  <pre
+    class={{ hex: view === 'Hex' }}
+    role="group"
+    aria-label="Payload"
+    tabindex="0"
+    dir="ltr">{#if view === 'JSON'}<Json text={text ?? ''} {isCut} />{:else}{shown}{/if}</pre>
 {/if}
 {#if isCut}<p class="muted small">
     Showing the first {size(bytes.length)}. Download the payload to see all of it.

@@ -28,17 +28,20 @@ export function textOf(bytes: Uint8Array, isCut: boolean): string | undefined {
   }
 }
 
-/** Undefined unless the text is a JSON object or array. Only white space changes, so large numbers keep their digits. */
-export function indented(text: string): string | undefined {
+/**
+ * Undefined unless the text is a JSON object or array, or was cut off and starts like one. Only white space changes, so
+ * large numbers keep their digits.
+ */
+export function indented(text: string, isCut = false): string | undefined {
   try {
     if (!/^\s*[[{]/.test(text)) return undefined;
-    JSON.parse(text);
+    if (!isCut || !/^[\s[]*(\{\s*"|\[\s*("|-?[\d.]+\s*,))/.test(text.slice(0, 200))) JSON.parse(text);
   } catch {
     return undefined;
   }
   let depth = 0;
-  const line = (change: number): string => `\n${'  '.repeat(Math.min((depth += change), INDENT_MAX))}`;
-  return text.replace(/"(?:[^"\\]|\\.)*"|[[{]\s*[\]}]|[[\]{},:]|\s+/g, (token) => {
+  const line = (change: number): string => `\n${'  '.repeat(Math.max(0, Math.min((depth += change), INDENT_MAX)))}`;
+  return text.replace(/"(?:[^"\\]|\\.)*"?|[[{]\s*[\]}]|[[\]{},:]|\s+/g, (token) => {
     if (token === '{' || token === '[') return token + line(1);
     if (token === '}' || token === ']') return line(-1) + token;
     if (token === ',') return token + line(0);

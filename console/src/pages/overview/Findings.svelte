@@ -1,6 +1,7 @@
 <!-- @component The findings of `menzil doctor`, each with its fix and links to where it is made. -->
 <script lang="ts">
   import { session, type Schema } from '../../api';
+  import Advice from '../../components/Advice.svelte';
   import { plural, visible } from '../../lib/format';
   import { href, route, to } from '../../lib/route.svelte';
   import CollectionLink from './CollectionLink.svelte';
@@ -51,11 +52,7 @@
         <span class="badge">{finding.severity === 'serious' ? 'Serious' : 'Warning'}</span>
         <div class="text">
           <p>{visible(finding.text)}</p>
-          <p class="muted">
-            {#each visible(finding.fix).split('`') as part, at (at)}{#if at % 2}<code>
-                  {part}
-                </code>{:else}{part}{/if}{/each}
-          </p>
+          <p class="muted"><Advice text={finding.fix} /></p>
         </div>
         <div class="row">
           {#each links(finding) as [label, address] (label)}<a class="button small" href={address}>{label}</a>{/each}

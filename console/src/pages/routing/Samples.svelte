@@ -4,8 +4,9 @@
   import Details from '../../components/Details.svelte';
   import Dialog from '../../components/Dialog.svelte';
   import Table from '../../components/Table.svelte';
-  import { bytes, time, visible } from '../../lib/format';
+  import { bytes, time } from '../../lib/format';
   import { href, to } from '../../lib/route.svelte';
+  import Json from '../messages/Json.svelte';
 
   type Sample = Schema['UnroutableMessage'];
 
@@ -53,7 +54,7 @@
     <h3>
       Payload{opened.payload_bytes > 1024 ? ', first KiB' : ''}{opened.payload_encoding === 'base64' ? ' (Base64)' : ''}
     </h3>
-    <pre>{visible(opened.payload, true)}</pre>
+    <pre><Json text={opened.payload} isCut={opened.payload_bytes > 1024} /></pre>
     <div>
       <a
         class="button"
