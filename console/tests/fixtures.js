@@ -57,16 +57,19 @@ export const test = base.extend({
   },
 });
 
-/** Follows a link of the main navigation. */
-export function navigate(page, name) {
-  return page.getByRole('navigation', { name: 'Pages' }).getByRole('link', { name }).click();
+/** Follows a link of the main navigation. One under "More" takes two clicks. */
+export async function navigate(page, name) {
+  const pages = page.getByRole('navigation', { name: 'Pages' });
+  const link = pages.getByRole('link', { name, includeHidden: true });
+  await link.waitFor({ state: 'attached' });
+  if (await link.isHidden()) await pages.getByRole('button', { name: 'More' }).click();
+  await link.click();
 }
 
-/** Checks that axe-core finds nothing serious in the page as it is now. */
+/** Checks that axe-core finds no violation in the page as it is now. */
 export async function expectAccessible(page) {
   const { violations } = await new AxeBuilder({ page }).setLegacyMode().analyze();
-  const serious = violations.filter(({ impact }) => impact === 'serious' || impact === 'critical');
   expect
-    .soft(serious.map(({ id, nodes }) => `${page.url()} ${id}: ${nodes[0].html} ${nodes[0].failureSummary}`))
+    .soft(violations.map(({ id, nodes }) => `${page.url()} ${id}: ${nodes[0].html} ${nodes[0].failureSummary}`))
     .toEqual([]);
 }

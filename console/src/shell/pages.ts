@@ -6,9 +6,10 @@ import type { Tag } from '../api/session.svelte';
 type Pages = typeof import('../pages');
 
 export interface Section {
-  /** The first part of the address. */
+  /** The first part of the address, and the name of its icon in `icons.ts`. */
   path: string;
   title: string;
+  /** Its heading in the navigation. `More` starts folded. */
   group: string;
   /** The tag that a user needs. */
   tag?: Tag;
@@ -28,7 +29,6 @@ export const SECTIONS: Section[] = [
   { group: 'Undelivered', path: 'dead-letters', title: 'Dead letters', list: 'DeadLetters', one: ['DeadLetterQueue', 'vhost', 'name'] },
   { group: 'Undelivered', path: 'delayed', title: 'Delayed', list: 'Delayed' },
   { group: 'Clients', path: 'connections', title: 'Connections', list: 'Connections', one: ['Connection', 'name'] },
-  { group: 'Clients', path: 'channels', title: 'Channels', list: 'Channels', one: ['Channel', 'name'] },
   { group: 'Clients', path: 'consumers', title: 'Consumers', list: 'Consumers' },
   { group: 'Clients', path: 'mqtt-sessions', title: 'MQTT sessions', list: 'MqttSessions', one: ['MqttSession', 'vhost', 'clientId'] },
   { group: 'Clients', path: 'retained', title: 'Retained topics', tag: 'monitoring', list: 'Retained' },
@@ -36,10 +36,11 @@ export const SECTIONS: Section[] = [
   { group: 'Admin', path: 'policies', title: 'Policies', list: 'Policies' },
   { group: 'Admin', path: 'links', title: 'Links', list: 'Links' },
   { group: 'Admin', path: 'users', title: 'Users', tag: 'administrator', list: 'Users', one: ['User', 'name'] },
-  { group: 'Admin', path: 'vhosts', title: 'Virtual hosts', tag: 'administrator', list: 'VirtualHosts', one: ['VirtualHost', 'name'] },
-  { group: 'Admin', path: 'limits', title: 'Limits', list: 'Limits' },
   { group: 'Admin', path: 'definitions', title: 'Definitions', tag: 'administrator', list: 'Definitions' },
-  { group: 'Admin', path: 'node', title: 'Node', tag: 'monitoring', list: 'Node' },
+  { group: 'More', path: 'channels', title: 'Channels', list: 'Channels', one: ['Channel', 'name'] },
+  { group: 'More', path: 'vhosts', title: 'Virtual hosts', tag: 'administrator', list: 'VirtualHosts', one: ['VirtualHost', 'name'] },
+  { group: 'More', path: 'limits', title: 'Limits', list: 'Limits' },
+  { group: 'More', path: 'node', title: 'Node', tag: 'monitoring', list: 'Node' },
 ];
 
 export interface View {
