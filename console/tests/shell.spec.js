@@ -28,7 +28,7 @@ test('a wrong password and a missing tag are explained, and logging out ends the
   await expect.poll(async () => (await whoami()).status).toBe(401);
 });
 
-test('the first load, with the login, takes at most 6 requests and 120 KiB; all pages 250 KiB', async ({
+test('the first load, with the login, takes at most 6 requests and 100 KiB; all pages 250 KiB', async ({
   page,
   broker,
   open,
@@ -48,7 +48,7 @@ test('the first load, with the login, takes at most 6 requests and 120 KiB; all 
     0,
   );
   console.log(`first load: ${requests.length} requests, ${firstBytes >> 10} KiB; all pages: ${allBytes >> 10} KiB`);
-  expect(firstBytes).toBeLessThanOrEqual(120 << 10);
+  expect(firstBytes).toBeLessThanOrEqual(100 << 10);
   expect(allBytes).toBeLessThanOrEqual(250 << 10);
 });
 

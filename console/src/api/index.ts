@@ -27,10 +27,7 @@ function method<M extends Method>(name: M) {
       body: body === undefined ? undefined : JSON.stringify(body),
     };
     const result = await jsonOf<Result<M, P>>(await session.send(target, options));
-    if (name !== 'get' && !READ_ONLY.test(target)) {
-      stream.changes++;
-      stream.reopen();
-    }
+    if (name !== 'get' && !READ_ONLY.test(target)) stream.showChange();
     return result;
   };
 }

@@ -7,13 +7,17 @@ import type { Schema } from './types';
 type Listener = (body: unknown, error?: ApiError, missing?: string) => void;
 
 /** The server sends something every second. */
+const STALLED_MS = 3000;
 const SILENCE_MS_MAX = 15_000;
 
 class Stream {
   #listeners = new Map<Listener, string>();
   #abort = new AbortController();
   #timer: number | undefined;
+  #stallTimer: number | undefined;
   #failures = 0;
+  /** The server has been silent for a few seconds, which is too short to give up the connection. */
+  isStalled = $state(false);
   /** When the last data arrived, while the server cannot be reached. */
   lostAt = $state<number>();
   /** Why the server refuses the stream, if it does. */
@@ -44,11 +48,27 @@ class Stream {
     this.#timer = setTimeout(() => void this.#open(), afterMs);
   }
 
+  /** Refreshes everything live after a change by the user, even while updates are paused. */
+  showChange(): void {
+    this.changes++;
+    this.reopen();
+  }
+
+  #expectData(): void {
+    this.#stallTimer ??= setTimeout(() => (this.isStalled = true), STALLED_MS);
+  }
+
+  #endStall(): void {
+    clearTimeout(this.#stallTimer);
+    [this.#stallTimer, this.isStalled] = [undefined, false];
+  }
+
   async #open(): Promise<void> {
     this.#abort.abort();
     const abort = (this.#abort = new AbortController());
     const paths = [...this.#listeners.values()].filter((path, at, all) => all.indexOf(path) === at);
-    if (!paths.length || !session.token || session.isExpired || document.hidden) return;
+    if (!paths.length || !session.token || session.isExpired || document.hidden) return this.#endStall();
+    this.#expectData();
     let heardAt = Date.now();
     const silence = new AbortController();
     const watchdog = setInterval(() => Date.now() - heardAt > SILENCE_MS_MAX && silence.abort(), 1000);
@@ -58,6 +78,8 @@ class Stream {
       const answered: boolean[] = [];
       for await (const line of lines(response)) {
         [heardAt, this.#failures, this.lostAt, this.refusal] = [Date.now(), 0, undefined, undefined];
+        this.#endStall();
+        this.#expectData();
         if (!line.startsWith('data: ')) continue;
         const { watch, status, body, missing_vhosts } = JSON.parse(line.slice(6)) as Schema['LiveEvent'];
         if (this.isPaused && answered[watch]) continue;

@@ -1,7 +1,7 @@
 <!-- @component Labels with values. Values that are undefined, null or empty are left out. -->
 <script lang="ts">
   import type { Snippet } from 'svelte';
-  import { value as text, visible } from '../lib/format';
+  import { value as text, visibleName } from '../lib/format';
   import Name from './Name.svelte';
 
   interface Props {
@@ -17,9 +17,9 @@
 <dl>
   {#each items as [label, value, href], at (at)}
     {#if value !== undefined && value !== null && value !== ''}
-      <dt><bdi>{visible(label)}</bdi></dt>
+      <dt><bdi>{visibleName(label)}</bdi></dt>
       <dd>
-        {#if href}<Name text={text(value)} {href} />{:else}<bdi>{visible(text(value))}</bdi>{/if}
+        {#if href}<Name text={text(value)} {href} />{:else}<bdi>{visibleName(text(value))}</bdi>{/if}
       </dd>
     {/if}
   {/each}

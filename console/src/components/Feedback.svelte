@@ -1,7 +1,9 @@
 <!-- @component Shows the current confirmation and notice of `lib/feedback`. -->
 <script lang="ts">
+  import { untrack } from 'svelte';
   import { feedback } from '../lib/feedback.svelte';
   import { visible } from '../lib/format';
+  import { route } from '../lib/route.svelte';
   import Dialog from './Dialog.svelte';
   import Field from './Field.svelte';
   import Form from './Form.svelte';
@@ -11,6 +13,11 @@
   function close(): void {
     [feedback.confirmation, typed] = [undefined, ''];
   }
+
+  $effect(() => {
+    void route.path;
+    if (untrack(() => feedback.toast?.tone) === 'error') feedback.toast = undefined;
+  });
 </script>
 
 <svelte:window onhashchange={close} />

@@ -1,6 +1,6 @@
 <!-- @component A table that the server filters, sorts and pages, with CSV export. -->
 <script lang="ts" generics="Row">
-  import type { Snippet } from 'svelte';
+  import { untrack, type Snippet } from 'svelte';
   import { session, type Page } from '../api';
   import { jsonOf, missingNames } from '../api/http';
   import type { LiveList } from '../api/live.svelte';
@@ -11,6 +11,7 @@
   import type { Column } from './column';
   import Filter from './Filter.svelte';
   import Loaded from './Loaded.svelte';
+  import { SELECTED_MAX, type Selection } from './selection.svelte';
   import Table from './Table.svelte';
 
   interface Props {
@@ -23,9 +24,13 @@
     empty: string | Snippet;
     /** More controls beside the filter. */
     tools?: Snippet;
+    /** Lets the user select rows, on any pages. */
+    selection?: Selection<Row>;
+    /** The buttons that act on the selected rows. */
+    selected?: Snippet;
   }
 
-  let { label, list, key, columns, empty, tools }: Props = $props();
+  let { label, list, key, columns, empty, tools, selection, selected }: Props = $props();
 
   const named = (parameter: string): string => list.prefix + parameter;
   const pageHref = (page: number): string => route.with({ [named('page')]: page > 1 ? page : undefined });
@@ -34,18 +39,37 @@
     href: (sort: string) => route.with({ [named('sort')]: sort, [named('page')]: undefined }),
   });
 
-  async function exportAll(): Promise<void> {
-    const exported = columns.filter((column) => column.value);
-    const rows: unknown[][] = [exported.map((column) => column.title)];
+  /** A new filter ends the selection, which could otherwise hold rows that no page shows. */
+  const filter = $derived(JSON.stringify([route.vhost, route.get(named('q')), route.get(named('regex'))]));
+  $effect(() => {
+    void filter;
+    untrack(() => selection?.clear());
+  });
+
+  function goToPage({ currentTarget: input }: { currentTarget: HTMLInputElement }): void {
+    const page = Math.max(1, Math.min(Math.floor(input.valueAsNumber) || 1, Number(input.max)));
+    input.value = String(page);
+    route.go(pageHref(page));
+  }
+
+  /** The rows of all pages. */
+  async function readAll(): Promise<Row[]> {
+    const rows: Row[] = [];
     for (let page = 1, pages = 1; page <= pages; page++) {
       const response = await session.send(list.address(page, 500));
       const missing = missingNames(response.headers.get('Menzil-Missing-Vhosts'));
-      if (missing) throw new Error(`The export would lack virtual host ${missing}. Select another one, or try later.`);
+      if (missing) throw new Error(`The result would lack virtual host ${missing}. Select another one, or try later.`);
       const { items, page_count } = await jsonOf<Page<Row>>(response);
-      rows.push(...items.map((row) => exported.map((column) => column.value?.(row))));
+      rows.push(...items);
       pages = page_count;
     }
-    download(`${label.replaceAll(' ', '-')}.csv`, csv(rows));
+    return rows;
+  }
+
+  async function exportRows(isWanted: (row: Row) => boolean = () => true): Promise<void> {
+    const exported = columns.filter((column) => column.value);
+    const rows = (await readAll()).filter(isWanted).map((row) => exported.map((column) => column.value?.(row)));
+    download(`${label.replaceAll(' ', '-')}.csv`, csv([exported.map((column) => column.title), ...rows]));
   }
 </script>
 
@@ -75,11 +99,17 @@
           {filtered_count < total_count
             ? `${count(filtered_count)} of ${count(total_count)}`
             : `${count(total_count)} in total`}
-          {#if page_count > 1}· page {count(page)} of {count(page_count)}{/if}
         </span>
         {#if page > 1}<a class="button small" href={pageHref(page - 1)}>Previous</a>{/if}
+        {#if page_count > 1}
+          <label class="check muted">
+            Page <input type="number" min="1" max={page_count} value={page} onchange={goToPage} /> of {count(
+              page_count,
+            )}
+          </label>
+        {/if}
         {#if page < page_count}<a class="button small" href={pageHref(page + 1)}>Next</a>{/if}
-        <button class="small" onclick={() => attempt(exportAll)}>Export CSV</button>
+        <button class="small" onclick={() => attempt(exportRows)}>Export CSV</button>
       </div>
     {/if}
   </div>
@@ -91,10 +121,27 @@
         {key}
         {columns}
         {order}
+        {selection}
         empty={list.missing ? 'Unknown.' : route.get(named('q')) ? noMatch : empty}
       />
     {/snippet}
   </Loaded>
+  {#if selection?.size}
+    {const matching = $derived(list.data?.filtered_count ?? 0)}
+    <div class="row selection" role="group" aria-label="Selected {label}">
+      <b role="status">{count(selection.size)} selected{selection.isFull ? ', which is the limit' : ''}</b>
+      {#if selection.size < matching && !selection.isFull && matching <= SELECTED_MAX}
+        <button class="small quiet" onclick={() => attempt(async () => selection.set(await readAll(), true))}>
+          Select all {count(matching)}
+        </button>
+      {/if}
+      <button class="small quiet" onclick={() => selection.clear()}>Clear selection</button>
+      <div class="row end">
+        <button onclick={() => attempt(() => exportRows((row) => selection.has(row)))}>Export selection</button>
+        {@render selected?.()}
+      </div>
+    </div>
+  {/if}
 </div>
 
 <style>
@@ -102,6 +149,26 @@
     display: grid;
     gap: 10px;
     grid-template-columns: minmax(0, 1fr);
+  }
+
+  input[type='number'] {
+    width: 68px;
+    min-height: 24px;
+    padding: 1px 6px;
+  }
+
+  .selection {
+    position: sticky;
+    bottom: 12px;
+    padding: 8px 16px;
+    border: 1px solid var(--in);
+    border-radius: 8px;
+    background: var(--surface);
+    box-shadow: 0 6px 24px #0003;
+  }
+
+  .selection .quiet {
+    color: var(--in);
   }
 
   .row:not(:has(*)) {

@@ -1,7 +1,7 @@
 <!-- @component A page's heading, buttons and content. With `parent`, the title is an object's name. -->
 <script lang="ts">
   import type { Snippet } from 'svelte';
-  import { visible } from '../lib/format';
+  import { visibleName } from '../lib/format';
   import Name from './Name.svelte';
 
   interface Props {
@@ -17,7 +17,7 @@
   let { title, parent, about, badges, actions, children }: Props = $props();
 </script>
 
-<svelte:head><title>{visible(title)} · Menzil</title></svelte:head>
+<svelte:head><title>{visibleName(title)} · Menzil</title></svelte:head>
 
 <header class="row">
   <div class="heading">

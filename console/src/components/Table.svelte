@@ -2,10 +2,11 @@
 <script lang="ts" generics="Row">
   import { untrack, type Snippet } from 'svelte';
   import { stream } from '../api/stream.svelte';
-  import { visible } from '../lib/format';
+  import { visible, visibleName } from '../lib/format';
   import { route } from '../lib/route.svelte';
   import type { Column } from './column';
   import Name from './Name.svelte';
+  import type { Selection } from './selection.svelte';
 
   interface Props {
     label: string;
@@ -15,9 +16,11 @@
     /** A sentence, or more, for when there are no rows. */
     empty?: string | Snippet;
     order?: { by: string; href: (sort: string) => string };
+    /** Gives each row a checkbox. */
+    selection?: Selection<Row> | undefined;
   }
 
-  let { label, rows, key, columns: all, empty = 'None.', order }: Props = $props();
+  let { label, rows, key, columns: all, empty = 'None.', order, selection }: Props = $props();
 
   const columns = $derived(all.filter((column) => !column.hidden));
   let body = $state<HTMLElement>();
@@ -42,9 +45,9 @@
 
   /** Whether the focus or a selection is in the rows, or in one of them. */
   function held(at?: number): boolean {
-    const [within, selection] = [at === undefined ? body : body?.children[at], getSelection()];
+    const [within, text] = [at === undefined ? body : body?.children[at], getSelection()];
     if (!within) return false;
-    if (selection?.type === 'Range' && selection.containsNode(within, true)) return true;
+    if (text?.type === 'Range' && text.containsNode(within, true)) return true;
     return within.contains(document.activeElement) && (at === undefined || document.activeElement?.tagName === 'A');
   }
 
@@ -56,7 +59,7 @@
 
 <div class="table">
   {#if shown.length}
-    <table aria-label={label}>
+    <table class={{ selectable: selection }} aria-label={label}>
       <thead>
         <tr>
           {#each columns as column, at (at)}
@@ -70,6 +73,17 @@
                     : undefined,
             )}
             <th scope="col" class={{ number: typeof column.as === 'function' }} aria-sort={sorted}>
+              {#if selection && at === 0}
+                {const selected = $derived(rows.filter((row) => selection.has(row)).length)}
+                <input
+                  type="checkbox"
+                  aria-label="Select the {label} on this page"
+                  checked={selected === rows.length}
+                  disabled={selection.isFull && selected < rows.length}
+                  indeterminate={selected > 0 && selected < rows.length}
+                  onchange={({ currentTarget }) => selection.set(rows, currentTarget.checked)}
+                />
+              {/if}
               {#if column.sort && order}
                 <a href={sortHref(column)}>
                   {column.title}{#if sorted}<span aria-hidden="true">
@@ -83,7 +97,7 @@
       </thead>
       <tbody bind:this={body} onfocusout={() => setTimeout(() => focusMoves++, 500)}>
         {#each shown as [id, row] (id)}
-          <tr>
+          <tr class={{ selected: selection?.has(row) }}>
             {#each columns as column, at (at)}
               {const value = $derived(column.value?.(row))}
               {const isUnknown = $derived(column.isUnknown?.(row))}
@@ -95,7 +109,13 @@
                   isBlank ? 'blank muted' : column.tone?.(row),
                 ]}
               >
-                {#if isUnknown}Unknown
+                {#if selection && at === 0}<input
+                    type="checkbox"
+                    aria-label="Select {visibleName(String(value))}"
+                    checked={selection.has(row)}
+                    disabled={selection.isFull && !selection.has(row)}
+                    onchange={({ currentTarget }) => selection.set([row], currentTarget.checked)}
+                  />{/if}{#if isUnknown}Unknown
                 {:else if column.cell}{@render column.cell(row)}
                 {:else if isBlank}{typeof column.as === 'function' ? '–' : ''}
                 {:else if column.as === 'name'}<Name text={String(value ?? '')} href={column.href?.(row)} />

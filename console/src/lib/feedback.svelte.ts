@@ -23,12 +23,12 @@ export function confirm(confirmation: Confirmation): void {
 /** Destroying more than 1,000 messages requires typing the object's name, if a keyboard can. */
 export function nameToType(name: string, messages: number): string | undefined {
   if (messages <= 1000) return undefined;
-  return /^[ -~]{1,60}$/.test(name) ? name : 'delete';
+  return /^[ -~]{1,60}$/.test(name) && !/^ | $| {2}/.test(name) ? name : 'delete';
 }
 
 let timer: number | undefined;
 
-/** An error stays until it is dismissed. */
+/** An error stays until it is dismissed or the user leaves the page. */
 export function toast(text: string, tone: 'ok' | 'error' = 'ok'): void {
   feedback.toast = { text, tone };
   clearTimeout(timer);

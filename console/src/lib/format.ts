@@ -69,6 +69,14 @@ export function visible(text: string, isBody = false): string {
   });
 }
 
+/** As `visible`, and also shows white space at the ends, by which two names can differ. */
+export function visibleName(text: string): string {
+  const name = visible(text);
+  const middle = name.trim();
+  const start = name.length - name.trimStart().length;
+  return '␣'.repeat(start) + middle + '␣'.repeat(name.length - start - middle.length);
+}
+
 export function exchangeName(name: string): string {
   return name === '' || name === 'amq.default' ? '(AMQP default)' : name;
 }

@@ -1,7 +1,7 @@
 <script lang="ts">
   import { session } from '../api';
   import { stream } from '../api/stream.svelte';
-  import { visible } from '../lib/format';
+  import { visible, visibleName } from '../lib/format';
   import { href, route } from '../lib/route.svelte';
   import { theme } from '../lib/theme.svelte';
   import { vhosts } from '../lib/vhosts.svelte';
@@ -11,9 +11,11 @@
   let { showsMenu = $bindable() }: { showsMenu: boolean } = $props();
 
   let isFinding = $state(false);
-  const [status, tone] = $derived(
-    stream.lostAt ? ['Offline', 'lost'] : stream.isPaused ? ['Paused', 'warn'] : ['Live', 'ok'],
-  );
+  const [status, tone] = $derived.by(() => {
+    if (stream.lostAt) return ['Offline', 'lost'];
+    if (stream.isStalled) return ['Not responding', 'warn'];
+    return stream.isPaused ? ['Paused', 'warn'] : ['Live', 'ok'];
+  });
 
   function selectVhost(vhost: string): void {
     const isList = route.parts.length === 1;
@@ -37,7 +39,7 @@
     <select aria-label="Virtual host filter" bind:value={() => route.vhost ?? '', selectVhost}>
       <option value="">All virtual hosts</option>
       {#each new Set([...vhosts.names, route.vhost ?? ''].filter(Boolean)) as name (name)}
-        <option value={name}>{visible(name)}</option>
+        <option value={name}>{visibleName(name)}</option>
       {/each}
     </select>
   {/if}
@@ -45,7 +47,7 @@
     Find <span class="wide">a queue, exchange or client</span><kbd class="wide">/</kbd>
   </button>
   <button
-    class="quiet end wide"
+    class={['quiet end wide', { stalled: stream.isStalled && !stream.lostAt }]}
     title="Pause or resume updates"
     aria-pressed={stream.isPaused}
     onclick={() => (stream.isPaused = !stream.isPaused)}
@@ -138,6 +140,15 @@
 
     .wide {
       display: none;
+    }
+
+    button.quiet.wide.stalled {
+      position: fixed;
+      top: 52px;
+      right: 12px;
+      display: flex;
+      border-color: var(--warn);
+      background: var(--surface);
     }
 
     .home {
