@@ -51,7 +51,9 @@ groups:
           action: Check menzil_declare_seconds. Make clients reconnect with jitter and reuse named queues.
 
       - alert: MenzilQueueGrows
-        expr: deriv(menzil_queue_backlog_messages[5m]) > 10 and menzil_queue_backlog_messages > 10000
+        expr: |
+          deriv(menzil_queue_backlog_messages[5m]) > 10 and menzil_queue_backlog_messages > 10000
+            unless menzil_stream_next_offset
         for: 1m
         labels: {severity: warning}
         annotations:

@@ -15,3 +15,4 @@ mod metrics;
 mod policies;
 pub mod salvage;
 mod stats;
+mod stream_lag;

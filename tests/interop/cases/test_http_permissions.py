@@ -59,6 +59,7 @@ NEEDS = {
         GET shovels/vhost/{vhost}/{name=secret-shovel}
         GET stream/connections
         GET stream/consumers
+        GET stream/offsets
         GET stream/publishers
         GET unroutable
         GET version
@@ -98,6 +99,7 @@ NEEDS = {
         GET stream/connections/{vhost}/{name}/consumers
         GET stream/connections/{vhost}/{name}/publishers
         GET stream/consumers/{vhost}
+        GET stream/offsets/{vhost}
         GET stream/publishers/{vhost}
         GET stream/publishers/{vhost}/{name=secret-stream}
         GET stream/{vhost}/{name=secret-stream}/tracking
@@ -160,6 +162,7 @@ NEEDS = {
         GET queues/{vhost}/{name}/scan
         GET queues/{vhost}/{name=secret-stream}/stream/messages
         PUT,DELETE queues/{vhost}/{name=secret-stream}/stream/offsets/{consumer}
+        POST queues/{vhost}/{name=secret-stream}/stream/offsets/{consumer}/reset
         POST sql/{vhost}
     """,
     "policymaker": """
@@ -267,6 +270,7 @@ BODIES = {
     "/publish": message("k"), "/explain": {"vhost": "/", "exchange": "secret-x", "key": "k"},
     "/secret-rule": RULE, "/get": {"count": 1, "ackmode": "ack_requeue_false", "encoding": "auto"},
     "/offsets/x": {"offset": 0}, "/truncate": {"before": 1}, "/sql/%2F": {"query": "SELECT * FROM secret_docs"},
+    "/x/reset": {"to": "first"},
     "/secret-super": {"partitions": 1}, "/secret-x": {"type": "direct"}, "/secret-shovel": {"value": SHOVEL},
     "/cluster_name": {"value": "other"}, "/secret-policy": {"pattern": "x", "definition": {"max-length": 1}},
 }

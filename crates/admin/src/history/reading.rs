@@ -52,6 +52,8 @@ pub(crate) struct Lengths {
     pub(crate) queues: u64,
     ready: u64,
     unsettled: u64,
+    /// The part of `ready` that streams retain.
+    in_streams: u64,
 }
 
 impl Lengths {
@@ -60,6 +62,7 @@ impl Lengths {
             queues: sum.queues + 1,
             ready: sum.ready + queue.borrow().ready,
             unsettled: sum.unsettled + queue.borrow().unsettled,
+            in_streams: sum.in_streams + queue.borrow().stream.map_or(0, |_| queue.borrow().ready),
         })
     }
 }
@@ -130,6 +133,7 @@ impl Reading {
             (Churn, "queue_declared", counters.queues_declared),
             (Churn, "queue_created", counters.queues_created),
             (Churn, "queue_deleted", counters.queues_deleted),
+            (Length, "messages_in_streams", lengths.in_streams),
         ];
         let lost = unroutable(counters.unroutable_dropped, counters.unroutable_returned);
         let (held, taken) = (

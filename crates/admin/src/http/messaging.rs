@@ -4,7 +4,7 @@ pub(crate) mod capture;
 mod cause;
 pub(crate) mod dead_letters;
 pub(crate) mod delays;
-mod message_filter;
+pub(crate) mod message_filter;
 pub(crate) mod messages;
 pub(crate) mod payload;
 pub(crate) mod peek;

@@ -6,6 +6,9 @@ use menzil_core::{QueueView, StreamSummary};
 use menzil_node::driver::shard_driver::ShardDriver;
 
 use super::page::{Family, Labels, Page};
+use crate::stream_lag::{self, ConsumerLag};
+
+const GROUP: &str = "stream_consumer_metrics";
 
 const LAG: (&str, &str) = (
     "rabbitmq_stream_consumer_max_offset_lag",
@@ -24,29 +27,42 @@ pub(super) fn write<'a>(
             names.push((shard, &queue.definition.name));
         }
     }
-    page.group(&["stream_consumer_metrics"]);
+    page.group(&[GROUP]);
     if !page.scope.has_objects() {
         let lags = streams.iter().map(|(_, stream)| stream.lag_max);
         return page.single(LAG.0, lags.max().unwrap_or(0), LAG.1);
     }
     page.table(FAMILIES, &streams);
-    page.family(
-        "menzil_stream_stored_offset_lag",
-        "Messages after the stored offset of a named consumer.",
-    );
+    if !page.scope.has_any(&[GROUP]) {
+        return;
+    }
+    let mut consumers = Vec::new();
     for ((labels, _), (shard, name)) in streams.iter().zip(names) {
-        let Some(stream) = shard.inspect(|shard| shard.view_stream(name.as_bytes())) else {
-            continue;
-        };
-        for (consumer, offset) in &stream.offsets {
-            let lag = stream
-                .summary
-                .next_offset
-                .saturating_sub(offset.saturating_add(1));
-            page.sample(&labels.clone().and("consumer", consumer.as_bytes()), lag);
+        for lag in stream_lag::of_stream(shard, name.as_bytes()) {
+            consumers.push((labels.clone().and("consumer", lag.name.as_bytes()), lag));
+        }
+    }
+    page.table(CONSUMER_FAMILIES, &consumers);
+    page.family(
+        "menzil_stream_consumer_lag_seconds",
+        "Age of the oldest retained message that a named consumer has not processed.",
+    );
+    for (labels, lag) in &consumers {
+        if let Some(seconds) = lag.seconds {
+            page.sample(labels, seconds);
         }
     }
 }
+
+#[rustfmt::skip]
+const CONSUMER_FAMILIES: &[Family<ConsumerLag>] = &[
+    ("menzil_stream_stored_offset_lag", |lag| lag.messages + lag.missed,
+        "Messages after the stored offset of a named consumer."),
+    ("menzil_stream_consumer_lag_messages", |lag| lag.messages,
+        "Retained messages that a named consumer has not processed."),
+    ("menzil_stream_consumer_missed_messages", |lag| lag.missed,
+        "Messages after the stored offset of a named consumer that are no longer retained."),
+];
 
 #[rustfmt::skip]
 const FAMILIES: &[Family<StreamSummary>] = &[

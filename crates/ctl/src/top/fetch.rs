@@ -45,7 +45,8 @@ impl Source {
 
     /// If the selected page no longer exists, the result has the first page.
     pub(super) fn fetch(&mut self, mut selection: Selection) -> Result<Snapshot, Error> {
-        let (overview, missing) = self.client.get_partial("overview")?;
+        let (mut overview, missing) = self.client.get_partial("overview")?;
+        subtract_streams(&mut overview);
         if self.findings_due <= Instant::now() {
             let (report, _) = self.client.get_partial("doctor").unwrap_or_default();
             self.findings = field(&report, "findings").as_array().cloned();
@@ -84,8 +85,9 @@ impl Source {
         // and user as well as its name.
         let searches = self.findings.is_some() && selection.tab == Tab::Connections;
         let option = if searches { "search" } else { "name" };
+        let streams = if selection.excludes_streams() { "&streams=exclude" } else { "" };
         let target = format!(
-            "{}?page={}&page_size={}&sort={}&sort_reverse={}&{option}={}&use_regex=false&columns={},{CLIENT_ID}",
+            "{}?page={}&page_size={}&sort={}&sort_reverse={}&{option}={}&use_regex=false&columns={},{CLIENT_ID}{streams}",
             selection.tab.title().to_lowercase(),
             selection.page + 1,
             selection.page_size,
@@ -95,5 +97,21 @@ impl Source {
             fields.join(","),
         );
         self.client.get_partial(&target)
+    }
+}
+
+/// Takes the messages that streams retain out of the totals of queued messages.
+fn subtract_streams(overview: &mut Value) {
+    for (total, part) in [
+        ("/queue_totals/messages_ready", "queue_totals.messages_in_streams"),
+        ("/queue_totals/messages_details/rate", "queue_totals.messages_in_streams_details.rate"),
+    ] {
+        if let Some(part) = field(overview, part).as_f64()
+            && let Some(total) = overview.pointer_mut(total)
+            && let Some(whole) = total.as_f64()
+        {
+            // Rounding removes the error of adding up the rates of several nodes.
+            *total = (((whole - part) * 1000.0).round() / 1000.0).into();
+        }
     }
 }

@@ -191,7 +191,10 @@ fn range(view: &View) -> String {
             format!("{first}-{last} of {all}")
         }
     };
+    let in_streams = field(&snapshot.overview, "queue_totals.messages_in_streams");
+    let hides_streams = shown.excludes_streams() && in_streams.as_u64() > Some(0);
     match shown.filter.as_str() {
+        "" if hides_streams => format!("{range}, without streams"),
         "" => range,
         filter => format!("{range} matching \"{}\"", safe(filter)),
     }

@@ -34,6 +34,12 @@ impl Selection {
         }
     }
 
+    /// A stream is meant to grow, so it is left out of the longest and fastest growing queues.
+    pub(super) fn excludes_streams(&self) -> bool {
+        let is_by_length = matches!(self.sort.field, "messages_ready" | "messages_details.rate");
+        is_by_length && self.filter.is_empty()
+    }
+
     /// Numbers start with the largest, and text with the first.
     pub(super) fn sort_by(&mut self, column: &'static Column) {
         self.sort = column;

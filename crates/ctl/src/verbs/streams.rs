@@ -1,8 +1,13 @@
 //! Streams and super streams, with the commands of `rabbitmq-streams`.
 
+mod messages;
+mod offsets;
+
 use clap::{ArgGroup, Args, Subcommand};
 use serde_json::{Value, json};
 
+use self::messages::{Filter, Search};
+use self::offsets::Reset;
 use super::Context;
 use super::columns::{Columns, STREAM_CONSUMERS, STREAM_PUBLISHERS};
 use super::lists::{Chosen, list, show};
@@ -22,6 +27,19 @@ pub(crate) enum Verb {
     },
     /// List the readers of a stream and their lag
     ListStreamReaders { stream: String },
+    /// List the lag of named stream consumers, including stopped ones
+    ListStreamOffsets {
+        /// Only this stream
+        stream: Option<String>,
+    },
+    /// Find messages in a stream
+    SearchStream(Search),
+    /// Print the new messages of a stream until interrupted
+    TailStream {
+        stream: String,
+        #[command(flatten)]
+        filter: Filter,
+    },
     /// List the stored offsets and publishing IDs of a stream
     ListStreamTracking {
         stream: String,
@@ -49,20 +67,7 @@ pub(crate) enum Verb {
         before: u64,
     },
     /// Set the stored offset of a named consumer, which should not be connected
-    ResetOffset {
-        /// The stream
-        #[arg(long)]
-        stream: String,
-        /// The consumer's name
-        #[arg(long, value_name = "NAME")]
-        reference: String,
-        /// The last offset that counts as processed; the consumer resumes after it
-        #[arg(long, value_name = "OFFSET", default_value_t = 0)]
-        to: u64,
-        /// Remove the stored offset, so that the consumer starts where it asks to
-        #[arg(long, conflicts_with = "to")]
-        delete: bool,
-    },
+    ResetOffset(Reset),
     /// Create a super stream
     AddSuperStream(SuperStream),
     /// Delete a super stream and its partitions
@@ -188,20 +193,19 @@ impl Verb {
                         .result(&done, &[format!("Removed: {}", field(&done, "removed"))]);
                 })
             }
-            Self::ResetOffset {
-                stream,
-                reference,
-                to,
-                delete,
-            } => {
+            Self::ResetOffset(reset) => {
                 announce("Resetting");
-                let path = ["queues", vhost, &stream, "stream", "offsets", &reference];
-                if delete {
-                    client.delete(&path)
-                } else {
-                    client.put(&path, &json!({"offset": to}))
-                }
+                reset.run(context)
             }
+            Self::ListStreamOffsets { stream } => {
+                announce("Listing stored offsets of");
+                offsets::list(context, stream.as_deref())
+            }
+            Self::SearchStream(search) => {
+                announce("Searching");
+                search.run(context)
+            }
+            Self::TailStream { stream, filter } => messages::tail(context, &stream, &filter),
             Self::AddSuperStream(new) => {
                 announce("Adding");
                 client.put(
@@ -223,10 +227,11 @@ impl Verb {
             Self::StreamStatus { stream, .. }
             | Self::ListStreamReaders { stream }
             | Self::ListStreamTracking { stream, .. }
+            | Self::ListStreamOffsets { stream: Some(stream) }
+            | Self::SearchStream(Search { stream, .. })
+            | Self::TailStream { stream, .. }
             | Self::TruncateStream { stream, .. } => context.named("stream", stream),
-            Self::ResetOffset {
-                stream, reference, ..
-            } => {
+            Self::ResetOffset(Reset { stream, reference, .. }) => {
                 format!(
                     "offset {reference:?} of {}",
                     context.named("stream", stream)
@@ -235,7 +240,7 @@ impl Verb {
             Self::AddSuperStream(SuperStream { name, .. }) | Self::DeleteSuperStream { name } => {
                 context.named("super stream", name)
             }
-            Self::ListStreamPublishers(_) | Self::ListStreamConsumers(_) => {
+            Self::ListStreamPublishers(_) | Self::ListStreamConsumers(_) | Self::ListStreamOffsets { stream: None } => {
                 format!("vhost {:?}", context.vhost())
             }
         }

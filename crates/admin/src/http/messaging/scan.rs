@@ -13,10 +13,10 @@ use crate::http::request::change::{Change, missing};
 use crate::http::request::fields::Short;
 
 /// Messages that one request looks at.
-const SCANNED_MAX: u64 = 10_000;
+pub(crate) const SCANNED_MAX: u64 = 10_000;
 
 /// Bytes of messages that one request reads.
-const SCANNED_BYTES_MAX: u64 = 64 << 20;
+pub(crate) const SCANNED_BYTES_MAX: u64 = 64 << 20;
 
 /// Requests that read messages at one time. Others wait.
 static TURNS: Semaphore = Semaphore::const_new(4);

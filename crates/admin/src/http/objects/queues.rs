@@ -25,6 +25,7 @@ use crate::http::response::rates::Rates;
 
 /// Lists the queues of all virtual hosts.
 #[cfg_attr(test, utoipa::path(get, path = "/api/queues", tag = "queues",
+    params(("streams" = Option<String>, Query, description = "`only` or `exclude`")),
     responses((status = 200, body = Listing<schemas::Queue>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request.answer(all).await
@@ -39,6 +40,7 @@ pub(crate) async fn list_detailed(request: ReadRequest) -> Reply {
 
 /// Lists the queues of a virtual host.
 #[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}", tag = "queues",
+    params(("streams" = Option<String>, Query, description = "`only` or `exclude`")),
     responses((status = 200, body = Listing<schemas::Queue>))))]
 pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
@@ -73,6 +75,12 @@ fn all(request: &ReadRequest, rates: &Rates<'_>) -> Reply {
     }
     for (item, key) in items.iter_mut().zip(keys.iter().flat_map(|keys| &**keys)) {
         item.sort_key = Some(key);
+    }
+    match request.query.text("streams") {
+        None => {}
+        Some("only") => items.retain(|item| item.queue.stream.is_some()),
+        Some("exclude") => items.retain(|item| item.queue.stream.is_none()),
+        Some(_) => return Err(ApiError::bad_request("streams: expected only or exclude")),
     }
     request.query.list(items)
 }

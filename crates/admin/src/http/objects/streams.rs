@@ -2,6 +2,7 @@
 
 pub(crate) mod clients;
 pub(crate) mod messages;
+pub(crate) mod offsets;
 pub(crate) mod super_streams;
 
 use std::collections::BTreeMap;
@@ -58,7 +59,7 @@ struct StoredOffset {
     name: String,
     /// The last offset that the consumer has processed.
     offset: u64,
-    /// Messages after that offset.
+    /// Messages after that offset, including removed ones. `/api/stream/offsets` tells them apart.
     lag: u64,
 }
 
@@ -245,19 +246,14 @@ pub(crate) async fn delete_offset(
 }
 
 async fn store(change: &Change, name: &Short, consumer: Name, offset: Option<u64>) -> Reply {
-    check(change, name, Right::Read).await?;
-    if menzil_core::forwarding::is_link_name(consumer.as_bytes()) {
-        check(change, name, Right::Configure).await?;
-    }
+    check_offset_rights(change, name, &consumer).await?;
     let stored = commit(change, |batch, touched| {
         let shard = batch.shard();
         let id = shard
             .stream_id(name.as_bytes())
             .ok_or_else(|| no_stream(&change.shard, name))?;
         if offset.is_none() && shard.stored_offset(id, &consumer).is_none() {
-            return Err(missing(&format!(
-                "the stream has no offset for consumer '{consumer}'"
-            )));
+            return Err(no_offset(&consumer));
         }
         let end = shard.view_queue(name.as_bytes()).and_then(|one| one.stream);
         let end = end.map_or(0, |one| one.next_offset);
@@ -296,6 +292,19 @@ async fn check(change: &Change, stream: &Short, right: Right) -> Result<(), ApiE
     Err(ApiError::not_authorised(format_args!(
         "this needs {right} permission on stream '{stream}'"
     )))
+}
+
+/// 401 unless the caller may change the stored offset of this consumer.
+async fn check_offset_rights(change: &Change, stream: &Short, consumer: &Name) -> Result<(), ApiError> {
+    check(change, stream, Right::Read).await?;
+    if menzil_core::forwarding::is_link_name(consumer.as_bytes()) {
+        check(change, stream, Right::Configure).await?;
+    }
+    Ok(())
+}
+
+fn no_offset(consumer: &Name) -> ApiError {
+    missing(&format!("the stream has no offset for consumer '{consumer}'"))
 }
 
 fn no_stream(shard: &ShardDriver, name: &Short) -> ApiError {

@@ -155,6 +155,10 @@ routes! {
             => streams::set_offset, Login, Leader;
         DELETE "/api/queues/{vhost}/{name}/stream/offsets/{consumer}"
             => streams::delete_offset, Login, Leader;
+        POST "/api/queues/{vhost}/{name}/stream/offsets/{consumer}/reset"
+            => streams::offsets::reset, Login, Leader;
+        GET "/api/stream/offsets" => streams::offsets::list, Login, All(List(&["vhost"]));
+        GET "/api/stream/offsets/{vhost}" => streams::offsets::list_in, Login, Leader;
         PUT "/api/stream/super-streams/{vhost}/{name}"
             => streams::super_streams::create, Login, Leader;
         DELETE "/api/stream/super-streams/{vhost}/{name}"

@@ -66,6 +66,9 @@ pub(super) struct QueueLengths {
     messages_ready_details: Option<Rate>,
     messages_unacknowledged: u64,
     messages_unacknowledged_details: Option<Rate>,
+    /// The part of `messages` and `messages_ready` that streams retain, read or not. Only for virtual hosts.
+    messages_in_streams: Option<u64>,
+    messages_in_streams_details: Option<Rate>,
 }
 
 /// Numbers of messages in all visible queues. Empty if the user sees no virtual host.
@@ -77,6 +80,9 @@ pub(super) struct QueueTotals {
     messages_ready_details: Option<Rate>,
     messages_unacknowledged: Option<u64>,
     messages_unacknowledged_details: Option<Rate>,
+    /// The part of `messages` and `messages_ready` that streams retain, read or not.
+    messages_in_streams: Option<u64>,
+    messages_in_streams_details: Option<Rate>,
 }
 
 /// Counters of created and deleted objects.

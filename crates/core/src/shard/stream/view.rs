@@ -39,6 +39,15 @@ impl Shard {
         self.queues.stream(stream)?.1.consumers.get(name).copied()
     }
 
+    /// The offset that follows the stored offset of each named consumer, ordered by name. Unlike
+    /// [`StreamView::offsets`], this includes the consumers that resume at offset 0.
+    #[doc(hidden)]
+    pub fn resume_offsets(&self, name: &[u8]) -> Option<Vec<(Name, u64)>> {
+        let (_, stream) = self.queues.stream(self.stream_id(name)?)?;
+        let next = |(name, last): (&Name, &u64)| (name.clone(), last.wrapping_add(1));
+        Some(stream.consumers.iter().map(next).collect())
+    }
+
     /// The publishers and subscriptions of a connection of the stream protocol.
     pub fn view_stream_client(
         &self,

@@ -1,13 +1,15 @@
-//! Reads the messages of a stream from an offset or a time on.
+//! Reads and searches the messages of a stream from an offset or a time on.
 
 use menzil_base::log::timestamp;
 use menzil_core::{Right, StartOffset};
 use menzil_node::peek::stream_messages;
 
+use super::offsets::named_start;
 use super::{check, no_stream};
+use crate::http::messaging::message_filter::Filter;
 use crate::http::messaging::payload::{Format, MESSAGES_BYTES_MAX, MESSAGES_MAX, QueueMessage};
 use crate::http::messaging::peek::{COUNT_DEFAULT, format_of};
-use crate::http::messaging::scan;
+use crate::http::messaging::scan::{self, SCANNED_BYTES_MAX, SCANNED_MAX};
 use crate::http::prelude::*;
 use crate::http::request::change::Change;
 use crate::http::request::fields::Short;
@@ -16,8 +18,12 @@ use crate::http::request::fields::Short;
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct StreamPage {
     messages: Vec<StreamMessage>,
+    /// The number of messages that this request looked at.
+    scanned: u64,
     /// The `offset` of the next page.
     next_offset: u64,
+    /// The offset that the next published message gets. A search is complete when it gets there.
+    end_offset: u64,
 }
 
 #[derive(Serialize)]
@@ -32,13 +38,20 @@ struct StreamMessage {
 
 /// Returns messages of a stream in the form of AMQP 0-9-1, by default from the oldest on.
 ///
-/// Needs read permission on the stream.
+/// Needs read permission on the stream. A request looks at up to 10,000 messages or 64 MiB; continue
+/// at `next_offset`. To follow a stream, start at `offset=next` and keep continuing.
 #[cfg_attr(test, utoipa::path(get, path = "/api/queues/{vhost}/{name}/stream/messages", tag = "streams", params(
-    ("offset" = Option<u64>, Query, description = "Start at this offset"),
+    ("offset" = Option<String>, Query, description = "Start at this offset, or at `first`, `last` or `next`"),
     ("time" = Option<u64>, Query, description = "Start at this time, in milliseconds since 1970"),
     ("count" = Option<u64>, Query, description = "10 by default. A response is limited to 10,000 messages or 20 MiB"),
     ("encoding" = Option<String>, Query, description = "`auto` (default) or `base64`"),
     ("truncate" = Option<u64>, Query, description = "Truncates each payload to this many bytes"),
+    ("key" = Option<String>, Query, description = "Only routing keys that match this topic pattern"),
+    ("header" = Option<Vec<String>>, Query, description = "Only messages with this header: `NAME` or `NAME=VALUE`"),
+    ("property" = Option<Vec<String>>, Query, description = "The same for a property, such as `message_id=42`"),
+    ("contains" = Option<String>, Query, description = "Only bodies that contain this text"),
+    ("size_min" = Option<u64>, Query, description = "Only bodies of at least this many bytes"),
+    ("size_max" = Option<u64>, Query, description = "Only bodies of at most this many bytes"),
 ), responses((status = 200, body = StreamPage))))]
 pub(crate) async fn list(
     change: Change,
@@ -46,49 +59,66 @@ pub(crate) async fn list(
     query: Query,
 ) -> Reply {
     check(&change, &name, Right::Read).await?;
-    let start = match (query.number("offset")?, query.number("time")?) {
-        (Some(_), Some(_)) => return Err(ApiError::bad_request("give either offset or time")),
-        (_, Some(time)) => StartOffset::Time(time),
-        (offset, None) => StartOffset::Offset(offset.unwrap_or(0)),
+    let count = query.number("count")?.unwrap_or(COUNT_DEFAULT);
+    let search = Search {
+        start: start_of(&query)?,
+        count: count.min(MESSAGES_MAX),
+        filter: Filter::of(&query)?,
+        format: format_of(&query)?,
     };
-    let count = query
-        .number("count")?
-        .unwrap_or(COUNT_DEFAULT)
-        .min(MESSAGES_MAX);
-    let format = format_of(&query)?;
     let (node, marks) = (Arc::clone(&change.node), change.shard.marks.clone());
-    scan::in_turn(&node, &marks, move || {
-        ok(&page(&change, &name, start, count, format)?)
-    })
-    .await
+    scan::in_turn(&node, &marks, move || ok(&page(&change, &name, &search)?)).await
 }
 
-fn page(
-    change: &Change,
-    name: &Short,
+struct Search {
     start: StartOffset,
     count: u64,
+    filter: Filter,
     format: Format,
-) -> Result<StreamPage, ApiError> {
-    let found = stream_messages(&change.node, &change.shard, name.name(), start, count);
-    let (mut next_offset, all) = found.ok_or_else(|| no_stream(&change.shard, name))?;
-    let (mut messages, mut bytes) = (Vec::new(), 0);
-    for (offset, time_ms, message) in all.take(usize::try_from(count).unwrap_or_default()) {
-        next_offset = offset + 1;
+}
+
+fn start_of(query: &Query) -> Result<StartOffset, ApiError> {
+    match (query.text("offset"), query.number("time")?) {
+        (Some(_), Some(_)) => Err(ApiError::bad_request("give either offset or time")),
+        (Some(offset), None) => named_start(offset)
+            .or_else(|| offset.parse().ok().map(StartOffset::Offset))
+            .ok_or_else(|| {
+                ApiError::bad_request("offset: expected a non-negative integer, first, last or next")
+            }),
+        (None, time) => Ok(time.map_or(StartOffset::First, StartOffset::Time)),
+    }
+}
+
+fn page(change: &Change, name: &Short, search: &Search) -> Result<StreamPage, ApiError> {
+    let (shard, filter) = (&change.shard, &search.filter);
+    let is_search = search.count > 0 && !filter.is_empty();
+    let scanned_max = if is_search { SCANNED_MAX } else { search.count };
+    let found = stream_messages(&change.node, shard, name.name(), search.start, scanned_max);
+    let (mut next_offset, all) = found.ok_or_else(|| no_stream(shard, name))?;
+    let (mut messages, mut scanned) = (Vec::new(), 0);
+    let (mut found_bytes, mut scanned_bytes) = (0, 0);
+    for (offset, time_ms, message) in all.take(usize::try_from(scanned_max).unwrap_or_default()) {
+        (next_offset, scanned) = (offset + 1, scanned + 1);
         let Some(message) = message else { continue };
-        bytes += message.total_bytes();
-        let (time, message) = (timestamp(time_ms), QueueMessage::of(&message, None, format));
-        messages.push(StreamMessage {
-            offset,
-            time,
-            message,
-        });
-        if bytes >= MESSAGES_BYTES_MAX as u64 {
+        scanned_bytes += message.total_bytes();
+        if filter.matches(&message, None, message.body_bytes()) {
+            found_bytes += message.total_bytes();
+            messages.push(StreamMessage {
+                offset,
+                time: timestamp(time_ms),
+                message: QueueMessage::of(&message, None, search.format),
+            });
+        }
+        let is_full = messages.len() as u64 >= search.count;
+        if is_full || found_bytes >= MESSAGES_BYTES_MAX as u64 || scanned_bytes >= SCANNED_BYTES_MAX {
             break;
         }
     }
+    let stream = shard.inspect(|shard| shard.view_queue(name.as_bytes())?.stream);
     Ok(StreamPage {
         messages,
+        scanned,
         next_offset,
+        end_offset: stream.ok_or_else(|| no_stream(shard, name))?.next_offset,
     })
 }

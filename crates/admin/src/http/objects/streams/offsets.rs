@@ -1,0 +1,230 @@
+//! Lists the stored offsets of streams with their lag, and resets one.
+
+use std::borrow::Cow;
+
+use menzil_base::log;
+use menzil_core::forwarding::is_link_name;
+use menzil_core::{Shard, StartOffset};
+use menzil_model::Name;
+
+use super::{check_offset_rights, commit, no_offset, no_stream};
+use crate::http::prelude::*;
+use crate::http::request::change::Change;
+use crate::http::request::fields::Short;
+use crate::http::request::read_request::{ReadRequest, text};
+use crate::http::response::list::Listed;
+use crate::stream_lag::{self, ConsumerLag, Readers};
+
+/// The position of a named consumer in a stream.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct StreamOffset {
+    vhost: String,
+    stream: String,
+    name: String,
+    /// Null if the stream has subscriptions without a name, one of which may be this consumer.
+    connected: Option<bool>,
+    /// The offset of the first retained message that it has not processed.
+    resume_offset: u64,
+    /// Retained messages that it has not processed.
+    lag: u64,
+    /// The age of the oldest of them. Null if 100 consumers of the stream are further behind.
+    lag_seconds: Option<u64>,
+    /// Messages after its stored offset that retention or a truncation has removed.
+    missed: u64,
+}
+
+impl Listed for StreamOffset {
+    const SEARCHED: &'static [&'static str] = &["stream"];
+
+    fn name(&self) -> Cow<'_, str> {
+        Cow::from(&self.name)
+    }
+
+    fn json(&self) -> Value {
+        json!(self)
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        (path == "stream").then(|| self.stream.as_str().into())
+    }
+}
+
+/// Lists the stored offsets of all streams with their lag, including those of stopped consumers.
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/offsets", tag = "streams",
+    params(("stream" = Option<String>, Query, description = "Only streams with this name")),
+    responses((status = 200, body = Listing<StreamOffset>))))]
+pub(crate) async fn list(request: ReadRequest) -> Reply {
+    request
+        .answer(|request, _| request.query.list(all(request)))
+        .await
+}
+
+/// Lists the stored offsets of the streams of a virtual host with their lag.
+#[cfg_attr(test, utoipa::path(get, path = "/api/stream/offsets/{vhost}", tag = "streams",
+    params(("stream" = Option<String>, Query, description = "Only the stream with this name")),
+    responses((status = 200, body = Listing<StreamOffset>))))]
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
+    list(request).await
+}
+
+fn all(request: &ReadRequest) -> Vec<StreamOffset> {
+    let (mut items, wanted) = (Vec::new(), request.query.text("stream"));
+    for shard in &request.shards {
+        let snapshot = request.queues(shard);
+        for (stream, queue) in snapshot.queues() {
+            if queue.stream.is_none() || wanted.is_some_and(|wanted| wanted != stream) {
+                continue;
+            }
+            let lags = stream_lag::of_stream(shard, queue.definition.name.as_bytes());
+            items.extend(lags.into_iter().map(|lag| StreamOffset {
+                vhost: text(&shard.name),
+                stream: stream.to_owned(),
+                name: text(&lag.name),
+                connected: lag.is_connected,
+                resume_offset: lag.resume_offset,
+                lag: lag.messages,
+                lag_seconds: lag.seconds,
+                missed: lag.missed,
+            }));
+        }
+    }
+    items
+}
+
+/// Where a consumer is to resume. Give exactly one field.
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ResumePosition {
+    /// `first`, `last` (the newest message or batch) or `next` (after the newest).
+    to: Option<String>,
+    /// The offset of the first message that it gets.
+    offset: Option<u64>,
+    /// At the first message from this time on, in milliseconds since 1970.
+    time: Option<u64>,
+}
+
+impl ResumePosition {
+    fn start(&self) -> Result<StartOffset, ApiError> {
+        match (self.to.as_deref(), self.offset, self.time) {
+            (Some(word), None, None) => named_start(word)
+                .ok_or_else(|| ApiError::bad_request("to: expected first, last or next")),
+            (None, Some(offset), None) => Ok(StartOffset::Offset(offset)),
+            (None, None, Some(time)) => Ok(StartOffset::Time(time)),
+            _ => Err(ApiError::bad_request("give one of to, offset and time")),
+        }
+    }
+}
+
+/// The position that a word of `x-stream-offset` stands for.
+pub(super) fn named_start(word: &str) -> Option<StartOffset> {
+    match word {
+        "first" => Some(StartOffset::First),
+        "last" => Some(StartOffset::Last),
+        "next" => Some(StartOffset::Next),
+        _ => None,
+    }
+}
+
+/// The effect of a reset.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct OffsetReset {
+    /// The offset of the first message that the consumer gets when it next starts.
+    resume_offset: u64,
+    /// Retained messages that it has not processed, and will not get.
+    skipped: u64,
+    /// Messages before its previous position that it will get.
+    repeated: u64,
+    /// Reasons for which the reset may not have this effect, such as a connected consumer.
+    warnings: Vec<&'static str>,
+}
+
+/// Sets where a named consumer resumes when it next starts.
+///
+/// Needs read permission on the stream, and for the offset of a link also configure permission.
+#[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/stream/offsets/{consumer}/reset", tag = "streams",
+    params(("dry_run" = Option<bool>, Query, description = "Only report what would happen")),
+    request_body = ResumePosition, responses((status = 200, body = OffsetReset))))]
+pub(crate) async fn reset(
+    change: Change,
+    Path((_, name, consumer)): Path<(String, Short, Short)>,
+    query: Query,
+    Body(body): Body<ResumePosition>,
+) -> Reply {
+    let consumer = consumer.name();
+    check_offset_rights(&change, &name, &consumer).await?;
+    let (start, is_dry_run) = (body.start()?, query.condition("dry_run")?);
+    let done = commit(&change, |batch, touched| {
+        let id = batch.shard().stream_id(name.as_bytes());
+        let id = id.ok_or_else(|| no_stream(&change.shard, &name))?;
+        let stored = batch.shard().stored_offset(id, &consumer);
+        let next = stored.ok_or_else(|| no_offset(&consumer))?.wrapping_add(1);
+        let reset = plan(batch.shard(), &name, (&consumer, next), start)?;
+        // The offset before 0 is stored as the largest one.
+        let offset = Some(reset.resume_offset.wrapping_sub(1));
+        if !is_dry_run && !batch.store_offset(id, consumer.clone(), offset, touched) {
+            return Err(ApiError::unavailable("the disk is full"));
+        }
+        Ok(reset)
+    });
+    let reset = done.await??;
+    if !is_dry_run {
+        log::info(
+            "stream offset reset",
+            &[
+                ("virtual_host", &change.shard.name),
+                ("stream", &name.name()),
+                ("consumer", &consumer),
+                ("resume_offset", &reset.resume_offset),
+                ("by", &change.caller.name()),
+            ],
+        );
+    }
+    ok(&reset)
+}
+
+/// `next` follows the consumer's stored offset.
+fn plan(
+    shard: &Shard,
+    stream: &Short,
+    (consumer, next): (&Name, u64),
+    start: StartOffset,
+) -> Result<OffsetReset, ApiError> {
+    let view = shard.view_stream(stream.as_bytes());
+    let run = shard.browse_stream(stream.as_bytes(), start, 1);
+    let (view, run) = view.zip(run).ok_or_else(ApiError::not_found)?;
+    let (resume_offset, end) = (run.from, view.summary.next_offset);
+    if resume_offset > end {
+        return Err(ApiError::bad_request(format_args!(
+            "offset: the stream ends at offset {end}; use {end} to skip every message"
+        )));
+    }
+    let readers = Readers::of(&view.readers);
+    let before = ConsumerLag::new(consumer.clone(), next, &view.summary, &readers);
+    let repeated = before.resume_offset.saturating_sub(resume_offset);
+    let is_link = is_link_name(consumer.as_bytes());
+    let warnings = [
+        (before.is_connected == Some(true), CONNECTED),
+        (before.is_connected.is_none(), MAYBE_CONNECTED),
+        (is_link && repeated > 0, LINK_REPEATS),
+        (!is_link && resume_offset == 0, NO_OFFSET),
+    ];
+    let warnings = warnings.into_iter().filter(|(applies, _)| *applies);
+    Ok(OffsetReset {
+        resume_offset,
+        skipped: resume_offset.saturating_sub(before.resume_offset),
+        repeated,
+        warnings: warnings.map(|(_, warning)| warning).collect(),
+    })
+}
+
+const CONNECTED: &str = "This consumer is connected. It keeps its position and overwrites the \
+                         reset when it next stores its offset. Stop it first.";
+const MAYBE_CONNECTED: &str = "The stream has subscriptions without a name. If this consumer is \
+                               one of them, it overwrites the reset. Stop it first.";
+const LINK_REPEATS: &str = "This offset belongs to a link. A Menzil destination drops the repeated \
+                            messages as duplicates. To send them again, recreate the link.";
+const NO_OFFSET: &str = "At offset 0, a client of the stream protocol finds no stored offset and \
+                         starts at its own default. Set that to first.";

@@ -1,0 +1,94 @@
+//! How far the named consumers of a stream are behind, whether or not they are connected.
+//!
+//! Every retained offset is one message: a batch takes one offset for each of its messages, and
+//! stored offsets take none.
+
+use std::cmp::Reverse;
+
+use menzil_base::clock::system_ms;
+use menzil_core::{ReaderKind, ReaderView, Shard, StartOffset, StreamSummary};
+use menzil_model::{Name, Set, Value};
+use menzil_node::driver::shard_driver::ShardDriver;
+
+/// Consumers of one stream whose lag is also given in seconds. Each costs a read of an index page.
+const TIMED_MAX: usize = 100;
+
+/// The position of one named consumer.
+pub(crate) struct ConsumerLag {
+    pub(crate) name: Name,
+    /// The offset that it resumes at, which is within the stream.
+    pub(crate) resume_offset: u64,
+    /// Retained messages from there on.
+    pub(crate) messages: u64,
+    /// Unprocessed messages that are no longer retained.
+    pub(crate) missed: u64,
+    /// The age of the first of `messages`. `None` beyond [`TIMED_MAX`].
+    pub(crate) seconds: Option<u64>,
+    /// `None` if it may be one of the subscriptions that have not given a name.
+    pub(crate) is_connected: Option<bool>,
+}
+
+impl ConsumerLag {
+    /// `next` follows the stored offset.
+    pub(crate) fn new(name: Name, next: u64, stream: &StreamSummary, readers: &Readers) -> Self {
+        let resume_offset = next.max(stream.first_offset).min(stream.next_offset);
+        let is_connected = readers.names.contains(&name);
+        let messages = stream.next_offset - resume_offset;
+        Self {
+            name,
+            resume_offset,
+            messages,
+            missed: stream.first_offset.saturating_sub(next),
+            seconds: (messages == 0).then_some(0),
+            is_connected: (is_connected || !readers.has_unnamed).then_some(is_connected),
+        }
+    }
+}
+
+/// The names of a stream's connected readers.
+#[derive(Default)]
+pub(crate) struct Readers {
+    names: Set<Name>,
+    /// A client of the stream protocol can store offsets without naming its subscription.
+    has_unnamed: bool,
+}
+
+impl Readers {
+    pub(crate) fn of(views: &[ReaderView]) -> Self {
+        let mut readers = Self::default();
+        for view in views {
+            match &view.kind {
+                ReaderKind::Consumer { .. } => readers.names.extend(view.name.clone()),
+                ReaderKind::Subscription { properties, .. } => {
+                    if let Some(Value::LongString(name)) = properties.find(b"name") {
+                        readers.names.insert(Name::cut(name));
+                    } else {
+                        readers.has_unnamed = true;
+                    }
+                }
+            }
+        }
+        readers
+    }
+}
+
+/// The lag of each stored offset, ordered by name. Empty if there is no such stream. Blocks the
+/// thread.
+pub(crate) fn of_stream(shard: &ShardDriver, stream: &[u8]) -> Vec<ConsumerLag> {
+    let copy = |shard: &Shard| Some((shard.view_stream(stream)?, shard.resume_offsets(stream)?));
+    let Some((view, offsets)) = shard.inspect(copy) else {
+        return Vec::new();
+    };
+    let readers = Readers::of(&view.readers);
+    let lag = |(name, next)| ConsumerLag::new(name, next, &view.summary, &readers);
+    let mut all: Vec<_> = offsets.into_iter().map(lag).collect();
+    let mut behind: Vec<_> = all.iter_mut().filter(|one| one.messages > 0).collect();
+    behind.sort_by_key(|one| Reverse(one.messages));
+    for one in behind.into_iter().take(TIMED_MAX) {
+        let start = StartOffset::Offset(one.resume_offset);
+        let run = shard.inspect(|shard| shard.browse_stream(stream, start, 1));
+        let stored_ms = run.and_then(|run| Some(run.entries.first()?.1));
+        one.seconds = stored_ms.map(|at| system_ms().saturating_sub(at) / 1000);
+    }
+    all
+}

@@ -1,0 +1,148 @@
+//! Searches and follows the messages of a stream.
+
+use std::io::{self, Write as _};
+use std::time::Duration;
+
+use clap::Args;
+use serde_json::Value;
+
+use super::offsets::Position;
+use super::table;
+use crate::client::path;
+use crate::error::Error;
+use crate::output::{field, items, safe, text, warning};
+use crate::verbs::Context;
+
+/// The most messages that one request asks for.
+const PAGE_MESSAGES_MAX: usize = 1000;
+
+/// The pause of `tail_stream` at the end of the stream.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+const COLUMNS: &str = "offset time routing_key payload_encoding payload";
+
+#[derive(Debug, Args)]
+pub(crate) struct Filter {
+    /// Only bodies that contain this text
+    #[arg(long, value_name = "TEXT")]
+    contains: Option<String>,
+    /// Only routing keys that match this topic pattern
+    #[arg(long, value_name = "PATTERN")]
+    key: Option<String>,
+    /// Only messages with this header
+    #[arg(long, value_name = "NAME[=VALUE]")]
+    header: Vec<String>,
+    /// The same for a property, such as message_id=42
+    #[arg(long, value_name = "NAME[=VALUE]")]
+    property: Vec<String>,
+}
+
+impl Filter {
+    /// Requests up to `count` matching messages from `start` on.
+    fn page(&self, context: &Context, stream: &str, start: &Position, count: usize) -> Result<Value, Error> {
+        let mut query = vec![
+            format!("count={count}"),
+            match start {
+                Position::Named(word) => format!("offset={word}"),
+                Position::Offset(offset) => format!("offset={offset}"),
+                Position::Time(time) => format!("time={time}"),
+            },
+        ];
+        for (option, values) in [
+            ("contains", self.contains.as_slice()),
+            ("key", self.key.as_slice()),
+            ("header", self.header.as_slice()),
+            ("property", self.property.as_slice()),
+        ] {
+            query.extend(values.iter().map(|value| format!("{option}={}", path(&[value.as_str()]))));
+        }
+        let route = path(&["queues", context.vhost(), stream, "stream", "messages"]);
+        let target = format!("{route}?{}", query.join("&"));
+        context.client.send(context.client.request("GET", &target), &[])
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Search {
+    pub(super) stream: String,
+    /// Start at first, last, an offset, an age such as 2h, or a time
+    #[arg(long, value_name = "START", default_value = "first", value_parser = Position::parse)]
+    from: Position,
+    /// Stop after this many matches
+    #[arg(long, value_name = "N", default_value_t = 100,
+          value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    count: u16,
+    #[command(flatten)]
+    filter: Filter,
+}
+
+impl Search {
+    /// Searches up to where the stream ended at the first request.
+    pub(super) fn run(self, context: &Context) -> Result<(), Error> {
+        let (mut start, mut found, mut first_end) = (self.from, Vec::new(), None);
+        let unsearched = loop {
+            let wanted = usize::from(self.count).saturating_sub(found.len());
+            let count = wanted.min(PAGE_MESSAGES_MAX);
+            let page = self.filter.page(context, &self.stream, &start, count)?;
+            found.extend_from_slice(items(field(&page, "messages")));
+            let next = number(&page, "next_offset");
+            let end = *first_end.get_or_insert_with(|| number(&page, "end_offset"));
+            if next >= end || number(&page, "scanned") == 0 {
+                break None;
+            }
+            if found.len() >= usize::from(self.count) {
+                break Some(next);
+            }
+            start = Position::Offset(next);
+        };
+        if context.output.is_json() {
+            context.output.result(&found.into(), &[]);
+        } else {
+            table(context, COLUMNS, &found)?;
+        }
+        if let Some(next) = unsearched {
+            let hint = format!("There may be more matches; continue with --from {next}");
+            context.output.important_remark(&hint);
+        }
+        Ok(())
+    }
+}
+
+/// Prints a line for each new message that matches, until standard output is closed.
+pub(super) fn tail(context: &Context, stream: &str, filter: &Filter) -> Result<(), Error> {
+    let page = filter.page(context, stream, &Position::Named("next".to_owned()), 0)?;
+    let mut next = number(&page, "next_offset");
+    let named = context.named("stream", stream);
+    context.output.banner(&format!("Following {named} from offset {next}"));
+    loop {
+        let page = filter.page(context, stream, &Position::Offset(next), PAGE_MESSAGES_MAX)?;
+        for message in items(field(&page, "messages")) {
+            let line = if context.output.is_json() {
+                message.to_string()
+            } else {
+                let cell = |name| safe(&text(field(message, name)));
+                COLUMNS.split(' ').map(cell).collect::<Vec<_>>().join("\t")
+            };
+            if writeln!(io::stdout().lock(), "{line}").is_err() {
+                return Ok(());
+            }
+        }
+        let (end, scanned) = (number(&page, "end_offset"), number(&page, "scanned"));
+        let reached = number(&page, "next_offset");
+        let missed = reached.saturating_sub(next + scanned);
+        if missed > 0 {
+            warning(&format!("Warning: {missed} messages were removed before they were read"));
+        }
+        next = reached;
+        if next > end {
+            warning("Warning: the stream was recreated; following it from its start");
+            next = 0;
+        } else if next == end || scanned == 0 {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+}
+
+fn number(page: &Value, name: &str) -> u64 {
+    field(page, name).as_u64().unwrap_or(0)
+}

@@ -1,0 +1,136 @@
+//! Lists the lag of the named consumers of streams, and resets their offsets.
+
+use std::io::{self, IsTerminal as _};
+
+use clap::Args;
+use jiff::{SignedDuration, Timestamp};
+use serde_json::{Value, json};
+
+use super::table;
+use crate::client::path;
+use crate::error::{Error, Exit};
+use crate::output::{field, items, text, warning};
+use crate::verbs::Context;
+
+/// A position in a stream.
+#[derive(Clone, Debug)]
+pub(super) enum Position {
+    /// `first`, `last` or `next`.
+    Named(String),
+    Offset(u64),
+    /// In milliseconds since 1970.
+    Time(i64),
+}
+
+impl Position {
+    pub(super) fn parse(text: &str) -> Result<Self, &'static str> {
+        if matches!(text, "first" | "last" | "next") {
+            return Ok(Self::Named(text.to_owned()));
+        }
+        if let Ok(offset) = text.parse() {
+            return Ok(Self::Offset(offset));
+        }
+        let age = text.parse::<SignedDuration>().ok();
+        let age = age.filter(|age| !age.is_negative());
+        let ago = age.and_then(|age| Timestamp::now().checked_sub(age).ok());
+        let time = ago.or_else(|| text.parse::<Timestamp>().ok());
+        time.map(|time| Self::Time(time.as_millisecond().max(0))).ok_or(
+            "expected first, last, next, an offset, an age such as 90m or 48h, or a time such as \
+             2026-01-31T14:00:00Z",
+        )
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Reset {
+    /// The stream
+    #[arg(long)]
+    pub(super) stream: String,
+    /// The consumer's name
+    #[arg(long, value_name = "NAME")]
+    pub(super) reference: String,
+    /// The last offset that counts as processed; the consumer resumes after it
+    #[arg(long, value_name = "OFFSET", default_value_t = 0)]
+    to: u64,
+    /// Resume at first, last, next, an offset, an age such as 2h, or a time
+    #[arg(long = "resume-at", value_name = "START", value_parser = Position::parse,
+          conflicts_with_all = ["to", "delete"])]
+    resume_at: Option<Position>,
+    /// With --resume-at, do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+    /// Remove the stored offset, so that the consumer starts where it asks to
+    #[arg(long, conflicts_with = "to")]
+    delete: bool,
+}
+
+impl Reset {
+    pub(super) fn run(&self, context: &Context) -> Result<(), Error> {
+        let (client, vhost) = (&context.client, context.vhost());
+        let offset = ["queues", vhost, &self.stream, "stream", "offsets", &self.reference];
+        let mut body = match &self.resume_at {
+            None if self.delete => return client.delete(&offset),
+            None => return client.put(&offset, &json!({"offset": self.to})),
+            Some(Position::Named(word)) => json!({"to": word}),
+            Some(Position::Offset(offset)) => json!({"offset": offset}),
+            Some(Position::Time(time)) => json!({"time": time}),
+        };
+        let reset = |body: &Value, is_dry_run: bool| {
+            let target = format!("{}/reset?dry_run={is_dry_run}", path(&offset));
+            client.send(client.request("POST", &target), body.to_string().as_bytes())
+        };
+        if !self.yes {
+            let plan = reset(&body, true)?;
+            confirm(&plan)?;
+            // `last` and `next` may have moved since the question.
+            body = json!({"offset": field(&plan, "resume_offset")});
+        }
+        let done = reset(&body, false)?;
+        if self.yes {
+            warn(&done);
+        }
+        context.output.result(&done, &[summary(&done)]);
+        Ok(())
+    }
+}
+
+fn summary(reset: &Value) -> String {
+    let [offset, skipped, repeated] =
+        ["resume_offset", "skipped", "repeated"].map(|name| field(reset, name));
+    format!("Resumes at offset {offset}. Messages skipped: {skipped}, repeated: {repeated}.")
+}
+
+fn warn(reset: &Value) {
+    for one in items(field(reset, "warnings")) {
+        warning(&format!("Warning: {}", text(one)));
+    }
+}
+
+/// Shows the effect of a reset, and fails unless the user accepts it.
+fn confirm(plan: &Value) -> Result<(), Error> {
+    warning(&summary(plan));
+    warn(plan);
+    let mut answer = String::new();
+    if io::stdin().is_terminal() {
+        warning("Reset the offset? [y/N]");
+        // A failed read counts as no.
+        let _ = io::stdin().read_line(&mut answer);
+    }
+    if matches!(answer.trim(), "y" | "Y" | "yes") {
+        return Ok(());
+    }
+    Err(Exit::Usage.because("the offset was not changed; add --yes to reset it without a question"))
+}
+
+pub(super) fn list(context: &Context, stream: Option<&str>) -> Result<(), Error> {
+    let (client, vhost) = (&context.client, context.vhost());
+    if let Some(stream) = stream {
+        // A misspelt name must not look like a stream without lag.
+        client.get(&["queues", vhost, stream, "stream"])?;
+    }
+    let route = path(&["stream", "offsets", vhost]);
+    let target = format!("{route}?stream={}", path(stream.as_slice()));
+    let all = client.send(client.request("GET", &target), &[])?;
+    let columns = "stream name connected resume_offset lag lag_seconds missed";
+    table(context, columns, items(&all))
+}
