@@ -2,6 +2,7 @@
 
 mod absent;
 mod admin;
+mod bulk;
 mod checks;
 mod cluster;
 mod cluster_status;

@@ -76,6 +76,7 @@ def test_errors_name_their_cause(broker, documents, tmp_path):
         (["sql", "SELECT 1", "--vhost", "absent"], 1, "no virtual host 'absent'"),
         (["export", "absent", "-o", kept], 1, "no collection 'absent'"),
         (["export", "readings", "--fields", "a"], 1, "--format csv"),
+        (["export", "readings", "--bom"], 1, "--format csv"),
         (["export", "readings", "--format", "csv", "--fields", "a", "-o", "/dev/full"], 1, "incomplete"),
     ]:
         assert named in documents(*words, code=code), words
@@ -97,6 +98,8 @@ def test_csv_has_every_field_and_no_formula(broker, documents, tmp_path):
     assert [json.loads(rows[-1][key]) for key in ("list", "big")] == [last["list"], last["big"]]
     selected = documents("export", "readings", '{"room": "b"}', "--format", "csv", "--fields", "temp,gps.lon,absent")
     assert selected == "temp,gps.lon,absent\n4,29,\n"
+    marked = documents("export", "readings", '{"room": "b"}', "--format", "csv", "--fields", "temp", "--bom")
+    assert marked == "\ufefftemp\n4\n"
     assert lines(documents("export", "readings")) == broker.api().post("collections/%2F/readings/find", {"limit": 2000})
 
 

@@ -11,6 +11,7 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
+use super::bulk::{Change, Selection};
 use super::{Context, read_file};
 use crate::client::path;
 use crate::commands::definitions;
@@ -34,6 +35,19 @@ pub(crate) enum Verb {
         /// Accepted for rabbitmqctl compatibility; no queue is protected.
         #[arg(long, hide = true)]
         force: bool,
+    },
+    /// Purge the queues that match a pattern
+    PurgeQueues(Selection),
+    /// Delete the queues that match a pattern
+    DeleteQueues {
+        #[command(flatten)]
+        selection: Selection,
+        /// Skip queues that have messages
+        #[arg(long = "if-empty")]
+        if_empty: bool,
+        /// Skip queues that have consumers
+        #[arg(long = "if-unused")]
+        if_unused: bool,
     },
     /// Republish messages captured as unroutable, or dead letters
     ///
@@ -122,6 +136,10 @@ impl Verb {
                     .send(client.request("DELETE", &path), &[])
                     .map(drop)
                     .or_missing(Exit::Usage, &what)
+            }
+            Self::PurgeQueues(selection) => selection.apply(context, Change::Purge),
+            Self::DeleteQueues { selection, if_empty, if_unused } => {
+                selection.apply(context, Change::Delete { if_empty, if_unused })
             }
             Self::ReplayQueue { queue, count, to } => replay(context, &queue, count, to),
             Self::CloseConnection { name, reason } => {

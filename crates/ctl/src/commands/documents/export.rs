@@ -34,6 +34,9 @@ pub(super) struct Arguments {
     /// CSV columns, such as _topic,gps.lat [default: all]
     #[arg(long, value_name = "PATHS", value_delimiter = ',')]
     fields: Vec<String>,
+    /// Start the CSV with a byte order mark, for Excel
+    #[arg(long)]
+    bom: bool,
     /// File to write [default: standard output]
     #[arg(long, short, value_name = "FILE")]
     output: Option<PathBuf>,
@@ -80,6 +83,9 @@ impl Arguments {
             return Err(
                 Exit::Usage.because("--fields needs --format csv; for NDJSON use --projection")
             );
+        }
+        if self.format() == Format::Ndjson && self.bom {
+            return Err(Exit::Usage.because("--bom needs --format csv"));
         }
         let progress = self.progress(server);
         let response =
@@ -207,7 +213,7 @@ impl Arguments {
         &self,
         documents: Documents<'_, impl BufRead>,
         paths: &[String],
-        output: impl Write,
+        mut output: impl Write,
     ) -> Result<(), Failure> {
         if paths.is_empty() {
             return Ok(());
@@ -228,6 +234,9 @@ impl Arguments {
                 !value.get().starts_with(['"', '[', '{']),
             ),
         };
+        if self.bom {
+            output.write_all("\u{feff}".as_bytes())?;
+        }
         let mut writer = CsvWriter::new(output, QuoteStyle::Necessary);
         writer.row(paths.iter().map(|path| shown(path, false)))?;
         documents.each(|one| {

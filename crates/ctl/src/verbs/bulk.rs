@@ -1,0 +1,128 @@
+//! Purges or deletes all queues whose names match a pattern.
+
+use clap::Args;
+use regex_lite::Regex;
+use serde_json::{Value, json};
+
+use super::{Context, parse_pattern};
+use crate::client::path;
+use crate::error::{Error, Exit, Found as _};
+use crate::output::{field, items, text};
+
+#[derive(Debug, Args)]
+pub(crate) struct Selection {
+    /// Regular expression, such as '^test\.'
+    #[arg(value_parser = parse_pattern)]
+    pattern: Regex,
+    /// Make the change; without it, the queues are only listed
+    #[arg(long)]
+    yes: bool,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Change {
+    Purge,
+    Delete { if_empty: bool, if_unused: bool },
+}
+
+impl Selection {
+    pub(super) fn apply(&self, context: &Context, change: Change) -> Result<(), Error> {
+        let queues = self.queues(context)?;
+        let (mut rows, mut chosen, mut messages, mut failed) = (Vec::new(), 0_u64, 0, 0_u64);
+        let mut is_reachable = true;
+        for queue in &queues {
+            let (name, count) = (field(queue, "name"), field(queue, change.destroyed()));
+            let result = if let Some(reason) = change.obstacle(queue) {
+                format!("skipped: {reason}")
+            } else {
+                chosen += 1;
+                messages += count.as_u64().unwrap_or(0);
+                if !self.yes {
+                    format!("would be {}", change.done())
+                } else if !is_reachable {
+                    failed += 1;
+                    "not tried".to_owned()
+                } else if let Err(error) = change.send(context, &text(name)) {
+                    failed += 1;
+                    is_reachable = !error.is_unanswered && error.exit != Exit::Timeout;
+                    format!("failed: {error}")
+                } else {
+                    change.done().to_owned()
+                }
+            };
+            rows.push(vec![name.clone(), count.clone(), json!(result)]);
+        }
+        context.output.table(&["name", "messages", "result"], &rows);
+        let done = change.done();
+        match (chosen, failed) {
+            (0, _) => (context.output).important_remark("No queue that matches can be changed"),
+            (_, 0) if self.yes => {}
+            (_, 0) => {
+                return Err(Exit::Usage.because(format!(
+                    "nothing was changed; with --yes, {chosen} queues and {messages} messages \
+                     would be {done}"
+                )));
+            }
+            _ => {
+                let reason = format!("{failed} of {chosen} queues could not be {done}");
+                return Err(Exit::Unavailable.because(reason));
+            }
+        }
+        Ok(())
+    }
+
+    fn queues(&self, context: &Context) -> Result<Vec<Value>, Error> {
+        let (client, vhost) = (&context.client, context.vhost());
+        let query = "sort=name&columns=name,type,exclusive,consumers,messages,messages_ready";
+        let route = format!("{}?{query}", path(&["queues", vhost]));
+        let all = client.send(client.request("GET", &route), &[]);
+        let all = all.or_missing(Exit::Data, &format!("vhost {vhost:?}"))?;
+        let matches = |one: &&Value| self.pattern.is_match(&text(field(one, "name")));
+        Ok(items(&all).iter().filter(matches).cloned().collect())
+    }
+}
+
+impl Change {
+    fn done(self) -> &'static str {
+        match self {
+            Self::Purge => "purged",
+            Self::Delete { .. } => "deleted",
+        }
+    }
+
+    /// The field that counts the messages which the change destroys.
+    fn destroyed(self) -> &'static str {
+        match self {
+            Self::Purge => "messages_ready",
+            Self::Delete { .. } => "messages",
+        }
+    }
+
+    fn obstacle(self, queue: &Value) -> Option<&'static str> {
+        let has = |key| field(queue, key).as_u64() > Some(0);
+        match self {
+            _ if field(queue, "exclusive") == true => Some("it is exclusive"),
+            Self::Purge if field(queue, "type") == "stream" => Some("it is a stream"),
+            Self::Delete { if_empty: true, .. } if has("messages") => Some("it has messages"),
+            Self::Delete {
+                if_unused: true, ..
+            } if has("consumers") => Some("it has consumers"),
+            Self::Purge | Self::Delete { .. } => None,
+        }
+    }
+
+    /// The server checks the conditions again, because the list may be out of date.
+    fn send(self, context: &Context, name: &str) -> Result<(), Error> {
+        let queue = path(&["queues", context.vhost(), name]);
+        let route = match self {
+            Self::Purge => format!("{queue}/contents"),
+            Self::Delete {
+                if_empty,
+                if_unused,
+            } => format!("{queue}?if-empty={if_empty}&if-unused={if_unused}"),
+        };
+        let client = &context.client;
+        let answer = client.send(client.request("DELETE", &route), &[]);
+        answer.map(drop).or_missing(Exit::Data, "such queue")
+    }
+}
