@@ -66,10 +66,33 @@ pub(crate) struct Policy {
     priority: i64,
     #[cfg_attr(test, schema(value_type = Object))]
     definition: Value,
+    /// With `usage=true`: its position in the order in which the virtual host's policies are tried, from 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    precedence: Option<usize>,
+    /// With `usage=true`, unless counting takes over half a second.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    usage: Option<Usage>,
+}
+
+/// The objects that use a policy, directly or below a layered policy.
+#[derive(Clone, Copy, Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema), schema(as = PolicyUsage))]
+pub(crate) struct Usage {
+    pub(crate) queues: usize,
+    pub(crate) exchanges: usize,
 }
 
 /// As RabbitMQ shows one.
 pub(crate) fn json(vhost: &Name, policy: &PolicyDefinition) -> Value {
+    json_with_usage(vhost, policy, None, None)
+}
+
+pub(crate) fn json_with_usage(
+    vhost: &Name,
+    policy: &PolicyDefinition,
+    precedence: Option<usize>,
+    usage: Option<Usage>,
+) -> Value {
     json!(Policy {
         vhost: text_of(vhost.as_bytes()),
         name: text_of(policy.name.as_bytes()),
@@ -77,6 +100,8 @@ pub(crate) fn json(vhost: &Name, policy: &PolicyDefinition) -> Value {
         apply_to: policy.apply_to.name(),
         priority: policy.priority,
         definition: json_of(&policy.definition),
+        precedence,
+        usage,
     })
 }
 

@@ -148,3 +148,19 @@ def test_a_dry_run_reports_an_import_and_changes_nothing(node):
     assert api.get("definitions") == before
     api.post("definitions", file)
     assert {status for _, status in summary(api.post("definitions", file, dry_run="true"))} == {"unchanged"}
+
+
+def test_the_policy_list_gives_precedence_and_usage_on_request(node):
+    api = node().api()
+    for name in "jobs.a", "jobs.b":
+        api.put(path("queues", "/", name), {"durable": True})
+    for name, pattern, priority, layered in [("top", "a$", 5, True), ("first", "^jobs", 0, False),
+                                             ("second", "^jobs", 0, False), ("topic", "topic$", -1, False)]:
+        policy = {"pattern": pattern, "priority": priority, "definition": {"layered": layered}}
+        api.put(path("policies", "/", name), policy)
+    api.put("operator-policies/%2F/cap", {"pattern": "b$", "definition": {"max-length": 1}})
+    listed = api.get("policies/%2F", usage="true")
+    assert [(one["precedence"], one["name"], one["usage"]["queues"], one["usage"]["exchanges"]) for one in listed] == [
+        (1, "top", 1, 0), (2, "first", 2, 0), (3, "second", 0, 0), (4, "topic", 0, 1)]
+    assert [one["usage"] for one in api.get("operator-policies", usage="true")] == [{"queues": 1, "exchanges": 0}]
+    assert not any({"usage", "precedence"} & one.keys() for one in api.get("policies"))

@@ -8,6 +8,7 @@ pub(crate) mod exchanges;
 pub(crate) mod links;
 pub(crate) mod parameters;
 pub(crate) mod policies;
+mod policy_usage;
 pub(crate) mod previews;
 pub(crate) mod queue_snapshot;
 pub(crate) mod queues;

@@ -34,6 +34,33 @@ impl PoliciesView {
         self.applied_policies(ObjectKind::Exchange, name.as_bytes())
     }
 
+    /// Returns the first matching policy of one kind, and those that it inherits from.
+    #[doc(hidden)]
+    pub fn used_by_queue(&self, queue: &QueueDefinition, is_operator: bool) -> Vec<&Name> {
+        self.used_by(ObjectKind::of_queue(queue), queue.name.as_bytes(), is_operator)
+    }
+
+    /// As [`PoliciesView::used_by_queue`], for an exchange.
+    #[doc(hidden)]
+    pub fn used_by_exchange(&self, name: &Name, is_operator: bool) -> Vec<&Name> {
+        if name.is_empty() {
+            return Vec::new();
+        }
+        self.used_by(ObjectKind::Exchange, name.as_bytes(), is_operator)
+    }
+
+    fn used_by(&self, subject: ObjectKind, name: &[u8], is_operator: bool) -> Vec<&Name> {
+        let mut used = Vec::new();
+        let all = self.0.policies_of_kind(is_operator).iter();
+        for policy in all.filter(|policy| policy.applies_to(subject, name)) {
+            used.push(&policy.definition.name);
+            if !policy.is_layered {
+                break;
+            }
+        }
+        used
+    }
+
     fn applied_policies(&self, subject: ObjectKind, name: &[u8]) -> Applied {
         let first = |list: &[Policy]| {
             let found = list.iter().find(|policy| policy.applies_to(subject, name));

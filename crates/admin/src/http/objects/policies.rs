@@ -1,10 +1,13 @@
 //! `/api/policies` and `/api/operator-policies`.
 
+use std::time::Instant;
+
 use menzil_core::{PolicyError, PolicyReach, Right, Subject};
 use menzil_model::fact::PolicyDefinition;
 use menzil_node::access::{Denial, Owner};
 use menzil_node::driver::shard_driver::ShardDriver;
 
+use super::policy_usage;
 use crate::definitions::{PolicyParts, policy_of};
 use crate::http::prelude::*;
 use crate::http::request::change::Change;
@@ -47,6 +50,7 @@ impl From<NewPolicy> for PolicyParts {
 
 /// Policies of all virtual hosts.
 #[cfg_attr(test, utoipa::path(get, path = "/api/policies", tag = "policies",
+    params(("usage" = Option<bool>, Query, description = "Add `precedence` and `usage`")),
     responses((status = 200, body = Listing<policies::Policy>))))]
 pub(crate) async fn list(request: ReadRequest) -> Reply {
     request.answer(|request, _| all(request, false)).await
@@ -54,6 +58,7 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
 
 /// Policies of one virtual host.
 #[cfg_attr(test, utoipa::path(get, path = "/api/policies/{vhost}", tag = "policies",
+    params(("usage" = Option<bool>, Query, description = "Add `precedence` and `usage`")),
     responses((status = 200, body = Listing<policies::Policy>))))]
 pub(crate) async fn list_in(request: ReadRequest) -> Reply {
     list(request).await
@@ -92,6 +97,7 @@ pub(crate) async fn delete(change: Change, Path((_, name)): Named) -> Reply {
 
 /// Operator policies of all virtual hosts.
 #[cfg_attr(test, utoipa::path(get, path = "/api/operator-policies", tag = "policies",
+    params(("usage" = Option<bool>, Query, description = "Add `precedence` and `usage`")),
     responses((status = 200, body = Listing<policies::Policy>))))]
 pub(crate) async fn list_operators(request: ReadRequest) -> Reply {
     request.answer(|request, _| all(request, true)).await
@@ -99,6 +105,7 @@ pub(crate) async fn list_operators(request: ReadRequest) -> Reply {
 
 /// Operator policies of one virtual host.
 #[cfg_attr(test, utoipa::path(get, path = "/api/operator-policies/{vhost}", tag = "policies",
+    params(("usage" = Option<bool>, Query, description = "Add `precedence` and `usage`")),
     responses((status = 200, body = Listing<policies::Policy>))))]
 pub(crate) async fn list_operators_in(request: ReadRequest) -> Reply {
     list_operators(request).await
@@ -152,11 +159,21 @@ pub(crate) fn check_operators_changeable(node: &Node, caller: &Caller) -> Result
 
 fn all(request: &ReadRequest, is_operator: bool) -> Reply {
     let mut items = Vec::new();
+    let deadline = Instant::now() + policy_usage::MATCHING_MAX;
     for shard in &request.shards {
         let mut all = shard.policies();
         all.retain(|one| one.is_operator == is_operator);
-        all.sort_by_key(|one| one.priority);
-        items.extend(all.iter().map(|one| policies::json(&shard.name, one)));
+        if request.query.flag("usage") && !all.is_empty() {
+            let used = (Instant::now() < deadline).then(|| request.queues(shard));
+            let used = used.and_then(|queues| policy_usage::count(shard, &queues, is_operator, deadline));
+            items.extend(all.iter().zip(1..).map(|(one, precedence)| {
+                let usage = used.as_ref().map(|used| used.get(&one.name).copied().unwrap_or_default());
+                policies::json_with_usage(&shard.name, one, Some(precedence), usage)
+            }));
+        } else {
+            all.sort_by_key(|one| one.priority);
+            items.extend(all.iter().map(|one| policies::json(&shard.name, one)));
+        }
     }
     request.query.list(items)
 }

@@ -1,0 +1,38 @@
+//! Counts the queues and exchanges that use each policy of a virtual host.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use menzil_model::Name;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::views;
+
+use super::queue_snapshot::QueueSnapshot;
+use crate::policies::Usage;
+
+/// For all virtual hosts of one request.
+pub(super) const MATCHING_MAX: Duration = Duration::from_millis(500);
+
+/// Unused policies are absent. Returns `None` if the deadline passes.
+pub(super) fn count(
+    shard: &ShardDriver,
+    snapshot: &QueueSnapshot,
+    is_operator: bool,
+    deadline: Instant,
+) -> Option<BTreeMap<Name, Usage>> {
+    let mut all = BTreeMap::<Name, Usage>::new();
+    let in_time = || (Instant::now() < deadline).then_some(());
+    for (_, queue) in snapshot.queues() {
+        in_time()?;
+        for name in (snapshot.policies).used_by_queue(&queue.definition, is_operator) {
+            all.entry(name.clone()).or_default().queues += 1;
+        }
+    }
+    for exchange in views::exchanges(shard) {
+        in_time()?;
+        for name in (snapshot.policies).used_by_exchange(&exchange.definition.name, is_operator) {
+            all.entry(name.clone()).or_default().exchanges += 1;
+        }
+    }
+    Some(all)
+}
