@@ -549,6 +549,8 @@ pub struct Settings {
     /// The virtual host whose `amq.rabbitmq.event` gets the events of all virtual hosts. Default
     /// none.
     pub event_virtual_host: String,
+    /// The most records in each category of the audit trail; 0 stops recording. Default 5000.
+    pub audit_records_max: u64,
 
     /// Seconds that input from a blocked publisher that disconnected waits for the alarm to clear.
     /// Its will and unacknowledged deliveries wait as long. Default 5.

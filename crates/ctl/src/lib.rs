@@ -4,6 +4,7 @@
 //! This crate shares no code with the broker, and `menzil ctl` works against RabbitMQ too.
 //! Invariant: names are escaped before they reach a path or a terminal.
 
+mod audit;
 mod client;
 mod commands;
 mod error;
@@ -16,6 +17,8 @@ use std::time::Duration;
 
 use clap::Args;
 
+#[doc(hidden)]
+pub use audit::Audit;
 #[doc(hidden)]
 pub use client::{AmqpTarget, Endpoint, set_settings_reader};
 pub use client::{Client, Target, of_folder, usual_folder};

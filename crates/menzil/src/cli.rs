@@ -54,6 +54,8 @@ pub(crate) enum Command {
     Bench(BenchArguments),
     #[command(flatten)]
     Remote(menzil_ctl::Command),
+    /// Show who changed, purged or deleted what, newest first
+    Audit(Box<menzil_ctl::Audit>),
     /// Show how a message would be routed
     #[command(subcommand)]
     Explain(ExplainCommand),

@@ -74,6 +74,7 @@ fn main() -> ExitCode {
         cli::Command::Man => manual::man(),
         cli::Command::Bench(arguments) => bench::run(arguments.words),
         cli::Command::Remote(command) => command.run().map_err(Failure::new),
+        cli::Command::Audit(arguments) => arguments.run().map_err(Failure::new),
         cli::Command::Explain(command) => explain::run(&command),
         cli::Command::Migrate(arguments) => migrate::run(&arguments),
         cli::Command::Journal(command) => journal::run(&command),

@@ -3,6 +3,7 @@
 //! Readers take a snapshot of the [`Catalog`] and never wait. Invariant: a change is made on a
 //! draft, written as one journal record, and visible only once that record is committed.
 
+pub mod audit;
 pub mod cluster;
 mod entries;
 mod expression;
@@ -59,6 +60,7 @@ pub struct Catalog {
     pub groups: Section<1, cluster::Group>,
     pub cluster: Section<0, cluster::ClusterEntry>,
     pub tokens: Section<1, cluster::JoinToken>,
+    pub audit: audit::Trail,
 }
 
 impl Catalog {
@@ -178,7 +180,7 @@ impl Catalog {
     }
 
     /// All sections, with their names in the journal.
-    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn Stored); 19] {
+    pub(crate) fn sections(&mut self) -> [(&'static str, &mut dyn Stored); 22] {
         [
             ("user", &mut self.users),
             ("retired", &mut self.retired),
@@ -199,6 +201,9 @@ impl Catalog {
             ("group", &mut self.groups),
             ("cluster", &mut self.cluster),
             ("join-token", &mut self.tokens),
+            ("audit", &mut self.audit.records),
+            ("audit-counts", &mut self.audit.counts),
+            ("audit-cursor", &mut self.audit.cursors),
         ]
     }
 }

@@ -12,6 +12,7 @@ mod ingest;
 mod links;
 mod parameters;
 mod placement;
+mod trail;
 mod users;
 mod vhosts;
 

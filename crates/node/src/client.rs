@@ -5,6 +5,7 @@
 //! reveals. Unread outputs are bounded, deliveries by the connection's credit and confirms by
 //! [`UNCONFIRMED_MAX`]. A dropped client holds no message.
 
+mod audit;
 mod batches;
 mod dead_letters;
 mod replay;
@@ -31,6 +32,7 @@ use crate::driver::Node;
 use crate::driver::shard_driver::{Batch, FlushList, ShardDriver};
 use crate::users::Tag;
 
+pub use audit::Attribution;
 pub use dead_letters::{DeadLetterReplay, DeadLettersReplayed, Resume};
 pub use replay::Replayed;
 pub use session::Session;

@@ -5,6 +5,7 @@
 //! sockets and timers, never by messages. Output that waits for a commit is sent by the journal's
 //! thread.
 
+mod audit;
 pub(crate) mod checkpointer;
 mod chunks;
 mod commit;
@@ -105,6 +106,7 @@ pub struct Node {
     pub(crate) publisher_paused: Notify,
     pub alarms: Alarms,
     pub events: Events,
+    pub(crate) audit: crate::audit_state::AuditState,
     pub discards: crate::discards::Discards,
     /// The current MQTT topic rules, for readers that are not MQTT connections.
     pub topic_rules: Mutex<Option<Arc<crate::topic_rules::TopicRules>>>,

@@ -9,6 +9,8 @@
 
 pub mod access;
 pub mod alarms;
+pub mod audit;
+mod audit_state;
 pub mod backends;
 pub mod catalog;
 pub mod changes;

@@ -158,6 +158,7 @@ impl Startup {
             log,
             alarms: Alarms::new(&settings),
             events: Events::new(&settings),
+            audit: crate::audit_state::AuditState::default(),
             discards: crate::discards::Discards::default(),
             topic_rules: parking_lot::Mutex::new(topic_rules),
             ingest_changed: tokio::sync::Notify::new(),

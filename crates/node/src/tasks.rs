@@ -31,6 +31,7 @@ pub fn spawn_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
         tokio::spawn(stored_clock::renew_loop(own())),
         tokio::spawn(events::announce_loop(own())),
         tokio::spawn(events::log::publish_loop(own())),
+        tokio::spawn(crate::audit::collect_loop(own())),
         tokio::spawn(object_counts::watch(own())),
         tokio::spawn(idle::compact_loop(own())),
         tokio::spawn(log_discards(own())),

@@ -243,6 +243,8 @@ NEEDS = {
         GET topic-permissions
         GET,PUT,DELETE topic-permissions/{vhost}/{user}
         GET,DELETE topic-permissions/{vhost}/{user}/{exchange=secret-x}
+        GET audit
+        GET audit/status
         GET user-limits
         PUT,DELETE user-limits/{user}/{name=max-connections}
         GET users

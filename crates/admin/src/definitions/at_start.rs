@@ -9,6 +9,7 @@ use base64ct::{Base64, Encoding as _};
 use menzil_base::config::{Settings, pairs};
 use menzil_base::{http_client, log};
 use menzil_model::Name;
+use menzil_node::catalog::audit::Actor;
 use menzil_node::catalog::{CLUSTER_NAME, Catalog};
 use menzil_node::changes::{CatalogDraft, CatalogLock, ChangeError, change};
 use menzil_node::driver::Node;
@@ -92,7 +93,7 @@ pub(super) fn names_cluster(settings: &Settings) -> bool {
 }
 
 /// Sets the cluster's name and tags that the settings have.
-pub(super) fn name_cluster(node: &Node, by: &Name) -> Result<(), ChangeError> {
+pub(super) fn name_cluster(node: &Node, by: &Actor) -> Result<(), ChangeError> {
     let settings = &node.settings;
     if !names_cluster(settings) {
         return Ok(());
@@ -138,7 +139,7 @@ pub(super) fn draft<'a>(
 
 /// Finishes an import that was cut short, then imports the setting's file.
 pub fn carry_out(node: &Node, parsed: Option<Parsed>) -> Result<(), String> {
-    let by = Name::from("menzil");
+    let by = Actor::definitions();
     if let Err(why) = finish_last(node, &CatalogLock::take(node, &by)) {
         // On a full disk, which only a running server can drain.
         log::error(

@@ -9,6 +9,7 @@
 use menzil_base::log;
 use menzil_core::{Definition, Refusal, Shard, ShardSettings};
 use menzil_model::Name;
+use menzil_node::catalog::audit::{Actor, Record};
 use menzil_node::changes::{CatalogDraft, CatalogLock, unknown_vhost};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::{FlushList, ShardDriver};
@@ -39,7 +40,7 @@ pub(crate) type Progress<'a> = &'a mut dyn FnMut(u64, u64);
 /// Returns when all of it is on disk and policies have reached every object. Not for tasks.
 pub(crate) fn import(
     node: &Node,
-    by: &Name,
+    by: &Actor,
     mut parsed: Parsed,
     progress: Progress<'_>,
 ) -> Result<Imported, ImportError> {
@@ -55,6 +56,9 @@ pub(crate) fn import(
     if let Some(objects) = parsed.objects.take() {
         draft.catalog.import.set([], objects);
     }
+    if let Some(record) = audit_record(by, &parsed, &imported) {
+        turn.record(&mut draft, record);
+    }
     turn.commit(draft)?;
     for Ignored { what, count, why } in &imported.passed_over {
         log::info(
@@ -64,6 +68,20 @@ pub(crate) fn import(
     }
     declare_all(node, &turn, &parsed, &mut imported, progress)?;
     Ok(imported)
+}
+
+/// The import's own record. Its changes to the catalog get their records when they are committed.
+fn audit_record(by: &Actor, parsed: &Parsed, imported: &Imported) -> Option<Record> {
+    let vhosts: Vec<&str> = parsed.plans.keys().map(String::as_str).collect();
+    let only = vhosts.first().filter(|_| vhosts.len() == 1);
+    let mut record = by.record("definitions.imported", only.map(|one| one.as_bytes()), b"")?;
+    let plans = parsed.plans.values();
+    let objects: usize = plans.map(|plan| plan.definitions.iter().count()).sum();
+    record.add_detail("objects", objects as u64 + imported.new + imported.kept);
+    if vhosts.len() > 1 {
+        record.add_detail("vhosts", vhosts.join(", "));
+    }
+    Some(record)
 }
 
 pub(super) type Checked = Result<(), ImportError>;

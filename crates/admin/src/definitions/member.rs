@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use menzil_base::log;
-use menzil_model::Name;
+use menzil_node::catalog::audit::Actor;
 use menzil_node::changes::CatalogLock;
 use menzil_node::driver::Node;
 
@@ -32,7 +32,7 @@ pub async fn run(node: Arc<Node>, mut setting: Option<Parsed>) {
         }
         let (own, parsed) = (Arc::clone(&node), setting.take());
         let attempt = tokio::task::spawn_blocking(move || {
-            let by = Name::from("menzil");
+            let by = Actor::definitions();
             if is_due {
                 return import_setting(&own, &by, parsed);
             }
@@ -55,7 +55,7 @@ pub async fn run(node: Arc<Node>, mut setting: Option<Parsed>) {
 }
 
 /// Fails only if a later attempt may succeed. That attempt reads the files again.
-fn import_setting(node: &Node, by: &Name, parsed: Option<Parsed>) -> Result<(), ImportError> {
+fn import_setting(node: &Node, by: &Actor, parsed: Option<Parsed>) -> Result<(), ImportError> {
     at_start::name_cluster(node, by)?;
     let read = || at_start::read(&node.settings, &node.users).transpose();
     let why = match parsed.map(Ok).or_else(read) {

@@ -11,6 +11,7 @@ use axum::routing::MethodFilter;
 
 use super::Admin;
 use crate::http::access::caller::Caller;
+use crate::http::audit::recorder;
 use crate::http::cluster::dispatch::Rule;
 use crate::http::response::reply::Reply;
 pub(crate) use table::ROUTES;
@@ -33,7 +34,7 @@ pub(crate) struct Route {
 }
 
 /// One type for all handlers, so that axum's generic routing code is compiled only once.
-type Handler = fn(Request, Admin) -> Pin<Box<dyn Future<Output = Response> + Send>>;
+pub(super) type Handler = fn(Request, Admin) -> Pin<Box<dyn Future<Output = Response> + Send>>;
 
 /// What a request needs before its handler runs. The handler may require more, such as permissions
 /// in a virtual host.
@@ -77,7 +78,11 @@ impl Route {
                 Access::Administrator => caller.administrator()?,
             }
         }
-        Ok((self.handler)(Request::from_parts(parts, body), admin).await)
+        let request = Request::from_parts(parts, body);
+        match recorder::action_of(self.method, self.path) {
+            Some(action) => recorder::serve(action, self.handler, admin, request).await,
+            None => Ok((self.handler)(request, admin).await),
+        }
     }
 }
 

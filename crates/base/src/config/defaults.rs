@@ -224,6 +224,7 @@ impl Default for Settings {
             memory_bytes: Size(0),
             disk_free_limit: Watermark::Absolute(50_000_000),
             event_virtual_host: String::new(),
+            audit_records_max: 5000,
             blocked_linger_seconds: 5,
             stop_seconds: 5,
             log_level: LogLevel::Info,

@@ -291,6 +291,7 @@ const RULES: &[(&str, Rule)] = &[
     ("memory_bytes", Rule::Bytes(0, 1024 * 1024 * GIB)),
     ("disk_free_limit", Rule::Watermark),
     ("event_virtual_host", Rule::Text),
+    ("audit_records_max", Rule::Number(0, 100_000)),
     ("blocked_linger_seconds", Rule::Number(0, 86_400)),
     ("stop_seconds", Rule::Number(0, 3600)),
     (

@@ -104,6 +104,22 @@ pub trait Effects {
         let output = Output::Confirm { sequence, accepted };
         self.effect(Effect::Channel { to, after, output });
     }
+
+    /// Encodes the audit record of a connection's action on an object. `None` if it is not recorded.
+    #[doc(hidden)]
+    fn audit_record(
+        &mut self,
+        _by: ConnectionId,
+        _action: &str,
+        _object: &[u8],
+        _messages: Option<u64>,
+    ) -> Option<Bytes> {
+        None
+    }
+
+    /// Receives an audit record that the shard has no room for.
+    #[doc(hidden)]
+    fn defer_audit_record(&mut self, _record: &[u8]) {}
 }
 
 impl Effects for Vec<Effect> {

@@ -188,6 +188,7 @@ impl Shard {
         if resume::is_resume_section(section) {
             return self.apply_resume_fact(value.unwrap_or_default());
         }
+        self.audit.apply(section, key, value);
         let marked = auto_delete::parse_transient_binding_marker(&self.topology, section, key);
         self.transiently_bound.extend(marked);
         if let Some(number) = deleted_users::parse_user_deletion_marker(section, value) {

@@ -26,6 +26,7 @@ pub struct Frozen {
     next_exchange: u64,
     next_queue: u64,
     users_deleted_through: u64,
+    audit: super::audit::AuditOutbox,
     transiently_bound: Vec<ExchangeId>,
     policies: Vec<PolicyDefinition>,
     exchanges: ExchangesSnapshot,
@@ -76,6 +77,7 @@ impl Frozen {
                 self.users_deleted_through,
             ));
         }
+        self.audit.write_to_checkpoint(sink);
         self.forwarded.write_to_checkpoint(sink);
         // Policies come first, because exchanges and queues need them when they are declared.
         for policy in self.policies {
@@ -338,6 +340,7 @@ impl Shard {
             next_exchange: self.next_exchange,
             next_queue: self.next_queue,
             users_deleted_through: self.users_deleted_through,
+            audit: self.audit.clone(),
             transiently_bound: self.transiently_bound.iter().copied().collect(),
             policies: self.policies.all().cloned().collect(),
             exchanges: self.topology.snapshot_exchanges(),
@@ -409,6 +412,7 @@ impl Shard {
             .sum();
         let kept = self.sessions.retained_checkpoint_bytes()
             + self.forwarded.checkpoint_bytes()
+            + self.audit.checkpoint_bytes()
             + self.resume.table.checkpoint_bytes();
         4096 + kept + 320 * objects + self.topology.arguments_bytes() + policies as u64
     }

@@ -185,6 +185,7 @@ impl Shard {
             if if_unused && self.topology.has_bindings_from(id) {
                 return Err(Refusal::InUse(Object::Exchange(name.clone())));
             }
+            self.audit_exchange_deletion(cx, key.connection, name.as_bytes());
             let gone = cascade_deleted_exchanges(&self.topology, DeletedObject::Exchange(id));
             self.record_cascading_deletion(cx, None, &gone);
             self.watch.routing_changes.1 += 1;

@@ -10,6 +10,7 @@
 
 mod ack_timeout;
 mod apply;
+mod audit;
 mod auto_delete;
 mod checkpoint;
 mod clients;
@@ -214,6 +215,7 @@ pub struct Shard {
     /// Durable auto-delete exchanges that have had a transient binding.
     transiently_bound: BTreeSet<ExchangeId>,
     resume: resume::Resumption,
+    audit: audit::AuditOutbox,
 }
 
 impl Shard {
@@ -249,6 +251,7 @@ impl Shard {
             users_deleted_through: 0,
             transiently_bound: BTreeSet::new(),
             resume: resume::Resumption::default(),
+            audit: audit::AuditOutbox::default(),
         }
     }
 

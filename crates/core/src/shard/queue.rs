@@ -186,6 +186,7 @@ impl Shard {
                     return Err(Refusal::InUse(Object::Queue(name)));
                 }
                 let ready = queue.message_count();
+                self.audit_queue(cx, key.connection, "queue.deleted", id);
                 (saturating_u32(ready), self.remove_queue(cx, id))
             }
             Err(Refusal::NotFound(_)) => (0, Vec::new()),
@@ -254,6 +255,7 @@ impl Shard {
             queue.index.ready_count(),
         );
         let durable = queue.definition.durable;
+        self.audit_queue(cx, key.connection, "queue.purged", id);
         let mut after = self.topology_index;
         if message_count > 0 {
             let fact = Fact::Settled {

@@ -19,6 +19,21 @@ pub(super) fn log_changes(node: &Node, by: &Name, before: &Catalog, changed: &Ca
             log::info(event, &fields);
         }
     };
+    for_each_change(before, changed, &mut tell);
+    if count > LOGGED_MAX {
+        log::info(
+            "too many changes to log individually",
+            &[("changes", &count)],
+        );
+    }
+}
+
+/// Calls `tell` with the event name and the fields of each change in `changed`.
+pub(super) fn for_each_change(
+    before: &Catalog,
+    changed: &Catalog,
+    tell: &mut dyn FnMut(&'static str, &[Field<'_>]),
+) {
     for ([name], user) in changed.users.changes() {
         let Some(user) = user else {
             tell("user.deleted", &[("name", name)]);
@@ -114,12 +129,6 @@ pub(super) fn log_changes(node: &Node, by: &Name, before: &Catalog, changed: &Ca
     for ([name], value) in changed.global_parameters.changes() {
         let event = value.map_or("parameter.cleared", |_| "parameter.set");
         tell(event, &[("component", &"global"), ("name", name)]);
-    }
-    if count > LOGGED_MAX {
-        log::info(
-            "too many changes to log individually",
-            &[("changes", &count)],
-        );
     }
 }
 

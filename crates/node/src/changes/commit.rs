@@ -7,18 +7,19 @@ use std::sync::atomic::Ordering;
 
 use super::grant::Grant;
 use crate::cluster::Cluster;
-use menzil_model::{Fact, Name, ShardId};
+use menzil_model::{Fact, ShardId};
 use parking_lot::MutexGuard;
 use std::cell::RefCell;
 
 use super::{CatalogDraft, ChangeError};
 use crate::catalog::Catalog;
+use crate::catalog::audit::{Actor, Record};
 use crate::driver::Node;
 
 /// The exclusive lock for changing the catalog, and for adding and deleting virtual hosts.
 pub struct CatalogLock<'a> {
     node: &'a Node,
-    by: &'a Name,
+    by: Actor,
     /// In a cluster, the cluster-wide lock, or the reason why this node did not get it.
     grant: Option<RefCell<Result<Grant, ChangeError>>>,
     _held: MutexGuard<'a, ()>,
@@ -26,7 +27,7 @@ pub struct CatalogLock<'a> {
 
 impl<'a> CatalogLock<'a> {
     /// Waits until no other change is in progress. Blocks the thread.
-    pub fn take(node: &'a Node, by: &'a Name) -> Self {
+    pub fn take(node: &'a Node, by: impl Into<Actor>) -> Self {
         let held = node.catalog.turn.lock();
         let grant = node.cluster.as_ref().map(|cluster| {
             let node = node.this.upgrade();
@@ -42,7 +43,7 @@ impl<'a> CatalogLock<'a> {
         });
         Self {
             node,
-            by,
+            by: by.into(),
             grant,
             _held: held,
         }
@@ -102,6 +103,14 @@ impl<'a> CatalogLock<'a> {
         has_room.then_some(()).ok_or(ChangeError::NoRoom)
     }
 
+    /// Adds an audit record to a change. On a full disk, a change that is empty stays empty.
+    pub fn record(&self, draft: &mut CatalogDraft<'_>, record: Record) {
+        let node = self.node;
+        if node.is_auditing() && (draft.change_count() > 0 || node.journal.make_room(SMALL_BYTES)) {
+            draft.catalog.audit.append(record);
+        }
+    }
+
     /// Commits a change. Returns once it is on disk and in effect.
     pub fn commit(&self, mut draft: CatalogDraft<'_>) -> Result<(), ChangeError> {
         let (node, store) = (self.node, &self.node.catalog);
@@ -111,17 +120,19 @@ impl<'a> CatalogLock<'a> {
             draft.number_deleted_users(node.clock.now_ms());
         }
         let (before, mut catalog) = (store.read(), draft.catalog.clone());
-        let facts = catalog.take_changes();
+        let mut facts = catalog.take_changes();
         if facts.is_empty() {
             return Ok(());
         }
+        let (change, trail) = ((&*before, &draft.catalog), (&mut catalog, &mut facts));
+        let exempt = super::trail::record_changes(node, &self.by, change, trail);
         let mut record = Vec::new();
         Fact::Group(facts).encode(&mut record);
         let added = draft.vhosts.len().saturating_sub(node.vhost_names().len());
-        self.check_room((record.len() + added * NEW_VHOST_BYTES) as u64)?;
+        self.check_room((record.len().saturating_sub(exempt) + added * NEW_VHOST_BYTES) as u64)?;
         if let Some(cluster) = &node.cluster {
             self.replicate(cluster, record)?;
-            super::audit::log_changes(node, self.by, &before, &draft.catalog);
+            super::audit::log_changes(node, &self.by.user, &before, &draft.catalog);
             return Ok(());
         }
         if !node
@@ -144,7 +155,7 @@ impl<'a> CatalogLock<'a> {
         *store.in_force.lock() = catalog;
         let changed = draft.catalog;
         take_effect(node, &changed);
-        super::audit::log_changes(node, self.by, &before, &changed);
+        super::audit::log_changes(node, &self.by.user, &before, &changed);
         Ok(())
     }
 }

@@ -9,6 +9,7 @@ use menzil_model::Name;
 use serde_json::Value;
 
 use super::CatalogLock;
+use crate::catalog::audit::Actor;
 use crate::catalog::{CLUSTER_NAME, Catalog};
 use crate::driver::Node;
 use crate::users::{Directory, UserTable};
@@ -59,7 +60,7 @@ impl From<String> for ChangeError {
 /// and in effect.
 pub fn change<T>(
     node: &Node,
-    by: &Name,
+    by: impl Into<Actor>,
     work: impl FnOnce(&mut CatalogDraft<'_>) -> Result<T, ChangeError>,
 ) -> Result<T, ChangeError> {
     let turn = CatalogLock::take(node, by);

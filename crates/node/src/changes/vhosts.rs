@@ -12,6 +12,7 @@ use serde_json::Value;
 use super::CatalogLock;
 use super::draft::{check_new_name, name_of};
 use super::{CatalogDraft, ChangeError};
+use crate::catalog::audit::Actor;
 use crate::catalog::{Limits, TagList, VirtualHost};
 use crate::driver::Node;
 
@@ -137,6 +138,7 @@ impl CatalogDraft<'_> {
 
     fn forget_vhost(&mut self, name: &Name) {
         self.catalog.vhosts.remove([name]);
+        self.catalog.audit.cursors.remove([name]);
         self.catalog.parameters.remove_under(name.as_bytes());
         self.catalog.links.remove_under(name.as_bytes());
         self.catalog.ingest_rules.remove_under(name.as_bytes());
@@ -153,7 +155,7 @@ impl CatalogDraft<'_> {
 ///
 /// The contents are deleted first, so a crash may leave it empty, but never leaves its messages
 /// without the permissions that protected them.
-pub fn delete_vhost(node: &Node, by: &Name, name: &str) -> Result<(), ChangeError> {
+pub fn delete_vhost(node: &Node, by: &Actor, name: &str) -> Result<(), ChangeError> {
     let turn = CatalogLock::take(node, by);
     let mut draft = turn.draft();
     turn.check_granted()?;

@@ -103,6 +103,22 @@ pub(super) fn stop_if_panicking() {
 }
 
 impl Effects for EffectDispatcher<'_> {
+    fn audit_record(
+        &mut self,
+        by: ConnectionId,
+        action: &str,
+        object: &[u8],
+        messages: Option<u64>,
+    ) -> Option<bytes::Bytes> {
+        self.encode_audit_record(by, (action, object), messages)
+    }
+
+    fn defer_audit_record(&mut self, record: &[u8]) {
+        if let Some(record) = crate::catalog::audit::Record::decode(record) {
+            self.node.defer_audit_record(record);
+        }
+    }
+
     fn effect(&mut self, mut effect: Effect) {
         self.barrier.delay(&mut effect);
         if let Effect::Channel { after, .. }

@@ -2,6 +2,7 @@
 //! that has the batch.
 
 mod access;
+mod audit;
 mod ingest;
 mod lock;
 mod moves;

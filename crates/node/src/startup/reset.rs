@@ -9,12 +9,13 @@ use menzil_model::Name;
 
 use super::default_user::add_first_entries;
 use crate::catalog::Catalog;
+use crate::catalog::audit::Actor;
 use crate::changes::{CatalogDraft, CatalogLock, ChangeError};
 use crate::driver::Node;
 
 /// Deletes all virtual hosts, users and parameters, and creates the defaults again. Only a forced
 /// reset deletes protected virtual hosts. Blocks the thread.
-pub fn reset(node: &Node, by: &Name, is_forced: bool) -> Result<(), ChangeError> {
+pub fn reset(node: &Node, by: &Actor, is_forced: bool) -> Result<(), ChangeError> {
     check_state(node)?;
     let turn = CatalogLock::take(node, by);
     let (mut marked, mut fresh) = (turn.draft(), turn.draft());
@@ -35,7 +36,7 @@ pub fn reset(node: &Node, by: &Name, is_forced: bool) -> Result<(), ChangeError>
     }
     start_over(&mut fresh)?;
     turn.check_room(0)?;
-    log::warn("resetting the node: deleting all data", &[("by", by)]);
+    log::warn("resetting the node: deleting all data", &[("by", &by.user)]);
     turn.commit(marked)?;
     for shard in node.shards.all() {
         node.shards.delete(node, &shard);
@@ -72,7 +73,7 @@ fn start_over(draft: &mut CatalogDraft<'_>) -> Result<(), String> {
     Ok(())
 }
 
-/// Keeps the clock, and the collections that the sink has yet to delete.
+/// Keeps the clock, the audit trail, and the collections that the sink has yet to delete.
 fn clear(catalog: &mut Catalog) {
     catalog.users.remove_where(|_| true);
     catalog.retired.remove_where(|_| true);
@@ -84,5 +85,6 @@ fn clear(catalog: &mut Catalog) {
     catalog.links.remove_where(|_| true);
     catalog.global_parameters.remove_where(|_| true);
     catalog.ingest_rules.remove_where(|_| true);
+    catalog.audit.cursors.remove_where(|_| true);
     catalog.import.remove_where(|_| true);
 }

@@ -1,6 +1,6 @@
 //! Authenticates a request and checks the user's tags and virtual host access.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use axum::extract::FromRequestParts;
@@ -12,6 +12,7 @@ use menzil_base::config::Protocol;
 use menzil_base::login::{Attempt, LoginRefused};
 use menzil_model::{Name, text_of};
 use menzil_node::access::{Identity, PermissionCheck};
+use menzil_node::catalog::audit::{Actor, HTTP, LOCAL_SOCKET};
 use menzil_node::cluster::Unavailable;
 use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::ConnectionView;
@@ -37,11 +38,23 @@ pub(crate) struct Caller {
     pub(crate) quota: Arc<Quota>,
     /// In one node's part of a cluster's answer: the virtual hosts that it covers.
     pub(crate) scope: Option<Arc<[Arc<ShardDriver>]>>,
+    /// The client's address, also if another node has forwarded the request.
+    pub(crate) address: Option<SocketAddr>,
 }
 
 impl Caller {
     pub(crate) fn name(&self) -> String {
         text_of(self.identity.name.as_bytes())
+    }
+
+    /// The caller as the audit trail records it.
+    pub(crate) fn actor(&self) -> Actor {
+        let is_local = self.identity.is_owner;
+        Actor {
+            user: self.identity.name.clone(),
+            protocol: Some(if is_local { LOCAL_SOCKET } else { HTTP }),
+            address: self.address,
+        }
     }
 
     pub(crate) fn has(&self, tag: Tag) -> bool {
@@ -209,6 +222,7 @@ impl Caller {
             granted,
             quota,
             scope: None,
+            address: None,
         }
     }
 
@@ -275,7 +289,10 @@ impl FromRequestParts<Admin> for Caller {
         if let Some(caller) = parts.extensions.get::<Self>() {
             return Ok(caller.clone());
         }
-        let caller = Self::of_request(parts, admin).await?;
+        let mut caller = Self::of_request(parts, admin).await?;
+        if let Some(Peer::Tcp(address)) = parts.extensions.get() {
+            caller.address = Some(*address);
+        }
         if let Some(LoggedUser(user)) = parts.extensions.get() {
             user.get_or_init(|| caller.name());
         }

@@ -37,6 +37,8 @@ pub(crate) struct Delegate {
     /// Of a backend's user: the virtual hosts in which every permission check passes.
     #[serde(default)]
     unrestricted: Vec<Vec<u8>>,
+    #[serde(default)]
+    address: Option<std::net::SocketAddr>,
 }
 
 /// The identities of forwarded requests, by their keys.
@@ -79,6 +81,7 @@ impl Delegate {
             is_owner: identity.is_owner,
             backend: is_of_backend.then(|| (key.to_owned(), entered)),
             unrestricted: vhosts(&|name| identity.authority.allows_everything(name)),
+            address: caller.address,
         }
     }
 
@@ -111,7 +114,9 @@ impl Delegate {
             });
             granted.extend(entered.iter().map(|name| Name::cut(name)));
         }
-        Ok(Caller::new(node, identity, granted))
+        let mut caller = Caller::new(node, identity, granted);
+        caller.address = self.address;
+        Ok(caller)
     }
 }
 

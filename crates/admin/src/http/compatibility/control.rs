@@ -143,7 +143,7 @@ fn answer(
         "import" => {
             let mut parsed = definitions::parse(body, query.text("vhost"))?;
             parsed.keeps_operator_policies = check_operators_changeable(node, caller).is_err();
-            let by = &caller.identity.name;
+            let by = &caller.actor();
             Ok(json!(definitions::import(
                 node,
                 by,

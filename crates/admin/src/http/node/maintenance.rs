@@ -87,10 +87,11 @@ pub(crate) async fn reset(
 ) -> Reply {
     require_socket(&peer, SOCKET_ONLY)?;
     let is_forced = query.flag("force");
+    menzil_node::audit::collect(&node).await;
     blocking(move || {
         let definitions = at_start::read(&node.settings, &node.users)
             .map_err(|why| ApiError::bad_request(format_args!("nothing was deleted: {why}")))?;
-        menzil_node::startup::reset(&node, &caller.identity.name, is_forced)?;
+        menzil_node::startup::reset(&node, &caller.actor(), is_forced)?;
         at_start::carry_out(&node, definitions).map_err(|why| {
             ApiError::bad_request(format_args!(
                 "the node was reset, but the import failed: {why}"

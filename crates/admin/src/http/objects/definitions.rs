@@ -102,7 +102,7 @@ async fn run(
     }
     let import = move |progress: &mut dyn FnMut(u64, u64)| {
         let file = uploaded(&bytes).unwrap_or(&bytes);
-        let by = &caller.identity.name;
+        let by = &caller.actor();
         let done = parse(file).and_then(|parsed| definitions::import(&node, by, parsed, progress));
         done.map_err(|error| error.located(file))
     };

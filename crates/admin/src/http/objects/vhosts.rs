@@ -181,7 +181,9 @@ pub(crate) async fn delete(
     caller: Caller,
     Path(vhost): Path<String>,
 ) -> Reply {
-    blocking(move || Ok(changes::delete_vhost(&node, &caller.identity.name, &vhost)?)).await?;
+    // Audit records that are still in the virtual host would be deleted with it.
+    menzil_node::audit::collect(&node).await;
+    blocking(move || Ok(changes::delete_vhost(&node, &caller.actor(), &vhost)?)).await?;
     no_content()
 }
 

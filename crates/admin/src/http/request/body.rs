@@ -33,6 +33,13 @@ impl<T: DeserializeOwned> FromRequest<Admin> for Body<T> {
 #[derive(Clone, Default)]
 pub(crate) struct Kept(Arc<OnceLock<Bytes>>);
 
+impl Kept {
+    /// `None` unless the handler has read the body.
+    pub(crate) fn bytes(&self) -> Option<&Bytes> {
+        self.0.get()
+    }
+}
+
 /// A body with its share of memory.
 struct Counted {
     bytes: Vec<u8>,

@@ -13,7 +13,7 @@ pub(crate) async fn change<T: Send + 'static>(
     caller: Caller,
     work: impl FnOnce(&mut CatalogDraft<'_>) -> Result<T, ChangeError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    blocking(move || Ok(changes::change(&node, &caller.identity.name, work)?)).await
+    blocking(move || Ok(changes::change(&node, caller.actor(), work)?)).await
 }
 
 /// Checks that the caller may have a link, an ingest rule or a capture, and returns the creator to

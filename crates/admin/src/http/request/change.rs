@@ -74,8 +74,9 @@ impl Change {
     ) -> Result<T, ApiError> {
         let task = tokio::spawn(async move {
             let (node, marks) = (Arc::clone(&self.node), self.shard.marks.clone());
-            let done =
-                work(Client::open(self.node, self.shard, &self.caller.identity).await?).await;
+            let client = Client::open(self.node, self.shard, &self.caller.identity).await?;
+            let _attribution = client.attribute_to(self.caller.actor());
+            let done = work(client).await;
             node.log.sync(&marks).await?;
             done
         });

@@ -6,6 +6,7 @@
 use super::Access::{Administrator, Login, Monitoring, Policymaker, Public};
 use super::Route;
 use crate::http::access::{auth, limits, login, oauth2, permissions, rights, users, verify};
+use crate::http::audit::search as audit;
 use crate::http::clients::{amqp1_sessions, channels, connections, consumers};
 use crate::http::cluster;
 use crate::http::cluster::dispatch::Merge::{Concatenated, Each, Findings, List, Owner, Totals};
@@ -107,6 +108,8 @@ routes! {
         GET "/api/user-limits/{user}" => limits::show_of_user, Login, Local;
         PUT "/api/user-limits/{user}/{name}" => limits::put_of_user, Administrator, Local;
         DELETE "/api/user-limits/{user}/{name}" => limits::delete_of_user, Administrator, Local;
+        GET "/api/audit" => audit::list, Administrator, Local;
+        GET "/api/audit/status" => audit::status, Administrator, Local;
 
         // Virtual hosts and their objects
         GET "/api/vhosts" => vhosts::list, Login, All(List(&["name"]));

@@ -3,7 +3,7 @@
 //! A super stream is a direct exchange whose bindings lead to its partitions, as in RabbitMQ.
 
 use menzil_model::fact::{Binding, Destination, ExchangeDefinition, ExchangeKind};
-use menzil_model::{ExchangeId, Fact, Name, Properties, QueueId, Set, TableBuilder, Value};
+use menzil_model::{ConnectionId, ExchangeId, Fact, Name, Properties, QueueId, Set, TableBuilder, Value};
 
 use super::Shard;
 use crate::api::{Context, QueueDeclare};
@@ -106,11 +106,17 @@ impl Shard {
         Ok(())
     }
 
+    pub(super) fn delete_stream(&mut self, cx: &mut Context<'_>, by: ConnectionId, id: QueueId) {
+        self.audit_queue(cx, by, "queue.deleted", id);
+        self.delete_queue(cx, id);
+    }
+
     /// Deletes a super stream. The exchange is deleted after the partitions, so that a deletion
     /// which a crash interrupts can be repeated.
     pub(super) fn delete_super_stream(
         &mut self,
         cx: &mut Context<'_>,
+        by: ConnectionId,
         name: &[u8],
     ) -> Result<(), StreamError> {
         let exchange = self
@@ -127,11 +133,12 @@ impl Shard {
             .super_stream_partitions(&self.topology, name)
             .ok_or(StreamError::NoStream)?
         {
-            self.delete_queue(cx, partition);
+            self.delete_stream(cx, by, partition);
         }
         if let Some(exchange) = self.topology.exchange(name) {
             let gone =
                 cascade_deleted_exchanges(&self.topology, DeletedObject::Exchange(exchange.id));
+            self.audit_exchange_deletion(cx, by, name);
             self.record_cascading_deletion(cx, None, &gone);
         }
         Ok(())

@@ -246,7 +246,7 @@ impl Shard {
                 stream,
                 ref arguments,
             } => self.create_stream(cx, stream, arguments)?,
-            StreamAction::Delete { stream } => self.delete_queue(cx, find(stream)?),
+            StreamAction::Delete { stream } => self.delete_stream(cx, connection, find(stream)?),
             StreamAction::Route {
                 routing_key,
                 super_stream,
@@ -271,7 +271,7 @@ impl Shard {
             } => {
                 self.create_super_stream(cx, name, (partitions, binding_keys), arguments)?;
             }
-            StreamAction::DeleteSuper { name } => self.delete_super_stream(cx, name)?,
+            StreamAction::DeleteSuper { name } => self.delete_super_stream(cx, connection, name)?,
         }
         Ok(StreamReply::Done)
     }

@@ -1,0 +1,185 @@
+//! `/api/audit`: searching the audit trail.
+
+use std::borrow::Cow;
+use std::cmp::Reverse;
+
+use menzil_base::clock::system_ms;
+use menzil_base::log::timestamp;
+use menzil_documents::time;
+use menzil_node::catalog::audit::{Category, Record};
+
+use crate::http::prelude::*;
+use crate::http::response::list::Listed;
+
+/// A change, purge or deletion.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct AuditRecord {
+    /// Unique, and the same on every node.
+    id: u64,
+    /// When the action happened, in UTC.
+    time: String,
+    /// `access`, `configuration`, `operation` or `client`. Each has its own limit.
+    category: &'static str,
+    /// For example `user.created` or `queue.purged`.
+    action: String,
+    vhost: Option<String>,
+    /// The name of the user, queue or other object. Empty for an action on many objects.
+    object: String,
+    /// Who performed the action.
+    user: String,
+    /// `http`, `local-socket`, `definitions` for the import at startup, or the client's protocol.
+    protocol: String,
+    /// The client's IP address and port.
+    address: Option<String>,
+    /// Depends on the action: for example permission patterns, or the number of messages.
+    #[cfg_attr(test, schema(value_type = Object))]
+    details: Value,
+}
+
+struct Found<'a>(u64, &'a Record);
+
+impl Listed for Found<'_> {
+    const SEARCHED: &'static [&'static str] =
+        &["action", "user", "vhost", "protocol", "address", "details"];
+
+    fn name(&self) -> Cow<'_, str> {
+        Cow::from(&self.1.object)
+    }
+
+    fn json(&self) -> Value {
+        let Self(id, record) = *self;
+        json!(AuditRecord {
+            id,
+            time: timestamp(record.time_ms),
+            category: record.category().name(),
+            action: record.action.clone(),
+            vhost: record.vhost.clone(),
+            object: record.object.clone(),
+            user: record.user.clone(),
+            protocol: record.protocol.clone(),
+            address: record.address.map(|address| address.to_string()),
+            details: Value::Object(record.details.clone()),
+        })
+    }
+
+    fn field(&self, path: &str) -> Option<Value> {
+        let record = self.1;
+        Some(match path {
+            "time" => json!(record.time_ms),
+            "action" => json!(record.action),
+            "object" => json!(record.object),
+            "user" => json!(record.user),
+            "vhost" => json!(record.vhost),
+            "protocol" => json!(record.protocol),
+            "address" => json!(record.address),
+            "details" => json!(record.details).to_string().into(),
+            _ => return None,
+        })
+    }
+}
+
+/// Lists the audit trail, newest first.
+///
+/// `search` also matches the action, user, virtual host, protocol, address and details.
+#[cfg_attr(test, utoipa::path(get, path = "/api/audit", tag = "users", params(
+    ("user" = Option<String>, Query, description = "Only the actions of this user"),
+    ("action" = Option<String>, Query, description = "An action such as `queue.purged`, or its first words, such as `queue`"),
+    ("object" = Option<String>, Query, description = "Only the actions on the object with this name"),
+    ("vhost" = Option<String>, Query, description = "Only the actions in this virtual host"),
+    ("since" = Option<String>, Query, description = "The earliest time: ISO 8601 (UTC by default), seconds or milliseconds since 1970, or an age such as `30m`, `12h` or `7d`"),
+    ("until" = Option<String>, Query, description = "Only the actions before this time; as `since`"),
+),
+    responses((status = 200, body = Listing<AuditRecord>))))]
+pub(crate) async fn list(State(node): State<Arc<Node>>, query: Query) -> Reply {
+    let since = time_of(&query, "since")?.unwrap_or(0);
+    let times = since..time_of(&query, "until")?.unwrap_or(u64::MAX);
+    menzil_node::audit::collect(&node).await;
+    blocking(move || {
+        let catalog = node.catalog.read();
+        let mut found: Vec<_> = (catalog.audit.records())
+            .filter(|(_, record)| times.contains(&record.time_ms) && is_selected(&query, record))
+            .map(|(id, record)| Found(id, record))
+            .collect();
+        found.sort_unstable_by_key(|Found(id, record)| Reverse((record.time_ms, *id)));
+        query.list(found)
+    })
+    .await
+}
+
+fn is_selected(query: &Query, record: &Record) -> bool {
+    let is = |name, value: Option<&str>| query.text(name).is_none_or(|one| Some(one) == value);
+    let is_action = |wanted: &str| {
+        let rest = record.action.strip_prefix(wanted);
+        rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+    };
+    is("user", Some(record.user.as_str()))
+        && is("object", Some(record.object.as_str()))
+        && is("vhost", record.vhost.as_deref())
+        && query.text("action").is_none_or(is_action)
+}
+
+/// A time parameter, in milliseconds since 1970.
+fn time_of(query: &Query, name: &str) -> Result<Option<u64>, ApiError> {
+    let Some(text) = query.text(name) else {
+        return Ok(None);
+    };
+    let units = [('s', 1), ('m', 60), ('h', 3600), ('d', 86_400)];
+    let relative = units.into_iter().find_map(|(unit, seconds)| {
+        let count: u64 = text.strip_suffix(unit)?.parse().ok()?;
+        Some(system_ms().saturating_sub(count.saturating_mul(seconds * 1000)))
+    });
+    let absolute = || {
+        let time_ms = time::parse(text, &time::zone("UTC").ok()?)?;
+        Some(u64::try_from(time_ms).unwrap_or(0))
+    };
+    relative.or_else(absolute).map(Some).ok_or_else(|| {
+        ApiError::bad_request(format_args!(
+            "{name}: expected a time such as 2026-05-01T14:30:00Z, or an age such as 30m, 12h or 7d"
+        ))
+    })
+}
+
+/// The size and completeness of the audit trail.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct AuditStatus {
+    /// False if `audit_records_max` is 0, or the cluster's feature level is below 2.
+    enabled: bool,
+    /// The most records in each category.
+    records_max: u64,
+    categories: Vec<AuditCategory>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct AuditCategory {
+    name: &'static str,
+    records: u64,
+    /// Records that were removed to make room for newer ones.
+    evicted: u64,
+    /// The time of the newest evicted record.
+    evicted_through: Option<String>,
+}
+
+/// Shows how many audit records each category has, and how many it has evicted.
+#[cfg_attr(test, utoipa::path(get, path = "/api/audit/status", tag = "users",
+    responses((status = 200, body = AuditStatus))))]
+pub(crate) async fn status(State(node): State<Arc<Node>>) -> Reply {
+    menzil_node::audit::collect(&node).await;
+    let catalog = node.catalog.read();
+    let categories = Category::ALL.map(|category| {
+        let counts = catalog.audit.counts(category);
+        AuditCategory {
+            name: category.name(),
+            records: counts.records,
+            evicted: counts.evicted,
+            evicted_through: (counts.evicted > 0).then(|| timestamp(counts.evicted_through_ms)),
+        }
+    });
+    ok(&AuditStatus {
+        enabled: node.is_auditing(),
+        records_max: node.settings.audit_records_max,
+        categories: categories.into(),
+    })
+}

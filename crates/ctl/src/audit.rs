@@ -1,0 +1,148 @@
+//! `menzil audit`: searches the audit trail.
+
+use clap::Args;
+use csv::QuoteStyle;
+use serde_json::Value;
+
+use crate::client::{Client, Target, path};
+use crate::error::Error;
+use crate::output::{
+    field, indented_table, items, joined, json_lines, print, safe, text, warning,
+};
+use crate::spreadsheet::{Cell, CsvWriter};
+
+const COLUMNS: [&str; 8] = [
+    "time", "user", "action", "vhost", "object", "protocol", "address", "details",
+];
+
+/// The arguments of `menzil audit`.
+#[derive(Debug, Args)]
+pub struct Audit {
+    /// Text to find in any field but the time, ignoring case
+    #[arg(value_name = "TEXT")]
+    search: Option<String>,
+    /// User who performed the action
+    #[arg(long, value_name = "USER")]
+    by: Option<String>,
+    /// Such as queue.purged, or queue for all of its kind
+    #[arg(long, value_name = "NAME")]
+    action: Option<String>,
+    /// Name of the queue, user or other object
+    #[arg(long, value_name = "NAME")]
+    object: Option<String>,
+    /// Virtual host [default: all]
+    #[arg(long, value_name = "NAME")]
+    vhost: Option<String>,
+    /// ISO 8601 time (UTC), or an age such as 30m or 7d
+    #[arg(long, value_name = "TIME")]
+    since: Option<String>,
+    /// Only actions before this time
+    #[arg(long, value_name = "TIME")]
+    until: Option<String>,
+    /// Records per page [default: 100; all with --csv]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=500))]
+    limit: Option<u64>,
+    /// Page to print, from 1
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    page: Option<u64>,
+    /// Print all matching records
+    #[arg(long, conflicts_with_all = ["limit", "page"])]
+    all: bool,
+    /// Print one line of JSON per record
+    #[arg(long, conflicts_with = "csv")]
+    json: bool,
+    /// Print CSV
+    #[arg(long)]
+    csv: bool,
+    #[command(flatten)]
+    server: Target,
+}
+
+impl Audit {
+    /// Prints the matching records. Notes on what is missing go to standard error.
+    pub fn run(self) -> Result<(), Error> {
+        let route = self.route();
+        let client = self.server.named_or_local()?;
+        let answer = client.send(client.request("GET", &route), &[])?;
+        let records = items(answer.get("items").unwrap_or(&answer));
+        if self.json {
+            json_lines(records);
+        } else if self.csv {
+            // A closed pipe is not an error.
+            let _ = print_csv(records);
+        } else if records.is_empty() {
+            warning("No audit records match.");
+        } else {
+            let header = COLUMNS.map(str::to_owned).to_vec();
+            let rows: Vec<_> = [header].into_iter().chain(records.iter().map(row)).collect();
+            print(&indented_table(&rows, &[0, 1, 2, 3, 4, 5, 6, 7]));
+        }
+        let [page, pages] = ["page", "page_count"].map(|name| field(&answer, name).as_u64());
+        if let Some((page, pages)) = page.zip(pages).filter(|(page, pages)| page < pages) {
+            let next = page + 1;
+            warning(&format!("Page {page} of {pages}; use --page {next} or --all for more."));
+        }
+        warn_of_missing_records(&client)
+    }
+
+    fn route(&self) -> String {
+        let is_paged = self.limit.is_some() || self.page.is_some() || !(self.all || self.csv);
+        let page = is_paged.then(|| self.page.unwrap_or(1).to_string());
+        let size = self.limit.map(|limit| limit.to_string());
+        let parameters = [
+            ("search", &self.search),
+            ("user", &self.by),
+            ("action", &self.action),
+            ("object", &self.object),
+            ("vhost", &self.vhost),
+            ("since", &self.since),
+            ("until", &self.until),
+            ("page", &page),
+            ("page_size", &size),
+        ];
+        let given = parameters.into_iter().filter_map(|(name, value)| {
+            Some(format!("{name}={}", path(&[value.as_deref()?])))
+        });
+        format!("audit?{}", joined(given, "&"))
+    }
+}
+
+fn row(record: &Value) -> Vec<String> {
+    let cell = |name: &&str| {
+        let value = field(record, name);
+        let pair = |(name, value): (&String, &Value)| format!("{name}={}", text(value));
+        let details = value.as_object().map(|all| joined(all.iter().map(pair), " "));
+        safe(&details.unwrap_or_else(|| text(value)))
+    };
+    COLUMNS.iter().map(cell).collect()
+}
+
+fn print_csv(records: &[Value]) -> csv::Result<()> {
+    let mut writer = CsvWriter::new(std::io::stdout().lock(), QuoteStyle::Necessary);
+    writer.row(COLUMNS.iter().map(|name| Cell::new(name, false)))?;
+    for record in records {
+        writer.row(row(record).iter().map(|cell| Cell::new(cell, false)))?;
+    }
+    Ok(writer.flush()?)
+}
+
+fn warn_of_missing_records(client: &Client) -> Result<(), Error> {
+    let status = client.get(&["audit", "status"])?;
+    if field(&status, "enabled").as_bool() == Some(false) {
+        warning(
+            "Nothing is being recorded: audit_records_max is 0, or a cluster member runs an \
+             older release.",
+        );
+    }
+    for category in items(field(&status, "categories")) {
+        let [name, count, time] =
+            ["name", "evicted", "evicted_through"].map(|name| text(field(category, name)));
+        if !time.is_empty() {
+            warning(&format!(
+                "Evicted {name} records: {count}, up to {time}. To keep more, raise \
+                 audit_records_max."
+            ));
+        }
+    }
+    Ok(())
+}

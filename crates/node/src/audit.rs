@@ -1,0 +1,159 @@
+//! Moves audit records from the outboxes of virtual hosts to the catalog (ADR 0040).
+//!
+//! Invariant: only committed records are moved. The catalog stores each outbox's cursor together
+//! with its records, so a crash or a failover neither loses nor repeats one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use menzil_core::Shard;
+use menzil_model::Name;
+use tokio::time::timeout;
+
+use crate::audit_state::DeferredRecords;
+use crate::catalog::audit::{Record, Trail};
+use crate::changes::{CatalogLock, ChangeError};
+use crate::driver::Node;
+use crate::driver::shard_driver::ShardDriver;
+
+const SERVICE: &str = "audit-collect";
+/// The shortest time between two changes of the catalog, however many records arrive.
+const PAUSE: Duration = Duration::from_millis(250);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How long a request waits for records, and the collector for a commit.
+const PATIENCE: Duration = Duration::from_secs(2);
+/// The approximate journal space for a record and the eviction that it causes.
+const RECORD_BYTES: usize = 512;
+
+type Outbox = (Arc<ShardDriver>, Vec<(u64, Bytes)>);
+
+/// Records a completed action in a virtual host. Returns once the record is committed or, if that
+/// is impossible, kept in memory.
+pub async fn record(node: &Node, shard: &ShardDriver, record: Record) {
+    let bytes = record.encode();
+    let is_added = shard.with_batch(node, |batch, touched| {
+        batch.add_audit_record(&bytes, touched)
+    });
+    if is_added && node.log.sync(&shard.marks).await.is_ok() {
+        node.audit.added.notify_one();
+    } else {
+        node.defer_audit_record(record);
+    }
+}
+
+/// Waits briefly until the catalog has the records of all actions so far, from every node.
+pub async fn collect(node: &Arc<Node>) {
+    let others = async {
+        if let Some(cluster) = node.cluster.as_ref().filter(|_| node.is_auditing()) {
+            let nodes: Vec<_> = cluster.view().alive.iter().copied().collect();
+            cluster.ask::<bool>(&nodes, SERVICE, &(), PATIENCE).await;
+        }
+    };
+    let both = async { tokio::join!(collect_here(node), others) };
+    let _ = timeout(PATIENCE, both).await;
+}
+
+/// Moves records to the catalog until the server stops.
+pub(crate) async fn collect_loop(node: Arc<Node>) {
+    if let Some(cluster) = &node.cluster {
+        let node = Arc::clone(&node);
+        cluster.peers.answer(SERVICE, move |_, (): ()| {
+            let node = Arc::clone(&node);
+            async move { timeout(PATIENCE, collect_here(&node)).await.is_ok() }
+        });
+    }
+    while node.until_stopped(node.audit.added.notified()).await.is_some() {
+        // A single node's commit must end before its journal closes. A cluster's may never end.
+        let is_done = if node.cluster.is_some() {
+            node.until_stopped(collect_here(&node)).await == Some(true)
+        } else {
+            collect_here(&node).await
+        };
+        if !is_done {
+            node.audit.added.notify_one();
+        }
+        if !node.sleep(if is_done { PAUSE } else { RETRY_PAUSE }).await {
+            break;
+        }
+    }
+}
+
+/// Returns false if records remain.
+async fn collect_here(node: &Arc<Node>) -> bool {
+    let turn = Arc::clone(&node.audit.turn).lock_owned().await;
+    let (mut outboxes, mut is_complete) = (Vec::new(), true);
+    for shard in node.shards.all().collect::<Vec<_>>() {
+        let records = shard.inspect(Shard::audit_records);
+        if records.is_empty() {
+            continue;
+        }
+        if matches!(timeout(PATIENCE, node.log.sync(&shard.marks)).await, Ok(Ok(()))) {
+            outboxes.push((shard, records));
+        } else {
+            is_complete = false;
+        }
+    }
+    if outboxes.is_empty() && node.audit.deferred.lock().0.is_empty() {
+        return is_complete;
+    }
+    let node = Arc::clone(node);
+    let stored = tokio::task::spawn_blocking(move || {
+        let _turn = turn;
+        let deferred = std::mem::take(&mut *node.audit.deferred.lock());
+        let is_stored = store(&node, &outboxes, &deferred).is_ok();
+        if !is_stored {
+            let records_max = node.settings.audit_records_max;
+            node.audit.deferred.lock().restore(deferred, records_max);
+        }
+        is_stored
+    });
+    stored.await.unwrap_or(false) && is_complete
+}
+
+/// Commits the records to the catalog, without using a full disk's reserve. Blocks the thread.
+fn store(node: &Node, outboxes: &[Outbox], deferred: &DeferredRecords) -> Result<(), ChangeError> {
+    let counts = outboxes.iter().map(|(_, records)| records.len());
+    let counts = counts.chain(deferred.0.values().map(|(records, _)| records.len()));
+    let bytes = (counts.sum::<usize>() + 8) * RECORD_BYTES;
+    if !node.journal.make_room(bytes as u64) {
+        return Err(ChangeError::NoRoom);
+    }
+    let lock = CatalogLock::take(node, &Name::empty());
+    lock.check_granted()?;
+    let mut draft = lock.draft();
+    let trail = &mut draft.catalog.audit;
+    // A deleted virtual host has no cursor, and a deposed leader's successor has its records.
+    for outbox in outboxes.iter().filter(|(shard, _)| !shard.is_deleted()) {
+        append_outbox(trail, outbox);
+    }
+    for (category, (records, lost)) in &deferred.0 {
+        trail.add_evictions(*category, *lost);
+        for record in records {
+            trail.append(record.clone());
+        }
+    }
+    if node.is_auditing() {
+        trail.trim(node.settings.audit_records_max, u64::MAX);
+    }
+    lock.commit(draft)?;
+    drop(lock);
+    for (shard, records) in outboxes.iter().filter(|(shard, _)| !shard.is_deleted()) {
+        if let Some((last, _)) = records.last() {
+            shard.with_batch(node, |batch, touched| {
+                batch.remove_audit_records(*last, touched);
+            });
+        }
+    }
+    Ok(())
+}
+
+fn append_outbox(trail: &mut Trail, (shard, records): &Outbox) {
+    let cursor = trail.cursors.get([&shard.name]).copied().unwrap_or(0);
+    for (number, bytes) in records.iter().filter(|(number, _)| *number > cursor) {
+        if let Some(record) = Record::decode(bytes) {
+            trail.append(record);
+        }
+        trail.cursors.set([shard.name.clone()], *number);
+    }
+}

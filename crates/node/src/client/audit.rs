@@ -1,0 +1,27 @@
+//! Attributes the purges and deletions of an in-process client to a user, for the audit trail.
+
+use std::sync::Arc;
+
+use menzil_model::ConnectionId;
+
+use super::Client;
+use crate::catalog::audit::Actor;
+use crate::driver::Node;
+
+/// Ends the attribution when it is dropped.
+pub struct Attribution(Arc<Node>, ConnectionId);
+
+impl Client {
+    #[must_use]
+    pub fn attribute_to(&self, actor: Actor) -> Attribution {
+        let connection = self.key.connection;
+        self.node.audit.actors.lock().insert(connection, actor);
+        Attribution(Arc::clone(&self.node), connection)
+    }
+}
+
+impl Drop for Attribution {
+    fn drop(&mut self) {
+        self.0.audit.actors.lock().remove(&self.1);
+    }
+}

@@ -1,0 +1,54 @@
+//! Creates the audit records of purges and deletions in a virtual host.
+
+use bytes::Bytes;
+use menzil_model::ConnectionId;
+
+use super::Node;
+use super::dispatch::EffectDispatcher;
+use crate::catalog::audit::{Actor, Record};
+
+impl Node {
+    /// Whether actions are recorded in the audit trail.
+    pub fn is_auditing(&self) -> bool {
+        self.settings.audit_records_max > 0 && self.has_feature_level(2)
+    }
+
+    /// Keeps a record in memory until the catalog can take it.
+    pub(crate) fn defer_audit_record(&self, record: Record) {
+        let records_max = self.settings.audit_records_max;
+        self.audit.deferred.lock().push(record, records_max);
+        self.audit.added.notify_one();
+    }
+}
+
+impl EffectDispatcher<'_> {
+    /// `None` if the action is not recorded, as for the broker's own clients.
+    #[cold]
+    pub(super) fn encode_audit_record(
+        &self,
+        connection: ConnectionId,
+        (action, object): (&str, &[u8]),
+        messages: Option<u64>,
+    ) -> Option<Bytes> {
+        let actor = self.actor(connection).filter(|_| self.node.is_auditing())?;
+        let mut record = actor.record(action, Some(self.driver.name.as_bytes()), object)?;
+        if let Some(messages) = messages {
+            record.add_detail("messages", messages);
+        }
+        self.node.audit.added.notify_one();
+        Some(record.encode())
+    }
+
+    fn actor(&self, connection: ConnectionId) -> Option<Actor> {
+        let Some(link) = self.links.get(&connection) else {
+            return self.node.audit.actors.lock().get(&connection).cloned();
+        };
+        // A client may send requests together with the end of its handshake.
+        let opened = link.opened.lock().as_ref().map(|one| one.user.clone());
+        Some(Actor {
+            user: opened.or_else(|| link.identity().map(|who| who.name.clone()))?,
+            protocol: Some(link.client_protocol().names().label),
+            address: Some(link.peer),
+        })
+    }
+}
