@@ -6,6 +6,7 @@
 //! left out.
 
 mod align;
+mod onward;
 mod question;
 mod route;
 mod text;
@@ -14,7 +15,7 @@ mod tree;
 use std::fmt::Write as _;
 
 use menzil_base::text_file::{NotText, Text};
-use menzil_core::{QueueDeclare, Shard, ShardSettings};
+use menzil_core::{QueueDeclare, Shard, ShardSettings, VIEW_PAGE_SLOTS};
 use menzil_model::{Name, Table};
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::null_log::NullLog;
@@ -23,8 +24,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::definitions::{self, Plan};
 
+pub(crate) use onward::Surroundings;
 pub use question::Question;
-use route::Route;
+use route::{Route, streams};
 pub(crate) use route::corrected_key;
 pub(crate) use tree::ExplainedBinding;
 use tree::RouteExplanation;
@@ -67,7 +69,7 @@ pub(crate) struct Explained {
     text: String,
     /// Always empty.
     notes: Vec<String>,
-    /// Null if every key reaches a queue or a collection.
+    /// Null if every key reaches a queue, a collection or a bridge.
     failure: Option<String>,
     /// Null for a list of `keys`.
     explanation: Option<RouteExplanation>,
@@ -77,6 +79,7 @@ pub(crate) struct Explained {
 pub(crate) fn of_server(
     shard: Option<&ShardDriver>,
     vhosts: &[Name],
+    around: &Surroundings<'_>,
     question: &Question,
 ) -> Result<Explained, String> {
     let Some(shard) = shard else {
@@ -88,7 +91,15 @@ pub(crate) fn of_server(
     let route = |exchange: &str, key: &str| {
         let explanation = message.explain(shard, exchange, key)?;
         let collections = shard.inspect(|shard| message.collections(shard, exchange, key));
-        Ok::<_, String>(Route::new(explanation, collections))
+        let mut route = Route::new(explanation, collections);
+        for some in route.explanation.queues.chunks(VIEW_PAGE_SLOTS) {
+            route.streams.extend(shard.inspect(|shard| streams(shard, some)));
+        }
+        let keys = std::iter::once(key).chain(question.cc.iter().map(String::as_str));
+        let keys: Vec<_> = keys.collect();
+        route.forwardings = around.forwardings(&shard.name, &route.explanation, &keys);
+        route.hide_collections(around.may_read);
+        Ok::<_, String>(route)
     };
     let (answer, explanation) = if let Some(lines) = &question.keys {
         (many(question, lines, route)?, None)
@@ -151,7 +162,7 @@ fn many(
     route: impl Fn(&str, &str) -> Result<Route, String>,
 ) -> Result<Answer, String> {
     let (mut count, mut lost, mut destination) = (0, 0, "a queue");
-    let mut text = String::new();
+    let (mut text, mut is_bridged) = (String::new(), false);
     let lines = Text::decode(lines.as_bytes());
     for line in lines.lossy().lines().filter_map(key_line) {
         let (exchange, key) = line
@@ -161,7 +172,12 @@ fn many(
         count += 1;
         lost += usize::from(route.is_lost());
         if route.explanation.is_unroutable() {
-            destination = "a queue or a collection";
+            is_bridged |= !route.forwardings.is_empty();
+            destination = if is_bridged {
+                "a queue, a collection or a bridge"
+            } else {
+                "a queue or a collection"
+            };
         }
         text += &text::line(&route, line, &question.vhost);
     }

@@ -25,6 +25,9 @@ pub(crate) struct Finding {
     /// The name of the connection that is involved.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) connection: Option<String>,
+    /// The `id` of the link in `/api/links`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) link: Option<String>,
 }
 
 /// Findings of equal severity are listed in this order.
@@ -110,6 +113,7 @@ impl Finding {
             fix,
             routing_key: None,
             connection: None,
+            link: None,
         }
     }
 

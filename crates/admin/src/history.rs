@@ -146,7 +146,7 @@ pub(crate) async fn sample_loop(
         let sample = move || {
             let mut examination = doctor.examine(&own);
             if bytes_max > 0 {
-                history.record(second, round(&own, &mut examination), bytes_max);
+                history.record(second, round(&own, &links, &mut examination), bytes_max);
             } else {
                 for shard in own.shards.all() {
                     examination.queues(&shard).for_each(drop);
@@ -165,7 +165,7 @@ pub(crate) async fn sample_loop(
     }
 }
 
-fn round(node: &Node, examination: &mut Examination<'_>) -> Round {
+fn round(node: &Node, links: &Links, examination: &mut Examination<'_>) -> Round {
     let mut round = Round::new();
     let mut note = |reading: Reading| {
         let values = reading.figures.iter().map(|(.., value)| *value);
@@ -174,6 +174,9 @@ fn round(node: &Node, examination: &mut Examination<'_>) -> Round {
         }
     };
     note(Reading::of_node(node));
+    for link in links.list() {
+        note(Reading::of_link(&link));
+    }
     let connections = views::connections(node).filter(|one| !is_idle_mqtt_client(&one.link));
     connections.for_each(|one| note(Reading::of_connection(&one)));
     for shard in node.shards.all() {

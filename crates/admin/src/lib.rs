@@ -11,6 +11,7 @@ pub mod explain;
 mod finding;
 mod history;
 pub mod http;
+mod links;
 mod metrics;
 mod policies;
 pub mod salvage;

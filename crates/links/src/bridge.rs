@@ -13,15 +13,14 @@ mod waiting;
 
 use std::time::Duration;
 
-use menzil_base::clock;
 use menzil_base::tls::BridgeTls;
 use menzil_mqtt::codec::{TextPolicy, TopicName, Version};
 use serde_json::Value;
 
 use self::address::Address;
 use self::topic::{Direction, Route};
+use crate::endpoints::Endpoint;
 use crate::keys::Keys;
-use crate::status::Link;
 
 pub(crate) use task::run;
 
@@ -129,6 +128,20 @@ impl Bridge {
         Ok(bridge)
     }
 
+    /// The local end and the remote one.
+    pub(crate) fn endpoints(&self) -> [Endpoint; 2] {
+        let first = self.addresses.first().map(|one| one.shown.clone());
+        [(Direction::Out, None), (Direction::In, first)].map(|(direction, uri)| Endpoint {
+            uri: uri.unwrap_or_default(),
+            topics: self.routes(direction).map(|one| one.filter.clone()).collect(),
+            ..Endpoint::default()
+        })
+    }
+
+    pub(crate) fn remote_topic(&self, topic: &[u8]) -> Option<Vec<u8>> {
+        self.map(Direction::Out, topic)
+    }
+
     fn routes(&self, direction: Direction) -> impl Iterator<Item = &Route> {
         (self.routes.iter()).filter(move |route| route.direction == direction)
     }
@@ -141,13 +154,6 @@ impl Bridge {
     fn is_state_topic(&self, topic: &[u8]) -> bool {
         (self.state_topic.as_ref()).is_some_and(|(own, _)| own.as_bytes() == topic)
     }
-}
-
-/// Shows an error after which the bridge keeps running.
-fn record_error(link: &Link, why: String) {
-    let mut status = link.status.lock();
-    status.last_error = Some((why, clock::system_ms()));
-    status.errors += 1;
 }
 
 /// As in mosquitto, only a key that names certificates turns TLS on.

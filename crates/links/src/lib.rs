@@ -14,8 +14,10 @@
 
 mod bridge;
 mod end;
+mod endpoints;
 mod federation;
 mod headers;
+mod history;
 mod keys;
 mod namesake;
 mod pace;
@@ -37,12 +39,15 @@ mod window;
 use menzil_node::catalog::link::{SHOVEL, UPSTREAM};
 use serde_json::Value;
 
+pub use endpoints::{Endpoint, Endpoints};
+pub use history::Change;
 pub use permit::permit;
 pub use plan::SUSPENDED;
 pub use settings::{StaticLink, static_links};
 pub use shovel::is_protected;
 pub use status::{Family, Key, Kind, Link, REFUSED_SUBSCRIPTION, State, Status};
 pub use supervisor::Links;
+pub use upstream::upstream_uri;
 
 /// Checks the value of a parameter for which [`menzil_node::catalog::link::is_link`] holds.
 pub fn check([vhost, component, name]: [&str; 3], value: &Value) -> Result<(), String> {

@@ -1,11 +1,16 @@
 //! What operators see of a link. Invariant: it contains no password.
 
+use std::sync::Arc;
+
 use menzil_base::{clock, log};
-use menzil_model::Name;
+use menzil_model::{Name, text_of};
+use menzil_node::catalog::link::{BRIDGE, SHOVEL, STATIC_SHOVEL};
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::Notify;
 
+use crate::endpoints::Endpoints;
+use crate::history::{Change, History};
 use crate::pump::KnownStreams;
 
 /// [`Status::blocked`] begins with this while a bridge runs without one of its subscriptions.
@@ -78,6 +83,22 @@ impl Key {
 
     /// It stays the same across restarts and nodes.
     pub fn id(&self) -> String {
+        format!("{:016x}", self.number())
+    }
+
+    /// Its `id` in `/api/links`, which is unique within its virtual host.
+    pub fn address(&self) -> String {
+        let component = match self.kind {
+            Kind::DynamicShovel => SHOVEL,
+            Kind::StaticShovel => STATIC_SHOVEL,
+            Kind::Bridge => BRIDGE,
+            Kind::Exchange | Kind::Queue => return self.id(),
+        };
+        format!("{component}:{}", text_of(self.name.as_bytes()))
+    }
+
+    /// [`Key::id`] as a number.
+    pub fn number(&self) -> u64 {
         let Self {
             vhost,
             kind,
@@ -92,7 +113,7 @@ impl Key {
             upstream.as_bytes(),
             remote_name.as_bytes(),
         ];
-        format!("{:016x}", crate::spec::stable_hash(&parts.join(&0)))
+        crate::spec::stable_hash(&parts.join(&0))
     }
 }
 
@@ -153,7 +174,10 @@ pub struct Link {
     pub key: Key,
     /// The names in its definition, as RabbitMQ's status fields.
     pub(crate) route: Mutex<Map<String, Value>>,
+    pub(crate) endpoints: Mutex<Arc<Endpoints>>,
     pub(crate) status: Mutex<Status>,
+    /// It is locked after `status`.
+    history: Mutex<History>,
     pub(crate) restart: Notify,
     pub(crate) streams: Mutex<KnownStreams>,
 }
@@ -164,17 +188,36 @@ impl Link {
             since_ms: clock::system_ms(),
             ..Status::default()
         };
+        let mut history = History::default();
+        history.record(status.state, None);
         Self {
             key,
             route: Mutex::default(),
+            endpoints: Mutex::default(),
             status: status.into(),
+            history: history.into(),
             restart: Notify::new(),
             streams: Mutex::default(),
         }
     }
 
+    /// A link that moves no messages does not ask its source for the lag, so a local one is read here.
     pub fn status(&self) -> Status {
-        self.status.lock().clone()
+        let mut status = self.status.lock().clone();
+        if status.state != State::Running || status.blocked.is_some() {
+            let length = self.endpoints().source_length(status.pending);
+            status.source_length = length.or(status.source_length);
+        }
+        status
+    }
+
+    pub fn endpoints(&self) -> Arc<Endpoints> {
+        Arc::clone(&self.endpoints.lock())
+    }
+
+    /// Its recent changes of state, the newest first.
+    pub fn changes(&self) -> Vec<Change> {
+        self.history.lock().changes()
     }
 
     pub fn route(&self) -> Map<String, Value> {
@@ -192,22 +235,34 @@ impl Link {
             return;
         }
         (status.state, status.since_ms, status.blocked) = (state, clock::system_ms(), None);
+        self.history.lock().record(state, None);
         drop(status);
         if state == State::Running {
             self.log(log::info, "link running", None);
         }
     }
 
-    /// Records an error. One that repeats is logged once.
+    /// Records an error after which the link keeps its state.
+    pub(crate) fn record_error(&self, why: &str) {
+        self.note_error(&mut self.status.lock(), why);
+    }
+
+    fn note_error(&self, status: &mut Status, why: &str) {
+        status.last_error = Some((why.to_owned(), clock::system_ms()));
+        status.errors += 1;
+        self.history.lock().record(status.state, Some(why));
+    }
+
+    /// Enters the failed state. An error that repeats is logged once.
     pub(crate) fn fail(&self, why: &str) {
         let mut status = self.status.lock();
-        let before = status
-            .last_error
-            .replace((why.to_owned(), clock::system_ms()));
-        let repeats = status.state == State::Failed && before.is_some_and(|(text, _)| text == why);
-        status.errors += 1;
+        let has_failed = std::mem::replace(&mut status.state, State::Failed) == State::Failed;
+        if !has_failed {
+            (status.since_ms, status.blocked) = (clock::system_ms(), None);
+        }
+        let repeats = has_failed && (status.last_error.as_ref()).is_some_and(|(text, _)| text == why);
+        self.note_error(&mut status, why);
         drop(status);
-        self.enter(State::Failed);
         if !repeats {
             self.log(log::warn, "link failed", Some(("why", &why)));
         }

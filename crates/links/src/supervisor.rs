@@ -19,6 +19,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::end::Opener;
+use crate::endpoints::Endpoints;
 use crate::federation::Bindings;
 use crate::plan::{Leadership, Plan, Planner, Plans};
 use crate::settings::StaticLink;
@@ -249,6 +250,7 @@ impl Links {
             link = Arc::clone(same);
         }
         link.route.lock().clone_from(&plan.route);
+        *link.endpoints.lock() = Arc::new(Endpoints::of(&self.node, &plan));
         let (order, bindings) = (watch::Sender::new(Order::Run), watch::Sender::new(bindings));
         let inputs = (order.subscribe(), bindings.subscribe());
         let opener = Opener {

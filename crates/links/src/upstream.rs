@@ -61,6 +61,12 @@ pub(crate) fn read_set(value: &Value) -> Result<Vec<Member>, String> {
     value.as_array().ok_or(FORM)?.iter().map(member).collect()
 }
 
+/// The first URI of a valid upstream, without the login.
+pub fn upstream_uri(value: &Value) -> Option<String> {
+    let upstream = Upstream::read(value, "/").ok()?;
+    upstream.uris.first().map(|uri| uri.shown.clone())
+}
+
 impl Upstream {
     pub(crate) fn read(value: &Value, vhost: &str) -> Result<Self, String> {
         let mut keys = Keys::of(value)?;

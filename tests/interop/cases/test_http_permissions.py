@@ -45,6 +45,7 @@ NEEDS = {
         GET health/checks/protocol-listener/{protocols=amqp}
         GET health/checks/virtual-hosts
         GET ingest-rules
+        GET links
         GET live
         GET mqtt/bridges
         GET mqtt/sessions
@@ -88,6 +89,8 @@ NEEDS = {
         GET,DELETE mqtt/sessions/{vhost}
         GET operator-policies/{vhost}
         GET policies/{vhost}
+        GET links/{vhost}
+        GET links/{vhost}/{id=shovel:secret-shovel}
         GET queues/{vhost}
         GET queues/{vhost}/{name}
         GET queues/{vhost}/{name}/bindings
@@ -178,6 +181,7 @@ NEEDS = {
         PUT parameters/{component}/{vhost}/{name=secret-shovel}/pause
         PUT parameters/{component}/{vhost}/{name=secret-shovel}/resume
         GET,PUT,DELETE policies/{vhost}/{name=secret-policy}
+        PATCH links/{vhost}/{id=shovel:secret-shovel}
         POST previews/policy/{vhost}
         DELETE shovels/vhost/{vhost}/{name=secret-shovel}
         DELETE shovels/vhost/{vhost}/{name=secret-shovel}/restart

@@ -9,6 +9,8 @@ use super::finding::{Finding, Kind};
 use super::report::{Audience, Report};
 use super::words::quoted;
 
+const SET: &str = "Upstream set";
+
 pub(super) fn examine(links: &Links, report: &mut Report) {
     for (vhost, name) in links.without_vhost() {
         let text = format!(
@@ -74,10 +76,9 @@ pub(super) fn examine(links: &Links, report: &mut Report) {
             ),
             (State::Starting | State::Running | State::Failed, ..) => continue,
         };
-        report.add(
-            Audience::VirtualHost(key.vhost.clone()),
-            Finding::new(kind, &name, text, fix).serious_if(kind == Kind::Suspended),
-        );
+        let mut finding = Finding::new(kind, &name, text, fix).serious_if(kind == Kind::Suspended);
+        finding.link = Some(key.address());
+        report.add(Audience::VirtualHost(key.vhost.clone()), finding);
     }
 }
 
@@ -100,10 +101,9 @@ pub(super) fn examine_names(host: &Host<'_>, report: &mut Report) {
         );
         let fix =
             format!("Correct the name, or define it with `menzil ctl set_parameter {component}`.");
-        report.add(
-            Audience::VirtualHost(vhost.clone()),
-            Finding::new(Kind::LinkFailing, &name, text, fix),
-        );
+        let mut finding = Finding::new(Kind::LinkFailing, &name, text, fix);
+        finding.link = (kind == SET).then(|| format!("{UPSTREAM_SET}:{name}"));
+        report.add(Audience::VirtualHost(vhost.clone()), finding);
     };
     for policy in &policies {
         // A policy's keys are the names of the components.
@@ -122,7 +122,7 @@ pub(super) fn examine_names(host: &Host<'_>, report: &mut Report) {
             .flatten()
             .filter_map(|one| one.get("upstream")?.as_str())
         {
-            check(("Upstream set", name), UPSTREAM, wanted.as_bytes());
+            check((SET, name), UPSTREAM, wanted.as_bytes());
         }
     }
 }

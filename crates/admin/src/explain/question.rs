@@ -6,7 +6,7 @@ use menzil_model::{Name, Properties, Table};
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
-use super::route::Route;
+use super::route::{Route, streams};
 use crate::definitions::table_of_fields;
 
 /// A message to explain, or several that differ only in their routing keys.
@@ -122,10 +122,9 @@ impl Message {
 
     pub(super) fn route(&self, shard: &Shard, exchange: &str, key: &str) -> Result<Route, String> {
         let explanation = self.explain(shard.topology(), exchange, key)?;
-        Ok(Route::new(
-            explanation,
-            self.collections(shard, exchange, key),
-        ))
+        let mut route = Route::new(explanation, self.collections(shard, exchange, key));
+        route.streams = streams(shard, &route.explanation.queues);
+        Ok(route)
     }
 }
 

@@ -1,12 +1,20 @@
-//! Everything that would keep a message: queues, and the collections of ingest rules.
+//! Everything that would keep a message: queues, streams, collections and bridges.
 
-use menzil_core::explain::{Explanation, Miss};
+use menzil_core::Shard;
+use menzil_core::explain::{Explanation, Miss, Reach};
 use menzil_model::Name;
+
+use super::onward::Forwarding;
 
 pub(super) struct Route {
     pub(super) explanation: Explanation,
     /// The collections that store the message, by name.
     pub(super) collections: Vec<String>,
+    /// How many more there are, which the caller may not read.
+    pub(super) hidden_collections: usize,
+    /// Those of the queues that are streams, in order.
+    pub(super) streams: Vec<Name>,
+    pub(super) forwardings: Vec<Forwarding>,
 }
 
 impl Route {
@@ -18,12 +26,29 @@ impl Route {
         Self {
             explanation,
             collections,
+            hidden_collections: 0,
+            streams: Vec::new(),
+            forwardings: Vec::new(),
         }
     }
 
-    pub(super) fn is_lost(&self) -> bool {
-        self.explanation.is_unroutable() && self.collections.is_empty()
+    pub(super) fn hide_collections(&mut self, may_read: &dyn Fn(&str) -> bool) {
+        let count = self.collections.len();
+        self.collections.retain(|name| may_read(name));
+        self.hidden_collections = count - self.collections.len();
     }
+
+    pub(super) fn is_lost(&self) -> bool {
+        self.explanation.is_unroutable()
+            && self.collections.len() + self.hidden_collections == 0
+            && self.forwardings.is_empty()
+    }
+}
+
+pub(super) fn streams(shard: &Shard, queues: &[Reach]) -> Vec<Name> {
+    let names = queues.iter().map(|reach| &reach.queue);
+    let streams = names.filter(|name| shard.stream_id(name.as_bytes()).is_some());
+    streams.cloned().collect()
 }
 
 /// The routing key after the one change that makes it match a binding that it nearly matches.

@@ -9,6 +9,7 @@ use menzil_core::{Object, Refusal};
 use menzil_model::fact::ExchangeKind;
 use menzil_model::{Escaped, Name, Value};
 
+use super::onward::Forwarding;
 use super::route::Route;
 
 /// The whole way of one message.
@@ -25,13 +26,37 @@ pub(super) fn whole(route: &Route) -> String {
         // Nothing follows the last exchange.
         out.pop();
     }
-    for collection in &route.collections {
-        let _ = writeln!(out, "The message is stored in collection '{collection}'");
+    for stream in &route.streams {
+        let _ = writeln!(out, "The message is appended to stream '{stream}'");
+    }
+    for collection in collections(route) {
+        let _ = writeln!(out, "The message is stored in {collection}");
+    }
+    for one in &route.forwardings {
+        let _ = writeln!(out, "{}", forwarding(one));
     }
     if explanation.is_cut {
         out.push_str("There is more than is listed here.\n");
     }
     out
+}
+
+fn collections(route: &Route) -> impl Iterator<Item = String> {
+    let hidden = (route.hidden_collections > 0).then_some("a collection that you may not read");
+    let named = (route.collections.iter()).map(|name| format!("collection '{name}'"));
+    named.chain(hidden.map(str::to_owned))
+}
+
+fn forwarding(Forwarding { link, topic }: &Forwarding) -> String {
+    let (to, state) = (&link.destination, format!("{:?}", link.state).to_lowercase());
+    let path = if let Some(topic) = topic {
+        let (uri, topic) = (Escaped(to.uri.as_bytes()), Escaped(topic.as_bytes()));
+        format!("to topic '{topic}' at {uri}")
+    } else {
+        let queue = link.source.queue.as_deref().unwrap_or_default();
+        format!("from '{}' to {to}", Escaped(queue.as_bytes()))
+    };
+    format!("The {link} ({state}) forwards it {path}")
 }
 
 /// One key of many: what becomes of it, and where nothing does, what may have been meant.
@@ -58,8 +83,9 @@ pub(super) fn line(route: &Route, key: &str, vhost: &str) -> String {
             Arrival::Publisher | Arrival::Exchange(_) => None,
         });
     let queues = Some(queues(explanation, QUEUES_OF_LINE)).filter(|names| !names.is_empty());
-    let collections = (route.collections.iter()).map(|name| format!("collection '{name}'"));
-    let destinations: Vec<_> = queues.into_iter().chain(collections).collect();
+    let links = route.forwardings.iter().map(|one| one.link.to_string());
+    let others = collections(route).chain(links);
+    let destinations: Vec<_> = queues.into_iter().chain(others).collect();
     format!(
         "ok    {key} → {}{}\n",
         destinations.join(", "),

@@ -8,11 +8,12 @@ use serde::Serialize;
 use serde_json::Value;
 
 use super::align::{AlignedWord, align};
+use super::onward::Forwarding;
 use super::route::{Route, corrected_key};
 use super::text;
 use crate::definitions::json_of;
 
-/// How one message would be routed. MQTT subscribers are not counted.
+/// How one message would be routed. MQTT subscribers other than bridges are not counted.
 #[derive(Debug, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(crate) struct RouteExplanation {
@@ -21,6 +22,10 @@ pub(crate) struct RouteExplanation {
     queues: Vec<ReachedQueue>,
     /// The collections that store it, by name.
     collections: Vec<String>,
+    /// The number of further collections, which the caller may not read.
+    hidden_collections: usize,
+    /// The links on this node that forward it.
+    links: Vec<Forwarding>,
     /// Exchanges with similar names, if the exchange does not exist.
     similar_exchanges: Vec<String>,
     /// The exchange that it is published to; null if the publish would be refused.
@@ -29,7 +34,7 @@ pub(crate) struct RouteExplanation {
     truncated: bool,
 }
 
-/// `routed` means that the message reaches a queue or a collection, `captured` that its only queue is
+/// `routed` means that the message reaches a queue, a collection or a bridge, `captured` that its only queue is
 /// a capture queue, and `refused` that the exchange is internal or does not exist.
 #[derive(Debug, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
@@ -47,6 +52,7 @@ struct ReachedQueue {
     name: String,
     /// Whether a random exchange may choose another queue instead.
     by_chance: bool,
+    stream: bool,
 }
 
 /// An exchange on the path. Each exchange appears once, where the message first reaches it.
@@ -156,6 +162,7 @@ impl RouteExplanation {
         let queues = explanation.queues.iter().map(|reach| ReachedQueue {
             name: name_text(&reach.queue),
             by_chance: reach.by_chance,
+            stream: route.streams.binary_search(&reach.queue).is_ok(),
         });
         let queues: Vec<_> = queues.collect();
         let verdict = if explanation.refusal.is_some() {
@@ -183,6 +190,8 @@ impl RouteExplanation {
             verdict,
             queues,
             collections: route.collections.clone(),
+            hidden_collections: route.hidden_collections,
+            links: route.forwardings.clone(),
             similar_exchanges: explanation.similar.iter().map(name_text).collect(),
             path: explanation.visits.first().map(|first| tree.step(first, 1)),
             truncated: explanation.is_cut || !tree.left.is_empty(),

@@ -20,6 +20,8 @@ pub(crate) enum Key {
     Exchange(ShardId, ExchangeId),
     Connection(ConnectionId),
     Channel(ChannelKey),
+    /// By [`menzil_links::Key::number`].
+    Link(u64),
 }
 
 impl Key {
@@ -68,12 +70,15 @@ impl Lengths {
 }
 
 impl Reading {
-    /// The index of a queue's `publish` and of an exchange's `publish_in`.
+    /// The index of a queue's `publish`, an exchange's `publish_in` and a link's `forwarded`.
     pub(crate) const MESSAGES_IN: usize = 0;
     /// The index of an exchange's `publish_out`.
     pub(crate) const EXCHANGE_OUT: usize = 1;
     /// The index of a queue's `deliver_get`.
     pub(crate) const QUEUE_OUT: usize = 4;
+    /// The indexes of a link's lag, and of the figure that is 1 while the lag is known.
+    pub(crate) const LAG: usize = 1;
+    pub(crate) const LAG_KNOWN: usize = 2;
 
     fn new(key: Key, parts: &[&[Figure]]) -> Self {
         Self {
@@ -99,6 +104,16 @@ impl Reading {
         ];
         let lost = unroutable(publishes.dropped, publishes.returned);
         Self::new(Key::Exchange(shard, exchange.definition.id), &[&own, &lost])
+    }
+
+    pub(crate) fn of_link(link: &menzil_links::Link) -> Self {
+        let status = link.status();
+        let own = [
+            (Messages, "forwarded", status.forwarded),
+            (Length, "lag", status.lag().unwrap_or(0)),
+            (Length, "lag_known", status.lag().is_some().into()),
+        ];
+        Self::new(Key::Link(link.key.number()), &[&own])
     }
 
     pub(crate) fn of_channel(channel: &ChannelView) -> Self {

@@ -67,7 +67,7 @@ const EACH: &[Family<Status>] = &[
     ("menzil_link_dropped_total", |link| link.dropped,
         "Messages that the link has dropped: unroutable, looping, or too large for the other broker."),
     ("menzil_link_lag_messages", |link| link.lag().unwrap_or(link.pending),
-        "Messages that wait in the link and, if it is connected, in its source queue."),
+        "Messages that wait in the link and, if that is known, in its source queue."),
     ("menzil_link_errors_total", |link| link.errors,
         "Failures of the link, including failed attempts to connect."),
 ];

@@ -1,10 +1,12 @@
 //! Shovels, federation links and MQTT bridges.
 
-use clap::Subcommand;
-use serde_json::json;
+mod overview;
 
-use super::Context;
+use clap::Subcommand;
+use serde_json::{Value, json};
+
 use super::streams::table;
+use super::{Context, parse_json};
 use crate::error::{Error, Exit, Found as _};
 use crate::output::{field, items, text};
 
@@ -16,6 +18,21 @@ const UPSTREAM_SET: &str = "federation-upstream-set";
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(crate) enum Verb {
+    /// List shovels, federation links and MQTT bridges
+    ListLinks,
+    /// Show a link or upstream with its history
+    ShowLink {
+        /// Its name or id
+        name: String,
+    },
+    /// Change some keys of a shovel or upstream
+    EditLink {
+        /// Its name or id
+        name: String,
+        /// A JSON object; null removes a key, and *** keeps a password
+        #[arg(value_parser = parse_json)]
+        keys: Value,
+    },
     /// Show the state of shovels
     ShovelStatus,
     /// Pause a shovel until it is resumed
@@ -80,6 +97,9 @@ impl Verb {
             })
         };
         match self {
+            Self::ListLinks => overview::list(context),
+            Self::ShowLink { name } => overview::show(context, &name),
+            Self::EditLink { name, keys } => overview::edit(context, &name, &keys),
             Self::ShovelStatus => {
                 context.output.banner("Listing shovels");
                 let columns =

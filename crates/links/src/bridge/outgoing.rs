@@ -189,7 +189,7 @@ impl<'a> Outgoing<'a> {
             self.link.log(log::warn, message, Some(("why", &why)));
         }
         self.link.status.lock().dropped += 1;
-        super::record_error(self.link, why);
+        self.link.record_error(&why);
         settle(session, copy);
     }
 }

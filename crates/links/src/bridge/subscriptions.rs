@@ -173,7 +173,7 @@ impl<'a> Subscriptions<'a> {
         if is_new {
             let message = "a bridge runs without one of its subscriptions";
             self.link.log(log::warn, message, Some(("why", &why)));
-            super::record_error(self.link, why);
+            self.link.record_error(&why);
         }
         Ok(())
     }

@@ -1,9 +1,12 @@
 //! `/api/explain`: how a message would be routed.
 
+use menzil_core::{Right, Subject};
+use menzil_links::Link;
+use menzil_node::access::Owner;
 use menzil_node::users::Tag;
 
 use crate::definitions::CONTENT_BYTES_MAX;
-use crate::explain::{Explained, Question, of_server};
+use crate::explain::{Explained, Question, Surroundings, of_server};
 use crate::http::prelude::*;
 use crate::http::request::body::{JSON_BYTES_MAX, parse};
 use crate::http::request::read_request::ReadRequest;
@@ -11,14 +14,14 @@ use crate::http::request::read_request::ReadRequest;
 /// Lines in `keys`, for a caller that is not an administrator.
 const KEYS_MAX: usize = 1000;
 
-/// Explains which queues a message would reach, without publishing it.
+/// Explains which queues, streams, collections and links a message would reach, without publishing it.
 ///
 /// Any user who can see the virtual host may ask. More than 1,000 `keys`, or a body over 1 MiB,
 /// needs the `administrator` tag.
 #[cfg_attr(test, utoipa::path(post, path = "/api/explain", tag = "exchanges", request_body = Question, responses(
     (status = 200, description = "The explanation", body = Explained),
 )))]
-pub(crate) async fn route(read: ReadRequest, request: axum::extract::Request) -> Reply {
+pub(crate) async fn route(State(admin): State<Admin>, read: ReadRequest, request: axum::extract::Request) -> Reply {
     let is_administrator = read.caller.has(Tag::Administrator);
     let bytes_max = if is_administrator {
         CONTENT_BYTES_MAX
@@ -26,8 +29,10 @@ pub(crate) async fn route(read: ReadRequest, request: axum::extract::Request) ->
         JSON_BYTES_MAX
     };
     let body = read_body(&read.node, request, bytes_max).await?;
+    admin.links.refresh().await;
+    let links = admin.links.list();
     if is_administrator {
-        return blocking(move || ok(&among(&read.node, &read.caller, &parse(&body)?)?)).await;
+        return blocking(move || ok(&among(&read.node, &read.caller, links, &parse(&body)?)?)).await;
     }
     read.answer(move |read, _| {
         let question: Question = parse(&body)?;
@@ -40,17 +45,46 @@ pub(crate) async fn route(read: ReadRequest, request: axum::extract::Request) ->
                 "keys: more than {KEYS_MAX} lines need the administrator tag; split the list"
             )));
         }
-        ok(&among(&read.node, &read.caller, &question)?)
+        ok(&among(&read.node, &read.caller, links, &question)?)
     })
     .await
 }
 
-/// For an administrator.
+/// For an administrator, without links.
 pub(crate) fn of(node: &Node, caller: &Caller, question: &Question) -> Result<Value, ApiError> {
-    Ok(json!(among(node, caller, question)?))
+    Ok(json!(among(node, caller, Vec::new(), question)?))
 }
 
-fn among(node: &Node, caller: &Caller, question: &Question) -> Result<Explained, ApiError> {
-    let shard = caller.seen_shard(node, &question.vhost).ok();
-    of_server(shard.as_deref(), &caller.seen_vhosts(node), question).map_err(ApiError::bad_request)
+fn among(
+    node: &Node,
+    caller: &Caller,
+    links: Vec<Arc<Link>>,
+    question: &Question,
+) -> Result<Explained, ApiError> {
+    let (shard, vhosts) = (caller.seen_shard(node, &question.vhost).ok(), caller.seen_vhosts(node));
+    let explained = with_surroundings(node, caller, (question.vhost.as_bytes(), links), |around| {
+        of_server(shard.as_deref(), &vhosts, around, question)
+    });
+    explained.map_err(ApiError::bad_request)
+}
+
+/// Calls `work` with the links and the collections of a virtual host that the caller may see. It
+/// blocks the thread.
+pub(super) fn with_surroundings<T>(
+    node: &Node,
+    caller: &Caller,
+    (vhost, mut links): (&[u8], Vec<Arc<Link>>),
+    work: impl FnOnce(&Surroundings<'_>) -> T,
+) -> T {
+    links.retain(|link| caller.sees(&link.key.vhost));
+    let user = Owner::present(&node.users, &caller.identity);
+    let may_read = |name: &str| {
+        let subject = Subject::Queue(name.as_bytes(), Right::Read);
+        user.check(vhost, subject).is_ok()
+    };
+    work(&Surroundings {
+        settings: &node.settings,
+        links,
+        may_read: &may_read,
+    })
 }

@@ -1,10 +1,11 @@
-//! `/api/topology/{vhost}`: a graph of exchanges and queues that is small enough to draw.
+//! `/api/topology/{vhost}`: a graph of exchanges, queues, collections and links that is small enough to draw.
 //!
-//! `graph` copies the objects, `fold` turns similar queues into groups and chooses the nodes to
+//! `graph` and `neighbours` copy the objects, `fold` turns similar queues into groups and chooses the nodes to
 //! show, and this module describes those.
 
 mod fold;
 mod graph;
+mod neighbours;
 
 use std::collections::BTreeMap;
 
@@ -12,10 +13,12 @@ use menzil_model::Name;
 use serde::Serialize;
 
 use self::fold::{Folded, Unit};
-use self::graph::{Graph, Link, LinkKind, Point};
+use self::graph::{Graph, Link, LinkKind, Point, Role};
+use super::explain::with_surroundings;
 use crate::http::prelude::*;
 use crate::http::request::change::missing;
 use crate::http::request::read_request::{ReadRequest, text};
+use crate::links::LinkSummary;
 
 /// Binding keys that an edge lists.
 const KEYS_MAX: usize = 5;
@@ -30,22 +33,27 @@ struct TopologyMap {
     omitted_exchanges: usize,
     /// Queues that are left out, by the limit or by `focus`.
     omitted_queues: usize,
+    /// Collections and links that are left out, by the limit or by `focus`.
+    omitted_others: usize,
 }
 
-#[derive(Serialize)]
+#[derive(Clone, Copy, PartialEq, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 enum TopologyNodeKind {
     Exchange,
     Queue,
     Group,
+    Collection,
+    Link,
 }
 
-/// An exchange, a queue, or a group of at least 4 queues with similar names and the same edges.
+/// An object, or a group of at least 4 queues with similar names and the same edges.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct TopologyNode {
-    /// `exchange:NAME`, `queue:NAME`, or `group:` and the name of the group's first queue.
+    /// `exchange:NAME`, `queue:NAME`, `collection:NAME`, `link:HASH`, or `group:` and the name of the
+    /// group's first queue.
     id: String,
     kind: TopologyNodeKind,
     /// In a group's name, `#` stands for the parts that differ.
@@ -53,8 +61,13 @@ struct TopologyNode {
     /// The type of an exchange.
     #[serde(rename = "type")]
     exchange_type: Option<&'static str>,
+    /// Whether its queues are streams.
+    stream: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    link: Option<LinkSummary>,
     /// The number of queues. The following figures are their sums.
     queues: usize,
+    /// For a collection, its backlog. For a link, its lag, or 0 if that is unknown.
     messages: u64,
     consumers: u64,
     /// Messages per second that clients publish to the exchange, or that enter the queues.
@@ -81,17 +94,25 @@ struct TopologyEdge {
     rate: Option<f64>,
 }
 
-/// Returns the exchanges and queues of a virtual host as a graph, with rates.
+/// Returns the exchanges, queues, collections and links of a virtual host as a graph, with rates.
 ///
-/// Similar queues are folded into groups. Beyond 60 nodes, the busiest are kept.
+/// Similar queues are folded into groups. Beyond 60 nodes, the busiest are kept. A collection needs
+/// read permission.
 #[cfg_attr(test, utoipa::path(get, path = "/api/topology/{vhost}", tag = "exchanges", params(
     ("focus" = Option<String>, Query, description = "A node's `id`: show only what is up to 3 edges upstream or downstream of it, and unfold it if it is a group"),
 ), responses((status = 200, description = "OK", body = TopologyMap))))]
-pub(crate) async fn show(request: ReadRequest) -> Reply {
+pub(crate) async fn show(State(admin): State<Admin>, request: ReadRequest) -> Reply {
+    admin.links.refresh().await;
     request
-        .answer(|request, rates| {
+        .answer(move |request, rates| {
             let shard = request.shard()?;
-            let graph = Graph::of(shard, &request.history, rates.now_ms(shard));
+            let mut graph = Graph::of(shard, &request.history, rates.now_ms(shard));
+            let (node, scope) = (&request.node, (shard.name.as_bytes(), admin.links.list()));
+            with_surroundings(node, &request.caller, scope, |around| {
+                graph.add_collections(node, shard, around.may_read);
+                graph.add_links(&shard.name, around);
+            });
+            graph.add_default_links();
             let focus = request.query.text("focus").map(|id| focus_of(&graph, id));
             ok(&map(&graph, &Folded::of(&graph, focus.transpose()?)))
         })
@@ -101,16 +122,16 @@ pub(crate) async fn show(request: ReadRequest) -> Reply {
 /// The point, and whether its whole group is meant.
 fn focus_of(graph: &Graph<'_>, id: &str) -> Result<(usize, bool), ApiError> {
     let (kind, name) = id.split_once(':').unwrap_or_default();
-    let (names, what) = match kind {
-        "exchange" => (&graph.exchanges, kind),
-        "queue" | "group" => (&graph.queues, "queue"),
+    let (point, what) = match kind {
+        "exchange" => (graph.exchanges.get(name.as_bytes()), kind),
+        "queue" | "group" => (graph.queues.get(name.as_bytes()), "queue"),
+        "collection" | "link" => (graph.others.get(id), kind),
         _ => {
             return Err(ApiError::bad_request(
-                "focus: expected exchange:NAME, queue:NAME or group:NAME",
+                "focus: expected exchange:NAME, queue:NAME, group:NAME, collection:NAME or link:HASH",
             ));
         }
     };
-    let point = names.get(name.as_bytes());
     let point = point.ok_or_else(|| {
         missing(&format!(
             "focus: there is no {what} '{}'",
@@ -156,10 +177,11 @@ fn map(graph: &Graph<'_>, folded: &Folded) -> TopologyMap {
         .units
         .iter()
         .filter(|unit| unit.is_exchange && !unit.is_unused);
+    let shown = |kind| nodes.iter().filter(|node| node.kind == kind).count();
+    let others = shown(TopologyNodeKind::Collection) + shown(TopologyNodeKind::Link);
     TopologyMap {
-        omitted_exchanges: exchanges
-            .count()
-            .saturating_sub(nodes.iter().filter(|node| node.queues == 0).count()),
+        omitted_exchanges: (exchanges.count()).saturating_sub(shown(TopologyNodeKind::Exchange)),
+        omitted_others: graph.others.len().saturating_sub(others),
         omitted_queues: graph
             .queues
             .len()
@@ -188,21 +210,26 @@ fn node(graph: &Graph<'_>, unit: &Unit) -> Option<TopologyNode> {
     let members = || unit.members().filter_map(|index| graph.points.get(index));
     let first: &Point = members().min_by_key(|point| &point.name)?;
     let count = unit.members().count();
-    let (kind, prefix, name) = match count {
-        _ if unit.is_exchange => (TopologyNodeKind::Exchange, "exchange", text(&first.name)),
-        1 => (TopologyNodeKind::Queue, "queue", text(&first.name)),
-        _ => (
-            TopologyNodeKind::Group,
-            "group",
-            fold::group_name(&first.name),
-        ),
+    let name = text(&first.name);
+    let (kind, id, queues) = match &first.role {
+        Role::Exchange(_) => (TopologyNodeKind::Exchange, format!("exchange:{name}"), 0),
+        Role::Collection => (TopologyNodeKind::Collection, format!("collection:{name}"), 0),
+        Role::Link(_) => {
+            let index = unit.members().next()?;
+            let (id, _) = graph.others.iter().find(|(_, point)| **point == index)?;
+            (TopologyNodeKind::Link, id.clone(), 0)
+        }
+        Role::Queue | Role::Stream if count == 1 => (TopologyNodeKind::Queue, format!("queue:{name}"), 1),
+        Role::Queue | Role::Stream => (TopologyNodeKind::Group, format!("group:{name}"), count),
     };
     Some(TopologyNode {
-        id: format!("{prefix}:{}", text(&first.name)),
+        id,
         kind,
-        name,
-        exchange_type: first.exchange_type,
-        queues: if unit.is_exchange { 0 } else { count },
+        name: if count == 1 { name } else { fold::group_name(&first.name) },
+        exchange_type: if let Role::Exchange(kind) = first.role { Some(kind) } else { None },
+        stream: matches!(first.role, Role::Stream),
+        link: if let Role::Link(link) = &first.role { Some(LinkSummary::clone(link)) } else { None },
+        queues,
         messages: members().map(|point| point.messages).sum(),
         consumers: members().map(|point| point.consumers).sum(),
         rate_in: graph.rate_in(members()),

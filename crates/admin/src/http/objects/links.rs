@@ -1,5 +1,9 @@
 //! The status of shovels, federation links and MQTT bridges, and changes to their definitions.
 
+pub(crate) mod edit;
+pub(crate) mod overview;
+pub(super) mod passwords;
+
 use menzil_base::{host, log};
 use menzil_links::{Family, Link, State as LinkState, Status};
 use menzil_model::text_of;
@@ -429,6 +433,11 @@ fn is_static(admin: &Admin, key: [&str; 3]) -> bool {
     admin.links.is_configured(key) && admin.node.catalog.read().parameters.get(key).is_none()
 }
 
+fn validate(key: &[String; 3], value: &Value) -> Result<(), ApiError> {
+    menzil_links::check(key.each_ref().map(String::as_str), value)
+        .map_err(|why| ApiError::bad_request(format_args!("Validation failed\n\n{why}\n")))
+}
+
 /// Validates and stores a definition. Returns whether it is new.
 pub(crate) async fn put(
     node: Arc<Node>,
@@ -436,10 +445,8 @@ pub(crate) async fn put(
     key: [String; 3],
     value: Value,
 ) -> Result<bool, ApiError> {
-    menzil_links::check(key.each_ref().map(String::as_str), &value)
-        .map_err(|why| ApiError::bad_request(format_args!("Validation failed\n\n{why}\n")))?;
-    let text = value.to_string();
-    if text.contains(":***@") || text.contains("password=***") {
+    validate(&key, &value)?;
+    if passwords::has_placeholder(&value) {
         return Err(ApiError::bad_request(
             "a URI has the placeholder *** as its password: enter the password again, or write \
              %2A%2A%2A if that is the password",

@@ -93,25 +93,11 @@ fn find(
     let (user, is_administrator) = (Some(caller.name()), caller.administrator().is_ok());
     let shown = found.map(|mut one| {
         if is_link(&one.component) && !is_administrator && one.created_by != user {
-            mask_passwords(&mut one.value);
+            super::links::passwords::mask(&mut one.value);
         }
         json!(one)
     });
     Ok(shown.collect())
-}
-
-/// With the password of another user's link, a policymaker could log in with that link's rights.
-fn mask_passwords(value: &mut Value) {
-    match value {
-        Value::String(text) => {
-            let masked = menzil_base::masked(&format!("\"{text}\""));
-            let unquoted = masked.get(1..masked.len() - 1).unwrap_or_default();
-            unquoted.clone_into(text);
-        }
-        Value::Array(all) => all.iter_mut().for_each(mask_passwords),
-        Value::Object(all) => all.values_mut().for_each(mask_passwords),
-        Value::Null | Value::Bool(_) | Value::Number(_) => {}
-    }
 }
 
 /// Sets a parameter: `shovel`, `federation-upstream`, `federation-upstream-set` or `vhost-limits`.

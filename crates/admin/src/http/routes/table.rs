@@ -195,6 +195,10 @@ routes! {
         DELETE "/api/global-parameters/{name}" => parameters::delete_global, Policymaker, Local;
         GET "/api/cluster-name" => parameters::show_cluster_name, Login, Local;
         PUT "/api/cluster-name" => parameters::put_cluster_name, Administrator, Local;
+        GET "/api/links" => links::overview::list, Login, All(List(&["vhost"]));
+        GET "/api/links/{vhost}" => links::overview::list_of_vhost, Login, Leader;
+        GET "/api/links/{vhost}/{id}" => links::overview::show, Login, Leader;
+        PATCH "/api/links/{vhost}/{id}" => links::edit::edit, Policymaker, Local;
         GET "/api/shovels" => links::list_shovels, Login, All(List(&["vhost"]));
         GET "/api/shovels/{vhost}" => links::list_shovels_of_vhost, Login, Leader;
         GET "/api/shovels/vhost/{vhost}/{name}" => links::show_shovel, Login, Leader;

@@ -4,7 +4,7 @@ use std::hash::BuildHasher as _;
 
 use menzil_model::{FixedHasher, Map, Name, Set, text_of};
 
-use super::graph::{Graph, LinkKind};
+use super::graph::{Graph, LinkKind, Role};
 
 const NODES_MAX: usize = 60;
 /// Places that are kept for exchanges where there are many queues.
@@ -13,7 +13,7 @@ const GROUP_MIN: usize = 4;
 /// Edges that are followed from the focus, in each direction.
 const FOCUS_DEPTH: usize = 3;
 
-/// An exchange, a queue or a group.
+/// One point, or a group of queues.
 #[derive(Default)]
 pub(super) struct Unit {
     first: usize,
@@ -74,7 +74,7 @@ impl Folded {
                 continue;
             }
             centre.extend(in_focus(index).then_some(unit));
-            let is_exchange = point.exchange_type.is_some();
+            let is_exchange = matches!(point.role, Role::Exchange(_));
             let is_built_in = point.name.is_empty() || point.name.as_bytes().starts_with(b"amq.");
             folded.units.push(Unit {
                 first: index,
@@ -170,13 +170,10 @@ impl Folded {
 fn classes(graph: &Graph<'_>) -> Vec<u64> {
     let hasher = FixedHasher::default();
     let mut pattern = Vec::new();
-    let queues = graph
-        .points
-        .iter()
-        .take_while(|point| point.exchange_type.is_none());
+    let queues = graph.points.iter().take(graph.queues.len());
     let patterns = queues.map(|point| {
         write_pattern(point.name.as_bytes(), &mut pattern);
-        hasher.hash_one(&pattern)
+        hasher.hash_one((&pattern, matches!(point.role, Role::Stream)))
     });
     let patterns: Vec<u64> = patterns.collect();
     let mut neighbours = Vec::with_capacity(graph.links.len());

@@ -1,4 +1,4 @@
-//! A copy of a virtual host's exchanges, queues and links, taken in slices.
+//! A copy of a virtual host's exchanges and queues, and of the edges between them, taken in slices.
 
 use menzil_core::{Bindings, Object, QueueFlow, VIEW_PAGE_SLOTS};
 use menzil_model::{Map, Name};
@@ -8,11 +8,20 @@ use serde::Serialize;
 
 use crate::history::{History, Key, Reading};
 use crate::http::diagnostics::unroutable::rate;
+use crate::links::LinkSummary;
 
-/// An exchange or queue.
+pub(super) enum Role {
+    /// With its type.
+    Exchange(&'static str),
+    Queue,
+    Stream,
+    Collection,
+    Link(Box<LinkSummary>),
+}
+
 pub(super) struct Point {
     pub(super) name: Name,
-    pub(super) exchange_type: Option<&'static str>,
+    pub(super) role: Role,
     pub(super) messages: u64,
     pub(super) consumers: u64,
     pub(super) rate_unroutable: f64,
@@ -21,7 +30,8 @@ pub(super) struct Point {
 }
 
 /// `default` is the implicit binding from the default exchange. It is shown for queues without
-/// another source, once clients have published to the default exchange.
+/// another source, once clients have published to the default exchange. `rule` leads to a
+/// collection, and `link` to or from a shovel, federation link or bridge.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
@@ -31,6 +41,8 @@ pub(super) enum LinkKind {
     Default,
     Alternate,
     DeadLetter,
+    Rule,
+    Link,
 }
 
 /// Its ends are indexes of points.
@@ -46,12 +58,15 @@ pub(super) struct Graph<'a> {
     pub(super) links: Vec<Link>,
     pub(super) exchanges: Map<Name, usize>,
     pub(super) queues: Map<Name, usize>,
+    /// Collections and links, by the `id` of their nodes.
+    pub(super) others: Map<String, usize>,
     /// Whether messages may be entering any queue through the default exchange.
     pub(super) is_default_busy: bool,
     history: &'a History,
 }
 
 impl<'a> Graph<'a> {
+    /// Call [`Graph::add_default_links`] once all other edges are there.
     pub(super) fn of(shard: &ShardDriver, history: &'a History, now_ms: u64) -> Self {
         let queues: Vec<_> = views::queue_flows(shard).collect();
         let mut graph = Self {
@@ -59,6 +74,7 @@ impl<'a> Graph<'a> {
             links: Vec::with_capacity(queues.len()),
             exchanges: Map::default(),
             queues: Map::default(),
+            others: Map::default(),
             is_default_busy: false,
             history,
         };
@@ -90,18 +106,23 @@ impl<'a> Graph<'a> {
             };
             graph.link(to.map(|to| (from, *to)), LinkKind::DeadLetter, key);
         }
-        graph.add_default_links();
         graph
     }
 
     /// Queues are the first points, in this order.
     fn add_queues(&mut self, shard: &ShardDriver, queues: &[QueueFlow]) {
         self.queues.reserve(queues.len());
-        for queue in queues {
+        let roles = queues.chunks(VIEW_PAGE_SLOTS).flat_map(|slice| {
+            shard.inspect(|shard| {
+                let are_streams = slice.iter().map(|queue| shard.is_stream(queue.id));
+                are_streams.collect::<Vec<_>>()
+            })
+        });
+        for (queue, is_stream) in queues.iter().zip(roles) {
             self.queues.insert(queue.name.clone(), self.points.len());
             self.points.push(Point {
                 name: queue.name.clone(),
-                exchange_type: None,
+                role: if is_stream { Role::Stream } else { Role::Queue },
                 messages: queue.messages,
                 consumers: queue.consumers,
                 rate_unroutable: 0.0,
@@ -119,7 +140,7 @@ impl<'a> Graph<'a> {
                 .insert(definition.name.clone(), self.points.len());
             self.points.push(Point {
                 name: definition.name.clone(),
-                exchange_type: Some(definition.kind.name()),
+                role: Role::Exchange(definition.kind.name()),
                 messages: 0,
                 consumers: 0,
                 rate_unroutable: 0.0,
@@ -147,7 +168,7 @@ impl<'a> Graph<'a> {
         }
     }
 
-    fn add_default_links(&mut self) {
+    pub(super) fn add_default_links(&mut self) {
         let Some(&default) = self.exchanges.get(&Name::empty()) else {
             return;
         };
@@ -169,7 +190,7 @@ impl<'a> Graph<'a> {
     }
 
     /// An end is missing if it does not exist, or was declared while the copy was taken.
-    fn link(&mut self, ends: Option<(usize, usize)>, kind: LinkKind, key: Option<Name>) {
+    pub(super) fn link(&mut self, ends: Option<(usize, usize)>, kind: LinkKind, key: Option<Name>) {
         self.links.extend(ends.map(|(from, to)| Link {
             from,
             to,
@@ -189,6 +210,7 @@ impl<'a> Graph<'a> {
         let keys: Vec<_> = points.filter_map(|point| point.history).collect();
         let figure = match keys.first() {
             Some(Key::Exchange(..)) => Reading::EXCHANGE_OUT,
+            Some(Key::Link(_)) => Reading::MESSAGES_IN,
             _ => Reading::QUEUE_OUT,
         };
         self.history.rate(&keys, figure)

@@ -1,0 +1,103 @@
+//! Adds collections and links to a graph, as far as the caller may see them.
+
+use menzil_core::Shard;
+use menzil_model::Name;
+use menzil_node::driver::Node;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::ingest_rules;
+use menzil_node::owners::rule_checker;
+
+use super::graph::{Graph, LinkKind, Point, Role};
+use crate::explain::Surroundings;
+use crate::history::Key;
+use crate::links::LinkSummary;
+
+impl Graph<'_> {
+    pub(super) fn add_collections(
+        &mut self,
+        node: &Node,
+        shard: &ShardDriver,
+        may_read: &dyn Fn(&str) -> bool,
+    ) {
+        for backlog in shard.inspect(Shard::backlogs) {
+            let name = backlog.collection.as_str();
+            if may_read(name) {
+                let index = self.add_other(format!("collection:{name}"), name, Role::Collection);
+                if let Some(point) = self.points.get_mut(index) {
+                    point.messages = backlog.messages;
+                }
+            }
+        }
+        let suspended = rule_checker(node).suspended(&shard.name);
+        for rule in ingest_rules::all(&node.settings, &node.catalog.read(), &shard.name) {
+            if (suspended.iter()).any(|(name, _)| name.as_bytes() == rule.name().as_bytes()) {
+                continue;
+            }
+            let (exchange, key) = match (&rule.topic, rule.exchange.as_deref()) {
+                (Some(topic), _) => (node.settings.mqtt_exchange.as_str(), topic.as_str()),
+                (None, Some("amq.default") | None) => ("", rule.binding_key()),
+                (None, Some(exchange)) => (exchange, rule.binding_key()),
+            };
+            let from = self.exchanges.get(exchange.as_bytes()).copied();
+            let to = self.others.get(&format!("collection:{}", rule.collection));
+            let key = Some(Name::cut(key.as_bytes()));
+            self.link(from.zip(to.copied()), LinkKind::Rule, key);
+        }
+    }
+
+    /// Adds the links that the virtual host defines, and those that have an end in it.
+    pub(super) fn add_links(&mut self, vhost: &Name, around: &Surroundings<'_>) {
+        let mqtt = (self.exchanges.get(around.settings.mqtt_exchange.as_bytes())).copied();
+        for link in &around.links {
+            let ends = link.endpoints();
+            let [source, destination] = [&ends.source, &ends.destination]
+                .map(|end| Some(end).filter(|end| end.vhost.as_ref() == Some(vhost)));
+            if link.key.vhost != *vhost && source.or(destination).is_none() {
+                continue;
+            }
+            let status = link.status();
+            let summary = LinkSummary::of(link, &status);
+            let (id, name) = (format!("link:{}", link.key.id()), summary.name.clone());
+            let index = self.add_other(id, &name, Role::Link(Box::new(summary)));
+            if let Some(point) = self.points.get_mut(index) {
+                point.messages = status.lag().unwrap_or(0);
+                point.history = Some(Key::Link(link.key.number()));
+            }
+            let from = source.and_then(|end| self.point_of(end));
+            self.link(from.map(|from| (from, index)), LinkKind::Link, None);
+            let to = destination.and_then(|end| self.point_of(end));
+            let key = destination.and_then(|end| end.key.clone());
+            self.link(to.map(|to| (index, to)), LinkKind::Link, key);
+            for (end, edge) in [
+                (&ends.source, mqtt.map(|mqtt| (mqtt, index))),
+                (&ends.destination, mqtt.map(|mqtt| (index, mqtt))),
+            ] {
+                for filter in &end.topics {
+                    self.link(edge, LinkKind::Link, Some(Name::cut(filter.as_bytes())));
+                }
+            }
+        }
+    }
+
+    /// A link's own queue does not exist before the link first connects.
+    fn point_of(&self, end: &menzil_links::Endpoint) -> Option<usize> {
+        let queue = end.queue.as_ref().and_then(|name| self.queues.get(name));
+        queue
+            .or_else(|| self.exchanges.get(end.exchange.as_ref()?))
+            .copied()
+    }
+
+    fn add_other(&mut self, id: String, name: &str, role: Role) -> usize {
+        let index = self.points.len();
+        self.others.insert(id, index);
+        self.points.push(Point {
+            name: Name::cut(name.as_bytes()),
+            role,
+            messages: 0,
+            consumers: 0,
+            rate_unroutable: 0.0,
+            history: None,
+        });
+        index
+    }
+}

@@ -1,0 +1,120 @@
+//! Changes some keys of a link's definition.
+//!
+//! Invariant: a user who cannot read a stored password can neither obtain it nor change what it is
+//! used for.
+
+use menzil_node::catalog::link::is_link;
+use menzil_node::changes::ChangeError;
+
+use super::passwords::{has_placeholder, mask, restore};
+use crate::http::prelude::*;
+use crate::http::request::catalog::change;
+use crate::http::request::change::missing;
+
+/// The keys that change neither which messages a link takes nor where they go.
+const TUNING_KEYS: [&str; 4] = [
+    "prefetch-count",
+    "src-prefetch-count",
+    "reconnect-delay",
+    "rate-limit",
+];
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct LinkEdit {
+    /// The keys to replace; null removes one. For a set, the whole list.
+    value: Value,
+}
+
+/// The component and name of the parameter that a link's `id` stands for.
+pub(super) fn parameter_of(id: &str) -> Option<(&str, &str)> {
+    id.split_once(':').filter(|(component, _)| is_link(component))
+}
+
+/// Changes some keys of a shovel or upstream, and keeps the others.
+///
+/// `***` in a URI keeps the stored password. The caller becomes the creator. A caller who cannot
+/// read the passwords must replace them, unless only the prefetch count, `reconnect-delay` and
+/// `rate-limit` change; the creator then stays.
+#[cfg_attr(test, utoipa::path(patch, path = "/api/links/{vhost}/{id}", tag = "links", request_body = LinkEdit))]
+pub(crate) async fn edit(
+    State(node): State<Arc<Node>>,
+    caller: Caller,
+    Path((vhost, id)): Path<(String, String)>,
+    body: Result<Body<LinkEdit>, ApiError>,
+) -> Reply {
+    caller.check_enters(&node, &vhost)?;
+    let Body(LinkEdit { value: mut changes }) = body?;
+    let (component, name) = parameter_of(&id).ok_or_else(|| {
+        ApiError::bad_request(format_args!(
+            "{id:?} has no definition of its own: change a federation link's upstream, and a \
+             bridge or static shovel in the settings"
+        ))
+    })?;
+    let key = [vhost, component.to_owned(), name.to_owned()];
+    let catalog = node.catalog.read();
+    let stored = catalog.parameters.get(key.each_ref()).cloned();
+    let stored = stored.ok_or_else(|| missing(&format!("there is no {component} {name:?}")))?;
+    let creator = catalog.creator(key.each_ref()).map(str::to_owned);
+    let mut readable = stored.clone();
+    if caller.administrator().is_ok() || creator == Some(caller.name()) {
+        for (name, value) in changes.as_object_mut().into_iter().flatten() {
+            restore(value, stored.get(name).unwrap_or(&Value::Null));
+        }
+    } else {
+        mask(&mut readable);
+    }
+    let edited = merged(readable.clone(), changes)?;
+    if readable == stored || !has_placeholder(&edited) {
+        super::put(node, caller, key, edited).await?;
+        return no_content();
+    }
+    let value = tuned(&stored, &readable, &edited)?;
+    super::validate(&key, &value)?;
+    change(node, caller, move |draft| {
+        let key = key.each_ref().map(String::as_str);
+        if draft.catalog.parameters.get(key) != Some(&stored) {
+            let why = "the definition has changed meanwhile: repeat the edit";
+            return Err(ChangeError::Invalid(why.to_owned()));
+        }
+        let creator = draft.catalog.creator(key).map(str::to_owned);
+        draft.set_link(key, &value, creator, None)?;
+        draft.catalog.parameters.check_size()?;
+        Ok(())
+    })
+    .await?;
+    no_content()
+}
+
+fn merged(definition: Value, changes: Value) -> Result<Value, ApiError> {
+    match (definition, changes) {
+        (Value::Object(mut keys), Value::Object(changes)) => {
+            keys.extend(changes);
+            keys.retain(|_, value| !value.is_null());
+            Ok(keys.into())
+        }
+        (Value::Object(_), _) => Err(ApiError::bad_request(
+            r#"value: give the keys to change, such as {"rate-limit": 100}"#,
+        )),
+        (_, whole) => Ok(whole),
+    }
+}
+
+/// The stored definition with the tuning keys of `edited`, which must otherwise equal `masked`.
+fn tuned(stored: &Value, masked: &Value, edited: &Value) -> Result<Value, ApiError> {
+    let names = [masked, edited].into_iter().filter_map(Value::as_object);
+    let mut names = names.flat_map(serde_json::Map::keys);
+    let is_changed = |name: &&String| masked.get(name) != edited.get(name);
+    if let Some(name) = names.find(|name| is_changed(name) && !TUNING_KEYS.contains(&name.as_str())) {
+        return Err(ApiError::bad_request(format_args!(
+            "{name}: only the link's creator or an administrator can change it and keep the \
+             passwords: enter each password again in place of ***"
+        )));
+    }
+    let tuning = TUNING_KEYS.map(|name| {
+        let value = edited.get(name).cloned();
+        (name.to_owned(), value.unwrap_or_default())
+    });
+    merged(stored.clone(), Value::Object(tuning.into_iter().collect()))
+}

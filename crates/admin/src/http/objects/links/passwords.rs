@@ -1,0 +1,66 @@
+//! Hides the passwords in the URIs of a definition, and puts them back after an edit.
+
+use serde_json::Value;
+
+const LOGIN: &str = ":***@";
+const KEY: &str = "password=***";
+
+/// With the password of another user's link, a policymaker could log in with that link's rights.
+pub(crate) fn mask(value: &mut Value) {
+    match value {
+        Value::String(text) => *text = masked(text),
+        Value::Array(all) => all.iter_mut().for_each(mask),
+        Value::Object(all) => all.values_mut().for_each(mask),
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}
+
+fn masked(text: &str) -> String {
+    let masked = menzil_base::masked(&format!("\"{text}\""));
+    let unquoted = masked.get(1..masked.len() - 1);
+    unquoted.unwrap_or_default().to_owned()
+}
+
+pub(super) fn has_placeholder(value: &Value) -> bool {
+    let text = value.to_string();
+    text.contains(LOGIN) || text.contains(KEY)
+}
+
+/// Replaces the placeholders in a URI, or a list of them, with the passwords of the `stored` value.
+/// A URI continues the stored one that looks the same, or else the one at its position in a list
+/// of the same length. The caller must be allowed to read those passwords.
+pub(super) fn restore(value: &mut Value, stored: &Value) {
+    let stored = (stored.as_array()).map_or_else(|| std::slice::from_ref(stored), Vec::as_slice);
+    let uris = match value {
+        Value::Array(all) => all.as_mut_slice(),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) | Value::Object(_) => {
+            std::slice::from_mut(value)
+        }
+    };
+    let is_aligned = uris.len() == stored.len();
+    for (index, uri) in uris.iter_mut().enumerate() {
+        let Value::String(uri) = uri else { continue };
+        let aligned = stored.get(index).and_then(Value::as_str);
+        let aligned = aligned.filter(|_| is_aligned);
+        let mut candidates = aligned.into_iter().chain(stored.iter().filter_map(Value::as_str));
+        if let Some(same) = candidates.find(|old| masked(old) == *uri) {
+            same.clone_into(uri);
+        } else if let Some(old) = aligned {
+            *uri = with_passwords_of(uri, old);
+        }
+    }
+}
+
+fn with_passwords_of(uri: &str, old: &str) -> String {
+    let (login, rest) = old.rsplit_once('@').unwrap_or(("", old));
+    let mut uri = uri.to_owned();
+    let mut parameters = rest.split(['?', '&']);
+    if let Some(key) = parameters.find(|one| one.starts_with("password=")) {
+        uri = uri.replacen(KEY, key, 1);
+    }
+    let login = login.split_once("://").map(|(_, login)| login);
+    if let Some((_, password)) = login.and_then(|login| login.split_once(':')) {
+        uri = uri.replacen(LOGIN, &format!(":{password}@"), 1);
+    }
+    uri
+}

@@ -1,0 +1,149 @@
+//! How the list of links, Explain and the map describe a link.
+
+use std::fmt;
+
+use menzil_links::{Endpoint, Family, Link, State, Status};
+use menzil_model::{Escaped, Name, text_of};
+use serde::Serialize;
+
+/// A link's identity, state and ends.
+#[derive(Clone, Debug, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct LinkSummary {
+    /// `COMPONENT:NAME`, such as `shovel:orders`; for a federation link, its hexadecimal `id`.
+    pub(crate) id: String,
+    pub(crate) vhost: String,
+    pub(crate) kind: LinkType,
+    /// For a federation link, the name of the federated exchange or queue.
+    pub(crate) name: String,
+    /// The upstream of a federation link.
+    pub(crate) upstream: Option<String>,
+    pub(crate) state: LinkState,
+    /// Messages that wait to be forwarded. Null while unknown.
+    pub(crate) lag: Option<u64>,
+    pub(crate) source: LinkEnd,
+    pub(crate) destination: LinkEnd,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum LinkType {
+    Shovel,
+    Federation,
+    Bridge,
+    Upstream,
+    UpstreamSet,
+}
+
+/// An upstream or set has the worst state of its links, or `unused` if no policy selects it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum LinkState {
+    Failed,
+    Blocked,
+    Starting,
+    Paused,
+    Running,
+    Unused,
+}
+
+/// Where a link takes messages from, or sends them to.
+#[derive(Clone, Debug, Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct LinkEnd {
+    /// The URI that was tried last, without the login.
+    pub(crate) uri: String,
+    /// Its virtual host, if the end is on this broker.
+    pub(crate) vhost: Option<String>,
+    /// A queue, a stream or an AMQP 1.0 address. With `exchange`, it is the link's own queue.
+    pub(crate) queue: Option<String>,
+    pub(crate) exchange: Option<String>,
+    pub(crate) key: Option<String>,
+    /// The topic filters that a bridge subscribes to at this end.
+    pub(crate) topics: Vec<String>,
+}
+
+impl LinkSummary {
+    pub(crate) fn of(link: &Link, status: &Status) -> Self {
+        let (key, ends) = (&link.key, link.endpoints());
+        Self {
+            id: key.address(),
+            vhost: text(&key.vhost),
+            kind: match key.kind.family() {
+                Family::Shovel => LinkType::Shovel,
+                Family::Federation => LinkType::Federation,
+                Family::Bridge => LinkType::Bridge,
+            },
+            name: text(&key.name),
+            upstream: (!key.upstream.is_empty()).then(|| text(&key.upstream)),
+            state: match status.state {
+                State::Running if status.blocked.is_some() => LinkState::Blocked,
+                state => state.into(),
+            },
+            lag: status.lag(),
+            source: LinkEnd::of(&ends.source, &status.source_uri),
+            destination: LinkEnd::of(&ends.destination, &status.destination_uri),
+        }
+    }
+}
+
+impl From<State> for LinkState {
+    fn from(state: State) -> Self {
+        match state {
+            State::Starting => Self::Starting,
+            State::Running => Self::Running,
+            State::Failed => Self::Failed,
+            State::Paused => Self::Paused,
+        }
+    }
+}
+
+impl LinkEnd {
+    fn of(end: &Endpoint, last_uri: &str) -> Self {
+        let uri = Some(last_uri).filter(|uri| !uri.is_empty());
+        Self {
+            uri: uri.unwrap_or(&end.uri).to_owned(),
+            vhost: end.vhost.as_ref().map(text),
+            queue: end.queue.as_ref().map(text),
+            exchange: end.exchange.as_ref().map(text),
+            key: end.key.as_ref().map(text),
+            topics: end.topics.clone(),
+        }
+    }
+}
+
+/// Such as `shovel 'orders'`.
+impl fmt::Display for LinkSummary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (kind, name) = match self.kind {
+            LinkType::Shovel => ("shovel", &self.name),
+            LinkType::Bridge => ("MQTT bridge", &self.name),
+            LinkType::Federation | LinkType::Upstream | LinkType::UpstreamSet => (
+                "federation upstream",
+                self.upstream.as_ref().unwrap_or(&self.name),
+            ),
+        };
+        write!(f, "{kind} '{}'", Escaped(name.as_bytes()))
+    }
+}
+
+/// Such as `queue 'orders' at amqp://west`.
+impl fmt::Display for LinkEnd {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match (&self.exchange, &self.queue) {
+            (Some(name), _) => write!(f, "exchange '{}' ", Escaped(name.as_bytes()))?,
+            (None, Some(name)) => write!(f, "queue '{}' ", Escaped(name.as_bytes()))?,
+            (None, None) => f.write_str("its own exchange ")?,
+        }
+        match &self.vhost {
+            Some(vhost) => write!(f, "in virtual host '{}'", Escaped(vhost.as_bytes())),
+            None => write!(f, "at {}", Escaped(self.uri.as_bytes())),
+        }
+    }
+}
+
+fn text(name: &Name) -> String {
+    text_of(name.as_bytes())
+}

@@ -1,0 +1,97 @@
+//! Links of all kinds: their list, one link with its history, and edits.
+
+use serde_json::{Value, json};
+
+use crate::client::path;
+use crate::error::{Error, Exit};
+use crate::output::{field, items, text};
+use crate::verbs::Context;
+use crate::verbs::streams::table;
+
+pub(super) fn list(context: &Context) -> Result<(), Error> {
+    context.output.banner("Listing links");
+    let route: Vec<_> = ["links"]
+        .into_iter()
+        .chain(context.vhost.as_deref())
+        .collect();
+    let mut links = items(&context.client.get(&route)?).to_vec();
+    if !context.output.is_json() {
+        links.iter_mut().for_each(mark_unknown_lag);
+    }
+    table(context, "vhost id kind name state rate lag error", &links)
+}
+
+pub(super) fn show(context: &Context, name: &str) -> Result<(), Error> {
+    let id = find(context, name)?;
+    let mut link = context.client.get(&["links", context.vhost(), &id])?;
+    if context.output.is_json() {
+        context.output.result(&link, &[]);
+        return Ok(());
+    }
+    mark_unknown_lag(&mut link);
+    let plain = |names: &'static str| {
+        let all = names.split(' ');
+        all.map(|name| (name, text(field(&link, name))))
+    };
+    let ends = ["source", "destination"].map(|side| (side, end(field(&link, side))));
+    let rates = items(field(&link, "samples")).iter();
+    let rates = rates.map(|one| format!("{:.0}", field(one, "rate").as_f64().unwrap_or(0.0)));
+    let fields = plain("id kind name upstream state since error")
+        .chain(ends)
+        .chain(plain("lag forwarded dropped rate"))
+        .chain([("rates_last_minute", rates.collect::<Vec<_>>().join(" "))])
+        .chain(plain("last_error last_error_at created_by definition"));
+    let shown = fields.filter(|(_, value)| !value.is_empty());
+    let mut lines: Vec<_> = shown.map(|(name, value)| format!("{name}: {value}")).collect();
+    lines.push(String::new());
+    context.output.result(&link, &lines);
+    table(context, "at name state count error", items(field(&link, "history")))
+}
+
+pub(super) fn edit(context: &Context, name: &str, keys: &Value) -> Result<(), Error> {
+    let id = find(context, name)?;
+    context.output.banner(&format!("Changing {id}"));
+    let client = &context.client;
+    let request = client.request("PATCH", &path(&["links", context.vhost(), &id]));
+    let body = json!({ "value": keys }).to_string();
+    client.send(request, body.as_bytes()).map(drop)
+}
+
+/// The id of the link with that id, or of the only one with that name.
+fn find(context: &Context, name: &str) -> Result<String, Error> {
+    let links = context.client.get(&["links", context.vhost()])?;
+    let ids = |key: &str| -> Vec<String> {
+        let matching = items(&links).iter().filter(|link| field(link, key) == name);
+        matching.map(|link| text(field(link, "id"))).collect()
+    };
+    let by_id = Some(ids("id")).filter(|ids| !ids.is_empty());
+    match by_id.unwrap_or_else(|| ids("name")).as_slice() {
+        [id] => Ok(id.clone()),
+        [] => Err(Exit::Unavailable.because(format!(
+            "there is no link {name:?} in vhost {:?}: see `menzil ctl list_links`",
+            context.vhost()
+        ))),
+        several => Err(Exit::Usage.because(format!(
+            "several links have the name {name:?}: give one of the ids {several:?}"
+        ))),
+    }
+}
+
+fn mark_unknown_lag(link: &mut Value) {
+    if let Some(lag) = link.get_mut("lag").filter(|lag| lag.is_null()) {
+        *lag = "unknown".into();
+    }
+}
+
+/// Such as `amqp://west, queue orders`.
+fn end(end: &Value) -> String {
+    let named = ["exchange", "key", "queue"].into_iter();
+    let named = named.filter_map(|name| Some(format!("{name} {}", field(end, name).as_str()?)));
+    let topics = items(field(end, "topics")).iter();
+    let uri = Some(text(field(end, "uri"))).filter(|uri| !uri.is_empty());
+    let parts = uri
+        .into_iter()
+        .chain(named)
+        .chain(topics.map(|filter| format!("topic {}", text(filter))));
+    parts.collect::<Vec<_>>().join(", ")
+}

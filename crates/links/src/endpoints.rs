@@ -1,0 +1,147 @@
+//! Where a link takes messages from and sends them to. Invariant: an [`Endpoint`] has no password.
+
+use std::sync::Arc;
+
+use menzil_core::Shard;
+use menzil_model::{Name, Value};
+use menzil_node::driver::Node;
+
+use crate::bridge::Bridge;
+use crate::plan::{Plan, Work};
+use crate::spec::{Consumer, Source, Spec};
+use crate::uri::{Protocol, Uri};
+
+/// One end of a link. It is empty if the definition is not valid.
+#[derive(Clone, Debug, Default)]
+pub struct Endpoint {
+    /// The first URI, without the login.
+    pub uri: String,
+    /// Its virtual host, if the end is on this broker.
+    pub vhost: Option<Name>,
+    /// A queue, a stream or an AMQP 1.0 address.
+    pub queue: Option<Name>,
+    pub exchange: Option<Name>,
+    pub key: Option<Name>,
+    /// The topic filters that a bridge subscribes to at this end.
+    pub topics: Vec<String>,
+}
+
+/// The ends of a link's current plan.
+#[derive(Default)]
+pub struct Endpoints {
+    pub source: Endpoint,
+    pub destination: Endpoint,
+    bridge: Option<Arc<Bridge>>,
+    /// Present if the link may count the messages of a local source.
+    reader: Option<(Arc<Node>, Consumer)>,
+}
+
+impl Endpoint {
+    fn at(uris: &[Uri]) -> Self {
+        let Some(first) = uris.first() else {
+            return Self::default();
+        };
+        let is_same = |uri: &Uri| uri.protocol == Protocol::Local && uri.vhost == first.vhost;
+        Self {
+            uri: first.shown.clone(),
+            vhost: uris.iter().all(is_same).then(|| first.vhost.clone()),
+            ..Self::default()
+        }
+    }
+}
+
+impl Endpoints {
+    pub(crate) fn of(node: &Arc<Node>, plan: &Plan) -> Self {
+        let vhost = &plan.shard.0.name;
+        match &plan.work {
+            Ok(Work::Pump(spec)) => {
+                let source = source_of(spec);
+                // The creator of a suspended link may have lost access to another virtual host.
+                let may_count = plan.suspension.is_none() || source.vhost.as_ref() == Some(vhost);
+                Self {
+                    source,
+                    destination: destination_of(spec),
+                    bridge: None,
+                    reader: may_count.then(|| (Arc::clone(node), spec.consumer.clone())),
+                }
+            }
+            Ok(Work::Bridge(bridge)) => {
+                let [mut source, destination] = bridge.endpoints();
+                source.vhost = Some(vhost.clone());
+                Self {
+                    source,
+                    destination,
+                    bridge: Some(Arc::clone(bridge)),
+                    reader: None,
+                }
+            }
+            Ok(Work::Register) | Err(_) => Self::default(),
+        }
+    }
+
+    /// The topic under which a bridge sends a local message to the other broker, if it does.
+    pub fn remote_topic(&self, topic: &[u8]) -> Option<Vec<u8>> {
+        self.bridge.as_ref()?.remote_topic(topic)
+    }
+
+    /// The messages that wait at a source on this node, besides the `pending` ones that the link holds.
+    pub(crate) fn source_length(&self, pending: u64) -> Option<u64> {
+        let (node, consumer) = self.reader.as_ref()?;
+        let shard = node.shards.get(self.source.vhost.as_ref()?.as_bytes())?;
+        let name = self.source.queue.as_ref()?.as_bytes();
+        shard.inspect(|shard| match shard.view_queue(name) {
+            Some(queue) if queue.stream.is_some() => {
+                Some(unread(shard, name, consumer)?.saturating_sub(pending))
+            }
+            queue => Some(queue.map_or(0, |queue| queue.ready)),
+        })
+    }
+}
+
+/// A stream's messages after the link's stored offset. Without one, only the start `first` is known.
+fn unread(shard: &Shard, stream: &[u8], consumer: &Consumer) -> Option<u64> {
+    let queue = shard.view_queue(stream)?;
+    let text = |key: &str| match consumer.arguments.find(key.as_bytes()) {
+        Some(Value::LongString(text)) => Some(text),
+        _ => None,
+    };
+    let name = text("x-stream-consumer-name").map_or_else(|| consumer.name.clone(), Name::cut);
+    let next = match shard.stored_offset(queue.definition.id, &name) {
+        // `u64::MAX` stands for the position before offset 0.
+        Some(last) => last.wrapping_add(1),
+        None if text("x-stream-offset").is_some_and(|start| start == b"first") => 0,
+        None => return None,
+    };
+    let summary = queue.stream?;
+    Some((summary.next_offset).saturating_sub(next.max(summary.first_offset)))
+}
+
+fn source_of(spec: &Spec) -> Endpoint {
+    let (exchange, key) = match &spec.source {
+        Source::Queue(_) => (None, None),
+        Source::Exchange { exchange, key, .. } => (Some(exchange.clone()), Some(key.clone())),
+        Source::Upstream(upstream) => (Some(upstream.exchange.name.clone()), None),
+    };
+    let first = spec.source_uris.first();
+    Endpoint {
+        queue: first.map(|uri| spec.source.queue(&uri.vhost).name),
+        exchange,
+        key,
+        ..Endpoint::at(&spec.source_uris)
+    }
+}
+
+fn destination_of(spec: &Spec) -> Endpoint {
+    let (exchange, key) = (spec.rewrite.exchange.clone(), spec.rewrite.key.clone());
+    let is_default = exchange.as_ref().is_some_and(Name::is_empty);
+    let declared = (spec.destination.queue.as_ref()).map(|queue| queue.name.clone());
+    let end = Endpoint::at(&spec.destination_uris);
+    match declared.or_else(|| key.clone().filter(|_| is_default)) {
+        queue @ Some(_) => Endpoint { queue, ..end },
+        None => Endpoint {
+            exchange,
+            key,
+            ..end
+        },
+    }
+}

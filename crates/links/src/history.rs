@@ -1,0 +1,55 @@
+//! A link's recent changes of state. Invariant: it has at most [`CHANGES_MAX`] entries.
+
+use std::collections::VecDeque;
+
+use menzil_base::clock;
+
+use crate::status::State;
+
+const CHANGES_MAX: usize = 50;
+const ERROR_BYTES_MAX: usize = 1000;
+
+/// A state that a link entered, or an error that it had in that state.
+#[derive(Clone, Debug)]
+pub struct Change {
+    pub state: State,
+    pub error: Option<String>,
+    /// The first and the latest occurrence, in milliseconds since 1970.
+    pub first_ms: u64,
+    pub last_ms: u64,
+    pub count: u64,
+}
+
+/// The newest change is first.
+#[derive(Default)]
+pub(crate) struct History(VecDeque<Change>);
+
+impl History {
+    /// An error that repeats within one state is counted, so that retries do not fill the history.
+    /// Of the errors of a link that keeps running, such as dropped messages, only the latest is kept.
+    pub(crate) fn record(&mut self, state: State, error: Option<&str>) {
+        let error = error.and_then(|text| text.get(..text.floor_char_boundary(ERROR_BYTES_MAX)));
+        let now_ms = clock::system_ms();
+        let mut current = self.0.iter_mut().take_while(|one| one.state == state);
+        let is_same = |own: Option<&str>| {
+            own == error || state != State::Failed && own.is_some() && error.is_some()
+        };
+        if let Some(same) = current.find(|one| is_same(one.error.as_deref())) {
+            same.error = error.map(str::to_owned);
+            (same.last_ms, same.count) = (now_ms, same.count + 1);
+            return;
+        }
+        self.0.truncate(CHANGES_MAX - 1);
+        self.0.push_front(Change {
+            state,
+            error: error.map(str::to_owned),
+            first_ms: now_ms,
+            last_ms: now_ms,
+            count: 1,
+        });
+    }
+
+    pub(crate) fn changes(&self) -> Vec<Change> {
+        self.0.iter().cloned().collect()
+    }
+}
