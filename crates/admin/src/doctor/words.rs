@@ -37,7 +37,9 @@ pub(super) fn size(bytes: u64) -> String {
 /// A name in quotes, with control and text direction characters escaped. So are backticks,
 /// with which a name could pose as a command to copy.
 pub(super) fn quoted(name: impl AsRef<[u8]>) -> String {
-    format!("'{}'", text_of(name.as_ref()).escape_debug()).replace("\\\"", "\"").replace('`', "\\u{60}")
+    format!("'{}'", text_of(name.as_ref()).escape_debug())
+        .replace("\\\"", "\"")
+        .replace('`', "\\u{60}")
 }
 
 /// One argument of a shell command. Clients choose names, so pasting it must not run anything.

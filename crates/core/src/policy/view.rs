@@ -37,7 +37,11 @@ impl PoliciesView {
     /// Returns the first matching policy of one kind, and those that it inherits from.
     #[doc(hidden)]
     pub fn used_by_queue(&self, queue: &QueueDefinition, is_operator: bool) -> Vec<&Name> {
-        self.used_by(ObjectKind::of_queue(queue), queue.name.as_bytes(), is_operator)
+        self.used_by(
+            ObjectKind::of_queue(queue),
+            queue.name.as_bytes(),
+            is_operator,
+        )
     }
 
     /// As [`PoliciesView::used_by_queue`], for an exchange.

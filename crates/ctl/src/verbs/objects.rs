@@ -138,9 +138,17 @@ impl Verb {
                     .or_missing(Exit::Usage, &what)
             }
             Self::PurgeQueues(selection) => selection.apply(context, Change::Purge),
-            Self::DeleteQueues { selection, if_empty, if_unused } => {
-                selection.apply(context, Change::Delete { if_empty, if_unused })
-            }
+            Self::DeleteQueues {
+                selection,
+                if_empty,
+                if_unused,
+            } => selection.apply(
+                context,
+                Change::Delete {
+                    if_empty,
+                    if_unused,
+                },
+            ),
             Self::ReplayQueue { queue, count, to } => replay(context, &queue, count, to),
             Self::CloseConnection { name, reason } => {
                 output.banner(&format!("Closing connection {name:?}"));

@@ -165,9 +165,12 @@ fn all(request: &ReadRequest, is_operator: bool) -> Reply {
         all.retain(|one| one.is_operator == is_operator);
         if request.query.flag("usage") && !all.is_empty() {
             let used = (Instant::now() < deadline).then(|| request.queues(shard));
-            let used = used.and_then(|queues| policy_usage::count(shard, &queues, is_operator, deadline));
+            let used =
+                used.and_then(|queues| policy_usage::count(shard, &queues, is_operator, deadline));
             items.extend(all.iter().zip(1..).map(|(one, precedence)| {
-                let usage = used.as_ref().map(|used| used.get(&one.name).copied().unwrap_or_default());
+                let usage = used
+                    .as_ref()
+                    .map(|used| used.get(&one.name).copied().unwrap_or_default());
                 policies::json_with_usage(&shard.name, one, Some(precedence), usage)
             }));
         } else {
