@@ -31,3 +31,4 @@ export { default as Explain } from './routing/Explain.svelte';
 export { default as TopologyMap } from './routing/TopologyMap.svelte';
 export { default as Unroutable } from './routing/Unroutable.svelte';
 export { default as UnroutableKeys } from './routing/UnroutableKeys.svelte';
+export { default as Streams } from './streams/Streams.svelte';

@@ -21,6 +21,7 @@ export interface Section {
 // prettier-ignore
 export const SECTIONS: Section[] = [
   { group: 'Routing', path: 'queues', title: 'Queues', list: 'Queues', one: ['Queue', 'vhost', 'name'] },
+  { group: 'Routing', path: 'streams', title: 'Streams', list: 'Streams' },
   { group: 'Routing', path: 'exchanges', title: 'Exchanges', list: 'Exchanges', one: ['Exchange', 'vhost', 'name'] },
   { group: 'Routing', path: 'collections', title: 'Collections', list: 'Collections', one: ['Collection', 'vhost', 'name'] },
   { group: 'Routing', path: 'map', title: 'Map', list: 'TopologyMap' },

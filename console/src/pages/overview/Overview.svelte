@@ -11,6 +11,7 @@
   import { href, route } from '../../lib/route.svelte';
   import Findings from './Findings.svelte';
   import FirstRun from './FirstRun.svelte';
+  import { withoutStreams } from './queued';
   import TopQueues from './TopQueues.svelte';
 
   let { diagnosis }: { diagnosis: Live<Schema['Diagnosis']> } = $props();
@@ -20,6 +21,7 @@
   const top = (sort: string) =>
     live('/api/queues/{vhost}', () => ({
       vhost: route.vhost,
+      streams: 'exclude',
       sort,
       sort_reverse: true,
       page: 1,
@@ -54,7 +56,8 @@
       />{/snippet}
   </Loaded>
   <Loaded of={overview} what="virtual host">
-    {#snippet children({ message_stats: stats, queue_totals: totals, object_totals: objects, rates_mode })}
+    {#snippet children({ message_stats: stats, queue_totals, object_totals: objects, rates_mode })}
+      {const totals = $derived(withoutStreams(queue_totals))}
       {const dropped = $derived(stats.drop_unroutable_details?.rate)}
       {const change = $derived(totals.messages_details?.rate)}
       {const isUnused = $derived(!objects.queues && !objects.connections && !overview.missing)}
@@ -88,6 +91,11 @@
             : []),
         ]}
       />
+      {#if totals.messages_in_streams}
+        <p class="muted">
+          Not counted as queued: <a href={href(['streams'])}>{count(totals.messages_in_streams)} retained in streams</a>
+        </p>
+      {/if}
       {#if rates_mode === 'none'}
         <p class="notice">Rates and charts are off, because history_bytes_max is 0.</p>
       {:else if !isUnused && !overview.missing}

@@ -15,6 +15,7 @@
   import PublishForm from '../messages/PublishForm.svelte';
   import Readable from '../messages/Readable.svelte';
   import StreamMessages from '../messages/StreamMessages.svelte';
+  import { streamLag } from '../streams/lag.svelte';
   import Features from './Features.svelte';
   import MoveMessages from './MoveMessages.svelte';
   import QueueOverview from './QueueOverview.svelte';
@@ -31,13 +32,7 @@
   const may = rights(() => ({ vhost, queue: name }));
   const mayPublish = rights(() => ({ vhost, exchange: '' }));
   const isStream = $derived(queue.data?.type === 'stream');
-  const stream = live('/api/queues/{vhost}/{name}/stream', () => (isStream ? { vhost, name } : undefined));
-  /** A consumer that has stopped is no reader, but it has stored its offset. */
-  const largestLag = $derived.by(() => {
-    if (!stream.data || stream.error) return 'Unknown';
-    const consumers = [...stream.data.readers, ...stream.data.stored_offsets];
-    return consumers.length ? count(consumers.reduce((most, { lag }) => Math.max(most, lag), 0)) : 'No consumer';
-  });
+  const lag = streamLag(() => (isStream ? { vhost, name } : undefined));
   // The end of the shovel's consumer would delete an auto-delete queue.
   const mayMove = $derived(may.policies && may.read && !isStream && !queue.data?.exclusive && !queue.data?.auto_delete);
   let isPublishing = $state(false);
@@ -104,7 +99,7 @@
             note: bytes(queue.message_bytes_ready),
           },
           isStream
-            ? { label: 'Largest lag', value: largestLag }
+            ? { label: 'Largest lag', value: lag.largest }
             : { label: 'Unacked', value: count(queue.messages_unacknowledged) },
           {
             label: 'Growth',
@@ -132,7 +127,7 @@
                   {name}
                 />{/if}
             </Readable>
-          {:else if tab === 'consumers' && isStream}<StreamReaders {stream} />
+          {:else if tab === 'consumers' && isStream}<StreamReaders {vhost} {name} stream={lag.status} />
           {:else if tab === 'consumers'}<QueueConsumers {vhost} {name} />
           {:else if tab === 'bindings'}<QueueBindings {vhost} {name} />
           {:else}<QueueOverview {queue} />{/if}

@@ -5,12 +5,13 @@
   import Table from '../../components/Table.svelte';
   import { count } from '../../lib/format';
   import { to } from '../../lib/route.svelte';
+  import StreamOffsets from '../streams/StreamOffsets.svelte';
 
-  let { stream }: { stream: Live<Schema['StreamStatus']> } = $props();
+  let { vhost, name, stream }: { vhost: string; name: string; stream: Live<Schema['StreamStatus']> } = $props();
 </script>
 
 <Loaded of={stream} what="stream">
-  {#snippet children({ readers, stored_offsets })}
+  {#snippet children({ readers })}
     <Table
       label="Readers"
       rows={readers.map((reader, at) => ({ ...reader, at }))}
@@ -30,17 +31,6 @@
       ]}
       empty="Nobody is reading this stream."
     />
-    <h2>Stored offsets</h2>
-    <Table
-      label="Stored offsets"
-      rows={stored_offsets}
-      key={({ name }) => name}
-      columns={[
-        { title: 'Name', as: 'name', value: (one) => one.name },
-        { title: 'Offset', as: count, value: (one) => one.offset },
-        { title: 'Lag', as: count, value: (one) => one.lag },
-      ]}
-      empty="No consumer has stored an offset."
-    />
   {/snippet}
 </Loaded>
+<StreamOffsets {vhost} stream={name} />
