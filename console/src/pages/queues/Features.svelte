@@ -1,35 +1,54 @@
-<!-- @component A queue's properties as RabbitMQ abbreviates them, and its policy. -->
+<!-- @component A queue's properties, limits and policy as badges. A badge's tooltip names its source. -->
 <script lang="ts">
   import type { Schema } from '../../api';
-  import { value, visible } from '../../lib/format';
+  import { bytes, count, duration, value, visibleName } from '../../lib/format';
 
-  let { queue }: { queue: Schema['Queue'] } = $props();
+  interface Props {
+    queue: Schema['Queue'];
+    /** Leaves out "durable", which most queues of a list are. */
+    brief?: boolean;
+  }
 
-  const SHORT: Record<string, string> = {
-    'message-ttl': 'TTL',
-    expires: 'Exp',
-    'max-length': 'Lim',
-    'max-length-bytes': 'Lim B',
-    'max-age': 'Age',
-    'dead-letter-exchange': 'DLX',
-    'max-priority': 'Pri',
-    'single-active-consumer': 'SAC',
-  };
+  let { queue, brief = false }: Props = $props();
 
-  const features = $derived([
-    ...(queue.durable ? [['D', 'durable']] : []),
-    ...(queue.auto_delete ? [['AD', 'auto-delete']] : []),
-    ...(queue.exclusive ? [['Excl', 'exclusive']] : []),
-    ...Object.entries(SHORT).flatMap(([key, short]) => {
-      const given = queue.arguments[`x-${key}`] ?? queue.effective_policy_definition[key];
-      return given === undefined ? [] : [[short, `${key}: ${value(given)}`]];
+  /** The badge of each key, and how its value follows. */
+  const BADGES: [string, string, ((given: number) => string)?][] = [
+    ['message-ttl', 'TTL', duration],
+    ['expires', 'expires', (ms) => `after ${duration(ms)}`],
+    ['max-length', 'max length', count],
+    ['max-length-bytes', 'max size', bytes],
+    ['max-age', 'max age', String],
+    ['dead-letter-exchange', 'dead-lettering'],
+    ['max-priority', 'priorities'],
+    ['single-active-consumer', 'single consumer'],
+  ];
+
+  const properties = $derived(
+    [
+      queue.durable ? !brief && 'durable' : 'transient',
+      queue.auto_delete && 'auto-delete',
+      queue.exclusive && 'exclusive',
+    ].filter((text) => typeof text === 'string'),
+  );
+  const settings = $derived(
+    BADGES.flatMap(([key, label, format]) => {
+      const sources = Object.entries({
+        argument: queue.arguments[`x-${key}`],
+        policy: queue.effective_policy_definition[key],
+      }).filter(([, given]) => given !== undefined && given !== false);
+      const [first, second = first] = sources.map(([, given]) => given);
+      // Where the two differ, the effective settings say which applies.
+      const text = format && first === second ? `${label} ${format(first as number)}` : label;
+      const title = sources.map(([source, given]) => `${key}: ${value(given)} (${source})`).join(', ');
+      return sources.length ? [{ text, title }] : [];
     }),
-  ]);
+  );
 </script>
 
 <span class="row">
-  {#each features as [short, long] (short)}<abbr class="badge muted" title={long}>{short}</abbr>{/each}
-  {#if queue.policy}<span class="badge in" title="policy">{visible(queue.policy).slice(0, 24)}</span>{/if}
+  {#each properties as text (text)}<span class="badge muted">{text}</span>{/each}
+  {#each settings as { text, title } (title)}<span class="badge muted" {title}>{visibleName(text)}</span>{/each}
+  {#if queue.policy}<bdi class="badge in" title={queue.policy}>policy {visibleName(queue.policy)}</bdi>{/if}
 </span>
 
 <style>
@@ -38,7 +57,9 @@
     gap: 3px;
   }
 
-  abbr {
-    text-decoration: none;
+  .badge {
+    max-width: 24ch;
+    overflow: hidden;
+    text-overflow: ellipsis;
   }
 </style>

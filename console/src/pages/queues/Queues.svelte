@@ -2,19 +2,27 @@
   import { liveList, rights, type Schema } from '../../api';
   import List from '../../components/List.svelte';
   import Page from '../../components/Page.svelte';
+  import { Selection } from '../../components/selection.svelte';
   import { count, growth, rate } from '../../lib/format';
   import { route, to } from '../../lib/route.svelte';
   import { currentVhost, showsVhosts } from '../../lib/vhosts.svelte';
   import AddQueue from './AddQueue.svelte';
+  import type { Change } from './bulk';
+  import BulkActions from './BulkActions.svelte';
+  import BulkDialog from './BulkDialog.svelte';
   import Features from './Features.svelte';
 
   const list = liveList('/api/queues/{vhost}', () => ({ vhost: route.vhost }));
   const vhost = $derived(currentVhost());
   const may = rights(() => (vhost === undefined ? vhost : { vhost }));
+  const key = ({ vhost, name }: Schema['Queue']): string => JSON.stringify([vhost, name]);
+  const selection = new Selection(key);
   let isAdding = $state(false);
+  let change = $state<Change>();
 </script>
 
-{#snippet features(queue: Schema['Queue'])}<Features {queue} />{/snippet}
+{#snippet features(queue: Schema['Queue'])}<Features {queue} brief />{/snippet}
+{#snippet selected()}<BulkActions {selection} onchoose={(chosen) => (change = chosen)} />{/snippet}
 
 <Page title="Queues">
   {#snippet actions()}
@@ -23,7 +31,9 @@
   <List
     label="queues"
     {list}
-    key={({ vhost, name }) => `${vhost} ${name}`}
+    {key}
+    {selection}
+    {selected}
     columns={[
       { title: 'Name', as: 'name', sort: 'name', value: (q) => q.name, href: (q) => to.queue(q.vhost, q.name) },
       { title: 'Virtual host', as: 'name', sort: 'vhost', value: (q) => q.vhost, hidden: !showsVhosts() },
@@ -67,4 +77,5 @@
     empty="There are no queues. A queue appears here when a client declares it."
   />
 </Page>
+{#if change}<BulkDialog {selection} {change} onclose={() => (change = undefined)} />{/if}
 {#if isAdding && vhost !== undefined}<AddQueue {vhost} onclose={() => (isAdding = false)} />{/if}
