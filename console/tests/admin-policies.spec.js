@@ -156,3 +156,25 @@ test('a policymaker changes only the policies of its own virtual hosts', async (
   await expect(page.getByRole('row', { name: 'cap' })).toBeVisible();
   await expect(page.getByRole('button', { name: /^(Add|Edit|Delete)/ })).toHaveCount(0);
 });
+
+test('policies are listed winner first, an unused one is marked, and the preview helps it', async ({
+  page,
+  broker,
+  open,
+}) => {
+  await declare(broker, 'jobs');
+  await broker.api('PUT', 'policies/%2F/a', { pattern: 'jobs', priority: 3, definition: { 'max-length': 9 } });
+  await broker.api('PUT', 'policies/%2F/b', { pattern: 'jobs', priority: 3, definition: { 'message-ttl': 9 } });
+  await open('#/policies');
+  await expect(page.locator('tbody td:first-child')).toHaveText(['a', 'b']);
+  const usage = page.locator('td[data-label="Used by"]');
+  await expect(usage).toHaveText(['1 queue', 'Nothing']);
+  await button(page, 'Edit b').click();
+  await button(page, 'Raise the priority to 4').click();
+  await button(page, 'Keep the displaced settings').click();
+  await expect(page.getByText('Is layered over policy a on 1 queue.')).toBeVisible();
+  await button(page, 'Save policy').click();
+  await expect(usage).toHaveText(['1 queue', '1 queue']);
+  const { effective_policy_definition } = await broker.api('GET', 'queues/%2F/jobs');
+  expect(effective_policy_definition).toEqual({ 'max-length': 9, 'message-ttl': 9 });
+});

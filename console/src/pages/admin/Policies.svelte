@@ -7,7 +7,7 @@
   import { count, value, visible } from '../../lib/format';
   import { route } from '../../lib/route.svelte';
   import { currentVhost, showsVhosts } from '../../lib/vhosts.svelte';
-  import { APPLY_TO, lossesWithout, objects, pathOf } from './policy';
+  import { APPLY_TO, lossesWithout, objects, pathOf, policiesOf } from './policy';
   import PolicyForm from './PolicyForm.svelte';
   import RowActions from './RowActions.svelte';
 
@@ -15,13 +15,10 @@
 
   const operator = $derived(route.get('tab') === 'operator');
   const kind = $derived(operator ? 'operator policy' : 'policy');
-  const options = { filter: 'search', sort: '-priority' } as const;
-  const policies = liveList('/api/policies/{vhost}', () => (operator ? undefined : { vhost: route.vhost }), options);
-  const operators = liveList(
-    '/api/operator-policies/{vhost}',
-    () => (operator ? { vhost: route.vhost } : undefined),
-    options,
-  );
+  const query = $derived({ vhost: route.vhost, usage: true });
+  const options = { filter: 'search', sort: 'precedence' } as const;
+  const policies = liveList('/api/policies/{vhost}', () => (operator ? undefined : query), options);
+  const operators = liveList('/api/operator-policies/{vhost}', () => (operator ? query : undefined), options);
   const vhost = $derived(currentVhost());
   const may = rights(() => (vhost === undefined ? vhost : { vhost }));
   let form = $state.raw<{ vhost: string; operator: boolean; existing?: Policy }>();
@@ -35,16 +32,18 @@
   const settings = ({ definition }: Policy): string[] =>
     Object.entries(definition).map(([key, given]) => `${key}: ${value(given)}`);
 
-  async function remove({ vhost, ...policy }: Policy): Promise<void> {
-    const [path, name] = [pathOf(operator), policy.name] as const;
-    const users = await api.post('/api/previews/policy/{vhost}', { vhost }, { ...policy, operator }).then(
-      ({ queues, exchanges }) => objects(queues.winning, exchanges.winning),
-      () => 'an unknown number of objects',
-    );
+  const usersOf = ({ usage }: Policy): string | undefined =>
+    usage ? objects(usage.queues, usage.exchanges) : undefined;
+
+  /** The question gives the numbers of this moment, even while updates are paused. */
+  async function remove({ vhost, name, definition }: Policy): Promise<void> {
+    const path = pathOf(operator);
+    const current = (await policiesOf(vhost, operator, true)).find((one) => one.name === name);
+    const users = (current && usersOf(current)) ?? 'an unknown number of objects';
     confirm({
       title: `Delete ${kind} ${name}?`,
       text: users
-        ? `It applies to ${users}. The next matching ${kind}, if there is one, takes its place at once, with its own limits. ${lossesWithout(policy.definition).join(' ')}`
+        ? `It applies to ${users}. The next matching ${kind}, if there is one, takes its place at once, with its own limits. ${lossesWithout(definition).join(' ')}`
         : `No queue or exchange has it as its ${kind}.`,
       action: `Delete ${kind}`,
       run: () => api.delete(path, { vhost, name }).then(() => toast(`Deleted ${name}.`)),
@@ -68,7 +67,7 @@
   {/if}
 {/snippet}
 
-<Page title="Policies">
+<Page title="Policies" about="A queue or exchange uses the first policy that matches: by priority, then by name.">
   {#snippet actions()}
     {#if vhost !== undefined && mayChange(vhost)}
       <button class="primary" onclick={() => (form = { vhost, operator })}>Add {operator ? 'an' : 'a'} {kind}</button>
@@ -90,7 +89,14 @@
         { title: 'Pattern', as: 'name', sort: 'pattern', value: (p) => p.pattern },
         { title: 'Apply to', sort: 'apply-to', value: (p) => APPLY_TO[p['apply-to']] ?? p['apply-to'] },
         { title: 'Definition', cell: definition, value: (p) => settings(p).join(', ') },
-        { title: 'Priority', as: count, sort: 'priority', value: (p) => p.priority, cell: priority },
+        {
+          title: 'Used by',
+          value: (p) => (p.usage ? usersOf(p) || 'Nothing' : undefined),
+          isUnknown: (p) => !p.usage,
+          tone: (p) => usersOf(p) === '' && 'warn',
+        },
+        { title: 'Priority', as: count, value: (p) => p.priority, cell: priority },
+        { title: 'Order', as: count, sort: 'precedence', value: (p) => p.precedence },
         { title: '', cell: buttons },
       ]}
       empty={operator

@@ -10,7 +10,7 @@
   import VhostField from '../../components/VhostField.svelte';
   import { toast } from '../../lib/feedback.svelte';
   import { duration, plural, visible } from '../../lib/format';
-  import { APPLY_TO, KEYS, losses, objects, pathOf, targetOf } from './policy';
+  import { APPLY_TO, KEYS, losses, objects, pathOf, priorityToWin, targetOf } from './policy';
   import PolicyPreview from './PolicyPreview.svelte';
   import { exists, requested } from './request.svelte';
 
@@ -60,7 +60,9 @@
     // Another overflow behaviour can make an unchanged limit discard messages.
     const changed =
       policy.definition.overflow === before?.definition.overflow ? Object.fromEntries(added) : policy.definition;
-    return { preview, replaces, ttl: changed['message-ttl'], warnings: losses(changed, preview.messages) };
+    const winningPriority = await priorityToWin(vhost, operator, name, preview);
+    const warnings = losses(changed, preview.messages);
+    return { preview, replaces, winningPriority, ttl: changed['message-ttl'], warnings };
   }
 
   const effect = requested(
@@ -124,6 +126,10 @@
           <PolicyPreview
             preview={effect.data.preview}
             isLayered={entries.some((entry) => entry.name === 'layered' && entry.text === 'true')}
+            winningPriority={effect.data.winningPriority}
+            onraise={(raised) => (priority = raised)}
+            onlayer={() =>
+              (entries = [...entries.filter(({ name }) => name !== 'layered'), ...entriesOf({ layered: true })])}
           />
           {#if typeof effect.data.ttl === 'number'}
             {const ready = $derived(effect.data.preview.messages.ready)}

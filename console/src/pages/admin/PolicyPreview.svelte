@@ -5,7 +5,16 @@
   import { count, visible } from '../../lib/format';
   import { objects } from './policy';
 
-  let { preview, isLayered }: { preview: Schema['PolicyPreview']; isLayered: boolean } = $props();
+  interface Props {
+    preview: Schema['PolicyPreview'];
+    isLayered: boolean;
+    /** The priority with which the policy would apply to all that it matches, if its own is too low. */
+    winningPriority: number | undefined;
+    onraise: (priority: number) => void;
+    onlayer: () => void;
+  }
+
+  let { preview, isLayered, winningPriority, onraise, onlayer }: Props = $props();
 
   const SHOWN_MAX = 7;
 
@@ -39,6 +48,18 @@
   {#if losing}Another policy takes precedence on {losing}.{/if}
   {#if released}No longer applies to {released}.{/if}
 </p>
+{#if winningPriority !== undefined || (displaced.length && !isLayered)}
+  <div class="row">
+    {#if winningPriority !== undefined}
+      <button type="button" class="small" onclick={() => onraise(winningPriority)}>
+        Raise the priority to {winningPriority}
+      </button>
+    {/if}
+    {#if displaced.length && !isLayered}
+      <button type="button" class="small" onclick={onlayer}>Keep the displaced settings</button>
+    {/if}
+  </div>
+{/if}
 {#if rows.length}
   <Table
     label="Matches"

@@ -1,6 +1,6 @@
 // The keys of policies, and the wording of their previews.
 
-import type { Schema } from '../../api';
+import { api, type Schema } from '../../api';
 import type { Suggestion } from '../../components/arguments';
 import { bytes, duration, plural } from '../../lib/format';
 
@@ -53,6 +53,29 @@ export function targetOf(keys: string[]): string {
 
 export function pathOf(operator: boolean) {
   return operator ? '/api/operator-policies/{vhost}/{name}' : '/api/policies/{vhost}/{name}';
+}
+
+export async function policiesOf(vhost: string, operator: boolean, usage?: true): Promise<Schema['Policy'][]> {
+  const all = await api.get(operator ? '/api/operator-policies/{vhost}' : '/api/policies/{vhost}', { vhost, usage });
+  return Array.isArray(all) ? all : all.items;
+}
+
+/** A priority above those of the policies that take precedence over a draft. Undefined if none does. */
+export async function priorityToWin(
+  vhost: string,
+  operator: boolean,
+  name: string,
+  { queues, exchanges }: Schema['PolicyPreview'],
+): Promise<number | undefined> {
+  const lost = queues.matching - queues.winning + exchanges.matching - exchanges.winning;
+  if (!lost) return undefined;
+  const winners = [...queues.items, ...exchanges.items].filter(({ wins }) => !wins).map((one) => one.new_policy);
+  // The preview lists only the first objects. Any policy may win on the others.
+  const rivals = (await policiesOf(vhost, operator).catch(() => [])).filter((other) =>
+    winners.length < lost ? other.name !== name : winners.includes(other.name),
+  );
+  const priority = Math.max(...rivals.map((other) => other.priority)) + 1;
+  return Number.isSafeInteger(priority) ? priority : undefined;
 }
 
 /** Such as "2 queues and 1 exchange", or empty if both are 0. */
