@@ -72,6 +72,8 @@ pub(crate) struct NodeStatus {
     pub(crate) clock_offset_ms: Option<i64>,
     /// `memory` and `disk`.
     pub(crate) alarms: Vec<String>,
+    /// Null if it is down, has not answered yet, or runs release 0.2.0.
+    pub(crate) usage: Option<survey::Usage>,
     /// As in `/api/overview`. Empty if it is down.
     #[cfg_attr(test, schema(value_type = Vec<Object>))]
     pub(crate) listeners: Vec<serde_json::Value>,
@@ -125,6 +127,7 @@ impl ClusterStatus {
                 version,
                 clock_offset_ms: clock_offset_ms.filter(|_| running),
                 alarms: report.map_or_else(|| pinged_alarms(cluster, id), |one| one.alarms.clone()),
+                usage: report.and_then(|one| one.usage),
                 listeners: report.map(|one| one.listeners.clone()).unwrap_or_default(),
                 leaders: vhosts.clone().filter(|one| one.is_led_by(name)).count(),
                 replicas: vhosts.filter(|one| one.has_replica_on(name)).count(),

@@ -80,9 +80,9 @@ pub use shard::{
 pub use shard::{
     ChannelView, ConsumerView, Definition, Definitions, Delay, DelaySummary, Draft, Effective,
     Frozen, MoveError, Outline, QUEUES_COUNTED, QUEUES_PER_SCAN, QueueSummary, QueueView,
-    RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionStats, SessionSummary,
-    Setting, SettingOrigin, SettingValue, Shard, ShardSettings, SharedStrategy, Summary,
-    UnroutableDelayed, VirtualHostOptions,
+    RetainedLevel, RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionStats,
+    SessionSummary, Setting, SettingOrigin, SettingValue, Shard, ShardSettings, SharedStrategy,
+    Summary, UnroutableDelayed, VirtualHostOptions,
 };
 pub use shard::{ConsumerProgress, Notice, NoticeKind, RoutingCost};
 pub use shard::{Discard, DiscardReason, DiscardSource, Permitted, SessionClient};

@@ -140,6 +140,7 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         | Verb::Objects(_)
         | Verb::Node(_)
         | Verb::Mqtt(_)
+        | Verb::MqttTopics(_)
         | Verb::Streams(_)
         | Verb::Links(_)
         | Verb::Checks(_) => vhost = vhost.or(p),

@@ -15,6 +15,7 @@ mod lists;
 mod logins;
 mod logs;
 mod mqtt;
+mod mqtt_topics;
 mod node;
 mod objects;
 mod offline;
@@ -57,6 +58,8 @@ pub(crate) enum Verb {
     Objects(objects::Verb),
     #[command(flatten)]
     Mqtt(mqtt::Verb),
+    #[command(flatten)]
+    MqttTopics(mqtt_topics::Verb),
     #[command(flatten)]
     Streams(streams::Verb),
     #[command(flatten)]
@@ -154,6 +157,7 @@ impl Verb {
             Self::Settings(verb) => verb.run(context),
             Self::Objects(verb) => verb.run(context),
             Self::Mqtt(verb) => verb.run(context),
+            Self::MqttTopics(verb) => verb.run(context),
             Self::Streams(verb) => verb.run(context),
             Self::Links(verb) => verb.run(context),
             Self::Node(verb) => verb.run(context),

@@ -2,6 +2,7 @@
 //! offline.
 
 pub mod anonymous;
+pub mod authorization;
 pub mod bridges;
 pub mod import;
 pub mod permissions;

@@ -1,11 +1,10 @@
 //! MQTT connections, their logins and their permissions. Redis clients share the last two.
 
-mod authorization;
 mod connection;
 mod executor;
 mod framing;
 pub(crate) mod login;
 mod service;
 
-pub(crate) use authorization::Authorization;
+pub(crate) use menzil_node::sessions::authorization::Authorization;
 pub(crate) use service::Service;

@@ -87,6 +87,8 @@ NEEDS = {
         GET ingest-rules/{vhost}
         GET ingest-rules/{vhost}/{name=secret-rule}
         GET,DELETE mqtt/sessions/{vhost}
+        DELETE mqtt/subscriptions/{vhost}/{id}
+        POST mqtt/subscriptions/{vhost}/{id}/get
         GET operator-policies/{vhost}
         GET policies/{vhost}
         GET links/{vhost}
@@ -136,12 +138,14 @@ NEEDS = {
         POST bindings/{vhost}/e/{source}/{kind}/{destination}
         DELETE bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}
         POST exchanges/{vhost}/{name=secret-x}/publish
+        POST mqtt/publish/{vhost}
         PUT,DELETE exchanges/{vhost}/{name=secret-x}/capture
     """,
     "configure or write": """
         POST delays/{vhost}/{exchange=secret-delays}/cancel
     """,
     "read": """
+        POST mqtt/subscriptions/{vhost}
         POST bindings/{vhost}/e/{source}/copy
         POST bindings/{vhost}/e/{source}/{kind}/{destination}
         DELETE bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}
@@ -198,8 +202,10 @@ NEEDS = {
         GET mqtt/retained/{vhost}
         GET mqtt/retained/{vhost}/count
         POST mqtt/retained/{vhost}/page
+        GET mqtt/retained/{vhost}/tree
         GET nodes
         GET nodes/{node}
+        GET nodes/{node}/maintenance
         GET nodes/{node}/memory
         GET watermarks
     """,
@@ -233,6 +239,7 @@ NEEDS = {
         POST maintenance/reset
         POST mqtt/import/{vhost}
         DELETE mqtt/retained/{vhost}
+        PUT,DELETE nodes/{node}/maintenance
         GET,PUT,DELETE operator-policies/{vhost}/{name}
         PUT,DELETE parameters/{component=vhost-limits}/{vhost}/{name=limits}
         GET permissions
@@ -272,6 +279,7 @@ SHOVEL = {"src-uri": "amqp://", "src-queue": "secret-a", "dest-uri": "amqp://", 
 RULE = {"collection": "secret_docs", "exchange": "secret-x"}
 # Valid bodies, by the end of the path, so that a refusal is not one of the input.
 BODIES = {
+    "/mqtt/publish/%2F": {"topic": "t", "payload": ""}, "/mqtt/subscriptions/%2F": {"filters": ["t"]},
     "/copy": {"from": "k", "to": "other"}, "/aggregate": {"pipeline": []}, "/cancel": {"ids": ["1"]},
     "/publish": message("k"), "/explain": {"vhost": "/", "exchange": "secret-x", "key": "k"},
     "/secret-rule": RULE, "/get": {"count": 1, "ackmode": "ack_requeue_false", "encoding": "auto"},

@@ -31,6 +31,8 @@ pub(crate) struct Report {
     pub(crate) is_drained: bool,
     /// The resources, as RabbitMQ names them.
     pub(crate) alarms: Vec<String>,
+    /// Release 0.2.0 does not report it.
+    pub(super) usage: Option<Usage>,
     /// As in `/api/overview`.
     pub(crate) listeners: Vec<Value>,
     pub(crate) contexts: Vec<Value>,
@@ -46,6 +48,17 @@ pub(crate) struct Report {
     pub(super) space_needed: BTreeMap<NodeId, u64>,
 }
 
+/// A node's memory and disk space in bytes, named as in `/api/nodes`.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = NodeUsage))]
+pub(crate) struct Usage {
+    mem_used: u64,
+    mem_limit: u64,
+    disk_free: u64,
+    disk_free_limit: u64,
+}
+
 #[derive(Serialize, Deserialize)]
 pub(super) struct Lag {
     pub(super) node: NodeId,
@@ -56,7 +69,7 @@ pub(super) struct Lag {
 pub(crate) type Reports = BTreeMap<NodeId, Arc<Report>>;
 
 impl Report {
-    /// Without the lags.
+    /// Without the lags and the usage.
     pub(crate) fn of(node: &Node) -> Self {
         let (name, alarms) = (host::node_name(), node.alarms.raised());
         let mut report = Self {
@@ -95,6 +108,13 @@ impl Report {
     /// Locks the engine once for each group that this node leads.
     pub(crate) fn with_lags(node: &Node, cluster: &Cluster) -> Self {
         let (mut report, view) = (Self::of(node), cluster.view());
+        let reading = node.alarms.reading();
+        report.usage = Some(Usage {
+            mem_used: reading.memory_used,
+            mem_limit: reading.memory_limit,
+            disk_free: reading.disk_free,
+            disk_free_limit: reading.disk_free_limit,
+        });
         let led = view.claims.values();
         for claim in led.filter(|claim| claim.leader == cluster.me()) {
             let status = cluster.engine().status(claim.group);

@@ -6,6 +6,8 @@
 //!
 //! Topics are stored in blocks that are shared with checkpoints and copied on write.
 
+mod levels;
+
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;

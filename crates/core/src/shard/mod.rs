@@ -101,8 +101,8 @@ pub use resume::{batch_split_fact, is_resume_fact};
 pub use rules::{ShardRules, Stamp, Stamps};
 pub use session::{Permitted, ResumedSessionClient, SessionClient};
 pub use session::{
-    RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionStats, SessionSummary,
-    SharedStrategy,
+    RetainedLevel, RetainedSlice, RetainedView, SessionLimit, SessionSettings, SessionStats,
+    SessionSummary, SharedStrategy,
 };
 pub use stream::StreamOutcome;
 pub use summary::{QUEUES_COUNTED, QueueSummary, Summary};

@@ -77,6 +77,11 @@ fn rate(number: f64) -> String {
 }
 
 fn bytes(number: f64) -> String {
+    format!("{}/s", size(number))
+}
+
+/// A number of bytes, such as `1.5 MiB`.
+pub(crate) fn size(number: f64) -> String {
     let mut scaled = number;
     let mut unit = "B";
     for larger in ["KiB", "MiB", "GiB"] {
@@ -86,5 +91,5 @@ fn bytes(number: f64) -> String {
         }
     }
     let decimals = usize::from(unit != "B");
-    format!("{scaled:.decimals$} {unit}/s")
+    format!("{scaled:.decimals$} {unit}")
 }

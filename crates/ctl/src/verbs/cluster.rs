@@ -28,6 +28,14 @@ pub(crate) enum Verb {
         #[arg(value_name = "NODE")]
         to: String,
     },
+    /// Move the leader of a virtual host
+    ///
+    /// Only AMQP 0-9-1 and MQTT connections stay open.
+    MoveLeader {
+        /// As `cluster_status` shows it
+        #[arg(value_name = "NODE")]
+        to: String,
+    },
     /// Wait until stopping the node costs no queue its quorum
     #[command(hide = true, alias = "await_online_synchronized_mirror")]
     AwaitOnlineQuorumPlusOne,
@@ -45,6 +53,8 @@ impl Verb {
             Self::QuorumStatus { queue } => cluster_status::replicas(context, queue.as_deref()),
             Self::MetadataStoreStatus => cluster_status::catalog(context),
             Self::TransferLeadership { queue, to } => transfer(context, &queue, &to),
+            Self::MoveLeader { to } => move_leader(context, &to)
+                .or_missing(Exit::Data, &format!("vhost {:?}", context.vhost())),
             Self::AwaitOnlineQuorumPlusOne => {
                 output.banner("Waiting until the node is not critical for any quorum");
                 poll(context.timeout, || {
@@ -69,6 +79,11 @@ fn transfer(context: &Context, queue: &str, node: &str) -> Result<(), Error> {
     let (client, vhost) = (&context.client, context.vhost());
     let found = client.get(&["queues", vhost, queue]);
     found.or_missing(Exit::Data, &context.named("queue", queue))?;
+    move_leader(context, node)
+}
+
+fn move_leader(context: &Context, node: &str) -> Result<(), Error> {
+    let (client, vhost) = (&context.client, context.vhost());
     let banner = format!("Moving the leader of vhost {vhost:?}, with all its queues, to {node}");
     context.output.banner(&banner);
     let request = json!({"vhost": vhost, "node": node});

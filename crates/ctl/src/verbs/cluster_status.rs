@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use super::{Context, node, poll};
 use crate::error::{Error, Exit, Found as _};
 use crate::output::{field, items, joined, text};
+use crate::top::cell::size;
 
 const REPLICA_COLUMNS: [&str; 7] = [
     "Node Name",
@@ -47,6 +48,13 @@ fn of_member(context: &Context, cluster: Value) -> Result<(Value, Vec<Section>),
     });
     let mut status = summary(&overview, items(&nodes));
     let mut sections = Vec::from(node_sections(&status));
+    sections.push((
+        "Resources",
+        items(field(&cluster, "nodes"))
+            .iter()
+            .map(resources)
+            .collect(),
+    ));
     sections.extend(group_sections(&cluster));
     extend(&mut status, cluster);
     Ok((status, sections))
@@ -140,6 +148,24 @@ fn node_sections(all: &Value) -> [Section; 4] {
         ("Alarms", alarms.collect()),
         ("Listeners", listeners.collect()),
     ]
+}
+
+fn resources(node: &Value) -> String {
+    let size = |name| field(field(node, "usage"), name).as_f64().map(size);
+    let usage = |name, limit| {
+        let both = size(name).zip(size(limit));
+        both.map_or_else(
+            || "unknown".to_owned(),
+            |(now, limit)| format!("{now} (limit {limit})"),
+        )
+    };
+    format!(
+        "Node: {}, memory: {}, free disk space: {}, virtual hosts led: {}",
+        word(node, "name"),
+        usage("mem_used", "mem_limit"),
+        usage("disk_free", "disk_free_limit"),
+        word(node, "leaders"),
+    )
 }
 
 fn group_sections(cluster: &Value) -> [Section; 2] {

@@ -1,4 +1,5 @@
-//! An in-process client of an MQTT session, for bridges. It has all permissions.
+//! An in-process client of an MQTT session, for bridges and the HTTP API. It applies a user's topic
+//! rules to deliveries; the caller checks the permission to publish or subscribe.
 //!
 //! Invariant: no output is returned before the journal has committed what it reveals.
 
@@ -6,12 +7,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use menzil_core::{
-    Command, SessionOpen, SessionOutput, SessionOwner, SessionRequest, TopicPublish,
+    Command, SessionOpen, SessionOutput, SessionOwner, SessionRequest, TopicPublish, TopicRights,
+    Verdict,
 };
-use menzil_model::ConnectionId;
+use menzil_model::{ConnectionId, Name};
 use tokio::sync::mpsc;
 
-use super::{DELETED, Failure, MAINTENANCE, STOPPING, next_connection};
+use super::{DELETED, Failure, MAINTENANCE, RETRY_AFTER, STOPPING, next_connection};
 use crate::commit_log::Turn;
 use crate::driver::Node;
 use crate::driver::shard_driver::ShardDriver;
@@ -38,8 +40,6 @@ impl Session {
         is_clean: bool,
         receive_max: u16,
     ) -> Self {
-        let (connection, (mailbox, outputs)) = (next_connection(), mpsc::unbounded_channel());
-        shard.bridges.lock().insert(connection, mailbox);
         shard.with_batch(&node, |batch, touched| {
             let stored = batch.shard().session_id(&client_id);
             let stored = stored.and_then(|id| batch.shard().session_client(id));
@@ -47,15 +47,7 @@ impl Session {
                 batch.set_session_owner(client.session, &SessionOwner::bridge(), touched);
             }
         });
-        let session = Self {
-            node,
-            shard,
-            connection,
-            outputs,
-            waiting: None,
-            turn: Turn::default(),
-        };
-        session.send([SessionRequest::Open(Box::new(SessionOpen {
+        let open = SessionOpen {
             repeats_refused: true,
             client_id,
             user: SessionOwner::bridge().encode(),
@@ -65,8 +57,84 @@ impl Session {
             will: None,
             exchange: None,
             rights: None,
-        }))]);
+        };
+        Self::connect(node, shard, open)
+    }
+
+    /// Opens a user's session, which ends with this client. `owner` is encoded.
+    pub fn open_temporary(
+        node: Arc<Node>,
+        shard: Arc<ShardDriver>,
+        (client_id, owner): (Bytes, Name),
+        rights: Option<Arc<TopicRights>>,
+    ) -> Self {
+        let open = SessionOpen {
+            repeats_refused: false,
+            client_id,
+            user: owner,
+            clean_start: true,
+            expiry: 0,
+            receive_max: 1,
+            will: None,
+            exchange: None,
+            rights,
+        };
+        Self::connect(node, shard, open)
+    }
+
+    fn connect(node: Arc<Node>, shard: Arc<ShardDriver>, open: SessionOpen) -> Self {
+        let (connection, (mailbox, outputs)) = (next_connection(), mpsc::unbounded_channel());
+        shard.bridges.lock().insert(connection, mailbox);
+        let session = Self {
+            node,
+            shard,
+            connection,
+            outputs,
+            waiting: None,
+            turn: Turn::default(),
+        };
+        session.send([SessionRequest::Open(Box::new(open))]);
         session
+    }
+
+    /// Replaces the session's topic rules; `None` allows every topic.
+    pub fn set_rights(&self, rights: Option<Arc<TopicRights>>) {
+        self.shard.with_batch(&self.node, |batch, touched| {
+            if let Some(id) = batch.shard().session_of_connection(self.connection) {
+                batch.review_rules(id, rights, touched);
+            }
+        });
+    }
+
+    /// Publishes from a session without subscriptions, and returns once that is committed. QoS 0
+    /// has no verdict.
+    pub async fn publish_and_commit(
+        &mut self,
+        publish: &TopicPublish<'_>,
+    ) -> Result<Option<Verdict>, Failure> {
+        while self.node.is_journal_behind()
+            && self.node.blocked_reason().is_none()
+            && self.node.sleep(RETRY_AFTER).await
+        {}
+        if self.node.refuses_in_process() {
+            return Err(Failure::Unavailable(MAINTENANCE));
+        }
+        // As for a connection, alarms do not block the clearing of a retained message.
+        if let Some(why) = self.node.blocked_reason()
+            && !self.shard.inspect(|shard| shard.clears_retained(publish))
+        {
+            return Err(Failure::Unavailable(why));
+        }
+        self.publish(publish);
+        let mut result = None;
+        if publish.qos > 0 {
+            let SessionOutput::Published { verdict, .. } = self.next().await? else {
+                return Err(Failure::Unavailable("the MQTT session was ended"));
+            };
+            result = Some(verdict);
+        }
+        self.node.log.sync(&self.shard.marks).await?;
+        Ok(result)
     }
 
     pub fn send(&self, requests: impl IntoIterator<Item = SessionRequest>) {

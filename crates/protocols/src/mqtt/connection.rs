@@ -19,8 +19,8 @@ use menzil_node::driver::link::Refused;
 use menzil_node::moves::Exported;
 use menzil_node::slot::takes_last_places;
 
+use super::Authorization;
 use super::Service;
-use super::authorization::Authorization;
 use super::executor::Executor;
 use super::login::Challenge;
 use crate::connection::{

@@ -7,7 +7,7 @@ use menzil_mqtt::codec::ReasonCode;
 use menzil_mqtt::{Action, CloseReason, Login, Outgoing, Permission, Sink};
 use menzil_node::driver::link::Resumption;
 
-use super::authorization::Authorization;
+use super::Authorization;
 use crate::connection::LazyBatch;
 
 pub(super) struct Executor<'a> {

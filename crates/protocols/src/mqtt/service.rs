@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 
+use bytes::Bytes;
 use menzil_base::config::{
     Anonymous, Listener, MQTT_VERSIONS, Protocol, Redirect, Settings, Unanswered,
 };
@@ -13,7 +14,9 @@ use menzil_mqtt::codec::{Qos, ReasonCode, TextPolicy, Version};
 use menzil_mqtt::{CompactOutbound, MqttConfig, Rate};
 use menzil_node::access::Identity;
 use menzil_node::driver::Node;
+use menzil_node::driver::link::ConnectionHandle;
 use menzil_node::driver::outbound::Outbound;
+use menzil_node::sessions::authorization::{AccessContext, Authorization};
 use menzil_node::sessions::{TopicRules, other_exchange};
 use parking_lot::Mutex;
 
@@ -164,6 +167,23 @@ impl Service {
 
     pub(super) fn reloadable(&self) -> Arc<Reloadable> {
         Arc::clone(&self.reloadable.lock())
+    }
+
+    /// Applies the current topic rules and permissions to a client of this listener.
+    pub(crate) fn authorize(
+        &self,
+        identity: Arc<Identity>,
+        client_id: &Bytes,
+        (node, link): (&Node, &ConnectionHandle),
+    ) -> Authorization {
+        let (reloadable, shard) = (self.reloadable(), link.shard());
+        let context = AccessContext {
+            rules: reloadable.rules.as_deref(),
+            scope: self.scope.as_bytes(),
+            exchange: self.exchange.clone(),
+            vhost: shard.as_ref().map(|shard| &shard.name),
+        };
+        Authorization::of(identity, client_id, context, node)
     }
 
     /// The number of reloads so far.

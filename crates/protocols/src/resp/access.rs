@@ -18,7 +18,6 @@ use menzil_resp::shown;
 
 use super::connection::{Connection, NOAUTH};
 use crate::connection::{Handler as _, await_catalog};
-use crate::mqtt::Authorization;
 use crate::mqtt::login::{self, Progress, Refused};
 
 impl Connection {
@@ -177,7 +176,7 @@ impl Connection {
         }
         let identity = Arc::clone(&client.access.identity);
         let revocation = client.access.revocation(node, link, link.peer.ip());
-        client.access = Authorization::of(identity, &client.id, &client.service, (node, link));
+        client.access = (client.service).authorize(identity, &client.id, (node, link));
         if let Some(outbound) = link.outbound().resp() {
             outbound.rights.clone_from(&client.access.topics);
         }

@@ -20,6 +20,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body as Content;
 use axum::extract::{FromRequestParts as _, Request};
+use axum::http::Uri;
 use axum::http::request::Parts;
 use axum::response::Response;
 use menzil_model::Name;
@@ -34,6 +35,7 @@ use crate::http::Peer;
 use crate::http::objects::queue_snapshot::Watched;
 use crate::http::prelude::*;
 use crate::http::request::body::JSON_BYTES_MAX;
+use crate::http::routes::matches;
 pub(crate) use rule::{Merge, Rule};
 
 /// The header that names the virtual hosts that a list or a total lacks.
@@ -81,12 +83,16 @@ async fn dispatch(State(front): State<Front>, request: Request) -> Reply {
     }
 }
 
-async fn to_node(front: &Front, name: &str, parts: Parts, body: Content) -> Reply {
+async fn to_node(front: &Front, name: &str, mut parts: Parts, body: Content) -> Reply {
     let cluster = front.cluster()?;
     let mut members = cluster.peers.members().into_iter();
     let Some(other) = members.find(|one| one.name == name && one.id != cluster.me()) else {
         return Ok(front.call(parts, body).await);
     };
+    // Every release has this path, so a node can be drained during a rolling upgrade.
+    if matches("/api/nodes/{node}/maintenance", parts.uri.path()) {
+        parts.uri = Uri::from_static("/api/maintenance");
+    }
     let response = front.ask(other.id, &[], &parts, &mut Some(body)).await;
     response.ok_or_else(|| ApiError::unavailable(format_args!("node {name} does not answer")))
 }

@@ -100,12 +100,7 @@ fn page(request: &ReadRequest, after: &[u8]) -> Reply {
             "page_size: must be from 1 to {PAGE_SIZE_MAX}"
         )));
     };
-    let truncate = query.number("truncate")?;
-    if truncate.is_some_and(|bytes| bytes > TRUNCATE_MAX) {
-        return Err(ApiError::bad_request(format_args!(
-            "truncate: must be at most {TRUNCATE_MAX}"
-        )));
-    }
+    let truncate = checked_truncate(query.number("truncate")?)?;
     let size = truncate.map_or(size, |_| size.min(PAYLOADS_MAX));
     let (mut items, mut bytes, mut next) = (Vec::<RetainedView>::new(), 0, None);
     for one in views::retained(request.shard()?, filter, after) {
@@ -127,6 +122,15 @@ fn page(request: &ReadRequest, after: &[u8]) -> Reply {
     ok(&RetainedPage { items, next })
 }
 
+pub(super) fn checked_truncate(truncate: Option<u64>) -> Result<Option<u64>, ApiError> {
+    if truncate.is_some_and(|bytes| bytes > TRUNCATE_MAX) {
+        return Err(ApiError::bad_request(format_args!(
+            "truncate: must be at most {TRUNCATE_MAX}"
+        )));
+    }
+    Ok(truncate)
+}
+
 fn checked(filter: &str) -> Result<&[u8], ApiError> {
     match TopicFilter::parse(filter.as_bytes(), TextPolicy::Any, LEVELS_MAX) {
         Ok(filter) if filter.group().is_none() => Ok(filter.as_bytes()),
@@ -146,7 +150,7 @@ struct RetainedPage {
 
 #[derive(Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
-struct RetainedMessage {
+pub(super) struct RetainedMessage {
     topic: String,
     qos: u8,
     payload_bytes: u64,
@@ -167,7 +171,7 @@ struct RetainedCount {
     more: bool,
 }
 
-fn shown(
+pub(super) fn shown(
     (node, shard): (&Node, &ShardDriver),
     retained: &RetainedView,
     content: Option<RetainedContent>,
@@ -185,9 +189,9 @@ fn shown(
 const PAGE_SIZE: u64 = 1000;
 const PAGE_SIZE_MAX: u64 = 10_000;
 /// A page of long topics or payloads ends early.
-const PAGE_BYTES: u64 = 4 << 20;
-const PAYLOADS_MAX: u64 = 100;
-const TRUNCATE_MAX: u64 = 1 << 20;
+pub(super) const PAGE_BYTES: u64 = 4 << 20;
+pub(super) const PAYLOADS_MAX: u64 = 100;
+pub(super) const TRUNCATE_MAX: u64 = 1 << 20;
 const COUNTED_MAX: usize = 100_000;
 /// The most that `mqtt_topic_levels_max` may be.
 const LEVELS_MAX: u16 = 1000;

@@ -21,6 +21,12 @@ pub(crate) struct RetainedContent {
     payload_encoding: PayloadEncoding,
 }
 
+impl RetainedContent {
+    pub(super) fn text_bytes(&self) -> usize {
+        self.payload.len()
+    }
+}
+
 /// Tells which MQTT messages of a virtual host a caller may read. Its checks block.
 pub(crate) struct TopicReader<'a> {
     node: &'a Node,
@@ -98,7 +104,7 @@ pub(crate) fn read(
 }
 
 /// Text stays text if `bytes` ends within a character.
-fn content(message: &Message, bytes: u64) -> RetainedContent {
+pub(super) fn content(message: &Message, bytes: u64) -> RetainedContent {
     let mut start = body_start(message, bytes);
     if let Err(error) = std::str::from_utf8(&start)
         && error.error_len().is_none()

@@ -9,6 +9,7 @@ use super::process::{SOCKET_ONLY, require_socket};
 use crate::definitions::at_start;
 use crate::http::Peer;
 use crate::http::cluster::cluster_operations::quorum_critical;
+use crate::http::diagnostics::overview::check_node;
 use crate::http::prelude::*;
 
 #[derive(Deserialize)]
@@ -111,4 +112,42 @@ pub(crate) async fn revive(State(node): State<Arc<Node>>, caller: Caller) -> Rep
     );
     node.enter_maintenance(Stage::Serving);
     no_content()
+}
+
+/// As `GET /api/maintenance`, for any node of a cluster.
+#[cfg_attr(test, utoipa::path(get, path = "/api/nodes/{node}/maintenance", tag = "service",
+    responses((status = 200, body = Maintenance))))]
+pub(crate) async fn show_node(
+    node: State<Arc<Node>>,
+    caller: Caller,
+    Path(name): Path<String>,
+) -> Reply {
+    check_node(&caller, &name)?;
+    show(node).await
+}
+
+/// As `PUT /api/maintenance`, for any node of a cluster.
+#[cfg_attr(test, utoipa::path(put, path = "/api/nodes/{node}/maintenance", tag = "service", request_body = Drain))]
+pub(crate) async fn drain_node(
+    node: State<Arc<Node>>,
+    caller: Caller,
+    Path(name): Path<String>,
+    body: Body<Drain>,
+) -> Reply {
+    check_node(&caller, &name)?;
+    drain(node, caller, body).await
+}
+
+/// As `DELETE /api/maintenance`, for any node of a cluster.
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/nodes/{node}/maintenance", tag = "service")
+)]
+pub(crate) async fn revive_node(
+    node: State<Arc<Node>>,
+    caller: Caller,
+    Path(name): Path<String>,
+) -> Reply {
+    check_node(&caller, &name)?;
+    revive(node, caller).await
 }

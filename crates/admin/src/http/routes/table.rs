@@ -18,7 +18,9 @@ use crate::http::diagnostics::{
 };
 use crate::http::documents::{collections, ingest_rules};
 use crate::http::messaging::{capture, dead_letters, delays, messages, peek, replay};
-use crate::http::mqtt::{mqtt_import, mqtt_retained, mqtt_sessions};
+use crate::http::mqtt::{
+    mqtt_import, mqtt_publish, mqtt_retained, mqtt_sessions, mqtt_subscriptions, mqtt_tree,
+};
 use crate::http::node::{backup, maintenance, nodes, process, watermarks};
 use crate::http::objects::{
     binding_copy, bindings, definitions, effective, exchanges, links, parameters, policies,
@@ -285,6 +287,12 @@ routes! {
         DELETE "/api/mqtt/retained/{vhost}" => mqtt_retained::delete, Administrator, Leader;
         POST "/api/mqtt/retained/{vhost}/page" => mqtt_retained::list_after, Monitoring, Leader;
         GET "/api/mqtt/retained/{vhost}/count" => mqtt_retained::count, Monitoring, Leader;
+        GET "/api/mqtt/retained/{vhost}/tree" => mqtt_tree::list, Monitoring, Leader;
+        POST "/api/mqtt/publish/{vhost}" => mqtt_publish::publish, Login, Committing;
+        POST "/api/mqtt/subscriptions/{vhost}" => mqtt_subscriptions::create, Login, Committing;
+        POST "/api/mqtt/subscriptions/{vhost}/{id}/get"
+            => mqtt_subscriptions::get, Login, Committing;
+        DELETE "/api/mqtt/subscriptions/{vhost}/{id}" => mqtt_subscriptions::delete, Login, Leader;
 
         // Documents
         GET "/api/ingest-rules" => ingest_rules::list, Login, All(List(&["vhost"]));
@@ -315,6 +323,9 @@ routes! {
         GET "/api/nodes" => nodes::list, Monitoring, Local, diagnostic;
         GET "/api/nodes/{node}" => nodes::show, Monitoring, Local, diagnostic;
         GET "/api/nodes/{node}/memory" => nodes::memory, Monitoring, Local, diagnostic;
+        GET "/api/nodes/{node}/maintenance" => maintenance::show_node, Monitoring, Node;
+        PUT "/api/nodes/{node}/maintenance" => maintenance::drain_node, Administrator, Node;
+        DELETE "/api/nodes/{node}/maintenance" => maintenance::revive_node, Administrator, Node;
         GET "/api/maintenance" => maintenance::show, Monitoring, Local;
         PUT "/api/maintenance" => maintenance::drain, Administrator, Local;
         DELETE "/api/maintenance" => maintenance::revive, Administrator, Local;

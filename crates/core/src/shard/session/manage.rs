@@ -1,7 +1,7 @@
 //! Listing and deleting sessions and retained messages for operators, in bounded batches.
 
 use bytes::Bytes;
-use menzil_model::fact::Subscription;
+use menzil_model::fact::{Kept, Subscription};
 use menzil_model::{ConnectionId, Fact, Name, QueueId};
 
 use super::super::Shard;
@@ -62,6 +62,20 @@ pub struct RetainedView {
     pub total_bytes: u64,
     /// When it expires, in milliseconds since 1970.
     pub expires_at: Option<u64>,
+}
+
+/// One level of the tree of retained topics.
+#[doc(hidden)]
+#[derive(Clone, Debug)]
+pub struct RetainedLevel {
+    /// The level's name, which may be empty.
+    pub name: Vec<u8>,
+    /// The message of the topic that ends with this level.
+    pub retained: Option<RetainedView>,
+    /// The number of retained topics below it.
+    pub topics_below: usize,
+    /// Whether counting stopped at its limit.
+    pub has_more: bool,
 }
 
 /// One page of the retained messages that a filter matches, ordered by topic level.
@@ -160,15 +174,30 @@ impl Shard {
             .sessions
             .retained
             .find_matching_topics(filter, behind, &mut left);
-        let found = found.into_iter().map(|(topic, kept)| RetainedView {
-            topic: topic.into(),
-            qos: kept.qos,
-            payload_bytes: kept.extent.body_bytes,
-            total_bytes: kept.extent.total_bytes,
-            expires_at: kept.expires_at,
-        });
-        let found = found.collect();
+        let found = found.into_iter().map(retained_view).collect();
         RetainedSlice { found, behind }
+    }
+
+    /// Returns the next level below `prefix`, which is empty or ends in `/`, that has retained
+    /// messages in or below it.
+    #[doc(hidden)]
+    pub fn view_retained_level(
+        &self,
+        prefix: &[u8],
+        after: Option<&[u8]>,
+    ) -> Option<RetainedLevel> {
+        let retained = &self.sessions.retained;
+        let name = retained.next_level(prefix, after)?;
+        let topic = [prefix, name].concat();
+        let (topics_below, has_more) = retained.count_below(&topic);
+        Some(RetainedLevel {
+            name: name.to_vec(),
+            retained: retained
+                .get(&topic)
+                .map(|kept| retained_view((topic, kept))),
+            topics_below,
+            has_more,
+        })
     }
 
     /// Returns the journal location of a topic's retained message.
@@ -206,6 +235,16 @@ impl Sessions {
         client_id: &[u8],
     ) -> Option<&'a Queue> {
         queues.by_id.get(self.clients.get(client_id)?)
+    }
+}
+
+fn retained_view((topic, kept): (Vec<u8>, Kept)) -> RetainedView {
+    RetainedView {
+        topic: topic.into(),
+        qos: kept.qos,
+        payload_bytes: kept.extent.body_bytes,
+        total_bytes: kept.extent.total_bytes,
+        expires_at: kept.expires_at,
     }
 }
 

@@ -45,7 +45,7 @@ use crate::topology::TrieScratch;
 
 pub use assign::SharedStrategy;
 pub(super) use bridge::{Subscribers, with_mqtt_metadata};
-pub use manage::{RetainedSlice, RetainedView, SessionSummary};
+pub use manage::{RetainedLevel, RetainedSlice, RetainedView, SessionSummary};
 pub(super) use publish::message_with_amqp_fields;
 pub use restrict::{Permitted, SessionClient};
 pub use resume::ResumedSessionClient;

@@ -12,7 +12,6 @@ use menzil_node::sessions::anonymous;
 use menzil_node::slot::{ConnectionSlot, is_led_elsewhere};
 use menzil_node::users::Account;
 
-use super::super::authorization::Authorization;
 use super::super::login::Refused;
 use super::Connection;
 
@@ -152,7 +151,7 @@ impl Connection {
         let (node, link) = (&self.state.node, &self.state.link);
         let is_at_hand = identity.authority.is_at_hand();
         let client_id = self.inbound.client_id();
-        self.access = Authorization::of(identity, client_id, &self.service, (node, link));
+        self.access = self.service.authorize(identity, client_id, (node, link));
         if self.access.permissions.is_some() && !is_at_hand {
             self.inbound.expand().enable_permission_precheck();
         }

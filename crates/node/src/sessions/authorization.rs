@@ -11,27 +11,39 @@ use menzil_core::TopicRights;
 use menzil_model::Name;
 use menzil_mqtt::Permission;
 use menzil_mqtt::codec::{ReasonCode, is_bridge_state};
-use menzil_node::access::{Identity, PermissionCache, PermissionCheck, Right};
-use menzil_node::driver::Node;
-use menzil_node::driver::link::ConnectionHandle;
-use menzil_node::sessions::permissions::Permissions;
-use menzil_node::sessions::review::forbids_filter;
-use menzil_node::slot::close_reason;
 
-use super::Service;
+use super::TopicRules;
+use super::permissions::Permissions;
+use super::review::forbids_filter;
+use crate::access::{Identity, PermissionCache, PermissionCheck, Right};
+use crate::driver::Node;
+use crate::driver::link::ConnectionHandle;
+use crate::slot::close_reason;
+
+/// What the authorization of a client depends on, besides its identity.
+pub struct AccessContext<'a> {
+    /// `None` if there are no topic rules.
+    pub rules: Option<&'a TopicRules>,
+    /// The listener's name if it has rules of its own; otherwise empty.
+    pub scope: &'a [u8],
+    /// The exchange that permissions are checked against.
+    pub exchange: Name,
+    /// `None` until the client has opened a virtual host.
+    pub vhost: Option<&'a Name>,
+}
 
 /// An authenticated client's identity, topic rules and permissions.
-pub(crate) struct Authorization {
-    pub(crate) identity: Arc<Identity>,
+pub struct Authorization {
+    pub identity: Arc<Identity>,
     /// `None` if there are no topic rules.
-    pub(crate) topics: Option<Arc<TopicRights>>,
+    pub topics: Option<Arc<TopicRights>>,
     /// `None` where its user may do everything.
-    pub(crate) permissions: Option<Box<Permissions>>,
+    pub permissions: Option<Box<Permissions>>,
 }
 
 impl Authorization {
     /// A placeholder: no permission is checked before the login.
-    pub(crate) fn before_login() -> Self {
+    pub fn before_login() -> Self {
         Self {
             identity: Arc::new(Identity {
                 name: Name::empty(),
@@ -43,25 +55,29 @@ impl Authorization {
     }
 
     /// Applies the current topic rules and permissions to a client.
-    pub(crate) fn of(
+    pub fn of(
         identity: Arc<Identity>,
         client_id: &Bytes,
-        service: &Service,
-        (node, link): (&Node, &ConnectionHandle),
+        context: AccessContext<'_>,
+        node: &Node,
     ) -> Self {
         let (user, is_anonymous) = match &identity.unverified_name {
             Some(name) => (name.as_bytes(), false),
             None => (identity.name.as_bytes(), identity.is_anonymous),
         };
-        let rules = service.reloadable().rules.clone();
-        let scope = service.scope.as_bytes();
+        let AccessContext {
+            rules,
+            scope,
+            exchange,
+            vhost,
+        } = context;
         let topics = rules.and_then(|rules| rules.rights_of(scope, client_id, user, is_anonymous));
         let now_ms = node.clock.now_ms();
-        let guard = link.shard().and_then(|shard| {
-            PermissionCache::of(&identity, &shard.name, Some(client_id.clone()), now_ms)
+        let guard = vhost.and_then(|vhost| {
+            PermissionCache::of(&identity, vhost, Some(client_id.clone()), now_ms)
         });
         let translation = node.settings.topic_translation();
-        let new = |guard| Permissions::new(guard, service.exchange.clone(), translation, client_id);
+        let new = |guard| Permissions::new(guard, exchange, translation, client_id);
         Self {
             identity,
             topics: topics.map(Arc::new),
@@ -70,12 +86,7 @@ impl Authorization {
     }
 
     /// Why the login from that address is no longer valid, if it is not.
-    pub(crate) fn revocation(
-        &self,
-        node: &Node,
-        link: &ConnectionHandle,
-        from: IpAddr,
-    ) -> Option<String> {
+    pub fn revocation(&self, node: &Node, link: &ConnectionHandle, from: IpAddr) -> Option<String> {
         let identity = &self.identity;
         let user = identity.name.as_bytes();
         if let Some(stamp) = identity.stamp
@@ -90,16 +101,16 @@ impl Authorization {
         })
     }
 
-    pub(crate) fn user(&self) -> &Name {
+    pub fn user(&self) -> &Name {
         &self.identity.name
     }
 
-    pub(crate) fn guard(&mut self) -> Option<&mut PermissionCache> {
+    pub fn guard(&mut self) -> Option<&mut PermissionCache> {
         Some(&mut self.permissions.as_mut()?.guard)
     }
 
     /// See [`Permissions::may`] and [`forbids_filter`].
-    pub(crate) fn is_permitted(&mut self, right: Right, text: &[u8]) -> Option<bool> {
+    pub fn is_permitted(&mut self, right: Right, text: &[u8]) -> Option<bool> {
         if forbids_filter(self.topics.as_deref(), right, text) {
             return Some(false);
         }
@@ -108,8 +119,17 @@ impl Authorization {
             .map_or(Some(true), |all| all.may(right, text))
     }
 
+    /// Asks the backend whatever [`Self::is_permitted`] needs for an answer.
+    pub async fn look_up(&mut self, right: Right, text: &[u8]) {
+        while self.is_permitted(right, text).is_none()
+            && let Some(guard) = self.guard()
+        {
+            guard.look_up().await;
+        }
+    }
+
     /// Whether the client may publish to the topic.
-    pub(crate) fn may_publish(&mut self, topic: &[u8]) -> bool {
+    pub fn may_publish(&mut self, topic: &[u8]) -> bool {
         !is_reserved(topic)
             && (self.permissions.as_mut())
                 .is_none_or(|all| all.may(Right::Write, topic) == Some(true))
@@ -120,7 +140,7 @@ impl Authorization {
     }
 
     /// The permission that the client lacks for a denied filter or topic.
-    pub(crate) fn lacking(&mut self, right: Right, text: &[u8]) -> String {
+    pub fn lacking(&mut self, right: Right, text: &[u8]) -> String {
         let is_permitted =
             (self.permissions.as_mut()).is_none_or(|all| all.may(right, text) == Some(true));
         let is_dynamic = self
@@ -135,7 +155,7 @@ impl Authorization {
     }
 
     /// Why [`Self::may_publish`] returned false. May contain client-supplied text.
-    pub(crate) fn why_not_publish(&mut self, topic: &[u8]) -> String {
+    pub fn why_not_publish(&mut self, topic: &[u8]) -> String {
         if is_reserved(topic) {
             return "only the server publishes to $SYS".to_owned();
         }
@@ -149,7 +169,7 @@ impl Authorization {
     }
 
     /// Whether the client may have that subscription.
-    pub(crate) fn may_subscribe(&mut self, filter: &[u8]) -> Permission {
+    pub fn may_subscribe(&mut self, filter: &[u8]) -> Permission {
         if self.is_permitted(Right::Read, filter) != Some(true) {
             return Permission::Denied(ReasonCode::NotAuthorized);
         }

@@ -1,0 +1,152 @@
+//! The caller of a request as an MQTT client.
+//!
+//! Invariant: it is authorized by the same code as a connection to a listener that has no access
+//! rules of its own.
+
+use bytes::Bytes;
+use menzil_base::config::Settings;
+use menzil_base::login::LoginRefused;
+use menzil_core::{SessionOutput, TopicRights};
+use menzil_model::{Name, text_of};
+use menzil_mqtt::Permission;
+use menzil_mqtt::codec::{TextPolicy, is_bridge_state};
+use menzil_node::access::{PermissionCheck, Right};
+use menzil_node::client::Session;
+use menzil_node::sessions::anonymous;
+use menzil_node::sessions::authorization::{AccessContext, Authorization};
+
+use crate::http::access::caller::allowed;
+use crate::http::access::sessions::random_text;
+use crate::http::prelude::*;
+use crate::http::request::change::Change;
+
+/// An MQTT client with the permissions that the caller has at the time of one request.
+pub(super) struct MqttClient<'a> {
+    change: &'a Change,
+    client_id: Bytes,
+    access: Authorization,
+}
+
+#[derive(Deserialize, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(super) struct UserProperty {
+    pub(super) name: String,
+    pub(super) value: String,
+}
+
+impl<'a> MqttClient<'a> {
+    /// 401 unless the caller may open the virtual host.
+    pub(super) async fn of(change: &'a Change, client_id: &str) -> Result<Self, ApiError> {
+        let (node, identity, vhost) = (&change.node, &change.caller.identity, &change.shard.name);
+        let client_id = Bytes::copy_from_slice(client_id.as_bytes());
+        let ask = PermissionCheck {
+            client_id: Some(&client_id),
+            ..PermissionCheck::virtual_host(vhost.as_bytes())
+        };
+        allowed(
+            identity.may(ask).await.ok_or(LoginRefused::Unreachable)?,
+            "the user has no permissions in this virtual host: grant them with set_permissions",
+        )?;
+        let objection = (node.users.table()).objection(identity.name.as_bytes(), &[], &client_id);
+        if let Some(why) = objection.filter(|_| identity.stamp.is_some()) {
+            return Err(ApiError::not_authorised(why));
+        }
+        let rules = node.topic_rules.lock().clone();
+        let context = AccessContext {
+            rules: rules.as_deref().filter(|_| !identity.is_owner),
+            scope: &[],
+            exchange: Name::cut(node.settings.mqtt_exchange.as_bytes()),
+            vhost: Some(vhost),
+        };
+        let access = Authorization::of(Arc::new(identity.clone()), &client_id, context, node);
+        Ok(Self {
+            change,
+            client_id,
+            access,
+        })
+    }
+
+    /// `None` if the client may read every topic that its filters match.
+    pub(super) fn rights(&self) -> Option<Arc<TopicRights>> {
+        self.access.topics.clone()
+    }
+
+    pub(super) async fn check_publish(&mut self, topic: &str) -> Result<(), ApiError> {
+        let name = topic.as_bytes();
+        self.access.look_up(Right::Write, name).await;
+        let is_reserved = topic.starts_with('$') && !is_bridge_state(name);
+        let why = if !self.access.may_publish(name) {
+            self.access.why_not_publish(name)
+        } else if is_reserved && !self.change.node.settings.mqtt_dollar_topics {
+            "topics that begin with $ need the setting mqtt_dollar_topics".to_owned()
+        } else {
+            return Ok(());
+        };
+        Err(ApiError::not_authorised(format_args!(
+            "publishing to '{}' is denied: {why}",
+            Name::cut(name)
+        )))
+    }
+
+    pub(super) async fn check_subscribe(&mut self, filters: &[String]) -> Result<(), ApiError> {
+        for filter in filters.iter().map(String::as_bytes) {
+            self.access.look_up(Right::Read, filter).await;
+            if matches!(self.access.may_subscribe(filter), Permission::Denied(_)) {
+                return Err(ApiError::not_authorised(format_args!(
+                    "subscribing to '{}' is denied: the client needs {}",
+                    Name::cut(filter),
+                    self.access.lacking(Right::Read, filter)
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens a clean session, which ends when it is dropped.
+    pub(super) async fn open(self) -> Result<Session, ApiError> {
+        let Change { node, shard, .. } = self.change;
+        let sessions_max = node.settings.mqtt_sessions_max;
+        if sessions_max > 0 && shard.inspect(menzil_core::Shard::session_count) >= sessions_max {
+            return Err(ApiError::unavailable(
+                "the virtual host has reached mqtt_sessions_max: delete sessions or raise the limit",
+            ));
+        }
+        let owner = anonymous::stored_owner(node, &self.access.identity);
+        let owner =
+            owner.ok_or_else(|| ApiError::bad_request("the user name is too long for MQTT"))?;
+        let (names, rights) = ((self.client_id, owner), self.access.topics);
+        let mut session =
+            Session::open_temporary(Arc::clone(node), Arc::clone(shard), names, rights);
+        if matches!(session.next().await?, SessionOutput::Opened { .. }) {
+            Ok(session)
+        } else {
+            Err(ApiError::unavailable(
+                "the disk is too full for another MQTT session",
+            ))
+        }
+    }
+}
+
+/// An identifier that no other client has, so that no session is taken over.
+pub(super) fn new_client_id() -> Result<String, ApiError> {
+    let random =
+        random_text().ok_or_else(|| ApiError::internal("no random numbers are available"))?;
+    let random = random
+        .as_bytes()
+        .get(..RANDOM_CHARACTERS)
+        .unwrap_or_default();
+    Ok(format!("menzil-http-{}", text_of(random)))
+}
+
+pub(super) fn text_policy(settings: &Settings) -> TextPolicy {
+    if settings.mqtt_control_characters {
+        TextPolicy::Any
+    } else {
+        TextPolicy::Plain
+    }
+}
+
+/// The longest string in an MQTT packet (§1.5.4).
+pub(super) const STRING_BYTES_MAX: usize = 65_535;
+const RANDOM_CHARACTERS: usize = 16;

@@ -1,0 +1,160 @@
+//! `/api/mqtt/subscriptions`: temporary QoS 0 subscriptions that an HTTP client polls.
+//!
+//! Invariant: messages are returned only under the login and the permissions of the request that
+//! asks for them. No request stays open, so a subscription delays no move of a leader.
+
+mod buffer;
+mod subscription;
+
+use menzil_base::config::Settings;
+use menzil_core::{Filter, Options, SessionOutput, SessionRequest};
+use menzil_mqtt::codec::{RetainHandling, TopicFilter};
+use menzil_node::client::Session;
+
+use super::mqtt_client::{MqttClient, STRING_BYTES_MAX, new_client_id, text_policy};
+use super::mqtt_retained::{TRUNCATE_MAX, checked_truncate};
+use crate::http::prelude::*;
+use crate::http::request::change::Change;
+use buffer::MqttMessage;
+use subscription::Subscription;
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct NewMqttSubscription {
+    /// From 1 to 16 topic filters. Shared subscriptions are refused.
+    filters: Vec<String>,
+    /// Whether the matching retained messages are delivered too. Default: true.
+    retained: Option<bool>,
+    /// Keeps up to this many bytes of each payload. Default and maximum: 1 MiB.
+    truncate: Option<u64>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct MqttSubscriptionId {
+    /// Also the client identifier of its MQTT session.
+    id: String,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct MqttMessages {
+    /// The oldest first.
+    messages: Vec<MqttMessage>,
+    /// The messages that did not fit in the buffer, since the subscription was created.
+    dropped: u64,
+}
+
+/// Subscribes with QoS 0, with the permissions and topic rules of the caller's MQTT client.
+///
+/// The subscription buffers 4 MiB, and then drops its oldest messages. It ends 15 seconds after
+/// the last request for its messages, and when the virtual host's leader changes.
+#[cfg_attr(test, utoipa::path(post, path = "/api/mqtt/subscriptions/{vhost}", tag = "mqtt", request_body = NewMqttSubscription,
+    responses((status = 200, body = MqttSubscriptionId))))]
+pub(crate) async fn create(change: Change, Body(asked): Body<NewMqttSubscription>) -> Reply {
+    check_filters(&change.node.settings, &asked.filters)?;
+    let truncate = checked_truncate(asked.truncate)?.unwrap_or(TRUNCATE_MAX);
+    let id = new_client_id()?;
+    let mut client = MqttClient::of(&change, &id).await?;
+    client.check_subscribe(&asked.filters).await?;
+    let mut session = client.open().await?;
+    subscribe(&mut session, &asked).await?;
+    Subscription::start(&change, (id.clone(), session), asked.filters, truncate)?;
+    ok(&MqttSubscriptionId { id })
+}
+
+/// Takes the messages that a subscription has received. It does not wait for any.
+///
+/// If the caller may no longer subscribe to one of the filters, the subscription ends.
+#[cfg_attr(test, utoipa::path(post, path = "/api/mqtt/subscriptions/{vhost}/{id}/get", tag = "mqtt", responses(
+    (status = 200, body = MqttMessages),
+    (status = 404, description = "The subscription has ended"),
+)))]
+pub(crate) async fn get(change: Change, Path((_, id)): Path<(String, String)>) -> Reply {
+    let subscription = Subscription::find(&change, &id)?;
+    let review = async {
+        let mut client = MqttClient::of(&change, &id).await?;
+        client.check_subscribe(&subscription.filters).await?;
+        Ok::<_, ApiError>(client.rights())
+    };
+    let rights = review.await.inspect_err(|_| Subscription::end(&id))?;
+    subscription.rights.send_replace(rights.clone());
+    blocking(move || {
+        let (mut messages, dropped) = subscription.buffer.lock().take();
+        // The rules may have changed since the messages arrived.
+        if let Some(rights) = rights {
+            messages.retain(|message| rights.may_read(message.topic.as_bytes()));
+        }
+        let session = change
+            .shard
+            .inspect(|shard| shard.view_session(id.as_bytes()));
+        let dropped = dropped + session.map_or(0, |session| session.dropped);
+        ok(&MqttMessages { messages, dropped })
+    })
+    .await
+}
+
+/// Ends a subscription.
+#[cfg_attr(
+    test,
+    utoipa::path(delete, path = "/api/mqtt/subscriptions/{vhost}/{id}", tag = "mqtt")
+)]
+pub(crate) async fn delete(change: Change, Path((_, id)): Path<(String, String)>) -> Reply {
+    Subscription::find(&change, &id)?;
+    Subscription::end(&id);
+    no_content()
+}
+
+fn check_filters(settings: &Settings, filters: &[String]) -> Result<(), ApiError> {
+    if !(1..=FILTERS_MAX).contains(&filters.len()) {
+        return Err(ApiError::bad_request(format_args!(
+            "filters: give 1 to {FILTERS_MAX} topic filters"
+        )));
+    }
+    let (policy, levels_max) = (text_policy(settings), settings.mqtt_topic_levels_max);
+    for text in filters {
+        let why = match TopicFilter::parse(text.as_bytes(), policy, levels_max) {
+            Ok(filter) if filter.group().is_some() => {
+                "a shared subscription would take messages from its members; remove $share/GROUP/"
+            }
+            Ok(filter) if filter.has_wildcard() && !settings.mqtt_wildcards => {
+                "wildcards are disabled by the setting mqtt_wildcards"
+            }
+            Ok(_) if text.len() <= STRING_BYTES_MAX => continue,
+            Ok(_) | Err(_) => "expected a topic filter such as a/+/#",
+        };
+        return Err(ApiError::bad_request(format_args!("filters: {why}")));
+    }
+    Ok(())
+}
+
+async fn subscribe(session: &mut Session, asked: &NewMqttSubscription) -> Result<(), ApiError> {
+    let handling = if asked.retained.unwrap_or(true) {
+        RetainHandling::Send
+    } else {
+        RetainHandling::Keep
+    };
+    let filters = asked.filters.iter().map(|filter| Filter {
+        filter: filter.clone().into(),
+        // These options keep the retain flag as it was published.
+        options: Options(Options::BRIDGE.0 | (handling as u8) << 4),
+        refused: None,
+    });
+    session.send([SessionRequest::Subscribe {
+        packet_id: 1,
+        id: 0,
+        filters: filters.collect(),
+    }]);
+    let SessionOutput::Subscribed { codes, .. } = session.next().await? else {
+        return Err(ApiError::unavailable("the MQTT session was ended"));
+    };
+    if codes.iter().any(|code| *code != 0) {
+        return Err(ApiError::bad_request(
+            "filters: more than mqtt_subscriptions_max allows",
+        ));
+    }
+    Ok(())
+}
+
+const FILTERS_MAX: usize = 16;

@@ -1,0 +1,42 @@
+//! Browses retained topics level by level. Each call takes a few seeks, however many topics a level
+//! has.
+
+use std::ops::Bound;
+
+use super::{RetainedTopics, topic_to_sort_key};
+
+/// The most blocks that one count visits, because the shard is locked meanwhile.
+const COUNTED_BLOCKS_MAX: usize = 2048;
+
+impl RetainedTopics {
+    /// The name of the first level after `after` in the topics that begin with `prefix`.
+    pub(crate) fn next_level(&self, prefix: &[u8], after: Option<&[u8]>) -> Option<&[u8]> {
+        let start = topic_to_sort_key(prefix);
+        // A name followed by 1 sorts after all its subtopics and not after its next sibling.
+        let from = after.map_or_else(|| start.to_vec(), |name| [&start[..], name, &[1]].concat());
+        let (key, _) = self.first_topic_from(&Bound::Included(from))?;
+        key.strip_prefix(&start[..])?
+            .split(|byte| *byte == 0)
+            .next()
+    }
+
+    /// The number of topics below a topic, and whether counting stopped at its limit.
+    pub(crate) fn count_below(&self, topic: &[u8]) -> (usize, bool) {
+        let key = topic_to_sort_key(topic);
+        let [from, until] = [0_u8, 1].map(|last| [&key[..], &[last]].concat());
+        let first = self.block_containing(&from);
+        let first = first.map_or(from.as_slice(), |(first, _)| &first[..]);
+        let range = (Bound::Included(first), Bound::Excluded(until.as_slice()));
+        let mut blocks = self.pages.range::<[u8], _>(range).map(|(_, block)| block);
+        let mut count = 0;
+        for block in blocks.by_ref().take(COUNTED_BLOCKS_MAX) {
+            let before = |end: &[u8]| match block.last() {
+                Some((last, _)) if **last < *end => block.len(),
+                Some(_) | None => block.partition_point(|(key, _)| **key < *end),
+            };
+            // Only the first block can have topics that sort before the subtree.
+            count += before(&until) - if count == 0 { before(&from) } else { 0 };
+        }
+        (count, blocks.next().is_some())
+    }
+}

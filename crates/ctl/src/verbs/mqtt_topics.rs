@@ -1,0 +1,263 @@
+//! Publishes and subscribes as an MQTT client, and prints the tree of retained topics.
+
+use std::io::Write as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use base64ct::{Base64, Encoding as _};
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+use signal_hook::consts::{SIGINT, SIGTERM};
+
+use super::{Context, read_file};
+use crate::client::path;
+use crate::error::{Error, Exit, Found as _};
+use crate::output::{field, items, line, safe, text, warning};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The bytes of each payload that the tree shows.
+const PREVIEW_BYTES: u64 = 80;
+
+#[derive(Debug, Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(crate) enum Verb {
+    /// Publish an MQTT message
+    MqttPublish(Publish),
+    /// Print MQTT messages as they are published
+    ///
+    /// Each line has a topic and a payload, or with --formatter json the whole message.
+    MqttSubscribe(Subscribe),
+    /// Print the tree of retained topics and their values
+    MqttTree {
+        /// Start below this topic
+        topic: Option<String>,
+        /// Levels to print
+        #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=1000))]
+        depth: u16,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Publish {
+    /// Topic name
+    topic: String,
+    /// Text, or - for standard input
+    #[arg(allow_negative_numbers = true)]
+    payload: String,
+    /// 0, 1 or 2 [default: 1]
+    #[arg(long, value_name = "N")]
+    qos: Option<u8>,
+    /// Retain it; an empty payload deletes the retained message
+    #[arg(long)]
+    retain: bool,
+    /// User property; may be repeated
+    #[arg(long, value_name = "NAME=VALUE", value_parser = parse_property)]
+    property: Vec<Value>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Subscribe {
+    /// MQTT topic filters
+    #[arg(required = true, value_name = "FILTER")]
+    filters: Vec<String>,
+    /// Do not start with the retained messages
+    #[arg(long = "no-retained")]
+    no_retained: bool,
+    /// Exit after N messages
+    #[arg(long, value_name = "N")]
+    count: Option<usize>,
+    /// Exit after this time; otherwise run until Ctrl-C
+    #[arg(long, value_name = "SECONDS")]
+    duration: Option<u64>,
+}
+
+impl Verb {
+    pub(super) fn run(self, context: &Context) -> Result<(), Error> {
+        match self {
+            Self::MqttPublish(message) => message.run(context),
+            Self::MqttSubscribe(subscription) => subscription.run(context),
+            Self::MqttTree { topic, depth } => {
+                let prefix = topic.map_or_else(String::new, |topic| format!("{topic}/"));
+                print_levels(context, &prefix, 0, depth.into())
+                    .or_missing(Exit::Data, &vhost(context))
+            }
+        }
+    }
+}
+
+impl Publish {
+    fn run(self, context: &Context) -> Result<(), Error> {
+        let payload = if self.payload == "-" {
+            read_file("-".as_ref())?
+        } else {
+            self.payload.into_bytes()
+        };
+        let message = json!({
+            "topic": self.topic,
+            "payload": Base64::encode_string(&payload),
+            "payload_encoding": "base64",
+            "qos": self.qos,
+            "retain": self.retain,
+            "user_properties": self.property,
+        });
+        let done = context
+            .client
+            .post(&["mqtt", "publish", context.vhost()], &message);
+        let done = done.or_missing(Exit::Data, &vhost(context))?;
+        if context.output.is_json() {
+            line(&done.to_string());
+        } else if field(&done, "routed") == false {
+            context
+                .output
+                .remark("Published, but no subscription or binding matches the topic.");
+        } else {
+            context.output.remark("Published.");
+        }
+        Ok(())
+    }
+}
+
+impl Subscribe {
+    fn run(self, context: &Context) -> Result<(), Error> {
+        let client = &context.client;
+        let request = json!({"filters": self.filters, "retained": !self.no_retained});
+        let created = client.post(&["mqtt", "subscriptions", context.vhost()], &request);
+        let id = text(field(
+            &created.or_missing(Exit::Data, &vhost(context))?,
+            "id",
+        ));
+        context
+            .output
+            .banner(&format!("Subscribed to {}", self.filters.join(", ")));
+        let outcome = self.print(context, &id);
+        // If this fails, the subscription expires.
+        let _ = client.delete(&["mqtt", "subscriptions", context.vhost(), &id]);
+        outcome
+    }
+
+    /// Prints until a limit is reached, a signal arrives or standard output is closed.
+    fn print(&self, context: &Context, id: &str) -> Result<(), Error> {
+        let (began, is_stopped) = (Instant::now(), stop_flag());
+        let (mut left, mut dropped) = (self.count.unwrap_or(usize::MAX), 0);
+        let target = ["mqtt", "subscriptions", context.vhost(), id, "get"];
+        loop {
+            let is_over =
+                (self.duration).is_some_and(|seconds| began.elapsed().as_secs() >= seconds);
+            let batch = context.client.post(&target, &json!({}))?;
+            let total = field(&batch, "dropped").as_u64().unwrap_or(0);
+            if total > dropped {
+                warning(&format!(
+                    "menzil: warning: {} messages were dropped; use a narrower filter",
+                    total - dropped
+                ));
+                dropped = total;
+            }
+            for message in items(field(&batch, "messages")).iter().take(left) {
+                if writeln!(std::io::stdout(), "{}", message_line(context, message)).is_err() {
+                    return Ok(());
+                }
+                left -= 1;
+            }
+            if left == 0 || is_over || is_stopped.load(Ordering::Relaxed) {
+                return Ok(());
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+}
+
+/// The first signal sets the flag, and the second ends the process.
+fn stop_flag() -> Arc<AtomicBool> {
+    let flag = Arc::new(AtomicBool::new(false));
+    for signal in [SIGINT, SIGTERM] {
+        let _ = signal_hook::flag::register_conditional_default(signal, Arc::clone(&flag));
+        let _ = signal_hook::flag::register(signal, Arc::clone(&flag));
+    }
+    flag
+}
+
+fn message_line(context: &Context, message: &Value) -> String {
+    if context.output.is_json() {
+        return message.to_string();
+    }
+    format!(
+        "{}\t{}",
+        safe(&text(field(message, "topic"))),
+        payload(message)
+    )
+}
+
+/// Prints the levels below a prefix, each before its own levels. JSON has one object for each.
+fn print_levels(context: &Context, prefix: &str, indent: usize, depth: usize) -> Result<(), Error> {
+    let (client, vhost) = (&context.client, path(&[context.vhost()]));
+    let target = format!(
+        "mqtt/retained/{vhost}/tree?truncate={PREVIEW_BYTES}&prefix={}",
+        path(&[prefix])
+    );
+    let mut next = Some(String::new());
+    while let Some(after) = next {
+        let request = client.request("GET", &format!("{target}&after={}", path(&[&after])));
+        let page = client.send(request, &[])?;
+        for level in items(field(&page, "items")) {
+            let topic = format!("{prefix}{}", text(field(level, "name")));
+            if context.output.is_json() {
+                let mut object = level.as_object().cloned().unwrap_or_default();
+                object.insert("topic".to_owned(), topic.as_str().into());
+                line(&Value::Object(object).to_string());
+            } else {
+                line(&format!("{}{}", "  ".repeat(indent), level_line(level)));
+            }
+            if indent + 1 < depth && field(level, "topics_below") != 0 {
+                print_levels(context, &format!("{topic}/"), indent + 1, depth)?;
+            }
+        }
+        next = field(&page, "next").as_str().map(str::to_owned);
+    }
+    Ok(())
+}
+
+fn level_line(level: &Value) -> String {
+    let name = safe(&text(field(level, "name")));
+    let name = if name.is_empty() { "\"\"" } else { &name };
+    let more = if field(level, "more") == true {
+        "over "
+    } else {
+        ""
+    };
+    let below = match field(level, "topics_below").as_u64().unwrap_or(0) {
+        0 => String::new(),
+        1 => "/ (1 topic)".to_owned(),
+        count => format!("/ ({more}{count} topics)"),
+    };
+    let retained = field(level, "retained");
+    if retained.is_null() {
+        format!("{name}{below}")
+    } else {
+        format!("{name}{below} = {}", payload(retained))
+    }
+}
+
+/// A payload on one line, with its size if it is not shown as it is.
+fn payload(message: &Value) -> String {
+    let (content, bytes) = (field(message, "content"), field(message, "payload_bytes"));
+    let shown = text(field(content, "payload"));
+    if content.is_null() {
+        format!("({bytes} bytes, no permission to read)")
+    } else if field(content, "payload_encoding") == "base64" {
+        format!("{shown} ({bytes} bytes, base64)")
+    } else if *bytes == shown.len() {
+        safe(&shown)
+    } else {
+        format!("{}... ({bytes} bytes)", safe(&shown))
+    }
+}
+
+fn vhost(context: &Context) -> String {
+    format!("vhost {:?}", context.vhost())
+}
+
+fn parse_property(text: &str) -> Result<Value, &'static str> {
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
+    Ok(json!({"name": name, "value": value}))
+}
