@@ -152,7 +152,7 @@
   }
 
   input[type='number'] {
-    width: 68px;
+    width: 60px;
     min-height: 24px;
     padding: 1px 6px;
   }

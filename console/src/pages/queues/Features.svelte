@@ -36,9 +36,10 @@
         argument: queue.arguments[`x-${key}`],
         policy: queue.effective_policy_definition[key],
       }).filter(([, given]) => given !== undefined && given !== false);
-      const [first, second = first] = sources.map(([, given]) => given);
-      // Where the two differ, the effective settings say which applies.
-      const text = format && first === second ? `${label} ${format(first as number)}` : label;
+      const values = sources.map(([, given]) => given as number);
+      // A stream's policy overrides its argument. Otherwise the lower limit applies.
+      const limit = queue.type === 'stream' || key === 'max-age' ? values.at(-1) : Math.min(...values);
+      const text = format && limit !== undefined ? `${label} ${format(limit)}` : label;
       const title = sources.map(([source, given]) => `${key}: ${value(given)} (${source})`).join(', ');
       return sources.length ? [{ text, title }] : [];
     }),

@@ -6,7 +6,7 @@
   import Page from '../../components/Page.svelte';
   import Tabs from '../../components/Tabs.svelte';
   import { attempt, confirm, nameToType, toast } from '../../lib/feedback.svelte';
-  import { bytes, count, duration, growth, plural, rateOf } from '../../lib/format';
+  import { bytes, count, duration, growth, plural, rateOf, visibleName } from '../../lib/format';
   import { samples } from '../../lib/history';
   import { href, route } from '../../lib/route.svelte';
   import QueueConsumers from '../clients/QueueConsumers.svelte';
@@ -44,7 +44,7 @@
   async function purge(): Promise<void> {
     const { messages_ready: ready, message_bytes_ready } = await current();
     confirm({
-      title: `Purge ${name}?`,
+      title: `Purge ${visibleName(name)}?`,
       text: `This destroys ${plural(ready, 'ready message')} (${bytes(message_bytes_ready)}) and any that arrive before you confirm. Unacknowledged messages stay. It cannot be undone.`,
       action: `Purge ${plural(ready, 'message')}`,
       mustType: nameToType(name, ready),
@@ -56,7 +56,7 @@
   async function remove(): Promise<void> {
     const { messages, message_bytes, consumers } = await current();
     confirm({
-      title: `Delete ${name}?`,
+      title: `Delete ${visibleName(name)}?`,
       text: `This destroys the queue, its bindings and ${plural(messages, 'message')} (${bytes(message_bytes)}), and cancels ${plural(consumers, 'consumer')}. It cannot be undone.`,
       action: 'Delete queue',
       mustType: nameToType(name, messages),
