@@ -22,6 +22,7 @@ mod queues;
 mod readings;
 mod remedies;
 mod report;
+mod transient_loss;
 mod trend;
 mod unroutable;
 mod words;
@@ -31,7 +32,7 @@ use std::sync::Arc;
 use menzil_core::{ConsumerProgress, QueueView};
 use menzil_ingest::Ingest;
 use menzil_links::Links;
-use menzil_model::{Map, ShardId};
+use menzil_model::{Map, QueueId, ShardId};
 use menzil_node::driver::Node;
 use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::views;
@@ -64,6 +65,7 @@ struct State {
     cluster: cluster::Seen,
     discards: discards::Discards,
     limits: limits::Limits,
+    transient_losses: transient_loss::TransientLosses,
 }
 
 #[derive(Default)]
@@ -125,7 +127,7 @@ impl Examination<'_> {
     pub(crate) fn queues(&mut self, shard: &ShardDriver) -> impl Iterator<Item = QueueView> {
         let queues = &mut self.state.hosts.entry(shard.id).or_default().queues;
         let (holders, now) = (&mut self.holders, self.now);
-        queues.begin();
+        queues.begin(shard.now_ms(self.node));
         views::queues(shard).inspect(move |queue| {
             queues.observe(queue, now);
             holders.observe(&shard.name, queue);
@@ -133,7 +135,13 @@ impl Examination<'_> {
     }
 
     /// Examines everything else and stores the report. Call [`Examination::queues`] first.
-    pub(crate) fn finish(mut self, ingest: &Ingest, links: &Links) {
+    /// `growth` returns the messages per minute by which the API says that a queue grows.
+    pub(crate) fn finish(
+        mut self,
+        ingest: &Ingest,
+        links: &Links,
+        growth: impl Fn(ShardId, QueueId) -> Option<u64>,
+    ) {
         let (node, now, state) = (self.node, self.now, &mut *self.state);
         let mut report = Report::default();
         let (mut hosts, mut consumers) = (Map::default(), Map::default());
@@ -148,6 +156,7 @@ impl Examination<'_> {
                 exchanges: &own.exchanges,
                 captures: &captures,
                 stuck: &stuck,
+                growth: &|queue| growth(shard.id, queue),
             };
             own.queues.examine(&host, &causes, &mut report);
             own.unroutable.examine(&host, &mut report);
@@ -166,6 +175,7 @@ impl Examination<'_> {
         state.cluster.examine(node, &mut report);
         state.discards.examine(node, now, &mut report);
         state.limits.examine(node, &mut report);
+        state.transient_losses.examine(node, now, &mut report);
         collections::examine_files(node, ingest, &mut report);
         links::examine(links, &mut report);
         *self.doctor.consumers.write() = consumers;

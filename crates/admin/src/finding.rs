@@ -48,6 +48,7 @@ pub(crate) enum Kind {
     SilentLoss,
     MqttSessionDrops,
     MessagesDiscarded,
+    TransientLoss,
     PartialRouting,
     QueueFull,
     CollectionDamage,
@@ -62,6 +63,7 @@ pub(crate) enum Kind {
     WideBindingBacklog,
     StuckConsumer,
     RetryLoop,
+    OldMessages,
     HotQueue,
     CapturedMessages,
     TopologyChurn,
@@ -86,8 +88,8 @@ pub(crate) enum Severity {
     Warning,
 }
 
-/// What `object` names. For `node`, it is a setting, a limit, a collection or a certificate's subject.
-/// For `cluster`, it is a node or the word `cluster`.
+/// What `object` names. For `node`, it is a setting, a limit, a collection, a virtual host or a
+/// certificate's subject. For `cluster`, it is a node or the word `cluster`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]

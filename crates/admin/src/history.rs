@@ -28,6 +28,10 @@ use series::Series;
 /// Seconds between samples, which are taken at its multiples since 1970.
 pub(crate) const STEP_SECONDS: u64 = crate::doctor::SAMPLE_SECONDS;
 
+/// The period over which the growth of a queue is measured. One step is too short: a queue that is
+/// filled or consumed in bursts would alternate between growing and shrinking.
+const GROWTH_SECONDS: u64 = 30;
+
 /// See the module.
 #[derive(Default)]
 pub(crate) struct History(RwLock<Kept>);
@@ -55,6 +59,26 @@ impl History {
         let at = |second| kept.sum(keys, figure, second).map(|sum| (second, sum));
         let both = at(kept.previous).zip(at(kept.latest));
         both.map_or(0.0, |(earlier, later)| slope(earlier, later))
+    }
+
+    /// The second and the length of a queue at both ends of the period in which growth is measured.
+    /// Messages that a new leader found in the queue are not growth.
+    pub(crate) fn growth(&self, queue: Key) -> Option<((u64, u64), (u64, u64))> {
+        let kept = self.0.read();
+        let at = |second| {
+            let figure = |figure| kept.sum(&[queue], figure, second);
+            Some((
+                second,
+                figure(Reading::QUEUE_LENGTH)?,
+                figure(Reading::MESSAGES_IN)?,
+            ))
+        };
+        let steps = (1..=GROWTH_SECONDS / STEP_SECONDS).rev();
+        let mut starts = steps.filter_map(|back| kept.latest.checked_sub(back * STEP_SECONDS));
+        let (start, before, entered_before) = starts.find_map(at)?;
+        let (end, after, entered) = at(kept.latest)?;
+        let after = after.min(before + entered.saturating_sub(entered_before));
+        Some(((start, before), (end, after)))
     }
 
     /// That sum at multiples of `step` over `age` seconds as far as it is known, the newest first.
@@ -152,7 +176,10 @@ pub(crate) async fn sample_loop(
                     examination.queues(&shard).for_each(drop);
                 }
             }
-            examination.finish(&ingest, &links);
+            examination.finish(&ingest, &links, |shard, queue| {
+                let (before, after) = history.growth(Key::Queue(shard, queue))?;
+                Some(after.1.saturating_sub(before.1) * 60 / (after.0 - before.0))
+            });
         };
         let _ = tokio::task::spawn_blocking(sample).await;
         let next = node

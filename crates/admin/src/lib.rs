@@ -3,6 +3,7 @@
 //! This crate is internal; the stable paths are those that `menzil-server` re-exports.
 #![expect(missing_docs, reason = "internal crate")]
 
+mod ages;
 pub mod backup;
 mod cluster_status;
 pub mod definitions;

@@ -3,6 +3,7 @@
 //! There is no registry. Each object holds its own counters and adds them to its parent's when it
 //! is deleted, so a scrape only reads.
 
+mod ages;
 mod clients;
 mod cluster;
 mod collections;

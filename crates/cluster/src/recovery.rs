@@ -25,6 +25,8 @@ pub struct Recovery {
     settings: ShardSettings,
     shards: BTreeMap<ShardId, Found>,
     quarantined: Vec<(Position, Damage)>,
+    /// When the current record was written.
+    written_ms: u64,
 }
 
 enum Found {
@@ -58,6 +60,7 @@ impl Recovery {
             settings,
             shards: BTreeMap::new(),
             quarantined: Vec::new(),
+            written_ms: 0,
         }
     }
 
@@ -131,13 +134,20 @@ impl Replay for Recovery {
         Ok(())
     }
 
+    fn set_time(&mut self, seconds: u32) {
+        self.written_ms = u64::from(seconds) * 1000;
+    }
+
     fn record(&mut self, position: Position, _: Class, payload: &[u8]) -> Result<(), String> {
         let Position { shard, index } = position;
         match (Record::decode(payload)?, self.shards.get_mut(&shard)) {
             (None, Some(Found::Replica(replica))) => {
                 replica.loose.push_back((index, payload.to_vec()));
             }
-            (None, Some(Found::Single(state))) => state.apply(index, payload)?,
+            (None, Some(Found::Single(state))) => {
+                state.set_time(self.written_ms);
+                state.apply(index, payload)?;
+            }
             (None, None) => {
                 self.shards.insert(shard, self.single(shard));
                 return self.record(position, Class::Message, payload);
@@ -216,6 +226,7 @@ impl Stored {
             let slot = self.slots.get(self.applied.point.index + 1);
             let (slot, data) = (slot.and_then(|slot| Some((slot, slot.data.as_ref()?))))
                 .ok_or_else(|| format!("the replicated log is incomplete: {REJOIN}"))?;
+            self.state.set_time(slot.summary.time_ms);
             let mut facts = (slot.summary.first_fact..).zip(facts(data));
             facts.try_for_each(|(index, fact)| self.state.apply(index, fact))?;
             self.applied.pass(slot);

@@ -52,6 +52,7 @@ impl Reload {
             });
             let some: Vec<&Slot> = some.collect();
             for (slot, data) in some.iter().zip(read(journal, shard, &some)?) {
+                state.set_time(slot.summary.time_ms);
                 let mut facts = (slot.summary.first_fact..).zip(facts(&data));
                 facts.try_for_each(|(index, fact)| state.apply(index, fact))?;
             }

@@ -32,6 +32,13 @@ impl State {
         }
     }
 
+    /// Sets the time of the following facts; see [`Shard::set_arrival_time`].
+    pub(crate) fn set_time(&mut self, time_ms: u64) {
+        if let Self::Shard(shard) = self {
+            shard.set_arrival_time(time_ms);
+        }
+    }
+
     /// Applies an encoded fact without counting references.
     pub(crate) fn apply(&mut self, index: u64, fact: &[u8]) -> Result<(), String> {
         let fact = decode(fact)?;

@@ -70,7 +70,11 @@ pub use policy::{
     Applied, Pattern, PoliciesView, PolicyError, PolicyOutcome, PolicyRequest, PolicyTrial,
     Reach as PolicyReach,
 };
+#[doc(hidden)]
+pub use queue::{Arrival, Oldest};
 pub use queue::{EntryState, QueueCounters};
+#[doc(hidden)]
+pub use shard::OldestView;
 pub use shard::StreamOutcome;
 pub use shard::{BacklogView, CollectionRules, Receipt};
 pub use shard::{

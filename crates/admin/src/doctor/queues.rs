@@ -1,7 +1,9 @@
-//! Follows every queue that has had messages, and finds growth, refusals and retry loops.
+//! Follows every queue that has had messages, and finds growth, refusals, retry loops and old
+//! messages.
 
 mod dead_letters;
 mod findings;
+mod old_messages;
 
 use std::cmp::Reverse;
 
@@ -30,6 +32,7 @@ pub(super) struct Queues {
     suspects: Vec<(QueueView, Symptoms)>,
     /// The queues of this examination that have dead-lettered messages.
     sources: Vec<QueueView>,
+    old: old_messages::OldMessages,
 }
 
 /// What the other rules have found that explains a queue's symptoms.
@@ -39,6 +42,8 @@ pub(super) struct Causes<'a> {
     pub(super) captures: &'a Set<QueueId>,
     /// Queues that have a stuck consumer.
     pub(super) stuck: &'a Set<Name>,
+    /// The messages per minute by which a queue grows, if the node keeps a history.
+    pub(super) growth: &'a dyn Fn(QueueId) -> Option<u64>,
 }
 
 #[derive(Default)]
@@ -68,11 +73,14 @@ struct Symptoms {
 }
 
 impl Queues {
-    pub(super) fn begin(&mut self) {
+    /// `now_ms` is the time of the virtual host.
+    pub(super) fn begin(&mut self, now_ms: u64) {
+        self.old = old_messages::OldMessages::at(now_ms);
         (self.suspects, self.sources) = (Vec::new(), Vec::new());
     }
 
     pub(super) fn observe(&mut self, queue: &QueueView, now: u64) {
+        self.old.observe(queue);
         let (length, counters) = (queue.ready + queue.unsettled, &queue.counters);
         // A stream is meant to grow.
         if queue.stream.is_some()
@@ -105,6 +113,7 @@ impl Queues {
         self.tracks
             .retain(|_, track| track.level.second == host.now);
         self.tracks.shrink_to(2 * self.tracks.len());
+        std::mem::take(&mut self.old).examine(host, causes, report);
         let mut suspects = std::mem::take(&mut self.suspects);
         suspects.retain(|(queue, _)| !causes.captures.contains(&queue.definition.id));
         suspects.sort_by_key(|(queue, _)| Reverse(queue.ready + queue.unsettled));

@@ -9,6 +9,7 @@ use menzil_node::driver::Node;
 use menzil_node::driver::connection_view::ConnectionView;
 use menzil_node::driver::shard_driver::ShardDriver;
 
+use crate::ages::OldestEntry;
 use Group::{Churn, Data, Length, Messages, Resources};
 
 /// An object. One that is deleted and declared again is another.
@@ -56,6 +57,7 @@ pub(crate) struct Lengths {
     unsettled: u64,
     /// The part of `ready` that streams retain.
     in_streams: u64,
+    pub(crate) oldest: Option<OldestEntry>,
 }
 
 impl Lengths {
@@ -65,6 +67,11 @@ impl Lengths {
             ready: sum.ready + queue.borrow().ready,
             unsettled: sum.unsettled + queue.borrow().unsettled,
             in_streams: sum.in_streams + queue.borrow().stream.map_or(0, |_| queue.borrow().ready),
+            oldest: sum
+                .oldest
+                .into_iter()
+                .chain(OldestEntry::of(queue.borrow()))
+                .min(),
         })
     }
 }
@@ -72,6 +79,8 @@ impl Lengths {
 impl Reading {
     /// The index of a queue's `publish`, an exchange's `publish_in` and a link's `forwarded`.
     pub(crate) const MESSAGES_IN: usize = 0;
+    /// The index of a queue's `messages`.
+    pub(super) const QUEUE_LENGTH: usize = 1;
     /// The index of an exchange's `publish_out`.
     pub(crate) const EXCHANGE_OUT: usize = 1;
     /// The index of a queue's `deliver_get`.

@@ -31,6 +31,7 @@ pub(super) fn write(
         hosts.resize(queues.len(), shard);
     }
     super::streams::write(page, hosts.into_iter().zip(&queues));
+    super::ages::write(page, &queues, &times);
     page.group(&[])
         .single("rabbitmq_queues", queues.len(), "Queues.");
     page.group(&["queue_coarse_metrics"])

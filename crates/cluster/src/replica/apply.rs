@@ -71,6 +71,9 @@ impl<D: Disk> Replica<D> {
         let (new_after, mut counts) = (self.applied.batch_end, Counts::default());
         let mut changes = Vec::new();
         for (slot, data) in slots.iter().zip(&data) {
+            if let Some(state) = &mut self.state {
+                state.set_time(slot.summary.time_ms);
+            }
             for (index, fact) in (slot.summary.first_fact..).zip(facts(data)) {
                 let fact = decode(fact)?;
                 match &mut self.state {

@@ -132,6 +132,9 @@ impl Queue {
             settings: _,
             unused_since: _,
             moved: _,
+            // These describe past entries.
+            arrival_second: _,
+            arrivals: _,
             // These never change in a session.
             order: _,
             default_class: _,

@@ -1,6 +1,8 @@
 //! One queue: its settings, its order, its consumers.
 
+mod age;
 mod annotations;
+mod arrivals;
 mod consume_arguments;
 mod consumer_id;
 mod consumer_list;
@@ -50,6 +52,10 @@ use role::RetentionState;
 use settle_batch::append_to_ranges_by_key;
 use stream::Stream;
 
+pub use age::Oldest;
+pub(crate) use age::OldestEntries;
+pub use arrivals::Arrival;
+pub(crate) use arrivals::Arrivals;
 pub(crate) use consume_arguments::ConsumeArguments;
 pub(crate) use consumer_id::{ConsumerId, ConsumerRef};
 pub(crate) use consumer_list::ConsumerList;
@@ -105,6 +111,8 @@ pub(crate) struct Queue {
     /// The upper bits of the sequence of a message without a priority. Not 0 only in a quorum queue
     /// that applies priorities.
     default_class: u8,
+    /// The second of the last mark in `arrivals`, which every insertion compares.
+    arrival_second: u32,
     pub(crate) index: QueueIndex,
     pub(crate) delivery_counters: DeliveryCounters,
     /// The number of entries that were recovered at process start. `counters.entered` does not
@@ -138,6 +146,7 @@ pub(crate) struct Queue {
     /// How much of the time messages wait for consumers. `None` until one has had to wait.
     pub(crate) lag: Option<Box<ConsumerLag>>,
     pub(crate) annotations: Option<Box<annotations::Annotations>>,
+    pub(crate) arrivals: Arrivals,
 }
 
 impl Queue {
@@ -163,6 +172,8 @@ impl Queue {
             mark: DeliveryWatermarks::new(order),
             order,
             default_class: 0,
+            arrival_second: 0,
+            arrivals: Arrivals::default(),
             owner: None,
             consumers: ConsumerList::new(
                 settings.single_active_consumer,
@@ -291,6 +302,7 @@ impl Queue {
         let keys = windows.map_or(0, |both| both.durable.len() + both.transient.len());
         size_of::<Self>() as u64
             + self.index.memory_bytes()
+            + self.arrivals.bytes()
             + keys * size_of::<DeduplicationEntry>() as u64
     }
 
@@ -526,6 +538,7 @@ impl Queue {
     /// Checks the counters and the order of the entries; for tests.
     pub(crate) fn check_invariants(&self) {
         self.index.check_invariants();
+        self.check_oldest_entries();
         if let Some(windows) = &self.windows {
             windows.durable.check_invariants();
             windows.transient.check_invariants();

@@ -121,6 +121,12 @@ impl DeliveryOrder {
         }
     }
 
+    /// Returns the lowest sequence of the next lower priority, if there can be one.
+    pub(crate) fn start_of_next_priority(self, sequence: Sequence) -> Option<Sequence> {
+        let class = class_of(sequence).checked_add(1)?;
+        self.has_priorities().then(|| sequence_in_class(class, 0))
+    }
+
     /// Returns the arrival counter that a sequence contains.
     pub(crate) fn arrival_counter_of(self, sequence: Sequence) -> u64 {
         match self {

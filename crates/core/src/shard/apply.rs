@@ -10,7 +10,7 @@ use menzil_model::{Fact, Name, QueueId, Sequence, StorePurpose};
 use super::policy::PolicyRefresh;
 use super::session::Sessions;
 use super::watch::MonitoringState;
-use super::{Queues, Shard, ShardSettings, auto_delete, deleted_users, resume};
+use super::{Queues, Shard, ShardSettings, age, auto_delete, deleted_users, resume};
 use crate::memory::SlotIndex;
 use crate::mqtt::shared_filter_of_queue;
 use crate::policy::queue_settings_with_warnings;
@@ -36,7 +36,9 @@ impl Shard {
     fn reset(&mut self) {
         let is_replicated = self.queues.is_replicated;
         let has_quorum_priorities = self.queues.has_quorum_priorities;
+        let arrival_second = self.queues.arrival_second;
         *self = Self::new(self.settings.clone());
+        self.queues.arrival_second = arrival_second;
         self.queues.has_quorum_priorities = has_quorum_priorities;
         self.queues.is_replicated = is_replicated;
     }
@@ -189,6 +191,9 @@ impl Shard {
             return self.apply_resume_fact(value.unwrap_or_default());
         }
         self.audit.apply(section, key, value);
+        if age::is_arrivals_section(section) {
+            return self.queues.apply_arrivals(value.unwrap_or_default());
+        }
         let marked = auto_delete::parse_transient_binding_marker(&self.topology, section, key);
         self.transiently_bound.extend(marked);
         if let Some(number) = deleted_users::parse_user_deletion_marker(section, value) {
@@ -355,6 +360,7 @@ impl Queues {
             queue.moved.wait_for_enqueue_commit(index);
             self.has_transient_messages |= !queue.is_durable();
         }
+        queue.record_arrival(self.arrival_second);
         let summary = entries.summary();
         if !queue.holds_delayed_messages() {
             queue.advance_sequence_past(summary.last);
@@ -429,6 +435,7 @@ impl Queues {
                 );
                 continue;
             }
+            queue.record_arrival(self.arrival_second);
             queue.advance_sequence_past(entry.sequence);
             queue.counters.entered += 1;
             let content = if at == last {

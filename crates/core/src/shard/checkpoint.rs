@@ -11,11 +11,13 @@ use menzil_model::fact::{
 use menzil_model::{ExchangeId, Fact, Map, Name, QueueId, Sequence, Set};
 
 use super::forwarded::ForwardedIdsSnapshot;
-use super::{Queues, Shard, resume};
+use super::{Queues, Shard, age, resume};
 use crate::api::Log;
 use crate::memory::drop_paged_out_entries;
 use crate::mqtt::{RetainedTopics, SessionSnapshot, SortedTopicBlock, session_checkpoint_bytes};
-use crate::queue::{DeduplicationSnapshot, DormantSession, IndexPageContent, Queue, QueueItem};
+use crate::queue::{
+    Arrivals, DeduplicationSnapshot, DormantSession, IndexPageContent, Queue, QueueItem,
+};
 use crate::stream::Stream;
 use crate::topology::{BindingsSnapshot, ExchangesSnapshot};
 
@@ -56,6 +58,7 @@ struct QueueSnapshot {
     pages: Vec<IndexPageContent>,
     plain: Vec<QueueItem>,
     packed_tail: Packing,
+    arrivals: Arrivals,
     requeued: Vec<Returned>,
     pending_dead_letters: Vec<(Why, Ranges)>,
     window: Option<DeduplicationSnapshot>,
@@ -145,6 +148,7 @@ impl QueueSnapshot {
             pages,
             plain,
             packed_tail,
+            arrivals: queue.snapshot_arrivals(),
             requeued: queue.snapshot_delivery_counts(),
             pending_dead_letters: queue.snapshot_pending_dead_letters(),
             window: queue.snapshot_deduplication_keys(),
@@ -213,6 +217,7 @@ impl QueueSnapshot {
         }
         put(self.packed_tail.pack().and_then(drop_paged_out_entries));
         write_delivery_counts(queue, self.requeued, &self.pages, sink);
+        age::write_arrivals(queue, &self.arrivals, sink);
         for (why, ranges) in self.pending_dead_letters {
             sink(&Fact::Dying { queue, why, ranges });
         }
@@ -391,6 +396,7 @@ impl Shard {
             let stream = queue.role.stream().map_or(0, Stream::checkpoint_bytes);
             arguments
                 + queue.index.checkpoint_bytes()
+                + queue.arrivals.bytes()
                 + noted
                 + session
                 + stream

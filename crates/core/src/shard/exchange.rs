@@ -89,6 +89,7 @@ impl Shard {
         self.policy_applier().apply_policies_after_recovery(cx.now);
         for id in self.queues.by_id.keys().copied().collect::<Vec<_>>() {
             if let Some(queue) = self.queues.by_id.get_mut(&id) {
+                queue.bound_unknown_arrivals(self.queues.arrival_second);
                 queue.reset_counters();
                 if !queue.holds_delayed_messages() {
                     queue.finish_recovery(cx.now);

@@ -223,6 +223,7 @@ impl Dispatcher<'_> {
         if fast.route.has_ttl_or_order {
             queue.order.record_sequence(sequence);
         }
+        queue.record_arrival(self.queues.arrival_second);
         queue.next_sequence += 1;
         queue.counters.entered += 1;
         queue.counters.delivered += 1;
@@ -367,6 +368,7 @@ impl Queues {
         let Some(queue) = self.by_id.get_by_slot_mut(slot, id) else {
             return;
         };
+        queue.record_arrival(self.arrival_second);
         let had_ready = queue.index.ready_count() > 0;
         if fast.route.has_ttl_or_order {
             queue.advance_sequence_past(entry.sequence);

@@ -9,6 +9,7 @@
 //! the entry's message is being read from disk.
 
 mod ack_timeout;
+mod age;
 mod apply;
 mod audit;
 mod auto_delete;
@@ -87,6 +88,7 @@ use crate::routing::RouteCache;
 use crate::stream::Streams;
 use crate::topology::{Targets, Topology};
 
+pub use age::OldestView;
 pub use checkpoint::{Draft, Frozen, QUEUES_PER_SCAN};
 pub use define::{Definition, Definitions};
 pub use delays::{Delay, DelaySummary, UnroutableDelayed};
@@ -621,6 +623,7 @@ impl Shard {
         if queue.groups.is_none() {
             queue.index.compact_requeued_entries();
         }
+        queue.release_arrivals();
         queue.update_consumer_lag(cx.now);
         if queue.role.is_delay_or_retention_queue() && self.queues.grown.last() != Some(&id) {
             self.queues.grown.push(id);

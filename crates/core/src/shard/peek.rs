@@ -12,7 +12,9 @@ use super::requeue::properties_with_delivery_count;
 use super::{Receipt, Shard};
 use crate::api::{ChannelKey, FetchRequest};
 use crate::mqtt::DeliveryFlags;
-use crate::queue::{DeliveryOrder, EntriesSnapshot, EntryState, LoadedItem, QueueItem};
+use crate::queue::{
+    Arrival, Arrivals, DeliveryOrder, EntriesSnapshot, EntryState, LoadedItem, QueueItem,
+};
 use crate::topology::{RoutingKeys, Targets, VIEW_PAGE_SLOTS};
 
 /// The maximum number of deliveries searched in one call, while the shard is locked.
@@ -25,6 +27,7 @@ const BINDINGS_MAX: usize = 1000;
 #[derive(Debug)]
 pub struct QueueSlice {
     slice: EntriesSnapshot,
+    arrivals: Arrivals,
     order: DeliveryOrder,
 }
 
@@ -32,6 +35,7 @@ pub struct QueueSlice {
 #[derive(Clone, Debug)]
 pub struct PeekedEntry {
     held: LoadedItem,
+    arrivals: Arrivals,
     order: DeliveryOrder,
     /// When the entry's retry delay ends, in milliseconds since 1970.
     pub retry_at: Option<u64>,
@@ -76,6 +80,7 @@ impl QueueSlice {
         let peeked = numbered.map(|(number, (held, retry_at))| PeekedEntry {
             held,
             order: self.order,
+            arrivals: self.arrivals.clone(),
             retry_at,
             behind: remaining.saturating_sub(number),
         });
@@ -89,6 +94,7 @@ impl PeekedEntry {
         Self {
             held: LoadedItem::new(item, None),
             order: DeliveryOrder::Arrival,
+            arrivals: Arrivals::default(),
             retry_at: None,
             behind: 0,
         }
@@ -102,6 +108,12 @@ impl PeekedEntry {
     /// The entry's number in order of arrival; see [`Shard::next_arrival`].
     pub fn arrival(&self) -> u64 {
         self.order.arrival_counter_of(self.sequence())
+    }
+
+    /// When the entry arrived in its queue.
+    #[doc(hidden)]
+    pub fn arrival_time(&self) -> Option<Arrival> {
+        self.arrivals.of(self.arrival())
     }
 
     /// Whether earlier arrivals can be behind this entry, because the queue has priorities.
@@ -185,6 +197,7 @@ impl Shard {
             .filter(|one| !one.role.is_stream())?;
         Some(QueueSlice {
             slice: queue.index.snapshot_entries(state, first, count),
+            arrivals: queue.arrivals.clone(),
             order: queue.order,
         })
     }
@@ -239,6 +252,7 @@ impl Shard {
                 let (ready, letters) = (queue.index.ready_count(), &queue.settings.dead_letters);
                 let head = queue.index.peek_first().map(|held| PeekedEntry {
                     held,
+                    arrivals: queue.arrivals.clone(),
                     order: queue.order,
                     retry_at: None,
                     behind: ready.saturating_sub(1),

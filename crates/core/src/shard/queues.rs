@@ -38,6 +38,8 @@ pub(super) struct Queues {
     pub(super) has_transient_messages: bool,
     /// The previous leader may have delivered the current publish, unless it is stored.
     pub(super) is_resending: bool,
+    /// See `Shard::set_arrival_time`; in seconds.
+    pub(super) arrival_second: u32,
 }
 
 impl Queues {
@@ -62,6 +64,7 @@ impl Queues {
             has_quorum_priorities: true,
             has_transient_messages: false,
             is_resending: false,
+            arrival_second: 0,
         }
     }
 }

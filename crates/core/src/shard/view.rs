@@ -5,7 +5,7 @@ use std::sync::Arc;
 use menzil_model::fact::QueueDefinition;
 use menzil_model::{ConnectionId, Name, QueueId, Table};
 
-use super::{Clients, Queues, Shard, ShardSettings};
+use super::{Clients, OldestView, Queues, Shard, ShardSettings};
 use crate::api::ChannelKey;
 use crate::delivery::{Channel, ChannelMode, Consumer, ConsumerId};
 use crate::policy::PoliciesView;
@@ -42,10 +42,17 @@ pub struct QueueView {
     /// `Some` for a stream.
     pub stream: Option<StreamSummary>,
     lag: Option<ConsumerLag>,
+    oldest: OldestView,
     settings: Arc<Settings>,
 }
 
 impl QueueView {
+    /// The queue's oldest entries.
+    #[doc(hidden)]
+    pub fn oldest(&self) -> &OldestView {
+        &self.oldest
+    }
+
     /// The queue's limits on ready messages and on their bytes, from arguments and policies.
     pub fn length_limits(&self) -> (Option<u64>, Option<u64>) {
         (self.settings.length_max, self.settings.bytes_max)
@@ -303,6 +310,7 @@ fn queue_view(streams: &Streams, settings: &ShardSettings, queue: &Queue) -> Que
         unsettled_bytes: queue.index.unsettled_bytes(),
         memory_bytes: queue.memory_bytes(),
         lag: queue.lag.as_deref().copied(),
+        oldest: OldestView::of(queue),
         settings: Arc::clone(&queue.settings),
         consumers: streams.consumer_count(queue),
         counters: queue.counters,

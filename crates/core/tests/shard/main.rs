@@ -8,6 +8,7 @@
     reason = "tests may panic"
 )]
 
+mod ages;
 mod articles;
 mod consumers;
 mod dead_letters;

@@ -18,6 +18,8 @@ pub(super) enum Format {
     Change,
     /// Bytes per second.
     Bytes,
+    /// Seconds.
+    Age,
 }
 
 impl Format {
@@ -35,6 +37,7 @@ impl Format {
             (Self::Change, Some(number)) if number < 0.0 => format!("-{}", rate(-number)),
             (Self::Change, Some(_)) => rate(0.0),
             (Self::Bytes, Some(number)) => bytes(number),
+            (Self::Age, Some(seconds)) => age(seconds),
             _ => MISSING.to_owned(),
         }
     }
@@ -74,6 +77,16 @@ fn rate(number: f64) -> String {
         ..999_999.5 => grouped(number),
         _ => format!("{:.2}M", number / 1e6),
     }
+}
+
+fn age(seconds: f64) -> String {
+    let (length, unit) = match seconds {
+        ..120.0 => (1.0, "s"),
+        ..7200.0 => (60.0, "m"),
+        ..172_800.0 => (3600.0, "h"),
+        _ => (86_400.0, "d"),
+    };
+    format!("{:.0}{unit}", (seconds / length).floor())
 }
 
 fn bytes(number: f64) -> String {

@@ -3,7 +3,7 @@
 use clap::ValueEnum;
 use serde_json::Value;
 
-use super::cell::Format::{self, Bytes, Change, Count, Name, Rate, Text};
+use super::cell::Format::{self, Age, Bytes, Change, Count, Name, Rate, Text};
 use crate::error::{Error, Exit};
 use crate::output::{field, joined};
 
@@ -80,6 +80,9 @@ impl Column {
         if value.is_null() && *self == APPLICATION {
             return self.format.of(field(row, CLIENT_ID));
         }
+        if *self == OLDEST && *field(row, IS_LOWER_BOUND) == true {
+            return format!(">{}", self.format.of(value));
+        }
         self.format.of(value)
     }
 
@@ -109,6 +112,9 @@ const fn column(
 /// MQTT connections have this field in place of a connection name.
 pub(super) const CLIENT_ID: &str = "client_properties.client_id";
 
+/// Whether the oldest ready message of a queue may be older than its age.
+pub(super) const IS_LOWER_BOUND: &str = "oldest_ready_is_lower_bound";
+
 const APPLICATION: Column = column(
     "Application",
     "client_properties.connection_name",
@@ -118,6 +124,7 @@ const APPLICATION: Column = column(
 );
 const VHOST: Column = column("Vhost", "vhost", Text, 10, 4);
 const READY: Column = column("Ready", "messages_ready", Count, 10, 1);
+const OLDEST: Column = column("Oldest", "oldest_ready_seconds", Age, 7, 4);
 const FROM_CLIENT: Column = column("From client", "recv_oct_details.rate", Bytes, 12, 1);
 const PUBLISH_IN: Column = column("In/s", "message_stats.publish_in_details.rate", Rate, 9, 1);
 
@@ -128,6 +135,7 @@ const QUEUES: &[Column] = &[
     column("Type", "type", Text, 7, 7),
     READY,
     column("Unacked", "messages_unacknowledged", Count, 8, 2),
+    OLDEST,
     column("Growth/s", "messages_details.rate", Change, 9, 3),
     column("Consumers", "consumers", Count, 10, 3),
     column("In/s", "message_stats.publish_details.rate", Rate, 7, 2),

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use super::columns::{CLIENT_ID, Tab};
+use super::columns::{CLIENT_ID, IS_LOWER_BOUND, Tab};
 use super::view::Selection;
 use crate::client::{Client, path};
 use crate::error::Error;
@@ -85,9 +85,13 @@ impl Source {
         // and user as well as its name.
         let searches = self.findings.is_some() && selection.tab == Tab::Connections;
         let option = if searches { "search" } else { "name" };
-        let streams = if selection.excludes_streams() { "&streams=exclude" } else { "" };
+        let streams = if selection.excludes_streams() {
+            "&streams=exclude"
+        } else {
+            ""
+        };
         let target = format!(
-            "{}?page={}&page_size={}&sort={}&sort_reverse={}&{option}={}&use_regex=false&columns={},{CLIENT_ID}{streams}",
+            "{}?page={}&page_size={}&sort={}&sort_reverse={}&{option}={}&use_regex=false&columns={},{CLIENT_ID},{IS_LOWER_BOUND}{streams}",
             selection.tab.title().to_lowercase(),
             selection.page + 1,
             selection.page_size,
@@ -103,8 +107,14 @@ impl Source {
 /// Takes the messages that streams retain out of the totals of queued messages.
 fn subtract_streams(overview: &mut Value) {
     for (total, part) in [
-        ("/queue_totals/messages_ready", "queue_totals.messages_in_streams"),
-        ("/queue_totals/messages_details/rate", "queue_totals.messages_in_streams_details.rate"),
+        (
+            "/queue_totals/messages_ready",
+            "queue_totals.messages_in_streams",
+        ),
+        (
+            "/queue_totals/messages_details/rate",
+            "queue_totals.messages_in_streams_details.rate",
+        ),
     ] {
         if let Some(part) = field(overview, part).as_f64()
             && let Some(total) = overview.pointer_mut(total)

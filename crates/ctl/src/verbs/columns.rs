@@ -135,7 +135,9 @@ pub(super) const QUEUES: Columns = Columns {
              consumer_capacity consumer_utilisation leader members online pid=name \
              owner_pid=owner_pid_details.name exclusive_consumer_pid exclusive_consumer_tag \
              head_message_timestamp messages_persistent message_bytes_persistent messages_ram \
-             messages_ready_ram messages_unacknowledged_ram message_bytes_ram disk_reads disk_writes",
+             messages_ready_ram messages_unacknowledged_ram message_bytes_ram disk_reads disk_writes \
+             oldest_ready_seconds oldest_ready_is_lower_bound oldest_unacknowledged_seconds \
+             oldest_unacknowledged_is_lower_bound",
 };
 pub(super) const UNRESPONSIVE_QUEUES: Columns = Columns {
     usual: "name",
@@ -204,7 +206,8 @@ pub(super) const POLICIES: Columns =
     Columns::only("vhost name pattern apply-to definition priority");
 pub(super) const MQTT_SESSIONS: Columns = Columns {
     usual: "client_id connected subscriptions queued expiry_seconds",
-    others: "user durable queued_bytes in_flight dropped will disconnected_at expires_at",
+    others: "user durable queued_bytes in_flight dropped will disconnected_at expires_at \
+             oldest_ready_seconds oldest_unacknowledged_seconds",
 };
 pub(super) const MQTT_SUBSCRIPTIONS: Columns =
     Columns::only("filter qos no_local retain_as_published identifier");

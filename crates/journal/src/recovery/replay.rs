@@ -10,6 +10,10 @@ pub trait Replay {
     fn checkpoint(&mut self, shard: ShardId, index: u64, payload: &[u8]) -> Result<(), String>;
     /// Receives the next record of a shard.
     fn record(&mut self, position: Position, class: Class, payload: &[u8]) -> Result<(), String>;
+    /// Receives the time at which the following records were written, in seconds since 1970; 0 if
+    /// it is unknown.
+    #[doc(hidden)]
+    fn set_time(&mut self, _seconds: u32) {}
     /// Reports a damaged or lost record. It may precede the checkpoint, which may still refer to
     /// it.
     fn quarantined(&mut self, position: Position, class: Class, what: &Damage);

@@ -50,6 +50,12 @@ impl LogVisitor for &mut dyn Replay {
     fn on_damaged_record(&mut self, position: Position, class: Class, what: &Damage) {
         (**self).quarantined(position, class, what);
     }
+
+    fn on_scan_event(&mut self, _: u64, event: &ScanEvent) {
+        if let ScanEvent::Batch(header) = event {
+            (**self).set_time(header.seconds);
+        }
+    }
 }
 
 /// A range of records that are in no file, although no damage explains their loss.

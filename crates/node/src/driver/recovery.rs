@@ -25,6 +25,8 @@ pub(crate) struct Recovery {
     shards: BTreeMap<ShardId, Shard>,
     census: Census,
     quarantined: u64,
+    /// When the current record was written; 0 during checkpoints.
+    written_ms: u64,
 }
 
 /// A recovered or newly created shard.
@@ -44,6 +46,7 @@ impl Recovery {
             shards: BTreeMap::new(),
             census: Census::default(),
             quarantined: 0,
+            written_ms: 0,
         }
     }
 
@@ -111,7 +114,10 @@ impl Recovery {
         } else {
             self.vacant.remove(&id);
         }
-        self.shard(id).apply(index, fact);
+        let written_ms = self.written_ms;
+        let shard = self.shard(id);
+        shard.set_arrival_time(written_ms);
+        shard.apply(index, fact);
         Ok(())
     }
 
@@ -140,6 +146,10 @@ impl Replay for Recovery {
         let fact = decode(payload)?;
         self.census.learn(position.shard, &fact, false);
         self.apply(position.shard, position.index, fact)
+    }
+
+    fn set_time(&mut self, seconds: u32) {
+        self.written_ms = u64::from(seconds) * 1000;
     }
 
     fn needed_records(&self, each: &mut dyn FnMut(ShardId, u64, u64)) {

@@ -141,7 +141,9 @@ impl ShardDriver {
     /// Locks the shard for a batch of commands. Do not await while the batch exists.
     pub fn batch<'a>(&'a self, node: &'a Node) -> Batch<'a> {
         node.pause.wait_if_needed(&node.journal);
-        let state = self.state.lock().into_yielding();
+        let mut state = self.state.lock().into_yielding();
+        let now_ms = self.now_ms(node);
+        state.shard.set_arrival_time(now_ms);
         let mut log = node.log.of(self.id, &self.marks);
         if state.shard.is_resumable()
             && let Some(proposal) = log.proposal()
@@ -151,7 +153,7 @@ impl ShardDriver {
         Batch {
             node,
             driver: self,
-            now_ms: self.now_ms(node),
+            now_ms,
             barrier: self.marks.barrier(),
             state,
             log,

@@ -92,6 +92,7 @@ fn promote(
     let marks = CommitMarks::Leader(Arc::clone(&leadership));
     let now_ms = leadership.time_ms(node.clock.now_ms());
     let rules = owners::rule_checker(node).in_effect(name);
+    shard.set_arrival_time(now_ms);
     shard.set_replicated();
     shard.set_resumable(node.keeps_connections());
     shard.set_quorum_priorities(catalog.cluster_entry().feature_level >= 2);

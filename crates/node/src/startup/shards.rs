@@ -76,6 +76,7 @@ pub(super) fn start_shards(
     journal.needs_known();
     for mut one in recovered {
         let marks = commit_log.marks(one.id);
+        one.shard.set_arrival_time(clock.now_ms());
         let rules = rule_checker.in_effect(&one.name);
         rules.apply(
             clock.now_ms(),

@@ -100,6 +100,8 @@ impl State {
             } => entries.extend(page.entries().map(|entry| (*queue, entry))),
             // A leader's checkpoint has counters that its transient traffic has advanced.
             Fact::Numbering { .. } | Fact::QueueState { .. } | Fact::Delivering { .. } => {}
+            // Each replica derives arrival times on its own.
+            Fact::Catalogued { section, .. } if section.as_bytes() == b"arrivals" => {}
             // On a full disk a new leader marks a client as disconnected without writing a record,
             // so the next leader sets a different time.
             Fact::Session {

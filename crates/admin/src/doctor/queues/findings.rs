@@ -31,10 +31,15 @@ impl Suspect<'_> {
         if dead_letters::only_delays(queue) {
             return None;
         }
-        let per_minute = trend.per_minute();
+        let growth = (self.causes.growth)(queue.definition.id);
+        let per_minute = growth.unwrap_or_else(|| trend.per_minute());
         let rate = match per_minute {
-            0..120 => format!("{} a minute", count(per_minute, "message")),
-            _ => format!("{} a second", count((per_minute + 30) / 60, "message")),
+            0 => String::new(),
+            1..120 => format!(", now by {} a minute,", count(per_minute, "message")),
+            _ => format!(
+                ", now by {} a second,",
+                count((per_minute + 30) / 60, "message")
+            ),
         };
         let until_full = self.room().map(|room| room * 60 / per_minute.max(1));
         let limit = match until_full {
@@ -54,7 +59,7 @@ impl Suspect<'_> {
             ),
         };
         let text = format!(
-            "Queue {} has been growing for {}, now by {rate}, and holds {}{limit}. {cause}",
+            "Queue {} has been growing for {}{rate} and holds {}{limit}. {cause}",
             self.name(),
             duration(self.host.now.saturating_sub(trend.start.second)),
             number(queue.ready + queue.unsettled),

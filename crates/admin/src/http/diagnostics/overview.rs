@@ -31,12 +31,14 @@ pub(crate) async fn overview(State(admin): State<Admin>, mut request: ReadReques
 fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Value {
     let (node, mut readings) = (&request.node, Vec::new());
     let (mut queues, mut exchanges, mut channels, mut consumers) = (0, 0, 0, 0);
+    let mut oldest = Vec::new();
     for shard in &request.shards {
         let (lengths, objects) = (
             request.lengths(shard),
             shard.inspect(Shard::summary_of_objects),
         );
         readings.push(Reading::of_virtual_host(shard, lengths));
+        oldest.extend((lengths.oldest).and_then(|one| one.describe(shard, rates.now_ms(shard))));
         queues += lengths.queues;
         exchanges += objects.exchanges;
         channels += objects.channels;
@@ -60,6 +62,7 @@ fn overview_of(request: &ReadRequest, rates: &Rates<'_>, others: &Reports) -> Va
         "statistics_db_event_queue": 0,
         "message_stats": rates.sum(&readings, Group::Messages),
         "queue_totals": rates.sum(&readings, Group::Length),
+        "oldest_message": oldest.iter().max_by_key(|one| one.seconds),
         "churn_rates": churn,
         "object_totals": {
             "connections": connections::seen(request).count(),

@@ -32,6 +32,8 @@ struct PeekedMessage {
     /// The channel that has not acknowledged it. Absent if it waits to be dead-lettered.
     #[serde(skip_serializing_if = "Option::is_none")]
     holder: Option<MessageHolder>,
+    /// When it arrived in this queue, to the second. Null if that is unknown.
+    arrived_at: Option<String>,
     /// When its retry delay ends.
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_at: Option<String>,
@@ -241,6 +243,8 @@ fn peeked(
         id: entry.sequence().0.to_string(),
         state,
         holder: None,
+        arrived_at: (entry.arrival_time().filter(|one| one.is_exact))
+            .map(|one| timestamp(cursor.shard.to_system_time(&cursor.node, one.at))),
         retry_at: (entry.retry_at)
             .map(|at| timestamp(cursor.shard.to_system_time(&cursor.node, at))),
         message: QueueMessage {

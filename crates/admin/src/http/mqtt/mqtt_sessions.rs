@@ -14,6 +14,7 @@ use menzil_node::driver::shard_driver::ShardDriver;
 use menzil_node::users::Tag;
 use menzil_node::views;
 
+use crate::ages::MessageAges;
 use crate::http::prelude::*;
 use crate::http::request::change::Change;
 use crate::http::request::read_request::{ReadRequest, extend, found, text};
@@ -187,7 +188,7 @@ impl Listed for Item<'_> {
             "queued_bytes" => session.ready_bytes.into(),
             "in_flight" => session.in_flight.into(),
             "dropped" => session.dropped.into(),
-            _ => return None,
+            _ => return MessageAges::field(path, || ages(self.node, self.shard, session)),
         })
     }
 }
@@ -233,6 +234,8 @@ struct MqttSession {
     queued: u64,
     queued_bytes: u64,
     in_flight: u64,
+    #[serde(flatten)]
+    ages: MessageAges,
     /// Messages dropped because of a session limit.
     dropped: u64,
     /// QoS 0 messages that were not queued because the client was offline.
@@ -279,10 +282,18 @@ fn json(node: &Node, shard: &ShardDriver, session: &SessionSummary) -> Value {
         queued: session.ready,
         queued_bytes: session.ready_bytes,
         in_flight: session.in_flight,
+        ages: ages(node, shard, session),
         dropped: session.dropped,
         dropped_offline: session.dropped_offline,
         subscription_details: None,
     })
+}
+
+fn ages(node: &Node, shard: &ShardDriver, session: &SessionSummary) -> MessageAges {
+    // Most sessions are empty, and need no lock.
+    let oldest = (session.ready + session.in_flight > 0)
+        .then(|| shard.inspect(|shard| shard.view_oldest_of_session(&session.client_id)));
+    MessageAges::of(oldest.unwrap_or_default().resolve(), shard.now_ms(node))
 }
 
 fn of_subscription(subscription: &Subscription) -> MqttSubscription {

@@ -12,9 +12,10 @@ use menzil_node::views;
 
 use self::storage::StorageCounter;
 use super::streams;
+use crate::ages::MessageAges;
 use crate::cluster_status::vhost_status;
 use crate::definitions::json_of;
-use crate::history::Reading;
+use crate::history::{Key, Reading};
 use crate::http::clients::{connections, consumers};
 use crate::http::prelude::*;
 use crate::http::request::change::Change;
@@ -268,6 +269,7 @@ impl Listed for Item<'_> {
             json!({ "effective_policy_definition": json_of(&applied.definition) }),
         );
         add_policies(&mut object, &applied);
+        extend(&mut object, json!(ages(self)));
         if let Some(stream) = self.queue.stream {
             let (first, next, lag) = (stream.first_offset, stream.next_offset, stream.lag_max);
             extend(
@@ -293,11 +295,15 @@ impl Listed for Item<'_> {
     fn field(&self, path: &str) -> Option<Value> {
         match PLAIN.iter().find(|(field, _)| *field == path) {
             Some((_, of)) => Some(of(self)),
-            None => self
-                .rates
-                .field(&Reading::of_queue(self.shard.id, self.queue), path),
+            None => MessageAges::field(path, || ages(self)).or_else(|| {
+                (self.rates).field(&Reading::of_queue(self.shard.id, self.queue), path)
+            }),
         }
     }
+}
+
+fn ages(item: &Item<'_>) -> MessageAges {
+    MessageAges::of(item.queue.oldest().resolve(), item.rates.now_ms(item.shard))
 }
 
 fn capacity(item: &Item<'_>) -> Value {
@@ -309,7 +315,7 @@ fn capacity(item: &Item<'_>) -> Value {
 type Field = (&'static str, fn(&Item<'_>) -> Value);
 
 /// One by one, for there may be 50,000 queues to sort by any of them.
-const PLAIN: [Field; 16] = [
+const PLAIN: [Field; 17] = [
     ("name", |item| item.name.into()),
     ("vhost", |item| text(&item.shard.name).into()),
     ("node", |_| host::node_name().into()),
@@ -329,6 +335,10 @@ const PLAIN: [Field; 16] = [
         (queue.ready_bytes + queue.unsettled_bytes).into()
     }),
     ("memory", |item| item.queue.memory_bytes.into()),
+    ("growth_rate", |item| {
+        let key = Key::Queue(item.shard.id, item.queue.definition.id);
+        item.rates.growth(key).into()
+    }),
     ("consumer_capacity", capacity),
     ("consumer_utilisation", capacity),
     ("arguments", |Item { queue, .. }| {

@@ -108,6 +108,12 @@ impl<'a> Rates<'a> {
         fields
     }
 
+    /// The messages per second by which a queue grows; `None` if rates are off.
+    pub(crate) fn growth(&self, queue: Key) -> Option<f64> {
+        let ends = self.has_details.then(|| self.history.growth(queue))?;
+        Some(ends.map_or(0.0, |(before, after)| slope(before, after)))
+    }
+
     /// A figure or its rate by its path, to sort by.
     pub(crate) fn field(&self, reading: &Reading, path: &str) -> Option<Value> {
         let path = path.strip_prefix("message_stats.").unwrap_or(path);

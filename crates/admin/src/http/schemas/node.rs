@@ -25,6 +25,8 @@ pub(crate) struct Overview {
     queue_totals: QueueTotals,
     churn_rates: ChurnRates,
     object_totals: ObjectTotals,
+    /// Null if all queues are empty.
+    oldest_message: Option<crate::ages::OldestMessage>,
     /// Needs the `monitoring` tag.
     node: Option<String>,
     /// Needs the `monitoring` tag.

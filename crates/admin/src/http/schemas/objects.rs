@@ -34,6 +34,10 @@ pub(crate) struct Queue {
     consumer_utilisation: f64,
     #[serde(flatten)]
     lengths: QueueLengths,
+    /// The change of `messages` per second over the last 30 seconds. Null if rates are off.
+    growth_rate: Option<f64>,
+    #[serde(flatten)]
+    ages: crate::ages::MessageAges,
     message_bytes: u64,
     message_bytes_ready: u64,
     message_bytes_unacknowledged: u64,

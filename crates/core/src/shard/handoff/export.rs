@@ -66,6 +66,7 @@ impl Shard {
         for queue in self.queues.by_id.resident().filter(|one| is_exported(one)) {
             let windows = queue.windows.as_ref();
             bytes += windows.map_or(0, |both| both.transient.len()) * ENTRY_BYTES;
+            bytes += queue.arrivals.bytes();
             for (loaded, _) in queue.index.entries_to_move() {
                 bytes += ENTRY_BYTES;
                 if !loaded.item.durable {
@@ -285,6 +286,7 @@ impl Exporter<'_> {
             |(sequence, _): &(Sequence, DeadLetterReason)| queue.index.is_unacked(*sequence);
         let journaled = letters().flat_map(PendingDeadLetters::journaled_entries);
         let others = letters().flat_map(PendingDeadLetters::unjournaled_entries);
+        let arrivals = queue.snapshot_arrivals().encode();
         MovedQueue {
             id: queue.definition.id,
             ends_with_owner: queue.definition.exclusive || session.is_some() && !queue.is_durable(),
@@ -293,6 +295,7 @@ impl Exporter<'_> {
             unused_since: (queue.consumers.has_no_consumers()).then_some(queue.unused_since),
             recovered: queue.index.recovered_marks(),
             entries: self.entries(queue),
+            arrivals: arrivals.into_iter().map(Into::into).collect(),
             journaled_letters: journaled.filter(is_there).collect(),
             other_letters: others.filter(is_there).collect(),
             keys,

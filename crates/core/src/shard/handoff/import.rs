@@ -311,6 +311,7 @@ impl Shard {
         (queue.index).set_delivered_before_crash(below, marks.sent_bits, marks.end);
         queue.next_sequence = queue.next_sequence.max(moved.next_sequence);
         queue.unused_since = moved.unused_since.map_or(now, |since| since.min(now));
+        queue.replace_arrivals(&moved.arrivals);
         queue.reset_counters();
         import_dead_letters(queue, moved);
         for seen in &moved.keys {

@@ -134,6 +134,8 @@ pub(super) struct MovedQueue {
     pub(super) recovered: RecoveredMarks,
     /// In the order of their sequences.
     pub(super) entries: Vec<MovedEntry>,
+    /// The encoded arrival times of all entries.
+    pub(super) arrivals: Vec<Bytes>,
     /// The pending dead letters that the journal records, in order.
     pub(super) journaled_letters: Vec<(Sequence, DeadLetterReason)>,
     /// The pending dead letters that follow those.
@@ -201,7 +203,7 @@ wire_struct! {
     }
     MovedReader { stream, consumer, next, delivered, progress }
     MovedQueue {
-        id, ends_with_owner, owner, next_sequence, unused_since, recovered, entries,
+        id, ends_with_owner, owner, next_sequence, unused_since, recovered, entries, arrivals,
         journaled_letters, other_letters, keys, session,
     }
     MovedSession {

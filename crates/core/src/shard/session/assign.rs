@@ -224,6 +224,7 @@ impl Shard {
         queue
             .moved
             .wait_for_queue_move_commit(false, marked.max(held));
+        queue.record_arrival(self.queues.arrival_second);
         queue.advance_sequence_past(item.sequence);
         queue.counters.entered += 1;
         queue.index.insert(item, loan.content, u64::MAX);

@@ -155,6 +155,7 @@ impl Sessions {
             (self.qos0).add(queue, item.sequence, item.extent.total_bytes);
         }
         let is_behind = queue.index.ready_count() > 0;
+        queue.record_arrival(queues.arrival_second);
         queue.advance_sequence_past(item.sequence);
         queue.counters.entered += 1;
         let reach = queues.content.memory_limit_for_entry(
@@ -289,6 +290,7 @@ impl Queues {
         };
         let item = QueueItem::from_entry(entry, fast.origin, fast.message_sizes());
         let message = (!item.is_on_disk()).then(|| fast.shared_message(&mut self.pool));
+        queue.record_arrival(self.arrival_second);
         queue.advance_sequence_past(item.sequence);
         queue.content.mark_recently_used();
         queue.index.insert_unacked(item, message);

@@ -9,6 +9,7 @@ use crate::http::prelude::*;
 
 /// As on one node.
 const FINDINGS_PER_KIND_MAX: usize = 10;
+const OLDEST: &str = "oldest_message";
 
 /// `parts` are successful responses with the names of their nodes, beginning with this node's.
 pub(super) fn merged(merge: Merge, query: &Query, parts: Vec<(String, Bytes)>) -> Reply {
@@ -58,6 +59,12 @@ fn totals(mut sum: Value, mut part: Value) -> Value {
         if let Some((sum, part)) = sum.get_mut(field).zip(part.get_mut(field)) {
             add(sum, part.take());
         }
+    }
+    let age = |overview: &Value| overview.pointer("/oldest_message/seconds")?.as_u64();
+    if age(&part) > age(&sum)
+        && let Some((own, older)) = sum.get_mut(OLDEST).zip(part.get_mut(OLDEST))
+    {
+        *own = older.take();
     }
     sum
 }

@@ -1,0 +1,94 @@
+//! The ages of the oldest messages, as the API, the metrics and the doctor report them.
+
+use menzil_core::{Arrival, Oldest, QueueView};
+use menzil_model::{QueueId, text_of};
+use menzil_node::driver::shard_driver::ShardDriver;
+use serde::Serialize;
+use serde_json::Value;
+
+/// The ages of the oldest messages. They count from the arrival in this queue or session.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct MessageAges {
+    /// The age of the oldest ready message. Null if there is none, and for a stream.
+    oldest_ready_seconds: Option<u64>,
+    /// Whether that message may be older, because its arrival time is unknown.
+    oldest_ready_is_lower_bound: bool,
+    /// The age of the oldest message that is unacknowledged or waits for a retry.
+    oldest_unacknowledged_seconds: Option<u64>,
+    oldest_unacknowledged_is_lower_bound: bool,
+}
+
+impl MessageAges {
+    pub(crate) fn of(oldest: Oldest, now_ms: u64) -> Self {
+        let age = |arrival: Arrival| arrival.age(now_ms);
+        let is_bound = |arrival: Arrival| arrival.is_lower_bound(now_ms);
+        Self {
+            oldest_ready_seconds: oldest.ready.map(age),
+            oldest_ready_is_lower_bound: oldest.ready.is_some_and(is_bound),
+            oldest_unacknowledged_seconds: oldest.unacknowledged.map(age),
+            oldest_unacknowledged_is_lower_bound: oldest.unacknowledged.is_some_and(is_bound),
+        }
+    }
+
+    /// The value of one of the two ages by its name, to sort by.
+    pub(crate) fn field(path: &str, ages: impl FnOnce() -> Self) -> Option<Value> {
+        match path {
+            "oldest_ready_seconds" => Some(ages().oldest_ready_seconds.into()),
+            "oldest_unacknowledged_seconds" => Some(ages().oldest_unacknowledged_seconds.into()),
+            _ => None,
+        }
+    }
+}
+
+/// The oldest message of a queue, in any state. The oldest of several is the least.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct OldestEntry {
+    pub(crate) arrival: Arrival,
+    pub(crate) is_ready: bool,
+    queue: QueueId,
+}
+
+impl OldestEntry {
+    pub(crate) fn of(queue: &QueueView) -> Option<Self> {
+        let oldest = queue.oldest().resolve();
+        let both = [(oldest.ready, true), (oldest.unacknowledged, false)];
+        let entries = both.into_iter().filter_map(|(arrival, is_ready)| {
+            Some(Self {
+                arrival: arrival?,
+                is_ready,
+                queue: queue.definition.id,
+            })
+        });
+        entries.min()
+    }
+
+    /// Returns `None` if the queue was deleted meanwhile.
+    pub(crate) fn describe(self, shard: &ShardDriver, now_ms: u64) -> Option<OldestMessage> {
+        let queue = shard.inspect(|shard| shard.view_queue_by_id(self.queue))?;
+        Some(OldestMessage {
+            vhost: text_of(shard.name.as_bytes()),
+            queue: text_of(queue.definition.name.as_bytes()),
+            state: if self.is_ready {
+                "ready"
+            } else {
+                "unacknowledged"
+            },
+            seconds: self.arrival.age(now_ms),
+            is_lower_bound: self.arrival.is_lower_bound(now_ms),
+        })
+    }
+}
+
+/// The message that has been in its queue the longest. Streams and MQTT sessions do not count.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct OldestMessage {
+    vhost: String,
+    queue: String,
+    /// `ready` or `unacknowledged`.
+    state: &'static str,
+    pub(crate) seconds: u64,
+    /// Whether it may be older, because its arrival time is unknown.
+    is_lower_bound: bool,
+}

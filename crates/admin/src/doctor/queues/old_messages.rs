@@ -1,0 +1,127 @@
+//! Finds queues in which a message has waited for a long time.
+
+use menzil_core::{QueueView, Targets};
+use menzil_model::{Name, QueueId, Set};
+
+use super::{Causes, dead_letters};
+use crate::ages::OldestEntry;
+use crate::doctor::Host;
+use crate::doctor::finding::{Finding, Kind};
+use crate::doctor::report::Report;
+use crate::doctor::words::{argument, count, duration, quoted, vhost_option};
+
+/// A message of this age is reported.
+const OLD_SECONDS: u64 = 3600;
+/// The different dead-letter routes that one examination follows.
+const ROUTES_MAX: usize = 1000;
+
+/// What one examination of a virtual host has seen.
+#[derive(Default)]
+pub(super) struct OldMessages {
+    now_ms: u64,
+    queues: Vec<OldQueue>,
+    dead_letter_routes: Set<(Name, Option<Name>)>,
+}
+
+struct OldQueue {
+    id: QueueId,
+    name: Name,
+    oldest: OldestEntry,
+    length: u64,
+    consumers: u64,
+}
+
+impl OldMessages {
+    /// `now_ms` is the time of the virtual host.
+    pub(super) fn at(now_ms: u64) -> Self {
+        Self {
+            now_ms,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn observe(&mut self, queue: &QueueView) {
+        if let Some((exchange, key)) = queue.dead_letter_route()
+            && self.dead_letter_routes.len() < ROUTES_MAX
+        {
+            (self.dead_letter_routes).insert((exchange.clone(), key.cloned()));
+        }
+        if let Some(oldest) = OldestEntry::of(queue)
+            && oldest.arrival.age(self.now_ms) >= OLD_SECONDS
+            && !dead_letters::only_delays(queue)
+        {
+            self.queues.push(OldQueue {
+                id: queue.definition.id,
+                name: queue.definition.name.clone(),
+                oldest,
+                length: queue.ready + queue.unsettled,
+                consumers: queue.consumers,
+            });
+        }
+    }
+
+    /// Leaves out queues that another finding explains, and dead-letter queues without consumers,
+    /// which exist to keep messages.
+    pub(super) fn examine(mut self, host: &Host<'_>, causes: &Causes<'_>, report: &mut Report) {
+        self.queues.retain(|queue| {
+            !causes.captures.contains(&queue.id) && !causes.stuck.contains(&queue.name)
+        });
+        if self.queues.iter().any(|queue| queue.consumers == 0) {
+            let targets = self.dead_letter_targets(host);
+            (self.queues).retain(|queue| queue.consumers > 0 || !targets.contains(&queue.id));
+        }
+        self.queues.sort_unstable_by_key(|queue| queue.oldest);
+        for queue in &self.queues {
+            report.add_with(Kind::OldMessages, host.audience(), || {
+                Some(queue.finding(host, self.now_ms))
+            });
+        }
+    }
+
+    fn dead_letter_targets(&self, host: &Host<'_>) -> Set<QueueId> {
+        let mut scratch = Targets::new();
+        let targets = self.dead_letter_routes.iter().flat_map(|(exchange, key)| {
+            (host.shard)
+                .inspect(|shard| shard.dead_letter_targets(exchange, key.as_ref(), &mut scratch))
+        });
+        targets.collect()
+    }
+}
+
+impl OldQueue {
+    fn finding(&self, host: &Host<'_>, now_ms: u64) -> Finding {
+        let (cause, fix) = if !self.oldest.is_ready {
+            (
+                "That message is unacknowledged or waits for a retry",
+                "Find the consumer that holds it, among the unacknowledged messages on the queue's \
+                 page in the console. Make it acknowledge the message, or close its connection, \
+                 which requeues all that it holds."
+                    .to_owned(),
+            )
+        } else if self.consumers == 0 {
+            let fix = format!(
+                "Start a consumer. If nobody needs the messages, `menzil ctl purge_queue{} {}` \
+                 deletes all of them for good.",
+                vhost_option(&host.shard.name),
+                argument(&self.name),
+            );
+            ("It has no consumers", fix)
+        } else {
+            (
+                "Its consumers have not reached that message",
+                "Add consumers or raise their prefetch count. A message also waits for all of a \
+                 higher priority, and for the earlier ones of its message group."
+                    .to_owned(),
+            )
+        };
+        let arrival = self.oldest.arrival;
+        let bound = if arrival.is_exact { "" } else { "at least " };
+        let text = format!(
+            "Queue {} holds {}, and the oldest arrived {bound}{} ago. {cause}.",
+            quoted(&self.name),
+            count(self.length, "message"),
+            duration(arrival.age(now_ms)),
+        );
+        Finding::of_queue(Kind::OldMessages, &self.name, text, fix)
+    }
+}

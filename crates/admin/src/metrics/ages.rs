@@ -1,0 +1,37 @@
+//! Metrics of the ages of the oldest messages. Without objects they are the maximum of all queues.
+
+use menzil_core::{Arrival, Oldest, QueueView};
+
+use super::page::{Labels, Page, UNLABELLED};
+
+type AgeFamily = (&'static str, fn(&Oldest) -> Option<Arrival>, &'static str);
+
+#[rustfmt::skip]
+const AGES: [AgeFamily; 2] = [
+    ("menzil_queue_oldest_ready_seconds", |oldest| oldest.ready,
+        "Age of the oldest ready message, or 0 if there is none."),
+    ("menzil_queue_oldest_unacknowledged_seconds", |oldest| oldest.unacknowledged,
+        "Age of the oldest unacknowledged message, or 0 if there is none."),
+];
+
+/// `times` has the current time of each queue's virtual host.
+pub(super) fn write(page: &mut Page<'_>, queues: &[(Labels, QueueView)], times: &[u64]) {
+    page.group(&["menzil_queues"]);
+    let backlogs = (queues.iter().zip(times)).filter(|((_, queue), _)| queue.stream.is_none());
+    let backlogs: Vec<_> = backlogs
+        .map(|((labels, queue), now_ms)| (labels, queue.oldest().resolve(), *now_ms))
+        .collect();
+    for (name, arrival, help) in AGES {
+        page.family(name, help);
+        let ages = backlogs.iter().map(|(labels, oldest, now_ms)| {
+            (*labels, arrival(oldest).map_or(0, |one| one.age(*now_ms)))
+        });
+        if page.scope.has_objects() {
+            for (labels, age) in ages {
+                page.sample(labels, age);
+            }
+        } else {
+            page.sample(UNLABELLED, ages.map(|(_, age)| age).max().unwrap_or(0));
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Keeps a queue's arrival times, and finds those of its oldest entries.
+
+use std::panic::{RefUnwindSafe, UnwindSafe};
+
+use super::arrivals::{Arrival, Arrivals};
+use super::index::OldestReady;
+use super::{Queue, QueueRole};
+
+/// A queue with at most this many entries also drops the marks between them, if the marks take
+/// more than `SPARSE_BYTES_MIN` and `SPARSE_BYTES_PER_ENTRY` for each.
+const SPARSE_ENTRIES_MAX: u64 = 4096;
+const SPARSE_BYTES_MIN: u64 = 4096;
+const SPARSE_BYTES_PER_ENTRY: u64 = 32;
+
+/// When the oldest entries of a queue arrived.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Oldest {
+    /// `None` if no entry is ready.
+    pub ready: Option<Arrival>,
+    /// This includes entries that wait for a retry or to be dead-lettered.
+    pub unacknowledged: Option<Arrival>,
+}
+
+/// What [`Oldest`] is computed from, after the shard is unlocked.
+#[derive(Clone, Debug)]
+pub(crate) struct OldestEntries {
+    arrivals: Arrivals,
+    ready: OldestReady,
+    unsettled: Option<u64>,
+}
+
+// It is never changed, and the public types that hold it have these traits.
+impl UnwindSafe for OldestEntries {}
+impl RefUnwindSafe for OldestEntries {}
+
+impl OldestEntries {
+    /// It may read index pages from disk.
+    pub(crate) fn resolve(&self) -> Oldest {
+        let arrival = |counter| self.arrivals.of(counter);
+        Oldest {
+            ready: self.ready.counter().and_then(arrival),
+            unacknowledged: self.unsettled.and_then(arrival),
+        }
+    }
+}
+
+impl Queue {
+    /// Records the time of the next entries. Call it before `next_sequence` advances.
+    #[inline]
+    pub(crate) fn record_arrival(&mut self, second: u32) {
+        if self.arrival_second != second {
+            self.add_arrival_mark(second);
+        }
+    }
+
+    #[cold]
+    #[inline(never)]
+    fn add_arrival_mark(&mut self, second: u32) {
+        self.arrival_second = second;
+        if !self.has_ages() {
+            return;
+        }
+        if self.index.len() == 0 {
+            self.arrivals = Arrivals::starting_at(self.next_sequence, second);
+        } else if self.arrivals.push(self.next_sequence, second) {
+            self.trim_arrivals();
+        }
+    }
+
+    /// The other queues have times in their entries.
+    fn has_ages(&self) -> bool {
+        matches!(
+            self.role,
+            QueueRole::Classic | QueueRole::Session(_) | QueueRole::SharedSubscription(_)
+        )
+    }
+
+    /// Frees the arrival times of a long backlog once it has been delivered or purged.
+    #[inline]
+    pub(crate) fn release_arrivals(&mut self) {
+        if self.arrivals.is_large() && self.index.head().is_none() {
+            self.trim_arrivals();
+        }
+    }
+
+    #[cold]
+    fn trim_arrivals(&mut self) {
+        let (order, entries) = (self.order, self.index.len());
+        let ready = self.index.oldest_ready(order).counter();
+        let oldest = ready.into_iter().chain(self.index.oldest_unsettled(order));
+        (self.arrivals).trim(oldest.min().unwrap_or(u64::MAX), entries);
+        if entries <= SPARSE_ENTRIES_MAX
+            && self.arrivals.bytes() > SPARSE_BYTES_MIN + entries * SPARSE_BYTES_PER_ENTRY
+        {
+            let all = self.index.all_items();
+            let mut counters: Vec<_> = all
+                .map(|item| order.arrival_counter_of(item.sequence))
+                .collect();
+            counters.sort_unstable();
+            self.arrivals.retain(&counters);
+        }
+    }
+
+    /// Gives recovered entries of unknown age a lower bound.
+    pub(crate) fn bound_unknown_arrivals(&mut self, second: u32) {
+        if self.arrival_second == 0 && self.index.len() > 0 {
+            self.record_arrival(second);
+        }
+    }
+
+    /// Returns the arrival times for a checkpoint or a handoff; none if the queue is empty.
+    pub(crate) fn snapshot_arrivals(&self) -> Arrivals {
+        if self.index.len() == 0 {
+            return Arrivals::default();
+        }
+        self.arrivals.clone()
+    }
+
+    /// Adds a block of [`Arrivals::encode`].
+    pub(crate) fn restore_arrivals(&mut self, block: &[u8]) {
+        self.arrivals.extend(block);
+        self.arrival_second = self.arrivals.last_second();
+    }
+
+    /// Replaces the arrival times with the blocks of [`Arrivals::encode`].
+    pub(crate) fn replace_arrivals(&mut self, blocks: &[impl AsRef<[u8]>]) {
+        (self.arrivals, self.arrival_second) = (Arrivals::default(), 0);
+        for block in blocks {
+            self.restore_arrivals(block.as_ref());
+        }
+    }
+
+    /// Returns `None` for an empty queue or a stream.
+    pub(crate) fn oldest_entries(&self) -> Option<Box<OldestEntries>> {
+        (self.has_ages() && self.index.len() > 0).then(|| {
+            Box::new(OldestEntries {
+                arrivals: self.arrivals.clone(),
+                ready: self.index.oldest_ready(self.order),
+                unsettled: self.index.oldest_unsettled(self.order),
+            })
+        })
+    }
+
+    /// Checks the search for the oldest entries against all entries; for tests.
+    pub(super) fn check_oldest_entries(&self) {
+        let Some(oldest) = self.oldest_entries() else {
+            return;
+        };
+        let counter = |item: super::QueueItem| self.order.arrival_counter_of(item.sequence);
+        let ready = self.index.ready_items().map(counter);
+        assert_eq!(oldest.ready.counter(), ready.min());
+        let ready_count = usize::try_from(self.index.ready_count()).unwrap_or(usize::MAX);
+        let unsettled = self.index.all_items().skip(ready_count).map(counter);
+        assert_eq!(oldest.unsettled, unsettled.min());
+        assert_eq!(self.arrival_second, self.arrivals.last_second());
+    }
+}

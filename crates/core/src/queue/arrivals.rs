@@ -1,0 +1,361 @@
+//! When the entries of a queue arrived, to the second (ADR 0038).
+//!
+//! A mark says that the entries from its arrival counter up to that of the next mark arrived in its
+//! second. Second 0 means that the time is unknown, as it is for entries before the first mark.
+//!
+//! ```text
+//! block := counter second delta*                       all numbers are varints
+//! delta := (seconds << 1) | (seconds << 1 | 1) count   the count is 1 if it is absent
+//! ```
+//!
+//! Invariants: the counters of the marks never decrease, and the last mark is always kept.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use menzil_model::wire::{Reader, Writer as _};
+
+/// The most bytes of deltas in a block. A lookup decodes one block.
+const BLOCK_BYTES: usize = 2048;
+
+/// The most bytes of one delta.
+const DELTA_BYTES_MAX: usize = 15;
+
+/// A queue may have this many blocks, and one more for every [`ENTRIES_PER_BLOCK`] entries.
+const BLOCKS_MIN: u64 = 512;
+const ENTRIES_PER_BLOCK: u64 = 1024;
+
+/// The marks of removed entries are dropped once for every so many new marks.
+const MARKS_PER_TRIM: u8 = 16;
+
+/// When an entry arrived in its queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Arrival {
+    /// The start of the second, in milliseconds since 1970 by the shard's clock.
+    pub at: u64,
+    /// If false, the entry may have arrived at any earlier time.
+    pub is_exact: bool,
+}
+
+impl Arrival {
+    /// Returns the entry's age in seconds.
+    pub fn age(self, now: u64) -> u64 {
+        now.saturating_sub(self.at) / 1000
+    }
+
+    /// Whether the entry may be older than [`Arrival::age`]. That includes an arrival in the
+    /// future, which shows that the clock was set back.
+    pub fn is_lower_bound(self, now: u64) -> bool {
+        !self.is_exact || self.at > now + 1000
+    }
+}
+
+/// The arrival times of one queue. Cheap to clone.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Arrivals {
+    last: Mark,
+    /// All marks, if there is more than one.
+    all: Option<Arc<Marks>>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Mark {
+    counter: u64,
+    second: u32,
+}
+
+#[derive(Clone, Debug)]
+struct Marks {
+    blocks: VecDeque<Block>,
+    untrimmed: u8,
+}
+
+#[derive(Clone, Debug)]
+struct Block {
+    first: Mark,
+    deltas: Vec<u8>,
+}
+
+impl Arrivals {
+    /// Creates the times of an empty queue whose next entry has this counter.
+    pub(super) fn starting_at(counter: u64, second: u32) -> Self {
+        Self {
+            last: Mark { counter, second },
+            all: None,
+        }
+    }
+
+    /// The second of the last mark.
+    pub(super) fn last_second(&self) -> u32 {
+        self.last.second
+    }
+
+    /// Adds a mark. Returns whether it is time to drop the marks of removed entries.
+    pub(super) fn push(&mut self, counter: u64, second: u32) -> bool {
+        let previous = self.last;
+        let counter = counter.max(previous.counter);
+        self.last = Mark { counter, second };
+        if self.all.is_none() && previous.second == 0 {
+            return false;
+        }
+        let all = Arc::make_mut(self.all.get_or_insert_with(|| {
+            Arc::new(Marks {
+                blocks: [Block::new(previous)].into(),
+                untrimmed: 0,
+            })
+        }));
+        let has_room = |block: &&mut Block| block.deltas.len() + DELTA_BYTES_MAX <= BLOCK_BYTES;
+        let open = all.blocks.back_mut().filter(has_room);
+        match open.zip(second.checked_sub(previous.second)) {
+            Some((block, seconds)) => block.push(seconds, counter - previous.counter),
+            None => all.blocks.push_back(Block::new(self.last)),
+        }
+        all.untrimmed = (all.untrimmed + 1) % MARKS_PER_TRIM;
+        all.untrimmed == 0
+    }
+
+    /// Returns when the entry with this arrival counter arrived. The entry must be in the queue.
+    pub(crate) fn of(&self, counter: u64) -> Option<Arrival> {
+        let (own, next) = self.marks_around(counter);
+        let mark = own.or(next)?;
+        Some(Arrival {
+            at: u64::from(mark.second) * 1000,
+            is_exact: own.is_some(),
+        })
+    }
+
+    /// Returns the mark of an entry if its time is known, and otherwise the next one that has a
+    /// time.
+    fn marks_around(&self, counter: u64) -> (Option<Mark>, Option<Mark>) {
+        let all = self.all.as_deref().filter(|_| counter < self.last.counter);
+        let blocks = all.into_iter().flat_map(|all| {
+            let behind = (all.blocks).partition_point(|block| block.first.counter <= counter);
+            all.blocks.range(behind.saturating_sub(1)..)
+        });
+        let mut own = None;
+        for mark in blocks.flat_map(Block::marks).chain([self.last]) {
+            if mark.counter <= counter {
+                own = (mark.second != 0).then_some(mark);
+            } else if own.is_some() {
+                break;
+            } else if mark.second != 0 {
+                return (None, Some(mark));
+            }
+        }
+        (own, None)
+    }
+
+    /// Drops the marks that only entries before the counter `oldest` had. If the rest is too much
+    /// for this number of entries, the oldest of them lose their exact times.
+    pub(super) fn trim(&mut self, oldest: u64, entries: u64) {
+        self.all.take_if(|_| oldest >= self.last.counter);
+        let Some(all) = &mut self.all else { return };
+        let blocks = &mut Arc::make_mut(all).blocks;
+        while (blocks.get(1)).is_some_and(|next| next.first.counter <= oldest)
+            || blocks.len() as u64 > BLOCKS_MIN + entries / ENTRIES_PER_BLOCK
+        {
+            blocks.pop_front();
+        }
+        blocks.shrink_to(2 * blocks.len());
+        if let Some(block) = blocks.front_mut() {
+            block.trim(oldest);
+        }
+    }
+
+    /// Keeps only the marks that the entries with these ascending counters need.
+    pub(super) fn retain(&mut self, counters: &[u64]) {
+        let Some(all) = self.all.take() else { return };
+        self.last = Mark::default();
+        let mut marks = all.blocks.iter().flat_map(Block::marks).peekable();
+        // Entries without a time need the next mark that has one.
+        let (mut rest, mut is_bound) = (counters, true);
+        while let Some(mark) = marks.next() {
+            let end = marks.peek().map(|next| next.counter);
+            let is_used = rest.first().is_some_and(|first| Some(*first) < end);
+            if is_used {
+                let own = rest.partition_point(|counter| Some(*counter) < end);
+                rest = rest.get(own..).unwrap_or_default();
+            }
+            if is_used || is_bound || end.is_none() {
+                self.push(mark.counter, mark.second);
+                is_bound = mark.second == 0;
+            }
+        }
+    }
+
+    /// Whether the marks take more than one block.
+    #[inline]
+    pub(super) fn is_large(&self) -> bool {
+        self.all.as_ref().is_some_and(|all| all.blocks.len() > 1)
+    }
+
+    /// Returns an upper bound on the allocated memory, and on the size in a checkpoint.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.all.as_deref().map_or(0, |all| {
+            let open = all.blocks.back().map_or(0, |last| last.deltas.capacity());
+            let full = all.blocks.len().saturating_sub(1) * BLOCK_BYTES;
+            (size_of::<Marks>() + all.blocks.capacity() * size_of::<Block>() + full + open) as u64
+        })
+    }
+
+    /// Returns the encoded blocks, in order.
+    pub(crate) fn encode(&self) -> Vec<Vec<u8>> {
+        match &self.all {
+            Some(all) => all.blocks.iter().map(Block::encode).collect(),
+            None if self.last.second == 0 => Vec::new(),
+            None => vec![Block::new(self.last).encode()],
+        }
+    }
+
+    /// Adds the marks of an encoded block.
+    pub(super) fn extend(&mut self, block: &[u8]) -> Option<()> {
+        let mut reader = Reader::new(block);
+        let first = Mark {
+            counter: reader.varint().ok()?,
+            second: reader.varint().ok()?.try_into().ok()?,
+        };
+        for mark in std::iter::successors(Some(first), |mark| mark.read_next(&mut reader)) {
+            self.push(mark.counter, mark.second);
+        }
+        Some(())
+    }
+}
+
+impl Mark {
+    #[inline]
+    fn read_next(self, deltas: &mut Reader<'_>) -> Option<Self> {
+        let head = deltas.varint().ok()?;
+        let count = if head & 1 == 0 {
+            1
+        } else {
+            deltas.varint().ok()?
+        };
+        Some(Self {
+            counter: self.counter.checked_add(count)?,
+            second: self.second.checked_add((head >> 1).try_into().ok()?)?,
+        })
+    }
+}
+
+impl Block {
+    fn new(first: Mark) -> Self {
+        Self {
+            first,
+            deltas: Vec::new(),
+        }
+    }
+
+    fn push(&mut self, seconds: u32, count: u64) {
+        let needed = self.deltas.len() + DELTA_BYTES_MAX;
+        // A power of two, so that the capacity never exceeds the size of a block.
+        (self.deltas).reserve_exact(needed.next_power_of_two() - self.deltas.len());
+        (self.deltas).put_varint(u64::from(seconds) << 1 | u64::from(count != 1));
+        if count != 1 {
+            self.deltas.put_varint(count);
+        }
+    }
+
+    fn marks(&self) -> impl Iterator<Item = Mark> {
+        let mut deltas = Reader::new(&self.deltas);
+        std::iter::successors(Some(self.first), move |mark| mark.read_next(&mut deltas))
+    }
+
+    fn trim(&mut self, oldest: u64) {
+        let (mut deltas, mut dropped) = (Reader::new(&self.deltas), 0);
+        while let Some(next) = self.first.read_next(&mut deltas)
+            && next.counter <= oldest
+        {
+            self.first = next;
+            dropped = self.deltas.len() - deltas.rest().len();
+        }
+        self.deltas.drain(..dropped);
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let mut out = Vec::new();
+        out.put_varint(self.first.counter);
+        out.put_varint(self.first.second.into());
+        out.extend_from_slice(&self.deltas);
+        out
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const START: u32 = 1_800_000_000;
+
+    #[test]
+    fn a_million_entries_take_less_than_a_mebibyte() {
+        // The entries of each mark, and the longest time between two marks.
+        for (count, gap_max) in [(1, 1), (1, 63), (2, 63), (1000, 3600)] {
+            let (mut arrivals, mut second) = (Arrivals::default(), START);
+            for nth in 0..1_000_000 / count {
+                second += 1 + nth % gap_max;
+                if arrivals.push(u64::from(1 + nth * count), second) {
+                    arrivals.trim(1, u64::from(nth * count));
+                }
+            }
+            assert!(arrivals.bytes() <= 1 << 20, "{}", arrivals.bytes());
+            let at = |second: u32| Some((u64::from(second) * 1000, true));
+            let of = |counter| arrivals.of(counter).map(|one| (one.at, one.is_exact));
+            assert_eq!((of(1), of(1_000_000)), (at(START + 1), at(second)));
+        }
+    }
+
+    #[test]
+    fn over_the_limit_the_oldest_times_become_bounds() {
+        let mut arrivals = Arrivals::default();
+        for nth in 0..1_000_000 {
+            if arrivals.push(1 + 1000 * u64::from(nth), START + nth) {
+                arrivals.trim(1, 5000);
+            }
+        }
+        assert!(arrivals.bytes() < 1200 << 10, "{}", arrivals.bytes());
+        assert!(!arrivals.of(1).unwrap().is_exact);
+        assert!(arrivals.of(900_000_000).unwrap().is_exact);
+    }
+
+    proptest! {
+        /// Each step adds a mark, where a negative change of time stands for an unknown time or a
+        /// clock that was set back. Its entries stay or leave.
+        #[test]
+        fn entries_keep_their_times(
+            steps in prop::collection::vec((-2..200_i32, 0..300_u64, 0..8_u8), 1..1500),
+        ) {
+            let (mut arrivals, mut model) = (Arrivals::default(), BTreeMap::new());
+            let (mut counter, mut clock) = (1, START);
+            for (change, count, action) in steps {
+                clock = clock.saturating_add_signed(change);
+                let second = if change == -2 { 0 } else { clock };
+                arrivals.push(counter, second);
+                if count > 0 && action % 2 == 0 {
+                    model.extend([(counter, second), (counter + count - 1, second)]);
+                }
+                counter += count;
+                if action == 1 {
+                    model.pop_first();
+                    arrivals.trim(model.keys().next().copied().unwrap_or(counter), 0);
+                } else if action == 3 && count < 3 {
+                    arrivals.retain(&model.keys().copied().collect::<Vec<_>>());
+                }
+            }
+            arrivals.push(counter, clock);
+            let mut copy = Arrivals::default();
+            for block in arrivals.encode() {
+                copy.extend(&block).unwrap();
+            }
+            for (counter, second) in model.into_iter().step_by(7) {
+                let found = arrivals.of(counter).unwrap();
+                prop_assert_eq!(copy.of(counter), Some(found));
+                prop_assert_eq!(found.is_exact, second != 0);
+                prop_assert!(second == 0 || found.at == u64::from(second) * 1000);
+            }
+        }
+    }
+}
