@@ -120,7 +120,7 @@
                 {:else if isBlank}{typeof column.as === 'function' ? '–' : ''}
                 {:else if column.as === 'name'}<Name text={String(value ?? '')} href={column.href?.(row)} />
                 {:else}
-                  {const text = $derived(column.as ? column.as(Number(value)) : visible(String(value)))}
+                  {const text = $derived(column.as ? column.as(Number(value), row) : visible(String(value)))}
                   {#if column.href?.(row)}<a href={column.href(row)}>{text}</a>{:else}{text}{/if}
                 {/if}
               </td>

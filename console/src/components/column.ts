@@ -6,7 +6,7 @@ export interface Column<Row> {
   /** What is shown and exported. */
   value?: (row: Row) => string | number | null | undefined;
   /** `name` is monospaced; a function from `lib/format` makes it a number, aligned right. */
-  as?: 'name' | ((value: number) => string);
+  as?: 'name' | ((value: number, row: Row) => string);
   /** Whether the value cannot be determined now. An empty cell would read as zero. */
   isUnknown?: (row: Row) => boolean;
   href?: (row: Row) => string | undefined;

@@ -1,17 +1,22 @@
 """The alerts of a single node. A broker is brought into each failure and scraped as
 monitoring/prometheus.yml does; promtool takes the scrapes to be 15 s apart, and says which alerts fire."""
 
+import contextlib
 import itertools
 import json
 import re
 import socket
+import time
 
+import fake_clock
 import install
 import pytest
-from conftest import ready_count
+from command_line import binary
+from conftest import get_all, ready_count
 from doctor_repairs import clears
 from ingest_fixtures import postgres, postgres_server, put_rule, values  # noqa: F401
 from link_fixtures import Site
+from management import message
 from watched import node, promtool  # noqa: F401
 
 MONITORING = install.ROOT / "monitoring"
@@ -108,6 +113,22 @@ def test_a6_a_shovel_to_a_closed_port(scene, node):
     site.shovel(src_queue="a", dest_queue="b")
     site.reaches(state="running")
     scene.play(21, lambda: None)
+    scene.judge()
+
+
+def test_a_message_from_before_a_long_stop(node, tmp_path):
+    two_hours_ago = int(time.time()) - fake_clock.EPOCH - 7200  # For faketime.
+    node.stop()
+    with contextlib.closing(fake_clock.Node(binary(), [], two_hours_ago)) as earlier:
+        earlier.data = node.data
+        earlier.start()
+        earlier.api().put("queues/%2F/billing", {"durable": True})
+        earlier.api().post("exchanges/%2F/amq.default/publish", message("billing", delivery_mode=2))
+        earlier.stop()
+    node.start()
+    scene = Scene(node, tmp_path)
+    scene.play(5, lambda: None, '"MenzilOldMessages",queue="billing"')
+    scene.play(1, lambda: get_all(scene.conn, 1, "billing"))
     scene.judge()
 
 

@@ -33,6 +33,7 @@
     ['Exchange', exchangeName(message.exchange), to.exchange(vhost, message.exchange)],
     ['Routing key', message.routing_key || '(empty)'],
     ['Original routing key', deaths[0]?.key === message.routing_key ? undefined : deaths[0]?.key],
+    ['Arrived', message.arrived_at === null ? 'Unknown' : message.arrived_at && time(Date.parse(message.arrived_at))],
     ['Redelivered', message.redelivered ? 'Yes' : 'No'],
     ['Unacked on channel', holder?.channel, holder ? to.channel(holder.channel) : undefined],
     ['Consumer tag', holder?.consumer_tag],

@@ -5,6 +5,7 @@
   import Loaded from '../../components/Loaded.svelte';
   import Page from '../../components/Page.svelte';
   import Table from '../../components/Table.svelte';
+  import { ageFigure } from '../../lib/age';
   import { attempt, confirm, nameToType, toast } from '../../lib/feedback.svelte';
   import { bytes, count, duration, plural, time } from '../../lib/format';
   import { href, route, to } from '../../lib/route.svelte';
@@ -73,6 +74,7 @@
         figures={[
           { label: 'Queued', value: count(session.queued), note: bytes(session.queued_bytes) },
           { label: 'In flight', value: count(session.in_flight) },
+          ageFigure(session),
           { label: 'Dropped at the limit', value: count(session.dropped), tone: session.dropped > 0 && 'lost' },
           { label: 'QoS 0 missed offline', value: count(session.dropped_offline) },
         ]}

@@ -2,6 +2,7 @@
   import { liveList, type Schema } from '../../api';
   import List from '../../components/List.svelte';
   import Page from '../../components/Page.svelte';
+  import { ageColumn } from '../../lib/age';
   import { count, time } from '../../lib/format';
   import { route, to } from '../../lib/route.svelte';
   import { showsVhosts } from '../../lib/vhosts.svelte';
@@ -43,6 +44,7 @@
       },
       { title: 'Subscriptions', as: count, sort: 'subscriptions', value: (s) => s.subscriptions },
       { title: 'Queued', as: count, sort: 'queued', value: (s) => s.queued },
+      ageColumn('Oldest', 'ready'),
       { title: 'In flight', as: count, sort: 'in_flight', value: (s) => s.in_flight },
       { title: 'Dropped', as: count, sort: 'dropped', value: (s) => s.dropped, tone: () => 'lost' },
     ]}

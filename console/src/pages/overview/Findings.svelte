@@ -34,7 +34,7 @@
         ['Explain', to.explain(vhost, object, routing_key)],
       );
     } else if (object_type === 'exchange') all.push(['Open exchange', to.exchange(vhost, object)]);
-    else if (object_type === 'queue') all.push(['Open queue', to.queue(vhost, object)]);
+    else if (object_type === 'queue' && route.parts[0] !== 'queues') all.push(['Open queue', to.queue(vhost, object)]);
     else if (object_type === 'mqtt_session') all.push(['Open session', to.mqttSession(vhost, object)]);
     else if (object_type === 'node' && session.has('monitoring')) all.push(['Open node', href(['node'])]);
     else if (object_type === 'cluster' && session.has('monitoring') && route.parts[0] !== 'cluster')

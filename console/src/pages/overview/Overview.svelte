@@ -11,6 +11,7 @@
   import { href, route } from '../../lib/route.svelte';
   import Findings from './Findings.svelte';
   import FirstRun from './FirstRun.svelte';
+  import { oldestFigure } from './oldest';
   import { withoutStreams } from './queued';
   import TopQueues from './TopQueues.svelte';
 
@@ -26,9 +27,9 @@
       sort_reverse: true,
       page: 1,
       page_size: 5,
-      columns: 'name,vhost,messages,messages_details,consumers',
+      columns: 'name,vhost,messages,growth_rate,consumers',
     }));
-  const [growing, longest] = [top('messages_details.rate'), top('messages')];
+  const [growing, longest] = [top('growth_rate'), top('messages')];
   const node = $derived(ownNode(Array.isArray(nodes.data) ? nodes.data : [], overview.data));
 
   /** A total that leaves out a virtual host is unknown. */
@@ -77,6 +78,7 @@
             href: href(['unroutable']),
           },
           { label: 'Queued', ...total(count(totals.messages), !!change && growth(change)), href: href(['queues']) },
+          oldestFigure(overview.data?.oldest_message, !!overview.missing),
           { label: 'Connections', ...total(count(objects.connections)), href: href(['connections']) },
           ...(node
             ? [
@@ -106,7 +108,7 @@
           <TopQueues
             title="Fastest growing queues"
             list={growing}
-            by={(queue) => queue.messages_details?.rate}
+            by={(queue) => queue.growth_rate ?? 0}
             empty={rates_mode === 'none' ? 'Unknown.' : 'No queue is growing.'}
           />
           <TopQueues

@@ -31,7 +31,7 @@
       { title: 'Virtual host', as: 'name', value: (queue) => queue.vhost, hidden: !showsVhosts() },
       { title: 'Consumers', as: count, value: (queue) => queue.consumers },
       { title: 'Messages', as: count, value: (queue) => queue.messages },
-      { title: 'Growth', as: growth, value: (queue) => queue.messages_details?.rate },
+      { title: 'Growth', as: growth, value: (queue) => queue.growth_rate },
     ]}
     empty={list.error || list.missing ? 'Unknown.' : list.data ? empty : 'Loading…'}
   />

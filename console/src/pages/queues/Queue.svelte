@@ -5,6 +5,7 @@
   import Loaded from '../../components/Loaded.svelte';
   import Page from '../../components/Page.svelte';
   import Tabs from '../../components/Tabs.svelte';
+  import { ageFigure } from '../../lib/age';
   import { attempt, confirm, nameToType, toast } from '../../lib/feedback.svelte';
   import { bytes, count, duration, growth, plural, rateOf, visibleName } from '../../lib/format';
   import { samples } from '../../lib/history';
@@ -18,6 +19,7 @@
   import { streamLag } from '../streams/lag.svelte';
   import Features from './Features.svelte';
   import MoveMessages from './MoveMessages.svelte';
+  import QueueFindings from './QueueFindings.svelte';
   import QueueOverview from './QueueOverview.svelte';
   import StreamReaders from './StreamReaders.svelte';
 
@@ -68,8 +70,8 @@
     });
   }
 
-  function trend({ messages, messages_details }: Schema['Queue']): string | undefined {
-    const change = messages_details?.rate ?? 0;
+  function trend({ messages, growth_rate }: Schema['Queue']): string | undefined {
+    const change = growth_rate ?? 0;
     return change < 0 && messages ? `empty in ${duration((messages / -change) * 1000)}` : undefined;
   }
 </script>
@@ -90,7 +92,8 @@
   {/snippet}
   <Loaded of={queue} what="queue">
     {#snippet children(queue)}
-      {const change = $derived(queue.messages_details?.rate ?? 0)}
+      {const change = $derived(queue.growth_rate ?? 0)}
+      <QueueFindings {vhost} {name} />
       <Figures
         figures={[
           {
@@ -101,9 +104,10 @@
           isStream
             ? { label: 'Largest lag', value: lag.largest }
             : { label: 'Unacked', value: count(queue.messages_unacknowledged) },
+          ...(isStream ? [] : [ageFigure(queue)]),
           {
             label: 'Growth',
-            value: queue.messages_details ? growth(change) : 'Unknown',
+            value: typeof queue.growth_rate === 'number' ? growth(change) : 'Unknown',
             tone: change > 0 && !isStream && 'warn',
             note: trend(queue),
           },

@@ -3,6 +3,7 @@
   import List from '../../components/List.svelte';
   import Page from '../../components/Page.svelte';
   import { Selection } from '../../components/selection.svelte';
+  import { ageColumn } from '../../lib/age';
   import { count, growth, rate } from '../../lib/format';
   import { route, to } from '../../lib/route.svelte';
   import { currentVhost, showsVhosts } from '../../lib/vhosts.svelte';
@@ -48,12 +49,14 @@
         href: (q) => to.queue(q.vhost, q.name, { tab: 'messages' }),
       },
       { title: 'Unacked', as: count, sort: 'messages_unacknowledged', value: (q) => q.messages_unacknowledged },
+      ageColumn('Oldest', 'ready'),
+      ageColumn('Oldest unacked', 'unacknowledged'),
       {
         title: 'Growth',
         as: growth,
-        sort: 'messages_details.rate',
-        value: (q) => q.messages_details?.rate,
-        tone: (q) => (q.messages_details?.rate ?? 0) > 0 && q.type !== 'stream' && 'warn',
+        sort: 'growth_rate',
+        value: (q) => q.growth_rate,
+        tone: (q) => (q.growth_rate ?? 0) > 0 && q.type !== 'stream' && 'warn',
       },
       {
         title: 'Incoming',

@@ -61,6 +61,17 @@ groups:
           summary: Queue {{ $labels.queue }} in {{ $labels.vhost }} is growing by {{ $value | humanize }} messages a second.
           action: Start a consumer, or follow menzil doctor. A length limit drops the oldest messages unless overflow is reject-publish.
 
+      # Exclude the queues in which messages are meant to wait, such as dead-letter queues: queue!~"dead.*".
+      - alert: MenzilOldMessages
+        expr: |
+          menzil_queue_oldest_ready_seconds{queue!=""} > 3600
+            or menzil_queue_oldest_unacknowledged_seconds{queue!=""} > 3600
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: A message has been in queue {{ $labels.queue }} in {{ $labels.vhost }} for {{ $value | humanizeDuration }}.
+          action: Start or repair the queue's consumers, or follow menzil doctor. Purging the queue deletes its messages for good.
+
       - alert: MenzilPartialRouting
         expr: increase(menzil_queue_nacks_total[2m]) > 0
         labels: {severity: warning}
