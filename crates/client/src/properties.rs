@@ -66,6 +66,27 @@ impl Properties {
         })
     }
 
+    /// The same properties, whose lengths are not checked.
+    #[doc(hidden)]
+    pub fn borrowed(&self) -> menzil_model::Properties<'_> {
+        menzil_model::Properties {
+            content_type: self.content_type.as_ref().map(ShortString::as_bytes),
+            content_encoding: self.content_encoding.as_ref().map(ShortString::as_bytes),
+            headers: self.headers.as_ref().map(Table::content),
+            delivery_mode: self.delivery_mode,
+            priority: self.priority,
+            correlation_id: self.correlation_id.as_ref().map(ShortString::as_bytes),
+            reply_to: self.reply_to.as_ref().map(ShortString::as_bytes),
+            expiration: self.expiration.as_ref().map(ShortString::as_bytes),
+            message_id: self.message_id.as_ref().map(ShortString::as_bytes),
+            timestamp: self.timestamp,
+            kind: self.kind.as_ref().map(ShortString::as_bytes),
+            user_id: self.user_id.as_ref().map(ShortString::as_bytes),
+            app_id: self.app_id.as_ref().map(ShortString::as_bytes),
+            cluster_id: self.cluster_id.as_ref().map(ShortString::as_bytes),
+        }
+    }
+
     /// Appends the flags and the list.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) -> Result<(), Error> {
         let headers = self.headers.as_ref().map(|one| one.checked("headers"));

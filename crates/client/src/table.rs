@@ -104,6 +104,11 @@ impl Table {
         }
     }
 
+    /// The encoded fields.
+    pub(crate) fn content(&self) -> &[u8] {
+        &self.content
+    }
+
     /// The encoded fields, if a broker can read them. `what` names the table in the error.
     pub(crate) fn checked(&self, what: &str) -> Result<&[u8], Error> {
         if self.has_long_name {

@@ -8,6 +8,7 @@ mod delays;
 mod doctor;
 mod documents;
 mod effective;
+pub(crate) mod messages;
 pub(crate) mod policy;
 mod stats;
 

@@ -9,6 +9,7 @@ mod client;
 mod commands;
 mod error;
 mod output;
+mod prompt;
 mod spreadsheet;
 mod top;
 mod verbs;
@@ -24,6 +25,8 @@ pub use client::{AmqpTarget, Endpoint, set_settings_reader};
 pub use client::{Client, Target, of_folder, usual_folder};
 pub use commands::Command;
 pub use commands::definitions::import as import_definitions;
+#[doc(hidden)]
+pub use commands::messages::Messages;
 pub use error::{Error, Exit};
 use output::Output;
 pub use top::Top;

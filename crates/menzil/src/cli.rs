@@ -45,6 +45,8 @@ pub(crate) enum Command {
     /// a queue but not from a stream. It also works with RabbitMQ.
     #[command(verbatim_doc_comment)]
     Consume(crate::lines::consume::Arguments),
+    /// List, move, copy, export and delete queued messages
+    Messages(Box<menzil_ctl::Messages>),
     /// Back up a running server
     Backup(BackupArguments),
     /// Restore a backup, optionally to a point in time

@@ -6,7 +6,6 @@ mod decoder;
 mod input;
 mod json;
 mod json_read;
-mod json_write;
 mod notices;
 mod outbox;
 mod output;

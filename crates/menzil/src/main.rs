@@ -68,6 +68,7 @@ fn main() -> ExitCode {
         cli::Command::Top(arguments) => top(arguments),
         cli::Command::Publish(arguments) => lines::publish::run(&arguments),
         cli::Command::Consume(arguments) => lines::consume::run(&arguments),
+        cli::Command::Messages(arguments) => arguments.run().map_err(Failure::new),
         cli::Command::Backup(arguments) => backup::backup(&arguments),
         cli::Command::Restore(arguments) => backup::restore(&arguments),
         cli::Command::Completions { shell } => manual::completions(shell),

@@ -12,6 +12,7 @@ mod replay;
 mod session;
 #[cfg(test)]
 mod tests;
+mod transfer;
 
 use std::num::NonZeroU16;
 use std::sync::Arc;
@@ -36,6 +37,8 @@ pub use audit::Attribution;
 pub use dead_letters::{DeadLetterReplay, DeadLettersReplayed, Resume};
 pub use replay::Replayed;
 pub use session::Session;
+#[doc(hidden)]
+pub use transfer::{Action, Destination, Transfer, TransferStop, Transferred};
 
 /// Publishes whose confirm may be unread at one time.
 pub const UNCONFIRMED_MAX: u64 = 1024;

@@ -34,6 +34,8 @@ pub mod owners;
 pub mod pager;
 pub mod peek;
 pub mod replication;
+#[doc(hidden)]
+pub mod selection;
 pub mod sessions;
 pub mod slot;
 pub mod startup;

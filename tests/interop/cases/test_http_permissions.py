@@ -139,6 +139,8 @@ NEEDS = {
         DELETE bindings/{vhost}/e/{source}/{kind}/{destination}/{properties_key}
         POST exchanges/{vhost}/{name=secret-x}/publish
         POST mqtt/publish/{vhost}
+        POST queues/{vhost}/{name}/copy
+        POST queues/{vhost}/{name}/move
         PUT,DELETE exchanges/{vhost}/{name=secret-x}/capture
     """,
     "configure or write": """
@@ -153,6 +155,8 @@ NEEDS = {
         POST collections/{vhost}/{name=secret_docs}/count
         POST collections/{vhost}/{name=secret_docs}/export
         POST collections/{vhost}/{name=secret_docs}/find
+        GET delays/{vhost}/{exchange=secret-delays}/messages
+        GET mqtt/sessions/{vhost}/{client_id}/messages
         GET series/{vhost}/{name=secret_docs}
         GET series/{vhost}/{name=secret_docs}/fields
         GET series/{vhost}/{name=secret_docs}/latest
@@ -160,11 +164,15 @@ NEEDS = {
         PUT,DELETE exchanges/{vhost}/{name=secret-x}/capture
         PUT ingest-rules/{vhost}/{name=secret-rule}
         DELETE queues/{vhost}/{name}/contents
+        POST queues/{vhost}/{name}/copy
         GET queues/{vhost}/{name}/dead-letters
+        POST queues/{vhost}/{name}/delete-messages
+        GET queues/{vhost}/{name}/export
         POST queues/{vhost}/{name}/get
         GET queues/{vhost}/{name}/messages
         GET queues/{vhost}/{name}/messages/{id}
         GET queues/{vhost}/{name}/messages/{id}/body
+        POST queues/{vhost}/{name}/move
         POST queues/{vhost}/{name}/replay
         GET queues/{vhost}/{name}/scan
         GET queues/{vhost}/{name=secret-stream}/stream/messages
@@ -280,6 +288,7 @@ RULE = {"collection": "secret_docs", "exchange": "secret-x"}
 # Valid bodies, by the end of the path, so that a refusal is not one of the input.
 BODIES = {
     "/mqtt/publish/%2F": {"topic": "t", "payload": ""}, "/mqtt/subscriptions/%2F": {"filters": ["t"]},
+    "/secret-q/copy": {"to": "secret-stream"}, "/secret-q/move": {"to": "secret-stream"},
     "/copy": {"from": "k", "to": "other"}, "/aggregate": {"pipeline": []}, "/cancel": {"ids": ["1"]},
     "/publish": message("k"), "/explain": {"vhost": "/", "exchange": "secret-x", "key": "k"},
     "/secret-rule": RULE, "/get": {"count": 1, "ackmode": "ack_requeue_false", "encoding": "auto"},

@@ -1,9 +1,11 @@
 //! Publishes, reads, captures and replays messages.
 
+pub(crate) mod backlogs;
 pub(crate) mod capture;
 mod cause;
 pub(crate) mod dead_letters;
 pub(crate) mod delays;
+pub(crate) mod export;
 pub(crate) mod message_filter;
 pub(crate) mod messages;
 pub(crate) mod payload;
@@ -11,3 +13,5 @@ pub(crate) mod peek;
 pub(crate) mod properties;
 pub(crate) mod replay;
 pub(crate) mod scan;
+mod selection;
+pub(crate) mod transfer;

@@ -62,6 +62,7 @@ mod stream;
 mod summary;
 mod terms;
 mod transaction;
+mod transfer;
 mod view;
 mod watch;
 
@@ -109,6 +110,7 @@ pub use session::{
 pub use stream::StreamOutcome;
 pub use summary::{QUEUES_COUNTED, QueueSummary, Summary};
 pub use terms::VirtualHostOptions;
+pub use transfer::{TransferError, TransferTarget};
 pub use view::{ChannelView, ConsumerView, QueueView};
 pub use watch::{
     CAPTURE_PREFIX, QueueFlow, UNROUTABLE_KEYS_MAX, UNROUTABLE_WINDOW_MS, UnroutableCounts,

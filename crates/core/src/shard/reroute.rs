@@ -123,7 +123,7 @@ impl Shard {
     }
 
     /// Settles an entry and puts its message into all of the targets, in one record.
-    fn move_entry_to_queues(
+    pub(super) fn move_entry_to_queues(
         &mut self,
         cx: &mut Context<'_>,
         (source, item): (QueueId, &QueueItem),
@@ -225,7 +225,7 @@ pub(super) fn republished_properties(stored: &[u8], was_durable: bool) -> Proper
 }
 
 /// Builds the publish for a message that the broker moves to `targets`.
-fn republish_to_queues(
+pub(super) fn republish_to_queues(
     targets: Vec<QueueId>,
     message: Arc<Message>,
     properties: &Properties<'_>,

@@ -9,7 +9,7 @@ mod clock;
 mod export;
 mod request;
 mod series;
-mod show;
+pub(super) mod show;
 
 use std::time::Duration;
 

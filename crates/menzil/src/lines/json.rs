@@ -2,14 +2,11 @@
 //!
 //! Invariant: reading a line that was written here gives the same message.
 
-use base64ct::{Base64, Encoding as _};
+use menzil_base::message_line::MessageLine;
 use menzil_client::{Bytes, Message, Properties, ShortString};
-use serde::Serialize;
-use serde::ser::{SerializeMap as _, Serializer};
 use serde_json::value::RawValue;
 
 use super::json_read::{self as read, Object};
-use super::json_write::{Fields, Text};
 
 const FIELDS: &str = "exchange, routing_key, properties, payload or payload_encoding";
 /// What the management API adds to a message that it shows, beside `payload_bytes`.
@@ -112,54 +109,11 @@ fn read_property(to: &mut Properties, name: &str, value: &RawValue) -> Result<()
 
 /// Appends a line without its newline.
 pub(super) fn write(message: &Message, out: &mut Vec<u8>) -> serde_json::Result<()> {
-    let mut serializer = serde_json::Serializer::new(out);
-    let mut line = serializer.serialize_map(None)?;
-    line.serialize_entry("exchange", &Text(message.exchange.as_bytes()))?;
-    line.serialize_entry("routing_key", &Text(message.routing_key.as_bytes()))?;
-    line.serialize_entry("properties", &PropertyList(&message.properties))?;
-    if let Ok(text) = std::str::from_utf8(&message.body) {
-        line.serialize_entry("payload", text)?;
-        line.serialize_entry("payload_encoding", "string")?;
-    } else {
-        line.serialize_entry("payload", &Base64::encode_string(&message.body))?;
-        line.serialize_entry("payload_encoding", "base64")?;
-    }
-    line.end()
-}
-
-struct PropertyList<'a>(&'a Properties);
-
-impl Serialize for PropertyList<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let from = self.0;
-        let mut map = serializer.serialize_map(None)?;
-        // Written also as null, because a line without it is persistent.
-        map.serialize_entry("delivery_mode", &from.delivery_mode)?;
-        if let Some(priority) = from.priority {
-            map.serialize_entry("priority", &priority)?;
-        }
-        if let Some(timestamp) = from.timestamp {
-            map.serialize_entry("timestamp", &timestamp)?;
-        }
-        for (name, value) in [
-            ("content_type", &from.content_type),
-            ("content_encoding", &from.content_encoding),
-            ("correlation_id", &from.correlation_id),
-            ("reply_to", &from.reply_to),
-            ("expiration", &from.expiration),
-            ("message_id", &from.message_id),
-            ("type", &from.kind),
-            ("user_id", &from.user_id),
-            ("app_id", &from.app_id),
-            ("cluster_id", &from.cluster_id),
-        ] {
-            if let Some(value) = value {
-                map.serialize_entry(name, &Text(value.as_bytes()))?;
-            }
-        }
-        if let Some(headers) = &from.headers {
-            map.serialize_entry("headers", &Fields(headers))?;
-        }
-        map.end()
-    }
+    let line = MessageLine {
+        exchange: message.exchange.as_bytes(),
+        routing_key: message.routing_key.as_bytes(),
+        properties: message.properties.borrowed(),
+        body: &message.body,
+    };
+    serde_json::to_writer(out, &line)
 }

@@ -1,4 +1,4 @@
-//! Reads the values that `json_write` writes.
+//! Reads the values that `menzil_base::message_line` writes.
 //!
 //! Values stay unparsed until their type is known, so numbers are exact and members keep their
 //! order.

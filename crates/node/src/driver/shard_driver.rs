@@ -11,6 +11,7 @@ mod observe;
 mod resumption;
 mod stomp;
 mod stream;
+mod transfer;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -130,10 +130,10 @@ async fn replay_dead_letters(change: Change, name: &Short, asked: Replay) -> Rep
     })
 }
 
-fn sorted(ids: &[Count]) -> Result<Vec<Sequence>, ApiError> {
+pub(super) fn sorted(ids: &[Count]) -> Result<Vec<Sequence>, ApiError> {
     if ids.len() > IDS_MAX {
         return Err(ApiError::bad_request(format_args!(
-            "ids: at most {IDS_MAX} can be replayed at once"
+            "ids: at most {IDS_MAX} can be given at once"
         )));
     }
     let mut ids: Vec<_> = ids.iter().map(|id| Sequence(id.0)).collect();

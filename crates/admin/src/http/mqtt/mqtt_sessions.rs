@@ -119,7 +119,7 @@ fn end(
 
 /// With that tag all sessions, else the caller's own. A session that version 0.1.0 stored under the
 /// name of anonymous clients is nobody's until it is resumed.
-fn reach(node: &Node, caller: &Caller, tag: Tag) -> impl Fn(&SessionSummary) -> bool {
+pub(crate) fn reach(node: &Node, caller: &Caller, tag: Tag) -> impl Fn(&SessionSummary) -> bool {
     let (has_all, name) = (caller.has(tag), &caller.identity.name);
     let is_ambiguous = menzil_node::sessions::anonymous::is_anonymous_name(node, name);
     move |session| {

@@ -66,7 +66,7 @@ impl<'a> TopicReader<'a> {
 }
 
 /// Fails only if the answer is unknown.
-fn is_allowed(checked: Result<(), Denial>) -> Result<bool, Denial> {
+pub(crate) fn is_allowed(checked: Result<(), Denial>) -> Result<bool, Denial> {
     match checked {
         Err(Denial::Refused(_)) => Ok(false),
         known => known.map(|()| true),

@@ -17,7 +17,9 @@ use crate::http::diagnostics::{
     doctor, explain, health, live, metrics, overview, stats, topology, unroutable,
 };
 use crate::http::documents::{collections, ingest_rules};
-use crate::http::messaging::{capture, dead_letters, delays, messages, peek, replay};
+use crate::http::messaging::{
+    backlogs, capture, dead_letters, delays, export, messages, peek, replay, transfer,
+};
 use crate::http::mqtt::{
     mqtt_import, mqtt_publish, mqtt_retained, mqtt_sessions, mqtt_subscriptions, mqtt_tree,
 };
@@ -233,9 +235,15 @@ routes! {
         GET "/api/dead-letter-queues/{vhost}" => dead_letters::list_in, Login, Leader;
         GET "/api/queues/{vhost}/{name}/dead-letters" => dead_letters::groups, Login, Leader;
         POST "/api/queues/{vhost}/{name}/replay" => replay::replay, Login, Leader;
+        POST "/api/queues/{vhost}/{name}/move" => transfer::move_messages, Login, Leader;
+        POST "/api/queues/{vhost}/{name}/copy" => transfer::copy_messages, Login, Leader;
+        POST "/api/queues/{vhost}/{name}/delete-messages"
+            => transfer::delete_messages, Login, Leader;
+        GET "/api/queues/{vhost}/{name}/export" => export::export, Login, Leader;
         GET "/api/delayed-exchanges" => delays::list_exchanges, Login, All(List(&["vhost"]));
         GET "/api/delayed-exchanges/{vhost}" => delays::list_exchanges_in, Login, Leader;
         GET "/api/delays/{vhost}" => delays::list, Login, Leader;
+        GET "/api/delays/{vhost}/{exchange}/messages" => backlogs::delayed, Login, Leader;
         POST "/api/delays/{vhost}/{exchange}/cancel" => delays::cancel, Login, Leader;
         PUT "/api/exchanges/{vhost}/{name}/capture" => capture::start, Policymaker, Leader;
         DELETE "/api/exchanges/{vhost}/{name}/capture" => capture::stop, Policymaker, Leader;
@@ -282,6 +290,8 @@ routes! {
         DELETE "/api/mqtt/sessions/{vhost}" => mqtt_sessions::delete_away, Login, Leader;
         GET "/api/mqtt/sessions/{vhost}/{client_id}" => mqtt_sessions::show, Login, Leader;
         DELETE "/api/mqtt/sessions/{vhost}/{client_id}" => mqtt_sessions::delete, Login, Leader;
+        GET "/api/mqtt/sessions/{vhost}/{client_id}/messages"
+            => backlogs::of_session, Login, Leader;
         POST "/api/mqtt/import/{vhost}" => mqtt_import::import, Administrator, Leader;
         GET "/api/mqtt/retained/{vhost}" => mqtt_retained::list, Monitoring, Leader;
         DELETE "/api/mqtt/retained/{vhost}" => mqtt_retained::delete, Administrator, Leader;

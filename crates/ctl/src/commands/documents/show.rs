@@ -98,7 +98,7 @@ pub(super) fn rows(result: &Value, is_json: bool) {
 }
 
 /// The same JSON, with escapes for the unsafe characters that JSON allows in strings.
-pub(super) fn safe_json(json: &str) -> String {
+pub(crate) fn safe_json(json: &str) -> String {
     let mut escaped = String::with_capacity(json.len());
     for character in json.chars() {
         let mut buffer = [0; 4];

@@ -1,0 +1,231 @@
+//! Reads messages that wait outside of queues: delayed messages, and those of an MQTT session.
+//!
+//! A caller sees only the messages that it could also receive. Conditions apply after that check,
+//! so a search reveals nothing about the others.
+
+use menzil_base::log::timestamp;
+use menzil_core::{EntryState, PeekedEntry, Right, Subject, TopicNotes};
+use menzil_model::{Escaped, Message, QueueId, Sequence, StorePurpose, text_of};
+use menzil_node::access::Owner;
+use menzil_node::peek::Cursor;
+use menzil_node::users::Tag;
+
+use super::message_filter::Filter;
+use super::payload::{Format, MESSAGES_BYTES_MAX, MESSAGES_MAX, QueueMessage};
+use super::peek::{COUNT_DEFAULT, format_of};
+use super::scan;
+use crate::http::mqtt::mqtt_sessions::reach;
+use crate::http::mqtt::retained_payloads::{TopicReader, is_allowed};
+use crate::http::prelude::*;
+use crate::http::request::change::{Change, missing_object};
+use crate::http::request::fields::Short;
+use crate::http::request::read_request::text;
+
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct BacklogPage {
+    messages: Vec<BacklogMessage>,
+    /// The number of messages that this request looked at.
+    scanned: u64,
+    /// How many of them the caller may not read.
+    withheld: u64,
+    /// The `after` of the next page; null on the last one.
+    next: Option<String>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct BacklogMessage {
+    id: String,
+    /// Of a delayed message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    due_at: Option<String>,
+    /// Of a session's message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    topic: Option<String>,
+    /// The QoS with which the session receives it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    qos: Option<u8>,
+    /// A session has sent it without an acknowledgement, or it is due and a queue refused it.
+    attempted: bool,
+    #[serde(flatten)]
+    message: QueueMessage,
+    #[serde(skip)]
+    sequence: u64,
+}
+
+/// Documents the options of [`delayed`] and [`of_session`], which read them from a [`Query`].
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[expect(dead_code, reason = "only its schema is used")]
+struct Options {
+    /// Maximum number of messages; 10 by default.
+    count: Option<u64>,
+    /// Start behind the message with this `id`.
+    after: Option<String>,
+    /// `auto` (default) or `base64`.
+    encoding: Option<String>,
+    /// Truncates each payload to this many bytes.
+    truncate: Option<u64>,
+}
+
+/// Returns the messages that an exchange delays, in the order they are due.
+///
+/// Needs the permissions for a binding: read permission on the exchange, and topic permission for
+/// each routing key. It also takes the conditions of a queue's `…/scan`.
+#[cfg_attr(test, utoipa::path(get, path = "/api/delays/{vhost}/{exchange}/messages", tag = "messages", params(Options),
+    responses((status = 200, body = BacklogPage))))]
+pub(crate) async fn delayed(
+    change: Change,
+    Path((vhost, name)): Path<(String, Short)>,
+    query: Query,
+) -> Reply {
+    let subject = Subject::exchange(name.as_bytes(), Right::Read);
+    if !change.may(subject).await? {
+        return Err(ApiError::not_authorised(format_args!(
+            "reading delayed messages needs read permission on exchange '{}'",
+            Escaped(name.as_bytes())
+        )));
+    }
+    let store = change.shard.inspect(|shard| {
+        let exchange = shard.topology().view_exchange(name.as_bytes())?;
+        let store = QueueId::store_of(exchange.definition.id, StorePurpose::Delay);
+        shard.next_arrival(store).map(|_| store)
+    });
+    let store = store.ok_or_else(|| missing_object("delayed exchange", name.as_bytes(), &vhost))?;
+    let owner = Owner::present(&change.node.users, &change.caller.identity);
+    scan::read(cursor_of(&change, store), move |cursor| {
+        ok(&page(cursor, &query, |message| {
+            let key = message.routing_key();
+            Ok(is_allowed(owner.check_binds(
+                vhost.as_bytes(),
+                name.as_bytes(),
+                key,
+            ))?)
+        })?)
+    })
+    .await
+}
+
+/// Returns the messages that wait for an MQTT client, whether it is connected or not.
+///
+/// Needs the permissions of a subscriber: read permission on the session's queue
+/// (`mqtt-subscription-CLIENTqos1`) and on each topic. Without the `monitoring` tag, only the caller's
+/// own sessions can be read. It also takes the conditions of a queue's `…/scan`.
+#[cfg_attr(test, utoipa::path(get, path = "/api/mqtt/sessions/{vhost}/{client_id}/messages", tag = "mqtt", params(Options),
+    responses((status = 200, body = BacklogPage))))]
+pub(crate) async fn of_session(
+    change: Change,
+    Path((_, client_id)): Path<(String, String)>,
+    query: Query,
+) -> Reply {
+    let id = client_id.as_bytes();
+    let found = (change.shard).inspect(|shard| shard.view_session(id).zip(shard.session_queue(id)));
+    let (_, queue) = found
+        .filter(|(session, _)| reach(&change.node, &change.caller, Tag::Monitoring)(session))
+        .ok_or_else(|| missing_object("MQTT session", id, &text(&change.shard.name)))?;
+    let [qos1, qos0] = [1, 0].map(|qos| format!("mqtt-subscription-{client_id}qos{qos}"));
+    let may_read = change
+        .may(Subject::Queue(qos1.as_bytes(), Right::Read))
+        .await?
+        || change
+            .may(Subject::Queue(qos0.as_bytes(), Right::Read))
+            .await?;
+    if !may_read {
+        return Err(ApiError::not_authorised(format_args!(
+            "reading this session's messages needs read permission on queue '{}'",
+            Escaped(qos1.as_bytes())
+        )));
+    }
+    scan::read(cursor_of(&change, queue), move |cursor| {
+        let reader = TopicReader::new(&change.node, &change.caller, change.shard.name.as_bytes());
+        ok(&page(cursor, &query, |message| {
+            Ok(reader.may_read(topic_of(message))?)
+        })?)
+    })
+    .await
+}
+
+fn cursor_of(change: &Change, queue: QueueId) -> Cursor {
+    Cursor {
+        node: Arc::clone(&change.node),
+        shard: Arc::clone(&change.shard),
+        queue,
+        state: EntryState::Ready,
+        after: Sequence(0),
+        body_bytes: u64::MAX,
+    }
+}
+
+fn topic_of(message: &Message) -> &[u8] {
+    TopicNotes::read(message.notes()).unwrap_or_default().topic
+}
+
+/// Merges the entries of both states, up to where the shorter of the two scans ended.
+fn page(
+    start: &mut Cursor,
+    query: &Query,
+    may_read: impl Fn(&Message) -> Result<bool, ApiError>,
+) -> Result<BacklogPage, ApiError> {
+    let (format, filter) = (format_of(query)?, Filter::of(query)?);
+    let count = query.number("count")?.unwrap_or(COUNT_DEFAULT);
+    let count = usize::try_from(count.clamp(1, MESSAGES_MAX)).unwrap_or(1);
+    start.after = Sequence(query.number("after")?.unwrap_or(0));
+    let shown_bytes = format.truncate.filter(|_| !filter.reads_bodies());
+    start.body_bytes = shown_bytes.unwrap_or(u64::MAX);
+    let (mut page, mut last, mut failure) = (BacklogPage::default(), u64::MAX, None);
+    for state in [EntryState::Unacknowledged, EntryState::Ready] {
+        let (mut cursor, mut found, mut bytes) = (start.clone(), 0, 0);
+        cursor.state = state;
+        let at_once = if filter.is_empty() { count } else { usize::MAX };
+        let progress = scan::walk(&mut cursor, at_once as u64, |entry, message| {
+            match may_read(message) {
+                Ok(true) if filter.matches(message, None, entry.body_bytes()) => {
+                    let one = shown(start, (entry, state), message, format);
+                    found += 1;
+                    bytes += one.message.payload.len() + message.properties().len();
+                    page.messages.push(one);
+                }
+                Ok(is_readable) => page.withheld += u64::from(!is_readable),
+                Err(error) => failure = Some(error),
+            }
+            failure.is_none() && found < count && bytes < MESSAGES_BYTES_MAX / 2
+        });
+        page.scanned += progress.scanned;
+        let end = progress.next.and_then(|next| next.parse().ok());
+        last = last.min(end.unwrap_or(u64::MAX));
+    }
+    failure.map_or(Ok(()), Err)?;
+    page.messages.sort_by_key(|one| one.sequence);
+    page.messages.dedup_by_key(|one| one.sequence);
+    if let Some([kept, _, ..]) = page.messages.get(count - 1..) {
+        last = last.min(kept.sequence);
+    }
+    page.messages.retain(|one| one.sequence <= last);
+    page.next = (last < u64::MAX).then(|| last.to_string());
+    Ok(page)
+}
+
+fn shown(
+    cursor: &Cursor,
+    (entry, state): (&PeekedEntry, EntryState),
+    message: &Message,
+    format: Format,
+) -> BacklogMessage {
+    let (sequence, qos) = (entry.sequence().0, entry.qos());
+    let due_at = || timestamp(cursor.shard.to_system_time(&cursor.node, entry.due_at()));
+    BacklogMessage {
+        id: sequence.to_string(),
+        due_at: qos.is_none().then(due_at),
+        topic: qos.map(|_| text_of(topic_of(message))),
+        qos,
+        attempted: state == EntryState::Unacknowledged,
+        message: QueueMessage {
+            payload_bytes: entry.body_bytes(),
+            redelivered: entry.is_redelivered(),
+            ..QueueMessage::of(message, None, format)
+        },
+        sequence,
+    }
+}

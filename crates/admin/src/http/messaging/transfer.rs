@@ -1,0 +1,373 @@
+//! Moves, copies and deletes the messages of a queue, in requests of limited duration.
+
+use std::fmt;
+
+use menzil_core::{QueueView, Right, Subject, TransferError, TransferTarget};
+use menzil_model::{Escaped, QueueId, Sequence};
+use menzil_node::client::{
+    Action, Client, Destination, Failure, Transfer, TransferStop, Transferred,
+};
+use menzil_node::users::Tag;
+
+use super::message_filter::Filter;
+use super::replay::sorted;
+use super::selection::{self, MessageConditions};
+use crate::http::access::caller::allowed;
+use crate::http::prelude::*;
+use crate::http::request::change::{Change, missing_object};
+use crate::http::request::fields::{Count, Short};
+use crate::http::request::read_request::text;
+
+/// Which ready messages to act on. Without `filter` and `ids`, all of them.
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TransferRequest {
+    /// The destination queue of a move or copy.
+    to: Option<Short>,
+    /// Only the source's virtual host is supported.
+    to_vhost: Option<String>,
+    /// Move messages that are on disk even if the destination is not durable.
+    allow_transient: Option<bool>,
+    filter: Option<MessageConditions>,
+    /// Only the messages with these IDs; up to 10,000.
+    #[cfg_attr(test, schema(value_type = Option<Vec<String>>))]
+    ids: Option<Vec<Count>>,
+    /// The most messages for this request. With 0, it only checks the request and returns `next`.
+    count: Option<u64>,
+    /// Count the selected messages, and change nothing.
+    dry_run: Option<bool>,
+    /// The `next` of the previous response. Repeat the other fields.
+    after: Option<String>,
+}
+
+/// What this request did.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct TransferResult {
+    /// Messages that were moved, copied or deleted.
+    affected: u64,
+    /// Messages that were examined.
+    scanned: u64,
+    /// Messages that were delivered meanwhile, have expired or cannot be read.
+    skipped: u64,
+    /// Ready messages in the source afterwards.
+    remaining: u64,
+    /// Messages of the source that were left because they are unacknowledged or wait for a retry.
+    unacknowledged: u64,
+    /// The `after` that continues the work; null once it has finished or stopped.
+    next: Option<String>,
+    /// Why the work stopped before its end.
+    stopped: Option<StopCause>,
+    /// The same as a sentence, with what to do about it.
+    reason: Option<String>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+enum StopCause {
+    SourceDeleted,
+    DestinationDeleted,
+    DestinationFull,
+    DestinationTransient,
+    DiskFull,
+    Denied,
+    Unavailable,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Move,
+    Copy,
+    Delete,
+}
+
+/// Where the work continues. It names the queues by ID, so it does not continue on a queue that was
+/// deleted and declared again.
+#[derive(Clone, Copy)]
+struct Position {
+    source: QueueId,
+    /// 0 for a deletion.
+    destination: QueueId,
+    after: Sequence,
+    end: u64,
+}
+
+/// Moves ready messages to another queue, in order and unchanged.
+///
+/// Needs read permission on the source and write permission on `amq.default`. Each message moves in
+/// one journal record, so a crash cannot lose or duplicate it. A request works for half a second and
+/// responds once that is on disk; repeat it with `after` until `next` is null. Messages that arrive
+/// after the first request stay. The move stops at the first message that the destination cannot take.
+#[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/move", tag = "messages", request_body = TransferRequest,
+    responses((status = 200, body = TransferResult))))]
+pub(crate) async fn move_messages(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    query: Query,
+    Body(asked): Body<TransferRequest>,
+) -> Reply {
+    transfer(change, (&name, &query), asked, Kind::Move).await
+}
+
+/// Copies the ready messages of a queue, or those of a stream, to a queue.
+///
+/// It works like `…/move`, but a request that is repeated with the same `after` copies again.
+#[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/copy", tag = "messages", request_body = TransferRequest,
+    responses((status = 200, body = TransferResult))))]
+pub(crate) async fn copy_messages(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    query: Query,
+    Body(asked): Body<TransferRequest>,
+) -> Reply {
+    transfer(change, (&name, &query), asked, Kind::Copy).await
+}
+
+/// Deletes ready messages without dead-lettering them.
+///
+/// Needs read permission on the queue, as a purge does. It continues like `…/move`.
+#[cfg_attr(test, utoipa::path(post, path = "/api/queues/{vhost}/{name}/delete-messages", tag = "messages", request_body = TransferRequest,
+    responses((status = 200, body = TransferResult))))]
+pub(crate) async fn delete_messages(
+    change: Change,
+    Path((_, name)): Path<(String, Short)>,
+    query: Query,
+    Body(asked): Body<TransferRequest>,
+) -> Reply {
+    transfer(change, (&name, &query), asked, Kind::Delete).await
+}
+
+async fn transfer(
+    change: Change,
+    (name, query): (&Short, &Query),
+    asked: TransferRequest,
+    kind: Kind,
+) -> Reply {
+    // Ignoring these options would select every message.
+    if !Filter::of(query)?.is_empty() {
+        return Err(ApiError::bad_request(
+            "give the conditions in the body's `filter`, not in the URL",
+        ));
+    }
+    let resumed = asked.after.as_deref().map(Position::parse).transpose()?;
+    let (work, position) = match prepare(&change, name, &asked, (kind, resumed)).await? {
+        Ok(prepared) => prepared,
+        Err(stop) => return ok(&stopped_at_once(stop, name, &asked)),
+    };
+    let shard = Arc::clone(&change.shard);
+    let work = move |mut client: Client| async move { client.transfer(work).await };
+    let done = change.carry_out(work).await?;
+    let left = shard.inspect(|shard| shard.view_queue(name.as_bytes()));
+    let next = done.next.map(|after| Position { after, ..position });
+    ok(&TransferResult {
+        remaining: left.as_ref().map_or(0, |queue| queue.ready),
+        unacknowledged: left.map_or(0, |queue| queue.unsettled),
+        next: next.as_ref().map(Position::to_string),
+        ..result_of(done, name, &asked)
+    })
+}
+
+/// The work, or the reason to stop if a queue that `resumed` names is gone.
+async fn prepare(
+    change: &Change,
+    name: &Short,
+    asked: &TransferRequest,
+    (kind, resumed): (Kind, Option<Position>),
+) -> Result<Result<(Transfer, Position), TransferStop>, ApiError> {
+    let conditions = asked.filter.as_ref();
+    let filter =
+        conditions.map_or_else(|| Filter::of(&Query::default()), MessageConditions::filter)?;
+    let needs_bodies = kind != Kind::Delete || filter.reads_bodies();
+    let is_gone = |id| (change.shard).inspect(|shard| shard.next_arrival(id).is_none());
+    selection::check_may_read(change, name).await?;
+    if resumed.is_some_and(|at| is_gone(at.source)) {
+        return Ok(Err(TransferStop::SourceDeleted));
+    }
+    if resumed.is_some_and(|at| kind != Kind::Delete && is_gone(at.destination)) {
+        return Ok(Err(TransferStop::Refused(TransferError::TargetDeleted)));
+    }
+    let (mut selection, queue) = selection::open(change, name, filter).await?;
+    check_source(&queue, asked, kind)?;
+    let action = action_of(change, &queue, asked, kind).await?;
+    let start = Position {
+        source: queue.definition.id,
+        destination: (action.destination()).map_or(QueueId(0), |to| to.target.queue),
+        after: Sequence(0),
+        end: selection.end,
+    };
+    let position = resumed.unwrap_or(start);
+    if (position.source, position.destination) != (start.source, start.destination) {
+        return Err(ApiError::bad_request(
+            "after: it belongs to other queues; omit it to start again",
+        ));
+    }
+    (selection.cursor.after, selection.end) = (position.after, position.end.min(start.end));
+    selection.cursor.body_bytes = if needs_bodies { u64::MAX } else { 0 };
+    selection.ids = asked.ids.as_deref().map(sorted).transpose()?.map(Arc::from);
+    let work = Transfer {
+        selection,
+        action,
+        count: asked.count.unwrap_or(u64::MAX),
+        is_dry_run: asked.dry_run == Some(true),
+    };
+    Ok(Ok((work, position)))
+}
+
+fn check_source(queue: &QueueView, asked: &TransferRequest, kind: Kind) -> Result<(), ApiError> {
+    let problem = match (queue.stream.is_some(), kind) {
+        (true, Kind::Move | Kind::Delete) => {
+            "is a stream, whose messages cannot be removed one by one: copy them, or truncate it"
+        }
+        (true, Kind::Copy) if asked.ids.is_some() => "is a stream: use `filter` instead of `ids`",
+        (false, Kind::Move | Kind::Delete) if queue.owner.is_some() => {
+            "is exclusive, so only its connection can remove messages: copy or export them"
+        }
+        _ => return Ok(()),
+    };
+    let name = Escaped(queue.definition.name.as_bytes());
+    Err(ApiError::bad_request(format_args!(
+        "queue '{name}' {problem}"
+    )))
+}
+
+async fn action_of(
+    change: &Change,
+    source: &QueueView,
+    asked: &TransferRequest,
+    kind: Kind,
+) -> Result<Action, ApiError> {
+    let vhost = text(&change.shard.name);
+    if asked.to_vhost.as_ref().is_some_and(|other| *other != vhost) {
+        return Err(ApiError::bad_request(
+            "to_vhost: messages cannot leave their virtual host in one journal record; use a shovel",
+        ));
+    }
+    let to = match (kind, &asked.to) {
+        (Kind::Delete, None) => return Ok(Action::Delete),
+        (Kind::Delete, Some(_)) => {
+            return Err(ApiError::bad_request(
+                "to: a deletion has no destination; use …/move to keep the messages",
+            ));
+        }
+        (_, None) => return Err(ApiError::bad_request("to: name the destination queue")),
+        (_, Some(to)) => to,
+    };
+    let may_write = change.may(Subject::exchange(b"", Right::Write)).await?;
+    allowed(
+        may_write,
+        "this needs write permission on exchange 'amq.default'",
+    )?;
+    let queue = (change.shard).inspect(|shard| shard.topology().queue(to.as_bytes()));
+    let queue = queue.ok_or_else(|| missing_object("queue", to.as_bytes(), &vhost))?;
+    if kind == Kind::Move && queue == source.definition.id {
+        return Err(ApiError::bad_request(
+            "to: the destination is the source; name another queue",
+        ));
+    }
+    let caller = &change.caller;
+    let destination = Destination {
+        name: to.name(),
+        target: TransferTarget {
+            queue,
+            // The original of a copy stays on disk.
+            allows_transient: kind == Kind::Copy || asked.allow_transient == Some(true),
+        },
+        user_id: (!caller.has(Tag::Impersonator)).then(|| caller.identity.name.clone()),
+    };
+    Ok(if kind == Kind::Move {
+        Action::Move(destination)
+    } else {
+        Action::Copy(destination)
+    })
+}
+
+fn stopped_at_once(stop: TransferStop, name: &Short, asked: &TransferRequest) -> TransferResult {
+    let done = Transferred {
+        stopped: Some(stop),
+        ..Transferred::default()
+    };
+    result_of(done, name, asked)
+}
+
+fn result_of(done: Transferred, name: &Short, asked: &TransferRequest) -> TransferResult {
+    let to = asked.to.as_ref().map(Short::as_bytes).unwrap_or_default();
+    let explained = (done.stopped).map(|stop| explain(stop, name.as_bytes(), to));
+    let (stopped, reason) = explained.unzip();
+    TransferResult {
+        affected: done.affected,
+        scanned: done.scanned,
+        skipped: done.skipped,
+        remaining: 0,
+        unacknowledged: 0,
+        next: None,
+        stopped,
+        reason,
+    }
+}
+
+fn explain(stop: TransferStop, source: &[u8], to: &[u8]) -> (StopCause, String) {
+    let (source, to) = (Escaped(source), Escaped(to));
+    match stop {
+        TransferStop::SourceDeleted | TransferStop::Refused(TransferError::NotReady) => (
+            StopCause::SourceDeleted,
+            format!("queue '{source}' was deleted"),
+        ),
+        TransferStop::Refused(TransferError::TargetDeleted) => (
+            StopCause::DestinationDeleted,
+            format!("queue '{to}' was deleted"),
+        ),
+        TransferStop::Refused(TransferError::TargetFull) => (
+            StopCause::DestinationFull,
+            format!("queue '{to}' is full; consume from it or raise its length limit"),
+        ),
+        TransferStop::Refused(TransferError::WouldBeTransient) => (
+            StopCause::DestinationTransient,
+            format!(
+                "queue '{to}' is not durable, so a restart would lose messages that are now on \
+                 disk; choose a durable queue, or allow transient messages"
+            ),
+        ),
+        TransferStop::Refused(TransferError::DiskFull) => (
+            StopCause::DiskFull,
+            "the disk is full; free space, or consume or delete messages".to_owned(),
+        ),
+        TransferStop::UserId(given) => (
+            StopCause::Denied,
+            format!(
+                "the next message has the user_id '{}', which needs the impersonator tag",
+                Escaped(given.as_bytes())
+            ),
+        ),
+        TransferStop::Failed(Failure::Unavailable(why)) => (StopCause::Unavailable, why.to_owned()),
+        TransferStop::Failed(refused @ Failure::Refused(_)) => (
+            StopCause::Denied,
+            ApiError::from(refused).reason().to_owned(),
+        ),
+    }
+}
+
+impl Position {
+    fn parse(text: &str) -> Result<Self, ApiError> {
+        let numbers: Option<Vec<u64>> = text.split('-').map(|one| one.parse().ok()).collect();
+        let Some(&[source, destination, after, end]) = numbers.as_deref() else {
+            return Err(ApiError::bad_request(
+                "after: expected the `next` of an earlier response",
+            ));
+        };
+        Ok(Self {
+            source: QueueId(source),
+            destination: QueueId(destination),
+            after: Sequence(after),
+            end,
+        })
+    }
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (source, destination) = (self.source.0, self.destination.0);
+        write!(f, "{source}-{destination}-{}-{}", self.after.0, self.end)
+    }
+}

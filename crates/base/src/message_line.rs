@@ -1,0 +1,136 @@
+//! Writes a message as a line of JSON, which `menzil publish --format json` reads.
+//!
+//! An AMQP type that JSON lacks is an object with one `$tag` member. Invariant: reading a line that
+//! was written here gives the same exchange, routing key, properties and body.
+
+use std::collections::HashSet;
+
+use base64ct::{Base64, Encoding as _};
+use menzil_model::table::Fields;
+use menzil_model::{Properties, Value};
+use serde::ser::{Serialize, SerializeMap as _, Serializer};
+
+/// The parts of a message that a line has.
+pub struct MessageLine<'a> {
+    pub exchange: &'a [u8],
+    pub routing_key: &'a [u8],
+    pub properties: Properties<'a>,
+    pub body: &'a [u8],
+}
+
+struct PropertyList<'a>(&'a Properties<'a>);
+
+/// A string, which need not be UTF-8.
+struct Text<'a>(&'a [u8]);
+
+struct Table<'a>(Fields<'a>);
+
+struct Field<'a>(Value<'a>);
+
+impl Serialize for MessageLine<'_> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let mut line = to.serialize_map(None)?;
+        line.serialize_entry("exchange", &Text(self.exchange))?;
+        line.serialize_entry("routing_key", &Text(self.routing_key))?;
+        line.serialize_entry("properties", &PropertyList(&self.properties))?;
+        if let Ok(text) = std::str::from_utf8(self.body) {
+            line.serialize_entry("payload", text)?;
+            line.serialize_entry("payload_encoding", "string")?;
+        } else {
+            line.serialize_entry("payload", &Base64::encode_string(self.body))?;
+            line.serialize_entry("payload_encoding", "base64")?;
+        }
+        line.end()
+    }
+}
+
+impl Serialize for PropertyList<'_> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let from = self.0;
+        let mut map = to.serialize_map(None)?;
+        // Written also as null, because a line without it is persistent.
+        map.serialize_entry("delivery_mode", &from.delivery_mode)?;
+        if let Some(priority) = from.priority {
+            map.serialize_entry("priority", &priority)?;
+        }
+        if let Some(timestamp) = from.timestamp {
+            map.serialize_entry("timestamp", &timestamp)?;
+        }
+        for (name, value) in [
+            ("content_type", from.content_type),
+            ("content_encoding", from.content_encoding),
+            ("correlation_id", from.correlation_id),
+            ("reply_to", from.reply_to),
+            ("expiration", from.expiration),
+            ("message_id", from.message_id),
+            ("type", from.kind),
+            ("user_id", from.user_id),
+            ("app_id", from.app_id),
+            ("cluster_id", from.cluster_id),
+        ] {
+            if let Some(value) = value {
+                map.serialize_entry(name, &Text(value))?;
+            }
+        }
+        if let Some(headers) = from.headers {
+            map.serialize_entry("headers", &Table(Fields::of(headers)))?;
+        }
+        map.end()
+    }
+}
+
+impl Serialize for Text<'_> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        match std::str::from_utf8(self.0) {
+            Ok(text) => to.serialize_str(text),
+            Err(_) => tagged(to, "$base64", Base64::encode_string(self.0)),
+        }
+    }
+}
+
+impl Serialize for Table<'_> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let fields: Vec<_> = self.0.collect();
+        let mut names = HashSet::new();
+        let fits_object = (fields.iter())
+            .all(|(name, _)| std::str::from_utf8(name).is_ok_and(|name| names.insert(name)));
+        let looks_tagged = matches!(&*fields, [(name, _)] if name.starts_with(b"$"));
+        let pairs = (fields.iter()).map(|(name, value)| (Text(name), Field(*value)));
+        if fits_object && !looks_tagged {
+            to.collect_map(pairs)
+        } else {
+            tagged(to, "$table", pairs.collect::<Vec<_>>())
+        }
+    }
+}
+
+impl Serialize for Field<'_> {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            Value::Bool(value) => value.serialize(to),
+            Value::I64(number) => number.serialize(to),
+            Value::F64(number) if number.is_finite() => number.serialize(to),
+            Value::LongString(text) => Text(text).serialize(to),
+            Value::Array(items) => to.collect_seq(items.map(Field)),
+            Value::Table(fields) => Table(fields).serialize(to),
+            Value::Void => to.serialize_unit(),
+            Value::I8(number) => tagged(to, "$i8", number),
+            Value::U8(number) => tagged(to, "$u8", number),
+            Value::I16(number) => tagged(to, "$i16", number),
+            Value::U16(number) => tagged(to, "$u16", number),
+            Value::I32(number) => tagged(to, "$i32", number),
+            Value::U32(number) => tagged(to, "$u32", number),
+            Value::F32(number) if number.is_finite() => tagged(to, "$f32", number),
+            // The bits keep the sign and the payload of a NaN.
+            Value::F32(number) => tagged(to, "$f32", format!("{:#x}", number.to_bits())),
+            Value::F64(number) => tagged(to, "$f64", format!("{:#x}", number.to_bits())),
+            Value::Decimal(places, number) => tagged(to, "$decimal", (places, number)),
+            Value::Timestamp(seconds) => tagged(to, "$timestamp", seconds),
+            Value::Binary(bytes) => tagged(to, "$binary", Base64::encode_string(bytes)),
+        }
+    }
+}
+
+fn tagged<S: Serializer>(to: S, tag: &str, value: impl Serialize) -> Result<S::Ok, S::Error> {
+    to.collect_map([(tag, value)])
+}

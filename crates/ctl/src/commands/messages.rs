@@ -1,0 +1,131 @@
+//! `menzil messages`: lists, moves, copies, exports and deletes queued messages.
+
+pub(crate) mod conditions;
+mod export;
+mod list;
+mod transfer;
+
+use std::io::{self, IsTerminal as _};
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use serde_json::Value;
+
+use self::transfer::{Destination, Job, Selection};
+use crate::client::Target;
+use crate::error::Error;
+use crate::output::field;
+
+/// How long the server may send nothing. An export may search long for its next message.
+const TIMEOUT: Duration = Duration::from_hours(1);
+
+/// The arguments of `menzil messages`.
+#[derive(Debug, Args)]
+#[command(subcommand_required = true, arg_required_else_help = true)]
+pub struct Messages {
+    #[command(subcommand)]
+    action: Action,
+    /// Virtual host
+    #[arg(long, global = true, value_name = "NAME", default_value = "/")]
+    vhost: String,
+    #[command(flatten)]
+    server: Target,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Show messages without consuming them
+    List(list::Arguments),
+    /// Move messages to another queue
+    ///
+    /// It moves the messages that are ready when it starts, in order and unchanged. A
+    /// crash neither loses nor duplicates one. It stops, with exit code 1, if the
+    /// destination is full or deleted.
+    #[command(verbatim_doc_comment)]
+    Move {
+        #[command(flatten)]
+        selection: Selection,
+        #[command(flatten)]
+        destination: Destination,
+        /// Move messages that are on disk even if the
+        /// destination is not durable
+        #[arg(long, verbatim_doc_comment)]
+        allow_transient: bool,
+    },
+    /// Copy the messages of a queue or stream to a queue
+    Copy {
+        #[command(flatten)]
+        selection: Selection,
+        #[command(flatten)]
+        destination: Destination,
+    },
+    /// Write messages as JSON lines without consuming them
+    ///
+    /// Publish them again with: menzil publish --format json --queue QUEUE FILE
+    Export(export::Arguments),
+    /// Delete messages without dead-lettering them
+    Delete {
+        #[command(flatten)]
+        selection: Selection,
+        /// Do not ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
+    },
+}
+
+impl Messages {
+    /// Runs the command and prints its result.
+    pub fn run(self) -> Result<(), Error> {
+        let (client, vhost) = (&self.server.client(TIMEOUT)?, &self.vhost);
+        let job = |selection| Job::new(client, vhost, selection);
+        match &self.action {
+            Action::List(arguments) => arguments.run(client, vhost),
+            Action::Move {
+                selection,
+                destination,
+                allow_transient,
+            } => job(selection).move_to(destination, *allow_transient),
+            Action::Copy {
+                selection,
+                destination,
+            } => job(selection).copy_to(destination),
+            Action::Export(arguments) => arguments.run(client, vhost),
+            Action::Delete { selection, yes } => job(selection).delete(*yes),
+        }
+    }
+}
+
+/// A bar on standard error if that is a terminal, or a spinner if the total is unknown.
+fn progress_bar(total: Option<u64>) -> ProgressBar {
+    if !io::stderr().is_terminal() {
+        return ProgressBar::hidden();
+    }
+    let (bar, template) = match total {
+        Some(total) => (
+            ProgressBar::new(total),
+            "{wide_bar} {human_pos}/{human_len} messages, {eta} left",
+        ),
+        None => (ProgressBar::new_spinner(), "{spinner} {human_pos} messages"),
+    };
+    let style = ProgressStyle::with_template(template);
+    let style = style.unwrap_or_else(|_| ProgressStyle::default_bar());
+    bar.with_style(style).with_finish(ProgressFinish::AndClear)
+}
+
+fn number(of: &Value, name: &str) -> u64 {
+    field(of, name).as_u64().unwrap_or_default()
+}
+
+/// `1 message` or `2 messages`.
+fn messages(count: u64) -> String {
+    format!("{count} message{}", if count == 1 { "" } else { "s" })
+}
+
+/// The line about messages that an action has not touched, if there are any.
+fn unacknowledged_note(count: u64) -> Option<String> {
+    (count > 0).then(|| {
+        let count = messages(count);
+        format!("Not included: {count} that consumers have not acknowledged")
+    })
+}

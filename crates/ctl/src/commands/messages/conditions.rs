@@ -1,0 +1,57 @@
+//! The flags that select messages by their content.
+
+use clap::Args;
+use clap::builder::NonEmptyStringValueParser as NonEmpty;
+use serde_json::{Value, json};
+
+use crate::client::path;
+use crate::output::{items, text};
+
+// An empty value is refused, because an unset shell variable must not select every message.
+#[derive(Debug, Args)]
+pub(crate) struct Conditions {
+    /// Only routing keys that match, as in order.*.paid
+    #[arg(long, value_name = "PATTERN", value_parser = NonEmpty::new())]
+    key: Option<String>,
+    /// Only messages with this header; can be repeated
+    #[arg(long, value_name = "NAME[=VALUE]", value_parser = NonEmpty::new())]
+    header: Vec<String>,
+    /// The same for a property, such as message_id=42
+    #[arg(long, value_name = "NAME[=VALUE]", value_parser = NonEmpty::new())]
+    #[expect(clippy::doc_markdown, reason = "a help text")]
+    property: Vec<String>,
+    /// Only bodies that contain this text
+    #[arg(long, value_name = "TEXT", value_parser = NonEmpty::new())]
+    contains: Option<String>,
+    /// Only bodies of at least this size
+    #[arg(long, value_name = "BYTES")]
+    size_min: Option<u64>,
+    /// Only bodies of at most this size
+    #[arg(long, value_name = "BYTES")]
+    size_max: Option<u64>,
+}
+
+impl Conditions {
+    /// As the `filter` of a request's body.
+    pub(crate) fn json(&self) -> Value {
+        json!({
+            "key": self.key,
+            "header": self.header,
+            "property": self.property,
+            "contains": self.contains,
+            "size_min": self.size_min,
+            "size_max": self.size_max,
+        })
+    }
+
+    /// As query parameters, each of which starts with `&`. It is empty without conditions.
+    pub(crate) fn query(&self) -> String {
+        let (given, mut parameters) = (self.json(), Vec::new());
+        for (name, value) in given.as_object().into_iter().flatten() {
+            let single = Some(value).filter(|value| !value.is_array() && !value.is_null());
+            let values = items(value).iter().chain(single);
+            parameters.extend(values.map(|one| format!("&{name}={}", path(&[&text(one)]))));
+        }
+        parameters.concat()
+    }
+}

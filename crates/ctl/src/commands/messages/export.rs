@@ -1,0 +1,98 @@
+//! `menzil messages export`: writes the server's lines to a file or to standard output.
+
+use std::fs::File;
+use std::io::{self, BufRead as _, BufReader, BufWriter, IsTerminal as _, Read, Write};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use indicatif::ProgressBar;
+
+use super::conditions::Conditions;
+use super::{messages, progress_bar, unacknowledged_note};
+use crate::client::{Client, path};
+use crate::commands::documents::show::safe_json;
+use crate::error::{Error, Exit};
+use crate::output::warning;
+use crate::prompt::confirm;
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    /// Queue or stream that holds the messages
+    queue: String,
+    #[command(flatten)]
+    conditions: Conditions,
+    /// At most this many messages [default: all]
+    #[arg(long, value_name = "N")]
+    count: Option<u64>,
+    /// Write to this file instead of standard output
+    #[arg(long, short, value_name = "FILE")]
+    output: Option<PathBuf>,
+    /// Overwrite an existing file without asking
+    #[arg(long, short)]
+    yes: bool,
+}
+
+impl Arguments {
+    pub(super) fn run(&self, client: &Client, vhost: &str) -> Result<(), Error> {
+        if let Some(file) = self.output.as_deref().filter(|file| file.is_file()) {
+            confirm(&format!("Overwrite {}?", file.display()), self.yes)?;
+        }
+        let (count, conditions) = (self.count.unwrap_or(u64::MAX), self.conditions.query());
+        let route = path(&["queues", vhost, &self.queue, "export"]);
+        let (headers, body) =
+            client.get_with_headers(&format!("{route}?count={count}{conditions}"))?;
+        let header = |name: &str| headers.get(name)?.to_str().ok()?.parse::<u64>().ok();
+        let total = header("menzil-ready").filter(|_| conditions.is_empty());
+        let is_shown = self.output.is_none() && io::stdout().is_terminal();
+        let bar = if is_shown {
+            ProgressBar::hidden()
+        } else {
+            progress_bar(total.map(|total| total.min(count)))
+        };
+        let written = match &self.output {
+            Some(file) => write_file(body, file, &bar),
+            None => write_lines(body, io::stdout().lock(), is_shown, &bar),
+        };
+        let count = messages(bar.position());
+        bar.finish_and_clear();
+        match written {
+            Ok(()) => warning(&format!("{count} exported")),
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
+            Err(error) => {
+                let text = format!("the export is incomplete after {count}: {error}");
+                return Err(Exit::Unavailable.because(text));
+            }
+        }
+        if let Some(note) = header("menzil-unacknowledged").and_then(unacknowledged_note) {
+            warning(&note);
+        }
+        Ok(())
+    }
+}
+
+/// The file is synced, because its messages may be deleted from their queue next.
+fn write_file(body: impl Read, name: &Path, bar: &ProgressBar) -> io::Result<()> {
+    let named = |error: io::Error| io::Error::other(format!("{}: {error}", name.display()));
+    let file = File::create(name).map_err(named)?;
+    write_lines(body, &file, false, bar)?;
+    if name.is_file() {
+        file.sync_all().map_err(named)?;
+    }
+    Ok(())
+}
+
+fn write_lines(
+    body: impl Read,
+    output: impl Write,
+    is_terminal: bool,
+    bar: &ProgressBar,
+) -> io::Result<()> {
+    let mut output = BufWriter::new(output);
+    for line in BufReader::with_capacity(1 << 16, body).lines() {
+        let line = line?;
+        let line = if is_terminal { safe_json(&line) } else { line };
+        writeln!(output, "{line}")?;
+        bar.inc(1);
+    }
+    output.flush()
+}

@@ -1,0 +1,128 @@
+//! `menzil messages list`: shows the messages of a queue, a delayed exchange or an MQTT session.
+
+use clap::{ArgGroup, Args};
+use serde_json::Value;
+
+use super::conditions::Conditions;
+use super::{messages, number};
+use crate::client::{Client, path};
+use crate::commands::documents::show::safe_json;
+use crate::error::Error;
+use crate::output::{field, indented_table, items, line, print, safe, text, warning};
+
+/// The characters of a payload that the table shows.
+const PAYLOAD_CHARACTERS: usize = 40;
+
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("source").required(true))]
+pub(super) struct Arguments {
+    /// Queue that holds the messages
+    #[arg(group = "source")]
+    queue: Option<String>,
+    /// Show the messages that this exchange delays
+    #[arg(long, value_name = "EXCHANGE", group = "source")]
+    delayed: Option<String>,
+    /// Show the messages that wait for an MQTT client
+    #[arg(long, value_name = "CLIENT_ID", group = "source")]
+    session: Option<String>,
+    #[command(flatten)]
+    conditions: Conditions,
+    /// ready (default), unacknowledged or retrying
+    #[arg(long, value_name = "STATE", conflicts_with_all = ["delayed", "session"])]
+    state: Option<String>,
+    /// Maximum number of messages
+    #[arg(long, value_name = "N", default_value_t = 10,
+          value_parser = clap::value_parser!(u64).range(1..))]
+    count: u64,
+    /// Start after the message with this ID
+    #[arg(long, value_name = "ID", default_value_t = 0)]
+    after: u64,
+    /// Print one line of JSON per message, in full
+    #[arg(long)]
+    json: bool,
+}
+
+impl Arguments {
+    pub(super) fn run(&self, client: &Client, vhost: &str) -> Result<(), Error> {
+        let (route, mut rows) = (self.route(vhost), vec![self.titles()]);
+        let (mut next, mut found, mut withheld) = (Some(self.after.to_string()), 0, 0);
+        while let Some(after) = next.as_ref().filter(|_| found < self.count) {
+            let target = format!("{route}&count={}&after={after}", self.count - found);
+            let page = client.send(client.request("GET", &target), &[])?;
+            for message in items(field(&page, "messages")) {
+                found += 1;
+                if self.json {
+                    line(&safe_json(&message.to_string()));
+                } else {
+                    rows.push(self.row(message));
+                }
+            }
+            withheld += number(&page, "withheld");
+            next = field(&page, "next").as_str().map(str::to_owned);
+        }
+        if !self.json {
+            if found > 0 {
+                print(&indented_table(&rows, &[1, 2, 4]));
+            }
+            let more = next.map(|id| format!("; for more: --after {id}"));
+            line(&format!("{}{}", messages(found), more.unwrap_or_default()));
+        }
+        if withheld > 0 {
+            let count = messages(withheld);
+            warning(&format!(
+                "Not shown: {count} on topics that you may not read"
+            ));
+        }
+        Ok(())
+    }
+
+    fn route(&self, vhost: &str) -> String {
+        let queue = self.queue.as_deref().unwrap_or_default();
+        let route = match (&self.delayed, &self.session) {
+            (Some(exchange), _) => path(&["delays", vhost, exchange, "messages"]),
+            (_, Some(client_id)) => path(&["mqtt", "sessions", vhost, client_id, "messages"]),
+            (None, None) => path(&["queues", vhost, queue, "scan"]),
+        };
+        let state = path(self.state.as_deref().as_slice());
+        // Enough for the table, without splitting a character in most payloads.
+        let truncate = if self.json { "" } else { "65536" };
+        let conditions = self.conditions.query();
+        format!("{route}?state={state}&truncate={truncate}{conditions}")
+    }
+
+    /// The titles and fields of the two columns that depend on the source.
+    fn columns(&self) -> [(&'static str, &'static str); 2] {
+        let key = ("routing key", "routing_key");
+        match (&self.delayed, &self.session) {
+            (Some(_), _) => [("due (UTC)", "due_at"), key],
+            (_, Some(_)) => [("qos", "qos"), ("topic", "topic")],
+            (None, None) => [("arrived (UTC)", "arrived_at"), key],
+        }
+    }
+
+    fn titles(&self) -> Vec<String> {
+        let [(first, _), (second, _)] = self.columns();
+        Vec::from(["id", first, second, "bytes", "payload"].map(str::to_owned))
+    }
+
+    fn row(&self, message: &Value) -> Vec<String> {
+        let [(_, first), (_, second)] = self.columns();
+        let cells = ["id", first, second, "payload_bytes"].map(|name| text(field(message, name)));
+        let cells = cells.into_iter().chain([payload_start(message)]);
+        cells.map(|cell| safe(&cell)).collect()
+    }
+}
+
+fn payload_start(message: &Value) -> String {
+    if field(message, "payload_encoding") != "string" {
+        return "(binary)".to_owned();
+    }
+    let payload = field(message, "payload").as_str().unwrap_or_default();
+    let start: String = payload.chars().take(PAYLOAD_CHARACTERS).collect();
+    let rest = if start.len() < payload.len() {
+        "…"
+    } else {
+        ""
+    };
+    format!("{start}{rest}")
+}

@@ -1,0 +1,218 @@
+//! `menzil messages move`, `copy` and `delete`: repeats a request until the work is done.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use clap::Args;
+use serde_json::{Map, Value, json};
+use signal_hook::consts::{SIGINT, SIGTERM};
+
+use super::conditions::Conditions;
+use super::{messages, number, progress_bar, unacknowledged_note};
+use crate::client::Client;
+use crate::error::{Error, Exit};
+use crate::output::{escaped, field, line, text};
+use crate::prompt::confirm;
+
+/// The exit code after a second interrupt, which does not wait for the request.
+const EXIT_INTERRUPTED: i32 = 130;
+
+#[derive(Debug, Args)]
+pub(super) struct Selection {
+    /// Queue that holds the messages
+    queue: String,
+    #[command(flatten)]
+    conditions: Conditions,
+    /// Only the message with this ID; can be repeated
+    #[arg(long, value_name = "ID")]
+    id: Vec<u64>,
+    /// At most this many messages [default: all]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
+    count: Option<u64>,
+    /// Only count the selected messages
+    #[arg(long)]
+    dry_run: bool,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Destination {
+    /// Destination queue, which must exist
+    #[arg(long, value_name = "QUEUE")]
+    to: String,
+    /// Lets the server explain that this needs a shovel.
+    #[arg(long, value_name = "NAME", hide = true)]
+    to_vhost: Option<String>,
+}
+
+/// One action on a selection.
+pub(super) struct Job<'a> {
+    client: &'a Client,
+    vhost: &'a str,
+    selection: &'a Selection,
+    /// The last segment of the route.
+    route: &'static str,
+    /// The fields that every request repeats.
+    fields: Map<String, Value>,
+    is_interrupted: Arc<AtomicBool>,
+}
+
+/// The sums of a job's responses.
+#[derive(Default)]
+struct Totals {
+    affected: u64,
+    skipped: u64,
+    unacknowledged: u64,
+    /// Why the work ended early.
+    stopped: Option<String>,
+}
+
+impl<'a> Job<'a> {
+    pub(super) fn new(client: &'a Client, vhost: &'a str, selection: &'a Selection) -> Self {
+        let mut fields = Map::from_iter([("filter".into(), selection.conditions.json())]);
+        if !selection.id.is_empty() {
+            fields.insert("ids".into(), json!(selection.id));
+        }
+        Self {
+            client,
+            vhost,
+            selection,
+            route: "delete-messages",
+            fields,
+            is_interrupted: Arc::default(),
+        }
+    }
+
+    pub(super) fn move_to(mut self, to: &Destination, allows_transient: bool) -> Result<(), Error> {
+        (self.fields).insert("allow_transient".into(), allows_transient.into());
+        self.send_to(to, ("move", "moved"))
+    }
+
+    pub(super) fn copy_to(self, to: &Destination) -> Result<(), Error> {
+        self.send_to(to, ("copy", "copied"))
+    }
+
+    /// Deletes no message that arrived while the question was open.
+    pub(super) fn delete(self, has_yes_flag: bool) -> Result<(), Error> {
+        let start = self.start()?;
+        if !has_yes_flag && !self.selection.dry_run {
+            let count = self.count_selected(&start)?;
+            let queue = &self.selection.queue;
+            let question = format!("Delete {} from queue '{queue}'?", messages(count));
+            if count == 0 {
+                line("0 messages deleted");
+                return Ok(());
+            }
+            confirm(&question, false)?;
+        }
+        self.finish(&start, "deleted")
+    }
+
+    fn send_to(
+        mut self,
+        destination: &Destination,
+        (route, done): (&'static str, &str),
+    ) -> Result<(), Error> {
+        self.route = route;
+        self.fields.insert("to".into(), json!(destination.to));
+        (self.fields).insert("to_vhost".into(), json!(destination.to_vhost));
+        let done = format!("{done} to queue '{}'", escaped(&destination.to));
+        self.finish(&self.start()?, &done)
+    }
+
+    /// Checks the request, and fixes which messages it applies to.
+    fn start(&self) -> Result<Value, Error> {
+        self.request(&Value::Null, 0, true)
+    }
+
+    fn count_selected(&self, start: &Value) -> Result<u64, Error> {
+        if self.selection.id.is_empty() && self.selection.conditions.query().is_empty() {
+            return Ok(number(start, "remaining").min(self.count_max()));
+        }
+        let totals = self.repeat(start, true);
+        (totals.stopped).map_or(Ok(totals.affected), |why| Err(Exit::Data.because(why)))
+    }
+
+    fn finish(&self, start: &Value, done: &str) -> Result<(), Error> {
+        for signal in [SIGINT, SIGTERM] {
+            let flag = || Arc::clone(&self.is_interrupted);
+            // Without the handlers, a signal ends the command before it prints its count.
+            let _ =
+                signal_hook::flag::register_conditional_shutdown(signal, EXIT_INTERRUPTED, flag());
+            let _ = signal_hook::flag::register(signal, flag());
+        }
+        let is_dry_run = self.selection.dry_run;
+        let totals = self.repeat(start, is_dry_run);
+        let would = if is_dry_run { "would be " } else { "" };
+        let summary = format!("{} {would}{done}", messages(totals.affected));
+        if let Some(why) = totals.stopped {
+            return Err(Exit::Data.because(format!("stopped after {summary}: {why}")));
+        }
+        line(&summary);
+        if totals.skipped > 0 {
+            let count = messages(totals.skipped);
+            line(&format!(
+                "Not included: {count} no longer ready, expired or unreadable"
+            ));
+        }
+        if let Some(note) = unacknowledged_note(totals.unacknowledged) {
+            line(&note);
+        }
+        Ok(())
+    }
+
+    fn repeat(&self, start: &Value, is_dry_run: bool) -> Totals {
+        let (ids, ready) = (self.selection.id.len() as u64, number(start, "remaining"));
+        let bar = progress_bar(Some(if ids > 0 { ids } else { ready }));
+        let (mut totals, mut after) = (Totals::default(), field(start, "next").clone());
+        while !after.is_null() && totals.affected < self.count_max() {
+            if self.is_interrupted.load(Relaxed) {
+                totals.stopped = Some("interrupted".into());
+                break;
+            }
+            match self.request(&after, self.count_max() - totals.affected, is_dry_run) {
+                Ok(response) => {
+                    bar.inc(number(&response, "scanned"));
+                    totals.add(&response);
+                    after = field(&response, "next").clone();
+                }
+                Err(error) => {
+                    let is_refused = error.status.is_some_and(|status| status < 500);
+                    let doubt = (!is_refused && !is_dry_run).then_some(UNKNOWN_OUTCOME);
+                    totals.stopped = Some(format!("{error}{}", doubt.unwrap_or_default()));
+                    break;
+                }
+            }
+        }
+        totals
+    }
+
+    fn request(&self, after: &Value, count: u64, is_dry_run: bool) -> Result<Value, Error> {
+        let mut body = self.fields.clone();
+        body.insert("after".into(), after.clone());
+        body.insert("count".into(), count.into());
+        body.insert("dry_run".into(), is_dry_run.into());
+        let route = ["queues", self.vhost, &self.selection.queue, self.route];
+        self.client.post(&route, &body.into())
+    }
+
+    fn count_max(&self) -> u64 {
+        self.selection.count.unwrap_or(u64::MAX)
+    }
+}
+
+const UNKNOWN_OUTCOME: &str = "; the last request may have handled more messages";
+
+impl Totals {
+    fn add(&mut self, response: &Value) {
+        self.affected += number(response, "affected");
+        self.skipped += number(response, "skipped");
+        self.unacknowledged = number(response, "unacknowledged");
+        let reason = Some(field(response, "reason")).filter(|reason| !reason.is_null());
+        self.stopped = reason.map(|reason| escaped(&text(reason)));
+        if let Some(why) = &mut self.stopped
+            && field(response, "stopped") == "destination_transient"
+        {
+            why.push_str(" with --allow-transient");
+        }
+    }
+}

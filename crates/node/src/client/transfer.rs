@@ -1,0 +1,248 @@
+//! Moves, copies or deletes the messages of a [`Selection`] for a limited time.
+//!
+//! Other clients wait for at most one short hold of the shard, and for the commit of at most
+//! [`UNCOMMITTED_BYTES_MAX`] and one message.
+
+use std::time::{Duration, Instant};
+
+use menzil_core::{Request, TransferError, TransferTarget};
+use menzil_model::{Message, Name, Properties, QueueId, Sequence};
+
+use super::replay::as_publish;
+use super::{Client, Failure, RETRY_AFTER, STOPPING};
+use crate::driver::shard_driver::{Batch, FlushList};
+use crate::selection::{Run, Selected, Selection};
+
+/// How long one call works before it returns its position.
+const WORK_TIME_MAX: Duration = Duration::from_millis(500);
+
+/// How long the shard is locked before a waiting thread gets it.
+const HOLD_TIME_MAX: Duration = Duration::from_micros(250);
+
+/// Bytes that are written before the next wait for a commit.
+const UNCOMMITTED_BYTES_MAX: u64 = 256 << 10;
+
+/// What a message's record takes beside the message, approximately.
+const RECORD_OVERHEAD_BYTES: u64 = 64;
+
+/// What to do with the selected messages.
+pub enum Action {
+    Move(Destination),
+    Copy(Destination),
+    Delete,
+}
+
+/// The queue that receives messages.
+pub struct Destination {
+    pub name: Name,
+    pub target: TransferTarget,
+    /// The only `user_id` that the user may publish; `None` for an impersonator.
+    pub user_id: Option<Name>,
+}
+
+/// The work of one call of [`Client::transfer`].
+pub struct Transfer {
+    pub selection: Selection,
+    pub action: Action,
+    /// The most messages to act on.
+    pub count: u64,
+    /// Only count the selected messages.
+    pub is_dry_run: bool,
+}
+
+/// The result of [`Client::transfer`].
+#[derive(Default)]
+pub struct Transferred {
+    /// Messages that were moved, copied or deleted.
+    pub affected: u64,
+    pub scanned: u64,
+    /// Messages that have expired, are no longer ready or cannot be read.
+    pub skipped: u64,
+    /// Where to continue; `None` at the end of the selection, or if `stopped` is set.
+    pub next: Option<Sequence>,
+    pub stopped: Option<TransferStop>,
+    /// Bytes that were written since the last wait for a commit.
+    pub uncommitted_bytes: u64,
+}
+
+/// Why a transfer ended before its selection did. The message that caused it stays where it is.
+pub enum TransferStop {
+    SourceDeleted,
+    Refused(TransferError),
+    /// The next message has this `user_id`, which the user may not publish.
+    UserId(Name),
+    /// A permission was revoked, publishers are blocked, or the node is stopping.
+    Failed(Failure),
+}
+
+impl Client {
+    /// Fails only if it changed nothing. The caller must sync the log before it reports the result.
+    #[doc(hidden)]
+    pub async fn transfer(&mut self, mut work: Transfer) -> Result<Transferred, Failure> {
+        self.if_all_permitted(work.requests(), |_, _, _| ()).await?;
+        let deadline = Instant::now() + WORK_TIME_MAX;
+        let mut done = Transferred {
+            next: Some(work.selection.cursor.after),
+            ..Transferred::default()
+        };
+        while let Some(after) = done.next
+            && done.affected < work.count
+            && Instant::now() < deadline
+        {
+            work.selection.cursor.after = after;
+            if let Err(stop) = self.transfer_run(&work, deadline, &mut done).await {
+                (done.next, done.stopped) = (None, Some(stop));
+            }
+        }
+        Ok(done)
+    }
+
+    async fn transfer_run(
+        &mut self,
+        work: &Transfer,
+        deadline: Instant,
+        done: &mut Transferred,
+    ) -> Result<(), TransferStop> {
+        let run = read_run(work.selection.clone()).await?;
+        let (scanned, mut skipped, mut rest) = (done.scanned, 0, run.selected.as_slice());
+        let mut has_begun = false;
+        while !rest.is_empty() {
+            let is_late = has_begun && Instant::now() >= deadline;
+            if is_late || done.affected >= work.count || !self.has_room(work, deadline).await? {
+                return Ok(());
+            }
+            has_begun = true;
+            let slice = self.if_all_permitted(work.requests(), |_, batch, touched| {
+                work.apply((batch, touched), rest, done)
+            });
+            let (count, stop) = slice.await.map_err(TransferStop::Failed)?;
+            let (handled, later) = rest.split_at(count);
+            if let Some(last) = handled.last() {
+                (done.next, done.scanned) = (Some(last.position), scanned + last.scanned);
+                done.skipped += last.skipped - std::mem::replace(&mut skipped, last.skipped);
+            }
+            stop.map_or(Ok(()), Err)?;
+            rest = later;
+            self.pace(done).await?;
+        }
+        (done.next, done.scanned) = (run.next, scanned + run.scanned);
+        done.skipped += run.skipped - skipped;
+        Ok(())
+    }
+
+    /// Waits until a publisher could publish. Returns false at the deadline.
+    async fn has_room(&self, work: &Transfer, deadline: Instant) -> Result<bool, TransferStop> {
+        if work.is_dry_run || work.action.destination().is_none() {
+            return Ok(true);
+        }
+        let blocked = |why| TransferStop::Failed(Failure::Unavailable(why));
+        while self.room().map_err(blocked)? == 0 {
+            if Instant::now() >= deadline || !self.node.sleep(RETRY_AFTER).await {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Lets other tasks run, and waits for a commit if enough has been written.
+    async fn pace(&self, done: &mut Transferred) -> Result<(), TransferStop> {
+        if done.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX {
+            done.uncommitted_bytes = 0;
+            let synced = self.node.log.sync(&self.shard.marks).await;
+            synced.map_err(|lost| TransferStop::Failed(lost.into()))?;
+        }
+        tokio::task::yield_now().await;
+        Ok(())
+    }
+}
+
+async fn read_run(selection: Selection) -> Result<Run, TransferStop> {
+    if *selection.cursor.node.stopping.borrow() {
+        return Err(TransferStop::Failed(STOPPING));
+    }
+    let read = tokio::task::spawn_blocking(move || selection.read_run()).await;
+    let read = read.map_err(|_| TransferStop::Failed(STOPPING))?;
+    read.ok_or(TransferStop::SourceDeleted)
+}
+
+impl Action {
+    /// `None` for a deletion.
+    pub fn destination(&self) -> Option<&Destination> {
+        match self {
+            Self::Move(destination) | Self::Copy(destination) => Some(destination),
+            Self::Delete => None,
+        }
+    }
+}
+
+impl Transfer {
+    /// The requests with which a client would do the same, for their permissions.
+    fn requests(&self) -> Vec<Request> {
+        let (queue, no_ack) = (self.selection.name.clone(), false);
+        let mut requests = vec![Request::Get { queue, no_ack }];
+        if let Some(to) = self.action.destination() {
+            let message = Message::copied(b"", to.name.as_bytes(), b"", b"");
+            requests.push(as_publish(&message));
+        }
+        requests
+    }
+
+    /// Acts on the first of the messages, for one hold of the shard. Returns how many it handled.
+    fn apply(
+        &self,
+        (batch, touched): (&mut Batch<'_>, &mut FlushList),
+        messages: &[Selected],
+        done: &mut Transferred,
+    ) -> (usize, Option<TransferStop>) {
+        let source = self.selection.cursor.queue;
+        let left = usize::try_from(self.count - done.affected).unwrap_or(usize::MAX);
+        let messages = messages.get(..left).unwrap_or(messages);
+        if self.is_dry_run {
+            done.affected += messages.len() as u64;
+            return (messages.len(), None);
+        }
+        let Some(to) = self.action.destination() else {
+            let sequences = messages.iter().map(|one| one.position).collect();
+            let deleted = batch.delete_messages((source, sequences), touched);
+            done.affected += deleted as u64;
+            done.skipped += (messages.len() - deleted) as u64;
+            return (messages.len(), None);
+        };
+        let locked_at = Instant::now();
+        for (at, one) in messages.iter().enumerate() {
+            let is_long = locked_at.elapsed() >= HOLD_TIME_MAX;
+            if at > 0 && (is_long || done.uncommitted_bytes >= UNCOMMITTED_BYTES_MAX) {
+                return (at, None);
+            }
+            match self.send((batch, touched), (source, one), to) {
+                Ok(()) => {
+                    done.affected += 1;
+                    done.uncommitted_bytes += one.message.total_bytes() + RECORD_OVERHEAD_BYTES;
+                }
+                Err(TransferStop::Refused(TransferError::NotReady)) => done.skipped += 1,
+                Err(stop) => return (at, Some(stop)),
+            }
+        }
+        (messages.len(), None)
+    }
+
+    fn send(
+        &self,
+        (batch, touched): (&mut Batch<'_>, &mut FlushList),
+        (source, one): (QueueId, &Selected),
+        to: &Destination,
+    ) -> Result<(), TransferStop> {
+        if let Some(own) = &to.user_id
+            && let Some(given) = Properties::of_stored(one.message.properties()).user_id
+            && given != own.as_bytes()
+        {
+            return Err(TransferStop::UserId(Name::cut(given)));
+        }
+        let sent = if matches!(self.action, Action::Move(_)) {
+            batch.move_message((source, one.position), (&one.message, to.target), touched)
+        } else {
+            batch.copy_message((&one.message, one.is_durable), to.target, touched)
+        };
+        sent.map_err(TransferStop::Refused)
+    }
+}

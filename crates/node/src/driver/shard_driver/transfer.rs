@@ -1,0 +1,46 @@
+//! Shard operations that move, copy and delete messages for an operator. Each batch is a slice of
+//! long work, so a waiting thread gets the shard after it.
+
+use std::sync::Arc;
+
+use menzil_core::{TransferError, TransferTarget};
+use menzil_model::{Message, QueueId, Sequence};
+
+use super::{Batch, FlushList};
+
+impl Batch<'_> {
+    /// See [`menzil_core::Shard::move_message`].
+    pub(crate) fn move_message(
+        &mut self,
+        entry: (QueueId, Sequence),
+        to: (&Arc<Message>, TransferTarget),
+        touched: &mut FlushList,
+    ) -> Result<(), TransferError> {
+        self.state.yields = true;
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.move_message(outlet.now_ms, entry, to, log, &mut outlet)
+    }
+
+    /// See [`menzil_core::Shard::copy_message`].
+    pub(crate) fn copy_message(
+        &mut self,
+        original: (&Arc<Message>, bool),
+        target: TransferTarget,
+        touched: &mut FlushList,
+    ) -> Result<(), TransferError> {
+        self.state.yields = true;
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.copy_message(outlet.now_ms, original, target, log, &mut outlet)
+    }
+
+    /// See [`menzil_core::Shard::delete_messages`].
+    pub(crate) fn delete_messages(
+        &mut self,
+        entries: (QueueId, Vec<Sequence>),
+        touched: &mut FlushList,
+    ) -> usize {
+        self.state.yields = true;
+        let (shard, mut outlet, log) = self.parts(touched);
+        shard.delete_messages(outlet.now_ms, entries, log, &mut outlet)
+    }
+}

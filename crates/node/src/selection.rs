@@ -1,0 +1,148 @@
+//! Reads the ready messages that an operator has selected in a queue or stream, in order.
+//!
+//! Invariant: a selection contains no message that arrived after it began, so work on it ends even
+//! if it adds messages to the same queue.
+
+use std::sync::Arc;
+
+use menzil_core::{PeekedEntry, StartOffset};
+use menzil_model::{Message, Name, Sequence};
+
+use crate::peek::{Cursor, Peeked, stream_messages};
+
+/// The most messages and bytes of a stream that are read at once.
+const STREAM_RUN_MESSAGES_MAX: u64 = 256;
+const STREAM_RUN_BYTES_MAX: u64 = 4 << 20;
+
+/// Tells whether a message is selected, from its properties with delivery counts and its body size.
+pub type Predicate = dyn Fn(&Message, Option<&[u8]>, u64) -> bool + Send + Sync;
+
+/// Selected messages, and how far they have been read.
+#[derive(Clone)]
+pub struct Selection {
+    pub name: Name,
+    pub is_stream: bool,
+    /// In a stream, its `after` is the next offset.
+    pub cursor: Cursor,
+    /// The arrival number, or the offset, of the first message that is too new.
+    pub end: u64,
+    /// Only these entries, in ascending order.
+    pub ids: Option<Arc<[Sequence]>>,
+    pub is_wanted: Arc<Predicate>,
+}
+
+/// Consecutive messages of a selection's queue.
+#[derive(Default)]
+pub struct Run {
+    pub selected: Vec<Selected>,
+    /// Messages that were examined, whether selected or not.
+    pub scanned: u64,
+    /// Messages that have expired, are no longer ready or cannot be read.
+    pub skipped: u64,
+    /// The cursor's `after` for the next run; `None` at the end.
+    pub next: Option<Sequence>,
+}
+
+/// A message that is selected.
+pub struct Selected {
+    /// The cursor's `after` behind this message. In a queue it is the entry's sequence.
+    pub position: Sequence,
+    pub message: Arc<Message>,
+    pub is_durable: bool,
+    /// The run's counts up to and including this message.
+    pub scanned: u64,
+    pub skipped: u64,
+}
+
+impl Selection {
+    /// Whether the queue still exists.
+    pub fn exists(&self) -> bool {
+        let Cursor { shard, queue, .. } = &self.cursor;
+        shard.inspect(|shard| shard.next_arrival(*queue).is_some())
+    }
+
+    /// Reads the run at the cursor. Returns `None` if the queue was deleted. It blocks.
+    pub fn read_run(&self) -> Option<Run> {
+        let run = match &self.ids {
+            _ if self.is_stream => self.read_stream()?,
+            Some(ids) => self.read_next_id(ids),
+            None => self.read_queue(),
+        };
+        // A stream is read by its name, which may now belong to another.
+        self.exists().then_some(run)
+    }
+
+    fn read_queue(&self) -> Run {
+        let mut run = Run::default();
+        for peeked in self.cursor.clone().next_run(usize::MAX) {
+            let entry = &peeked.entry;
+            if entry.arrival() >= self.end {
+                // Older messages can follow only with a lower priority.
+                run.next = (entry.has_priority()).then(|| entry.last_sequence_of_priority());
+                break;
+            }
+            run.next = (entry.behind > 0).then(|| entry.sequence());
+            self.examine(Some(peeked), &mut run);
+        }
+        run
+    }
+
+    fn read_next_id(&self, ids: &[Sequence]) -> Run {
+        let mut run = Run::default();
+        let at = ids.partition_point(|id| *id <= self.cursor.after);
+        if let Some(&id) = ids.get(at) {
+            let is_old = |entry: &PeekedEntry| entry.arrival() < self.end;
+            let found = self.cursor.clone().find(id);
+            self.examine(found.filter(|one| is_old(&one.entry)), &mut run);
+            run.next = (at + 1 < ids.len()).then_some(id);
+        }
+        run
+    }
+
+    fn examine(&self, peeked: Option<Peeked>, run: &mut Run) {
+        run.scanned += 1;
+        let Some((entry, message)) = peeked.and_then(|one| Some((one.entry, one.message?))) else {
+            run.skipped += 1;
+            return;
+        };
+        let counted = entry.counted_properties(&message);
+        if (self.is_wanted)(&message, counted.as_deref(), entry.body_bytes()) {
+            run.select(entry.sequence(), message, entry.is_durable());
+        }
+    }
+
+    fn read_stream(&self) -> Option<Run> {
+        let Cursor { node, shard, .. } = &self.cursor;
+        let (name, start) = (self.name.clone(), StartOffset::Offset(self.cursor.after.0));
+        let (_, all) = stream_messages(node, shard, name, start, STREAM_RUN_MESSAGES_MAX)?;
+        let (mut run, mut bytes) = (Run::default(), 0);
+        for (offset, _, message) in all.take_while(|(offset, ..)| *offset < self.end) {
+            let position = Sequence(offset + 1);
+            run.scanned += 1;
+            run.skipped += u64::from(message.is_none());
+            bytes += message.as_deref().map_or(0, Message::total_bytes);
+            if let Some(message) = message
+                && (self.is_wanted)(&message, None, message.body_bytes())
+            {
+                run.select(position, message, true);
+            }
+            if run.scanned >= STREAM_RUN_MESSAGES_MAX || bytes >= STREAM_RUN_BYTES_MAX {
+                run.next = (position.0 < self.end).then_some(position);
+                break;
+            }
+        }
+        Some(run)
+    }
+}
+
+impl Run {
+    fn select(&mut self, position: Sequence, message: Arc<Message>, is_durable: bool) {
+        self.selected.push(Selected {
+            position,
+            message,
+            is_durable,
+            scanned: self.scanned,
+            skipped: self.skipped,
+        });
+    }
+}
