@@ -26,8 +26,8 @@ use crate::definitions::{self, Plan};
 
 pub(crate) use onward::Surroundings;
 pub use question::Question;
-use route::{Route, streams};
 pub(crate) use route::corrected_key;
+use route::{Route, streams};
 pub(crate) use tree::ExplainedBinding;
 use tree::RouteExplanation;
 
@@ -93,7 +93,9 @@ pub(crate) fn of_server(
         let collections = shard.inspect(|shard| message.collections(shard, exchange, key));
         let mut route = Route::new(explanation, collections);
         for some in route.explanation.queues.chunks(VIEW_PAGE_SLOTS) {
-            route.streams.extend(shard.inspect(|shard| streams(shard, some)));
+            route
+                .streams
+                .extend(shard.inspect(|shard| streams(shard, some)));
         }
         let keys = std::iter::once(key).chain(question.cc.iter().map(String::as_str));
         let keys: Vec<_> = keys.collect();

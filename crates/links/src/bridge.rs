@@ -133,7 +133,10 @@ impl Bridge {
         let first = self.addresses.first().map(|one| one.shown.clone());
         [(Direction::Out, None), (Direction::In, first)].map(|(direction, uri)| Endpoint {
             uri: uri.unwrap_or_default(),
-            topics: self.routes(direction).map(|one| one.filter.clone()).collect(),
+            topics: self
+                .routes(direction)
+                .map(|one| one.filter.clone())
+                .collect(),
             ..Endpoint::default()
         })
     }

@@ -260,7 +260,8 @@ impl Link {
         if !has_failed {
             (status.since_ms, status.blocked) = (clock::system_ms(), None);
         }
-        let repeats = has_failed && (status.last_error.as_ref()).is_some_and(|(text, _)| text == why);
+        let repeats =
+            has_failed && (status.last_error.as_ref()).is_some_and(|(text, _)| text == why);
         self.note_error(&mut status, why);
         drop(status);
         if !repeats {

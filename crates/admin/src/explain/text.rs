@@ -48,7 +48,10 @@ fn collections(route: &Route) -> impl Iterator<Item = String> {
 }
 
 fn forwarding(Forwarding { link, topic }: &Forwarding) -> String {
-    let (to, state) = (&link.destination, format!("{:?}", link.state).to_lowercase());
+    let (to, state) = (
+        &link.destination,
+        format!("{:?}", link.state).to_lowercase(),
+    );
     let path = if let Some(topic) = topic {
         let (uri, topic) = (Escaped(to.uri.as_bytes()), Escaped(topic.as_bytes()));
         format!("to topic '{topic}' at {uri}")

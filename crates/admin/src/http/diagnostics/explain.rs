@@ -21,7 +21,11 @@ const KEYS_MAX: usize = 1000;
 #[cfg_attr(test, utoipa::path(post, path = "/api/explain", tag = "exchanges", request_body = Question, responses(
     (status = 200, description = "The explanation", body = Explained),
 )))]
-pub(crate) async fn route(State(admin): State<Admin>, read: ReadRequest, request: axum::extract::Request) -> Reply {
+pub(crate) async fn route(
+    State(admin): State<Admin>,
+    read: ReadRequest,
+    request: axum::extract::Request,
+) -> Reply {
     let is_administrator = read.caller.has(Tag::Administrator);
     let bytes_max = if is_administrator {
         CONTENT_BYTES_MAX
@@ -32,7 +36,8 @@ pub(crate) async fn route(State(admin): State<Admin>, read: ReadRequest, request
     admin.links.refresh().await;
     let links = admin.links.list();
     if is_administrator {
-        return blocking(move || ok(&among(&read.node, &read.caller, links, &parse(&body)?)?)).await;
+        return blocking(move || ok(&among(&read.node, &read.caller, links, &parse(&body)?)?))
+            .await;
     }
     read.answer(move |read, _| {
         let question: Question = parse(&body)?;
@@ -61,7 +66,10 @@ fn among(
     links: Vec<Arc<Link>>,
     question: &Question,
 ) -> Result<Explained, ApiError> {
-    let (shard, vhosts) = (caller.seen_shard(node, &question.vhost).ok(), caller.seen_vhosts(node));
+    let (shard, vhosts) = (
+        caller.seen_shard(node, &question.vhost).ok(),
+        caller.seen_vhosts(node),
+    );
     let explained = with_surroundings(node, caller, (question.vhost.as_bytes(), links), |around| {
         of_server(shard.as_deref(), &vhosts, around, question)
     });

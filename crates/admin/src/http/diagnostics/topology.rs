@@ -213,22 +213,40 @@ fn node(graph: &Graph<'_>, unit: &Unit) -> Option<TopologyNode> {
     let name = text(&first.name);
     let (kind, id, queues) = match &first.role {
         Role::Exchange(_) => (TopologyNodeKind::Exchange, format!("exchange:{name}"), 0),
-        Role::Collection => (TopologyNodeKind::Collection, format!("collection:{name}"), 0),
+        Role::Collection => (
+            TopologyNodeKind::Collection,
+            format!("collection:{name}"),
+            0,
+        ),
         Role::Link(_) => {
             let index = unit.members().next()?;
             let (id, _) = graph.others.iter().find(|(_, point)| **point == index)?;
             (TopologyNodeKind::Link, id.clone(), 0)
         }
-        Role::Queue | Role::Stream if count == 1 => (TopologyNodeKind::Queue, format!("queue:{name}"), 1),
+        Role::Queue | Role::Stream if count == 1 => {
+            (TopologyNodeKind::Queue, format!("queue:{name}"), 1)
+        }
         Role::Queue | Role::Stream => (TopologyNodeKind::Group, format!("group:{name}"), count),
     };
     Some(TopologyNode {
         id,
         kind,
-        name: if count == 1 { name } else { fold::group_name(&first.name) },
-        exchange_type: if let Role::Exchange(kind) = first.role { Some(kind) } else { None },
+        name: if count == 1 {
+            name
+        } else {
+            fold::group_name(&first.name)
+        },
+        exchange_type: if let Role::Exchange(kind) = first.role {
+            Some(kind)
+        } else {
+            None
+        },
         stream: matches!(first.role, Role::Stream),
-        link: if let Role::Link(link) = &first.role { Some(LinkSummary::clone(link)) } else { None },
+        link: if let Role::Link(link) = &first.role {
+            Some(LinkSummary::clone(link))
+        } else {
+            None
+        },
         queues,
         messages: members().map(|point| point.messages).sum(),
         consumers: members().map(|point| point.consumers).sum(),

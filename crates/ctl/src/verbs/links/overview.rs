@@ -42,10 +42,16 @@ pub(super) fn show(context: &Context, name: &str) -> Result<(), Error> {
         .chain([("rates_last_minute", rates.collect::<Vec<_>>().join(" "))])
         .chain(plain("last_error last_error_at created_by definition"));
     let shown = fields.filter(|(_, value)| !value.is_empty());
-    let mut lines: Vec<_> = shown.map(|(name, value)| format!("{name}: {value}")).collect();
+    let mut lines: Vec<_> = shown
+        .map(|(name, value)| format!("{name}: {value}"))
+        .collect();
     lines.push(String::new());
     context.output.result(&link, &lines);
-    table(context, "at name state count error", items(field(&link, "history")))
+    table(
+        context,
+        "at name state count error",
+        items(field(&link, "history")),
+    )
 }
 
 pub(super) fn edit(context: &Context, name: &str, keys: &Value) -> Result<(), Error> {

@@ -29,7 +29,8 @@ pub(crate) struct LinkEdit {
 
 /// The component and name of the parameter that a link's `id` stands for.
 pub(super) fn parameter_of(id: &str) -> Option<(&str, &str)> {
-    id.split_once(':').filter(|(component, _)| is_link(component))
+    id.split_once(':')
+        .filter(|(component, _)| is_link(component))
 }
 
 /// Changes some keys of a shovel or upstream, and keeps the others.
@@ -106,7 +107,8 @@ fn tuned(stored: &Value, masked: &Value, edited: &Value) -> Result<Value, ApiErr
     let names = [masked, edited].into_iter().filter_map(Value::as_object);
     let mut names = names.flat_map(serde_json::Map::keys);
     let is_changed = |name: &&String| masked.get(name) != edited.get(name);
-    if let Some(name) = names.find(|name| is_changed(name) && !TUNING_KEYS.contains(&name.as_str())) {
+    if let Some(name) = names.find(|name| is_changed(name) && !TUNING_KEYS.contains(&name.as_str()))
+    {
         return Err(ApiError::bad_request(format_args!(
             "{name}: only the link's creator or an administrator can change it and keep the \
              passwords: enter each password again in place of ***"

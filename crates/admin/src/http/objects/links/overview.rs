@@ -248,7 +248,9 @@ pub(crate) async fn show(
             let mut rows = rows(request, vhost, &members).into_iter();
             let found = rows.find(|(row, _)| row.summary.id == id);
             let (row, own) = found.ok_or_else(|| {
-                missing(&format!("there is no link {id:?}; /api/links lists their ids"))
+                missing(&format!(
+                    "there is no link {id:?}; /api/links lists their ids"
+                ))
             })?;
             ok(&details(request, vhost, row, &own)?)
         })
@@ -263,11 +265,15 @@ fn details(
 ) -> Result<LinkDetails, ApiError> {
     let catalog = request.node.catalog.read();
     let key = parameter_of(&link.summary.id).filter(|_| may_define(&request.caller, vhost));
-    let key = key.map(|(component, name)| [vhost.as_bytes(), component.as_bytes(), name.as_bytes()]);
+    let key =
+        key.map(|(component, name)| [vhost.as_bytes(), component.as_bytes(), name.as_bytes()]);
     let mut definition = key.and_then(|key| catalog.parameters.get(key)).cloned();
     definition.iter_mut().for_each(mask);
     let created_by = key.and_then(|key| catalog.creator(key)).map(str::to_owned);
-    let is_group = matches!(link.summary.kind, LinkType::Upstream | LinkType::UpstreamSet);
+    let is_group = matches!(
+        link.summary.kind,
+        LinkType::Upstream | LinkType::UpstreamSet
+    );
     let listed = members.iter().take(if is_group { MEMBERS_MAX } else { 0 });
     Ok(LinkDetails {
         history: changes(members),
@@ -304,7 +310,10 @@ fn samples(
 ) -> Result<Vec<LinkSample>, ApiError> {
     let age = query.number("age")?.unwrap_or(60);
     let step = query.number("step")?.unwrap_or(5);
-    if age.checked_div(step).is_none_or(|count| count > SAMPLES_MAX) {
+    if age
+        .checked_div(step)
+        .is_none_or(|count| count > SAMPLES_MAX)
+    {
         return Err(ApiError::bad_request(format_args!(
             "step must be at least 1, and age at most {SAMPLES_MAX} times step"
         )));

@@ -42,7 +42,9 @@ pub(super) fn restore(value: &mut Value, stored: &Value) {
         let Value::String(uri) = uri else { continue };
         let aligned = stored.get(index).and_then(Value::as_str);
         let aligned = aligned.filter(|_| is_aligned);
-        let mut candidates = aligned.into_iter().chain(stored.iter().filter_map(Value::as_str));
+        let mut candidates = aligned
+            .into_iter()
+            .chain(stored.iter().filter_map(Value::as_str));
         if let Some(same) = candidates.find(|old| masked(old) == *uri) {
             same.clone_into(uri);
         } else if let Some(old) = aligned {
