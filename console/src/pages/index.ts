@@ -1,5 +1,6 @@
 // The pages that are loaded on demand.
 
+export { default as Audit } from './admin/Audit.svelte';
 export { default as Definitions } from './admin/Definitions.svelte';
 export { default as Limits } from './admin/Limits.svelte';
 export { default as Links } from './admin/Links.svelte';

@@ -38,6 +38,7 @@ export const SECTIONS: Section[] = [
   { group: 'Admin', path: 'links', title: 'Links', list: 'Links' },
   { group: 'Admin', path: 'users', title: 'Users', tag: 'administrator', list: 'Users', one: ['User', 'name'] },
   { group: 'Admin', path: 'definitions', title: 'Definitions', tag: 'administrator', list: 'Definitions' },
+  { group: 'Admin', path: 'audit', title: 'Audit trail', tag: 'administrator', list: 'Audit' },
   { group: 'More', path: 'channels', title: 'Channels', list: 'Channels', one: ['Channel', 'name'] },
   { group: 'More', path: 'vhosts', title: 'Virtual hosts', tag: 'administrator', list: 'VirtualHosts', one: ['VirtualHost', 'name'] },
   { group: 'More', path: 'limits', title: 'Limits', list: 'Limits' },

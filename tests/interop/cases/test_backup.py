@@ -110,7 +110,8 @@ def test_a_mistake_is_undone_by_time_and_by_position(node, tmp_path, until):
         ctl("add_user", "late", "secret")
         ctl("delete_queue", "orders")
         shard, index = until(lambda: re.search(r"(\d+):(\d+) .*QueueDeleted.* was .\w", menzil("journal", "dump", backup))).groups()
-        until(lambda: f'to {shard}:{index} (virtual host "/")' in menzil("restore", backup, "--list"))
+        # One more record follows: the catalog has taken the deletion's audit record.
+        until(lambda: f'to {shard}:{int(index) + 1} (virtual host "/")' in menzil("restore", backup, "--list"))
         conn.close()
         server.stop()
         assert follower.wait(60) == 0
