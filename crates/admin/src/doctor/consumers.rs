@@ -111,7 +111,9 @@ fn closing(consumer: &ConsumerView, queue: &QueueView, connection: &str) -> Stri
             count(queue.ready + queue.unsettled, "message")
         );
     }
-    let held = if consumer.no_ack {
+    let held = if queue.stream.is_some() {
+        "The stream keeps its messages, and the consumer can read them again"
+    } else if consumer.no_ack {
         "The messages that it was sent are then lost, because it uses automatic acknowledgement"
     } else if queue.dead_letter_route().is_some() {
         "That requeues its messages, and dead-letters those that reach a delivery limit"

@@ -27,14 +27,14 @@ pub(crate) enum Verb {
     },
     /// List the readers of a stream and their lag
     ListStreamReaders { stream: String },
-    /// List the lag of named stream consumers, including stopped ones
+    /// List stored stream offsets and their lag
     ListStreamOffsets {
         /// Only this stream
         stream: Option<String>,
     },
     /// Find messages in a stream
     SearchStream(Search),
-    /// Print the new messages of a stream until interrupted
+    /// Print a stream's messages as they arrive
     TailStream {
         stream: String,
         #[command(flatten)]
@@ -66,7 +66,7 @@ pub(crate) enum Verb {
         #[arg(long, value_name = "OFFSET")]
         before: u64,
     },
-    /// Set the stored offset of a named consumer, which should not be connected
+    /// Set a stopped consumer's stored offset
     ResetOffset(Reset),
     /// Create a super stream
     AddSuperStream(SuperStream),
@@ -227,11 +227,15 @@ impl Verb {
             Self::StreamStatus { stream, .. }
             | Self::ListStreamReaders { stream }
             | Self::ListStreamTracking { stream, .. }
-            | Self::ListStreamOffsets { stream: Some(stream) }
+            | Self::ListStreamOffsets {
+                stream: Some(stream),
+            }
             | Self::SearchStream(Search { stream, .. })
             | Self::TailStream { stream, .. }
             | Self::TruncateStream { stream, .. } => context.named("stream", stream),
-            Self::ResetOffset(Reset { stream, reference, .. }) => {
+            Self::ResetOffset(Reset {
+                stream, reference, ..
+            }) => {
                 format!(
                     "offset {reference:?} of {}",
                     context.named("stream", stream)
@@ -240,7 +244,9 @@ impl Verb {
             Self::AddSuperStream(SuperStream { name, .. }) | Self::DeleteSuperStream { name } => {
                 context.named("super stream", name)
             }
-            Self::ListStreamPublishers(_) | Self::ListStreamConsumers(_) | Self::ListStreamOffsets { stream: None } => {
+            Self::ListStreamPublishers(_)
+            | Self::ListStreamConsumers(_)
+            | Self::ListStreamOffsets { stream: None } => {
                 format!("vhost {:?}", context.vhost())
             }
         }

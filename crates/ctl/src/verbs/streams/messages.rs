@@ -39,7 +39,13 @@ pub(crate) struct Filter {
 
 impl Filter {
     /// Requests up to `count` matching messages from `start` on.
-    fn page(&self, context: &Context, stream: &str, start: &Position, count: usize) -> Result<Value, Error> {
+    fn page(
+        &self,
+        context: &Context,
+        stream: &str,
+        start: &Position,
+        count: usize,
+    ) -> Result<Value, Error> {
         let mut query = vec![
             format!("count={count}"),
             match start {
@@ -54,18 +60,24 @@ impl Filter {
             ("header", self.header.as_slice()),
             ("property", self.property.as_slice()),
         ] {
-            query.extend(values.iter().map(|value| format!("{option}={}", path(&[value.as_str()]))));
+            query.extend(
+                values
+                    .iter()
+                    .map(|value| format!("{option}={}", path(&[value.as_str()]))),
+            );
         }
         let route = path(&["queues", context.vhost(), stream, "stream", "messages"]);
         let target = format!("{route}?{}", query.join("&"));
-        context.client.send(context.client.request("GET", &target), &[])
+        context
+            .client
+            .send(context.client.request("GET", &target), &[])
     }
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Search {
     pub(super) stream: String,
-    /// Start at first, last, an offset, an age such as 2h, or a time
+    /// An offset, age (2h) or time
     #[arg(long, value_name = "START", default_value = "first", value_parser = Position::parse)]
     from: Position,
     /// Stop after this many matches
@@ -113,7 +125,9 @@ pub(super) fn tail(context: &Context, stream: &str, filter: &Filter) -> Result<(
     let page = filter.page(context, stream, &Position::Named("next".to_owned()), 0)?;
     let mut next = number(&page, "next_offset");
     let named = context.named("stream", stream);
-    context.output.banner(&format!("Following {named} from offset {next}"));
+    context
+        .output
+        .banner(&format!("Following {named} from offset {next}"));
     loop {
         let page = filter.page(context, stream, &Position::Offset(next), PAGE_MESSAGES_MAX)?;
         for message in items(field(&page, "messages")) {
@@ -131,7 +145,9 @@ pub(super) fn tail(context: &Context, stream: &str, filter: &Filter) -> Result<(
         let reached = number(&page, "next_offset");
         let missed = reached.saturating_sub(next + scanned);
         if missed > 0 {
-            warning(&format!("Warning: {missed} messages were removed before they were read"));
+            warning(&format!(
+                "Warning: {missed} messages were removed before they were read"
+            ));
         }
         next = reached;
         if next > end {

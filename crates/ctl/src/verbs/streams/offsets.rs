@@ -49,17 +49,17 @@ pub(crate) struct Reset {
     /// The consumer's name
     #[arg(long, value_name = "NAME")]
     pub(super) reference: String,
-    /// The last offset that counts as processed; the consumer resumes after it
+    /// Resume after this offset
     #[arg(long, value_name = "OFFSET", default_value_t = 0)]
     to: u64,
-    /// Resume at first, last, next, an offset, an age such as 2h, or a time
+    /// first, last, next, an offset, an age (2h) or a time
     #[arg(long = "resume-at", value_name = "START", value_parser = Position::parse,
           conflicts_with_all = ["to", "delete"])]
     resume_at: Option<Position>,
     /// With --resume-at, do not ask for confirmation
     #[arg(long)]
     yes: bool,
-    /// Remove the stored offset, so that the consumer starts where it asks to
+    /// Remove the offset; the consumer chooses its start
     #[arg(long, conflicts_with = "to")]
     delete: bool,
 }
@@ -67,7 +67,14 @@ pub(crate) struct Reset {
 impl Reset {
     pub(super) fn run(&self, context: &Context) -> Result<(), Error> {
         let (client, vhost) = (&context.client, context.vhost());
-        let offset = ["queues", vhost, &self.stream, "stream", "offsets", &self.reference];
+        let offset = [
+            "queues",
+            vhost,
+            &self.stream,
+            "stream",
+            "offsets",
+            &self.reference,
+        ];
         let mut body = match &self.resume_at {
             None if self.delete => return client.delete(&offset),
             None => return client.put(&offset, &json!({"offset": self.to})),
