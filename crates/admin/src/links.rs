@@ -82,11 +82,18 @@ impl LinkSummary {
                 State::Running if status.blocked.is_some() => LinkState::Blocked,
                 state => state.into(),
             },
-            lag: status.lag(),
+            lag: lag(link, status),
             source: LinkEnd::of(&ends.source, &status.source_uri),
             destination: LinkEnd::of(&ends.destination, &status.destination_uri),
         }
     }
+}
+
+/// A bridge counts only outgoing messages. While it is down, 0 would hide those on the other broker.
+pub(crate) fn lag(link: &Link, status: &Status) -> Option<u64> {
+    let receives = !link.endpoints().destination.topics.is_empty();
+    let is_partial = receives && status.state != State::Running;
+    status.lag().filter(|lag| *lag > 0 || !is_partial)
 }
 
 impl From<State> for LinkState {

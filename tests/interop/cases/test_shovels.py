@@ -495,3 +495,7 @@ def test_in_a_cluster_a_shovel_runs_once_and_follows_the_leader(there):
         [after] = follower.api("GET", "shovels")
         assert after["node"] != before["node"] and there.api.get("queues/%2F/a")["consumers"] == 1
         assert Site(leader).bodies("b") == numbers(0, 3000)
+        follower = cluster.followers()[0]
+        follower.api("PATCH", "links/%2F/shovel:s", {"value": {"rate-limit": 7}})
+        assert [one["id"] for one in follower.api("GET", "links")] == ["shovel:s"]
+        until(lambda: follower.api("GET", "links/%2F/shovel:s")["definition"]["rate-limit"] == 7)

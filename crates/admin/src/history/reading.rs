@@ -117,10 +117,11 @@ impl Reading {
 
     pub(crate) fn of_link(link: &menzil_links::Link) -> Self {
         let status = link.status();
+        let lag = crate::links::lag(link, &status);
         let own = [
             (Messages, "forwarded", status.forwarded),
-            (Length, "lag", status.lag().unwrap_or(0)),
-            (Length, "lag_known", status.lag().is_some().into()),
+            (Length, "lag", lag.unwrap_or(0)),
+            (Length, "lag_known", lag.is_some().into()),
         ];
         Self::new(Key::Link(link.key.number()), &[&own])
     }
