@@ -1,5 +1,6 @@
 import { execFileSync } from 'node:child_process';
 import { once } from 'node:events';
+import { readFileSync } from 'node:fs';
 import { createServer } from 'node:net';
 import { expect, expectAccessible, HOSTILE, navigate, test } from './fixtures.js';
 
@@ -257,4 +258,28 @@ test('a suspended rule shows the permission that its creator has lost', async ({
   await broker.api('PUT', 'permissions/%2F/ada', { configure: '', write: '', read: '.*' });
   await open('#/collections');
   await expect(page.getByRole('table', { name: 'ingest rules' })).toContainText("no configure permission on 'own'");
+});
+
+test('the whole result of a filter, a pipeline or SQL is exported', async ({ page, broker, open }) => {
+  publish(broker, 'sensors/a', [...numbered(60), '{"n": 9007199254740993, "temp": "=ısı"}']);
+  async function exported(format) {
+    const [file] = await Promise.all([page.waitForEvent('download'), button(page, `Export ${format}`).click()]);
+    return readFileSync(await file.path(), 'utf8');
+  }
+  await open(READINGS);
+  await expect(summary(page)).toHaveText('1–50 of 61 matches');
+  const json = await exported('JSON');
+  expect([JSON.parse(json).length, json.includes('9007199254740993')]).toEqual([61, true]);
+  const lines = (await exported('CSV')).trimEnd().split('\r\n');
+  expect(lines).toHaveLength(62);
+  expect(lines[0]).toMatch(/^\ufeff.*"door.open"/);
+  expect(lines[1]).toContain(`"9007199254740993","'=ısı"`);
+  expect(lines[61]).toContain('0,-20');
+  await tab(page, 'SQL');
+  await run(page, 'SQL', 'SELECT topic, count(*) AS n FROM readings');
+  await expect(summary(page)).toHaveText('1 row');
+  expect(await exported('CSV')).toBe('\ufeff"topic","n"\r\n"sensors/a",61\r\n');
+  await page.goto(`${broker.url}${READINGS}?tab=pipeline&q=${encodeURIComponent('[{"$count": "n"}]')}`);
+  await expect(page.getByLabel('Pipeline', { exact: true })).toBeVisible();
+  expect(JSON.parse(await exported('JSON'))).toEqual([{ n: 61 }]);
 });

@@ -29,6 +29,8 @@
     /** Controls beside the title. */
     tools?: Snippet;
     height?: number;
+    /** Whether a null amount is unknown, and must not read as zero. */
+    hasUnknowns?: boolean;
     /** Lets the user drag across a time range. */
     onzoom?: (from: number, to: number) => void;
     /** Shown below the legend. */
@@ -47,6 +49,7 @@
     note,
     tools,
     height = 150,
+    hasUnknowns = false,
     onzoom,
     children,
   }: Props = $props();
@@ -137,7 +140,7 @@
 
   /** The value under the cursor, or the one from which the line continues there. */
   function shownValue(line: number): number | null | undefined {
-    if (typeof cursor !== 'number') return values[line]?.findLast((one) => typeof one === 'number');
+    if (typeof cursor !== 'number') return values[line]?.findLast((one) => hasUnknowns || typeof one === 'number');
     return values[line]?.slice(0, cursor + 1).findLast((one) => one !== undefined);
   }
 
@@ -185,6 +188,7 @@
             : {
                 title: label,
                 as: format,
+                isUnknown: (at: number) => hasUnknowns && values[line]?.[at] === null,
                 // As text, a measured zero is shown like any other value.
                 value: (at: number) => (scale === 'measurement' ? values[line]?.[at]?.toString() : values[line]?.[at]),
               },
@@ -205,7 +209,13 @@
             <path d="M0 4h18" stroke-dasharray={dashes[line]?.join()} />
           </svg>
           <bdi class="muted">{label}</bdi>
-          <b>{typeof value === 'number' || scale !== 'measurement' ? format(value ?? 0) : '–'}</b>
+          <b>
+            {hasUnknowns && typeof value !== 'number'
+              ? 'Unknown'
+              : typeof value === 'number' || scale !== 'measurement'
+                ? format(value ?? 0)
+                : '–'}
+          </b>
         </li>
       {/each}
       {#if onzoom && typeof cursor === 'number'}<li class="muted">at {time(times[cursor] ?? 0)}</li>{/if}

@@ -62,6 +62,7 @@ export const to = {
   queue: (vhost: string, name: string, query?: Query) => href(['queues', vhost, name], query),
   exchange: (vhost: string, name: string, query?: Query) => href(['exchanges', vhost, name || 'amq.default'], query),
   collection: (vhost: string, name: string) => href(['collections', vhost, name]),
+  link: (vhost: string, id: string) => href(['links', vhost, id]),
   connection: (name: string) => href(['connections', name]),
   channel: (name: string) => href(['channels', name]),
   mqttSession: (vhost: string, clientId: string) => href(['mqtt-sessions', vhost, clientId]),

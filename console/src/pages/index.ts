@@ -3,7 +3,6 @@
 export { default as Audit } from './admin/Audit.svelte';
 export { default as Definitions } from './admin/Definitions.svelte';
 export { default as Limits } from './admin/Limits.svelte';
-export { default as Links } from './admin/Links.svelte';
 export { default as Node } from './admin/Node.svelte';
 export { default as Policies } from './admin/Policies.svelte';
 export { default as User } from './admin/User.svelte';
@@ -20,6 +19,8 @@ export { default as Collection } from './collections/Collection.svelte';
 export { default as Collections } from './collections/Collections.svelte';
 export { default as Exchange } from './exchanges/Exchange.svelte';
 export { default as Exchanges } from './exchanges/Exchanges.svelte';
+export { default as Link } from './links/Link.svelte';
+export { default as Links } from './links/Links.svelte';
 export { default as DeadLetterQueue } from './messages/DeadLetterQueue.svelte';
 export { default as DeadLetters } from './messages/DeadLetters.svelte';
 export { default as Delayed } from './messages/Delayed.svelte';

@@ -1,10 +1,11 @@
-<!-- @component Goes to a page, queue, exchange or connection by its name. -->
+<!-- @component Goes to a page, queue, stream, exchange, collection, link or connection by its name. -->
 <script lang="ts">
   import { api, messageOf, session } from '../api';
+  import type { Tag } from '../api/session.svelte';
   import Dialog from '../components/Dialog.svelte';
   import { visible } from '../lib/format';
   import { href, route, to } from '../lib/route.svelte';
-  import { showsVhosts } from '../lib/vhosts.svelte';
+  import { currentVhost, showsVhosts } from '../lib/vhosts.svelte';
   import { SECTIONS } from './pages';
 
   interface Match {
@@ -20,33 +21,79 @@
   let chosen = $state(0);
   let isEnterPending = false;
 
+  const PER_KIND = 6;
+  const VHOSTS_MAX = 20;
+  /** Names that the navigation does not show, each with its page and tab. */
+  const OTHER_PAGES: { title: string; path: string; tab?: string; tag?: Tag }[] = [
+    { title: 'Overview', path: '' },
+    { title: 'Shovels', path: 'links' },
+    { title: 'Federation upstreams', path: 'links' },
+    { title: 'MQTT bridges', path: 'links' },
+    { title: 'Ingest rules', path: 'collections' },
+    { title: 'Operator policies', path: 'policies', tab: 'operator' },
+    { title: 'Permissions', path: 'users', tag: 'administrator' },
+    { title: 'Parameters', path: 'definitions', tab: 'parameters', tag: 'administrator' },
+  ];
+
+  const has = (name: string, part: string): boolean => name.toLowerCase().includes(part.toLowerCase());
+  const items = <T,>(list: T[] | { items: T[] }): T[] => (Array.isArray(list) ? list : list.items);
+  const within = (kind: string, vhost: string): string => (showsVhosts() ? `${kind} in ${vhost}` : kind);
+
   const pages = $derived(
-    SECTIONS.filter(
-      ({ title, tag }) => session.has(tag ?? 'management') && title.toLowerCase().includes(text.toLowerCase()),
-    ).map(({ title, path }): Match => ({ name: title, kind: 'page', address: href([path]) })),
+    [...(SECTIONS as typeof OTHER_PAGES), ...OTHER_PAGES]
+      .filter(({ title, tag }) => session.has(tag ?? 'management') && has(title, text))
+      .map(({ title, path, tab }): Match => ({ name: title, kind: 'page', address: href([path], { tab }) })),
   );
-  const matches = $derived([...pages.slice(0, 6), ...found.objects]);
+  const matches = $derived([...pages.slice(0, PER_KIND), ...found.objects]);
+
+  /** Collections are listed by virtual host, so they are read once: the current one's, and of those with rules. */
+  async function readCollections(): Promise<Match[]> {
+    const page = { page: 1, page_size: 500 };
+    const rules = route.vhost ? [] : items(await api.get('/api/ingest-rules', { ...page, columns: 'vhost' }));
+    const vhosts = [...new Set([currentVhost(), ...rules.map(({ vhost }) => vhost)])];
+    const lists = vhosts.slice(0, VHOSTS_MAX).map(async (vhost) => {
+      if (typeof vhost !== 'string') return [];
+      const all = await api.get('/api/collections/{vhost}', { ...page, vhost, columns: 'name' });
+      return items(all).map(({ name }) => ({
+        name,
+        kind: within('collection', vhost),
+        address: to.collection(vhost, name),
+      }));
+    });
+    return (await Promise.allSettled(lists)).flatMap((list) => (list.status === 'fulfilled' ? list.value : []));
+  }
+
+  let collections: Promise<Match[]> | undefined;
 
   async function search(name: string): Promise<Match[]> {
     if (!name) return [];
-    const query = { name, page: 1, page_size: 6, vhost: route.vhost, columns: 'name,vhost' };
-    const [queues, exchanges, connections] = await Promise.all([
-      api.get('/api/queues/{vhost}', query),
-      api.get('/api/exchanges/{vhost}', query),
-      api.get('/api/connections', { search: name, page: 1, page_size: 6 }),
+    const query = { page: 1, page_size: PER_KIND, vhost: route.vhost };
+    collections ??= readCollections().catch(() => []);
+    // A database that lags must not hold up the other results.
+    const patience = new Promise<Match[]>((resolve) => setTimeout(() => resolve([]), 2000));
+    const [queues, exchanges, stored, links, connections] = await Promise.all([
+      api.get('/api/queues/{vhost}', { ...query, name, columns: 'name,vhost,type' }),
+      api.get('/api/exchanges/{vhost}', { ...query, name, columns: 'name,vhost' }),
+      Promise.race([collections, patience]),
+      api.get('/api/links/{vhost}', { ...query, name }),
+      api.get('/api/connections', { search: name, page: 1, page_size: PER_KIND }),
     ]);
-    const items = <T,>(list: T[] | { items: T[] }): T[] => (Array.isArray(list) ? list : list.items);
-    const within = (kind: string, vhost: string): string => (showsVhosts() ? `${kind} in ${vhost}` : kind);
     return [
-      ...items(queues).map(({ name, vhost }) => ({
+      ...items(queues).map(({ name, vhost, type }) => ({
         name,
-        kind: within('queue', vhost),
+        kind: within(type === 'stream' ? type : 'queue', vhost),
         address: to.queue(vhost, name),
       })),
       ...items(exchanges).map(({ name, vhost }) => ({
         name,
         kind: within('exchange', vhost),
         address: to.exchange(vhost, name),
+      })),
+      ...stored.filter((one) => has(one.name, name)).slice(0, PER_KIND),
+      ...items(links).map(({ name, vhost, id, kind, upstream }) => ({
+        name,
+        kind: within(upstream ? `link from ${upstream}` : kind.replace('_', ' '), vhost),
+        address: to.link(vhost, id),
       })),
       ...items(connections).map((one) => ({
         name: String(one.client_properties.connection_name ?? one.name),
@@ -94,7 +141,7 @@
     aria-expanded="true"
     aria-controls="matches"
     aria-activedescendant={matches.length ? `match-${chosen}` : undefined}
-    placeholder="Name of a page, queue, exchange or connection"
+    placeholder="Page, queue, stream, exchange, collection, link or connection"
     spellcheck="false"
     bind:value={text}
     {onkeydown}

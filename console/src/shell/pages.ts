@@ -35,7 +35,7 @@ export const SECTIONS: Section[] = [
   { group: 'Clients', path: 'retained', title: 'Retained topics', tag: 'monitoring', list: 'Retained' },
   { group: 'Admin', path: 'cluster', title: 'Cluster', tag: 'monitoring', list: 'Cluster' },
   { group: 'Admin', path: 'policies', title: 'Policies', list: 'Policies' },
-  { group: 'Admin', path: 'links', title: 'Links', list: 'Links' },
+  { group: 'Admin', path: 'links', title: 'Links', list: 'Links', one: ['Link', 'vhost', 'id'] },
   { group: 'Admin', path: 'users', title: 'Users', tag: 'administrator', list: 'Users', one: ['User', 'name'] },
   { group: 'Admin', path: 'definitions', title: 'Definitions', tag: 'administrator', list: 'Definitions' },
   { group: 'Admin', path: 'audit', title: 'Audit trail', tag: 'administrator', list: 'Audit' },

@@ -2,10 +2,11 @@
 <script lang="ts">
   import { plural } from '../../lib/format';
   import { route } from '../../lib/route.svelte';
+  import { COLUMNS_MAX, type Exported } from './export';
   import { documentsOf, mistakeIn, naturalOf, PAGE_ROWS, post, queried, tooLarge, type Target } from './query.svelte';
   import QueryBox from './QueryBox.svelte';
   import Results from './Results.svelte';
-  import { partsOf, rowOf, sqlRowsOf, type Row } from './rows';
+  import { partsOf, rowOf, rowWithin, sqlRowsOf, type Row } from './rows';
   import { asJson } from './shell-syntax';
 
   let { target, language }: { target: Target; language: 'pipeline' | 'sql' } = $props();
@@ -56,6 +57,12 @@
     if (!query) return undefined;
     return language === 'sql' ? sql(signal) : aggregate(signal);
   });
+
+  /** The page shows only the first rows of a pipeline, so an export runs it again. */
+  async function readPipeline(): Promise<Exported> {
+    const { documents, isCut, isTruncated } = await documentsOf('aggregate', target, `{"pipeline":${asJson(query)}}`);
+    return { rows: documents.map((json) => rowWithin(json, COLUMNS_MAX + 1)), isCut: isCut || isTruncated };
+  }
 </script>
 
 <QueryBox {...form} rows={4} error={result.error} isRunning={result.isRunning} onrepeat={() => runs++} />
@@ -73,5 +80,7 @@
     total={plural(rows.length, 'row')}
     next={skip + PAGE_ROWS < rows.length ? route.with({ skip: skip + PAGE_ROWS }) : undefined}
     empty="The query returned no rows."
+    name="{target.name}-{language}"
+    readAll={async () => (language === 'sql' ? { rows, isCut } : readPipeline())}
   />
 {/if}

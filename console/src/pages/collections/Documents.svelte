@@ -4,10 +4,11 @@
   import RangePicker from '../../components/RangePicker.svelte';
   import { plural, time, visible } from '../../lib/format';
   import { href, route } from '../../lib/route.svelte';
+  import { COLUMNS_MAX, type Exported } from './export';
   import { documentsOf, mistakeIn, narrowed, naturalOf, PAGE_ROWS, post, queried, type Target } from './query.svelte';
   import QueryBox from './QueryBox.svelte';
   import Results from './Results.svelte';
-  import { rowOf } from './rows';
+  import { rowOf, rowWithin } from './rows';
   import { asJson } from './shell-syntax';
   import { RANGES, searchOf } from './timeline';
   import Timeline from './Timeline.svelte';
@@ -58,6 +59,14 @@
   const total = $derived(
     matches.isRunning || matches.data === undefined ? '… matches' : plural(matches.data, 'match', 'matches'),
   );
+
+  /** Every match, the newest first, up to the limit for a response. */
+  async function readAll(filter: string): Promise<Exported> {
+    const body = `{"filter":${filter},"sort":{"_id":-1}}`;
+    const { json, isCut } = await post('/api/collections/{vhost}/{name}/export', target, body);
+    const lines = json.split('\n').slice(0, -1);
+    return { rows: lines.map((line) => rowWithin(line, COLUMNS_MAX + 1)), isCut };
+  }
 </script>
 
 {#snippet empty()}
@@ -99,5 +108,14 @@
   {/if}
   {#if isTruncated}<p class="notice warn">The server cut this result at its limit. Select Next for more.</p>{/if}
   {#if matches.error}<p class="notice lost" role="alert">The count failed: {visible(matches.error)}</p>{/if}
-  <Results {rows} {skip} {total} next={hasMore ? next : undefined} areDocuments {empty} />
+  <Results
+    {rows}
+    {skip}
+    {total}
+    next={hasMore ? next : undefined}
+    areDocuments
+    {empty}
+    name={target.name}
+    readAll={() => readAll(search.filter)}
+  />
 {/if}

@@ -3,8 +3,10 @@
   import type { Snippet } from 'svelte';
   import type { Column } from '../../components/column';
   import Table from '../../components/Table.svelte';
+  import { attempt } from '../../lib/feedback.svelte';
   import { count, time } from '../../lib/format';
   import { route } from '../../lib/route.svelte';
+  import { save, type Exported } from './export';
   import { PAGE_ROWS } from './query.svelte';
   import RowDialog from './RowDialog.svelte';
   import { BROKER_FIELDS, cellOf, deviceTimeOf, pathsOf, shortened, type Row } from './rows';
@@ -20,9 +22,13 @@
     /** Whether the rows are stored documents, which start with their time and source. */
     areDocuments?: boolean;
     empty: string | Snippet;
+    /** The name of an exported file, without its ending. */
+    name: string;
+    /** Reads the whole result for an export. */
+    readAll: () => Promise<Exported>;
   }
 
-  let { rows, skip, total, next, areDocuments = false, empty }: Props = $props();
+  let { rows, skip, total, next, areDocuments = false, empty, name, readAll }: Props = $props();
 
   const COLUMNS_MAX = 16;
   const SOURCES = { _topic: 'Topic', _exchange: 'Exchange', _routing_key: 'Routing key' };
@@ -35,6 +41,15 @@
   const previous = $derived(
     route.with(skip > PAGE_ROWS ? { skip: skip - PAGE_ROWS } : { skip: undefined, newest: undefined }),
   );
+
+  let isExporting = $state(false);
+
+  async function exportAs(format: 'csv' | 'json'): Promise<void> {
+    if (isExporting) return;
+    isExporting = true;
+    await attempt(async () => save(name, format, await readAll()));
+    isExporting = false;
+  }
 
   function column(path: string, title = shortened(path, 32)): Column<Row> {
     return {
@@ -72,6 +87,8 @@
       <div class="row end">
         {#if skip}<a class="button small" href={previous}>Previous</a>{/if}
         {#if next}<a class="button small" href={next}>Next</a>{/if}
+        <button class="small" aria-disabled={isExporting} onclick={() => exportAs('csv')}>Export CSV</button>
+        <button class="small" aria-disabled={isExporting} onclick={() => exportAs('json')}>Export JSON</button>
       </div>
     </div>
   {/if}

@@ -58,7 +58,12 @@ export function queried<T>(run: (signal: AbortSignal) => Promise<T>): Outcome<T>
 }
 
 /** The body is text, so that the server gets a query as it was typed. */
-export async function post(path: Path<'post'>, parameters: object, body: string, signal: AbortSignal): Promise<Answer> {
+export async function post(
+  path: Path<'post'>,
+  parameters: object,
+  body: string,
+  signal?: AbortSignal,
+): Promise<Answer> {
   const response = await session.send(address(path, parameters), { method: 'POST', body, signal });
   const [reader, decoder] = [response.body?.getReader(), new TextDecoder()];
   const isTruncated = response.headers.has('Menzil-Truncated');
@@ -82,7 +87,7 @@ export async function documentsOf(
   kind: 'find' | 'aggregate',
   target: Target,
   body: string,
-  signal: AbortSignal,
+  signal?: AbortSignal,
 ): Promise<{ documents: string[]; isCut: boolean; isTruncated: boolean }> {
   const { json, isCut, isTruncated } = await post(`/api/collections/{vhost}/{name}/${kind}`, target, body, signal);
   const documents = partsOf(json);

@@ -44,10 +44,14 @@ export function membersOf(json: string): [string, string][] {
 
 /** A key that a dotted path cannot name is put in quotes. */
 export function rowOf(json: string): Row {
+  return rowWithin(json, FIELDS_MAX);
+}
+
+export function rowWithin(json: string, fieldsMax: number): Row {
   const fields = new Map<string, string>();
   const add = (object: string, path: string[]): void => {
     for (const [key, value] of membersOf(object)) {
-      if (fields.size >= FIELDS_MAX && (path.length || ![...BROKER_FIELDS, '_time'].includes(key))) continue;
+      if (fields.size >= fieldsMax && (path.length || ![...BROKER_FIELDS, '_time'].includes(key))) continue;
       const own = [...path, /^$|^\$|[."]/.test(key) ? JSON.stringify(key) : key];
       if (/^\{\s*"/.test(value) && own.length < DEPTH_MAX) add(value, own);
       else fields.set(own.join('.'), value);

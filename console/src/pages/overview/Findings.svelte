@@ -26,6 +26,7 @@
     const all: [string, string][] = [];
     if (ABOUT_COLLECTIONS.includes(finding.kind)) return all;
     if (finding.kind === 'dead_letter_backlog') all.push(['Open dead letters', to.deadLetters(vhost, object)]);
+    else if (finding.link) all.push(['Open link', to.link(vhost, finding.link)]);
     else if (finding.kind === 'link_failing' || finding.kind === 'link_paused')
       all.push(['Open links', href(['links'], { vhost })]);
     else if (object_type === 'exchange' && typeof routing_key === 'string') {

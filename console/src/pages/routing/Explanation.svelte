@@ -3,8 +3,10 @@
   import { api, messageOf, rights, type Schema } from '../../api';
   import { stream } from '../../api/stream.svelte';
   import Name from '../../components/Name.svelte';
-  import { plural, visible } from '../../lib/format';
+  import { exchangeName, plural, visible } from '../../lib/format';
   import { route, to } from '../../lib/route.svelte';
+  import { KINDS, titleOf } from '../links/link';
+  import LinkState from '../links/LinkState.svelte';
   import BindKey from './BindKey.svelte';
   import RouteStep from './RouteStep.svelte';
 
@@ -39,17 +41,28 @@
   {/if}
 {/snippet}
 
+{#snippet target(end: Schema['LinkEnd'], topic: string | null | undefined)}
+  {#if topic}topic <Name text={topic} />
+  {:else if end.queue}queue <Name text={end.queue} />
+  {:else if typeof end.exchange === 'string'}exchange <Name text={exchangeName(end.exchange)} />
+  {:else}its own exchange{/if}
+  {end.vhost ? 'in virtual host' : 'at'}
+  <Name text={end.vhost ?? end.uri} />
+{/snippet}
+
 {#if error}
   <p class="notice warn" role="alert">{visible(error)}</p>
 {:else if answer?.explanation}
-  {const { verdict, queues, collections, path, similar_exchanges, truncated } = $derived(answer.explanation)}
+  {const { verdict, queues, collections, hidden_collections, links, path, similar_exchanges, truncated } = $derived(
+    answer.explanation,
+  )}
   <div
     class="notice {{ routed: 'ok', captured: 'warn', unroutable: 'lost', refused: 'lost' }[verdict]}"
     role="status"
     aria-label="Verdict"
   >
     {#if verdict === 'routed' && !queues.length}
-      <h2>Reaches no queue, and is stored</h2>
+      <h2>Reaches no queue, and is {collections.length + hidden_collections ? 'stored' : 'forwarded'}</h2>
     {:else if verdict === 'routed'}
       <h2>{queues.some((queue) => queue.by_chance) ? 'May reach' : 'Reaches'} {plural(queues.length, 'queue')}</h2>
       <div class="row queues">
@@ -72,7 +85,7 @@
       <h2>Reaches no queue</h2>
       <p>
         The message is dropped, and its publisher still gets a confirm; a mandatory message is returned. MQTT
-        subscribers are not counted.
+        subscribers other than bridges are not counted.
         <a href={to.unroutable(vhost, exchange)}>See unroutable messages</a>
       </p>
     {:else}
@@ -82,8 +95,22 @@
         {#each similar_exchanges as name (name)}<Name text={name} href={route.with({ exchange: name })} />{/each}
       </div>
     {/if}
+    {#each queues.filter((queue) => queue.stream).slice(0, QUEUES_SHOWN) as { name }, at (at)}
+      <p>The message is appended to stream <Name text={name} href={to.queue(vhost, name)} />.</p>
+    {/each}
     {#each collections as name (name)}
       <p>The message is stored in collection <Name text={name} href={to.collection(vhost, name)} />.</p>
+    {/each}
+    {#if hidden_collections}
+      <p>The message is stored in {plural(hidden_collections, 'collection')} that you may not read.</p>
+    {/if}
+    {#each links as { link, topic }, at (at)}
+      <p>
+        The {KINDS[link.kind]}
+        <Name text={titleOf(link)} href={to.link(link.vhost, link.id)} /> forwards it
+        {#if link.source.queue}from <Name text={link.source.queue} />{/if}
+        to {@render target(link.destination, topic)}. <LinkState state={link.state} />
+      </p>
     {/each}
   </div>
   {#if path}

@@ -2,12 +2,20 @@
 <script lang="ts">
   import { count, plural, rate, visible } from '../../lib/format';
   import { route } from '../../lib/route.svelte';
-  import { edgeLabel, layout, nodeHref, nodeName, type Edge, type Node } from './topology';
+  import { TONES as STATES } from '../links/link';
+  import { edgeLabel, farEnds, layout, nodeHref, nodeName, nodeType, type Edge, type Node } from './topology';
 
   let { vhost, nodes, edges }: { vhost: string; nodes: Node[]; edges: Edge[] } = $props();
 
   const [HEIGHT, ROW, MARGIN, COLUMNS_MIN] = [64, 76, 16, 3];
-  const TONES = { binding: 'muted', default: 'muted', alternate: 'lost', dead_letter: 'dead' };
+  const TONES = {
+    binding: 'muted',
+    default: 'muted',
+    alternate: 'lost',
+    dead_letter: 'dead',
+    rule: 'muted',
+    link: 'muted',
+  };
 
   let available = $state(0);
   let active = $state<string>();
@@ -86,7 +94,15 @@
       <div
         role="group"
         aria-label="{node.kind} {name}"
-        class={['node', node.kind, { losing: node.rate_unroutable, focused: node.id === route.get('focus') }]}
+        class={[
+          'node',
+          node.kind,
+          {
+            stream: node.stream,
+            losing: node.rate_unroutable || node.link?.state === 'failed',
+            focused: node.id === route.get('focus'),
+          },
+        ]}
         style:left="{boxOf(node.id).x}px"
         style:top="{boxOf(node.id).y}px"
         style:width="{width}px"
@@ -101,13 +117,24 @@
           {#if node.kind === 'group'}<span class="badge muted">×{count(node.queues)}</span>{/if}
           <a class="focus" href={route.with({ focus: node.id })} aria-label="Focus on {name}" title="Focus">◎</a>
         </div>
-        {#if node.kind !== 'exchange'}
+        {#if node.link}
+          <p class="small muted"><b class={STATES[node.link.state]}>{node.link.state}</b> · {nodeType(node)}</p>
+        {:else if node.kind === 'collection'}
+          <p class="small muted">collection{node.messages ? ` · backlog ${count(node.messages)}` : ''}</p>
+        {:else if node.stream}
+          <p class="small muted">stream · {plural(node.consumers, 'consumer')}</p>
+        {:else if node.kind !== 'exchange'}
           <p class={['small', node.messages && !node.consumers ? 'warn' : 'muted']}>
             {count(node.messages)} msg · {plural(node.consumers, 'consumer')}
           </p>
         {:else if node.rate_unroutable}<p class="small lost"><b>{rate(node.rate_unroutable)} unroutable</b></p>
         {:else}<p class="small muted">{node.type}</p>{/if}
-        {#if node.rate_in || node.rate_out}<p class="small muted">
+        {#if node.link}
+          {const text = $derived(
+            visible([node.rate_in && rate(node.rate_in), farEnds(vhost, node)].filter(Boolean).join(' ')),
+          )}
+          <p class="small muted" title={text}>{text}</p>
+        {:else if node.rate_in || node.rate_out}<p class="small muted">
             {rate(node.rate_in)} in · {rate(node.rate_out)} out
           </p>{/if}
       </div>
@@ -115,8 +142,8 @@
   </div>
 </div>
 <p class="small muted">
-  Rounded boxes are exchanges, with the rates of clients' publishes. An edge has a rate only if it is a queue's sole
-  source. ◎ focuses on a box.
+  Rounded boxes are exchanges, with the rates of clients' publishes. Dashed boxes are links, and a thick left side marks
+  streams and collections. An edge has a rate only if it is a queue's sole source. ◎ focuses on a box.
 </p>
 
 <style>
@@ -150,7 +177,7 @@
     stroke-linejoin: round;
   }
 
-  .edge:is(.binding, .default) {
+  .edge:is(.binding, .default, .rule, .link) {
     stroke: var(--border);
   }
 
@@ -184,6 +211,16 @@
     box-shadow:
       3px 3px 0 -1px var(--surface),
       3px 3px var(--border);
+  }
+
+  .node.link {
+    border-style: dashed;
+  }
+
+  .stream,
+  .collection {
+    padding-left: 6px;
+    border-left-width: 5px;
   }
 
   .losing {

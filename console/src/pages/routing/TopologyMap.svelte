@@ -8,8 +8,9 @@
   import { count, exchangeName, plural, rate, visible } from '../../lib/format';
   import { href, route } from '../../lib/route.svelte';
   import { currentVhost } from '../../lib/vhosts.svelte';
+  import LinkState from '../links/LinkState.svelte';
   import MapGraph from './MapGraph.svelte';
-  import { edgeLabel, nodeHref, nodeName, type Node } from './topology';
+  import { edgeLabel, farEnds, nodeHref, nodeName, nodeType, type Node } from './topology';
 
   const vhost = $derived(currentVhost() ?? '/');
   const focus = $derived(route.get('focus'));
@@ -20,6 +21,10 @@
 
 {#snippet named(node: Node)}
   <Name text={nodeName(node)} href={nodeHref(vhost, node)} />
+  {#if node.link}
+    <LinkState state={node.link.state} />
+    <div class="small muted"><Name text={farEnds(vhost, node)} /></div>
+  {/if}
   {#each map.data?.edges.filter(({ source }) => source === node.id) ?? [] as edge, at (at)}
     {const next = $derived(map.data?.nodes.find(({ id }) => id === edge.destination))}
     {#if next}
@@ -32,23 +37,28 @@
   <a class="button" href={route.with({ focus: node.id })} aria-label="Focus on {visible(nodeName(node))}">Focus</a>
 {/snippet}
 
-<Page title="Map" about={`How messages flow between exchanges and queues in virtual host "${visible(vhost)}".`}>
+<Page
+  title="Map"
+  about={`How messages flow through the exchanges, queues, collections and links of virtual host "${visible(vhost)}".`}
+>
   {#snippet actions()}
     <button onclick={() => route.set({ view: isList ? 'graph' : 'list' })}>Show as {isList ? 'graph' : 'list'}</button>
   {/snippet}
   {#if focus}
-    {const name = $derived(focus.slice(focus.indexOf(':') + 1))}
+    {const name = $derived(map.data?.nodes.find(({ id }) => id === focus)?.name ?? focus.slice(focus.indexOf(':') + 1))}
     <div class="row">
       <span>Focused on {focus.startsWith('group:') ? 'the queues like' : ''} <Name text={exchangeName(name)} /></span>
       <a class="button small" href={route.with({ focus: undefined })}>Show everything</a>
     </div>
   {/if}
-  <Loaded of={map} what={focus ? 'queue or exchange' : 'virtual host'}>
-    {#snippet children({ nodes, edges, omitted_exchanges, omitted_queues })}
-      {#if omitted_exchanges + omitted_queues}
+  <Loaded of={map} what={focus ? 'object' : 'virtual host'}>
+    {#snippet children({ nodes, edges, omitted_exchanges, omitted_queues, omitted_others })}
+      {#if omitted_exchanges + omitted_queues + omitted_others}
         <p class="muted">
-          Not shown: {plural(omitted_exchanges, 'exchange')} and {plural(omitted_queues, 'queue')}. To see one, choose
-          "Show on map" on the page of the <a href={href(['exchanges'])}>exchange</a> or in the bindings of the
+          Not shown: {plural(omitted_exchanges, 'exchange')} and {plural(omitted_queues, 'queue')}{omitted_others
+            ? `, and ${plural(omitted_others, 'collection or link', 'collections or links')}`
+            : ''}. To see one, choose "Show on map" on the page of the <a href={href(['exchanges'])}>exchange</a> or in
+          the bindings of the
           <a href={href(['queues'])}>queue</a>.
         </p>
       {/if}
@@ -61,9 +71,14 @@
             { title: 'Name and destinations', cell: named },
             {
               title: 'Type',
-              value: (n) => (n.type ? `${n.type} exchange` : n.kind === 'group' ? plural(n.queues, 'queue') : 'queue'),
+              value: nodeType,
             },
-            { title: 'Messages', as: count, value: (n) => n.messages },
+            {
+              title: 'Messages',
+              as: count,
+              value: (n) => n.messages,
+              isUnknown: (n) => !!n.link && n.link.lag === null,
+            },
             { title: 'Consumers', as: count, value: (n) => n.consumers },
             { title: 'In', as: rate, value: (n) => n.rate_in },
             { title: 'Out', as: rate, value: (n) => n.rate_out },

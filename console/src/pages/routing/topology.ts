@@ -1,25 +1,42 @@
 // Names, links and positions of the map's nodes.
 
 import type { Schema } from '../../api';
-import { exchangeName } from '../../lib/format';
+import { exchangeName, plural } from '../../lib/format';
 import { href, to } from '../../lib/route.svelte';
+import { KINDS, titleOf } from '../links/link';
 
 export type Node = Schema['TopologyNode'];
 export type Edge = Schema['TopologyEdge'];
 
-export function nodeName({ kind, name }: Node): string {
+export function nodeName({ kind, name, link }: Node): string {
+  if (link) return titleOf(link);
   return kind === 'exchange' ? exchangeName(name) : name;
 }
 
+export function nodeType({ kind, type, stream, link, queues }: Node): string {
+  if (link) return KINDS[link.kind];
+  if (type) return `${type} exchange`;
+  const noun = stream ? 'stream' : 'queue';
+  return kind === 'group' ? plural(queues, noun) : kind === 'queue' ? noun : kind;
+}
+
+/** The ends of a link that are not on the map, such as "to amqp://west". */
+export function farEnds(vhost: string, { link }: Node): string {
+  const ends = Object.entries(link ? { from: link.source, to: link.destination } : {});
+  const far = ends.filter(([, end]) => end.vhost !== vhost && end.uri);
+  return far.map(([side, end]) => `${side} ${end.vhost ? `virtual host ${end.vhost}` : end.uri}`).join(', ');
+}
+
 /** A group has no page of its own; it opens on the map. */
-export function nodeHref(vhost: string, { kind, name, id }: Node): string {
+export function nodeHref(vhost: string, { kind, name, id, link }: Node): string {
+  if (link) return to.link(link.vhost, link.id);
   return kind === 'group' ? href(['map'], { vhost, focus: id }) : to[kind](vhost, name);
 }
 
 export function edgeLabel({ kind, keys, count }: Edge): string {
   if (kind === 'alternate') return 'alternate';
   if (kind === 'dead_letter') return 'dead letters';
-  if (keys.length > 1) return `${count.toLocaleString('en-US')} bindings`;
+  if (keys.length > 1) return plural(count, kind === 'binding' ? 'binding' : kind === 'rule' ? 'rule' : 'topic');
   return keys[0] ?? '';
 }
 
