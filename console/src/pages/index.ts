@@ -34,3 +34,5 @@ export { default as TopologyMap } from './routing/TopologyMap.svelte';
 export { default as Unroutable } from './routing/Unroutable.svelte';
 export { default as UnroutableKeys } from './routing/UnroutableKeys.svelte';
 export { default as Streams } from './streams/Streams.svelte';
+export { default as Story } from './traces/Story.svelte';
+export { default as Traces } from './traces/Traces.svelte';

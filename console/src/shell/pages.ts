@@ -26,6 +26,7 @@ export const SECTIONS: Section[] = [
   { group: 'Routing', path: 'collections', title: 'Collections', list: 'Collections', one: ['Collection', 'vhost', 'name'] },
   { group: 'Routing', path: 'map', title: 'Map', list: 'TopologyMap' },
   { group: 'Routing', path: 'explain', title: 'Explain a route', list: 'Explain' },
+  { group: 'Routing', path: 'traces', title: 'Traces', tag: 'monitoring', list: 'Traces', one: ['Story', 'vhost', 'id'] },
   { group: 'Undelivered', path: 'unroutable', title: 'Unroutable', list: 'Unroutable', one: ['UnroutableKeys', 'vhost', 'name'] },
   { group: 'Undelivered', path: 'dead-letters', title: 'Dead letters', list: 'DeadLetters', one: ['DeadLetterQueue', 'vhost', 'name'] },
   { group: 'Undelivered', path: 'delayed', title: 'Delayed', list: 'Delayed' },

@@ -585,6 +585,9 @@ pub struct Settings {
     pub log_otlp_headers: Vec<String>,
     /// PEM file of CAs for verifying the collector. Default the system's CAs and `auth_ca`.
     pub log_otlp_ca: PathBuf,
+    /// URL of an OpenTelemetry collector for traced messages; needs the `otlp` feature. Default
+    /// none.
+    pub trace_otlp_url: String,
 
     /// Settings of the `oauth2` backend; see `docs/reference/security.md`.
     pub oauth2: OAuth2Settings,

@@ -24,6 +24,7 @@ pub mod otlp;
 pub mod password;
 pub mod rate_limit;
 mod secret;
+pub mod spans;
 pub mod systemd;
 pub mod text_file;
 pub mod tls;

@@ -46,6 +46,8 @@ pub use api::mqtt::{
 pub use api::mqtt::{import as mqtt_import, ordered as ordered_rules};
 #[doc(hidden)]
 pub use api::resume;
+#[doc(hidden)]
+pub use api::story;
 pub use api::stream::{
     Chunk, ChunkContent, Pairs, StartOffset, StreamAction, StreamEntry, StreamError, StreamOutput,
     StreamPublish, StreamReply,

@@ -11,6 +11,7 @@ mod effective;
 pub(crate) mod messages;
 pub(crate) mod policy;
 mod stats;
+pub(crate) mod trace;
 
 use clap::{Args, Subcommand};
 

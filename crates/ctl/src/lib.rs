@@ -27,6 +27,7 @@ pub use commands::Command;
 pub use commands::definitions::import as import_definitions;
 #[doc(hidden)]
 pub use commands::messages::Messages;
+pub use commands::trace::Trace;
 pub use error::{Error, Exit};
 use output::Output;
 pub use top::Top;

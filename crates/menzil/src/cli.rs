@@ -58,6 +58,8 @@ pub(crate) enum Command {
     Remote(menzil_ctl::Command),
     /// Show who changed, purged or deleted what, newest first
     Audit(Box<menzil_ctl::Audit>),
+    /// Follow messages from their publish to their acknowledgement
+    Trace(menzil_ctl::Trace),
     /// Show how a message would be routed
     #[command(subcommand)]
     Explain(ExplainCommand),

@@ -74,6 +74,7 @@ fn main() -> ExitCode {
         cli::Command::Completions { shell } => manual::completions(shell),
         cli::Command::Man => manual::man(),
         cli::Command::Bench(arguments) => bench::run(arguments.words),
+        cli::Command::Trace(command) => command.run().map_err(Failure::new),
         cli::Command::Remote(command) => command.run().map_err(Failure::new),
         cli::Command::Audit(arguments) => arguments.run().map_err(Failure::new),
         cli::Command::Explain(command) => explain::run(&command),

@@ -10,6 +10,7 @@ mod expression;
 pub mod link;
 pub(crate) mod section;
 mod store;
+mod trace;
 
 use menzil_base::config::IngestRule;
 use menzil_model::{Fact, Name};
@@ -19,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub use entries::{Limits, Permission, TagList, TopicPermission, User, VirtualHost};
 pub use expression::Expression;
 pub(crate) use store::Store;
+pub use trace::MessageTrace;
 
 use section::{Section, Stored};
 

@@ -43,6 +43,7 @@ mod stored_clock;
 pub mod subscriber_memory;
 pub mod tasks;
 mod topic_rules;
+pub mod traces;
 pub mod tunnel_message;
 pub mod users;
 pub mod views;

@@ -38,6 +38,7 @@ pub fn spawn_tasks(node: &Arc<Node>) -> Vec<JoinHandle<()>> {
         tokio::spawn(watch_tls(own())),
         tokio::spawn(tunnels::watch(own())),
         tokio::spawn(drain::run(own())),
+        tokio::spawn(crate::traces::maintain(own())),
     ]
 }
 

@@ -11,6 +11,12 @@ use menzil_base::otlp;
 
 /// Installs the server's subscriber for the process, unless it already has one.
 pub fn init(settings: &Settings) -> Result<(), String> {
+    if !settings.trace_otlp_url.is_empty() {
+        #[cfg(feature = "otlp")]
+        otlp::start_spans(settings)?;
+        #[cfg(not(feature = "otlp"))]
+        return Err(lacks_otlp("trace_otlp_url"));
+    }
     if settings.log_otlp_url.is_empty() {
         install(settings, None);
         return Ok(());
@@ -21,10 +27,12 @@ pub fn init(settings: &Settings) -> Result<(), String> {
         otlp::start(settings)
     }
     #[cfg(not(feature = "otlp"))]
-    Err(
-        "log_otlp_url is set, but this build has no OTLP support: build with `--features otlp`"
-            .into(),
-    )
+    Err(lacks_otlp("log_otlp_url"))
+}
+
+#[cfg(not(feature = "otlp"))]
+fn lacks_otlp(setting: &str) -> String {
+    format!("{setting} is set, but this build has no OTLP support: build with `--features otlp`")
 }
 
 /// Waits briefly for lines that are being sent to a collector.

@@ -205,6 +205,8 @@ NEEDS = {
         GET cluster/removals/{id}
         GET cluster/replicas/{name}
         GET maintenance
+        GET message-traces
+        GET,POST,DELETE message-traces/{vhost}
         GET /metrics
         GET /metrics/{scope=per-object}
         GET mqtt/retained/{vhost}

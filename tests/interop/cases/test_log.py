@@ -1,4 +1,4 @@
-"""The log in JSON, and at an OpenTelemetry collector."""
+"""The log in JSON, and the log and traced messages at an OpenTelemetry collector."""
 
 import http.server
 import json
@@ -10,6 +10,7 @@ import pytest
 import rawamqp
 from google.protobuf import json_format
 from opentelemetry.proto.collector.logs.v1.logs_service_pb2 import ExportLogsServiceRequest
+from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from opentelemetry.proto.logs.v1.logs_pb2 import SeverityNumber
 from tls_fixtures import Pki, complaint, pki, until  # noqa: F401
 from watched import Watched, node  # noqa: F401
@@ -128,3 +129,45 @@ def lines_of(body):
         assert record.time_unix_nano > 10**18
         assert SeverityNumber.Name(record.severity_number) == f"SEVERITY_NUMBER_{record.severity_text.upper()}"
         yield {"level": record.severity_text, "message": record.body.string_value, **values(record.attributes)}
+
+
+def test_a_collector_gets_the_steps_of_a_traced_message_as_spans(node, tmp_path, until):
+    tried = subprocess.run([node.binary, "server", "--set", "trace_otlp_url=nonsense"], capture_output=True, text=True)
+    assert tried.returncode == 2 and "trace_otlp_url" in tried.stderr
+    if "--features otlp" in tried.stderr:
+        pytest.skip("built without the feature otlp: `make backends` runs it")
+    trace_id, parent_id, posts, spans = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7", [], []
+
+    class Collector(http.server.BaseHTTPRequestHandler):
+        def do_POST(self):
+            body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            posts.append((self.path, self.headers["X-Key"], body))
+            spans.extend(body["resourceSpans"][0]["scopeSpans"][0]["spans"])
+            self.send_response(200)
+            self.end_headers()
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Collector) as collector:
+        threading.Thread(target=collector.serve_forever, daemon=True).start()
+        url = f"http://127.0.0.1:{collector.server_port}/v1/traces"
+        sender = Watched(tmp_path / "other", [f"trace_otlp_url={url}", "log_otlp_headers=X-Key=k3y"])
+        try:
+            sender.start()
+            conn = sender.amqp("q", confirms=True)
+            sender.api().post("message-traces/%2F", {"kind": "queue", "name": "q"})
+            for parent in "malformed", f"00-{trace_id}-{parent_id}-01":
+                conn.publish(1, "", "q", b"", {"message_id": "m", "delivery_mode": 2, "headers": {"traceparent": parent}})
+                conn.expect(1, "basic.ack")
+                conn.send(1, "basic.ack", delivery_tag=conn.call(1, "basic.get", queue="q").delivery_tag)
+            until(lambda: any(span["name"] == "acknowledged" for span in spans))
+        finally:
+            sender.close()
+            collector.shutdown()
+    assert [span["name"] for span in spans] == ["published", "routed", "enqueued", "confirmed", "delivered", "acknowledged"]
+    assert {(span["traceId"], span["parentSpanId"]) for span in spans} == {(trace_id, parent_id)}
+    assert len({span["spanId"] for span in spans}) == len(spans)
+    attributes = {one["key"]: one["value"]["stringValue"] for one in spans[-1]["attributes"]}
+    assert (attributes["messaging.destination.name"], attributes["messaging.message.id"]) == ("q", "m")
+    for path, key, body in posts:
+        assert (path, key) == ("/v1/traces", "k3y")
+        # It refuses unknown fields and wrong types.
+        json_format.ParseDict(body, ExportTraceServiceRequest())

@@ -10,6 +10,7 @@
   import { samples } from '../../lib/history';
   import { href, route, to } from '../../lib/route.svelte';
   import PublishForm from '../messages/PublishForm.svelte';
+  import TraceButton from '../traces/TraceButton.svelte';
   import Bindings from './Bindings.svelte';
   import ExchangeFeatures from './ExchangeFeatures.svelte';
   import ExchangeOverview from './ExchangeOverview.svelte';
@@ -52,6 +53,7 @@
   {#snippet actions()}
     {#if exchange.data && !exchange.error}
       <a class="button" href={href(['map'], { vhost, focus: `exchange:${name}` })}>Show on map</a>
+      {#if may.read}<TraceButton {vhost} kind="exchange" name={given} />{/if}
       {#if may.write && !exchange.data.internal}<button onclick={() => (isPublishing = true)}>
           Publish message
         </button>{/if}

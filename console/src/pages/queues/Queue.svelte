@@ -17,6 +17,7 @@
   import Readable from '../messages/Readable.svelte';
   import StreamMessages from '../messages/StreamMessages.svelte';
   import { streamLag } from '../streams/lag.svelte';
+  import TraceButton from '../traces/TraceButton.svelte';
   import Features from './Features.svelte';
   import MoveMessages from './MoveMessages.svelte';
   import QueueFindings from './QueueFindings.svelte';
@@ -81,6 +82,7 @@
   {#snippet actions()}
     {#if queue.data && !queue.error}
       {#if mayPublish.write}<button onclick={() => (isPublishing = true)}>Publish message</button>{/if}
+      {#if may.read}<TraceButton {vhost} kind="queue" {name} />{/if}
       {#if mayMove}<button onclick={() => (isMoving = true)}>Move messages</button>{/if}
       {#if may.read && !queue.data.exclusive && !isStream}<button class="danger" onclick={() => attempt(purge)}>
           Purge

@@ -14,4 +14,5 @@ pub(crate) mod properties;
 pub(crate) mod replay;
 pub(crate) mod scan;
 mod selection;
+pub(crate) mod traces;
 pub(crate) mod transfer;

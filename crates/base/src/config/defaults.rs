@@ -241,6 +241,7 @@ impl Default for Settings {
             log_otlp_url: String::new(),
             log_otlp_headers: Vec::new(),
             log_otlp_ca: PathBuf::new(),
+            trace_otlp_url: String::new(),
             oauth2: OAuth2Settings::default(),
             auth_http: AuthHttpSettings::default(),
             ldap: LdapSettings::default(),

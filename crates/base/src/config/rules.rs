@@ -311,6 +311,7 @@ const RULES: &[(&str, Rule)] = &[
     ("log_otlp_url", Rule::Text),
     ("log_otlp_headers", Rule::Headers),
     ("log_otlp_ca", Rule::Text),
+    ("trace_otlp_url", Rule::Text),
     ("oauth2", Rule::Table),
     ("auth_http", Rule::Table),
     ("ldap", Rule::Table),

@@ -13,6 +13,7 @@ mod outbox;
 mod permission;
 mod refusal;
 pub mod resume;
+pub mod story;
 pub(crate) mod stream;
 mod warning;
 

@@ -15,7 +15,9 @@ use crate::memory::SlotIndex;
 use crate::mqtt::shared_filter_of_queue;
 use crate::policy::queue_settings_with_warnings;
 use crate::publish_rules as rules;
-use crate::queue::{DeduplicationEntry, Queue, QueueItem, QueueRole, RemovedEntryCounter};
+use crate::queue::{
+    DeduplicationEntry, Queue, QueueItem, QueueRole, RemovedEntryCounter, single_range,
+};
 use crate::stream::Streams;
 use crate::topology::Topology;
 
@@ -476,6 +478,9 @@ impl Queues {
         ranges: &[Range],
         why: Why,
     ) {
+        if let Some(recorder) = &mut watch.recorder {
+            recorder.record_removal(self, (queue, ranges), why);
+        }
         let Some(queue) = self.by_id.get_mut(&queue) else {
             return;
         };
@@ -525,7 +530,11 @@ impl Queues {
         if is_session_limit {
             watch.record_session_limit_discard(self, sessions, &settings.sessions, id, 0, count);
         }
-        for (sequence, _) in lent.unwrap_or_default() {
+        for (sequence, shared) in lent.unwrap_or_default() {
+            if let Some(recorder) = &mut watch.recorder {
+                let range = single_range(shared.group_sequence);
+                recorder.record_removal(self, (shared.group, &[range]), why);
+            }
             self.settle_shared_entry(id, sequence, why);
         }
     }

@@ -142,6 +142,9 @@ impl Shard {
         self.clients.parked.retain(|parked| *parked != key);
         self.queues.counters.channels_closed += 1;
         self.dead_letter_state.drop_deferred_nacks(key);
+        if let Some(recorder) = &mut self.watch.recorder {
+            recorder.record_rollback(key, "the commit was refused, or the channel was closed");
+        }
         self.watch
             .emit_channel_event(&self.settings, "channel.closed", key);
         if let Some(at) = channel.get_timeouts.as_ref().and_then(|gets| gets.timer) {

@@ -286,7 +286,14 @@ impl Shard {
             refused.nack_id,
         );
         let nothing = (Vec::new(), false);
-        self.enqueue_dead_letter(cx, id, held.message, admission, &pending, nothing)
+        if let Some(recorder) = &mut self.watch.recorder {
+            recorder.begin_refused_dead_letter(&self.queues, id, &refused.message);
+        }
+        let index = self.enqueue_dead_letter(cx, id, held.message, admission, &pending, nothing);
+        if let Some(recorder) = &mut self.watch.recorder {
+            recorder.end_publish(None);
+        }
+        index
     }
 
     /// Enqueues a dead letter in the queues that accepted it.

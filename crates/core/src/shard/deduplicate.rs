@@ -12,7 +12,7 @@ use crate::queue::deduplication_key_of;
 /// The queues in which a message is a duplicate.
 #[derive(Debug, Default)]
 pub(super) struct QueuesWithDuplicate {
-    queues: SmallVec<[QueueId; 1]>,
+    pub(super) queues: SmallVec<[QueueId; 1]>,
     /// The journal index at whose commit the originals of these duplicates are on disk.
     pub(super) after: u64,
 }

@@ -169,11 +169,9 @@ impl<'a> DeliveryTarget<'a> {
         let held = || queue.index.unacked_message(item.sequence);
         if let Some(message) = content.as_ref().or_else(held) {
             self.connection.spend_flow_credit(credit_bytes(message));
-            if outcome.watch.is_tracing {
-                let (to, from) = (self.consumer.channel, &queue.definition.name);
-                outcome
-                    .watch
-                    .trace_delivery(to, from, message, item.redelivered);
+            if outcome.watch.observes_deliveries {
+                let to = (&*self.consumer, &self.connection.user);
+                outcome.watch.observe_delivery(to, (queue, &item), message);
             }
             let properties = properties_for_delivery(queue, &item, message);
             let id;

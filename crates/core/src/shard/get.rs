@@ -8,6 +8,7 @@ use menzil_model::{ConnectionId, Name, QueueId};
 use super::groups::MessageGroupSearchResult;
 use super::method::NO_METHOD;
 use super::requeue::properties_for_delivery;
+use super::watch::Recipient;
 use super::{Clients, Queues, Shard};
 use crate::api::{ChannelKey, Context, Output, Refusal, Reply};
 use crate::delivery::{BlockedRequests, ChannelBlockReason, Delivery};
@@ -135,6 +136,12 @@ impl Shard {
         if self.watch.is_tracing {
             self.watch
                 .trace_delivery(key, &queue.definition.name, &message, item.redelivered);
+        }
+        if let Some(recorder) = &mut self.watch.recorder
+            && let Some(connection) = self.clients.connections.get(&key.connection)
+        {
+            let to = Recipient::of_get(key, &connection.user, no_ack);
+            recorder.record_delivery((id, item.sequence), &to, item.redelivered);
         }
         let ready = queue.index.ready_count();
         self.clients.charge_flow_credit(key.connection, &message);

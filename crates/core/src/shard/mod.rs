@@ -540,7 +540,12 @@ impl Shard {
             }
             Request::TxSelect => self.clients.enable_transactions(cx, key),
             Request::TxCommit => self.commit_transaction(cx, key),
-            Request::TxRollback => self.clients.roll_back_transaction(cx, key),
+            Request::TxRollback => {
+                if let Some(recorder) = &mut self.watch.recorder {
+                    recorder.record_rollback(key, "tx.rollback");
+                }
+                self.clients.roll_back_transaction(cx, key)
+            }
             Request::Link(request) => self.handle_link_request(cx, key, request),
             Request::Identify(identify) => self.clients.set_announced_message_ids(key, identify),
         }

@@ -40,16 +40,20 @@ impl Shard {
                 &changed
             }
         };
-        let route = self.cached_or_new_route(channel, publish)?;
+        let mut route = self.cached_or_new_route(channel, publish)?;
         self.queues.counters.published += 1;
         if self.watch.must_observe_publishes() {
             self.watch
                 .observe_publish(&self.queues, &self.settings, channel.0, publish, &route);
+            self.begin_channel_story(channel.0, publish, &mut route);
         }
         if self.queues.is_replicated {
             self.queues.is_resending = self.begin_replicated_publish(channel.0, &route);
         }
         let done = self.publish_along_route(cx, channel, publish, &route);
+        if self.watch.recorder.is_some() {
+            self.end_channel_story(channel.0, &mut route);
+        }
         if self.queues.is_resending {
             // Without a cached route, the next publish does not take the fast path either.
             self.queues.is_resending = false;
@@ -264,6 +268,9 @@ impl Shard {
         pending: &PendingEntries,
         (also, is_also_durable): (Vec<Fact>, bool),
     ) -> u64 {
+        if self.watch.recorder.is_some() {
+            self.record_enqueue(&message, &admission, &also);
+        }
         self.queues.count_duplicates(&admission.duplicates);
         let after = admission.duplicates.after;
         if !admission.is_accepted() {

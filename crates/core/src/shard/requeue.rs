@@ -230,6 +230,9 @@ impl Queues {
             } else {
                 self.settle((id, slot), sequence, Why::DeliveryLimit);
                 watch.record_discard(self, id, DiscardReason::DeliveryLimit, 1);
+                if let Some(recorder) = &mut watch.recorder {
+                    recorder.record_drop(id, sequence.0..=sequence.0, "the delivery limit");
+                }
             }
             return false;
         }

@@ -59,6 +59,9 @@ impl DeliverySettler<'_> {
             }
             return Ok(());
         }
+        if let Some(recorder) = &mut self.watch.recorder {
+            recorder.record_delivery_tags(channel, tags);
+        }
         let mut rest = tags.iter();
         let mut next = take_next_delivery(channel, &mut rest)?;
         while let Some(first) = next {
@@ -215,6 +218,9 @@ impl DeliverySettler<'_> {
         delivery: &Delivery,
         verdict: Settlement,
     ) {
+        if let Some(recorder) = &mut self.watch.recorder {
+            recorder.record_settlement((self.queues, self.clients), delivery, verdict);
+        }
         if self
             .streams
             .settle_in_stream(self.queues, delivery, verdict)

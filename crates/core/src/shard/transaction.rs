@@ -59,6 +59,9 @@ impl Shard {
             self.clients.restore_unacked_deliveries(key, &transaction);
             return Err(Refusal::TransactionRefused);
         }
+        if self.watch.recorder.is_some() {
+            self.record_transaction_commit(key, &transaction, &admissions);
+        }
         self.queues.is_resending = self.clients.take_resent_commit(key);
         let index = self.journal_transaction(cx, &transaction, admissions, &pending);
         for held in transaction.publishes.iter().filter(|held| held.unroutable) {

@@ -13,6 +13,7 @@ mod growth;
 mod notice;
 mod progress;
 mod sample;
+mod story;
 mod trace;
 mod traffic;
 mod unroutable;
@@ -38,6 +39,7 @@ pub(super) use notice::{EVENT_EXCHANGE, LOG_EXCHANGE};
 pub use notice::{Notice, NoticeKind};
 pub use progress::ConsumerProgress;
 pub use sample::UnroutableSample;
+pub(super) use story::{Candidate, RECORDING_STEPS, Recipient};
 pub use unroutable::{
     CAPTURE_PREFIX, UNROUTABLE_WINDOW_MS, UnroutableCounts, UnroutableExchange, UnroutableFate,
 };
@@ -45,7 +47,14 @@ pub use unroutable::{
 /// The monitoring state of a shard.
 #[derive(Debug, Default)]
 pub(super) struct MonitoringState {
+    /// Whether the firehose is on.
     pub(super) is_tracing: bool,
+    /// `Some` while there are message traces or their stories.
+    pub(super) recorder: Option<Box<story::Recorder>>,
+    /// Whether the firehose is on, or a trace selects new messages.
+    observes_publishes: bool,
+    /// Whether the firehose is on, or there is a recorder.
+    pub(super) observes_deliveries: bool,
     /// Whether memory or disk use is near its watermark.
     is_near_watermark: bool,
     /// The smallest size of each queue at a publish, since memory or disk use neared its watermark.
@@ -73,11 +82,21 @@ impl MonitoringState {
     /// Whether every publish must be observed, for tracing or to measure the growth of backlogs.
     #[inline]
     pub(super) fn must_observe_publishes(&self) -> bool {
-        self.is_tracing | self.is_near_watermark
+        self.observes_publishes | self.is_near_watermark
+    }
+
+    fn update_flags(&mut self) {
+        let recorder = self.recorder.as_deref();
+        self.observes_publishes =
+            self.is_tracing || recorder.is_some_and(story::Recorder::is_selecting);
+        self.observes_deliveries = self.is_tracing || recorder.is_some();
     }
 
     pub(super) fn forget_queue(&mut self, id: QueueId) {
         self.floors.remove(&id);
+        if let Some(recorder) = &mut self.recorder {
+            recorder.record_drop(id, 0..=u64::MAX, "it was deleted with its messages");
+        }
     }
 
     pub(super) fn forget_exchange(&mut self, id: ExchangeId) {

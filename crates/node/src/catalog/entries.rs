@@ -9,7 +9,7 @@ use menzil_base::password::StoredPassword;
 use menzil_core::{Right, VirtualHostOptions};
 use serde::{Deserialize, Serialize};
 
-use super::Expression;
+use super::{Expression, MessageTrace};
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct User {
@@ -83,6 +83,9 @@ pub struct VirtualHost {
     pub(crate) prefers_stream: bool,
     pub protected_from_deletion: bool,
     pub tracing: bool,
+    /// Set only from feature level 2.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub message_traces: Vec<MessageTrace>,
     pub limits: Limits,
 }
 

@@ -10,6 +10,7 @@ mod mqtt;
 mod observe;
 mod resumption;
 mod stomp;
+mod stories;
 mod stream;
 mod transfer;
 
@@ -67,6 +68,7 @@ pub struct ShardDriver {
     pub(crate) subscriber_share: crate::subscriber_memory::ShardShare,
     /// How far the shard's body cache limit is reduced below `body_cache_bytes`.
     pub(crate) cache_cut_bytes: AtomicU64,
+    stories: stories::StoryState,
 }
 
 static NEXT_SERIAL: AtomicU64 = AtomicU64::new(0);
@@ -109,6 +111,7 @@ impl ShardDriver {
             mqtt_sent: Mutex::default(),
             subscriber_share: crate::subscriber_memory::ShardShare::default(),
             cache_cut_bytes: AtomicU64::new(0),
+            stories: stories::StoryState::default(),
         }
     }
 
@@ -131,6 +134,9 @@ impl ShardDriver {
     pub(crate) fn take_committed(&self, now: std::time::Instant, released: &mut FlushList) {
         released.append(&mut self.waiting.lock());
         self.latencies.lock().committed(self.marks.committed(), now);
+        if self.has_stories() {
+            self.time_traced_commits(now);
+        }
     }
 
     /// Whether the virtual host is deleted or led by another node. Callers must then stop using
@@ -145,6 +151,7 @@ impl ShardDriver {
         let mut state = self.state.lock().into_yielding();
         let now_ms = self.now_ms(node);
         state.shard.set_arrival_time(now_ms);
+        state.shard.set_trace_time(now_ms);
         let mut log = node.log.of(self.id, &self.marks);
         if state.shard.is_resumable()
             && let Some(proposal) = log.proposal()
@@ -599,6 +606,9 @@ impl Drop for Batch<'_> {
             proposal.reach(index);
         }
         self.record_metrics();
+        if self.state.shard.has_stories() {
+            self.complete_traced_steps();
+        }
         self.forward_events();
         if !self.state.parked.is_empty() {
             self.unpark();

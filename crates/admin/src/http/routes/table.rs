@@ -18,7 +18,7 @@ use crate::http::diagnostics::{
 };
 use crate::http::documents::{collections, ingest_rules};
 use crate::http::messaging::{
-    backlogs, capture, dead_letters, delays, export, messages, peek, replay, transfer,
+    backlogs, capture, dead_letters, delays, export, messages, peek, replay, traces, transfer,
 };
 use crate::http::mqtt::{
     mqtt_import, mqtt_publish, mqtt_retained, mqtt_sessions, mqtt_subscriptions, mqtt_tree,
@@ -378,6 +378,10 @@ routes! {
         GET "/api/doctor" => doctor::diagnose, Login, All(Findings), diagnostic;
         POST "/api/explain" => explain::route, Login, LeaderOfBody;
         GET "/api/topology/{vhost}" => topology::show, Login, Leader;
+        GET "/api/message-traces" => traces::list, Monitoring, All(Concatenated("vhosts", "vhost"));
+        GET "/api/message-traces/{vhost}" => traces::list_in, Monitoring, Leader;
+        POST "/api/message-traces/{vhost}" => traces::start, Monitoring, Leader;
+        DELETE "/api/message-traces/{vhost}" => traces::stop, Monitoring, Leader;
         GET "/api/unroutable"
             => unroutable::list, Login, All(List(&["-dropped_rate", "-dropped", "vhost"]));
         GET "/api/unroutable/{vhost}" => unroutable::list_in, Login, Leader;

@@ -37,7 +37,13 @@ impl DeliveryTarget<'_> {
         let room = (queue.index.ready_count())
             .min(self.consumer.remaining_prefetch())
             .min(self.channel.remaining_prefetch());
-        if room < RUN_MESSAGES_MIN || self.consumer.ids.is_some() || outcome.watch.is_tracing {
+        if room < RUN_MESSAGES_MIN
+            || self.consumer.ids.is_some()
+            || outcome.watch.observes_deliveries
+                && outcome
+                    .watch
+                    .observes_next_entries(queue, RUN_MESSAGES_MAX as u64)
+        {
             return false;
         }
         let first_tag = DeliveryTag(self.channel.last_tag + 1);

@@ -145,6 +145,9 @@ impl Shard {
         let Some(sequence) = ahead.or_else(head) else {
             return;
         };
+        if self.watch.recorder.is_some() {
+            self.record_session_delivery(client.connection, (at.0, sequence));
+        }
         let shared =
             Some(sequence).filter(|sequence| DeliveryFlags::from_sequence(*sequence).shared);
         let share_id = shared.and_then(|sequence| self.queues.shared_subscription_id(at, sequence));
@@ -294,6 +297,10 @@ impl Sessions {
         if let Some((item, _)) = queue.and_then(|queue| queue.index.take_head()) {
             self.settle_without_ack(queues, at, &item);
             watch.record_discard(queues, at.0, DiscardReason::Revoked, 1);
+            if let Some(recorder) = &mut watch.recorder {
+                let sequence = item.sequence.0;
+                recorder.record_drop(at.0, sequence..=sequence, "the permission was revoked");
+            }
         }
     }
 

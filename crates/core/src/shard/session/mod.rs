@@ -23,6 +23,7 @@ mod resume;
 mod retain;
 mod settle;
 mod share;
+mod story;
 mod subscribe;
 mod system;
 mod will;

@@ -216,6 +216,8 @@ impl Shard {
             }
             queue.index.compact_requeued_entries();
         }
+        let sent = out.iter().filter(|one| !one.is_reservation());
+        self.record_session_requeues(at.0, sent.map(|one| one.sequence));
         let is_over = state.expiry == 0;
         let is_due = state.will.as_ref().is_some_and(|will| will.delay == 0);
         let will = state.will.take_if(|_| is_due || is_over);

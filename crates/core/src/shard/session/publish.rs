@@ -89,7 +89,7 @@ impl Shard {
             self.topology
                 .count_publish(exchange, copies.max(publish.retain.into()), false);
         }
-        if self.watch.must_observe_publishes() {
+        let is_traced = self.watch.must_observe_publishes() && {
             self.watch.observe_mqtt_publish(
                 &self.queues,
                 &self.sessions,
@@ -98,24 +98,30 @@ impl Shard {
                 publish,
                 &route,
             );
-        }
+            self.begin_mqtt_story((Some(connection), at.0), publish, &route)
+        };
         let publisher = Publisher {
             session: at.0,
             client: Some((at.1, connection)),
             force_persistent: false,
         };
-        let took_fast_path = self.sessions.try_publish_on_mqtt_fast_path(
-            &mut self.queues,
-            &mut self.clients,
-            &self.settings,
-            cx,
-            connection,
-            (publish, &route),
-        );
+        let took_fast_path = !is_traced
+            && self.sessions.try_publish_on_mqtt_fast_path(
+                &mut self.queues,
+                &mut self.clients,
+                &self.settings,
+                cx,
+                connection,
+                (publish, &route),
+            );
         let (verdict, after) = if took_fast_path {
             (Verdict::Accepted, 0)
         } else {
-            self.publish_on_mqtt_slow_path(cx, publisher, publish, &route)
+            let outcome = self.publish_on_mqtt_slow_path(cx, publisher, publish, &route);
+            if is_traced {
+                self.end_mqtt_story(&route, (publish.qos > 0).then_some(outcome.0));
+            }
+            outcome
         };
         if let Some(session) = self.queues.session_mut(at) {
             session.route = route.is_cacheable().then_some(route);
@@ -156,7 +162,11 @@ impl Shard {
             log: &mut *cx.log,
             effects: &mut HeldEffects::new(&mut *cx.effects, after),
         };
+        let is_traced = self.begin_mqtt_story((None, session), publish, &route);
         self.publish_on_mqtt_slow_path(cx, publisher, publish, &route);
+        if is_traced {
+            self.end_mqtt_story(&route, None);
+        }
     }
 
     /// Returns the route of a PUBLISH, reusing the client's last route if it is still valid.
@@ -300,6 +310,9 @@ impl Shard {
         let after = self.enqueue_message(cx, outgoing.message, admission, &pending, also);
         let committed = rules::delivery_waits_for(after, 0, self.queues.is_replicated);
         for (target, client) in &overtaken {
+            if self.watch.recorder.is_some() {
+                self.record_immediate_delivery((client.connection, target.session), route);
+            }
             self.queues.deliver_publish_directly(
                 &mut self.clients,
                 cx,

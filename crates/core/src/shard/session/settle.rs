@@ -27,6 +27,9 @@ impl Shard {
             Some((found, &mut one)) if is_meant(&one) => {
                 session.in_flight.remove_at(found);
                 session.released.remove(&one.sequence);
+                if self.watch.recorder.is_some() {
+                    self.record_session_settlement(at.0, one.sequence);
+                }
                 self.queues.settle_in_session(at, one.sequence);
             }
             Some(_) => self.disconnect_for_wrong_ack(cx, connection),
@@ -73,6 +76,7 @@ impl Shard {
         let was_released = std::mem::replace(&mut one.is_released, true);
         if is_refused && !was_released {
             session.in_flight.remove_at(found);
+            self.record_session_settlement(at.0, sequence);
             self.queues.settle_in_session(at, sequence);
             return;
         }

@@ -17,7 +17,7 @@ use crate::budget::CpuBudget;
 use crate::delivery::{ConsumerId, ConsumerRef, Delivery};
 use crate::shard::clients::Clients;
 use crate::shard::queues::Queues;
-use crate::shard::watch::MonitoringState;
+use crate::shard::watch::{MonitoringState, Recipient};
 use crate::shard::{DiscardReason, ShardSettings};
 use crate::stream::{
     BatchMetadata, Chunk, Cursor, EntryAtCursor, Reader, ReaderProtocol, ReaderRoundRobin,
@@ -401,8 +401,16 @@ impl StreamDispatcher<'_> {
             }
         }
         cx.effects.deliver(&delivering);
-        if self.watch.is_tracing {
-            (self.watch).trace_delivery(to, &queue.definition.name, message, false);
+        if self.watch.observes_deliveries {
+            if self.watch.is_tracing {
+                (self.watch).trace_delivery(to, &queue.definition.name, message, false);
+            }
+            if let Some(recorder) = &mut self.watch.recorder {
+                recorder.record_stream_delivery(id, offset..offset + 1, || {
+                    let connection = self.clients.connections.get(&to.connection)?;
+                    Some(Recipient::consumer(consumer, &connection.user))
+                });
+            }
         }
         self.clients.charge_flow_credit(to.connection, message);
         if no_ack {
@@ -466,6 +474,14 @@ impl StreamDispatcher<'_> {
                 return StopReason::Starved;
             };
             let count = cursor.next - chunk.from;
+            if let Some(recorder) = &mut self.watch.recorder {
+                recorder.record_stream_delivery(source.id, chunk.from..cursor.next, || {
+                    Some(Recipient::subscription(
+                        to,
+                        &self.clients.connections.get(&to)?.user,
+                    ))
+                });
+            }
             subscription.credit -= 1;
             *delivered += count;
             self.queues.count_auto_acked_deliveries(source.id, count);

@@ -8,6 +8,7 @@ mod offsets;
 mod publish;
 mod read_ahead;
 mod request;
+mod story;
 mod subscribe;
 mod view;
 

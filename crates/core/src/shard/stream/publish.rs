@@ -42,12 +42,22 @@ impl Shard {
             let last_id = publisher
                 .as_ref()
                 .and_then(|one| self.queues.last_publishing_id(one));
+            let traced =
+                (publisher.as_ref().filter(|_| self.watch.recorder.is_some())).and_then(|one| {
+                    Some((
+                        one.stream,
+                        self.queues.by_id.get(&one.stream)?.stream_end_offset(),
+                    ))
+                });
             let (count, result) = match &mut publisher {
                 Some(publisher) => self.append_batch(&mut cx, publisher, publishes),
                 None => (publishes.len(), Err(StreamError::NoPublisher)),
             };
             let (answered, rest) = publishes.split_at(count);
             publishes = rest;
+            if let Some((stream, end)) = traced {
+                self.record_stream_publishes((connection, stream), answered, (end, result.is_ok()));
+            }
             self.queues
                 .count_stream_publishes(publisher.as_mut(), answered, result.is_ok());
             let mut ids: Vec<_> = answered.iter().map(|publish| publish.id).collect();

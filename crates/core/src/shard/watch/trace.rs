@@ -3,15 +3,18 @@
 use menzil_model::table::Fields;
 use menzil_model::{ConnectionId, Message, Name, Properties, QueueId, Table, TableBuilder, Value};
 
-use super::{MonitoringState, Notice, NoticeKind, Shard};
+use super::{MonitoringState, Notice, NoticeKind, Recipient, Shard};
 use crate::api::ChannelKey;
+use crate::delivery::Consumer;
 use crate::headers::is_firehose_trace;
+use crate::queue::{Queue, QueueItem};
 use crate::shard::queues::Queues;
 
 impl Shard {
     /// Turns the firehose on or off.
     pub fn set_tracing(&mut self, is_tracing: bool) {
         self.watch.is_tracing = is_tracing;
+        self.watch.update_flags();
     }
 }
 
@@ -34,6 +37,42 @@ impl MonitoringState {
 }
 
 impl MonitoringState {
+    /// Passes a delivery from a queue to the firehose and to the message's story.
+    #[inline(never)]
+    pub(in super::super) fn observe_delivery(
+        &mut self,
+        (consumer, user): (&Consumer, &Name),
+        (queue, item): (&Queue, &QueueItem),
+        message: &Message,
+    ) {
+        if self.is_tracing {
+            self.trace_delivery(
+                consumer.channel,
+                &queue.definition.name,
+                message,
+                item.redelivered,
+            );
+        }
+        let key = (queue.definition.id, item.sequence);
+        if let Some(recorder) = self.recorder.as_deref_mut().filter(|one| one.follows(key)) {
+            recorder.record_delivery(key, &Recipient::consumer(consumer, user), item.redelivered);
+        }
+    }
+
+    /// Whether any of the next `count` entries of a queue needs [`Self::observe_delivery`].
+    #[inline(never)]
+    pub(in super::super) fn observes_next_entries(&self, queue: &Queue, count: u64) -> bool {
+        let head = queue.index.head().map(|item| item.sequence.0);
+        self.is_tracing
+            || self
+                .recorder
+                .as_deref()
+                .zip(head)
+                .is_some_and(|(recorder, head)| {
+                    recorder.follows_any(queue.definition.id, head..=head.saturating_add(count))
+                })
+    }
+
     #[cold]
     pub(in super::super) fn trace_delivery(
         &mut self,

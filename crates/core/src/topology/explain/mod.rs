@@ -8,6 +8,7 @@
 //! message. Everything else is copied in slices and compared or sorted between the reads.
 
 mod headers;
+mod matches;
 mod near;
 mod probe;
 mod trace;

@@ -17,13 +17,14 @@ impl ShardDriver {
         (self.id, self.serial)
     }
 
-    /// Applies the virtual host's limits, defaults and tracing flag from the catalog.
+    /// Applies the virtual host's limits, defaults and traces from the catalog.
     pub(crate) fn apply_catalog_entry(&self, described: &VirtualHost) {
         self.state
             .lock()
             .shard
             .set_virtual_host_options(described.terms());
         self.set_tracing(described.tracing);
+        self.set_traces(&described.message_traces);
     }
 
     /// See [`Shard::set_quorum_priorities`].

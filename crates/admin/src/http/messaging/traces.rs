@@ -1,0 +1,298 @@
+//! `/api/message-traces`: starts and stops traces, and finds the stories of messages (ADR 0039).
+
+mod reader;
+mod search;
+mod view;
+
+use menzil_base::log::timestamp;
+use menzil_core::story::{MESSAGES_PER_SECOND_MAX, RETENTION_MS, Trace, TraceKind};
+use menzil_core::{Shard, Subject};
+use menzil_model::Name;
+use menzil_mqtt::codec::{TextPolicy, TopicFilter};
+use menzil_node::catalog::MessageTrace;
+use menzil_node::changes;
+use menzil_node::driver::shard_driver::ShardDriver;
+use menzil_node::traces;
+
+use crate::http::prelude::*;
+use crate::http::request::change::{Change, missing, missing_object};
+use crate::http::request::read_request::{ReadRequest, text};
+use reader::StoryReader;
+use search::Search;
+use view::TracedMessage;
+
+const SECONDS_DEFAULT: u64 = 600;
+const SECONDS_MAX: u64 = 24 * 3600;
+/// The name of the default exchange in requests and responses.
+const DEFAULT_EXCHANGE: &str = "amq.default";
+
+/// What a trace's name refers to.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum TraceTarget {
+    Exchange,
+    Queue,
+    Topic,
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TraceRequest {
+    kind: TraceTarget,
+    /// An exchange, a queue or stream, or an MQTT topic filter.
+    name: String,
+    /// How long the trace runs, from 1 to 86400. Default: 600.
+    seconds: Option<u64>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct TraceState {
+    kind: TraceTarget,
+    name: String,
+    /// Who started it.
+    user: String,
+    started_at: String,
+    ends_at: String,
+    running: bool,
+    /// The messages that it has followed on this node.
+    traced: u64,
+    /// The messages that it has not followed, because they exceeded `rate_limit`.
+    skipped: u64,
+}
+
+/// The traces and the stories of one virtual host.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct TraceRecord {
+    vhost: String,
+    /// The running traces, and those that ended in the last hour.
+    traces: Vec<TraceState>,
+    /// The most messages that one trace starts to follow in a second.
+    rate_limit: u64,
+    /// Stories that began earlier are missing, because they were evicted, or because the server
+    /// restarted or the leader changed.
+    records_since: String,
+    /// The number of stories that were removed to stay within `bytes_max`.
+    evicted: u64,
+    bytes: usize,
+    bytes_max: usize,
+    /// Sentences that say which messages are missing from the record.
+    warnings: Vec<String>,
+    /// The stories that match and that the caller may read, newest first.
+    messages: Vec<TracedMessage>,
+    /// The `before` value for the next page; null on the last page.
+    next: Option<String>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct TraceRecords {
+    /// The virtual hosts that have traces.
+    vhosts: Vec<TraceRecord>,
+}
+
+/// Lists message traces and the stories that they have recorded. Needs the `monitoring` tag.
+///
+/// The response has only the messages, and the steps of them, that the caller could consume.
+#[cfg_attr(test, utoipa::path(get, path = "/api/message-traces", tag = "messages", params(search::Parameters),
+    responses((status = 200, body = TraceRecords))))]
+pub(crate) async fn list(request: ReadRequest) -> Reply {
+    let search = Search::of(&request.query)?;
+    request
+        .answer(move |request, _| {
+            let records = (request.shards.iter()).map(|shard| record(request, shard, &search));
+            let vhosts = records
+                .filter_map(Result::transpose)
+                .collect::<Result<_, _>>()?;
+            ok(&TraceRecords { vhosts })
+        })
+        .await
+}
+
+/// Lists the message traces and the stories of a virtual host. Needs the `monitoring` tag.
+#[cfg_attr(test, utoipa::path(get, path = "/api/message-traces/{vhost}", tag = "messages", params(search::Parameters),
+    responses((status = 200, body = TraceRecords))))]
+pub(crate) async fn list_in(request: ReadRequest) -> Reply {
+    list(request).await
+}
+
+/// Starts a message trace, or sets the end of the running one with this kind and name.
+///
+/// Needs the `monitoring` tag, and read permission on the exchange, the queue or the topic filter.
+#[cfg_attr(test, utoipa::path(post, path = "/api/message-traces/{vhost}", tag = "messages", request_body = TraceRequest,
+    responses((status = 204, description = "The trace is running"))))]
+pub(crate) async fn start(change: Change, Body(asked): Body<TraceRequest>) -> Reply {
+    let seconds @ 1..=SECONDS_MAX = asked.seconds.unwrap_or(SECONDS_DEFAULT) else {
+        return Err(ApiError::bad_request(format_args!(
+            "seconds: must be from 1 to {SECONDS_MAX}"
+        )));
+    };
+    if !change.node.has_feature_level(2) {
+        return Err(ApiError::bad_request(
+            "message traces need feature level 2: finish upgrading the cluster",
+        ));
+    }
+    blocking(move || {
+        let (kind, name) = permitted(&change, asked.kind, &asked.name)?;
+        check_exists(&change.shard, kind, name)?;
+        let now = change.shard.system_time_ms(&change.node);
+        let trace = MessageTrace {
+            kind,
+            name: name.to_owned(),
+            started_at: now,
+            ends_at: now + seconds * 1000,
+            user: change.caller.name(),
+        };
+        changes::change(&change.node, &change.caller.identity.name, |draft| {
+            traces::start(draft, &text(&change.shard.name), trace)
+        })?;
+        no_content()
+    })
+    .await
+}
+
+/// Stops a message trace. Its stories are kept, and continue. Needs the same permissions as a start.
+#[cfg_attr(test, utoipa::path(delete, path = "/api/message-traces/{vhost}", tag = "messages", params(
+    ("kind" = TraceTarget, Query, description = "What `name` refers to"),
+    ("name" = String, Query, description = "The exchange, queue or topic filter"),
+),
+    responses((status = 204, description = "The trace is stopped"))))]
+pub(crate) async fn stop(change: Change, query: Query) -> Reply {
+    let target = TraceTarget::deserialize(json!(query.text("kind")))
+        .map_err(|_| ApiError::bad_request("kind: expected exchange, queue or topic"))?;
+    blocking(move || {
+        let trace = permitted(&change, target, query.text("name").unwrap_or_default())?;
+        let now = change.shard.system_time_ms(&change.node);
+        let was_running = changes::change(&change.node, &change.caller.identity.name, |draft| {
+            traces::stop(draft, &text(&change.shard.name), trace, now)
+        })?;
+        if !was_running {
+            return Err(missing("no such trace is running: see `menzil trace list`"));
+        }
+        no_content()
+    })
+    .await
+}
+
+/// Validates a trace's name, and checks the caller's permissions on it. It blocks.
+fn permitted<'n>(
+    change: &Change,
+    target: TraceTarget,
+    name: &'n str,
+) -> Result<(TraceKind, &'n str), ApiError> {
+    if name.is_empty() || name.len() > Name::BYTES_MAX {
+        return Err(ApiError::bad_request(
+            "name: must have 1 to 255 bytes; the default exchange is amq.default",
+        ));
+    }
+    let (kind, name) = match target {
+        TraceTarget::Exchange if name == DEFAULT_EXCHANGE => (TraceKind::Exchange, ""),
+        TraceTarget::Exchange => (TraceKind::Exchange, name),
+        TraceTarget::Queue => (TraceKind::Queue, name),
+        TraceTarget::Topic => {
+            let filter = TopicFilter::parse(name.as_bytes(), TextPolicy::Any, u16::MAX);
+            if !filter.is_ok_and(|filter| filter.group().is_none()) {
+                return Err(ApiError::bad_request(
+                    "name: expected a topic filter such as a/+/#",
+                ));
+            }
+            (TraceKind::Topic, name)
+        }
+    };
+    let reader = StoryReader::new(&change.node, &change.caller, &change.shard.name);
+    reader.check_trace(kind, name.as_bytes())?;
+    Ok((kind, name))
+}
+
+fn check_exists(shard: &ShardDriver, kind: TraceKind, name: &str) -> Result<(), ApiError> {
+    let name = name.as_bytes();
+    let absent = shard.inspect(|shard| match kind {
+        TraceKind::Exchange => (shard.topology().exchange(name).is_none()).then_some("exchange"),
+        TraceKind::Queue => shard.topology().queue(name).is_none().then_some("queue"),
+        TraceKind::Topic => None,
+    });
+    absent.map_or(Ok(()), |what| {
+        Err(missing_object(what, name, &text(&shard.name)))
+    })
+}
+
+/// `None` if the virtual host has no traces, or the caller has no access to it. It blocks.
+fn record(
+    request: &ReadRequest,
+    shard: &ShardDriver,
+    search: &Search,
+) -> Result<Option<TraceRecord>, ApiError> {
+    let (node, summary) = (&request.node, shard.inspect(Shard::story_summary));
+    let reader = StoryReader::new(node, &request.caller, &shard.name);
+    if summary.traces.is_empty() || !reader.may(Subject::VirtualHost)? {
+        return Ok(None);
+    }
+    let (now, running_since) = (shard.system_time_ms(node), shard.running_since_ms(node));
+    let mut traces = Vec::new();
+    for trace in &summary.traces {
+        if trace.ends_at + RETENTION_MS > now && reader.may_trace(trace.kind, &trace.name)? {
+            traces.push(trace_state(node, shard, trace, now));
+        }
+    }
+    let started = summary.traces.iter().map(|trace| trace.started_at);
+    let started = started.min().unwrap_or(now);
+    let oldest = summary.oldest_at.filter(|_| summary.evicted > 0);
+    let records_since = timestamp(oldest.unwrap_or_else(|| started.max(running_since)));
+    let mut warnings = Vec::new();
+    if summary.evicted > 0 {
+        warnings.push(format!(
+            "The record is full: it has evicted {} messages from before {records_since}.",
+            summary.evicted
+        ));
+    } else if started < running_since {
+        warnings.push(format!(
+            "There are no records from before {records_since}, when the server restarted or the leader changed."
+        ));
+    }
+    let skipped: u64 = traces.iter().map(|trace| trace.skipped).sum();
+    if skipped > 0 {
+        warnings.push(format!(
+            "{skipped} messages were skipped, because a trace follows at most {MESSAGES_PER_SECOND_MAX} new messages a second."
+        ));
+    }
+    let (messages, next) = search.run(shard, &reader)?;
+    Ok(Some(TraceRecord {
+        vhost: text(&shard.name),
+        traces,
+        rate_limit: MESSAGES_PER_SECOND_MAX,
+        records_since,
+        evicted: summary.evicted,
+        bytes: summary.bytes,
+        bytes_max: summary.bytes_max,
+        warnings,
+        messages,
+        next: next.map(|id| id.to_string()),
+    }))
+}
+
+fn trace_state(node: &Node, shard: &ShardDriver, trace: &Trace, now: u64) -> TraceState {
+    let (catalog, name) = (node.catalog.read(), text(&trace.name));
+    let mut stored = catalog.vhost(shard.name.as_bytes()).message_traces.iter();
+    let stored = stored.find(|one| one.kind == trace.kind && one.name == name);
+    TraceState {
+        kind: match trace.kind {
+            TraceKind::Exchange => TraceTarget::Exchange,
+            TraceKind::Queue => TraceTarget::Queue,
+            TraceKind::Topic => TraceTarget::Topic,
+        },
+        name: if name.is_empty() {
+            DEFAULT_EXCHANGE.to_owned()
+        } else {
+            name
+        },
+        user: stored.map(|one| one.user.clone()).unwrap_or_default(),
+        started_at: timestamp(trace.started_at),
+        ends_at: timestamp(trace.ends_at),
+        running: trace.ends_at > now,
+        traced: trace.traced,
+        skipped: trace.skipped,
+    }
+}

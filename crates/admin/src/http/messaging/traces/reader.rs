@@ -1,0 +1,113 @@
+//! Removes from a story what its reader could not learn by consuming messages.
+
+use menzil_core::story::{Binding, Bindings, Detail, Envelope, Place, PlaceKind, Story, TraceKind};
+use menzil_core::{Object, Right, Subject};
+use menzil_model::{Escaped, Name};
+use menzil_node::access::Denial;
+
+use crate::http::mqtt::retained_payloads::{TopicReader, is_allowed};
+use crate::http::prelude::*;
+
+/// The current permissions of a caller in one virtual host. Its checks block.
+pub(super) struct StoryReader<'a> {
+    topics: TopicReader<'a>,
+    vhost: &'a [u8],
+}
+
+impl<'a> StoryReader<'a> {
+    pub(super) fn new(node: &'a Node, caller: &Caller, vhost: &'a Name) -> Self {
+        let vhost = vhost.as_bytes();
+        Self {
+            topics: TopicReader::new(node, caller, vhost),
+            vhost,
+        }
+    }
+
+    pub(super) fn may(&self, subject: Subject<'_>) -> Result<bool, Denial> {
+        is_allowed(self.topics.owner.check(self.vhost, subject))
+    }
+
+    pub(super) fn check_trace(&self, kind: TraceKind, name: &[u8]) -> Result<(), Denial> {
+        let owner = &self.topics.owner;
+        match kind {
+            TraceKind::Exchange => owner.check(self.vhost, Subject::exchange(name, Right::Read)),
+            TraceKind::Queue => owner.check(self.vhost, Subject::Queue(name, Right::Read)),
+            TraceKind::Topic if self.topics.may_read(name)? => Ok(()),
+            TraceKind::Topic => Err(owner.refuse(format_args!(
+                "may not read the topic filter '{}': narrow it, or extend the user's permissions, \
+                 topic permissions or topic rules",
+                Escaped(name)
+            ))),
+        }
+    }
+
+    pub(super) fn may_trace(&self, kind: TraceKind, name: &Name) -> Result<bool, Denial> {
+        is_allowed(self.check_trace(kind, name.as_bytes()))
+    }
+
+    /// Removes the steps in queues that the caller may not read, and returns their number. `None`
+    /// if the caller could not have received the message at all.
+    pub(super) fn restrict(&self, story: &mut Story) -> Result<Option<usize>, Denial> {
+        let may_subscribe = self.may_subscribe(&story.envelope)?;
+        let (mut may_consume, mut hidden) = (false, 0);
+        for mut step in std::mem::take(&mut story.steps) {
+            if let Some(place) = &step.place {
+                if !self.may_read_place(place, may_subscribe)? {
+                    hidden += 1;
+                    continue;
+                }
+                may_consume = true;
+            }
+            if let Detail::Bindings(bindings) = &mut step.detail {
+                *bindings = Arc::new(self.readable_bindings(bindings)?);
+            }
+            story.steps.push(step);
+        }
+        Ok((may_subscribe || may_consume).then_some(hidden))
+    }
+
+    /// Whether a binding or subscription of the caller could have received the message.
+    fn may_subscribe(&self, message: &Envelope) -> Result<bool, Denial> {
+        let (exchange, key) = (message.exchange.as_bytes(), message.routing_key.as_bytes());
+        let may_bind = || is_allowed(self.topics.owner.check_binds(self.vhost, exchange, key));
+        match &message.topic {
+            Some(topic) => Ok(self.topics.may_read(topic)? && (exchange.is_empty() || may_bind()?)),
+            // Nothing can be bound to the default exchange.
+            None if exchange.is_empty() => self.may(Subject::Queue(key, Right::Read)),
+            None => may_bind(),
+        }
+    }
+
+    fn may_read_place(&self, place: &Place, may_subscribe: bool) -> Result<bool, Denial> {
+        let name = place.name.as_bytes();
+        match place.kind {
+            PlaceKind::Queue | PlaceKind::Stream | PlaceKind::Collection => {
+                self.may(Subject::Queue(name, Right::Read))
+            }
+            PlaceKind::Session | PlaceKind::SharedSubscription => {
+                (place.topic.as_ref()).map_or(Ok(false), |topic| self.topics.may_read(topic))
+            }
+            PlaceKind::Delay | PlaceKind::Retention => {
+                Ok(may_subscribe && self.may(Subject::exchange(name, Right::Read))?)
+            }
+        }
+    }
+
+    fn readable_bindings(&self, all: &Bindings) -> Result<Bindings, Denial> {
+        let mut listed = Vec::new();
+        for binding in &all.listed {
+            if self.may_read_destination(binding)? {
+                listed.push(binding.clone());
+            }
+        }
+        let omitted = all.omitted + all.listed.len() - listed.len();
+        Ok(Bindings { listed, omitted })
+    }
+
+    fn may_read_destination(&self, binding: &Binding) -> Result<bool, Denial> {
+        self.may(match &binding.destination {
+            Object::Queue(name) => Subject::Queue(name.as_bytes(), Right::Read),
+            Object::Exchange(name) => Subject::exchange(name.as_bytes(), Right::Read),
+        })
+    }
+}

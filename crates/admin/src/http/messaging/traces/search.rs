@@ -1,0 +1,115 @@
+//! Finds stories by an identifier or a header, without holding the virtual host's lock.
+
+use menzil_core::story::Envelope;
+use menzil_model::{Properties, Value as Field};
+use menzil_node::driver::shard_driver::ShardDriver;
+
+use super::reader::StoryReader;
+use super::view::TracedMessage;
+use crate::http::prelude::*;
+
+const LIMIT_DEFAULT: u64 = 20;
+const LIMIT_MAX: u64 = 200;
+/// The number of messages that are copied under the lock at a time.
+const SLICE_MESSAGES: usize = 1024;
+
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+#[expect(dead_code, reason = "only describes the query")]
+pub(super) struct Parameters {
+    /// A message ID, a correlation ID, a `traceparent` or its trace ID, the value of any header or
+    /// MQTT user property, or `NAME=VALUE`. Default: all messages
+    search: Option<String>,
+    /// Only the story with this ID
+    id: Option<String>,
+    /// The `next` value of the previous page
+    before: Option<String>,
+    /// The most stories for each virtual host, from 0 to 200. Default: 20
+    limit: Option<u64>,
+}
+
+pub(super) struct Search {
+    text: Option<String>,
+    /// The trace ID that the text is or contains.
+    trace_id: Option<u128>,
+    ids: std::ops::Range<u64>,
+    limit: u64,
+}
+
+impl Search {
+    pub(super) fn of(query: &Query) -> Result<Self, ApiError> {
+        let limit @ 0..=LIMIT_MAX = query.number("limit")?.unwrap_or(LIMIT_DEFAULT) else {
+            return Err(ApiError::bad_request(format_args!(
+                "limit: must be at most {LIMIT_MAX}"
+            )));
+        };
+        let text = query.text("search");
+        let digits = text.and_then(|text| text.split('-').find(|part| part.len() == 32));
+        let before = query.number("before")?.unwrap_or(u64::MAX);
+        Ok(Self {
+            text: text.map(str::to_owned),
+            trace_id: digits.and_then(|digits| u128::from_str_radix(digits, 16).ok()),
+            ids: (query.number("id")?).map_or(0..before, |id| id..id.saturating_add(1)),
+            limit,
+        })
+    }
+
+    /// Returns a page of stories, and the cursor of the next page if there is one. It blocks.
+    pub(super) fn run(
+        &self,
+        shard: &ShardDriver,
+        reader: &StoryReader<'_>,
+    ) -> Result<(Vec<TracedMessage>, Option<u64>), ApiError> {
+        let (mut found, mut before) = (Vec::new(), self.ids.end);
+        while self.limit > 0 && before > self.ids.start {
+            let slice = shard.inspect(|shard| shard.traced_messages(before, SLICE_MESSAGES));
+            before = slice.last().map_or(0, |oldest| oldest.id);
+            for message in slice.iter().filter(|message| self.matches(message)) {
+                let Some(mut story) = shard.inspect(|shard| shard.story(message.id)) else {
+                    continue;
+                };
+                let Some(hidden) = reader.restrict(&mut story)? else {
+                    continue;
+                };
+                if found.len() as u64 == self.limit {
+                    return Ok((found, Some(message.id + 1)));
+                }
+                found.push(TracedMessage::of(&story, hidden));
+            }
+        }
+        Ok((found, None))
+    }
+
+    fn matches(&self, message: &Envelope) -> bool {
+        let has_text = |text: &str| {
+            let properties = Properties::of_stored(&message.properties);
+            let pair = text.split_once('=');
+            let has_header = properties.header_fields().any(|(name, value)| {
+                let is_pair =
+                    |(key, text): (&str, _)| key.as_bytes() == name && equals(value, text);
+                equals(value, text) || pair.is_some_and(is_pair)
+            });
+            has_header
+                || [properties.message_id, properties.correlation_id]
+                    .contains(&Some(text.as_bytes()))
+                || message
+                    .parent
+                    .is_some_and(|(id, _)| Some(id) == self.trace_id)
+        };
+        self.ids.contains(&message.id) && self.text.as_deref().is_none_or(has_text)
+    }
+}
+
+/// Whether a header's value, or an item of it, is written as `text`.
+fn equals(value: Field<'_>, text: &str) -> bool {
+    if let Field::LongString(bytes) | Field::Binary(bytes) = value {
+        bytes == text.as_bytes()
+    } else if let Field::Array(mut items) = value {
+        items.any(|item| equals(item, text))
+    } else if let Field::Bool(flag) = value {
+        text.parse() == Ok(flag)
+    } else {
+        (value.as_integer()).is_some_and(|number| text.parse() == Ok(number))
+    }
+}

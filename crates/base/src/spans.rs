@@ -1,0 +1,28 @@
+//! Passes the steps of traced messages to the OpenTelemetry exporter, if the server has one.
+
+use std::sync::OnceLock;
+use std::sync::mpsc::SyncSender;
+
+pub(crate) static EXPORTER: OnceLock<SyncSender<Vec<Span>>> = OnceLock::new();
+
+pub struct Span {
+    pub trace_id: u128,
+    pub parent_id: u64,
+    pub name: String,
+    /// The start and the end, in milliseconds since 1970.
+    pub times: (u64, u64),
+    pub is_error: bool,
+    pub attributes: Vec<(&'static str, String)>,
+}
+
+/// Whether `trace_otlp_url` is in effect.
+pub fn is_exported() -> bool {
+    EXPORTER.get().is_some()
+}
+
+/// Queues spans without waiting. Returns false if they are dropped because the collector is slow.
+pub fn export(spans: Vec<Span>) -> bool {
+    EXPORTER
+        .get()
+        .is_some_and(|exporter| exporter.try_send(spans).is_ok())
+}

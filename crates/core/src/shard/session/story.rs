@@ -1,0 +1,166 @@
+//! The steps of traced messages that MQTT clients publish and receive.
+
+use menzil_model::{ConnectionId, QueueId, Sequence};
+
+use super::super::Shard;
+use super::super::queues::Queues;
+use super::super::watch::{Candidate, RECORDING_STEPS, Recipient};
+use super::bridge::to_amqp_properties;
+use crate::api::story::Detail;
+use crate::mqtt::{DeliveryFlags, Session, SessionOwner, TopicPublish, TopicRoute, Verdict};
+
+impl Shard {
+    /// Starts the story of a PUBLISH, or of a will if there is no connection. Returns false if no
+    /// trace selects it.
+    #[inline(never)]
+    pub(super) fn begin_mqtt_story(
+        &mut self,
+        (connection, publisher): (Option<ConnectionId>, QueueId),
+        publish: &TopicPublish<'_>,
+        route: &TopicRoute,
+    ) -> bool {
+        let Some(recorder) = self.watch.recorder.as_deref_mut() else {
+            return false;
+        };
+        let settings = &self.settings.sessions;
+        let exchange = settings.exchange_name_for(&self.queues, publisher);
+        let topic = Some(publish.topic);
+        let reaches = |id| route.queues.contains(&id) || route.groups.iter().any(|one| one.0 == id);
+        if !recorder.select(&self.topology, (Some(exchange), topic), reaches) {
+            return false;
+        }
+        self.budget.spend(RECORDING_STEPS);
+        let key = settings.translation.key_of(publish.topic);
+        let properties = to_amqp_properties(&self.queues, settings, publish, None);
+        let message = Candidate {
+            exchange,
+            routing_key: key.as_deref().unwrap_or_default(),
+            topic,
+            properties: &properties,
+            body_bytes: publish.payload_bytes(),
+        };
+        let owner =
+            (self.queues.find_session(publisher)).map(|one| SessionOwner::decode(&one.user));
+        let client = connection.zip(owner.as_ref().map(SessionOwner::name));
+        let detail = match connection {
+            None => Detail::Reason("a will"),
+            Some(_) if publish.retain => Detail::Reason("retained"),
+            Some(_) => Detail::None,
+        };
+        recorder.begin_publish(message, client, detail);
+        let is_routed = publish.retain || !route.has_no_recipients();
+        recorder.record_route(&self.topology, message, (route.number, is_routed), reaches);
+        true
+    }
+
+    /// Records the outcome of a traced PUBLISH. `verdict` is `None` if no reply is sent.
+    #[cold]
+    pub(super) fn end_mqtt_story(&mut self, route: &TopicRoute, verdict: Option<Verdict>) {
+        if let Some(recorder) = &mut self.watch.recorder {
+            if verdict != Some(Verdict::Full) {
+                let sessions = route.sessions.iter().map(|target| target.session);
+                let recipients = sessions.chain(route.groups.iter().map(|group| group.0));
+                recorder.record_missed_subscribers(&self.queues, &route.notes, recipients);
+            }
+            recorder.end_publish(verdict.map(|verdict| verdict != Verdict::Full));
+        }
+    }
+
+    /// Records that the current PUBLISH overtakes a session's queue, if it is traced.
+    #[inline(never)]
+    pub(super) fn record_immediate_delivery(
+        &mut self,
+        (connection, id): (ConnectionId, QueueId),
+        route: &TopicRoute,
+    ) {
+        if let Some(recorder) = self.watch.recorder.as_deref_mut()
+            && recorder.is_publishing()
+            && let Some(session) = self.queues.find_session(id)
+        {
+            let owner = SessionOwner::decode(&session.user);
+            let to = recipient(connection, &owner, 0);
+            recorder.record_direct_delivery(&self.queues, (id, &route.notes), &to);
+        }
+    }
+
+    /// Records the delivery of a session's entry, before it is sent.
+    #[inline(never)]
+    pub(super) fn record_session_delivery(
+        &mut self,
+        connection: ConnectionId,
+        (id, sequence): (QueueId, Sequence),
+    ) {
+        let mut key = self.queues.followed_key(id, sequence);
+        let Some(recorder) = (self.watch.recorder.as_deref_mut()).filter(|one| one.follows(key))
+        else {
+            return;
+        };
+        let session = self.queues.find_session(id);
+        let Some(session) = session.filter(|one| !one.released.contains(&sequence)) else {
+            return;
+        };
+        let qos = DeliveryFlags::from_sequence(sequence).qos;
+        if qos == 2
+            && !session
+                .assigned
+                .get(&sequence)
+                .is_none_or(|one| one.durable)
+        {
+            // The entry leaves the shared subscription's queue before it is sent.
+            recorder.rename_entry(key, (id, sequence));
+            key = (id, sequence);
+        }
+        let owner = SessionOwner::decode(&session.user);
+        recorder.record_delivery(key, &recipient(connection, &owner, qos), false);
+    }
+
+    /// Records that a session's client has acknowledged or refused an entry, before it is settled.
+    #[inline(never)]
+    pub(super) fn record_session_settlement(&mut self, id: QueueId, sequence: Sequence) {
+        if let Some(recorder) = &mut self.watch.recorder {
+            recorder.record_acknowledgement((id, sequence));
+            if DeliveryFlags::from_sequence(sequence).shared {
+                recorder.record_acknowledgement(self.queues.followed_key(id, sequence));
+            }
+        }
+    }
+
+    /// Records that a disconnect requeues the entries that were in flight.
+    #[cold]
+    pub(super) fn record_session_requeues(
+        &mut self,
+        id: QueueId,
+        sequences: impl Iterator<Item = Sequence>,
+    ) {
+        if let Some(recorder) = &mut self.watch.recorder {
+            for sequence in sequences {
+                let key = self.queues.followed_key(id, sequence);
+                recorder.record_requeue(key, Some("the client disconnected"));
+            }
+        }
+    }
+}
+
+impl Queues {
+    fn find_session(&self, id: QueueId) -> Option<&Session> {
+        self.by_id.get(&id)?.role.session()
+    }
+
+    /// A message that a member has from a shared subscription is followed in that one's queue.
+    fn followed_key(&self, id: QueueId, sequence: Sequence) -> (QueueId, Sequence) {
+        let is_shared = DeliveryFlags::from_sequence(sequence).shared;
+        let assigned = is_shared.then(|| self.find_session(id)?.assigned.get(&sequence));
+        (assigned.flatten()).map_or((id, sequence), |one| (one.group, one.group_sequence))
+    }
+}
+
+fn recipient(connection: ConnectionId, owner: &SessionOwner, qos: u8) -> Recipient<'_> {
+    Recipient {
+        connection,
+        user: owner.name(),
+        channel: None,
+        detail: Detail::None,
+        no_ack: qos == 0,
+        is_link: *owner == SessionOwner::bridge(),
+    }
+}

@@ -1,0 +1,53 @@
+//! The steps of traced messages that are published with the stream protocol.
+
+use menzil_amqp1_codec::from_stream;
+use menzil_model::fact::Entry;
+use menzil_model::{ConnectionId, QueueId, Sequence};
+
+use super::Shard;
+use crate::api::story::Detail;
+use crate::api::stream::StreamPublish;
+use crate::shard::watch::{Candidate, RECORDING_STEPS};
+
+impl Shard {
+    /// Records the publishes of one batch, which were stored at the stream's end or else refused.
+    /// Sub-entry batches are not traced, and neither is a batch with duplicates, whose offsets are
+    /// unknown here. `end_before` is the stream's end offset before the batch.
+    #[inline(never)]
+    pub(super) fn record_stream_publishes(
+        &mut self,
+        (connection, stream): (ConnectionId, QueueId),
+        publishes: &[StreamPublish<'_>],
+        (end_before, is_stored): (u64, bool),
+    ) {
+        let recorder = self.watch.recorder.as_deref_mut();
+        let Some((recorder, queue)) = recorder.zip(self.queues.by_id.get(&stream)) else {
+            return;
+        };
+        let count: u64 = (publishes.iter().map(|one| u64::from(one.entry.messages))).sum();
+        if is_stored && end_before + count != queue.stream_end_offset() {
+            return;
+        }
+        let publisher =
+            (self.clients.connections.get(&connection)).map(|one| (connection, &one.user));
+        let mut end = end_before;
+        for publish in publishes {
+            end += u64::from(publish.entry.messages);
+            if publish.entry.sub_batch.is_some()
+                || !recorder.select(&self.topology, (None, None), |id| id == stream)
+            {
+                continue;
+            }
+            self.budget.spend(RECORDING_STEPS);
+            let message = from_stream(publish.entry.data, queue.definition.name.as_bytes());
+            recorder.begin_publish(Candidate::of_message(&message), publisher, Detail::None);
+            let entry = Entry {
+                queue: stream,
+                sequence: Sequence(end),
+                expires_at: None,
+                durable: true,
+            };
+            recorder.record_stream_append(&self.queues, &entry, is_stored);
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! The stories of a shard, oldest first, and the queue entries that they follow.
+//!
+//! Invariant: stories have consecutive numbers, and each followed entry belongs to a kept story.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use menzil_model::{QueueId, Sequence};
+use smallvec::SmallVec;
+
+use super::Candidate;
+use crate::api::ChannelKey;
+use crate::api::story::{
+    Client, Detail, Envelope, Exported, Place, PlaceKind, RECORD_BYTES_MAX, RecordSummary, Step,
+    StepKind, Story, Trace,
+};
+
+/// A longer story keeps its first and its last steps, half of this number each.
+const STEPS_MAX: usize = 256;
+/// The most steps that wait for the driver to export them.
+const EXPORTED_MAX: usize = 8192;
+/// The most stories that one call removes.
+const EVICTED_PER_CALL: usize = 128;
+/// The estimated memory that the allocator and reference counts add to a story.
+const STORY_OVERHEAD_BYTES: usize = 128;
+/// The estimated memory of a followed entry, with its share of the tree.
+const ENTRY_BYTES: usize = 128;
+
+pub(super) type EntryKey = (QueueId, Sequence);
+
+#[derive(Debug)]
+pub(super) struct Record {
+    /// The time of the current batch of commands.
+    pub(super) now: u64,
+    pub(super) bytes_max: usize,
+    pub(super) entries: BTreeMap<EntryKey, Followed>,
+    pub(super) exports_steps: bool,
+    pub(super) exported: Exported,
+    stories: VecDeque<KeptStory>,
+    first_id: u64,
+    bytes: usize,
+    evicted: u64,
+}
+
+#[derive(Debug)]
+struct KeptStory {
+    envelope: Arc<Envelope>,
+    steps: Vec<Step>,
+    omitted_steps: u64,
+    entries: SmallVec<[EntryKey; 1]>,
+    bytes: usize,
+}
+
+/// A queue entry of a traced message.
+#[derive(Clone, Debug)]
+pub(super) struct Followed {
+    pub(super) story: u64,
+    pub(super) place: Arc<Place>,
+    /// Set while the entry is delivered and not settled.
+    pub(super) holder: Option<Holder>,
+}
+
+/// The recipient of a delivery.
+#[derive(Clone, Debug)]
+pub(super) struct Holder {
+    pub(super) client: Arc<Client>,
+    pub(super) channel: Option<ChannelKey>,
+    pub(super) is_link: bool,
+}
+
+impl Default for Record {
+    fn default() -> Self {
+        Self {
+            now: 0,
+            bytes_max: RECORD_BYTES_MAX,
+            entries: BTreeMap::new(),
+            exports_steps: false,
+            exported: Exported::default(),
+            stories: VecDeque::new(),
+            first_id: 0,
+            bytes: 0,
+            evicted: 0,
+        }
+    }
+}
+
+impl Record {
+    /// Adds an empty story, and returns its number.
+    pub(super) fn begin(&mut self, message: Candidate<'_>) -> u64 {
+        if self.stories.is_empty() {
+            // A number from before a restart or a change of leader must not name another message.
+            self.first_id = self.first_id.max(self.now * 1000);
+        }
+        let id = self.first_id + self.stories.len() as u64;
+        let envelope = message.to_envelope(id);
+        let bytes = size_of::<KeptStory>()
+            + size_of::<Envelope>()
+            + STORY_OVERHEAD_BYTES
+            + message.exchange.len()
+            + message.routing_key.len()
+            + message.topic.map_or(0, <[u8]>::len)
+            + envelope.properties.len();
+        self.stories.push_back(KeptStory {
+            envelope: Arc::new(envelope),
+            steps: Vec::new(),
+            omitted_steps: 0,
+            entries: SmallVec::new(),
+            bytes: 0,
+        });
+        self.charge(id, bytes);
+        id
+    }
+
+    /// Adds a step to a story, unless that has been evicted.
+    pub(super) fn add_step(
+        &mut self,
+        id: u64,
+        (kind, detail): (StepKind, Detail),
+        place: Option<Arc<Place>>,
+        client: Option<Arc<Client>>,
+    ) {
+        let Some(story) = self.position(id).and_then(|at| self.stories.get_mut(at)) else {
+            return;
+        };
+        let step = Step {
+            at: self.now,
+            kind,
+            place,
+            client,
+            detail,
+        };
+        if self.exports_steps && story.envelope.parent.is_some() {
+            if self.exported.steps.len() < EXPORTED_MAX {
+                (self.exported.steps).push((Arc::clone(&story.envelope), step.clone()));
+            } else {
+                self.exported.dropped += 1;
+            }
+        }
+        if story.steps.len() == STEPS_MAX {
+            story.steps.remove(STEPS_MAX / 2);
+            story.omitted_steps += 1;
+        }
+        let capacity = story.steps.capacity();
+        story.steps.push(step);
+        let added = (story.steps.capacity() - capacity) * size_of::<Step>();
+        self.charge(id, added);
+    }
+
+    /// Counts steps that a story lacks.
+    pub(super) fn omit(&mut self, id: u64, count: usize) {
+        if let Some(story) = self.kept_mut(id) {
+            story.omitted_steps += count as u64;
+        }
+    }
+
+    /// Adds to the size of a story, and evicts the oldest ones if the record is then too large.
+    pub(super) fn charge(&mut self, id: u64, bytes: usize) {
+        if let Some(story) = self.kept_mut(id) {
+            story.bytes += bytes;
+            self.bytes += bytes;
+            self.evict_excess();
+        }
+    }
+
+    /// Evicts a bounded number of stories. Returns true if the record is still too large.
+    pub(super) fn evict_excess(&mut self) -> bool {
+        for _ in 0..EVICTED_PER_CALL {
+            let is_over = self.bytes > self.bytes_max;
+            let Some(story) = self.stories.pop_front_if(|_| is_over) else {
+                return false;
+            };
+            for key in &story.entries {
+                self.entries.remove(key);
+            }
+            self.bytes -= story.bytes;
+            self.first_id += 1;
+            self.evicted += 1;
+        }
+        self.bytes > self.bytes_max
+    }
+
+    pub(super) fn follow(&mut self, key: EntryKey, followed: Followed) {
+        self.unfollow(key);
+        let id = followed.story;
+        if let Some(story) = self.kept_mut(id) {
+            story.entries.push(key);
+            self.entries.insert(key, followed);
+            self.charge(id, ENTRY_BYTES);
+        }
+    }
+
+    pub(super) fn unfollow(&mut self, key: EntryKey) -> Option<Followed> {
+        let followed = self.entries.remove(&key)?;
+        if let Some(story) = self.kept_mut(followed.story) {
+            story.entries.retain(|other| *other != key);
+            story.bytes -= ENTRY_BYTES;
+            self.bytes -= ENTRY_BYTES;
+        }
+        Some(followed)
+    }
+
+    /// Whether a story is complete so far and has no step in this queue.
+    pub(super) fn lacks_step_in(&self, id: u64, queue: QueueId) -> bool {
+        self.kept(id).is_some_and(|story| {
+            let mut places = story.steps.iter().filter_map(|step| step.place.as_deref());
+            story.omitted_steps == 0 && !places.any(|place| place.id == queue)
+        })
+    }
+
+    pub(super) fn summary(&self, traces: Vec<Trace>) -> RecordSummary {
+        RecordSummary {
+            traces,
+            stories: self.stories.len(),
+            bytes: self.bytes,
+            bytes_max: self.bytes_max,
+            evicted: self.evicted,
+            oldest_at: (self.stories.front()).and_then(|story| Some(story.steps.first()?.at)),
+        }
+    }
+
+    pub(super) fn envelopes(&self, before: u64, count: usize) -> Vec<Arc<Envelope>> {
+        let end = self.position(before).unwrap_or(0).min(self.stories.len());
+        let newest = self.stories.range(..end).rev().take(count);
+        newest.map(|story| Arc::clone(&story.envelope)).collect()
+    }
+
+    pub(super) fn story(&self, id: u64) -> Option<Story> {
+        let story = self.kept(id)?;
+        let mut followed = story.entries.iter().filter_map(|key| self.entries.get(key));
+        Some(Story {
+            envelope: Arc::clone(&story.envelope),
+            steps: story.steps.clone(),
+            omitted_steps: story.omitted_steps,
+            is_waiting: followed
+                .any(|one| !matches!(one.place.kind, PlaceKind::Stream | PlaceKind::Retention)),
+        })
+    }
+
+    fn position(&self, id: u64) -> Option<usize> {
+        let distance = id.checked_sub(self.first_id)?;
+        Some(usize::try_from(distance).unwrap_or(usize::MAX))
+    }
+
+    fn kept(&self, id: u64) -> Option<&KeptStory> {
+        self.stories.get(self.position(id)?)
+    }
+
+    fn kept_mut(&mut self, id: u64) -> Option<&mut KeptStory> {
+        let position = self.position(id)?;
+        self.stories.get_mut(position)
+    }
+}

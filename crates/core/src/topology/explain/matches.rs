@@ -1,0 +1,55 @@
+//! Lists the bindings that a traced message matches.
+
+use menzil_model::{Name, Properties, QueueId};
+
+use super::super::Topology;
+use super::super::carbon_copy::RoutingKeys;
+use super::{ChosenBy, Taken};
+use crate::api::Object;
+use crate::api::story::{Binding, Bindings};
+
+/// The most bindings that a story lists.
+const BINDINGS_MAX: usize = 16;
+
+impl Topology {
+    /// Returns the bindings that a message matches. Of those that are chosen at random, only the
+    /// ones to exchanges and to queues that `is_reached` accepts are included.
+    pub(crate) fn bindings_of_story(
+        &self,
+        exchange: &Name,
+        (keys, properties): (&RoutingKeys<'_>, &Properties<'_>),
+        is_reached: impl Fn(QueueId) -> bool,
+    ) -> Bindings {
+        let mut found = Bindings::default();
+        let Ok(trace) = self.trace_route(exchange, keys, properties) else {
+            return found;
+        };
+        let was_chosen = |taken: &Taken| match &taken.to {
+            Object::Queue(name) => self.queue(name.as_bytes()).is_some_and(&is_reached),
+            Object::Exchange(_) => true,
+        };
+        for (visit, _) in trace.steps.into_iter().filter_map(|step| step.listed) {
+            let is_random = (visit.choice).is_some_and(|choice| choice.by == ChosenBy::Chance);
+            if !is_random {
+                found.omitted += visit.matched_count.saturating_sub(visit.matched.len());
+            }
+            let matched = (visit.matched.into_iter())
+                .filter(|taken| !is_random || was_chosen(taken))
+                .map(|taken| (Some((taken.key, taken.arguments)), taken.to));
+            let alternate = (visit.alternate.filter(|alternate| alternate.is_taken))
+                .map(|alternate| (None, Object::Exchange(alternate.exchange)));
+            for (condition, destination) in matched.chain(alternate) {
+                if found.listed.len() == BINDINGS_MAX {
+                    found.omitted += 1;
+                    continue;
+                }
+                found.listed.push(Binding {
+                    source: visit.exchange.clone(),
+                    condition,
+                    destination,
+                });
+            }
+        }
+        found
+    }
+}

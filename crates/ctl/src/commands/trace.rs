@@ -1,0 +1,213 @@
+//! `menzil trace`: starts and stops message traces, and shows the stories of messages.
+
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+
+use crate::client::{Client, Target, path};
+use crate::error::{Error, Exit};
+use crate::output::{field, indented_table, items, json_lines, line, print, safe, text, warning};
+
+/// The arguments of `menzil trace`.
+#[derive(Debug, Args)]
+#[command(subcommand_required = true, arg_required_else_help = true)]
+pub struct Trace {
+    #[command(subcommand)]
+    action: Action,
+    /// Virtual host
+    #[arg(long, global = true, value_name = "NAME", default_value = "/")]
+    vhost: String,
+    #[command(flatten)]
+    server: Target,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Record what happens to new messages, for a limited time
+    Start {
+        #[command(flatten)]
+        selector: Selector,
+        /// How long the trace runs
+        #[arg(long, value_name = "N", default_value_t = 600)]
+        seconds: u64,
+    },
+    /// List the running and recently ended traces
+    List {
+        /// Print one line of JSON per trace
+        #[arg(long)]
+        json: bool,
+    },
+    /// Stop a trace; its stories are kept for an hour
+    Stop {
+        #[command(flatten)]
+        selector: Selector,
+    },
+    /// Show the stories of traced messages
+    ///
+    /// Without TEXT, it shows the latest ones. The exit code is 1 if none is found.
+    Show {
+        /// Message ID, correlation ID, traceparent, trace ID or header value
+        #[arg(value_name = "TEXT")]
+        search: Option<String>,
+        /// Maximum number of messages
+        #[arg(long, value_name = "N", default_value_t = 10,
+              value_parser = clap::value_parser!(u64).range(1..=200))]
+        limit: u64,
+        /// Print one line of JSON per message
+        #[arg(long)]
+        json: bool,
+    },
+}
+
+#[derive(Debug, Args)]
+#[group(required = true, multiple = false)]
+struct Selector {
+    /// Messages that are published to this exchange
+    #[arg(long, value_name = "NAME")]
+    exchange: Option<String>,
+    /// Messages that are routed to this queue or stream
+    #[arg(long, value_name = "NAME")]
+    queue: Option<String>,
+    /// Messages that match this MQTT topic filter
+    #[arg(long, value_name = "FILTER")]
+    topic: Option<String>,
+}
+
+impl Selector {
+    fn kind_and_name(self) -> (&'static str, String) {
+        match (self.exchange, self.queue) {
+            (Some(name), _) if name.is_empty() => ("exchange", "amq.default".to_owned()),
+            (Some(name), _) => ("exchange", name),
+            (None, Some(name)) => ("queue", name),
+            (None, None) => ("topic", self.topic.unwrap_or_default()),
+        }
+    }
+}
+
+impl Trace {
+    /// Runs the command and prints its result.
+    pub fn run(self) -> Result<(), Error> {
+        let (client, names) = (
+            self.server.named_or_local()?,
+            ["message-traces", &self.vhost],
+        );
+        let route = path(&names);
+        match self.action {
+            Action::Start { selector, seconds } => {
+                let (kind, name) = selector.kind_and_name();
+                client.post(
+                    &names,
+                    &json!({"kind": kind, "name": name, "seconds": seconds}),
+                )?;
+                line(&format!("tracing {kind} {name:?} for {seconds} s"));
+            }
+            Action::Stop { selector } => {
+                let (kind, name) = selector.kind_and_name();
+                let route = format!("{route}?kind={kind}&name={}", path(&[&name]));
+                client.send(client.request("DELETE", &route), &[])?;
+                line(&format!("stopped tracing {kind} {name:?}"));
+            }
+            Action::List { json } => {
+                let record = record(&client, &format!("{route}?limit=0"))?;
+                list(items(field(&record, "traces")), json);
+            }
+            Action::Show {
+                search,
+                limit,
+                json,
+            } => {
+                let search = path(&[&search.unwrap_or_default()]);
+                show(
+                    &record(&client, &format!("{route}?limit={limit}&search={search}"))?,
+                    json,
+                )?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Gets the virtual host's record, which is null if it has no traces, and prints its warnings.
+fn record(client: &Client, route: &str) -> Result<Value, Error> {
+    let answer = client.send(client.request("GET", route), &[])?;
+    let record = items(field(&answer, "vhosts"))
+        .first()
+        .cloned()
+        .unwrap_or_default();
+    for sentence in items(field(&record, "warnings")) {
+        warning(&text(sentence));
+    }
+    Ok(record)
+}
+
+fn list(traces: &[Value], json: bool) {
+    if json {
+        return json_lines(traces);
+    }
+    if traces.is_empty() {
+        return line("no traces; start one with `menzil trace start`");
+    }
+    let titles = ["kind", "name", "state", "end (UTC)", "traced", "skipped"];
+    let mut rows = vec![titles.map(str::to_owned).to_vec()];
+    for trace in traces {
+        let cell = |name| text(field(trace, name));
+        let state = if field(trace, "running") == true {
+            "running"
+        } else {
+            "ended"
+        };
+        let end = cell("ends_at").replace('T', " ");
+        let end = end.split('.').next().unwrap_or_default().to_owned();
+        rows.push(vec![
+            cell("kind"),
+            cell("name"),
+            state.to_owned(),
+            end,
+            cell("traced"),
+            cell("skipped"),
+        ]);
+    }
+    print(&indented_table(&rows, &[0, 1, 2, 3]));
+}
+
+fn show(record: &Value, json: bool) -> Result<(), Error> {
+    let messages = items(field(record, "messages"));
+    if record.is_null() {
+        return Err(Exit::Data.because("no traces; start one with `menzil trace start`"));
+    }
+    if messages.is_empty() {
+        return Err(Exit::Data.because(format!(
+            "no traced message found; the records begin at {}",
+            text(field(record, "records_since"))
+        )));
+    }
+    if json {
+        json_lines(messages);
+    } else {
+        let stories: Vec<_> = messages.iter().rev().map(story).collect();
+        print(&stories.join("\n"));
+    }
+    if !field(record, "next").is_null() {
+        warning("Older messages match too: raise --limit, or narrow the search.");
+    }
+    Ok(())
+}
+
+fn story(message: &Value) -> String {
+    let mut lines = vec![format!("Story {}", text(field(message, "id")))];
+    for name in ["message_id", "correlation_id", "headers", "body_bytes"] {
+        let value = text(field(message, name));
+        if !value.is_empty() && value != "{}" {
+            lines.push(format!("  {name}: {value}"));
+        }
+    }
+    for step in items(field(message, "steps")) {
+        let [at, sentence] = ["at", "text"].map(|name| text(field(step, name)));
+        lines.push(format!("  {at}  {sentence}"));
+    }
+    if field(message, "waiting") == true {
+        lines.push("  It is still queued or unacknowledged.".to_owned());
+    }
+    let gaps = items(field(message, "incomplete")).iter();
+    lines.extend(gaps.map(|gap| format!("  Incomplete: {}", text(gap))));
+    lines.iter().map(|line| safe(line) + "\n").collect()
+}

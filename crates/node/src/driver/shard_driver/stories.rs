@@ -1,0 +1,126 @@
+//! Gives a shard its message traces, and adds to their stories what only the driver knows:
+//! connections and the times of commits.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use menzil_core::story::{CommitTime, Exported, Peer};
+use parking_lot::Mutex;
+
+use super::{Batch, ShardDriver};
+use crate::catalog::MessageTrace;
+use crate::driver::Node;
+use crate::driver::connection_view::ConnectionView;
+
+/// The most batches with traced confirms that may wait for their commit.
+const COMMITS_MAX: usize = 16_384;
+
+pub(super) struct StoryState {
+    /// When this node began to run the virtual host.
+    since: Instant,
+    /// A copy of [`menzil_core::Shard::has_stories`], written under the shard's lock.
+    has_stories: AtomicBool,
+    commits: Mutex<Vec<PendingCommit>>,
+}
+
+struct PendingCommit {
+    index: u64,
+    /// The end of the batch, also in milliseconds since 1970.
+    since: (Instant, u64),
+    time: CommitTime,
+}
+
+impl Default for StoryState {
+    fn default() -> Self {
+        Self {
+            since: Instant::now(),
+            has_stories: AtomicBool::new(false),
+            commits: Mutex::default(),
+        }
+    }
+}
+
+impl ShardDriver {
+    pub(super) fn set_traces(&self, traces: &[MessageTrace]) {
+        let traces = traces.iter().map(MessageTrace::to_core).collect();
+        let shard = &mut self.state.lock().shard;
+        shard.set_traces(traces, menzil_base::spans::is_exported());
+        (self.stories.has_stories).store(shard.has_stories(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn has_stories(&self) -> bool {
+        self.stories.has_stories.load(Ordering::Relaxed)
+    }
+
+    /// The shard's current time as system time, in milliseconds since 1970.
+    pub fn system_time_ms(&self, node: &Node) -> u64 {
+        self.to_system_time(node, self.now_ms(node))
+    }
+
+    /// When this node began to run the virtual host. It has no stories from before.
+    pub fn running_since_ms(&self, node: &Node) -> u64 {
+        let elapsed = milliseconds(self.stories.since.elapsed());
+        self.system_time_ms(node).saturating_sub(elapsed)
+    }
+
+    /// See [`menzil_core::Shard::trim_stories`].
+    pub(crate) fn trim_stories(&self, node: &Node, bytes_max: usize) -> bool {
+        let mut state = self.state.lock();
+        let has_more = state.shard.trim_stories(self.now_ms(node), bytes_max);
+        (self.stories.has_stories).store(state.shard.has_stories(), Ordering::Relaxed);
+        state.unlock_fair();
+        has_more
+    }
+
+    pub(crate) fn take_exported_steps(&self) -> Exported {
+        self.state.lock().shard.take_exported_steps()
+    }
+
+    /// Sets the times of the traced confirms that are now committed.
+    pub(super) fn time_traced_commits(&self, now: Instant) {
+        // The index is read under the lock, so a concurrent commit cannot miss a new entry.
+        let mut commits = self.stories.commits.lock();
+        let committed = self.marks.committed();
+        for commit in commits.extract_if(.., |commit| commit.index <= committed) {
+            let (since, since_ms) = commit.since;
+            let waited = milliseconds(now.saturating_duration_since(since));
+            commit.time.get_or_init(|| since_ms + waited);
+        }
+    }
+}
+
+impl Batch<'_> {
+    #[cold]
+    pub(super) fn complete_traced_steps(&mut self) {
+        let unfinished = self.state.shard.take_unfinished_steps();
+        for client in unfinished.clients {
+            let left =
+                (self.removed_connection.as_ref()).filter(|link| link.id == client.connection);
+            let link = left.or_else(|| self.state.connections.get(&client.connection));
+            if let Some(view) = link.cloned().and_then(ConnectionView::of) {
+                client.peer.get_or_init(|| Peer {
+                    connection: view.name(),
+                    protocol: view.protocol(),
+                    client_name: view.client_name(),
+                });
+            }
+        }
+        if let Some(time) = unfinished.commit {
+            let (driver, now) = (self.driver, Instant::now());
+            let mut commits = driver.stories.commits.lock();
+            if commits.len() < COMMITS_MAX {
+                commits.push(PendingCommit {
+                    index: self.log.awaited.max(self.open.awaited),
+                    since: (now, driver.system_time_ms(self.node)),
+                    time,
+                });
+            }
+            drop(commits);
+            driver.time_traced_commits(now);
+        }
+    }
+}
+
+fn milliseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,86 @@
+//! Message traces: starts and stops them, and limits and exports their stories (ADR 0039).
+
+mod export;
+pub mod text;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use menzil_core::story::{RECORD_BYTES_MAX, RETENTION_MS, TraceKind};
+
+use crate::catalog::MessageTrace;
+use crate::changes::{CatalogDraft, ChangeError};
+use crate::driver::Node;
+
+/// The most traces that run in a virtual host. As many ended ones are kept.
+const TRACES_MAX: usize = 8;
+/// The memory for stories on a node, which the virtual hosts that have any share equally.
+const NODE_BYTES_MAX: usize = 64 << 20;
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Starts a trace, or sets the end of the running one with the same kind and name.
+pub fn start(
+    draft: &mut CatalogDraft<'_>,
+    vhost: &str,
+    trace: MessageTrace,
+) -> Result<(), ChangeError> {
+    let now = trace.started_at;
+    let mut traces = draft.catalog.vhost(vhost.as_bytes()).message_traces.clone();
+    let is_same = |other: &MessageTrace| other.kind == trace.kind && other.name == trace.name;
+    let earlier = traces.extract_if(.., |other| is_same(other)).next();
+    let running = earlier.filter(|earlier| earlier.ends_at > now);
+    if traces.iter().filter(|other| other.ends_at > now).count() >= TRACES_MAX {
+        return Err(format!(
+            "a virtual host can run at most {TRACES_MAX} traces: stop one with `menzil trace stop`"
+        )
+        .into());
+    }
+    traces.push(MessageTrace {
+        started_at: running.map_or(now, |running| running.started_at),
+        ..trace
+    });
+    traces.retain(|other| other.ends_at + RETENTION_MS > now);
+    traces.sort_by_key(|other| std::cmp::Reverse(other.ends_at));
+    traces.truncate(2 * TRACES_MAX);
+    draft.change_vhost(vhost, |entry| entry.message_traces = traces)
+}
+
+/// Ends a trace at `now`. Returns false if it is not running.
+pub fn stop(
+    draft: &mut CatalogDraft<'_>,
+    vhost: &str,
+    (kind, name): (TraceKind, &str),
+    now: u64,
+) -> Result<bool, ChangeError> {
+    let mut was_running = false;
+    draft.change_vhost(vhost, |entry| {
+        for trace in &mut entry.message_traces {
+            if trace.kind == kind && trace.name == name && trace.ends_at > now {
+                (trace.ends_at, was_running) = (now, true);
+            }
+        }
+    })?;
+    Ok(was_running)
+}
+
+/// Keeps the stories within their limits and exports their steps, until the server stops.
+pub(crate) async fn maintain(node: Arc<Node>) {
+    let mut exporter = export::Exporter::default();
+    while node.sleep(MAINTENANCE_INTERVAL).await {
+        let shards: Vec<_> = (node.shards.all().filter(|shard| shard.has_stories())).collect();
+        let bytes_max = RECORD_BYTES_MAX.min(NODE_BYTES_MAX / shards.len().max(1));
+        for shard in shards {
+            exporter.add(&shard.name, shard.take_exported_steps());
+            while shard.trim_stories(&node, bytes_max) {
+                tokio::task::yield_now().await;
+            }
+        }
+        if exporter.has_work() {
+            let send = move || {
+                exporter.send();
+                exporter
+            };
+            exporter = tokio::task::spawn_blocking(send).await.unwrap_or_default();
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Converts the steps of traced messages to OpenTelemetry spans.
+
+use std::sync::Arc;
+
+use menzil_base::spans::{self, Span};
+use menzil_base::{clock, log};
+use menzil_core::story::{Envelope, Exported, Step, StepKind};
+use menzil_model::{Name, Properties, text_of};
+
+use super::text;
+
+/// The most steps that a node exports in one round, which takes a second.
+const STEPS_MAX: usize = 16_384;
+/// How long a confirm's span waits for the commit before it is dropped.
+const COMMIT_WAIT_MS: u64 = 30_000;
+
+#[derive(Default)]
+pub(super) struct Exporter {
+    steps: Vec<(Name, Arc<Envelope>, Step)>,
+    dropped: u64,
+    logged_ms: u64,
+}
+
+impl Exporter {
+    pub(super) fn add(&mut self, vhost: &Name, exported: Exported) {
+        let room = STEPS_MAX.saturating_sub(self.steps.len());
+        self.dropped += exported.dropped + exported.steps.len().saturating_sub(room) as u64;
+        let steps = exported.steps.into_iter().take(room);
+        (self.steps).extend(steps.map(|(envelope, step)| (vhost.clone(), envelope, step)));
+    }
+
+    pub(super) fn has_work(&self) -> bool {
+        !self.steps.is_empty() || self.dropped > 0
+    }
+
+    /// Queues the spans of all steps but the confirms that wait for their commit.
+    pub(super) fn send(&mut self) {
+        let (now, mut ready) = (clock::system_ms(), Vec::new());
+        for (vhost, envelope, step) in std::mem::take(&mut self.steps) {
+            match text::time(&step) {
+                Some(end) => ready.extend(span(&vhost, &envelope, &step, end)),
+                None if now > step.at + COMMIT_WAIT_MS => self.dropped += 1,
+                None => self.steps.push((vhost, envelope, step)),
+            }
+        }
+        let count = ready.len() as u64;
+        if count > 0 && !spans::export(ready) {
+            self.dropped += count;
+        }
+        if self.dropped > 0 && now >= self.logged_ms + 60_000 {
+            log::warn(
+                "spans of traced messages were dropped: trace fewer messages, or check trace_otlp_url",
+                &[("count", &self.dropped)],
+            );
+            (self.dropped, self.logged_ms) = (0, now);
+        }
+    }
+}
+
+fn span(vhost: &Name, envelope: &Envelope, step: &Step, end: u64) -> Option<Span> {
+    let (trace_id, parent_id) = envelope.parent?;
+    let properties = Properties::of_stored(&envelope.properties);
+    let place = step.place.as_deref().map(|place| &place.name);
+    let destination = text_of(place.unwrap_or(&envelope.exchange).as_bytes());
+    let peer = step.client.as_ref().and_then(|client| client.peer.get());
+    let attributes = [
+        ("messaging.system", Some("menzil".to_owned())),
+        ("messaging.destination.name", Some(destination)),
+        ("messaging.message.id", properties.message_id.map(text_of)),
+        (
+            "messaging.message.conversation_id",
+            properties.correlation_id.map(text_of),
+        ),
+        (
+            "messaging.rabbitmq.destination.routing_key",
+            Some(text_of(envelope.routing_key.as_bytes())),
+        ),
+        (
+            "user.name",
+            step.client
+                .as_ref()
+                .map(|client| text_of(client.user.as_bytes())),
+        ),
+        (
+            "menzil.connection",
+            peer.map(|peer| peer.connection.clone()),
+        ),
+        ("menzil.vhost", Some(text_of(vhost.as_bytes()))),
+        ("menzil.story", Some(envelope.id.to_string())),
+        ("menzil.step", Some(text::describe(envelope, step))),
+    ];
+    Some(Span {
+        trace_id,
+        parent_id,
+        name: text::kind_name(step.kind).to_owned(),
+        times: (step.at, end.max(step.at)),
+        is_error: matches!(
+            step.kind,
+            StepKind::Unroutable | StepKind::Nacked | StepKind::Refused | StepKind::Dropped
+        ),
+        attributes: (attributes.into_iter())
+            .filter_map(|(key, value)| Some((key, value?)))
+            .collect(),
+    })
+}

@@ -1,0 +1,142 @@
+//! The names and sentences of a story's steps, for the HTTP API and for spans.
+
+use std::fmt::Write as _;
+
+use menzil_base::log::timestamp;
+use menzil_core::Object;
+use menzil_core::story::{Binding, Bindings, Client, Detail, Envelope, PlaceKind, Step, StepKind};
+use menzil_model::{Escaped, Name};
+
+/// When the step took effect; `None` for a confirm that waits for its commit.
+pub fn time(step: &Step) -> Option<u64> {
+    if let Detail::Commit(time) = &step.detail {
+        return time.get().copied();
+    }
+    Some(step.at)
+}
+
+pub fn kind_name(kind: StepKind) -> &'static str {
+    words(kind).0
+}
+
+/// The kind's name, and the words before its place.
+fn words(kind: StepKind) -> (&'static str, &'static str) {
+    match kind {
+        StepKind::Published => ("published", "Published"),
+        StepKind::Routed => ("routed", "Matched"),
+        StepKind::Unroutable => ("unroutable", "No binding or subscription leads to a queue"),
+        StepKind::Returned => ("returned", "Returned to the publisher"),
+        StepKind::Confirmed => ("confirmed", "Confirmed to the publisher"),
+        StepKind::Nacked => ("nacked", "The publisher was told that it is refused"),
+        StepKind::RolledBack => ("rolled_back", "Rolled back"),
+        StepKind::Enqueued => ("enqueued", "Added to"),
+        StepKind::Delayed => ("delayed", "Delayed in"),
+        StepKind::Due => ("due", "Became due in"),
+        StepKind::Refused => ("refused", "Refused by"),
+        StepKind::Deduplicated => ("deduplicated", "Discarded as a duplicate by"),
+        StepKind::Delivered => ("delivered", "Delivered from"),
+        StepKind::Redelivered => ("redelivered", "Redelivered from"),
+        StepKind::Acknowledged => ("acknowledged", "Acknowledged in"),
+        StepKind::Forwarded => ("forwarded", "Forwarded by a link from"),
+        StepKind::Stored => ("stored", "Stored in"),
+        StepKind::Rejected => ("rejected", "Rejected in"),
+        StepKind::Requeued => ("requeued", "Requeued in"),
+        StepKind::Expired => ("expired", "Expired in"),
+        StepKind::DeadLettered => ("dead_lettered", "Dead-lettered from"),
+        StepKind::Moved => ("moved", "Moved from"),
+        StepKind::Purged => ("purged", "Purged or deleted from"),
+        StepKind::Dropped => ("dropped", "Dropped from"),
+    }
+}
+
+/// The role's name in the HTTP API, and in a sentence.
+pub fn place_names(kind: PlaceKind) -> (&'static str, &'static str) {
+    match kind {
+        PlaceKind::Queue => ("queue", "queue"),
+        PlaceKind::Stream => ("stream", "stream"),
+        PlaceKind::Session => ("session", "MQTT session"),
+        PlaceKind::SharedSubscription => ("shared_subscription", "shared subscription"),
+        PlaceKind::Delay => ("exchange", "exchange"),
+        PlaceKind::Retention => ("exchange", "the retained messages of exchange"),
+        PlaceKind::Collection => ("collection", "collection"),
+    }
+}
+
+/// Describes a step in one sentence. Control characters in names are escaped.
+pub fn describe(envelope: &Envelope, step: &Step) -> String {
+    let mut text = words(step.kind).1.to_owned();
+    if let Some(place) = &step.place {
+        let _ = write!(text, " {} '{}'", place_names(place.kind).1, place.name);
+    } else if step.kind == StepKind::Published {
+        text += &destination(envelope);
+    } else if let Some(start) = [" by", " from", " in"]
+        .iter()
+        .find_map(|end| text.strip_suffix(end))
+    {
+        text = start.to_owned();
+    }
+    let is_delivery = matches!(step.kind, StepKind::Delivered | StepKind::Redelivered);
+    if let Some(client) = &step.client {
+        text += if is_delivery { " to " } else { " by " };
+        if let Detail::Consumer(tag) = &step.detail {
+            let _ = write!(text, "consumer '{tag}' of ");
+        }
+        text += &who(client);
+    }
+    match &step.detail {
+        Detail::None | Detail::Consumer(_) => text,
+        Detail::Reason(reason) => format!("{text}: {reason}"),
+        Detail::DueAt(at) => format!("{text} until {}", timestamp(*at)),
+        Detail::Bindings(bindings) => format!("{text} {}", list(bindings)),
+        Detail::Commit(time) if time.get().is_some() => format!("{text} after the commit"),
+        Detail::Commit(_) => "The confirm waits for the commit".to_owned(),
+    }
+}
+
+fn destination(envelope: &Envelope) -> String {
+    match &envelope.topic {
+        Some(topic) => format!(" to topic '{}'", Escaped(topic)),
+        None => format!(
+            " to {} with routing key '{}'",
+            exchange(&envelope.exchange),
+            envelope.routing_key
+        ),
+    }
+}
+
+fn exchange(name: &Name) -> String {
+    if name.is_empty() {
+        return "the default exchange".to_owned();
+    }
+    format!("exchange '{name}'")
+}
+
+fn who(client: &Client) -> String {
+    let user = &client.user;
+    let Some(peer) = client.peer.get() else {
+        return format!("user '{user}' (HTTP API or link)");
+    };
+    let name = (peer.client_name.as_ref()).map(|name| format!(", '{}'", Escaped(name.as_bytes())));
+    let (protocol, name) = (peer.protocol, name.unwrap_or_default());
+    format!("user '{user}' ({protocol}, {}{name})", peer.connection)
+}
+
+fn list(bindings: &Bindings) -> String {
+    let mut all: Vec<_> = bindings.listed.iter().map(binding).collect();
+    if bindings.omitted > 0 {
+        all.push(format!("{} bindings that are not listed", bindings.omitted));
+    }
+    all.join("; ")
+}
+
+fn binding(binding: &Binding) -> String {
+    let from = exchange(&binding.source);
+    let to = match &binding.destination {
+        Object::Queue(name) => format!("queue '{name}'"),
+        Object::Exchange(name) => exchange(name),
+    };
+    match &binding.condition {
+        Some((key, _)) => format!("binding '{key}' from {from} to {to}"),
+        None => format!("no binding of {from}, so it went to the alternate {to}"),
+    }
+}
