@@ -6,9 +6,7 @@ use serde_json::Value;
 
 use crate::client::{Client, Target, path};
 use crate::error::Error;
-use crate::output::{
-    field, indented_table, items, joined, json_lines, print, safe, text, warning,
-};
+use crate::output::{field, indented_table, items, joined, json_lines, print, safe, text, warning};
 use crate::spreadsheet::{Cell, CsvWriter};
 
 const COLUMNS: [&str; 8] = [
@@ -74,13 +72,18 @@ impl Audit {
             warning("No audit records match.");
         } else {
             let header = COLUMNS.map(str::to_owned).to_vec();
-            let rows: Vec<_> = [header].into_iter().chain(records.iter().map(row)).collect();
+            let rows: Vec<_> = [header]
+                .into_iter()
+                .chain(records.iter().map(row))
+                .collect();
             print(&indented_table(&rows, &[0, 1, 2, 3, 4, 5, 6, 7]));
         }
         let [page, pages] = ["page", "page_count"].map(|name| field(&answer, name).as_u64());
         if let Some((page, pages)) = page.zip(pages).filter(|(page, pages)| page < pages) {
             let next = page + 1;
-            warning(&format!("Page {page} of {pages}; use --page {next} or --all for more."));
+            warning(&format!(
+                "Page {page} of {pages}; use --page {next} or --all for more."
+            ));
         }
         warn_of_missing_records(&client)
     }
@@ -100,9 +103,9 @@ impl Audit {
             ("page", &page),
             ("page_size", &size),
         ];
-        let given = parameters.into_iter().filter_map(|(name, value)| {
-            Some(format!("{name}={}", path(&[value.as_deref()?])))
-        });
+        let given = parameters
+            .into_iter()
+            .filter_map(|(name, value)| Some(format!("{name}={}", path(&[value.as_deref()?]))));
         format!("audit?{}", joined(given, "&"))
     }
 }
@@ -111,7 +114,9 @@ fn row(record: &Value) -> Vec<String> {
     let cell = |name: &&str| {
         let value = field(record, name);
         let pair = |(name, value): (&String, &Value)| format!("{name}={}", text(value));
-        let details = value.as_object().map(|all| joined(all.iter().map(pair), " "));
+        let details = value
+            .as_object()
+            .map(|all| joined(all.iter().map(pair), " "));
         safe(&details.unwrap_or_else(|| text(value)))
     };
     COLUMNS.iter().map(cell).collect()

@@ -63,7 +63,11 @@ pub(crate) async fn collect_loop(node: Arc<Node>) {
             async move { timeout(PATIENCE, collect_here(&node)).await.is_ok() }
         });
     }
-    while node.until_stopped(node.audit.added.notified()).await.is_some() {
+    while node
+        .until_stopped(node.audit.added.notified())
+        .await
+        .is_some()
+    {
         // A single node's commit must end before its journal closes. A cluster's may never end.
         let is_done = if node.cluster.is_some() {
             node.until_stopped(collect_here(&node)).await == Some(true)
@@ -88,7 +92,10 @@ async fn collect_here(node: &Arc<Node>) -> bool {
         if records.is_empty() {
             continue;
         }
-        if matches!(timeout(PATIENCE, node.log.sync(&shard.marks)).await, Ok(Ok(()))) {
+        if matches!(
+            timeout(PATIENCE, node.log.sync(&shard.marks)).await,
+            Ok(Ok(()))
+        ) {
             outboxes.push((shard, records));
         } else {
             is_complete = false;

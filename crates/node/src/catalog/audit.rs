@@ -122,8 +122,13 @@ fn shortened(text: String) -> String {
     if text.len() <= TEXT_BYTES_MAX {
         return text;
     }
-    let fitting = text.char_indices().take_while(|(at, _)| *at < TEXT_BYTES_MAX);
-    fitting.map(|(_, character)| character).chain(['…']).collect()
+    let fitting = text
+        .char_indices()
+        .take_while(|(at, _)| *at < TEXT_BYTES_MAX);
+    fitting
+        .map(|(_, character)| character)
+        .chain(['…'])
+        .collect()
 }
 
 /// Records that share a limit.

@@ -35,11 +35,18 @@ pub(super) fn record_changes(
         records.truncate(RECORDS_ON_FULL_DISK_MAX);
     }
     let omitted = count - records.len() as u64;
-    if let Some(mut summary) = by.record("audit.omitted", None, b"").filter(|_| omitted > 0) {
+    if let Some(mut summary) = by
+        .record("audit.omitted", None, b"")
+        .filter(|_| omitted > 0)
+    {
         summary.add_detail("changes", omitted);
         records.push(summary);
     }
-    let evictions_max = if is_full { records.len() as u64 } else { u64::MAX };
+    let evictions_max = if is_full {
+        records.len() as u64
+    } else {
+        u64::MAX
+    };
     for record in records {
         catalog.audit.append(record);
     }

@@ -128,7 +128,11 @@ mod tests {
             let mut routes = ROUTES.iter();
             let route = routes.find(|one| (one.method, one.path) == (action.method, action.path));
             let is_on_leader = route.is_some_and(|route| route.rule == Rule::Leader);
-            assert!(is_on_leader && action.path.contains("{vhost}"), "{}", action.path);
+            assert!(
+                is_on_leader && action.path.contains("{vhost}"),
+                "{}",
+                action.path
+            );
         }
     }
 }

@@ -39,7 +39,9 @@ async fn serve_and_record(
 ) -> Reply {
     let (mut parts, body) = request.into_parts();
     let node = Arc::clone(&admin.node);
-    let actor = Caller::from_request_parts(&mut parts, &admin).await?.actor();
+    let actor = Caller::from_request_parts(&mut parts, &admin)
+        .await?
+        .actor();
     let path = RawPathParams::from_request_parts(&mut parts, &admin).await;
     let path: Vec<(String, String)> = (path.iter().flat_map(RawPathParams::iter))
         .map(|(name, value)| (name.to_owned(), value.to_owned()))
@@ -47,7 +49,10 @@ async fn serve_and_record(
     let (vhost, others): (Vec<_>, Vec<_>) = path.iter().partition(|(name, _)| name == "vhost");
     let shard = (vhost.first()).and_then(|(_, vhost)| node.shards.get(vhost.as_bytes()));
     let query = Query::parse(parts.uri.query().unwrap_or_default().as_bytes());
-    let (kept, is_head) = (parts.extensions.get::<Kept>().cloned(), parts.method == Method::HEAD);
+    let (kept, is_head) = (
+        parts.extensions.get::<Kept>().cloned(),
+        parts.method == Method::HEAD,
+    );
 
     let response = handler(Request::from_parts(parts, body), admin).await;
 

@@ -295,7 +295,11 @@ async fn check(change: &Change, stream: &Short, right: Right) -> Result<(), ApiE
 }
 
 /// 401 unless the caller may change the stored offset of this consumer.
-async fn check_offset_rights(change: &Change, stream: &Short, consumer: &Name) -> Result<(), ApiError> {
+async fn check_offset_rights(
+    change: &Change,
+    stream: &Short,
+    consumer: &Name,
+) -> Result<(), ApiError> {
     check(change, stream, Right::Read).await?;
     if menzil_core::forwarding::is_link_name(consumer.as_bytes()) {
         check(change, stream, Right::Configure).await?;
@@ -304,7 +308,9 @@ async fn check_offset_rights(change: &Change, stream: &Short, consumer: &Name) -
 }
 
 fn no_offset(consumer: &Name) -> ApiError {
-    missing(&format!("the stream has no offset for consumer '{consumer}'"))
+    missing(&format!(
+        "the stream has no offset for consumer '{consumer}'"
+    ))
 }
 
 fn no_stream(shard: &ShardDriver, name: &Short) -> ApiError {

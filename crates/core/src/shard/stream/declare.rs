@@ -3,7 +3,9 @@
 //! A super stream is a direct exchange whose bindings lead to its partitions, as in RabbitMQ.
 
 use menzil_model::fact::{Binding, Destination, ExchangeDefinition, ExchangeKind};
-use menzil_model::{ConnectionId, ExchangeId, Fact, Name, Properties, QueueId, Set, TableBuilder, Value};
+use menzil_model::{
+    ConnectionId, ExchangeId, Fact, Name, Properties, QueueId, Set, TableBuilder, Value,
+};
 
 use super::Shard;
 use crate::api::{Context, QueueDeclare};

@@ -83,7 +83,9 @@ fn start_of(query: &Query) -> Result<StartOffset, ApiError> {
         (Some(offset), None) => named_start(offset)
             .or_else(|| offset.parse().ok().map(StartOffset::Offset))
             .ok_or_else(|| {
-                ApiError::bad_request("offset: expected a non-negative integer, first, last or next")
+                ApiError::bad_request(
+                    "offset: expected a non-negative integer, first, last or next",
+                )
             }),
         (None, time) => Ok(time.map_or(StartOffset::First, StartOffset::Time)),
     }
@@ -110,7 +112,8 @@ fn page(change: &Change, name: &Short, search: &Search) -> Result<StreamPage, Ap
             });
         }
         let is_full = messages.len() as u64 >= search.count;
-        if is_full || found_bytes >= MESSAGES_BYTES_MAX as u64 || scanned_bytes >= SCANNED_BYTES_MAX {
+        if is_full || found_bytes >= MESSAGES_BYTES_MAX as u64 || scanned_bytes >= SCANNED_BYTES_MAX
+        {
             break;
         }
     }
