@@ -47,7 +47,11 @@ test('an offline session shows its backlog and losses, and is deleted', async ({
   await expect(detail(page, 'Queued')).toHaveText(/^3 /);
   await expect(page.getByText('has dropped 2 messages')).toBeVisible();
   await expect(page.getByRole('cell', { name: 'alerts/+' })).toBeVisible();
+  await expect(page.getByRole('cell', { name: 'alerts/door' })).toHaveCount(3);
   await expectAccessible(page);
+  await page.getByRole('button', { name: 'View message' }).first().click();
+  await expect(page.getByRole('group', { name: 'Payload', exact: true })).toHaveText('open');
+  await page.keyboard.press('Escape');
 
   await page.getByRole('button', { name: 'Delete', exact: true }).click();
   await expect(page.getByRole('dialog')).toContainText('its 1 subscription and 3 messages');

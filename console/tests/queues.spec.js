@@ -189,24 +189,6 @@ test('A8: the largest lag includes a consumer that has stopped', async ({ page, 
   await expect(figure(page, 'Largest lag')).toHaveText('50');
 });
 
-test('A4: a move ends when the queue is empty', async ({ page, broker, open }) => {
-  const channel = await broker.channel();
-  const length = async (queue) => (await channel.checkQueue(queue)).messageCount;
-  for (const queue of ['old', 'new']) await channel.assertQueue(queue);
-  for (let number = 0; number < 20; number++) channel.sendToQueue('old', Buffer.from('early'));
-  await channel.waitForConfirms();
-  await open('#/queues/%2F/old');
-  await page.getByRole('button', { name: 'Move messages' }).click();
-  await page.getByLabel('To queue').fill('new');
-  await expectAccessible(page);
-  await page.getByRole('button', { name: 'Move 20 messages' }).click();
-  await expect.poll(() => length('new')).toBe(20);
-  await expect.poll(() => broker.api('GET', 'parameters/shovel')).toEqual([]);
-  channel.sendToQueue('old', Buffer.from('late'));
-  await channel.waitForConfirms();
-  expect([await length('old'), await length('new')]).toEqual([1, 20]);
-});
-
 test.describe(() => {
   test.use({ settings: 'history_bytes_max = 0' });
 

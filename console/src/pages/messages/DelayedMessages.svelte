@@ -7,6 +7,7 @@
   import { confirm, toast } from '../../lib/feedback.svelte';
   import { bytes, count, duration, plural, time } from '../../lib/format';
   import { route, to } from '../../lib/route.svelte';
+  import BacklogMessage from './BacklogMessage.svelte';
 
   type Delay = Schema['DelayedMessage'];
 
@@ -15,6 +16,9 @@
   const page = live('/api/delays/{vhost}', () => ({ vhost, exchange, limit: 50, after: route.get('after') }));
   const may = rights(() => ({ vhost, exchange }));
   const mayCancel = $derived(may.write || may.configure || session.has('administrator'));
+  const read = (options: object): Promise<Schema['BacklogPage']> =>
+    api.get('/api/delays/{vhost}/{exchange}/messages', { vhost, exchange, ...options });
+  let shown = $state<string>();
 
   function cancel(delays: Delay[]): void {
     const what = plural(delays.length, 'delayed message');
@@ -42,7 +46,10 @@
 {/snippet}
 
 {#snippet button(delay: Delay)}
-  <button class="danger" aria-label="Cancel message {delay.id}" onclick={() => cancel([delay])}>Cancel</button>
+  <button aria-label="View message {delay.id}" onclick={() => (shown = delay.id)}>View</button>
+  {#if mayCancel}
+    <button class="danger" aria-label="Cancel message {delay.id}" onclick={() => cancel([delay])}>Cancel</button>
+  {/if}
 {/snippet}
 
 <section class="card">
@@ -71,10 +78,11 @@
           { title: 'Due in', cell: dueIn },
           { title: 'Due at', value: (delay) => time(Date.parse(delay.due_at)) },
           { title: 'Size', as: bytes, value: (delay) => delay.body_bytes },
-          { title: '', cell: button, hidden: !mayCancel },
+          { title: '', cell: button },
         ]}
         empty="No messages are waiting."
       />
     {/snippet}
   </Loaded>
 </section>
+{#if shown}<BacklogMessage {vhost} id={shown} {read} onclose={() => (shown = undefined)} />{/if}

@@ -8,6 +8,7 @@
   import { count, plural, visible } from '../../lib/format';
   import { route, to } from '../../lib/route.svelte';
   import GetMessages from './GetMessages.svelte';
+  import MessageActions from './MessageActions.svelte';
   import MessageDetail from './MessageDetail.svelte';
   import MessageList from './MessageList.svelte';
   import { deathsOf } from './payload';
@@ -99,6 +100,7 @@
     <button class="small" onclick={() => (isGetting = true)}>Get messages…</button>
   </div>
 </div>
+{#if entryState === 'ready'}<MessageActions {vhost} {name} filter={JSON.parse(filter)} {current} />{/if}
 <ReplayStatus {replay} />
 {#if scan.error}<p class="notice warn" role="alert">{visible(scan.error)}</p>{/if}
 

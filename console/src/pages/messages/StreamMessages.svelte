@@ -4,6 +4,7 @@
   import { route } from '../../lib/route.svelte';
   import StreamSearch from '../streams/StreamSearch.svelte';
   import StreamTail from '../streams/StreamTail.svelte';
+  import MessageActions from './MessageActions.svelte';
 
   let { vhost, name, end }: { vhost: string; name: string; end: number } = $props();
 
@@ -27,6 +28,7 @@
     Live tail
   </label>
 </div>
+<MessageActions {vhost} {name} filter={JSON.parse(filter)} isStream />
 {#if isFollowing}
   {#key filter}<StreamTail {vhost} {name} {end} {options} {isFiltered} />{/key}
 {:else}

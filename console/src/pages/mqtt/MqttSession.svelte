@@ -9,6 +9,7 @@
   import { attempt, confirm, nameToType, toast } from '../../lib/feedback.svelte';
   import { bytes, count, duration, plural, time } from '../../lib/format';
   import { href, route, to } from '../../lib/route.svelte';
+  import SessionMessages from './SessionMessages.svelte';
   import SessionState from './SessionState.svelte';
 
   const PATH = '/api/mqtt/sessions/{vhost}/{client_id}';
@@ -123,6 +124,7 @@
           empty="This client has not subscribed to any topic."
         />
       </section>
+      <SessionMessages {vhost} {clientId} />
     {/snippet}
   </Loaded>
 </Page>

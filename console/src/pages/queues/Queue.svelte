@@ -16,10 +16,10 @@
   import PublishForm from '../messages/PublishForm.svelte';
   import Readable from '../messages/Readable.svelte';
   import StreamMessages from '../messages/StreamMessages.svelte';
+  import TransferDialog from '../messages/TransferDialog.svelte';
   import { streamLag } from '../streams/lag.svelte';
   import TraceButton from '../traces/TraceButton.svelte';
   import Features from './Features.svelte';
-  import MoveMessages from './MoveMessages.svelte';
   import QueueFindings from './QueueFindings.svelte';
   import QueueOverview from './QueueOverview.svelte';
   import StreamReaders from './StreamReaders.svelte';
@@ -36,8 +36,7 @@
   const mayPublish = rights(() => ({ vhost, exchange: '' }));
   const isStream = $derived(queue.data?.type === 'stream');
   const lag = streamLag(() => (isStream ? { vhost, name } : undefined));
-  // The end of the shovel's consumer would delete an auto-delete queue.
-  const mayMove = $derived(may.policies && may.read && !isStream && !queue.data?.exclusive && !queue.data?.auto_delete);
+  const mayMove = $derived(may.read && mayPublish.write && !isStream && !queue.data?.exclusive);
   let isPublishing = $state(false);
   let isMoving = $state(false);
 
@@ -142,7 +141,9 @@
     {/snippet}
   </Loaded>
 </Page>
-{#if isMoving && queue.data}<MoveMessages queue={queue.data} onclose={() => (isMoving = false)} />{/if}
+{#if isMoving}
+  <TransferDialog action="move" selection={{ vhost, name, conditions: {} }} onclose={() => (isMoving = false)} />
+{/if}
 {#if isPublishing}
   <Dialog title="Publish a message to {name}" onclose={() => (isPublishing = false)}>
     <PublishForm {vhost} exchange="" routingKey={name} />
