@@ -3,6 +3,7 @@
   import { api, messageOf, type Schema } from '../../api';
   import Details from '../../components/Details.svelte';
   import { bytes, time, visible } from '../../lib/format';
+  import Json from '../messages/Json.svelte';
 
   const SHOWN_BYTES = 65_536;
 
@@ -36,7 +37,10 @@
     />
     {#if content}
       {const isBinary = $derived(content.payload_encoding === 'base64')}
-      <pre>{isHex || isBinary ? hex(content) : visible(content.payload, true)}</pre>
+      <pre>{#if isHex || isBinary}{hex(content)}{:else}<Json
+            text={content.payload}
+            isCut={payload_bytes > SHOWN_BYTES}
+          />{/if}</pre>
       <div class="row">
         {#if !isBinary}<label class="check"><input type="checkbox" bind:checked={isHex} /> Hex</label>{/if}
         {#if payload_bytes > SHOWN_BYTES}<span class="muted">Only the first {bytes(SHOWN_BYTES)} are shown.</span>{/if}

@@ -5,7 +5,7 @@
 
   interface Props {
     queue: Schema['Queue'];
-    /** Leaves out "durable", which most queues of a list are. */
+    /** For a list: leaves out "durable", which most queues are, and counts the badges after the second. */
     brief?: boolean;
   }
 
@@ -44,12 +44,20 @@
       return sources.length ? [{ text, title }] : [];
     }),
   );
+  const all: { text: string; title?: string; isPolicy?: boolean }[] = $derived([
+    ...properties.map((text) => ({ text })),
+    ...(queue.policy ? [{ text: `policy ${queue.policy}`, title: queue.policy, isPolicy: true }] : []),
+    ...settings,
+  ]);
+  const shown = $derived(brief ? all.slice(0, 2) : all);
+  const omitted = $derived(all.slice(shown.length).map(({ text }) => text));
 </script>
 
 <span class="row">
-  {#each properties as text (text)}<span class="badge muted">{text}</span>{/each}
-  {#each settings as { text, title } (title)}<span class="badge muted" {title}>{visibleName(text)}</span>{/each}
-  {#if queue.policy}<bdi class="badge in" title={queue.policy}>policy {visibleName(queue.policy)}</bdi>{/if}
+  {#each shown as { text, title, isPolicy }, at (at)}
+    <bdi class="badge {isPolicy ? 'in' : 'muted'}" {title}>{visibleName(text)}</bdi>
+  {/each}
+  {#if omitted.length}<span class="badge muted" title={omitted.join(', ')}>+{omitted.length}</span>{/if}
 </span>
 
 <style>
