@@ -27,6 +27,7 @@ export { default as Delayed } from './messages/Delayed.svelte';
 export { default as MqttSession } from './mqtt/MqttSession.svelte';
 export { default as MqttSessions } from './mqtt/MqttSessions.svelte';
 export { default as Retained } from './mqtt/Retained.svelte';
+export { default as Topics } from './mqtt/Topics.svelte';
 export { default as Queue } from './queues/Queue.svelte';
 export { default as Queues } from './queues/Queues.svelte';
 export { default as Explain } from './routing/Explain.svelte';

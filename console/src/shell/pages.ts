@@ -33,6 +33,7 @@ export const SECTIONS: Section[] = [
   { group: 'Clients', path: 'connections', title: 'Connections', list: 'Connections', one: ['Connection', 'name'] },
   { group: 'Clients', path: 'consumers', title: 'Consumers', list: 'Consumers' },
   { group: 'Clients', path: 'mqtt-sessions', title: 'MQTT sessions', list: 'MqttSessions', one: ['MqttSession', 'vhost', 'clientId'] },
+  { group: 'Clients', path: 'mqtt-topics', title: 'MQTT topics', list: 'Topics' },
   { group: 'Clients', path: 'retained', title: 'Retained topics', tag: 'monitoring', list: 'Retained' },
   { group: 'Admin', path: 'cluster', title: 'Cluster', tag: 'monitoring', list: 'Cluster' },
   { group: 'Admin', path: 'policies', title: 'Policies', list: 'Policies' },
@@ -43,7 +44,7 @@ export const SECTIONS: Section[] = [
   { group: 'More', path: 'channels', title: 'Channels', list: 'Channels', one: ['Channel', 'name'] },
   { group: 'More', path: 'vhosts', title: 'Virtual hosts', tag: 'administrator', list: 'VirtualHosts', one: ['VirtualHost', 'name'] },
   { group: 'More', path: 'limits', title: 'Limits', list: 'Limits' },
-  { group: 'More', path: 'node', title: 'Node', tag: 'monitoring', list: 'Node' },
+  { group: 'More', path: 'node', title: 'Node', tag: 'monitoring', list: 'Node', one: ['Node', 'name'] },
 ];
 
 export interface View {

@@ -1,3 +1,4 @@
+<!-- @component The node with that name, or the one that serves the console. -->
 <script lang="ts">
   import { api, live, session, type Schema } from '../../api';
   import Figures from '../../components/Figures.svelte';
@@ -5,22 +6,31 @@
   import Page from '../../components/Page.svelte';
   import RangePicker from '../../components/RangePicker.svelte';
   import { attempt, confirm, toast } from '../../lib/feedback.svelte';
-  import { bytes, count, duration, plural, visible } from '../../lib/format';
+  import { bytes, count, duration, visible } from '../../lib/format';
   import { samples } from '../../lib/history';
-  import { ownNode } from '../../lib/nodes';
+  import { href } from '../../lib/route.svelte';
+  import { drain, revive } from '../cluster/operations';
   import { usageTone } from './limits.svelte';
   import NodeCharts from './NodeCharts.svelte';
   import NodeDetails from './NodeDetails.svelte';
   import NodeSettings from './NodeSettings.svelte';
-  import { pageOf } from './request.svelte';
 
-  const nodes = live('/api/nodes', () => ({ page: 1, ...samples('node_stats') }));
+  let { name: given }: { name?: string } = $props();
+
+  const cluster = live('/api/cluster', () => ({}));
   const overview = live('/api/overview', () => ({
     columns: 'cluster_name,node,listeners,churn_rates',
     ...samples('msg_rates'),
   }));
-  const watermarks = live('/api/watermarks', () => ({}));
-  const node = $derived(ownNode(pageOf(nodes.data)?.items, overview.data));
+  const own = $derived(cluster.data?.node ?? overview.data?.node);
+  const name = $derived(given ?? own);
+  const isOwn = $derived(name !== undefined && name === own);
+  const answer = live('/api/nodes/{node}', () => (name ? { node: name, ...samples('node_stats') } : undefined));
+  const node = $derived(!answer.error && answer.data && 'uptime' in answer.data ? answer.data : undefined);
+  const member = $derived(cluster.data?.nodes?.find((one) => one.name === name));
+  const led = $derived(member && cluster.data?.vhosts?.filter(({ leader }) => leader === name).map((one) => one.name));
+  // These settings are read and changed on the node that serves the console.
+  const watermarks = live('/api/watermarks', () => (isOwn ? {} : undefined));
   const mayChange = $derived(session.has('administrator'));
   let isEditing = $state(false);
 
@@ -44,16 +54,6 @@
     ];
   }
 
-  async function drain(): Promise<void> {
-    const { connections } = await api.get('/api/maintenance', {});
-    confirm({
-      title: 'Drain this node?',
-      text: `This closes ${plural(connections, 'client connection')} and refuses new ones until the node is revived or restarted. Unacknowledged messages are requeued. Exclusive queues and non-persistent MQTT sessions are deleted with their messages; in a cluster, so are the transient queues and messages of the virtual hosts that this node leads. This console keeps working.`,
-      action: 'Drain node',
-      run: () => api.put('/api/maintenance', {}, {}),
-    });
-  }
-
   function reset(): void {
     confirm({
       title: 'Reset statistics?',
@@ -62,27 +62,25 @@
       run: () => api.delete('/api/reset', {}).then(() => toast('The statistics were reset.')),
     });
   }
-
-  const revive = () => attempt(() => api.delete('/api/maintenance', {}), 'The node accepts connections again.');
 </script>
 
-<Page title="Node">
+<Page title={given ?? 'Node'} parent={given ? { title: 'Cluster', href: href(['cluster']) } : undefined}>
   {#snippet badges()}
-    {#if node}<span class="muted">{visible(node.name)} · up {duration(node.uptime)}</span>{/if}
+    {#if node}<span class="muted">{given ? '' : `${visible(node.name)} · `}up {duration(node.uptime)}</span>{/if}
   {/snippet}
   {#snippet actions()}
-    {#if mayChange && node && overview.data && watermarks.data}
-      <button onclick={() => (isEditing = true)}>Edit settings</button>
-      <button onclick={reset}>Reset statistics</button>
+    {#if mayChange && node}
+      {#if overview.data && watermarks.data}<button onclick={() => (isEditing = true)}>Edit settings</button>{/if}
+      {#if isOwn}<button onclick={reset}>Reset statistics</button>{/if}
       {#if node.being_drained}
-        <button class="primary" onclick={revive}>Revive</button>
+        <button class="primary" onclick={() => revive(node.name)}>Revive</button>
       {:else}
-        <button class="danger" onclick={() => attempt(drain)}>Drain</button>
+        <button class="danger" onclick={() => attempt(() => drain(node.name))}>Drain</button>
       {/if}
     {/if}
   {/snippet}
-  <Loaded of={overview} what="node">
-    {#snippet children(overview)}
+  <Loaded of={answer} what="node">
+    {#snippet children({ running })}
       {#if node}
         {#if node.being_drained}
           <p class="notice warn" role="status"><b>This node is drained.</b> It refuses new client connections.</p>
@@ -100,9 +98,19 @@
         <Figures figures={figures(node)} />
         {#if node.rates_mode !== 'none'}
           <div><RangePicker /></div>
-          <NodeCharts {node} churn={overview.churn_rates} />
+          <NodeCharts {node} churn={overview.data?.churn_rates} isCluster={!!member} />
         {/if}
-        <NodeDetails {node} {overview} watermarks={watermarks.data} />
+        <NodeDetails
+          {node}
+          {led}
+          clusterName={cluster.data?.cluster_name ?? overview.data?.cluster_name}
+          listeners={(member?.listeners as Schema['Listener'][] | undefined) ?? overview.data?.listeners ?? []}
+          watermarks={watermarks.data}
+        />
+      {:else if !answer.error}
+        <p class="notice warn" role="status">
+          <b>Unknown:</b> this node {running ? 'does not answer' : 'is down'}, so its figures are not shown.
+        </p>
       {/if}
     {/snippet}
   </Loaded>

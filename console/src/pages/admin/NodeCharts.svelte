@@ -3,7 +3,16 @@
   import type { Schema } from '../../api';
   import Chart from '../../components/Chart.svelte';
 
-  let { node, churn }: { node: Schema['Node']; churn: Schema['ChurnRates'] } = $props();
+  interface Props {
+    node: Schema['Node'];
+    /** It covers all nodes of a cluster. */
+    churn: Schema['ChurnRates'] | undefined;
+    isCluster: boolean;
+  }
+
+  let { node, churn, isCluster }: Props = $props();
+
+  const scope = $derived(isCluster ? ' of all nodes' : '');
 </script>
 
 <div class="columns">
@@ -26,24 +35,26 @@
     series={[{ label: 'Written', color: 'in', of: node.io_write_bytes_details }]}
   />
 </div>
-<div class="columns">
-  <Chart
-    title="Connection and channel churn"
-    perSecond
-    series={[
-      { label: 'Connections created', color: 'in', of: churn.connection_created_details },
-      { label: 'Connections closed', color: 'out', of: churn.connection_closed_details },
-      { label: 'Channels created', color: 'ok', of: churn.channel_created_details },
-      { label: 'Channels closed', color: 'dead', of: churn.channel_closed_details },
-    ]}
-  />
-  <Chart
-    title="Queue churn"
-    perSecond
-    series={[
-      { label: 'Created', color: 'in', of: churn.queue_created_details },
-      { label: 'Deleted', color: 'out', of: churn.queue_deleted_details },
-      { label: 'Declared', color: 'ok', of: churn.queue_declared_details },
-    ]}
-  />
-</div>
+{#if churn}
+  <div class="columns">
+    <Chart
+      title="Connection and channel churn{scope}"
+      perSecond
+      series={[
+        { label: 'Connections created', color: 'in', of: churn.connection_created_details },
+        { label: 'Connections closed', color: 'out', of: churn.connection_closed_details },
+        { label: 'Channels created', color: 'ok', of: churn.channel_created_details },
+        { label: 'Channels closed', color: 'dead', of: churn.channel_closed_details },
+      ]}
+    />
+    <Chart
+      title="Queue churn{scope}"
+      perSecond
+      series={[
+        { label: 'Created', color: 'in', of: churn.queue_created_details },
+        { label: 'Deleted', color: 'out', of: churn.queue_deleted_details },
+        { label: 'Declared', color: 'ok', of: churn.queue_declared_details },
+      ]}
+    />
+  </div>
+{/if}

@@ -4,16 +4,19 @@
   import Details from '../../components/Details.svelte';
   import Table from '../../components/Table.svelte';
   import { bytes, duration, time } from '../../lib/format';
-  import { ownListeners } from '../../lib/nodes';
 
   interface Props {
     node: Schema['Node'];
-    overview: Schema['Overview'];
+    /** In a cluster, the virtual hosts that it leads. */
+    led: (string | null | undefined)[] | undefined;
+    clusterName: string | undefined;
+    listeners: Schema['Listener'][];
     watermarks: Schema['Watermarks'] | undefined;
   }
 
-  let { node, overview, watermarks }: Props = $props();
+  let { node, led, clusterName, listeners, watermarks }: Props = $props();
 
+  const LED_MAX = 20;
   const WARNING_MS = 30 * 86_400_000;
 
   const name = $derived(node.name);
@@ -28,7 +31,8 @@
     <Details
       items={[
         ['Node', node.name],
-        ['Cluster name', overview.cluster_name],
+        ['Cluster name', clusterName],
+        ['Leads', led && (led.slice(0, LED_MAX).join(', ') || 'No virtual host') + (led.length > LED_MAX ? ', …' : '')],
         ['Version', `${node.product_name} ${node.product_version}`],
         ['RabbitMQ API version', node.rabbitmq_version],
         ['Process ID', node.os_pid],
@@ -56,7 +60,7 @@
   <h2>Listeners</h2>
   <Table
     label="Listeners"
-    rows={ownListeners(overview)}
+    rows={listeners.filter((one) => one.node === node.name)}
     key={({ protocol, ip_address, port }) => `${protocol} ${ip_address} ${port}`}
     columns={[
       { title: 'Protocol', value: (one) => one.protocol },

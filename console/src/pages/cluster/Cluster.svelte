@@ -1,5 +1,5 @@
 <script lang="ts">
-  import { live, type Schema } from '../../api';
+  import { live, session, type Schema } from '../../api';
   import Figures from '../../components/Figures.svelte';
   import Loaded from '../../components/Loaded.svelte';
   import Page from '../../components/Page.svelte';
@@ -7,8 +7,12 @@
   import Findings from '../overview/Findings.svelte';
   import ClusterGroups from './ClusterGroups.svelte';
   import ClusterNodes from './ClusterNodes.svelte';
+  import MoveLeader from './MoveLeader.svelte';
+  import { rebalance } from './operations';
 
   const cluster = live('/api/cluster', () => ({}));
+  const mayChange = $derived(session.has('administrator') && (cluster.data?.nodes?.length ?? 0) > 1);
+  let moving = $state.raw<Schema['ClusterGroup']>();
 
   function figures(nodes: Schema['ClusterNode'][], vhosts: Schema['ClusterGroup'][]) {
     const part = (label: string, good: number, all: number, tone: string) => ({
@@ -29,19 +33,25 @@
   {#snippet badges()}
     {#if cluster.data?.node}<span class="muted">as seen from {visible(cluster.data.node)}</span>{/if}
   {/snippet}
+  {#snippet actions()}
+    {#if mayChange}<button onclick={() => cluster.data && rebalance(cluster.data)}>Rebalance</button>{/if}
+  {/snippet}
   <Loaded of={cluster} what="cluster">
     {#snippet children({ node = '', nodes = [], catalog, vhosts = [], findings = [] })}
       {#if catalog}
         <Findings {findings} />
         <Figures figures={figures(nodes, vhosts)} />
         <ClusterNodes {nodes} own={node} />
-        <ClusterGroups {catalog} {vhosts} />
+        <ClusterGroups {catalog} {vhosts} onmove={mayChange ? (group) => (moving = group) : undefined} />
       {:else}
         <section class="card">
           <h2>This is a single node</h2>
           <p>
             It keeps one copy of every message. A cluster of three nodes confirms a message once two of them have it on
             disk, and keeps working when one fails. To form one without losing this node's data:
+          </p>
+          <p class="notice warn">
+            <b><code>cluster init</code> cannot be undone:</b> a member cannot become a single node again. Take a backup first.
           </p>
           <p>1. Stop this node, make it the first member, and start it again.</p>
           <pre>menzil cluster init --data-dir DIR --cluster THIS_HOST:25672</pre>
@@ -54,3 +64,6 @@
     {/snippet}
   </Loaded>
 </Page>
+{#if moving && cluster.data}
+  <MoveLeader cluster={cluster.data} group={moving} onclose={() => (moving = undefined)} />
+{/if}

@@ -9,7 +9,14 @@
 
   type Group = Schema['ClusterGroup'];
 
-  let { catalog, vhosts }: { catalog: Group; vhosts: Group[] } = $props();
+  interface Props {
+    catalog: Group;
+    vhosts: Group[];
+    /** Offers to move a virtual host's leader. */
+    onmove: ((group: Group) => void) | undefined;
+  }
+
+  let { catalog, vhosts, onmove }: Props = $props();
 
   const ROWS_MAX = 50;
   const STATES = {
@@ -56,6 +63,12 @@
   </span>
 {/snippet}
 
+{#snippet buttons(group: Group)}
+  {#if typeof group.name === 'string' && group.leader}
+    <button aria-label="Move leader of {visible(group.name)}" onclick={() => onmove?.(group)}>Move leader</button>
+  {/if}
+{/snippet}
+
 <div class="row heading">
   <h2>Virtual hosts</h2>
   {#if vhosts.length > 10 || wanted}<Filter label="Filter virtual hosts" />{/if}
@@ -70,6 +83,7 @@
     { title: 'Leader', cell: leader },
     { title: 'Replicas', cell: replicas },
     { title: 'Lag (entries)', as: count, value: (group) => Math.max(0, ...Object.values(group.lag_entries)) },
+    { title: '', cell: buttons, hidden: !onmove },
   ]}
   empty="No virtual host matches the filter."
 />

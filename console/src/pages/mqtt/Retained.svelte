@@ -9,7 +9,8 @@
   import { bytes, time, visible } from '../../lib/format';
   import { route } from '../../lib/route.svelte';
   import { currentVhost, showsVhosts } from '../../lib/vhosts.svelte';
-  import { deleteRetained } from './retained';
+  import PayloadPreview from './PayloadPreview.svelte';
+  import { deleteRetained, isFilter } from './retained';
   import RetainedMessage from './RetainedMessage.svelte';
 
   type Message = Schema['RetainedMessage'];
@@ -20,7 +21,7 @@
   const filter = $derived(route.get('q') || '#');
   const after = $derived(route.get('after'));
   const topic = $derived(route.get('topic'));
-  const isValid = $derived(/^((\+|[^+#/]*)\/)*(\+|#|[^+#/]*)$/.test(filter));
+  const isValid = $derived(isFilter(filter));
   const page = live('/api/mqtt/retained/{vhost}', () =>
     vhost === undefined || !isValid ? undefined : { vhost, filter, after, page_size: 50, truncate: PREVIEW_BYTES },
   );
@@ -29,11 +30,7 @@
   const remove = (matching: string): Promise<void> => attempt(() => deleteRetained(vhost ?? '', matching));
 </script>
 
-{#snippet preview({ content, payload_bytes }: Message)}
-  {#if !content}<span class="muted">no read permission</span>
-  {:else if content.payload_encoding === 'base64'}<span class="muted">binary</span>
-  {:else}<bdi class="mono preview">{visible(content.payload)}{payload_bytes > PREVIEW_BYTES ? '…' : ''}</bdi>{/if}
-{/snippet}
+{#snippet preview(message: Message)}<PayloadPreview {message} />{/snippet}
 
 {#snippet buttons({ topic }: Message)}
   <button class="danger" aria-label="Delete {visible(topic)}" onclick={() => remove(topic)}>Delete</button>
@@ -107,10 +104,3 @@
 {#if topic && vhost !== undefined}
   <Dialog title={topic} onclose={() => route.set({ topic: undefined })}><RetainedMessage {vhost} {topic} /></Dialog>
 {/if}
-
-<style>
-  .preview.mono {
-    max-width: 68ch;
-    overflow-wrap: anywhere;
-  }
-</style>

@@ -1,8 +1,12 @@
-// Deletes retained messages after asking.
+// Checks topic filters, and deletes retained messages after asking.
 
 import { api } from '../../api';
 import { confirm, nameToType, toast } from '../../lib/feedback.svelte';
 import { plural } from '../../lib/format';
+
+export function isFilter(text: string): boolean {
+  return /^((\+|[^+#/]*)\/)*(\+|#|[^+#/]*)$/.test(text);
+}
 
 /** A topic name is also the filter that matches only itself. */
 export async function deleteRetained(vhost: string, filter: string): Promise<void> {

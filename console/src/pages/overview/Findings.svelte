@@ -37,7 +37,9 @@
     } else if (object_type === 'exchange') all.push(['Open exchange', to.exchange(vhost, object)]);
     else if (object_type === 'queue' && route.parts[0] !== 'queues') all.push(['Open queue', to.queue(vhost, object)]);
     else if (object_type === 'mqtt_session') all.push(['Open session', to.mqttSession(vhost, object)]);
-    else if (object_type === 'node' && session.has('monitoring')) all.push(['Open node', href(['node'])]);
+    else if (object_type === 'node' && session.has('monitoring'))
+      // A finding about another node of a cluster begins with its name.
+      all.push(['Open node', href(['node', ...(/^On node (\S+): /.exec(finding.text)?.slice(1) ?? [])])]);
     else if (object_type === 'cluster' && session.has('monitoring') && route.parts[0] !== 'cluster')
       all.push(['Open cluster', href(['cluster'])]);
     if (connection && session.has('monitoring')) all.push(['Open connection', to.connection(connection)]);

@@ -31,6 +31,7 @@
     }));
   const [growing, longest] = [top('growth_rate'), top('messages')];
   const node = $derived(ownNode(Array.isArray(nodes.data) ? nodes.data : [], overview.data));
+  const onNode = $derived(Array.isArray(nodes.data) && nodes.data.length > 1 && 'on this node');
 
   /** A total that leaves out a virtual host is unknown. */
   const total = (value: string, note?: string | false) =>
@@ -82,10 +83,17 @@
           { label: 'Connections', ...total(count(objects.connections)), href: href(['connections']) },
           ...(node
             ? [
-                { label: 'Memory', value: bytes(node.mem_used), tone: node.mem_alarm && 'lost', href: href(['node']) },
+                {
+                  label: 'Memory',
+                  value: bytes(node.mem_used),
+                  note: onNode,
+                  tone: node.mem_alarm && 'lost',
+                  href: href(['node']),
+                },
                 {
                   label: 'Free disk space',
                   value: bytes(node.disk_free),
+                  note: onNode,
                   tone: node.disk_free_alarm && 'lost',
                   href: href(['node']),
                 },

@@ -1,0 +1,74 @@
+// Drains and revives nodes, and moves leaders. Each confirmation says what happens to clients.
+
+import { api, ApiError, type Schema } from '../../api';
+import { attempt, confirm, feedback, toast } from '../../lib/feedback.svelte';
+import { plural } from '../../lib/format';
+
+const STEP_MS = 500;
+
+/** What a move of leaders does to the clients of their virtual hosts. */
+export function effectOfMove({ feature_level = 0 }: Schema['ClusterStatus']): string {
+  return feature_level < 2
+    ? 'While a node runs release 0.2.0, all clients of a virtual host that moves are disconnected, and its transient queues and messages are lost.'
+    : 'AMQP 0-9-1 and MQTT clients of a virtual host that moves see only a pause, and its other clients are disconnected. With cluster_keep_connections off or a full disk, all are disconnected, and transient queues and messages are lost.';
+}
+
+export async function drain(node: string): Promise<void> {
+  const [{ connections }, cluster] = await Promise.all([
+    api.get('/api/nodes/{node}/maintenance', { node }),
+    api.get('/api/cluster', {}),
+  ]);
+  const led = cluster.nodes?.find(({ name }) => name === node)?.leaders;
+  const moves = led
+    ? ` The ${plural(led, 'virtual host')} that it leads will move to other nodes. ${effectOfMove(cluster)} Transient messages are also lost if they exceed cluster_move_bytes_max.`
+    : '';
+  // In a cluster, the count includes the clients of other nodes that this one serves as their leader.
+  const clients = cluster.enabled
+    ? 'the connections that clients made to this node'
+    : plural(connections, 'client connection');
+  confirm({
+    title: `Drain ${node}?`,
+    text: `This closes ${clients} and refuses new ones until the node is revived or restarted. Their unacknowledged messages are requeued, and their exclusive queues and non-persistent MQTT sessions are deleted with their messages.${moves} This console keeps working.`,
+    action: 'Drain node',
+    run: () => api.put('/api/nodes/{node}/maintenance', { node }, {}),
+  });
+}
+
+export function revive(node: string): Promise<void> {
+  return attempt(() => api.delete('/api/nodes/{node}/maintenance', { node }), `${node} accepts connections again.`);
+}
+
+/** Repeats a step until it returns a result, or is no longer wanted. An election only delays it. */
+export async function repeat<T>(step: () => Promise<T | false>, isWanted: () => boolean): Promise<T | undefined> {
+  while (isWanted()) {
+    const result = await step().catch((error: unknown) => {
+      if (error instanceof ApiError && error.status === 503 && !error.message.startsWith('no quorum'))
+        return false as const;
+      throw error;
+    });
+    if (result) return result;
+    await new Promise((resolve) => setTimeout(resolve, STEP_MS));
+  }
+  return undefined;
+}
+
+export function rebalance(cluster: Schema['ClusterStatus']): void {
+  async function step(): Promise<Record<string, string> | false> {
+    const answer = await api.post('/api/cluster/rebalance', {});
+    const { balanced, not_moved = {} } = answer as { balanced: boolean; not_moved?: Record<string, string> };
+    return balanced && not_moved;
+  }
+  async function run(): Promise<void> {
+    const notMoved = await repeat(step, () => feedback.confirmation?.run === run);
+    const reasons = Object.entries(notMoved ?? {}).map(([vhost, why]) => `Virtual host ${vhost} did not move: ${why}.`);
+    if (reasons.length) toast(reasons.join(' '), 'error');
+    else toast(notMoved ? 'The cluster is balanced.' : 'The rebalance was stopped. Moves that had begun will finish.');
+  }
+  const copies = (cluster.nodes?.length ?? 0) > 3 ? ' Replicas move first, which copies their messages.' : '';
+  confirm({
+    title: 'Rebalance the cluster?',
+    text: `This spreads the leaders over the running nodes that are not drained and have no alarm.${copies} ${effectOfMove(cluster)} It continues while this dialog is open.`,
+    action: 'Rebalance',
+    run,
+  });
+}
