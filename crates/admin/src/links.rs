@@ -78,9 +78,10 @@ impl LinkSummary {
             },
             name: text(&key.name),
             upstream: (!key.upstream.is_empty()).then(|| text(&key.upstream)),
-            state: match status.state {
-                State::Running if status.blocked.is_some() => LinkState::Blocked,
-                state => state.into(),
+            state: if matches!(status.state, State::Running) && status.blocked.is_some() {
+                LinkState::Blocked
+            } else {
+                status.state.into()
             },
             lag: lag(link, status),
             source: LinkEnd::of(&ends.source, &status.source_uri),

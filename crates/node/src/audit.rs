@@ -46,7 +46,7 @@ pub async fn record(node: &Node, shard: &ShardDriver, record: Record) {
 pub async fn collect(node: &Arc<Node>) {
     let others = async {
         if let Some(cluster) = node.cluster.as_ref().filter(|_| node.is_auditing()) {
-            let nodes: Vec<_> = cluster.view().alive.iter().copied().collect();
+            let nodes = cluster.view().alive.clone();
             cluster.ask::<bool>(&nodes, SERVICE, &(), PATIENCE).await;
         }
     };

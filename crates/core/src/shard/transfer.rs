@@ -60,7 +60,7 @@ impl Shard {
             .and_then(|one| one.index.find_ready_entry(sequence))
             .filter(|item| !item.has_expired(now))
             .ok_or(TransferError::NotReady)?;
-        let publish = self.route_to_target(Arc::clone(message), item.durable, target)?;
+        let publish = self.route_to_target(message, item.durable, target)?;
         let moved = self.move_entry_to_queues(&mut cx, (source, &item), publish);
         self.queues.schedule_queue(source);
         self.process_pending_work(&mut cx);
@@ -80,7 +80,7 @@ impl Shard {
     ) -> Result<(), TransferError> {
         let mut cx = Context { now, log, effects };
         let message = with_chunked_body(message, self.settings.chunk_bytes);
-        let publish = self.route_to_target(message, is_durable, target)?;
+        let publish = self.route_to_target(&message, is_durable, target)?;
         let mut pending = PendingEntries::default();
         let admission =
             (self.admission_checker()).check_admission(&mut cx, &publish, true, &mut pending);
@@ -133,7 +133,7 @@ impl Shard {
 
     fn route_to_target(
         &self,
-        message: Arc<Message>,
+        message: &Arc<Message>,
         is_durable: bool,
         target: TransferTarget,
     ) -> Result<RoutedPublish, TransferError> {
@@ -144,13 +144,13 @@ impl Shard {
         }
         // A full queue with `drop-head` would make room by discarding another message.
         let pending = PendingEntries::default();
-        if (self.queues).is_queue_full(&self.clients, target.queue, &pending, &message) {
+        if (self.queues).is_queue_full(&self.clients, target.queue, &pending, message) {
             return Err(TransferError::TargetFull);
         }
         let properties = republished_properties(message.properties(), is_durable);
         Ok(RoutedPublish {
             ttl: (properties.expiration).and_then(|text| parse_expiration(text).ok()),
-            ..republish_to_queues(vec![target.queue], Arc::clone(&message), &properties)
+            ..republish_to_queues(vec![target.queue], Arc::clone(message), &properties)
         })
     }
 }

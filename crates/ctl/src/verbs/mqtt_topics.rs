@@ -21,6 +21,10 @@ const PREVIEW_BYTES: u64 = 80;
 
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
+#[expect(
+    clippy::enum_variant_names,
+    reason = "they are the names of the commands"
+)]
 pub(crate) enum Verb {
     /// Publish an MQTT message
     MqttPublish(Publish),

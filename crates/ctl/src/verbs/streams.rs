@@ -6,12 +6,13 @@ mod offsets;
 use clap::{ArgGroup, Args, Subcommand};
 use serde_json::{Value, json};
 
-use self::messages::{Filter, Search};
+use self::messages::Search;
 use self::offsets::Reset;
 use super::Context;
 use super::columns::{Columns, STREAM_CONSUMERS, STREAM_PUBLISHERS};
 use super::lists::{Chosen, list, show};
 use super::units::parse_size;
+use crate::commands::messages::conditions::Conditions;
 use crate::error::{Error, Exit, Found as _};
 use crate::output::{field, items};
 
@@ -38,7 +39,7 @@ pub(crate) enum Verb {
     TailStream {
         stream: String,
         #[command(flatten)]
-        filter: Filter,
+        filter: Conditions,
     },
     /// List the stored offsets and publishing IDs of a stream
     ListStreamTracking {

@@ -73,7 +73,7 @@ pub fn describe(envelope: &Envelope, step: &Step) -> String {
         .iter()
         .find_map(|end| text.strip_suffix(end))
     {
-        text = start.to_owned();
+        text.truncate(start.len());
     }
     let is_delivery = matches!(step.kind, StepKind::Delivered | StepKind::Redelivered);
     if let Some(client) = &step.client {

@@ -91,7 +91,7 @@ fn checked(settings: &Settings, message: NewMqttMessage) -> Result<Checked, ApiE
         )));
     }
     let qos_max = settings.mqtt_qos_max;
-    let qos = message.qos.unwrap_or(qos_max.min(1));
+    let qos = message.qos.unwrap_or_else(|| qos_max.min(1));
     if qos > qos_max {
         return Err(ApiError::bad_request(format_args!(
             "qos: must be at most {qos_max} (mqtt_qos_max)"

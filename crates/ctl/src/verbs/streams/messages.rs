@@ -9,6 +9,7 @@ use serde_json::Value;
 use super::offsets::Position;
 use super::table;
 use crate::client::path;
+use crate::commands::messages::conditions::Conditions;
 use crate::error::Error;
 use crate::output::{field, items, safe, text, warning};
 use crate::verbs::Context;
@@ -21,57 +22,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 const COLUMNS: &str = "offset time routing_key payload_encoding payload";
 
-#[derive(Debug, Args)]
-pub(crate) struct Filter {
-    /// Only bodies that contain this text
-    #[arg(long, value_name = "TEXT")]
-    contains: Option<String>,
-    /// Only routing keys that match this topic pattern
-    #[arg(long, value_name = "PATTERN")]
-    key: Option<String>,
-    /// Only messages with this header
-    #[arg(long, value_name = "NAME[=VALUE]")]
-    header: Vec<String>,
-    /// The same for a property, such as message_id=42
-    #[arg(long, value_name = "NAME[=VALUE]")]
-    property: Vec<String>,
-}
-
-impl Filter {
-    /// Requests up to `count` matching messages from `start` on.
-    fn page(
-        &self,
-        context: &Context,
-        stream: &str,
-        start: &Position,
-        count: usize,
-    ) -> Result<Value, Error> {
-        let mut query = vec![
-            format!("count={count}"),
-            match start {
-                Position::Named(word) => format!("offset={word}"),
-                Position::Offset(offset) => format!("offset={offset}"),
-                Position::Time(time) => format!("time={time}"),
-            },
-        ];
-        for (option, values) in [
-            ("contains", self.contains.as_slice()),
-            ("key", self.key.as_slice()),
-            ("header", self.header.as_slice()),
-            ("property", self.property.as_slice()),
-        ] {
-            query.extend(
-                values
-                    .iter()
-                    .map(|value| format!("{option}={}", path(&[value.as_str()]))),
-            );
-        }
-        let route = path(&["queues", context.vhost(), stream, "stream", "messages"]);
-        let target = format!("{route}?{}", query.join("&"));
-        context
-            .client
-            .send(context.client.request("GET", &target), &[])
-    }
+/// Requests up to `count` matching messages from `start` on.
+fn request_page(
+    context: &Context,
+    stream: &str,
+    filter: &Conditions,
+    start: &Position,
+    count: usize,
+) -> Result<Value, Error> {
+    let start = match start {
+        Position::Named(word) => format!("offset={word}"),
+        Position::Offset(offset) => format!("offset={offset}"),
+        Position::Time(time) => format!("time={time}"),
+    };
+    let route = path(&["queues", context.vhost(), stream, "stream", "messages"]);
+    let target = format!("{route}?count={count}&{start}{}", filter.query());
+    let client = &context.client;
+    client.send(client.request("GET", &target), &[])
 }
 
 #[derive(Debug, Args)]
@@ -85,7 +52,7 @@ pub(crate) struct Search {
           value_parser = clap::value_parser!(u16).range(1..=10_000))]
     count: u16,
     #[command(flatten)]
-    filter: Filter,
+    filter: Conditions,
 }
 
 impl Search {
@@ -95,7 +62,7 @@ impl Search {
         let unsearched = loop {
             let wanted = usize::from(self.count).saturating_sub(found.len());
             let count = wanted.min(PAGE_MESSAGES_MAX);
-            let page = self.filter.page(context, &self.stream, &start, count)?;
+            let page = request_page(context, &self.stream, &self.filter, &start, count)?;
             found.extend_from_slice(items(field(&page, "messages")));
             let next = number(&page, "next_offset");
             let end = *first_end.get_or_insert_with(|| number(&page, "end_offset"));
@@ -121,15 +88,27 @@ impl Search {
 }
 
 /// Prints a line for each new message that matches, until standard output is closed.
-pub(super) fn tail(context: &Context, stream: &str, filter: &Filter) -> Result<(), Error> {
-    let page = filter.page(context, stream, &Position::Named("next".to_owned()), 0)?;
+pub(super) fn tail(context: &Context, stream: &str, filter: &Conditions) -> Result<(), Error> {
+    let page = request_page(
+        context,
+        stream,
+        filter,
+        &Position::Named("next".to_owned()),
+        0,
+    )?;
     let mut next = number(&page, "next_offset");
     let named = context.named("stream", stream);
     context
         .output
         .banner(&format!("Following {named} from offset {next}"));
     loop {
-        let page = filter.page(context, stream, &Position::Offset(next), PAGE_MESSAGES_MAX)?;
+        let page = request_page(
+            context,
+            stream,
+            filter,
+            &Position::Offset(next),
+            PAGE_MESSAGES_MAX,
+        )?;
         for message in items(field(&page, "messages")) {
             let line = if context.output.is_json() {
                 message.to_string()

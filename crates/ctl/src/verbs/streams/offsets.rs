@@ -1,15 +1,14 @@
 //! Lists the lag of the named consumers of streams, and resets their offsets.
 
-use std::io::{self, IsTerminal as _};
-
 use clap::Args;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
 use super::table;
 use crate::client::path;
-use crate::error::{Error, Exit};
+use crate::error::Error;
 use crate::output::{field, items, text, warning};
+use crate::prompt::confirm;
 use crate::verbs::Context;
 
 /// A position in a stream.
@@ -88,7 +87,8 @@ impl Reset {
         };
         if !self.yes {
             let plan = reset(&body, true)?;
-            confirm(&plan)?;
+            warn(&plan);
+            confirm(&format!("{} Reset the offset?", summary(&plan)), false)?;
             // `last` and `next` may have moved since the question.
             body = json!({"offset": field(&plan, "resume_offset")});
         }
@@ -111,22 +111,6 @@ fn warn(reset: &Value) {
     for one in items(field(reset, "warnings")) {
         warning(&format!("Warning: {}", text(one)));
     }
-}
-
-/// Shows the effect of a reset, and fails unless the user accepts it.
-fn confirm(plan: &Value) -> Result<(), Error> {
-    warning(&summary(plan));
-    warn(plan);
-    let mut answer = String::new();
-    if io::stdin().is_terminal() {
-        warning("Reset the offset? [y/N]");
-        // A failed read counts as no.
-        let _ = io::stdin().read_line(&mut answer);
-    }
-    if matches!(answer.trim(), "y" | "Y" | "yes") {
-        return Ok(());
-    }
-    Err(Exit::Usage.because("the offset was not changed; add --yes to reset it without a question"))
 }
 
 pub(super) fn list(context: &Context, stream: Option<&str>) -> Result<(), Error> {
