@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use menzil_core::{PeekedEntry, StartOffset};
+use menzil_core::{PeekedEntry, QueueSlice, StartOffset};
 use menzil_model::{Message, Name, Sequence};
 
 use crate::peek::{Cursor, Peeked, stream_messages};
@@ -39,6 +39,8 @@ pub struct Run {
     pub scanned: u64,
     /// Messages that have expired, are no longer ready or cannot be read.
     pub skipped: u64,
+    /// The ID or offset of the first message that is still there but cannot be read.
+    pub unreadable: Option<u64>,
     /// The cursor's `after` for the next run; `None` at the end.
     pub next: Option<Sequence>,
 }
@@ -101,14 +103,37 @@ impl Selection {
 
     fn examine(&self, peeked: Option<Peeked>, run: &mut Run) {
         run.scanned += 1;
-        let Some((entry, message)) = peeked.and_then(|one| Some((one.entry, one.message?))) else {
+        let Some(Peeked { entry, message }) = peeked else {
             run.skipped += 1;
+            return;
+        };
+        let Some(message) = message else {
+            run.skipped += 1;
+            if run.unreadable.is_none() && self.is_still_ready(&entry) {
+                run.unreadable = Some(entry.sequence().0);
+            }
             return;
         };
         let counted = entry.counted_properties(&message);
         if (self.is_wanted)(&message, counted.as_deref(), entry.body_bytes()) {
             run.select(entry.sequence(), message, entry.is_durable());
         }
+    }
+
+    fn is_still_ready(&self, entry: &PeekedEntry) -> bool {
+        let (cursor, sequence) = (&self.cursor, entry.sequence());
+        if entry.has_expired(cursor.shard.now_ms(&cursor.node)) {
+            return false;
+        }
+        let slice =
+            (cursor.shard).inspect(|shard| shard.peek(cursor.queue, cursor.state, sequence, 1));
+        let found = slice.map(QueueSlice::open).unwrap_or_default();
+        found.first().is_some_and(|one| one.sequence() == sequence)
+    }
+
+    fn is_still_retained(&self, offset: u64) -> bool {
+        let queue = (self.cursor.shard).inspect(|shard| shard.view_queue(self.name.as_bytes()));
+        (queue.and_then(|queue| queue.stream)).is_some_and(|stream| stream.first_offset <= offset)
     }
 
     fn read_stream(&self) -> Option<Run> {
@@ -120,6 +145,9 @@ impl Selection {
             let position = Sequence(offset + 1);
             run.scanned += 1;
             run.skipped += u64::from(message.is_none());
+            if message.is_none() && run.unreadable.is_none() && self.is_still_retained(offset) {
+                run.unreadable = Some(offset);
+            }
             bytes += message.as_deref().map_or(0, Message::total_bytes);
             if let Some(message) = message
                 && (self.is_wanted)(&message, None, message.body_bytes())

@@ -65,7 +65,7 @@ pub(crate) async fn export(
     tokio::spawn(async move {
         match send(&change, &name, (selection, count), &sender).await {
             Ok(()) => drop(sender.send(None).await),
-            Err(error) => log::info(
+            Err(error) => log::warn(
                 "export of messages ended early",
                 &[
                     ("virtual_host", &change.shard.name),
@@ -120,6 +120,11 @@ fn read_chunk(mut selection: Selection, count: u64) -> Result<Chunk, ApiError> {
     loop {
         let run = selection.read_run();
         let run = run.ok_or_else(|| missing("the queue was deleted"))?;
+        if let Some(id) = run.unreadable {
+            return Err(ApiError::unavailable(format_args!(
+                "message {id} cannot be read: its record is damaged, or only an offline replica has it"
+            )));
+        }
         let left = usize::try_from(count - chunk.lines).unwrap_or(usize::MAX);
         for one in run.selected.iter().take(left) {
             let line = MessageLine {

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use axum::http::Uri;
 use menzil_core::{QueueView, Right, Subject, TransferError, TransferTarget};
 use menzil_model::{Escaped, QueueId, Sequence};
 use menzil_node::client::{
@@ -105,10 +106,10 @@ struct Position {
 pub(crate) async fn move_messages(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
-    query: Query,
+    uri: Uri,
     Body(asked): Body<TransferRequest>,
 ) -> Reply {
-    transfer(change, (&name, &query), asked, Kind::Move).await
+    transfer(change, (&name, &uri), asked, Kind::Move).await
 }
 
 /// Copies the ready messages of a queue, or those of a stream, to a queue.
@@ -119,10 +120,10 @@ pub(crate) async fn move_messages(
 pub(crate) async fn copy_messages(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
-    query: Query,
+    uri: Uri,
     Body(asked): Body<TransferRequest>,
 ) -> Reply {
-    transfer(change, (&name, &query), asked, Kind::Copy).await
+    transfer(change, (&name, &uri), asked, Kind::Copy).await
 }
 
 /// Deletes ready messages without dead-lettering them.
@@ -133,22 +134,22 @@ pub(crate) async fn copy_messages(
 pub(crate) async fn delete_messages(
     change: Change,
     Path((_, name)): Path<(String, Short)>,
-    query: Query,
+    uri: Uri,
     Body(asked): Body<TransferRequest>,
 ) -> Reply {
-    transfer(change, (&name, &query), asked, Kind::Delete).await
+    transfer(change, (&name, &uri), asked, Kind::Delete).await
 }
 
 async fn transfer(
     change: Change,
-    (name, query): (&Short, &Query),
+    (name, uri): (&Short, &Uri),
     asked: TransferRequest,
     kind: Kind,
 ) -> Reply {
-    // Ignoring these options would select every message.
-    if !Filter::of(query)?.is_empty() {
+    // Ignoring a condition, a count or `dry_run` would act on every message.
+    if uri.query().is_some_and(|options| !options.is_empty()) {
         return Err(ApiError::bad_request(
-            "give the conditions in the body's `filter`, not in the URL",
+            "give `filter`, `dry_run` and all other options in the body, not in the URL",
         ));
     }
     let resumed = asked.after.as_deref().map(Position::parse).transpose()?;

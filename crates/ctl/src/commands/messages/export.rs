@@ -59,7 +59,9 @@ impl Arguments {
             Ok(()) => warning(&format!("{count} exported")),
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
             Err(error) => {
-                let text = format!("the export is incomplete after {count}: {error}");
+                let text = format!(
+                    "the export is incomplete after {count}: {error}; see the server's log"
+                );
                 return Err(Exit::Unavailable.because(text));
             }
         }
