@@ -1,6 +1,7 @@
 """`/api/links`, its commands, and links in Explain and the map."""
 
 import socket
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from command_line import Ctl, menzil
@@ -98,12 +99,14 @@ def test_an_edit_keeps_passwords_only_for_what_the_user_could_do_anyway(here, cl
     masked = here.api.get(SHOVEL)["definition"]["src-uri"]
     assert masked == [f"amqp://u:***@{closed}", f"amqps://v:***@{closed}?password=***&depth=1"]
     moved = [uri.replace(closed, f"{closed}/elsewhere") for uri in masked]
-    for keys in {"src_uri": moved}, {"src_uri": masked[:1]}, {"src_queue": "x"}, {"dest_queue": "x"}, {"ack_mode": None}:
+    for keys in [{"src_uri": moved}, {"src_uri": masked[:1]}, {"src_queue": "x"}, {"dest_queue": "x"},
+                 {"ack_mode": None}]:
         assert "enter each password again" in edit(bob, **keys).json["reason"]
     assert (edit(bob, rate_limit=0).status, stored()) == (400, (value, "ada"))
     assert (edit(bob, rate_limit=5, src_uri=masked).status, stored()) == (204, (value | {"rate-limit": 5}, "ada"))
 
-    assert (edit(ada, src_uri=masked[::-1], rate_limit=None).status, stored()[0]) == (204, value | {"src-uri": uris[::-1]})
+    assert edit(ada, src_uri=masked[::-1], rate_limit=None).status == 204
+    assert stored()[0] == value | {"src-uri": uris[::-1]}
     assert edit(ada, src_uri=moved[::-1]).status == 204
     assert stored()[0]["src-uri"] == [uri.replace(closed, f"{closed}/elsewhere") for uri in uris[::-1]]
     assert "enter the password again" in edit(ada, dest_uri=masked[0]).json["reason"]
@@ -113,8 +116,15 @@ def test_an_edit_keeps_passwords_only_for_what_the_user_could_do_anyway(here, cl
     ctl("edit_link", "s", '{"dest-queue": "c", "ack-mode": null}')
     assert stored()[0] == {"src-uri": f"amqp://bob:own@{closed}", "src-queue": "a", "dest-uri": "amqp://",
                            "dest-queue": "c"}
-    assert "keys to change" in ctl("edit_link", "s", "[]", code=64)
+    assert "keys to change" in ctl("edit_link", "s", "[]", code=69)
     assert here.api.request("PATCH", "links/%2F/shovel:none", {"value": {}}).status == 404
+
+    with ThreadPoolExecutor(3) as pool:
+        for number in range(1, 11):
+            keys = "rate-limit", "reconnect-delay", "src-prefetch-count"
+            answers = list(pool.map(lambda key, number=number: edit(here.api, **{key: number}).status, keys))
+            assert 204 in answers
+            assert [stored()[0].get(key) == number for key in keys] == [status == 204 for status in answers]
 
 
 def test_the_list_explain_and_the_map_show_what_a_user_may_see(node, closed):
@@ -144,7 +154,8 @@ def test_the_list_explain_and_the_map_show_what_a_user_may_see(node, closed):
     upstream = api.get("links/%2F/federation-upstream:east")
     assert ([one["name"] for one in upstream["links"]], upstream["lag"]) == (["amq.fanout"], None)
     assert upstream["history"][0]["state"] == "failed"
-    assert (ada.get(SHOVEL)["definition"], ada.request("GET", "links/%2F/federation-upstream:east").status) == (None, 404)
+    assert ada.get(SHOVEL)["definition"] is None
+    assert ada.request("GET", "links/%2F/federation-upstream:east").status == 404
     assert all(b"hush" not in api.request("GET", route).body
                for route in ["links", "topology/%2F", *(path("links", "/", one["id"]) for one in api.get("links/%2F"))])
 
@@ -154,7 +165,7 @@ def test_the_list_explain_and_the_map_show_what_a_user_may_see(node, closed):
     full, limited = explain(api, "orders.new"), explain(ada, "orders.new")
     assert [(one["name"], one["stream"]) for one in full["queues"]] == [("a", False), ("log", True)]
     assert [[one["link"]["name"] for one in found["links"]] for found in (full, limited)] == [["s", "foreign"], ["s"]]
-    assert [(found["collections"], found["hidden_collections"]) for found in (full, limited)] == [(["orders"], 0), ([], 1)]
+    assert [(one["collections"], one["hidden_collections"]) for one in (full, limited)] == [(["orders"], 0), ([], 1)]
     assert [explain(ada, key)["verdict"] for key in ("x.new", "edge.1", "other")] == ["routed", "routed", "unroutable"]
     command = "explain", "route", "--data-dir", here.server.data, "--exchange", "amq.topic", "--key"
     assert menzil(*command, "orders.new").splitlines()[-4:] == [

@@ -18,7 +18,7 @@ const UPSTREAM_SET: &str = "federation-upstream-set";
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub(crate) enum Verb {
-    /// List shovels, federation links and MQTT bridges
+    /// List shovels, federation links and bridges
     ListLinks,
     /// Show a link or upstream with its history
     ShowLink {

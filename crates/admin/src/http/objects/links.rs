@@ -438,12 +438,14 @@ fn validate(key: &[String; 3], value: &Value) -> Result<(), ApiError> {
         .map_err(|why| ApiError::bad_request(format_args!("Validation failed\n\n{why}\n")))
 }
 
-/// Validates and stores a definition. Returns whether it is new.
+/// Validates and stores a definition. Returns whether it is new. An edit gives the definition
+/// that it started from as `expected`.
 pub(crate) async fn put(
     node: Arc<Node>,
     caller: Caller,
     key: [String; 3],
     value: Value,
+    expected: Option<Value>,
 ) -> Result<bool, ApiError> {
     validate(&key, &value)?;
     if passwords::has_placeholder(&value) {
@@ -458,6 +460,9 @@ pub(crate) async fn put(
     })
     .await?;
     change(node, caller, move |draft| {
+        if let Some(expected) = &expected {
+            edit::check_unchanged(draft, &key, expected)?;
+        }
         let is_new = draft.set_link(key.each_ref().map(String::as_str), &value, creator, None)?;
         draft.catalog.parameters.check_size()?;
         Ok(is_new)

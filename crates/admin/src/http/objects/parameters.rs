@@ -117,7 +117,7 @@ pub(crate) async fn put(
     let Body(body) = body?;
     if is_link(&component) {
         return created(
-            super::links::put(node, caller, [vhost, component, name], body.value).await?,
+            super::links::put(node, caller, [vhost, component, name], body.value, None).await?,
         );
     }
     if component != VHOST_LIMITS {

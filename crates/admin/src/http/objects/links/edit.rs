@@ -4,7 +4,7 @@
 //! used for.
 
 use menzil_node::catalog::link::is_link;
-use menzil_node::changes::ChangeError;
+use menzil_node::changes::{CatalogDraft, ChangeError};
 
 use super::passwords::{has_placeholder, mask, restore};
 use crate::http::prelude::*;
@@ -68,17 +68,14 @@ pub(crate) async fn edit(
     }
     let edited = merged(readable.clone(), changes)?;
     if readable == stored || !has_placeholder(&edited) {
-        super::put(node, caller, key, edited).await?;
+        super::put(node, caller, key, edited, Some(stored)).await?;
         return no_content();
     }
     let value = tuned(&stored, &readable, &edited)?;
     super::validate(&key, &value)?;
     change(node, caller, move |draft| {
+        check_unchanged(draft, &key, &stored)?;
         let key = key.each_ref().map(String::as_str);
-        if draft.catalog.parameters.get(key) != Some(&stored) {
-            let why = "the definition has changed meanwhile: repeat the edit";
-            return Err(ChangeError::Invalid(why.to_owned()));
-        }
         let creator = draft.catalog.creator(key).map(str::to_owned);
         draft.set_link(key, &value, creator, None)?;
         draft.catalog.parameters.check_size()?;
@@ -86,6 +83,21 @@ pub(crate) async fn edit(
     })
     .await?;
     no_content()
+}
+
+/// An edit is computed outside the catalog's lock, and must not undo a change or a deletion.
+pub(super) fn check_unchanged(
+    draft: &CatalogDraft<'_>,
+    key: &[String; 3],
+    expected: &Value,
+) -> Result<(), ChangeError> {
+    match draft.catalog.parameters.get(key.each_ref()) {
+        None => Err(ChangeError::Absent),
+        Some(current) if current == expected => Ok(()),
+        Some(_) => Err(ChangeError::Invalid(
+            "the definition has changed meanwhile: repeat the edit".to_owned(),
+        )),
+    }
 }
 
 fn merged(definition: Value, changes: Value) -> Result<Value, ApiError> {
