@@ -31,6 +31,9 @@ type Outbox = (Arc<ShardDriver>, Vec<(u64, Bytes)>);
 /// Records a completed action in a virtual host. Returns once the record is committed or, if that
 /// is impossible, kept in memory.
 pub async fn record(node: &Node, shard: &ShardDriver, record: Record) {
+    if !node.is_auditing() {
+        return;
+    }
     let bytes = record.encode();
     let is_added = shard.with_batch(node, |batch, touched| {
         batch.add_audit_record(&bytes, touched)
@@ -83,39 +86,47 @@ pub(crate) async fn collect_loop(node: Arc<Node>) {
     }
 }
 
-/// Returns false if records remain.
+/// Returns false if records remain. A round that has begun runs to its end.
 async fn collect_here(node: &Arc<Node>) -> bool {
     let turn = Arc::clone(&node.audit.turn).lock_owned().await;
+    let node = Arc::clone(node);
+    let round = tokio::spawn(async move {
+        let _turn = turn;
+        // Taken first, so that no record of a later round is older than these.
+        let deferred = std::mem::take(&mut *node.audit.deferred.lock());
+        let (outboxes, is_complete) = committed_outboxes(&node).await;
+        if outboxes.is_empty() && deferred.0.is_empty() {
+            return is_complete;
+        }
+        let stored = tokio::task::spawn_blocking(move || {
+            let is_stored = store(&node, &outboxes, &deferred).is_ok();
+            if !is_stored {
+                let records_max = node.settings.audit_records_max;
+                node.audit.deferred.lock().restore(deferred, records_max);
+            }
+            is_stored
+        });
+        stored.await.unwrap_or(false) && is_complete
+    });
+    round.await.unwrap_or(false)
+}
+
+/// The outboxes that have records and could commit them, and whether all could.
+async fn committed_outboxes(node: &Node) -> (Vec<Outbox>, bool) {
     let (mut outboxes, mut is_complete) = (Vec::new(), true);
     for shard in node.shards.all().collect::<Vec<_>>() {
         let records = shard.inspect(Shard::audit_records);
         if records.is_empty() {
             continue;
         }
-        if matches!(
-            timeout(PATIENCE, node.log.sync(&shard.marks)).await,
-            Ok(Ok(()))
-        ) {
+        let synced = timeout(PATIENCE, node.log.sync(&shard.marks)).await;
+        if matches!(synced, Ok(Ok(()))) {
             outboxes.push((shard, records));
         } else {
             is_complete = false;
         }
     }
-    if outboxes.is_empty() && node.audit.deferred.lock().0.is_empty() {
-        return is_complete;
-    }
-    let node = Arc::clone(node);
-    let stored = tokio::task::spawn_blocking(move || {
-        let _turn = turn;
-        let deferred = std::mem::take(&mut *node.audit.deferred.lock());
-        let is_stored = store(&node, &outboxes, &deferred).is_ok();
-        if !is_stored {
-            let records_max = node.settings.audit_records_max;
-            node.audit.deferred.lock().restore(deferred, records_max);
-        }
-        is_stored
-    });
-    stored.await.unwrap_or(false) && is_complete
+    (outboxes, is_complete)
 }
 
 /// Commits the records to the catalog, without using a full disk's reserve. Blocks the thread.
@@ -130,15 +141,19 @@ fn store(node: &Node, outboxes: &[Outbox], deferred: &DeferredRecords) -> Result
     lock.check_granted()?;
     let mut draft = lock.draft();
     let trail = &mut draft.catalog.audit;
+    let mut new = Vec::new();
     // A deleted virtual host has no cursor, and a deposed leader's successor has its records.
     for outbox in outboxes.iter().filter(|(shard, _)| !shard.is_deleted()) {
-        append_outbox(trail, outbox);
+        take_new_records(trail, outbox, &mut new);
     }
     for (category, (records, lost)) in &deferred.0 {
         trail.add_evictions(*category, *lost);
-        for record in records {
-            trail.append(record.clone());
-        }
+        new.extend(records.iter().cloned());
+    }
+    // Records are evicted in the order in which they are appended.
+    new.sort_by_key(|record| record.time_ms);
+    for record in new {
+        trail.append(record);
     }
     if node.is_auditing() {
         trail.trim(node.settings.audit_records_max, u64::MAX);
@@ -155,12 +170,11 @@ fn store(node: &Node, outboxes: &[Outbox], deferred: &DeferredRecords) -> Result
     Ok(())
 }
 
-fn append_outbox(trail: &mut Trail, (shard, records): &Outbox) {
+/// Adds the records after the outbox's cursor to `new`, and advances the cursor.
+fn take_new_records(trail: &mut Trail, (shard, records): &Outbox, new: &mut Vec<Record>) {
     let cursor = trail.cursors.get([&shard.name]).copied().unwrap_or(0);
     for (number, bytes) in records.iter().filter(|(number, _)| *number > cursor) {
-        if let Some(record) = Record::decode(bytes) {
-            trail.append(record);
-        }
+        new.extend(Record::decode(bytes));
         trail.cursors.set([shard.name.clone()], *number);
     }
 }

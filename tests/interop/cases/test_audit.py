@@ -40,7 +40,8 @@ def test_changes_are_recorded_without_secrets_and_outlive_their_virtual_host(nod
     (tmp_path / "start.json").write_text(json.dumps({"vhosts": [{"name": "shop"}]}))
     server = node(definitions=tmp_path / "start.json")
     api = server.api()
-    assert trail(api, "protocol") == [("definitions.imported", "", "definitions"), ("vhost.created", "shop", "definitions")]
+    assert trail(api, "protocol") == [
+        ("definitions.imported", "", "definitions"), ("vhost.created", "shop", "definitions")]
     Ctl(server)("add_user", "ada", "hunter2")
     assert trail(api, "user", "protocol", "address", action="user.created") == [
         ("user.created", "ada", "menzil-ctl", "local-socket", None)]
@@ -131,14 +132,28 @@ def test_actions_on_messages_are_recorded_but_not_their_dry_runs(node):
     # This route ignores the parameter, so it must not hide the move.
     api.post("queues/%2F/a/move", {"to": "b"}, dry_run="true")
     api.get("queues/%2F/b/export")
+    for mode in "ack_requeue_true", "ack_requeue_false":
+        api.post("queues/%2F/b/get", {"count": 1, "ackmode": mode, "encoding": "auto"})
     api.post("queues/%2F/b/delete-messages")
     for is_dry_run in "true", "false":
         api.post("queues/%2F/s/stream/offsets/reader/reset", {"to": "first"}, dry_run=is_dry_run)
     assert trail(api, "details", action="messages") == [
         ("messages.moved", "a", {"to": "b", "affected": 2}),
         ("messages.exported", "b", {}),
-        ("messages.deleted", "b", {"affected": 2})]
-    assert trail(api, action="trace") + trail(api, action="stream") == [("trace.started", ""), ("stream.offset.reset", "s")]
+        ("messages.consumed", "b", {"messages": 1}),
+        ("messages.deleted", "b", {"affected": 1})]
+    assert trail(api, action="trace") + trail(api, action="stream") == [
+        ("trace.started", ""), ("stream.offset.reset", "s")]
+
+    policy = {"pattern": "x", "definition": {"max-length": 1}}
+    api.post("control/set-policy", {"name": "p", "operator": True, **policy})
+    api.post("control/clear-policy", {"name": "p", "operator": True})
+    api.put("exchanges/%2F/later", {"type": "x-delayed-message", "arguments": {"x-delayed-type": "direct"}})
+    api.post("control/cancel-delays", {"exchange": "later", "ids": [1]})
+    api.post("delays/%2F/later/cancel", {"ids": [1]})
+    assert trail(api, "details")[-4:] == [
+        ("policy.operator.set", "p", policy), ("policy.operator.cleared", "p", {}),
+        *[("delayed.deleted", "later", {"cancelled": 0})] * 2]
 
 
 def test_an_acknowledged_action_has_exactly_one_record_after_a_crash(node):

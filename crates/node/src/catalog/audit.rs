@@ -100,6 +100,8 @@ impl Record {
             _ if ![HTTP, LOCAL_SOCKET, DEFINITIONS].contains(&self.protocol.as_str()) => {
                 Category::Client
             }
+            // Applications may consume through the API in a loop.
+            _ if self.action == "messages.consumed" => Category::Client,
             // Users who are not administrators cause it too, by starting traces.
             _ if self.action == "vhost.updated" => Category::Configuration,
             "user" | "permission" | "topic" | "vhost" | "audit" => Category::Access,
@@ -140,7 +142,7 @@ pub enum Category {
     Configuration,
     /// Other actions through the HTTP API.
     Operation,
-    /// Purges and deletions by messaging clients.
+    /// Purges and deletions by messaging clients, and messages consumed through the API.
     Client,
 }
 

@@ -8,6 +8,7 @@ use axum::http::Method;
 use axum::response::Response;
 use axum::routing::MethodFilter;
 use menzil_node::catalog::audit::Record;
+use menzil_node::driver::shard_driver::ShardDriver;
 
 use super::actions::{ACTIONS, Action, Field, Source};
 use crate::http::prelude::*;
@@ -56,7 +57,7 @@ async fn serve_and_record(
 
     let response = handler(Request::from_parts(parts, body), admin).await;
 
-    let is_recorded = response.status().is_success() && !is_head && node.is_auditing();
+    let is_recorded = response.status().is_success() && !is_head;
     let Some(shard) = shard.filter(|_| is_recorded) else {
         return Ok(response);
     };
@@ -75,6 +76,23 @@ async fn serve_and_record(
         menzil_node::audit::record(&node, &shard, record).await;
     }
     Ok(response)
+}
+
+/// Records an action that depends on the request's body, and so has no row in [`ACTIONS`]. Details
+/// that are null are left out.
+pub(crate) async fn record(
+    (node, caller, shard): (&Node, &Caller, &ShardDriver),
+    (action, object): (&str, &[u8]),
+    details: Value,
+) {
+    let vhost = Some(shard.name.as_bytes());
+    if let Some(mut record) = caller.actor().record(action, vhost, object) {
+        let details = details.as_object().into_iter().flatten();
+        for (name, value) in details.filter(|(_, value)| !value.is_null()) {
+            record.add_detail(name, value.clone());
+        }
+        menzil_node::audit::record(node, shard, record).await;
+    }
 }
 
 /// The response and its JSON; null if it is streamed or large.

@@ -6,6 +6,7 @@ use menzil_core::Object;
 use menzil_model::Name;
 
 use crate::definitions::{self, CONTENT_BYTES_MAX, PolicyParts};
+use crate::http::audit::recorder;
 use crate::http::diagnostics::{explain, stats};
 use crate::http::messaging::delays;
 use crate::http::objects::effective;
@@ -114,7 +115,9 @@ fn answer(
             let of = changeable_policy(node, caller, body)?;
             let shard = existing_shard(node, &of.vhost)?;
             let set = policies::set(node, &shard, (&of.name, of.operator), &of.parts)?;
-            Ok(json!({ "set": crate::http::objects::policies::described(&shard, set)? }))
+            let set = crate::http::objects::policies::described(&shard, set)?;
+            record_policy(node, caller, &of, "set")?;
+            Ok(json!({ "set": set }))
         }
         "clear-policy" => {
             let of = changeable_policy(node, caller, body)?;
@@ -123,6 +126,7 @@ fn answer(
                 &*existing_shard(node, &of.vhost)?,
                 (&of.name, of.operator),
             )? {
+                record_policy(node, caller, &of, "cleared")?;
                 return Ok(json!({ "cleared": of.name }));
             }
             let kind = if of.operator { "operator " } else { "" };
@@ -155,14 +159,65 @@ fn answer(
             delays::page(node, &of.vhost, of.exchange.as_deref(), of.after, of.limit)
                 .map(|page| json!(page))
         }),
-        "cancel-delays" => read(body)
-            .and_then(|of: CancelOf| delays::cancel_all(node, &of.vhost, &of.exchange, &of.ids))
-            .map(|done| json!(done)),
+        "cancel-delays" => cancel_delays(node, caller, &read(body)?),
         _ => Err(ApiError::bad_request(format_args!(
             "ask for stats, queue, explain, policies, set-policy, clear-policy, effective, import, \
              delays or cancel-delays, not {operation:?}"
         ))),
     }
+}
+
+fn cancel_delays(node: &Node, caller: &Caller, of: &CancelOf) -> Result<Value, ApiError> {
+    let done = json!(delays::cancel_all(node, &of.vhost, &of.exchange, &of.ids)?);
+    let count = done
+        .get("cancelled")
+        .and_then(Value::as_array)
+        .map(Vec::len);
+    let action = ("delayed.deleted", of.exchange.as_bytes());
+    record(
+        node,
+        caller,
+        &of.vhost,
+        action,
+        json!({ "cancelled": count }),
+    )?;
+    Ok(done)
+}
+
+fn record_policy(node: &Node, caller: &Caller, of: &PolicyOf, verb: &str) -> Result<(), ApiError> {
+    let kind = if of.operator { "operator." } else { "" };
+    let (action, parts) = (format!("policy.{kind}{verb}"), &of.parts);
+    let details = if verb == "set" {
+        json!({
+            "pattern": parts.pattern,
+            "apply-to": parts.apply_to,
+            "priority": parts.priority,
+            "definition": parts.definition,
+        })
+    } else {
+        Value::Null
+    };
+    record(
+        node,
+        caller,
+        &of.vhost,
+        (&action, of.name.as_bytes()),
+        details,
+    )
+}
+
+/// Adds to the audit trail what the aliased route would. Blocks the thread.
+fn record(
+    node: &Node,
+    caller: &Caller,
+    vhost: &str,
+    action: (&str, &[u8]),
+    details: Value,
+) -> Result<(), ApiError> {
+    let shard = existing_shard(node, vhost)?;
+    let recorded = recorder::record((node, caller, &*shard), action, details);
+    tokio::runtime::Handle::current().block_on(recorded);
+    Ok(())
 }
 
 fn read<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Result<T, ApiError> {

@@ -10,6 +10,7 @@ use super::payload::{
     Encoding, Format, MESSAGES_BYTES_MAX, MESSAGES_MAX, PayloadEncoding, QueueMessage,
 };
 use super::properties;
+use crate::http::audit::recorder;
 use crate::http::objects::{exchanges, queues};
 use crate::http::prelude::*;
 use crate::http::request::body;
@@ -151,6 +152,8 @@ pub(crate) async fn get(
     Body(wanted): Body<Wanted>,
 ) -> Reply {
     queues::find(&change.shard, &name).map_err(|_| missing("queue_not_found"))?;
+    let (node, shard) = (Arc::clone(&change.node), Arc::clone(&change.shard));
+    let caller = change.caller.clone();
     let work = |mut client: Client| async move {
         let (mut messages, mut bytes) = (Vec::new(), 0);
         while (messages.len() as u64) < wanted.count.0.min(MESSAGES_MAX)
@@ -160,11 +163,17 @@ pub(crate) async fn get(
             bytes += got.message.total_bytes();
             messages.push(got);
         }
-        client.settle(match wanted.ackmode {
+        let settle = match wanted.ackmode {
             AckMode::AckRequeueTrue | AckMode::RejectRequeueTrue => Settle::Requeue,
             AckMode::AckRequeueFalse => Settle::Acknowledge,
             AckMode::RejectRequeueFalse => Settle::Reject,
-        });
+        };
+        client.settle(settle);
+        if settle != Settle::Requeue && !messages.is_empty() {
+            let action = ("messages.consumed", name.as_bytes());
+            let details = json!({ "messages": messages.len() });
+            recorder::record((&*node, &caller, &*shard), action, details).await;
+        }
         Ok((messages, wanted))
     };
     let (messages, wanted) = change.carry_out(work).await?;
