@@ -38,7 +38,7 @@
   }
 
   div {
-    flex: 1 1 140px;
+    flex: 1 1 124px;
     padding: 10px 16px;
     background: var(--surface);
   }

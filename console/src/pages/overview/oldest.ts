@@ -5,7 +5,7 @@ import { to } from '../../lib/route.svelte';
 
 /** The age from which the doctor reports a message. */
 const OLD_SECONDS = 3600;
-const NAME_LENGTH_MAX = 20;
+const NAME_LENGTH_MAX = 16;
 
 /** The key figure for the oldest message. `isPartial` says that some virtual hosts could not be examined. */
 export function oldestFigure(oldest: Schema['Overview']['oldest_message'], isPartial: boolean) {

@@ -20,6 +20,8 @@
   const selection = new Selection(key);
   let isAdding = $state(false);
   let change = $state<Change>();
+  /** The table has no room for a column that usually shows a second or two. */
+  const hasOldUnacked = $derived(list.data?.items.some((queue) => (queue.oldest_unacknowledged_seconds ?? 0) >= 60));
 </script>
 
 {#snippet features(queue: Schema['Queue'])}<Features {queue} brief />{/snippet}
@@ -50,7 +52,7 @@
       },
       { title: 'Unacked', as: count, sort: 'messages_unacknowledged', value: (q) => q.messages_unacknowledged },
       ageColumn('Oldest', 'ready'),
-      ageColumn('Oldest unacked', 'unacknowledged'),
+      { ...ageColumn<Schema['Queue']>('Oldest unacked', 'unacknowledged'), hidden: !hasOldUnacked },
       {
         title: 'Growth',
         as: growth,
