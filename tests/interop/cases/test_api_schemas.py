@@ -157,6 +157,7 @@ def test_message_responses_match_their_schemas(broker):
     api.put("exchanges/%2F/later", {"type": "fanout", "arguments": {"x-delayed": True}})
     api.post("bindings/%2F/e/later/q/q")
     api.put("queues/%2F/dead")
+    api.post("message-traces/%2F", {"kind": "exchange", "name": "amq.default"})
     api.put("queues/%2F/work", {"arguments": {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}})
     for _ in range(3):
         api.post("exchanges/%2F/amq.default/publish", message("work"))
@@ -168,6 +169,7 @@ def test_message_responses_match_their_schemas(broker):
         ("get", f"{queue}/scan", api.get("queues/%2F/q/scan", state="unacknowledged")),
         ("post", f"{queue}/replay", api.post("queues/%2F/dead/replay", {"to": "queue", "count": 1})),
         ("get", "/api/delayed-exchanges", api.get("delayed-exchanges")),
+        ("get", "/api/message-traces", api.get("message-traces")),
         ("get", "/api/delays/{vhost}", api.get("delays/%2F")),
         ("post", "/api/delays/{vhost}/{exchange}/cancel", api.post("delays/%2F/later/cancel", {"ids": [1]})),
     ]

@@ -9,7 +9,6 @@ import stomp_fixtures
 from command_line import menzil
 from link_fixtures import ALL, until
 from mqtt_node import SYNCS, Node
-from test_api_schemas import Reference
 
 import rawamqp
 import rawamqp1
@@ -48,6 +47,7 @@ class Site:
         self.conn.expect(1, "basic.ack", "basic.nack")
 
     def settle(self, queue, method, **arguments):
+        until(lambda: self.conn.call(1, "queue.declare", queue=queue, passive=True).message_count)
         tag = self.conn.call(1, "basic.get", queue=queue).delivery_tag
         self.conn.send(1, method, delivery_tag=tag, **arguments)
 
@@ -132,9 +132,7 @@ def test_a_story_leads_from_the_publisher_through_a_dead_letter_to_the_acknowled
     for search in "before the trace", "order", "number=acme", "hidden":
         assert site.record(search=search)["messages"] == []
     assert site.record(id=story["id"])["messages"] == [story]
-    answer = site.api.get("message-traces")
-    assert "private body" not in json.dumps(answer)
-    assert Reference(site.api).errors("get", "/api/message-traces", 200, answer) == []
+    assert "private body" not in json.dumps(site.api.get("message-traces"))
 
     site.publish("orders", "nothing", "lost", mandatory=True)
     site.expect("lost", "published unroutable returned confirmed")
@@ -249,7 +247,7 @@ def test_mqtt_messages_are_followed_into_sessions_queues_and_collections(site):
         steps = [one for one in site.story(f"shared{qos}")["steps"] if one.get("object_type") == "shared_subscription"]
         assert [one["kind"] for one in steps] == ["enqueued", "delivered", "acknowledged"]
     member.disconnect()
-    member.closed()
+    until(lambda: "device" not in json.dumps(site.api.get("mqtt/sessions")))
 
     site.queue("heat", None, "amq.topic", "plant.#")
     site.api.put("ingest-rules/%2F/r", {"collection": "readings", "topic": "plant/#"})
@@ -350,6 +348,31 @@ def test_a_user_reads_only_what_it_could_consume(site):
     site.server.reload("")
 
 
+def test_replies_to_another_user_are_hidden(site):
+    site.api.put("users/bob", {"password": "pw", "tags": "monitoring"})
+    site.api.put("permissions/%2F/bob", ALL)
+    bob, conn = site.api.as_user("bob", "pw"), site.conn
+    site.queue("requests")
+    site.trace("exchange", "amq.default")
+    conn.call(1, "queue.declare", queue="replies", exclusive=True)
+    conn.call(1, "basic.consume", queue="amq.rabbitmq.reply-to", no_ack=True)
+    site.publish("", "requests", "request", correlation_id="rpc", reply_to="amq.rabbitmq.reply-to")
+    [request] = site.api.post("queues/%2F/requests/get", {"count": 1, "ackmode": "ack_requeue_false"})
+    for key, name in (request["properties"]["reply_to"], "direct"), ("replies", "exclusive"), ("absent", "unroutable"):
+        site.publish("", key, name, correlation_id="rpc")
+
+    def visible(api):
+        return {one["message_id"] for one in site.record(api, search="rpc")["messages"]}
+
+    assert visible(bob) == {"request", "unroutable"}
+    assert visible(site.api) == {"request", "unroutable", "exclusive"}
+    with pytest.raises(Refused, match="exclusive to a connection of another user"):
+        bob.post(TRACES, {"kind": "queue", "name": "replies"})
+    assert "direct reply" in menzil("trace", "show", "direct", "--data-dir", site.server.data)
+    conn.call(1, "queue.delete", queue="replies")
+    assert visible(bob) == {"request", "unroutable"}
+
+
 def test_bad_requests_say_what_to_change(site):
     for body, status, text in [
         ({"kind": "queue", "name": "missing"}, 404, "there is no queue 'missing'"),
@@ -389,13 +412,14 @@ def test_the_commands_start_list_show_and_stop_a_trace_and_it_ends_by_itself(sit
 
 
 def test_the_rate_and_the_size_of_the_record_are_limited(site):
-    site.queue("flood", {"x-max-length": 0}, trace=True)
-    site.conn.channel(2)
-    site.conn.send_bytes(site.conn.publish_frames(2, "", "flood", b"") * 20_000)
-    site.conn.call(2, "basic.qos")
+    site.queue("flood", {"x-queue-type": "stream"}, trace=True)
+    with contextlib.closing(rawstream.Client.open(site.server.place("stream"))) as client:
+        client.declare_publisher("flood")
+        # The messages of one frame arrive at the same time, however slow the machine is.
+        client.publish_entries(dict.fromkeys(range(1, 1501), rawstream.entry(b"")))
     record = site.record(limit=0)
     [trace] = [one for one in record["traces"] if one["name"] == "flood"]
-    assert trace["traced"] + trace["skipped"] == 20_000 and trace["traced"] >= 1000 and trace["skipped"] > 0
+    assert (trace["traced"], trace["skipped"]) == (1000, 500)
     assert any("were skipped" in warning for warning in record["warnings"])
 
     site.trace("topic", "long/#")

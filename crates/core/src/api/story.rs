@@ -171,6 +171,8 @@ pub struct Place {
     pub name: Name,
     /// The topic under which a session or shared subscription has the message.
     pub topic: Option<Bytes>,
+    /// The connection that owns an exclusive queue.
+    pub owner: Option<ConnectionId>,
 }
 
 /// The role of a queue.

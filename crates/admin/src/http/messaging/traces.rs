@@ -7,7 +7,7 @@ mod view;
 use menzil_base::log::timestamp;
 use menzil_core::story::{MESSAGES_PER_SECOND_MAX, RETENTION_MS, Trace, TraceKind};
 use menzil_core::{Shard, Subject};
-use menzil_model::Name;
+use menzil_model::{Escaped, Name};
 use menzil_mqtt::codec::{TextPolicy, TopicFilter};
 use menzil_node::catalog::MessageTrace;
 use menzil_node::changes;
@@ -137,7 +137,7 @@ pub(crate) async fn start(change: Change, Body(asked): Body<TraceRequest>) -> Re
     }
     blocking(move || {
         let (kind, name) = permitted(&change, asked.kind, &asked.name)?;
-        check_exists(&change.shard, kind, name)?;
+        check_target(&change, kind, name)?;
         let now = change.shard.system_time_ms(&change.node);
         let trace = MessageTrace {
             kind,
@@ -202,13 +202,21 @@ fn permitted<'n>(
             (TraceKind::Topic, name)
         }
     };
-    let reader = StoryReader::new(&change.node, &change.caller, &change.shard.name);
+    let reader = StoryReader::new(&change.node, &change.caller, &change.shard);
     reader.check_trace(kind, name.as_bytes())?;
     Ok((kind, name))
 }
 
-fn check_exists(shard: &ShardDriver, kind: TraceKind, name: &str) -> Result<(), ApiError> {
-    let name = name.as_bytes();
+/// Checks that the exchange or queue exists, and is not exclusive to another user.
+fn check_target(change: &Change, kind: TraceKind, name: &str) -> Result<(), ApiError> {
+    let (shard, name) = (&*change.shard, name.as_bytes());
+    let reader = StoryReader::new(&change.node, &change.caller, shard);
+    if kind == TraceKind::Queue && reader.is_exclusive_to_other(name) {
+        return Err(ApiError::bad_request(format_args!(
+            "queue '{}' is exclusive to a connection of another user",
+            Escaped(name)
+        )));
+    }
     let absent = shard.inspect(|shard| match kind {
         TraceKind::Exchange => (shard.topology().exchange(name).is_none()).then_some("exchange"),
         TraceKind::Queue => shard.topology().queue(name).is_none().then_some("queue"),
@@ -226,7 +234,7 @@ fn record(
     search: &Search,
 ) -> Result<Option<TraceRecord>, ApiError> {
     let (node, summary) = (&request.node, shard.inspect(Shard::story_summary));
-    let reader = StoryReader::new(node, &request.caller, &shard.name);
+    let reader = StoryReader::new(node, &request.caller, shard);
     if summary.traces.is_empty() || !reader.may(Subject::VirtualHost)? {
         return Ok(None);
     }

@@ -1,23 +1,31 @@
 //! Removes from a story what its reader could not learn by consuming messages.
 
-use menzil_core::story::{Binding, Bindings, Detail, Envelope, Place, PlaceKind, Story, TraceKind};
+use menzil_core::story::{Binding, Bindings, Detail, Place, PlaceKind, Story, TraceKind};
 use menzil_core::{Object, Right, Subject};
-use menzil_model::{Escaped, Name};
+use menzil_model::{ConnectionId, Escaped, Name};
 use menzil_node::access::Denial;
+use menzil_node::driver::connection_view::connection;
+use menzil_node::driver::shard_driver::ShardDriver;
 
 use crate::http::mqtt::retained_payloads::{TopicReader, is_allowed};
 use crate::http::prelude::*;
 
 /// The current permissions of a caller in one virtual host. Its checks block.
 pub(super) struct StoryReader<'a> {
+    node: &'a Node,
+    caller: &'a Caller,
+    shard: &'a ShardDriver,
     topics: TopicReader<'a>,
     vhost: &'a [u8],
 }
 
 impl<'a> StoryReader<'a> {
-    pub(super) fn new(node: &'a Node, caller: &Caller, vhost: &'a Name) -> Self {
-        let vhost = vhost.as_bytes();
+    pub(super) fn new(node: &'a Node, caller: &'a Caller, shard: &'a ShardDriver) -> Self {
+        let vhost = shard.name.as_bytes();
         Self {
+            node,
+            caller,
+            shard,
             topics: TopicReader::new(node, caller, vhost),
             vhost,
         }
@@ -45,10 +53,23 @@ impl<'a> StoryReader<'a> {
         is_allowed(self.check_trace(kind, name.as_bytes()))
     }
 
+    /// Whether a queue of this name is now exclusive to a connection of another user.
+    pub(super) fn is_exclusive_to_other(&self, queue: &[u8]) -> bool {
+        let owner = self.shard.inspect(|shard| shard.view_queue(queue)?.owner);
+        !self.may_use(owner)
+    }
+
+    /// Whether the caller may read a queue with this owner. Whoever can use the data directory's
+    /// socket may read every queue.
+    fn may_use(&self, owner: Option<ConnectionId>) -> bool {
+        let is_own = |id| connection(self.node, id).is_some_and(|one| self.caller.owns(&one));
+        self.caller.identity.is_owner || owner.is_none_or(is_own)
+    }
+
     /// Removes the steps in queues that the caller may not read, and returns their number. `None`
     /// if the caller could not have received the message at all.
     pub(super) fn restrict(&self, story: &mut Story) -> Result<Option<usize>, Denial> {
-        let may_subscribe = self.may_subscribe(&story.envelope)?;
+        let may_subscribe = self.may_subscribe(story)?;
         let (mut may_consume, mut hidden) = (false, 0);
         for mut step in std::mem::take(&mut story.steps) {
             if let Some(place) = &step.place {
@@ -67,13 +88,18 @@ impl<'a> StoryReader<'a> {
     }
 
     /// Whether a binding or subscription of the caller could have received the message.
-    fn may_subscribe(&self, message: &Envelope) -> Result<bool, Denial> {
+    fn may_subscribe(&self, story: &Story) -> Result<bool, Denial> {
+        let message = &story.envelope;
         let (exchange, key) = (message.exchange.as_bytes(), message.routing_key.as_bytes());
         let may_bind = || is_allowed(self.topics.owner.check_binds(self.vhost, exchange, key));
         match &message.topic {
             Some(topic) => Ok(self.topics.may_read(topic)? && (exchange.is_empty() || may_bind()?)),
-            // Nothing can be bound to the default exchange.
-            None if exchange.is_empty() => self.may(Subject::Queue(key, Right::Read)),
+            // Nothing can be bound to the default exchange, so only a message that reached no queue
+            // goes by its key. Keys in `amq.` are direct replies, or names that no client can declare.
+            None if exchange.is_empty() => Ok(story.steps.iter().all(|step| step.place.is_none())
+                && (self.caller.identity.is_owner || !key.starts_with(b"amq."))
+                && !self.is_exclusive_to_other(key)
+                && self.may(Subject::Queue(key, Right::Read))?),
             None => may_bind(),
         }
     }
@@ -82,7 +108,7 @@ impl<'a> StoryReader<'a> {
         let name = place.name.as_bytes();
         match place.kind {
             PlaceKind::Queue | PlaceKind::Stream | PlaceKind::Collection => {
-                self.may(Subject::Queue(name, Right::Read))
+                Ok(self.may_use(place.owner) && self.may(Subject::Queue(name, Right::Read))?)
             }
             PlaceKind::Session | PlaceKind::SharedSubscription => {
                 (place.topic.as_ref()).map_or(Ok(false), |topic| self.topics.may_read(topic))

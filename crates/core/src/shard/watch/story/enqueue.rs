@@ -232,6 +232,7 @@ impl Recorder {
             kind,
             name,
             topic: topic.cloned(),
+            owner: queue.owner,
         }))
     }
 }
