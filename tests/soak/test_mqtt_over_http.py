@@ -16,7 +16,7 @@ def test_100000_topics_are_browsed_by_level(node):
     menzil = node()
     api, client = menzil.api(), menzil.mqtt()
     for start in range(0, 100_000, 1000):
-        client.publish_all([(f"devices/{number:06}/state", b"on") for number in range(start, start + 1000)], retain=True)
+        client.publish_all([(f"devices/{at:06}/state", b"on") for at in range(start, start + 1000)], retain=True)
     for prefix, after, count, below in [("", "", 1, 100_000), ("devices/", "099000/", 100, 1),
                                         ("devices/099999/", "", 1, 0)]:
         began = time.monotonic()

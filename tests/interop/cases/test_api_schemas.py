@@ -138,7 +138,8 @@ def test_other_responses_match_their_schemas(broker):
     answers = [
         ("post", "/api/mqtt/subscriptions/{vhost}", subscription),
         ("post", "/api/mqtt/publish/{vhost}", api.post("mqtt/publish/%2F", {"topic": "t", "payload": "1"})),
-        ("post", "/api/mqtt/subscriptions/{vhost}/{id}/get", api.post(f"mqtt/subscriptions/%2F/{subscription['id']}/get")),
+        ("post", "/api/mqtt/subscriptions/{vhost}/{id}/get",
+         api.post(f"mqtt/subscriptions/%2F/{subscription['id']}/get")),
         ("get", "/api/overview", api.as_user("outsider", "pw").get("overview")),
         ("post", "/api/login", api.post("login", {"username": "ada", "password": "pw"})),
         ("post", "/api/definitions", api.post("definitions", api.get("definitions") | {"other": [1]}, dry_run="true")),

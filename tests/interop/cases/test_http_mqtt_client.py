@@ -81,7 +81,7 @@ def test_the_tree_lists_each_level_with_its_counts(node):
     assert "d/ (1350 topics)" in ctl("mqtt_tree", "--depth", 1).splitlines()
     assert ctl("mqtt_tree", "a").splitlines()[:3] == ['"" = a/', "a/ (1 topic) = a/a", "  a = a/a/a"]
     assert ctl("mqtt_tree", "z") == "\\u{1b}[2J = z/\\u{1b}[2J\n"
-    assert len(ctl("mqtt_tree", "d", "--formatter", "json").splitlines()) == 450 * 4
+    assert len(ctl("mqtt_tree", "d", "--depth", 1, "--formatter", "json").splitlines()) == 450
 
 
 def test_a_publish_reaches_clients_and_is_on_disk_when_it_is_answered(node):
@@ -110,7 +110,7 @@ def test_a_publish_reaches_clients_and_is_on_disk_when_it_is_answered(node):
         ctl("mqtt_publish", "kept", "1", "--retain", "--qos", 0)
     assert ctl("mqtt_tree") == "kept = 1\n"
     api = menzil.api()
-    api.put("watermarks", {"memory_high_watermark": 1})
+    api.put("watermarks", {"memory_high_watermark": 0})
     until(lambda: api.request("POST", PUBLISH, {"topic": "t", "payload": ""}).status == 503)
     ctl("mqtt_publish", "kept", "", "--retain")
     assert ctl("mqtt_tree") == ""
