@@ -20,7 +20,7 @@ export async function drain(node: string): Promise<void> {
   ]);
   const led = cluster.nodes?.find(({ name }) => name === node)?.leaders;
   const moves = led
-    ? ` The ${plural(led, 'virtual host')} that it leads will move to other nodes. ${effectOfMove(cluster)} Transient messages are also lost if they exceed cluster_move_bytes_max.`
+    ? ` Other nodes take over the leadership of ${plural(led, 'virtual host')}. ${effectOfMove(cluster)} Transient messages are also lost if they exceed cluster_move_bytes_max.`
     : '';
   // In a cluster, the count includes the clients of other nodes that this one serves as their leader.
   const clients = cluster.enabled
