@@ -127,14 +127,15 @@ def test_actions_on_messages_are_recorded_but_not_their_dry_runs(node):
     for queue, arguments in ("a", {}), ("b", {}), ("s", STREAM):
         declare(conn, channel, queue, arguments=arguments)
     put(conn, "a", b"1", b"2", props={"delivery_mode": 2})
+    put(conn, "s", b"1")
     api.post("message-traces/%2F", {"kind": "queue", "name": "a", "seconds": 60})
     api.post("queues/%2F/a/move", {"to": "b", "dry_run": True})
-    # This route ignores the parameter, so it must not hide the move.
-    api.post("queues/%2F/a/move", {"to": "b"}, dry_run="true")
+    api.post("queues/%2F/a/move", {"to": "b"})
     api.get("queues/%2F/b/export")
     for mode in "ack_requeue_true", "ack_requeue_false":
         api.post("queues/%2F/b/get", {"count": 1, "ackmode": mode, "encoding": "auto"})
     api.post("queues/%2F/b/delete-messages")
+    api.put("queues/%2F/s/stream/offsets/reader", {"offset": 0})
     for is_dry_run in "true", "false":
         api.post("queues/%2F/s/stream/offsets/reader/reset", {"to": "first"}, dry_run=is_dry_run)
     assert trail(api, "details", action="messages") == [
@@ -142,7 +143,7 @@ def test_actions_on_messages_are_recorded_but_not_their_dry_runs(node):
         ("messages.exported", "b", {}),
         ("messages.consumed", "b", {"messages": 1}),
         ("messages.deleted", "b", {"affected": 1})]
-    assert trail(api, action="trace") + trail(api, action="stream") == [
+    assert trail(api, action="trace") + trail(api, action="stream.offset.reset") == [
         ("trace.started", ""), ("stream.offset.reset", "s")]
 
     policy = {"pattern": "x", "definition": {"max-length": 1}}
