@@ -40,11 +40,12 @@ test('a move takes three clicks from the overview, and can be stopped', async ({
   await button(dialog, 'Close').click();
 
   // Each request moves 5 messages, and the second waits until Stop was pressed.
-  const stopped = Promise.withResolvers();
+  let release;
+  const stopped = new Promise((resolve) => (release = resolve));
   let requests = 0;
   await page.route('**/move', async (route) => {
     const body = route.request().postDataJSON();
-    if (!body.dry_run && ++requests === 2) await stopped.promise;
+    if (!body.dry_run && ++requests === 2) await stopped;
     await route.continue({ postData: { count: 5, ...body } });
   });
   await button(page, 'Move messages').click();
@@ -52,7 +53,7 @@ test('a move takes three clicks from the overview, and can be stopped', async ({
   await expect(dialog.getByRole('progressbar')).toHaveAttribute('value', '5');
   await expectAccessible(page);
   await button(dialog, 'Stop').click();
-  stopped.resolve();
+  release();
   await expect(dialog.getByRole('status')).toHaveText('Stopped. Moved 10 messages to old.');
   expect(await bodies('new')).toEqual(numbers(20).slice(13));
 });

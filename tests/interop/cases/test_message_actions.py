@@ -409,9 +409,8 @@ def test_an_export_fails_at_a_damaged_message(tmp_path):
                     damaged.write(b"!")
         node.start()
         site = Site(node)
-        for name in "q", "log":
-            assert "the export is incomplete" in site.menzil("messages", "export", name, code=1)
-        assert "message 2 cannot be read" in node.logged()
+        for name, number in ("q", 2), ("log", 1):
+            assert f"message {number} cannot be read" in site.menzil("messages", "export", name, code=1)
         assert "Not included: 1 message" in site.menzil("messages", "move", "q", "--to", "to")
         assert site.bodies("to") == ["first", "last"]
 

@@ -56,11 +56,15 @@ export class Transfer {
   progress = $state<Progress>();
   readonly isRunning = $derived(this.progress?.state === 'running' || this.progress?.state === 'stopping');
   #selection: Selection;
+  #isClosed = false;
 
   /** Leaving the page stops the work after its current request. */
   constructor(selection: Selection) {
     this.#selection = selection;
-    onDestroy(() => this.stop());
+    onDestroy(() => {
+      this.#isClosed = true;
+      this.stop();
+    });
   }
 
   stop(): void {
@@ -118,6 +122,7 @@ export class Transfer {
 
   #begin(total: number | undefined): Progress {
     this.progress = { affected: 0, scanned: 0, skipped: 0, unacknowledged: 0, total, state: 'running' };
+    if (this.#isClosed) this.stop();
     return this.progress;
   }
 

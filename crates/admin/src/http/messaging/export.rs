@@ -61,9 +61,11 @@ pub(crate) async fn export(
 ) -> Reply {
     let count = query.number("count")?.unwrap_or(u64::MAX);
     let (selection, queue) = selection::open(&change, &name, Filter::of(&query)?).await?;
+    // A failure of the first chunk can still be reported with its reason.
+    let first = next_chunk(&change, &name, selection.clone(), count).await?;
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
-        match send(&change, &name, (selection, count), &sender).await {
+        match send(&change, &name, (selection, count), first, &sender).await {
             Ok(()) => drop(sender.send(None).await),
             Err(error) => log::warn(
                 "export of messages ended early",
@@ -87,32 +89,44 @@ pub(crate) async fn export(
     Ok((headers, counts, axum::body::Body::new(Lines(receiver))).into_response())
 }
 
-/// Sends each chunk once the client has read the previous one, and if it may still read the queue.
+/// Sends `chunk` and those that follow, each once the client has read the previous one.
 async fn send(
     change: &Change,
     name: &Short,
-    (mut selection, count): (Selection, u64),
+    (mut selection, mut count): (Selection, u64),
+    mut chunk: Chunk,
     sender: &mpsc::Sender<Option<Vec<u8>>>,
 ) -> Result<(), ApiError> {
-    let (mut next, mut lines) = (Some(selection.cursor.after), 0);
-    while let Some(after) = next.filter(|_| lines < count) {
+    loop {
         let room = tokio::select! {
             room = sender.reserve() => room.ok(),
             () = change.node.stopped() => None,
         };
         let room = room.ok_or_else(|| ApiError::unavailable("the connection was closed"))?;
-        selection.cursor.after = after;
-        let (from, left) = (selection.clone(), count - lines);
-        let read = move || read_chunk(from, left);
-        let chunk = scan::in_turn(&change.node, &change.shard.marks, read).await?;
-        change.caller.confirm(&change.node)?;
-        selection::check_may_read(change, name).await?;
-        (next, lines) = (chunk.next, lines + chunk.lines);
+        count -= chunk.lines;
         if !chunk.bytes.is_empty() {
             room.send(Some(chunk.bytes));
         }
+        match chunk.next {
+            Some(after) if count > 0 => selection.cursor.after = after,
+            _ => return Ok(()),
+        }
+        chunk = next_chunk(change, name, selection.clone(), count).await?;
     }
-    Ok(())
+}
+
+/// Reads a chunk, and returns it if the caller may still read the queue.
+async fn next_chunk(
+    change: &Change,
+    name: &Short,
+    selection: Selection,
+    count: u64,
+) -> Result<Chunk, ApiError> {
+    let read = move || read_chunk(selection, count);
+    let chunk = scan::in_turn(&change.node, &change.shard.marks, read).await?;
+    change.caller.confirm(&change.node)?;
+    selection::check_may_read(change, name).await?;
+    Ok(chunk)
 }
 
 fn read_chunk(mut selection: Selection, count: u64) -> Result<Chunk, ApiError> {
