@@ -10,7 +10,7 @@ use crate::output::{items, text};
 // An empty value is refused, because an unset shell variable must not select every message.
 #[derive(Debug, Args)]
 pub(crate) struct Conditions {
-    /// Only routing keys that match, as in order.*.paid
+    /// Only routing keys such as order.*.paid
     #[arg(long, value_name = "PATTERN", value_parser = NonEmpty::new())]
     key: Option<String>,
     /// Only messages with this header; can be repeated

@@ -15,6 +15,7 @@ const PAYLOAD_CHARACTERS: usize = 40;
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("source").required(true))]
+#[command(override_usage = "menzil messages list [OPTIONS] <QUEUE|--delayed|--session>")]
 pub(super) struct Arguments {
     /// Queue that holds the messages
     #[arg(group = "source")]
@@ -34,7 +35,7 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "N", default_value_t = 10,
           value_parser = clap::value_parser!(u64).range(1..))]
     count: u64,
-    /// Start after the message with this ID
+    /// Start after this message ID
     #[arg(long, value_name = "ID", default_value_t = 0)]
     after: u64,
     /// Print one line of JSON per message, in full
