@@ -130,7 +130,7 @@ def test_actions_on_messages_are_recorded_but_not_their_dry_runs(node):
     put(conn, "s", b"1")
     api.post("message-traces/%2F", {"kind": "queue", "name": "a", "seconds": 60})
     api.post("queues/%2F/a/move", {"to": "b", "dry_run": True})
-    api.post("queues/%2F/a/move", {"to": "b"})
+    api.post("queues/%2F/a/move", {"to": "b", "filter": {"key": None, "header": []}})
     api.get("queues/%2F/b/export")
     for mode in "ack_requeue_true", "ack_requeue_false":
         api.post("queues/%2F/b/get", {"count": 1, "ackmode": mode, "encoding": "auto"})

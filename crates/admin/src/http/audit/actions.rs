@@ -32,7 +32,7 @@ pub(super) enum Source {
 pub(super) enum Field {
     /// The value is recorded; of an array, the length.
     Value,
-    /// Only `true` is recorded, if the field is given.
+    /// Only `true` is recorded, if the field is given and not empty.
     Presence,
     /// If the field is true, the request changes nothing and is not recorded.
     DryRun,

@@ -125,10 +125,21 @@ fn with_fields(
         match (field, value) {
             (Field::DryRun, Some(Value::Bool(true))) => return None,
             (Field::DryRun, _) | (_, None | Some(Value::Null)) => {}
+            (Field::Presence, Some(value)) if is_empty(&value) => {}
             (Field::Presence, Some(_)) => record.add_detail(name, true),
             (Field::Value, Some(Value::Array(items))) => record.add_detail(name, items.len()),
             (Field::Value, Some(value)) => record.add_detail(name, value),
         }
     }
     Some(record)
+}
+
+/// Whether the value holds nothing but nulls and empty collections.
+fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::Null => true,
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.values().all(is_empty),
+        Value::Bool(_) | Value::Number(_) | Value::String(_) => false,
+    }
 }

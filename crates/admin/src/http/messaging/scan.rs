@@ -41,7 +41,7 @@ pub(crate) async fn open(change: &Change, name: &Short) -> Result<Cursor, ApiErr
     let queue = queues::find(&change.shard, name).map_err(|_| missing("queue_not_found"))?;
     if queue.stream.is_some() {
         return Err(ApiError::bad_request(format_args!(
-            "queue '{shown}' is a stream: read it with a consumer, or at …/stream/messages"
+            "queue '{shown}' is a stream: read it with a consumer, `menzil ctl search_stream` or …/stream/messages"
         )));
     }
     let is_own = |id| connection(&change.node, id).is_some_and(|one| change.caller.owns(&one));

@@ -39,8 +39,9 @@ impl Arguments {
         }
         let (count, conditions) = (self.count.unwrap_or(u64::MAX), self.conditions.query());
         let route = path(&["queues", vhost, &self.queue, "export"]);
-        let (headers, body) =
-            client.get_with_headers(&format!("{route}?count={count}{conditions}"))?;
+        let limit = self.count.map(|count| format!("count={count}"));
+        let url = format!("{route}?{}{conditions}", limit.unwrap_or_default());
+        let (headers, body) = client.get_with_headers(&url)?;
         let header = |name: &str| headers.get(name)?.to_str().ok()?.parse::<u64>().ok();
         let total = header("menzil-ready").filter(|_| conditions.is_empty());
         let is_shown = self.output.is_none() && io::stdout().is_terminal();
@@ -60,7 +61,7 @@ impl Arguments {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
             Err(error) => {
                 let text = format!(
-                    "the export is incomplete after {count}: {error}; see the server's log"
+                    "the export is incomplete after {count}: {error}; check the output file and the server's log"
                 );
                 return Err(Exit::Unavailable.because(text));
             }

@@ -23,7 +23,7 @@ pub(super) struct Selection {
     queue: String,
     #[command(flatten)]
     conditions: Conditions,
-    /// Only the message with this ID; can be repeated
+    /// Only the message with this `id` in the list; can be repeated
     #[arg(long, value_name = "ID")]
     id: Vec<u64>,
     /// At most this many messages [default: all]
