@@ -54,7 +54,8 @@ class Image:
 
     def __init__(self, folder):
         self.stopped, self.killed, self.expected = folder / "stopped", folder / "killed", {}
-        with contextlib.closing(Node(self.killed, [*SETTINGS, "checkpoint_seconds=1"])) as node:
+        # Audit records of the purges would follow the users' checkpoint.
+        with contextlib.closing(Node(self.killed, [*SETTINGS, "checkpoint_seconds=1", "audit_records_max=0"])) as node:
             node.start()
             held = self._fill(node)
             node.stop()

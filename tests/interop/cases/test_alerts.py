@@ -140,6 +140,7 @@ def test_every_alert_has_a_test_and_uses_series_that_the_server_exports(scene, n
     alerts = re.findall(r"alert: (\w+)", rules)
     assert alerts and [one for one in alerts if f'"{one.removeprefix("MenzilCluster")}"' not in tests] == []
     put_rule(node, "readings", topic="t")
+    node.amqp().call(1, "queue.declare", queue="events", durable=True, arguments={"x-queue-type": "stream"})
     Site(node).shovel(src_queue="a", dest_queue="b")
     Site(node).reaches(state="running")
     exported = set(re.findall(r"# TYPE (\w+)", node.page() + node.page("/detailed", family=OBJECTS)))

@@ -124,7 +124,9 @@ fn is_passed_over(key: &str) -> bool {
 }
 
 /// How the names of figures begin.
-const FIGURES: [&str; 5] = [
+const FIGURES: [&str; 7] = [
+    "growth_",
+    "oldest_",
     "messages",
     "message_bytes",
     "message_stats",
@@ -132,7 +134,7 @@ const FIGURES: [&str; 5] = [
     "send_",
 ];
 
-const OBSERVED: [&str; 17] = [
+const OBSERVED: [&str; 19] = [
     "cluster_state",
     "created_by",
     "consumer_capacity",
@@ -148,8 +150,10 @@ const OBSERVED: [&str; 17] = [
     "online",
     "operator_policy",
     "policy",
+    "precedence",
     "single_active_consumer_tag",
     "state",
+    "usage",
 ];
 
 const REPEATED: [&str; 13] = [
