@@ -23,7 +23,8 @@ def numbered(count):
 
 
 def as_got(messages):
-    return [{key: value for key, value in one.items() if key not in ("id", "state")} for one in messages]
+    return [{key: value for key, value in one.items() if key not in ("id", "state", "arrived_at")}
+            for one in messages]
 
 
 @pytest.mark.parametrize(
