@@ -10,12 +10,13 @@ use super::json_read::{self as read, Object};
 
 const FIELDS: &str = "exchange, routing_key, properties, payload or payload_encoding";
 /// What the management API adds to a message that it shows, beside `payload_bytes`.
-const API_FIELDS: [&str; 8] = [
+const API_FIELDS: [&str; 9] = [
     "message_count",
     "redelivered",
     "id",
     "state",
     "holder",
+    "arrived_at",
     "retry_at",
     "offset",
     "time",
