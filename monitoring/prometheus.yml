@@ -8,5 +8,5 @@ scrape_configs:
     static_configs: [{targets: ["127.0.0.1:15692"]}]
   - job_name: menzil-objects
     metrics_path: /metrics/detailed
-    params: {family: [menzil_queues, menzil_exchanges, menzil_collections, menzil_links]}
+    params: {family: [menzil_queues, menzil_exchanges, menzil_collections, menzil_links, stream_consumer_metrics]}
     static_configs: [{targets: ["127.0.0.1:15692"]}]

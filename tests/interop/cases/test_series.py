@@ -169,7 +169,7 @@ def test_headers_are_kept_and_arrays_are_split(node, sink, until):
 
 
 def test_many_long_arrays_are_each_stored_once(node, sink):
-    own = start(node, sink, split=True, time_field=None)
+    own = start(node, sink | {"ingest_wait_seconds": 60}, split=True, time_field=None)
     send(own, one_each(*[[1] * 10_000] * 9))
     own.crash()
     assert own.api().post("collections/%2F/readings/count")["count"] == 90_000

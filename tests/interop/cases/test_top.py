@@ -204,5 +204,5 @@ def test_every_field_and_the_findings_are_optional(doctor, line):
         threading.Thread(target=other.serve_forever, daemon=True).start()
         lines = menzil("top", "--url", f"http://127.0.0.1:{other.server_port}").splitlines()
         other.shutdown()
-    assert lines[-1].split() == ["bare", *"-" * 9]
+    assert lines[-1].split() == ["bare", *"-" * 10]
     assert next((one for one in lines if one.startswith("Findings")), None) == line

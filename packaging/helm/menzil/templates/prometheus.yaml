@@ -17,7 +17,7 @@ spec:
     - port: metrics
       interval: 15s
       path: /metrics/detailed
-      params: {family: [menzil_queues, menzil_exchanges, menzil_collections, menzil_links]}
+      params: {family: [menzil_queues, menzil_exchanges, menzil_collections, menzil_links, stream_consumer_metrics]}
       relabelings:
         - {action: replace, targetLabel: job, replacement: menzil-objects}
 {{- end }}
