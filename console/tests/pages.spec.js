@@ -72,8 +72,8 @@ for (const isFull of [false, true]) {
     [1280, isFull ? 'light' : 'dark'],
     [375, isFull ? 'dark' : 'light'],
   ]) {
-    // Each takes minutes. The narrow ones cover both themes.
-    const tag = width > 375 ? '@soak' : [];
+    // Each takes minutes. CI runs the one with the most content and the least room.
+    const tag = isFull && width === 375 ? [] : '@soak';
     const title = `every ${isFull ? 'full' : 'empty'} page is accessible and fits ${width} px in the ${colorScheme} theme`;
     test(title, { tag }, async ({ page, broker, open }) => {
       test.slow();
@@ -104,7 +104,7 @@ for (const isFull of [false, true]) {
   }
 }
 
-const HARMLESS = /^(Export CSV|Show|Copy|\+ Add$|\d+ (min|h|day))/;
+const HARMLESS = /^(Export CSV|Show|Copy|Refresh$|\+ Add$|\d+ (min|h|day))/;
 
 for (const tag of ['management', 'monitoring']) {
   test(`a ${tag} user without permissions meets no refusal and is offered no change`, async ({

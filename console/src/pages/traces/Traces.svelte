@@ -1,5 +1,5 @@
 <script lang="ts">
-  import { api, live, type Schema } from '../../api';
+  import { api, live, rights, type Schema } from '../../api';
   import Filter from '../../components/Filter.svelte';
   import Loaded from '../../components/Loaded.svelte';
   import Page from '../../components/Page.svelte';
@@ -7,7 +7,7 @@
   import { attempt } from '../../lib/feedback.svelte';
   import { count, exchangeName, time, visible } from '../../lib/format';
   import { href, route } from '../../lib/route.svelte';
-  import { showsVhosts } from '../../lib/vhosts.svelte';
+  import { currentVhost, showsVhosts } from '../../lib/vhosts.svelte';
   import StartTrace from './StartTrace.svelte';
   import { labelOf, outcomeOf, titleOf, toneOf, type Message } from './traces';
 
@@ -26,6 +26,11 @@
 
   const stop = ({ vhost, kind, name }: Trace): Promise<void> =>
     attempt(() => api.delete('/api/message-traces/{vhost}', { vhost, kind, name }), `Stopped tracing ${name}.`);
+  /** Users who can read only some objects start a trace on the object's page. */
+  const may = rights(() => {
+    const vhost = currentVhost();
+    return vhost === undefined ? undefined : { vhost, exchange: 'amq.default' };
+  });
 </script>
 
 {#snippet stopButton(trace: Trace)}
@@ -39,7 +44,9 @@
 {/snippet}
 
 <Page title="Traces" about="What happened to a message, from its publish to its acknowledgement.">
-  {#snippet actions()}<button class="primary" onclick={() => (isStarting = true)}>Start a trace</button>{/snippet}
+  {#snippet actions()}{#if may.read}<button class="primary" onclick={() => (isStarting = true)}>
+        Start a trace
+      </button>{/if}{/snippet}
   <Loaded of={records}>
     {#snippet children({ vhosts })}
       {const traces = $derived(vhosts.flatMap(({ vhost, traces }) => traces.map((one) => ({ ...one, vhost }))))}
