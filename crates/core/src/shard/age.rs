@@ -1,6 +1,6 @@
 //! The arrival times of entries (ADR 0038).
 //!
-//! No record of the log holds them. Whoever executes commands or applies facts sets the time, and a
+//! No record of the log holds them. The caller that executes or applies sets the time, and a
 //! checkpoint keeps the result:
 //!
 //! ```text

@@ -59,7 +59,7 @@ impl<'a> StoryReader<'a> {
         !self.may_use(owner)
     }
 
-    /// Whether the caller may read a queue with this owner. Whoever can use the data directory's
+    /// Whether the caller may read a queue with this owner. A user of the data directory's
     /// socket may read every queue.
     fn may_use(&self, owner: Option<ConnectionId>) -> bool {
         let is_own = |id| connection(self.node, id).is_some_and(|one| self.caller.owns(&one));
