@@ -19,6 +19,8 @@ use tokio::sync::{Semaphore, mpsc};
 pub struct Backups {
     seats: Arc<Semaphore>,
     is_finishing: AtomicBool,
+    /// The state of the continuous backup.
+    pub monitor: Arc<menzil_backup::Monitor>,
 }
 
 impl Backups {
@@ -26,6 +28,7 @@ impl Backups {
         Self {
             seats: Arc::new(Semaphore::new(SEATS.into())),
             is_finishing: AtomicBool::new(false),
+            monitor: Arc::default(),
         }
     }
 

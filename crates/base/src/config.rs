@@ -4,6 +4,7 @@
 //! same name in capitals after `MENZIL_`. Later layers override earlier ones key by key.
 
 mod backends;
+mod backup;
 mod cluster;
 mod default_user;
 mod defaults;
@@ -480,6 +481,20 @@ pub struct Settings {
     /// URL of the PostgreSQL database that stores collections. Default none, which stores them in
     /// SQLite files in the data directory.
     pub ingest_url: String,
+    /// Where the server backs itself up continuously: `s3://BUCKET/PREFIX`, or a directory. Default
+    /// none.
+    pub backup_url: String,
+    /// File with the key, in 64 hexadecimal digits, that encrypts backups. Default none.
+    pub backup_key_file: PathBuf,
+    /// Seconds for which the backup can be restored to any point in time. Default 604,800 (7 days).
+    pub backup_retention_seconds: u64,
+    /// Whether a server with an empty data directory first restores `backup_url`. Default false.
+    pub restore_if_empty: bool,
+    /// The backup that this server follows, without serving clients, until it is promoted. Default
+    /// none.
+    pub standby: String,
+    /// The ID of the backup to follow, if `standby` has several. Default none, which is the newest.
+    pub standby_from: String,
     /// Seconds that a query waits for acknowledged messages to reach their collection. Default 5.
     pub ingest_wait_seconds: u64,
 
@@ -748,6 +763,7 @@ impl Settings {
         }
         self.check_default_user()?;
         self.check_cluster()?;
+        self.check_backup()?;
         self.check_options()?;
         self.check_transport()?;
         self.check_tls()?;

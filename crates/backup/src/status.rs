@@ -1,0 +1,53 @@
+//! The state of a server's continuous backup, for metrics, health checks and findings.
+
+use menzil_base::clock::system_ms;
+use parking_lot::Mutex;
+
+/// The lag above which the backup counts as behind.
+pub const LAG_SECONDS_MAX: f64 = 60.0;
+
+#[derive(Clone, Debug, Default)]
+pub struct Status {
+    /// It has no secrets.
+    pub url: String,
+    /// The backup's ID in `menzil restore --list`; empty until the store has answered.
+    pub id: String,
+    pub is_encrypted: bool,
+    /// When the oldest record that cannot be restored from the store was written, in milliseconds
+    /// since 1970. `None` if the store has everything.
+    pub behind_since_ms: Option<u64>,
+    /// Why the last request failed, until it succeeds. It has no secrets.
+    pub error: Option<String>,
+    /// Why expired objects could not be deleted. The backup itself continues.
+    pub retention_error: Option<String>,
+    /// Since the process started.
+    pub uploaded_bytes: u64,
+    /// Requests and reads that failed since the process started.
+    pub failures: u64,
+    /// Whether `restore_if_empty` found no backup, so that this process started without data.
+    pub started_empty: bool,
+}
+
+impl Status {
+    /// The age of the oldest record that is not in the store; 0 if there is none.
+    pub fn lag_seconds(&self) -> f64 {
+        let since = self.behind_since_ms;
+        let lag_ms = since.map_or(0, |since| system_ms().saturating_sub(since));
+        std::time::Duration::from_millis(lag_ms).as_secs_f64()
+    }
+}
+
+/// The status, shared between the backup's threads and its readers.
+#[derive(Debug, Default)]
+pub struct Monitor(Mutex<Option<Status>>);
+
+impl Monitor {
+    /// `None` unless `backup_url` is set.
+    pub fn status(&self) -> Option<Status> {
+        self.0.lock().clone()
+    }
+
+    pub fn update(&self, change: impl FnOnce(&mut Status)) {
+        change(self.0.lock().get_or_insert_default());
+    }
+}
