@@ -5,6 +5,7 @@
 //! object. Its thresholds are in small state machines that take the time as an argument.
 
 mod alarms;
+mod backup;
 mod bridges;
 mod churn;
 mod cluster;
@@ -39,6 +40,7 @@ use menzil_node::views;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use crate::finding;
+pub(crate) use backup::BackupSample;
 pub(crate) use cluster::{findings as cluster_findings, group_names};
 pub(crate) use progress::{Activity, ConsumerState};
 #[cfg(test)]
@@ -140,6 +142,7 @@ impl Examination<'_> {
         mut self,
         ingest: &Ingest,
         links: &Links,
+        backup: &BackupSample,
         growth: impl Fn(ShardId, QueueId) -> Option<u64>,
     ) {
         let (node, now, state) = (self.node, self.now, &mut *self.state);
@@ -178,6 +181,7 @@ impl Examination<'_> {
         state.transient_losses.examine(node, now, &mut report);
         collections::examine_files(node, ingest, &mut report);
         links::examine(links, &mut report);
+        backup.examine(node, now, &mut report);
         *self.doctor.consumers.write() = consumers;
         *self.doctor.report.write() = Arc::new(report);
     }

@@ -11,6 +11,7 @@ mod series;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use menzil_backup::Monitor;
 use menzil_base::config::Protocol;
 use menzil_ingest::Ingest;
 use menzil_links::Links;
@@ -22,7 +23,8 @@ use parking_lot::RwLock;
 
 pub(crate) use reading::{Group, Key, Lengths, Reading};
 
-use crate::doctor::{Doctor, Examination};
+use crate::cluster_status::Survey;
+use crate::doctor::{BackupSample, Doctor, Examination};
 use series::Series;
 
 /// Seconds between samples, which are taken at its multiples since 1970.
@@ -160,6 +162,8 @@ pub(crate) async fn sample_loop(
     links: Arc<Links>,
     history: Arc<History>,
     doctor: Arc<Doctor>,
+    monitor: Arc<Monitor>,
+    survey: Arc<Survey>,
 ) {
     let (mut stopping, bytes_max) = (node.stopping.subscribe(), node.settings.history_bytes_max.0);
     loop {
@@ -167,6 +171,7 @@ pub(crate) async fn sample_loop(
             node.clock.by_calendar(node.clock.now_ms()) / 1000 / STEP_SECONDS * STEP_SECONDS;
         let (own, history, doctor) = (Arc::clone(&node), Arc::clone(&history), Arc::clone(&doctor));
         let (ingest, links) = (Arc::clone(&ingest), Arc::clone(&links));
+        let backup = BackupSample::take(&node, &monitor, &survey).await;
         let sample = move || {
             let mut examination = doctor.examine(&own);
             if bytes_max > 0 {
@@ -176,7 +181,7 @@ pub(crate) async fn sample_loop(
                     examination.queues(&shard).for_each(drop);
                 }
             }
-            examination.finish(&ingest, &links, |shard, queue| {
+            examination.finish(&ingest, &links, &backup, |shard, queue| {
                 let (before, after) = history.growth(Key::Queue(shard, queue))?;
                 Some(after.1.saturating_sub(before.1) * 60 / (after.0 - before.0))
             });

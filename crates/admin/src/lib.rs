@@ -5,6 +5,7 @@
 
 mod ages;
 pub mod backup;
+mod backup_status;
 mod cluster_status;
 pub mod definitions;
 mod doctor;

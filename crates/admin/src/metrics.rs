@@ -4,6 +4,7 @@
 //! is deleted, so a scrape only reads.
 
 mod ages;
+mod backup;
 mod clients;
 mod cluster;
 mod collections;
@@ -19,6 +20,7 @@ mod vhosts;
 
 use std::sync::Arc;
 
+use menzil_backup::Monitor;
 use menzil_ingest::Ingest;
 use menzil_links::Links;
 use menzil_node::driver::Node;
@@ -32,6 +34,7 @@ pub(crate) async fn scrape(
     node: Arc<Node>,
     ingest: Arc<Ingest>,
     links: Arc<Links>,
+    monitor: Arc<Monitor>,
     lock: Arc<tokio::sync::Mutex<()>>,
     scope: Scope,
 ) -> Result<String, tokio::task::JoinError> {
@@ -47,6 +50,7 @@ pub(crate) async fn scrape(
         process::write(&mut page, &node);
         vhosts::write(&mut page, &node, &totals);
         journal::write(&mut page, &node);
+        backup::write(&mut page, &monitor);
         cluster::write(&mut page, &node);
         queues::write(&mut page, &shards, &totals.traffic, &node);
         exchanges::write(&mut page, &shards, &totals.traffic);

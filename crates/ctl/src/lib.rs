@@ -143,6 +143,7 @@ pub fn run(arguments: Arguments, ask_password: AskPassword) -> Result<(), Error>
         | Verb::Settings(_)
         | Verb::Objects(_)
         | Verb::Node(_)
+        | Verb::Standby(_)
         | Verb::Mqtt(_)
         | Verb::MqttTopics(_)
         | Verb::Streams(_)

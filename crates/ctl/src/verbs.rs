@@ -22,6 +22,7 @@ mod offline;
 mod operations;
 mod queues;
 mod settings;
+mod standby;
 mod streams;
 mod units;
 mod users;
@@ -68,6 +69,8 @@ pub(crate) enum Verb {
     Links(links::Verb),
     #[command(flatten)]
     Node(node::Verb),
+    #[command(flatten)]
+    Standby(standby::Verb),
     #[command(flatten)]
     Diagnostics(diagnostics::Verb),
     #[command(flatten)]
@@ -161,6 +164,7 @@ impl Verb {
             Self::Streams(verb) => verb.run(context),
             Self::Links(verb) => verb.run(context),
             Self::Node(verb) => verb.run(context),
+            Self::Standby(verb) => verb.run(context),
             Self::Checks(verb) => verb.run(context),
             Self::Admin(verb) => verb.run(context),
             Self::Cluster(verb) => verb.run(context),
@@ -273,6 +277,14 @@ fn has_local_address(node: &str) -> bool {
 /// Asks until the answer is yes, or for that long. The last answer.
 pub(crate) fn poll(
     patience: Duration,
+    is_done: impl FnMut() -> Result<bool, Error>,
+) -> Result<bool, Error> {
+    poll_every(Duration::from_millis(100), patience, is_done)
+}
+
+fn poll_every(
+    interval: Duration,
+    patience: Duration,
     mut is_done: impl FnMut() -> Result<bool, Error>,
 ) -> Result<bool, Error> {
     let began = Instant::now();
@@ -280,7 +292,7 @@ pub(crate) fn poll(
         if began.elapsed() >= patience {
             return Ok(false);
         }
-        std::thread::sleep(Duration::from_millis(100));
+        std::thread::sleep(interval);
     }
     Ok(true)
 }

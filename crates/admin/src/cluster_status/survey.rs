@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use menzil_backup::Monitor;
 use menzil_base::config::Protocol;
 use menzil_base::host;
 use menzil_cluster::NodeId;
@@ -46,6 +47,8 @@ pub(crate) struct Report {
     pub(super) lags: BTreeMap<u64, Vec<Lag>>,
     /// The bytes of disk space that its followers need to catch up.
     pub(super) space_needed: BTreeMap<NodeId, u64>,
+    /// Empty if it has no continuous backup. Only in the answer to a survey.
+    pub(crate) backup_url: String,
 }
 
 /// A node's memory and disk space in bytes, named as in `/api/nodes`.
@@ -141,12 +144,19 @@ pub(crate) struct Survey {
 
 impl Survey {
     /// Answers the other nodes' surveys.
-    pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster) {
+    pub(crate) fn serve(node: &Arc<Node>, cluster: &Cluster, monitor: &Arc<Monitor>) {
         super::links::serve(node, cluster);
-        let node = Arc::clone(node);
+        let (node, monitor) = (Arc::clone(node), Arc::clone(monitor));
         cluster.peers.answer(SERVICE, move |_, _: Value| {
             let node = Arc::clone(&node);
-            let report = move || Some(Report::with_lags(&node, node.cluster.as_ref()?));
+            let backup_url = monitor.status().map(|one| one.url).unwrap_or_default();
+            let report = move || {
+                let report = Report::with_lags(&node, node.cluster.as_ref()?);
+                Some(Report {
+                    backup_url,
+                    ..report
+                })
+            };
             async { tokio::task::spawn_blocking(report).await.ok().flatten() }
         });
     }

@@ -58,6 +58,8 @@ impl Admin {
             self.links,
             self.history,
             self.doctor,
+            Arc::clone(&self.backups.monitor),
+            self.survey,
         )
         .await;
     }
@@ -65,7 +67,7 @@ impl Admin {
     /// Answers other nodes' questions about this one.
     fn serve_status(&self) {
         if let Some(cluster) = &self.node.cluster {
-            Survey::serve(&self.node, cluster);
+            Survey::serve(&self.node, cluster, &self.backups.monitor);
             crate::http::node::nodes::serve(self, cluster);
             crate::http::cluster::quorum_status::serve(self, cluster);
         }

@@ -4,4 +4,5 @@ pub(crate) mod backup;
 pub(crate) mod maintenance;
 pub(crate) mod nodes;
 pub(crate) mod process;
+pub(crate) mod standby;
 pub(crate) mod watermarks;

@@ -25,6 +25,8 @@ pub(crate) enum Verb {
     CheckAlarms,
     /// Check that no alarm is active on this node
     CheckLocalAlarms,
+    /// Check that this node's backup is up to date
+    CheckBackup,
     /// Check that all virtual hosts are running
     CheckVirtualHosts,
     /// Check that the node can be stopped
@@ -101,6 +103,7 @@ impl Verb {
             Self::CheckLocalAlarms => {
                 health(&["local-alarms"], "The server reported no local alarms")
             }
+            Self::CheckBackup => health(&["backup"], "The backup is up to date"),
             Self::CheckVirtualHosts => health(&["virtual-hosts"], "All vhosts are running"),
             Self::CheckIfNodeIsQuorumCritical => health(
                 &["node-is-quorum-critical"],

@@ -1,6 +1,7 @@
 //! `/api/health/checks`: each check returns 200 or 503. As in RabbitMQ, the checks used by probes
 //! need no authentication.
 
+pub(crate) mod backup;
 pub(crate) mod cluster;
 
 use menzil_base::config::Protocol;

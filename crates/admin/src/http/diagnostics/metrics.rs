@@ -93,7 +93,8 @@ fn scope(name: &str, query: &Query) -> Result<Scope, ApiError> {
 }
 
 async fn scrape(admin: Admin, scope: Scope) -> Reply {
-    let text = metrics::scrape(admin.node, admin.ingest, admin.links, admin.scrapes, scope)
+    let (monitor, lock) = (Arc::clone(&admin.backups.monitor), admin.scrapes);
+    let text = metrics::scrape(admin.node, admin.ingest, admin.links, monitor, lock, scope)
         .await
         .map_err(ApiError::internal)?;
     Ok((

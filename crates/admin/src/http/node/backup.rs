@@ -1,6 +1,7 @@
-//! `/api/backup`: streams a backup (a Menzil extension).
+//! `/api/backup`: streams a backup, and shows the continuous one (Menzil extensions).
 
 use crate::backup;
+use crate::backup_status::BackupStatus;
 use crate::http::prelude::*;
 use crate::http::response::reply::streamed;
 
@@ -19,4 +20,11 @@ pub(crate) async fn stream(State(admin): State<Admin>, caller: Caller, query: Qu
     );
     let mut pieces = pieces.map_err(ApiError::unavailable)?;
     streamed("application/octet-stream", move |cx| pieces.poll_recv(cx))
+}
+
+/// Returns the state of this node's continuous backup. `/api/nodes` has it for every node.
+#[cfg_attr(test, utoipa::path(get, path = "/api/backup/status", tag = "service",
+    responses((status = 200, body = BackupStatus))))]
+pub(crate) async fn status(State(admin): State<Admin>) -> Reply {
+    ok(&BackupStatus::of(&admin.backups.monitor))
 }

@@ -7,6 +7,7 @@ use menzil_core::Shard;
 use menzil_node::cluster::Cluster;
 use rustix::process::{Resource, getrlimit};
 
+use crate::backup_status::BackupStatus;
 use crate::cluster_status::ask;
 use crate::history::Reading;
 use crate::http::diagnostics::overview::product;
@@ -24,7 +25,7 @@ pub(crate) fn serve(admin: &Admin, cluster: &Cluster) {
     answer(admin, cluster, FIGURES_SERVICE, |admin, options| {
         let query = Query::parse(options.as_str()?.as_bytes());
         let rates = Rates::new(&admin.node, &admin.history, &query).ok()?;
-        Some(figures(&admin.node, &rates))
+        Some(figures(admin, &rates))
     });
     answer(admin, cluster, MEMORY_SERVICE, |admin, _| {
         Some(memory_use(&admin.node))
@@ -49,12 +50,12 @@ pub(crate) fn answer(
 /// Lists the nodes. One that is down, or does not answer within 3 seconds, has no figures.
 #[cfg_attr(test, utoipa::path(get, path = "/api/nodes", tag = "node",
     responses((status = 200, body = Listing<schemas::AnyNode>))))]
-pub(crate) async fn list(request: ReadRequest) -> Reply {
+pub(crate) async fn list(State(admin): State<Admin>, request: ReadRequest) -> Reply {
     let others = figures_of_others(&request, None).await;
     request
-        .answer(|request, rates| {
+        .answer(move |request, rates| {
             let mut all = others;
-            all.push(figures(&request.node, rates));
+            all.push(figures(&admin, rates));
             all.sort_by_key(|one| one.get("name").and_then(Value::as_str).map(str::to_owned));
             request.query.list(all)
         })
@@ -64,15 +65,19 @@ pub(crate) async fn list(request: ReadRequest) -> Reply {
 /// Returns a node's memory, disk and file descriptor usage, and its alarms.
 #[cfg_attr(test, utoipa::path(get, path = "/api/nodes/{node}", tag = "node",
     responses((status = 200, body = schemas::AnyNode))))]
-pub(crate) async fn show(request: ReadRequest, Path(name): Path<String>) -> Reply {
+pub(crate) async fn show(
+    State(admin): State<Admin>,
+    request: ReadRequest,
+    Path(name): Path<String>,
+) -> Reply {
     let other = if name == host::node_name() {
         None
     } else {
         Some(found(figures_of_others(&request, Some(&name)).await.pop())?)
     };
     request
-        .answer(|request, rates| {
-            let node = other.unwrap_or_else(|| figures(&request.node, rates));
+        .answer(move |request, rates| {
+            let node = other.unwrap_or_else(|| figures(&admin, rates));
             request.query.one(node)
         })
         .await
@@ -113,7 +118,8 @@ fn options(query: &Query) -> String {
         .finish()
 }
 
-fn figures(node: &Node, rates: &Rates<'_>) -> Value {
+fn figures(admin: &Admin, rates: &Rates<'_>) -> Value {
+    let node = &*admin.node;
     let limits = node.alarms.reading();
     let certificates = node.tls.certificates().into_iter().map(|one| {
         let expires_at = one.not_after.saturating_mul(1000);
@@ -142,6 +148,7 @@ fn figures(node: &Node, rates: &Rates<'_>) -> Value {
         "enabled_plugins": [],
         "log_level": menzil_base::log::level(),
         "certificates": certificates.collect::<Vec<_>>(),
+        "backup": BackupStatus::of(&admin.backups.monitor),
     });
     extend(&mut object, product(node));
     rates.add(&mut object, Reading::of_node(node));

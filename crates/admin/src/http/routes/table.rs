@@ -23,7 +23,7 @@ use crate::http::messaging::{
 use crate::http::mqtt::{
     mqtt_import, mqtt_publish, mqtt_retained, mqtt_sessions, mqtt_subscriptions, mqtt_tree,
 };
-use crate::http::node::{backup, maintenance, nodes, process, watermarks};
+use crate::http::node::{backup, maintenance, nodes, process, standby, watermarks};
 use crate::http::objects::{
     binding_copy, bindings, definitions, effective, exchanges, links, parameters, policies,
     previews, queues, streams, vhosts,
@@ -347,6 +347,9 @@ routes! {
         GET "/api/log" => process::recent_lines, Administrator, Local, diagnostic;
         GET "/api/environment" => process::environment, Administrator, Local, diagnostic;
         GET "/api/backup" => backup::stream, Administrator, Local;
+        GET "/api/backup/status" => backup::status, Monitoring, Local, diagnostic;
+        GET "/api/standby" => standby::show, Monitoring, Local, diagnostic;
+        POST "/api/standby/promote" => standby::promote, Administrator, Local, diagnostic;
 
         // The cluster
         GET "/api/cluster" => cluster::show, Monitoring, Local, diagnostic;
@@ -395,6 +398,7 @@ routes! {
             => health::check_protocols, Login, Local, diagnostic;
         GET "/api/health/checks/certificate-expiration/{within}/{unit}"
             => health::check_certificates, Login, Local, diagnostic;
+        GET "/api/health/checks/backup" => health::backup::check, Login, Local, diagnostic;
         GET "/api/health/checks/reached-target-cluster-size"
             => health::check_cluster_size, Public, Local, diagnostic;
         GET "/api/health/checks/is-in-service" => health::check_service, Public, Local, diagnostic;

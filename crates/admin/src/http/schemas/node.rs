@@ -126,6 +126,8 @@ pub(crate) struct Node {
     log_level: String,
     /// The server's certificate chain, and the authorities of client certificates.
     certificates: Vec<NodeCertificate>,
+    /// Absent if the node runs release 0.2.0.
+    backup: Option<crate::backup_status::BackupStatus>,
 }
 
 #[derive(ToSchema)]

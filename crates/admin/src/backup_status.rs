@@ -1,0 +1,103 @@
+//! The state of this node's continuous backup, as the API, the health check and the doctor see it.
+
+use menzil_backup::{LAG_SECONDS_MAX, Monitor};
+use serde::Serialize;
+
+/// The continuous backup of one node.
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+pub(crate) struct BackupStatus {
+    /// Whether `backup_url` is set.
+    enabled: bool,
+    pub(crate) state: BackupState,
+    pub(crate) url: Option<String>,
+    /// The backup's ID in `menzil restore --list`. Null until the store has answered.
+    id: Option<String>,
+    pub(crate) encrypted: bool,
+    /// The age of the oldest record that is not in the store; 0 if there is none. Null if the
+    /// backup is off.
+    lag_seconds: Option<f64>,
+    /// Why the last request failed, until it succeeds.
+    pub(crate) error: Option<String>,
+    /// Why expired objects could not be deleted. The backup itself continues.
+    pub(crate) retention_error: Option<String>,
+    /// Since the node started.
+    uploaded_bytes: u64,
+    /// Requests and reads that failed since the node started.
+    failures: u64,
+    /// Whether `restore_if_empty` found no backup, so that the node started without data.
+    pub(crate) started_empty: bool,
+}
+
+/// `starting`: the store has not answered yet. `behind`: the lag is above 60 seconds. `failing`:
+/// the last request failed, whatever the lag.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum BackupState {
+    #[default]
+    Off,
+    Starting,
+    Current,
+    Behind,
+    Failing,
+}
+
+impl BackupStatus {
+    pub(crate) fn of(monitor: &Monitor) -> Self {
+        let Some(status) = monitor.status() else {
+            return Self::default();
+        };
+        let lag_seconds = status.lag_seconds();
+        let state = if status.error.is_some() {
+            BackupState::Failing
+        } else if lag_seconds > LAG_SECONDS_MAX {
+            BackupState::Behind
+        } else if status.id.is_empty() {
+            BackupState::Starting
+        } else {
+            BackupState::Current
+        };
+        Self {
+            enabled: true,
+            state,
+            url: Some(status.url),
+            id: Some(status.id).filter(|id| !id.is_empty()),
+            encrypted: status.is_encrypted,
+            lag_seconds: Some(lag_seconds),
+            error: status.error,
+            retention_error: status.retention_error,
+            uploaded_bytes: status.uploaded_bytes,
+            failures: status.failures,
+            started_empty: status.started_empty,
+        }
+    }
+
+    /// The lag in whole seconds, rounded down.
+    pub(crate) fn whole_lag_seconds(&self) -> u64 {
+        let lag = std::time::Duration::try_from_secs_f64(self.lag_seconds.unwrap_or_default());
+        lag.unwrap_or_default().as_secs()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use menzil_base::clock::system_ms;
+
+    use super::*;
+
+    #[test]
+    fn only_a_store_that_has_answered_and_keeps_up_is_current() {
+        let monitor = Monitor::default();
+        let state = || serde_json::json!(BackupStatus::of(&monitor).state);
+        assert_eq!(state(), "off");
+        monitor.update(|status| status.behind_since_ms = Some(system_ms()));
+        assert_eq!(state(), "starting");
+        monitor.update(|status| status.id = "0123456789abcdef".to_owned());
+        assert_eq!(state(), "current");
+        monitor.update(|status| status.behind_since_ms = Some(system_ms() - 90_000));
+        assert_eq!(state(), "behind");
+        monitor.update(|status| status.error = Some("refused".to_owned()));
+        assert_eq!(state(), "failing");
+    }
+}

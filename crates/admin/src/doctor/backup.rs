@@ -1,0 +1,150 @@
+//! Problems of the continuous backup.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use menzil_backup::Monitor;
+use menzil_base::host;
+use menzil_node::driver::Node;
+
+use super::finding::{Finding, Kind};
+use super::report::{Audience, Report};
+use super::words::{argument, duration, quoted};
+use crate::backup_status::{BackupState, BackupStatus};
+use crate::cluster_status::{Reports, Survey};
+
+/// An empty start is reported for this long, or until a restart.
+const STARTED_EMPTY_SECONDS: u64 = 86_400;
+
+/// This node's backup, and the reports of the other nodes if it has one.
+pub(crate) struct BackupSample {
+    status: BackupStatus,
+    others: Reports,
+}
+
+impl BackupSample {
+    pub(crate) async fn take(node: &Arc<Node>, monitor: &Monitor, survey: &Arc<Survey>) -> Self {
+        let status = BackupStatus::of(monitor);
+        let others = match status.url {
+            Some(_) => survey.recent(node).await,
+            None => Reports::new(),
+        };
+        Self { status, others }
+    }
+
+    pub(super) fn examine(&self, node: &Node, now: u64, report: &mut Report) {
+        let (status, Some(url)) = (&self.status, &self.status.url) else {
+            return;
+        };
+        let backup = match node.cluster {
+            Some(_) => format!("backup of node {} to {}", host::node_name(), quoted(url)),
+            None => format!("backup to {}", quoted(url)),
+        };
+        let is_empty_start = status.started_empty && now < STARTED_EMPTY_SECONDS;
+        let findings = [
+            behind(status, &backup),
+            (status.retention_error.as_ref()).map(|error| retention(error, &backup)),
+            is_empty_start.then(|| started_empty(node, status, url, now)),
+            mismatch(url, &self.others),
+        ];
+        for finding in findings.into_iter().flatten() {
+            report.add(Audience::Monitors, finding);
+        }
+    }
+}
+
+fn behind(status: &BackupStatus, backup: &str) -> Option<Finding> {
+    let seconds = status.whole_lag_seconds();
+    let missing = match seconds {
+        0 => String::new(),
+        _ => format!(" It lacks the changes of the last {}.", duration(seconds)),
+    };
+    let (text, fix) = match &status.error {
+        Some(error) => (
+            format!("The {backup} is failing: {}.{missing}", sentence(error)),
+            "Make the store reachable and writable; the backup then continues by itself. If \
+             `backup_url` or a credential is wrong, correct it and restart the server.",
+        ),
+        None if status.state == BackupState::Behind => (
+            format!("The {backup} is behind.{missing}"),
+            "If the server has much data and the backup is new, wait for its first upload. \
+             Otherwise check that the store responds, and that the network to it is faster than \
+             the publishers.",
+        ),
+        None => return None,
+    };
+    Some(Finding::new(
+        Kind::BackupBehind,
+        "backup_url",
+        text,
+        fix.to_owned(),
+    ))
+}
+
+fn retention(error: &str, backup: &str) -> Finding {
+    let text = format!(
+        "Expired objects of the {backup} cannot be deleted, so it grows: {}.",
+        sentence(error)
+    );
+    let fix = "Allow the server to list and delete objects under `backup_url`. It tries again \
+               after its next base backup. Do not delete objects by age, because new backups reuse \
+               old objects.";
+    Finding::new(
+        Kind::BackupRetention,
+        "backup_retention_seconds",
+        text,
+        fix.to_owned(),
+    )
+}
+
+fn started_empty(node: &Node, status: &BackupStatus, url: &str, now: u64) -> Finding {
+    let text = format!(
+        "The server started without data {} ago, because restore_if_empty found no backup at {}.",
+        duration(now),
+        quoted(url)
+    );
+    let key = if status.encrypted {
+        let file = node.settings.backup_key_file.as_os_str();
+        format!(" --key-file {}", argument(file.as_encoded_bytes()))
+    } else {
+        String::new()
+    };
+    let fix = format!(
+        "For a new server this is expected, and the finding ends after a day or a restart. \
+         Otherwise check `backup_url`; `menzil restore {} --list{key}` shows the backups there. To \
+         restore from another URL, stop the server, move its data directory away, correct \
+         `backup_url` and start it. What it has received since stays in the moved directory.",
+        argument(url)
+    );
+    Finding::new(Kind::StartedEmpty, "restore_if_empty", text, fix)
+}
+
+/// The text is the same on every node, so that a cluster lists it once.
+fn mismatch(url: &str, others: &Reports) -> Option<Finding> {
+    let others = others.values().map(|one| (&*one.name, &*one.backup_url));
+    let urls: BTreeMap<&str, &str> = others.chain([(host::node_name(), url)]).collect();
+    if urls.values().all(|other| *other == url) {
+        return None;
+    }
+    let described = urls.into_iter().map(|(name, url)| match url {
+        "" => format!("{name} has none"),
+        _ => format!("{name} has {}", quoted(url)),
+    });
+    let text = format!(
+        "The nodes differ in backup_url, so a restore may lack virtual hosts or recent changes: {}.",
+        described.collect::<Vec<_>>().join(", ")
+    );
+    let fix = "Set the same `backup_url` on every node, and restart the changed nodes one at a \
+               time. It needs version 0.3.0 or later.";
+    Some(Finding::new(
+        Kind::BackupMismatch,
+        "backup_url",
+        text,
+        fix.to_owned(),
+    ))
+}
+
+/// An error without its full stop.
+fn sentence(error: &str) -> &str {
+    error.trim_end().trim_end_matches('.')
+}

@@ -1,0 +1,25 @@
+//! Metrics of the continuous backup. They are absent unless `backup_url` is set.
+
+use menzil_backup::{Monitor, Status};
+
+use super::page::{Family, Page};
+
+pub(super) fn write(page: &mut Page<'_>, monitor: &Monitor) {
+    let Some(status) = monitor.status() else {
+        return;
+    };
+    page.group(&[]).single(
+        "menzil_backup_lag_seconds",
+        status.lag_seconds(),
+        "Age of the oldest record that is not yet in the backup.",
+    );
+    page.singles(COUNTERS, &status);
+}
+
+#[rustfmt::skip]
+const COUNTERS: &[Family<Status>] = &[
+    ("menzil_backup_uploaded_bytes_total", |status| status.uploaded_bytes,
+        "Bytes uploaded to the backup's store."),
+    ("menzil_backup_failures_total", |status| status.failures,
+        "Requests and reads of the backup that failed."),
+];

@@ -1,0 +1,81 @@
+//! The commands for a standby, which answers only on the socket in its data directory.
+
+use std::time::Duration;
+
+use clap::Subcommand;
+use serde_json::{Value, json};
+
+use super::{Context, poll_every};
+use crate::client::of_folder;
+use crate::error::{Error, Exit};
+use crate::output::{field, items, text, warning};
+
+/// A standby answers once it has applied the rest of the backup, however large that is.
+const PROMOTION_TIMEOUT: Duration = Duration::from_hours(24);
+const STARTUP_INTERVAL: Duration = Duration::from_millis(10);
+
+#[derive(Debug, Subcommand)]
+#[command(rename_all = "snake_case")]
+pub(crate) enum Verb {
+    /// Show how far a standby has followed its backup
+    StandbyStatus,
+    /// Turn a standby into a normal server
+    ///
+    /// Stop the original server first. Exits when the new server responds; --timeout limits only the
+    /// wait for its start. Does not work with --url.
+    Promote,
+}
+
+impl Verb {
+    pub(super) fn run(self, context: &Context) -> Result<(), Error> {
+        match self {
+            Self::StandbyStatus => {
+                let status = context.client.get(&["standby"])?;
+                context.output.result(&status, &status_lines(&status));
+                Ok(())
+            }
+            Self::Promote => promote(context),
+        }
+    }
+}
+
+fn status_lines(status: &Value) -> Vec<String> {
+    let known = |name| Some(text(field(status, name))).filter(|text| !text.is_empty());
+    let is_ready = field(status, "is_ready") == true;
+    let ready = if is_ready { "yes" } else { "no" };
+    let lag = field(status, "lag_seconds").as_f64();
+    let rows = [
+        ("Standby of", known("url")),
+        ("Backup", known("backup")),
+        ("Ready for promotion", Some(ready.to_owned())),
+        ("Lag", lag.map(|seconds| format!("{seconds:.1} s"))),
+        ("Restored until", known("restored_until")),
+        ("Error", known("error")),
+    ];
+    let line = |(label, value): (&str, Option<String>)| Some(format!("{label}: {}", value?));
+    rows.into_iter().filter_map(line).collect()
+}
+
+fn promote(context: &Context) -> Result<(), Error> {
+    let Context { client, output, .. } = context;
+    output.banner("Promoting the standby");
+    let patient = client.folder().map(|dir| of_folder(dir, PROMOTION_TIMEOUT));
+    let answer = (patient.as_ref().unwrap_or(client)).post(&["standby", "promote"], &json!({}))?;
+    let until = text(field(&answer, "restored_until"));
+    output.result(&answer, &[format!("Restored until: {until}")]);
+    for one in items(field(&answer, "warnings")) {
+        warning(&format!("menzil: warning: {}", text(one)));
+    }
+    let is_up = || match client.get(&["whoami"]) {
+        Err(error) if matches!(error.exit, Exit::Unavailable | Exit::Timeout) => Ok(false),
+        other => other.map(|_| true),
+    };
+    if !poll_every(STARTUP_INTERVAL, context.timeout, is_up)? {
+        return Err(Exit::Timeout.because(
+            "the standby was promoted, but the server has not started yet; see its log, or wait \
+             with `menzil ctl await_startup`",
+        ));
+    }
+    output.remark("The server is running");
+    Ok(())
+}
