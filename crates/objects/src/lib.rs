@@ -1,1 +1,235 @@
 //! Stores objects in an S3-compatible bucket or in a directory. This crate is internal.
+//!
+//! Invariants: an empty list and [`ErrorKind::Missing`] mean that the store answered and has no
+//! such object, and no error contains a secret. All calls block.
+
+mod bucket;
+mod credentials;
+mod directory;
+mod environment;
+mod error;
+mod http;
+mod location;
+mod xml;
+
+use std::fmt;
+use std::io::{self, Read};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bucket::Bucket;
+use directory::Directory;
+use environment::Environment;
+pub use error::{Error, ErrorKind};
+use location::Location;
+
+/// Lets eight requests of 8 MiB share 1 Mbit/s. A silent store fails much earlier.
+const TIMEOUT: Duration = Duration::from_mins(10);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
+
+/// A bucket with a prefix, or a directory. Clones share their connections and credentials.
+///
+/// Keys are relative to the prefix, and consist of names of `[0-9a-z-]` separated by slashes.
+/// Objects with other keys are never listed, read or deleted.
+#[derive(Clone)]
+pub struct Store {
+    name: Arc<str>,
+    backend: Backend,
+    retries: u32,
+    timeout: Duration,
+}
+
+#[derive(Clone)]
+enum Backend {
+    Bucket(Arc<Bucket>),
+    Directory(Arc<Directory>),
+}
+
+impl Store {
+    /// Opens `s3://BUCKET[/PREFIX]`, `file:///PATH` or a path, without using the network or
+    /// creating anything. Missing credentials are an error of each request.
+    pub fn open(location: &str) -> Result<Self, Error> {
+        Self::open_in(location, Environment::of_process())
+    }
+
+    fn open_in(location: &str, environment: Environment) -> Result<Self, Error> {
+        let location = Location::parse(location)?;
+        let name = location.to_string();
+        let backend = match location {
+            Location::Directory(root) => Backend::Directory(Arc::new(Directory::new(root))),
+            Location::Bucket { bucket, prefix } => {
+                let bucket = Bucket::new(&bucket, prefix, environment);
+                Backend::Bucket(Arc::new(bucket.map_err(|error| error.within(&name))?))
+            }
+        };
+        Ok(Self {
+            name: name.into(),
+            backend,
+            retries: 0,
+            timeout: TIMEOUT,
+        })
+    }
+
+    /// The root directory, unless the store is a bucket.
+    pub fn directory(&self) -> Option<&Path> {
+        match &self.backend {
+            Backend::Bucket(_) => None,
+            Backend::Directory(directory) => Some(&directory.root),
+        }
+    }
+
+    /// Sets how often a request is repeated after [`ErrorKind::Unavailable`]. The default is 0.
+    #[must_use]
+    pub fn with_retries(self, retries: u32) -> Self {
+        Self { retries, ..self }
+    }
+
+    /// Limits the time of each request to a bucket.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Creates or replaces an object, atomically and durably.
+    pub fn put(&self, key: &str, bytes: &[u8]) -> Result<(), Error> {
+        self.on_key("write", key, || match &self.backend {
+            Backend::Bucket(bucket) => bucket.put(key, bytes, self.timeout),
+            Backend::Directory(directory) => directory.put(key, bytes),
+        })
+    }
+
+    /// Replaces the contents of `into` with an object. After an error, `into` is empty.
+    pub fn get(&self, key: &str, bytes_max: u64, into: &mut Vec<u8>) -> Result<(), Error> {
+        let result = self.on_key("read", key, || match &self.backend {
+            Backend::Bucket(bucket) => bucket.get(key, bytes_max, into, self.timeout),
+            Backend::Directory(directory) => directory.get(key, bytes_max, into),
+        });
+        result.inspect_err(|_| into.clear())
+    }
+
+    /// Deletes an object. A missing key is not an error.
+    pub fn delete(&self, key: &str) -> Result<(), Error> {
+        self.on_key("delete", key, || match &self.backend {
+            Backend::Bucket(bucket) => bucket.delete(key, self.timeout),
+            Backend::Directory(directory) => directory.delete(key),
+        })
+    }
+
+    /// Calls `each` with the full key and the size of every object below the directory `prefix`
+    /// that sorts after the full key `after`, in byte order, until it returns false.
+    pub fn list(
+        &self,
+        prefix: &str,
+        after: &str,
+        each: &mut dyn FnMut(&str, u64) -> bool,
+    ) -> Result<(), Error> {
+        let prefix = match prefix.trim_end_matches('/') {
+            "" => String::new(),
+            name if is_key(name) => format!("{name}/"),
+            _ => return Err(self.invalid(prefix)),
+        };
+        let bucket = match &self.backend {
+            Backend::Bucket(bucket) => bucket,
+            Backend::Directory(directory) => {
+                // A repeated attempt continues after the last key that was reported.
+                let mut after = after.to_owned();
+                return self.run("list", &prefix, || {
+                    directory.list(&prefix, &mut after, each)
+                });
+            }
+        };
+        let mut token = None;
+        loop {
+            let page = self.run("list", &prefix, || {
+                bucket.objects(&prefix, after, token.as_deref(), self.timeout)
+            })?;
+            let mut entries = page.entries.iter().filter(|(key, _)| is_key(key));
+            if !entries.all(|(key, size)| each(key, *size)) || page.next.is_none() {
+                return Ok(());
+            }
+            token = page.next;
+        }
+    }
+
+    /// The names of the directories directly below the prefix, sorted and without a slash.
+    pub fn directories(&self) -> Result<Vec<String>, Error> {
+        let mut names = self.run("list", "", || match &self.backend {
+            Backend::Bucket(bucket) => bucket.directories(self.timeout),
+            Backend::Directory(directory) => directory.directories(),
+        })?;
+        names.retain(|name| is_key(name));
+        names.sort_unstable();
+        names.dedup();
+        Ok(names)
+    }
+
+    fn on_key(
+        &self,
+        verb: &str,
+        key: &str,
+        attempt: impl FnMut() -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        if !is_key(key) {
+            return Err(self.invalid(key));
+        }
+        self.run(verb, key, attempt)
+    }
+
+    fn invalid(&self, key: &str) -> Error {
+        Error::refused(format!("{self}: {key:?} is not a valid key"))
+    }
+
+    /// Repeats `attempt` as configured, and adds the operation to its error.
+    fn run<T>(
+        &self,
+        verb: &str,
+        key: &str,
+        mut attempt: impl FnMut() -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let (mut retries, mut backoff) = (self.retries, BACKOFF_MIN);
+        loop {
+            match attempt() {
+                Ok(value) => return Ok(value),
+                Err(error) if error.kind == ErrorKind::Unavailable && retries > 0 => {}
+                Err(error) => {
+                    let root = self.name.trim_end_matches('/');
+                    return Err(error.within(&format!("cannot {verb} {root}/{key}")));
+                }
+            }
+            std::thread::sleep(backoff);
+            (retries, backoff) = (retries - 1, BACKOFF_MAX.min(backoff * 2));
+        }
+    }
+}
+
+impl fmt::Display for Store {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.name)
+    }
+}
+
+fn is_key(key: &str) -> bool {
+    let is_allowed = |byte| matches!(byte, b'0'..=b'9' | b'a'..=b'z' | b'-');
+    key.split('/')
+        .all(|name| !name.is_empty() && name.bytes().all(is_allowed))
+}
+
+/// Replaces the contents of `into` with an object that is expected to have `length` bytes.
+fn read_limited(
+    reader: impl Read,
+    length: u64,
+    bytes_max: u64,
+    into: &mut Vec<u8>,
+) -> io::Result<()> {
+    into.clear();
+    if length <= bytes_max {
+        into.try_reserve_exact(usize::try_from(length).unwrap_or(usize::MAX))?;
+        reader.take(bytes_max.saturating_add(1)).read_to_end(into)?;
+    }
+    if length.max(into.len() as u64) > bytes_max {
+        return Err(io::ErrorKind::FileTooLarge.into());
+    }
+    Ok(())
+}

@@ -1,0 +1,283 @@
+//! The S3 operations. A request succeeds only if the answer is one that S3 would give, so that a
+//! web server at the endpoint is not taken for an empty store or for a completed upload.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use rusty_s3::{S3Action as _, UrlStyle};
+use ureq::http::Method;
+
+use crate::credentials::{Found, Provider};
+use crate::environment::{Environment, regional_endpoint};
+use crate::http::{Answer, Client};
+use crate::{Error, ErrorKind, xml};
+
+const SIGNATURE_LIFETIME: Duration = Duration::from_mins(15);
+/// A larger difference from the store's clock is reported as the cause of a refusal.
+const CLOCK_SKEW_SECONDS_MAX: i64 = 300;
+
+pub(crate) struct Bucket {
+    signer: rusty_s3::Bucket,
+    prefix: String,
+    client: Client,
+    provider: Provider,
+}
+
+/// One page of a listing.
+pub(crate) struct Page {
+    /// Keys below the store's prefix, and their sizes.
+    pub(crate) entries: Vec<(String, u64)>,
+    directories: Vec<String>,
+    /// The continuation token, unless this is the last page.
+    pub(crate) next: Option<String>,
+}
+
+impl Bucket {
+    pub(crate) fn new(name: &str, prefix: String, environment: Environment) -> Result<Self, Error> {
+        let config = environment.config()?;
+        let region = environment.region(&config)?;
+        let (endpoint, style) = match environment.endpoint("AWS_ENDPOINT_URL_S3", &config)? {
+            Some(endpoint) => (endpoint, UrlStyle::Path),
+            // Amazon's wildcard certificate does not cover such a name.
+            None if name.contains(['.', '_']) => {
+                (regional_endpoint("s3", &region)?, UrlStyle::Path)
+            }
+            None => (regional_endpoint("s3", &region)?, UrlStyle::VirtualHost),
+        };
+        let signer = rusty_s3::Bucket::new(endpoint, style, name.to_owned(), region.clone())
+            .map_err(|_| {
+                Error::refused("the bucket name is not valid in a host name; check the URL")
+            })?;
+        let variable = environment
+            .first(&["AWS_ENDPOINT_URL_S3"])
+            .map_or("AWS_ENDPOINT_URL", |(name, _)| name);
+        Ok(Self {
+            client: Client::new(signer.base_url(), variable, &environment)?,
+            provider: Provider::new(environment, &config, &region)?,
+            signer,
+            prefix,
+        })
+    }
+
+    pub(crate) fn put(&self, key: &str, bytes: &[u8], timeout: Duration) -> Result<(), Error> {
+        let (found, key) = (self.provider.find(timeout)?, self.full(key));
+        let url = self
+            .signer
+            .put_object(Some(&found.credentials), &key)
+            .sign(SIGNATURE_LIFETIME);
+        let content = Some(("application/octet-stream", bytes));
+        let answer = self
+            .client
+            .read(self.client.send(&Method::PUT, &url, content, timeout)?)?;
+        if answer.status() == 200
+            && answer.header("etag").is_some()
+            && answer.text.trim().is_empty()
+        {
+            return Ok(());
+        }
+        Err(self.refusal(&answer, &found, "s3:PutObject"))
+    }
+
+    pub(crate) fn get(
+        &self,
+        key: &str,
+        bytes_max: u64,
+        into: &mut Vec<u8>,
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        let (found, key) = (self.provider.find(timeout)?, self.full(key));
+        let url = self
+            .signer
+            .get_object(Some(&found.credentials), &key)
+            .sign(SIGNATURE_LIFETIME);
+        let response = self.client.send(&Method::GET, &url, None, timeout)?;
+        if response.status() == 200 && response.body().mime_type() != Some("text/html") {
+            return self.client.read_body(response.into_body(), bytes_max, into);
+        }
+        let answer = self.client.read(response)?;
+        if is_missing(&answer) {
+            return Err(Error::new(
+                ErrorKind::Missing,
+                "the object does not exist (NoSuchKey)",
+            ));
+        }
+        // Without the second permission, S3 answers 403 for a missing key.
+        Err(self.refusal(&answer, &found, "s3:GetObject and s3:ListBucket"))
+    }
+
+    pub(crate) fn delete(&self, key: &str, timeout: Duration) -> Result<(), Error> {
+        let (found, key) = (self.provider.find(timeout)?, self.full(key));
+        let url = self
+            .signer
+            .delete_object(Some(&found.credentials), &key)
+            .sign(SIGNATURE_LIFETIME);
+        let answer = self
+            .client
+            .read(self.client.send(&Method::DELETE, &url, None, timeout)?)?;
+        if (matches!(answer.status(), 200 | 204) && answer.text.trim().is_empty())
+            || is_missing(&answer)
+        {
+            return Ok(());
+        }
+        Err(self.refusal(&answer, &found, "s3:DeleteObject"))
+    }
+
+    pub(crate) fn objects(
+        &self,
+        prefix: &str,
+        after: &str,
+        token: Option<&str>,
+        timeout: Duration,
+    ) -> Result<Page, Error> {
+        let start = self.full(after);
+        // Some stores refuse a start that is outside the prefix.
+        let is_inside = after > prefix && after.starts_with(prefix);
+        let option = (is_inside && token.is_none()).then_some(("start-after", start.as_str()));
+        let mut page = self.page(prefix, option, token, timeout)?;
+        page.entries
+            .retain(|(key, _)| key.starts_with(prefix) && key.as_str() > after);
+        Ok(page)
+    }
+
+    pub(crate) fn directories(&self, timeout: Duration) -> Result<Vec<String>, Error> {
+        let (mut names, mut token) = (Vec::new(), None);
+        loop {
+            let page = self.page("", Some(("delimiter", "/")), token.as_deref(), timeout)?;
+            names.extend(page.directories);
+            token = page.next;
+            if token.is_none() {
+                return Ok(names);
+            }
+        }
+    }
+
+    fn page(
+        &self,
+        prefix: &str,
+        option: Option<(&str, &str)>,
+        token: Option<&str>,
+        timeout: Duration,
+    ) -> Result<Page, Error> {
+        let (found, prefix) = (self.provider.find(timeout)?, self.full(prefix));
+        // ListObjectsV2 is a GET of the bucket; the library's own action needs an XML parser.
+        let mut action = self.signer.get_object(Some(&found.credentials), "");
+        let query = [("list-type", "2"), ("prefix", prefix.as_str())]
+            .into_iter()
+            .chain(option);
+        for (name, value) in query.chain(token.map(|token| ("continuation-token", token))) {
+            action.query_mut().insert(name, value);
+        }
+        let url = action.sign(SIGNATURE_LIFETIME);
+        let answer = self
+            .client
+            .read(self.client.send(&Method::GET, &url, None, timeout)?)?;
+        let page = self.parse(&answer.text).filter(|page| {
+            answer.status() == 200 && (page.next.is_none() || page.next.as_deref() != token)
+        });
+        page.ok_or_else(|| self.refusal(&answer, &found, "s3:ListBucket"))
+    }
+
+    fn parse(&self, document: &str) -> Option<Page> {
+        let document = document.trim_end().strip_suffix("</ListBucketResult>")?;
+        let relative = |element, name| {
+            Some(
+                xml::text(element, name)?
+                    .strip_prefix(&self.prefix)?
+                    .to_owned(),
+            )
+        };
+        let entry = |element| {
+            Some((
+                relative(element, "Key")?,
+                xml::text(element, "Size")?.parse().ok()?,
+            ))
+        };
+        let directory = |element| {
+            Some(
+                relative(element, "Prefix")?
+                    .trim_end_matches('/')
+                    .to_owned(),
+            )
+        };
+        let next = match xml::text(document, "IsTruncated")?.as_str() {
+            "false" => None,
+            _ => Some(xml::text(document, "NextContinuationToken")?),
+        };
+        Some(Page {
+            entries: xml::elements(document, "Contents")
+                .into_iter()
+                .map(entry)
+                .collect::<Option<_>>()?,
+            directories: xml::elements(document, "CommonPrefixes")
+                .into_iter()
+                .map(directory)
+                .collect::<Option<_>>()?,
+            next,
+        })
+    }
+
+    fn full(&self, key: &str) -> String {
+        format!("{}{key}", self.prefix)
+    }
+
+    /// The error for an answer that is not the expected one.
+    fn refusal(&self, answer: &Answer<'_>, found: &Found, permission: &str) -> Error {
+        let (bucket, source, code) = (self.signer.name(), &found.source, answer.code());
+        let region = answer
+            .region()
+            .filter(|region| region != self.signer.region());
+        answer.error(&match (answer.status(), code.as_str(), region) {
+            (_, "NoSuchBucket", _) => {
+                format!("the bucket {bucket} does not exist; create it, or correct the URL")
+            }
+            (_, "ExpiredToken" | "TokenRefreshRequired", _) => {
+                self.provider.discard();
+                format!("the session token has expired; renew the credentials from {source}")
+            }
+            (
+                _,
+                "InvalidAccessKeyId" | "SignatureDoesNotMatch" | "InvalidToken" | "InvalidTokenId",
+                _,
+            ) => {
+                format!("the credentials are not accepted; check {source}")
+            }
+            (status, code, _) if status == 507 || code.contains("Quota") => {
+                "the store is full; free some space, or raise the quota".to_owned()
+            }
+            (300..=400, _, Some(region)) => {
+                format!("the bucket is in the region {region}; set AWS_REGION={region}")
+            }
+            (400 | 403, code, _) if code == "RequestTimeTooSkewed" || is_skewed(answer) => {
+                "this machine's clock differs from the store's; correct the clock".to_owned()
+            }
+            (300..=399, ..) => {
+                "redirects are not followed; check AWS_REGION and AWS_ENDPOINT_URL".to_owned()
+            }
+            (_, "", _) => "this is not an answer of the S3 API; check that AWS_ENDPOINT_URL names \
+                           the API, and not a console or a proxy"
+                .to_owned(),
+            (401 | 403, ..) => {
+                format!("check {source}, and allow {permission} on the bucket {bucket}")
+            }
+            _ => format!("check the URL, AWS_REGION, AWS_ENDPOINT_URL and {source}"),
+        })
+    }
+}
+
+fn is_missing(answer: &Answer<'_>) -> bool {
+    answer.status() == 404 && answer.code() == "NoSuchKey"
+}
+
+/// S3 reports a signed URL from a wrong clock only as `AccessDenied`.
+fn is_skewed(answer: &Answer<'_>) -> bool {
+    let date = answer
+        .header("date")
+        .and_then(|date| jiff::fmt::rfc2822::parse(date).ok());
+    date.is_some_and(|date| {
+        Timestamp::now()
+            .duration_since(date.timestamp())
+            .as_secs()
+            .abs()
+            > CLOCK_SKEW_SECONDS_MAX
+    })
+}

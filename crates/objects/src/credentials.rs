@@ -1,0 +1,219 @@
+//! Finds credentials in the order of the AWS SDKs: variables, a web identity token, the shared
+//! files. Instance metadata and container credentials services are never contacted.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use jiff::{SignedDuration, Timestamp};
+use parking_lot::Mutex;
+use rusty_s3::Credentials;
+use ureq::http::Method;
+use url::{Url, form_urlencoded};
+
+use crate::environment::{Environment, Profile, regional_endpoint, unreadable};
+use crate::http::Client;
+use crate::{Error, xml};
+
+/// The time between attempts to renew credentials that are still valid.
+const RENEWAL_INTERVAL: SignedDuration = SignedDuration::from_secs(30);
+
+pub(crate) struct Provider {
+    environment: Environment,
+    web_identity: Option<WebIdentity>,
+}
+
+/// Credentials, and where they came from.
+pub(crate) struct Found {
+    pub(crate) credentials: Credentials,
+    pub(crate) source: String,
+}
+
+struct WebIdentity {
+    token_file: PathBuf,
+    endpoint: Url,
+    client: Client,
+    session: Mutex<Option<Session>>,
+}
+
+#[derive(Clone)]
+struct Session {
+    credentials: Credentials,
+    renew_at: Timestamp,
+    expires_at: Timestamp,
+}
+
+impl Provider {
+    pub(crate) fn new(
+        environment: Environment,
+        config: &Profile,
+        region: &str,
+    ) -> Result<Self, Error> {
+        let mut web_identity = None;
+        if let Some(token_file) = environment.get("AWS_WEB_IDENTITY_TOKEN_FILE") {
+            let endpoint = environment.endpoint("AWS_ENDPOINT_URL_STS", config)?;
+            let endpoint = endpoint.map_or_else(|| regional_endpoint("sts", region), Ok)?;
+            web_identity = Some(WebIdentity {
+                token_file: token_file.into(),
+                client: Client::new(&endpoint, "AWS_ENDPOINT_URL_STS", &environment)?,
+                endpoint,
+                session: Mutex::new(None),
+            });
+        }
+        Ok(Self {
+            environment,
+            web_identity,
+        })
+    }
+
+    pub(crate) fn find(&self, timeout: Duration) -> Result<Found, Error> {
+        let environment = &self.environment;
+        if let Some(credentials) = keys("the environment", |name| environment.get(name))? {
+            let source =
+                "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN".to_owned();
+            return Ok(Found {
+                credentials,
+                source,
+            });
+        }
+        if let Some(identity) = &self.web_identity {
+            let credentials = identity.credentials(environment, timeout)?;
+            let source = "the role in AWS_ROLE_ARN".to_owned();
+            return Ok(Found {
+                credentials,
+                source,
+            });
+        }
+        // The files are small, and reading them for each request notices every rotation.
+        let file = environment.credentials_file();
+        let profile = environment.profile(&file).map_err(|error| {
+            unreadable(&file, "AWS_SHARED_CREDENTIALS_FILE", &error).within(NO_CREDENTIALS)
+        })?;
+        if let Some(found) = self.in_profile(&profile, &file)? {
+            return Ok(found);
+        }
+        let found = self.in_profile(&environment.config()?, &environment.config_file())?;
+        found.ok_or_else(|| {
+            Error::refused(format!(
+                "{NO_CREDENTIALS}, or AWS_WEB_IDENTITY_TOKEN_FILE and AWS_ROLE_ARN, or add keys to \
+                 the profile [{}] in {}",
+                environment.profile_name(),
+                file.display()
+            ))
+        })
+    }
+
+    /// Discards temporary credentials that the store has reported as expired.
+    pub(crate) fn discard(&self) {
+        if let Some(identity) = &self.web_identity {
+            *identity.session.lock() = None;
+        }
+    }
+
+    fn in_profile(&self, profile: &Profile, file: &Path) -> Result<Option<Found>, Error> {
+        let name = self.environment.profile_name();
+        let source = format!("the profile [{name}] in {}", file.display());
+        let setting = |name: &str| profile.get(&name.to_ascii_lowercase()).map(String::as_str);
+        Ok(keys(&source, setting)?.map(|credentials| Found {
+            credentials,
+            source,
+        }))
+    }
+}
+
+const NO_CREDENTIALS: &str =
+    "no credentials were found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
+
+impl WebIdentity {
+    fn credentials(
+        &self,
+        environment: &Environment,
+        timeout: Duration,
+    ) -> Result<Credentials, Error> {
+        let mut session = self.session.lock();
+        let now = Timestamp::now();
+        let Some(valid) = session.as_mut().filter(|session| now < session.expires_at) else {
+            let new = self.assume_role(environment, timeout)?;
+            return Ok(session.insert(new).credentials.clone());
+        };
+        let old = valid.credentials.clone();
+        if now < valid.renew_at {
+            return Ok(old);
+        }
+        // Other threads use the old credentials during the renewal, and all do if it fails.
+        valid.renew_at = now + RENEWAL_INTERVAL;
+        drop(session);
+        Ok(match self.assume_role(environment, timeout) {
+            Ok(new) => self.session.lock().insert(new).credentials.clone(),
+            Err(_) => old,
+        })
+    }
+
+    fn assume_role(&self, environment: &Environment, timeout: Duration) -> Result<Session, Error> {
+        let role = environment.get("AWS_ROLE_ARN").ok_or_else(|| {
+            Error::refused("AWS_WEB_IDENTITY_TOKEN_FILE is set without AWS_ROLE_ARN; set both")
+        })?;
+        let token = std::fs::read_to_string(&self.token_file)
+            .map_err(|error| unreadable(&self.token_file, "AWS_WEB_IDENTITY_TOKEN_FILE", &error))?;
+        let name = environment.get("AWS_ROLE_SESSION_NAME").unwrap_or("menzil");
+        let form = form_urlencoded::Serializer::new(String::new())
+            .append_pair("Action", "AssumeRoleWithWebIdentity")
+            .append_pair("Version", "2011-06-15")
+            .append_pair("RoleArn", role)
+            .append_pair("RoleSessionName", name)
+            .append_pair(
+                "WebIdentityToken",
+                token.trim_start_matches('\u{feff}').trim(),
+            )
+            .finish();
+        let content = ("application/x-www-form-urlencoded", form.as_bytes());
+        let response = self
+            .client
+            .send(&Method::POST, &self.endpoint, Some(content), timeout)?;
+        let answer = self.client.read(response)?;
+        session(&answer.text).ok_or_else(|| {
+            answer.error(&format!(
+                "no credentials were issued for the web identity; check the token in {}, \
+                 AWS_ROLE_ARN, the role's trust policy and AWS_ENDPOINT_URL_STS",
+                self.token_file.display()
+            ))
+        })
+    }
+}
+
+/// Reads an answer of STS. The credentials are renewed after half of their lifetime.
+fn session(document: &str) -> Option<Session> {
+    let field = |name| Some(xml::text(document, name)?.trim().to_owned());
+    let (now, expires_at) = (
+        Timestamp::now(),
+        field("Expiration")?.parse::<Timestamp>().ok()?,
+    );
+    Some(Session {
+        credentials: Credentials::new_with_token(
+            field("AccessKeyId")?,
+            field("SecretAccessKey")?,
+            field("SessionToken")?,
+        ),
+        renew_at: now + expires_at.duration_since(now) / 2,
+        expires_at,
+    })
+}
+
+/// The static keys of a source. Half of a pair is an error, so that no other identity is used.
+fn keys<'a>(
+    source: &str,
+    get: impl Fn(&str) -> Option<&'a str>,
+) -> Result<Option<Credentials>, Error> {
+    let (key, secret) = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY");
+    let (present, absent) = match (get(key), get(secret), get("AWS_SESSION_TOKEN")) {
+        (None, None, _) => return Ok(None),
+        (Some(key), Some(secret), None) => return Ok(Some(Credentials::new(key, secret))),
+        (Some(key), Some(secret), Some(token)) => {
+            return Ok(Some(Credentials::new_with_token(key, secret, token)));
+        }
+        (Some(_), None, _) => (key, secret),
+        (None, Some(_), _) => (secret, key),
+    };
+    Err(Error::refused(format!(
+        "{source} has {present} without {absent}; set both"
+    )))
+}

@@ -1,0 +1,52 @@
+//! The error type. Invariant: its text contains no control characters.
+
+use std::fmt;
+
+/// A failed operation. The text names the store and the fix, and never contains a secret.
+#[derive(Clone, Debug)]
+pub struct Error {
+    /// What the caller can do about it.
+    pub kind: ErrorKind,
+    text: String,
+}
+
+/// The class of an [`Error`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ErrorKind {
+    /// The store exists, and the key does not.
+    Missing,
+    /// The object is larger than the caller's limit.
+    TooLarge,
+    /// The network or the store failed, and a later attempt may succeed.
+    Unavailable,
+    /// The URL, bucket, credentials, permissions, quota or region must be fixed.
+    Refused,
+}
+
+impl Error {
+    pub(crate) fn new(kind: ErrorKind, text: impl AsRef<str>) -> Self {
+        let text = text.as_ref().replace(char::is_control, "");
+        Self { kind, text }
+    }
+
+    pub(crate) fn refused(text: impl AsRef<str>) -> Self {
+        Self::new(ErrorKind::Refused, text)
+    }
+
+    pub(crate) fn too_large(bytes_max: u64) -> Self {
+        let text = format!("the object is larger than {bytes_max} bytes");
+        Self::new(ErrorKind::TooLarge, text)
+    }
+
+    pub(crate) fn within(self, context: &str) -> Self {
+        Self::new(self.kind, format!("{context}: {self}"))
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(&self.text)
+    }
+}
+
+impl std::error::Error for Error {}

@@ -1,0 +1,310 @@
+//! HTTP requests to one endpoint.
+//!
+//! Invariant: errors contain no request URL, and of an answer only its status and short
+//! identifiers. URLs are signed, and stores repeat parts of the request in their messages.
+
+use std::io;
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ipnet::IpNet;
+use ureq::http::response::Parts;
+use ureq::http::{Method, Request, Response};
+use ureq::tls::{Certificate, PemItem, RootCerts, TlsConfig, parse_pem};
+use ureq::{Agent, AsSendBody, Body, Proxy};
+use url::Url;
+
+use crate::environment::{Environment, unreadable};
+use crate::{Error, ErrorKind, read_limited, xml};
+
+/// How long an endpoint may take to connect, or to send or accept the next bytes.
+const SILENCE_MAX: Duration = Duration::from_secs(12);
+/// The end of an upload is still in socket buffers when the wait for the answer starts, so each
+/// part of this size extends that wait by a second.
+const UPLOAD_BYTES_PER_SECOND: u64 = 256 << 10;
+/// A page of 1,000 keys of 1,024 escaped bytes fits.
+const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
+const IDLE_CONNECTIONS_MAX: usize = 8;
+
+pub(crate) struct Client {
+    agent: Agent,
+    /// The scheme, host and port.
+    origin: String,
+    /// The variables that decide how the endpoint is reached.
+    variables: String,
+}
+
+/// A complete answer that is not an object.
+pub(crate) struct Answer<'a> {
+    origin: &'a str,
+    head: Parts,
+    pub(crate) text: String,
+}
+
+impl Client {
+    pub(crate) fn new(url: &Url, variable: &str, environment: &Environment) -> Result<Self, Error> {
+        let mut variables = variable.to_owned();
+        let mut config = Agent::config_builder()
+            .http_status_as_error(false)
+            .max_redirects(0)
+            .proxy(None)
+            .user_agent(concat!("menzil/", env!("CARGO_PKG_VERSION")))
+            .max_idle_connections_per_host(IDLE_CONNECTIONS_MAX)
+            .timeout_resolve(Some(SILENCE_MAX))
+            .timeout_connect(Some(SILENCE_MAX))
+            .timeout_per_write(Some(SILENCE_MAX));
+        if url.scheme() == "https" {
+            let proxy = proxy(url.host_str().unwrap_or_default(), environment)?;
+            if proxy.is_some() {
+                variables.push_str(", HTTPS_PROXY, NO_PROXY");
+            }
+            config = config.tls_config(tls(environment)?).proxy(proxy);
+        }
+        Ok(Self {
+            agent: config.build().into(),
+            origin: url.origin().ascii_serialization(),
+            variables,
+        })
+    }
+
+    /// Sends a request that is safe to repeat. `content` is a media type and a body.
+    pub(crate) fn send(
+        &self,
+        method: &Method,
+        url: &Url,
+        content: Option<(&str, &[u8])>,
+        timeout: Duration,
+    ) -> Result<Response<Body>, Error> {
+        let attempt = |is_repeat: bool| {
+            let mut request = Request::builder().method(method).uri(url.as_str());
+            let Some((media_type, bytes)) = content else {
+                return self.run(request.body(())?, 0, timeout, is_repeat);
+            };
+            if is_repeat && !bytes.is_empty() {
+                request = request.header("expect", "100-continue");
+            }
+            let request = request.header("content-type", media_type).body(bytes)?;
+            self.run(request, bytes.len() as u64, timeout, is_repeat)
+        };
+        // Either a pooled connection was stale, or the store refused an upload without reading
+        // it. A new connection solves the first, and `Expect` reveals the reason for the second.
+        match attempt(false) {
+            Err(ureq::Error::Io(error)) if is_disconnection(&error) => attempt(true),
+            result => result,
+        }
+        .map_err(|error| self.failure(&error))
+    }
+
+    fn run(
+        &self,
+        request: Request<impl AsSendBody>,
+        length: u64,
+        timeout: Duration,
+        is_repeat: bool,
+    ) -> Result<Response<Body>, ureq::Error> {
+        let drain = Duration::from_secs(length / UPLOAD_BYTES_PER_SECOND);
+        let mut config = self
+            .agent
+            .configure_request(request)
+            .timeout_global(Some(timeout))
+            .timeout_per_read(Some(SILENCE_MAX + drain));
+        if is_repeat {
+            config = config.max_idle_age(Duration::ZERO);
+        }
+        self.agent.run(config.build())
+    }
+
+    pub(crate) fn read_body(
+        &self,
+        body: Body,
+        bytes_max: u64,
+        into: &mut Vec<u8>,
+    ) -> Result<(), Error> {
+        let length = body.content_length().unwrap_or(0);
+        read_limited(body.into_reader(), length, bytes_max, into).map_err(|error| {
+            if error.kind() == io::ErrorKind::FileTooLarge {
+                return Error::too_large(bytes_max);
+            }
+            self.failure(&error.into())
+        })
+    }
+
+    /// Reads an answer. One that is too large has no text.
+    pub(crate) fn read(&self, response: Response<Body>) -> Result<Answer<'_>, Error> {
+        let ((head, body), mut bytes) = (response.into_parts(), Vec::new());
+        match self.read_body(body, DOCUMENT_BYTES_MAX, &mut bytes) {
+            Err(error) if error.kind == ErrorKind::TooLarge => bytes.clear(),
+            result => result?,
+        }
+        let (origin, text) = (
+            self.origin.as_str(),
+            String::from_utf8_lossy(&bytes).into_owned(),
+        );
+        Ok(Answer { origin, head, text })
+    }
+
+    fn failure(&self, error: &ureq::Error) -> Error {
+        let Self {
+            origin, variables, ..
+        } = self;
+        let tls = if let ureq::Error::Rustls(error) = error {
+            Some(error)
+        } else if let ureq::Error::Io(error) = error {
+            error.get_ref().and_then(|inner| inner.downcast_ref())
+        } else {
+            None
+        };
+        if let Some(rustls::Error::InvalidCertificate(reason)) = tls {
+            return Error::refused(format!(
+                "the certificate of {origin} is not accepted ({reason}); check {variables}, or \
+                 set AWS_CA_BUNDLE to a PEM file with the certificate of its CA"
+            ));
+        }
+        #[expect(
+            clippy::wildcard_enum_match_arm,
+            reason = "other errors may contain the URL"
+        )]
+        let reason = match error {
+            _ if tls.is_some() => "TLS failed, so the endpoint may need http://".to_owned(),
+            ureq::Error::Timeout(_) => "the request timed out".to_owned(),
+            ureq::Error::HostNotFound => NO_HOST.to_owned(),
+            ureq::Error::ConnectProxyFailed(_) => "the proxy refused the connection".to_owned(),
+            ureq::Error::Protocol(_) => "the answer is not valid HTTP".to_owned(),
+            ureq::Error::Io(error) if is_disconnection(error) => {
+                "the connection closed before the answer was complete".to_owned()
+            }
+            ureq::Error::Io(error) if error.to_string().contains("lookup address") => {
+                NO_HOST.to_owned()
+            }
+            ureq::Error::Io(error) => error.kind().to_string(),
+            _ => "the connection failed".to_owned(),
+        };
+        let text = format!("{origin} is unavailable: {reason}; check {variables} and the network");
+        Error::new(ErrorKind::Unavailable, text)
+    }
+}
+
+const NO_HOST: &str = "the host name was not found";
+
+impl Answer<'_> {
+    pub(crate) fn status(&self) -> u16 {
+        self.head.status.as_u16()
+    }
+
+    pub(crate) fn header(&self, name: &str) -> Option<&str> {
+        self.head.headers.get(name)?.to_str().ok()
+    }
+
+    /// The error code of S3 or STS, or an empty string.
+    pub(crate) fn code(&self) -> String {
+        xml::text(&self.text, "Code")
+            .filter(|code| is_identifier(code))
+            .unwrap_or_default()
+    }
+
+    /// The region that the store says the bucket is in.
+    pub(crate) fn region(&self) -> Option<String> {
+        let header = self.header("x-amz-bucket-region").map(str::to_owned);
+        header
+            .or_else(|| xml::text(&self.text, "Region"))
+            .filter(|name| is_identifier(name))
+    }
+
+    /// The error for this answer. `advice` applies unless the failure is temporary.
+    pub(crate) fn error(&self, advice: &str) -> Error {
+        let (status, code) = (self.status(), self.code());
+        let (kind, advice) = match (status, code.as_str()) {
+            (507, _) => (ErrorKind::Refused, advice),
+            (408 | 429 | 500.., _)
+            | (
+                _,
+                "RequestTimeout"
+                | "IncompleteBody"
+                | "OperationAborted"
+                | "SlowDown"
+                | "Throttling"
+                | "IDPCommunicationError",
+            ) => (
+                ErrorKind::Unavailable,
+                "the service is failing or overloaded; check its status",
+            ),
+            _ => (ErrorKind::Refused, advice),
+        };
+        let answer = format!("{status} {code}");
+        Error::new(
+            kind,
+            format!("{} answered {}: {advice}", self.origin, answer.trim_end()),
+        )
+    }
+}
+
+/// Whether the text is safe to show: a signature or a token is longer.
+fn is_identifier(text: &str) -> bool {
+    (1..=40).contains(&text.len())
+        && text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+}
+
+fn is_disconnection(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
+    matches!(
+        error.kind(),
+        BrokenPipe | ConnectionAborted | ConnectionReset | UnexpectedEof
+    )
+}
+
+/// The proxy for an HTTPS host. `NO_PROXY` lists domains, addresses and networks, or is `*`.
+fn proxy(host: &str, environment: &Environment) -> Result<Option<Proxy>, Error> {
+    let host = host.trim_matches(['[', ']']);
+    let is_match = |entry: &str| {
+        if let (Ok(network), Ok(address)) = (entry.parse::<IpNet>(), host.parse::<IpAddr>()) {
+            return network.contains(&address);
+        }
+        let domain = entry.trim_start_matches(['*', '.']).to_ascii_lowercase();
+        entry == "*" || host == domain || host.ends_with(&format!(".{domain}"))
+    };
+    let (_, exceptions) = environment
+        .first(&["no_proxy", "NO_PROXY"])
+        .unwrap_or_default();
+    match environment.first(&["https_proxy", "HTTPS_PROXY"]) {
+        Some((name, url)) if !exceptions.split(',').map(str::trim).any(is_match) => {
+            let text = format!("{name} is malformed; set it to http://[USER:PASSWORD@]HOST:PORT");
+            let proxy = Proxy::new(url).ok().filter(|_| !url.starts_with("socks"));
+            proxy.map(Some).ok_or_else(|| Error::refused(text))
+        }
+        _ => Ok(None),
+    }
+}
+
+#[expect(deprecated, reason = "ring is the server's provider too: ADR 0021")]
+fn tls(environment: &Environment) -> Result<TlsConfig, Error> {
+    let roots = if let Some(file) = environment.get("AWS_CA_BUNDLE").map(Path::new) {
+        bundle(file).map_err(|error| unreadable(file, "AWS_CA_BUNDLE", &error))?
+    } else {
+        let roots = rustls_native_certs::load_native_certs().certs;
+        roots
+            .iter()
+            .map(|der| Certificate::from_der(der).to_owned())
+            .collect()
+    };
+    Ok(TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+        .root_certs(RootCerts::new_with_certs(&roots))
+        .build())
+}
+
+fn bundle(file: &Path) -> io::Result<Vec<Certificate<'static>>> {
+    let mut roots = Vec::new();
+    for item in parse_pem(&std::fs::read(file)?).map_while(Result::ok) {
+        if let PemItem::Certificate(certificate) = item {
+            roots.push(certificate);
+        }
+    }
+    if roots.is_empty() {
+        return Err(io::Error::other("it contains no PEM certificate"));
+    }
+    Ok(roots)
+}

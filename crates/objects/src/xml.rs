@@ -1,0 +1,37 @@
+//! Reads the flat XML documents of S3 and STS, in which the elements of interest have no
+//! attributes and do not contain elements of the same name.
+
+/// The contents of each element with that name, still escaped.
+pub(crate) fn elements<'a>(document: &'a str, name: &str) -> Vec<&'a str> {
+    let (open, close) = (format!("<{name}>"), format!("</{name}>"));
+    let parts = document.split(&open).skip(1);
+    parts
+        .filter_map(|part| Some(part.split_once(&close)?.0))
+        .collect()
+}
+
+/// The text of the first element with that name.
+pub(crate) fn text(document: &str, name: &str) -> Option<String> {
+    let mut parts = elements(document, name).first().copied()?.split('&');
+    let mut text = parts.next()?.to_owned();
+    for part in parts {
+        let (entity, rest) = part.split_once(';')?;
+        text.push(character(entity)?);
+        text.push_str(rest);
+    }
+    Some(text)
+}
+
+fn character(entity: &str) -> Option<char> {
+    match entity {
+        "amp" => Some('&'),
+        "lt" => Some('<'),
+        "gt" => Some('>'),
+        "quot" => Some('"'),
+        "apos" => Some('\''),
+        _ => char::from_u32(match entity.strip_prefix("#x") {
+            Some(digits) => u32::from_str_radix(digits, 16).ok()?,
+            None => entity.strip_prefix('#')?.parse().ok()?,
+        }),
+    }
+}
