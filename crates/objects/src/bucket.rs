@@ -17,7 +17,7 @@ const SIGNATURE_LIFETIME: Duration = Duration::from_mins(15);
 const CLOCK_SKEW_SECONDS_MAX: i64 = 300;
 
 pub(crate) struct Bucket {
-    signer: rusty_s3::Bucket,
+    pub(crate) signer: rusty_s3::Bucket,
     prefix: String,
     client: Client,
     provider: Provider,
@@ -60,7 +60,10 @@ impl Bucket {
     }
 
     pub(crate) fn put(&self, key: &str, bytes: &[u8], timeout: Duration) -> Result<(), Error> {
-        let (found, key) = (self.provider.find(timeout)?, self.full(key));
+        let (found, key) = (
+            self.provider.find(Timestamp::now(), timeout)?,
+            self.full(key),
+        );
         let url = self
             .signer
             .put_object(Some(&found.credentials), &key)
@@ -85,7 +88,10 @@ impl Bucket {
         into: &mut Vec<u8>,
         timeout: Duration,
     ) -> Result<(), Error> {
-        let (found, key) = (self.provider.find(timeout)?, self.full(key));
+        let (found, key) = (
+            self.provider.find(Timestamp::now(), timeout)?,
+            self.full(key),
+        );
         let url = self
             .signer
             .get_object(Some(&found.credentials), &key)
@@ -106,7 +112,10 @@ impl Bucket {
     }
 
     pub(crate) fn delete(&self, key: &str, timeout: Duration) -> Result<(), Error> {
-        let (found, key) = (self.provider.find(timeout)?, self.full(key));
+        let (found, key) = (
+            self.provider.find(Timestamp::now(), timeout)?,
+            self.full(key),
+        );
         let url = self
             .signer
             .delete_object(Some(&found.credentials), &key)
@@ -129,7 +138,11 @@ impl Bucket {
         token: Option<&str>,
         timeout: Duration,
     ) -> Result<Page, Error> {
-        let start = self.full(after);
+        // SeaweedFS skips a directory whose name equals the start, so start a little earlier.
+        let mut start = self.full(after);
+        if !after.ends_with('/') {
+            start.pop();
+        }
         // Some stores refuse a start that is outside the prefix.
         let is_inside = after > prefix && after.starts_with(prefix);
         let option = (is_inside && token.is_none()).then_some(("start-after", start.as_str()));
@@ -158,7 +171,10 @@ impl Bucket {
         token: Option<&str>,
         timeout: Duration,
     ) -> Result<Page, Error> {
-        let (found, prefix) = (self.provider.find(timeout)?, self.full(prefix));
+        let (found, prefix) = (
+            self.provider.find(Timestamp::now(), timeout)?,
+            self.full(prefix),
+        );
         // ListObjectsV2 is a GET of the bucket; the library's own action needs an XML parser.
         let mut action = self.signer.get_object(Some(&found.credentials), "");
         let query = [("list-type", "2"), ("prefix", prefix.as_str())]

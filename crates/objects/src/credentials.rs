@@ -16,6 +16,8 @@ use crate::{Error, xml};
 
 /// The time between attempts to renew credentials that are still valid.
 const RENEWAL_INTERVAL: SignedDuration = SignedDuration::from_secs(30);
+const NO_CREDENTIALS: &str =
+    "no credentials were found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
 
 pub(crate) struct Provider {
     environment: Environment,
@@ -65,7 +67,7 @@ impl Provider {
         })
     }
 
-    pub(crate) fn find(&self, timeout: Duration) -> Result<Found, Error> {
+    pub(crate) fn find(&self, now: Timestamp, timeout: Duration) -> Result<Found, Error> {
         let environment = &self.environment;
         if let Some(credentials) = keys("the environment", |name| environment.get(name))? {
             let source =
@@ -76,7 +78,7 @@ impl Provider {
             });
         }
         if let Some(identity) = &self.web_identity {
-            let credentials = identity.credentials(environment, timeout)?;
+            let credentials = identity.credentials(environment, now, timeout)?;
             let source = "the role in AWS_ROLE_ARN".to_owned();
             return Ok(Found {
                 credentials,
@@ -120,17 +122,14 @@ impl Provider {
     }
 }
 
-const NO_CREDENTIALS: &str =
-    "no credentials were found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY";
-
 impl WebIdentity {
     fn credentials(
         &self,
         environment: &Environment,
+        now: Timestamp,
         timeout: Duration,
     ) -> Result<Credentials, Error> {
         let mut session = self.session.lock();
-        let now = Timestamp::now();
         let Some(valid) = session.as_mut().filter(|session| now < session.expires_at) else {
             let new = self.assume_role(environment, timeout)?;
             return Ok(session.insert(new).credentials.clone());

@@ -27,6 +27,7 @@ const UPLOAD_BYTES_PER_SECOND: u64 = 256 << 10;
 /// A page of 1,000 keys of 1,024 escaped bytes fits.
 const DOCUMENT_BYTES_MAX: u64 = 8 << 20;
 const IDLE_CONNECTIONS_MAX: usize = 8;
+const NO_HOST: &str = "the host name was not found";
 
 pub(crate) struct Client {
     agent: Agent,
@@ -185,8 +186,6 @@ impl Client {
         Error::new(ErrorKind::Unavailable, text)
     }
 }
-
-const NO_HOST: &str = "the host name was not found";
 
 impl Answer<'_> {
     pub(crate) fn status(&self) -> u16 {

@@ -10,6 +10,8 @@ mod environment;
 mod error;
 mod http;
 mod location;
+#[cfg(test)]
+mod tests;
 mod xml;
 
 use std::fmt;
@@ -154,6 +156,7 @@ impl Store {
     }
 
     /// The names of the directories directly below the prefix, sorted and without a slash.
+    /// Some stores also report a directory whose last object was deleted.
     pub fn directories(&self) -> Result<Vec<String>, Error> {
         let mut names = self.run("list", "", || match &self.backend {
             Backend::Bucket(bucket) => bucket.directories(self.timeout),
