@@ -60,10 +60,10 @@ lint:
 lint-python:
 	scripts/lint-python
 
-# `make soak` runs the property tests with random seeds.
+# `make soak` runs every seed, and each property test's own number of cases with a random seed.
 unit:
 	python3 tests/interop/install.py mqtt-sequences
-	PROPTEST_RNG_SEED=1 $(TEST) --no-fail-fast
+	SHORT_TESTS=1 PROPTEST_CASES=32 PROPTEST_RNG_SEED=1 $(TEST) --no-fail-fast
 
 debug:
 	$(TEST) --test explain --no-run
@@ -72,9 +72,9 @@ debug:
 wire: debug
 	$(WIRE) --binary target/debug/menzil --only $(ONLY)
 
-# `make soak` runs 100 rounds of each kill loop.
+# `make soak` runs 100 rounds of each kill loop, and all of the clients' tests over TLS.
 interop: quick
-	MQTT_KILL9_ROUNDS=10 INGEST_KILL9_ROUNDS=5 $(WIRE) --binary $(QUICK)
+	SHORT_TESTS=1 MQTT_KILL9_ROUNDS=10 INGEST_KILL9_ROUNDS=5 $(WIRE) --binary $(QUICK)
 
 instructions: quick
 	scripts/instructions --build quick

@@ -1,7 +1,9 @@
 import { defineConfig } from '@playwright/test';
 import { execFileSync } from 'node:child_process';
 
-const chromium = process.env.CHROMIUM ?? execFileSync('sh', ['-c', 'command -v chromium'], { encoding: 'utf8' }).trim();
+// The headless shell creates no browser window for each test, so it needs much less processor time.
+const find = 'command -v chromium-headless-shell || command -v chromium';
+const chromium = process.env.CHROMIUM ?? execFileSync('sh', ['-c', find], { encoding: 'utf8' }).trim();
 
 export default defineConfig({
   testDir: 'tests',

@@ -68,7 +68,9 @@ export async function navigate(page, name) {
 
 /** Checks that axe-core finds no violation in the page as it is now. */
 export async function expectAccessible(page) {
-  const { violations } = await new AxeBuilder({ page }).setLegacyMode().analyze();
+  // Every rule runs, but axe-core does not describe each element that passes.
+  const axe = new AxeBuilder({ page }).options({ resultTypes: ['violations'] });
+  const { violations } = await axe.setLegacyMode().analyze();
   expect
     .soft(violations.map(({ id, nodes }) => `${page.url()} ${id}: ${nodes[0].html} ${nodes[0].failureSummary}`))
     .toEqual([]);

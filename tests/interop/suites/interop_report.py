@@ -6,6 +6,8 @@ know fails, and so does an entry that no test answers to: the list stays complet
 
 INTEROP_SHARED_ONLY marks the second pass, which has other storage settings. It leaves out the cases that only use
 brokers of their own, and the TLS variants of the clients' tests (ids that match INTEROP_TLS_TESTS).
+
+SHORT_TESTS keeps one in eight of the TLS variants of the tests that also run without TLS.
 """
 
 import json
@@ -53,6 +55,12 @@ def entry_for(nodeid, entries):
     return None
 
 
+def repeated_over_tls(items, tls):
+    """The tests in `tls` that also run without TLS."""
+    plain = {item.originalname for item in items if item not in tls}
+    return [item for item in tls if item.originalname in plain]
+
+
 class Report:
     def __init__(self):
         self.file = open(os.environ["INTEROP_REPORT"], "a")
@@ -88,6 +96,10 @@ class Report:
             for item in tls:
                 item.add_marker(pytest.mark.skip("this broker was started without a TLS listener"))
         self.shared = {item.nodeid for item in items if item not in tls and uses_shared_broker(item)}
+        if "SHORT_TESTS" in os.environ:
+            repeated = repeated_over_tls(items, tls)
+            omitted = set(repeated) - set(repeated[::8])
+            items[:] = [item for item in items if item not in omitted]
         if os.environ.get("INTEROP_SHARED_ONLY"):
             items[:] = [item for item in items if item.nodeid in self.shared]
 

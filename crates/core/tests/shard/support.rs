@@ -135,6 +135,8 @@ pub(crate) struct World {
     pub(crate) answer_fetches: bool,
     /// Invariants are checked after each command; a test with thousands of objects checks once.
     pub(crate) checks_each: bool,
+    /// The commands that have run with `checks_each`.
+    commands: u64,
     entropy: u128,
     /// Set only inside [`crate::follower::replicated`].
     follower: Option<Follower>,
@@ -224,6 +226,7 @@ impl World {
             settings,
             answer_fetches: true,
             checks_each: true,
+            commands: 0,
             entropy: 7,
             follower,
         };
@@ -261,12 +264,23 @@ impl World {
                 assert_eq!(lost, 0, "a record is gone that was needed");
             }
             self.shard.finish(&mut self.log);
-            if self.checks_each {
-                self.shard.check_invariants();
-            }
+            self.check_after_command();
             self.split_effects(effects, &mut all, &mut commands);
         }
         all
+    }
+
+    /// A check reads every queue and message, so a long test takes quadratic time. With
+    /// `SHORT_TESTS`, it follows each of the first 200 commands, and then every 25th.
+    fn check_after_command(&mut self) {
+        if !self.checks_each {
+            return;
+        }
+        self.commands += 1;
+        let is_sampled = self.commands <= 200 || self.commands.is_multiple_of(25);
+        if is_sampled || std::env::var_os("SHORT_TESTS").is_none() {
+            self.shard.check_invariants();
+        }
     }
 
     /// Executes a command as the driver does: a body in one piece is published in place.
@@ -597,9 +611,7 @@ impl World {
             assert!(seen(&effects).is_empty());
         }
         self.shard.finish(&mut self.log);
-        if self.checks_each {
-            self.shard.check_invariants();
-        }
+        self.check_after_command();
     }
 
     /// Publishes a message with the header `group`, or without it if `group` is 0.

@@ -12,10 +12,15 @@ fn run_seed(settings: &Settings) -> menzil_sim::Report {
     }
 }
 
+/// All of `seeds`, or the first three with `SHORT_TESTS`.
+fn selected(seeds: Range<u64>) -> impl Iterator<Item = u64> {
+    seeds.take(std::env::var_os("SHORT_TESTS").map_or(usize::MAX, |_| 3))
+}
+
 fn run_seeds(seeds: Range<u64>, steps: u64) {
     let mut crashes = 0;
     let mut confirmed = 0;
-    for seed in seeds {
+    for seed in selected(seeds) {
         let report = run_seed(&Settings::new(seed, steps));
         crashes += report.crashes;
         confirmed += report.tally.confirmed;
@@ -62,7 +67,7 @@ fn seeds_9_to_16_pass_with_dead_letters() {
 
 fn run_with_dead_letters(seeds: Range<u64>) {
     let mut dead_letters = 0;
-    for seed in seeds {
+    for seed in selected(seeds) {
         dead_letters += run_seed(&Settings::new(seed, 1500).later(1)).tally.letters;
     }
     assert!(dead_letters > 0, "the runs delivered no dead letter");
@@ -81,7 +86,7 @@ fn seeds_7_to_12_pass_with_all_features() {
 
 fn run_with_all_features(seeds: Range<u64>) {
     let (mut delayed, mut resent) = (0, 0);
-    for seed in seeds {
+    for seed in selected(seeds) {
         let tally = run_seed(&Settings::new(seed, 1500).later(2)).tally;
         delayed += tally.delayed;
         resent += tally.resent;
