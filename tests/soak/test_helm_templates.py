@@ -88,6 +88,29 @@ def test_every_setting_reaches_the_server_unchanged(offline, tmp_path):
     assert printed("--config", tmp_path / "menzil.toml")["connections_max"] == 1_000_000
 
 
+def test_a_backup_gets_its_credentials_its_key_and_a_web_identity(offline):
+    role = {"eks.amazonaws.com/role-arn": "arn:aws:iam::1:role/backup"}
+    variable = {"name": "AWS_SECRET_ACCESS_KEY", "valueFrom": {"secretKeyRef": {"name": "store", "key": "secret"}}}
+    settings = {"backup_url": "s3://bucket/shop", "backup_key_file": "/etc/menzil/secrets/backup/key",
+                "restore_if_empty": True}
+    objects = render(offline, {"settings": settings, "extraEnv": [variable], "extraSecrets": ["backup"],
+                               "serviceAccount": {"annotations": role}})
+    file = base64.b64decode(objects["Secret/menzil-settings"]["data"]["menzil.toml"])
+    assert tomllib.loads(file.decode()) == settings
+    assert objects["ServiceAccount/menzil"]["metadata"]["annotations"] == role
+    assert pod_spec(objects)["serviceAccountName"] == "menzil"
+    (container,) = pod_spec(objects)["containers"]
+    assert variable in container["env"]
+    assert "/etc/menzil/secrets/backup" in [one["mountPath"] for one in container["volumeMounts"]]
+
+
+@pytest.mark.parametrize("key, value", [("backup_url", "/tmp/backup"), ("restore_if_empty", True),
+                                        ("standby", "s3://bucket")])
+def test_backup_settings_that_cannot_work_are_refused(offline, key, value):
+    values = {"nodes": 3, "settings": {"backup_url": "s3://bucket", key: value}}
+    assert f"settings.{key} " in offline.helm("template", values, fails=True)
+
+
 def test_a_service_outside_the_cluster_has_neither_metrics_nor_plaintext_beside_tls(offline):
     def ports(tls):
         service = {"type": "LoadBalancer", "extraPorts": [{"name": "resp", "port": 6379}]}

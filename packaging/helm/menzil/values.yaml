@@ -49,6 +49,7 @@ definitions:
 # Those that the chart sets, such as `data_dir`, `amqp` and `cluster`, are refused. Here `guest` defaults to false and
 # `mqtt_anonymous` to never, because the clients of a sidecar proxy count as local.
 # Helm checks names, types, choices and the ranges of numbers. The server checks sizes and tables when it starts.
+# `backup_url` must be a bucket. `restore_if_empty` needs a single node, and brings back the users of the backup.
 settings: {}
 
 # More variables, such as a setting from a Secret:
@@ -58,6 +59,11 @@ extraEnv: []
 
 # Secrets with files that the settings name. Each is mounted at /etc/menzil/secrets/SECRET.
 extraSecrets: []
+
+# With annotations, the pods get the service account NAME, such as for a web identity:
+#   eks.amazonaws.com/role-arn: arn:aws:iam::ACCOUNT:role/ROLE
+serviceAccount:
+  annotations: {}
 
 # Fails if a Secret or ConfigMap that these values name is missing or lacks a key.
 # Turn it off if something else creates them during or after the installation.

@@ -38,6 +38,7 @@ NEEDS = {
         GET federation-links
         GET federation-links/{vhost}
         GET health/checks/alarms
+        GET health/checks/backup
         GET health/checks/certificate-expiration/{within=1}/{unit=days}
         GET health/checks/local-alarms
         GET health/checks/node-is-quorum-critical
@@ -201,6 +202,7 @@ NEEDS = {
     "monitoring": """
         GET auth/attempts/{node}
         GET auth/attempts/{node}/source
+        GET backup/status
         GET cluster
         GET cluster/removals/{id}
         GET cluster/replicas/{name}
@@ -217,6 +219,7 @@ NEEDS = {
         GET nodes/{node}
         GET nodes/{node}/maintenance
         GET nodes/{node}/memory
+        GET standby
         GET watermarks
     """,
     "administrator": """
@@ -258,6 +261,7 @@ NEEDS = {
         POST rebalance/queues
         DELETE reset
         DELETE reset/{node}
+        POST standby/promote
         GET stats
         GET stats/queues/{vhost}/{name}
         POST stop

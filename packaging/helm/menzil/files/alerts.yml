@@ -119,6 +119,25 @@ groups:
           summary: All publishers on {{ $labels.instance }} are blocked ({{ $labels.alarm }}).
           action: Consume the longest queues, free memory or disk space outside the data directory, or adjust the watermark. Purging a queue deletes its messages.
 
+  # Only servers with backup_url, and standbys, export these metrics.
+  - name: menzil-backup
+    rules:
+      - alert: MenzilBackupBehind
+        expr: menzil_backup_lag_seconds > 60
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: The backup of {{ $labels.instance }} lacks the changes of the last {{ $value | humanizeDuration }}.
+          action: Run menzil doctor for the error, and repair the store or the network. The backup then continues by itself.
+
+      - alert: MenzilStandbyBehind
+        expr: menzil_standby_lag_seconds > 60 or menzil_standby_ready == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Standby {{ $labels.instance }} is over a minute behind its backup, or has no complete copy.
+          action: Run menzil ctl standby_status there for the error. A new standby first downloads the whole backup.
+
   # Only the members of a cluster export these metrics. Scrape every node.
   - name: menzil-cluster
     rules:

@@ -26,6 +26,17 @@
 {{- if hasKey (.Values.podLabels | default dict) "app.kubernetes.io/name" }}
   {{- fail "podLabels cannot set app.kubernetes.io/name, by which the chart selects its pods" }}
 {{- end }}
+{{- with .Values.settings }}
+  {{- if and .backup_url (not (hasPrefix "s3://" .backup_url)) }}
+    {{- fail "settings.backup_url must be s3://BUCKET/PREFIX: a directory in the pod would be lost with the pod or its volume" }}
+  {{- end }}
+  {{- if and .restore_if_empty $isCluster }}
+    {{- fail "settings.restore_if_empty needs nodes=1, because a restore founds a new cluster: remove it" }}
+  {{- end }}
+  {{- if .standby }}
+    {{- fail "settings.standby is not supported, because a standby fails the pod's probes: run it outside the chart" }}
+  {{- end }}
+{{- end }}
 {{- range .Values.extraEnv }}
   {{- if regexMatch "^(MENZIL_(DATA_DIR|CONFIG|DEFAULTS|NODE_NAME|CLUSTER|CLUSTER_(JOIN|PEERS|SECRET.*))|RABBITMQ_(MNESIA_.*|CONFIG_FILE))$" .name }}
     {{- fail (printf "extraEnv cannot set %s: the chart decides where a node keeps its data and which cluster it belongs to" .name) }}

@@ -36,6 +36,9 @@ spec:
       {{- end }}
     spec:
       automountServiceAccountToken: false
+      {{- if .Values.serviceAccount.annotations }}
+      serviceAccountName: {{ $name }}
+      {{- end }}
       # A minute to stop, after the wait of a cluster's `preStop`.
       terminationGracePeriodSeconds: {{ ternary 660 60 $isCluster }}
       {{- range $key := list "affinity" "nodeSelector" "tolerations" "topologySpreadConstraints" "priorityClassName" }}
