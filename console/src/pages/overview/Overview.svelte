@@ -9,6 +9,7 @@
   import { samples } from '../../lib/history';
   import { ownListeners, ownNode } from '../../lib/nodes';
   import { href, route } from '../../lib/route.svelte';
+  import Backups from './Backups.svelte';
   import Findings from './Findings.svelte';
   import FirstRun from './FirstRun.svelte';
   import { oldestFigure } from './oldest';
@@ -106,6 +107,7 @@
           Not counted as queued: <a href={href(['streams'])}>{count(totals.messages_in_streams)} retained in streams</a>
         </p>
       {/if}
+      {#if Array.isArray(nodes.data) && !nodes.error}<Backups nodes={nodes.data} />{/if}
       {#if rates_mode === 'none'}
         <p class="notice">Rates and charts are off, because history_bytes_max is 0.</p>
       {:else if !isUnused && !overview.missing}
