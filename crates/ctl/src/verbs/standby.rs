@@ -21,8 +21,9 @@ pub(crate) enum Verb {
     StandbyStatus,
     /// Turn a standby into a normal server
     ///
-    /// Stop the original server first. Exits when the new server responds; --timeout limits only the
-    /// wait for its start. Does not work with --url.
+    /// Stop the original server first. Does not work with --url.
+    ///
+    /// Exits when the new server responds; --timeout limits only that last wait.
     Promote,
 }
 
