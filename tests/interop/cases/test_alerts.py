@@ -11,6 +11,7 @@ import time
 import fake_clock
 import install
 import pytest
+from backup_status_fixtures import BackedUp, Standby
 from command_line import binary
 from conftest import get_all, ready_count
 from doctor_repairs import clears
@@ -73,6 +74,13 @@ def scene(node, tmp_path):
     return Scene(node, tmp_path)
 
 
+@pytest.fixture
+def backed_up(tmp_path):
+    with contextlib.closing(BackedUp(tmp_path)) as server:
+        server.start()
+        yield server
+
+
 def test_a6_a_node_that_is_down(scene, node):
     scene.play(4, lambda: None)
     scene.play(3, node.kill9, '"MenzilDown"')
@@ -132,7 +140,48 @@ def test_a_message_from_before_a_long_stop(node, tmp_path):
     scene.judge()
 
 
-def test_every_alert_has_a_test_and_uses_series_that_the_server_exports(scene, node):
+def test_a_backup_whose_store_is_gone(backed_up, tmp_path, until):
+    scene = Scene(backed_up, tmp_path)
+    until(backed_up.is_backed_up)
+    backed_up.remove_store()
+    backed_up.write("orders")
+    until(lambda: backed_up.status()["error"])
+    scene.play(5, lambda: None)
+    backed_up.shift_clock(61)
+    scene.play(5, lambda: None, '"MenzilBackupBehind"')
+    backed_up.return_store()
+    until(backed_up.is_backed_up)
+    scene.play(1, lambda: None)
+    scene.judge()
+
+
+class StandbyScene(Scene):
+    """`lag_seconds` is added to the standby's lag."""
+
+    def __init__(self, standby, folder):
+        self.node, self.folder, self.scrapes, self.checks, self.lag_seconds = standby, folder, [], [], 0
+
+    def scrape(self):
+        metrics = self.node.metrics()
+        assert self.node.metrics("/detailed") == {}, "both jobs would raise the alert"
+        metrics["menzil_standby_lag_seconds"] += self.lag_seconds
+        return {f'up{{job="{job}"}}': 1 for job in JOBS} | metrics
+
+
+def test_a_standby_without_a_copy_or_behind(tmp_path, until):
+    with contextlib.closing(BackedUp(tmp_path)) as server, contextlib.closing(Standby(server.store)) as standby:
+        scene = StandbyScene(standby, tmp_path)
+        scene.play(5, lambda: None, '"MenzilStandbyBehind"')
+        server.start()
+        until(lambda: standby.metrics()["menzil_standby_ready"] == 1)
+        scene.play(25, lambda: None)
+        scene.lag_seconds = 61
+        scene.play(5, lambda: None, '"MenzilStandbyBehind"')
+    scene.judge()
+
+
+def test_every_alert_has_a_test_and_uses_series_that_the_server_exports(backed_up):
+    node = backed_up
     promtool("check", "config", MONITORING / "prometheus.yml")
     rules = (MONITORING / "alerts.yml").read_text()
     cases = install.HERE / "cases"
@@ -144,6 +193,8 @@ def test_every_alert_has_a_test_and_uses_series_that_the_server_exports(scene, n
     Site(node).shovel(src_queue="a", dest_queue="b")
     Site(node).reaches(state="running")
     exported = set(re.findall(r"# TYPE (\w+)", node.page() + node.page("/detailed", family=OBJECTS)))
+    with contextlib.closing(Standby(node.store)) as standby:
+        exported |= standby.metrics().keys()
     # The cluster's rules are evaluated on a cluster's scrapes in test_cluster_status.py.
     assert set(re.findall(r"\b(?:menzil|rabbitmq)_(?!cluster_)\w+", rules)) - exported == set()
 

@@ -102,6 +102,9 @@ def test_every_page_is_clean_whatever_things_are_called(node):
 
 
 def test_dashboards_find_their_families(node, tmp_path):
+    node.kill9()
+    node.settings = ["--set", f"backup_url={tmp_path / 'store'}"]
+    node.start()
     assert {f"rabbitmq_{name}" for name in OVERVIEW} <= names(node.metrics())
     panels = json.loads((install.ROOT / "monitoring" / "dashboard.json").read_text())["panels"]
     queries = [target["expr"].replace("$__rate_interval", "1m") for panel in panels for target in panel.get("targets", [])]
