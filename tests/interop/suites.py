@@ -203,7 +203,8 @@ def needs_of(case_file):
 # Started first when suites run in parallel, so that the run does not end on one of them alone.
 LONGEST = {"aio-pika", "aiormq", "kombu", "cases-outgoing_bridges", "cases-shovels", "cases-full_disk", "cases-owners",
            "cases-cluster_disks", "cases-federation", "cases-ingest", "cases-login_storms", "cases-http_permissions",
-           "cases-cluster_faults", "cases-cluster_documents", "cases-cluster_operations", "cases-product", "cases-tls"}
+           "cases-cluster_faults", "cases-cluster_documents", "cases-cluster_operations", "cases-product", "cases-tls",
+           "cases-backup_disasters", "cases-backup_store"}
 
 
 def all_suites(with_rust=False, whole=False):
